@@ -358,6 +358,47 @@ fn a_removed_member_stops() {
     nodes.iter().for_each(Node::stop);
 }
 
+/// After a snapshot, the engine contains the replaced state for some time. If it counted towards the quota, this member
+/// would activate the alarm as soon as it leads, and the cluster would refuse writes until an operator ends the alarm.
+#[test]
+fn a_replaced_state_does_not_count_towards_the_quota() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut configs = configs(dir.path(), 3);
+    for config in &mut configs {
+        config.limits.quota_bytes = Some(3 << 20);
+        config.snapshot_catchup_entries = 1;
+        // No election may interrupt a write, and the replaced state must remain until the end.
+        config.election_timeout *= 5;
+        config.checkpoint_interval *= 100;
+    }
+    let mut nodes: Vec<Node> = configs.iter().map(|config| Node::start(config).unwrap()).collect();
+    let first = leader(&nodes);
+    let (leader, behind) = (nodes[first].handle().clone(), (first + 1) % 3);
+    // Each defragmentation begins with a checkpoint, which truncates the log.
+    let write = |handle: &Handle, prefix: &str, value_bytes: usize| {
+        for number in 0..20 {
+            run(put(handle, &format!("{prefix}{number}"), &"v".repeat(value_bytes)));
+        }
+        run(handle.defragment()).unwrap();
+    };
+    write(nodes[behind].handle(), "large", 100_000);
+    nodes.remove(behind).stop();
+    write(&leader, "small", 1);
+    let restarted = Node::start(&configs[behind]).unwrap();
+    let handle = restarted.handle();
+    run(support::serves(handle));
+    let (_, engine_bytes) = handle.state_bytes().unwrap();
+    assert!(engine_bytes > 3 << 20, "the member has not received a snapshot");
+    run(leader.move_leader(handle.member_id())).unwrap();
+    // The member measures its state twice per second.
+    let began = Instant::now();
+    while began.elapsed().as_secs() < 1 {
+        run(support::serves(handle));
+    }
+    run(put(handle, "k", "v"));
+    nodes.iter().chain([&restarted]).for_each(Node::stop);
+}
+
 /// A start that fails must not create a cluster. Otherwise, the next start with the correct settings would serve alone,
 /// next to the real cluster.
 #[test]

@@ -63,7 +63,7 @@ impl<E: Engine> Partition<E> {
         while let Some(from) = next.take() {
             let mut found = None;
             snapshot.scan(Table::Meta, &from.to_be_bytes(), None, &mut |key, _| {
-                found = key.first_chunk::<NUMBER_BYTES>().copied().map(u64::from_be_bytes);
+                found = number_of(key);
                 ControlFlow::Break(())
             })?;
             if let Some(number) = found {
@@ -88,6 +88,12 @@ impl<E: Engine> Partition<E> {
     }
 }
 
+/// The number of the partition that contains this key of the inner engine. `None` if the key is too short for that.
+#[must_use]
+pub fn number_of(key: &[u8]) -> Option<u64> {
+    key.first_chunk::<NUMBER_BYTES>().copied().map(u64::from_be_bytes)
+}
+
 /// The key of the inner engine for a key of this partition.
 fn row(number: u64, key: &[u8]) -> Bytes {
     let mut row = BytesMut::with_capacity(NUMBER_BYTES + key.len());
@@ -109,7 +115,7 @@ impl<E: Engine> Engine for Partition<E> {
         Ok(self.view_of(&Arc::new(self.inner.snapshot()?)))
     }
 
-    /// The size of the whole engine. There are no figures for single partitions.
+    /// The size of the whole engine.
     fn size_bytes(&self) -> Result<(u64, u64), EngineError> {
         self.inner.size_bytes()
     }

@@ -330,7 +330,10 @@ impl CoreThread {
             return Err(self.damaged(&damage));
         }
         let size = engine.size_bytes().map_err(|error| Fatal::State(error.to_string()));
-        let (file, in_use) = size?;
+        let (file, _) = size?;
+        // The engine may also contain a snapshot that is being received, or the state that a snapshot has replaced. They
+        // do not count towards the quota.
+        let in_use = engine.partition_bytes(self.core.machine().state().engine().number());
         let total = in_use + self.core.front_bytes() as u64;
         self.core.step(now, Input::StateBytes(total))?;
         let size = &self.shared.metrics.size;

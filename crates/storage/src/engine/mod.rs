@@ -5,8 +5,7 @@
 //! index. So the engine must mainly be good at reads, at fast restarts, and at cheap snapshots.
 //! `docs/decisions/0001-state-engine.md` compares the candidates.
 //!
-//! Each [`Table`] is a redb table of byte strings. A fifth table stores the number of bytes in use. The engine
-//! updates it in the same transaction as the batch.
+//! Each [`Table`] is a redb table of byte strings. Two more tables store the number of bytes in use (`account`).
 //!
 //! # Durability
 //!
@@ -45,6 +44,7 @@
 //! - A disk that loses a write returns an older page together with its older checksum. This is found by comparing the
 //!   hashes of replicas (`HashKV`), which cover the newest version of each key.
 
+mod account;
 mod backend;
 mod pages;
 mod shrink;
@@ -58,7 +58,6 @@ use std::io;
 use std::ops::{Bound, ControlFlow};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use bytes::Bytes;
@@ -67,6 +66,7 @@ use mvcc::engine::{Engine, EngineError, Snapshot, Table, Write};
 use redb::{ReadableDatabase, TableDefinition};
 
 use crate::room::{Claim, Room};
+use account::Account;
 use backend::{Backend, Patience};
 use pages::{Damage, Pages};
 
@@ -84,15 +84,8 @@ const TABLES: [Rows; 4] = [
     TableDefinition::new("meta"),
 ];
 
-/// The table with the engine's own numbers.
-const ACCOUNT: TableDefinition<'static, &'static str, u64> = TableDefinition::new("account");
-const USED_BYTES: &str = "used_bytes";
-
 const FILE: &str = "state.redb";
 const NEW_FILE: &str = "state.redb.new";
-
-/// The size of a row in addition to its key and value: two offsets in a leaf page.
-const ROW_OVERHEAD_BYTES: u64 = 8;
 
 /// The maximum disk space for one byte of a row. Pages are not full, and redb copies them when they change. A long
 /// value has its own pages, and their number is a power of two.
@@ -133,8 +126,7 @@ struct Generation<D: Disk> {
     file: D::File,
     patience: Patience,
     has_checksums: bool,
-    /// The number of bytes in use, as in the table `account`. Reading it there would have to wait for writes.
-    used_bytes: AtomicU64,
+    account: Account,
 }
 
 /// The state that only one writer at a time may use.
@@ -225,6 +217,12 @@ impl<D: Disk> RedbEngine<D> {
         self.current().has_checksums
     }
 
+    /// The size of the rows in one [partition](mvcc::engine::partition), in bytes.
+    #[must_use]
+    pub fn partition_bytes(&self, number: u64) -> u64 {
+        self.current().account.partition_bytes(number)
+    }
+
     fn current(&self) -> Arc<Generation<D>> {
         Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
     }
@@ -289,27 +287,15 @@ impl<D: Disk> Generation<D> {
             let has_checksums = pages.has_checksums();
             let backend = Backend::new(pages, disk, dir, room, patience.clone());
             let database = builder.create_with_backend(backend).map_err(wrong)?;
-            let used_bytes = AtomicU64::new(0);
-            let generation = Self { database, file, patience, has_checksums, used_bytes };
-            generation.make_tables()?;
+            let stored = Account::read(&database.begin_read().map_err(wrong)?)?;
+            let (is_new, account) = (stored.is_none(), stored.unwrap_or_default());
+            let generation = Self { database, file, patience, has_checksums, account };
+            if is_new {
+                // The first write creates all tables.
+                generation.write(std::iter::empty())?;
+            }
             Ok(generation)
         })
-    }
-
-    fn make_tables(&self) -> Result<(), EngineError> {
-        let read = self.database.begin_read().map_err(wrong)?;
-        if let Ok(account) = read.open_table(ACCOUNT) {
-            let used = account.get(USED_BYTES).map_err(wrong)?.map_or(0, |used| used.value());
-            self.used_bytes.store(used, Ordering::Relaxed);
-            return Ok(());
-        }
-        drop(read);
-        let transaction = self.begin()?;
-        for table in TABLES {
-            transaction.open_table(table).map_err(wrong)?;
-        }
-        transaction.open_table(ACCOUNT).map_err(wrong)?.insert(USED_BYTES, 0).map_err(wrong)?;
-        transaction.commit().map_err(wrong)
     }
 
     fn begin(&self) -> Result<redb::WriteTransaction, EngineError> {
@@ -325,33 +311,21 @@ impl<D: Disk> Generation<D> {
         rows: impl Iterator<Item = (Table, &'a [u8], Option<&'a [u8]>)>,
     ) -> Result<(), EngineError> {
         let transaction = self.begin()?;
-        let mut used = self.used_bytes.load(Ordering::Relaxed);
+        let mut update = self.account.update();
         {
             let [a, b, c, d] = TABLES;
             let open = |table| transaction.open_table(table).map_err(wrong);
             let mut tables = [open(a)?, open(b)?, open(c)?, open(d)?];
-            let mut account = transaction.open_table(ACCOUNT).map_err(wrong)?;
-            let row_bytes = |key: &[u8], value: &[u8]| {
-                key.len() as u64 + value.len() as u64 + ROW_OVERHEAD_BYTES
-            };
             for (table, key, value) in rows {
                 let table = &mut tables[slot(table)];
                 let old = match value {
-                    Some(value) => {
-                        used += row_bytes(key, value);
-                        table.insert(key, value).map_err(wrong)?
-                    }
+                    Some(value) => table.insert(key, value).map_err(wrong)?,
                     None => table.remove(key).map_err(wrong)?,
                 };
-                if let Some(old) = old {
-                    used = used.saturating_sub(row_bytes(key, old.value()));
-                }
+                update.replace(key, old.as_ref().map(redb::AccessGuard::value), value);
             }
-            account.insert(USED_BYTES, used).map_err(wrong)?;
         }
-        transaction.commit().map_err(wrong)?;
-        self.used_bytes.store(used, Ordering::Relaxed);
-        Ok(())
+        update.commit(transaction)
     }
 
     fn snapshot(self: Arc<Self>) -> Result<RedbSnapshot<D>, EngineError> {
@@ -399,7 +373,7 @@ impl<D: Disk> Engine for RedbEngine<D> {
     fn size_bytes(&self) -> Result<(u64, u64), EngineError> {
         let current = self.current();
         let total = current.file.len()?;
-        Ok((total, current.used_bytes.load(Ordering::Relaxed).min(total)))
+        Ok((total, current.account.total_bytes().min(total)))
     }
 
     fn shrink(&self) -> Result<(), EngineError> {

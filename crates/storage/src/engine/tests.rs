@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use env::{Disk, DiskFile, RealDisk, SimDisk, SplitMix64};
+use mvcc::engine::partition::Partition;
 use mvcc::engine::{Engine, EngineError, Snapshot, Table, Write, conformance};
 
 use super::{EngineOptions, FILE, NEW_FILE, RedbEngine};
@@ -316,6 +317,27 @@ fn nothing_written_during_a_shrink_is_lost() {
     for k in untouched {
         assert_eq!(rows.get(&key(k)), Some(&ballast));
     }
+}
+
+#[test]
+fn each_partition_has_its_own_size() {
+    let disk = SimDisk::new(8);
+    let engine = Arc::new(open(&disk).unwrap());
+    let (mut random, mut expected) = (SplitMix64::new(8), [Rows::new(), Rows::new()]);
+    for _ in 0..5 {
+        for (number, rows) in (0..).zip(&mut expected) {
+            Partition::new(Arc::clone(&engine), number).write(&batch(&mut random, rows)).unwrap();
+        }
+    }
+    let row_bytes = |(key, value): (&Bytes, &Bytes)| (8 + key.len() + value.len() + 8) as u64;
+    let [first, second] = expected.map(|rows| rows.iter().map(row_bytes).sum::<u64>());
+    let sizes = |engine: &RedbEngine<_>| [0, 1, 2].map(|number| engine.partition_bytes(number));
+    assert_eq!(sizes(&engine), [first, second, 0]);
+    drop(engine);
+    let engine = open(&disk).unwrap();
+    assert_eq!(sizes(&engine), [first, second, 0]);
+    engine.shrink().unwrap();
+    assert_eq!(sizes(&engine), [first, second, 0]);
 }
 
 #[test]
