@@ -72,6 +72,17 @@ impl<E: Engine> Machine<E> {
         self.evaluate_received(now, now, request)
     }
 
+    /// Whether the applied state and the last [facts](Machine::observe_cluster) allow the removal of this leader. It
+    /// proposes nothing.
+    ///
+    /// # Errors
+    /// The error with which the removal would fail, for example because no quorum would remain.
+    pub fn check_own_removal(&self) -> Result<(), Error> {
+        let rows = member::rows(&Draft::new(&self.state.view(), None))?;
+        let (leader, limits) = (self.config.member_id, &self.config.limits);
+        Membership { leader, limits, facts: &self.facts, rows }.check_remove(leader)
+    }
+
     /// Like [`Machine::evaluate`], for a request that has waited since `received`. A keep-alive is in time if it was
     /// received before the lease expired.
     pub fn evaluate_received(

@@ -285,7 +285,7 @@ impl Membership<'_> {
         Ok(())
     }
 
-    fn check_remove(&self, id: u64) -> Result<(), Error> {
+    pub(crate) fn check_remove(&self, id: u64) -> Result<(), Error> {
         let is_learner = self.rows.get(&id).is_some_and(|row| row.is_learner && !row.removed);
         if !self.limits.strict_reconfig_check || is_learner {
             return Ok(());

@@ -96,8 +96,8 @@ mod tests {
         let (session, prev, commit) = (Session(at.index), LogPosition::new(1, 1), LogIndex(1));
         let append = Body::Append { session, prev, entries, commit };
         let mut frames = FramesOut::default();
-        let beside = Body::Heartbeat { commit: at, round: 0 };
-        for body in [append, Body::Commit { commit: at }, beside] {
+        let heartbeat = Body::Heartbeat { commit: at, round: 0 };
+        for body in [append, Body::Commit { commit: at }, heartbeat] {
             let [from, to] = [1, 2].map(|id| ReplicaId::new(id).unwrap());
             let message = Message { from, to, term: at.term, body };
             frames.message(NodeId(2), Envelope { range: RangeId::DENSE, message });

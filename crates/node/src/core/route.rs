@@ -188,8 +188,11 @@ impl<E: Engine> Turn<'_, E> {
         deadline: Duration,
     ) {
         if self.group.serving && self.removes_self(&request) {
-            self.group.routes.leaving.push_back((deadline, (origin, request)));
-            return;
+            self.observe_cluster(now);
+            return match self.group.machine.check_own_removal() {
+                Ok(()) => self.group.routes.leaving.push_back((deadline, (origin, request))),
+                Err(error) => self.answer(origin, Err(error)),
+            };
         }
         let is_ready =
             self.group.serving && self.group.transfers.is_empty() && self.has_time_for(&request);
@@ -239,8 +242,8 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Whether the request may be evaluated now. During a long evaluation (`long.rs`), only scans are.
     fn has_time_for(&self, request: &Request) -> bool {
-        let beside = !self.is_dense() && is_scan(request);
-        self.group.busy.is_none() || beside
+        let only_reads = !self.is_dense() && is_scan(request);
+        self.group.busy.is_none() || only_reads
     }
 
     /// Whether a membership change must wait, because an earlier one is not applied yet, or a range lease under an

@@ -52,3 +52,19 @@ fn changes_that_arrive_together_are_executed_one_after_the_other() {
         assert!(matches!(reply, Some(Ok(_))), "{token}: {reply:?}");
     }
 }
+
+/// With a dead member, the other two are the only quorum.
+#[test]
+fn a_refused_removal_of_the_leader_does_not_move_the_leadership() {
+    let (mut cluster, leader) = cluster();
+    let dead = NODES.into_iter().find(|&node| node != leader).unwrap();
+    let others: Vec<u64> = NODES.into_iter().filter(|&node| node != dead).collect();
+    for &node in &others {
+        cluster.handle(node, Input::Unreachable(NodeId(dead), cluster.now));
+    }
+    let remove = Request::MemberRemove(ep::MemberRemoveRequest { id: leader });
+    cluster.step(leader, Input::Client(RangeId::DENSE, Token(1), remove));
+    run(&mut cluster, &others, 2);
+    assert_eq!(cluster.replies.get(&1), Some(&Err(Error::Unhealthy)));
+    assert!(cluster.cores[&leader].standing().serving);
+}
