@@ -12,6 +12,11 @@ use crate::process::{cpu_seconds, pinned, rss_anon_mib};
 
 /// Longest time until a new cluster serves requests.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The members are idle if together they use less than this part of a core during one interval.
+const IDLE_CORES_MAX: f64 = 0.15;
+const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+/// Longest time until the members are idle after a workload.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Members of each system.
 const MEMBERS: u16 = 3;
 /// Most updates must succeed at the first attempt, as in a real cluster.
@@ -126,8 +131,8 @@ impl Cluster {
     /// Writes each key of the data once. The last argument is the number of keys.
     pub(super) fn fill(&self, data: &str) -> Result<()> {
         let keys = data.split(' ').next_back().context("the data has no number of keys")?;
-        self.bench(&format!("put --dist sequential --warm-up 0 --total {keys} {data}"), false)
-            .map(drop)
+        self.bench(&format!("put --dist sequential --warm-up 0 --total {keys} {data}"), false)?;
+        self.cpu_seconds_when_idle().map(drop)
     }
 
     /// Runs a workload and returns its figures; the first one is the throughput.
@@ -141,7 +146,7 @@ impl Cluster {
         let before = self.cpu_seconds()?;
         let line = format!("{load} {data} {no_fill}--warm-up 1s --duration {seconds}s");
         let report = self.bench(&line, *tls)?;
-        let cpu = self.cpu_seconds()? - before;
+        let cpu = self.cpu_seconds_when_idle()? - before;
         figures(&report, cpu).with_context(|| format!("{}: {report}", workload.name))
     }
 
@@ -166,6 +171,20 @@ impl Cluster {
 
     fn cpu_seconds(&self) -> Result<f64> {
         self.members.iter().map(|member| cpu_seconds(member.id())).sum()
+    }
+
+    /// Waits until the members have finished their background work, and returns their CPU time. Otherwise a checkpoint
+    /// that one workload has started would count for the next one.
+    fn cpu_seconds_when_idle(&self) -> Result<f64> {
+        let deadline = Instant::now() + IDLE_TIMEOUT;
+        loop {
+            let before = self.cpu_seconds()?;
+            std::thread::sleep(IDLE_INTERVAL);
+            if self.cpu_seconds()? - before < IDLE_CORES_MAX * IDLE_INTERVAL.as_secs_f64() {
+                return Ok(before);
+            }
+            ensure!(Instant::now() < deadline, "the members are still busy after {IDLE_TIMEOUT:?}");
+        }
     }
 
     /// The memory of all members, without the pages of files.
