@@ -114,9 +114,9 @@ fn look_up(bucket: &Bucket<'_, Vec<u8>>, tree: &BTreeMap<Vec<u8>, Tree>) {
         let found = bucket.get(key).expect("valid").map(|value| Tree::Value(value.to_vec()));
         let expected = Some(entry).filter(|entry| matches!(entry, Tree::Value(_)));
         assert_eq!(found.as_ref(), expected);
-        let mut beside = key.clone();
-        beside.push(0);
-        for from in [&key[..key.len() - 1], &key[..], &beside[..]] {
+        let mut successor = key.clone();
+        successor.push(0);
+        for from in [&key[..key.len() - 1], &key[..], &successor[..]] {
             let first = bucket.entries_from(from).next().transpose().expect("valid");
             let first = first.map(|entry| match entry {
                 Entry::Value { key, .. } | Entry::Bucket { name: key, .. } => key.to_vec(),

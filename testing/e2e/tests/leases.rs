@@ -1,5 +1,7 @@
 //! Many leases of one client.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -34,10 +36,14 @@ fn many_leases_on_one_stream_stay_alive() -> Result<()> {
             cluster.servers.iter().map(|server| server.settings.endpoint()).collect();
         let writer = client::Client::new(client::Config::new(&endpoints)?);
         let leader = writer.find_leader().await?;
+        let puts = Arc::new(AtomicU64::new(0));
         for number in 0..WRITERS {
-            let writer = writer.clone();
+            let (writer, puts) = (writer.clone(), Arc::clone(&puts));
             tokio::spawn(async move {
-                while writer.put(client::Put::new(format!("k{number}"), "v")).await.is_ok() {}
+                loop {
+                    let put = writer.put(client::Put::new(format!("k{number}"), "v")).await;
+                    puts.fetch_add(u64::from(put.is_ok()), Ordering::Relaxed);
+                }
             });
         }
         let leader = leader.to_string();
@@ -46,7 +52,9 @@ fn many_leases_on_one_stream_stay_alive() -> Result<()> {
         let leader = endpoints.iter().find(is_leader).context("the leader")?;
         for endpoint in [leader, follower] {
             let alive = keep_alive(&Client::new(endpoint)?, count, seconds).await?;
-            println!("{endpoint}: {alive} of {count} leases are alive after {seconds} s");
+            let puts = puts.swap(0, Ordering::Relaxed);
+            println!("{endpoint}: {alive} of {count} leases outlived {seconds} s and {puts} puts");
+            ensure!(puts > u64::from(WRITERS) * seconds, "the cluster was not under load");
             ensure!(alive == count, "{} leases have expired", count - alive);
         }
         Ok(())
