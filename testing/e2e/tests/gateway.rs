@@ -1,6 +1,9 @@
 //! The JSON gateway answers like the one of a real etcd.
 
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use e2e::cluster::Cluster;
@@ -26,7 +29,7 @@ const REQUESTS: &[(&str, &str)] = &[
     (
         "kv/txn",
         r#"{"compare":[{"key":"Zm9v","result":"EQUAL","target":"VALUE","value":"YmFy"}],
-            "success":[{"requestPut":{"key":"Zm9v","value":"YmFy"}}]}"#,
+            "success":[{"requestPut":{"key":"Zm9v","value":"Ym\nFy\r\n"}}]}"#,
     ),
     (
         "kv/txn",
@@ -172,4 +175,29 @@ fn http_2_and_http_1_have_the_same_json() {
         Ok(())
     };
     check().expect("the server responds");
+}
+
+/// The server must neither store the requests of this client without a limit, nor let other clients wait for it.
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_client_that_never_reads_blocks_only_itself() -> Result<()> {
+    let cluster = Cluster::start(&subject()?, 1)?;
+    let settings = &cluster.servers[0].settings;
+    let put = |value: &str| {
+        let body = format!(r#"{{"key":"YQ==","value":"{value}"}}"#);
+        post(&settings.client_url(), "kv/put", &body, &["--max-time", "60"])
+    };
+    assert!(put(&"A".repeat(100_000))?.starts_with("200"));
+    let mut socket = TcpStream::connect(("127.0.0.1", settings.client_port))?;
+    socket.set_write_timeout(Some(Duration::from_secs(3)))?;
+    socket.write_all(b"POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: 999999999\r\n\r\n")?;
+    // The events of the first watches fill all buffers. Each later one has an empty range, and causes a response.
+    let with_event = r#"{"create_request":{"key":"YQ==","start_revision":1}}"#;
+    socket.write_all(with_event.repeat(300).as_bytes())?;
+    let empty =
+        format!(r#"{{"create_request":{{"key":"{}","range_end":"AQ=="}}}}"#, "z".repeat(1000));
+    let is_blocked = (0..200_000).any(|_| socket.write_all(empty.as_bytes()).is_err());
+    assert!(is_blocked, "the server has accepted 200 MB");
+    assert!(put("")?.starts_with("200"), "another client must wait");
+    Ok(())
 }

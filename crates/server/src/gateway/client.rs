@@ -12,7 +12,7 @@ use tokio::task::spawn_local;
 
 use super::Failure;
 use crate::backend::Backend;
-use crate::call::Call;
+use crate::call::{Call, Kind};
 use crate::frontend::{self, Frontend, Purpose};
 use crate::grpc::frame::{Encoding, PREFIX_BYTES, Source};
 use crate::grpc::{Messages, Status};
@@ -27,7 +27,7 @@ const WINDOW_BYTES: u32 = 1 << 20;
 /// a paused watch, does not stop the others.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
-/// The connection that all requests of a frontend share.
+/// The connection that the calls of a frontend share, if they have a single request.
 #[derive(Default)]
 pub(crate) struct Client(RefCell<Option<SendRequest<Bytes>>>);
 
@@ -44,16 +44,21 @@ pub(super) struct Responses {
 struct Received(RecvStream);
 
 impl Client {
-    /// Returns the open connection, or opens one.
-    async fn connection<B: Backend>(
-        frontend: &Rc<Frontend<B>>,
-    ) -> Result<SendRequest<Bytes>, Failure> {
+    /// Returns the shared connection, and opens it if necessary.
+    async fn shared<B: Backend>(frontend: &Rc<Frontend<B>>) -> Result<SendRequest<Bytes>, Failure> {
         let open = frontend.gateway.0.borrow().clone();
         if let Some(open) = open
             && let Ok(ready) = open.ready().await
         {
             return Ok(ready);
         }
+        let opened = Self::open(frontend).await?;
+        *frontend.gateway.0.borrow_mut() = Some(opened.clone());
+        Ok(opened)
+    }
+
+    /// Opens a connection. It is closed when its last user is dropped.
+    async fn open<B: Backend>(frontend: &Rc<Frontend<B>>) -> Result<SendRequest<Bytes>, Failure> {
         let (near, far) = tokio::io::duplex(PIPE_BYTES);
         let serving = Rc::clone(frontend);
         let client = frontend::Client { peer: Remote::Unix, purpose: Purpose::Grpc, tls: false };
@@ -69,7 +74,6 @@ impl Client {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         let (sender, connection) = settings.handshake(near).await.map_err(Failure::unavailable)?;
         spawn_local(connection);
-        *frontend.gateway.0.borrow_mut() = Some(sender.clone());
         sender.ready().await.map_err(Failure::unavailable)
     }
 
@@ -79,7 +83,12 @@ impl Client {
         call: Call,
         metadata: HeaderMap,
     ) -> Result<(Requests, impl Future<Output = Result<Responses, Failure>>), Failure> {
-        let mut connection = Self::connection(frontend).await?;
+        // If a client does not read the responses of a stream, the server stops reading its requests. They then fill the
+        // window of the connection, which would block the calls of other clients.
+        let mut connection = match call.kind() {
+            Kind::BothStream => Self::open(frontend).await?,
+            _ => Self::shared(frontend).await?,
+        };
         let request = Request::builder()
             .method(Method::POST)
             .version(Version::HTTP_2)
@@ -101,6 +110,18 @@ impl Client {
 }
 
 impl Requests {
+    /// Waits until the server accepts more data, because [`Requests::send`] buffers any amount. Never returns if the call
+    /// has ended: its responses contain the reason.
+    pub(super) async fn ready(&mut self) {
+        self.0.reserve_capacity(1);
+        while self.0.capacity() == 0 {
+            let capacity = std::future::poll_fn(|context| self.0.poll_capacity(context)).await;
+            if !matches!(capacity, Some(Ok(_))) {
+                return std::future::pending().await;
+            }
+        }
+    }
+
     pub(super) fn send(&mut self, message: &Bytes) -> Result<(), Failure> {
         let length = u32::try_from(message.len()).map_err(Failure::internal)?;
         let mut prefix = BytesMut::with_capacity(PREFIX_BYTES + message.len());

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use prost_reflect::{
-    DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions,
+    DescriptorPool, DeserializeOptions, DynamicMessage, Kind, MessageDescriptor, SerializeOptions,
 };
 use serde_json::Value;
 
@@ -35,7 +35,8 @@ impl Types {
     }
 
     /// Encodes a request.
-    pub(super) fn encode(&self, value: Value) -> Result<Bytes, Failure> {
+    pub(super) fn encode(&self, mut value: Value) -> Result<Bytes, Failure> {
+        join_base64_lines(&mut value, &Kind::Message(self.request.clone()));
         let options = DeserializeOptions::new().deny_unknown_fields(false);
         let kind = self.request.clone();
         let message = DynamicMessage::deserialize_with_options(kind, value, &options);
@@ -49,6 +50,25 @@ impl Types {
         let options = SerializeOptions::new().use_proto_field_name(true);
         let mut serializer = serde_json::Serializer::new(json);
         message.serialize_with_options(&mut serializer, &options).map_err(Failure::internal)
+    }
+}
+
+/// Removes line breaks from all fields of the type `bytes`. The command `base64` writes them, and etcd ignores them.
+fn join_base64_lines(value: &mut Value, kind: &Kind) {
+    match (value, kind) {
+        (Value::String(text), Kind::Bytes) if text.contains('\n') => {
+            text.retain(|character| !matches!(character, '\r' | '\n'));
+        }
+        (Value::Array(items), _) => items.iter_mut().for_each(|item| join_base64_lines(item, kind)),
+        (Value::Object(fields), Kind::Message(message)) => {
+            for (name, value) in fields {
+                let field = message.get_field_by_name(name);
+                if let Some(field) = field.or_else(|| message.get_field_by_json_name(name)) {
+                    join_base64_lines(value, &field.kind());
+                }
+            }
+        }
+        _ => {}
     }
 }
 

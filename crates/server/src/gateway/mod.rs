@@ -203,7 +203,9 @@ async fn stream<B: Backend>(
     let sending = async {
         if call.kind() == Kind::BothStream {
             while let Some(value) = values.next().await? {
-                requests.send(&types.encode(value)?)?;
+                let request = types.encode(value)?;
+                requests.ready().await;
+                requests.send(&request)?;
             }
         } else {
             let request = values.next().await?.unwrap_or_else(|| json!({}));
