@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
@@ -66,9 +66,22 @@ impl Reserved {
         if reserved.is_empty() { Err(failure) } else { Ok(reserved) }
     }
 
+    /// Like in etcd, `0.0.0.0` includes the addresses of IPv6, if the machine supports it.
     fn tcp(address: SocketAddr) -> io::Result<Self> {
+        if address.ip().is_unspecified()
+            && let Ok(both) = Self::bind((Ipv6Addr::UNSPECIFIED, address.port()).into())
+        {
+            return Ok(both);
+        }
+        Self::bind(address)
+    }
+
+    fn bind(address: SocketAddr) -> io::Result<Self> {
         let domain = Domain::for_address(address);
         let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
+        if address.is_ipv6() {
+            socket.set_only_v6(false)?;
+        }
         // Allows to listen while connections of a previous process are still in TIME_WAIT, but not while another
         // process listens.
         socket.set_reuse_address(true)?;
@@ -148,6 +161,7 @@ impl Listener {
             Either::Left(listener) => {
                 let (stream, address) = listener.accept().await?;
                 stream.set_nodelay(true)?;
+                let address = SocketAddr::new(address.ip().to_canonical(), address.port());
                 Ok((Accepted(stream.into_std()?.into()), Remote::Tcp(address)))
             }
             Either::Right(listener) => {
@@ -194,6 +208,16 @@ mod tests {
     use std::net::{Ipv4Addr, TcpStream};
 
     use super::*;
+
+    #[test]
+    fn the_unspecified_address_includes_ipv6() {
+        let reserved = Reserved::tcp((Ipv4Addr::UNSPECIFIED, 0).into()).unwrap();
+        reserved.listen().unwrap();
+        let port = reserved.address().unwrap().port();
+        assert!(TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok());
+        let has_ipv6 = std::net::TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok();
+        assert_eq!(TcpStream::connect((Ipv6Addr::LOCALHOST, port)).is_ok(), has_ipv6);
+    }
 
     #[test]
     fn an_address_is_reserved_only_once() {

@@ -78,7 +78,10 @@ fn read_lists(file: &Path) -> Result<Vec<CertRevocationList<'static>>, TlsError>
     };
     let parse = |list: &Vec<u8>| {
         let list = OwnedCertRevocationList::from_der(list);
-        list.map(CertRevocationList::Owned).map_err(|error| TlsError::file(file, error))
+        list.map(CertRevocationList::Owned).map_err(|error| {
+            let advice = "OpenSSL writes one if its configuration contains `crlnumber`";
+            TlsError::file(file, format!("not a revocation list of version 2 ({error}). {advice}"))
+        })
     };
     lists.iter().map(parse).collect()
 }
