@@ -83,6 +83,10 @@ impl CertArgs {
             }
         };
         let [certificate, key] = files(&self.dir, name)?;
+        if certificate.exists() {
+            let path = certificate.display();
+            return Err(Exit::io(format!("{path} exists: delete it, or select another --dir")));
+        }
         create_secret(&key, &issued.key)?;
         fs::write(&certificate, issued.certificate)
             .map_err(|error| Exit::io(format!("{}: {error}", certificate.display())))?;
@@ -107,4 +111,17 @@ fn files(dir: &Path, name: &str) -> Result<[PathBuf; 2]> {
         return Err(Exit::bad_args(format!("{name:?} cannot be the name of a file")));
     }
     Ok(["crt", "key"].map(|end| dir.join(format!("{name}.{end}"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_whose_key_was_moved_away_is_not_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("ca.crt"), "in use").unwrap();
+        assert!(CertArgs { dir: dir.path().into(), days: None, what: What::Ca }.run().is_err());
+        assert_eq!(fs::read_to_string(dir.path().join("ca.crt")).unwrap(), "in use");
+    }
 }

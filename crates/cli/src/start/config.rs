@@ -433,9 +433,10 @@ fn limits(flags: &Flags, warnings: &mut Vec<String>) -> std::result::Result<Limi
             flags.warning_unary_request_duration.as_deref(),
             server.slow_request,
         )?,
-        learners_max: size("max-learners", flags.max_learners.unwrap_or(1).into())?,
+        learners_max: flags.max_learners.unwrap_or(1) as usize,
         compaction_batch: flags
             .compaction_batch_limit
+            .filter(|&changes| changes > 0)
             .map(|changes| size("compaction-batch-limit", changes))
             .transpose()?,
     })
@@ -535,7 +536,7 @@ fn logging(flags: &Flags) -> std::result::Result<Logging, String> {
             .collect(),
     };
     let json = match flags.log_format.as_deref().unwrap_or("json") {
-        "json" => true,
+        "json" | "" => true,
         "console" => false,
         other => return Err(format!("unknown log format {other:?}: use json or console")),
     };
@@ -568,7 +569,7 @@ fn access(flags: &Flags) -> server::Access {
 
 fn extensive_metrics(flags: &Flags) -> std::result::Result<bool, String> {
     match flags.metrics.as_deref().unwrap_or("basic") {
-        "basic" => Ok(false),
+        "basic" | "" => Ok(false),
         "extensive" => Ok(true),
         other => Err(format!("--metrics={other}: use basic or extensive")),
     }
@@ -740,7 +741,7 @@ mod tests {
         let refused = start(|flags| flags.max_request_bytes = Some((15 << 20) + 1)).unwrap_err();
         assert!(refused.contains("--max-request-bytes=15728641"), "{refused}");
         assert!(refused.contains("at most 15728640"), "{refused}");
-        assert!(start(|flags| flags.compaction_batch_limit = Some(0)).is_err());
+        assert!(start(|flags| flags.max_txn_ops = Some(0)).is_err());
         let warned = start(|flags| flags.snapshot_count = Some(9)).unwrap();
         assert!(warned.warnings[0].contains("--snapshot-count=9 is ignored"));
         assert_eq!(config.snapshot_dir, PathBuf::from("quorate.data/snapshots"));

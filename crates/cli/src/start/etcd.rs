@@ -100,6 +100,15 @@ mod tests {
     }
 
     #[test]
+    fn zero_and_empty_values_mean_the_same_as_in_etcd() {
+        assert_eq!(
+            start(&["--metrics=", "--log-format=", "--compaction-batch-limit=0"]),
+            start(&[])
+        );
+        assert_eq!(start(&["--max-learners=0"]).limits.learners_max, 0);
+    }
+
+    #[test]
     fn booleans_accept_a_value_only_after_an_equals_sign() {
         assert!(start(&["--force-new-cluster"]).force_new_cluster);
         assert!(!start(&["--force-new-cluster=false"]).force_new_cluster);

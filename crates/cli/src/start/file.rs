@@ -109,23 +109,36 @@ pub(crate) fn read(text: &str) -> Result<(Flags, Vec<String>), String> {
         Some(_) => return Err("expected lines of the form `key: value`".to_owned()),
     };
     let command = ignore_variables(File::command(), |_| true);
-    let is_known = |name: &str| command.get_arguments().any(|arg| arg.get_long() == Some(name));
+    let option = |name: &str| command.get_arguments().find(|arg| arg.get_long() == Some(name));
     let (mut args, mut warnings) = (vec![OsString::from("etcd")], Vec::new());
     for (key, name, value) in flatten("", settings) {
         if value.is_null() {
             continue;
         }
+        let Some(option) = option(name) else {
+            warnings.push(format!("unrecognized setting {key} in the configuration file"));
+            continue;
+        };
         let text = plain(name, value)
             .ok_or_else(|| format!("{key}: expected a plain value or a list of them"))?;
-        if is_known(name) {
-            args.push(format!("--{name}={text}").into());
-        } else {
-            warnings.push(format!("unrecognized setting {key} in the configuration file"));
-        }
+        args.push(format!("--{name}={}", normalize(option, text)).into());
     }
     let parsed = command.try_get_matches_from(args);
     let parsed = parsed.and_then(|matches| File::from_arg_matches(&matches));
     Ok((parsed.map_err(|error| error.to_string())?.flags, warnings))
+}
+
+/// Converts forms that only files may have: the booleans of YAML 1.1, and whole numbers such as `8e+09`, which Helm writes.
+fn normalize(option: &clap::Arg, text: String) -> String {
+    let kind = option.get_value_names().and_then(<[_]>::first).map(clap::builder::Str::as_str);
+    match (kind, text.to_lowercase().as_str()) {
+        (Some("BOOL"), "y" | "yes" | "on") => true.to_string(),
+        (Some("BOOL"), "n" | "no" | "off") => false.to_string(),
+        (Some("N"), number) if number.contains(['.', 'e']) => {
+            number.parse::<f64>().map_or(text, |number| number.to_string())
+        }
+        _ => text,
+    }
 }
 
 /// All settings of a section with their full keys and the names of their options.
@@ -136,6 +149,13 @@ fn flatten<'a>(section: &str, settings: &'a Hash) -> Vec<(String, &'a str, &'a Y
         let key = key.as_str().unwrap_or_default();
         let path = if section.is_empty() { key.to_owned() } else { format!("{section}.{key}") };
         match (value, options) {
+            // A merge key includes other mappings. Their settings come first, so that those of this section replace them.
+            (merged, _) if key == "<<" => {
+                let merged = merged.as_vec().map_or(std::slice::from_ref(merged), Vec::as_slice);
+                for mapping in merged.iter().filter_map(Yaml::as_hash) {
+                    all.splice(..0, flatten(section, mapping));
+                }
+            }
             (Yaml::Hash(nested), _) if SECTIONS.iter().any(|(name, _)| *name == path) => {
                 all.extend(flatten(&path, nested));
             }
@@ -229,6 +249,19 @@ discovery-config:
         assert_eq!(flags.discovery_dial_timeout.as_deref(), Some("5000000000ns"));
         assert_eq!(warnings.len(), 1);
         assert!(warnings[0].contains("quota-backend-gigabytes"), "{warnings:?}");
+    }
+
+    #[test]
+    fn generated_files_may_use_other_forms_of_yaml() {
+        let text = "shared: &tls {cert-file: /c, key-file: /k}\n\
+                    peer-transport-security: {key-file: /own, <<: *tls}\n\
+                    pre-vote: no\nname: no\nquota-backend-bytes: 8.589934592e+09\n";
+        let (flags, warnings) = read(text).unwrap();
+        assert_eq!(flags.peer_cert_file.as_deref(), Some("/c"));
+        assert_eq!(flags.peer_key_file.as_deref(), Some("/own"));
+        assert_eq!((flags.pre_vote, flags.name.as_deref()), (Some(false), Some("no")));
+        assert_eq!(flags.quota_backend_bytes, Some(8 << 30));
+        assert_eq!(warnings, ["unrecognized setting shared in the configuration file"]);
     }
 
     #[test]

@@ -14,10 +14,10 @@ use std::time::Duration;
 use super::json;
 
 /// The value of `--log-rotation-config-json`.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(default)]
 pub(crate) struct Settings {
-    /// The maximum size of the file, in MiB.
+    /// The maximum size of the file, in MiB; 0 for 100.
     maxsize: u64,
     /// How long to keep old files, in days; 0 for ever.
     maxage: u64,
@@ -25,12 +25,6 @@ pub(crate) struct Settings {
     maxbackups: usize,
     /// Whether to compress old files.
     compress: bool,
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        Self { maxsize: 100, maxage: 0, maxbackups: 0, compress: false }
-    }
 }
 
 /// A log file that is rotated.
@@ -51,7 +45,7 @@ impl Rotation {
         let _one_writer = self.locks.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut file = open(path)?;
         let size = file.metadata()?.len();
-        if size > 0 && size + line.len() as u64 > self.settings.maxsize << 20 {
+        if size > 0 && size + line.len() as u64 > self.settings.bytes_max() {
             fs::rename(path, renamed(path, &json::now()))?;
             file = open(path)?;
             let (rotation, path) = (self.clone(), path.to_owned());
@@ -69,6 +63,11 @@ impl Rotation {
 }
 
 impl Settings {
+    fn bytes_max(&self) -> u64 {
+        let mib = if self.maxsize == 0 { 100 } else { self.maxsize };
+        mib.saturating_mul(1 << 20)
+    }
+
     /// Deletes old files that exceed the limits, and compresses the others.
     fn tidy(&self, path: &Path) -> io::Result<()> {
         let mut old = old_files(path)?;
@@ -157,6 +156,12 @@ mod tests {
             entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
         names
+    }
+
+    #[test]
+    fn a_size_of_zero_means_the_default() {
+        let settings: Settings = serde_json::from_str(r#"{"maxsize":0}"#).unwrap();
+        assert_eq!(settings.bytes_max(), 100 << 20);
     }
 
     #[test]
