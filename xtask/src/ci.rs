@@ -32,10 +32,7 @@ pub(crate) fn run() -> Result<()> {
     steps.run("clippy", || {
         cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"]).run()
     })?;
-    let built = steps.run("build", runner::build)?;
-    let mut count = steps.run("crate tests", || crate_tests(&built))?;
-    steps.run("documentation tests", runner::documentation)?;
-    steps.run("lab tests", || lab_tests(&built, &mut count))?;
+    let (built, mut count) = build_and_test(&mut steps)?;
     steps.run("new simulator seeds", || new_seeds(&built))?;
     if e2e::wanted() {
         steps.run("links in the documentation", || {
@@ -52,12 +49,32 @@ pub(crate) fn run() -> Result<()> {
             Ok(())
         })?;
     }
+    summary(&steps, count);
+    Ok(())
+}
+
+/// `cargo xtask test`: all tests that need only Rust, without the checks that concern only a change.
+pub(crate) fn test() -> Result<()> {
+    let mut steps = Steps::new();
+    let (_, count) = build_and_test(&mut steps)?;
+    summary(&steps, count);
+    Ok(())
+}
+
+fn build_and_test(steps: &mut Steps) -> Result<(Built, Count)> {
+    let built = steps.run("build", runner::build)?;
+    let mut count = steps.run("crate tests", || crate_tests(&built))?;
+    steps.run("documentation tests", runner::documentation)?;
+    steps.run("lab tests", || lab_tests(&built, &mut count))?;
+    Ok((built, count))
+}
+
+fn summary(steps: &Steps, count: Count) {
     steps.summary();
     println!(
         "\nSkipped tests take long or need more than Rust (a real etcd, a browser, root): `cargo xtask e2e` runs them."
     );
     println!("{} passed, {} failed, {} skipped", count.passed, count.failed, count.ignored);
-    Ok(())
 }
 
 fn format() -> Result<()> {
@@ -81,9 +98,14 @@ pub(crate) fn parallel() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
+fn is_lab(test: &TestBinary) -> bool {
+    LAB.contains(&test.package.as_str())
+}
+
 fn crate_tests(built: &Built) -> Result<Count> {
-    let is_lab = |test: &TestBinary| LAB.contains(&test.package.as_str());
-    let selected = built.tests.iter().filter(|test| !is_lab(test)).cloned().collect();
+    let mut selected: Vec<_> = built.tests.iter().filter(|test| !is_lab(test)).cloned().collect();
+    // The simulator's tests take longest. They start first, so that tests which mostly wait run at the same time.
+    selected.sort_by_key(|test| test.target != "seeds");
     Run { parallel: parallel(), ..Run::default() }.all(selected)
 }
 
@@ -97,8 +119,8 @@ fn lab_tests(built: &Built, count: &mut Count) -> Result<()> {
         );
         return Ok(());
     }
-    let passed =
-        Run { parallel: parallel(), ..Run::default() }.all(runner::select(&built.tests, LAB)?)?;
+    let selected = built.tests.iter().filter(|test| is_lab(test)).cloned().collect();
+    let passed = Run { parallel: parallel(), ..Run::default() }.all(selected)?;
     count.add(passed);
     memory.note(&format!("{} passed", passed.passed))
 }

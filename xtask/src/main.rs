@@ -33,6 +33,7 @@ const HELP: &str = "\
 Usage: cargo xtask TASK
 
 Checks and tests:
+  test                         all tests that need only Rust
   ci                           what every change must pass: checks, tests, new simulator seeds
   night [--minutes N]          everything else; continues where it stopped (--help)
   e2e [NAME...]                tests that need a real etcd, a browser or root: by file and test name
@@ -80,6 +81,7 @@ fn dispatch() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let (task, rest) = args.split_first().map_or(("help", &[][..]), |(task, rest)| (task, rest));
     match task {
+        "test" => ci::test(),
         "ci" => ci::run(),
         "night" => night::run(rest),
         "e2e" => e2e::task(rest),
