@@ -306,6 +306,9 @@ impl Connection {
         if let Some(range) = options.range {
             headers.insert("quorate-range", HeaderValue::from(range));
         }
+        if method.0 == proto::method::maintenance::STATUS {
+            headers.insert("quorate-show-version", HeaderValue::from_static("true"));
+        }
         if let Some(token) = options.token {
             headers.insert("token", token);
         }

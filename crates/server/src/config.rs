@@ -73,6 +73,8 @@ pub struct Config {
     pub session_ttl_s: i64,
     /// Whether to measure the duration of calls for each method (`--metrics extensive`).
     pub extensive_metrics: bool,
+    /// The feature gates that the metrics report, and whether each is enabled.
+    pub feature_gates: Vec<(crate::FeatureGate, bool)>,
 }
 
 impl Default for Config {
@@ -107,6 +109,7 @@ impl Default for Config {
             snapshot_reserve_bytes: 128 << 20,
             session_ttl_s: 60,
             extensive_metrics: false,
+            feature_gates: Vec::new(),
         }
     }
 }

@@ -57,5 +57,6 @@ pub use config::{Config, OVERHEAD_BYTES};
 pub use gateway::access::{ANY, Access};
 pub use listen::{ListenError, Sockets};
 pub use member::{API_VERSION, CLUSTER_VERSION};
+pub use metrics::FeatureGate;
 pub use server::{Server, StartError};
 pub use version::{COMMIT, VERSION, version};

@@ -74,6 +74,15 @@ struct ServerId {
     server_id: String,
 }
 
+/// A feature gate of etcd. Clients look for it in the metric `etcd_server_feature_enabled`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct FeatureGate {
+    /// The name in `--feature-gates`.
+    pub name: &'static str,
+    /// `ALPHA` or `BETA`.
+    pub stage: &'static str,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Build {
     version: &'static str,
@@ -224,12 +233,22 @@ impl Metrics {
         }
     }
 
-    /// Registers the metrics that contain the version and the id of the member.
+    /// Registers the metrics that contain the version, the feature gates and the id of the member.
     pub(crate) fn describe(
         registry: &mut Registry,
         status: &MemberStatus,
         raft_status: RaftStatus,
+        feature_gates: &[(FeatureGate, bool)],
     ) {
+        let gates: Family<FeatureGate, Gauge> = register(
+            registry,
+            "etcd_server_feature_enabled",
+            "1 if the feature gate is in effect, otherwise 0",
+            Family::default(),
+        );
+        for (gate, is_enabled) in feature_gates {
+            gates.get_or_create(gate).set(i64::from(*is_enabled));
+        }
         let builds: Family<Build, Gauge> = register(
             registry,
             "quorate_build_info",

@@ -42,6 +42,8 @@ pub(crate) struct Context<B: Backend> {
     require_leader: bool,
     /// The range to which the request is addressed, if it is not the range that contains all keys.
     range: Option<RangeId>,
+    /// Whether the status must include the version of Quorate.
+    pub(crate) wants_version: bool,
     is_finished: Cell<bool>,
 }
 
@@ -95,6 +97,7 @@ pub(crate) fn serve<B: Backend>(
         began: Instant::now(),
         require_leader: metadata.as_ref().is_ok_and(|metadata| metadata.require_leader),
         range: metadata.as_ref().ok().and_then(|metadata| metadata.range).map(RangeId),
+        wants_version: metadata.as_ref().is_ok_and(|metadata| metadata.wants_version),
         is_finished: Cell::new(false),
     });
     Box::pin(context.run(metadata, body))

@@ -87,7 +87,12 @@ impl Server {
         reserved.iter().try_for_each(|port| port.reserved.listen())?;
 
         let mut registry = Registry::default();
-        Metrics::describe(&mut registry, &backend.status(), backend.raft_status());
+        Metrics::describe(
+            &mut registry,
+            &backend.status(),
+            backend.raft_status(),
+            &config.feature_gates,
+        );
         backend.register_metrics(&mut registry);
         let metrics = Arc::new(Metrics::new(registry, config.extensive_metrics));
 

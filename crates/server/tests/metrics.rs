@@ -87,6 +87,7 @@ fn every_family_appears_once_and_the_names_are_those_of_etcd() {
     let config = Config {
         listen_client_urls: vec!["http://127.0.0.1:0".parse().unwrap()],
         extensive_metrics: true,
+        feature_gates: vec![(server::FeatureGate { name: "AllBeta", stage: "BETA" }, false)],
         ..Config::default()
     };
     let server = Server::start(config, node.handle().clone()).unwrap();
@@ -107,6 +108,7 @@ fn every_family_appears_once_and_the_names_are_those_of_etcd() {
         ("etcd_network_client_grpc_received_bytes_total", "counter"),
         ("etcd_network_client_grpc_sent_bytes_total", "counter"),
         ("etcd_server_has_leader", "gauge"),
+        ("etcd_server_feature_enabled", "gauge"),
         ("etcd_server_heartbeat_send_failures_total", "counter"),
         ("etcd_server_leader_changes_seen_total", "counter"),
         ("etcd_server_proposals_failed_total", "counter"),

@@ -153,3 +153,28 @@ fn a_crash_of_the_leader_fails_only_requests_in_flight() -> Result<()> {
         Ok(())
     })
 }
+
+/// The state on disk is that of the last checkpoint. No client may see it before the member has applied its log.
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn the_first_response_after_a_restart_contains_all_writes() -> Result<()> {
+    let mut cluster = Cluster::start(&subject()?, 1)?;
+    let server = &mut cluster.servers[0];
+    let endpoints = [server.settings.endpoint()];
+    block_on(async {
+        let client = client::Client::new(Config::new(&endpoints)?);
+        for _ in 0..3_000 {
+            client.put(Put::new("k", "v".repeat(5_000))).await?;
+        }
+        server.kill()?;
+        server.restart()?;
+        while std::net::TcpStream::connect(("127.0.0.1", server.settings.client_port)).is_err() {
+            ensure!(server.exited()?.is_none(), "{}", server.log_end());
+        }
+        let status = client::Client::new(Config::new(&endpoints)?).status().await?;
+        let revision = status.header.context("a header")?.revision;
+        ensure!(revision == 3_001, "the member has served revision {revision}");
+        ensure!(status.version.contains("+quorate."), "the version is {}", status.version);
+        Ok(())
+    })
+}

@@ -22,8 +22,8 @@ use tokio::task::JoinSet;
 use super::StartConfig;
 use crate::exit::{Exit, Result};
 
-/// The time limit for another member to compute its hash.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// The time limit for another member to compute its hash, in addition to twice the time that this member has needed.
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit for connecting to another member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -56,16 +56,17 @@ pub(super) async fn run(config: &StartConfig, handle: &Handle) -> Result<()> {
     let mut remaining = other_members(handle).await?;
     let deadline = tokio::time::Instant::now() + CATCH_UP_TIMEOUT;
     loop {
-        let view = handle.view();
+        let (view, began) = (handle.view(), tokio::time::Instant::now());
         let own = view.hash_kv(view.revision()).map_err(Exit::failed)?;
         drop(view);
+        let timeout = TIMEOUT + 2 * began.elapsed();
         let last = tokio::time::Instant::now() >= deadline;
         // Send all requests in parallel, because each unreachable member takes the whole time limit.
         let mut requests = JoinSet::new();
         for member in remaining {
             let (revision, tls) = (own.revision.0, connector.clone());
             requests.spawn(async move {
-                (request_hash(&member.client_urls, tls, revision).await, member)
+                (request_hash(&member.client_urls, tls, revision, timeout).await, member)
             });
         }
         let mut again = Vec::new();
@@ -146,6 +147,7 @@ async fn request_hash(
     urls: &[String],
     tls: Option<Arc<Connector>>,
     revision: i64,
+    timeout: Duration,
 ) -> std::result::Result<proto::etcdserverpb::HashKvResponse, String> {
     if urls.is_empty() {
         return Err("its client URLs are unknown".to_owned());
@@ -153,6 +155,6 @@ async fn request_hash(
     let mut config = Config::new(urls).map_err(|error| error.to_string())?;
     config.tls = tls;
     config.connect_timeout = CONNECT_TIMEOUT;
-    config.request_timeout = TIMEOUT;
+    config.request_timeout = timeout;
     Client::new(config).hash_kv(revision).await.map_err(|error| error.to_string())
 }

@@ -24,6 +24,21 @@ const KNOWN: [&str; 11] = [
     "TxnModeWriteWithSharedBuffer",
 ];
 
+/// The gates in the stage beta. All others are in the stage alpha.
+const BETA: [&str; 3] = ["AllBeta", "FastLeaseKeepAlive", "TxnModeWriteWithSharedBuffer"];
+
+/// All gates as the metrics report them. A gate without an effect counts as disabled.
+pub(super) fn effective(initial_corrupt_check: bool) -> Vec<(server::FeatureGate, bool)> {
+    let gate = |name| {
+        let stage = if BETA.contains(&name) { "BETA" } else { "ALPHA" };
+        (
+            server::FeatureGate { name, stage },
+            name == INITIAL_CORRUPT_CHECK && initial_corrupt_check,
+        )
+    };
+    KNOWN.map(gate).into()
+}
+
 /// The parsed value of `--feature-gates`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct FeatureGates {

@@ -13,7 +13,7 @@ use server::{Server, Sockets};
 use super::config::ClusterState;
 use super::log::{self, Repeats};
 use super::signals::Signals;
-use super::{StartConfig, compactor, corrupt_check, systemd};
+use super::{StartConfig, compactor, corrupt_check, feature_gates, systemd};
 use crate::exit::{Exit, Result};
 
 /// The pause between two attempts to publish the member's name and URLs.
@@ -65,9 +65,8 @@ pub(super) fn run(config: &StartConfig) -> Result<()> {
     let sockets = Sockets::bind(&server_config).map_err(|error| with_advice(&error))?;
     let before = node_config.has_data().then(|| node_config.clone());
     let node = Node::start(&node_config).map_err(|error| with_advice(&error))?;
-    if config.initial_corrupt_check
-        && let Err(error) = runtime.block_on(corrupt_check::run(config, node.handle()))
-    {
+    let is_new_cluster = before.is_none() && config.cluster_state == ClusterState::New;
+    if !is_new_cluster && let Err(error) = runtime.block_on(prepare(config, &node)) {
         node.stop();
         return Err(error);
     }
@@ -99,6 +98,15 @@ pub(super) fn run(config: &StartConfig) -> Result<()> {
     }
 }
 
+/// Waits until the state of a member that restarts or joins may be shown to clients.
+async fn prepare(config: &StartConfig, node: &Node) -> Result<()> {
+    node.caught_up().await;
+    if config.initial_corrupt_check {
+        corrupt_check::run(config, node.handle()).await?;
+    }
+    Ok(())
+}
+
 /// Transfers the leadership before the member stops. Meanwhile, the server forwards requests to the new leader.
 async fn step_down(config: &StartConfig, handle: &Handle) {
     let transfer = tokio::time::timeout(2 * config.election_timeout, handle.step_down());
@@ -112,7 +120,7 @@ fn with_advice(error: &dyn std::fmt::Display) -> Exit {
     let text = error.to_string();
     let advice = if text.contains("Address already in use") {
         ". Another process, perhaps another member, already uses this address: stop it, or select \
-         other addresses with --listen-client-urls and --listen-peer-urls"
+         other addresses with --listen-client-urls and --listen-peer-urls. Each URL needs its own port"
     } else if text.contains("Cannot assign requested address") {
         ". This machine does not have this address: listen on one of its addresses or on 0.0.0.0, and \
          set the addresses that others use with --advertise-client-urls and \
@@ -251,6 +259,7 @@ fn server_config(config: &StartConfig) -> server::Config {
             ..etcd::watch::Limits::default()
         },
         extensive_metrics: config.extensive_metrics,
+        feature_gates: feature_gates::effective(config.initial_corrupt_check),
         json_gateway: config.json_gateway,
         access: config.access.clone(),
         snapshot_dir: config.snapshot_dir.clone(),

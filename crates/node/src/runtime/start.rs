@@ -89,12 +89,17 @@ pub enum StartError {
 /// A running node. Dropping it does not stop it: [`Node::stop`] does.
 pub struct Node {
     handle: Handle,
+    /// The commit index that was stored in the log.
+    committed_at_start: raft::LogIndex,
     ended: Mutex<Option<oneshot::Receiver<Ended>>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Stops the peer runtime when it is dropped.
     peers: Mutex<Option<oneshot::Sender<()>>>,
     _data: DataDir<RealDisk>,
 }
+
+/// How often a member that starts checks whether it has applied its log.
+const REPLAY_POLL: Duration = Duration::from_millis(2);
 
 /// The reason why a node has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,6 +147,25 @@ impl Node {
     #[must_use]
     pub fn handle(&self) -> &Handle {
         &self.handle
+    }
+
+    /// Waits until this member is ready for clients. After a start, its state is that of the last checkpoint. Serializable
+    /// reads would miss acknowledged writes, and new watches would receive old events.
+    ///
+    /// The member first applies the committed part of its log. Only a leader knows whether the rest is committed, so it
+    /// then waits for a read index. It gives up after three election timeouts, because operators need the status of a
+    /// member without a quorum. Also returns if the node ends.
+    pub async fn caught_up(&self) {
+        let handle = &self.handle;
+        while handle.standing().applied < self.committed_at_start && !handle.inbox.is_closed() {
+            tokio::time::sleep(REPLAY_POLL).await;
+        }
+        let current = tokio::time::timeout(3 * handle.election_timeout(), handle.read_point());
+        if !matches!(current.await, Ok(Ok(_))) {
+            tracing::warn!(
+                "not caught up with a leader yet: serializable reads may return old data"
+            );
+        }
     }
 
     /// Waits until the node has ended.
@@ -649,11 +673,12 @@ fn run(
         mvcc_limits(config),
         Arc::clone(&metrics),
     ));
+    let committed_at_start = core.standing().committed;
     let from_peers = Arc::new(FromPeers {
         inbox: inbox.clone(),
         shared: Arc::clone(&shared),
         receiving: Arc::clone(&receiving),
-        committed_at_start: core.standing().committed,
+        committed_at_start,
     });
     let transport_identity = transport::Identity {
         cluster_id: identity.cluster_id,
@@ -699,6 +724,7 @@ fn run(
     })?);
     Ok(Node {
         handle: Handle { shared, inbox },
+        committed_at_start,
         ended: Mutex::new(Some(ended)),
         threads: Mutex::new(threads),
         peers: Mutex::new(Some(peers_stop)),

@@ -22,6 +22,8 @@ pub(crate) struct Metadata {
     pub(crate) client_api_version: Option<Bytes>,
     /// The range to which the request is addressed, if it is not the range that contains all keys of the cluster.
     pub(crate) range: Option<u64>,
+    /// The client wants the version of Quorate in the status. Clients of etcd expect only the version of the API.
+    pub(crate) wants_version: bool,
 }
 
 /// The headers that the server reads. Other headers are not stored.
@@ -32,6 +34,7 @@ pub(crate) const KNOWN_HEADERS: &[&str] = &[
     "hasleader",
     "client-api-version",
     "quorate-range",
+    "quorate-show-version",
     // The JSON gateway reads these headers.
     "authorization",
     "origin",
@@ -42,6 +45,7 @@ const ENCODING: usize = 2;
 const HAS_LEADER: usize = 3;
 const CLIENT_API_VERSION: usize = 4;
 const RANGE: usize = 5;
+const SHOW_VERSION: usize = 6;
 
 /// Whether the request is a gRPC call.
 pub(crate) fn is_grpc(head: &Head) -> bool {
@@ -97,7 +101,8 @@ impl Metadata {
             })
         });
         let range = range.transpose()?;
-        Ok(Metadata { timeout, encoding, require_leader, client_api_version, range })
+        let wants_version = header(SHOW_VERSION).is_some();
+        Ok(Metadata { wants_version, timeout, encoding, require_leader, client_api_version, range })
     }
 }
 

@@ -31,9 +31,13 @@ pub(crate) async fn status<B: Backend>(
     for alarm in alarms(frontend)? {
         errors.push(format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().as_str_name()));
     }
+    let version = match context.wants_version {
+        true => format!("{}+quorate.{}", status.version, crate::VERSION),
+        false => status.version,
+    };
     Ok(pb::StatusResponse {
         header,
-        version: status.version,
+        version,
         db_size: signed(status.db_size_bytes),
         leader: raft_status.leader.unwrap_or(0),
         raft_index: status.committed,
