@@ -77,3 +77,23 @@ fn only_sigterm_and_sigint_stop_a_member() {
     });
     assert!(status.unwrap().success(), "{status:?}");
 }
+
+#[test]
+fn sigterm_stops_a_member_that_still_waits_for_a_leader() {
+    let dir = tempfile::tempdir().unwrap();
+    let child = Command::new(env!("CARGO_BIN_EXE_quorate"))
+        .args(["start", "--name", "a", "--log-outputs", "log", "--election-timeout", "50000"])
+        .args(["--listen-client-urls", "http://127.0.0.1:0"])
+        .args(["--listen-peer-urls", "http://127.0.0.1:0"])
+        .args(["--initial-cluster", "a=http://localhost:2380,b=http://127.0.0.1:1"])
+        .current_dir(dir.path())
+        .spawn()
+        .unwrap();
+    let mut member = Member(child);
+    let log = || std::fs::read_to_string(dir.path().join("log")).unwrap_or_default();
+    wait_for("the member runs", || log().contains("cannot reach peer"));
+    member.signal(Signal::USR1);
+    wait_for("the member handles signals", || log().contains("SIGUSR1"));
+    member.signal(Signal::TERM);
+    assert!(member.0.wait().unwrap().success(), "{}", log());
+}

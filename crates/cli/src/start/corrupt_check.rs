@@ -156,5 +156,8 @@ async fn request_hash(
     config.tls = tls;
     config.connect_timeout = CONNECT_TIMEOUT;
     config.request_timeout = timeout;
+    config.read_attempt_timeout = timeout;
+    // Try each URL once. If all members start together, each refuses connections until its own check has ended.
+    config.attempts_max = u32::try_from(urls.len()).unwrap_or(u32::MAX);
     Client::new(config).hash_kv(revision).await.map_err(|error| error.to_string())
 }

@@ -2,6 +2,7 @@
 
 use std::num::NonZeroUsize;
 use std::os::unix::fs::DirBuilderExt as _;
+use std::pin::pin;
 use std::thread;
 use std::time::Duration;
 
@@ -65,23 +66,18 @@ pub(super) fn run(config: &StartConfig) -> Result<()> {
     let sockets = Sockets::bind(&server_config).map_err(|error| with_advice(&error))?;
     let before = node_config.has_data().then(|| node_config.clone());
     let node = Node::start(&node_config).map_err(|error| with_advice(&error))?;
-    let is_new_cluster = before.is_none() && config.cluster_state == ClusterState::New;
-    if !is_new_cluster && let Err(error) = runtime.block_on(prepare(config, &node)) {
-        node.stop();
-        return Err(error);
-    }
-    let server = match Server::serve_member(sockets, server_config, node.handle().clone()) {
-        Ok(server) => server,
-        Err(error) => {
-            node.stop();
-            return Err(with_advice(&error));
-        }
-    };
-    let outcome = runtime.block_on(serve(config, &node, before, signals, &repeats));
+    let (mut end, mut server) = (pin!(end(&node, signals)), None);
+    let outcome = runtime.block_on(prepare(config, &node, &mut end)).unwrap_or_else(|| {
+        let started = Server::serve_member(sockets, server_config, node.handle().clone());
+        server = Some(started.map_err(|error| with_advice(&error))?);
+        runtime.block_on(serve(config, &node, before, end, &repeats))
+    });
     if matches!(outcome, Ok(Outcome::Stopped)) {
         runtime.block_on(step_down(config, node.handle()));
     }
-    server.shutdown();
+    if let Some(server) = server {
+        server.shutdown();
+    }
     node.stop();
     repeats.report();
     match outcome? {
@@ -98,13 +94,34 @@ pub(super) fn run(config: &StartConfig) -> Result<()> {
     }
 }
 
-/// Waits until the state of a member that restarts or joins may be shown to clients.
-async fn prepare(config: &StartConfig, node: &Node) -> Result<()> {
-    node.caught_up().await;
-    if config.initial_corrupt_check {
-        corrupt_check::run(config, node.handle()).await?;
+/// Waits until the node ends, or a signal stops the member.
+async fn end(node: &Node, mut signals: Signals) -> Result<Outcome> {
+    let outcome = tokio::select! {
+        outcome = node.ended() => outcome,
+        stopped = signals.stop() => stopped.map(|()| Outcome::Stopped).map_err(Exit::io)?,
+    };
+    tracing::info!(?outcome, "stopping");
+    Ok(outcome)
+}
+
+/// Waits until clients may see the state, and returns `None`. If the member ends before, returns the reason.
+async fn prepare(
+    config: &StartConfig,
+    node: &Node,
+    end: impl Future<Output = Result<Outcome>>,
+) -> Option<Result<Outcome>> {
+    let prepared = async {
+        node.caught_up().await;
+        if config.initial_corrupt_check {
+            corrupt_check::run(config, node.handle()).await?;
+        }
+        Ok(())
+    };
+    tokio::select! {
+        biased;
+        outcome = end => Some(outcome),
+        prepared = prepared => prepared.err().map(Err),
     }
-    Ok(())
 }
 
 /// Transfers the leadership before the member stops. Meanwhile, the server forwards requests to the new leader.
@@ -137,20 +154,16 @@ async fn serve(
     config: &StartConfig,
     node: &Node,
     before: Option<node::Config>,
-    mut signals: Signals,
+    end: impl Future<Output = Result<Outcome>>,
     repeats: &Repeats,
 ) -> Result<Outcome> {
     tokio::spawn(repeats.clone().report_regularly());
     let publish = tokio::spawn(publish(config.clone(), before, node.handle().clone()));
     let compactor = tokio::spawn(compactor::run(config.auto_compaction, node.handle().clone()));
-    let outcome = tokio::select! {
-        outcome = node.ended() => outcome,
-        stopped = signals.stop() => stopped.map(|()| Outcome::Stopped).map_err(Exit::io)?,
-    };
+    let outcome = end.await;
     publish.abort();
     compactor.abort();
-    tracing::info!(?outcome, "stopping");
-    Ok(outcome)
+    outcome
 }
 
 /// Publishes the member's name and client URLs to the cluster, as soon as there is a leader. `before` are the settings of a
