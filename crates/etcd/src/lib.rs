@@ -49,7 +49,8 @@
 //!   not exist before. etcd sends both events.
 //! - Keys that compare equal in a sort are returned in key order. In etcd, the order of more than a dozen such keys is
 //!   arbitrary.
-//! - A streamed range rejects every sort target except the key, even with the order NONE. etcd sorts each part.
+//! - A streamed range with the order NONE and a sort target other than the key is sorted as a whole, and sent in one
+//!   part. etcd sorts each part.
 //! - Authentication cannot be enabled yet. A key prefix is reserved for its data.
 //!
 //! # Caveats

@@ -1,4 +1,4 @@
-//! The frontend of a member: gRPC, health checks and metrics.
+//! The frontend of a member: gRPC, JSON, health checks and metrics.
 //!
 //! The frontend decodes requests, applies limits, passes the requests to the member through the [`Backend`] trait, and
 //! encodes the responses. It makes no decisions about data.
@@ -15,6 +15,7 @@
 //! - [`Backend`] is the interface to the member.
 //! - `frontend` is a frontend thread, and `connection` an HTTP/2 connection with its calls.
 //! - `route` selects the service for a request. `grpc` implements the protocol, and `service` the services.
+//! - `gateway` converts requests with JSON into gRPC calls.
 //! - `http` serves health checks, version and metrics over plain HTTP. `metrics` defines the metrics.
 //!
 //! # Architecture invariants
