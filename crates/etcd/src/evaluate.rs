@@ -7,25 +7,21 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use mvcc::View;
 use mvcc::engine::Engine;
-use mvcc::{LeaseId, Revision, View};
 use prost::Message;
-use proto::etcdserverpb as pb;
 use proto::etcdserverpb::AlarmType;
-use proto::etcdserverpb::alarm_request::AlarmAction;
 
-use crate::draft::{Draft, RowBudget};
+use crate::cluster::member::{self, ClusterFacts, MemberChange, Membership};
 use crate::error::Error;
-use crate::lease::{self, Revocation};
+use crate::keyspace::{self, Executed, LeaseFacts, alarm, lease};
+use crate::kv::draft::{Draft, RowBudget};
+use crate::limits::Limits;
 use crate::long::Long;
-use crate::machine::{Leading, Machine};
-use crate::member::{self, MemberChange, Membership};
-use crate::meta;
-use crate::overlay::LeaseEvent;
-use crate::quota;
-use crate::read;
-use crate::request::{Publish, Request, Response, header, header_without_revision};
-use crate::{alarm, check, txn};
+use crate::machine::{Config, Leading, Machine};
+use crate::read::Route;
+use crate::request::{Part, Request, Response};
+use crate::{cluster, kv};
 
 /// The bytes that etcd's log adds to a request: the header with the ID of the request, and the tags. This is the
 /// maximum; etcd needs up to one byte less, depending on the ID.
@@ -57,13 +53,10 @@ pub enum Evaluated {
         /// The response.
         outcome: Box<Result<Response, Error>>,
     },
-    /// The request needs more rows than [`Limits::rows_at_once`](crate::Limits::rows_at_once). Nothing has changed;
+    /// The request needs more rows than [`Limits::rows_at_once`]. Nothing has changed;
     /// continue with [`Machine::begin_long`].
     Long(Long),
 }
-
-/// The result of a handler. An error depends on the state, so it is sent like the response to a read.
-type Evaluation = Result<Evaluated, Error>;
 
 impl<E: Engine> Machine<E> {
     /// Evaluates a request on the leader, as if all proposals in flight were applied. A returned proposal is in flight
@@ -129,392 +122,142 @@ struct Evaluator<'a> {
     received: Duration,
     view: &'a View,
     leading: &'a mut Leading,
-    config: &'a crate::machine::Config,
-    facts: &'a member::ClusterFacts,
+    config: &'a Config,
+    facts: &'a ClusterFacts,
     size_bytes: u64,
     row_budget: RowBudget,
 }
 
-/// How a write changes the size of the state. Alarms reject some writes only.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Write {
-    /// It adds data.
-    Grows,
-    /// It does not add data.
-    Shrinks,
-}
-
 impl Evaluator<'_> {
-    fn evaluate(&mut self, request: &Request) -> Evaluation {
-        match request {
-            Request::Put(request) => self.put(request),
-            Request::DeleteRange(request) => self.delete_range(request),
-            Request::Txn(request) if !txn::is_read_only(request) => self.txn(request),
-            Request::Compact(request) => self.compact(*request),
-            Request::LeaseGrant(request) => self.lease_grant(*request),
-            Request::LeaseRevoke(request) => self.lease_revoke(*request),
-            Request::LeaseKeepAlive(request) => self.lease_keep_alive(*request),
-            Request::LeaseTimeToLive(request) => self.lease_time_to_live(*request),
-            Request::LeaseLeases(_) => self.lease_leases(),
-            Request::MemberAdd(request) => self.member_add(request),
-            Request::MemberRemove(request) => self.member_remove(*request),
-            Request::MemberUpdate(request) => self.member_update(request),
-            Request::MemberPromote(request) => self.member_promote(*request),
-            Request::Alarm(request) if request.action() != AlarmAction::Get => {
-                self.set_alarm(*request)
-            }
-            Request::Publish(request) => self.publish(request.clone()),
-            reads => match read::check(reads, &self.config.limits) {
-                Err(error) => Ok(Evaluated::Refused(error)),
-                Ok(()) => Ok(answer(read::answer(&mut self.budgeted_draft(), reads)?)),
-            },
-        }
-    }
-
-    fn draft(&self) -> Draft<'_> {
-        let draft = Draft::new(self.view, Some(&self.leading.overlay));
-        draft.with_bytes_max(self.config.limits.write_batch_bytes_max)
-    }
-
-    /// A draft for requests that may visit many rows. If the request exceeds the budget, it is evaluated on another
-    /// thread ([`Long`]).
-    fn budgeted_draft(&self) -> Draft<'_> {
-        self.draft().with_row_budget(&self.row_budget)
-    }
-
-    /// Checks the size of the request and the number of proposals in flight.
-    fn check_limits(&self, encoded_bytes: usize) -> Result<(), Evaluated> {
+    /// An error depends on the state, so it must be sent like the response to a read.
+    fn evaluate(&mut self, request: &Request) -> Result<Evaluated, Error> {
         let limits = &self.config.limits;
-        if self.leading.overlay.len() >= limits.max_proposals_in_flight {
-            return Err(Evaluated::Refused(Error::TooManyRequests));
+        let growth_bytes = request.growth_bytes();
+        let is_above = |quota| self.size_bytes + growth_bytes >= quota;
+        if growth_bytes > 0 && limits.quota_bytes.is_some_and(is_above) {
+            return self.exceed_quota();
         }
-        if encoded_bytes + ENTRY_OVERHEAD_BYTES > limits.max_request_bytes {
-            return Err(Evaluated::Refused(Error::RequestTooLarge));
+        let admission = Admission::of(request);
+        if let Err(error) =
+            kv::check_syntax(request, limits).and_then(|()| self.check_limits(admission))
+        {
+            return Ok(Evaluated::Refused(error));
         }
-        Ok(())
+        match admission {
+            Admission::Write { .. } => {
+                let state = Draft::new(self.view, Some(&self.leading.overlay));
+                self.leading.keyspace.check_alarms(&state, growth_bytes > 0)?;
+            }
+            Admission::Administration if request.part() == Part::Cluster => {
+                return self.change_member(request);
+            }
+            Admission::Administration | Admission::Always => {}
+        }
+        let facts = self.leading.keyspace.facts(self.now, self.received, request);
+        let mut draft = self.leading.draft(self.view, limits).with_row_budget(&self.row_budget);
+        let (response, event) = execute(&mut draft, request, &facts, limits)?;
+        let outcome = Box::new(Ok(response));
+        if draft.is_clean() {
+            self.leading.keyspace.answered(self.now, event);
+            return Ok(Evaluated::Read(outcome));
+        }
+        let write_batch = draft.finish(self.leading.term)?;
+        Ok(Evaluated::Propose { write_batch: self.leading.propose(write_batch, event), outcome })
     }
 
-    /// Rejects a write if an active alarm forbids it.
-    fn check_alarms(&mut self, write: Write) -> Result<(), Error> {
-        let alarms = match self.leading.alarms {
-            Some(alarms) => alarms,
-            None => alarm::active(&self.draft())?,
-        };
-        self.leading.alarms = Some(alarms);
-        if alarms.corrupt {
-            return Err(Error::Corrupt);
+    /// Checks the number of proposals in flight and the size of the request.
+    fn check_limits(&self, admission: Admission) -> Result<(), Error> {
+        let limits = &self.config.limits;
+        match admission {
+            Admission::Always => Ok(()),
+            _ if self.leading.overlay.len() >= limits.max_proposals_in_flight => {
+                Err(Error::TooManyRequests)
+            }
+            Admission::Write { bytes }
+                if bytes + ENTRY_OVERHEAD_BYTES > limits.max_request_bytes =>
+            {
+                Err(Error::RequestTooLarge)
+            }
+            _ => Ok(()),
         }
-        if alarms.no_space && write == Write::Grows {
-            return Err(Error::NoSpace);
-        }
-        Ok(())
     }
 
     /// Rejects a write that would exceed the quota. Returns a proposal that activates the alarm, unless it is active
     /// already.
-    fn check_quota(&mut self, cost_bytes: u64) -> Result<Option<Evaluated>, Error> {
-        let full = self.config.limits.quota_bytes;
-        if cost_bytes == 0 || full.is_none_or(|full| self.size_bytes + cost_bytes < full) {
-            return Ok(None);
-        }
-        let mut draft = self.draft();
+    fn exceed_quota(&mut self) -> Result<Evaluated, Error> {
+        let mut draft = self.leading.draft(self.view, &self.config.limits);
         alarm::activate(&mut draft, self.config.member_id, AlarmType::Nospace as i32)?;
         if draft.is_clean() {
             return Err(Error::NoSpace);
         }
-        let written = draft.finish()?;
-        let write_batch = self.leading.propose(written, None, None);
-        Ok(Some(Evaluated::Propose { write_batch, outcome: Box::new(Err(Error::NoSpace)) }))
+        let write_batch = draft.finish(self.leading.term)?;
+        let write_batch = self.leading.propose(write_batch, None);
+        Ok(Evaluated::Propose { write_batch, outcome: Box::new(Err(Error::NoSpace)) })
     }
 
-    fn put(&mut self, request: &pb::PutRequest) -> Evaluation {
-        if let Some(over_quota) = self.check_quota(quota::put(request))? {
-            return Ok(over_quota);
-        }
-        if let Err(error) = check::put(request) {
-            return Ok(Evaluated::Refused(error));
-        }
-        if let Err(refused) = self.check_limits(request.encoded_len()) {
-            return Ok(refused);
-        }
-        self.check_alarms(Write::Grows)?;
-        let mut draft = self.draft();
-        txn::check_put(&draft, request)?;
-        let response = Response::Put(txn::put(&mut draft, request)?);
-        let written = draft.finish()?;
-        Ok(self.proposal(written, response, None))
-    }
-
-    fn delete_range(&mut self, request: &pb::DeleteRangeRequest) -> Evaluation {
-        if let Err(error) = check::delete_range(request) {
-            return Ok(Evaluated::Refused(error));
-        }
-        if let Err(refused) = self.check_limits(request.encoded_len()) {
-            return Ok(refused);
-        }
-        self.check_alarms(Write::Shrinks)?;
-        let mut draft = self.budgeted_draft();
-        let response = Response::DeleteRange(txn::delete_range(&mut draft, request)?);
-        if draft.is_clean() {
-            return Ok(answer(response));
-        }
-        let written = draft.finish()?;
-        Ok(self.proposal(written, response, None))
-    }
-
-    fn txn(&mut self, request: &pb::TxnRequest) -> Evaluation {
-        let cost_bytes = quota::txn(request);
-        if let Some(over_quota) = self.check_quota(cost_bytes)? {
-            return Ok(over_quota);
-        }
-        if let Err(error) = check::txn(request, self.config.limits.max_txn_ops) {
-            return Ok(Evaluated::Refused(error));
-        }
-        if let Err(refused) = self.check_limits(request.encoded_len()) {
-            return Ok(refused);
-        }
-        self.check_alarms(if cost_bytes > 0 { Write::Grows } else { Write::Shrinks })?;
-        let mut draft = self.budgeted_draft();
-        let response = Response::Txn(txn::txn(&mut draft, request)?);
-        if draft.is_clean() {
-            return Ok(answer(response));
-        }
-        let written = draft.finish()?;
-        Ok(self.proposal(written, response, None))
-    }
-
-    fn compact(&mut self, request: pb::CompactionRequest) -> Evaluation {
-        if let Err(refused) = self.check_limits(request.encoded_len()) {
-            return Ok(refused);
-        }
-        self.check_alarms(Write::Shrinks)?;
-        let mut draft = self.draft();
-        if request.revision <= draft.compact_mark()? {
-            return Err(Error::Compacted);
-        }
-        if request.revision > draft.base().0 {
-            return Err(Error::FutureRev);
-        }
-        draft.set(
-            Bytes::from_static(meta::COMPACTED),
-            Some(Bytes::copy_from_slice(&request.revision.to_be_bytes())),
-        );
-        let response = pb::CompactionResponse { header: header(draft.base()) };
-        let written = draft.finish()?;
-        let compact = (request.revision > 0).then_some(Revision(request.revision));
-        let write_batch = self.leading.propose(written, compact, None);
-        Ok(Evaluated::Propose { write_batch, outcome: Box::new(Ok(Response::Compact(response))) })
-    }
-
-    fn lease_grant(&mut self, request: pb::LeaseGrantRequest) -> Evaluation {
-        if let Some(over_quota) = self.check_quota(quota::LEASE_BYTES)? {
-            return Ok(over_quota);
-        }
-        if let Err(refused) = self.check_limits(request.encoded_len()) {
-            return Ok(refused);
-        }
-        self.check_alarms(Write::Grows)?;
-        let id = match txn::lease_id(request.id) {
-            Some(id) => id,
-            None => self.choose_lease()?,
-        };
-        let mut draft = self.draft();
-        let ttl_s = lease::grant(&mut draft, &request, id, &self.config.limits)?;
-        let response = pb::LeaseGrantResponse {
-            header: header(draft.base()),
-            id: id.0,
-            ttl: ttl_s,
-            error: String::new(),
-        };
-        let written = draft.finish()?;
-        let event = LeaseEvent::Granted { id, ttl_s };
-        Ok(self.proposal(written, Response::LeaseGrant(response), Some(event)))
-    }
-
-    fn choose_lease(&mut self) -> Result<LeaseId, Error> {
-        loop {
-            self.leading.chosen += 1;
-            let id = lease::choose_id(self.config.seed, self.leading.term, self.leading.chosen);
-            if lease::row(&self.draft(), id)?.is_none() {
-                return Ok(id);
-            }
-        }
-    }
-
-    /// Revokes a lease completely, because the response confirms that all its keys are deleted.
-    fn lease_revoke(&mut self, request: pb::LeaseRevokeRequest) -> Evaluation {
-        if let Err(refused) = self.check_limits(request.encoded_len()) {
-            return Ok(refused);
-        }
-        self.check_alarms(Write::Shrinks)?;
-        let id = txn::lease_id(request.id).ok_or(Error::LeaseNotFound)?;
-        let mut draft = self.budgeted_draft();
-        lease::revoke(&mut draft, id)?;
-        let written = draft.finish()?;
-        let write_batch = self.leading.propose_revocation(id, Revocation::Complete, written);
-        let response = pb::LeaseRevokeResponse { header: header(self.budgeted_draft().base()) };
-        Ok(Evaluated::Propose {
-            write_batch,
-            outcome: Box::new(Ok(Response::LeaseRevoke(response))),
+    fn change_member(&mut self, request: &Request) -> Result<Evaluated, Error> {
+        let (leader, limits) = (self.config.member_id, &self.config.limits);
+        let mut draft = self.leading.draft(self.view, limits);
+        let membership =
+            Membership { leader, limits, facts: self.facts, rows: member::rows(&draft)? };
+        let (response, change) = cluster::change(&mut draft, request, &membership)?;
+        let write_batch = draft.finish(self.leading.term)?;
+        let write_batch = self.leading.propose(write_batch, None);
+        let outcome = Box::new(Ok(response));
+        Ok(match change {
+            Some(change) => Evaluated::Membership { change, write_batch, outcome },
+            None => Evaluated::Propose { write_batch, outcome },
         })
-    }
-
-    fn lease_keep_alive(&mut self, request: pb::LeaseKeepAliveRequest) -> Evaluation {
-        let draft = self.budgeted_draft();
-        let mut response =
-            pb::LeaseKeepAliveResponse { header: header(draft.base()), id: request.id, ttl: 0 };
-        let id = LeaseId(request.id);
-        let Some(row) = lease::find(&draft, id)? else {
-            return Ok(answer(Response::LeaseKeepAlive(response)));
-        };
-        match self.leading.deadlines.get(id) {
-            Some(deadline) if deadline <= self.received => {
-                let mut draft = self.budgeted_draft();
-                let revocation = lease::revoke_within_limit(&mut draft, id)?;
-                let written = draft.finish()?;
-                let write_batch = self.leading.propose_revocation(id, revocation, written);
-                let outcome = Box::new(Ok(Response::LeaseKeepAlive(response)));
-                return Ok(Evaluated::Propose { write_batch, outcome });
-            }
-            Some(_) => self.leading.deadlines.set(id, self.now + lease::ttl(row.ttl_s)),
-            // The grant is not applied yet, so there is no deadline.
-            None => {}
-        }
-        response.ttl = row.ttl_s;
-        Ok(answer(Response::LeaseKeepAlive(response)))
-    }
-
-    fn lease_time_to_live(&mut self, request: pb::LeaseTimeToLiveRequest) -> Evaluation {
-        let left = self.leading.deadlines.left(LeaseId(request.id), self.now);
-        Ok(answer(lease::time_to_live(&self.budgeted_draft(), request, left)?))
-    }
-
-    fn lease_leases(&mut self) -> Evaluation {
-        let draft = self.budgeted_draft();
-        Ok(answer(lease::list(&draft, self.leading.deadlines.in_order())?))
-    }
-
-    fn membership(&self) -> Result<Membership<'_>, Error> {
-        Ok(Membership {
-            leader: self.config.member_id,
-            limits: &self.config.limits,
-            facts: self.facts,
-            rows: member::rows(&self.draft())?,
-        })
-    }
-
-    fn member_add(&mut self, request: &pb::MemberAddRequest) -> Evaluation {
-        if let Err(refused) = self.check_limits(0) {
-            return Ok(refused);
-        }
-        let mut draft = self.draft();
-        let id = self.membership()?.add(&mut draft, request)?;
-        let members = member::list(&draft)?;
-        let member = members.iter().find(|member| member.id == id).cloned();
-        let written = draft.finish()?;
-        let is_learner = request.is_learner;
-        let change =
-            if is_learner { MemberChange::AddLearner(id) } else { MemberChange::AddVoter(id) };
-        let header = header_without_revision();
-        let response = Response::MemberAdd(pb::MemberAddResponse { header, member, members });
-        Ok(self.propose_membership_change(change, written, response))
-    }
-
-    fn member_remove(&mut self, request: pb::MemberRemoveRequest) -> Evaluation {
-        if let Err(refused) = self.check_limits(0) {
-            return Ok(refused);
-        }
-        let mut draft = self.draft();
-        self.membership()?.remove(&mut draft, request.id)?;
-        let members = member::list(&draft)?;
-        let written = draft.finish()?;
-        let header = header_without_revision();
-        let response = Response::MemberRemove(pb::MemberRemoveResponse { header, members });
-        Ok(self.propose_membership_change(MemberChange::Remove(request.id), written, response))
-    }
-
-    fn member_promote(&mut self, request: pb::MemberPromoteRequest) -> Evaluation {
-        if let Err(refused) = self.check_limits(0) {
-            return Ok(refused);
-        }
-        let mut draft = self.draft();
-        self.membership()?.promote(&mut draft, request.id)?;
-        let members = member::list(&draft)?;
-        let written = draft.finish()?;
-        let header = header_without_revision();
-        let response = Response::MemberPromote(pb::MemberPromoteResponse { header, members });
-        Ok(self.propose_membership_change(MemberChange::AddVoter(request.id), written, response))
-    }
-
-    fn member_update(&mut self, request: &pb::MemberUpdateRequest) -> Evaluation {
-        if let Err(refused) = self.check_limits(0) {
-            return Ok(refused);
-        }
-        let mut draft = self.draft();
-        self.membership()?.update(&mut draft, request)?;
-        let members = member::list(&draft)?;
-        let written = draft.finish()?;
-        let header = header_without_revision();
-        let response = Response::MemberUpdate(pb::MemberUpdateResponse { header, members });
-        Ok(self.proposal(written, response, None))
-    }
-
-    /// Stores the name and the client URLs of a member.
-    fn publish(&mut self, request: Publish) -> Evaluation {
-        if let Err(refused) = self.check_limits(0) {
-            return Ok(refused);
-        }
-        let mut draft = self.draft();
-        let mut rows = member::rows(&draft)?;
-        let row = rows.get_mut(&request.member_id).filter(|row| !row.removed);
-        let row = row.ok_or(Error::MemberNotFound)?;
-        row.name = request.name;
-        row.client_urls = request.client_urls;
-        member::set(&mut draft, request.member_id, row);
-        let written = draft.finish()?;
-        Ok(self.proposal(written, Response::Published, None))
-    }
-
-    fn set_alarm(&mut self, request: pb::AlarmRequest) -> Evaluation {
-        if let Err(refused) = self.check_limits(0) {
-            return Ok(refused);
-        }
-        let mut draft = self.draft();
-        let alarms = match request.action() {
-            AlarmAction::Activate => alarm::activate(&mut draft, request.member_id, request.alarm)?,
-            _ => alarm::deactivate(&mut draft, request.member_id, request.alarm)?,
-        };
-        let header = header(draft.base());
-        let alarms = alarms.into_iter().collect();
-        let response = Response::Alarm(pb::AlarmResponse { header, alarms });
-        if draft.is_clean() {
-            return Ok(answer(response));
-        }
-        let written = draft.finish()?;
-        Ok(self.proposal(written, response, None))
-    }
-
-    fn proposal(
-        &mut self,
-        written: crate::draft::Written,
-        response: Response,
-        lease: Option<LeaseEvent>,
-    ) -> Evaluated {
-        let write_batch = self.leading.propose(written, None, lease);
-        Evaluated::Propose { write_batch, outcome: Box::new(Ok(response)) }
-    }
-
-    fn propose_membership_change(
-        &mut self,
-        change: MemberChange,
-        written: crate::draft::Written,
-        response: Response,
-    ) -> Evaluated {
-        let write_batch = self.leading.propose(written, None, None);
-        Evaluated::Membership { change, write_batch, outcome: Box::new(Ok(response)) }
     }
 }
 
-fn answer(response: Response) -> Evaluated {
-    Evaluated::Read(Box::new(Ok(response)))
+/// The checks that a request must pass before its evaluation.
+#[derive(Clone, Copy)]
+enum Admission {
+    /// A write of this encoded size. Limits and alarms apply.
+    Write { bytes: usize },
+    /// A change of members or alarms. An operator needs it to end an alarm, so alarms do not apply.
+    Administration,
+    /// A read or a keep-alive.
+    Always,
+}
+
+impl Admission {
+    fn of(request: &Request) -> Self {
+        let bytes = match request {
+            _ if request.route() != Route::Leader => return Self::Always,
+            Request::Put(request) => request.encoded_len(),
+            Request::DeleteRange(request) => request.encoded_len(),
+            Request::Txn(request) => request.encoded_len(),
+            Request::Compact(request) => request.encoded_len(),
+            Request::LeaseGrant(request) => request.encoded_len(),
+            Request::LeaseRevoke(request) => request.encoded_len(),
+            Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_) => {
+                return Self::Always;
+            }
+            _ => return Self::Administration,
+        };
+        Self::Write { bytes }
+    }
+}
+
+/// Passes a valid request to its part of the state machine, on any thread. The request must not change a member.
+pub(crate) fn execute(
+    draft: &mut Draft<'_>,
+    request: &Request,
+    facts: &LeaseFacts,
+    limits: &Limits,
+) -> Executed {
+    match request.part() {
+        Part::Kv => {
+            let records = draft.before();
+            let lease_exists = |id| Ok(lease::find(&records, id)?.is_some());
+            Ok((kv::evaluate(draft, request, &lease_exists)?, None))
+        }
+        Part::Keyspace => keyspace::evaluate(draft, request, facts, limits),
+        Part::Cluster => {
+            assert!(matches!(request, Request::MemberList(_)), "the request changes no member");
+            Ok((cluster::list(draft)?, None))
+        }
+    }
 }

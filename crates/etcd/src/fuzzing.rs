@@ -12,8 +12,8 @@ use mvcc::{Change, Commit, LeaseId, Record, Revision, State};
 use prost::Message as _;
 use proto::etcdserverpb as pb;
 
+use crate::kv::write_batch::WriteBatch;
 use crate::meta::{self, LeaseRow, MemberRow};
-use crate::write_batch::WriteBatch;
 use crate::{Config, Evaluated, Limits, Machine, Publish, Request};
 
 /// The term of all entries.
@@ -48,7 +48,8 @@ fn write_batches() -> Vec<WriteBatch> {
             Record::new(key, Revision(created), Revision(revision), version, b"value", lease);
         Change { key: record.key(), record: Some(record) }
     };
-    let commit = |revision, changes| Some(Commit { revision: Revision(revision), changes });
+    let commit =
+        |revision, changes| Some(Arc::new(Commit { revision: Revision(revision), changes }));
     let nothing = WriteBatch { term: TERM, commit: None, rows: Vec::new(), compact: None };
     let ttl = LeaseRow { ttl_s: 60, revoking: false }.encode_to_vec().into();
     let member = MemberRow { name: "a".into(), ..Default::default() };
@@ -88,7 +89,7 @@ pub fn write_batch(data: &[u8]) -> bool {
     let data = Bytes::copy_from_slice(data);
     let (empty, filled) = (machine(), machine_with_data());
     let Ok(decoded) = WriteBatch::decode_for(&data, &filled.view()) else { return false };
-    let again = WriteBatch::decode_for(&decoded.clone().encode(), &filled.view());
+    let again = WriteBatch::decode_for(&decoded.encode(), &filled.view());
     assert_eq!(again, Ok(decoded.clone()), "decoding reverses encoding");
     let is_first = decoded.commit.as_ref().is_some_and(|c| c.revision == Revision(2));
     let mut machine = if is_first { empty } else { filled };
@@ -144,7 +145,7 @@ pub fn requests(data: &[u8]) -> bool {
         now += Duration::from_secs(u64::from(*kind >> 5) * 20);
         let evaluated = match machine.evaluate(now, request) {
             Evaluated::Long(long) => {
-                let done = machine.begin_long(now, long).run();
+                let done = machine.begin_long(now, long)();
                 machine.end_long(now, done)
             }
             other => other,

@@ -12,18 +12,26 @@
 //!     Request --- RangeStream(view) ---> response in parts
 //! ```
 //!
-//! # Modules
+//! # Parts
+//!
+//! | module | state | uses |
+//! |---|---|---|
+//! | `kv` | the keys of one range, and its proposals in flight | - |
+//! | `keyspace` | leases, alarms, the quota and the compacted revision | `kv` |
+//! | `cluster` | the members | `kv` |
+//!
+//! [`Machine`] combines the three parts for a keyspace with one range. It also assigns the revisions: the parts receive
+//! the revision of a write as an argument.
+//!
+//! # Other modules
 //!
 //! - [`Machine`]: the state machine. Its module has the rules for callers.
 //! - [`Request`], [`Response`], [`Error`]: the calls, and every error that a client can receive: its code, its exact
 //!   text, whether a retry may help, and whether the request may have been applied.
 //! - [`Request::route`] returns which member can answer a request. [`read()`] answers those that do not need the
 //!   leader.
-//! - `check`, `draft`, `range`, `txn`, `lease`, `member`, `alarm`, `quota`: the evaluation of requests. A `draft` is
-//!   the state as one request sees it: the applied state, the proposals in flight (`overlay`), and the request's own
-//!   writes.
 //! - [`Long`]: requests and write batches that take so long that another thread must process them.
-//! - `write_batch`: the content of a log entry. `meta`: the rows of the state that are not users' keys.
+//! - `meta`: the rows of the state that are not users' keys.
 //! - [`watch`]: sends events to watchers. [`restore`]: the rows of a state that is built from other data.
 //!
 //! # Invariants
@@ -63,45 +71,36 @@
 //! Sources: `server/etcdserver` of etcd-io/etcd (3.5.1 and 3.7.3), and the responses of both versions to the same
 //! 100,000 random requests.
 
-mod alarm;
-mod check;
-mod draft;
+mod cluster;
 mod error;
 mod evaluate;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
-mod lease;
+mod keyspace;
+mod kv;
 mod limits;
 mod long;
 mod machine;
-mod member;
 mod meta;
-mod overlay;
-mod quota;
-mod range;
 mod read;
 mod request;
 pub mod restore;
-mod spans;
-mod stream;
-mod txn;
 pub mod watch;
-mod write_batch;
 
-pub use error::{Code, Effect, Error, Retry};
-pub use evaluate::Evaluated;
-pub use lease::leases;
-pub use limits::Limits;
-pub use long::{Insertion, InsertionDone, Long, LongDone, LongWork};
-pub use machine::{Applied, Config, Expired, Machine};
-pub use member::{
+pub use cluster::member::{
     ClusterFacts, FoundingMember, MemberChange, cluster_id, member_id, members, parse_urls,
     was_removed,
 };
-pub use range::keys_read_max;
+pub use error::{Code, Effect, Error, Retry};
+pub use evaluate::Evaluated;
+pub use keyspace::lease::leases;
+pub use kv::range::keys_read_max;
+pub use kv::stream::RangeStream;
+pub use kv::txn::{is_read_only, is_serializable};
+pub use kv::write_batch::MalformedWriteBatch;
+pub use limits::Limits;
+pub use long::{InsertionDone, Long, LongDone};
+pub use machine::{Applied, Config, Expired, Machine};
 pub use read::{Route, read};
 pub use request::{Publish, Request, Response};
-pub use stream::RangeStream;
-pub use txn::{is_read_only, is_serializable};
-pub use write_batch::MalformedWriteBatch;

@@ -15,7 +15,7 @@ pub struct Limits {
     /// entries in flight.
     pub write_batch_bytes_max: usize,
     /// The maximum number of rows that a request may visit, and of changes that an entry may contain, on a thread that
-    /// other requests wait for. Larger ones are processed on another thread ([`crate::Long`], [`crate::Insertion`]).
+    /// other requests wait for. Larger ones are processed on another thread ([`crate::Long`], [`crate::Machine::begin_apply`]).
     pub rows_at_once: usize,
     /// The minimum TTL of a lease. Shorter ones are increased.
     pub min_lease_ttl_s: i64,

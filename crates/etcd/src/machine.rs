@@ -23,7 +23,6 @@
 //!
 //! Times are monotonic and relative to any fixed point. Only the deadlines of leases depend on them.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,16 +30,16 @@ use bytes::Bytes;
 use mvcc::engine::Engine;
 use mvcc::{AppliedMark, Batch, Commit, LeaseId, Revision, State, View};
 
-use crate::draft::{Draft, RowBudget, Written};
+use crate::cluster::member::{self, ClusterFacts, FoundingMember};
 use crate::error::Error;
-use crate::lease::{self, Deadlines, Revocation};
+use crate::keyspace::{self, LeaseEvent};
+use crate::kv::draft::{Draft, RowBudget};
+use crate::kv::overlay::Overlay;
+use crate::kv::write_batch::{MalformedWriteBatch, WriteBatch};
 use crate::limits::Limits;
 use crate::long::Long;
-use crate::member::{self, ClusterFacts, FoundingMember};
 use crate::meta::{self, MemberRow};
-use crate::overlay::{LeaseEvent, Overlay};
 use crate::restore;
-use crate::write_batch::{MalformedWriteBatch, WriteBatch};
 
 /// The configuration of a state machine.
 #[derive(Clone, Debug)]
@@ -82,10 +81,11 @@ impl Applied {
 }
 
 /// Converts a log entry to a batch for the state `view`. `row` is part of the batch, even if the write
-/// batch has no effect. The write batch may be empty.
+/// batch has no effect. The write batch may be empty. `decoded` is its content, if the caller knows it.
 pub(crate) fn batch_of(
     (index, term): (u64, u64),
     write_batch: &Bytes,
+    decoded: Option<WriteBatch>,
     row: Option<(Bytes, Option<Bytes>)>,
     view: &View,
 ) -> Result<(Batch, Applied), MalformedWriteBatch> {
@@ -94,7 +94,12 @@ pub(crate) fn batch_of(
     if write_batch.is_empty() {
         return Ok((nothing(row), Applied::default()));
     }
-    let write_batch = WriteBatch::decode_for(write_batch, view)?;
+    let decode = || WriteBatch::decode_for(write_batch, view);
+    debug_assert!(
+        decoded.is_none() || decoded == decode().ok(),
+        "followers apply the same changes"
+    );
+    let write_batch = decoded.map_or_else(decode, Ok)?;
     let stale = write_batch.term != term;
     if stale {
         let applied = Applied { stale: true, evaluated: true, ..Applied::default() };
@@ -135,22 +140,7 @@ pub struct Machine<E: Engine> {
 pub(crate) struct Leading {
     pub(crate) term: u64,
     pub(crate) overlay: Overlay,
-    pub(crate) deadlines: Deadlines,
-    /// The time of the last call of `expire`.
-    last_expiry: Duration,
-    /// No lease is revoked before this time, because Raft has rejected the last revocations.
-    not_before: Duration,
-    /// The number of lease IDs that this leader has chosen.
-    pub(crate) chosen: u64,
-    /// The active alarms, including proposals in flight; `None` if they must be read from the state.
-    pub(crate) alarms: Option<Alarms>,
-}
-
-/// The kinds of alarms that are active.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Alarms {
-    pub(crate) no_space: bool,
-    pub(crate) corrupt: bool,
+    pub(crate) keyspace: keyspace::Leader,
 }
 
 impl<E: Engine> Machine<E> {
@@ -183,8 +173,7 @@ impl<E: Engine> Machine<E> {
         for id in rows.into_keys() {
             member::set(&mut draft, id, &MemberRow { removed: true, ..Default::default() });
         }
-        let rows = draft.finish()?.rows.into_iter().collect();
-        Ok(WriteBatch { term, commit: None, rows, compact: None }.encode())
+        Ok(draft.finish(term)?.encode())
     }
 
     /// The multi-version state, for reads, checkpoints and snapshots.
@@ -241,26 +230,12 @@ impl<E: Engine> Machine<E> {
     ///
     /// # Panics
     /// If an entry of a later term was applied already.
-    #[cfg_attr(feature = "broken", broken::variants)]
     pub fn lead(&mut self, now: Duration, term: u64) -> Result<(), Error> {
         assert!(self.state.applied().term <= term, "the leader has the highest term");
         let view = self.state.view();
-        let mut deadlines = Deadlines::default();
-        for (id, row) in lease::all(&Draft::new(&view, None))? {
-            let ttl = lease::ttl(row.ttl_s) + self.config.limits.lease_extension;
-            // broken ExpiresLeasesOnLeaderChange: let ttl = Duration::ZERO;
-            deadlines.set(id, if row.revoking { now } else { now + ttl });
-        }
-        let overlay = Overlay::default();
-        self.leading = Some(Leading {
-            term,
-            overlay,
-            deadlines,
-            last_expiry: now,
-            not_before: Duration::ZERO,
-            chosen: 0,
-            alarms: None,
-        });
+        let (state, seed) = (Draft::new(&view, None), self.config.seed ^ term);
+        let keyspace = keyspace::Leader::new(now, &state, seed, &self.config.limits)?;
+        self.leading = Some(Leading { term, overlay: Overlay::default(), keyspace });
         Ok(())
     }
 
@@ -276,17 +251,9 @@ impl<E: Engine> Machine<E> {
     pub fn retract(&mut self, count: usize) {
         let leading = self.leading.as_mut().expect("only a leader has proposals");
         for _ in 0..count {
-            let pending = leading.overlay.pop_back().expect("there are enough proposals in flight");
-            if let Some(
-                LeaseEvent::Revoked { id, deadline: Some(deadline) }
-                | LeaseEvent::PartlyRevoked { id, deadline: Some(deadline) },
-            ) = pending.lease
-            {
-                leading.deadlines.set(id, deadline);
-                leading.not_before = leading.last_expiry + lease::REPROPOSE_AFTER;
-            }
+            leading.overlay.retract();
+            leading.keyspace.retract();
         }
-        leading.alarms = None;
     }
 
     /// Applies the write batch of the entry at `index`. If this member is the leader and the entry grants a lease, the
@@ -323,7 +290,9 @@ impl<E: Engine> Machine<E> {
         write_batch: &Bytes,
         row: Option<(Bytes, Option<Bytes>)>,
     ) -> Result<Applied, MalformedWriteBatch> {
-        let (batch, applied) = batch_of((index, term), write_batch, row, &self.state.view())?;
+        let decoded = self.take_decoded(term, write_batch);
+        let (batch, applied) =
+            batch_of((index, term), write_batch, decoded, row, &self.state.view())?;
         self.state.apply(batch);
         if applied.is_proposal() {
             self.leader_applied(now, term, &applied);
@@ -331,10 +300,17 @@ impl<E: Engine> Machine<E> {
         Ok(applied)
     }
 
+    /// The content of an entry that this leader has proposed.
+    pub(crate) fn take_decoded(&mut self, term: u64, payload: &Bytes) -> Option<WriteBatch> {
+        let leading = self.leading.as_mut().filter(|leading| leading.term == term)?;
+        leading.overlay.take_decoded(payload)
+    }
+
     /// If this member is the leader of `term`, the entry is its oldest proposal.
     pub(crate) fn leader_applied(&mut self, now: Duration, term: u64, applied: &Applied) {
         if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term) {
-            leading.applied(now, applied.commit.as_ref().map(|commit| commit.revision));
+            leading.overlay.applied(applied.commit.as_ref().map(|commit| commit.revision));
+            leading.keyspace.applied(now);
         }
     }
 
@@ -354,8 +330,7 @@ impl<E: Engine> Machine<E> {
         if leading.overlay.len() >= self.config.limits.max_proposals_in_flight {
             return None;
         }
-        let (deadline, _) = leading.deadlines.first()?;
-        Some(deadline.max(leading.not_before))
+        leading.keyspace.next_deadline()
     }
 
     /// Returns write batches that revoke expired leases. A lease with many keys needs several.
@@ -370,40 +345,30 @@ impl<E: Engine> Machine<E> {
         let mut expired = Expired::default();
         let limits = &self.config.limits;
         let view = self.state.view();
-        let Some(leading) = self.leading.as_mut().filter(|leading| leading.not_before <= now)
-        else {
-            return Ok(expired);
-        };
-        leading.last_expiry = now;
+        let Some(leading) = &mut self.leading else { return Ok(expired) };
         let mut bytes = 0;
         let row_budget = RowBudget::new(limits.rows_at_once);
         while expired.write_batches.len() < limits.max_expiries_at_once
             && bytes < limits.write_batch_bytes_max
             && leading.overlay.len() < limits.max_proposals_in_flight
+            && let Some(id) = leading.keyspace.next_expired(now)
         {
-            match leading.deadlines.first() {
-                Some((deadline, id)) if deadline <= now => {
-                    match leading.expire(&view, id, limits, &row_budget) {
-                        Ok(write_batch) => {
-                            bytes += write_batch.len();
-                            expired.write_batches.push(write_batch);
-                        }
-                        Err(_) if row_budget.is_exhausted() => {
-                            expired.long =
-                                expired.write_batches.is_empty().then_some(Long::End(id));
-                            break;
-                        }
-                        // Either the lease was revoked while its grant was in flight, and the revocation was not
-                        // applied yet. Or it has a key that does not fit into a write batch, because the state comes
-                        // from another system.
-                        Err(Error::LeaseNotFound | Error::RequestTooLarge) => {
-                            leading.deadlines.set(id, now + lease::RECHECK_AFTER);
-                        }
-                        Err(error) if expired.write_batches.is_empty() => return Err(error),
-                        Err(_) => break,
-                    }
+            match leading.expire(&view, id, limits, &row_budget) {
+                Ok(write_batch) => {
+                    bytes += write_batch.len();
+                    expired.write_batches.push(write_batch);
                 }
-                _ => break,
+                Err(_) if row_budget.is_exhausted() => {
+                    expired.long = expired.write_batches.is_empty().then_some(Long::End(id));
+                    break;
+                }
+                // Either the lease was revoked while its grant was in flight, and the revocation was not applied yet.
+                // Or it has a key that does not fit into a write batch, because the state comes from another system.
+                Err(Error::LeaseNotFound | Error::RequestTooLarge) => {
+                    leading.keyspace.postpone(now, id)
+                }
+                Err(error) if expired.write_batches.is_empty() => return Err(error),
+                Err(_) => break,
             }
         }
         Ok(expired)
@@ -419,54 +384,23 @@ impl<E: Engine> Machine<E> {
 }
 
 impl Leading {
-    /// Adds a proposal to the overlay, and encodes its write batch.
-    pub(crate) fn propose(
-        &mut self,
-        written: Written,
-        compact: Option<Revision>,
-        lease: Option<LeaseEvent>,
-    ) -> Bytes {
-        let Written { revision, changes, versions, rows, bytes } = written;
-        let commit = revision.map(|revision| Commit { revision, changes });
-        let list = rows.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
-        if rows.keys().any(|key| key.starts_with(meta::ALARMS)) {
-            self.alarms = None;
-        }
-        self.overlay.push(revision, versions, rows, compact, lease);
-        let write_batch = WriteBatch { term: self.term, commit, rows: list, compact }.encode();
-        assert!(write_batch.len() <= bytes, "the size of a write batch was calculated correctly");
-        write_batch
+    /// The revision of the next write in *dense mode*: the log of this range assigns the revisions, without gaps.
+    pub(crate) fn next_revision(&self, view: &View) -> Revision {
+        self.overlay.revision().unwrap_or_else(|| view.revision()).next()
     }
 
-    /// Proposes the revocation of a lease. Removes its deadline, which `retract` restores.
-    pub(crate) fn propose_revocation(
-        &mut self,
-        id: LeaseId,
-        revocation: Revocation,
-        written: Written,
-    ) -> Bytes {
-        let event = self.revocation_event(id, revocation);
-        self.propose(written, None, Some(event))
+    /// A draft for the next proposal.
+    pub(crate) fn draft<'a>(&'a self, view: &'a View, limits: &Limits) -> Draft<'a> {
+        let mut draft = Draft::new(view, Some(&self.overlay)).writing_at(self.next_revision(view));
+        draft.limit_bytes(limits.write_batch_bytes_max);
+        draft
     }
 
-    fn revocation_event(&mut self, id: LeaseId, revocation: Revocation) -> LeaseEvent {
-        let deadline = self.deadlines.remove(id);
-        match revocation {
-            Revocation::Complete => LeaseEvent::Revoked { id, deadline },
-            Revocation::Partial => LeaseEvent::PartlyRevoked { id, deadline },
-        }
-    }
-
-    /// Adds a proposal that was evaluated on another thread. Its keys are not added to the overlay, because no other
-    /// request is evaluated until it is applied.
-    pub(crate) fn propose_alone(
-        &mut self,
-        revision: Option<Revision>,
-        revocation: Option<(LeaseId, Revocation)>,
-    ) {
-        assert_eq!(self.overlay.len(), 0, "a long-running operation runs alone");
-        let event = revocation.map(|(id, revocation)| self.revocation_event(id, revocation));
-        self.overlay.push(revision, BTreeMap::new(), BTreeMap::new(), None, event);
+    /// Adds a proposal to those in flight, and returns the payload of its log entry.
+    pub(crate) fn propose(&mut self, write_batch: WriteBatch, event: Option<LeaseEvent>) -> Bytes {
+        assert_eq!(write_batch.term, self.term, "this leader has evaluated the request");
+        self.keyspace.proposed(&write_batch, event);
+        self.overlay.push(write_batch)
     }
 
     /// Proposes the revocation of an expired lease, or of as many of its keys as fit.
@@ -477,26 +411,9 @@ impl Leading {
         limits: &Limits,
         row_budget: &RowBudget,
     ) -> Result<Bytes, Error> {
-        let draft = Draft::new(view, Some(&self.overlay));
-        let mut draft =
-            draft.with_bytes_max(limits.write_batch_bytes_max).with_row_budget(row_budget);
-        let revocation = lease::revoke_within_limit(&mut draft, id)?;
-        let written = draft.finish()?;
-        Ok(self.propose_revocation(id, revocation, written))
-    }
-
-    fn applied(&mut self, now: Duration, revision: Option<Revision>) {
-        let pending = self.overlay.pop_front().expect("this leader proposed the entry");
-        assert_eq!(pending.revision, revision, "entries are applied in the order of proposals");
-        self.not_before = Duration::ZERO;
-        match pending.lease {
-            Some(LeaseEvent::Granted { id, ttl_s }) => {
-                self.deadlines.set(id, now + lease::ttl(ttl_s));
-            }
-            // The lease has a deadline again if its grant was applied after the revocation was evaluated.
-            Some(LeaseEvent::Revoked { id, .. }) => drop(self.deadlines.remove(id)),
-            Some(LeaseEvent::PartlyRevoked { id, .. }) => self.deadlines.set(id, now),
-            None => {}
-        }
+        let mut draft = self.draft(view, limits).with_row_budget(row_budget);
+        let event = keyspace::expire(&mut draft, id, limits)?;
+        let write_batch = draft.finish(self.term)?;
+        Ok(self.propose(write_batch, Some(event)))
     }
 }

@@ -6,7 +6,7 @@
 
 use proto::{etcdserverpb as pb, wire};
 
-use crate::quota;
+use crate::keyspace::quota;
 
 /// A request with its message.
 #[derive(Clone, Debug, PartialEq)]
@@ -53,7 +53,41 @@ pub enum Request {
     Publish(Publish),
 }
 
+/// A part of the state machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Part {
+    Kv,
+    Keyspace,
+    Cluster,
+}
+
 impl Request {
+    /// The part of the state machine that evaluates this request.
+    pub(crate) fn part(&self) -> Part {
+        match self {
+            Request::Range(_)
+            | Request::Put(_)
+            | Request::DeleteRange(_)
+            | Request::Txn(_)
+            | Request::Hash(_)
+            | Request::HashKv(_) => Part::Kv,
+            Request::Compact(_)
+            | Request::LeaseGrant(_)
+            | Request::LeaseRevoke(_)
+            | Request::LeaseKeepAlive(_)
+            | Request::LeaseTimeToLive(_)
+            | Request::LeaseLeases(_)
+            | Request::Alarm(_)
+            | Request::AuthStatus(_) => Part::Keyspace,
+            Request::MemberAdd(_)
+            | Request::MemberRemove(_)
+            | Request::MemberUpdate(_)
+            | Request::MemberList(_)
+            | Request::MemberPromote(_)
+            | Request::Publish(_) => Part::Cluster,
+        }
+    }
+
     /// Whether executing this request twice has the same effect as executing it once. A member sends such a request
     /// again if it does not know whether it was executed.
     #[must_use]

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use mvcc::{LeaseId, Revision};
 use prost::Message as _;
 
-use crate::member::FoundingMember;
+use crate::cluster::member::FoundingMember;
 use crate::meta::{self, LeaseRow, MemberRow};
 
 /// A row of the meta table: key and value.

@@ -561,7 +561,7 @@ fn a_lost_long_running_revocation_is_proposed_again() {
     let Some(long) = leader.machine.expire(leader.now).unwrap().long else {
         panic!("it is not long-running")
     };
-    let done = leader.machine.begin_long(leader.now, long).run();
+    let done = leader.machine.begin_long(leader.now, long)();
     assert!(matches!(leader.machine.end_long(leader.now, done), etcd::Evaluated::Propose { .. }));
     leader.machine.retract(1);
     assert_eq!(leader.machine.expire(leader.now).unwrap(), etcd::Expired::default());
@@ -569,14 +569,14 @@ fn a_lost_long_running_revocation_is_proposed_again() {
     let Some(long) = leader.machine.expire(leader.now).unwrap().long else {
         panic!("it is not long-running")
     };
-    let done = leader.machine.begin_long(leader.now, long.clone()).run();
+    let done = leader.machine.begin_long(leader.now, long.clone())();
     leader.machine.follow();
     assert_eq!(leader.machine.end_long(leader.now, done), etcd::Evaluated::Long(long.clone()));
     leader.index += 1;
     leader.term += 1;
     leader.machine.skip(leader.index, leader.term);
     leader.machine.lead(leader.now, leader.term).unwrap();
-    let done = leader.machine.begin_long(leader.now, long).run();
+    let done = leader.machine.begin_long(leader.now, long)();
     leader.machine.follow();
     leader.index += 1;
     leader.term += 1;
@@ -608,7 +608,7 @@ fn a_failed_long_running_revocation_is_retried_later() {
     let Some(long) = leader.machine.expire(leader.now).unwrap().long else {
         panic!("it is not long-running")
     };
-    let done = leader.machine.begin_long(leader.now, long).run();
+    let done = leader.machine.begin_long(leader.now, long)();
     let answer = leader.machine.end_long(leader.now, done);
     let refused = etcd::Evaluated::Read(Box::new(Err(Error::RequestTooLarge)));
     assert_eq!(answer, refused);

@@ -101,7 +101,7 @@ impl Cluster {
                 while !self.in_flight.is_empty() {
                     self.apply_one();
                 }
-                let done = self.leader.begin_long(Duration::ZERO, long).run();
+                let done = self.leader.begin_long(Duration::ZERO, long)();
                 self.leader.end_long(Duration::ZERO, done)
             }
             other => other,

@@ -47,7 +47,7 @@ pub fn apply(
     if !machine.is_long(write_batch) {
         return machine.apply(now, index, term, write_batch).unwrap();
     }
-    let done = machine.begin_apply(index, term, write_batch.clone(), None).run();
+    let done = machine.begin_apply(index, term, write_batch.clone(), None)();
     assert!(machine.applied().index < index, "readers do not see the entry yet");
     machine.end_apply(now, done).unwrap().expect("the state was not replaced")
 }
@@ -79,7 +79,7 @@ impl Leader {
         match evaluated {
             Evaluated::Long(long) => {
                 self.long += 1;
-                let done = self.machine.begin_long(self.now, long).run();
+                let done = self.machine.begin_long(self.now, long)();
                 let evaluated = self.machine.end_long(self.now, done);
                 self.outcome(evaluated)
             }

@@ -19,10 +19,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
-use etcd::{
-    Error, Evaluated, Insertion, InsertionDone, Long, LongDone, LongWork, MalformedWriteBatch,
-    Request,
-};
+use etcd::{Error, Evaluated, InsertionDone, Long, LongDone, MalformedWriteBatch, Request};
 use mvcc::engine::Engine;
 use raft::{Entry, LogPosition, Membership};
 use store::RangeId;
@@ -39,8 +36,8 @@ pub struct Work {
 }
 
 enum What {
-    Evaluate(LongWork),
-    Apply(Insertion),
+    Evaluate(Box<dyn FnOnce() -> LongDone + Send>),
+    Apply(Box<dyn FnOnce() -> InsertionDone + Send>),
 }
 
 /// The result of [`Work`].
@@ -82,8 +79,8 @@ impl Work {
     #[must_use]
     pub fn run(self) -> Worked {
         let done = match self.what {
-            What::Evaluate(work) => Done::Evaluated(work.run()),
-            What::Apply(insertion) => Done::Inserted(insertion.run()),
+            What::Evaluate(work) => Done::Evaluated(work()),
+            What::Apply(insertion) => Done::Inserted(insertion()),
         };
         Worked { range: self.range, id: self.id, done }
     }
@@ -177,7 +174,7 @@ impl<E: Engine> Turn<'_, E> {
         match self.group.busy.as_ref().filter(|_| alone).map(|busy| &busy.stage) {
             Some(Stage::Waits(long)) => {
                 let work = self.group.machine.begin_long(now, long.clone());
-                let id = self.send_work(What::Evaluate(work));
+                let id = self.send_work(What::Evaluate(Box::new(work)));
                 if let Some(busy) = &mut self.group.busy {
                     busy.stage = Stage::Out(id);
                 }
@@ -280,8 +277,13 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     /// Inserts an entry with many changes into the memtable on a worker thread.
-    pub(super) fn insert(&mut self, entry: LogPosition, insertion: Insertion, members: bool) {
-        let id = self.send_work(What::Apply(insertion));
+    pub(super) fn insert(
+        &mut self,
+        entry: LogPosition,
+        insertion: impl FnOnce() -> InsertionDone + Send + 'static,
+        members: bool,
+    ) {
+        let id = self.send_work(What::Apply(Box::new(insertion)));
         self.group.applying.out = Some((id, entry, members));
     }
 

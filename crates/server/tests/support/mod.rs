@@ -145,7 +145,7 @@ impl Backend for Memory {
         let now = self.0.began.elapsed();
         let evaluated = match core.machine.evaluate(now, request) {
             Evaluated::Long(long) => {
-                let done = core.machine.begin_long(now, long).run();
+                let done = core.machine.begin_long(now, long)();
                 core.machine.end_long(now, done)
             }
             other => other,

@@ -21,11 +21,11 @@ use proto::etcdserverpb::request_op::Request as Op;
 use proto::wire::Response as Answer;
 use proto::{etcdserverpb as pb, wire};
 
-use crate::draft::Draft;
 use crate::error::Error;
-use crate::range::{self, Target};
+use crate::kv::LeaseExists;
+use crate::kv::draft::Draft;
+use crate::kv::range::{self, Target};
 use crate::request::{header, header_without_revision};
-use crate::{lease, request};
 
 /// Converts the lease ID of a request.
 pub(crate) fn lease_id(id: i64) -> Option<LeaseId> {
@@ -33,9 +33,13 @@ pub(crate) fn lease_id(id: i64) -> Option<LeaseId> {
 }
 
 /// Checks that the lease and the key that a put needs exist.
-pub(crate) fn check_put(draft: &Draft<'_>, request: &pb::PutRequest) -> Result<(), Error> {
+pub(crate) fn check_put(
+    draft: &Draft<'_>,
+    request: &pb::PutRequest,
+    lease_exists: LeaseExists<'_>,
+) -> Result<(), Error> {
     if let Some(lease) = lease_id(request.lease)
-        && lease::find(draft, lease)?.is_none()
+        && !lease_exists(lease)?
     {
         return Err(Error::LeaseNotFound);
     }
@@ -101,15 +105,16 @@ pub fn is_serializable(request: &pb::TxnRequest) -> bool {
         .all(|op| matches!(&op.request, Some(Op::RequestRange(range)) if range.serializable))
 }
 
-/// Executes a transaction that was checked by [`crate::check::txn`].
+/// Executes a transaction that was checked by [`crate::kv::check::txn`].
 pub(crate) fn txn(
     draft: &mut Draft<'_>,
     request: &pb::TxnRequest,
+    lease_exists: LeaseExists<'_>,
 ) -> Result<wire::TxnResponse, Error> {
     let branch = Branch::choose(draft, request)?;
-    branch.check(draft)?;
+    branch.check(draft, lease_exists)?;
     let mut response = branch.run(draft)?;
-    response.header = request::header(draft.revision());
+    response.header = header(draft.revision());
     Ok(response)
 }
 
@@ -139,15 +144,18 @@ impl<'r> Branch<'r> {
         Ok(Self { succeeded, ops, inner })
     }
 
-    fn check(&self, draft: &Draft<'_>) -> Result<(), Error> {
+    fn check(&self, draft: &Draft<'_>, lease_exists: LeaseExists<'_>) -> Result<(), Error> {
         let mut inner = self.inner.iter();
         for op in self.ops {
             match &op.request {
                 Some(Op::RequestRange(request)) => check_range(draft, request)?,
-                Some(Op::RequestPut(request)) => check_put(draft, request)?,
+                Some(Op::RequestPut(request)) => check_put(draft, request, lease_exists)?,
                 Some(Op::RequestDeleteRange(_)) | None => {}
                 Some(Op::RequestTxn(_)) => {
-                    inner.next().expect("every inner transaction has a branch").check(draft)?;
+                    inner
+                        .next()
+                        .expect("every inner transaction has a branch")
+                        .check(draft, lease_exists)?;
                 }
             }
         }

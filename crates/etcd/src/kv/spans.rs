@@ -12,8 +12,8 @@ use bytes::Bytes;
 use mvcc::{KeySpan, LeaseId, ReadError, View};
 
 use crate::error::Error;
+use crate::kv::write_batch::{ChangeMessage, RowMessage, WriteBatchMessage};
 use crate::meta;
-use crate::write_batch::{ChangeMessage, RowMessage, WriteBatchMessage};
 
 /// All keys from `first` to `last`.
 fn between(first: &Bytes, last: &Bytes) -> KeySpan {

@@ -17,11 +17,11 @@ use mvcc::{KeySpan, Revision, View};
 use proto::etcdserverpb::range_request::SortTarget;
 use proto::{etcdserverpb as pb, wire};
 
-use crate::check;
-use crate::draft::Draft;
 use crate::error::Error;
+use crate::kv::check;
+use crate::kv::draft::Draft;
+use crate::kv::range::{self, Target};
 use crate::limits::Limits;
-use crate::range::{self, Target};
 use crate::request::header;
 
 /// A range that is sent in parts. See the module.

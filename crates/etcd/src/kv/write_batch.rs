@@ -1,6 +1,6 @@
 //! The content of a log entry: the changes that a request causes, not the request itself.
 //!
-//! Only the leader that proposes an entry evaluates the request. All members decode the same bytes and make the same
+//! Only the leader that proposes an entry evaluates the request. The other members decode the entry and make the same
 //! changes. The encoding is protobuf, so that later versions can add fields. There is no `.proto` file, because no
 //! other program reads it.
 //!
@@ -19,10 +19,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mvcc::{Batch, Change, Commit, Record, Revision, View};
 use prost::Message;
-use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
+use prost::encoding::{
+    DecodeContext, WireType, decode_key, encode_key, encode_varint, int64, skip_field, uint64,
+};
 
 use crate::error::Error;
-use crate::spans;
+use crate::kv::spans;
 
 /// Why a write batch cannot be applied. It is damaged, or another program has proposed it. The member must stop, and a
 /// retry fails, too.
@@ -157,14 +159,51 @@ pub(crate) fn is_longer(write_batch: &Bytes, changes: usize) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WriteBatch {
     pub(crate) term: u64,
-    pub(crate) commit: Option<Commit>,
+    pub(crate) commit: Option<Arc<Commit>>,
     pub(crate) rows: Vec<(Bytes, Option<Bytes>)>,
     pub(crate) compact: Option<Revision>,
 }
 
 impl WriteBatch {
-    pub(crate) fn encode(self) -> Bytes {
-        self.into_message().encode_to_vec().into()
+    /// The changes of users' keys.
+    pub(crate) fn changes(&self) -> &[Change] {
+        self.commit.as_ref().map_or(&[], |commit| &commit.changes)
+    }
+
+    /// The revision of the commit.
+    pub(crate) fn revision(&self) -> Option<Revision> {
+        self.commit.as_ref().map(|commit| commit.revision)
+    }
+
+    /// An upper bound for the length of [`WriteBatch::encode`].
+    pub(crate) fn bytes_max(&self) -> usize {
+        let changes = self.changes().iter().map(|change| change_bytes(field_of(change).1.len()));
+        let rows = self.rows.iter().map(|(key, value)| row_bytes(key, value.as_deref()));
+        NUMBERS_BYTES + changes.chain(rows).sum::<usize>()
+    }
+
+    /// Returns the encoding of a [`WriteBatchMessage`], without building the message.
+    pub(crate) fn encode(&self) -> Bytes {
+        let bytes_max = self.bytes_max();
+        let mut out = Vec::with_capacity(bytes_max);
+        uint64::encode(1, &self.term, &mut out);
+        if let Some(revision) = self.revision() {
+            int64::encode(2, &revision.0, &mut out);
+        }
+        for change in self.changes() {
+            put_message(&mut out, 3, &[field_of(change)]);
+        }
+        for (key, value) in &self.rows {
+            match value {
+                Some(value) => put_message(&mut out, 4, &[(1, key), (2, value)]),
+                None => put_message(&mut out, 4, &[(1, key)]),
+            }
+        }
+        if let Some(revision) = self.compact {
+            int64::encode(5, &revision.0, &mut out);
+        }
+        assert!(out.len() <= bytes_max, "the size of a write batch was calculated correctly");
+        out.into()
     }
 
     /// Encodes a write batch that deletes many keys without naming all of them. It can only be applied to the state
@@ -172,18 +211,18 @@ impl WriteBatch {
     ///
     /// # Errors
     /// [`Error::RequestTooLarge`] if the result is longer than `bytes_max`, or an error of the state.
-    pub(crate) fn encode_short(self, view: &View, bytes_max: usize) -> Result<Bytes, Error> {
-        let mut message = self.into_message();
+    pub(crate) fn encode_short(&self, view: &View, bytes_max: usize) -> Result<Bytes, Error> {
+        let mut message = self.to_message();
         spans::shorten(&mut message, view, bytes_max)?;
         message.format = SHORT;
         let bytes = Bytes::from(message.encode_to_vec());
         if bytes.len() > bytes_max { Err(Error::RequestTooLarge) } else { Ok(bytes) }
     }
 
-    fn into_message(self) -> WriteBatchMessage {
+    fn to_message(&self) -> WriteBatchMessage {
         let revision = self.commit.as_ref().map(|commit| commit.revision.0);
-        let changes = self.commit.into_iter().flat_map(|commit| commit.changes);
-        let rows = self.rows.into_iter();
+        let changes = self.changes().iter().cloned();
+        let rows = self.rows.iter().cloned();
         WriteBatchMessage {
             term: self.term,
             revision,
@@ -221,7 +260,7 @@ impl WriteBatch {
         }
         Ok(Self {
             term: message.term,
-            commit,
+            commit: commit.map(Arc::new),
             rows: message.rows.into_iter().map(|row| (row.key, row.value)).collect(),
             compact: message.compact.map(Revision),
         })
@@ -250,13 +289,22 @@ impl WriteBatch {
 
     /// Converts the write batch to the batch of the log entry at `index`.
     pub(crate) fn into_batch(self, index: u64, term: u64) -> Batch {
-        Batch {
-            index,
-            term,
-            commit: self.commit.map(Arc::new),
-            meta: self.rows,
-            compact: self.compact,
-        }
+        Batch { index, term, commit: self.commit, meta: self.rows, compact: self.compact }
+    }
+}
+
+/// The only field of a [`ChangeMessage`] for one key: its tag and its content.
+fn field_of(change: &Change) -> (u32, &Bytes) {
+    change.record.as_ref().map_or((2, &change.key), |record| (1, &record.encoded))
+}
+
+/// Appends a nested message that consists of byte strings.
+fn put_message(out: &mut Vec<u8>, tag: u32, fields: &[(u32, &Bytes)]) {
+    let length: usize = fields.iter().map(|(_, content)| field_bytes(content.len())).sum();
+    encode_key(tag, WireType::LengthDelimited, out);
+    encode_varint(length as u64, out);
+    for &(tag, content) in fields {
+        prost::encoding::bytes::encode(tag, content, out);
     }
 }
 
@@ -309,7 +357,7 @@ mod tests {
         ];
         WriteBatch {
             term: 9,
-            commit: Some(Commit { revision: Revision(7), changes }),
+            commit: Some(Arc::new(Commit { revision: Revision(7), changes })),
             rows: vec![
                 (Bytes::from_static(b"x"), None),
                 (Bytes::from_static(b"y"), Some(Bytes::new())),
@@ -321,14 +369,15 @@ mod tests {
     #[test]
     fn decoding_reverses_encoding() {
         let write_batch = write_batch();
-        assert_eq!(WriteBatch::decode(&write_batch.clone().encode()).unwrap(), write_batch);
+        assert_eq!(write_batch.encode(), write_batch.to_message().encode_to_vec());
+        assert_eq!(WriteBatch::decode(&write_batch.encode()).unwrap(), write_batch);
         let nothing = WriteBatch { term: 0, commit: None, rows: vec![], compact: None };
-        assert_eq!(WriteBatch::decode(&nothing.clone().encode()).unwrap(), nothing);
+        assert_eq!(WriteBatch::decode(&nothing.encode()).unwrap(), nothing);
         let empty = WriteBatch {
-            commit: Some(Commit { revision: Revision(2), changes: vec![] }),
+            commit: Some(Arc::new(Commit { revision: Revision(2), changes: vec![] })),
             ..nothing
         };
-        assert_eq!(WriteBatch::decode(&empty.clone().encode()).unwrap(), empty);
+        assert_eq!(WriteBatch::decode(&empty.encode()).unwrap(), empty);
     }
 
     #[test]

@@ -23,7 +23,7 @@
 //!
 //! Caveat: a revocation by a client is never split. If the lease has too many keys, the request fails.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,57 +31,12 @@ use mvcc::{LeaseId, View};
 use prost::Message;
 use proto::etcdserverpb as pb;
 
-use crate::draft::Draft;
 use crate::error::Error;
+use crate::kv::draft::Draft;
+use crate::kv::write_batch::row_bytes;
 use crate::limits::Limits;
 use crate::meta::{self, LeaseRow};
 use crate::request::{Response, header};
-use crate::write_batch::row_bytes;
-
-/// The time until the leader checks a lease again whose revocation is in flight.
-pub(crate) const RECHECK_AFTER: Duration = Duration::from_secs(3);
-
-/// The time until the leader proposes revocations again that Raft has rejected, unless another entry is applied first.
-pub(crate) const REPROPOSE_AFTER: Duration = Duration::from_millis(100);
-
-/// The deadlines of all leases. Only the leader has them.
-#[derive(Debug, Default)]
-pub(crate) struct Deadlines {
-    by_lease: BTreeMap<LeaseId, Duration>,
-    by_time: BTreeSet<(Duration, LeaseId)>,
-}
-
-impl Deadlines {
-    pub(crate) fn set(&mut self, id: LeaseId, deadline: Duration) {
-        self.remove(id);
-        self.by_lease.insert(id, deadline);
-        self.by_time.insert((deadline, id));
-    }
-
-    pub(crate) fn get(&self, id: LeaseId) -> Option<Duration> {
-        self.by_lease.get(&id).copied()
-    }
-
-    pub(crate) fn remove(&mut self, id: LeaseId) -> Option<Duration> {
-        let deadline = self.by_lease.remove(&id)?;
-        assert!(self.by_time.remove(&(deadline, id)), "a deadline is in both maps");
-        Some(deadline)
-    }
-
-    pub(crate) fn first(&self) -> Option<(Duration, LeaseId)> {
-        self.by_time.first().copied()
-    }
-
-    /// The remaining time of a lease; `None` if its grant was not applied yet.
-    pub(crate) fn left(&self, id: LeaseId, now: Duration) -> Option<Duration> {
-        self.get(id).map(|end| end.saturating_sub(now))
-    }
-
-    /// The leases in the order of their deadlines.
-    pub(crate) fn in_order(&self) -> impl Iterator<Item = LeaseId> {
-        self.by_time.iter().map(|(_, id)| *id)
-    }
-}
 
 /// Converts a TTL to a duration.
 pub(crate) fn ttl(seconds: i64) -> Duration {
@@ -247,16 +202,21 @@ pub(crate) fn revoke_within_limit(draft: &mut Draft<'_>, id: LeaseId) -> Result<
     Ok(revocation)
 }
 
-/// Chooses a positive ID for a lease. It most likely differs for each count, term and seed, but the caller must check
-/// that it is free.
-pub(crate) fn choose_id(seed: u64, term: u64, count: u64) -> LeaseId {
-    let mut word = seed;
-    for part in [term, count] {
-        // SplitMix64 (Steele, Lea, Flood 2014): a bijection with good avalanche.
-        word = (word ^ part).wrapping_add(0x9e37_79b9_7f4a_7c15);
-        word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        word ^= word >> 31;
+/// Chooses a positive ID that no lease has. It most likely differs for each seed.
+pub(crate) fn free_id(draft: &Draft<'_>, mut seed: u64) -> Result<LeaseId, Error> {
+    loop {
+        let id = LeaseId((seed >> 1).max(1).cast_signed());
+        if row(draft, id)?.is_none() {
+            return Ok(id);
+        }
+        seed = mix(seed);
     }
-    LeaseId((word >> 1).max(1).cast_signed())
+}
+
+/// SplitMix64 (Steele, Lea, Flood 2014): a bijection with good avalanche.
+pub(crate) fn mix(mut word: u64) -> u64 {
+    word = word.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    word ^ (word >> 31)
 }

@@ -19,8 +19,8 @@ use mvcc::{KeySpan, Record, Revision};
 use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use proto::{etcdserverpb as pb, wire};
 
-use crate::draft::Draft;
 use crate::error::Error;
+use crate::kv::draft::Draft;
 use crate::request::header;
 
 /// The keys that a request names.
@@ -111,7 +111,7 @@ pub(crate) fn revision(draft: &Draft<'_>, requested: i64) -> Result<Revision, Er
     if at < draft.compacted() { Err(Error::Compacted) } else { Ok(at) }
 }
 
-/// Evaluates a request that was checked by [`crate::check::range`].
+/// Evaluates a request that was checked by [`crate::kv::check::range`].
 pub(crate) fn range(
     draft: &Draft<'_>,
     request: &pb::RangeRequest,

@@ -1,31 +1,32 @@
 //! The state as one request sees it during its evaluation. It has three layers:
 //!
 //! ```text
-//!     own writes      of this request, at the next revision
+//!     own writes      of this request, at the revision that the caller has assigned
 //!     overlay         proposals in flight, each at its revision        (leader only)
 //!     view            the applied state
 //! ```
 //!
 //! A read that does not need the leader uses a draft without an overlay, and writes nothing. The operations of a
-//! transaction see the writes of earlier operations, as in etcd: after the first write, the draft is at the next
+//! transaction see the writes of earlier operations, as in etcd: after the first write, the draft is at the assigned
 //! revision, and reads use that revision unless they name another one.
 //!
-//! Some unusual transactions both put and delete a key (see [`crate::check`]). The commit only contains the result. If
+//! Some unusual transactions both put and delete a key (see [`crate::kv::check`]). The commit only contains the result. If
 //! a key was created and then deleted, the commit does not contain it. If a key was deleted and then created, the
 //! commit contains the deletion and the new version.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet, btree_map};
+use std::collections::{BTreeMap, btree_map};
 use std::iter::Peekable;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use mvcc::{Change, KeySpan, LeaseId, ReadError, Record, Revision, View};
+use mvcc::{Change, Commit, KeySpan, LeaseId, ReadError, Record, Revision, View};
 
 use crate::error::Error;
+use crate::kv::overlay::Overlay;
+use crate::kv::write_batch::{NUMBERS_BYTES, WriteBatch, change_bytes, row_bytes};
 use crate::meta;
-use crate::overlay::Overlay;
-use crate::write_batch::{NUMBERS_BYTES, change_bytes, row_bytes};
 
 /// The version of a key that this request has written.
 struct Own {
@@ -40,6 +41,10 @@ pub(crate) struct Draft<'a> {
     overlay: Option<&'a Overlay>,
     /// The revision before the request.
     base: Revision,
+    /// The revision of the changes; `None` if the request changes no keys.
+    write_revision: Option<Revision>,
+    /// The compaction that the request causes.
+    compact: Option<Revision>,
     compacted: Revision,
     own: BTreeMap<Bytes, Own>,
     /// The changed keys, in the order of the changes. A key that was changed twice occurs twice.
@@ -87,17 +92,6 @@ impl RowBudget {
     }
 }
 
-/// The result of a draft.
-pub(crate) struct Written {
-    /// The revision of the commit, if any key has changed.
-    pub(crate) revision: Option<Revision>,
-    pub(crate) changes: Vec<Change>,
-    pub(crate) versions: BTreeMap<Bytes, Option<Record>>,
-    pub(crate) rows: BTreeMap<Bytes, Option<Bytes>>,
-    /// An upper bound for the size of the write batch.
-    pub(crate) bytes: usize,
-}
-
 impl From<ReadError> for Error {
     fn from(error: ReadError) -> Self {
         match error {
@@ -120,6 +114,8 @@ impl<'a> Draft<'a> {
             view,
             overlay,
             base,
+            write_revision: None,
+            compact: None,
             compacted,
             own: BTreeMap::new(),
             order: Vec::new(),
@@ -135,12 +131,22 @@ impl<'a> Draft<'a> {
         Self { row_budget: Some(row_budget), ..self }
     }
 
-    /// Limits the size of the write batch.
-    pub(crate) fn with_bytes_max(self, bytes_max: usize) -> Self {
-        Self { bytes_max, ..self }
+    /// Allows changes of keys, which receive this revision.
+    pub(crate) fn writing_at(self, revision: Revision) -> Self {
+        assert!(revision > self.base, "a write follows all earlier ones");
+        Self { write_revision: Some(revision), ..self }
     }
 
-    /// Like [`Draft::with_bytes_max`], after the evaluation has begun.
+    fn write_revision(&self) -> Revision {
+        self.write_revision.expect("the caller has assigned a revision to this write")
+    }
+
+    /// The state without the writes of this request.
+    pub(crate) fn before(&self) -> Draft<'a> {
+        Draft::new(self.view, self.overlay)
+    }
+
+    /// Limits the size of the write batch.
     pub(crate) fn limit_bytes(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;
     }
@@ -151,7 +157,7 @@ impl<'a> Draft<'a> {
     }
 
     /// The applied state.
-    pub(crate) fn view(&self) -> &View {
+    pub(crate) fn view(&self) -> &'a View {
         self.view
     }
 
@@ -160,9 +166,9 @@ impl<'a> Draft<'a> {
         self.base
     }
 
-    /// The revision that the request sees: the next one after its first write.
+    /// The revision that the request sees: the assigned one after its first write.
     pub(crate) fn revision(&self) -> Revision {
-        if self.order.is_empty() { self.base } else { self.base.next() }
+        if self.order.is_empty() { self.base } else { self.write_revision() }
     }
 
     /// The oldest revision that can be read; 0 before any compaction.
@@ -310,12 +316,13 @@ impl<'a> Draft<'a> {
         value: &[u8],
         lease: Option<LeaseId>,
     ) {
-        let revision = self.base.next();
+        let revision = self.write_revision();
         let create_revision = previous.map_or(revision, |previous| previous.create_revision);
         let version = previous.map_or(0, |previous| previous.version) + 1;
         let record = Record::new(key, create_revision, revision, version, value, lease);
         self.attach(key, previous.and_then(|previous| previous.lease), lease);
-        self.change(key.clone(), previous.is_some(), Some(record));
+        // The memtable keeps the key. That of the request would keep the whole buffer of its connection in memory.
+        self.change(record.key(), previous.is_some(), Some(record));
     }
 
     /// The number of bytes that [`Draft::delete`] adds to the write batch.
@@ -326,7 +333,8 @@ impl<'a> Draft<'a> {
 
     /// Deletes a key. `record` is its current version.
     pub(crate) fn delete(&mut self, record: &Record) {
-        let key = record.key();
+        // A slice would keep the deleted value in memory.
+        let key = Bytes::copy_from_slice(&record.key());
         self.attach(&key, record.lease, None);
         self.change(key, true, None);
     }
@@ -357,39 +365,41 @@ impl<'a> Draft<'a> {
         self.rows.insert(key, value);
     }
 
-    /// Whether the request has written nothing.
-    pub(crate) fn is_clean(&self) -> bool {
-        self.order.is_empty() && self.rows.is_empty()
+    /// Makes the revisions before this one unreadable.
+    pub(crate) fn compact(&mut self, revision: Revision) {
+        assert!(self.compacted < revision && revision <= self.base, "the revision can be read");
+        self.compact = Some(revision);
     }
 
-    /// Returns the result. It contains each key once, at the position of its last change.
+    /// Whether the request has written nothing.
+    pub(crate) fn is_clean(&self) -> bool {
+        self.order.is_empty() && self.rows.is_empty() && self.compact.is_none()
+    }
+
+    /// Returns the write batch for an entry of `term`. It contains each key at the position of its last change.
     ///
     /// # Errors
     /// [`Error::RequestTooLarge`] if the write batch exceeds its limit.
-    pub(crate) fn finish(self) -> Result<Written, Error> {
+    pub(crate) fn finish(mut self, term: u64) -> Result<WriteBatch, Error> {
         self.bytes_left()?;
-        let revision = (!self.order.is_empty()).then(|| self.base.next());
+        let revision = (!self.order.is_empty()).then(|| self.write_revision());
         let mut changes = Vec::with_capacity(self.order.len());
-        let mut seen = BTreeSet::new();
         for key in self.order.into_iter().rev() {
-            if !seen.insert(key.clone()) {
-                continue;
+            let Some(Own { existed, record }) = self.own.remove(&key) else { continue };
+            let is_created = record.as_ref().is_some_and(|new| new.version == 1);
+            let deletion =
+                (existed && is_created).then(|| Change { key: key.clone(), record: None });
+            if existed || record.is_some() {
+                changes.push(Change { key, record });
             }
-            let own = &self.own[&key];
-            match &own.record {
-                None if !own.existed => {}
-                record => {
-                    let again = record.as_ref().is_some_and(|new| own.existed && new.version == 1);
-                    changes.push(Change { key: key.clone(), record: record.clone() });
-                    if again {
-                        changes.push(Change { key, record: None });
-                    }
-                }
-            }
+            changes.extend(deletion);
         }
         changes.reverse();
-        let versions = self.own.into_iter().map(|(key, own)| (key, own.record)).collect();
-        Ok(Written { revision, changes, versions, rows: self.rows, bytes: self.bytes })
+        let commit = revision.map(|revision| Arc::new(Commit { revision, changes }));
+        let rows = self.rows.into_iter().collect();
+        let write_batch = WriteBatch { term, commit, rows, compact: self.compact };
+        assert!(write_batch.bytes_max() <= self.bytes, "the draft has counted every write");
+        Ok(write_batch)
     }
 }
 

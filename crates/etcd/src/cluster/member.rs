@@ -19,10 +19,11 @@ use prost::Message;
 use proto::etcdserverpb as pb;
 use sha1::{Digest, Sha1};
 
-use crate::draft::Draft;
 use crate::error::Error;
+use crate::kv::draft::Draft;
 use crate::limits::Limits;
 use crate::meta::{self, MemberRow};
+use crate::request::Publish;
 
 /// The leader's information about the other members, in addition to the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -229,6 +230,17 @@ impl Membership<'_> {
         self.check_urls_unused(request.id, &request.peer_urls)?;
         let peer_urls = request.peer_urls.clone();
         set(draft, request.id, &MemberRow { peer_urls, ..row.clone() });
+        Ok(())
+    }
+
+    /// Stores the name and the client URLs of a member.
+    pub(crate) fn publish(&self, draft: &mut Draft<'_>, request: Publish) -> Result<(), Error> {
+        let Publish { member_id, name, client_urls } = request;
+        set(
+            draft,
+            member_id,
+            &MemberRow { name, client_urls, ..self.existing(member_id)?.clone() },
+        );
         Ok(())
     }
 

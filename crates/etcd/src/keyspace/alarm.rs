@@ -3,18 +3,40 @@
 use bytes::Bytes;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::AlarmType;
+use proto::etcdserverpb::alarm_request::AlarmAction;
 
-use crate::draft::Draft;
 use crate::error::Error;
-use crate::machine::Alarms;
+use crate::kv::draft::Draft;
 use crate::meta;
+use crate::request::header;
+
+/// The kinds of alarms that are active.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Alarms {
+    pub(crate) no_space: bool,
+    pub(crate) corrupt: bool,
+}
+
+/// Lists, activates or deactivates alarms.
+pub(super) fn evaluate(
+    draft: &mut Draft<'_>,
+    request: pb::AlarmRequest,
+) -> Result<pb::AlarmResponse, Error> {
+    let (member_id, kind) = (request.member_id, request.alarm);
+    let alarms = match request.action() {
+        AlarmAction::Get => list(draft, kind)?,
+        AlarmAction::Activate => Vec::from_iter(activate(draft, member_id, kind)?),
+        AlarmAction::Deactivate => Vec::from_iter(deactivate(draft, member_id, kind)?),
+    };
+    Ok(pb::AlarmResponse { header: header(draft.base()), alarms })
+}
 
 fn message(kind: i32, member_id: u64) -> pb::AlarmMember {
     pb::AlarmMember { member_id, alarm: kind }
 }
 
 /// The active alarms of one kind, or of all kinds for NONE, sorted by kind and member.
-pub(crate) fn list(draft: &Draft<'_>, kind: i32) -> Result<Vec<pb::AlarmMember>, Error> {
+fn list(draft: &Draft<'_>, kind: i32) -> Result<Vec<pb::AlarmMember>, Error> {
     let rows = draft.meta_scan(meta::ALARMS)?;
     let alarms = rows.keys().filter_map(|key| meta::alarm_of(key));
     let wanted = alarms.filter(|(other, _)| kind == AlarmType::None as i32 || *other == kind);
@@ -45,7 +67,7 @@ pub(crate) fn activate(
 }
 
 /// Deactivates an alarm, and returns it if it was active.
-pub(crate) fn deactivate(
+fn deactivate(
     draft: &mut Draft<'_>,
     member_id: u64,
     kind: i32,

@@ -1,0 +1,230 @@
+//! What only the leader knows about a keyspace: the deadlines of its leases, and a cache of its alarms.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use mvcc::LeaseId;
+
+use super::alarm::{self, Alarms};
+use super::lease::{self, Revocation};
+use crate::error::Error;
+use crate::kv::draft::Draft;
+use crate::kv::write_batch::WriteBatch;
+use crate::limits::Limits;
+use crate::meta;
+use crate::request::Request;
+
+/// The time until the leader checks a lease again whose revocation is in flight.
+const RECHECK_AFTER: Duration = Duration::from_secs(3);
+
+/// The time until the leader proposes revocations again that Raft has rejected, unless another entry is applied first.
+const REPROPOSE_AFTER: Duration = Duration::from_millis(100);
+
+/// The deadlines of all leases. Only the leader has them.
+#[derive(Debug, Default)]
+struct Deadlines {
+    by_lease: BTreeMap<LeaseId, Duration>,
+    by_time: BTreeSet<(Duration, LeaseId)>,
+}
+
+impl Deadlines {
+    fn set(&mut self, id: LeaseId, deadline: Duration) {
+        self.remove(id);
+        self.by_lease.insert(id, deadline);
+        self.by_time.insert((deadline, id));
+    }
+
+    fn get(&self, id: LeaseId) -> Option<Duration> {
+        self.by_lease.get(&id).copied()
+    }
+
+    fn remove(&mut self, id: LeaseId) -> Option<Duration> {
+        let deadline = self.by_lease.remove(&id)?;
+        assert!(self.by_time.remove(&(deadline, id)), "a deadline is in both maps");
+        Some(deadline)
+    }
+
+    fn first(&self) -> Option<(Duration, LeaseId)> {
+        self.by_time.first().copied()
+    }
+
+    /// The remaining time of a lease; `None` if its grant was not applied yet.
+    fn left(&self, id: LeaseId, now: Duration) -> Option<Duration> {
+        self.get(id).map(|end| end.saturating_sub(now))
+    }
+
+    /// The leases in the order of their deadlines.
+    fn in_order(&self) -> impl Iterator<Item = LeaseId> {
+        self.by_time.iter().map(|(_, id)| *id)
+    }
+}
+
+/// What the evaluation of one request needs to know about leases, in addition to their rows.
+#[derive(Default)]
+pub(crate) struct LeaseFacts {
+    /// Whether a keep-alive was received after the deadline of its lease.
+    pub(super) is_expired: bool,
+    /// The remaining time of the lease that the request names.
+    pub(super) left: Option<Duration>,
+    /// The leases in the order of their deadlines, if the request lists them.
+    pub(super) by_deadline: Vec<LeaseId>,
+    /// A random number for the ID of a new lease.
+    pub(super) id_seed: u64,
+}
+
+/// How a request changes the deadline of a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LeaseEvent {
+    /// The time of the lease starts when the proposal is applied.
+    Granted { id: LeaseId, ttl_s: i64 },
+    /// The time of the lease starts again now. This needs no proposal.
+    Renewed { id: LeaseId, ttl_s: i64 },
+    /// The deadline is removed now. A partial revocation continues when the proposal is applied.
+    Revoked(LeaseId, Revocation),
+}
+
+/// See the module.
+pub(crate) struct Leader {
+    deadlines: Deadlines,
+    /// For each proposal in flight, its event and the deadline that it has removed.
+    in_flight: VecDeque<(Option<LeaseEvent>, Option<Duration>)>,
+    /// When the leader last looked for expired leases.
+    last_expiry: Duration,
+    /// No lease is revoked before this time, because Raft has rejected the last revocations.
+    not_before: Duration,
+    seed: u64,
+    /// The number of grants that this leader has evaluated.
+    grants: u64,
+    /// The active alarms, including proposals in flight; `None` if they must be read from the state.
+    alarms: Option<Alarms>,
+}
+
+impl Leader {
+    /// Gives each lease its whole TTL again, plus the extension. `seed` must differ for each leadership.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(crate) fn new(
+        now: Duration,
+        state: &Draft<'_>,
+        seed: u64,
+        limits: &Limits,
+    ) -> Result<Self, Error> {
+        let mut deadlines = Deadlines::default();
+        for (id, row) in lease::all(state)? {
+            let ttl = lease::ttl(row.ttl_s) + limits.lease_extension;
+            // broken ExpiresLeasesOnLeaderChange: let ttl = Duration::ZERO;
+            deadlines.set(id, if row.revoking { now } else { now + ttl });
+        }
+        Ok(Self {
+            deadlines,
+            in_flight: VecDeque::new(),
+            last_expiry: now,
+            not_before: Duration::ZERO,
+            seed: lease::mix(seed),
+            grants: 0,
+            alarms: None,
+        })
+    }
+
+    /// The facts for a request that has waited since `received`.
+    pub(crate) fn facts(
+        &mut self,
+        now: Duration,
+        received: Duration,
+        request: &Request,
+    ) -> LeaseFacts {
+        let mut facts = LeaseFacts::default();
+        match request {
+            Request::LeaseKeepAlive(request) => {
+                let deadline = self.deadlines.get(LeaseId(request.id));
+                facts.is_expired = deadline.is_some_and(|deadline| deadline <= received);
+            }
+            Request::LeaseTimeToLive(request) => {
+                facts.left = self.deadlines.left(LeaseId(request.id), now)
+            }
+            Request::LeaseLeases(_) => facts.by_deadline = self.deadlines.in_order().collect(),
+            Request::LeaseGrant(_) => {
+                self.grants += 1;
+                facts.id_seed = lease::mix(self.seed ^ self.grants);
+            }
+            _ => {}
+        }
+        facts
+    }
+
+    /// Rejects a write if an active alarm forbids it.
+    pub(crate) fn check_alarms(&mut self, state: &Draft<'_>, grows: bool) -> Result<(), Error> {
+        let alarms = self.alarms.map_or_else(|| alarm::active(state), Ok)?;
+        self.alarms = Some(alarms);
+        if alarms.corrupt {
+            return Err(Error::Corrupt);
+        }
+        if alarms.no_space && grows { Err(Error::NoSpace) } else { Ok(()) }
+    }
+
+    /// A request was evaluated, and needs no proposal.
+    pub(crate) fn answered(&mut self, now: Duration, event: Option<LeaseEvent>) {
+        // There is no deadline if the grant is not applied yet.
+        if let Some(LeaseEvent::Renewed { id, ttl_s }) = event
+            && self.deadlines.get(id).is_some()
+        {
+            self.deadlines.set(id, now + lease::ttl(ttl_s));
+        }
+    }
+
+    /// A write batch is in flight from now on.
+    pub(crate) fn proposed(&mut self, write_batch: &WriteBatch, event: Option<LeaseEvent>) {
+        if write_batch.commit.is_none()
+            && write_batch.rows.iter().any(|(key, _)| key.starts_with(meta::ALARMS))
+        {
+            self.alarms = None;
+        }
+        let removed = match event {
+            Some(LeaseEvent::Revoked(id, _)) => self.deadlines.remove(id),
+            _ => None,
+        };
+        self.in_flight.push_back((event, removed));
+    }
+
+    /// Raft has rejected the newest proposal.
+    pub(crate) fn retract(&mut self) {
+        let last = self.in_flight.pop_back().expect("there are enough proposals in flight");
+        if let (Some(LeaseEvent::Revoked(id, _)), Some(deadline)) = last {
+            self.deadlines.set(id, deadline);
+            self.not_before = self.last_expiry + REPROPOSE_AFTER;
+        }
+        self.alarms = None;
+    }
+
+    /// The oldest proposal was applied.
+    pub(crate) fn applied(&mut self, now: Duration) {
+        let (event, _) = self.in_flight.pop_front().expect("this leader proposed the entry");
+        self.not_before = Duration::ZERO;
+        match event {
+            Some(LeaseEvent::Granted { id, ttl_s }) => {
+                self.deadlines.set(id, now + lease::ttl(ttl_s))
+            }
+            // The lease has a deadline again if its grant was applied after the revocation was evaluated.
+            Some(LeaseEvent::Revoked(id, Revocation::Complete)) => drop(self.deadlines.remove(id)),
+            Some(LeaseEvent::Revoked(id, Revocation::Partial)) => self.deadlines.set(id, now),
+            Some(LeaseEvent::Renewed { .. }) => unreachable!("a renewal writes nothing"),
+            None => {}
+        }
+    }
+
+    /// When the next lease must be revoked.
+    pub(crate) fn next_deadline(&self) -> Option<Duration> {
+        self.deadlines.first().map(|(deadline, _)| deadline.max(self.not_before))
+    }
+
+    /// A lease that must be revoked now.
+    pub(crate) fn next_expired(&mut self, now: Duration) -> Option<LeaseId> {
+        self.last_expiry = now;
+        let (deadline, id) = self.deadlines.first()?;
+        (deadline.max(self.not_before) <= now).then_some(id)
+    }
+
+    /// An expired lease cannot be revoked now, so the leader tries again later.
+    pub(crate) fn postpone(&mut self, now: Duration, id: LeaseId) {
+        self.deadlines.set(id, now + RECHECK_AFTER);
+    }
+}

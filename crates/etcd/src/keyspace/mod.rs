@@ -1,0 +1,115 @@
+//! The records that a keyspace has in addition to its keys: leases, alarms and the compacted revision.
+//!
+//! The records are rows of the meta table, so every replica has them. The deadlines of leases exist only on the leader
+//! ([`Leader`]). It passes them to an evaluation as [`LeaseFacts`], and the evaluation returns their changes as a
+//! [`LeaseEvent`]. So any thread can evaluate a request.
+
+pub(crate) mod alarm;
+mod leader;
+pub(crate) mod lease;
+pub(crate) mod quota;
+
+use bytes::Bytes;
+use mvcc::{LeaseId, Revision};
+use proto::etcdserverpb as pb;
+
+pub(crate) use leader::{Leader, LeaseEvent, LeaseFacts};
+
+use crate::error::Error;
+use crate::kv::draft::Draft;
+use crate::kv::txn::lease_id;
+use crate::limits::Limits;
+use crate::meta;
+use crate::request::{Request, Response, header};
+use lease::Revocation;
+
+/// The revision of users and roles before their first change, as etcd counts it.
+const FIRST_AUTH_REVISION: u64 = 1;
+
+/// A response, and how the request changes the deadline of a lease.
+pub(crate) type Executed = Result<(Response, Option<LeaseEvent>), Error>;
+
+/// Evaluates a request of this part.
+pub(crate) fn evaluate(
+    draft: &mut Draft<'_>,
+    request: &Request,
+    facts: &LeaseFacts,
+    limits: &Limits,
+) -> Executed {
+    let response = match request {
+        Request::LeaseGrant(request) => return grant(draft, request, facts, limits),
+        Request::LeaseRevoke(request) => return revoke(draft, request.id),
+        Request::LeaseKeepAlive(request) => {
+            return keep_alive(draft, LeaseId(request.id), facts, limits);
+        }
+        Request::LeaseTimeToLive(request) => lease::time_to_live(draft, *request, facts.left)?,
+        Request::LeaseLeases(_) => lease::list(draft, facts.by_deadline.iter().copied())?,
+        Request::Compact(request) => Response::Compact(compact(draft, request.revision)?),
+        Request::Alarm(request) => Response::Alarm(alarm::evaluate(draft, *request)?),
+        Request::AuthStatus(_) => Response::AuthStatus(pb::AuthStatusResponse {
+            header: header(draft.base()),
+            enabled: false,
+            auth_revision: FIRST_AUTH_REVISION,
+        }),
+        _ => unreachable!("the request belongs to another part"),
+    };
+    Ok((response, None))
+}
+
+fn compact(draft: &mut Draft<'_>, revision: i64) -> Result<pb::CompactionResponse, Error> {
+    if revision <= draft.compact_mark()? {
+        return Err(Error::Compacted);
+    }
+    if revision > draft.base().0 {
+        return Err(Error::FutureRev);
+    }
+    draft.set(
+        Bytes::from_static(meta::COMPACTED),
+        Some(Bytes::copy_from_slice(&revision.to_be_bytes())),
+    );
+    if revision > 0 {
+        draft.compact(Revision(revision));
+    }
+    Ok(pb::CompactionResponse { header: header(draft.base()) })
+}
+
+fn grant(
+    draft: &mut Draft<'_>,
+    request: &pb::LeaseGrantRequest,
+    facts: &LeaseFacts,
+    limits: &Limits,
+) -> Executed {
+    let id = lease_id(request.id).map_or_else(|| lease::free_id(draft, facts.id_seed), Ok)?;
+    let ttl_s = lease::grant(draft, request, id, limits)?;
+    let header = header(draft.base());
+    let response = pb::LeaseGrantResponse { header, id: id.0, ttl: ttl_s, error: String::new() };
+    Ok((Response::LeaseGrant(response), Some(LeaseEvent::Granted { id, ttl_s })))
+}
+
+/// Revokes a lease completely, because the response confirms that all its keys are deleted.
+fn revoke(draft: &mut Draft<'_>, id: i64) -> Executed {
+    let id = lease_id(id).ok_or(Error::LeaseNotFound)?;
+    lease::revoke(draft, id)?;
+    let response = pb::LeaseRevokeResponse { header: header(draft.revision()) };
+    Ok((Response::LeaseRevoke(response), Some(LeaseEvent::Revoked(id, Revocation::Complete))))
+}
+
+fn keep_alive(draft: &mut Draft<'_>, id: LeaseId, facts: &LeaseFacts, limits: &Limits) -> Executed {
+    let header = header(draft.base());
+    let (ttl, event) = match lease::find(draft, id)? {
+        None => (0, None),
+        Some(_) if facts.is_expired => (0, Some(expire(draft, id, limits)?)),
+        Some(row) => (row.ttl_s, Some(LeaseEvent::Renewed { id, ttl_s: row.ttl_s })),
+    };
+    Ok((Response::LeaseKeepAlive(pb::LeaseKeepAliveResponse { header, id: id.0, ttl }), event))
+}
+
+/// Revokes an expired lease, or as many of its keys as fit into a write batch.
+pub(crate) fn expire(
+    draft: &mut Draft<'_>,
+    id: LeaseId,
+    limits: &Limits,
+) -> Result<LeaseEvent, Error> {
+    draft.limit_bytes(limits.write_batch_bytes_max);
+    Ok(LeaseEvent::Revoked(id, lease::revoke_within_limit(draft, id)?))
+}
