@@ -2,10 +2,10 @@
 //!
 //! A checkpoint writes the newest version of each key to `Latest`. Older versions go to `Versions`, including the one
 //! that was in `Latest` before. Versions that compaction has made unreachable are not written. The keys that each
-//! commit changed go to `Events`. The checkpoint also stores a [`Mark`] with the index of the last log entry that it
+//! commit changed go to `Events`. The checkpoint also stores a mark with the index of the last log entry that it
 //! contains; after a restart, only later entries are replayed.
 //!
-//! All of this is one atomic write, unless the memtable is larger than [`Limits::checkpoint_write_bytes`]. Then there
+//! All of this is one atomic write, unless the memtable is larger than `Limits::checkpoint_write_bytes`. Then there
 //! are several writes, and a crash between them must do no harm:
 //!
 //! 1. The first write also stores the row `PENDING`. From then on, the tables may contain versions up to the revision
@@ -23,88 +23,24 @@
 //! by an older version. The newer version is not lost: the log still contains it. If the next checkpoint groups the
 //! commits into other rows of `Events`, the old rows remain. They do no harm, because they contain the same commits.
 
-use std::sync::Arc;
-
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::chain::Versions;
-use crate::disk::Disk;
-use crate::engine::partition::Partition;
-use crate::engine::{Engine, EngineError, Snapshot, Table, Write};
-use crate::layout::{self, EventsWriter, Mark};
+use crate::engine::{Engine, EngineError, Table, Write};
+use crate::job::Job;
+use crate::layout::{self, EventsWriter};
 use crate::memtable::{Memtable, Slot};
-use crate::reload::ReloadJob;
-use crate::state::{Limits, Ticket};
 use crate::types::{Record, Revision};
 
-/// The result of a job. Pass it to [`State::finish`](crate::State::finish).
-pub struct Done {
-    pub(crate) ticket: Ticket,
-    pub(crate) disk: Disk,
-    pub(crate) checkpoint: bool,
-}
-
-/// A job that writes one frozen memtable to the engine. See the module.
-pub struct CheckpointJob<E: Engine> {
-    pub(crate) engine: Arc<E>,
-    pub(crate) ticket: Ticket,
-    pub(crate) frozen: Arc<Memtable>,
-    pub(crate) disk: Arc<Disk>,
-    /// The mark after the checkpoint.
-    pub(crate) mark: Mark,
-    pub(crate) limits: Limits,
-}
-
-impl<E: Engine> CheckpointJob<E> {
-    /// The engine that the job writes to.
-    #[must_use]
-    pub fn engine(&self) -> &Arc<E> {
-        &self.engine
-    }
-
-    /// The last log entry that the checkpoint contains.
-    #[must_use]
-    pub fn applied(&self) -> crate::AppliedMark {
-        self.mark.applied
-    }
-
-    /// Whether the job is one atomic write, because it is small enough.
-    #[must_use]
-    pub fn is_one_write(&self) -> bool {
-        self.frozen.bytes() <= self.limits.checkpoint_write_bytes
-    }
-
-    /// Makes the job one atomic write, whatever its size. A large write takes longer than several smaller ones.
-    #[must_use]
-    pub fn in_one_write(mut self) -> Self {
-        self.limits.checkpoint_write_bytes = usize::MAX;
-        self
-    }
-
-    /// Writes the checkpoint, and returns when it is durable. This takes long; run it on a thread of its own.
-    ///
-    /// If the job fails between two writes, versions of later revisions remain in the engine until the same log entries
-    /// are applied again. If the log could lose these entries and get others at the same indexes, readers would see
-    /// versions that never existed. So do not start the job before the log has made its entries durable, or start it
-    /// [`in_one_write`](CheckpointJob::in_one_write).
-    ///
-    /// # Errors
-    /// Those of the engine. A state that is opened afterwards is as it was before the job, or as it is after a
-    /// successful one. After [`EngineError::Full`], the job may run again; it repeats all writes.
+impl<E: Engine> Job<E> {
+    /// Executes all writes of a checkpoint except the last one, which it returns.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub fn run(&self) -> Result<Done, EngineError> {
+    pub(crate) fn checkpoint(&self, frozen: &Memtable) -> Result<Vec<Write>, EngineError> {
         let whole = self.is_one_write();
         // broken StoresAppliedIndexBeforeData: {
         //     let mark = Write::Put(Table::Meta, layout::MARK.into(), self.mark.encode());
         //     self.engine.write(&[mark])?;
         // }
-        self.fill(whole)?.write()?;
-        self.done(Box::new(self.engine.snapshot()?))
-    }
-
-    /// Writes everything except the last part, and returns the writer with that part. If `whole`, everything is in the
-    /// last part.
-    fn fill(&self, whole: bool) -> Result<Writer<'_, E>, EngineError> {
         let newest = self.disk.newest.max(self.mark.revision);
         let mut writer = Writer {
             engine: &*self.engine,
@@ -113,25 +49,19 @@ impl<E: Engine> CheckpointJob<E> {
             batch: Batch::default(),
         };
         let covered_from = if whole { self.mark.compacted } else { Revision(0) };
-        self.write_versions(&mut writer, covered_from)?;
-        self.write_events(&mut writer)?;
-        self.fill_meta(&mut writer.batch, newest);
-        Ok(writer)
-    }
-
-    /// Loads the snapshot that readers use after the checkpoint.
-    fn done(&self, snapshot: Box<dyn Snapshot>) -> Result<Done, EngineError> {
-        let disk = Disk::load(snapshot)?;
-        assert_eq!(disk.mark, self.mark, "another writer changed the engine");
-        Ok(Done { ticket: self.ticket.clone(), disk, checkpoint: true })
+        self.write_versions(frozen, &mut writer, covered_from)?;
+        self.write_events(frozen, &mut writer)?;
+        self.fill_meta(frozen, &mut writer.batch, newest);
+        Ok(writer.batch.sorted())
     }
 
     fn write_versions(
         &self,
+        frozen: &Memtable,
         writer: &mut Writer<'_, E>,
         covered_from: Revision,
     ) -> Result<(), EngineError> {
-        let mut versions = self.frozen.versions.versions(u64::MAX);
+        let mut versions = frozen.versions.versions(u64::MAX);
         while self.write_key(&mut versions, &mut writer.batch, covered_from)? {
             writer.write_if_full()?;
         }
@@ -205,10 +135,14 @@ impl<E: Engine> CheckpointJob<E> {
         self.disk.latest(key)
     }
 
-    fn write_events(&self, writer: &mut Writer<'_, E>) -> Result<(), EngineError> {
+    fn write_events(
+        &self,
+        frozen: &Memtable,
+        writer: &mut Writer<'_, E>,
+    ) -> Result<(), EngineError> {
         let mut row = EventsWriter::default();
         let mut next = self.disk.mark.revision.next();
-        while let Some(commit) = self.frozen.commit_from(next) {
+        while let Some(commit) = frozen.commit_from(next) {
             row.push(&commit);
             next = commit.revision.next();
             if row.len() >= self.limits.events_row_bytes {
@@ -220,14 +154,14 @@ impl<E: Engine> CheckpointJob<E> {
         Ok(())
     }
 
-    fn fill_meta(&self, batch: &mut Batch, newest: Revision) {
+    fn fill_meta(&self, frozen: &Memtable, batch: &mut Batch, newest: Revision) {
         batch.meta.push(Write::Put(Table::Meta, layout::MARK.into(), self.mark.encode()));
         if newest > self.mark.revision {
             batch.meta.push(pending_row(newest));
         } else if self.disk.newest > self.disk.mark.revision || batch.is_late {
             batch.meta.push(Write::Delete(Table::Meta, layout::PENDING.into()));
         }
-        let mut keys = self.frozen.meta.versions(u64::MAX);
+        let mut keys = frozen.meta.versions(u64::MAX);
         while let Some((key, newest)) = keys.head() {
             let row = layout::meta_row(key);
             batch.meta.push(match newest.value() {
@@ -237,34 +171,6 @@ impl<E: Engine> CheckpointJob<E> {
             keys.advance_key();
         }
     }
-}
-
-/// Runs the jobs of several states in the same engine. One write contains all checkpoints, and all states share one new
-/// snapshot. `reloads` are the jobs of states that have nothing to write, but hold an old snapshot that should be
-/// released. Returns the results in the order of the jobs, checkpoints first.
-///
-/// # Errors
-/// See [`CheckpointJob::run`]. Either all checkpoints are written, or none.
-pub fn run_together<E: Engine>(
-    checkpoints: &[CheckpointJob<Partition<E>>],
-    reloads: &[ReloadJob<Partition<E>>],
-) -> Result<Vec<Done>, EngineError> {
-    let mut engines = checkpoints.iter().map(|job| &job.engine);
-    let Some(engine) = engines.next().or(reloads.first().map(|job| &job.engine)) else {
-        return Ok(Vec::new());
-    };
-    let mut writes = Vec::new();
-    for job in checkpoints {
-        job.engine.inward(job.fill(true)?.batch.sorted(), &mut writes);
-    }
-    writes.sort_unstable_by(|a, b| a.place().cmp(&b.place()));
-    if !writes.is_empty() {
-        engine.inner().write(&writes)?;
-    }
-    let view = Arc::new(engine.inner().snapshot()?);
-    let written = checkpoints.iter().map(|job| job.done(Box::new(job.engine.view_of(&view))));
-    let reloaded = reloads.iter().map(|job| job.done(Box::new(job.engine.view_of(&view))));
-    written.chain(reloaded).collect()
 }
 
 fn pending_row(newest: Revision) -> Write {

@@ -15,38 +15,18 @@
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::checkpoint::Done;
-use crate::disk::Disk;
 use crate::engine::{Engine, EngineError, Table, Write};
 use crate::events::next_on_disk;
+use crate::job::Job;
 use crate::layout::{self, Mark};
-use crate::state::{Limits, Ticket};
 use crate::types::Revision;
 
-/// One step, of limited size. See the module.
-pub struct CollectJob<E: Engine> {
-    pub(crate) engine: Arc<E>,
-    pub(crate) ticket: Ticket,
-    pub(crate) disk: Arc<Disk>,
-    pub(crate) limits: Limits,
-}
-
-impl<E: Engine> CollectJob<E> {
-    /// The engine that the job changes.
-    #[must_use]
-    pub fn engine(&self) -> &Arc<E> {
-        &self.engine
-    }
-
-    /// Runs the step, and returns when it is durable. Run it on a thread of its own.
-    ///
-    /// # Errors
-    /// Those of the engine. Then nothing was removed. After [`EngineError::Full`], the job may run again.
-    pub fn run(&self) -> Result<Done, EngineError> {
+impl<E: Engine> Job<E> {
+    /// Returns the write of one step, and the mark after it.
+    pub(crate) fn collect(&self) -> Result<(Vec<Write>, Mark), EngineError> {
         let (keys, collected) = self.walk()?;
         let mut batch = Vec::new();
         for (key, changed) in &keys {
@@ -55,20 +35,7 @@ impl<E: Engine> CollectJob<E> {
         self.events_behind(collected, &mut batch)?;
         let mark = Mark { collected, ..self.disk.mark };
         batch.push(Write::Put(Table::Meta, layout::MARK.into(), mark.encode()));
-        self.engine.write(&batch)?;
-        let disk = Disk::load(Box::new(self.engine.snapshot()?))?;
-        assert_eq!(disk.mark, mark, "another writer changed the engine");
-        Ok(Done { ticket: self.ticket.clone(), disk, checkpoint: false })
-    }
-
-    /// Ends the job without removing anything, for example because there is not enough free space. The state can create
-    /// another job afterwards.
-    ///
-    /// # Errors
-    /// Those of the engine.
-    pub fn skip(&self) -> Result<Done, EngineError> {
-        let disk = Disk::load(Box::new(self.engine.snapshot()?))?;
-        Ok(Done { ticket: self.ticket.clone(), disk, checkpoint: false })
+        Ok((batch, mark))
     }
 
     /// Returns the keys that the next commits changed, each with its last change, and the last revision that was read.

@@ -6,7 +6,7 @@
 //! A background job writes the data to the storage engine later.
 //!
 //! ```text
-//!   apply(batch) ──> active memtable ──freeze──> frozen memtable ──CheckpointJob──> engine
+//!   apply(batch) ──> active memtable ──freeze──> frozen memtable ───checkpoint────> engine
 //!        │                  │                         │                               │
 //!        └─ publishes ──> View { active, frozen, snapshot of the engine, revision, ... }
 //! ```
@@ -56,7 +56,7 @@
 //! - `engine`: the interface to the storage engine, an implementation in memory, and a conformance suite
 //! - `layout`, `disk`: the format of the engine's rows, and reading them
 //! - `scan`, `events`, `meta`, `history`: merge the levels for `view`
-//! - `checkpoint`, `collect`: write to the engine, and remove what compaction made obsolete
+//! - `job`, `checkpoint`, `collect`: write to the engine, and remove what compaction made obsolete
 //! - `hash`, `export`, `import`: compare states and copy them to other members
 //! - `load`: builds a state from the data of another system
 //! - `model`: the main test
@@ -85,6 +85,7 @@ mod history;
 mod import;
 mod index;
 mod insert;
+mod job;
 mod layout;
 mod load;
 mod memtable;
@@ -93,25 +94,22 @@ mod meta;
 mod model;
 mod name;
 mod record;
-mod reload;
 mod scan;
 mod span;
 mod state;
 mod types;
 mod view;
 
-pub use checkpoint::{CheckpointJob, Done, run_together};
-pub use collect::CollectJob;
 pub use error::ReadError;
 pub use events::Events;
 pub use export::{CHUNK_BYTES_MAX, Export};
 pub use hash::KvHash;
 pub use import::{Import, ImportError, clear};
 pub use insert::{Inserted, Inserter};
+pub use job::{Done, Job, run_together};
 pub use load::{Load, version_place};
 pub use meta::MetaScan;
 pub use record::RecordError;
-pub use reload::ReloadJob;
 pub use scan::Scan;
 pub use state::{AppliedMark, Batch, Limits, OpenError, Retired, State};
 pub use types::{Change, Commit, KeySpan, LeaseId, Record, Revision};

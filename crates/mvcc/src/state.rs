@@ -4,14 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::checkpoint::{CheckpointJob, Done};
-use crate::collect::CollectJob;
 use crate::disk::Disk;
 use crate::engine::{Engine, EngineError, Snapshot, Table};
 use crate::insert::{self, Inserted, Inserter};
+use crate::job::{Done, Job, Kind};
 use crate::layout::{self, Mark};
 use crate::memtable::Memtable;
-use crate::reload::ReloadJob;
 use crate::types::{Commit, Revision};
 use crate::view::{Levels, Published, Reader, Shared, View};
 
@@ -167,6 +165,12 @@ impl<E: Engine> State<E> {
         self.now.levels.disk.mark.collected
     }
 
+    /// Whether the engine contains rows that [`State::collect`] can remove.
+    #[must_use]
+    pub fn has_garbage(&self) -> bool {
+        self.collected() < self.now.levels.disk.mark.compacted
+    }
+
     /// The number of live keys at the newest revision.
     #[must_use]
     pub fn live_keys(&self) -> u64 {
@@ -242,7 +246,7 @@ impl<E: Engine> State<E> {
     /// to [`State::finish`]. If the job fails, the state can no longer be used.
     ///
     /// Returns `None` if another job is running, if a batch is being inserted, or if there is nothing to write.
-    pub fn freeze(&mut self) -> Option<CheckpointJob<E>> {
+    pub fn freeze(&mut self) -> Option<Job<E>> {
         let now = &self.now;
         let disk = &now.levels.disk;
         if self.job.is_some() || self.inserting.is_some() || now.applied == disk.mark.applied {
@@ -261,31 +265,26 @@ impl<E: Engine> State<E> {
             frozen: Some(Arc::clone(&frozen)),
             disk: Arc::clone(disk),
         };
-        let (disk, engine) = (Arc::clone(disk), Arc::clone(&self.engine));
-        let ticket = self.ticket();
         self.publish(Published { levels: Arc::new(levels), ..*self.now });
-        Some(CheckpointJob { engine, ticket, frozen, disk, mark, limits: self.limits })
+        Some(self.begin(Kind::Checkpoint(frozen), mark))
     }
 
     /// Returns the next step that removes rows which compaction has made obsolete. Run it like the job of
     /// [`State::freeze`]. Returns `None` if another job is running, or if there is nothing to remove.
-    pub fn collect(&mut self) -> Option<CollectJob<E>> {
-        let disk = &self.now.levels.disk;
-        if self.job.is_some() || disk.mark.collected == disk.mark.compacted {
-            return None;
-        }
-        let (disk, engine) = (Arc::clone(disk), Arc::clone(&self.engine));
-        Some(CollectJob { engine, ticket: self.ticket(), disk, limits: self.limits })
+    pub fn collect(&mut self) -> Option<Job<E>> {
+        let mark = self.now.levels.disk.mark;
+        (self.job.is_none() && self.has_garbage()).then(|| self.begin(Kind::Collect, mark))
     }
 
     /// Returns a job that replaces the engine's snapshot by a newer one. Run it like the job of [`State::freeze`].
-    /// Returns `None` if another job is running.
-    pub fn reload(&mut self) -> Option<ReloadJob<E>> {
+    /// The old snapshot keeps the disk space of all rows that have changed since, also in other partitions. Returns
+    /// `None` if another job is running.
+    pub fn reload(&mut self) -> Option<Job<E>> {
         if self.job.is_some() {
             return None;
         }
         let mark = self.now.levels.disk.mark;
-        Some(ReloadJob { engine: Arc::clone(&self.engine), ticket: self.ticket(), mark })
+        Some(self.begin(Kind::Reload, mark))
     }
 
     /// Completes a job: new views read from the job's snapshot of the engine. The returned value may be large, and can
@@ -297,18 +296,25 @@ impl<E: Engine> State<E> {
             return Retired { levels: None };
         }
         self.job = None;
-        let frozen = if done.checkpoint { None } else { levels.frozen.clone() };
+        let is_checkpoint = done.disk.mark.applied > levels.disk.mark.applied;
+        assert_eq!(
+            is_checkpoint,
+            levels.frozen.is_some(),
+            "the engine contains the frozen memtable"
+        );
         let active = Arc::clone(&levels.active);
         let retired = Retired { levels: Some(Arc::clone(levels)) };
-        let levels = Levels { active, frozen, disk: Arc::new(done.disk) };
+        let levels = Levels { active, frozen: None, disk: Arc::new(done.disk) };
         self.publish(Published { levels: Arc::new(levels), ..*self.now });
         retired
     }
 
-    fn ticket(&mut self) -> Ticket {
+    fn begin(&mut self, kind: Kind, mark: Mark) -> Job<E> {
         let ticket = Ticket(Arc::new(()));
-        self.job = Some(ticket.clone());
-        ticket
+        let running = self.job.replace(ticket.clone());
+        assert!(running.is_none(), "a state has one job at a time");
+        let (engine, disk) = (Arc::clone(&self.engine), Arc::clone(&self.now.levels.disk));
+        Job { engine, ticket, disk, mark, limits: self.limits, kind }
     }
 
     fn publish(&mut self, published: Published) {

@@ -114,7 +114,7 @@ pub fn replicas(members: &[FoundingMember]) -> Result<Vec<ReplicaId>, BootError>
     members.iter().map(replica).collect()
 }
 
-/// Writes the initial state of the dense range into an empty engine: the members, at index 1 and revision 1. The state is
+/// Writes the initial state of the first range into an empty engine: the members, at index 1 and revision 1. The state is
 /// durable when this function returns.
 ///
 /// # Errors
@@ -124,7 +124,7 @@ pub fn write_founding_state<E: Engine>(
     limits: &etcd::Limits,
     members: &[FoundingMember],
 ) -> Result<(), BootError> {
-    let [partition, _] = partitions_of(RangeId::DENSE);
+    let [partition, _] = partitions_of(RangeId::FIRST);
     let partition = Partition::new(Arc::clone(engine), partition);
     let state = mvcc::State::open(Arc::new(partition)).map_err(damaged)?;
     let config = etcd::Config { member_id: 0, limits: limits.clone(), seed: 0 };
@@ -154,7 +154,7 @@ const RANGES_PARTITION: u64 = 0;
 /// The additional ranges of a cluster, which were created when it was founded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ranges {
-    /// The number of ranges. Their ids follow the id of the dense range.
+    /// The number of ranges. Their ids follow the id of the first range.
     pub count: u64,
     /// The replicas of each range.
     pub membership: Membership,
@@ -163,7 +163,7 @@ pub struct Ranges {
 impl Ranges {
     /// The ids of the ranges.
     pub fn ids(&self) -> impl Iterator<Item = RangeId> + use<> {
-        (1..=self.count).map(|nth| RangeId(RangeId::DENSE.0 + nth))
+        (1..=self.count).map(|nth| RangeId(RangeId::FIRST.0 + nth))
     }
 
     /// Writes this description into an empty engine. It is durable when this function returns.

@@ -42,7 +42,7 @@ pub struct Config {
     pub initial_cluster_token: String,
     /// Whether the member starts a cluster or joins one. Ignored if the member has a state.
     pub initial_state: InitialState,
-    /// The number of ranges to create in addition to the dense range, each with its own keys and revisions. Ignored if
+    /// The number of ranges to create in addition to the first range, each with its own keys and revisions. Ignored if
     /// the member has a state.
     pub ranges: u64,
     /// Create a cluster with one member from the state of this member. For disaster recovery, if the majority is

@@ -12,12 +12,15 @@ use store::{NodeId, RangeId};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::Engine;
-use crate::core::Standing;
+use crate::core::{Input, Standing, Token};
 use crate::metrics::Metrics;
-use crate::runtime::{Event, Inbox, Limit};
+use crate::runtime::{Inbox, Limit, Reply};
 
 /// The maximum number of commits that wait for one subscriber. The feed of a slower subscriber ends.
 pub const FEED_COMMITS_MAX: usize = 8192;
+
+/// The range of the requests that name none. Frontends read its views, and receive its commits.
+pub(crate) const SERVED_RANGE: RangeId = RangeId::FIRST;
 
 /// The state that all threads of a node share.
 pub(crate) struct Shared {
@@ -91,7 +94,7 @@ impl Handle {
     /// it may have had an effect.
     pub async fn execute(&self, request: Request) -> Result<Response, Error> {
         match request.route() {
-            Route::Leader => self.ask(|reply| Event::Client(RangeId::DENSE, request, reply)).await,
+            Route::Leader => self.execute_in(SERVED_RANGE, request).await,
             Route::ReadIndex => {
                 let view = self.read_point().await?;
                 etcd::read(&view, &request, &self.shared.limits)
@@ -100,13 +103,13 @@ impl Handle {
         }
     }
 
-    /// Executes the request on the leader of an additional range, including reads. The revisions in the response belong
+    /// Executes the request on the leader of a range, including reads. The revisions in the response belong
     /// to this range.
     ///
     /// # Errors
     /// Returns the same errors as [`Handle::execute`], and [`Error::RangeNotHere`] if this member has no such range.
     pub async fn execute_in(&self, range: RangeId, request: Request) -> Result<Response, Error> {
-        self.ask(|reply| Event::Client(range, request, reply)).await
+        self.ask(Reply::Response, |token| Input::Client(range, token, request)).await
     }
 
     /// Returns a view that contains every write that any member acknowledged before the call.
@@ -114,7 +117,7 @@ impl Handle {
     /// # Errors
     /// Returns an error if leadership could not be confirmed in time.
     pub async fn read_point(&self) -> Result<View, Error> {
-        self.ask(Event::ReadIndex).await?;
+        self.ask(Reply::Ready, |token| Input::ReadIndex(SERVED_RANGE, token)).await?;
         Ok(self.view())
     }
 
@@ -159,7 +162,8 @@ impl Handle {
     /// # Errors
     /// Returns [`Error::NotLeader`], [`Error::BadLeaderTransferee`], or a timeout.
     pub async fn move_leader(&self, to: u64) -> Result<(), Error> {
-        self.ask(|reply| Event::MoveLeader(NodeId(to), reply)).await.map(drop)
+        let input = |token| Input::MoveLeader(SERVED_RANGE, token, NodeId(to));
+        self.ask(Reply::Response, input).await.map(drop)
     }
 
     /// Transfers the leadership of all ranges, because this member will stop. Returns when another member leads, or at
@@ -168,7 +172,7 @@ impl Handle {
     /// # Errors
     /// Returns an error if no other member can lead, or a timeout.
     pub async fn step_down(&self) -> Result<(), Error> {
-        self.ask(Event::StepDown).await.map(drop)
+        self.ask(Reply::Response, Input::StepDown).await.map(drop)
     }
 
     /// Writes the memtable to the state engine, and returns unused space to the file system. Reads and writes continue
@@ -177,14 +181,12 @@ impl Handle {
     /// # Errors
     /// Returns an error if the state engine fails or has no space for the memtable.
     pub async fn defragment(&self) -> Result<(), Error> {
-        let (reply, done) = oneshot::channel();
-        self.inbox.send(Event::Persist(reply));
-        done.await.unwrap_or(Err(Error::Stopped))?;
+        self.inbox.ask(Reply::Ready, Input::Persist).await.unwrap_or(Err(Error::Stopped))?;
         let engine = Arc::clone(&self.shared.engine);
         tokio::task::spawn_blocking(move || shrink(&engine))
             .await
             .unwrap_or(Err(Error::Stopped))?;
-        self.inbox.send(Event::Reload);
+        self.inbox.input(Input::StateMoved);
         Ok(())
     }
 
@@ -195,14 +197,13 @@ impl Handle {
 
     async fn ask<T>(
         &self,
-        event: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Event,
+        reply: fn(oneshot::Sender<Result<T, Error>>) -> Reply,
+        input: impl FnOnce(Token) -> Input<Engine>,
     ) -> Result<T, Error> {
         let Some(_permit) = self.shared.in_flight.acquire() else {
             return Err(Error::TooManyRequests);
         };
-        let (reply, answer) = oneshot::channel();
-        self.inbox.send(event(reply));
-        answer.await.unwrap_or(Err(Error::Stopped))
+        self.inbox.ask(reply, input).await.unwrap_or(Err(Error::Stopped))
     }
 }
 

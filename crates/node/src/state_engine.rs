@@ -2,7 +2,7 @@
 //!
 //! # Data of older versions
 //!
-//! Until version 0.1, the dense range had an engine of its own in `state/N`, and all other ranges shared the one in
+//! Until version 0.1, the first range had an engine of its own in `state/N`, and all other ranges shared the one in
 //! `ranges`. The first start of a newer version copies both into one engine. The new directory gets its final name when
 //! it is complete, and only then the old ones are deleted. So a start that was interrupted begins again. The disk needs
 //! space for both.
@@ -61,7 +61,7 @@ pub(crate) const WHAT_TO_DO: &str = "The disk may be failing. The other members 
     the cluster, and add it again with an empty data directory";
 
 /// The directories of an older version.
-const OLD_DENSE: &str = "state";
+const OLD_FIRST: &str = "state";
 const OLD_RANGES: &str = "ranges";
 
 /// The size of the rows that are copied with one write. Every write is synced, so fewer and larger writes are faster.
@@ -85,7 +85,7 @@ pub(crate) fn open(
     options: EngineOptions,
 ) -> Result<Option<Arc<Engine>>, StateEngineError> {
     let path = data.engine_dir();
-    let old = [OLD_DENSE, OLD_RANGES].map(|name| data.path().join(name));
+    let old = [OLD_FIRST, OLD_RANGES].map(|name| data.path().join(name));
     if !path.exists() && !convert(data, &old, &options)? {
         return Ok(None);
     }
@@ -95,7 +95,7 @@ pub(crate) fn open(
 
 /// Deletes everything that a first start, of this or an older version, may have created.
 pub(crate) fn remove(data: &DataDir<RealDisk>) -> Result<(), StateEngineError> {
-    let old = [OLD_DENSE, OLD_RANGES].map(|name| data.path().join(name));
+    let old = [OLD_FIRST, OLD_RANGES].map(|name| data.path().join(name));
     delete(&[&old[..], &[data.engine_dir()]].concat())
 }
 
@@ -123,10 +123,10 @@ pub(crate) fn failed(path: &Path, error: EngineError) -> StateEngineError {
 /// Copies the engines of an older version into one. Returns false if there are none.
 fn convert(
     data: &DataDir<RealDisk>,
-    [dense, ranges]: &[PathBuf; 2],
+    [first, ranges]: &[PathBuf; 2],
     options: &EngineOptions,
 ) -> Result<bool, StateEngineError> {
-    let Some(newest) = newest_of_older_version(dense, options)? else { return Ok(false) };
+    let Some(newest) = newest_of_older_version(first, options)? else { return Ok(false) };
     tracing::info!(
         from = %newest.display(),
         "converting the state of an older version; afterwards, the older version cannot open it"
@@ -135,7 +135,7 @@ fn convert(
     let new = path.with_extension("new");
     delete(std::slice::from_ref(&new))?;
     let target = open_or_create(&new, options.clone())?;
-    let [partition, _] = partitions_of(RangeId::DENSE);
+    let [partition, _] = partitions_of(RangeId::FIRST);
     let into = Partition::new(Arc::clone(&target), partition);
     copy(&newest, options, &into)?;
     if ranges.exists() {
@@ -255,7 +255,7 @@ mod tests {
 
         for _start in 0..2 {
             let engine = open(&data, EngineOptions::default()).unwrap().expect("an engine");
-            assert_eq!(value(&engine, RangeId::DENSE), "current");
+            assert_eq!(value(&engine, RangeId::FIRST), "current");
             assert_eq!(value(&engine, range), "of range 3");
             let names = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name());
             let mut names: Vec<_> = names.collect();

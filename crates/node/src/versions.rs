@@ -28,7 +28,12 @@ pub fn older(frame: Bytes) -> Bytes {
     (frame.closing, frame.process, frame.disk_full) = (None, 0, None);
     frame.checkpoint_progress = None;
     frame.forwards.iter_mut().for_each(|forward| forward.process = 0);
-    frame.read_points.iter_mut().for_each(|point| point.term = None);
+    frame.read_points.iter_mut().for_each(|point| (point.term, point.range) = (None, None));
+    frame.read_point_replies.iter_mut().for_each(|reply| reply.range = None);
+    let of_requests = frame.forwards.iter_mut().map(|forward| &mut forward.range);
+    for range in of_requests.chain(frame.forward_replies.iter_mut().map(|reply| &mut reply.range)) {
+        range.take_if(|range| *range == store::RangeId::FIRST.0);
+    }
     frame.messages.retain_mut(|message| match &mut message.body {
         Some(
             pb::Body::Fortify(_)
@@ -125,7 +130,7 @@ mod tests {
         pb::Frame {
             messages: wire::samples::envelopes().into_iter().map(wire::message::encode).collect(),
             liveness: wire::samples::between_stores().map(wire::liveness::encode).into(),
-            read_points: vec![pb::ReadIndex { id: 7, term: None }],
+            read_points: vec![pb::ReadIndex { id: 7, ..Default::default() }],
             ..Default::default()
         }
     }

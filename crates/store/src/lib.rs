@@ -42,7 +42,7 @@ use waves::Waves;
 pub use config::Config;
 pub use output::{GroupWrite, LogWrite, Outbox, Output};
 pub use replica::Replica;
-pub use types::{Envelope, NodeId, RangeId, WriteId};
+pub use types::{Envelope, NodeId, RangeId, RangePriority, WriteId};
 
 /// A write that is not durable yet, and the tokens of the groups that wait for it.
 struct UnderWay {
@@ -140,6 +140,26 @@ impl Store {
         self.tell_if_withdrawn(range);
     }
 
+    /// Changes the priority of a range, which is [`RangePriority::Normal`] at first. Only a few ranges should have a high
+    /// priority: the store looks at all of them before each campaign.
+    pub fn set_priority(&mut self, range: RangeId, priority: RangePriority) {
+        match priority {
+            RangePriority::High => self.waves.urgent.insert(range),
+            RangePriority::Normal => self.waves.urgent.remove(&range),
+        };
+    }
+
+    /// The priority of a range.
+    #[must_use]
+    pub fn priority(&self, range: RangeId) -> RangePriority {
+        if self.waves.urgent.contains(&range) { RangePriority::High } else { RangePriority::Normal }
+    }
+
+    /// The ranges with [`RangePriority::High`], in order.
+    pub fn high_priority(&self) -> impl Iterator<Item = RangeId> {
+        self.waves.urgent.iter().copied()
+    }
+
     /// Removes the replica of `range` and returns it. Its pending work is lost. A replica that was the leader must
     /// first release the followers that support it.
     pub fn remove(&mut self, range: RangeId) -> Option<Raft> {
@@ -147,6 +167,7 @@ impl Store {
         if let Some(deadline) = replica.deadline {
             self.deadlines.remove(&(deadline, range));
         }
+        self.waves.urgent.remove(&range);
         Some(replica.raft)
     }
 

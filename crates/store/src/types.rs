@@ -11,14 +11,23 @@ pub struct NodeId(pub u64);
 pub struct RangeId(pub u64);
 
 impl RangeId {
-    /// The dense range: it contains all user data, and its revisions have no gaps. Other ranges are an experiment.
-    pub const DENSE: RangeId = RangeId(1);
+    /// The range with which a cluster begins. The store treats it like any other.
+    pub const FIRST: RangeId = RangeId(1);
 
     /// The Raft group of the range.
     #[must_use]
     pub fn group(self) -> GroupId {
         GroupId(self.0)
     }
+}
+
+/// How urgently a range needs a leader. See [`Store::set_priority`](crate::Store::set_priority).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum RangePriority {
+    /// The replica waits for its turn before it campaigns.
+    Normal,
+    /// The replica campaigns before all others, even if the maximum number of elections is running.
+    High,
 }
 
 impl From<GroupId> for RangeId {

@@ -14,7 +14,8 @@
 //!   does not delay notifications about another one that has failed.
 //! - *Campaigns* of replicas whose time has come. Those that have waited longest go first, so a range that fails
 //!   repeatedly does not delay others. Among those that wait equally long, the replicas for which this store ranks
-//!   first go first. The dense range precedes all others, and does not wait for other elections (module `elections`).
+//!   first go first. Ranges with a high priority precede all others, and do not wait for other elections (module
+//!   `elections`).
 //! - *Releases* are repeated: a former leader informs its followers that it has ended its leadership, until they
 //!   respond.
 //!
@@ -102,8 +103,10 @@ pub(crate) struct Waves {
     /// Sweeps in the order of their turns. `INVARIANT:` there are at most two for each other store.
     sweeps: VecDeque<Sweep>,
     /// Campaigns whose election timeout has passed, ordered by the second in which it passed and by the rank of this
-    /// store. Because of the rank, two stores begin with different ranges. [`RangeId::DENSE`] is always first.
-    due: BTreeSet<(u64, u32, RangeId)>,
+    /// store. Because of the rank, two stores begin with different ranges. Urgent ones have `None`, so they are first.
+    due: BTreeSet<(Option<(u64, u32)>, RangeId)>,
+    /// The ranges with a high priority.
+    pub(crate) urgent: BTreeSet<RangeId>,
     /// The times of scheduled campaigns. `INVARIANT:` there is at most one for each range, and `retry` contains it,
     /// too.
     retries: BTreeSet<(Duration, RangeId)>,
@@ -159,15 +162,15 @@ impl Waves {
     }
 
     pub(crate) fn campaign_due(&mut self, since: Duration, rank: u32, range: RangeId) {
-        let dense = range == RangeId::DENSE;
-        self.due.insert(if dense { (0, 0, range) } else { (since.as_secs(), rank, range) });
+        let place = (!self.urgent.contains(&range)).then_some((since.as_secs(), rank));
+        self.due.insert((place, range));
     }
 
-    /// Returns the next campaign whose election timeout has passed. If `room` is false, only the dense range may
+    /// Returns the next campaign whose election timeout has passed. If `room` is false, only urgent ranges may
     /// begin.
     pub(crate) fn next_due(&mut self, room: bool) -> Option<RangeId> {
-        let &(.., range) = self.due.first()?;
-        if !room && range != RangeId::DENSE {
+        let &(place, range) = self.due.first()?;
+        if !room && place.is_some() {
             return None;
         }
         self.due.pop_first();
@@ -182,12 +185,13 @@ impl Waves {
         self.retries.insert((at, range));
     }
 
-    /// Returns the next scheduled campaign. If `room` is false, only the dense range may begin.
+    /// Returns the next scheduled campaign. If `room` is false, only urgent ranges may begin.
     pub(crate) fn next_retry(&mut self, now: Duration, room: bool) -> Option<(RangeId, Retry)> {
         let is_due = |&(at, _): &(Duration, RangeId)| at <= now;
-        let dense = self.retry.get(&RangeId::DENSE).map(|&(at, _)| (at, RangeId::DENSE));
+        let mut urgent =
+            self.urgent.iter().filter_map(|&range| Some((self.retry.get(&range)?.0, range)));
         let first = self.retries.first().copied().filter(|_| room);
-        let next = dense.filter(is_due).or(first.filter(is_due))?;
+        let next = urgent.find(is_due).or(first.filter(is_due))?;
         self.retries.remove(&next);
         let (_, retry) = self.retry.remove(&next.1)?;
         Some((next.1, retry))
@@ -255,17 +259,18 @@ mod tests {
     }
 
     #[test]
-    fn the_dense_range_does_not_wait_for_others() {
+    fn an_urgent_range_does_not_wait_for_others() {
         let mut waves = Waves::default();
-        for range in [5, 1] {
+        waves.urgent.insert(RangeId(8));
+        for range in [5, 8] {
             waves.campaign_due(Duration::from_secs(range), 0, RangeId(range));
             waves.retry_at(Duration::from_secs(range), RangeId(range), Retry::Again(0));
         }
-        assert_eq!(Some(RangeId::DENSE), waves.next_due(false));
+        assert_eq!(Some(RangeId(8)), waves.next_due(false));
         assert_eq!(None, waves.next_due(false));
         assert_eq!(Some(RangeId(5)), waves.next_due(true));
         let retry = |waves: &mut Waves, room| Some(waves.next_retry(SECOND * 9, room)?.0);
-        assert_eq!(Some(RangeId::DENSE), retry(&mut waves, false));
+        assert_eq!(Some(RangeId(8)), retry(&mut waves, false));
         assert_eq!(None, retry(&mut waves, false));
         assert_eq!(Some(RangeId(5)), retry(&mut waves, true));
     }

@@ -74,6 +74,9 @@ pub const VARIANTS: &[Variant] = &[
     // node
     Variant { name: "WritesCheckpointBeforeLog", mistake: None, prepare: |_| () },
     Variant { name: "WaitsForReportOfLeader", mistake: None, prepare: |_| () },
+    Variant { name: "StaysFull", mistake: None, prepare: |_| () },
+    Variant { name: "IgnoresFailedSnapshot", mistake: None, prepare: |_| () },
+    Variant { name: "IgnoresFailedImport", mistake: None, prepare: |_| () },
     Variant { name: "ReadsBeforeApplying", mistake: None, prepare: |_| () },
     Variant { name: "ResendsForwardedRequest", mistake: None, prepare: |_| () },
 ];

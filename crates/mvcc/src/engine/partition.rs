@@ -224,9 +224,8 @@ mod tests {
         apply(&mut states[2], "d");
         // Only one write succeeds.
         inner.fail_writes_after(Some(1));
-        let jobs = [0, 2].map(|number: usize| states[number].freeze().unwrap());
-        let reloads = [states[1].reload().unwrap()];
-        let done = run_together(&jobs, &reloads).unwrap();
+        let jobs = [states[0].freeze(), states[2].freeze(), states[1].reload()].map(Option::unwrap);
+        let done = run_together(&jobs).unwrap();
         for (number, done) in [0, 2, 1].into_iter().zip(done) {
             drop(states[number].finish(done));
         }
@@ -250,10 +249,10 @@ mod tests {
         states.iter_mut().for_each(|state| apply(state, "k"));
         let jobs: Vec<_> = states.iter_mut().map(|state| state.freeze().unwrap()).collect();
         inner.fail_writes_after(Some(0));
-        assert!(run_together(&jobs, &[]).is_err());
+        assert!(run_together(&jobs).is_err());
         assert_eq!(Partition::numbers(&*inner).unwrap(), []);
-        let none: [crate::CheckpointJob<Partition<MemEngine>>; 0] = [];
-        assert_eq!(run_together(&none, &[]).unwrap().len(), 0);
+        let none: [crate::Job<Partition<MemEngine>>; 0] = [];
+        assert_eq!(run_together(&none).unwrap().len(), 0);
     }
 
     #[test]

@@ -6,12 +6,12 @@ use bytes::Bytes;
 
 use super::load;
 use super::oracle::Oracle;
-use crate::checkpoint::Done;
 use crate::engine::mem::MemEngine;
 use crate::engine::{Engine, Table, Write};
+use crate::job::Done;
 use crate::{
-    Batch, CHUNK_BYTES_MAX, CheckpointJob, CollectJob, Import, ImportError, Inserted, KeySpan,
-    Limits, OpenError, ReadError, Record, Revision, State, View,
+    Batch, CHUNK_BYTES_MAX, Import, ImportError, Inserted, KeySpan, Limits, OpenError, ReadError,
+    Record, Revision, State, View,
 };
 
 /// SplitMix64, the source of all random decisions.
@@ -98,8 +98,8 @@ impl Coverage {
 }
 
 enum Job {
-    Checkpoint(CheckpointJob<MemEngine>),
-    Collect(CollectJob<MemEngine>),
+    Checkpoint(crate::Job<MemEngine>),
+    Collect(crate::Job<MemEngine>),
     Done(Done),
 }
 

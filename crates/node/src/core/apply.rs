@@ -112,15 +112,15 @@ impl<E: Engine> Turn<'_, E> {
         }
     }
 
-    /// Logs changes of the leader for the dense range only, because there may be thousands of other ranges.
+    /// Counts and logs changes of the leader.
     fn log_leader(&mut self, term: raft::Term, leader: Option<NodeId>) {
         if leader.is_some() && leader != self.group.leader {
             self.group.leader_changes += 1;
             let leader = format_args!("{:x}", leader.map_or(0, |node| node.0));
-            if self.is_dense() {
+            if self.is_logged() {
                 tracing::info!(leader, term = term.0, "leader elected");
             }
-        } else if leader.is_none() && self.group.leader.is_some() && self.is_dense() {
+        } else if leader.is_none() && self.group.leader.is_some() && self.is_logged() {
             tracing::warn!(term = term.0, "leader lost");
         }
     }
@@ -198,11 +198,10 @@ impl<E: Engine> Turn<'_, E> {
         membership: bool,
         applied: etcd::Applied,
     ) {
-        if self.is_dense() {
-            self.shared.effects.published.extend(applied.commit);
-        }
-        if self.is_dense() && (applied.members_changed || membership) {
-            self.members_changed(now);
+        let range = self.group.range;
+        self.shared.effects.published.extend(applied.commit.map(|commit| (range, commit)));
+        if applied.members_changed || membership {
+            self.shared.members_changed.insert(range);
         }
         if membership {
             // The next change can follow.
@@ -229,21 +228,11 @@ impl<E: Engine> Turn<'_, E> {
             let lead = self.group.machine.lead(now, self.group.term.0);
             lead.map_err(|error| Fatal::State(error.to_string()))?;
             self.group.serving = true;
-            // With a full disk, the requests that waited for a leader wait until the end of the transfer. Additional
-            // ranges transfer their leadership later, a limited number at once (`hand_over_ranges`).
-            if !self.is_dense() || !self.hand_over_if_full(now)? {
+            // With a full disk, the requests that waited for a leader wait until the end of the transfer.
+            if !self.hand_over_if_full(now)? {
                 self.route_waiting(now);
             }
         }
         Ok(())
-    }
-
-    fn members_changed(&mut self, now: Duration) {
-        self.note_peers(now);
-        let own = self.raft().id();
-        let membership = self.raft().membership();
-        if !membership.members().is_empty() && !membership.contains(own) {
-            self.removed(now);
-        }
     }
 }

@@ -1,13 +1,13 @@
 //! Decides when this member begins a checkpoint.
 //!
-//! A checkpoint writes the memtable to the state engine. It is due when the memtable has reached a size, or when a time
+//! A checkpoint writes the memtables to the state engine. It is due when they have reached a total size, or when a time
 //! has passed since the last one. All members receive the same data, so without coordination all of them would write at
 //! the same time, and puts would have to wait for busy disks.
 //!
 //! Therefore the members take turns. The leader writes when its checkpoint is due, and reports in its frames how much
 //! of the way to its next checkpoint it has covered (its *progress*). In a cluster of n members, the followers write
 //! when the leader has covered 1/n, 2/n and so on. A follower that misses its turn writes when it has covered the way
-//! twice.
+//! twice. Here, the leader is that of the system range.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use store::NodeId;
 use super::Core;
 
 /// With a full disk, checkpoints are at least this frequent, because they allow the log to be truncated.
-const INTERVAL_IF_FULL: Duration = Duration::from_millis(500);
+pub(super) const INTERVAL_IF_FULL: Duration = Duration::from_millis(500);
 
 /// The way from one checkpoint to the next. Progress is counted in thousandths.
 const WHOLE: u32 = 1000;
@@ -25,13 +25,13 @@ const WHOLE: u32 = 1000;
 /// When a checkpoint is due.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointConfig {
-    /// The size of the memtable.
+    /// The size of the memtables of all ranges together.
     pub bytes: usize,
     /// The time since the last checkpoint.
     pub interval: Duration,
 }
 
-/// What the core knows about checkpoints of the dense range.
+/// What the core knows about checkpoints.
 #[derive(Default)]
 pub(super) struct Checkpoints {
     /// When this member began its last checkpoint.
@@ -43,12 +43,12 @@ pub(super) struct Checkpoints {
 }
 
 impl<E: Engine> Core<E> {
-    /// Whether this member should begin a checkpoint of the dense range.
+    /// Whether this member should begin a round of checkpoints.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn is_checkpoint_due(&self, now: Duration) -> bool {
         let own = self.checkpoint_progress(now);
         let reported = self.shared.checkpoints.leader;
-        let leader = reported.filter(|&(peer, _)| self.dense_group().leader == Some(peer));
+        let leader = reported.filter(|&(peer, _)| self.system_group().leader == Some(peer));
         // broken WaitsForReportOfLeader: let own = if leader.is_some() { own } else { 0 };
         match leader {
             Some((peer, progress)) if !self.shared.is_disk_full() => {
@@ -58,13 +58,13 @@ impl<E: Engine> Core<E> {
         }
     }
 
-    /// The driver begins a checkpoint, or has found that nothing has changed since the last one.
+    /// A round of checkpoints begins. It is empty if nothing has changed since the last one.
     pub(super) fn checkpoint_begins(&mut self, now: Duration) {
         self.shared.checkpoints.begun_at = now;
     }
 
     /// The maximum time between two checkpoints, apart from waiting for this member's turn.
-    pub(super) fn checkpoint_interval(&self) -> Duration {
+    fn checkpoint_interval(&self) -> Duration {
         let interval = self.shared.config.checkpoints.interval;
         if self.shared.is_disk_full() { interval.min(INTERVAL_IF_FULL) } else { interval }
     }
@@ -72,7 +72,7 @@ impl<E: Engine> Core<E> {
     /// How much of the way to its next checkpoint this member has covered. More than [`WHOLE`] if it is late.
     pub(super) fn checkpoint_progress(&self, now: Duration) -> u32 {
         let elapsed = now.saturating_sub(self.shared.checkpoints.begun_at);
-        let bytes = self.machine().state().front_bytes();
+        let bytes = self.front_bytes();
         let of = |part: u128, whole: u128| {
             u32::try_from(part * u128::from(WHOLE) / whole.max(1)).unwrap_or(u32::MAX)
         };

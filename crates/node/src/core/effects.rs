@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etcd::{Error, Response};
+use mvcc::engine::Engine;
 use raft::{AfterSync, FetchRequest, LogIndex, LogPosition, Term};
 use store::{GroupWrite, NodeId, RangeId, WriteId};
 
-use super::long::Work;
+use super::incoming::ImportTarget;
 use super::quorum::QuorumReport;
-use super::reads::Scan;
 use super::space::FullDisk;
+use super::task::Task;
 use crate::boot::LivenessLog;
 
 /// Identifies a request of a local client. The driver chooses the number.
@@ -91,8 +92,7 @@ pub struct SnapshotOut {
 
 /// The output of the core. Its parts may be executed in parallel and in any order, except that writes must be executed
 /// in the order of their ids.
-#[derive(Default)]
-pub struct Effects {
+pub struct Effects<E: Engine> {
     /// Writes to the log.
     pub writes: Vec<DurableWrite>,
     /// Frames to send immediately.
@@ -103,21 +103,19 @@ pub struct Effects {
     /// [`Input::Persist`](super::Input::Persist).
     pub points: Vec<(Token, Result<(), Error>)>,
     /// The applied commits, in order, for watchers.
-    pub published: Vec<Arc<mvcc::Commit>>,
-    /// Reads that may take long. Each belongs on a worker thread ([`Scan::run`]).
-    pub scans: Vec<Scan>,
-    /// Other long-running work. Each item belongs on a worker thread ([`Work::run`]).
-    pub work: Vec<Work>,
+    pub published: Vec<(RangeId, Arc<mvcc::Commit>)>,
+    /// Work for other threads.
+    pub tasks: Vec<Task<E>>,
     /// Reads of the stored log.
     pub fetch: Vec<(RangeId, FetchRequest)>,
     /// Positions up to which the log of a range may be truncated.
     pub truncate: Vec<(RangeId, LogPosition)>,
     /// The addresses of all nodes, including this one, if they have changed.
     pub peers: Option<BTreeMap<NodeId, Vec<net::Url>>>,
-    /// What has happened to received snapshots. If one has replaced the state, readers need a new view.
-    pub received: Vec<(RangeId, Received)>,
-    /// Memory that new readers no longer need. Freeing it takes time, so another thread must do it.
-    pub retired: Vec<mvcc::Retired>,
+    /// Answers to [`Input::SnapshotOffered`](super::Input::SnapshotOffered). `None` refuses the snapshot.
+    pub imports: Vec<(Token, Option<ImportTarget<E>>)>,
+    /// Ranges whose state a snapshot has replaced. Their readers need a new view.
+    pub replaced: Vec<RangeId>,
     /// The driver must now measure the wall-clock time, the size of the state and the free disk space, and report them.
     pub measure: bool,
     /// The log must become as small as possible, because the disk is full.
@@ -128,13 +126,26 @@ pub struct Effects {
     pub quorum: Option<QuorumReport>,
 }
 
-/// What has happened to a received snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Received {
-    /// It has replaced the state of its range.
-    Installed,
-    /// It was rejected, and can be deleted.
-    Discarded,
+impl<E: Engine> Default for Effects<E> {
+    fn default() -> Self {
+        Effects {
+            writes: Vec::new(),
+            send: Vec::new(),
+            replies: Vec::new(),
+            points: Vec::new(),
+            published: Vec::new(),
+            tasks: Vec::new(),
+            fetch: Vec::new(),
+            truncate: Vec::new(),
+            imports: Vec::new(),
+            replaced: Vec::new(),
+            peers: None,
+            measure: false,
+            shrink_log: false,
+            removed: false,
+            quorum: None,
+        }
+    }
 }
 
 /// The status of a member.

@@ -100,9 +100,10 @@ mod tests {
         for body in [append, Body::Commit { commit: at }, heartbeat] {
             let [from, to] = [1, 2].map(|id| ReplicaId::new(id).unwrap());
             let message = Message { from, to, term: at.term, body };
-            frames.message(NodeId(2), Envelope { range: RangeId::DENSE, message });
+            frames.message(NodeId(2), Envelope { range: RangeId::FIRST, message });
         }
-        let said = |out: &FrameOut| (out.lane, crate::core::messages(&out.bytes).len());
+        let said =
+            |out: &FrameOut| (out.lane, crate::core::messages(&out.bytes, RangeId::FIRST).len());
         let sent: Vec<_> = frames.encode(Sender::default()).iter().map(said).collect();
         assert_eq!(sent, [(Lane::First, 1), (Lane::Bulk, 2)]);
     }
@@ -115,7 +116,7 @@ mod tests {
             let forward = pb::Forward { id, request: vec![0; bytes].into(), ..Default::default() };
             frames.bulk(NodeId(1), forward.encoded_len()).forwards.push(forward);
         }
-        frames.first(NodeId(2), 0).read_points.push(pb::ReadIndex { id: 9, term: None });
+        frames.first(NodeId(2), 0).read_points.push(pb::ReadIndex { id: 9, ..Default::default() });
         let sent: Vec<_> = frames
             .encode(Sender::default())
             .into_iter()

@@ -12,14 +12,14 @@ use etcd::Machine;
 use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
 use raft::{ReplicaId, RoleKind, Term};
-use store::{NodeId, RangeId, Store};
+use store::{NodeId, RangeId, RangePriority, Store};
 
 use super::checkpoints::Checkpoints;
 use super::frames::{FramesOut, Sender};
 use super::pins::Pins;
 use super::space::Space;
 use super::transfer::HandedOver;
-use super::{CoreConfig, Effects, Origin, long, peer_urls, reads, route, snapshot};
+use super::{CoreConfig, Effects, Origin, RangeLimits, long, reads, route, snapshot};
 
 /// The state of one range in the core.
 pub(super) struct Group<E: Engine> {
@@ -43,6 +43,8 @@ pub(super) struct Group<E: Engine> {
     pub(super) handed_over: Option<HandedOver>,
     /// The deadline of this group in [`Core::deadlines`](super::Core).
     pub(super) deadline: Option<Duration>,
+    /// The share of this range in [`Core::front_bytes`](super::Core::front_bytes).
+    pub(super) memtable_bytes: usize,
 }
 
 impl<E: Engine> Group<E> {
@@ -69,6 +71,7 @@ impl<E: Engine> Group<E> {
             applying: long::Applying::default(),
             handed_over: None,
             deadline: None,
+            memtable_bytes: 0,
         }
     }
 
@@ -101,7 +104,7 @@ impl<E: Engine> Group<E> {
 }
 
 /// The state that all ranges of a member share.
-pub(super) struct Shared {
+pub(super) struct Shared<E: Engine> {
     pub(super) config: CoreConfig,
     pub(super) store: Store,
     /// The next id for messages to peers and for requests to the consensus core.
@@ -113,7 +116,7 @@ pub(super) struct Shared {
     pub(super) checkpoints: Checkpoints,
     /// For each peer that can be reached, the time since when it has been reachable.
     pub(super) heard_since: BTreeMap<NodeId, Duration>,
-    /// For each peer, the additional ranges that have sent it a request since the last connection loss.
+    /// For each peer, the ranges that may wait for its response.
     pub(super) asked: BTreeMap<NodeId, BTreeSet<RangeId>>,
     /// Peers without a connection that have sent nothing since it was lost. Requests for them wait.
     pub(super) unreachable: BTreeSet<NodeId>,
@@ -125,7 +128,9 @@ pub(super) struct Shared {
     pub(super) pins: Pins,
     /// Frames that have not been sent yet.
     pub(super) frames: FramesOut,
-    pub(super) effects: Effects,
+    pub(super) effects: Effects<E>,
+    /// Ranges whose members have changed in this turn.
+    pub(super) members_changed: BTreeSet<RangeId>,
     /// When this member was removed from the cluster: the time at which it stops waiting for responses of the leader.
     pub(super) removed_until: Option<Duration>,
     /// See [`Standing`](super::Standing).
@@ -135,7 +140,14 @@ pub(super) struct Shared {
     pub(super) confirmed_by_quorum: u64,
 }
 
-impl Shared {
+impl<E: Engine> Shared<E> {
+    pub(super) fn limits(&self, range: RangeId) -> &RangeLimits {
+        match self.store.priority(range) {
+            RangePriority::High => &self.config.high_priority,
+            RangePriority::Normal => &self.config.normal_priority,
+        }
+    }
+
     /// What the frames of this member report about it.
     pub(super) fn sender(&self) -> Sender {
         Sender {
@@ -156,7 +168,7 @@ impl Shared {
 /// Access to one range while the core works on it.
 pub(super) struct Turn<'a, E: Engine> {
     pub(super) group: &'a mut Group<E>,
-    pub(super) shared: &'a mut Shared,
+    pub(super) shared: &'a mut Shared<E>,
 }
 
 impl<E: Engine> Turn<'_, E> {
@@ -168,33 +180,20 @@ impl<E: Engine> Turn<'_, E> {
         self.shared.store.raft_mut(self.group.range).expect("a group has its replica")
     }
 
-    /// Whether this is the dense range, which contains all user data and the members.
-    pub(super) fn is_dense(&self) -> bool {
-        self.group.range == RangeId::DENSE
+    /// Whether changes of the leader are logged. There may be thousands of ranges with a normal priority.
+    pub(super) fn is_logged(&self) -> bool {
+        self.shared.store.priority(self.group.range) == RangePriority::High
     }
 
-    /// The number of the range in frames. The dense range has none.
-    pub(super) fn named(&self) -> Option<u64> {
-        (!self.is_dense()).then_some(self.group.range.0)
+    /// Whether the range has reached its maximum number of pending requests.
+    pub(super) fn is_crowded(&self) -> bool {
+        let requests_max = self.shared.limits(self.group.range).requests_max;
+        requests_max.is_some_and(|max| self.group.under_way() >= max)
     }
 
-    /// Reports the current members to the driver and the store.
-    pub(super) fn note_peers(&mut self, now: Duration) {
-        let peers = self.peers();
-        let own = self.shared.config.node;
-        let others = peers.keys().copied().filter(|&node| node != own).collect();
-        self.shared.store.set_peers(now, others);
-        if !peers.is_empty() {
-            self.shared.effects.peers = Some(peers);
-        }
-    }
-
-    /// The peer URLs of the members, as of the applied index.
-    fn peers(&self) -> BTreeMap<NodeId, Vec<net::Url>> {
-        let members = self.group.machine.members().unwrap_or_else(|error| {
-            tracing::error!(%error, "the members cannot be read");
-            Vec::new()
-        });
-        peer_urls(members)
+    /// Records that this range waits for a response of a peer.
+    pub(super) fn waits_for(&mut self, peer: NodeId) {
+        assert_ne!(peer, self.shared.config.node, "a member sends nothing to itself");
+        self.shared.asked.entry(peer).or_default().insert(self.group.range);
     }
 }

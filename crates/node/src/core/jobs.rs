@@ -1,232 +1,310 @@
 //! Decides what is written to the state engine next.
 //!
-//! After each flush, the driver asks for jobs ([`Core::next_job`]) and executes them on another thread. It returns their
-//! results with [`Input::JobDone`](super::Input::JobDone). There are at most two jobs at a time: one of the dense range,
-//! and one of all additional ranges together.
+//! All ranges share one engine. So one task combines the jobs of many ranges, and only one such task runs at a time.
+//! These are the jobs, the most urgent first:
 //!
-//! The jobs of the dense range, the most urgent first:
+//! 1. Checkpoints. When they are due ([`checkpoints`](super::checkpoints)), or a client waits for them, a *round*
+//!    begins, in which every range with new data writes it.
+//! 2. Garbage collection. It removes what compaction has made obsolete, and clears the partitions of replaced states and
+//!    unfinished snapshots. The ranges take turns.
+//! 3. Reloads. After a write, the other ranges read from an old snapshot of the engine, which keeps the disk space of
+//!    everything that has changed since. The tasks of the first two kinds reload some ranges, too.
 //!
-//! 1. a checkpoint, if one is due ([`checkpoints`](super::checkpoints)), or if a client waits for one
-//! 2. replacing the snapshot of the engine, after its file was moved or other ranges have written to it
-//! 3. a step of garbage collection
+//! No decision visits all ranges, because there may be a hundred thousand.
 //!
-//! The core also decides when the driver measures the free disk space and the size of the state.
+//! INVARIANT: At most one of these uses a partition: the state of a range with its job, an import, or its clearing.
 
+use std::collections::BTreeSet;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
 use std::time::Duration;
 
 use etcd::Error;
 use mvcc::engine::partition::Partition;
 use mvcc::engine::{Engine, EngineError};
-use mvcc::{CheckpointJob, CollectJob, Done, ReloadJob};
+use mvcc::{Done, Job, Revision};
+use raft::LogIndex;
 use store::RangeId;
 
-use super::range_jobs::{RangeJobs, RangesWritten};
-use super::{Core, Fatal, Token};
+use super::checkpoints::INTERVAL_IF_FULL;
+use super::group::Group;
+use super::task::Then;
+use super::{Core, Fatal, Task, TaskKind, Token};
+use crate::boot::range_of;
 
-/// How often the driver measures disks and the wall-clock time.
-const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
+/// The maximum number of checkpoints in one task, and that of reloads.
+pub(super) const RANGES_AT_ONCE: usize = 4096;
 
-/// The driver also measures after this amount of data has been applied.
-const MEASURE_BYTES: usize = 4 << 20;
+/// The maximum number of ranges that one task collects in, of partitions that it clears, and of ranges that it reloads.
+const COLLECTS_AT_ONCE: usize = 16;
 
-/// A write to the state engine.
-pub enum Job<E: Engine> {
-    /// A checkpoint of the dense range.
-    Checkpoint(CheckpointJob<Partition<E>>),
-    /// A step of garbage collection in the dense range.
-    Collect(CollectJob<Partition<E>>),
-    /// The dense range replaces an old snapshot of the engine.
-    Reload(ReloadJob<Partition<E>>),
-    /// Background writes of the additional ranges.
-    Ranges(RangeJobs<E>),
-}
+type State<E> = mvcc::State<Partition<E>>;
 
-/// The result of a [`Job`].
-pub enum JobDone {
-    /// A job of the dense range.
-    Dense(Done),
-    /// Background writes of the additional ranges.
-    Ranges(RangesWritten),
-}
-
-impl<E: Engine> Job<E> {
-    /// Executes the job, and returns when its writes are durable. This takes long and belongs on its own thread.
-    ///
-    /// # Errors
-    /// Returns an error of the engine. After `Full` the caller may run the job again, which repeats all writes.
-    pub fn run(&self) -> Result<JobDone, EngineError> {
-        match self {
-            Self::Checkpoint(job) => job.run().map(JobDone::Dense),
-            Self::Collect(job) => job.run().map(JobDone::Dense),
-            Self::Reload(job) => job.run().map(JobDone::Dense),
-            Self::Ranges(jobs) => jobs.run().map(JobDone::Ranges),
-        }
-    }
-}
+/// The jobs of one task, and their ranges.
+type Jobs<E> = Vec<(RangeId, Job<Partition<E>>)>;
 
 /// A request to write everything that was applied when the request arrived. It is complete when garbage collection has
 /// also finished for all earlier compactions.
 struct Persist {
     token: Token,
-    applied: u64,
-    compacted: mvcc::Revision,
+    /// The ranges that it waits for, each with its applied index and its compacted revision.
+    ranges: Vec<(RangeId, u64, Revision)>,
 }
 
-/// What the core knows about jobs and measurements.
-pub(super) struct Jobs<E: Engine> {
-    /// Whether there is a job of the dense range.
-    is_busy: bool,
-    /// The partition that this job uses. A snapshot may replace the state meanwhile.
-    partition: Option<u64>,
-    /// A checkpoint that waits until this member's own log contains all entries in it.
-    ///
-    /// An entry is applied when a quorum has it on disk, which may be before this member does. If a checkpoint is
-    /// interrupted by a crash, the engine contains some of its rows. Usually the log contains the same entries and
-    /// completes them. But with `--force-new-cluster` this member would continue alone. If its log ended earlier, it
-    /// would write other changes with the same revisions, and readers would see both.
-    held: Option<CheckpointJob<Partition<E>>>,
+/// What has to be written to the engine.
+#[derive(Default)]
+pub(super) struct Backlog {
+    /// The approximate size of all memtables at the last flush.
+    memtable_bytes: usize,
+    /// Ranges that have applied entries which the engine does not contain.
+    changed: BTreeSet<RangeId>,
+    /// Ranges whose checkpoint of the current round has not begun.
+    round: BTreeSet<RangeId>,
+    /// Ranges with obsolete rows, and the last one that had its turn.
+    garbage: BTreeSet<RangeId>,
+    collected_last: Option<RangeId>,
+    /// Partitions that no range uses any more.
+    superseded: BTreeSet<u64>,
+    /// Garbage collection has found the disk full, and waits until this time.
+    collects_from: Duration,
+    /// This number of ranges after `reloaded_last` may have an old snapshot. The first range follows the last one.
+    stale: usize,
+    reloaded_last: Option<RangeId>,
+    /// The partitions that the current task uses. Empty if there is no task.
+    busy: BTreeSet<u64>,
     persists: Vec<Persist>,
-    /// Whether the dense range must replace its snapshot of the engine, because the file was moved or other ranges have
-    /// written to it. An old snapshot keeps the disk space of everything that has changed since.
-    is_stale: bool,
-    /// This field and the next two concern the additional ranges.
-    are_ranges_busy: bool,
-    ranges_begun_at: Duration,
-    ranges_front_bytes: usize,
-    /// When the driver was last asked to measure, and the size of the memtables at that time.
-    measured_at: Option<Duration>,
-    measured_bytes: usize,
 }
 
-impl<E: Engine> Default for Jobs<E> {
-    fn default() -> Self {
-        Self {
-            is_busy: false,
-            partition: None,
-            held: None,
-            persists: Vec::new(),
-            is_stale: false,
-            are_ranges_busy: false,
-            ranges_begun_at: Duration::ZERO,
-            ranges_front_bytes: 0,
-            measured_at: None,
-            measured_bytes: 0,
-        }
-    }
-}
-
-impl<E: Engine> Jobs<E> {
-    /// A snapshot has replaced the state of the dense range. If a job of the old state is running, the next one begins
-    /// after it.
-    pub(super) fn replaced(&mut self) {
-        if self.held.take().is_some() {
-            self.is_busy = false;
+impl Backlog {
+    /// Records what a range has to write. The core calls this after each turn of the range.
+    pub(super) fn observe<E: Engine>(&mut self, group: &mut Group<E>) {
+        let state = group.machine.state();
+        assert!(state.durable() <= state.applied(), "the engine contains only applied entries");
+        let counted = std::mem::replace(&mut group.memtable_bytes, state.front_bytes());
+        assert!(counted <= self.memtable_bytes, "the total contains every memtable");
+        self.memtable_bytes = self.memtable_bytes - counted + group.memtable_bytes;
+        let is_changed = state.durable() != state.applied();
+        for (set, belongs) in
+            [(&mut self.changed, is_changed), (&mut self.garbage, state.has_garbage())]
+        {
+            match belongs {
+                true => set.insert(group.range),
+                false => set.remove(&group.range),
+            };
         }
     }
 
-    /// The next time at which the driver must measure.
-    fn measures_at(&self) -> Duration {
-        self.measured_at.map_or(Duration::ZERO, |last| last + MEASURE_INTERVAL)
+    /// A range has woken. It may take the turn of a range with an old snapshot, so one more reload is needed.
+    pub(super) fn range_wakes(&mut self) {
+        self.stale += usize::from(self.stale > 0);
     }
+
+    /// Reserves a partition for a snapshot, unless a task uses it. The import clears the partition itself.
+    pub(super) fn reserve(&mut self, partition: u64) -> bool {
+        let is_free = !self.busy.contains(&partition);
+        if is_free {
+            self.superseded.remove(&partition);
+        }
+        is_free
+    }
+}
+
+/// Checkpoints that wait until this member's own log contains all their entries.
+///
+/// An entry is applied when a quorum has it on disk, which may be before this member does. If a checkpoint is
+/// interrupted by a crash, the engine contains some of its rows. Usually the log contains the same entries and completes
+/// them. But with `--force-new-cluster` this member would continue alone. If its log ended earlier, it would write other
+/// changes with the same revisions, and readers would see both.
+pub(super) struct Held<E: Engine> {
+    jobs: Jobs<E>,
+    /// The entries of this number of jobs are durable.
+    durable: usize,
 }
 
 impl<E: Engine> Core<E> {
-    /// Returns the next job, if one is due and none of its kind is running.
-    pub fn next_job(&mut self, now: Duration) -> Option<Job<E>> {
-        let Some(job) = self.next_job_of_dense(now) else { return self.next_job_of_ranges(now) };
-        self.are_out(std::iter::once(RangeId::DENSE));
-        self.jobs.partition = self.partition_in_use(RangeId::DENSE);
-        Some(job)
+    /// Adds the next task to the output, if there is work and no task is running.
+    pub(super) fn schedule_jobs(&mut self, now: Duration) {
+        if self.backlog.busy.is_empty() {
+            self.freeze(now);
+        }
+        self.release_checkpoints();
+        // A range that inserts a large entry begins its checkpoint directly afterwards. The engine must be free then.
+        let is_free = |backlog: &Backlog| backlog.busy.is_empty() && backlog.round.is_empty();
+        if is_free(&self.backlog) && now >= self.backlog.collects_from {
+            self.collect();
+        }
+        if is_free(&self.backlog) && self.backlog.stale > 0 {
+            self.start(TaskKind::Reload, Vec::new(), Vec::new());
+        }
     }
 
-    fn next_job_of_dense(&mut self, now: Duration) -> Option<Job<E>> {
-        if self.jobs.held.is_some() {
-            return self.release_checkpoint();
-        }
-        if self.jobs.is_busy {
-            return None;
-        }
-        let written = self.machine().state().durable().index;
-        let is_awaited = self.jobs.persists.iter().any(|persist| persist.applied > written);
-        // During an insertion no checkpoint can begin. The condition stays true, so it begins afterwards.
-        if (self.is_checkpoint_due(now) || is_awaited) && !self.machine().state().is_inserting() {
+    /// Creates a job of a range, and marks its partition as busy.
+    fn job_of(
+        &mut self,
+        range: RangeId,
+        create: fn(&mut State<E>) -> Option<Job<Partition<E>>>,
+    ) -> Option<(RangeId, Job<Partition<E>>)> {
+        let state = self.groups.get_mut(&range).expect("a range stays awake").machine.state_mut();
+        let job = create(state)?;
+        let partition = state.engine().number();
+        assert!(!self.backlog.superseded.contains(&partition), "a partition in use is not cleared");
+        let is_only_job = self.backlog.busy.insert(partition);
+        assert!(is_only_job, "a partition has one job at a time");
+        Some((range, job))
+    }
+
+    /// Freezes the next memtables of the round. Begins a round if one is due.
+    fn freeze(&mut self, now: Duration) {
+        assert!(self.held.is_none(), "the partitions of waiting checkpoints are busy");
+        if self.backlog.round.is_empty() && self.is_checkpoint_due(now) {
             self.checkpoint_begins(now);
-            if let Some(job) = self.machine_mut().state_mut().freeze() {
-                self.jobs.is_busy = true;
-                self.jobs.held = Some(job);
-                return self.release_checkpoint();
+            self.backlog.round = self.backlog.changed.clone();
+        }
+        let (mut jobs, mut inserting) = (Vec::new(), Vec::new());
+        while jobs.len() < RANGES_AT_ONCE
+            && let Some(range) = self.backlog.round.pop_first()
+        {
+            match self.groups[&range].machine.state().is_inserting() {
+                true => inserting.push(range),
+                false => jobs.extend(self.job_of(range, State::freeze)),
             }
         }
-        let is_stale = std::mem::take(&mut self.jobs.is_stale);
-        let state = self.machine_mut().state_mut();
-        let job = match is_stale {
-            true => state.reload().map(Job::Reload),
-            false => state.collect().map(Job::Collect),
-        };
-        self.jobs.is_busy = job.is_some();
-        job
+        self.backlog.round.extend(inserting);
+        self.held = (!jobs.is_empty()).then_some(Held { jobs, durable: 0 });
     }
 
-    /// Returns the waiting checkpoint if the log is durable up to its last entry.
+    /// Starts the waiting checkpoints if the log is durable up to their last entries.
     ///
-    /// If the log is full, the checkpoint must not wait, because only a checkpoint allows the log to be truncated. Then
-    /// it is one atomic write. So the engine contains only complete changes that a quorum has committed, wherever the
-    /// log ends.
+    /// If the log is full, they must not wait, because only a checkpoint allows the log to be truncated. Then each is one
+    /// atomic write. So the engine contains only complete changes that a quorum has committed, wherever the log ends.
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn release_checkpoint(&mut self) -> Option<Job<E>> {
-        // broken WritesCheckpointBeforeLog: return self.jobs.held.take().map(Job::Checkpoint);
-        let (durable, is_full) = (self.durable(), self.shared.space.log_refuses());
-        let is_durable = |job: &CheckpointJob<Partition<E>>| job.applied().index <= durable.0;
-        let job = self.jobs.held.take_if(|job| is_full || is_durable(job))?;
-        Some(Job::Checkpoint(if is_durable(&job) { job } else { job.in_one_write() }))
+    fn release_checkpoints(&mut self) {
+        let Some(Held { mut jobs, durable }) = self.held.take() else { return };
+        let in_log = jobs[durable..]
+            .iter()
+            .take_while(|(range, job)| job.applied().index <= self.raft_of(*range).durable().0);
+        let durable = durable + in_log.count();
+        // broken WritesCheckpointBeforeLog: let durable = jobs.len();
+        if durable < jobs.len() && !self.shared.space.log_refuses() {
+            self.held = Some(Held { jobs, durable });
+            return;
+        }
+        let ahead_of_log = jobs.split_off(durable);
+        jobs.extend(ahead_of_log.into_iter().map(|(range, job)| (range, job.in_one_write())));
+        self.start(TaskKind::Checkpoint, jobs, Vec::new());
     }
 
-    /// Returns the next part of the background writes of the additional ranges.
-    fn next_job_of_ranges(&mut self, now: Duration) -> Option<Job<E>> {
-        if self.jobs.are_ranges_busy {
-            return None;
+    /// Starts a step of garbage collection, if there is garbage.
+    fn collect(&mut self) {
+        let Backlog { garbage, collected_last, superseded, .. } = &self.backlog;
+        let later = garbage.range((collected_last.map_or(Unbounded, Excluded), Unbounded));
+        let count = garbage.len().min(COLLECTS_AT_ONCE);
+        let ranges: Vec<RangeId> = later.chain(garbage).copied().take(count).collect();
+        let clears: Vec<u64> = superseded.iter().copied().take(COLLECTS_AT_ONCE).collect();
+        if ranges.is_empty() && clears.is_empty() {
+            return;
         }
-        let is_full = self.jobs.ranges_front_bytes >= self.shared.config.checkpoints.bytes;
-        let is_due = is_full || now >= self.jobs.ranges_begun_at + self.checkpoint_interval();
-        if is_due {
-            self.jobs.ranges_begun_at = now;
-            self.jobs.ranges_front_bytes = 0;
+        self.backlog.collected_last = ranges.last().copied();
+        let jobs = ranges
+            .into_iter()
+            .map(|range| {
+                self.job_of(range, State::collect).expect("the range has garbage and no job")
+            })
+            .collect();
+        for &partition in &clears {
+            assert_ne!(
+                self.partition_in_use(range_of(partition)),
+                Some(partition),
+                "a state is not cleared"
+            );
+            assert!(!self.incoming.uses(partition), "an import is not cleared");
+            self.backlog.busy.insert(partition);
         }
-        let jobs = self.freeze_ranges(is_due)?;
-        self.jobs.are_ranges_busy = true;
-        Some(Job::Ranges(jobs))
+        self.start(TaskKind::Collect, jobs, clears);
     }
 
-    pub(super) fn job_done(&mut self, now: Duration, done: JobDone) -> Result<(), Fatal> {
-        match done {
-            JobDone::Dense(done) => {
-                self.jobs.is_busy = false;
-                self.ranges.writing.written(self.jobs.partition.take());
-                self.checkpointed(now, RangeId::DENSE, done)
-            }
-            JobDone::Ranges(written) => {
-                self.jobs.are_ranges_busy = false;
-                self.jobs.is_stale |= written.has_written();
-                self.ranges_written(now, written)
-            }
+    /// Adds jobs for up to `count_max` ranges that may have an old snapshot. A range that has a job needs no second one.
+    fn add_reloads(&mut self, jobs: &mut Jobs<E>, count_max: usize) {
+        assert!(self.backlog.stale <= self.groups.len(), "only awake ranges have a snapshot");
+        let count = self.backlog.stale.min(count_max);
+        let later =
+            self.groups.range((self.backlog.reloaded_last.map_or(Unbounded, Excluded), Unbounded));
+        let ranges: Vec<RangeId> =
+            later.chain(&self.groups).map(|(&range, _)| range).take(count).collect();
+        self.backlog.stale -= count;
+        self.backlog.reloaded_last = ranges.last().copied();
+        jobs.extend(ranges.into_iter().filter_map(|range| self.job_of(range, State::reload)));
+    }
+
+    /// Adds a task to the output that removes rows from the partitions `clears`, and runs the jobs.
+    fn start(&mut self, kind: TaskKind, mut jobs: Jobs<E>, clears: Vec<u64>) {
+        if kind != TaskKind::Reload {
+            self.engine_changes();
         }
+        self.add_reloads(
+            &mut jobs,
+            if kind == TaskKind::Collect { COLLECTS_AT_ONCE } else { RANGES_AT_ONCE },
+        );
+        assert!(!jobs.is_empty(), "at least one range is awake");
+        assert_eq!(self.backlog.busy.len(), jobs.len() + clears.len(), "one task runs at a time");
+        let in_parts = jobs.iter().filter(|(_, job)| !job.is_one_write());
+        let needs_in_log =
+            in_parts.map(|(range, job)| (*range, LogIndex(job.applied().index))).collect();
+        let (ranges, mut jobs): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
+        let engine = Arc::clone(&self.engine);
+        let mut task = Task::new(kind, move || run(kind, &engine, &clears, &ranges, &mut jobs));
+        task.needs_in_log = needs_in_log;
+        self.shared.effects.tasks.push(task);
+    }
+
+    /// Publishes the results of a task, and truncates the logs. The partitions `cleared` are empty now.
+    fn jobs_done(
+        &mut self,
+        now: Duration,
+        done: Vec<(RangeId, Done)>,
+        cleared: &[u64],
+    ) -> Result<(), Fatal> {
+        assert!(!self.backlog.busy.is_empty() && self.held.is_none(), "a task was running");
+        self.backlog.busy.clear();
+        for partition in cleared {
+            let was_superseded = self.backlog.superseded.remove(partition);
+            assert!(was_superseded, "no import has begun while the partition was cleared");
+        }
+        let mut retired = Vec::with_capacity(done.len());
+        for (range, done) in done {
+            let mut turn = self.turn(range).expect("a range stays awake");
+            retired.push(turn.group.machine.state_mut().finish(done));
+            turn.cut(now)?;
+        }
+        self.shared.effects.tasks.push(Task::free(retired));
+        Ok(())
+    }
+
+    /// Clears a partition later, unless it contains the state of its range.
+    pub(super) fn clear_if_unused(&mut self, partition: u64) {
+        if self.partition_in_use(range_of(partition)) != Some(partition) {
+            self.backlog.superseded.insert(partition);
+        }
+    }
+
+    /// All ranges must replace their snapshots, because the engine is written or its file was moved.
+    pub(super) fn engine_changes(&mut self) {
+        self.backlog.stale = self.groups.len();
     }
 
     pub(super) fn persist(&mut self, token: Token) {
-        let state = self.machine().state();
-        let (applied, compacted) = (state.applied().index, state.compacted());
-        self.jobs.persists.push(Persist { token, applied, compacted });
+        let Backlog { changed, garbage, round, persists, .. } = &mut self.backlog;
+        let goal = |&range: &RangeId| {
+            let state = self.groups[&range].machine.state();
+            (range, state.applied().index, state.compacted())
+        };
+        round.extend(changed.union(garbage));
+        persists.push(Persist { token, ranges: changed.union(garbage).map(goal).collect() });
     }
 
-    /// The file of the engine was moved.
-    pub(super) fn state_moved(&mut self) {
-        self.jobs.is_stale = true;
-        self.ranges.writing.others_wrote();
-    }
-
-    /// The engine has no space for a job, which the driver repeats. Clients that wait for it receive an error.
+    /// The engine has no space for a task. Clients that wait for it receive an error.
     pub(super) fn state_full(&mut self, reason: &str) {
-        for persist in self.jobs.persists.drain(..) {
+        for persist in self.backlog.persists.drain(..) {
             let answer = Err(Error::Storage(reason.to_owned()));
             self.shared.effects.points.push((persist.token, answer));
         }
@@ -234,38 +312,51 @@ impl<E: Engine> Core<E> {
 
     /// Answers the clients whose data is written now.
     pub(super) fn answer_persists(&mut self) {
-        let state = self.groups[&RangeId::DENSE].machine.state();
-        let (written, collected) = (state.durable().index, state.collected());
-        let is_done =
-            |persist: &mut Persist| persist.applied <= written && persist.compacted <= collected;
-        let done = self.jobs.persists.extract_if(.., is_done);
+        let is_written = |&mut (range, applied, compacted): &mut (RangeId, u64, Revision)| {
+            let state = self.groups[&range].machine.state();
+            applied <= state.durable().index && compacted <= state.collected()
+        };
+        let done = self.backlog.persists.extract_if(.., |persist| {
+            while persist.ranges.pop_if(is_written).is_some() {}
+            persist.ranges.is_empty()
+        });
         self.shared.effects.points.extend(done.map(|persist| (persist.token, Ok(()))));
     }
 
-    /// The approximate size of all memtables, in bytes.
+    /// The approximate size of all memtables at the last flush, in bytes.
     #[must_use]
     pub fn front_bytes(&self) -> usize {
-        self.machine().state().front_bytes() + self.jobs.ranges_front_bytes
+        self.backlog.memtable_bytes
     }
+}
 
-    /// Whether the driver must measure now.
-    pub(super) fn measures(&mut self, now: Duration) -> bool {
-        let is_due = now >= self.jobs.measures_at();
-        if !is_due && self.front_bytes() <= self.jobs.measured_bytes + MEASURE_BYTES {
-            return false;
+/// The work of a task. If the disk is full, garbage collection gives up for now, so that checkpoints do not wait for it.
+fn run<E: Engine>(
+    kind: TaskKind,
+    engine: &Arc<E>,
+    clears: &[u64],
+    ranges: &[RangeId],
+    jobs: &mut [Job<Partition<E>>],
+) -> Result<Then<E>, EngineError> {
+    let mut cleared = Vec::new();
+    let removed = clears.iter().try_for_each(|&number| {
+        let is_empty = mvcc::clear(&Partition::new(Arc::clone(engine), number))?;
+        cleared.extend(is_empty.then_some(number));
+        Ok(())
+    });
+    let (done, full) = match removed.and_then(|()| mvcc::run_together(jobs)) {
+        Err(error @ EngineError::Full { .. }) if kind == TaskKind::Collect => {
+            jobs.iter_mut().for_each(Job::skip);
+            (mvcc::run_together(jobs)?, Some(error))
         }
-        if is_due {
-            self.jobs.ranges_front_bytes = self.ranges_front_bytes();
-            self.jobs.measured_at = Some(now);
+        done => (done?, None),
+    };
+    let done = ranges.iter().copied().zip(done).collect();
+    Ok(Box::new(move |core, now| {
+        if let Some(error) = full {
+            core.backlog.collects_from = now + INTERVAL_IF_FULL;
+            core.state_full(&error.to_string());
         }
-        self.jobs.measured_bytes = self.front_bytes();
-        true
-    }
-
-    /// When the core must be flushed next because of jobs and measurements.
-    pub(super) fn next_job_deadline(&self) -> Duration {
-        // New events are processed between two parts of a pass over many ranges.
-        let goes_on = !self.jobs.are_ranges_busy && self.ranges_go_on();
-        if goes_on { Duration::ZERO } else { self.jobs.measures_at() }
-    }
+        core.jobs_done(now, done, &cleared)
+    }))
 }

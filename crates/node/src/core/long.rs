@@ -1,8 +1,7 @@
 //! Long-running work on worker threads, so that only its own range waits for it.
 //!
 //! A request may read a million keys, and its entry may delete as many. A member has one core thread for all ranges,
-//! and must send heartbeats in time. So the core returns such requests and entries as [`Work`]. The driver executes it
-//! on a worker thread and returns the result as [`Input::Worked`](super::Input::Worked).
+//! and must send heartbeats in time. So the core returns such requests and entries as a [`Task`](super::Task).
 //!
 //! - **Evaluation.** The range stops evaluating other requests. When none of its proposals is in flight, the worker
 //!   evaluates the request against the current state, and the core proposes the result. The waiting requests continue
@@ -16,75 +15,14 @@
 //! worker thread, it ignores the result.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::time::Duration;
 
 use etcd::{Error, Evaluated, InsertionDone, Long, LongDone, MalformedWriteBatch, Request};
 use mvcc::engine::Engine;
 use raft::{Entry, LogPosition, Membership};
-use store::RangeId;
 
 use super::group::Turn;
-use super::route::Evaluation;
-use super::{Fatal, Origin};
-
-/// Long-running work that belongs on a worker thread.
-pub struct Work {
-    range: RangeId,
-    id: u64,
-    what: What,
-}
-
-enum What {
-    Evaluate(Box<dyn FnOnce() -> LongDone + Send>),
-    Apply(Box<dyn FnOnce() -> InsertionDone + Send>),
-}
-
-/// The result of [`Work`].
-pub struct Worked {
-    pub(super) range: RangeId,
-    id: u64,
-    done: Done,
-}
-
-impl fmt::Debug for Worked {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let done = match self.done {
-            Done::Evaluated(_) => "evaluated",
-            Done::Inserted(_) => "inserted",
-        };
-        write!(f, "work {} of range {} {done}", self.id, self.range.0)
-    }
-}
-
-enum Done {
-    Evaluated(LongDone),
-    Inserted(InsertionDone),
-}
-
-impl Work {
-    /// The range that the work belongs to.
-    #[must_use]
-    pub fn range(&self) -> RangeId {
-        self.range
-    }
-
-    /// Whether this work evaluates a request. Otherwise it applies an entry.
-    #[must_use]
-    pub fn evaluates(&self) -> bool {
-        matches!(self.what, What::Evaluate(_))
-    }
-
-    /// Executes the work. Takes time in proportion to the number of keys that it reads or writes.
-    #[must_use]
-    pub fn run(self) -> Worked {
-        let done = match self.what {
-            What::Evaluate(work) => Done::Evaluated(work()),
-            What::Apply(insertion) => Done::Inserted(insertion()),
-        };
-        Worked { range: self.range, id: self.id, done }
-    }
-}
+use super::{Fatal, Origin, TaskKind};
 
 /// The long evaluation in progress in a range.
 pub(super) struct Busy {
@@ -99,7 +37,7 @@ pub(super) struct Busy {
 enum Stage {
     /// Waits until no proposal is in flight.
     Waits(Long),
-    /// A worker thread evaluates it as the work with this id.
+    /// A worker thread evaluates it as the task with this id.
     Out(u64),
     /// Its proposal is in flight.
     Proposed,
@@ -121,7 +59,7 @@ impl Busy {
 #[derive(Default)]
 pub(super) struct Applying {
     queue: VecDeque<(Entry, Option<Membership>)>,
-    /// The entry that a worker thread inserts into the memtable: the id of the work, the entry's position, and whether
+    /// The entry that a worker thread inserts into the memtable: the id of the task, the entry's position, and whether
     /// it changes the membership.
     out: Option<(u64, LogPosition, bool)>,
     /// The current turn of the core, and how much may still be applied in it.
@@ -174,7 +112,10 @@ impl<E: Engine> Turn<'_, E> {
         match self.group.busy.as_ref().filter(|_| alone).map(|busy| &busy.stage) {
             Some(Stage::Waits(long)) => {
                 let work = self.group.machine.begin_long(now, long.clone());
-                let id = self.send_work(What::Evaluate(Box::new(work)));
+                let id = self.shared.id();
+                self.spawn(TaskKind::Evaluate, work, move |turn, now, done| {
+                    turn.long_evaluated(now, id, done)
+                });
                 if let Some(busy) = &mut self.group.busy {
                     busy.stage = Stage::Out(id);
                 }
@@ -182,12 +123,6 @@ impl<E: Engine> Turn<'_, E> {
             Some(Stage::Proposed) => self.is_free(now),
             Some(Stage::Out(_)) | None => {}
         }
-    }
-
-    fn send_work(&mut self, what: What) -> u64 {
-        let (range, id) = (self.group.range, self.shared.id());
-        self.shared.effects.work.push(Work { range, id, what });
-        id
     }
 
     /// Ends the long evaluation, and continues the requests that waited for it.
@@ -220,17 +155,6 @@ impl<E: Engine> Turn<'_, E> {
         }
     }
 
-    /// Processes the result of a worker thread.
-    ///
-    /// # Errors
-    /// Returns [`Fatal::State`] if an entry cannot be applied.
-    pub(super) fn worked(&mut self, now: Duration, worked: Worked) -> Result<(), Fatal> {
-        match worked.done {
-            Done::Evaluated(done) => self.long_evaluated(now, worked.id, done),
-            Done::Inserted(done) => self.inserted(now, worked.id, done),
-        }
-    }
-
     fn long_evaluated(&mut self, now: Duration, id: u64, done: LongDone) -> Result<(), Fatal> {
         let is_it = |busy: &&mut Busy| matches!(busy.stage, Stage::Out(out) if out == id);
         let is_short = self.is_short_of_space();
@@ -256,7 +180,7 @@ impl<E: Engine> Turn<'_, E> {
                 busy.stage = Stage::Proposed;
                 (busy.deadline, busy.request) = (None, None);
                 let payload = raft::Payload::Data(write_batch);
-                self.propose(now, [Evaluation { payload, origin, outcome }]);
+                self.propose(now, vec![payload], Some((origin, outcome)));
             }
             // As with short evaluations, an unreadable state stops the member.
             Evaluated::Read(result) if ends_lease => match *result {
@@ -283,7 +207,8 @@ impl<E: Engine> Turn<'_, E> {
         insertion: impl FnOnce() -> InsertionDone + Send + 'static,
         members: bool,
     ) {
-        let id = self.send_work(What::Apply(Box::new(insertion)));
+        let id = self.shared.id();
+        self.spawn(TaskKind::Apply, insertion, move |turn, now, done| turn.inserted(now, id, done));
         self.group.applying.out = Some((id, entry, members));
     }
 

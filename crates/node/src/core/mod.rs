@@ -19,8 +19,10 @@
 //! depends on proposals in flight, it also waits for them. A follower requests the read index from the leader and waits
 //! until it has applied that index.
 //!
-//! After each flush, the driver also asks for writes to the state engine (`jobs`) and for snapshots (`outgoing`), and
-//! executes them on other threads.
+//! Work that takes long leaves the core as a [`Task`]: large reads and writes (`long`), and writes to the state engine
+//! (`jobs`). The core also decides which snapshots are sent (`outgoing`) and received (`incoming`).
+//!
+//! All ranges use the same code (`ranges`).
 //!
 //! The core never retries a write. If the outcome of a proposal is unknown, the client receives an error that says so.
 
@@ -29,12 +31,13 @@ mod checkpoints;
 mod effects;
 mod frames;
 mod group;
+mod incoming;
 mod jobs;
 mod long;
+mod members;
 mod outgoing;
 mod pins;
 mod quorum;
-mod range_jobs;
 mod ranges;
 mod reads;
 mod receive;
@@ -42,11 +45,13 @@ mod route;
 mod snapshot;
 mod space;
 mod stop;
+mod task;
 #[cfg(test)]
 mod tests;
 mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -55,28 +60,25 @@ use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
 use prost::Message as _;
 use raft::{AfterSync, FetchId, LogIndex, Membership, ReplicaId, SnapshotOutcome, Stopped};
-use store::{NodeId, RangeId, Store, WriteId};
+use store::{NodeId, RangeId, RangePriority, Store, WriteId};
 
 pub(crate) use apply::membership_row;
 pub use apply::stored_membership;
 pub use checkpoints::CheckpointConfig;
-pub use effects::{
-    DurableWrite, Effects, FrameOut, Frames, Lane, Received, SnapshotOut, Standing, Token,
-};
-pub use jobs::{Job, JobDone};
-pub use long::{Work, Worked};
+pub use effects::{DurableWrite, Effects, FrameOut, Frames, Lane, SnapshotOut, Standing, Token};
+pub use incoming::ImportTarget;
 pub use quorum::{MissingMember, QuorumReport};
-pub use range_jobs::{RangeJobs, RangesWritten};
-pub use ranges::RangesConfig;
-pub use reads::{Scan, Scanned};
+pub use ranges::RangeLimits;
 pub use receive::{asks, liveness_messages, messages};
 pub use snapshot::snapshot_message;
 pub use space::{DiskSpace, ENGINE_BYTES_A_BYTE, FullDisk};
+pub use task::{Task, TaskKind};
 
 use checkpoints::Checkpoints;
 use frames::FramesOut;
 use group::{Group, Shared, Turn};
-use jobs::Jobs;
+use incoming::Incoming;
+use jobs::{Backlog, Held};
 use outgoing::Outgoing;
 use pins::Pins;
 use quorum::QuorumWatch;
@@ -92,10 +94,14 @@ pub struct CoreConfig {
     pub node: NodeId,
     /// How long a request may wait for a leader and for its entry to be applied.
     pub request_timeout: Duration,
-    /// The number of entries that remain in the log after a checkpoint, for slow followers.
-    pub catchup_entries: u64,
-    /// The same number for each additional range.
-    pub range_catchup_entries: u64,
+    /// The range that stores the members of the cluster. It has a high priority.
+    pub system_range: RangeId,
+    /// The settings of the state machines.
+    pub machine: etcd::Config,
+    /// The limits of each range with a high priority.
+    pub high_priority: RangeLimits,
+    /// The limits of each other range. They should be lower, because there may be many such ranges.
+    pub normal_priority: RangeLimits,
     /// The amount of log that is kept in addition while snapshots are being sent.
     pub pinned_bytes_max: usize,
     /// A number that no earlier process of this member has used. Ids of requests to peers start from it, so a response
@@ -132,10 +138,10 @@ pub enum Reads {
 pub enum Input<E: Engine> {
     /// A request of a local client to a range.
     Client(RangeId, Token, Request),
-    /// A local client waits until it may read the newest state.
-    ReadIndex(Token),
-    /// A request to transfer the leadership to another node.
-    MoveLeader(Token, NodeId),
+    /// A local client waits until it may read the newest state of a range.
+    ReadIndex(RangeId, Token),
+    /// A request to transfer the leadership of a range to another node.
+    MoveLeader(RangeId, Token, NodeId),
     /// A frame from a peer.
     Frame(NodeId, Bytes),
     /// The connection to a peer was lost, or could not be opened. Frames that were sent before this time may be lost.
@@ -146,19 +152,19 @@ pub enum Input<E: Engine> {
     StepDown(Token),
     /// This write and all earlier ones are durable.
     LogWritten(WriteId),
-    /// The result of a scan.
-    Scanned(Scanned),
-    /// The result of long-running work.
-    Worked(Worked),
+    /// A task has run successfully.
+    TaskDone(Task<E>),
     /// Entries that consensus has requested from the log.
     Fetched(RangeId, FetchId, Vec<raft::Entry>),
     /// A snapshot was delivered to a peer, or has failed.
     SnapshotSent(SnapshotOut, SnapshotOutcome),
+    /// A peer wants to send a snapshot of a range. The core answers in [`Effects::imports`].
+    SnapshotOffered(RangeId, Token),
     /// A complete snapshot was received: its message, and the opened state.
     SnapshotStaged(NodeId, store::Envelope, Box<mvcc::State<Partition<E>>>),
-    /// A write to the state engine has ended.
-    JobDone(JobDone),
-    /// The state engine has no space for a job, for this reason. The driver repeats the job.
+    /// A snapshot of this range was not received completely.
+    ImportFailed(RangeId),
+    /// The state engine has no space for a task, for this reason. The driver repeats the task.
     StateFull(String),
     /// The state engine was moved to another file. The state must open it again.
     StateMoved,
@@ -172,8 +178,8 @@ pub enum Input<E: Engine> {
     DiskSpace(DiskSpace),
     /// Whether the log refuses entries, because it has no space for them.
     LogFull(bool),
-    /// The size of the state on disk in bytes, which is compared with the quota.
-    StateBytes(u64),
+    /// The size of a range in bytes, which is compared with the quota.
+    StateBytes(RangeId, u64),
     /// Time has passed. The driver sends this at the deadline that [`Core::next_deadline`] returned, or earlier.
     Tick,
 }
@@ -202,12 +208,15 @@ enum Origin {
 
 /// The core of a member. See the [module](self).
 pub struct Core<E: Engine> {
-    shared: Shared,
-    /// All ranges that are awake. The dense range, which contains all user data and the members, always is.
+    shared: Shared<E>,
+    /// The engine that stores all ranges.
+    engine: Arc<E>,
+    /// All ranges that are awake.
     groups: BTreeMap<RangeId, Group<E>>,
-    /// What concerns only the additional ranges ([`ranges`]).
     ranges: Ranges,
-    jobs: Jobs<E>,
+    backlog: Backlog,
+    held: Option<Held<E>>,
+    incoming: Incoming,
     outgoing: Outgoing,
     /// Ranges that may have reads to confirm.
     touched: BTreeSet<RangeId>,
@@ -220,28 +229,26 @@ pub struct Core<E: Engine> {
 }
 
 impl<E: Engine> Core<E> {
-    /// Creates a core with the dense range only, on a store without liveness.
-    #[must_use]
-    pub fn new(config: CoreConfig, raft: raft::Raft, machine: Machine<Partition<E>>) -> Core<E> {
-        let store = Store::new(config.node);
-        Core::on(store, config, raft, machine)
-    }
-
-    /// Creates a core with the dense range only, on an empty store.
+    /// Creates a core with these replicas, on an empty store. `engine` contains their states.
+    ///
+    /// # Errors
+    /// Returns [`Fatal::State`] if a state cannot be opened.
     ///
     /// # Panics
-    /// Panics if the store belongs to another node or already has a replica of this range.
-    #[must_use]
-    pub fn on(
-        mut store: Store,
+    /// Panics if the store belongs to another node, if a range occurs twice, or if the system range is missing.
+    pub fn new(
         config: CoreConfig,
-        raft: raft::Raft,
-        machine: Machine<Partition<E>>,
-    ) -> Core<E> {
+        mut store: Store,
+        engine: Arc<E>,
+        replicas: Vec<(RangeId, raft::Raft)>,
+    ) -> Result<Core<E>, Fatal> {
         assert_eq!(store.node(), config.node, "the store of this node");
-        let nodes = nodes_of(raft.membership());
-        let dense = Group::new(RangeId::DENSE, machine, &raft);
-        store.add(RangeId::DENSE, raft, nodes);
+        store.set_priority(config.system_range, RangePriority::High);
+        for (range, raft) in replicas {
+            let nodes = nodes_of(raft.membership());
+            store.add(range, raft, nodes);
+        }
+        assert!(store.replica(config.system_range).is_some(), "every member has the system range");
         let mut core = Core {
             shared: Shared {
                 next_id: (u64::from(config.process) << 32) + 1,
@@ -260,13 +267,17 @@ impl<E: Engine> Core<E> {
                 frames: FramesOut::default(),
                 effects: Effects::default(),
                 removed_until: None,
+                members_changed: BTreeSet::new(),
                 proposals_failed: 0,
                 confirmed_by_lease: 0,
                 confirmed_by_quorum: 0,
             },
-            groups: BTreeMap::from([(RangeId::DENSE, dense)]),
+            engine,
+            groups: BTreeMap::new(),
             ranges: Ranges::default(),
-            jobs: Jobs::default(),
+            backlog: Backlog::default(),
+            held: None,
+            incoming: Incoming::default(),
             outgoing: Outgoing::default(),
             touched: BTreeSet::new(),
             not_understood: BTreeSet::new(),
@@ -274,8 +285,8 @@ impl<E: Engine> Core<E> {
             stepped: BTreeSet::new(),
             deadlines: BTreeSet::new(),
         };
-        core.dense().note_peers(Duration::ZERO);
-        core
+        core.open_ranges()?;
+        Ok(core)
     }
 
     /// Begins to work on a range, if it is awake.
@@ -285,23 +296,25 @@ impl<E: Engine> Core<E> {
         Some(Turn { group, shared: &mut self.shared })
     }
 
-    fn dense(&mut self) -> Turn<'_, E> {
-        self.turn(RangeId::DENSE).expect("the dense range is always awake")
+    /// Wakes a range for a request, and begins to work on it. `None` if this member has no replica of it.
+    fn turn_for_request(
+        &mut self,
+        now: Duration,
+        range: RangeId,
+    ) -> Result<Option<Turn<'_, E>>, Fatal> {
+        self.wake(now, range)?;
+        self.touched.insert(range);
+        Ok(self.turn(range))
     }
 
-    fn dense_group(&self) -> &Group<E> {
-        &self.groups[&RangeId::DENSE]
+    fn system_group(&self) -> &Group<E> {
+        &self.groups[&self.shared.config.system_range]
     }
 
-    /// The state machine of the dense range.
+    /// The state machine of the system range.
     #[must_use]
     pub fn machine(&self) -> &Machine<Partition<E>> {
-        &self.dense_group().machine
-    }
-
-    /// The state machine of the dense range, for checkpoints by the driver.
-    pub fn machine_mut(&mut self) -> &mut Machine<Partition<E>> {
-        &mut self.dense().group.machine
+        &self.system_group().machine
     }
 
     /// The replicas of this member.
@@ -310,30 +323,24 @@ impl<E: Engine> Core<E> {
         &self.shared.store
     }
 
-    /// The last entry of the dense range that is durable in this member's own log.
-    #[must_use]
-    pub fn durable(&self) -> LogIndex {
-        self.raft().durable()
-    }
-
-    /// The status of this member.
+    /// The status of this member. Leader, term and indexes are those of the system range.
     #[must_use]
     pub fn standing(&self) -> Standing {
         let raft = self.raft();
         let own = raft.id();
-        let dense = self.dense_group();
+        let system = self.system_group();
         Standing {
-            leader: dense.leader,
-            term: dense.term,
+            leader: system.leader,
+            term: system.term,
             committed: raft.committed(),
             last: raft.last().index,
-            applied: LogIndex(dense.machine.applied().index),
+            applied: LogIndex(system.machine.applied().index),
             is_learner: !raft.membership().is_voter(own),
-            serving: dense.serving,
+            serving: system.serving,
             full_disk: self.full_disk(),
             turns_clients_away: self.turns_clients_away(),
-            leader_changes: dense.leader_changes,
-            proposals_in_flight: dense.routes.in_flight(),
+            leader_changes: system.leader_changes,
+            proposals_in_flight: system.routes.in_flight(),
             ranges_led: self.ranges.led.len(),
             proposals_failed: self.shared.proposals_failed,
             late_heartbeats: self.shared.store.late_heartbeats(),
@@ -342,9 +349,9 @@ impl<E: Engine> Core<E> {
         }
     }
 
-    /// When this member's range lease for the dense range ends, or `None` if it has none at `now`.
-    pub fn lease(&mut self, now: Duration) -> Option<Duration> {
-        self.shared.store.lease(RangeId::DENSE, now)
+    /// When this member's range lease for a range ends, or `None` if it has none at `now`.
+    pub fn lease(&mut self, range: RangeId, now: Duration) -> Option<Duration> {
+        self.shared.store.lease(range, now)
     }
 
     /// Starts the first elections. The only member of a cluster campaigns immediately. Otherwise the store decides
@@ -353,8 +360,7 @@ impl<E: Engine> Core<E> {
     /// # Errors
     /// Returns [`Fatal`] if a replica has stopped.
     pub fn begin(&mut self, now: Duration) -> Result<(), Fatal> {
-        self.find_superseded()?;
-        self.dense().note_peers(now);
+        self.note_peers(now);
         let own = self.raft().id();
         let membership = self.raft().membership();
         if membership.voters.iter().eq([&own]) && !membership.is_joint() {
@@ -371,12 +377,13 @@ impl<E: Engine> Core<E> {
         self.shared.store.replicas().map(|(range, _)| range).collect()
     }
 
+    /// The replica of the system range. Its membership is that of the cluster.
     fn raft(&self) -> &raft::Raft {
-        self.shared
-            .store
-            .replica(RangeId::DENSE)
-            .expect("every member has a replica of the dense range")
-            .raft()
+        self.raft_of(self.shared.config.system_range)
+    }
+
+    fn raft_of(&self, range: RangeId) -> &raft::Raft {
+        self.shared.store.replica(range).expect("a group has its replica").raft()
     }
 
     /// When the driver must send [`Input::Tick`].
@@ -384,7 +391,8 @@ impl<E: Engine> Core<E> {
     pub fn next_deadline(&self) -> Option<Duration> {
         let group = self.deadlines.first().map(|&(deadline, _)| deadline);
         let report = self.quorum.next_deadline();
-        let others = [group, report, Some(self.next_job_deadline()), self.shared.removed_until];
+        let others =
+            [group, report, Some(self.shared.space.measures_at()), self.shared.removed_until];
         self.shared.store.next_deadline().into_iter().chain(others.into_iter().flatten()).min()
     }
 
@@ -397,11 +405,14 @@ impl<E: Engine> Core<E> {
             Input::Client(range, token, request) => {
                 self.request(now, range, Origin::Local(token), request)?;
             }
-            Input::ReadIndex(token) => {
-                self.touched.insert(RangeId::DENSE);
-                self.dense().read_point(now, Origin::Local(token));
-            }
-            Input::MoveLeader(token, to) => self.dense().move_leader(now, token, to)?,
+            Input::ReadIndex(range, token) => match self.turn_for_request(now, range)? {
+                Some(mut turn) => turn.read_point(now, Origin::Local(token)),
+                None => self.shared.effects.points.push((token, Err(Error::RangeNotHere))),
+            },
+            Input::MoveLeader(range, token, to) => match self.turn_for_request(now, range)? {
+                Some(mut turn) => turn.move_leader(now, token, to)?,
+                None => self.shared.effects.replies.push((token, Err(Error::RangeNotHere))),
+            },
             Input::Frame(from, bytes) => self.frame(now, from, bytes)?,
             Input::Unreachable(node, lost_at) => self.unreachable(now, node, lost_at)?,
             Input::Undelivered(node, frame) => {
@@ -410,18 +421,7 @@ impl<E: Engine> Core<E> {
             }
             Input::StepDown(token) => self.step_down(now, token)?,
             Input::LogWritten(id) => self.shared.store.log_written(now, id)?,
-            Input::Scanned(Scanned { range, origin, answer }) => {
-                if let Some(mut turn) = self.turn(range) {
-                    turn.scanned(origin, answer);
-                }
-            }
-            Input::Worked(worked) => {
-                let range = worked.range;
-                self.touched.insert(range);
-                if let Some(mut turn) = self.turn(range) {
-                    turn.worked(now, worked)?;
-                }
-            }
+            Input::TaskDone(task) => task.finish(self, now)?,
             Input::Fetched(range, id, entries) => {
                 self.raft_input(range, now, raft::Input::Fetched { id, entries })?;
             }
@@ -429,15 +429,20 @@ impl<E: Engine> Core<E> {
             Input::SnapshotStaged(from, envelope, state) => {
                 self.snapshot_staged(now, from, envelope, state)?;
             }
-            Input::JobDone(done) => self.job_done(now, done)?,
+            Input::SnapshotOffered(range, token) => self.snapshot_offered(now, range, token)?,
+            Input::ImportFailed(range) => self.import_failed(range),
             Input::StateFull(reason) => self.state_full(&reason),
-            Input::StateMoved => self.state_moved(),
-            Input::Removed => self.dense().removed(now),
+            Input::StateMoved => self.engine_changes(),
+            Input::Removed => self.removed(now),
             Input::Persist(token) => self.persist(token),
             Input::WallTime(seconds) => self.shared.unix_time_s = seconds,
             Input::DiskSpace(found) => self.measured(now, found)?,
             Input::LogFull(refuses) => self.log_refuses(now, refuses)?,
-            Input::StateBytes(bytes) => self.machine_mut().observe_size(bytes),
+            Input::StateBytes(range, bytes) => {
+                if let Some(group) = self.groups.get_mut(&range) {
+                    group.machine.observe_size(bytes);
+                }
+            }
             Input::Tick => self.tick(now)?,
         }
         Ok(())
@@ -450,15 +455,10 @@ impl<E: Engine> Core<E> {
         origin: Origin,
         request: Request,
     ) -> Result<(), Fatal> {
-        self.wake(now, range)?;
-        if self.is_crowded(range) {
-            self.shared.answer(Some(range.0), 0, origin, Err(Error::TooManyRequests));
-            return Ok(());
-        }
-        self.touched.insert(range);
-        match self.turn(range) {
+        match self.turn_for_request(now, range)? {
+            Some(mut turn) if turn.is_crowded() => turn.answer(origin, Err(Error::TooManyRequests)),
             Some(mut turn) => turn.request(now, origin, request),
-            None => self.shared.answer(Some(range.0), 0, origin, Err(Error::RangeNotHere)),
+            None => self.shared.answer(range, 0, origin, Err(Error::RangeNotHere)),
         }
         Ok(())
     }
@@ -485,7 +485,7 @@ impl<E: Engine> Core<E> {
         self.unpin_lost(now, node)?;
         // Only ranges that have sent a request to this peer are affected.
         let asked = self.shared.asked.remove(&node).unwrap_or_default();
-        for range in std::iter::once(RangeId::DENSE).chain(asked) {
+        for range in asked {
             if let Some(mut turn) = self.turn(range) {
                 turn.peer_lost(now, node, lost_at);
             }
@@ -524,7 +524,7 @@ impl<E: Engine> Core<E> {
     ///
     /// # Errors
     /// After [`Fatal`] the core must not be used any more.
-    pub fn flush(&mut self, now: Duration) -> Result<Effects, Fatal> {
+    pub fn flush(&mut self, now: Duration) -> Result<Effects<E>, Fatal> {
         // Each iteration can enable the next one. For example, a new leader serves waiting requests, and an applied
         // entry allows the next one to be returned.
         loop {
@@ -537,6 +537,7 @@ impl<E: Engine> Core<E> {
             let output = self.shared.store.flush();
             let idle = output == store::Output::default();
             self.take(now, output)?;
+            self.follow_members(now);
             if idle && self.touched.is_empty() {
                 break;
             }
@@ -545,9 +546,12 @@ impl<E: Engine> Core<E> {
         while let Some(range) = self.stepped.pop_first() {
             if let Some(group) = self.groups.get_mut(&range) {
                 note_deadline(&mut self.deadlines, group);
+                self.backlog.observe(group);
             }
         }
         self.watch_quorum(now);
+        self.schedule_imports(now);
+        self.schedule_jobs(now);
         self.answer_persists();
         self.shared.effects.measure = self.measures(now);
         self.shared.effects.removed = self.ends_after_removal(now);
@@ -560,7 +564,7 @@ impl<E: Engine> Core<E> {
 
     fn take(&mut self, now: Duration, output: store::Output) -> Result<(), Fatal> {
         if let Some(write) = output.write {
-            self.take_write(now, write)?;
+            self.take_write(write)?;
         }
         for (node, envelopes) in output.messages {
             for envelope in envelopes {
@@ -620,17 +624,14 @@ impl<E: Engine> Core<E> {
     }
 
     /// Adds a write to the output. One flush may return several writes, in the order of their ids.
-    fn take_write(&mut self, now: Duration, write: store::LogWrite) -> Result<(), Fatal> {
+    fn take_write(&mut self, write: store::LogWrite) -> Result<(), Fatal> {
         for group in &write.groups {
             if let Some(snapshot) = &group.snapshot {
                 let mut turn = self.turn(group.range).ok_or_else(|| {
                     let range = group.range.0;
                     Fatal::State(format!("range {range} installs a snapshot, but is not awake"))
                 })?;
-                turn.install(now, snapshot)?;
-                if group.range == RangeId::DENSE {
-                    self.jobs.replaced();
-                }
+                turn.install(snapshot)?;
             }
         }
         let mut frames = AfterSync::new(FramesOut::default());
@@ -656,11 +657,6 @@ impl<E: Engine> Core<E> {
         });
         Ok(())
     }
-}
-
-/// The range with this number in a frame. Without a number it is the dense range.
-fn named(range: Option<u64>) -> RangeId {
-    range.map_or(RangeId::DENSE, RangeId)
 }
 
 /// Updates the deadline of a group in the set of all deadlines.

@@ -1,7 +1,7 @@
 //! Decides which snapshot to send next.
 //!
 //! After a long outage a member may need a snapshot of each of thousands of ranges. So there are two lanes to each peer,
-//! one for the dense range and one for all others. Each lane sends one snapshot at a time. Waiting snapshots hold no
+//! one for each priority of ranges. Each lane sends one snapshot at a time. Waiting snapshots hold no
 //! view, and their state is read when their turn comes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -9,17 +9,12 @@ use std::time::Duration;
 
 use mvcc::engine::Engine;
 use raft::SnapshotOutcome;
-use store::{NodeId, RangeId};
+use store::{NodeId, RangePriority};
 
 use super::{Core, Fatal, SnapshotOut};
 
-/// A peer, and whether the snapshots are those of the dense range. Snapshots of one lane are sent one after the other.
-type Lane = (NodeId, bool);
-
-/// The lane of a snapshot.
-fn lane(out: &SnapshotOut) -> Lane {
-    (out.node, out.range == RangeId::DENSE)
-}
+/// A peer, and the priority of the ranges. Snapshots of one lane are sent one after the other.
+type Lane = (NodeId, RangePriority);
 
 /// Snapshots that wait for their lane. There is at most one for each replica of a peer, because consensus does not
 /// request another one before the last has ended.
@@ -30,8 +25,8 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    pub(super) fn push(&mut self, out: SnapshotOut) {
-        self.waiting.entry(lane(&out)).or_default().push_back(out);
+    pub(super) fn push(&mut self, priority: RangePriority, out: SnapshotOut) {
+        self.waiting.entry((out.node, priority)).or_default().push_back(out);
     }
 
     /// If the lane is free, returns its next snapshot and marks the lane as busy.
@@ -79,13 +74,15 @@ impl<E: Engine> Core<E> {
 
     /// A snapshot was delivered, or has failed. Its result only matters in the same term, because the next leader sends
     /// its own snapshots.
+    #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn snapshot_ended(
         &mut self,
         now: Duration,
         out: &SnapshotOut,
         outcome: SnapshotOutcome,
     ) -> Result<(), Fatal> {
-        self.outgoing.free(lane(out));
+        // broken IgnoresFailedSnapshot: if outcome == SnapshotOutcome::Failed { return Ok(()); }
+        self.outgoing.free((out.node, self.shared.store.priority(out.range)));
         if self.awaits(out) {
             self.snapshot_sent(now, out.range, out.send.to, outcome)?;
         }
@@ -96,6 +93,7 @@ impl<E: Engine> Core<E> {
 #[cfg(test)]
 mod tests {
     use raft::{LogIndex, ReplicaId, SendSnapshot, Session, Term};
+    use store::RangeId;
 
     use super::*;
 
@@ -110,8 +108,7 @@ mod tests {
         SnapshotOut { range, node: NodeId(node), send, from: replica(9) }
     }
 
-    /// Each lane sends one snapshot at a time. Many snapshots of additional ranges do not delay that of the dense
-    /// range.
+    /// Each lane sends one snapshot at a time. Other ranges do not delay one with a high priority.
     #[test]
     fn snapshots_wait_for_their_lane() {
         let mut outgoing = Outgoing::default();
@@ -119,13 +116,14 @@ mod tests {
         let mut started = Vec::new();
         for (node, range) in sent.map(|(node, range)| (node, RangeId(range))) {
             let out = out(node, range);
-            let lane = lane(&out);
-            outgoing.push(out);
+            let priority =
+                if range == RangeId(1) { RangePriority::High } else { RangePriority::Normal };
+            let lane = (out.node, priority);
+            outgoing.push(priority, out);
             started.extend(outgoing.next(lane).map(|out| (out.node.0, out.range.0)));
         }
-        assert_eq!(RangeId::DENSE, RangeId(1));
         assert_eq!(started, [(1, 5), (1, 1), (2, 7)]);
-        let ranges = (NodeId(1), false);
+        let ranges = (NodeId(1), RangePriority::Normal);
         for next in [Some(6), Some(8), None] {
             outgoing.free(ranges);
             assert_eq!(outgoing.next(ranges).map(|out| out.range.0), next);

@@ -117,10 +117,9 @@ impl<E: Engine> Turn<'_, E> {
     pub(super) fn cuttable(&self) -> LogIndex {
         let durable = self.group.machine.state().durable().index;
         // With a full disk, slow followers receive a snapshot instead.
-        let kept = match (self.shared.is_disk_full(), self.is_dense()) {
-            (true, _) => 0,
-            (false, true) => self.shared.config.catchup_entries,
-            (false, false) => self.shared.config.range_catchup_entries,
+        let kept = match self.shared.is_disk_full() {
+            true => 0,
+            false => self.shared.limits(self.group.range).catchup_entries,
         };
         // An entry that a quorum has on disk may be applied, and written by a checkpoint, before it is durable in this
         // member's own log. The log is never truncated beyond what is durable in it.

@@ -94,7 +94,7 @@ impl<E: Engine> Core<E> {
     /// Adds a report to the output if one is due.
     pub(super) fn watch_quorum(&mut self, now: Duration) {
         let outage = self.quorum.outage;
-        self.quorum.outage = match (self.dense_group().leader, outage) {
+        self.quorum.outage = match (self.system_group().leader, outage) {
             (Some(leader), Some(Outage { began, reported: Some(_) })) => {
                 let lasted = now.saturating_sub(began);
                 self.shared.effects.quorum = Some(QuorumReport::LeaderIsBack { leader, lasted });
@@ -116,7 +116,7 @@ impl<E: Engine> Core<E> {
         let heard = |id: ReplicaId| self.quorum.heard.get(&NodeId(id.get())).copied();
         let is_here = |id| id == own || heard(id).is_some_and(|heard| heard >= since);
         // Without names, the report still has the ids.
-        let members = self.dense_group().machine.members().unwrap_or_default();
+        let members = self.system_group().machine.members().unwrap_or_default();
         let name = |id: ReplicaId| {
             members.iter().find(|member| member.id == id.get()).map(|member| member.name.clone())
         };

@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use etcd::{Error, Limits, Request, Response, Route};
-use mvcc::View;
+use etcd::{Error, Request, Response, Route};
 use mvcc::engine::Engine;
 use prost::Message as _;
 use raft::{LogIndex, ReadReady, ReplicaId, Term};
-use store::{NodeId, RangeId};
+use store::NodeId;
 
 use super::group::Turn;
-use super::{Fatal, Origin};
+use super::{Fatal, Origin, TaskKind};
 use crate::wire::pb;
 
 /// How long a follower waits before it requests a read index again, if the leader has not answered or could not confirm
@@ -26,7 +25,7 @@ enum Read {
         /// Stays the same when the request for a read index is repeated.
         deadline: Duration,
     },
-    /// A read-only request that may take long. A worker thread evaluates it against the state ([`Scan`]).
+    /// A read-only request that may take long. A worker thread evaluates it against the state.
     Scan { origin: Origin, request: Box<Request>, deadline: Duration },
     /// A response that is sent when `index` has been applied.
     Answer {
@@ -39,38 +38,7 @@ enum Read {
     },
 }
 
-/// A confirmed read of many keys of a range, for a worker thread.
-pub struct Scan {
-    range: RangeId,
-    origin: Origin,
-    request: Box<Request>,
-    view: View,
-    limits: Limits,
-}
-
-/// The result of a [`Scan`].
-pub struct Scanned {
-    pub(super) range: RangeId,
-    pub(super) origin: Origin,
-    pub(super) answer: Result<Response, Error>,
-}
-
-impl Scan {
-    /// The range to read.
-    #[must_use]
-    pub fn range(&self) -> RangeId {
-        self.range
-    }
-
-    /// Executes the read. Takes time in proportion to the number of keys.
-    #[must_use]
-    pub fn run(self) -> Scanned {
-        let answer = etcd::read(&self.view, &self.request, &self.limits);
-        Scanned { range: self.range, origin: self.origin, answer }
-    }
-}
-
-/// Whether a request to an additional range is read-only and may read many keys.
+/// Whether a request is read-only and may read many keys.
 pub(super) fn is_scan(request: &Request) -> bool {
     match request {
         Request::Range(range) => !range.range_end.is_empty(),
@@ -274,7 +242,9 @@ impl<E: Engine> Turn<'_, E> {
         match leader {
             Some(leader) if leader != self.shared.config.node => {
                 self.group.reads.asked.insert(ctx, leader);
-                let point = pb::ReadIndex { id: ctx, term: Some(self.raft().term().0) };
+                self.waits_for(leader);
+                let (term, range) = (Some(self.raft().term().0), Some(self.group.range.0));
+                let point = pb::ReadIndex { id: ctx, term, range };
                 let bytes = point.encoded_len();
                 self.shared.frames.first(leader, bytes).read_points.push(point);
             }
@@ -408,8 +378,13 @@ impl<E: Engine> Turn<'_, E> {
         self.group.reads.scans += 1;
         let limits = self.group.machine.config().limits.clone();
         let view = self.group.machine.view();
-        let range = self.group.range;
-        self.shared.effects.scans.push(Scan { range, origin, request, view, limits });
+        let read = move || etcd::read(&view, &request, &limits);
+        self.spawn(TaskKind::Scan, read, move |turn, _, answer| {
+            assert!(turn.group.reads.scans > 0, "every running scan is counted");
+            turn.group.reads.scans -= 1;
+            turn.answer(origin, answer);
+            Ok(())
+        });
     }
 
     /// Moves unconfirmed scans to the next leader, because leadership was lost.
@@ -426,19 +401,13 @@ impl<E: Engine> Turn<'_, E> {
         }
     }
 
-    /// Sends the result of a scan.
-    pub(super) fn scanned(&mut self, origin: Origin, answer: Result<Response, Error>) {
-        self.group.reads.scans -= 1;
-        self.answer(origin, answer);
-    }
-
     /// Reports whether the client or peer may read the state.
     pub(super) fn point(&mut self, origin: Origin, result: Result<(), Error>) {
         match origin {
             Origin::Local(token) => self.shared.effects.points.push((token, result)),
             Origin::Peer(node, id) => {
                 let index = result.is_ok().then(|| self.group.machine.applied().index);
-                let reply = pb::ReadPointReply { id, index };
+                let reply = pb::ReadPointReply { id, index, range: Some(self.group.range.0) };
                 let bytes = reply.encoded_len();
                 self.shared.frames.first(node, bytes).read_point_replies.push(reply);
             }

@@ -9,7 +9,7 @@ use prost::Message as _;
 use raft::Body;
 use store::{Envelope, NodeId, RangeId};
 
-use super::{Core, Fatal, Origin, named};
+use super::{Core, Fatal, Origin};
 use crate::wire::{self, pb};
 
 impl<E: Engine> Core<E> {
@@ -29,7 +29,7 @@ impl<E: Engine> Core<E> {
             self.shared.space.peer_reports(from, is_full);
         }
         if let Some(progress) = frame.checkpoint_progress
-            && self.dense_group().leader == Some(from)
+            && self.system_group().leader == Some(from)
         {
             self.shared.checkpoints.leader = Some((from, progress));
         }
@@ -64,19 +64,19 @@ impl<E: Engine> Core<E> {
             self.forwarded(now, from, forward)?;
         }
         for reply in frame.forward_replies {
-            let range = named(reply.range);
-            self.touched.insert(range);
-            if let Some(mut turn) = self.turn(range) {
+            if let Some(mut turn) = self.turn_for_request(now, RangeId(reply.range()))? {
                 turn.forward_answered(now, from, reply);
             }
         }
         for point in frame.read_points {
-            self.touched.insert(RangeId::DENSE);
-            self.dense().read_point_of_peer(now, from, point);
+            if let Some(mut turn) = self.turn_for_request(now, RangeId(point.range()))? {
+                turn.read_point_of_peer(now, from, point);
+            }
         }
         for reply in frame.read_point_replies {
-            self.touched.insert(RangeId::DENSE);
-            self.dense().read_point_answered(now, from, reply);
+            if let Some(mut turn) = self.turn_for_request(now, RangeId(reply.range()))? {
+                turn.read_point_answered(now, from, reply);
+            }
         }
         if let Some(closing) = frame.closing {
             self.peer_closes(now, from, frame.process, closing);
@@ -100,11 +100,11 @@ impl<E: Engine> Core<E> {
         from: NodeId,
         forward: pb::Forward,
     ) -> Result<(), Fatal> {
-        let (range, origin) = (named(forward.range), Origin::Peer(from, forward.id));
+        let (range, origin) = (RangeId(forward.range()), Origin::Peer(from, forward.id));
         if ![0, self.shared.config.process].contains(&forward.process) {
             // INVARIANT: A process executes no request that was forwarded to an earlier one. The last message of the
             // earlier process may have reported that it was not received, so the peer may have repeated it.
-            self.shared.answer(forward.range, 0, origin, Err(Error::NotLeader));
+            self.shared.answer(range, 0, origin, Err(Error::NotLeader));
             return Ok(());
         }
         let last = self.shared.last_forwards.entry(from).or_default();
@@ -114,7 +114,7 @@ impl<E: Engine> Core<E> {
             Err(error) => {
                 tracing::warn!(peer = format_args!("{:x}", from.0), %error, "invalid forwarded request");
                 let answer = Err(Error::Storage(error.to_string()));
-                self.shared.answer(forward.range, 0, origin, answer);
+                self.shared.answer(range, 0, origin, answer);
             }
         }
         Ok(())
@@ -128,14 +128,13 @@ pub fn asks(frame: &[u8]) -> bool {
     pb::Frame::decode(frame).is_ok_and(|frame| !frame.forwards.is_empty())
 }
 
-/// The consensus messages of the dense range in a frame, without those that cannot be decoded. The simulator compares them
+/// The consensus messages of a range in a frame, without those that cannot be decoded. The simulator compares them
 /// with what the sender has on disk.
 #[must_use]
-pub fn messages(frame: &[u8]) -> Vec<raft::Message> {
+pub fn messages(frame: &[u8], range: RangeId) -> Vec<raft::Message> {
     let messages = pb::Frame::decode(frame).map(|frame| frame.messages).unwrap_or_default();
     let decoded = messages.into_iter().filter_map(|message| wire::message::decode(message).ok());
-    let dense = decoded.filter(|envelope| envelope.range == RangeId::DENSE);
-    dense.map(|envelope| envelope.message).collect()
+    decoded.filter(|envelope| envelope.range == range).map(|envelope| envelope.message).collect()
 }
 
 /// The liveness messages between stores in a frame, also for the simulator.

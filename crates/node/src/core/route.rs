@@ -8,7 +8,7 @@ use etcd::{Error, Evaluated, MemberChange, Request, Response};
 use mvcc::engine::Engine;
 use prost::Message as _;
 use raft::{LogIndex, MembershipChange, MembershipStep, Payload, ReplicaId, Term};
-use store::NodeId;
+use store::{NodeId, RangeId};
 
 use super::group::{Shared, Turn};
 use super::reads::is_scan;
@@ -21,19 +21,12 @@ pub(super) struct InFlight {
     index: LogIndex,
     term: Term,
     deadline: Duration,
-    /// `None` after the request has timed out.
+    /// `None` if no client waits, or after the request has timed out.
     pub(super) waiting: Option<(Origin, Outcome)>,
 }
 
 /// The response that evaluation has returned for a proposal.
 pub(super) type Outcome = Box<Result<Response, Error>>;
-
-/// The result of an evaluation.
-pub(super) struct Evaluation {
-    pub(super) payload: Payload,
-    pub(super) origin: Origin,
-    pub(super) outcome: Outcome,
-}
 
 /// A request that was forwarded to a leader. If that member answers that it is not the leader, it has not executed the
 /// request, and this member forwards it again.
@@ -224,11 +217,9 @@ impl<E: Engine> Turn<'_, E> {
                     bytes: encoded.len(),
                 };
                 self.group.routes.forward(id, forwarded);
-                let range = self.named();
+                let range = Some(self.group.range.0);
                 let forward = pb::Forward { id, kind, request: encoded, range, process };
-                if !self.is_dense() {
-                    self.shared.asked.entry(leader).or_default().insert(self.group.range);
-                }
+                self.waits_for(leader);
                 let bytes = forward.encoded_len();
                 self.shared.frames.bulk(leader, bytes).forwards.push(forward);
             }
@@ -242,8 +233,7 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Whether the request may be evaluated now. During a long evaluation (`long.rs`), only scans are.
     fn has_time_for(&self, request: &Request) -> bool {
-        let only_reads = !self.is_dense() && is_scan(request);
-        self.group.busy.is_none() || only_reads
+        self.group.busy.is_none() || is_scan(request)
     }
 
     /// Whether a membership change must wait, because an earlier one is not applied yet, or a range lease under an
@@ -308,7 +298,7 @@ impl<E: Engine> Turn<'_, E> {
         let waiting = std::mem::take(&mut self.group.routes.unrouted);
         let reads = |what: &Unrouted| match what {
             Unrouted::ReadIndex(_) => true,
-            Unrouted::Request(_, request) => !self.is_dense() && is_scan(request),
+            Unrouted::Request(_, request) => is_scan(request),
         };
         let (reads, others) = waiting.into_iter().partition(|(_, what)| reads(what));
         self.group.routes.unrouted = others;
@@ -337,8 +327,7 @@ impl<E: Engine> Turn<'_, E> {
         if self.is_short_of_space() && request.growth_bytes() > 0 {
             return self.answer(origin, Err(Error::NoSpace));
         }
-        // Frontend threads read the dense range themselves.
-        if !self.is_dense() && is_scan(&request) {
+        if is_scan(&request) {
             return self.scan(now, origin, request);
         }
         if changes_members(&request) {
@@ -350,17 +339,17 @@ impl<E: Engine> Turn<'_, E> {
             Evaluated::Read(result) => self.answer_when_confirmed(origin, *result),
             Evaluated::Propose { write_batch, outcome } => {
                 let payload = Payload::Data(write_batch);
-                self.propose(now, [Evaluation { payload, origin, outcome }]);
+                self.propose(now, vec![payload], Some((origin, outcome)));
             }
             Evaluated::Membership { change, write_batch, outcome } => {
                 let payload = Payload::membership(membership_change(change, write_batch));
-                self.propose(now, [Evaluation { payload, origin, outcome }]);
+                self.propose(now, vec![payload], Some((origin, outcome)));
             }
             Evaluated::Long(long) => self.takes_long(now, origin, long, Some(deadline)),
         }
     }
 
-    /// Proposes the results of evaluations: all of them in this order, or none.
+    /// Proposes the results of evaluations: all of them in this order, or none. `waiting` is the client of the first.
     ///
     /// INVARIANT: The log contains the results in the order of the evaluations, without gaps, because each evaluation
     /// depends on the earlier ones. So they are proposed before the range processes anything else. If consensus refuses
@@ -368,10 +357,12 @@ impl<E: Engine> Turn<'_, E> {
     pub(super) fn propose(
         &mut self,
         now: Duration,
-        evaluations: impl IntoIterator<Item = Evaluation>,
+        payloads: Vec<Payload>,
+        mut waiting: Option<(Origin, Outcome)>,
     ) {
-        let (payloads, waiting): (Vec<_>, Vec<_>) =
-            evaluations.into_iter().map(|e| (e.payload, (e.origin, e.outcome))).unzip();
+        let count = payloads.len();
+        assert!(self.group.serving, "only a leader that serves has evaluated requests");
+        assert!(count <= self.group.machine.in_flight(), "the state machine knows every proposal");
         let proposed = if payloads.iter().any(|payload| self.is_too_long(payload)) {
             Err(Error::RequestTooLarge)
         } else {
@@ -381,19 +372,19 @@ impl<E: Engine> Turn<'_, E> {
             Ok(proposed) => {
                 self.forget_overwritten(proposed.first_index);
                 let deadline = now + self.shared.config.request_timeout;
-                for (offset, waiting) in waiting.into_iter().enumerate() {
+                for offset in 0..count {
                     self.group.routes.in_flight.push_back(InFlight {
                         index: proposed.first_index.plus(offset as u64),
                         term: proposed.term,
                         deadline,
-                        waiting: Some(waiting),
+                        waiting: waiting.take(),
                     });
                 }
             }
             Err(refused) => {
-                self.group.machine.retract(waiting.len());
-                for (origin, _) in waiting {
-                    self.answer(origin, Err(refused.clone()));
+                self.group.machine.retract(count);
+                if let Some((origin, _)) = waiting {
+                    self.answer(origin, Err(refused));
                 }
             }
         }
@@ -436,12 +427,7 @@ impl<E: Engine> Turn<'_, E> {
         }
         let expired =
             self.group.machine.expire(now).map_err(|error| Fatal::State(error.to_string()))?;
-        let evaluations = expired.write_batches.into_iter().map(|write_batch| Evaluation {
-            payload: Payload::Data(write_batch),
-            origin: Origin::None,
-            outcome: Box::new(Ok(Response::Published)),
-        });
-        self.propose(now, evaluations);
+        self.propose(now, expired.write_batches.into_iter().map(Payload::Data).collect(), None);
         if let Some(long) = expired.long {
             self.takes_long(now, Origin::None, long, None);
         }
@@ -482,7 +468,7 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Sends a response.
     pub(super) fn answer(&mut self, origin: Origin, answer: Result<Response, Error>) {
-        let (range, applied) = (self.named(), self.group.machine.applied().index);
+        let (range, applied) = (self.group.range, self.group.machine.applied().index);
         self.shared.answer(range, applied, origin, answer);
     }
 
@@ -540,6 +526,10 @@ impl<E: Engine> Turn<'_, E> {
             }
         }
         self.group.routes.late_are_lost(node);
+        // Later requests are affected by the next loss.
+        if self.group.routes.has_forwarded() {
+            self.waits_for(node);
+        }
         self.pass_on(now);
         self.read_points_lost(now, node);
     }
@@ -582,11 +572,11 @@ impl<E: Engine> Turn<'_, E> {
     }
 }
 
-impl Shared {
+impl<E: Engine> Shared<E> {
     /// Sends a response to a request for `range`. `applied` is the index that this member has applied there.
     pub(super) fn answer(
         &mut self,
-        range: Option<u64>,
+        range: RangeId,
         applied: u64,
         origin: Origin,
         answer: Result<Response, Error>,
@@ -605,6 +595,7 @@ impl Shared {
                     Ok((kind, bytes)) => (kind, Some(bytes), None),
                     Err(error) => (0, None, Some(wire::request::encode_error(&error))),
                 };
+                let range = Some(range.0);
                 let reply = pb::ForwardReply { id, kind, response, error, applied, range };
                 let bytes = reply.encoded_len();
                 self.frames.bulk(node, bytes).forward_replies.push(reply);

@@ -1,4 +1,4 @@
-//! Checkpoints, log truncation, and snapshots between members.
+//! Log truncation, and snapshots between members.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use store::{Envelope, NodeId, RangeId};
 
 use super::group::Turn;
 use super::long::Applying;
-use super::{Core, Fatal, Received, SnapshotOut, nodes_of, stored_membership};
+use super::{Core, Fatal, SnapshotOut, Task, nodes_of, stored_membership};
 
 /// A received snapshot that consensus has not accepted yet.
 pub(super) struct Staged<E: Engine> {
@@ -43,13 +43,6 @@ pub fn snapshot_message(
 }
 
 impl<E: Engine> Turn<'_, E> {
-    /// Completes a checkpoint, and truncates the log.
-    pub(super) fn checkpointed(&mut self, now: Duration, done: mvcc::Done) -> Result<(), Fatal> {
-        let state = self.group.machine.state_mut();
-        self.shared.effects.retired.push(state.finish(done));
-        self.cut(now)
-    }
-
     /// Truncates the log up to what is durable in the state. Keeps entries for slow followers, and for those that are
     /// receiving a snapshot.
     pub(super) fn cut(&mut self, now: Duration) -> Result<(), Fatal> {
@@ -73,20 +66,26 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     /// Replaces the state with that of a snapshot, because consensus has accepted it.
-    pub(super) fn install(&mut self, now: Duration, snapshot: &SnapshotMeta) -> Result<(), Fatal> {
+    pub(super) fn install(&mut self, snapshot: &SnapshotMeta) -> Result<(), Fatal> {
         let staged =
             self.group.staged.take_if(|staged| staged.position == snapshot.position).ok_or_else(
                 || Fatal::State("consensus accepted a snapshot that was not received".to_owned()),
             )?;
         self.retire();
-        self.group.machine = Machine::open(*staged.state, self.group.machine.config().clone());
+        let machine = Machine::open(*staged.state, self.shared.config.machine.clone());
+        assert_eq!(
+            machine.applied().index,
+            snapshot.position.index.0,
+            "the driver has checked the state"
+        );
+        assert!(machine.applied() > self.group.machine.applied(), "a snapshot undoes no entry");
+        let replaced = std::mem::replace(&mut self.group.machine, machine);
+        self.shared.effects.tasks.push(Task::free(replaced));
         // The snapshot contains all committed entries that are not applied yet.
         self.group.applying = Applying::default();
         self.shared.store.set_nodes(self.group.range, nodes_of(&snapshot.membership));
-        self.shared.effects.received.push((self.group.range, Received::Installed));
-        if self.is_dense() {
-            self.note_peers(now);
-        }
+        self.shared.effects.replaced.push(self.group.range);
+        self.shared.members_changed.insert(self.group.range);
         self.proposal_applied(snapshot.position.index, snapshot.position.term);
         self.give_confirmed();
         Ok(())
@@ -94,16 +93,6 @@ impl<E: Engine> Turn<'_, E> {
 }
 
 impl<E: Engine> Core<E> {
-    /// Completes a checkpoint of a range.
-    pub(super) fn checkpointed(
-        &mut self,
-        now: Duration,
-        range: RangeId,
-        done: mvcc::Done,
-    ) -> Result<(), Fatal> {
-        self.turn(range).map_or(Ok(()), |mut turn| turn.checkpointed(now, done))
-    }
-
     /// Truncates the log of a range.
     pub(super) fn cut(&mut self, now: Duration, range: RangeId) -> Result<(), Fatal> {
         self.turn(range).map_or(Ok(()), |mut turn| turn.cut(now))
@@ -116,7 +105,8 @@ impl<E: Engine> Core<E> {
         let from = replica.raft().id();
         // A new snapshot replaces the previous one.
         self.shared.pins.remove(range, send.to);
-        self.outgoing.push(SnapshotOut { range, node, send, from });
+        self.outgoing
+            .push(self.shared.store.priority(range), SnapshotOut { range, node, send, from });
     }
 
     /// Whether the result of a snapshot still matters. The next leader sends its own snapshots.
@@ -147,22 +137,15 @@ impl<E: Engine> Core<E> {
         state: Box<mvcc::State<Partition<E>>>,
     ) -> Result<(), Fatal> {
         let range = envelope.range;
-        self.wake(now, range)?;
-        let partitions = [self.partition_in_use(range), Some(state.engine().number())];
-        let mut is_rejected = true;
+        assert!(self.incoming.uses(state.engine().number()), "the core has chosen the partition");
         if self.turn(range).is_some_and(|mut turn| turn.stage(&envelope, state)) {
             self.shared.store.receive(now, from, envelope)?;
             let output = self.shared.store.flush();
             self.take(now, output)?;
-            is_rejected = self.turn(range).is_none_or(|turn| turn.group.staged.take().is_some());
+            // The state is still here if consensus has rejected it.
+            self.groups.entry(range).and_modify(|group| group.staged = None);
         }
-        if is_rejected {
-            self.shared.effects.received.push((range, Received::Discarded));
-        }
-        // Clear the partition of the replaced state, or that of the rejected snapshot.
-        for partition in partitions.into_iter().flatten() {
-            self.import_ended(partition);
-        }
+        self.import_ended(range);
         Ok(())
     }
 }

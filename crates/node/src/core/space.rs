@@ -34,6 +34,12 @@ pub const ENGINE_BYTES_A_BYTE: u64 = 2;
 /// an estimated size into the real one, could change the decision.
 const RESERVE_TO_RESUME: u64 = 3;
 
+/// How often the driver measures disks and the wall-clock time.
+const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The driver also measures after this amount of data has been applied.
+const MEASURE_BYTES: usize = 4 << 20;
+
 /// The free space of a member, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
@@ -71,9 +77,17 @@ pub(super) struct Space {
     short: Option<FullDisk>,
     /// The peers that have reported a full disk.
     peers: BTreeSet<NodeId>,
+    /// The time of the next regular measurement.
+    measures_at: Duration,
+    /// The size of the memtables at the last measurement.
+    measured_bytes: usize,
 }
 
 impl Space {
+    pub(super) fn measures_at(&self) -> Duration {
+        self.measures_at
+    }
+
     /// The full disk of this member, if there is one.
     fn own(&self) -> Option<FullDisk> {
         if self.log_refuses { Some(FullDisk::Log) } else { self.short }
@@ -99,7 +113,7 @@ impl Space {
     }
 }
 
-impl Shared {
+impl<E: Engine> Shared<E> {
     /// Whether the disk of this member is full.
     pub(super) fn is_disk_full(&self) -> bool {
         self.space.own().is_some()
@@ -128,7 +142,7 @@ impl<E: Engine> Core<E> {
     /// Why this member refuses writes, if it does. A follower with a full disk would refuse them as leader.
     #[must_use]
     pub fn full_disk(&self) -> Option<FullDisk> {
-        let lacks_quorum = || self.dense_group().serving && self.shared.lacks_quorum(self.raft());
+        let lacks_quorum = || self.system_group().serving && self.shared.lacks_quorum(self.raft());
         self.shared.space.own().or_else(|| lacks_quorum().then_some(FullDisk::Peers))
     }
 
@@ -150,7 +164,7 @@ impl<E: Engine> Core<E> {
     /// Whether clients should use other members, because this one cannot follow its leader.
     pub(super) fn turns_clients_away(&self) -> bool {
         let is_led =
-            self.dense_group().leader.is_some_and(|leader| leader != self.shared.config.node);
+            self.system_group().leader.is_some_and(|leader| leader != self.shared.config.node);
         is_led && self.shared.space.log_refuses
     }
 
@@ -167,6 +181,16 @@ impl<E: Engine> Core<E> {
         reserve_bytes + more_bytes + ENGINE_BYTES_A_BYTE * front_bytes
     }
 
+    /// Whether the driver must measure now.
+    pub(super) fn measures(&mut self, now: Duration) -> bool {
+        let (bytes, space) = (self.front_bytes(), &mut self.shared.space);
+        let is_due = now >= space.measures_at || bytes > space.measured_bytes + MEASURE_BYTES;
+        if is_due {
+            (space.measures_at, space.measured_bytes) = (now + MEASURE_INTERVAL, bytes);
+        }
+        is_due
+    }
+
     /// The driver has measured the free space.
     pub(super) fn measured(&mut self, now: Duration, found: DiskSpace) -> Result<(), Fatal> {
         let free = [(FullDisk::Log, found.log_bytes), (FullDisk::State, found.state_bytes)];
@@ -177,10 +201,12 @@ impl<E: Engine> Core<E> {
     }
 
     /// The log has refused an entry because its disk is full, or has accepted one again.
+    #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn log_refuses(&mut self, now: Duration, refuses: bool) -> Result<(), Fatal> {
+        // broken StaysFull: let refuses = true;
         self.space_changes(now, |space| space.log_refuses = refuses)?;
         if refuses {
-            self.dense().answer_without_applying();
+            self.answer_without_applying();
         }
         Ok(())
     }
@@ -195,11 +221,13 @@ impl<E: Engine> Core<E> {
         if !self.shared.is_disk_full() {
             return Ok(());
         }
-        self.dense().hand_over_if_full(now)?;
         self.hand_over_ranges(now)?;
         if !was_full {
             self.shared.pins.clear();
-            self.cut_logs(now)?;
+            // Slow followers receive a snapshot instead.
+            for range in self.groups() {
+                self.cut(now, range)?;
+            }
         }
         Ok(())
     }

@@ -28,16 +28,35 @@ use crate::wire::pb;
 const REMOVED_WAIT: Duration = Duration::from_secs(1);
 
 impl<E: Engine> Core<E> {
-    /// Whether this member was removed from the cluster and does not wait for responses any more.
-    pub(super) fn ends_after_removal(&self, now: Duration) -> bool {
-        let waits = self.dense_group().routes.has_forwarded();
-        self.shared.removed_until.is_some_and(|until| until <= now || !waits)
+    /// This member has applied its removal from the cluster, or a peer has reported it.
+    pub(super) fn removed(&mut self, now: Duration) {
+        self.shared.removed_until.get_or_insert(now + REMOVED_WAIT);
+        self.answer_without_applying();
     }
 
-    /// Transfers the leadership of all ranges. Answers the request when the dense range has another leader.
+    /// Sends the responses of all ranges that only wait until this member has applied them.
+    pub(super) fn answer_without_applying(&mut self) {
+        for range in self.groups() {
+            if let Some(mut turn) = self.turn(range) {
+                turn.answer_without_applying();
+            }
+        }
+    }
+
+    /// Whether this member was removed from the cluster and does not wait for responses any more.
+    pub(super) fn ends_after_removal(&self, now: Duration) -> bool {
+        let waits = || self.groups.values().any(|group| group.routes.has_forwarded());
+        self.shared.removed_until.is_some_and(|until| until <= now || !waits())
+    }
+
+    /// Transfers the leadership of all ranges. Answers the request when the system range has another leader.
     pub(super) fn step_down(&mut self, now: Duration, token: Token) -> Result<(), Fatal> {
         for range in self.groups() {
-            let origin = if range == RangeId::DENSE { Origin::Local(token) } else { Origin::None };
+            let origin = if range == self.shared.config.system_range {
+                Origin::Local(token)
+            } else {
+                Origin::None
+            };
             self.touched.insert(range);
             if let Some(mut turn) = self.turn(range) {
                 turn.step_down(now, origin)?;
@@ -49,7 +68,7 @@ impl<E: Engine> Core<E> {
     /// Whether this member still waits for proposals, so that it does not know their outcome yet.
     #[must_use]
     pub fn has_proposals_in_flight(&self) -> bool {
-        self.dense_group().routes.in_flight() > 0
+        self.groups.values().any(|group| group.routes.in_flight() > 0)
     }
 
     /// Ends the work for other members, and returns the last frames for them. The core must not be used after this.
@@ -93,7 +112,7 @@ impl<E: Engine> Core<E> {
         self.shared.unreachable.insert(peer);
         let mut ranges: BTreeMap<_, Vec<u64>> = BTreeMap::new();
         for forward in forwards {
-            ranges.entry(super::named(forward.range)).or_default().push(forward.id);
+            ranges.entry(RangeId(forward.range())).or_default().push(forward.id);
         }
         for (range, ids) in ranges {
             self.touched.insert(range);
@@ -131,12 +150,6 @@ impl<E: Engine> Turn<'_, E> {
         };
         self.group.transfers.push((origin, to));
         Ok(self.raft_mut().step(now, Input::TransferLeadership { to })?)
-    }
-
-    /// This member has applied its removal from the cluster, or a peer has reported it.
-    pub(super) fn removed(&mut self, now: Duration) {
-        self.shared.removed_until.get_or_insert(now + REMOVED_WAIT);
-        self.answer_without_applying();
     }
 
     /// The leader has not received this forwarded request. It waits for the next leader, or for a connection.

@@ -18,19 +18,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd::{Error, FoundingMember, Machine, Request, Response};
+use etcd::{Error, FoundingMember, Request, Response};
 use mvcc::engine::mem::MemEngine;
-use mvcc::engine::partition::Partition;
 use prost::Message as _;
 use proto::etcdserverpb as ep;
 use raft::{Membership, Raft, ReplicaId, Restored, Synced};
-use store::{NodeId, RangeId};
+use store::{NodeId, RangeId, Store};
 
 use super::{
-    CheckpointConfig, Core, CoreConfig, DiskSpace, FullDisk, Input, JobDone, QuorumReport,
-    RangesConfig, Reads, Scan, SnapshotOut, Token, Work, membership_row, snapshot_message,
+    CheckpointConfig, Core, CoreConfig, DiskSpace, FullDisk, ImportTarget, Input, QuorumReport,
+    RangeLimits, Reads, SnapshotOut, Task, TaskKind, Token, snapshot_message,
 };
-use crate::boot::partitions_of;
 use crate::wire::pb;
 
 const NODES: [u64; 3] = [1, 2, 3];
@@ -47,7 +45,7 @@ const PROCESS: u32 = 70;
 /// The number of entries that an additional range keeps in its log.
 const RANGE_CATCHUP: u64 = 5;
 
-/// The number of entries that the dense range keeps in its log.
+/// The number of entries that the first range keeps in its log.
 const CATCHUP: u64 = 100;
 
 /// The free space that a member needs.
@@ -64,13 +62,23 @@ struct Cluster {
     replies: BTreeMap<u64, Result<Response, Error>>,
     points: BTreeMap<u64, Result<(), Error>>,
     /// Scans that the test has not run yet, with their nodes.
-    scans: Vec<(u64, Scan)>,
+    scans: Vec<(u64, Task<MemEngine>)>,
     /// Long-running work that the test has not run yet, with its nodes.
-    work: Vec<(u64, Work)>,
+    work: Vec<(u64, Task<MemEngine>)>,
+    /// The task of each node for its state engine, which the test has not run yet.
+    jobs: BTreeMap<u64, Task<MemEngine>>,
+    /// Answers to offers of snapshots, by node.
+    imports: BTreeMap<u64, Option<ImportTarget<MemEngine>>>,
     /// Whether the test runs the work. Otherwise it runs immediately.
     delays_work: bool,
     /// The reports of the nodes about the quorum, with their times.
     reports: Vec<(u64, Duration, QuorumReport)>,
+}
+
+/// Runs a task, and returns the input that reports it.
+fn run(mut task: Task<MemEngine>) -> Input<MemEngine> {
+    task.run().unwrap();
+    Input::TaskDone(task)
 }
 
 fn replica(node: u64) -> ReplicaId {
@@ -83,36 +91,43 @@ fn core(node: u64) -> Core<MemEngine> {
 
 fn core_with(node: u64, limits: etcd::Limits, entry_bytes_max: usize) -> Core<MemEngine> {
     let raft = raft::Config::new(replica(node), 11 * node);
-    let (config, raft, machine) = parts(node, raft, limits);
-    Core::new(CoreConfig { entry_bytes_max, ..config }, raft, machine)
+    new_core(CoreConfig { entry_bytes_max, ..config(node, limits) }, &raft, 0)
 }
 
-/// The parts of a member of a new cluster.
-fn parts(
-    node: u64,
-    raft: raft::Config,
-    limits: etcd::Limits,
-) -> (CoreConfig, Raft, Machine<Partition<MemEngine>>) {
-    let engine = Partition::new(Arc::new(MemEngine::new()), partitions_of(RangeId::DENSE)[0]);
-    let state = mvcc::State::open(Arc::new(engine)).unwrap();
-    let config = etcd::Config { member_id: node, limits, seed: 7 * node };
-    let mut machine = Machine::open(state, config);
+/// A member of a new cluster with this number of additional ranges.
+fn new_core(config: CoreConfig, raft: &raft::Config, ranges: u64) -> Core<MemEngine> {
+    core_on(Store::new(config.node), config, raft, ranges)
+}
+
+fn core_on(store: Store, config: CoreConfig, raft: &raft::Config, ranges: u64) -> Core<MemEngine> {
     let members = NODES.map(|id| FoundingMember {
         id,
         name: format!("n{id}"),
         peer_urls: vec![format!("http://n{id}:1")],
     });
-    let at = Restored::FOUNDED_AT;
-    let write_batch = Machine::<MemEngine>::founding(at.term.0, &members);
-    let membership = Membership::of_voters(NODES.map(replica));
-    let row = membership_row(&membership);
-    machine.apply_with(Duration::ZERO, at.index.0, at.term.0, &write_batch, Some(row)).unwrap();
-    let raft = Raft::new(Duration::ZERO, raft, Restored::founding(membership)).unwrap();
-    let config = CoreConfig {
+    let engine = Arc::new(MemEngine::new());
+    crate::boot::write_founding_state(&engine, &config.machine.limits, &members).unwrap();
+    let replicas = (0..=ranges).map(|nth| {
+        let raft = raft::Config { seed: raft.seed + nth, ..raft.clone() };
+        let restored = Restored::founding(Membership::of_voters(NODES.map(replica)));
+        (RangeId(1 + nth), Raft::new(Duration::ZERO, raft, restored).unwrap())
+    });
+    Core::new(config, store, engine, replicas.collect()).unwrap()
+}
+
+fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
+    let state = mvcc::Limits { front_root_bits: 4, ..mvcc::Limits::default() };
+    CoreConfig {
         node: NodeId(node),
         request_timeout: Duration::from_secs(7),
-        catchup_entries: CATCHUP,
-        range_catchup_entries: RANGE_CATCHUP,
+        system_range: RangeId::FIRST,
+        machine: etcd::Config { member_id: node, limits, seed: 7 * node },
+        high_priority: RangeLimits { catchup_entries: CATCHUP, requests_max: None, state },
+        normal_priority: RangeLimits {
+            catchup_entries: RANGE_CATCHUP,
+            requests_max: Some(RANGE_REQUESTS_MAX),
+            state,
+        },
         pinned_bytes_max: PINNED_BYTES_MAX,
         process: PROCESS + u32::try_from(node).unwrap(),
         entry_bytes_max: storage::log::Options::default().entry_bytes_max(),
@@ -120,8 +135,7 @@ fn parts(
         disk_reserve_bytes: DISK_RESERVE_BYTES,
         reads: Reads::Quorum,
         checkpoints: CheckpointConfig { bytes: 1 << 20, interval: Duration::from_secs(30) },
-    };
-    (config, raft, machine)
+    }
 }
 
 impl Cluster {
@@ -145,6 +159,8 @@ impl Cluster {
             points: BTreeMap::new(),
             scans: Vec::new(),
             work: Vec::new(),
+            jobs: BTreeMap::new(),
+            imports: BTreeMap::new(),
             delays_work: false,
             reports: Vec::new(),
         }
@@ -160,8 +176,8 @@ impl Cluster {
             let effects = self.cores.get_mut(&node).unwrap().flush(self.now).unwrap();
             self.replies.extend(effects.replies.into_iter().map(|(token, reply)| (token.0, reply)));
             self.points.extend(effects.points.into_iter().map(|(token, point)| (token.0, point)));
-            self.scans.extend(effects.scans.into_iter().map(|scan| (node, scan)));
-            self.work.extend(effects.work.into_iter().map(|work| (node, work)));
+            self.keep_tasks(node, effects.tasks);
+            self.imports.extend(effects.imports.into_iter().map(|(_, target)| (node, target)));
             self.reports.extend(effects.quorum.map(|report| (node, self.now, report)));
             let mut send = effects.send;
             let mut written = Vec::new();
@@ -180,11 +196,47 @@ impl Cluster {
         }
     }
 
+    fn keep_tasks(&mut self, node: u64, tasks: Vec<Task<MemEngine>>) {
+        for task in tasks {
+            match task.kind {
+                TaskKind::Scan => self.scans.push((node, task)),
+                TaskKind::Evaluate | TaskKind::Apply => self.work.push((node, task)),
+                TaskKind::Free => {}
+                _ => assert!(self.jobs.insert(node, task).is_none(), "two tasks use the engine"),
+            }
+        }
+    }
+
+    /// Runs the tasks of a node for its state engine until there are none. Returns their kinds.
+    fn run_jobs(&mut self, node: u64) -> Vec<TaskKind> {
+        let mut kinds = Vec::new();
+        while let Some(task) = self.jobs.remove(&node) {
+            kinds.push(task.kind);
+            assert!(kinds.len() < 100, "the tasks do not end: {kinds:?}");
+            self.handle(node, run(task));
+        }
+        kinds
+    }
+
+    /// Writes everything that a node has applied to its state engine. Returns the kinds of the tasks.
+    fn persist(&mut self, node: u64) -> Vec<TaskKind> {
+        self.handle(node, Input::Persist(Token(u64::MAX)));
+        let kinds = self.run_jobs(node);
+        assert_eq!(self.points.remove(&u64::MAX), Some(Ok(())));
+        kinds
+    }
+
+    /// Offers a snapshot to a node. Returns `None` if the snapshot must wait.
+    fn offer(&mut self, node: u64, range: RangeId) -> Option<ImportTarget<MemEngine>> {
+        self.handle(node, Input::SnapshotOffered(range, Token(0)));
+        self.imports.remove(&node).map(|target| target.expect("the snapshot is not refused"))
+    }
+
     /// Runs the oldest work of a node, if there is any.
     fn run_next_work(&mut self, node: u64) -> bool {
         let Some(at) = self.work.iter().position(|(of, _)| *of == node) else { return false };
         let (_, work) = self.work.remove(at);
-        self.step(node, Input::Worked(work.run()));
+        self.step(node, run(work));
         true
     }
 
@@ -233,7 +285,7 @@ impl Cluster {
     fn put(&mut self, node: u64, token: u64, key: &str) {
         let put =
             ep::PutRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..Default::default() };
-        self.handle(node, Input::Client(RangeId::DENSE, Token(token), Request::Put(put)));
+        self.handle(node, Input::Client(RangeId::FIRST, Token(token), Request::Put(put)));
     }
 
     /// Removes and returns the frames from one node to another.
@@ -258,17 +310,8 @@ impl Cluster {
     fn and_ranges(self) -> Cluster {
         let mut cluster = self;
         for (&node, core) in &mut cluster.cores {
-            let config = RangesConfig {
-                limits: mvcc::Limits { front_root_bits: 4, ..mvcc::Limits::default() },
-                machine: core.machine().config().clone(),
-                requests_max: RANGE_REQUESTS_MAX,
-            };
-            let rafts = RANGES.map(|range| {
-                let config = raft::Config::new(replica(node), 11 * node + range);
-                let restored = Restored::founding(Membership::of_voters(NODES.map(replica)));
-                (RangeId(range), Raft::new(Duration::ZERO, config, restored).unwrap())
-            });
-            core.host(config, rafts).unwrap();
+            let raft = raft::Config::new(replica(node), 11 * node);
+            *core = new_core(core.shared.config.clone(), &raft, RANGES.len() as u64);
         }
         cluster
     }
@@ -298,7 +341,7 @@ fn a_blocked_range_does_not_delay_others() {
     let mut cluster = Cluster::with_ranges();
     cluster.elect(1, &NODES);
     assert_eq!(cluster.cores[&1].standing().ranges_led, 1 + RANGES.len());
-    assert_eq!(cluster.cores[&1].ranges_awake(), 0, "no range has received a request");
+    assert_eq!(cluster.cores[&1].ranges_awake(), 1, "no other range has received a request");
     let [blocked, others @ ..] = RANGES;
     let many = 2 * RANGE_REQUESTS_MAX as u64;
     for token in 0..many {
@@ -333,17 +376,13 @@ fn checkpoints_of_several_ranges_are_one_write() {
         cluster.put_in_range(1, range, token);
         cluster.deliver_all(&NODES);
     }
-    let core = cluster.cores.get_mut(&1).unwrap();
-    assert_eq!(core.ranges_awake(), RANGES.len());
-    assert!(core.ranges_front_bytes() > 0);
-    let jobs = core.freeze_ranges(true).unwrap();
-    assert!(core.freeze_ranges(true).is_none(), "another part began before the end of the first");
-    let done = jobs.run().unwrap();
-    cluster.handle(1, Input::JobDone(JobDone::Ranges(done)));
-    let core = cluster.cores.get_mut(&1).unwrap();
-    assert_eq!(core.ranges_front_bytes(), 0);
-    assert!(core.freeze_ranges(true).is_none(), "a checkpoint began without new data");
-    for range in RANGES {
+    assert!(cluster.cores[&1].front_bytes() > 0);
+    cluster.cores[&1].engine().fail_writes_after(Some(1));
+    assert_eq!(cluster.persist(1), [TaskKind::Checkpoint]);
+    assert_eq!(cluster.persist(1), [], "a checkpoint began without new data");
+    let core = &cluster.cores[&1];
+    assert_eq!(core.front_bytes(), 0);
+    for range in [1].into_iter().chain(RANGES) {
         let state = core.machine_of(RangeId(range)).unwrap().state();
         assert_eq!(state.durable(), state.applied());
     }
@@ -385,7 +424,7 @@ fn responses_without_a_request_are_ignored() {
     let mut cluster = Cluster::new();
     cluster.elect(1, &NODES);
     cluster.put(2, 1, "k");
-    cluster.handle(2, Input::ReadIndex(Token(2)));
+    cluster.handle(2, Input::ReadIndex(RangeId::FIRST, Token(2)));
     let asked: Vec<pb::Frame> = cluster
         .take_frames(2, 1)
         .into_iter()
@@ -405,7 +444,7 @@ fn responses_without_a_request_are_ignored() {
             error: None,
             applied: 1,
         };
-        let point = pb::ReadPointReply { id: read, index: Some(1) };
+        let point = pb::ReadPointReply { id: read, index: Some(1), range: None };
         let frame = pb::Frame {
             forward_replies: vec![reply],
             read_point_replies: vec![point],
@@ -432,7 +471,7 @@ fn a_read_on_a_former_leader_continues_on_the_next_one() {
     let mut cluster = Cluster::new();
     cluster.elect(1, &NODES);
     cluster.elect(2, &[2, 3]);
-    cluster.handle(1, Input::ReadIndex(Token(1)));
+    cluster.handle(1, Input::ReadIndex(RangeId::FIRST, Token(1)));
     assert!(cluster.cores[&1].standing().serving && cluster.points.is_empty());
     cluster.deliver_all(&NODES);
     assert_eq!(cluster.points.get(&1), Some(&Ok(())));
@@ -444,7 +483,7 @@ fn a_read_on_a_former_leader_continues_on_the_next_one() {
 fn a_lost_request_for_a_read_index_is_repeated() {
     let mut cluster = Cluster::new();
     cluster.elect(1, &NODES);
-    cluster.handle(2, Input::ReadIndex(Token(1)));
+    cluster.handle(2, Input::ReadIndex(RangeId::FIRST, Token(1)));
     assert_eq!(cluster.take_frames(2, 1).len(), 1);
     cluster.handle(2, Input::Unreachable(NodeId(1), Duration::MAX));
     cluster.deliver_all(&NODES);
@@ -454,7 +493,7 @@ fn a_lost_request_for_a_read_index_is_repeated() {
     cluster.deliver_all(&NODES);
     assert_eq!(cluster.points.get(&1), Some(&Ok(())));
     // Repeated requests do not extend the deadline.
-    cluster.handle(2, Input::ReadIndex(Token(2)));
+    cluster.handle(2, Input::ReadIndex(RangeId::FIRST, Token(2)));
     for _ in 0..13 {
         cluster.take_frames(2, 1);
         cluster.handle(2, Input::Unreachable(NodeId(1), Duration::MAX));
@@ -491,7 +530,7 @@ fn a_response_that_depends_on_lost_proposals_is_not_sent() {
     };
     cluster.put(1, 1, "dirty");
     cluster.frames.clear();
-    cluster.handle(1, Input::Client(RangeId::DENSE, Token(2), Request::Txn(txn)));
+    cluster.handle(1, Input::Client(RangeId::FIRST, Token(2), Request::Txn(txn)));
     // Node 2 receives the heartbeat that confirms leadership. Its response is not delivered yet.
     let question = cluster.take_frames(1, 2);
     assert!(!question.is_empty());

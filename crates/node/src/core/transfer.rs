@@ -1,20 +1,25 @@
 //! Transfers of leadership, on request or because the disk is full.
 
+use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
 use etcd::Error;
 use mvcc::engine::Engine;
 use raft::{ReplicaId, RoleKind};
-use store::NodeId;
+use store::{NodeId, RangeId};
 
 use super::group::Turn;
-use super::{Fatal, Origin, Token};
+use super::jobs::RANGES_AT_ONCE;
+use super::{Core, Fatal, Origin, Token};
 
 /// A leader with a full disk that is elected again soon after a transfer keeps its leadership for this time, because it
 /// may be the only member that can win an election.
 const KEPT_AT_FIRST: Duration = Duration::from_secs(1);
 /// The time doubles with each transfer, up to this maximum.
 const KEPT_AT_MOST: Duration = Duration::from_secs(30);
+
+/// The maximum number of ranges that transfer their leadership at once when the disk is full.
+const HAND_OVERS_AT_ONCE: usize = 256;
 
 /// A transfer of leadership because of a full disk.
 #[derive(Clone, Copy, Debug)]
@@ -32,6 +37,28 @@ impl HandedOver {
     }
 }
 
+impl<E: Engine> Core<E> {
+    /// Transfers the leadership of some ranges because the disk is full, first of those with a high priority. The next
+    /// call continues with others.
+    pub(super) fn hand_over_ranges(&mut self, now: Duration) -> Result<(), Fatal> {
+        let after = self.ranges.looked_at.map_or(Unbounded, Excluded);
+        let awake = self.groups.range((after, Unbounded)).map(|(&range, _)| range);
+        let next: Vec<RangeId> =
+            self.shared.store.high_priority().chain(awake).take(RANGES_AT_ONCE).collect();
+        self.ranges.looked_at = next.last().copied().filter(|_| next.len() == RANGES_AT_ONCE);
+        let mut handed_over = 0;
+        for range in next {
+            let Some(mut turn) = self.turn(range) else { continue };
+            handed_over += usize::from(turn.hand_over_if_full(now)?);
+            if handed_over == HAND_OVERS_AT_ONCE {
+                self.ranges.looked_at = Some(range);
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
 impl<E: Engine> Turn<'_, E> {
     /// Transfers the leadership if this member's disk is full and a voter has free space, because that voter can accept
     /// writes. If this member is elected again and again, transfers become less and less frequent. Returns whether a
@@ -43,8 +70,7 @@ impl<E: Engine> Turn<'_, E> {
             return Ok(false);
         }
         let Some(to) = self.successor().filter(|&to| self.has_space(to)) else { return Ok(false) };
-        // Log this for the dense range only, not for thousands of others.
-        if self.is_dense() {
+        if self.is_logged() {
             let to = format_args!("{:x}", to.get());
             tracing::warn!(to, "the disk is full: transferring leadership");
         }

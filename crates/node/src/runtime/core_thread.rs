@@ -6,25 +6,20 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crossbeam_channel::Sender;
 use env::{Disk as _, RealDisk};
-use etcd::Response;
 use mvcc::engine::Engine as _;
-use store::RangeId;
 
-use super::aside::Queue;
-use super::checkpoint::Task;
 use super::clock::Clock;
 use super::log_thread::{LogCommand, LogThreads};
 use super::queue::{Nothing, Receiver};
 use super::snapshots::Snapshots;
+use super::workers::Workers;
 use super::{Event, Inbox, Reply, guard};
 use crate::Engine;
 use crate::core::{
-    Core, DiskSpace, ENGINE_BYTES_A_BYTE, Effects, Fatal, FullDisk, Input, Received, Scan,
-    Standing, Token, Work,
+    Core, DiskSpace, ENGINE_BYTES_A_BYTE, Effects, Fatal, FullDisk, Input, Standing, Token,
 };
-use crate::handle::Shared;
+use crate::handle::{SERVED_RANGE, Shared};
 use crate::metrics::signed;
 use crate::state_engine::WHAT_TO_DO;
 use crate::transport::Transport;
@@ -47,12 +42,10 @@ pub(super) struct CoreThread {
     pub(super) shared: Arc<Shared>,
     pub(super) transport: Arc<Transport>,
     pub(super) log: LogThreads,
-    pub(super) jobs: Sender<Task>,
-    pub(super) scans: Queue<Scan>,
-    pub(super) evaluations: Queue<Work>,
-    pub(super) insertions: Queue<Work>,
+    pub(super) workers: Workers,
     pub(super) snapshots: Snapshots,
-    pub(super) waiting: Waiting,
+    /// The recipients of the answers that the core has not given yet.
+    pub(super) waiting: BTreeMap<Token, Reply>,
     /// Since when committed entries wait to be applied.
     pub(super) unapplied_since: Option<Duration>,
     /// Whether the core has received measurements after its last flush.
@@ -61,14 +54,6 @@ pub(super) struct CoreThread {
     pub(super) state_dir: PathBuf,
     /// The time at which this thread ends, even if proposals are still in flight.
     pub(super) stop_by: Option<Duration>,
-}
-
-/// Local clients that wait for a response of the core.
-#[derive(Default)]
-pub(super) struct Waiting {
-    next: u64,
-    requests: BTreeMap<Token, Reply<Response>>,
-    points: BTreeMap<Token, Reply<()>>,
 }
 
 /// The reason why a core thread has ended.
@@ -157,9 +142,6 @@ impl CoreThread {
         let (removed, measure) = (effects.removed, effects.measure);
         self.carry_out(effects);
         self.show_standing(began);
-        while let Some(job) = self.core.next_job(now) {
-            let _ = self.jobs.send(Task::Job(job));
-        }
         while let Some((out, view)) = self.core.next_snapshot(now)? {
             self.shared.metrics.snapshots_sent.inc();
             self.snapshots.send(out, view, Arc::clone(&self.transport));
@@ -182,15 +164,10 @@ impl CoreThread {
 
     fn take(&mut self, now: Duration, event: Event) -> Result<Option<Ended>, Fatal> {
         let input = match event {
-            Event::Client(range, request, reply) => {
-                Input::Client(range, self.waiting.request(reply), request)
+            Event::Input(input, reply) => {
+                self.waiting.extend(reply);
+                input
             }
-            Event::ReadIndex(reply) => {
-                let token = self.waiting.token();
-                self.waiting.points.insert(token, reply);
-                Input::ReadIndex(token)
-            }
-            Event::MoveLeader(to, reply) => Input::MoveLeader(self.waiting.request(reply), to),
             Event::Frame(from, bytes, arrived) => {
                 assert!(
                     now >= arrived,
@@ -198,41 +175,6 @@ impl CoreThread {
                 );
                 self.inbox.took(bytes.len());
                 Input::Frame(from, bytes)
-            }
-            Event::Unreachable(node, lost_at) => Input::Unreachable(node, lost_at),
-            Event::Undelivered(node, frame) => Input::Undelivered(node, frame),
-            Event::StepDown(reply) => Input::StepDown(self.waiting.request(reply)),
-            Event::Written(id) => Input::LogWritten(id),
-            Event::LogFull(full) => Input::LogFull(full),
-            Event::Scanned(scanned) => Input::Scanned(scanned),
-            Event::Worked(worked) => Input::Worked(worked),
-            Event::Fetched(range, id, entries) => Input::Fetched(range, id, entries),
-            Event::SnapshotSent(out, outcome) => Input::SnapshotSent(out, outcome),
-            Event::SnapshotStaged(from, envelope, state) => {
-                Input::SnapshotStaged(from, envelope, state)
-            }
-            Event::JobDone(done) => Input::JobDone(done),
-            Event::StateFull(reason) => Input::StateFull(reason),
-            Event::Reload => Input::StateMoved,
-            Event::Persist(reply) => {
-                let token = self.waiting.token();
-                self.waiting.points.insert(token, reply);
-                Input::Persist(token)
-            }
-            Event::ImportTarget(range, reply) => {
-                let _ = reply.send(self.core.free_partition(now, range)?);
-                return Ok(None);
-            }
-            Event::ImportFailed(partition) => {
-                self.core.import_ended(partition);
-                return Ok(None);
-            }
-            Event::Removed(peer) => {
-                tracing::error!(
-                    peer = format_args!("{:x}", peer.0),
-                    "this member was removed from the cluster, according to a peer"
-                );
-                Input::Removed
             }
             Event::Fatal(reason) => return Ok(Some(Ended::Fatal(reason))),
             Event::Stop => {
@@ -244,17 +186,16 @@ impl CoreThread {
         Ok(None)
     }
 
-    fn carry_out(&mut self, effects: Effects) {
+    fn carry_out(&mut self, effects: Effects<Engine>) {
         // Publish commits to watchers before the responses, so that a client that sees its response also sees its
         // event.
-        for (range, received) in effects.received {
-            if (range, received) == (RangeId::DENSE, Received::Installed) {
-                self.state_replaced();
-            }
-            self.snapshots.decided(range);
+        if effects.replaced.contains(&SERVED_RANGE) {
+            self.state_replaced();
         }
-        self.shared.metrics.applied(&effects.published);
-        self.shared.publish(&effects.published);
+        let served = effects.published.into_iter().filter(|&(range, _)| range == SERVED_RANGE);
+        let commits: Vec<_> = served.map(|(_, commit)| commit).collect();
+        self.shared.metrics.applied(&commits);
+        self.shared.publish(&commits);
         for write in effects.writes {
             let _ = self.log.commands.send(LogCommand::Write(write));
         }
@@ -264,15 +205,24 @@ impl CoreThread {
         for frame in effects.send {
             self.transport.send(frame);
         }
-        self.waiting.answer(effects.replies, effects.points);
-        for scan in effects.scans {
-            self.scans.send(scan);
-        }
-        for work in effects.work {
-            match work.evaluates() {
-                true => self.evaluations.send(work),
-                false => self.insertions.send(work),
+        // If a client has disconnected, its response is dropped.
+        for (token, answer) in effects.replies {
+            if let Some(Reply::Response(reply)) = self.waiting.remove(&token) {
+                let _ = reply.send(answer);
             }
+        }
+        for (token, answer) in effects.points {
+            if let Some(Reply::Ready(reply)) = self.waiting.remove(&token) {
+                let _ = reply.send(answer);
+            }
+        }
+        for (token, answer) in effects.imports {
+            if let Some(Reply::Import(reply)) = self.waiting.remove(&token) {
+                let _ = reply.send(answer);
+            }
+        }
+        for task in effects.tasks {
+            self.workers.send(task);
         }
         for fetch in effects.fetch {
             let _ = self.log.fetches.send(fetch);
@@ -282,9 +232,6 @@ impl CoreThread {
         }
         if effects.shrink_log {
             let _ = self.log.commands.send(LogCommand::FreeSpace);
-        }
-        for retired in effects.retired {
-            let _ = self.jobs.send(Task::Drop(retired));
         }
         if let Some(report) = effects.quorum {
             report.log();
@@ -334,8 +281,8 @@ impl CoreThread {
         // The engine may also contain a snapshot that is being received, or the state that a snapshot has replaced. They
         // do not count towards the quota.
         let in_use = engine.partition_bytes(self.core.machine().state().engine().number());
-        let total = in_use + self.core.front_bytes() as u64;
-        self.core.step(now, Input::StateBytes(total))?;
+        let total = in_use + self.core.machine().state().front_bytes() as u64;
+        self.core.step(now, Input::StateBytes(SERVED_RANGE, total))?;
         let size = &self.shared.metrics.size;
         size.file.set(signed(file));
         size.in_use.set(signed(in_use));
@@ -390,36 +337,5 @@ impl CoreThread {
         let room = signed(free_bytes / ENGINE_BYTES_A_BYTE);
         let disk = size.total.get().saturating_add(room);
         size.total_max.set(self.shared.limits.quota_bytes.map_or(disk, signed));
-    }
-}
-
-impl Waiting {
-    fn request(&mut self, reply: Reply<Response>) -> Token {
-        let token = self.token();
-        self.requests.insert(token, reply);
-        token
-    }
-
-    fn token(&mut self) -> Token {
-        self.next += 1;
-        Token(self.next)
-    }
-
-    fn answer(
-        &mut self,
-        replies: Vec<(Token, Result<Response, etcd::Error>)>,
-        points: Vec<(Token, Result<(), etcd::Error>)>,
-    ) {
-        // If a client has disconnected, its response is dropped.
-        for (token, answer) in replies {
-            if let Some(reply) = self.requests.remove(&token) {
-                let _ = reply.send(answer);
-            }
-        }
-        for (token, answer) in points {
-            if let Some(reply) = self.points.remove(&token) {
-                let _ = reply.send(answer);
-            }
-        }
     }
 }

@@ -14,7 +14,7 @@ use store::{RangeId, WriteId};
 use super::queue::{Nothing, Receiver, Sender};
 use super::{Event, Inbox, guard};
 use crate::boot::LivenessLog;
-use crate::core::{DurableWrite, Frames};
+use crate::core::{DurableWrite, Frames, Input};
 use crate::metrics::{Metrics, timed};
 use crate::transport::Transport;
 
@@ -179,7 +179,7 @@ impl Writer {
                             "the log is full: this member confirms no entries until there is space"
                         );
                         self.full = true;
-                        self.inbox.send(Event::LogFull(true));
+                        self.inbox.input(Input::LogFull(true));
                     }
                     self.sync()?;
                     self.wait_for_room()?;
@@ -196,7 +196,7 @@ impl Writer {
         if self.full {
             tracing::info!("the log has space again");
             self.full = false;
-            self.inbox.send(Event::LogFull(false));
+            self.inbox.input(Input::LogFull(false));
         }
         Ok(true)
     }
@@ -239,7 +239,7 @@ impl Writer {
         }
         // The store expects a separate confirmation for each write, in order.
         for id in self.written.drain(..) {
-            self.inbox.send(Event::Written(id));
+            self.inbox.input(Input::LogWritten(id));
         }
         Ok(())
     }
@@ -263,7 +263,7 @@ pub(super) fn spawn_reader(
                     return;
                 }
             };
-            inbox.send(Event::Fetched(range, id, entries));
+            inbox.input(Input::Fetched(range, id, entries));
         }
     })
 }

@@ -7,16 +7,14 @@
 //! | log reader | reads entries for slow followers |
 //! | checkpoint | writes to the state engine, and frees memory |
 //! | peers | a tokio runtime with the connections to and from peers |
-//! | scan and work, several each | long-running reads, evaluations and applications |
+//! | scan, evaluate and apply, several each | long-running reads, evaluations and applications |
 //! | snapshot, one for each snapshot | sends the state to a peer, or receives it |
 //!
-//! The threads for checkpoints, scans, work and snapshots have a lower [`Priority`], and so do the server's threads for large reads.
+//! The threads for tasks and snapshots have a lower [`Priority`], and so do the server's threads for large reads.
 //!
 //! All threads send events to the core through one [`Inbox`]. The core sends responses directly to the waiting clients.
 //! A panic or an unrecoverable error of a thread reaches the core as [`Event::Fatal`], which stops the node.
 
-mod aside;
-mod checkpoint;
 mod clock;
 mod core_thread;
 mod force;
@@ -28,17 +26,16 @@ mod ranges;
 mod restore;
 mod snapshots;
 mod start;
+mod workers;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use etcd::{Error, Request, Response};
-use mvcc::engine::partition::Partition;
 use prost::Message as _;
-use raft::{Entry, FetchId, SnapshotOutcome};
-use store::{Envelope, NodeId, RangeId, WriteId};
+use store::NodeId;
 use tokio::sync::oneshot;
 
 pub use guard::Priority;
@@ -47,7 +44,7 @@ pub use restore::{Restore, RestoreError, RestoredRevisions, restore};
 pub use start::{Node, Outcome, StartError};
 
 use crate::Engine;
-use crate::core::{JobDone, Scanned, SnapshotOut, Worked};
+use crate::core::{ImportTarget, Input, Token};
 use clock::Clock;
 use queue::{Receiver, Sender, queue};
 
@@ -57,46 +54,19 @@ const INBOX_PEERS_MAX: usize = 1 << 14;
 /// The same limit for the total size of the waiting frames.
 const INBOX_PEERS_BYTES_MAX: usize = 256 << 20;
 
-/// Receives the outcome of a request.
-pub(crate) type Reply<T> = oneshot::Sender<Result<T, Error>>;
+/// Receives the answer of the core to an input.
+pub(crate) enum Reply {
+    Response(oneshot::Sender<Result<Response, Error>>),
+    Ready(oneshot::Sender<Result<(), Error>>),
+    Import(oneshot::Sender<Option<ImportTarget<Engine>>>),
+}
 
 /// An event for the core thread.
 pub(crate) enum Event {
-    Client(RangeId, Request, Reply<Response>),
-    ReadIndex(Reply<()>),
-    MoveLeader(NodeId, Reply<Response>),
+    /// An input for the core, and the recipient of the answer with this token.
+    Input(Input<Engine>, Option<(Token, Reply)>),
     /// A frame of a peer, and its time of arrival.
     Frame(NodeId, Bytes, Duration),
-    /// The connection to a peer was lost at this time.
-    Unreachable(NodeId, Duration),
-    /// A frame that was not sent, because there was no connection.
-    Undelivered(NodeId, Bytes),
-    /// A request to transfer all leaderships.
-    StepDown(Reply<Response>),
-    /// According to a peer, this member was removed from the cluster.
-    Removed(NodeId),
-    /// All writes up to this one are durable.
-    Written(WriteId),
-    /// Whether the disk has no space for further log entries.
-    LogFull(bool),
-    Scanned(Scanned),
-    /// The result of long-running work.
-    Worked(Worked),
-    Fetched(RangeId, FetchId, Vec<Entry>),
-    SnapshotSent(SnapshotOut, SnapshotOutcome),
-    SnapshotStaged(NodeId, Envelope, Box<mvcc::State<Partition<Engine>>>),
-    /// A request for the partition into which a snapshot of this range can be received.
-    ImportTarget(RangeId, oneshot::Sender<Option<Partition<Engine>>>),
-    /// Receiving a snapshot into this partition has failed.
-    ImportFailed(u64),
-    /// A write to the state engine has ended.
-    JobDone(JobDone),
-    /// A request to write the memtable to the state engine, and to report when it is written.
-    Persist(Reply<()>),
-    /// The state engine was moved to another file. The old one must be closed.
-    Reload,
-    /// The disk has no space for the memtable. The checkpoint thread repeats the write.
-    StateFull(String),
     Fatal(String),
     Stop,
 }
@@ -106,8 +76,8 @@ impl Event {
     fn bytes(&self) -> usize {
         match self {
             Event::Frame(_, frame, _) => frame.len(),
-            Event::Client(_, Request::Put(put), _) => put.encoded_len(),
-            Event::Client(_, Request::Txn(txn), _) => txn.encoded_len(),
+            Event::Input(Input::Client(.., Request::Put(put)), _) => put.encoded_len(),
+            Event::Input(Input::Client(.., Request::Txn(txn)), _) => txn.encoded_len(),
             _ => 0,
         }
     }
@@ -121,6 +91,7 @@ pub(crate) struct Inbox {
     sender: Sender<Event>,
     /// The total size of the frames in the queue.
     frame_bytes: Arc<AtomicUsize>,
+    next_token: Arc<AtomicU64>,
     /// The clock of the core.
     clock: Clock,
 }
@@ -128,13 +99,30 @@ pub(crate) struct Inbox {
 impl Inbox {
     fn new(clock: Clock) -> (Inbox, Receiver<Event>) {
         let (sender, receiver) = queue();
-        (Inbox { sender, frame_bytes: Arc::default(), clock }, receiver)
+        (Inbox { sender, frame_bytes: Arc::default(), next_token: Arc::default(), clock }, receiver)
     }
 
     /// Sends an event of a thread of this node, or of a client within its limit. The event is dropped if the core has
     /// stopped.
     pub(crate) fn send(&self, event: Event) {
         let _ = self.sender.send(event);
+    }
+
+    /// Sends an input that has no answer.
+    pub(crate) fn input(&self, input: Input<Engine>) {
+        self.send(Event::Input(input, None));
+    }
+
+    /// Sends an input with a new token. Receiving the answer fails if the core has stopped.
+    pub(crate) fn ask<T>(
+        &self,
+        reply: fn(oneshot::Sender<T>) -> Reply,
+        input: impl FnOnce(Token) -> Input<Engine>,
+    ) -> oneshot::Receiver<T> {
+        let token = Token(self.next_token.fetch_add(1, Ordering::Relaxed));
+        let (sender, answer) = oneshot::channel();
+        self.send(Event::Input(input(token), Some((token, reply(sender)))));
+        answer
     }
 
     /// The current time of the core.

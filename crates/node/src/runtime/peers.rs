@@ -8,9 +8,9 @@ use prometheus_client::metrics::counter::Counter;
 use raft::LogIndex;
 use store::NodeId;
 
+use super::Inbox;
 use super::snapshots::Receiving;
-use super::{Event, Inbox};
-use crate::core::Lane;
+use crate::core::{Input, Lane};
 use crate::handle::Shared;
 use crate::transport::Inbound;
 use crate::transport::hello::DescribedMember;
@@ -33,13 +33,17 @@ impl Inbound for FromPeers {
         // Requests are only sent on the bulk lane.
         let lost_at = if lane == Lane::Bulk { self.inbox.now() } else { Duration::ZERO };
         for frame in undelivered {
-            self.inbox.send(Event::Undelivered(peer, frame));
+            self.inbox.input(Input::Undelivered(peer, frame));
         }
-        self.inbox.send(Event::Unreachable(peer, lost_at));
+        self.inbox.input(Input::Unreachable(peer, lost_at));
     }
 
     fn removed(&self, peer: NodeId) {
-        self.inbox.send(Event::Removed(peer));
+        tracing::error!(
+            peer = format_args!("{:x}", peer.0),
+            "this member was removed from the cluster, according to a peer"
+        );
+        self.inbox.input(Input::Removed);
     }
 
     fn received_bytes(&self, peer: NodeId) -> Counter {

@@ -13,7 +13,7 @@ use super::start::StartError;
 use crate::Engine;
 use crate::boot;
 use crate::config::Config;
-use crate::core::RangesConfig;
+use crate::core::RangeLimits;
 
 /// The maximum number of additional ranges. This number of idle replicas uses about two gigabytes of memory.
 pub(crate) const RANGES_MAX: u64 = 1_000_000;
@@ -26,12 +26,23 @@ const UNCOMMITTED_BYTES_MAX: usize = 4 << 20;
 /// ranges at the same time.
 const INFLIGHT_BYTES_MAX: usize = 1 << 20;
 /// The memtable of a range initially has space for 2 to the power of this number of keys.
-pub(super) const FRONT_ROOT_BITS: u32 = 4;
+const FRONT_ROOT_BITS: u32 = 4;
 
-/// The additional ranges that were found on disk.
-pub(super) struct RangesFound {
-    pub(super) config: RangesConfig,
-    pub(super) rafts: Vec<(RangeId, Raft)>,
+/// The limits of a range with a high priority.
+pub(super) fn high_priority(config: &Config) -> RangeLimits {
+    let state =
+        mvcc::Limits { collect_changes: config.compaction_batch, ..mvcc::Limits::default() };
+    RangeLimits { catchup_entries: config.snapshot_catchup_entries, requests_max: None, state }
+}
+
+/// The limits of a range with a normal priority.
+pub(super) fn normal_priority(config: &Config) -> RangeLimits {
+    let high = high_priority(config);
+    RangeLimits {
+        catchup_entries: config.range_catchup_entries.min(high.catchup_entries),
+        requests_max: Some(config.range_requests_max),
+        state: mvcc::Limits { front_root_bits: FRONT_ROOT_BITS, ..high.state },
+    }
 }
 
 /// Creates the additional ranges that the settings require.
@@ -47,22 +58,21 @@ pub(super) fn found(
     Ok(boot::Ranges { count: config.ranges, membership }.found(engine)?)
 }
 
-/// Opens the additional ranges. Returns `None` if the cluster has none or if this member joined later.
+/// Opens the additional ranges. A member that has joined later has none.
 pub(super) fn restore(
     config: &Config,
     engine: &Arc<Engine>,
     log: &mut Log<RealDisk>,
     groups: &mut BTreeMap<GroupId, RecoveredGroup>,
     raft_config: &raft::Config,
-    machine: &etcd::Config,
-) -> Result<Option<RangesFound>, StartError> {
+) -> Result<Vec<(RangeId, Raft)>, StartError> {
     let Some(ranges) = boot::Ranges::read(engine)? else {
         if config.ranges > 0 {
             tracing::warn!(
                 "ignored the number of ranges: ranges can only be created together with the cluster"
             );
         }
-        return Ok(None);
+        return Ok(Vec::new());
     };
     if config.ranges != 0 && config.ranges != ranges.count {
         tracing::warn!(
@@ -70,17 +80,15 @@ pub(super) fn restore(
             "ignored the number of ranges: the cluster was created with another number"
         );
     }
-    let limits =
-        mvcc::Limits { front_root_bits: FRONT_ROOT_BITS, ..super::start::mvcc_limits(config) };
-    let restored = ranges.restore(log, groups, engine, limits)?;
+    let restored = ranges.restore(log, groups, engine, normal_priority(config).state)?;
     let shared = Arc::new(raft::Config {
         recent_bytes_max: RECENT_BYTES_MAX,
         // With a lower limit, the longest entries could only be proposed while no other proposal is in flight.
-        uncommitted_bytes_max: UNCOMMITTED_BYTES_MAX.max(2 * machine.limits.write_batch_bytes_max),
+        uncommitted_bytes_max: UNCOMMITTED_BYTES_MAX.max(2 * config.limits.write_batch_bytes_max),
         inflight_bytes_max: INFLIGHT_BYTES_MAX.min(raft_config.inflight_bytes_max),
         ..raft_config.clone()
     });
-    let mut rafts: Vec<(RangeId, Raft)> = Vec::with_capacity(restored.len());
+    let mut rafts: Vec<(RangeId, Raft)> = Vec::with_capacity(restored.len() + 1);
     for (range, restored) in restored {
         let seed = raft_config.seed ^ range.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut raft =
@@ -93,7 +101,5 @@ pub(super) fn restore(
         rafts.push((range, raft));
     }
     tracing::info!(count = rafts.len(), "opened the additional ranges");
-    let requests_max = config.range_requests_max;
-    let config = RangesConfig { limits, machine: machine.clone(), requests_max };
-    Ok(Some(RangesFound { config, rafts }))
+    Ok(rafts)
 }

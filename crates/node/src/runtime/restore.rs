@@ -241,7 +241,7 @@ impl Building {
         let (members, identity) = start::founding_identity(config)?;
         let options = EngineOptions { cache_bytes: CACHE_BYTES, ..EngineOptions::default() };
         let engine = state_engine::open_or_create(&data.engine_dir(), options)?;
-        let [partition, _] = boot::partitions_of(RangeId::DENSE);
+        let [partition, _] = boot::partitions_of(RangeId::FIRST);
         let RestoredRevisions { revision, compacted } = revisions;
         let limits = mvcc::Limits { import_write_bytes: WRITE_BYTES, ..mvcc::Limits::default() };
         let load =

@@ -5,51 +5,43 @@
 //! the connection. So a snapshot uses little memory and does not delay the readers of the log. The receiver writes into
 //! the partition that the range does not use. It becomes the state when consensus accepts the snapshot.
 //!
-//! The core decides which snapshot is sent next (`core/outgoing.rs`). A receiver accepts one snapshot of the dense range
-//! and one of the additional ranges at a time, from any peer, in the order of arrival.
+//! The core decides which snapshot is sent next (`core/outgoing.rs`), and which one is received (`core/incoming.rs`).
 
 use std::io;
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
 
 use bytes::Bytes;
 use mvcc::engine::partition::Partition;
 use net::Stream;
 use prost::Message as _;
 use raft::{Body, LogPosition, SnapshotOutcome};
-use store::{NodeId, RangeId};
+use store::NodeId;
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::timeout;
 
-use super::ranges::FRONT_ROOT_BITS;
-use super::{Event, Inbox, Limit, guard};
+use super::{Inbox, Limit, Reply, guard};
 use crate::Engine;
-use crate::core::{SnapshotOut, snapshot_message};
+use crate::core::{ImportTarget, Input, SnapshotOut, snapshot_message};
 use crate::metrics::Metrics;
 use crate::transport::{STALL_MAX, Transport, frame};
 use crate::wire;
 
-/// The maximum time that an incoming snapshot waits until the receiver can accept it.
-const PLACE_WAIT_MAX: Duration = Duration::from_secs(20);
-
 /// The maximum number of incoming snapshots, including waiting ones. Each peer sends at most two.
 const STREAMS_MAX: usize = 32;
 
-/// Sends snapshots, and manages the files of received ones.
+/// Sends snapshots.
 pub(super) struct Snapshots {
     pub(super) runtime: Handle,
     pub(super) inbox: Inbox,
-    pub(super) receiving: Arc<Receiving>,
 }
 
 impl Snapshots {
     /// Sends `view` to a peer on a new thread, which reports the result to the core.
     pub(super) fn send(&self, out: SnapshotOut, view: mvcc::View, transport: Arc<Transport>) {
         let (inbox, runtime) = (self.inbox.clone(), self.runtime.clone());
-        let failed = Event::SnapshotSent(out.clone(), SnapshotOutcome::Failed);
+        let failed = Input::SnapshotSent(out.clone(), SnapshotOutcome::Failed);
         let spawned = thread::Builder::new().name("snapshot-out".to_owned()).spawn(move || {
             guard::Priority::Low.apply();
             let sent = guard::caught(|| runtime.block_on(stream(&out, &view, &transport)));
@@ -64,17 +56,12 @@ impl Snapshots {
                     SnapshotOutcome::Failed
                 }
             };
-            inbox.send(Event::SnapshotSent(out, outcome));
+            inbox.input(Input::SnapshotSent(out, outcome));
         });
         if let Err(error) = spawned {
             tracing::warn!(%error, "could not start a thread for a snapshot");
-            self.inbox.send(failed);
+            self.inbox.input(failed);
         }
-    }
-
-    /// Allows the next snapshot, because the core has accepted or rejected the last one.
-    pub(super) fn decided(&self, range: RangeId) {
-        self.receiving.places(range).add_permits(1);
     }
 }
 
@@ -111,30 +98,13 @@ async fn stream(
 pub(super) struct Receiving {
     pub(super) runtime: Handle,
     pub(super) inbox: Inbox,
-    pub(super) limits: mvcc::Limits,
     pub(super) metrics: Arc<Metrics>,
-    /// Permits one snapshot of the dense range at a time, from its first byte until the core accepts or rejects it.
-    pub(super) dense: Semaphore,
-    /// Permits one snapshot of an additional range at a time.
-    pub(super) ranges: Semaphore,
     pub(super) streams: Arc<Limit>,
 }
 
 impl Receiving {
-    pub(super) fn new(
-        (runtime, inbox): (Handle, Inbox),
-        limits: mvcc::Limits,
-        metrics: Arc<Metrics>,
-    ) -> Receiving {
-        Receiving {
-            runtime,
-            inbox,
-            limits,
-            metrics,
-            dense: Semaphore::new(1),
-            ranges: Semaphore::new(1),
-            streams: Limit::new(STREAMS_MAX),
-        }
+    pub(super) fn new(runtime: Handle, inbox: Inbox, metrics: Arc<Metrics>) -> Receiving {
+        Receiving { runtime, inbox, metrics, streams: Limit::new(STREAMS_MAX) }
     }
 
     /// Receives a snapshot on a new thread.
@@ -151,7 +121,7 @@ impl Receiving {
         let spawned = thread::Builder::new().name("snapshot-in".to_owned()).spawn(move || {
             guard::Priority::Low.apply();
             let _place = place;
-            let taken = guard::caught(|| receiving.runtime.block_on(receiving.take(from, stream)));
+            let taken = guard::caught(|| receiving.take(from, stream));
             if let Err(error) = taken.and_then(|taken| taken) {
                 tracing::warn!(
                     peer = format_args!("{peer:x}"),
@@ -165,70 +135,39 @@ impl Receiving {
         }
     }
 
-    async fn take(&self, from: NodeId, mut socket: Stream) -> Result<(), String> {
-        let head = next(&mut socket).await.map_err(text)?;
+    fn take(&self, from: NodeId, mut socket: Stream) -> Result<(), String> {
+        let head = self.runtime.block_on(next(&mut socket)).map_err(text)?;
         let head = wire::pb::GroupMessage::decode(head).map_err(text)?;
         let envelope = wire::message::decode(head).map_err(text)?;
         let Body::InstallSnapshot { snapshot, .. } = &envelope.message.body else {
             return Err("the stream does not begin with a snapshot message".to_owned());
         };
         let (range, position) = (envelope.range, snapshot.position);
-        // The permit is returned when the core has accepted or rejected the snapshot.
-        let place = place(self.places(range)).await?;
-        let state = self.take_state(&mut socket, range, position).await?;
-        place.forget();
+        let offer = self.inbox.ask(Reply::Import, |token| Input::SnapshotOffered(range, token));
+        let target = offer.blocking_recv().ok().flatten();
+        let target =
+            target.ok_or("this member receives other snapshots, or has no replica of the range")?;
+        let state = guard::caught(|| self.runtime.block_on(import(&mut socket, target, position)));
+        let state =
+            state.flatten().inspect_err(|_| self.inbox.input(Input::ImportFailed(range)))?;
         self.metrics.snapshots_received.inc();
         tracing::info!(peer = format_args!("{:x}", from.0), range = range.0, "received a snapshot");
-        self.inbox.send(Event::SnapshotStaged(from, envelope, state));
+        self.inbox.input(Input::SnapshotStaged(from, envelope, state));
         Ok(())
     }
-
-    /// The permits for snapshots of this range.
-    fn places(&self, range: RangeId) -> &Semaphore {
-        if range == RangeId::DENSE { &self.dense } else { &self.ranges }
-    }
-
-    async fn take_state(
-        &self,
-        socket: &mut Stream,
-        range: RangeId,
-        position: LogPosition,
-    ) -> Result<Box<mvcc::State<Partition<Engine>>>, String> {
-        let (reply, target) = oneshot::channel();
-        self.inbox.send(Event::ImportTarget(range, reply));
-        let target = target.await.ok().flatten().ok_or("no partition can receive it now")?;
-        let limits = match range {
-            RangeId::DENSE => self.limits,
-            _ => mvcc::Limits { front_root_bits: FRONT_ROOT_BITS, ..self.limits },
-        };
-        let number = target.number();
-        let state = import(socket, Arc::new(target), limits, position).await;
-        // Report the failure before the permit is released, so that the partition is cleared before the next snapshot.
-        state.inspect_err(|_| {
-            self.inbox.send(Event::ImportFailed(number));
-        })
-    }
-}
-
-/// Waits for the permit to receive a snapshot.
-async fn place(places: &Semaphore) -> Result<SemaphorePermit<'_>, String> {
-    let place = timeout(PLACE_WAIT_MAX, places.acquire()).await;
-    let place = place.map_err(|_| "other snapshots are being received".to_owned())?;
-    place.map_err(text)
 }
 
 fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-/// Imports all chunks up to the empty one into an engine or a partition.
-async fn import<E: mvcc::engine::Engine>(
+/// Imports all chunks up to the empty one.
+async fn import(
     socket: &mut Stream,
-    engine: Arc<E>,
-    limits: mvcc::Limits,
+    target: ImportTarget<Engine>,
     position: LogPosition,
-) -> Result<Box<mvcc::State<E>>, String> {
-    let mut import = mvcc::Import::begin(engine, limits).map_err(text)?;
+) -> Result<Box<mvcc::State<Partition<Engine>>>, String> {
+    let mut import = mvcc::Import::begin(target.partition, target.limits).map_err(text)?;
     loop {
         let chunk = next(socket).await.map_err(text)?;
         if chunk.is_empty() {

@@ -23,20 +23,20 @@ use storage::{DataDir, DataDirError, EngineOptions, Identity, Room};
 use store::{NodeId, RangeId, Store};
 use tokio::sync::oneshot;
 
-use super::aside;
 use super::clock::Clock;
-use super::core_thread::{CoreThread, Ended, Waiting};
+use super::core_thread::{CoreThread, Ended};
 use super::log_thread::{self, LogThreads};
 use super::peers::FromPeers;
 use super::queue::queue;
-use super::ranges::{self, RangesFound};
+use super::ranges;
 use super::restore::refuse_unfinished;
 use super::snapshots::{Receiving, Snapshots};
-use super::{Event, Inbox, Limit, checkpoint, force, guard};
+use super::workers::Workers;
+use super::{Event, Inbox, Limit, force, guard};
 use crate::Engine;
 use crate::boot::{self, BootError, LivenessLog};
 use crate::config::{Config, InitialState};
-use crate::core::{CheckpointConfig, Core, CoreConfig, Standing};
+use crate::core::{CheckpointConfig, Core, CoreConfig, Input, Standing};
 use crate::handle::{Handle, Shared};
 use crate::metrics::Metrics;
 use crate::state_engine::{self, StateEngineError};
@@ -521,7 +521,7 @@ fn restore(
     let engine = state_engine::open(data, options)?.ok_or_else(|| {
         StartError::Damaged(format!("{} contains no state", data.path().display()))
     })?;
-    let state = boot::open_range(&engine, RangeId::DENSE, mvcc_limits(config));
+    let state = boot::open_range(&engine, RangeId::FIRST, ranges::high_priority(config).state);
     let state = state.map_err(|error| match error {
         mvcc::OpenError::Engine(error) => state_engine::failed(&data.engine_dir(), error).into(),
         mvcc::OpenError::ImportUnfinished => StartError::Damaged(error.to_string()),
@@ -534,7 +534,7 @@ fn restore(
         tracing::info!("removed incomplete writes from the end of the log");
     }
     let (liveness, record) = LivenessLog::open(&log, &mut recovered.groups)?;
-    let group = RangeId::DENSE.group();
+    let group = RangeId::FIRST.group();
     let found = recovered.groups.remove(&group).unwrap_or_default();
     let mut restored = boot::reconcile(&mut log, group, found, &state)?;
     let own = replica(identity.member_id)?;
@@ -554,14 +554,16 @@ fn restore(
         ..raft::Config::new(own, seed)
     };
     let groups = &mut recovered.groups;
-    let ranges = ranges::restore(config, &engine, &mut log, groups, &raft_config, &machine_config)?;
+    let mut replicas = ranges::restore(config, &engine, &mut log, groups, &raft_config)?;
     let raft = Raft::new(Duration::ZERO, raft_config, restored)
         .map_err(|error| StartError::Damaged(error.to_string()))?;
     let core_config = CoreConfig {
         node: NodeId(identity.member_id),
         request_timeout: config.request_timeout,
-        catchup_entries: config.snapshot_catchup_entries,
-        range_catchup_entries: config.range_catchup_entries.min(config.snapshot_catchup_entries),
+        system_range: RangeId::FIRST,
+        machine: machine_config,
+        high_priority: ranges::high_priority(config),
+        normal_priority: ranges::normal_priority(config),
         pinned_bytes_max: config.snapshot_pinned_bytes_max,
         process: process_number(seed),
         entry_bytes_max: storage::log::Options::default().entry_bytes_max(),
@@ -575,10 +577,9 @@ fn restore(
     };
     let store = Store::open(Duration::ZERO, core_config.node, store_config(config), record)
         .map_err(|error| StartError::Config(error.to_owned()))?;
-    let mut core = Core::on(store, core_config, raft, machine);
-    if let Some(RangesFound { config, rafts }) = ranges {
-        core.host(config, rafts).map_err(|error| StartError::Damaged(error.to_string()))?;
-    }
+    replicas.push((RangeId::FIRST, raft));
+    let core = Core::new(core_config, store, engine, replicas)
+        .map_err(|error| StartError::Damaged(error.to_string()))?;
     Ok(Parts { log, liveness, core })
 }
 
@@ -593,10 +594,6 @@ fn store_config(config: &Config) -> store::Config {
         ..store::liveness::Config::default()
     };
     store::Config { liveness: Some(liveness), ..store::Config::default() }
-}
-
-pub(super) fn mvcc_limits(config: &Config) -> mvcc::Limits {
-    mvcc::Limits { collect_changes: config.compaction_batch, ..mvcc::Limits::default() }
 }
 
 /// A seed for lease ids and election timeouts, which differs between members and between starts.
@@ -648,16 +645,12 @@ fn run(
     let mut threads = Vec::new();
     let (runtime, peers_stop, peers_thread) = peer_runtime()?;
     threads.push(peers_thread);
-    let receiving = Arc::new(Receiving::new(
-        (runtime.clone(), inbox.clone()),
-        mvcc_limits(config),
-        Arc::clone(&metrics),
-    ));
+    let receiving = Arc::new(Receiving::new(runtime.clone(), inbox.clone(), Arc::clone(&metrics)));
     let committed_at_start = core.standing().committed;
     let from_peers = Arc::new(FromPeers {
         inbox: inbox.clone(),
         shared: Arc::clone(&shared),
-        receiving: Arc::clone(&receiving),
+        receiving,
         committed_at_start,
     });
     let transport_identity = transport::Identity {
@@ -672,9 +665,6 @@ fn run(
     };
     transport.set_peers(&known_peers);
 
-    let (jobs, job_queue) = crossbeam_channel::unbounded();
-    let engine = Arc::clone(&shared.engine);
-    threads.push(checkpoint::spawn(job_queue, inbox.clone(), Arc::clone(&metrics), engine)?);
     let log = log_threads((log, liveness), &mut threads, &transport, &inbox, metrics)?;
 
     let core_thread = CoreThread {
@@ -685,12 +675,9 @@ fn run(
         shared: Arc::clone(&shared),
         transport,
         log,
-        jobs,
-        scans: aside::spawn(&inbox, &mut threads)?,
-        evaluations: aside::spawn(&inbox, &mut threads)?,
-        insertions: aside::spawn(&inbox, &mut threads)?,
-        snapshots: Snapshots { runtime, inbox: inbox.clone(), receiving },
-        waiting: Waiting::default(),
+        workers: Workers::spawn(&inbox, &shared, &mut threads)?,
+        snapshots: Snapshots { runtime, inbox: inbox.clone() },
+        waiting: BTreeMap::new(),
         unapplied_since: None,
         measured: false,
         log_dir: log_dir(config, &data),
@@ -730,7 +717,7 @@ fn add_checksums(shared: &Shared, inbox: &Inbox) -> std::io::Result<()> {
                 "the state has no checksums, so damage is not noticed: free some disk space and run `etcdctl defrag`"
             ),
         }
-        inbox.send(Event::Reload);
+        inbox.input(Input::StateMoved);
     })?;
     Ok(())
 }

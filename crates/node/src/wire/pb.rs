@@ -77,8 +77,8 @@ pub(crate) struct Forward {
     pub(crate) kind: u32,
     #[prost(bytes = "bytes", tag = "3")]
     pub(crate) request: Bytes,
-    /// The range. Absent for the dense range.
-    #[prost(uint64, optional, tag = "4")]
+    /// The range. Older versions leave it out for the first range.
+    #[prost(uint64, optional, default = "1", tag = "4")]
     pub(crate) range: Option<u64>,
     /// The process that may execute the request. 0 if the sender does not know its number.
     #[prost(uint32, tag = "5")]
@@ -100,8 +100,8 @@ pub(crate) struct ForwardReply {
     /// client's next serializable read includes its own write.
     #[prost(uint64, tag = "5")]
     pub(crate) applied: u64,
-    /// The range. Absent for the dense range.
-    #[prost(uint64, optional, tag = "6")]
+    /// The range. Older versions leave it out for the first range.
+    #[prost(uint64, optional, default = "1", tag = "6")]
     pub(crate) range: Option<u64>,
 }
 
@@ -121,6 +121,9 @@ pub(crate) struct ReadIndex {
     /// The current term of the sender.
     #[prost(uint64, optional, tag = "2")]
     pub(crate) term: Option<u64>,
+    /// The range. Older versions ignore it and answer for the first range, which does not know the id.
+    #[prost(uint64, optional, default = "1", tag = "3")]
+    pub(crate) range: Option<u64>,
 }
 
 /// The read index. Absent if the receiver is not the leader or could not confirm its leadership.
@@ -130,6 +133,9 @@ pub(crate) struct ReadPointReply {
     pub(crate) id: u64,
     #[prost(uint64, optional, tag = "2")]
     pub(crate) index: Option<u64>,
+    /// The range. Older versions leave it out for the first range.
+    #[prost(uint64, optional, default = "1", tag = "3")]
+    pub(crate) range: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

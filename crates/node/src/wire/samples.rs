@@ -71,7 +71,7 @@ pub(crate) fn envelopes() -> Vec<Envelope> {
     let message = |body| Message { from, to, term: Term(3), body };
     bodies()
         .into_iter()
-        .map(|body| Envelope { range: RangeId::DENSE, message: message(body) })
+        .map(|body| Envelope { range: RangeId::FIRST, message: message(body) })
         .collect()
 }
 

@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use mvcc::{CheckpointJob, Limits, Load, Reader, State, version_place};
+use mvcc::{Job, Limits, Load, Reader, State, version_place};
 
 use crate::candidates::{Candidate, Kind, Task};
 use crate::crash;
@@ -124,7 +124,7 @@ impl Task for Plan {
 
 /// Writes a checkpoint. Returns how long it took, and the memtable that can be dropped.
 pub(crate) fn checkpoint<E: Candidate>(state: &mut State<E>) -> Result<(Duration, mvcc::Retired)> {
-    let job: CheckpointJob<E> = state.freeze().context("nothing to write")?;
+    let job: Job<E> = state.freeze().context("nothing to write")?;
     let began = Instant::now();
     let done = job.run()?;
     let took = began.elapsed();

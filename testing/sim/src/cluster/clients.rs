@@ -340,8 +340,8 @@ impl Cluster {
         let token = Token(process.tokens);
         process.waiting.insert(token, number);
         let input = match route {
-            Route::ReadIndex => Input::ReadIndex(token),
-            _ => Input::Client(RangeId::DENSE, token, request),
+            Route::ReadIndex => Input::ReadIndex(RangeId::FIRST, token),
+            _ => Input::Client(RangeId::FIRST, token, request),
         };
         self.step(at, input).map(|()| number)
     }

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use env::Disk as _;
-use node::core::{DiskSpace, DurableWrite, Frames, Input, Job};
+use mvcc::engine::mem::MemEngine;
+use node::core::{DiskSpace, DurableWrite, Frames, Input, Task, TaskKind};
 use raft::FetchRequest;
 use storage::log::{AppendError, GroupWrite, ReadError};
 use store::{NodeId, RangeId};
@@ -141,22 +142,55 @@ impl Cluster {
         self.compare_state(id, compares)
     }
 
-    /// Passes the core's next jobs to the checkpoint thread, which executes one after the other.
-    pub(super) fn begin_jobs(&mut self, id: NodeId) -> Result<(), Finding> {
-        let local = self.local(id);
-        let Some(process) = self.process(id) else { return Ok(()) };
-        let is_idle = process.jobs.is_empty();
-        while let Some(job) = process.core.next_job(local) {
-            if let Job::Checkpoint(job) = &job {
-                let (applied, durable) = (job.applied().index, process.core.durable().0);
-                if applied > durable && !job.is_one_write() {
-                    let what =
-                        format!("n{:x} writes entry {applied}, its log ends at {durable}", id.0);
-                    return Err(("a checkpoint in several parts waits for the log", what));
-                }
+    /// Starts a task of the core.
+    pub(super) fn begin_task(
+        &mut self,
+        id: NodeId,
+        mut task: Task<MemEngine>,
+    ) -> Result<(), Finding> {
+        match task.kind {
+            TaskKind::Checkpoint | TaskKind::Collect | TaskKind::Reload => {
+                return self.queue_job(id, task);
             }
-            process.jobs.push_back(job);
+            TaskKind::Evaluate => self.tally.count("long evaluation"),
+            TaskKind::Apply => self.tally.count("long application"),
+            TaskKind::Scan | TaskKind::Free => {}
         }
+        // The task runs immediately, but is reported later. So its effect on the memory is visible in the meantime.
+        run(&mut task)?;
+        // After all faults have ended, tasks are fast, so that the member can catch up.
+        let slowest = if self.healed { 1_000 } else { u64::MAX };
+        let takes = self.draw_us(self.plan.profile.workers.takes_us.min(slowest));
+        self.post_within(id, self.now + takes, ProcessAction::TaskDone(Box::new(task)));
+        Ok(())
+    }
+
+    /// Passes a task to the checkpoint thread. It writes at its end, so that a crash can interrupt it.
+    fn queue_job(&mut self, id: NodeId, task: Task<MemEngine>) -> Result<(), Finding> {
+        let Some(process) = self.process(id) else { return Ok(()) };
+        for &(range, applied) in &task.needs_in_log {
+            let durable =
+                process.core.store().replica(range).map(|replica| replica.raft().durable());
+            if Some(applied) > durable {
+                let what =
+                    format!("n{:x} writes entry {applied}, its log ends at {durable:?}", id.0);
+                return Err(("a checkpoint in several parts waits for the log", what));
+            }
+        }
+        if let Some(running) = process.job.replace(task) {
+            return Err((
+                "one task at a time writes to the state engine",
+                format!("n{:x}: {running:?}", id.0),
+            ));
+        }
+        let takes = self.draw_us(self.plan.profile.checkpoint_takes_us);
+        self.post_within(id, self.now + takes, ProcessAction::JobEnds);
+        Ok(())
+    }
+
+    /// Checks after a flush that checkpoints continue.
+    pub(super) fn check_checkpoints(&mut self, id: NodeId) -> Result<(), Finding> {
+        let Some(process) = self.process(id) else { return Ok(()) };
         let state = process.core.machine().state();
         let written = state.durable();
         let (last, flushes) = process.last_written;
@@ -166,32 +200,25 @@ impl Cluster {
             let what = format!("n{:x}: {:?} of {:?}", id.0, state.durable(), state.applied());
             return Err(("applied entries are written to the state engine", what));
         }
-        if is_idle {
-            self.begin_job(id);
-        }
         Ok(())
     }
 
-    fn begin_job(&mut self, id: NodeId) {
-        if self.process(id).is_some_and(|process| !process.jobs.is_empty()) {
-            let takes = self.draw_us(self.plan.profile.checkpoint_takes_us);
-            self.post_within(id, self.now + takes, ProcessAction::JobEnds);
-        }
-    }
-
     pub(super) fn job_ends(&mut self, id: NodeId) -> Result<(), Finding> {
-        let Some(process) = self.process(id) else { return Ok(()) };
-        let Some(job) = process.jobs.pop_front() else { return Ok(()) };
-        let done = job.run().map_err(|error| ("the state can be written", error.to_string()))?;
-        self.tally.count(match job {
-            Job::Checkpoint(_) => "checkpoint",
-            Job::Collect(_) => "collection",
-            Job::Ranges(_) => "checkpoint of additional ranges",
-            Job::Reload(_) => "reload",
+        let Some(mut task) = self.process(id).and_then(|process| process.job.take()) else {
+            return Ok(());
+        };
+        run(&mut task)?;
+        self.tally.count(match task.kind {
+            TaskKind::Checkpoint => "checkpoint",
+            TaskKind::Collect => "collection",
+            _ => "reload",
         });
-        self.begin_job(id);
-        self.step(id, Input::JobDone(done))
+        self.step(id, Input::TaskDone(task))
     }
+}
+
+fn run(task: &mut Task<MemEngine>) -> Result<(), Finding> {
+    task.run().map_err(|error| ("the state can be written", error.to_string()))
 }
 
 /// Appends the waiting writes as far as there is disk space. Truncations can free some, so they are executed even if

@@ -230,7 +230,7 @@ impl Cluster {
             }
         }
         let _unknown = process.log.sync();
-        if let Some(job) = process.jobs.pop_front() {
+        if let Some(mut job) = process.job.take() {
             let limit = |writes| {
                 process.core.engine().fail_writes_after(writes);
             };
@@ -380,7 +380,7 @@ impl Cluster {
         process.tokens += 1;
         let token = Token(process.tokens);
         self.tally.count("leadership transferred");
-        self.step(leader, Input::MoveLeader(token, to))?;
+        self.step(leader, Input::MoveLeader(store::RangeId::FIRST, token, to))?;
         let one_in = self.plan.profile.targeted_faults.transfer_one_in;
         if one_in > 0 && self.targeted_faults_left > 0 && self.net.draw(one_in) == 0 {
             self.targeted_faults_left -= 1;

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use env::SimDisk;
-use etcd::Machine;
 use mvcc::engine::mem::MemEngine;
 use mvcc::engine::partition::Partition;
 use node::boot::{self, LivenessLog};
 use node::core::{
-    CheckpointConfig, Core, CoreConfig, DurableWrite, Frames, Job, RangesConfig, Token,
+    CheckpointConfig, Core, CoreConfig, DurableWrite, Frames, ImportTarget, RangeLimits, Task,
+    Token,
 };
 use raft::{AfterSync, HardState, LeaderSupport, LogIndex, LogPosition, Raft, ReplicaId, Term};
 use storage::log::{GroupWrite, LogReader, OpenError, Options, Recovered, RecoveredGroup};
@@ -156,7 +156,7 @@ pub(crate) enum LogCommand {
     Truncate(RangeId, LogPosition),
 }
 
-/// The state of the dense range.
+/// The state of the first range.
 type State = mvcc::State<Partition<MemEngine>>;
 
 /// A running process.
@@ -175,17 +175,16 @@ pub(crate) struct Process {
     pub(crate) shrinks_log: bool,
     /// When to repeat a write that has failed because the disk was full.
     pub(crate) retry_at: Option<Duration>,
-    /// The waiting jobs of the checkpoint thread. The first one is running.
-    pub(crate) jobs: VecDeque<Job<MemEngine>>,
+    /// The task that the checkpoint thread is running.
+    pub(crate) job: Option<Task<MemEngine>>,
     /// The last entry in the state engine, and the number of flushes since it was written, if newer ones exist.
     pub(crate) last_written: (mvcc::AppliedMark, u32),
     pub(crate) tokens: u64,
     pub(crate) waiting: BTreeMap<Token, u64>,
     pub(crate) flush_at: Option<Duration>,
     pub(crate) tick_at: Option<Duration>,
-    pub(crate) receiving: bool,
-    /// Whether a snapshot of an additional range is being received.
-    pub(crate) receives_range: bool,
+    /// The answers of the core to offers of snapshots.
+    pub(crate) imports: BTreeMap<Token, Option<ImportTarget<MemEngine>>>,
     /// Writes to additional ranges that were not answered yet.
     pub(crate) range_writes: BTreeMap<Token, super::ranges::Write>,
     pub(crate) frontend: Frontend,
@@ -231,9 +230,9 @@ pub(crate) struct Host {
     pub(crate) hard_state_seen: HardState,
 }
 
-/// The writes of the dense range. The others belong to the liveness record.
+/// The writes of the first range. The others belong to the liveness record.
 pub(crate) fn of_data(mut groups: Vec<GroupWrite>) -> Vec<GroupWrite> {
-    groups.retain(|write| write.group == RangeId::DENSE.group());
+    groups.retain(|write| write.group == RangeId::FIRST.group());
     groups
 }
 
@@ -306,7 +305,7 @@ impl Host {
     }
 
     pub(crate) fn raft(&self) -> Option<&Raft> {
-        Some(self.process.as_ref()?.core.store().replica(RangeId::DENSE)?.raft())
+        Some(self.process.as_ref()?.core.store().replica(RangeId::FIRST)?.raft())
     }
 
     fn options(&self, profile: &Profile) -> Options {
@@ -346,15 +345,11 @@ impl Host {
         log.close().map_err(|error| error.to_string())
     }
 
-    /// Opens the state of the dense range.
+    /// Opens the state of the first range.
     fn recover(&mut self, profile: &Profile) -> Result<State, String> {
         self.engine.fail_writes_after(None);
-        boot::open_range(&self.engine, RangeId::DENSE, limits(profile))
+        boot::open_range(&self.engine, RangeId::FIRST, limits(profile))
             .map_err(|error| error.to_string())
-    }
-
-    pub(crate) fn import_limits(profile: &Profile) -> mvcc::Limits {
-        limits(profile)
     }
 
     /// Checks that a reopened log contains all durable writes. Of the later writes, it may contain the oldest ones,
@@ -398,7 +393,7 @@ impl Host {
         })?;
         let store = LivenessLog::open(&log, &mut recovered.groups)
             .map_err(|error| BootFailure::Damaged(error.to_string()))?;
-        let group = RangeId::DENSE.group();
+        let group = RangeId::FIRST.group();
         let found = recovered.groups.remove(&group).unwrap_or_default();
         if recovered.created {
             return Err(BootFailure::Violation(format!("the log of {} is gone", self.id.0)));
@@ -445,7 +440,12 @@ impl Host {
         Ok(())
     }
 
-    fn core_config(&self, profile: &Profile) -> CoreConfig {
+    fn core_config(&self, profile: &Profile, machine: etcd::Config) -> CoreConfig {
+        let range = RangeLimits {
+            catchup_entries: profile.catchup_entries,
+            requests_max: None,
+            state: limits(profile),
+        };
         CoreConfig {
             apply_at_once: profile.workers.apply_at_once,
             reads: match profile.support_of(self.version) {
@@ -454,8 +454,10 @@ impl Host {
             },
             node: self.id,
             request_timeout: Duration::from_micros(profile.request_timeout_us),
-            catchup_entries: profile.catchup_entries,
-            range_catchup_entries: profile.catchup_entries,
+            system_range: RangeId::FIRST,
+            machine,
+            high_priority: range,
+            normal_priority: RangeLimits { requests_max: Some(100), ..range },
             // With this limit some simulations give up pins and others do not.
             pinned_bytes_max: 2 * profile.segment_bytes as usize,
             process: u32::try_from(self.incarnation).unwrap_or(u32::MAX),
@@ -492,13 +494,7 @@ impl Host {
             profile.write_batch_bytes_max.unwrap_or(limits.write_batch_bytes_max);
         let rows_at_once = profile.workers.rows_at_once;
         let limits = etcd::Limits { write_batch_bytes_max, rows_at_once, ..limits };
-        let config = etcd::Config { member_id: self.id.0, limits, seed };
-        let machine = Machine::open(state, config.clone());
-        let ranges_config = RangesConfig {
-            limits: Self::import_limits(profile),
-            machine: config,
-            requests_max: 100,
-        };
+        let machine = etcd::Config { member_id: self.id.0, limits, seed };
         let replica = ReplicaId::new(self.id.0).ok_or("a member with id 0")?;
         let raft_config = raft::Config {
             election_timeout: profile.election(),
@@ -515,16 +511,16 @@ impl Host {
             let raft = Raft::new(local, config, restored).map_err(|error| error.to_string())?;
             Ok::<_, String>((range, raft))
         };
-        let rafts = ranges.into_iter().flatten().map(of_range).collect::<Result<Vec<_>, _>>()?;
+        let mut rafts =
+            ranges.into_iter().flatten().map(of_range).collect::<Result<Vec<_>, _>>()?;
         let raft = Raft::new(local, raft_config, restored).map_err(|error| error.to_string())?;
-        let config = self.core_config(profile);
-        let revision = machine.view().revision();
+        let config = self.core_config(profile, machine);
+        let revision = state.revision();
         let frontend = Frontend::new(&profile.frontend, self.id, seed, revision);
         let store = Store::open(local, self.id, profile.store(self.version), record)?;
-        let mut core = Core::on(store, config, raft, machine);
-        if !rafts.is_empty() {
-            core.host(ranges_config, rafts).map_err(|error| error.to_string())?;
-        }
+        rafts.push((RangeId::FIRST, raft));
+        let core = Core::new(config, store, Arc::clone(&self.engine), rafts);
+        let mut core = core.map_err(|error| error.to_string())?;
         core.begin(local).map_err(|error| error.to_string())?;
         Ok(Process {
             core,
@@ -538,14 +534,13 @@ impl Host {
             log_full: false,
             shrinks_log: false,
             retry_at: None,
-            jobs: VecDeque::new(),
+            job: None,
             last_written: (mvcc::AppliedMark::default(), 0),
             tokens: 0,
             waiting: BTreeMap::new(),
             flush_at: None,
             tick_at: None,
-            receiving: false,
-            receives_range: false,
+            imports: BTreeMap::new(),
             range_writes: BTreeMap::new(),
             frontend,
             compared: 0,

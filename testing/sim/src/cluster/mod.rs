@@ -88,7 +88,7 @@ pub(crate) enum ProcessAction {
     Frontend,
     TargetedFault(&'static str),
     Fetched(RangeId, FetchRequest),
-    Worked(Box<node::core::Worked>),
+    TaskDone(Box<node::core::Task<mvcc::engine::mem::MemEngine>>),
     SnapshotSent(SnapshotOut, SnapshotOutcome),
     Unreachable(NodeId),
     /// There is no connection to a member, so the transport returns a frame.
@@ -118,6 +118,8 @@ pub(crate) struct SnapshotTransfer {
     to: NodeId,
     out: SnapshotOut,
     view: View,
+    /// The process of the receiver to which the snapshot was offered, and the token of the offer.
+    offer: Option<(u64, node::core::Token)>,
 }
 
 /// A simulated cluster with its clients, network and disks.

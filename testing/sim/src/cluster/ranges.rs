@@ -1,7 +1,7 @@
 //! The additional ranges of a simulated cluster.
 //!
 //! Clients write to them while faults occur. Afterwards, all members must have the same data in each range, and every
-//! acknowledged write at its revision. Reads, watches and leases are only simulated in the dense range, with the same
+//! acknowledged write at its revision. Reads, watches and leases are only simulated in the first range, with the same
 //! code.
 
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ impl Acknowledged {
 
 impl Cluster {
     fn ranges(&self) -> impl Iterator<Item = RangeId> + use<> {
-        (1..=self.plan.profile.ranges).map(|nth| RangeId(RangeId::DENSE.0 + nth))
+        (1..=self.plan.profile.ranges).map(|nth| RangeId(RangeId::FIRST.0 + nth))
     }
 
     /// Sends a put to a random range through a random member, and schedules the next one.

@@ -1,10 +1,10 @@
 //! Passes events to the cores, and executes their output.
 
-use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use node::core::{
-    Effects, Fatal, FrameOut, Frames, Input, Received, SnapshotOut, snapshot_message,
+    Effects, Fatal, FrameOut, Frames, ImportTarget, Input, SnapshotOut, Token, snapshot_message,
 };
 use raft::{Membership, SnapshotOutcome};
 use store::{NodeId, RangeId};
@@ -17,6 +17,9 @@ use mvcc::engine::mem::MemEngine;
 
 /// States are compared when the applied index is a multiple of this number.
 const COMPARED_EVERY: u64 = 8;
+
+/// The maximum time until an import continues, after the core has accepted its snapshot.
+const OFFER_POLL_US: u64 = 20_000;
 
 /// A member must not stop because of an error.
 fn fatal(id: NodeId, error: &Fatal) -> Finding {
@@ -81,7 +84,7 @@ impl Cluster {
             ProcessAction::LogEnds => self.log_ends(id),
             ProcessAction::JobEnds => self.job_ends(id),
             ProcessAction::Fetched(range, fetch) => self.fetched(id, range, fetch),
-            ProcessAction::Worked(worked) => self.step(id, Input::Worked(*worked)),
+            ProcessAction::TaskDone(task) => self.step(id, Input::TaskDone(*task)),
             ProcessAction::SnapshotSent(out, outcome) => {
                 self.step(id, Input::SnapshotSent(out, outcome))
             }
@@ -181,7 +184,7 @@ impl Cluster {
             }
             let local = host.clock.monotonic(self.now);
             let Some(process) = &mut host.process else { continue };
-            if let Some(until) = process.core.lease(local) {
+            if let Some(until) = process.core.lease(RangeId::FIRST, local) {
                 let what = format!(
                     "member {} was elected, and member {} holds the lease until {until:?}, at {local:?}",
                     elected.0, id.0
@@ -200,7 +203,9 @@ impl Cluster {
         let holds = |id: NodeId, host: &mut Host| {
             let local = host.clock.monotonic(self.now);
             let process = host.process.as_mut().filter(|_| asked);
-            process.and_then(|process| process.core.lease(local)).map(|until| (id, until))
+            process
+                .and_then(|process| process.core.lease(RangeId::FIRST, local))
+                .map(|until| (id, until))
         };
         let Some(held) = self.hosts.get_mut(&id).and_then(|host| holds(id, host)) else {
             return Ok(());
@@ -284,29 +289,20 @@ impl Cluster {
         }
     }
 
-    fn execute_output(&mut self, id: NodeId, effects: Effects) -> Result<(), Finding> {
-        let of_dense = |(range, received)| (range == RangeId::DENSE).then_some(received);
-        let received = effects.received.iter().copied().find_map(of_dense);
-        if effects.received.iter().any(|&(range, _)| range != RangeId::DENSE) {
-            self.process(id).into_iter().for_each(|process| process.receives_range = false);
-        }
-        if received == Some(Received::Installed) {
-            self.installed(id);
-        }
-        if received == Some(Received::Discarded) {
-            self.process(id).into_iter().for_each(|process| process.receiving = false);
-        }
-        for commit in &effects.published {
-            self.rules.published(id, commit, self.now)?;
-        }
-        if received == Some(Received::Installed) {
+    fn execute_output(&mut self, id: NodeId, effects: Effects<MemEngine>) -> Result<(), Finding> {
+        if effects.replaced.contains(&RangeId::FIRST) {
+            self.tally.count("snapshot installed");
             self.notify_frontend(id, None);
         }
-        for commit in effects.published {
+        for (_, commit) in
+            effects.published.into_iter().filter(|&(range, _)| range == RangeId::FIRST)
+        {
+            self.rules.published(id, &commit, self.now)?;
             self.notify_frontend(id, Some(commit));
         }
         self.compare_state(id, false)?;
         let Some(process) = self.process(id) else { return Ok(()) };
+        process.imports.extend(effects.imports);
         process.log_queue.extend(effects.writes.into_iter().map(LogCommand::Write));
         let truncate = effects.truncate.into_iter();
         process.log_queue.extend(truncate.map(|(range, to)| LogCommand::Truncate(range, to)));
@@ -320,18 +316,8 @@ impl Cluster {
         for (token, point) in effects.points {
             self.read_point(id, token, point);
         }
-        for work in effects.work {
-            self.tally.count(match work.evaluates() {
-                true => "long evaluation",
-                false => "long application",
-            });
-            // The work is executed immediately, but reported later. So its effect on the memory is visible in the
-            // meantime.
-            let worked = Box::new(work.run());
-            // After all faults have ended, work is fast, so that the member can catch up.
-            let slowest = if self.healed { 1_000 } else { u64::MAX };
-            let takes = self.draw_us(self.plan.profile.workers.takes_us.min(slowest));
-            self.post_within(id, self.now + takes, ProcessAction::Worked(worked));
+        for task in effects.tasks {
+            self.begin_task(id, task)?;
         }
         for (range, fetch) in effects.fetch {
             let takes = self.draw_us(2_000);
@@ -341,7 +327,7 @@ impl Cluster {
             self.process(id).into_iter().for_each(|process| process.shrinks_log = true);
             self.post_within(id, self.now, ProcessAction::LogBegins);
         }
-        self.begin_jobs(id)?;
+        self.check_checkpoints(id)?;
         self.send_snapshots(id)?;
         if effects.measure {
             self.measure(id)?;
@@ -377,7 +363,8 @@ impl Cluster {
                 Version::Ours => frame,
                 Version::Later => node::versions::later(frame),
             };
-            let (number, messages) = (self.next_frame_number(), node::core::messages(&frame));
+            let (number, messages) =
+                (self.next_frame_number(), node::core::messages(&frame, RangeId::FIRST));
             let mut each = messages.iter();
             let broken =
                 each.find_map(|message| self.rules.sent(&self.hosts[&from], message).err());
@@ -447,35 +434,63 @@ impl Cluster {
             process.core.store().replica(out.range).map_or(0, |replica| replica.raft().term().0);
         let (number, to) = (self.next_frame_number(), out.node);
         self.record_snapshot(number, (id, to), term);
-        let transfer = SnapshotTransfer { number, from: (id, incarnation), to, out, view };
+        let transfer =
+            SnapshotTransfer { number, from: (id, incarnation), to, out, view, offer: None };
         self.post(self.now + takes, Action::DeliverSnapshot(Box::new(transfer)));
     }
 
-    /// Delivers a snapshot, if both processes are running and connected.
-    pub(super) fn deliver_snapshot(&mut self, transfer: SnapshotTransfer) -> Result<(), Finding> {
-        let SnapshotTransfer { number, from: (from, incarnation), to, out, view } = transfer;
+    /// Offers a snapshot to its receiver. When the receiver accepts it, delivers it if both processes are still running
+    /// and connected.
+    pub(super) fn deliver_snapshot(
+        &mut self,
+        mut transfer: SnapshotTransfer,
+    ) -> Result<(), Finding> {
+        let ((from, incarnation), to) = (transfer.from, transfer.to);
         let sender = &self.hosts[&from];
         let alive = sender.is_up() && sender.incarnation == incarnation;
-        if let Some(paused) = self.hosts.get(&to).map(|host| host.paused_until)
-            && paused > self.now
-        {
-            let transfer = SnapshotTransfer { number, from: (from, incarnation), to, out, view };
-            self.post(paused, Action::DeliverSnapshot(Box::new(transfer)));
-            return Ok(());
-        }
-        let connected = self.net.reaches(from, to) && self.net.reaches(to, from);
-        let outcome = match alive && connected {
-            true => self.receive_snapshot(from, to, &out, &view)?,
-            false => SnapshotOutcome::Failed,
+        let connected = alive && self.net.reaches(from, to) && self.net.reaches(to, from);
+        let outcome = match self.offer_snapshot(&mut transfer, connected)? {
+            Poll::Pending => {
+                let takes = self.draw_us(OFFER_POLL_US);
+                let at = self.hosts[&to].paused_until.max(self.now + takes);
+                self.post(at, Action::DeliverSnapshot(Box::new(transfer)));
+                return Ok(());
+            }
+            Poll::Ready(Some(target)) => self.receive_snapshot(&transfer, target, connected)?,
+            Poll::Ready(None) => SnapshotOutcome::Failed,
         };
-        self.record_arrival(number, matches!(outcome, SnapshotOutcome::Delivered(_)));
+        self.record_arrival(transfer.number, matches!(outcome, SnapshotOutcome::Delivered(_)));
         if alive {
-            self.check_pin(from, &out)?;
+            self.check_pin(from, &transfer.out)?;
             let takes = self.draw_us(self.plan.profile.delay_us.1);
-            let what = ProcessAction::SnapshotSent(out, outcome);
+            let what = ProcessAction::SnapshotSent(transfer.out, outcome);
             self.post(self.now + takes, Action::Within(from, incarnation, what));
         }
         Ok(())
+    }
+
+    /// Returns the answer of the receiver to a snapshot. The first call passes the offer to its core.
+    fn offer_snapshot(
+        &mut self,
+        transfer: &mut SnapshotTransfer,
+        connected: bool,
+    ) -> Result<Poll<Option<ImportTarget<MemEngine>>>, Finding> {
+        let Some(host) = self.hosts.get_mut(&transfer.to) else { return Ok(Poll::Ready(None)) };
+        let Some(process) = &mut host.process else { return Ok(Poll::Ready(None)) };
+        Ok(match transfer.offer {
+            _ if host.paused_until > self.now => Poll::Pending,
+            Some((incarnation, token)) if incarnation == host.incarnation => {
+                process.imports.remove(&token).map_or(Poll::Pending, Poll::Ready)
+            }
+            None if connected => {
+                process.tokens += 1;
+                let token = Token(process.tokens);
+                transfer.offer = Some((host.incarnation, token));
+                self.step(transfer.to, Input::SnapshotOffered(transfer.out.range, token))?;
+                Poll::Pending
+            }
+            _ => Poll::Ready(None),
+        })
     }
 
     /// Checks that the sender still has the entries after the snapshot in its log.
@@ -502,43 +517,31 @@ impl Cluster {
 
     fn receive_snapshot(
         &mut self,
-        from: NodeId,
-        to: NodeId,
-        out: &SnapshotOut,
-        view: &mvcc::View,
+        transfer: &SnapshotTransfer,
+        target: ImportTarget<MemEngine>,
+        connected: bool,
     ) -> Result<SnapshotOutcome, Finding> {
+        let SnapshotTransfer { from: (from, _), to, ref out, ref view, .. } = *transfer;
         let broken = |what: String| -> Finding { ("snapshots are complete", what) };
-        let limits = super::host::Host::import_limits(&self.plan.profile);
-        let cut = !self.healed && self.net.draw(10) == 0;
-        let Some(host) = self.hosts.get_mut(&to) else { return Ok(SnapshotOutcome::Failed) };
-        let Some(process) = &mut host.process else { return Ok(SnapshotOutcome::Failed) };
+        let cut = !connected || (!self.healed && self.net.draw(5) == 0);
         let Ok((position, envelope)) = snapshot_message(out, view) else {
+            self.step(to, Input::ImportFailed(out.range))?;
             return Ok(SnapshotOutcome::Failed);
         };
-        let receives = match out.range {
-            RangeId::DENSE => &mut process.receiving,
-            _ => &mut process.receives_range,
-        };
-        if std::mem::replace(receives, true) {
-            return Ok(SnapshotOutcome::Failed);
-        }
-        let local = host.clock.monotonic(self.now);
-        let target = process.core.free_partition(local, out.range);
-        let Some(target) = target.map_err(|error| fatal(to, &error))? else {
-            *receives = false;
-            return Ok(SnapshotOutcome::Failed);
-        };
-        if out.range != RangeId::DENSE {
+        if out.range != RangeId::FIRST {
             self.tally.count("snapshot of an additional range");
         }
-        let mut import = mvcc::Import::begin(Arc::new(target), limits)
+        let mut import = mvcc::Import::begin(target.partition, target.limits)
             .map_err(|error| broken(error.to_string()))?;
         for chunk in view.export() {
             let chunk = chunk.map_err(|error| broken(error.to_string()))?;
             import.push(&chunk).map_err(|error| broken(error.to_string()))?;
+            if cut && (self.healed || self.net.draw(2) == 0) {
+                self.tally.count("snapshot connection lost");
+                self.step(to, Input::ImportFailed(out.range))?;
+                return Ok(SnapshotOutcome::Failed);
+            }
             if cut {
-                // The connection is lost during the transfer. A process would delete the incomplete state. So the
-                // process is killed, which is the more difficult case.
                 self.tally.count("snapshot interrupted");
                 self.crash(to, false, None);
                 let takes = self.draw_us(2_000_000);
@@ -554,10 +557,5 @@ impl Cluster {
         );
         self.step(to, Input::SnapshotStaged(from, envelope, Box::new(state)))?;
         Ok(SnapshotOutcome::Delivered(position.index))
-    }
-
-    fn installed(&mut self, id: NodeId) {
-        self.tally.count("snapshot installed");
-        self.process(id).into_iter().for_each(|process| process.receiving = false);
     }
 }

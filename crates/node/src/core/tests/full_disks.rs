@@ -102,7 +102,7 @@ fn full_members_refuse_only_what_needs_space() {
     let delete = ep::DeleteRangeRequest { key: Bytes::from_static(b"k"), ..Default::default() };
     let op = ep::RequestOp { request: Some(Op::RequestDeleteRange(delete)) };
     let txn = ep::TxnRequest { success: vec![op], ..Default::default() };
-    cluster.handle(1, Input::Client(RangeId::DENSE, Token(9), Request::Txn(txn)));
+    cluster.handle(1, Input::Client(RangeId::FIRST, Token(9), Request::Txn(txn)));
     cluster.deliver_all(&NODES);
     assert!(matches!(cluster.replies.get(&9), Some(Ok(_))), "{:?}", cluster.replies.get(&9));
     for node in NODES {

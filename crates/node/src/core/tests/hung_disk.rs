@@ -27,6 +27,10 @@ impl Hung {
 
 /// A cluster in which stores support each other.
 pub(super) fn cluster_with_liveness() -> Cluster {
+    with_liveness_and_ranges(0)
+}
+
+fn with_liveness_and_ranges(ranges: u64) -> Cluster {
     let core = |node| {
         let raft = raft::Config {
             fortify: true,
@@ -34,7 +38,7 @@ pub(super) fn cluster_with_liveness() -> Cluster {
             uncommitted_bytes_max: HELD_MAX,
             ..raft::Config::new(replica(node), 11 * node)
         };
-        let (config, raft, machine) = parts(node, raft, etcd::Limits::default());
+        let config = config(node, etcd::Limits::default());
         let config = CoreConfig { reads: Reads::Lease, ..config };
         let liveness = store::liveness::Config {
             heartbeat_interval: Duration::from_millis(100),
@@ -44,7 +48,7 @@ pub(super) fn cluster_with_liveness() -> Cluster {
         };
         let store = store::Config { liveness: Some(liveness), ..store::Config::default() };
         let store = store::Store::open(Duration::ZERO, NodeId(node), store, None).unwrap();
-        (node, Core::on(store, config, raft, machine))
+        (node, core_on(store, config, &raft, ranges))
     };
     Cluster { cores: NODES.map(core).into(), ..Cluster::new() }
 }
@@ -79,6 +83,7 @@ impl Cluster {
         let effects = self.cores.get_mut(&node).unwrap().flush(self.now).unwrap();
         self.replies.extend(effects.replies.into_iter().map(|(token, reply)| (token.0, reply)));
         self.frames.extend(effects.send.into_iter().map(|out| (node, out.to.0, out.bytes)));
+        self.keep_tasks(node, effects.tasks);
         hung.writes.extend(effects.writes.into_iter().map(|write| (write.id, write.then)));
     }
 
@@ -159,11 +164,11 @@ fn check_that_another_leads(load_every: Option<u32>, peace: Duration) {
             let key = Bytes::from_static(b"k");
             let put = ep::PutRequest { key, value, ..Default::default() };
             cluster
-                .step(old, Input::Client(RangeId::DENSE, Token(steps.into()), Request::Put(put)));
+                .step(old, Input::Client(RangeId::FIRST, Token(steps.into()), Request::Put(put)));
             cluster.flush_to_hung_disk(hung.as_mut().unwrap());
         }
         cluster.advance(&mut hung);
-        let raft = cluster.cores[&old].store().replica(RangeId::DENSE).unwrap().raft();
+        let raft = cluster.cores[&old].store().replica(RangeId::FIRST).unwrap().raft();
         assert!(raft.recent_bytes() <= 2 * HELD_MAX, "{} bytes are in memory", raft.recent_bytes());
     }
     // The disk recovers, and the old leader must follow the new one.
@@ -199,23 +204,7 @@ fn another_member_leads_right_after_an_election() {
 /// Other members lead all ranges of a leader with a hung disk, and idle ranges send no messages afterwards.
 #[test]
 fn its_idle_ranges_become_idle_on_other_members() {
-    let mut cluster = cluster_with_liveness();
-    for (&node, core) in &mut cluster.cores {
-        let config = RangesConfig {
-            limits: mvcc::Limits { front_root_bits: 4, ..mvcc::Limits::default() },
-            machine: core.machine().config().clone(),
-            requests_max: super::RANGE_REQUESTS_MAX,
-        };
-        let rafts = (2..2 + IDLE_RANGES).map(|range| {
-            let config = raft::Config {
-                fortify: true,
-                ..raft::Config::new(replica(node), 11 * node + range)
-            };
-            let restored = Restored::founding(Membership::of_voters(NODES.map(replica)));
-            (RangeId(range), Raft::new(Duration::ZERO, config, restored).unwrap())
-        });
-        core.host(config, rafts).unwrap();
-    }
+    let mut cluster = with_liveness_and_ranges(IDLE_RANGES);
     cluster.begin();
     let all = usize::try_from(IDLE_RANGES).unwrap();
     let led = |cluster: &Cluster, nodes: &[u64]| {
@@ -260,22 +249,22 @@ fn a_checkpoint_waits_for_the_log() {
         cluster.elect(1, &NODES);
         let mut hung = Hung::disk_of(1);
         let put = ep::PutRequest { key: Bytes::from_static(b"k"), ..Default::default() };
-        cluster.step(1, Input::Client(RangeId::DENSE, Token(1), Request::Put(put)));
+        cluster.step(1, Input::Client(RangeId::FIRST, Token(1), Request::Put(put)));
         for _ in 0..100 {
             cluster.advance(&mut hung);
         }
         assert!(is_put(cluster.replies.get(&1)));
-        let now = cluster.now + Duration::from_secs(60);
-        let core = cluster.cores.get_mut(&1).unwrap();
-        assert!(core.machine().applied().index > core.durable().0);
-        assert!(core.next_job(now).is_none(), "the log does not contain the entry");
+        let core = &cluster.cores[&1];
+        assert!(core.machine().applied().index > core.raft().durable().0);
+        cluster.step(1, Input::Persist(Token(2)));
+        cluster.advance(&mut hung);
+        assert!(cluster.jobs.is_empty(), "the log does not contain the entry");
         if is_full {
-            core.step(now, Input::LogFull(true)).unwrap();
+            cluster.step(1, Input::LogFull(true));
+            cluster.advance(&mut hung);
         } else {
             cluster.recover(hung.unwrap());
         }
-        let job = cluster.cores.get_mut(&1).unwrap().next_job(now);
-        let Some(crate::core::Job::Checkpoint(job)) = job else { panic!("no checkpoint") };
-        assert!(job.is_one_write() || !is_full);
+        assert_eq!(cluster.jobs[&1].kind, TaskKind::Checkpoint);
     }
 }

@@ -25,7 +25,7 @@ fn put_request(key: Bytes) -> Request {
 }
 
 fn ask(token: u64, request: Request) -> Input<MemEngine> {
-    Input::Client(RangeId::DENSE, Token(token), request)
+    Input::Client(RangeId::FIRST, Token(token), request)
 }
 
 fn deleted(reply: Option<&Result<Response, Error>>) -> i64 {
@@ -35,7 +35,7 @@ fn deleted(reply: Option<&Result<Response, Error>>) -> i64 {
 }
 
 impl Cluster {
-    /// A cluster in which node 1 leads and the dense range contains some keys.
+    /// A cluster in which node 1 leads and the first range contains some keys.
     fn with_keys() -> Cluster {
         let mut cluster = Cluster::with_rows_at_once(ROWS);
         cluster.elect(1, &NODES);
@@ -132,7 +132,7 @@ fn a_long_request_goes_to_the_next_leader() {
     cluster.elect(2, &[2, 3]);
     cluster.deliver_all(&NODES);
     assert_eq!(cluster.cores[&1].standing().leader, Some(NodeId(2)));
-    cluster.handle(1, Input::Worked(early.run()));
+    cluster.handle(1, run(early));
     cluster.finish_work();
     assert_eq!(deleted(cluster.replies.get(&100)), KEYS.cast_signed());
     assert_eq!(NODES.map(|node| cluster.live_keys(node)), [0; 3]);
@@ -182,16 +182,14 @@ fn a_snapshot_replaces_a_long_entry() {
         session: raft::Session(raft::LogIndex(2)),
         at_least: raft::LogIndex(1),
     };
-    let out = SnapshotOut { range: RangeId::DENSE, node: NodeId(3), send, from: replica(1) };
+    let out = SnapshotOut { range: RangeId::FIRST, node: NodeId(3), send, from: replica(1) };
     let view = cluster.cores[&1].machine().view();
     let (_, envelope) = snapshot_message(&out, &view).unwrap();
-    let now = cluster.now;
-    let core = cluster.cores.get_mut(&3).unwrap();
-    let target = core.free_partition(now, RangeId::DENSE).unwrap().unwrap();
+    let target = cluster.offer(3, RangeId::FIRST).unwrap();
     let state = range_snapshots::import(&view, target);
     cluster.handle(3, Input::SnapshotStaged(NodeId(1), envelope, state));
     assert_eq!(cluster.live_keys(3), 3);
-    cluster.handle(3, Input::Worked(late.run()));
+    cluster.handle(3, run(late));
     cluster.finish_work();
     cluster.handle(1, ask(500, put_request(key(9))));
     cluster.finish_work();
@@ -314,8 +312,9 @@ fn many_entries_are_applied_in_several_turns() {
     let mut cluster = Cluster::with_rows_at_once(ROWS);
     let limits = cluster.cores[&3].machine().config().limits.clone();
     let raft = raft::Config { committed_bytes_max: 1, ..raft::Config::new(replica(3), 33) };
-    let (config, raft, machine) = parts(3, raft, limits);
-    cluster.cores.insert(3, Core::new(CoreConfig { apply_at_once: 10, ..config }, raft, machine));
+    cluster
+        .cores
+        .insert(3, new_core(CoreConfig { apply_at_once: 10, ..config(3, limits) }, &raft, 0));
     cluster.elect(1, &NODES);
     cluster.finish_work();
     for number in 0..50 {
@@ -351,8 +350,7 @@ fn a_checkpoint_can_begin_between_long_entries() {
         applying_bytes_max: 1,
         ..raft::Config::new(replica(3), 33)
     };
-    let (config, raft, machine) = parts(3, raft, limits);
-    cluster.cores.insert(3, Core::new(config, raft, machine));
+    cluster.cores.insert(3, new_core(config(3, limits), &raft, 0));
     cluster.elect(1, &NODES);
     cluster.finish_work();
     const ENTRIES: u64 = 50;

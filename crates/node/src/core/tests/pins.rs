@@ -30,15 +30,12 @@ impl Behind {
 
     fn put(&mut self) {
         self.token += 1;
-        match self.range {
-            RangeId::DENSE => self.cluster.put(1, self.token, "k"),
-            range => self.cluster.put_in_range(1, range.0, self.token),
-        }
+        self.cluster.put_in_range(1, self.range.0, self.token);
     }
 
     /// Writes more entries than are kept, and a checkpoint. Node 2 does not receive them.
     fn writes(&mut self) {
-        let kept = if self.range == RangeId::DENSE { CATCHUP } else { RANGE_CATCHUP };
+        let kept = if self.range == RangeId::FIRST { CATCHUP } else { RANGE_CATCHUP };
         for _ in 0..kept + MANY {
             self.put();
             self.deliver_without_node_2();
@@ -47,18 +44,8 @@ impl Behind {
     }
 
     fn checkpoint(&mut self) {
-        let core = self.cluster.cores.get_mut(&1).unwrap();
-        if self.range == RangeId::DENSE {
-            let job = core.machine_mut().state_mut().freeze().unwrap();
-            self.cluster.handle(1, Input::JobDone(JobDone::Dense(job.run().unwrap())));
-            return self.deliver_without_node_2();
-        }
-        let mut due = true;
-        while let Some(jobs) = self.cluster.cores.get_mut(&1).unwrap().freeze_ranges(due) {
-            due = false;
-            self.cluster.handle(1, Input::JobDone(JobDone::Ranges(jobs.run().unwrap())));
-            self.deliver_without_node_2();
-        }
+        self.cluster.persist(1);
+        self.deliver_without_node_2();
     }
 
     fn deliver_without_node_2(&mut self) {
@@ -88,12 +75,9 @@ impl Behind {
 
     /// Whether the log is truncated as if there was no snapshot.
     fn is_truncated(&self) -> bool {
-        let kept = if self.range == RangeId::DENSE { CATCHUP } else { RANGE_CATCHUP };
+        let kept = if self.range == RangeId::FIRST { CATCHUP } else { RANGE_CATCHUP };
         let core = &self.cluster.cores[&1];
-        let durable = match self.range {
-            RangeId::DENSE => core.machine().state().durable(),
-            range => core.machine_of(range).unwrap().state().durable(),
-        };
+        let durable = core.machine_of(self.range).unwrap().state().durable();
         self.truncated().0 + kept >= durable.index
     }
 
@@ -122,9 +106,8 @@ impl Behind {
     /// Delivers the snapshot.
     fn deliver(&mut self, (out, view): (SnapshotOut, mvcc::View)) -> LogIndex {
         let (position, envelope) = snapshot_message(&out, &view).unwrap();
-        let now = self.cluster.now;
-        let core = self.cluster.cores.get_mut(&2).unwrap();
-        let target = core.free_partition(now, self.range).unwrap().unwrap();
+        self.cluster.run_jobs(2);
+        let target = self.cluster.offer(2, self.range).unwrap();
         let staged = Input::SnapshotStaged(NodeId(1), envelope, import(&view, target));
         self.cluster.handle(2, staged);
         self.ended(SnapshotOutcome::Delivered(position.index));
@@ -198,14 +181,14 @@ fn an_unreachable_peer_unpins_the_log() {
 
 #[test]
 fn the_removal_of_the_follower_unpins_the_log() {
-    let mut behind = Behind::new(RangeId::DENSE.0);
+    let mut behind = Behind::new(RangeId::FIRST.0);
     let _lost = behind.send();
     behind.writes();
     assert!(!behind.is_truncated());
     let now = behind.cluster.now;
     let change = raft::MembershipChange::of([raft::MembershipStep::Remove(replica(2))]);
     let core = behind.cluster.cores.get_mut(&1).unwrap();
-    let raft = core.shared.store.raft_mut(RangeId::DENSE).unwrap();
+    let raft = core.shared.store.raft_mut(RangeId::FIRST).unwrap();
     let _position = raft.propose(now, vec![raft::Payload::membership(change)]).unwrap();
     behind.cluster.flush(1);
     behind.deliver_without_node_2();

@@ -1,7 +1,5 @@
 //! Snapshots of additional ranges.
 
-use std::sync::Arc;
-
 use mvcc::engine::partition::Partition;
 
 use super::*;
@@ -9,9 +7,9 @@ use super::*;
 /// Imports a snapshot as a receiving member does.
 pub(super) fn import(
     view: &mvcc::View,
-    target: Partition<MemEngine>,
+    target: ImportTarget<MemEngine>,
 ) -> Box<mvcc::State<Partition<MemEngine>>> {
-    let mut import = mvcc::Import::begin(Arc::new(target), mvcc::Limits::default()).unwrap();
+    let mut import = mvcc::Import::begin(target.partition, target.limits).unwrap();
     for chunk in view.export() {
         import.push(&chunk.unwrap()).unwrap();
     }
@@ -44,20 +42,13 @@ impl Cluster {
         }
     }
 
-    fn target(&mut self, range: u64) -> Option<Partition<MemEngine>> {
-        let now = self.now;
-        self.cores.get_mut(&2).unwrap().free_partition(now, RangeId(range)).unwrap()
-    }
-
-    /// Node 2 receives a snapshot of node 1. Returns false if no partition is free.
-    fn receive(&mut self, range: u64) -> bool {
+    /// Node 2 receives a snapshot of node 1.
+    fn receive(&mut self, range: u64, target: ImportTarget<MemEngine>) {
         let (view, envelope) = snapshot(self, range);
-        let Some(target) = self.target(range) else { return false };
         let state = import(&view, target);
         self.handle(2, Input::SnapshotStaged(NodeId(1), envelope, state));
         self.frames.clear();
         assert_eq!(self.applied(2, range), view.applied());
-        true
     }
 
     fn applied(&self, node: u64, range: u64) -> mvcc::AppliedMark {
@@ -74,14 +65,15 @@ fn a_snapshot_is_not_received_into_a_partition_in_use() {
     let range = RANGES[0];
     cluster.put_in_range(1, range, 1);
     cluster.deliver_all(&NODES);
-    let job = cluster.cores.get_mut(&2).unwrap().freeze_ranges(true).unwrap();
+    cluster.handle(2, Input::Persist(Token(2)));
     cluster.leave_behind(range, 10..15);
-    assert!(cluster.receive(range), "the other partition is not free");
+    let target = cluster.offer(2, RangeId(range)).expect("the other partition is free");
+    cluster.receive(range, target);
     cluster.leave_behind(range, 15..20);
-    assert!(cluster.target(range).is_none(), "a checkpoint writes into the partition");
-    let done = job.run().unwrap();
-    cluster.handle(2, Input::JobDone(JobDone::Ranges(done)));
-    assert!(cluster.receive(range));
+    assert!(cluster.offer(2, RangeId(range)).is_none(), "a checkpoint writes into the partition");
+    assert_eq!(cluster.run_jobs(2), [TaskKind::Checkpoint], "the import clears the partition");
+    let target = cluster.imports.remove(&2).flatten().expect("the snapshot has waited");
+    cluster.receive(range, target);
     let view = |node: u64| cluster.cores[&node].machine_of(RangeId(range)).unwrap().view();
     assert_eq!(view(1).hash().unwrap(), view(2).hash().unwrap());
     // After a crash, the member would open the state of the second snapshot.
@@ -94,21 +86,25 @@ fn a_snapshot_is_not_received_into_a_partition_in_use() {
         let engine = cluster.cores[&2].machine_of(RangeId(range)).unwrap().state().engine();
         crate::boot::partitions_held(engine.inner()).unwrap()
     };
-    assert_eq!(held(&cluster).len(), 2);
-    let checkpoints = cluster.cores.get_mut(&2).unwrap().freeze_ranges(true);
-    if let Some(jobs) = checkpoints.filter(|jobs| jobs.clears.is_empty()) {
-        cluster.handle(2, Input::JobDone(JobDone::Ranges(jobs.run().unwrap())));
-    }
-    let jobs = cluster.cores.get_mut(&2).unwrap().freeze_ranges(false).unwrap();
-    assert_eq!(jobs.clears.len(), 1);
-    assert!(cluster.target(range).is_none(), "the partition is being cleared");
-    cluster.handle(2, Input::JobDone(JobDone::Ranges(jobs.run().unwrap())));
-    // Each job removes a part of the rows.
-    while let Some(jobs) = cluster.cores.get_mut(&2).unwrap().freeze_ranges(false) {
-        cluster.handle(2, Input::JobDone(JobDone::Ranges(jobs.run().unwrap())));
-    }
-    assert_eq!(held(&cluster).len(), 1);
-    assert!(cluster.target(range).is_some());
+    assert_eq!(held(&cluster), [2, 4, 5].into());
+    cluster.run_jobs(2);
+    assert_eq!(held(&cluster), [2, 4].into());
+}
+
+/// Snapshots wait only for those of ranges with the same priority, and not for ever.
+#[test]
+fn one_snapshot_of_each_priority_is_received_at_a_time() {
+    let mut cluster = Cluster::with_ranges();
+    let [first, second, third] = RANGES.map(RangeId);
+    assert!(cluster.offer(2, first).is_some());
+    assert!(cluster.offer(2, second).is_none() && cluster.offer(2, third).is_none());
+    assert!(cluster.offer(2, RangeId::FIRST).is_some());
+    cluster.handle(2, Input::ImportFailed(first));
+    let next = cluster.imports.remove(&2).flatten().unwrap();
+    assert_eq!(crate::boot::range_of(next.partition.number()), second);
+    cluster.now += Duration::from_secs(21);
+    cluster.flush(2);
+    assert!(matches!(cluster.imports.remove(&2), Some(None)), "the third one is refused");
 }
 
 /// If a member accepted the message without the data, it would acknowledge entries that it does not have.
@@ -123,7 +119,7 @@ fn a_snapshot_message_without_data_is_ignored() {
         cluster.leave_behind(range, 10..15);
         // On node 2, one of the ranges is awake and the other is not.
         if range == RANGES[1] {
-            cluster.target(range).unwrap();
+            cluster.offer(2, RangeId(range)).unwrap();
         }
         let before = cluster.cores[&2].store().replica(RangeId(range)).unwrap().raft().applied();
         let (_, envelope) = snapshot(&cluster, range);

@@ -37,7 +37,7 @@ fn a_long_read_does_not_delay_other_requests() {
     assert!(!cluster.replies.contains_key(&2) && !cluster.replies.contains_key(&3));
     for (node, scan) in std::mem::take(&mut cluster.scans) {
         assert_eq!(node, 1, "only the leader evaluates reads");
-        cluster.handle(1, Input::Scanned(scan.run()));
+        cluster.handle(1, run(scan));
     }
     cluster.deliver_all(&NODES);
     let [here, there] = [2, 3].map(|token| kvs(cluster.replies.remove(&token)));
@@ -78,47 +78,62 @@ fn the_number_of_pending_reads_is_limited() {
     cluster.deliver_all(&NODES);
     assert_eq!(cluster.scans.len(), RANGE_REQUESTS_MAX);
     for (_, scan) in std::mem::take(&mut cluster.scans) {
-        cluster.handle(1, Input::Scanned(scan.run()));
+        cluster.handle(1, run(scan));
     }
     cluster.handle(1, in_range(1000, all_keys()));
     assert!(!cluster.replies.contains_key(&1000), "a new read is refused");
 }
 
-impl Cluster {
-    /// Executes background writes until there is nothing left. Returns the number of parts that have written something.
-    fn write_ranges(&mut self, node: u64) -> usize {
-        let mut parts = 0;
-        for looks in 0.. {
-            assert!(looks < 100, "the pass does not end");
-            let core = self.cores.get_mut(&node).unwrap();
-            if let Some(jobs) = core.freeze_ranges(looks == 0) {
-                let written = jobs.run().unwrap();
-                self.handle(node, Input::JobDone(JobDone::Ranges(written)));
-                parts += 1;
-            } else if !core.ranges_go_on() {
-                break;
-            }
-        }
-        parts
-    }
-}
-
-/// A pass visits many ranges although few have data to write. Each part of it is one turn of the core.
+/// Every range confirms reads in the same way, on leaders and followers.
 #[test]
-fn each_part_of_a_pass_is_one_turn() {
+fn a_read_index_belongs_to_its_range() {
     let mut cluster = Cluster::with_ranges();
     cluster.elect(1, &NODES);
     cluster.put_in_range(1, RANGE.0, 1);
-    cluster.deliver_all(&NODES);
-    for _ in 0..5 {
-        cluster.write_ranges(1);
+    cluster.deliver_all(&[1, 3]);
+    let entries = cluster.take_frames(1, 2);
+    cluster.handle(2, Input::ReadIndex(RANGE, Token(2)));
+    cluster.handle(2, Input::ReadIndex(RangeId::FIRST, Token(3)));
+    cluster.handle(2, Input::ReadIndex(RangeId(99), Token(4)));
+    cluster.deliver_without_range(RANGE.0);
+    assert_eq!(cluster.points, [(3, Ok(())), (4, Err(Error::RangeNotHere))].into());
+    for frame in entries {
+        cluster.handle(2, Input::Frame(NodeId(1), frame));
     }
-    let core = cluster.cores.get_mut(&1).unwrap();
-    assert!(!core.ranges_go_on());
-    assert!(core.freeze_ranges(true).is_none(), "there is no new data");
-    assert!(core.ranges_go_on(), "garbage collection begins in the next turn");
-    assert!(core.freeze_ranges(false).is_none());
-    assert!(!core.ranges_go_on());
+    cluster.deliver_all(&NODES);
+    assert_eq!(cluster.points.get(&2), Some(&Ok(())));
+}
+
+/// The two connections to a peer are lost one after the other. Only the second one has carried the request.
+#[test]
+fn a_forwarded_write_fails_with_its_connection() {
+    let mut cluster = Cluster::with_ranges();
+    cluster.elect(1, &NODES);
+    cluster.put_in_range(2, RANGE.0, 1);
+    cluster.handle(2, Input::Unreachable(NodeId(1), Duration::ZERO));
+    assert_eq!(cluster.replies.get(&1), None);
+    cluster.handle(2, Input::Unreachable(NodeId(1), cluster.now));
+    assert_eq!(cluster.replies.get(&1), Some(&Err(Error::TimeoutDueToConnectionLost)));
+}
+
+/// A task contains a limited number of ranges. Those of earlier tasks replace their snapshots after the last one.
+#[test]
+fn many_ranges_are_written_in_several_tasks() {
+    use TaskKind::{Checkpoint, Reload};
+    let ranges = crate::core::jobs::RANGES_AT_ONCE as u64 + 10;
+    let raft = raft::Config::new(replica(1), 1);
+    let mut core = new_core(config(1, etcd::Limits::default()), &raft, ranges);
+    for range in 2..2 + ranges {
+        core.wake(Duration::ZERO, RangeId(range)).unwrap();
+    }
+    let mut cluster = Cluster::with([(1, core)].into());
+    cluster.flush(1);
+    assert_eq!(
+        cluster.run_jobs(1),
+        [Checkpoint, Checkpoint, Reload],
+        "the memtables share one limit"
+    );
+    assert_eq!(cluster.cores[&1].front_bytes(), 0);
 }
 
 /// Garbage collection removes compacted versions from the engine, and the log is truncated soon.
@@ -130,7 +145,7 @@ fn compacted_versions_of_a_range_are_collected() {
         cluster.put_in_range(1, RANGE.0, token);
         cluster.deliver_all(&NODES);
     }
-    cluster.write_ranges(1);
+    cluster.persist(1);
     let compact = ep::CompactionRequest { revision: 15, physical: false };
     cluster.handle(1, in_range(30, Request::Compact(compact)));
     cluster.deliver_all(&NODES);
@@ -139,10 +154,9 @@ fn compacted_versions_of_a_range_are_collected() {
         let state = cluster.cores[&1].machine_of(RANGE).unwrap().state();
         (state.collected(), state.durable() == state.applied())
     };
-    assert!(cluster.write_ranges(1) > 1, "a checkpoint, then garbage collection");
+    assert_eq!(cluster.persist(1), [TaskKind::Checkpoint, TaskKind::Collect]);
     assert_eq!(state(&cluster), (mvcc::Revision(15), true));
-    assert!(cluster.write_ranges(1) <= 1, "at most the other ranges replace their snapshots");
-    assert_eq!(cluster.write_ranges(1), 0);
+    assert_eq!(cluster.persist(1), []);
     let raft = cluster.cores[&1].store().replica(RANGE).unwrap().raft();
     assert_eq!(raft.last().index.0 - raft.truncated().index.0, RANGE_CATCHUP);
 }
@@ -154,7 +168,7 @@ fn a_member_with_a_full_disk_transfers_its_ranges() {
     cluster.elect(1, &NODES);
     cluster.put_in_range(1, RANGE.0, 1);
     cluster.deliver_all(&NODES);
-    cluster.write_ranges(1);
+    cluster.persist(1);
     cluster.handle(1, disk_with(0));
     cluster.deliver_all(&NODES);
     let raft = |cluster: &Cluster, node: u64| {
@@ -201,6 +215,7 @@ fn a_snapshot_does_not_affect_proposals_of_other_ranges() {
         cluster.put_in_range(1, range.0, 1);
         cluster.deliver_all(&NODES);
     }
+    let target = cluster.offer(1, other).unwrap();
     // In one turn, node 1 learns of a later term in one range, evaluates a write there, and receives a snapshot of
     // another range.
     let raft = cluster.cores[&1].store().replica(RANGE).unwrap().raft();
@@ -219,9 +234,7 @@ fn a_snapshot_does_not_affect_proposals_of_other_ranges() {
     cluster.step(1, in_range(7, Request::Put(put)));
     cluster.step(1, in_range(8, all_keys()));
     let (view, envelope) = range_snapshots::snapshot(&cluster, other.0);
-    let now = cluster.now;
-    let target = cluster.cores.get_mut(&1).unwrap().free_partition(now, other).unwrap().unwrap();
-    let number = target.number();
+    let number = target.partition.number();
     let state = range_snapshots::import(&view, target);
     cluster.handle(1, Input::SnapshotStaged(NodeId(1), envelope, state));
     assert!(matches!(cluster.replies.get(&7), Some(Err(_))), "{:?}", cluster.replies.get(&7));
@@ -230,6 +243,6 @@ fn a_snapshot_does_not_affect_proposals_of_other_ranges() {
     let engine = cluster.cores[&1].machine_of(other).unwrap().state().engine();
     let engine = Arc::clone(engine.inner());
     assert!(crate::boot::partitions_held(&engine).unwrap().contains(&number));
-    cluster.write_ranges(1);
+    cluster.persist(1);
     assert!(!crate::boot::partitions_held(&engine).unwrap().contains(&number));
 }

@@ -48,7 +48,7 @@ fn members_of_three_versions_form_a_cluster() {
             cluster.put(node, token, "k");
             cluster.deliver_translated();
             assert!(is_put(cluster.replies.get(&token)), "led by {leader}, at {node}");
-            cluster.handle(node, Input::ReadIndex(Token(token)));
+            cluster.handle(node, Input::ReadIndex(RangeId::FIRST, Token(token)));
             cluster.deliver_translated();
             assert_eq!(cluster.points.get(&token), Some(&Ok(())), "led by {leader}, at {node}");
         }

@@ -1,0 +1,138 @@
+//! Jobs: the work of a state that uses the engine, and runs on another thread.
+//!
+//! A state has at most one job at a time. Every job ends by taking a new snapshot of the engine, from which the state
+//! reads afterwards.
+
+use std::sync::Arc;
+
+use crate::disk::Disk;
+use crate::engine::partition::Partition;
+use crate::engine::{Engine, EngineError, Snapshot, Write};
+use crate::layout::Mark;
+use crate::memtable::Memtable;
+use crate::state::{AppliedMark, Limits, Ticket};
+
+/// A [checkpoint](crate::State::freeze), a step of [garbage collection](crate::State::collect), or a
+/// [reload](crate::State::reload).
+pub struct Job<E: Engine> {
+    pub(crate) engine: Arc<E>,
+    pub(crate) ticket: Ticket,
+    /// The engine before the job.
+    pub(crate) disk: Arc<Disk>,
+    /// The mark after the job. Garbage collection advances `collected` in addition.
+    pub(crate) mark: Mark,
+    pub(crate) limits: Limits,
+    pub(crate) kind: Kind,
+}
+
+pub(crate) enum Kind {
+    /// Writes this frozen memtable (module `checkpoint`).
+    Checkpoint(Arc<Memtable>),
+    /// Removes obsolete rows (module `collect`).
+    Collect,
+    /// Writes nothing.
+    Reload,
+}
+
+/// The result of a job. Pass it to [`State::finish`](crate::State::finish).
+pub struct Done {
+    pub(crate) ticket: Ticket,
+    pub(crate) disk: Disk,
+}
+
+impl<E: Engine> Job<E> {
+    /// The last log entry that the engine contains after the job.
+    #[must_use]
+    pub fn applied(&self) -> AppliedMark {
+        self.mark.applied
+    }
+
+    /// Whether the job is atomic. Only a large checkpoint has several writes.
+    #[must_use]
+    pub fn is_one_write(&self) -> bool {
+        match &self.kind {
+            Kind::Checkpoint(frozen) => frozen.bytes() <= self.limits.checkpoint_write_bytes,
+            Kind::Collect | Kind::Reload => true,
+        }
+    }
+
+    /// Makes the job one atomic write, whatever its size. A large write takes longer than several smaller ones.
+    #[must_use]
+    pub fn in_one_write(mut self) -> Self {
+        self.limits.checkpoint_write_bytes = usize::MAX;
+        self
+    }
+
+    /// Turns a step of garbage collection into a reload, for example because the disk is full.
+    ///
+    /// # Panics
+    /// If the job is a checkpoint.
+    pub fn skip(&mut self) {
+        assert!(!matches!(self.kind, Kind::Checkpoint(_)), "a frozen memtable must be written");
+        self.kind = Kind::Reload;
+    }
+
+    /// Executes the job, and returns when its writes are durable. This takes long; run it on a thread of its own.
+    ///
+    /// If a checkpoint fails between two writes, versions of later revisions remain in the engine until the same log
+    /// entries are applied again. If the log could lose these entries and get others at the same indexes, readers would
+    /// see versions that never existed. So do not start it before the log has made its entries durable, or start it
+    /// [`in_one_write`](Job::in_one_write).
+    ///
+    /// # Errors
+    /// Those of the engine. A state that is opened afterwards is as it was before the job, or as it is after a
+    /// successful one. After [`EngineError::Full`], the job may run again; it repeats all writes.
+    ///
+    /// # Panics
+    /// If another writer has changed the engine.
+    pub fn run(&self) -> Result<Done, EngineError> {
+        let (last, mark) = self.all_but_last_write()?;
+        if !last.is_empty() {
+            self.engine.write(&last)?;
+        }
+        self.done(Box::new(self.engine.snapshot()?), mark)
+    }
+
+    /// Returns the last write, and the mark after it.
+    fn all_but_last_write(&self) -> Result<(Vec<Write>, Mark), EngineError> {
+        match &self.kind {
+            Kind::Checkpoint(frozen) => Ok((self.checkpoint(frozen)?, self.mark)),
+            Kind::Collect => self.collect(),
+            Kind::Reload => Ok((Vec::new(), self.mark)),
+        }
+    }
+
+    fn done(&self, snapshot: Box<dyn Snapshot>, mark: Mark) -> Result<Done, EngineError> {
+        let disk = Disk::load(snapshot)?;
+        assert_eq!(disk.mark, mark, "another writer changed the engine");
+        Ok(Done { ticket: self.ticket.clone(), disk })
+    }
+}
+
+/// Runs the jobs of several states in the same engine. They share their last write, which usually is their only one, and
+/// the new snapshot. Returns the results in the order of the jobs.
+///
+/// # Errors
+/// See [`Job::run`]. Either all jobs are complete, or none.
+///
+/// # Panics
+/// If the states are in different engines.
+pub fn run_together<E: Engine>(jobs: &[Job<Partition<E>>]) -> Result<Vec<Done>, EngineError> {
+    let Some(engine) = jobs.first().map(|job| job.engine.inner()) else { return Ok(Vec::new()) };
+    let (mut writes, mut marks) = (Vec::new(), Vec::with_capacity(jobs.len()));
+    for job in jobs {
+        assert!(Arc::ptr_eq(job.engine.inner(), engine), "the states share one engine");
+        let (last, mark) = job.all_but_last_write()?;
+        job.engine.inward(last, &mut writes);
+        marks.push(mark);
+    }
+    writes.sort_unstable_by(|a, b| a.place().cmp(&b.place()));
+    if !writes.is_empty() {
+        engine.write(&writes)?;
+    }
+    let snapshot = Arc::new(engine.snapshot()?);
+    jobs.iter()
+        .zip(marks)
+        .map(|(job, mark)| job.done(Box::new(job.engine.view_of(&snapshot)), mark))
+        .collect()
+}

@@ -1,0 +1,38 @@
+//! Follows the list of members, which the system range stores.
+
+use std::time::Duration;
+
+use mvcc::engine::Engine;
+
+use super::{Core, peer_urls};
+
+impl<E: Engine> Core<E> {
+    /// Reacts if the members of the cluster have changed since the last call.
+    pub(super) fn follow_members(&mut self, now: Duration) {
+        let changed = std::mem::take(&mut self.shared.members_changed);
+        if !changed.contains(&self.shared.config.system_range) {
+            return;
+        }
+        self.note_peers(now);
+        self.touched.insert(self.shared.config.system_range);
+        let (own, membership) = (self.raft().id(), self.raft().membership());
+        if !membership.members().is_empty() && !membership.contains(own) {
+            self.removed(now);
+        }
+    }
+
+    /// Reports the members as of the applied index to the driver and the store.
+    pub(super) fn note_peers(&mut self, now: Duration) {
+        let members = self.machine().members().unwrap_or_else(|error| {
+            tracing::error!(%error, "the members cannot be read");
+            Vec::new()
+        });
+        let peers = peer_urls(members);
+        let own = self.shared.config.node;
+        let others = peers.keys().copied().filter(|&node| node != own).collect();
+        self.shared.store.set_peers(now, others);
+        if !peers.is_empty() {
+            self.shared.effects.peers = Some(peers);
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Work that takes too long for the core thread.
+//!
+//! The core returns a [`Task`] in its output. The driver runs it on another thread, and passes it back with
+//! [`Input::TaskDone`](super::Input::TaskDone). Then the core continues with its result.
+
+use std::fmt;
+use std::time::Duration;
+
+use mvcc::engine::{Engine, EngineError};
+use raft::LogIndex;
+use store::RangeId;
+
+use super::group::Turn;
+use super::{Core, Fatal};
+
+/// What a task does. The driver uses this to choose a thread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TaskKind {
+    /// Reads many keys.
+    Scan,
+    /// Evaluates a request that concerns many keys. Other writes to the range wait.
+    Evaluate,
+    /// Inserts an entry with many changes into the memtable. Later entries of the range wait.
+    Apply,
+    /// Writes memtables to the state engine.
+    Checkpoint,
+    /// Removes obsolete rows from the state engine.
+    Collect,
+    /// Replaces old snapshots of the state engine.
+    Reload,
+    /// Frees memory.
+    Free,
+}
+
+/// What the core does when a task has run.
+pub(super) type Then<E> = Box<dyn FnOnce(&mut Core<E>, Duration) -> Result<(), Fatal> + Send>;
+
+type Work<E> = Box<dyn FnMut() -> Result<Then<E>, EngineError> + Send>;
+
+/// Work for another thread, and its result after [`Task::run`].
+pub struct Task<E: Engine> {
+    /// What the task does.
+    pub kind: TaskKind,
+    /// The range that waits for the task; `None` if the task belongs to the whole member.
+    pub range: Option<RangeId>,
+    /// Entries that must be durable in the log before the task begins, because a crash may interrupt it between two
+    /// writes. The core has waited for them, and the simulator checks this.
+    pub needs_in_log: Vec<(RangeId, LogIndex)>,
+    work: Option<Work<E>>,
+    then: Option<Then<E>>,
+}
+
+impl<E: Engine> Task<E> {
+    /// A task of the whole member. The driver repeats `work` while the disk is full.
+    pub(super) fn new(
+        kind: TaskKind,
+        work: impl FnMut() -> Result<Then<E>, EngineError> + Send + 'static,
+    ) -> Self {
+        Task { kind, range: None, needs_in_log: Vec::new(), work: Some(Box::new(work)), then: None }
+    }
+
+    /// A task that cannot fail.
+    fn once(kind: TaskKind, work: impl FnOnce() -> Then<E> + Send + 'static) -> Self {
+        let mut work = Some(work);
+        Task::new(kind, move || Ok(work.take().expect("only a task that has failed runs again")()))
+    }
+
+    /// A task that drops a large value.
+    pub(super) fn free(value: impl Send + 'static) -> Self {
+        Task::once(TaskKind::Free, move || {
+            drop(value);
+            Box::new(|_, _| Ok(()))
+        })
+    }
+
+    /// Executes the task. Writes are durable when this function returns.
+    ///
+    /// # Errors
+    /// Those of the engine. After [`EngineError::Full`] the driver runs the task again. Other errors stop the member.
+    ///
+    /// # Panics
+    /// If the task has already succeeded.
+    pub fn run(&mut self) -> Result<(), EngineError> {
+        let work = self.work.as_mut().expect("only a task that has failed runs again");
+        self.then = Some(work()?);
+        // The work may own much memory, which the core thread must not have to free.
+        self.work = None;
+        Ok(())
+    }
+
+    pub(super) fn finish(self, core: &mut Core<E>, now: Duration) -> Result<(), Fatal> {
+        self.then.expect("the driver has run the task")(core, now)
+    }
+}
+
+impl<E: Engine> fmt::Debug for Task<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Task")
+            .field("kind", &self.kind)
+            .field("range", &self.range)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<E: Engine> Turn<'_, E> {
+    /// Runs `work` on another thread, and `then` with its result in a later turn of this range.
+    pub(super) fn spawn<T: Send + 'static>(
+        &mut self,
+        kind: TaskKind,
+        work: impl FnOnce() -> T + Send + 'static,
+        then: impl FnOnce(&mut Turn<'_, E>, Duration, T) -> Result<(), Fatal> + Send + 'static,
+    ) {
+        let range = self.group.range;
+        let task = Task::once(kind, move || {
+            let result = work();
+            Box::new(move |core: &mut Core<E>, now| {
+                core.touched.insert(range);
+                then(&mut core.turn(range).expect("a range stays awake"), now, result)
+            })
+        });
+        self.shared.effects.tasks.push(Task { range: Some(range), ..task });
+    }
+}

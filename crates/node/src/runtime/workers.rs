@@ -1,0 +1,186 @@
+//! The threads that run the tasks of the core.
+//!
+//! Reads, evaluations, entries and the state engine have separate threads. A range may have thousands of waiting reads,
+//! so the threads serve the ranges in turn. A range with much work delays others only by one task for each thread.
+//!
+//! If the disk is full, a thread repeats its task until there is free space. If the task had already begun to write, the
+//! engine repeats only the operation that has failed. Meanwhile the data is still in the memtable, where readers find
+//! it, and in the log.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use crossbeam_channel::Sender;
+use mvcc::engine::EngineError;
+use store::RangeId;
+
+use super::{Event, Inbox, guard};
+use crate::Engine;
+use crate::core::{Input, Task, TaskKind};
+use crate::handle::Shared;
+use crate::metrics::{Metrics, timed};
+
+/// The number of threads for each kind of a range's tasks: one for each processor core, within these bounds.
+const THREADS: std::ops::RangeInclusive<usize> = 2..=8;
+
+/// The pause before a write is repeated because the disk is full.
+const FULL_PAUSE: Duration = Duration::from_millis(200);
+
+/// The queues of the threads. The threads end when this value is dropped.
+pub(super) struct Workers {
+    scan: Queue,
+    evaluate: Queue,
+    apply: Queue,
+    engine: Queue,
+}
+
+impl Workers {
+    pub(super) fn spawn(
+        inbox: &Inbox,
+        shared: &Shared,
+        threads: &mut Vec<JoinHandle<()>>,
+    ) -> io::Result<Workers> {
+        let of_engine = inbox.clone();
+        shared.engine.repeat_when_full(Arc::new(move || {
+            wait_for_space(&of_engine, "the disk is full".to_owned())
+        }));
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let count = cores.clamp(*THREADS.start(), *THREADS.end());
+        let mut queue = |name, count| Queue::spawn(name, count, inbox, &shared.metrics, threads);
+        Ok(Workers {
+            scan: queue("scan", count)?,
+            evaluate: queue("evaluate", count)?,
+            apply: queue("apply", count)?,
+            engine: queue("checkpoint", 1)?,
+        })
+    }
+
+    pub(super) fn send(&self, task: Task<Engine>) {
+        let queue = match task.kind {
+            TaskKind::Scan => &self.scan,
+            TaskKind::Evaluate => &self.evaluate,
+            TaskKind::Apply => &self.apply,
+            TaskKind::Checkpoint | TaskKind::Collect | TaskKind::Reload | TaskKind::Free => {
+                &self.engine
+            }
+        };
+        queue.turns.lock().unwrap_or_else(PoisonError::into_inner).push(task.range, task);
+        let _ = queue.tickets.send(());
+    }
+}
+
+/// Waiting items, which are taken from the ranges in turn.
+struct Turns<T> {
+    waiting: BTreeMap<Option<RangeId>, VecDeque<T>>,
+    /// The ranges that have waiting items. Each range occurs once.
+    order: VecDeque<Option<RangeId>>,
+}
+
+impl<T> Turns<T> {
+    fn new() -> Turns<T> {
+        Turns { waiting: BTreeMap::new(), order: VecDeque::new() }
+    }
+
+    fn push(&mut self, range: Option<RangeId>, item: T) {
+        let queue = self.waiting.entry(range).or_default();
+        if queue.is_empty() {
+            self.order.push_back(range);
+        }
+        queue.push_back(item);
+    }
+
+    fn pop(&mut self) -> Option<T> {
+        let range = self.order.pop_front()?;
+        let queue = self.waiting.get_mut(&range)?;
+        let item = queue.pop_front();
+        if queue.is_empty() {
+            self.waiting.remove(&range);
+        } else {
+            self.order.push_back(range);
+        }
+        item
+    }
+}
+
+/// The sending end of the queue. The limit for pending requests also bounds its length.
+struct Queue {
+    turns: Arc<Mutex<Turns<Task<Engine>>>>,
+    /// Contains one ticket for each waiting task.
+    tickets: Sender<()>,
+}
+
+impl Queue {
+    fn spawn(
+        name: &'static str,
+        count: usize,
+        inbox: &Inbox,
+        metrics: &Arc<Metrics>,
+        threads: &mut Vec<JoinHandle<()>>,
+    ) -> io::Result<Queue> {
+        let (tickets, taken) = crossbeam_channel::unbounded();
+        let turns = Arc::new(Mutex::new(Turns::new()));
+        for _ in 0..count {
+            let (inbox, taken) = (inbox.clone(), taken.clone());
+            let (turns, metrics) = (Arc::clone(&turns), Arc::clone(metrics));
+            threads.push(guard::spawn(name, inbox.clone(), move || {
+                guard::Priority::Low.apply();
+                while taken.recv().is_ok() && !inbox.is_closed() {
+                    let task = turns.lock().unwrap_or_else(PoisonError::into_inner).pop();
+                    run(task.expect("each ticket has a task"), &inbox, &metrics);
+                }
+            })?);
+        }
+        Ok(Queue { turns, tickets })
+    }
+}
+
+/// Runs a task and returns it to the core.
+fn run(mut task: Task<Engine>, inbox: &Inbox, metrics: &Metrics) {
+    loop {
+        let result = match task.kind {
+            TaskKind::Checkpoint => timed(&metrics.checkpoint_seconds, || task.run()),
+            _ => task.run(),
+        };
+        match result {
+            Ok(()) => return inbox.input(Input::TaskDone(task)),
+            Err(error @ EngineError::Full { .. }) => {
+                if !wait_for_space(inbox, error.to_string()) {
+                    return;
+                }
+            }
+            Err(error) => {
+                return inbox.send(Event::Fatal(format!("the state cannot be written: {error}")));
+            }
+        }
+    }
+}
+
+/// Reports a full disk and waits for a short time. Returns false if the node has stopped.
+fn wait_for_space(inbox: &Inbox, reason: String) -> bool {
+    inbox.input(Input::StateFull(reason));
+    thread::sleep(FULL_PAUSE);
+    !inbox.is_closed()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_take_turns() {
+        let mut turns = Turns::new();
+        for item in 0..4 {
+            turns.push(Some(RangeId(7)), (7, item));
+        }
+        assert_eq!(turns.pop(), Some((7, 0)));
+        turns.push(Some(RangeId(9)), (9, 0));
+        turns.push(Some(RangeId(9)), (9, 1));
+        turns.push(Some(RangeId(5)), (5, 0));
+        let rest: Vec<_> = std::iter::from_fn(|| turns.pop()).collect();
+        assert_eq!(rest, [(7, 1), (9, 0), (5, 0), (7, 2), (9, 1), (7, 3)]);
+        assert!(turns.waiting.is_empty() && turns.order.is_empty());
+    }
+}
