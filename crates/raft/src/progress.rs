@@ -131,6 +131,20 @@ pub(crate) enum Rejection {
 }
 
 impl Progress {
+    /// `last` is the end of the leader's log.
+    pub(crate) fn assert_invariants(&self, last: LogIndex) {
+        assert!(self.matched < self.next, "acknowledged entries are not sent again");
+        assert!(self.next <= last.next(), "only existing entries are sent");
+        assert!(
+            self.flow == Flow::Replicate || self.window.is_empty(),
+            "only replication has a window"
+        );
+        assert!(
+            self.window.bytes == 0 || !self.window.is_empty(),
+            "only appends in flight are counted"
+        );
+    }
+
     pub(crate) fn new(session: Session, next: LogIndex, now: Duration) -> Self {
         assert!(next > LogIndex::ZERO, "the first entry has index 1");
         Self {
@@ -254,6 +268,7 @@ impl Progress {
 
     /// Sends one append at a time again, beginning with the entry `next`.
     pub(crate) fn probe_from(&mut self, next: LogIndex) {
+        assert!(next > self.matched, "acknowledged entries are not sent again");
         self.next = next;
         self.flow = Flow::Probe { waiting: false };
         self.window.clear();
@@ -304,7 +319,10 @@ impl Window {
     }
 
     pub(crate) fn add(&mut self, last: LogIndex, bytes: usize) {
-        debug_assert!(self.appends.back().is_none_or(|&(before, _)| before < last));
+        assert!(
+            self.appends.back().is_none_or(|&(before, _)| before < last),
+            "appends are sent in order"
+        );
         self.appends.push_back((last, bytes));
         self.bytes += bytes;
     }

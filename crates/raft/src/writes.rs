@@ -86,6 +86,13 @@ impl Writes {
     ) -> WriteToken {
         let token = self.next;
         self.next = WriteToken(token.0 + 1);
+        if let Some(new) = hard_state {
+            let old = self.hard_state;
+            assert!(new.term >= old.term, "the stored term never decreases");
+            assert!(new.commit >= old.commit, "the stored commit index never decreases");
+            let keeps_vote = old.vote.is_none() || new.vote == old.vote;
+            assert!(keeps_vote || new.term > old.term, "a stored vote never changes in its term");
+        }
         self.hard_state = hard_state.unwrap_or(self.hard_state);
         let ballot = (self.hard_state.term, self.hard_state.vote);
         self.in_progress.push_back(Write { token, begun_at: now, entries_to, bytes, ballot });
@@ -122,6 +129,7 @@ impl Writes {
         while self.in_progress.front().is_some_and(|write| write.token <= token) {
             if let Some(write) = self.in_progress.pop_front() {
                 durable_to = durable_to.max(write.entries_to);
+                assert!(write.ballot.0 >= self.durable_ballot.0, "writes complete in order");
                 self.durable_ballot = write.ballot;
             }
         }

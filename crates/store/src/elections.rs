@@ -105,6 +105,7 @@ impl Elections {
     /// Whether another election may begin. `most` is an upper bound of the limit.
     pub(crate) fn has_room(&mut self, now: Duration, most: usize) -> bool {
         self.give_up_late(now);
+        assert!(self.under_way.len() <= self.begun.len(), "every election has a time limit");
         self.at_once = self.at_once.min(most);
         let room = self.under_way.len() < self.at_once;
         if !room {

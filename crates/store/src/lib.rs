@@ -277,6 +277,11 @@ impl Store {
             }
             self.deadlines.pop_first();
             let Some(replica) = self.replicas.get_mut(&range) else { continue };
+            assert_eq!(
+                replica.deadline,
+                Some(deadline),
+                "the set has the current deadline of a replica"
+            );
             if self.liveness.is_some()
                 && let Some(campaign) = replica.raft.campaign_deadline()
             {
@@ -361,12 +366,22 @@ impl Store {
                 replica.deadline = deadline;
             }
         }
+        assert!(self.deadlines.len() <= self.replicas.len(), "a replica has at most one deadline");
         let liveness = self.liveness_write.take().map(|liveness| {
             write.liveness = Some(liveness.record.encode());
             write.support = liveness.then;
             liveness.token
         });
         if !tokens.is_empty() || liveness.is_some() {
+            assert_eq!(
+                tokens.len(),
+                write.groups.len(),
+                "every group learns that its write is durable"
+            );
+            assert!(
+                self.writes.back().is_none_or(|last| last.id < write.id),
+                "writes begin in order"
+            );
             self.writes.push_back(UnderWay { id: write.id, groups: tokens, liveness });
             self.next_write = WriteId(self.next_write.0 + 1);
             output.write = Some(write);

@@ -143,6 +143,10 @@ impl Store {
             (support.epoch == epoch).then_some(support.until)
         };
         let until = raft.lease(now, support)?;
+        assert!(
+            raft.is_leader() && raft.is_term_committed(),
+            "the holder of a lease knows all committed entries"
+        );
         (now < until).then_some(until)
     }
 

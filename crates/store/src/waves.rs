@@ -145,6 +145,10 @@ impl Waves {
 
     /// Puts an unfinished sweep behind the others.
     pub(crate) fn sweep_again(&mut self, sweep: Sweep) {
+        assert!(
+            self.sweeps.iter().all(|other| !sweep.news.replaces(other.news)),
+            "a store has one sweep of each kind"
+        );
         self.sweeps.push_back(sweep);
     }
 
@@ -183,6 +187,7 @@ impl Waves {
             self.retries.remove(&(before, range));
         }
         self.retries.insert((at, range));
+        assert_eq!(self.retries.len(), self.retry.len(), "a range has one scheduled campaign");
     }
 
     /// Returns the next scheduled campaign. If `room` is false, only urgent ranges may begin.
@@ -193,7 +198,8 @@ impl Waves {
         let first = self.retries.first().copied().filter(|_| room);
         let next = urgent.find(is_due).or(first.filter(is_due))?;
         self.retries.remove(&next);
-        let (_, retry) = self.retry.remove(&next.1)?;
+        let (at, retry) = self.retry.remove(&next.1).expect("both maps have the campaign");
+        assert_eq!(at, next.0, "both maps have the same time");
         Some((next.1, retry))
     }
 

@@ -167,6 +167,11 @@ impl<E: Engine> Turn<'_, E> {
         {
             let position = entry.position();
             let LogPosition { index, term } = position;
+            assert_eq!(
+                index.0,
+                self.group.machine.applied().index + 1,
+                "entries are applied without gaps"
+            );
             let write_batch = match entry.payload {
                 Payload::Empty => Bytes::new(),
                 Payload::Data(write_batch) => write_batch,
@@ -213,6 +218,7 @@ impl<E: Engine> Turn<'_, E> {
     /// Reports to consensus that entries up to `last` are applied, and continues the reads and requests that waited for
     /// them.
     pub(super) fn applied_up_to(&mut self, now: Duration, last: LogIndex) -> Result<(), Fatal> {
+        assert_eq!(last.0, self.group.machine.applied().index, "readers see the reported entry");
         self.raft_mut().step(now, raft::Input::Applied(last))?;
         self.give_confirmed();
         self.serve_if_ready(now)?;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use etcd::Machine;
 use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
-use raft::{ReplicaId, RoleKind, Term};
+use raft::{ReplicaId, Restored, RoleKind, Term};
 use store::{NodeId, RangeId, RangePriority, Store};
 
 use super::checkpoints::Checkpoints;
@@ -73,6 +73,43 @@ impl<E: Engine> Group<E> {
             deadline: None,
             memtable_bytes: 0,
         }
+    }
+
+    /// What holds after each turn, when the group has processed all output of its replica.
+    pub(super) fn assert_invariants(&self, raft: &raft::Raft) {
+        let state = self.machine.state();
+        assert_eq!((self.role, self.term), (raft.role(), raft.term()), "the group knows its role");
+        assert_eq!(
+            self.leader,
+            raft.leader().map(|id| NodeId(id.get())),
+            "the group knows its leader"
+        );
+        assert_eq!(state.applied().index, raft.applied().0, "consensus knows the applied index");
+        let restored = state.durable().index.max(Restored::FOUNDED_AT.index.0);
+        assert!(
+            raft.truncated().index.0 <= restored,
+            "engine and log together contain every entry"
+        );
+        assert!(self.staged.is_none(), "consensus decides on a snapshot immediately");
+        if self.serving {
+            assert_eq!(self.role, RoleKind::Leader, "only a leader serves");
+            assert_eq!(
+                state.applied().term,
+                self.term.0,
+                "it has applied the entries of earlier leaders"
+            );
+            assert_eq!(
+                self.machine.in_flight(),
+                self.routes.in_flight_of(self.term),
+                "every evaluation was proposed"
+            );
+        } else {
+            assert_eq!(self.machine.in_flight(), 0, "evaluations end with the leadership");
+            assert!(self.busy.is_none(), "long evaluations end with the leadership");
+        }
+        self.applying.assert_invariants(state.is_inserting());
+        self.routes.assert_invariants(raft.applied());
+        self.reads.assert_invariants(raft.applied());
     }
 
     /// The number of pending requests and reads.

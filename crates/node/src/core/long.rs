@@ -68,7 +68,19 @@ pub(super) struct Applying {
 }
 
 impl Applying {
+    pub(super) fn assert_invariants(&self, is_inserting: bool) {
+        assert_eq!(
+            self.out.is_some(),
+            is_inserting,
+            "the range waits for the insertion into its state"
+        );
+    }
+
     pub(super) fn push(&mut self, entry: Entry, membership: Option<Membership>) {
+        assert!(
+            self.queue.back().is_none_or(|(last, _)| last.index.next() == entry.index),
+            "consensus delivers entries in order"
+        );
         self.queue.push_back((entry, membership));
     }
 
@@ -101,6 +113,7 @@ impl<E: Engine> Turn<'_, E> {
             Long::Request(request) => Some(request.clone()),
             Long::End(_) => None,
         };
+        assert!(self.group.busy.is_none(), "a range has one long evaluation at a time");
         let stage = Stage::Waits(long);
         self.group.busy = Some(Busy { origin, request, deadline, stage });
         self.go_on(now);
@@ -127,6 +140,7 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Ends the long evaluation, and continues the requests that waited for it.
     fn is_free(&mut self, now: Duration) {
+        assert!(self.group.busy.is_some(), "a long evaluation was running");
         self.group.busy = None;
         self.route_waiting(now);
     }
@@ -209,6 +223,7 @@ impl<E: Engine> Turn<'_, E> {
     ) {
         let id = self.shared.id();
         self.spawn(TaskKind::Apply, insertion, move |turn, now, done| turn.inserted(now, id, done));
+        assert!(self.group.applying.out.is_none(), "a range has one insertion at a time");
         self.group.applying.out = Some((id, entry, members));
     }
 

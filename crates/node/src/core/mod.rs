@@ -508,6 +508,11 @@ impl<E: Engine> Core<E> {
             self.deadlines.pop_first();
             self.touched.insert(range);
             if let Some(mut turn) = self.turn(range) {
+                assert_eq!(
+                    turn.group.deadline,
+                    Some(deadline),
+                    "the set has the current deadline of a group"
+                );
                 turn.group.deadline = None;
                 turn.go_on_applying(now)?;
                 turn.go_on(now);
@@ -545,6 +550,8 @@ impl<E: Engine> Core<E> {
         self.unpin_stepped(now)?;
         while let Some(range) = self.stepped.pop_first() {
             if let Some(group) = self.groups.get_mut(&range) {
+                let replica = self.shared.store.replica(range).expect("a group has its replica");
+                group.assert_invariants(replica.raft());
                 note_deadline(&mut self.deadlines, group);
                 self.backlog.observe(group);
             }
@@ -649,6 +656,10 @@ impl<E: Engine> Core<E> {
             }
         });
         let sender = self.shared.sender();
+        assert!(
+            self.shared.effects.writes.last().is_none_or(|last| last.id < write.id),
+            "the driver receives writes in order"
+        );
         self.shared.effects.writes.push(DurableWrite {
             id: write.id,
             groups: write.groups,
@@ -666,7 +677,8 @@ fn note_deadline<E: Engine>(set: &mut BTreeSet<(Duration, RangeId)>, group: &mut
         return;
     }
     if let Some(old) = group.deadline.take() {
-        set.remove(&(old, group.range));
+        let was_set = set.remove(&(old, group.range));
+        assert!(was_set, "the set has the current deadline of a group");
     }
     if let Some(new) = deadline {
         set.insert((new, group.range));

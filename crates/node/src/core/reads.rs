@@ -81,6 +81,21 @@ pub(super) struct Reads {
 }
 
 impl Reads {
+    pub(super) fn assert_invariants(&self, applied: LogIndex) {
+        assert!(
+            self.asked.len() <= self.rounds.len(),
+            "a request for a read index belongs to a round"
+        );
+        assert!(
+            self.rounds.is_empty() || self.rounds_deadline.is_some(),
+            "every round has a deadline"
+        );
+        if let Some((&index, _)) = self.confirmed.first_key_value() {
+            assert!(index > applied, "a read does not wait for an applied entry");
+            assert!(self.confirmed_deadline.is_some(), "every confirmed read has a deadline");
+        }
+    }
+
     /// The number of pending reads. Takes linear time in the number of rounds and of different indices.
     pub(super) fn under_way(&self) -> usize {
         let rounds: usize = self.rounds.values().map(|round| round.reads.len()).sum();
@@ -100,7 +115,8 @@ impl Reads {
         });
         let deadline = deadlines.fold(latest, Duration::min);
         self.rounds_deadline = Some(self.rounds_deadline.map_or(deadline, |d| d.min(deadline)));
-        self.rounds.insert(ctx, Round { deadline, reads });
+        let other = self.rounds.insert(ctx, Round { deadline, reads });
+        assert!(other.is_none(), "a confirmation counts only for reads that began before it");
     }
 
     fn confirm(&mut self, index: LogIndex, confirmed: Confirmed) {
@@ -164,6 +180,7 @@ impl<E: Engine> Turn<'_, E> {
         origin: Origin,
         answer: Result<Response, Error>,
     ) {
+        assert!(self.group.serving, "only a leader that serves has evaluated requests");
         let index = self.raft().last().index;
         let answer = Box::new(answer);
         self.group.reads.gathered.push(Read::Answer {
@@ -249,6 +266,10 @@ impl<E: Engine> Turn<'_, E> {
                 self.shared.frames.first(leader, bytes).read_points.push(point);
             }
             _ if self.holds_lease(now) => {
+                assert!(
+                    self.raft().is_term_committed(),
+                    "the commit index covers all acknowledged writes"
+                );
                 self.shared.confirmed_by_lease += 1;
                 let index = self.raft().committed();
                 self.read_confirmed(now, ReadReady { ctx, index });

@@ -82,6 +82,22 @@ pub(super) struct Routes {
 }
 
 impl Routes {
+    pub(super) fn assert_invariants(&self, applied: LogIndex) {
+        assert!(
+            self.in_flight.front().is_none_or(|first| first.index > applied),
+            "applied proposals are answered"
+        );
+        assert!(
+            self.forwarded.is_empty() || self.forwarded_to.is_some(),
+            "forwarded requests have a leader"
+        );
+    }
+
+    /// The number of proposals of the current term.
+    pub(super) fn in_flight_of(&self, term: Term) -> usize {
+        self.in_flight.len() - self.in_flight.partition_point(|proposal| proposal.term < term)
+    }
+
     pub(super) fn in_flight(&self) -> usize {
         self.in_flight.len()
     }
@@ -101,6 +117,8 @@ impl Routes {
     }
 
     fn forward(&mut self, id: u64, forwarded: Forwarded) {
+        assert!(matches!(forwarded.origin, Origin::Local(_)), "a request is forwarded only once");
+        assert!(self.forwarded.last_key_value().is_none_or(|(&last, _)| last < id), "ids increase");
         if self.forwarded_to.replace(forwarded.leader) != Some(forwarded.leader) {
             self.forwarded_bytes = 0;
             self.late_bytes.clear();
@@ -324,6 +342,8 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     fn evaluate(&mut self, now: Duration, origin: Origin, request: Request, deadline: Duration) {
+        assert!(self.group.serving, "the state contains all committed entries of earlier leaders");
+        assert!(self.group.transfers.is_empty(), "the log does not grow during a transfer");
         if self.is_short_of_space() && request.growth_bytes() > 0 {
             return self.answer(origin, Err(Error::NoSpace));
         }
@@ -333,6 +353,7 @@ impl<E: Engine> Turn<'_, E> {
         if changes_members(&request) {
             self.observe_cluster(now);
         }
+        assert!(self.group.busy.is_none(), "a long evaluation runs alone");
         let asked = deadline.saturating_sub(self.shared.config.request_timeout);
         match self.group.machine.evaluate_received(now, asked, request) {
             Evaluated::Refused(error) => self.answer(origin, Err(error)),
@@ -370,6 +391,10 @@ impl<E: Engine> Turn<'_, E> {
         };
         match proposed {
             Ok(proposed) => {
+                assert_eq!(
+                    proposed.term, self.group.term,
+                    "an entry has the term of its evaluation"
+                );
                 self.forget_overwritten(proposed.first_index);
                 let deadline = now + self.shared.config.request_timeout;
                 for offset in 0..count {
@@ -447,6 +472,7 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Answers the request whose entry has been applied at `index`.
     pub(super) fn proposal_applied(&mut self, index: LogIndex, term: Term) {
+        assert_eq!(index.0, self.group.machine.applied().index, "a client can read its own write");
         while let Some(first) = self.group.routes.in_flight.front() {
             if first.index > index {
                 break;

@@ -51,6 +51,11 @@ impl<E: Engine> Turn<'_, E> {
         let Some(term) = raft.term_at(upto).filter(|_| upto > raft.truncated().index) else {
             return Ok(());
         };
+        assert!(
+            upto.0 <= self.group.machine.state().durable().index,
+            "the engine contains what is truncated"
+        );
+        assert!(upto <= raft.durable(), "a truncation does not overtake a write");
         let position = LogPosition { index: upto, term };
         self.raft_mut().step(now, raft::Input::Truncate(position))?;
         self.shared.effects.truncate.push((self.group.range, position));
@@ -122,6 +127,10 @@ impl<E: Engine> Core<E> {
         }
         // A range that is not awake has never truncated its log, so no replica needs its snapshot.
         let view = self.machine_of(out.range)?.view();
+        assert!(
+            view.applied().index >= self.raft_of(out.range).truncated().index.0,
+            "the log continues the snapshot"
+        );
         if !self.shared.is_disk_full() {
             self.shared.pins.pin(out, LogIndex(view.applied().index));
         }

@@ -132,6 +132,7 @@ impl<E: Engine> Core<E> {
             if let Some(mut turn) = self.turn(range).filter(|turn| turn.group.leader == Some(peer))
             {
                 turn.route_waiting(now);
+                self.touched.insert(range);
             }
         }
     }

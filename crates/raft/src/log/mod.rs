@@ -49,6 +49,24 @@ pub(crate) struct Log {
 }
 
 impl Log {
+    /// The order of the indexes, and which entries are in memory.
+    pub(crate) fn assert_invariants(&self) {
+        let last = self.last_index();
+        assert!(self.truncated().index <= self.applied, "only applied entries are truncated");
+        assert!(self.applied <= self.delivered, "only delivered entries are applied");
+        assert!(self.delivered <= self.committed, "only committed entries are delivered");
+        assert!(self.committed <= last, "the log contains all committed entries");
+        assert!(self.durable <= self.handed_out, "only written entries are durable");
+        assert!(self.handed_out <= last, "removed entries do not count as written");
+        let before_recent = self.last_before_recent();
+        assert!(before_recent <= self.handed_out, "an entry is in memory until it is written");
+        assert_eq!(offset(before_recent, last), self.tail.len(), "the last entries are in memory");
+        assert!(
+            self.tail_bytes == 0 || !self.tail.is_empty(),
+            "only entries in memory are counted"
+        );
+    }
+
     /// The log after a restart. All of its entries are durable.
     ///
     /// # Errors

@@ -93,6 +93,10 @@ impl Raft {
         if self.delivery.fetch.is_some() {
             return;
         }
+        assert!(
+            self.log.delivered() < self.log.durable(),
+            "only durable entries are read from the disk"
+        );
         let id = self.next_fetch;
         self.next_fetch = FetchId(id.0 + 1);
         self.delivery.fetch = Some(id);

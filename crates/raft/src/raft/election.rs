@@ -202,6 +202,7 @@ impl Raft {
 /// Pre-votes.
 impl Raft {
     fn request_pre_votes(&mut self) {
+        assert!(self.may_campaign(), "only a voter without a promise campaigns");
         self.pre_vote_refused = false;
         let mut ballots = Ballots::default();
         ballots.record(self.config.id, true);
@@ -270,6 +271,8 @@ impl Raft {
 impl Raft {
     /// Increments the term, and requests votes in it (Raft §5.2).
     fn request_votes(&mut self, transfer: bool) {
+        assert!(!self.is_leader(), "a leader does not campaign");
+        assert!(!self.supports_leader(), "a follower keeps its promise to the leader");
         let role = Role::Candidate(Ballots::default());
         self.enter(self.term.next(), Some(self.config.id), role);
         self.reset_election_deadline();
@@ -299,6 +302,10 @@ impl Raft {
             self.send(from, self.vote_response(false));
             return;
         }
+        assert!(
+            matches!(self.role, Role::Follower(_) | Role::PreCandidate(_)),
+            "candidates and leaders have voted for themselves"
+        );
         self.vote = Some(from);
         if matches!(self.role, Role::PreCandidate(_)) {
             self.end_campaign();

@@ -62,6 +62,7 @@ impl Raft {
             self.check_committed(entry.position())?;
         }
         self.append_missing(entries);
+        assert!(last <= self.log.last_index(), "the log contains all accepted entries");
         // The log matches the leader's up to `last`. Later entries may still differ, so they cannot be committed yet.
         let known = commit.min(last);
         if known > committed {
@@ -110,6 +111,7 @@ impl Raft {
     }
 
     pub(super) fn append(&mut self, entry: Entry) {
+        assert!(entry.term <= self.term, "no entry has a future term");
         if let Payload::Membership(_) = entry.payload {
             self.last_change_max = self.last_change_max.max(entry.index);
         }
@@ -117,6 +119,7 @@ impl Raft {
     }
 
     fn cut_from(&mut self, first: LogIndex) {
+        assert!(!self.is_leader(), "a leader only appends (Raft §5.3)");
         self.log.cut_from(first);
         self.writes.cut_from(first);
         self.last_change_max = self.last_change_max.min(self.log.last_index());
@@ -141,6 +144,7 @@ impl Raft {
         let Role::Follower(follower) = &mut self.role else {
             unreachable!("only a follower accepts entries");
         };
+        assert_eq!(follower.leader, Some(to), "a follower accepts entries only from its leader");
         let earlier = follower.acknowledgement.filter(|earlier| earlier.session == session);
         let matched = earlier.map_or(matched, |earlier| earlier.matched.max(matched));
         follower.acknowledgement = Some(Acknowledgement { to, session, matched });

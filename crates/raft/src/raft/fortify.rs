@@ -167,6 +167,8 @@ impl Raft {
         let Some(LeaderSupport { leader, epoch }) = self.support.leader_support else { return };
         self.support.is_confirmed = false;
         self.reset_election_deadline();
+        assert!(self.follows(leader), "a follower supports only its leader");
+        assert!(!self.support.is_released, "a released follower promises nothing more in its term");
         self.send_when_durable(leader, Body::Fortified { epoch });
     }
 

@@ -73,6 +73,8 @@ impl Leader {
 impl Raft {
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn become_leader(&mut self) {
+        assert!(matches!(self.role, Role::Candidate(_)), "only a candidate wins an election");
+        assert_eq!(self.vote, Some(self.config.id), "a candidate votes for itself");
         let term_start = self.log.last_index().next();
         let own = self.config.id;
         let others = self.membership.members().into_iter().filter(|&id| id != own);

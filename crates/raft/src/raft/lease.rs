@@ -115,6 +115,10 @@ impl Raft {
     /// this module.
     pub(super) fn membership_frozen_until(&self, leader: &Leader) -> Option<Duration> {
         let Lease { end_max, current_end_max } = leader.lease;
+        assert!(
+            current_end_max <= end_max,
+            "the leader remembers every lease that it has returned"
+        );
         (current_end_max < end_max && self.now < end_max).then_some(end_max)
     }
 }

@@ -69,6 +69,8 @@ impl Raft {
 
     /// The change at `index` is delivered, and takes effect.
     pub(super) fn apply_change(&mut self, index: LogIndex, change: &MembershipChange) {
+        assert!(index <= self.log.committed(), "only a committed change takes effect");
+        assert!(index > self.membership_at, "changes take effect once, in the order of the log");
         // The leader has checked the change against the same membership. If it is refused nevertheless, all replicas
         // refuse it.
         let Ok(membership) = crate::membership::after(&self.membership, change) else { return };

@@ -28,6 +28,7 @@ mod election;
 mod follower;
 mod fortify;
 mod heartbeat;
+mod invariants;
 mod leader;
 mod lease;
 mod membership;
@@ -302,6 +303,9 @@ impl Raft {
         }
         let ready = self.collect_work();
         self.is_changed = ready.is_some();
+        if self.is_changed {
+            self.assert_invariants();
+        }
         ready
     }
 

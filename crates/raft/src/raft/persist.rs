@@ -49,6 +49,7 @@ impl Raft {
         let token = self.writes.begin(self.now, hard_state, entries_to, bytes);
         // broken StoresTermWithoutVote: let hard_state = hard_state.map(|state| HardState { vote: None, ..state });
         let then = AfterSync::new(std::mem::take(&mut self.messages_after_write));
+        assert!(self.out.persist.is_none(), "a `Ready` contains one write");
         self.out.persist = Some(Persist { token, hard_state, snapshot, entries, then });
     }
 

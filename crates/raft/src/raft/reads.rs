@@ -107,6 +107,10 @@ impl Raft {
         }
         reads.last_round += 1;
         // broken ReusesReadRound: reads.last_round = 1;
+        assert!(
+            reads.rounds.back().is_none_or(|last| last.index <= index),
+            "read indexes never decrease"
+        );
         let waiting = std::mem::take(&mut reads.waiting);
         reads.rounds.push_back(Round { number: reads.last_round, index, reads: waiting });
         // A sole voter does not need a response.
@@ -127,6 +131,8 @@ impl Raft {
         let reads = &mut leader.reads;
         while reads.rounds.front().is_some_and(|round| round.number <= confirmed) {
             let Some(round) = reads.rounds.pop_front() else { break };
+            assert!(round.index <= self.log.committed(), "a read index is committed");
+            assert!(round.reads.len() <= reads.pending, "every read of a round is counted");
             reads.pending -= round.reads.len();
             let index = round.index;
             self.out.reads.extend(round.reads.into_iter().map(|ctx| ReadReady { ctx, index }));

@@ -134,6 +134,11 @@ impl Replicator<'_> {
     }
 
     fn append(&mut self, to: ReplicaId, peer: &mut Progress, entries: Vec<Entry>) {
+        assert_ne!(peer.flow, Flow::Snapshot, "a peer receives no entries during a snapshot");
+        assert!(
+            entries.first().is_none_or(|first| first.index == peer.next),
+            "an append leaves no gap"
+        );
         let prev_index = peer.prev();
         let Some(prev_term) = self.log.term(prev_index) else {
             return self.request_snapshot(to, peer);
@@ -153,6 +158,7 @@ impl Replicator<'_> {
 
     /// The log no longer contains the entries that the peer needs.
     fn request_snapshot(&mut self, to: ReplicaId, peer: &mut Progress) {
+        assert!(peer.prev() < self.log.truncated().index, "only truncated entries need a snapshot");
         peer.await_snapshot();
         // A snapshot from before the peer became a member would be of no use: its membership does not contain the peer.
         let at_least = self.log.truncated().index.max(self.membership_at);
@@ -165,6 +171,7 @@ impl Replicator<'_> {
         if peer.fetch.is_some() {
             return;
         }
+        assert!(peer.next <= self.log.durable(), "only durable entries are read from the disk");
         let id = *self.next_fetch;
         *self.next_fetch = FetchId(id.0 + 1);
         peer.fetch = Some(id);

@@ -43,6 +43,8 @@ impl Raft {
 
     /// Replaces the log and the membership.
     fn install(&mut self, snapshot: SnapshotMeta) {
+        assert!(!self.is_leader(), "a leader only appends (Raft §5.3)");
+        assert!(snapshot.position.term <= self.term, "no entry has a future term");
         let index = snapshot.position.index;
         self.log.reset(snapshot.position);
         self.writes.reset();

@@ -448,6 +448,10 @@ impl Liveness {
         if epoch != asked.epoch || stamp > now {
             return;
         }
+        assert!(
+            until <= now + self.config.support_duration,
+            "this store relies on no more than it has asked for"
+        );
         asked.until = asked.until.max(Some(until));
         let took = now - stamp;
         // The minimum of recent times. It slowly increases, because the network may change.
@@ -510,6 +514,7 @@ impl Liveness {
         if self.under_way.is_some() || (!self.unwritten && self.waiting.is_empty()) {
             return None;
         }
+        self.assert_promises();
         let token = self.next_token;
         self.next_token = WriteToken(token.0 + 1);
         let record = self.record();
@@ -520,6 +525,38 @@ impl Liveness {
         });
         self.under_way = Some(UnderWay { token, record: record.clone(), due: self.due.take() });
         Some(Write { token, record, then: AfterSync::new(then.collect()) })
+    }
+
+    /// Checks a write before it begins: it must cover its messages, and take back nothing that is durable.
+    fn assert_promises(&self) {
+        assert!(self.durable.asked <= self.last_epoch, "the record keeps every epoch asked in");
+        assert!(self.asked.keys().eq(&self.peers), "this store asks exactly its peers");
+        for asked in self.asked.values() {
+            assert!(
+                asked.epoch >= self.first_epoch,
+                "support for an earlier process does not count"
+            );
+            assert!(asked.epoch <= self.last_epoch, "the record contains every epoch asked in");
+            assert!(!asked.live || asked.until.is_some(), "all support has an end");
+        }
+        for (node, durable) in &self.durable.supported {
+            let granted = self.granted.get(node).expect("the record keeps every node");
+            assert!(granted.epoch >= durable.epoch, "epochs never decrease");
+            let is_kept = granted.promise.map(|promise| promise.longest) >= durable.promise;
+            assert!(is_kept || granted.epoch > durable.epoch, "a promise ends only with its epoch");
+        }
+        for promise in self.granted.values().filter_map(|granted| granted.promise) {
+            assert!(
+                promise.until <= self.now + promise.longest,
+                "a restart does not shorten a promise"
+            );
+        }
+        for (node, waiting) in &self.waiting {
+            if let Some(Message::Support { epoch, .. }) = waiting.answer {
+                let granted = self.granted.get(node).map(|granted| granted.epoch);
+                assert!(granted >= Some(epoch), "the record contains every promise that is sent");
+            }
+        }
     }
 
     fn on_written(&mut self, token: WriteToken) {
