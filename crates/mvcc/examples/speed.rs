@@ -66,7 +66,7 @@ fn main() {
 
     let puts = batches(&names, 2, 1);
     measure("apply a put, new key", keys, || puts.into_iter().for_each(|put| state.apply(put)));
-    println!("{:<44} {:>9} bytes", "memtable, each put", state.front_bytes() as u64 / keys);
+    println!("{:<44} {:>9} bytes", "memtable, each put", state.memtable_bytes() as u64 / keys);
     let hot = batches(&names[..names.len() / 4], state.revision().next().0, 2);
     let count = hot.len() as u64;
     measure("apply a put, key in the memtable", count, || {

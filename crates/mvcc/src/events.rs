@@ -38,23 +38,23 @@ impl<'a> Events<'a> {
         }
         let found = match next_on_disk(&self.levels.disk, &mut self.row, self.next)? {
             Some(commit) => Some(Step::Disk(commit)),
-            None => self.next_in_front().map(Step::Front),
+            None => self.next_in_memtables().map(Step::Memtable),
         };
         let found = found.filter(|step| step.revision() <= self.to);
         self.next = found.as_ref().map_or(self.to, Step::revision).next();
         Ok(found)
     }
 
-    fn next_in_front(&self) -> Option<Arc<Commit>> {
+    fn next_in_memtables(&self) -> Option<Arc<Commit>> {
         let oldest_first = [self.levels.frozen.as_ref(), Some(&self.levels.active)];
-        oldest_first.into_iter().flatten().find_map(|front| front.commit_from(self.next))
+        oldest_first.into_iter().flatten().find_map(|memtable| memtable.commit_from(self.next))
     }
 
     /// The next commit without the values.
     pub(crate) fn next_keys(&mut self) -> Result<Option<EventCommit>, EngineError> {
         Ok(self.step()?.map(|step| match step {
             Step::Disk(commit) => commit,
-            Step::Front(commit) => EventCommit::of(&commit),
+            Step::Memtable(commit) => EventCommit::of(&commit),
         }))
     }
 }
@@ -63,14 +63,14 @@ impl<'a> Events<'a> {
 enum Step {
     /// Without values: they are in other tables.
     Disk(EventCommit),
-    Front(Arc<Commit>),
+    Memtable(Arc<Commit>),
 }
 
 impl Step {
     fn revision(&self) -> Revision {
         match self {
             Self::Disk(commit) => commit.revision,
-            Self::Front(commit) => commit.revision,
+            Self::Memtable(commit) => commit.revision,
         }
     }
 }
@@ -81,7 +81,7 @@ impl Iterator for Events<'_> {
     fn next(&mut self) -> Option<Self::Item> {
         let commit = self.step().and_then(|step| match step {
             None => Ok(None),
-            Some(Step::Front(commit)) => Ok(Some(commit)),
+            Some(Step::Memtable(commit)) => Ok(Some(commit)),
             Some(Step::Disk(commit)) => {
                 with_values(&self.levels.disk, commit).map(|commit| Some(Arc::new(commit)))
             }

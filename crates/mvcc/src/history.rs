@@ -14,14 +14,14 @@ use crate::types::{Record, Revision};
 use crate::view::Levels;
 
 enum Source<'a> {
-    Front(Versions<'a, Slot>),
+    Memtable(Versions<'a, Slot>),
     Disk(Cursor),
 }
 
 impl Source<'_> {
     fn place(&self) -> Option<(&Bytes, Revision)> {
         match self {
-            Self::Front(cursor) => {
+            Self::Memtable(cursor) => {
                 cursor.head().map(|(key, version)| (key, version.value().revision()))
             }
             Self::Disk(cursor) => cursor.head().map(|found| (&found.key, found.revision)),
@@ -30,14 +30,16 @@ impl Source<'_> {
 
     fn record(&self) -> Option<&Record> {
         match self {
-            Self::Front(cursor) => cursor.head().and_then(|(_, version)| version.value().record()),
+            Self::Memtable(cursor) => {
+                cursor.head().and_then(|(_, version)| version.value().record())
+            }
             Self::Disk(cursor) => cursor.head().and_then(|found| found.record.as_ref()),
         }
     }
 
     fn advance(&mut self) -> Result<(), EngineError> {
         match self {
-            Self::Front(cursor) => cursor.advance(),
+            Self::Memtable(cursor) => cursor.advance(),
             Self::Disk(cursor) => cursor.advance()?,
         }
         Ok(())
@@ -58,8 +60,8 @@ impl<'a> History<'a> {
         compacted: Revision,
         at: Revision,
     ) -> Result<Self, EngineError> {
-        let fronts = levels.fronts().map(|front| front.versions.versions(stamp(at)));
-        let mut sources: Vec<_> = fronts.map(Source::Front).collect();
+        let memtables = levels.memtables().map(|memtable| memtable.versions.versions(stamp(at)));
+        let mut sources: Vec<_> = memtables.map(Source::Memtable).collect();
         sources.extend(levels.disk.history(at)?.into_iter().map(Source::Disk));
         Ok(Self { sources, compacted, last: None })
     }

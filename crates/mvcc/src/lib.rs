@@ -63,7 +63,7 @@
 //!
 //! # Caveats
 //!
-//! - The caller limits the size of the memtables: it checks [`State::front_bytes`] and calls [`State::freeze`].
+//! - The caller limits the size of the memtables: it checks [`State::memtable_bytes`] and calls [`State::freeze`].
 //! - A view pins memory and pages of the engine for as long as it exists.
 //! - [`State::live_keys`] is only correct if the commits are: version 1 creates a key, and only live keys are deleted.
 //! - Clients can read the compacted revision itself, but nothing below it.

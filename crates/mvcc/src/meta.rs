@@ -22,7 +22,7 @@ const AHEAD_BYTES: usize = 256 * 1024;
 ///
 /// The iterator ends after an error.
 pub struct MetaScan<'a> {
-    fronts: Vec<Newest<'a, Option<Bytes>>>,
+    memtables: Vec<Newest<'a, Option<Bytes>>>,
     rows: Rows,
     /// The number of rows that the scan may still visit.
     left: usize,
@@ -34,10 +34,11 @@ impl<'a> MetaScan<'a> {
         span: &KeySpan,
         sequence: u64,
     ) -> Result<Self, EngineError> {
-        let fronts = levels.fronts();
-        let fronts = fronts.map(|front| Newest::new(&front.meta, span, sequence, false));
+        let memtables = levels.memtables();
+        let memtables =
+            memtables.map(|memtable| Newest::new(&memtable.meta, span, sequence, false));
         let rows = Rows::new(&levels.disk, span)?;
-        Ok(Self { fronts: fronts.collect(), rows, left: usize::MAX })
+        Ok(Self { memtables: memtables.collect(), rows, left: usize::MAX })
     }
 
     /// Limits the scan to `rows` more rows, including removed ones. If there are more, the scan returns
@@ -54,17 +55,17 @@ impl<'a> MetaScan<'a> {
 
     /// The next key and its value; without a value the key was removed.
     fn step(&mut self) -> Result<Option<(Bytes, Option<Bytes>)>, EngineError> {
-        let front = self.fronts.iter().filter_map(Newest::head).min_by_key(|(key, _)| *key);
+        let memtable = self.memtables.iter().filter_map(Newest::head).min_by_key(|(key, _)| *key);
         let row = self.rows.ahead.last();
-        let (key, value) = match (front, row) {
+        let (key, value) = match (memtable, row) {
             (None, None) => return Ok(None),
             (Some((key, value)), None) => (key.clone(), value.clone()),
             (Some((key, value)), Some((other, _))) if key <= other => (key.clone(), value.clone()),
             (_, Some((key, value))) => (key.clone(), Some(value.clone())),
         };
-        for front in &mut self.fronts {
-            if front.head().is_some_and(|(other, _)| *other == key) {
-                front.advance();
+        for memtable in &mut self.memtables {
+            if memtable.head().is_some_and(|(other, _)| *other == key) {
+                memtable.advance();
             }
         }
         if self.rows.ahead.last().is_some_and(|(other, _)| *other == key) {
@@ -102,7 +103,7 @@ impl Iterator for MetaScan<'_> {
     fn next(&mut self) -> Option<Self::Item> {
         let row = self.next_within();
         if row.is_err() {
-            self.fronts.clear();
+            self.memtables.clear();
             self.rows.ahead.clear();
             self.rows.over = true;
         }

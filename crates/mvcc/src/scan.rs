@@ -14,14 +14,14 @@ use crate::types::Record;
 
 /// The cursor of one level.
 pub(crate) enum Source<'a> {
-    Front(Newest<'a, Slot>),
+    Memtable(Newest<'a, Slot>),
     Disk(Cursor),
 }
 
 impl Source<'_> {
     fn key(&self) -> Option<&Bytes> {
         match self {
-            Self::Front(cursor) => cursor.head().map(|(key, _)| key),
+            Self::Memtable(cursor) => cursor.head().map(|(key, _)| key),
             Self::Disk(cursor) => cursor.head().map(|found| &found.key),
         }
     }
@@ -29,14 +29,14 @@ impl Source<'_> {
     /// The current version; `None` is a tombstone.
     fn record(&self) -> Option<&Record> {
         match self {
-            Self::Front(cursor) => cursor.head().and_then(|(_, slot)| slot.record()),
+            Self::Memtable(cursor) => cursor.head().and_then(|(_, slot)| slot.record()),
             Self::Disk(cursor) => cursor.head().and_then(|found| found.record.as_ref()),
         }
     }
 
     fn advance(&mut self) -> Result<(), EngineError> {
         match self {
-            Self::Front(cursor) => cursor.advance(),
+            Self::Memtable(cursor) => cursor.advance(),
             Self::Disk(cursor) => cursor.advance()?,
         }
         Ok(())

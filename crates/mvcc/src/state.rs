@@ -52,7 +52,7 @@ pub struct Limits {
     pub import_row_bytes: usize,
     /// The initial number of slots in the index of a memtable, as a power of 2, at most 24. The index grows with its
     /// keys. Each initial slot takes 48 bytes.
-    pub front_root_bits: u32,
+    pub memtable_root_bits: u32,
 }
 
 impl Default for Limits {
@@ -63,7 +63,7 @@ impl Default for Limits {
             collect_changes: 8 * 1024,
             import_write_bytes: 8 * 1024 * 1024,
             import_row_bytes: 64 * 1024 * 1024,
-            front_root_bits: 13,
+            memtable_root_bits: 13,
         }
     }
 }
@@ -115,7 +115,7 @@ impl<E: Engine> State<E> {
         }
         let disk = Disk::load(Box::new(snapshot))?;
         let mark = disk.mark;
-        let active = Arc::new(Memtable::new(limits.front_root_bits));
+        let active = Arc::new(Memtable::new(limits.memtable_root_bits));
         let levels = Levels { active, frozen: None, disk: Arc::new(disk) };
         let now = Arc::new(Published {
             levels: Arc::new(levels),
@@ -191,7 +191,7 @@ impl<E: Engine> State<E> {
 
     /// The approximate size of the memtables, in bytes.
     #[must_use]
-    pub fn front_bytes(&self) -> usize {
+    pub fn memtable_bytes(&self) -> usize {
         let levels = &self.now.levels;
         levels.active.bytes() + levels.frozen.as_ref().map_or(0, |frozen| frozen.bytes())
     }
@@ -261,7 +261,7 @@ impl<E: Engine> State<E> {
         };
         let frozen = Arc::clone(&now.levels.active);
         let levels = Levels {
-            active: Arc::new(Memtable::new(self.limits.front_root_bits)),
+            active: Arc::new(Memtable::new(self.limits.memtable_root_bits)),
             frozen: Some(Arc::clone(&frozen)),
             disk: Arc::clone(disk),
         };

@@ -41,7 +41,7 @@ pub(crate) struct Levels {
 
 impl Levels {
     /// The memtables, newest first.
-    pub(crate) fn fronts(&self) -> impl Iterator<Item = &Memtable> {
+    pub(crate) fn memtables(&self) -> impl Iterator<Item = &Memtable> {
         std::iter::once(&*self.active).chain(self.frozen.as_deref())
     }
 }
@@ -137,8 +137,10 @@ impl View {
     /// [`View::revision`]; errors of the engine.
     pub fn get(&self, key: &[u8], at: Revision) -> Result<Option<Record>, ReadError> {
         self.check(at)?;
-        for front in self.published.levels.fronts() {
-            if let Some(found) = front.versions.get(key, stamp(at), |slot| slot.record().cloned()) {
+        for memtable in self.published.levels.memtables() {
+            if let Some(found) =
+                memtable.versions.get(key, stamp(at), |slot| slot.record().cloned())
+            {
                 return Ok(found);
             }
         }
@@ -296,8 +298,8 @@ impl View {
     /// Those of the engine.
     pub fn meta_get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
         let sequence = self.published.sequence;
-        for front in self.published.levels.fronts() {
-            if let Some(found) = front.meta.get(key, sequence, Clone::clone) {
+        for memtable in self.published.levels.memtables() {
+            if let Some(found) = memtable.meta.get(key, sequence, Clone::clone) {
                 return Ok(found);
             }
         }
@@ -344,34 +346,35 @@ impl View {
 
     fn merge(&self, span: &KeySpan, at: Revision, back: bool) -> Result<Merge<'_>, ReadError> {
         self.check(at)?;
-        let mut sources = self.front_sources(span, at, back);
+        let mut sources = self.memtable_sources(span, at, back);
         let cursors = self.published.levels.disk.cursors(span, at, back)?;
         sources.extend(cursors.into_iter().map(Source::Disk));
         Ok(Merge::new(sources, back))
     }
 
-    fn front_sources(&self, span: &KeySpan, at: Revision, back: bool) -> Vec<Source<'_>> {
-        let fronts = self.published.levels.fronts();
-        let newest = fronts.map(|front| Newest::new(&front.versions, span, stamp(at), back));
-        newest.map(Source::Front).collect()
+    fn memtable_sources(&self, span: &KeySpan, at: Revision, back: bool) -> Vec<Source<'_>> {
+        let memtables = self.published.levels.memtables();
+        let newest =
+            memtables.map(|memtable| Newest::new(&memtable.versions, span, stamp(at), back));
+        newest.map(Source::Memtable).collect()
     }
 
     /// Counts the rows of `Latest` without copying them, and corrects the count by the keys in the memtables.
     fn count_latest(&self, span: &KeySpan, at: Revision) -> Result<u64, EngineError> {
-        let mut fronts = Merge::new(self.front_sources(span, at, false), false);
+        let mut memtables = Merge::new(self.memtable_sources(span, at, false), false);
         let mut count = 0;
         let mut failed = None;
         if !span.is_empty() {
             let (start, end) = (&span.start, span.end.as_deref());
             let snapshot = &self.published.levels.disk.snapshot;
             snapshot.scan(Table::Latest, start, end, &mut |key, _| {
-                while let Some((front, record)) = fronts.head()
-                    && front <= key
+                while let Some((newer, record)) = memtables.head()
+                    && newer <= key
                 {
                     // A key in a memtable replaces the row of the engine.
-                    let same = front == key;
+                    let same = newer == key;
                     count += u64::from(record.is_some());
-                    if let Err(error) = fronts.advance() {
+                    if let Err(error) = memtables.advance() {
                         failed = Some(error);
                         return ControlFlow::Break(());
                     }
@@ -386,9 +389,9 @@ impl View {
         if let Some(error) = failed {
             return Err(error);
         }
-        while let Some((_, record)) = fronts.head() {
+        while let Some((_, record)) = memtables.head() {
             count += u64::from(record.is_some());
-            fronts.advance()?;
+            memtables.advance()?;
         }
         Ok(count)
     }

@@ -110,8 +110,8 @@ pub fn peer_frame_samples() -> Vec<Vec<u8>> {
                 ..Default::default()
             },
         ],
-        read_points: vec![pb::ReadIndex { id: 1, term: Some(2), range: Some(2) }],
-        read_point_replies: vec![pb::ReadPointReply { id: 1, index: Some(7), range: Some(2) }],
+        read_indexes: vec![pb::ReadIndex { id: 1, term: Some(2), range: Some(2) }],
+        read_index_replies: vec![pb::ReadIndexReply { id: 1, index: Some(7), range: Some(2) }],
         liveness: samples::between_stores().into_iter().map(liveness::encode).collect(),
         ..Default::default()
     };

@@ -12,7 +12,7 @@ use store::{NodeId, RangeId};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::Engine;
-use crate::core::{Input, Standing, Token};
+use crate::core::{Input, MemberStatus, Token};
 use crate::metrics::Metrics;
 use crate::runtime::{Inbox, Limit, Reply};
 
@@ -30,7 +30,7 @@ pub(crate) struct Shared {
     pub(crate) election_timeout: Duration,
     pub(crate) reader: ArcSwap<Reader>,
     pub(crate) engine: Arc<Engine>,
-    pub(crate) standing: ArcSwap<Standing>,
+    pub(crate) status: ArcSwap<MemberStatus>,
     /// The members with full disks.
     pub(crate) full_disks: ArcSwap<Vec<NodeId>>,
     pub(crate) feeds: Mutex<Vec<mpsc::Sender<Arc<Commit>>>>,
@@ -96,7 +96,7 @@ impl Handle {
         match request.route() {
             Route::Leader => self.execute_in(SERVED_RANGE, request).await,
             Route::ReadIndex => {
-                let view = self.read_point().await?;
+                let view = self.read_index().await?;
                 etcd::read(&view, &request, &self.shared.limits)
             }
             Route::Here => etcd::read(&self.view(), &request, &self.shared.limits),
@@ -116,7 +116,7 @@ impl Handle {
     ///
     /// # Errors
     /// Returns an error if leadership could not be confirmed in time.
-    pub async fn read_point(&self) -> Result<View, Error> {
+    pub async fn read_index(&self) -> Result<View, Error> {
         self.ask(Reply::Ready, |token| Input::ReadIndex(SERVED_RANGE, token)).await?;
         Ok(self.view())
     }
@@ -129,8 +129,8 @@ impl Handle {
 
     /// The status of this member.
     #[must_use]
-    pub fn standing(&self) -> Standing {
-        **self.shared.standing.load()
+    pub fn status(&self) -> MemberStatus {
+        **self.shared.status.load()
     }
 
     /// The ids of the members whose disks are full, as far as this member knows.

@@ -13,7 +13,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
 use crate::NodeId;
-use crate::core::{FullDisk, Standing};
+use crate::core::{FullDisk, MemberStatus};
 
 /// An apply that takes longer than this is slow, as in etcd.
 const SLOW_APPLY: Duration = Duration::from_millis(100);
@@ -176,19 +176,19 @@ impl Metrics {
     }
 
     /// Updates the metrics with the current status.
-    pub(crate) fn observe(&self, standing: &Standing) {
+    pub(crate) fn observe(&self, status: &MemberStatus) {
         for (counter, count) in [
-            (&self.leader_changes, standing.leader_changes),
-            (&self.late_heartbeats, standing.late_heartbeats),
-            (&self.proposals_failed, standing.proposals_failed),
-            (&self.confirmed_by_lease, standing.confirmed_by_lease),
-            (&self.confirmed_by_quorum, standing.confirmed_by_quorum),
+            (&self.leader_changes, status.leader_changes),
+            (&self.late_heartbeats, status.late_heartbeats),
+            (&self.proposals_failed, status.proposals_failed),
+            (&self.confirmed_by_lease, status.confirmed_by_lease),
+            (&self.confirmed_by_quorum, status.confirmed_by_quorum),
         ] {
             counter.inner().store(count, Ordering::Relaxed);
         }
-        self.proposals_pending.set(signed(standing.proposals_in_flight as u64));
-        self.ranges_led.set(signed(standing.ranges_led as u64));
-        self.disk_full.set(i64::from(standing.full_disk.is_some_and(FullDisk::is_own)));
+        self.proposals_pending.set(signed(status.proposals_in_flight as u64));
+        self.ranges_led.set(signed(status.ranges_led as u64));
+        self.disk_full.set(i64::from(status.full_disk.is_some_and(FullDisk::is_own)));
     }
 
     /// Counts applied commits by the changes that they contain.
@@ -216,7 +216,7 @@ impl Metrics {
         }
     }
 
-    /// Registers the metrics. The frontend registers those that it derives from [`Standing`].
+    /// Registers the metrics. The frontend registers those that it derives from [`MemberStatus`].
     pub(crate) fn register(&self, registry: &mut Registry) {
         self.register_counters(registry);
         self.register_peers(registry);

@@ -28,8 +28,8 @@ pub fn older(frame: Bytes) -> Bytes {
     (frame.closing, frame.process, frame.disk_full) = (None, 0, None);
     frame.checkpoint_progress = None;
     frame.forwards.iter_mut().for_each(|forward| forward.process = 0);
-    frame.read_points.iter_mut().for_each(|point| (point.term, point.range) = (None, None));
-    frame.read_point_replies.iter_mut().for_each(|reply| reply.range = None);
+    frame.read_indexes.iter_mut().for_each(|point| (point.term, point.range) = (None, None));
+    frame.read_index_replies.iter_mut().for_each(|reply| reply.range = None);
     let of_requests = frame.forwards.iter_mut().map(|forward| &mut forward.range);
     for range in of_requests.chain(frame.forward_replies.iter_mut().map(|reply| &mut reply.range)) {
         range.take_if(|range| *range == store::RangeId::FIRST.0);
@@ -64,12 +64,12 @@ pub fn later(frame: Bytes) -> Bytes {
         messages,
         forwards,
         forward_replies,
-        read_points,
-        read_point_replies,
+        read_indexes,
+        read_index_replies,
         liveness,
         ..
     } = &mut frame;
-    for part in [messages, forwards, forward_replies, read_points, read_point_replies, liveness] {
+    for part in [messages, forwards, forward_replies, read_indexes, read_index_replies, liveness] {
         part.iter_mut().for_each(add_unknown);
     }
     let unknown = Unknown { says: "of a later version".to_owned() };
@@ -90,9 +90,9 @@ struct Parts {
     #[prost(bytes = "bytes", repeated, tag = "3")]
     forward_replies: Vec<Bytes>,
     #[prost(bytes = "bytes", repeated, tag = "4")]
-    read_points: Vec<Bytes>,
+    read_indexes: Vec<Bytes>,
     #[prost(bytes = "bytes", repeated, tag = "5")]
-    read_point_replies: Vec<Bytes>,
+    read_index_replies: Vec<Bytes>,
     #[prost(bytes = "bytes", repeated, tag = "6")]
     liveness: Vec<Bytes>,
     #[prost(bytes = "bytes", optional, tag = "7")]
@@ -130,7 +130,7 @@ mod tests {
         pb::Frame {
             messages: wire::samples::envelopes().into_iter().map(wire::message::encode).collect(),
             liveness: wire::samples::between_stores().map(wire::liveness::encode).into(),
-            read_points: vec![pb::ReadIndex { id: 7, ..Default::default() }],
+            read_indexes: vec![pb::ReadIndex { id: 7, ..Default::default() }],
             ..Default::default()
         }
     }
@@ -163,7 +163,7 @@ mod tests {
         let read = pb::Frame::decode(older(ours.encode_to_vec().into())).unwrap();
         assert!(read.liveness.is_empty());
         assert!(!read.messages.is_empty() && read.messages.len() < ours.messages.len());
-        assert_eq!(read.read_points, ours.read_points);
+        assert_eq!(read.read_indexes, ours.read_indexes);
         assert_eq!(older(read.encode_to_vec().into()), read.encode_to_vec(), "translated twice");
     }
 }

@@ -38,7 +38,7 @@ async fn get(handle: &Handle, key: &str) -> Option<String> {
 fn leader(nodes: &[Node]) -> usize {
     let start = Instant::now();
     while start.elapsed() < PATIENCE {
-        if let Some(n) = nodes.iter().position(|node| node.handle().standing().serving) {
+        if let Some(n) = nodes.iter().position(|node| node.handle().status().serving) {
             return n;
         }
         std::thread::yield_now();
@@ -92,7 +92,7 @@ fn a_restarted_follower_finds_its_leader() {
     run(put(nodes[first].handle(), "k", "v"));
     // When the leader reads with its lease, a quorum supports it, so one or both followers do.
     run(async {
-        while nodes[first].handle().standing().confirmed_by_lease == 0 {
+        while nodes[first].handle().status().confirmed_by_lease == 0 {
             get(nodes[first].handle(), "k").await;
         }
     });
@@ -312,7 +312,7 @@ fn a_member_that_has_lost_its_data_is_refused() {
         // A member writes the commit index together with later entries. Write some, so that it is stored.
         for _ in 0..5 {
             put(nodes[first].handle(), "k", "before").await;
-            nodes[behind].handle().read_point().await.unwrap();
+            nodes[behind].handle().read_index().await.unwrap();
         }
         assert_eq!(get(nodes[behind].handle(), "k").await.as_deref(), Some("before"));
     });

@@ -40,7 +40,7 @@ fn the_last_member_continues_alone() {
         put(nodes[0].handle(), "committed").await.unwrap();
     });
     // The leader remains, and receives another write that cannot be committed any more.
-    let leader = nodes[0].handle().standing().leader.unwrap();
+    let leader = nodes[0].handle().status().leader.unwrap();
     let kept = ids.iter().position(|id| *id == leader.0).unwrap();
     let lost: Vec<u64> = ids.iter().copied().filter(|id| *id != ids[kept]).collect();
     for (at, node) in nodes.iter().enumerate().filter(|(at, _)| *at != kept) {

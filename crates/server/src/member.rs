@@ -43,7 +43,7 @@ impl Backend for Handle {
     }
 
     async fn linearizable_view(&self) -> Result<View, Error> {
-        Handle::read_point(self).await
+        Handle::read_index(self).await
     }
 
     fn view(&self) -> View {
@@ -51,7 +51,7 @@ impl Backend for Handle {
     }
 
     fn raft_status(&self) -> RaftStatus {
-        let raft_status = Handle::standing(self);
+        let raft_status = Handle::status(self);
         RaftStatus {
             cluster_id: self.cluster_id(),
             member_id: self.member_id(),
@@ -68,7 +68,7 @@ impl Backend for Handle {
     }
 
     fn status(&self) -> MemberStatus {
-        let raft_status = Handle::standing(self);
+        let raft_status = Handle::status(self);
         let (db_size_bytes, db_in_use_bytes) = self.state_bytes().unwrap_or_else(|error| {
             tracing::error!(%error, "cannot determine the size of the state");
             (0, 0)

@@ -36,7 +36,7 @@ async fn periodic(retention: Duration, handle: &Handle) {
     let mut samples: VecDeque<(Instant, i64)> = VecDeque::new();
     loop {
         sleep(interval).await;
-        if !handle.standing().serving {
+        if !handle.status().serving {
             samples.clear();
             continue;
         }
@@ -57,7 +57,7 @@ async fn periodic(retention: Duration, handle: &Handle) {
 async fn by_revision(kept: i64, handle: &Handle) {
     loop {
         sleep(REVISION_INTERVAL).await;
-        if handle.standing().serving {
+        if handle.status().serving {
             compact(handle.view().revision().0 - kept, handle).await;
         }
     }

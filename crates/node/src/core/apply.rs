@@ -105,7 +105,7 @@ impl<E: Engine> Turn<'_, E> {
         self.group.role = role;
         self.group.term = term;
         if let Some(before) = before.filter(|&before| Some(before) != leader) {
-            self.read_points_lost(now, before);
+            self.read_indexes_lost(now, before);
         }
         if leader.is_some_and(|leader| leader != self.shared.config.node) {
             self.route_waiting(now);
@@ -204,7 +204,7 @@ impl<E: Engine> Turn<'_, E> {
         applied: etcd::Applied,
     ) {
         let range = self.group.range;
-        self.shared.effects.published.extend(applied.commit.map(|commit| (range, commit)));
+        self.shared.output.published.extend(applied.commit.map(|commit| (range, commit)));
         if applied.members_changed || membership {
             self.shared.members_changed.insert(range);
         }

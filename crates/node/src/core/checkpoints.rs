@@ -72,7 +72,7 @@ impl<E: Engine> Core<E> {
     /// How much of the way to its next checkpoint this member has covered. More than [`WHOLE`] if it is late.
     pub(super) fn checkpoint_progress(&self, now: Duration) -> u32 {
         let elapsed = now.saturating_sub(self.shared.checkpoints.begun_at);
-        let bytes = self.front_bytes();
+        let bytes = self.memtable_bytes();
         let of = |part: u128, whole: u128| {
             u32::try_from(part * u128::from(WHOLE) / whole.max(1)).unwrap_or(u32::MAX)
         };

@@ -6,7 +6,7 @@ use prost::Message as _;
 use raft::Body;
 use store::{Envelope, NodeId};
 
-use super::effects::{FrameOut, Frames, Lane};
+use super::output::{FrameOut, Frames, Lane};
 use crate::wire::{self, pb};
 
 /// A frame of this size is full. Thousands of ranges may have messages for one peer at the same time. Without this
@@ -116,7 +116,7 @@ mod tests {
             let forward = pb::Forward { id, request: vec![0; bytes].into(), ..Default::default() };
             frames.bulk(NodeId(1), forward.encoded_len()).forwards.push(forward);
         }
-        frames.first(NodeId(2), 0).read_points.push(pb::ReadIndex { id: 9, ..Default::default() });
+        frames.first(NodeId(2), 0).read_indexes.push(pb::ReadIndex { id: 9, ..Default::default() });
         let sent: Vec<_> = frames
             .encode(Sender::default())
             .into_iter()

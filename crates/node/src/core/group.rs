@@ -19,7 +19,7 @@ use super::frames::{FramesOut, Sender};
 use super::pins::Pins;
 use super::space::Space;
 use super::transfer::HandedOver;
-use super::{CoreConfig, Effects, Origin, RangeLimits, long, reads, route, snapshot};
+use super::{CoreConfig, Origin, Output, RangeLimits, long, reads, route, snapshot};
 
 /// The state of one range in the core.
 pub(super) struct Group<E: Engine> {
@@ -43,7 +43,7 @@ pub(super) struct Group<E: Engine> {
     pub(super) handed_over: Option<HandedOver>,
     /// The deadline of this group in [`Core::deadlines`](super::Core).
     pub(super) deadline: Option<Duration>,
-    /// The share of this range in [`Core::front_bytes`](super::Core::front_bytes).
+    /// The share of this range in [`Core::memtable_bytes`](super::Core::memtable_bytes).
     pub(super) memtable_bytes: usize,
 }
 
@@ -165,12 +165,12 @@ pub(super) struct Shared<E: Engine> {
     pub(super) pins: Pins,
     /// Frames that have not been sent yet.
     pub(super) frames: FramesOut,
-    pub(super) effects: Effects<E>,
+    pub(super) output: Output<E>,
     /// Ranges whose members have changed in this turn.
     pub(super) members_changed: BTreeSet<RangeId>,
     /// When this member was removed from the cluster: the time at which it stops waiting for responses of the leader.
     pub(super) removed_until: Option<Duration>,
-    /// See [`Standing`](super::Standing).
+    /// See [`MemberStatus`](super::MemberStatus).
     pub(super) proposals_failed: u64,
     /// How often a range lease, and how often a quorum, confirmed leadership for reads.
     pub(super) confirmed_by_lease: u64,

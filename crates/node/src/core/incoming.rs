@@ -62,7 +62,7 @@ impl<E: Engine> Core<E> {
                 None if now < deadline && self.groups.contains_key(&range) => {
                     self.incoming.offers.push((range, token, deadline));
                 }
-                target => self.shared.effects.imports.push((token, target)),
+                target => self.shared.output.imports.push((token, target)),
             }
         }
     }

@@ -80,7 +80,7 @@ impl Backlog {
     pub(super) fn observe<E: Engine>(&mut self, group: &mut Group<E>) {
         let state = group.machine.state();
         assert!(state.durable() <= state.applied(), "the engine contains only applied entries");
-        let counted = std::mem::replace(&mut group.memtable_bytes, state.front_bytes());
+        let counted = std::mem::replace(&mut group.memtable_bytes, state.memtable_bytes());
         assert!(counted <= self.memtable_bytes, "the total contains every memtable");
         self.memtable_bytes = self.memtable_bytes - counted + group.memtable_bytes;
         let is_changed = state.durable() != state.applied();
@@ -254,7 +254,7 @@ impl<E: Engine> Core<E> {
         let engine = Arc::clone(&self.engine);
         let mut task = Task::new(kind, move || run(kind, &engine, &clears, &ranges, &mut jobs));
         task.needs_in_log = needs_in_log;
-        self.shared.effects.tasks.push(task);
+        self.shared.output.tasks.push(task);
     }
 
     /// Publishes the results of a task, and truncates the logs. The partitions `cleared` are empty now.
@@ -276,7 +276,7 @@ impl<E: Engine> Core<E> {
             retired.push(turn.group.machine.state_mut().finish(done));
             turn.cut(now)?;
         }
-        self.shared.effects.tasks.push(Task::free(retired));
+        self.shared.output.tasks.push(Task::free(retired));
         Ok(())
     }
 
@@ -306,7 +306,7 @@ impl<E: Engine> Core<E> {
     pub(super) fn state_full(&mut self, reason: &str) {
         for persist in self.backlog.persists.drain(..) {
             let answer = Err(Error::Storage(reason.to_owned()));
-            self.shared.effects.points.push((persist.token, answer));
+            self.shared.output.ready.push((persist.token, answer));
         }
     }
 
@@ -320,12 +320,12 @@ impl<E: Engine> Core<E> {
             while persist.ranges.pop_if(is_written).is_some() {}
             persist.ranges.is_empty()
         });
-        self.shared.effects.points.extend(done.map(|persist| (persist.token, Ok(()))));
+        self.shared.output.ready.extend(done.map(|persist| (persist.token, Ok(()))));
     }
 
     /// The approximate size of all memtables at the last flush, in bytes.
     #[must_use]
-    pub fn front_bytes(&self) -> usize {
+    pub fn memtable_bytes(&self) -> usize {
         self.backlog.memtable_bytes
     }
 }

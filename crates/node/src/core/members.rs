@@ -32,7 +32,7 @@ impl<E: Engine> Core<E> {
         let others = peers.keys().copied().filter(|&node| node != own).collect();
         self.shared.store.set_peers(now, others);
         if !peers.is_empty() {
-            self.shared.effects.peers = Some(peers);
+            self.shared.output.peers = Some(peers);
         }
     }
 }

@@ -28,7 +28,6 @@
 
 mod apply;
 mod checkpoints;
-mod effects;
 mod frames;
 mod group;
 mod incoming;
@@ -36,6 +35,7 @@ mod jobs;
 mod long;
 mod members;
 mod outgoing;
+mod output;
 mod pins;
 mod quorum;
 mod ranges;
@@ -65,8 +65,8 @@ use store::{NodeId, RangeId, RangePriority, Store, WriteId};
 pub(crate) use apply::membership_row;
 pub use apply::stored_membership;
 pub use checkpoints::CheckpointConfig;
-pub use effects::{DurableWrite, Effects, FrameOut, Frames, Lane, SnapshotOut, Standing, Token};
 pub use incoming::ImportTarget;
+pub use output::{DurableWrite, FrameOut, Frames, Lane, MemberStatus, Output, SnapshotOut, Token};
 pub use quorum::{MissingMember, QuorumReport};
 pub use ranges::RangeLimits;
 pub use receive::{asks, liveness_messages, messages};
@@ -158,7 +158,7 @@ pub enum Input<E: Engine> {
     Fetched(RangeId, FetchId, Vec<raft::Entry>),
     /// A snapshot was delivered to a peer, or has failed.
     SnapshotSent(SnapshotOut, SnapshotOutcome),
-    /// A peer wants to send a snapshot of a range. The core answers in [`Effects::imports`].
+    /// A peer wants to send a snapshot of a range. The core answers in [`Output::imports`].
     SnapshotOffered(RangeId, Token),
     /// A complete snapshot was received: its message, and the opened state.
     SnapshotStaged(NodeId, store::Envelope, Box<mvcc::State<Partition<E>>>),
@@ -265,7 +265,7 @@ impl<E: Engine> Core<E> {
                 last_forwards: BTreeMap::new(),
                 pins: Pins::default(),
                 frames: FramesOut::default(),
-                effects: Effects::default(),
+                output: Output::default(),
                 removed_until: None,
                 members_changed: BTreeSet::new(),
                 proposals_failed: 0,
@@ -325,11 +325,11 @@ impl<E: Engine> Core<E> {
 
     /// The status of this member. Leader, term and indexes are those of the system range.
     #[must_use]
-    pub fn standing(&self) -> Standing {
+    pub fn status(&self) -> MemberStatus {
         let raft = self.raft();
         let own = raft.id();
         let system = self.system_group();
-        Standing {
+        MemberStatus {
             leader: system.leader,
             term: system.term,
             committed: raft.committed(),
@@ -406,12 +406,12 @@ impl<E: Engine> Core<E> {
                 self.request(now, range, Origin::Local(token), request)?;
             }
             Input::ReadIndex(range, token) => match self.turn_for_request(now, range)? {
-                Some(mut turn) => turn.read_point(now, Origin::Local(token)),
-                None => self.shared.effects.points.push((token, Err(Error::RangeNotHere))),
+                Some(mut turn) => turn.read_index(now, Origin::Local(token)),
+                None => self.shared.output.ready.push((token, Err(Error::RangeNotHere))),
             },
             Input::MoveLeader(range, token, to) => match self.turn_for_request(now, range)? {
                 Some(mut turn) => turn.move_leader(now, token, to)?,
-                None => self.shared.effects.replies.push((token, Err(Error::RangeNotHere))),
+                None => self.shared.output.replies.push((token, Err(Error::RangeNotHere))),
             },
             Input::Frame(from, bytes) => self.frame(now, from, bytes)?,
             Input::Unreachable(node, lost_at) => self.unreachable(now, node, lost_at)?,
@@ -529,7 +529,7 @@ impl<E: Engine> Core<E> {
     ///
     /// # Errors
     /// After [`Fatal`] the core must not be used any more.
-    pub fn flush(&mut self, now: Duration) -> Result<Effects<E>, Fatal> {
+    pub fn flush(&mut self, now: Duration) -> Result<Output<E>, Fatal> {
         // Each iteration can enable the next one. For example, a new leader serves waiting requests, and an applied
         // entry allows the next one to be returned.
         loop {
@@ -560,13 +560,13 @@ impl<E: Engine> Core<E> {
         self.schedule_imports(now);
         self.schedule_jobs(now);
         self.answer_persists();
-        self.shared.effects.measure = self.measures(now);
-        self.shared.effects.removed = self.ends_after_removal(now);
+        self.shared.output.measure = self.measures(now);
+        self.shared.output.removed = self.ends_after_removal(now);
         self.shared.turn += 1;
         self.shared.checkpoints.progress = self.checkpoint_progress(now);
         let frames = std::mem::take(&mut self.shared.frames);
-        self.shared.effects.send.extend(frames.encode(self.shared.sender()));
-        Ok(std::mem::take(&mut self.shared.effects))
+        self.shared.output.send.extend(frames.encode(self.shared.sender()));
+        Ok(std::mem::take(&mut self.shared.output))
     }
 
     fn take(&mut self, now: Duration, output: store::Output) -> Result<(), Fatal> {
@@ -600,7 +600,7 @@ impl<E: Engine> Core<E> {
                 turn.read_failed(now, failed.ctx);
             }
         }
-        self.shared.effects.fetch.extend(output.fetch);
+        self.shared.output.fetch.extend(output.fetch);
         for (range, send) in output.snapshots {
             self.send_snapshot(range, send);
         }
@@ -657,10 +657,10 @@ impl<E: Engine> Core<E> {
         });
         let sender = self.shared.sender();
         assert!(
-            self.shared.effects.writes.last().is_none_or(|last| last.id < write.id),
+            self.shared.output.writes.last().is_none_or(|last| last.id < write.id),
             "the driver receives writes in order"
         );
-        self.shared.effects.writes.push(DurableWrite {
+        self.shared.output.writes.push(DurableWrite {
             id: write.id,
             groups: write.groups,
             liveness: write.liveness.map(Bytes::from),

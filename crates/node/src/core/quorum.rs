@@ -97,14 +97,14 @@ impl<E: Engine> Core<E> {
         self.quorum.outage = match (self.system_group().leader, outage) {
             (Some(leader), Some(Outage { began, reported: Some(_) })) => {
                 let lasted = now.saturating_sub(began);
-                self.shared.effects.quorum = Some(QuorumReport::LeaderIsBack { leader, lasted });
+                self.shared.output.quorum = Some(QuorumReport::LeaderIsBack { leader, lasted });
                 None
             }
             (Some(_), _) => None,
             (None, None) => Some(Outage { began: now, reported: None }),
             (None, Some(outage)) if now < outage.next_report() => Some(outage),
             (None, Some(outage)) => {
-                self.shared.effects.quorum = Some(self.no_leader(now, outage));
+                self.shared.output.quorum = Some(self.no_leader(now, outage));
                 Some(Outage { reported: Some(now), ..outage })
             }
         };

@@ -138,18 +138,18 @@ impl Reads {
 
 impl<E: Engine> Turn<'_, E> {
     /// Begins a linearizable read.
-    pub(super) fn read_point(&mut self, now: Duration, origin: Origin) {
-        self.read_point_until(origin, now + self.shared.config.request_timeout);
+    pub(super) fn read_index(&mut self, now: Duration, origin: Origin) {
+        self.read_index_until(origin, now + self.shared.config.request_timeout);
     }
 
     /// Processes a peer's request for a read index.
-    pub(super) fn read_point_of_peer(&mut self, now: Duration, from: NodeId, point: pb::ReadIndex) {
+    pub(super) fn read_index_of_peer(&mut self, now: Duration, from: NodeId, point: pb::ReadIndex) {
         let origin = Origin::Peer(from, point.id);
         let confirmed = || {
             let replica = ReplicaId::new(from.0)?;
             self.raft().read_index_for(replica, Term(point.term?))
         };
-        let Some(index) = confirmed() else { return self.read_point(now, origin) };
+        let Some(index) = confirmed() else { return self.read_index(now, origin) };
         self.shared.confirmed_by_quorum += 1;
         let deadline = now + self.shared.config.request_timeout;
         let read = Read::Point { origin, deadline };
@@ -158,7 +158,7 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     /// Begins or retries a linearizable read that must end by `deadline`.
-    pub(super) fn read_point_until(&mut self, origin: Origin, deadline: Duration) {
+    pub(super) fn read_index_until(&mut self, origin: Origin, deadline: Duration) {
         match (origin, self.group.leader) {
             (_, Some(leader)) if leader == self.shared.config.node && self.group.serving => {
                 self.group.reads.gathered.push(Read::Point { origin, deadline });
@@ -169,7 +169,7 @@ impl<E: Engine> Turn<'_, E> {
             (Origin::Peer(..), Some(leader)) if leader != self.shared.config.node => {
                 self.point(origin, Err(Error::NotLeader));
             }
-            _ => self.read_point_waits(origin, deadline),
+            _ => self.read_index_waits(origin, deadline),
         }
     }
 
@@ -263,7 +263,7 @@ impl<E: Engine> Turn<'_, E> {
                 let (term, range) = (Some(self.raft().term().0), Some(self.group.range.0));
                 let point = pb::ReadIndex { id: ctx, term, range };
                 let bytes = point.encoded_len();
-                self.shared.frames.first(leader, bytes).read_points.push(point);
+                self.shared.frames.first(leader, bytes).read_indexes.push(point);
             }
             _ if self.holds_lease(now) => {
                 assert!(
@@ -321,7 +321,7 @@ impl<E: Engine> Turn<'_, E> {
         for read in round.reads {
             match read {
                 Read::Point { origin: origin @ Origin::Local(_), deadline } => {
-                    self.read_point_waits(origin, deadline);
+                    self.read_index_waits(origin, deadline);
                 }
                 Read::Point { origin, .. } => self.point(origin, Err(Error::NotLeader)),
                 Read::Scan { origin: origin @ Origin::Local(_), request, deadline } => {
@@ -343,11 +343,11 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     /// Processes the leader's response to a request for a read index.
-    pub(super) fn read_point_answered(
+    pub(super) fn read_index_answered(
         &mut self,
         now: Duration,
         from: NodeId,
-        reply: pb::ReadPointReply,
+        reply: pb::ReadIndexReply,
     ) {
         if self.group.reads.asked.get(&reply.id) != Some(&from) {
             return;
@@ -362,7 +362,7 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     /// Fails the requests for a read index that were sent to `node`.
-    pub(super) fn read_points_lost(&mut self, now: Duration, node: NodeId) {
+    pub(super) fn read_indexes_lost(&mut self, now: Duration, node: NodeId) {
         let lost: Vec<u64> = self
             .group
             .reads
@@ -425,12 +425,12 @@ impl<E: Engine> Turn<'_, E> {
     /// Reports whether the client or peer may read the state.
     pub(super) fn point(&mut self, origin: Origin, result: Result<(), Error>) {
         match origin {
-            Origin::Local(token) => self.shared.effects.points.push((token, result)),
+            Origin::Local(token) => self.shared.output.ready.push((token, result)),
             Origin::Peer(node, id) => {
                 let index = result.is_ok().then(|| self.group.machine.applied().index);
-                let reply = pb::ReadPointReply { id, index, range: Some(self.group.range.0) };
+                let reply = pb::ReadIndexReply { id, index, range: Some(self.group.range.0) };
                 let bytes = reply.encoded_len();
-                self.shared.frames.first(node, bytes).read_point_replies.push(reply);
+                self.shared.frames.first(node, bytes).read_index_replies.push(reply);
             }
             Origin::None => {}
         }

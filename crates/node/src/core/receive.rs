@@ -68,14 +68,14 @@ impl<E: Engine> Core<E> {
                 turn.forward_answered(now, from, reply);
             }
         }
-        for point in frame.read_points {
+        for point in frame.read_indexes {
             if let Some(mut turn) = self.turn_for_request(now, RangeId(point.range()))? {
-                turn.read_point_of_peer(now, from, point);
+                turn.read_index_of_peer(now, from, point);
             }
         }
-        for reply in frame.read_point_replies {
+        for reply in frame.read_index_replies {
             if let Some(mut turn) = self.turn_for_request(now, RangeId(reply.range()))? {
-                turn.read_point_answered(now, from, reply);
+                turn.read_index_answered(now, from, reply);
             }
         }
         if let Some(closing) = frame.closing {

@@ -307,7 +307,7 @@ impl<E: Engine> Turn<'_, E> {
         self.wait_until(deadline, Unrouted::Request(origin, request));
     }
 
-    pub(super) fn read_point_waits(&mut self, origin: Origin, deadline: Duration) {
+    pub(super) fn read_index_waits(&mut self, origin: Origin, deadline: Duration) {
         self.wait_until(deadline, Unrouted::ReadIndex(origin));
     }
 
@@ -336,7 +336,7 @@ impl<E: Engine> Turn<'_, E> {
                 Unrouted::Request(origin, request) => {
                     self.request_until(now, origin, request, deadline);
                 }
-                Unrouted::ReadIndex(origin) => self.read_point_until(origin, deadline),
+                Unrouted::ReadIndex(origin) => self.read_index_until(origin, deadline),
             }
         }
     }
@@ -557,7 +557,7 @@ impl<E: Engine> Turn<'_, E> {
             self.waits_for(node);
         }
         self.pass_on(now);
-        self.read_points_lost(now, node);
+        self.read_indexes_lost(now, node);
     }
 
     pub(super) fn routes_timeout(&mut self, now: Duration) {
@@ -610,7 +610,7 @@ impl<E: Engine> Shared<E> {
         match origin {
             Origin::Local(token) => {
                 self.proposals_failed += u64::from(answer.as_ref().is_err_and(is_failure));
-                self.effects.replies.push((token, answer));
+                self.output.replies.push((token, answer));
             }
             Origin::Peer(node, id) => {
                 let answer = answer.map(|response| wire::request::encode_response(&response));

@@ -58,7 +58,7 @@ impl<E: Engine> Turn<'_, E> {
         assert!(upto <= raft.durable(), "a truncation does not overtake a write");
         let position = LogPosition { index: upto, term };
         self.raft_mut().step(now, raft::Input::Truncate(position))?;
-        self.shared.effects.truncate.push((self.group.range, position));
+        self.shared.output.truncate.push((self.group.range, position));
         Ok(())
     }
 
@@ -85,11 +85,11 @@ impl<E: Engine> Turn<'_, E> {
         );
         assert!(machine.applied() > self.group.machine.applied(), "a snapshot undoes no entry");
         let replaced = std::mem::replace(&mut self.group.machine, machine);
-        self.shared.effects.tasks.push(Task::free(replaced));
+        self.shared.output.tasks.push(Task::free(replaced));
         // The snapshot contains all committed entries that are not applied yet.
         self.group.applying = Applying::default();
         self.shared.store.set_nodes(self.group.range, nodes_of(&snapshot.membership));
-        self.shared.effects.replaced.push(self.group.range);
+        self.shared.output.replaced.push(self.group.range);
         self.shared.members_changed.insert(self.group.range);
         self.proposal_applied(snapshot.position.index, snapshot.position.term);
         self.give_confirmed();

@@ -174,16 +174,16 @@ impl<E: Engine> Core<E> {
         let reserve_bytes = self.shared.config.disk_reserve_bytes;
         let is_full = self.shared.space.short.is_some();
         let more_bytes = if is_full { reserve_bytes / RESERVE_TO_RESUME } else { 0 };
-        let front_bytes = match disk {
-            FullDisk::State => self.front_bytes() as u64,
+        let memtable_bytes = match disk {
+            FullDisk::State => self.memtable_bytes() as u64,
             FullDisk::Log | FullDisk::Peers => 0,
         };
-        reserve_bytes + more_bytes + ENGINE_BYTES_A_BYTE * front_bytes
+        reserve_bytes + more_bytes + ENGINE_BYTES_A_BYTE * memtable_bytes
     }
 
     /// Whether the driver must measure now.
     pub(super) fn measures(&mut self, now: Duration) -> bool {
-        let (bytes, space) = (self.front_bytes(), &mut self.shared.space);
+        let (bytes, space) = (self.memtable_bytes(), &mut self.shared.space);
         let is_due = now >= space.measures_at || bytes > space.measured_bytes + MEASURE_BYTES;
         if is_due {
             (space.measures_at, space.measured_bytes) = (now + MEASURE_INTERVAL, bytes);
@@ -196,7 +196,7 @@ impl<E: Engine> Core<E> {
         let free = [(FullDisk::Log, found.log_bytes), (FullDisk::State, found.state_bytes)];
         let short = free.into_iter().find(|&(disk, bytes)| bytes < self.needed_bytes(disk));
         self.space_changes(now, |space| space.short = short.map(|(disk, _)| disk))?;
-        self.shared.effects.shrink_log = self.shared.is_disk_full();
+        self.shared.output.shrink_log = self.shared.is_disk_full();
         Ok(())
     }
 

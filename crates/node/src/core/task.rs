@@ -118,6 +118,6 @@ impl<E: Engine> Turn<'_, E> {
                 then(&mut core.turn(range).expect("a range stays awake"), now, result)
             })
         });
-        self.shared.effects.tasks.push(Task { range: Some(range), ..task });
+        self.shared.output.tasks.push(Task { range: Some(range), ..task });
     }
 }

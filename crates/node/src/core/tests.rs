@@ -60,7 +60,7 @@ struct Cluster {
     /// Frames that are not delivered yet: sender, receiver, frame.
     frames: Vec<(u64, u64, Bytes)>,
     replies: BTreeMap<u64, Result<Response, Error>>,
-    points: BTreeMap<u64, Result<(), Error>>,
+    ready: BTreeMap<u64, Result<(), Error>>,
     /// Scans that the test has not run yet, with their nodes.
     scans: Vec<(u64, Task<MemEngine>)>,
     /// Long-running work that the test has not run yet, with its nodes.
@@ -116,7 +116,7 @@ fn core_on(store: Store, config: CoreConfig, raft: &raft::Config, ranges: u64) -
 }
 
 fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
-    let state = mvcc::Limits { front_root_bits: 4, ..mvcc::Limits::default() };
+    let state = mvcc::Limits { memtable_root_bits: 4, ..mvcc::Limits::default() };
     CoreConfig {
         node: NodeId(node),
         request_timeout: Duration::from_secs(7),
@@ -156,7 +156,7 @@ impl Cluster {
             cores,
             frames: Vec::new(),
             replies: BTreeMap::new(),
-            points: BTreeMap::new(),
+            ready: BTreeMap::new(),
             scans: Vec::new(),
             work: Vec::new(),
             jobs: BTreeMap::new(),
@@ -173,15 +173,15 @@ impl Cluster {
     /// Flushes until the node has nothing more to do. All writes are durable immediately.
     fn flush(&mut self, node: u64) {
         loop {
-            let effects = self.cores.get_mut(&node).unwrap().flush(self.now).unwrap();
-            self.replies.extend(effects.replies.into_iter().map(|(token, reply)| (token.0, reply)));
-            self.points.extend(effects.points.into_iter().map(|(token, point)| (token.0, point)));
-            self.keep_tasks(node, effects.tasks);
-            self.imports.extend(effects.imports.into_iter().map(|(_, target)| (node, target)));
-            self.reports.extend(effects.quorum.map(|report| (node, self.now, report)));
-            let mut send = effects.send;
+            let output = self.cores.get_mut(&node).unwrap().flush(self.now).unwrap();
+            self.replies.extend(output.replies.into_iter().map(|(token, reply)| (token.0, reply)));
+            self.ready.extend(output.ready.into_iter().map(|(token, point)| (token.0, point)));
+            self.keep_tasks(node, output.tasks);
+            self.imports.extend(output.imports.into_iter().map(|(_, target)| (node, target)));
+            self.reports.extend(output.quorum.map(|report| (node, self.now, report)));
+            let mut send = output.send;
             let mut written = Vec::new();
-            for write in effects.writes {
+            for write in output.writes {
                 send.extend(write.then.release(&Synced::in_memory()));
                 written.push(write.id);
             }
@@ -222,7 +222,7 @@ impl Cluster {
     fn persist(&mut self, node: u64) -> Vec<TaskKind> {
         self.handle(node, Input::Persist(Token(u64::MAX)));
         let kinds = self.run_jobs(node);
-        assert_eq!(self.points.remove(&u64::MAX), Some(Ok(())));
+        assert_eq!(self.ready.remove(&u64::MAX), Some(Ok(())));
         kinds
     }
 
@@ -274,7 +274,7 @@ impl Cluster {
         for _ in 0..3 {
             self.handle(node, Input::Tick);
             self.deliver_all(nodes);
-            if self.cores[&node].standing().serving {
+            if self.cores[&node].status().serving {
                 return;
             }
             self.now += Duration::from_secs(3);
@@ -340,7 +340,7 @@ impl Cluster {
 fn a_blocked_range_does_not_delay_others() {
     let mut cluster = Cluster::with_ranges();
     cluster.elect(1, &NODES);
-    assert_eq!(cluster.cores[&1].standing().ranges_led, 1 + RANGES.len());
+    assert_eq!(cluster.cores[&1].status().ranges_led, 1 + RANGES.len());
     assert_eq!(cluster.cores[&1].ranges_awake(), 1, "no other range has received a request");
     let [blocked, others @ ..] = RANGES;
     let many = 2 * RANGE_REQUESTS_MAX as u64;
@@ -376,12 +376,12 @@ fn checkpoints_of_several_ranges_are_one_write() {
         cluster.put_in_range(1, range, token);
         cluster.deliver_all(&NODES);
     }
-    assert!(cluster.cores[&1].front_bytes() > 0);
+    assert!(cluster.cores[&1].memtable_bytes() > 0);
     cluster.cores[&1].engine().fail_writes_after(Some(1));
     assert_eq!(cluster.persist(1), [TaskKind::Checkpoint]);
     assert_eq!(cluster.persist(1), [], "a checkpoint began without new data");
     let core = &cluster.cores[&1];
-    assert_eq!(core.front_bytes(), 0);
+    assert_eq!(core.memtable_bytes(), 0);
     for range in [1].into_iter().chain(RANGES) {
         let state = core.machine_of(RangeId(range)).unwrap().state();
         assert_eq!(state.durable(), state.applied());
@@ -403,18 +403,18 @@ fn lost_proposals_do_not_delay_a_second_leadership() {
     cluster.frames.clear();
     cluster.elect(2, &[2, 3]);
     cluster.deliver_all(&NODES);
-    assert_eq!(cluster.cores[&1].standing().leader, Some(NodeId(2)));
+    assert_eq!(cluster.cores[&1].status().leader, Some(NodeId(2)));
     cluster.put(2, 100, "kept");
     cluster.deliver_all(&NODES);
     cluster.elect(1, &NODES);
-    assert!(cluster.cores[&1].standing().last.0 < 50, "the lost entries are still in the log");
+    assert!(cluster.cores[&1].status().last.0 < 50, "the lost entries are still in the log");
     cluster.put(1, 101, "new");
     cluster.deliver_all(&NODES);
     assert!(is_put(cluster.replies.get(&100)) && is_put(cluster.replies.get(&101)));
     for number in 0..50 {
         assert!(!is_put(cluster.replies.get(&number)), "{number}: {:?}", cluster.replies[&number]);
     }
-    assert_eq!(cluster.cores[&1].standing().proposals_in_flight, 0);
+    assert_eq!(cluster.cores[&1].status().proposals_in_flight, 0);
 }
 
 /// A member ignores a response to an earlier process with the same identity, and one from a member to which it has sent
@@ -431,7 +431,7 @@ fn responses_without_a_request_are_ignored() {
         .map(|frame| pb::Frame::decode(frame).unwrap())
         .collect();
     let forward = asked.iter().flat_map(|frame| &frame.forwards).next().unwrap();
-    let point = asked.iter().flat_map(|frame| &frame.read_points).next().unwrap();
+    let point = asked.iter().flat_map(|frame| &frame.read_indexes).next().unwrap();
     assert_eq!([forward.id >> 32, point.id >> 32], [u64::from(PROCESS) + 2; 2]);
     let (kind, bytes) =
         crate::wire::request::encode_response(&Response::Put(proto::wire::PutResponse::default()));
@@ -444,10 +444,10 @@ fn responses_without_a_request_are_ignored() {
             error: None,
             applied: 1,
         };
-        let point = pb::ReadPointReply { id: read, index: Some(1), range: None };
+        let point = pb::ReadIndexReply { id: read, index: Some(1), range: None };
         let frame = pb::Frame {
             forward_replies: vec![reply],
-            read_point_replies: vec![point],
+            read_index_replies: vec![point],
             ..Default::default()
         };
         Bytes::from(frame.encode_to_vec())
@@ -458,10 +458,10 @@ fn responses_without_a_request_are_ignored() {
     cluster.handle(2, Input::Frame(NodeId(1), stale));
     // A response from a member that has received no request.
     cluster.handle(2, Input::Frame(NodeId(3), answer(forward.id, point.id)));
-    assert!(cluster.replies.is_empty() && cluster.points.is_empty());
+    assert!(cluster.replies.is_empty() && cluster.ready.is_empty());
     cluster.handle(2, Input::Frame(NodeId(1), answer(forward.id, point.id)));
     assert!(is_put(cluster.replies.get(&1)));
-    assert_eq!(cluster.points.get(&2), Some(&Ok(())));
+    assert_eq!(cluster.ready.get(&2), Some(&Ok(())));
 }
 
 /// A leader that was partitioned, and does not know of its successor yet, receives a read. The message that makes the
@@ -472,9 +472,9 @@ fn a_read_on_a_former_leader_continues_on_the_next_one() {
     cluster.elect(1, &NODES);
     cluster.elect(2, &[2, 3]);
     cluster.handle(1, Input::ReadIndex(RangeId::FIRST, Token(1)));
-    assert!(cluster.cores[&1].standing().serving && cluster.points.is_empty());
+    assert!(cluster.cores[&1].status().serving && cluster.ready.is_empty());
     cluster.deliver_all(&NODES);
-    assert_eq!(cluster.points.get(&1), Some(&Ok(())));
+    assert_eq!(cluster.ready.get(&1), Some(&Ok(())));
 }
 
 /// A request for a read index is lost with the connection, but the leader stays the same. The member sends the request
@@ -487,17 +487,17 @@ fn a_lost_request_for_a_read_index_is_repeated() {
     assert_eq!(cluster.take_frames(2, 1).len(), 1);
     cluster.handle(2, Input::Unreachable(NodeId(1), Duration::MAX));
     cluster.deliver_all(&NODES);
-    assert!(cluster.points.is_empty());
+    assert!(cluster.ready.is_empty());
     cluster.now += Duration::from_millis(500);
     cluster.handle(2, Input::Tick);
     cluster.deliver_all(&NODES);
-    assert_eq!(cluster.points.get(&1), Some(&Ok(())));
+    assert_eq!(cluster.ready.get(&1), Some(&Ok(())));
     // Repeated requests do not extend the deadline.
     cluster.handle(2, Input::ReadIndex(RangeId::FIRST, Token(2)));
     for _ in 0..13 {
         cluster.take_frames(2, 1);
         cluster.handle(2, Input::Unreachable(NodeId(1), Duration::MAX));
-        assert!(!cluster.points.contains_key(&2));
+        assert!(!cluster.ready.contains_key(&2));
         cluster.now += Duration::from_millis(500);
         cluster.handle(1, Input::Tick);
         cluster.deliver_all(&[1, 3]);
@@ -505,7 +505,7 @@ fn a_lost_request_for_a_read_index_is_repeated() {
     }
     cluster.now += Duration::from_millis(500);
     cluster.handle(2, Input::Tick);
-    assert_eq!(cluster.points.get(&2), Some(&Err(Error::Timeout)));
+    assert_eq!(cluster.ready.get(&2), Some(&Err(Error::Timeout)));
 }
 
 /// A leader loses its leadership right after it was confirmed. It must not send a response that depends on proposals

@@ -17,7 +17,7 @@ use super::workers::Workers;
 use super::{Event, Inbox, Reply, guard};
 use crate::Engine;
 use crate::core::{
-    Core, DiskSpace, ENGINE_BYTES_A_BYTE, Effects, Fatal, FullDisk, Input, Standing, Token,
+    Core, DiskSpace, ENGINE_BYTES_A_BYTE, Fatal, FullDisk, Input, MemberStatus, Output, Token,
 };
 use crate::handle::{SERVED_RANGE, Shared};
 use crate::metrics::signed;
@@ -138,10 +138,10 @@ impl CoreThread {
         }
         self.measured = false;
         // This time is later than all processed events, as reads require.
-        let effects = self.core.flush(self.now())?;
-        let (removed, measure) = (effects.removed, effects.measure);
-        self.carry_out(effects);
-        self.show_standing(began);
+        let output = self.core.flush(self.now())?;
+        let (removed, measure) = (output.removed, output.measure);
+        self.carry_out(output);
+        self.show_status(began);
         while let Some((out, view)) = self.core.next_snapshot(now)? {
             self.shared.metrics.snapshots_sent.inc();
             self.snapshots.send(out, view, Arc::clone(&self.transport));
@@ -186,78 +186,78 @@ impl CoreThread {
         Ok(None)
     }
 
-    fn carry_out(&mut self, effects: Effects<Engine>) {
+    fn carry_out(&mut self, output: Output<Engine>) {
         // Publish commits to watchers before the responses, so that a client that sees its response also sees its
         // event.
-        if effects.replaced.contains(&SERVED_RANGE) {
+        if output.replaced.contains(&SERVED_RANGE) {
             self.state_replaced();
         }
-        let served = effects.published.into_iter().filter(|&(range, _)| range == SERVED_RANGE);
+        let served = output.published.into_iter().filter(|&(range, _)| range == SERVED_RANGE);
         let commits: Vec<_> = served.map(|(_, commit)| commit).collect();
         self.shared.metrics.applied(&commits);
         self.shared.publish(&commits);
-        for write in effects.writes {
+        for write in output.writes {
             let _ = self.log.commands.send(LogCommand::Write(write));
         }
-        if let Some(peers) = effects.peers {
+        if let Some(peers) = output.peers {
             self.transport.set_peers(&peers);
         }
-        for frame in effects.send {
+        for frame in output.send {
             self.transport.send(frame);
         }
         // If a client has disconnected, its response is dropped.
-        for (token, answer) in effects.replies {
+        for (token, answer) in output.replies {
             if let Some(Reply::Response(reply)) = self.waiting.remove(&token) {
                 let _ = reply.send(answer);
             }
         }
-        for (token, answer) in effects.points {
+        for (token, answer) in output.ready {
             if let Some(Reply::Ready(reply)) = self.waiting.remove(&token) {
                 let _ = reply.send(answer);
             }
         }
-        for (token, answer) in effects.imports {
+        for (token, answer) in output.imports {
             if let Some(Reply::Import(reply)) = self.waiting.remove(&token) {
                 let _ = reply.send(answer);
             }
         }
-        for task in effects.tasks {
+        for task in output.tasks {
             self.workers.send(task);
         }
-        for fetch in effects.fetch {
+        for fetch in output.fetch {
             let _ = self.log.fetches.send(fetch);
         }
-        if !effects.truncate.is_empty() {
-            let _ = self.log.commands.send(LogCommand::Truncate(effects.truncate));
+        if !output.truncate.is_empty() {
+            let _ = self.log.commands.send(LogCommand::Truncate(output.truncate));
         }
-        if effects.shrink_log {
+        if output.shrink_log {
             let _ = self.log.commands.send(LogCommand::FreeSpace);
         }
-        if let Some(report) = effects.quorum {
+        if let Some(report) = output.quorum {
             report.log();
         }
     }
 
     /// Publishes the status after a turn that began at `began`.
-    fn show_standing(&mut self, began: Duration) {
-        let standing: Standing = self.core.standing();
-        let before = self.shared.standing.load();
-        if standing.applied > before.applied {
+    fn show_status(&mut self, began: Duration) {
+        let status: MemberStatus = self.core.status();
+        let before = self.shared.status.load();
+        if status.applied > before.applied {
             // Usually this is the duration of one turn. A long entry takes several.
             let since = self.unapplied_since.take().unwrap_or(began);
             self.shared.metrics.visible_after(self.now().saturating_sub(since));
         }
-        if standing.committed > standing.applied {
+        if status.committed > status.applied {
             self.unapplied_since.get_or_insert(began);
         }
         let full_disks = self.core.full_disks();
         if full_disks != **self.shared.full_disks.load() {
             self.shared.full_disks.store(Arc::new(full_disks));
         }
-        if standing != **before {
-            self.report_full_disk(before.full_disk, standing.full_disk);
-            self.shared.metrics.observe(&standing);
-            self.shared.standing.store(Arc::new(standing));
+        if status != **before {
+            self.report_full_disk(before.full_disk, status.full_disk);
+            self.shared.metrics.observe(&status);
+            self.shared.status.store(Arc::new(status));
         }
     }
 
@@ -281,7 +281,7 @@ impl CoreThread {
         // The engine may also contain a snapshot that is being received, or the state that a snapshot has replaced. They
         // do not count towards the quota.
         let in_use = engine.partition_bytes(self.core.machine().state().engine().number());
-        let total = in_use + self.core.machine().state().front_bytes() as u64;
+        let total = in_use + self.core.machine().state().memtable_bytes() as u64;
         self.core.step(now, Input::StateBytes(SERVED_RANGE, total))?;
         let size = &self.shared.metrics.size;
         size.file.set(signed(file));

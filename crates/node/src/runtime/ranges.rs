@@ -26,7 +26,7 @@ const UNCOMMITTED_BYTES_MAX: usize = 4 << 20;
 /// ranges at the same time.
 const INFLIGHT_BYTES_MAX: usize = 1 << 20;
 /// The memtable of a range initially has space for 2 to the power of this number of keys.
-const FRONT_ROOT_BITS: u32 = 4;
+const MEMTABLE_ROOT_BITS: u32 = 4;
 
 /// The limits of a range with a high priority.
 pub(super) fn high_priority(config: &Config) -> RangeLimits {
@@ -41,7 +41,7 @@ pub(super) fn normal_priority(config: &Config) -> RangeLimits {
     RangeLimits {
         catchup_entries: config.range_catchup_entries.min(high.catchup_entries),
         requests_max: Some(config.range_requests_max),
-        state: mvcc::Limits { front_root_bits: FRONT_ROOT_BITS, ..high.state },
+        state: mvcc::Limits { memtable_root_bits: MEMTABLE_ROOT_BITS, ..high.state },
     }
 }
 

@@ -36,7 +36,7 @@ use super::{Event, Inbox, Limit, force, guard};
 use crate::Engine;
 use crate::boot::{self, BootError, LivenessLog};
 use crate::config::{Config, InitialState};
-use crate::core::{CheckpointConfig, Core, CoreConfig, Input, Standing};
+use crate::core::{CheckpointConfig, Core, CoreConfig, Input, MemberStatus};
 use crate::handle::{Handle, Shared};
 use crate::metrics::Metrics;
 use crate::state_engine::{self, StateEngineError};
@@ -622,7 +622,7 @@ fn shared(
         election_timeout: config.election_timeout,
         reader: ArcSwap::from_pointee(state.reader()),
         engine: Arc::clone(state.engine().inner()),
-        standing: ArcSwap::from_pointee(Standing::default()),
+        status: ArcSwap::from_pointee(MemberStatus::default()),
         full_disks: ArcSwap::default(),
         feeds: Mutex::default(),
         in_flight: Limit::new(config.requests_in_flight_max),
@@ -646,7 +646,7 @@ fn run(
     let (runtime, peers_stop, peers_thread) = peer_runtime()?;
     threads.push(peers_thread);
     let receiving = Arc::new(Receiving::new(runtime.clone(), inbox.clone(), Arc::clone(&metrics)));
-    let committed_at_start = core.standing().committed;
+    let committed_at_start = core.status().committed;
     let from_peers = Arc::new(FromPeers {
         inbox: inbox.clone(),
         shared: Arc::clone(&shared),

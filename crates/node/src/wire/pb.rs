@@ -13,9 +13,9 @@ pub(crate) struct Frame {
     #[prost(message, repeated, tag = "3")]
     pub(crate) forward_replies: Vec<ForwardReply>,
     #[prost(message, repeated, tag = "4")]
-    pub(crate) read_points: Vec<ReadIndex>,
+    pub(crate) read_indexes: Vec<ReadIndex>,
     #[prost(message, repeated, tag = "5")]
-    pub(crate) read_point_replies: Vec<ReadPointReply>,
+    pub(crate) read_index_replies: Vec<ReadIndexReply>,
     /// Liveness messages between the two stores.
     #[prost(message, repeated, tag = "6")]
     pub(crate) liveness: Vec<Liveness>,
@@ -128,7 +128,7 @@ pub(crate) struct ReadIndex {
 
 /// The read index. Absent if the receiver is not the leader or could not confirm its leadership.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(crate) struct ReadPointReply {
+pub(crate) struct ReadIndexReply {
     #[prost(uint64, tag = "1")]
     pub(crate) id: u64,
     #[prost(uint64, optional, tag = "2")]

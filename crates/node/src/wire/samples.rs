@@ -30,7 +30,7 @@ fn bodies() -> Vec<Body> {
     };
     let payloads = [
         Payload::Empty,
-        Payload::Data(Bytes::from_static(b"effects")),
+        Payload::Data(Bytes::from_static(b"output")),
         Payload::Membership(Arc::new(change)),
     ];
     let entries = (8..).zip(payloads);

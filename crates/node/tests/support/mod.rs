@@ -51,7 +51,7 @@ pub(crate) fn run<T>(future: impl Future<Output = T>) -> T {
 /// Waits until the member can serve linearizable reads.
 pub(crate) async fn serves(handle: &Handle) {
     // Each attempt waits for up to the request timeout.
-    while handle.read_point().await.is_err() {
+    while handle.read_index().await.is_err() {
         tokio::task::yield_now().await;
     }
 }

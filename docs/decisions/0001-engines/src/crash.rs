@@ -322,7 +322,7 @@ fn serve<E: Candidate>(state: &State<E>, shape: &Shape) -> Result<()> {
 
 /// Applies puts until the memtable has this size.
 fn fill<E: Candidate>(state: &mut State<E>, shape: &Shape, bytes: usize, round: u64) -> Result<()> {
-    while state.front_bytes() < bytes {
+    while state.memtable_bytes() < bytes {
         put(state, shape, None)?;
     }
     if round.is_multiple_of(COMPACT_EVERY) {

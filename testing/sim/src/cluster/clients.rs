@@ -364,7 +364,7 @@ impl Cluster {
     }
 
     /// The member has confirmed a linearizable read, so its state may be read.
-    pub(super) fn read_point(&mut self, id: NodeId, token: Token, point: Result<(), Error>) {
+    pub(super) fn read_index(&mut self, id: NodeId, token: Token, point: Result<(), Error>) {
         let Some(process) = self.process(id) else { return };
         let Some(number) = process.waiting.remove(&token) else { return };
         let view = process.core.machine().view();

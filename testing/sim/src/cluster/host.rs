@@ -254,7 +254,7 @@ fn limits(profile: &Profile) -> mvcc::Limits {
         events_row_bytes: 2_000,
         import_write_bytes: 4_000,
         // There are few keys and many checkpoints, each with a new memtable.
-        front_root_bits: 5,
+        memtable_root_bits: 5,
         ..mvcc::Limits::default()
     }
 }

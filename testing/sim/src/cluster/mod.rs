@@ -467,7 +467,7 @@ impl Cluster {
 
     fn statuses(&self) -> String {
         let of = |host: &Host| match &host.process {
-            Some(process) => format!("n{:x}: {:?}", host.id.0, process.core.standing()),
+            Some(process) => format!("n{:x}: {:?}", host.id.0, process.core.status()),
             None => format!("n{:x}: down", host.id.0),
         };
         let all: Vec<String> = self.hosts.values().map(of).collect();

@@ -4,7 +4,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use node::core::{
-    Effects, Fatal, FrameOut, Frames, ImportTarget, Input, SnapshotOut, Token, snapshot_message,
+    Fatal, FrameOut, Frames, ImportTarget, Input, Output, SnapshotOut, Token, snapshot_message,
 };
 use raft::{Membership, SnapshotOutcome};
 use store::{NodeId, RangeId};
@@ -262,9 +262,9 @@ impl Cluster {
         if process.core.next_deadline().is_some_and(|deadline| deadline <= local) {
             process.core.step(local, Input::Tick).map_err(|error| fatal(id, &error))?;
         }
-        let before = process.core.standing();
-        let effects = process.core.flush(local).map_err(|error| fatal(id, &error))?;
-        let after = process.core.standing();
+        let before = process.core.status();
+        let output = process.core.flush(local).map_err(|error| fatal(id, &error))?;
+        let after = process.core.status();
         if after.confirmed_by_lease > before.confirmed_by_lease {
             self.tally.count("reads confirmed by lease");
         }
@@ -272,7 +272,7 @@ impl Cluster {
             self.tally.count("reads confirmed by quorum");
         }
         self.check(id, &membership)?;
-        self.execute_output(id, effects)?;
+        self.execute_output(id, output)?;
         self.wake(id);
         Ok(())
     }
@@ -289,50 +289,50 @@ impl Cluster {
         }
     }
 
-    fn execute_output(&mut self, id: NodeId, effects: Effects<MemEngine>) -> Result<(), Finding> {
-        if effects.replaced.contains(&RangeId::FIRST) {
+    fn execute_output(&mut self, id: NodeId, output: Output<MemEngine>) -> Result<(), Finding> {
+        if output.replaced.contains(&RangeId::FIRST) {
             self.tally.count("snapshot installed");
             self.notify_frontend(id, None);
         }
         for (_, commit) in
-            effects.published.into_iter().filter(|&(range, _)| range == RangeId::FIRST)
+            output.published.into_iter().filter(|&(range, _)| range == RangeId::FIRST)
         {
             self.rules.published(id, &commit, self.now)?;
             self.notify_frontend(id, Some(commit));
         }
         self.compare_state(id, false)?;
         let Some(process) = self.process(id) else { return Ok(()) };
-        process.imports.extend(effects.imports);
-        process.log_queue.extend(effects.writes.into_iter().map(LogCommand::Write));
-        let truncate = effects.truncate.into_iter();
+        process.imports.extend(output.imports);
+        process.log_queue.extend(output.writes.into_iter().map(LogCommand::Write));
+        let truncate = output.truncate.into_iter();
         process.log_queue.extend(truncate.map(|(range, to)| LogCommand::Truncate(range, to)));
         if !process.log_queue.is_empty() && !process.syncing {
             self.post_within(id, self.now, ProcessAction::LogBegins);
         }
-        self.send(id, effects.send)?;
-        for (token, reply) in effects.replies {
+        self.send(id, output.send)?;
+        for (token, reply) in output.replies {
             self.replied(id, token, reply)?;
         }
-        for (token, point) in effects.points {
-            self.read_point(id, token, point);
+        for (token, point) in output.ready {
+            self.read_index(id, token, point);
         }
-        for task in effects.tasks {
+        for task in output.tasks {
             self.begin_task(id, task)?;
         }
-        for (range, fetch) in effects.fetch {
+        for (range, fetch) in output.fetch {
             let takes = self.draw_us(2_000);
             self.post_within(id, self.now + takes, ProcessAction::Fetched(range, fetch));
         }
-        if effects.shrink_log {
+        if output.shrink_log {
             self.process(id).into_iter().for_each(|process| process.shrinks_log = true);
             self.post_within(id, self.now, ProcessAction::LogBegins);
         }
         self.check_checkpoints(id)?;
         self.send_snapshots(id)?;
-        if effects.measure {
+        if output.measure {
             self.measure(id)?;
         }
-        if effects.removed {
+        if output.removed {
             self.trace.story(self.now, format_args!("n{:x} is removed, and ends", id.0));
             self.tally.count("member removed");
             self.end_process(id);

@@ -229,7 +229,7 @@ impl Cluster {
         let local = host.clock.monotonic(self.now);
         let Some(process) = &mut host.process else { return Ok(()) };
         let view = process.core.machine().view();
-        let term = process.core.standing().term;
+        let term = process.core.status().term;
         let frontend = &mut process.frontend;
         frontend.turn_at = None;
         frontend.hub.set_term(term.0);

@@ -42,11 +42,11 @@ impl Cluster {
     }
 
     fn leader(&self) -> Option<u64> {
-        NODES.into_iter().find(|node| self.cores[node].standing().serving)
+        NODES.into_iter().find(|node| self.cores[node].status().serving)
     }
 
     fn full_disk(&self, node: u64) -> Option<FullDisk> {
-        self.cores[&node].standing().full_disk
+        self.cores[&node].status().full_disk
     }
 }
 

@@ -80,11 +80,11 @@ impl Cluster {
 
     fn flush_to_hung_disk(&mut self, hung: &mut Hung) {
         let node = hung.node;
-        let effects = self.cores.get_mut(&node).unwrap().flush(self.now).unwrap();
-        self.replies.extend(effects.replies.into_iter().map(|(token, reply)| (token.0, reply)));
-        self.frames.extend(effects.send.into_iter().map(|out| (node, out.to.0, out.bytes)));
-        self.keep_tasks(node, effects.tasks);
-        hung.writes.extend(effects.writes.into_iter().map(|write| (write.id, write.then)));
+        let output = self.cores.get_mut(&node).unwrap().flush(self.now).unwrap();
+        self.replies.extend(output.replies.into_iter().map(|(token, reply)| (token.0, reply)));
+        self.frames.extend(output.send.into_iter().map(|out| (node, out.to.0, out.bytes)));
+        self.keep_tasks(node, output.tasks);
+        hung.writes.extend(output.writes.into_iter().map(|write| (write.id, write.then)));
     }
 
     /// Completes all writes of the hung disk.
@@ -120,11 +120,11 @@ impl Cluster {
     }
 
     fn serves(&self, node: u64) -> bool {
-        self.cores[&node].standing().serving
+        self.cores[&node].status().serving
     }
 
     fn led(&self, node: u64) -> usize {
-        self.cores[&node].standing().ranges_led
+        self.cores[&node].status().ranges_led
     }
 
     /// The number of consensus messages that are sent within one second.

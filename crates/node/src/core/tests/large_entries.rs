@@ -49,11 +49,11 @@ impl Cluster {
     /// longest entry.
     fn written(&mut self, node: u64) -> usize {
         let now = self.now;
-        let effects = self.cores.get_mut(&node).unwrap().flush(now).unwrap();
-        self.replies.extend(effects.replies.into_iter().map(|(token, reply)| (token.0, reply)));
+        let output = self.cores.get_mut(&node).unwrap().flush(now).unwrap();
+        self.replies.extend(output.replies.into_iter().map(|(token, reply)| (token.0, reply)));
         let mut longest = 0;
         let mut written = None;
-        for write in effects.writes {
+        for write in output.writes {
             for group in &write.groups {
                 let Some(first) = group.entries.first() else { continue };
                 let lengths = group.entries.iter().map(|entry| match &entry.payload {
@@ -74,7 +74,7 @@ impl Cluster {
             let frames = write.then.release(&Synced::in_memory());
             self.frames.extend(frames.into_iter().map(|out| (node, out.to.0, out.bytes)));
         }
-        self.frames.extend(effects.send.into_iter().map(|out| (node, out.to.0, out.bytes)));
+        self.frames.extend(output.send.into_iter().map(|out| (node, out.to.0, out.bytes)));
         if let Some(id) = written {
             self.handle(node, Input::LogWritten(id));
         }

@@ -131,7 +131,7 @@ fn a_long_request_goes_to_the_next_leader() {
     let (_, early) = cluster.work.remove(0);
     cluster.elect(2, &[2, 3]);
     cluster.deliver_all(&NODES);
-    assert_eq!(cluster.cores[&1].standing().leader, Some(NodeId(2)));
+    assert_eq!(cluster.cores[&1].status().leader, Some(NodeId(2)));
     cluster.handle(1, run(early));
     cluster.finish_work();
     assert_eq!(deleted(cluster.replies.get(&100)), KEYS.cast_signed());
@@ -178,7 +178,7 @@ fn a_snapshot_replaces_a_long_entry() {
     cluster.frames.clear();
     let send = raft::SendSnapshot {
         to: replica(3),
-        term: cluster.cores[&1].standing().term,
+        term: cluster.cores[&1].status().term,
         session: raft::Session(raft::LogIndex(2)),
         at_least: raft::LogIndex(1),
     };
@@ -323,8 +323,8 @@ fn many_entries_are_applied_in_several_turns() {
     cluster.flush(1);
     cluster.deliver_all(&NODES);
     assert_eq!(cluster.live_keys(1), 50);
-    let standing = cluster.cores[&3].standing();
-    let behind = standing.committed.0 - standing.applied.0;
+    let status = cluster.cores[&3].status();
+    let behind = status.committed.0 - status.applied.0;
     assert!(behind > 0, "all entries were applied in one turn");
     assert_eq!(cluster.cores[&3].next_deadline(), Some(Duration::ZERO));
     let mut turns = 0;

@@ -14,7 +14,7 @@ fn cluster() -> (Cluster, u64) {
     let mut cluster = cluster_with_liveness();
     cluster.begin();
     run(&mut cluster, &NODES, 10);
-    let leader = cluster.cores[&1].standing().leader.unwrap().0;
+    let leader = cluster.cores[&1].status().leader.unwrap().0;
     let now = cluster.now;
     assert!(cluster.cores.get_mut(&leader).unwrap().lease(RangeId::FIRST, now).is_some());
     (cluster, leader)
@@ -66,5 +66,5 @@ fn a_refused_removal_of_the_leader_does_not_move_the_leadership() {
     cluster.step(leader, Input::Client(RangeId::FIRST, Token(1), remove));
     run(&mut cluster, &others, 2);
     assert_eq!(cluster.replies.get(&1), Some(&Err(Error::Unhealthy)));
-    assert!(cluster.cores[&leader].standing().serving);
+    assert!(cluster.cores[&leader].status().serving);
 }

@@ -96,12 +96,12 @@ fn a_read_index_belongs_to_its_range() {
     cluster.handle(2, Input::ReadIndex(RangeId::FIRST, Token(3)));
     cluster.handle(2, Input::ReadIndex(RangeId(99), Token(4)));
     cluster.deliver_without_range(RANGE.0);
-    assert_eq!(cluster.points, [(3, Ok(())), (4, Err(Error::RangeNotHere))].into());
+    assert_eq!(cluster.ready, [(3, Ok(())), (4, Err(Error::RangeNotHere))].into());
     for frame in entries {
         cluster.handle(2, Input::Frame(NodeId(1), frame));
     }
     cluster.deliver_all(&NODES);
-    assert_eq!(cluster.points.get(&2), Some(&Ok(())));
+    assert_eq!(cluster.ready.get(&2), Some(&Ok(())));
 }
 
 /// The two connections to a peer are lost one after the other. Only the second one has carried the request.
@@ -133,7 +133,7 @@ fn many_ranges_are_written_in_several_tasks() {
         [Checkpoint, Checkpoint, Reload],
         "the memtables share one limit"
     );
-    assert_eq!(cluster.cores[&1].front_bytes(), 0);
+    assert_eq!(cluster.cores[&1].memtable_bytes(), 0);
 }
 
 /// Garbage collection removes compacted versions from the engine, and the log is truncated soon.
@@ -191,7 +191,7 @@ fn a_member_with_a_full_disk_transfers_its_leadership_again() {
     let full = |cluster: &mut Cluster| {
         cluster.handle(1, disk_with(0));
         cluster.deliver_all(&NODES);
-        !cluster.cores[&1].standing().serving
+        !cluster.cores[&1].status().serving
     };
     for time in 1..=3 {
         cluster.handle(1, disk_with(u64::MAX));

@@ -24,7 +24,7 @@ fn cluster() -> Cluster {
         }
         cluster.deliver_all(&NODES);
     }
-    assert!(cluster.cores[&1].standing().serving);
+    assert!(cluster.cores[&1].status().serving);
     cluster
 }
 
@@ -75,5 +75,5 @@ fn the_next_leader_can_apply_the_membership_change() {
     cluster.frames.clear();
     cluster.elect(2, &[2, 3]);
     cluster.deliver_all(&[2, 3]);
-    assert!(cluster.cores[&2].standing().serving);
+    assert!(cluster.cores[&2].status().serving);
 }

@@ -30,7 +30,7 @@ impl Cluster {
             self.now += Duration::from_secs(3);
             self.handle(node, Input::Tick);
             self.deliver_translated();
-            if self.cores[&node].standing().serving {
+            if self.cores[&node].status().serving {
                 return;
             }
         }
@@ -50,7 +50,7 @@ fn members_of_three_versions_form_a_cluster() {
             assert!(is_put(cluster.replies.get(&token)), "led by {leader}, at {node}");
             cluster.handle(node, Input::ReadIndex(RangeId::FIRST, Token(token)));
             cluster.deliver_translated();
-            assert_eq!(cluster.points.get(&token), Some(&Ok(())), "led by {leader}, at {node}");
+            assert_eq!(cluster.ready.get(&token), Some(&Ok(())), "led by {leader}, at {node}");
         }
     }
     let states = NODES.map(|node| cluster.cores[&node].machine().view().hash().unwrap());

@@ -16,10 +16,10 @@ impl Node {
     /// member without a quorum. Also returns if the node ends.
     pub async fn caught_up(&self) {
         let handle = &self.handle;
-        while handle.standing().applied < self.committed_at_start && !handle.inbox.is_closed() {
+        while handle.status().applied < self.committed_at_start && !handle.inbox.is_closed() {
             tokio::time::sleep(REPLAY_POLL).await;
         }
-        let current = tokio::time::timeout(3 * handle.election_timeout(), handle.read_point());
+        let current = tokio::time::timeout(3 * handle.election_timeout(), handle.read_index());
         if !matches!(current.await, Ok(Ok(_))) {
             tracing::warn!(
                 "not caught up with a leader yet: serializable reads may return old data"

@@ -92,7 +92,7 @@ pub struct SnapshotOut {
 
 /// The output of the core. Its parts may be executed in parallel and in any order, except that writes must be executed
 /// in the order of their ids.
-pub struct Effects<E: Engine> {
+pub struct Output<E: Engine> {
     /// Writes to the log.
     pub writes: Vec<DurableWrite>,
     /// Frames to send immediately.
@@ -101,7 +101,7 @@ pub struct Effects<E: Engine> {
     pub replies: Vec<(Token, Result<Response, Error>)>,
     /// Results of linearizable reads: after `Ok` the client may read the current state or any later one. Also those of
     /// [`Input::Persist`](super::Input::Persist).
-    pub points: Vec<(Token, Result<(), Error>)>,
+    pub ready: Vec<(Token, Result<(), Error>)>,
     /// The applied commits, in order, for watchers.
     pub published: Vec<(RangeId, Arc<mvcc::Commit>)>,
     /// Work for other threads.
@@ -126,13 +126,13 @@ pub struct Effects<E: Engine> {
     pub quorum: Option<QuorumReport>,
 }
 
-impl<E: Engine> Default for Effects<E> {
+impl<E: Engine> Default for Output<E> {
     fn default() -> Self {
-        Effects {
+        Output {
             writes: Vec::new(),
             send: Vec::new(),
             replies: Vec::new(),
-            points: Vec::new(),
+            ready: Vec::new(),
             published: Vec::new(),
             tasks: Vec::new(),
             fetch: Vec::new(),
@@ -150,7 +150,7 @@ impl<E: Engine> Default for Effects<E> {
 
 /// The status of a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct MemberStatus {
     /// The leader, if it is known.
     pub leader: Option<NodeId>,
     /// The term.
