@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::core::Reads;
+use crate::memory::Memory;
 
 /// Whether the member starts a cluster or joins one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -67,8 +68,8 @@ pub struct Config {
     pub apply_at_once: usize,
     /// The maximum size of uncommitted proposals. Further ones fail with "too many requests".
     pub uncommitted_bytes_max: usize,
-    /// The size of the memtable at which a checkpoint writes it to the state engine.
-    pub checkpoint_bytes: usize,
+    /// The sizes of caches and memtables.
+    pub memory: Memory,
     /// The maximum time between a change and the checkpoint that includes it.
     pub checkpoint_interval: Duration,
     /// The number of entries that remain in the log after a checkpoint, for slow followers.
@@ -86,8 +87,6 @@ pub struct Config {
     /// the member refuses writes that make the state grow, but still serves reads and deletions. The default has space
     /// for a segment of the log, an interrupted checkpoint, and some deletions.
     pub disk_reserve_bytes: u64,
-    /// The size of the state engine's page cache.
-    pub engine_cache_bytes: usize,
     /// Limits of the API.
     pub limits: etcd::Limits,
 }
@@ -119,7 +118,7 @@ impl Config {
             requests_in_flight_max: 65_536,
             range_requests_max: 4_096,
             uncommitted_bytes_max: 512 << 20,
-            checkpoint_bytes: 32 << 20,
+            memory: Memory::of_this_process(),
             checkpoint_interval: Duration::from_secs(30),
             snapshot_catchup_entries: 5_000,
             range_catchup_entries: 500,
@@ -127,7 +126,6 @@ impl Config {
             apply_at_once: 4096,
             compaction_batch: mvcc::Limits::default().collect_changes,
             disk_reserve_bytes: 96 << 20,
-            engine_cache_bytes: 128 << 20,
             limits: etcd::Limits::default(),
         }
     }
@@ -176,6 +174,9 @@ impl Config {
                 self.election_timeout.as_millis(),
                 self.heartbeat_interval.as_millis()
             ));
+        }
+        if self.memory.checkpoint_bytes > self.memory.memtable_bytes_max / 4 {
+            return Err("memtable_bytes_max must be at least 4 times checkpoint_bytes".to_owned());
         }
         if self.apply_at_once == 0 {
             return Err("apply_at_once must not be 0, because no entry would be applied".to_owned());

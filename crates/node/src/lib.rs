@@ -13,6 +13,7 @@ pub mod core;
 #[doc(hidden)]
 pub mod fuzzing;
 mod handle;
+mod memory;
 mod metrics;
 mod runtime;
 mod state_engine;
@@ -24,6 +25,7 @@ mod wire;
 pub use config::{Config, InitialState};
 pub use core::Reads;
 pub use handle::{FEED_COMMITS_MAX, Handle};
+pub use memory::Memory;
 pub use runtime::{
     Node, Outcome, Priority, Restore, RestoreError, RestoredRevisions, StartError, restore,
 };

@@ -92,6 +92,8 @@ pub(crate) struct Limits {
     pub(crate) snapshot_catchup_entries: u64,
     /// The number of additional ranges to create with a new cluster.
     pub(crate) ranges: u64,
+    /// The sizes of caches and memtables.
+    pub(crate) memory: node::Memory,
     /// How a leader confirms its leadership before a linearizable read.
     pub(crate) reads: node::Reads,
     /// The database size from which the member rejects writes, in bytes.
@@ -405,6 +407,7 @@ fn limits(flags: &Flags, warnings: &mut Vec<String>) -> std::result::Result<Limi
     Ok(Limits {
         snapshot_catchup_entries: catchup_entries(flags)?,
         ranges: flags.experimental_ranges.unwrap_or(0),
+        memory: memory(flags)?,
         reads: reads(flags)?,
         quota_bytes: flags
             .quota_backend_bytes
@@ -465,6 +468,18 @@ fn reads(flags: &Flags) -> std::result::Result<node::Reads, String> {
         Some("quorum") => Ok(node::Reads::Quorum),
         Some(other) => Err(format!("--linearizable-reads={other}: use lease or quorum")),
     }
+}
+
+fn memory(flags: &Flags) -> std::result::Result<node::Memory, String> {
+    let Some(bytes) = flags.memory_bytes else { return Ok(node::Memory::of_this_process()) };
+    let (bytes, min) = (usize::try_from(bytes).unwrap_or(usize::MAX), node::Memory::BYTES_MIN);
+    if bytes < min {
+        return Err(format!(
+            "--memory-bytes={bytes} is too low: the minimum is {min} ({} MiB)",
+            min >> 20
+        ));
+    }
+    Ok(node::Memory::of(bytes))
 }
 
 fn catchup_entries(flags: &Flags) -> std::result::Result<u64, String> {

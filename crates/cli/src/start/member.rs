@@ -239,6 +239,7 @@ pub(crate) fn node_config(config: &StartConfig) -> node::Config {
             ClusterState::Existing => InitialState::Existing,
         },
         ranges: config.limits.ranges,
+        memory: config.limits.memory,
         reads: config.limits.reads,
         force_new_cluster: config.force_new_cluster,
         heartbeat_interval: config.heartbeat_interval,

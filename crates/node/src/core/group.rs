@@ -18,6 +18,7 @@ use super::checkpoints::Checkpoints;
 use super::frames::{FramesOut, Sender};
 use super::pins::Pins;
 use super::space::Space;
+use super::throttle::Throttle;
 use super::transfer::HandedOver;
 use super::{CoreConfig, Origin, Output, RangeLimits, long, reads, route, snapshot};
 
@@ -150,6 +151,7 @@ pub(super) struct Shared<E: Engine> {
     pub(super) turn: u64,
     pub(super) unix_time_s: u64,
     pub(super) space: Space,
+    pub(super) throttle: Throttle,
     pub(super) checkpoints: Checkpoints,
     /// For each peer that can be reached, the time since when it has been reachable.
     pub(super) heard_since: BTreeMap<NodeId, Duration>,

@@ -65,6 +65,8 @@ pub(super) struct Applying {
     /// The current turn of the core, and how much may still be applied in it.
     pub(super) turn: u64,
     pub(super) left: usize,
+    /// Whether the range waits for the end of a pause (`throttle`).
+    pub(super) is_paused: bool,
 }
 
 impl Applying {
@@ -96,7 +98,7 @@ impl Applying {
 
     /// Whether there is an entry that may be applied now.
     pub(super) fn goes_on(&self) -> bool {
-        self.out.is_none() && !self.queue.is_empty()
+        !self.is_paused && self.out.is_none() && !self.queue.is_empty()
     }
 }
 

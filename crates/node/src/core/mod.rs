@@ -48,6 +48,7 @@ mod stop;
 mod task;
 #[cfg(test)]
 mod tests;
+mod throttle;
 mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -84,6 +85,7 @@ use pins::Pins;
 use quorum::QuorumWatch;
 use ranges::Ranges;
 use space::Space;
+use throttle::Throttle;
 
 use crate::wire::{self, pb};
 
@@ -235,7 +237,8 @@ impl<E: Engine> Core<E> {
     /// Returns [`Fatal::State`] if a state cannot be opened.
     ///
     /// # Panics
-    /// Panics if the store belongs to another node, if a range occurs twice, or if the system range is missing.
+    /// Panics if the store belongs to another node, if a range occurs twice, if the system range is missing, or if the
+    /// limit of the memtables is too low for the size of checkpoints.
     pub fn new(
         config: CoreConfig,
         mut store: Store,
@@ -243,6 +246,8 @@ impl<E: Engine> Core<E> {
         replicas: Vec<(RangeId, raft::Raft)>,
     ) -> Result<Core<E>, Fatal> {
         assert_eq!(store.node(), config.node, "the store of this node");
+        let CheckpointConfig { bytes, memtable_bytes_max, .. } = config.checkpoints;
+        assert!(bytes <= memtable_bytes_max / 4, "a checkpoint is due before applying slows down");
         store.set_priority(config.system_range, RangePriority::High);
         for (range, raft) in replicas {
             let nodes = nodes_of(raft.membership());
@@ -257,6 +262,7 @@ impl<E: Engine> Core<E> {
                 turn: 1,
                 unix_time_s: 0,
                 space: Space::default(),
+                throttle: Throttle::default(),
                 checkpoints: Checkpoints::default(),
                 heard_since: BTreeMap::new(),
                 asked: BTreeMap::new(),
@@ -391,8 +397,13 @@ impl<E: Engine> Core<E> {
     pub fn next_deadline(&self) -> Option<Duration> {
         let group = self.deadlines.first().map(|&(deadline, _)| deadline);
         let report = self.quorum.next_deadline();
-        let others =
-            [group, report, Some(self.shared.space.measures_at()), self.shared.removed_until];
+        let others = [
+            group,
+            report,
+            self.shared.throttle.next_deadline(),
+            Some(self.shared.space.measures_at()),
+            self.shared.removed_until,
+        ];
         self.shared.store.next_deadline().into_iter().chain(others.into_iter().flatten()).min()
     }
 
@@ -501,6 +512,7 @@ impl<E: Engine> Core<E> {
 
     fn tick(&mut self, now: Duration) -> Result<(), Fatal> {
         self.shared.store.timeout(now)?;
+        self.end_pause(now)?;
         while let Some(&(deadline, range)) = self.deadlines.first() {
             if deadline > now {
                 break;
@@ -559,6 +571,7 @@ impl<E: Engine> Core<E> {
         self.watch_quorum(now);
         self.schedule_imports(now);
         self.schedule_jobs(now);
+        self.throttle(now);
         self.answer_persists();
         self.shared.output.measure = self.measures(now);
         self.shared.output.removed = self.ends_after_removal(now);

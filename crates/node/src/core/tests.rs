@@ -11,6 +11,7 @@ mod quorum;
 mod range_snapshots;
 mod range_work;
 mod refusals;
+mod throttle;
 mod versions;
 
 use std::collections::BTreeMap;
@@ -134,7 +135,11 @@ fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
         apply_at_once: 4096,
         disk_reserve_bytes: DISK_RESERVE_BYTES,
         reads: Reads::Quorum,
-        checkpoints: CheckpointConfig { bytes: 1 << 20, interval: Duration::from_secs(30) },
+        checkpoints: CheckpointConfig {
+            bytes: 1 << 20,
+            memtable_bytes_max: usize::MAX,
+            interval: Duration::from_secs(30),
+        },
     }
 }
 

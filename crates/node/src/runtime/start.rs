@@ -38,6 +38,7 @@ use crate::boot::{self, BootError, LivenessLog};
 use crate::config::{Config, InitialState};
 use crate::core::{CheckpointConfig, Core, CoreConfig, Input, MemberStatus};
 use crate::handle::{Handle, Shared};
+use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::state_engine::{self, StateEngineError};
 use crate::transport::hello::DescribedMember;
@@ -138,6 +139,8 @@ impl Node {
             Some(identity) => identity,
             None => found(config, &links, &mut data)?,
         };
+        let Memory { engine_cache_bytes, checkpoint_bytes, memtable_bytes_max, .. } = config.memory;
+        tracing::info!(engine_cache_bytes, checkpoint_bytes, memtable_bytes_max, "memory");
         let parts = restore(config, &data, identity)?;
         run(config, data, identity, (links, ports), parts)
     }
@@ -295,7 +298,7 @@ fn open_log(
 }
 
 fn engine_options(config: &Config) -> EngineOptions {
-    EngineOptions { cache_bytes: config.engine_cache_bytes, room: Room::default() }
+    EngineOptions { cache_bytes: config.memory.engine_cache_bytes, room: Room::default() }
 }
 
 /// The account of free space for the log. It is shared with the state if both are on the same disk.
@@ -550,6 +553,7 @@ fn restore(
         heartbeat_interval: config.heartbeat_interval,
         pre_vote: config.pre_vote,
         fortify: true,
+        recent_bytes_max: config.memory.log_cache_bytes,
         uncommitted_bytes_max: config.uncommitted_bytes_max,
         ..raft::Config::new(own, seed)
     };
@@ -571,7 +575,8 @@ fn restore(
         disk_reserve_bytes: config.disk_reserve_bytes,
         reads: config.reads,
         checkpoints: CheckpointConfig {
-            bytes: config.checkpoint_bytes,
+            bytes: config.memory.checkpoint_bytes,
+            memtable_bytes_max: config.memory.memtable_bytes_max,
             interval: config.checkpoint_interval,
         },
     };

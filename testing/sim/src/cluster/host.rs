@@ -466,6 +466,7 @@ impl Host {
             disk_reserve_bytes: 0,
             checkpoints: CheckpointConfig {
                 bytes: profile.checkpoint_write_bytes.max(10_000),
+                memtable_bytes_max: 8 * profile.checkpoint_write_bytes.max(10_000),
                 interval: Duration::from_micros(profile.checkpoint_us),
             },
         }
