@@ -243,7 +243,7 @@ impl<E: Engine> State<E> {
     }
 
     /// Freezes the memtable so that a job can write it to the engine. Run the job on any thread, then pass its result
-    /// to [`State::finish`]. If the job fails, the state can no longer be used.
+    /// to [`State::finish`]. The state creates no other job until this one has succeeded.
     ///
     /// Returns `None` if another job is running, if a batch is being inserted, or if there is nothing to write.
     pub fn freeze(&mut self) -> Option<Job<E>> {

@@ -302,8 +302,8 @@ pub fn open_range<E: Engine>(
     furthest.ok_or(OpenError::ImportUnfinished)
 }
 
-/// Makes the log consistent with the state. The state may be ahead of the log, because checkpoints do not wait for this
-/// member's own log, and because a snapshot replaces the state before it resets the log. Then the log restarts after
+/// Makes the log consistent with the state. The state may be ahead of the log, because checkpoints do not wait for a
+/// log that is full, and because a snapshot replaces the state before it resets the log. Then the log restarts after
 /// the applied index. This is safe because everything in the state is committed.
 ///
 /// # Errors

@@ -80,7 +80,7 @@ fn ranges_are_independent_and_survive_a_restart() {
         assert_eq!(get_surely(handle(1), 1 + RANGES, "k").await, None);
         let nowhere = get(handle(0), 2 + RANGES, "k").await;
         assert_eq!(nowhere, Err(Error::RangeNotHere));
-        // The dense range does not contain their keys.
+        // The first range does not contain their keys.
         let all = pb::RangeRequest { key: "k".into(), ..Default::default() };
         let Response::Range(found) = handle(0).execute(Request::Range(all)).await.unwrap() else {
             panic!("unexpected response");

@@ -226,8 +226,8 @@ flags! {
             max_learners: "max-learners" "ETCD_MAX_LEARNERS" u32;
             /// Number of changes per step of a compaction [default: 8192]
             compaction_batch_limit: "compaction-batch-limit" "ETCD_EXPERIMENTAL_COMPACTION_BATCH_LIMIT" u64;
-            /// Memory for which caches and memtables are sized, in bytes, at least 67108864 (64 MiB). They use up to 40 %
-            /// of it [default: the memory of the machine, or the limit of the cgroup]
+            /// Memory for which caches and memtables are sized, in bytes, at least 67108864 (64 MiB). Under load they use about
+            /// half of it [default: the memory of the machine, or the limit of the cgroup]
             memory_bytes: "memory-bytes" "QUORATE_MEMORY_BYTES" u64;
             /// Number of additional ranges to create with a new cluster. Each has its own keys and revisions; clients
             /// select it with the gRPC header quorate-range [default: 0]

@@ -85,6 +85,7 @@ mod tests {
     use super::*;
 
     /// In a keyspace with several ranges, the revisions of one range have gaps, and the leases are in another range.
+    /// The evaluation supports this. `Machine` only has dense mode, and refuses to apply such write batches.
     #[test]
     fn the_caller_provides_revisions_and_leases() {
         let mut state = State::open(Arc::new(MemEngine::new())).unwrap();

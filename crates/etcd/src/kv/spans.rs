@@ -128,7 +128,8 @@ pub(crate) fn expand(message: &mut WriteBatchMessage, view: &View) -> Result<(),
             continue;
         }
         for record in view.scan(&between(&change.deleted, &change.last), view.revision())? {
-            message.changes.push(deletion(record?.key()));
+            // A slice would keep the deleted value in memory.
+            message.changes.push(deletion(Bytes::copy_from_slice(&record?.key())));
         }
     }
     for row in std::mem::take(&mut message.rows) {

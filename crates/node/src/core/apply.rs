@@ -157,10 +157,6 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Applies as many committed entries as one turn of the core allows (see `long.rs`).
     pub(super) fn go_on_applying(&mut self, now: Duration) -> Result<(), Fatal> {
-        self.group.applying.is_paused = self.shared.throttle.holds_back(now, self.group.range);
-        if self.group.applying.is_paused {
-            return Ok(());
-        }
         let turn = self.shared.turn;
         if std::mem::replace(&mut self.group.applying.turn, turn) != turn {
             self.group.applying.left = self.shared.config.apply_at_once;

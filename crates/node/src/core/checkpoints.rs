@@ -29,7 +29,7 @@ pub struct CheckpointConfig {
     pub bytes: usize,
     /// The time since the last checkpoint.
     pub interval: Duration,
-    /// The size of the memtables at which the core applies nothing until a checkpoint has ended. At least four times
+    /// The size of the memtables at which writes wait until a checkpoint has ended. At least four times
     /// `bytes`.
     pub memtable_bytes_max: usize,
 }

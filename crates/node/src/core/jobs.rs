@@ -35,7 +35,7 @@ use crate::boot::range_of;
 /// The maximum number of checkpoints in one task, and that of reloads.
 pub(super) const RANGES_AT_ONCE: usize = 4096;
 
-/// The maximum number of ranges that one task collects in, of partitions that it clears, and of ranges that it reloads.
+/// The maximum number of steps, of partitions to clear, and of reloads in one task of garbage collection.
 const COLLECTS_AT_ONCE: usize = 16;
 
 type State<E> = mvcc::State<Partition<E>>;
@@ -194,11 +194,23 @@ impl<E: Engine> Core<E> {
         self.start(TaskKind::Checkpoint, jobs, Vec::new());
     }
 
+    /// Drops the waiting checkpoint of a range, because a snapshot is about to replace its state.
+    pub(super) fn drop_held(&mut self, range: RangeId) {
+        let Some(Held { mut jobs, .. }) = self.held.take() else { return };
+        if let Some(at) = jobs.iter().position(|&(other, _)| other == range) {
+            self.shared.output.tasks.push(Task::free(jobs.remove(at)));
+            self.backlog.busy.retain(|&partition| range_of(partition) != range);
+        }
+        self.held = (!jobs.is_empty()).then_some(Held { jobs, durable: 0 });
+    }
+
     /// Starts a step of garbage collection, if there is garbage.
     fn collect(&mut self) {
         let Backlog { garbage, collected_last, superseded, .. } = &self.backlog;
         let later = garbage.range((collected_last.map_or(Unbounded, Excluded), Unbounded));
-        let count = garbage.len().min(COLLECTS_AT_ONCE);
+        // The steps share one write. A full disk may only have space for a single one.
+        let count =
+            garbage.len().min(if self.shared.is_disk_full() { 1 } else { COLLECTS_AT_ONCE });
         let ranges: Vec<RangeId> = later.chain(garbage).copied().take(count).collect();
         let clears: Vec<u64> = superseded.iter().copied().take(COLLECTS_AT_ONCE).collect();
         if ranges.is_empty() && clears.is_empty() {
@@ -338,18 +350,20 @@ fn run<E: Engine>(
     ranges: &[RangeId],
     jobs: &mut [Job<Partition<E>>],
 ) -> Result<Then<E>, EngineError> {
-    let mut cleared = Vec::new();
-    let removed = clears.iter().try_for_each(|&number| {
-        let is_empty = mvcc::clear(&Partition::new(Arc::clone(engine), number))?;
-        cleared.extend(is_empty.then_some(number));
-        Ok(())
-    });
-    let (done, full) = match removed.and_then(|()| mvcc::run_together(jobs)) {
-        Err(error @ EngineError::Full { .. }) if kind == TaskKind::Collect => {
-            jobs.iter_mut().for_each(Job::skip);
-            (mvcc::run_together(jobs)?, Some(error))
+    let (mut cleared, mut full) = (Vec::new(), None);
+    for &number in clears {
+        match mvcc::clear(&Partition::new(Arc::clone(engine), number)) {
+            Err(error @ EngineError::Full { .. }) => full = Some(error),
+            is_empty => cleared.extend(is_empty?.then_some(number)),
         }
-        done => (done?, None),
+    }
+    let done = match mvcc::run_together(jobs) {
+        Err(error @ EngineError::Full { .. }) if kind == TaskKind::Collect => {
+            full = Some(error);
+            jobs.iter_mut().for_each(Job::skip);
+            mvcc::run_together(jobs)?
+        }
+        done => done?,
     };
     let done = ranges.iter().copied().zip(done).collect();
     Ok(Box::new(move |core, now| {

@@ -65,8 +65,6 @@ pub(super) struct Applying {
     /// The current turn of the core, and how much may still be applied in it.
     pub(super) turn: u64,
     pub(super) left: usize,
-    /// Whether the range waits for the end of a pause (`throttle`).
-    pub(super) is_paused: bool,
 }
 
 impl Applying {
@@ -98,7 +96,7 @@ impl Applying {
 
     /// Whether there is an entry that may be applied now.
     pub(super) fn goes_on(&self) -> bool {
-        !self.is_paused && self.out.is_none() && !self.queue.is_empty()
+        self.out.is_none() && !self.queue.is_empty()
     }
 }
 
@@ -240,7 +238,7 @@ impl<E: Engine> Turn<'_, E> {
         // Installing a snapshot drops the insertion in progress.
         let lost = || Fatal::State(format!("the insertion of entry {} was lost", position.index));
         self.entry_applied(now, position, members, applied.ok_or_else(lost)?);
-        // Apply the next entry in the next turn, even if consensus commits it in this one. The driver can only begin a
+        // Apply the next entry in the next turn, even if consensus commits it in this one. The core can only begin a
         // checkpoint between two insertions.
         self.group.applying.rest(self.shared.turn);
         self.applied_up_to(now, position.index)

@@ -247,7 +247,7 @@ impl<E: Engine> Core<E> {
     ) -> Result<Core<E>, Fatal> {
         assert_eq!(store.node(), config.node, "the store of this node");
         let CheckpointConfig { bytes, memtable_bytes_max, .. } = config.checkpoints;
-        assert!(bytes <= memtable_bytes_max / 4, "a checkpoint is due before applying slows down");
+        assert!(bytes <= memtable_bytes_max / 4, "a checkpoint is due before writes slow down");
         store.set_priority(config.system_range, RangePriority::High);
         for (range, raft) in replicas {
             let nodes = nodes_of(raft.membership());
@@ -512,7 +512,7 @@ impl<E: Engine> Core<E> {
 
     fn tick(&mut self, now: Duration) -> Result<(), Fatal> {
         self.shared.store.timeout(now)?;
-        self.end_pause(now)?;
+        self.end_pause(now);
         while let Some(&(deadline, range)) = self.deadlines.first() {
             if deadline > now {
                 break;
@@ -647,6 +647,7 @@ impl<E: Engine> Core<E> {
     fn take_write(&mut self, write: store::LogWrite) -> Result<(), Fatal> {
         for group in &write.groups {
             if let Some(snapshot) = &group.snapshot {
+                self.drop_held(group.range);
                 let mut turn = self.turn(group.range).ok_or_else(|| {
                     let range = group.range.0;
                     Fatal::State(format!("range {range} installs a snapshot, but is not awake"))

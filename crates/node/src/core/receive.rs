@@ -52,6 +52,8 @@ impl<E: Engine> Core<E> {
                         "dropped a snapshot without its data"
                     );
                 }
+                Ok(envelope)
+                    if self.shared.throttle.ignores_entries() && has_entries(&envelope) => {}
                 Ok(envelope) => {
                     // An acknowledgement can end a pin.
                     self.stepped.insert(envelope.range);
@@ -119,6 +121,10 @@ impl<E: Engine> Core<E> {
         }
         Ok(())
     }
+}
+
+fn has_entries(envelope: &Envelope) -> bool {
+    matches!(&envelope.message.body, Body::Append { entries, .. } if !entries.is_empty())
 }
 
 /// Whether a frame must not be delivered twice, because it contains requests that would be executed twice. A peer

@@ -207,7 +207,10 @@ impl<E: Engine> Turn<'_, E> {
         }
         let is_ready =
             self.group.serving && self.group.transfers.is_empty() && self.has_time_for(&request);
-        if is_ready && !(changes_members(&request) && self.change_waits(now)) {
+        if is_ready
+            && !self.is_paused(now, &request)
+            && !(changes_members(&request) && self.change_waits(now))
+        {
             return self.evaluate(now, origin, request, deadline);
         }
         match (origin, self.group.leader) {
@@ -252,6 +255,14 @@ impl<E: Engine> Turn<'_, E> {
     /// Whether the request may be evaluated now. During a long evaluation (`long.rs`), only scans are.
     fn has_time_for(&self, request: &Request) -> bool {
         self.group.busy.is_none() || is_scan(request)
+    }
+
+    /// Whether the request must wait because the memtables are too large (`throttle.rs`). With full disks, it is refused
+    /// instead.
+    fn is_paused(&mut self, now: Duration, request: &Request) -> bool {
+        request.growth_bytes() > 0
+            && !self.is_short_of_space()
+            && self.shared.throttle.holds_back(now, self.group.range)
     }
 
     /// Whether a membership change must wait, because an earlier one is not applied yet, or a range lease under an

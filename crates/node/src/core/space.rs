@@ -119,6 +119,16 @@ impl<E: Engine> Shared<E> {
         self.space.own().is_some()
     }
 
+    /// Why another member would be a better leader, as a message for the operator.
+    pub(super) fn cannot_write(&self, now: Duration) -> Option<&'static str> {
+        if self.is_disk_full() {
+            return Some("the disk is full");
+        }
+        self.throttle
+            .is_full_for(now, self.config.request_timeout)
+            .then_some("checkpoints do not keep up")
+    }
+
     /// Whether the voters with free space do not form a quorum.
     fn lacks_quorum(&self, raft: &raft::Raft) -> bool {
         if self.space.peers.is_empty() {
@@ -218,11 +228,10 @@ impl<E: Engine> Core<E> {
     ) -> Result<(), Fatal> {
         let was_full = self.shared.is_disk_full();
         change(&mut self.shared.space);
-        if !self.shared.is_disk_full() {
-            return Ok(());
+        if self.shared.cannot_write(now).is_some() {
+            self.hand_over_ranges(now)?;
         }
-        self.hand_over_ranges(now)?;
-        if !was_full {
+        if self.shared.is_disk_full() && !was_full {
             self.shared.pins.clear();
             // Slow followers receive a snapshot instead.
             for range in self.groups() {

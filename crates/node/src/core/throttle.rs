@@ -1,12 +1,15 @@
-//! Slows down applying when checkpoints cannot keep up, so that the memtables stay within their limit.
+//! Slows down writes when checkpoints cannot keep up, so that the memtables stay near their limit.
 //!
-//! Up to half of the limit, entries are applied at once. Above it, all ranges pause after each turn that has added data:
-//! the less space is left, the longer. So writers notice a higher latency before they have to wait for a whole
-//! checkpoint. At the limit, nothing is applied until a checkpoint has ended. The last turn may exceed the limit.
+//! | size of the memtables | what this member does |
+//! |---|---|
+//! | above half of the limit | As leader, it pauses requests that add data: the less space is left, the longer. |
+//! | at the limit | These requests wait until a checkpoint has ended. If they time out, it transfers its leaderships. |
+//! | a quarter of the limit more | As follower, it ignores new entries. The leader sends them again. |
 //!
-//! Waiting entries are in the log. A follower continues to acknowledge new ones, and a leader limits its proposals.
+//! Reads, keep-alives and deletions are never paused, and committed entries are always applied. So a follower with slow
+//! checkpoints is an ordinary slow follower: the others commit without it, and it cannot win an election while it lags.
 //!
-//! With a full disk there are no pauses, because checkpoints may be impossible and deletions must continue.
+//! One large deletion can exceed any limit. So the last step counts from the size with which the limit was reached.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +17,7 @@ use std::time::Duration;
 use mvcc::engine::Engine;
 use store::RangeId;
 
-use super::{Core, Fatal};
+use super::Core;
 
 /// The memtables may grow at the rate that would fill their remaining space in this time.
 const FILL_TIME: Duration = Duration::from_secs(5);
@@ -29,18 +32,30 @@ pub(super) struct Throttle {
     bytes: usize,
     /// The end of the current pause. [`Duration::MAX`] at the limit.
     until: Duration,
-    /// The ranges with entries that wait for the end of the pause.
+    /// The ranges with requests that wait for the end of the pause.
     waiting: BTreeSet<RangeId>,
+    /// When the memtables have reached their limit, and the size from which this member ignores new entries.
+    at_limit: Option<(Duration, usize)>,
 }
 
 impl Throttle {
-    /// Whether a range must wait before it applies entries. If so, the core continues with it after the pause.
+    /// Whether a range must wait before it evaluates a request that adds data. If so, the core continues with it after the pause.
     pub(super) fn holds_back(&mut self, now: Duration, range: RangeId) -> bool {
         let is_paused = now < self.until;
         if is_paused {
             self.waiting.insert(range);
         }
         is_paused
+    }
+
+    /// Whether this member ignores the entries that leaders send.
+    pub(super) fn ignores_entries(&self) -> bool {
+        self.at_limit.is_some_and(|(_, bytes)| self.bytes >= bytes)
+    }
+
+    /// Whether the memtables have been at their limit for at least this time.
+    pub(super) fn is_full_for(&self, now: Duration, time: Duration) -> bool {
+        self.at_limit.is_some_and(|(since, _)| now >= since + time)
     }
 
     pub(super) fn next_deadline(&self) -> Option<Duration> {
@@ -50,13 +65,15 @@ impl Throttle {
     /// Decides on a pause, after a turn that has ended with memtables of this size.
     fn observe(&mut self, now: Duration, bytes: usize, bytes_max: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
+        let reached = || self.at_limit.unwrap_or((now, bytes + bytes_max / 4));
+        self.at_limit = (bytes >= bytes_max).then(reached);
         if bytes >= bytes_max {
             self.until = Duration::MAX;
         } else if bytes <= bytes_max / 2 || bytes < before {
             self.until = Duration::ZERO;
         } else if bytes > before {
             let share = (bytes - before) as f64 / (bytes_max - before) as f64;
-            self.until = now + FILL_TIME.mul_f64(share).min(PAUSE_MAX);
+            self.until = (self.until.max(now) + FILL_TIME.mul_f64(share)).min(now + PAUSE_MAX);
         }
     }
 }
@@ -64,22 +81,18 @@ impl Throttle {
 impl<E: Engine> Core<E> {
     /// Begins or ends a pause. The core calls this at the end of each turn.
     pub(super) fn throttle(&mut self, now: Duration) {
-        let bytes_max = match self.shared.is_disk_full() {
-            true => usize::MAX,
-            false => self.shared.config.checkpoints.memtable_bytes_max,
-        };
+        let bytes_max = self.shared.config.checkpoints.memtable_bytes_max;
         let bytes = self.memtable_bytes();
         self.shared.throttle.observe(now, bytes, bytes_max);
     }
 
-    /// Continues to apply entries if the pause has ended.
-    pub(super) fn end_pause(&mut self, now: Duration) -> Result<(), Fatal> {
+    /// Continues the waiting requests if the pause has ended.
+    pub(super) fn end_pause(&mut self, now: Duration) {
         while now >= self.shared.throttle.until
             && let Some(range) = self.shared.throttle.waiting.pop_first()
         {
             self.touched.insert(range);
-            self.turn(range).expect("a range stays awake").go_on_applying(now)?;
+            self.turn(range).expect("a range stays awake").route_waiting(now);
         }
-        Ok(())
     }
 }

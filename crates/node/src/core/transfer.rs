@@ -1,4 +1,4 @@
-//! Transfers of leadership, on request or because the disk is full.
+//! Transfers of leadership, on request or because this member cannot write.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
@@ -38,8 +38,8 @@ impl HandedOver {
 }
 
 impl<E: Engine> Core<E> {
-    /// Transfers the leadership of some ranges because the disk is full, first of those with a high priority. The next
-    /// call continues with others.
+    /// Transfers the leadership of some ranges because this member cannot write, first of those with a high priority.
+    /// The next call continues with others.
     pub(super) fn hand_over_ranges(&mut self, now: Duration) -> Result<(), Fatal> {
         let after = self.ranges.looked_at.map_or(Unbounded, Excluded);
         let awake = self.groups.range((after, Unbounded)).map(|(&range, _)| range);
@@ -60,19 +60,19 @@ impl<E: Engine> Core<E> {
 }
 
 impl<E: Engine> Turn<'_, E> {
-    /// Transfers the leadership if this member's disk is full and a voter has free space, because that voter can accept
+    /// Transfers the leadership if this member cannot write and a voter has free space, because that voter can accept
     /// writes. If this member is elected again and again, transfers become less and less frequent. Returns whether a
     /// transfer has begun.
     pub(super) fn hand_over_if_full(&mut self, now: Duration) -> Result<bool, Fatal> {
         let recently = self.group.handed_over.is_some_and(|before| now < before.at + before.kept);
         let leads = self.group.serving && self.group.transfers.is_empty();
-        if !self.shared.is_disk_full() || !leads || recently {
+        let Some(reason) = self.shared.cannot_write(now).filter(|_| leads && !recently) else {
             return Ok(false);
-        }
+        };
         let Some(to) = self.successor().filter(|&to| self.has_space(to)) else { return Ok(false) };
         if self.is_logged() {
             let to = format_args!("{:x}", to.get());
-            tracing::warn!(to, "the disk is full: transferring leadership");
+            tracing::warn!(to, "{reason}: transferring leadership");
         }
         self.group.handed_over = Some(HandedOver::again(self.group.handed_over, now));
         self.group.transfers.push((Origin::None, to));

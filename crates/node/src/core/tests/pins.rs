@@ -120,7 +120,7 @@ impl Behind {
     }
 }
 
-/// The dense range and an additional one.
+/// The first range and an additional one.
 const BOTH: [u64; 2] = [1, RANGES[0]];
 
 /// A follower never needs a second snapshot, regardless of how much is written while it receives the first. When it has
