@@ -46,6 +46,7 @@ pub const CLAIMS: &[&str] = &[
     "long evaluation",
     "files torn",
     "full disk",
+    "full disk noticed",
     "client timeout",
     "heal",
     "i/o error",

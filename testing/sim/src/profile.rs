@@ -105,6 +105,9 @@ pub struct Profile {
     /// The number of additional ranges. Their members never change, so these profiles have no such faults.
     #[serde(default)]
     pub ranges: u64,
+    /// The free space below which a disk counts as full. With 0, it is only full when the log refuses entries.
+    #[serde(default)]
+    pub disk_reserve_bytes: u64,
 }
 
 /// The version of a member.
@@ -489,6 +492,7 @@ impl Profile {
             versions: Versions::draw(seed),
             clocks_stop_in_pauses: false,
             ranges: 0,
+            disk_reserve_bytes: one_of(&mut SplitMix64::new(seed ^ 0xd15c), &[0, 8_000]),
         };
         // Separate random numbers, so that adding this fault did not change the other values of a seed.
         let stops = SplitMix64::new(seed ^ 0x57_0bbe_d0cc).below(2) == 0;

@@ -41,6 +41,15 @@ fn with_five_members(profile: &mut Profile) {
     profile.members = 5;
 }
 
+fn with_disk_reserve(profile: &mut Profile) {
+    profile.disk_reserve_bytes = 8_000;
+}
+
+/// A follower that lags needs a snapshot.
+fn with_short_logs(profile: &mut Profile) {
+    (profile.catchup_entries, profile.checkpoint_us) = (0, 50_000);
+}
+
 /// All variants that the simulator can activate.
 pub const VARIANTS: &[Variant] = &[
     // raft
@@ -74,9 +83,9 @@ pub const VARIANTS: &[Variant] = &[
     // node
     Variant { name: "WritesCheckpointBeforeLog", mistake: None, prepare: |_| () },
     Variant { name: "WaitsForReportOfLeader", mistake: None, prepare: |_| () },
-    Variant { name: "StaysFull", mistake: None, prepare: |_| () },
-    Variant { name: "IgnoresFailedSnapshot", mistake: None, prepare: |_| () },
-    Variant { name: "IgnoresFailedImport", mistake: None, prepare: |_| () },
+    Variant { name: "StaysFull", mistake: None, prepare: with_disk_reserve },
+    Variant { name: "IgnoresFailedSnapshot", mistake: None, prepare: with_short_logs },
+    Variant { name: "IgnoresFailedImport", mistake: None, prepare: with_short_logs },
     Variant { name: "ReadsBeforeApplying", mistake: None, prepare: |_| () },
     Variant { name: "ResendsForwardedRequest", mistake: None, prepare: |_| () },
 ];

@@ -202,18 +202,18 @@ impl<E: Engine> Core<E> {
     }
 
     /// The driver has measured the free space.
+    #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn measured(&mut self, now: Duration, found: DiskSpace) -> Result<(), Fatal> {
         let free = [(FullDisk::Log, found.log_bytes), (FullDisk::State, found.state_bytes)];
         let short = free.into_iter().find(|&(disk, bytes)| bytes < self.needed_bytes(disk));
+        // broken StaysFull: if short.is_none() { return Ok(()); }
         self.space_changes(now, |space| space.short = short.map(|(disk, _)| disk))?;
         self.shared.output.shrink_log = self.shared.is_disk_full();
         Ok(())
     }
 
     /// The log has refused an entry because its disk is full, or has accepted one again.
-    #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn log_refuses(&mut self, now: Duration, refuses: bool) -> Result<(), Fatal> {
-        // broken StaysFull: let refuses = true;
         self.space_changes(now, |space| space.log_refuses = refuses)?;
         if refuses {
             self.answer_without_applying();

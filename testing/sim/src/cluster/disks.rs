@@ -138,6 +138,9 @@ impl Cluster {
         let log_bytes = host.disk.free_bytes(Path::new("/")).unwrap_or(u64::MAX);
         self.step(id, Input::WallTime(unix))?;
         self.step(id, Input::DiskSpace(DiskSpace { log_bytes, state_bytes: u64::MAX }))?;
+        if self.process(id).is_some_and(|process| process.core.full_disk().is_some()) {
+            self.tally.count("full disk noticed");
+        }
         let compares = self.net.draw(4) == 0;
         self.compare_state(id, compares)
     }

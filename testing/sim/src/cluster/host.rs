@@ -462,8 +462,7 @@ impl Host {
             pinned_bytes_max: 2 * profile.segment_bytes as usize,
             process: u32::try_from(self.incarnation).unwrap_or(u32::MAX),
             entry_bytes_max: self.options(profile).entry_bytes_max(),
-            // The simulated disks are too small for a reserve. Their members become full when the log refuses entries.
-            disk_reserve_bytes: 0,
+            disk_reserve_bytes: profile.disk_reserve_bytes,
             checkpoints: CheckpointConfig {
                 bytes: profile.checkpoint_write_bytes.max(10_000),
                 memtable_bytes_max: 8 * profile.checkpoint_write_bytes.max(10_000),

@@ -501,6 +501,10 @@ impl Cluster {
                 continue;
             }
             let Some(process) = &host.process else { return Ok(false) };
+            // All disks have space again, and every member must notice this.
+            if process.core.full_disk().is_some_and(node::core::FullDisk::is_own) {
+                return Ok(false);
+            }
             states.push((host.id, process.core.machine().view()));
         }
         let (first, rest) = states.split_first().ok_or(("liveness", "no members".to_owned()))?;
