@@ -30,7 +30,9 @@ fn run(seed: u64, variant: &variants::Variant) -> Result<(), String> {
     let mut plan = Plan::draw(seed);
     variant.prepare(&mut plan);
     let outcome = sim::run(&plan, Detail::Nothing);
-    outcome.violation.map_or(Ok(()), |violation| Err(violation.to_string()))
+    // An assertion of a member may notice the mistake first. That says nothing about the simulator's rules.
+    let violation = outcome.violation.filter(|violation| violation.rule != "no panics");
+    violation.map_or(Ok(()), |violation| Err(violation.to_string()))
 }
 
 #[test]

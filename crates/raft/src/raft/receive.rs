@@ -64,6 +64,7 @@ impl Raft {
             }
             // broken KeepsLeadingInHigherTerm: if self.is_leader() {
             //     self.term = term;
+            //     self.report_role();
             //     return Ok(());
             // }
             let leader = is_from_leader(&body).then_some(from);
