@@ -29,8 +29,10 @@
 //!   waits for one response. Only the workloads with a fixed rate compare latencies under the same load.
 
 mod cluster;
+pub(crate) mod footprint;
 mod machine;
 mod results;
+pub(crate) mod stalls;
 
 use std::path::PathBuf;
 
@@ -39,7 +41,7 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::e2e::{installed, published_server};
 use crate::given::Given;
 use crate::{page, run};
-use cluster::Cluster;
+use cluster::{Cluster, Shape};
 use machine::Usage;
 use results::{Results, SYSTEMS};
 
@@ -160,15 +162,19 @@ impl Options {
     fn parse(args: &[String]) -> Result<Self> {
         let write = args.iter().any(|arg| arg == "--write");
         let args: Vec<String> = args.iter().filter(|arg| *arg != "--write").cloned().collect();
-        let mut given = Given::parse(&args, HELP)?;
+        Self::of(Given::parse(&args, HELP)?, write, (6, 3))
+    }
+
+    /// Reads the remaining options, with these defaults for `--rounds` and `--seconds`.
+    fn of(mut given: Given<'_>, write: bool, (rounds, seconds): (usize, u64)) -> Result<Self> {
         let names = |names: &str| names.split(',').map(ToOwned::to_owned).collect();
         let options = Self {
             write,
             ours: given.take("--ours").map(PathBuf::from),
             theirs: given.take("--theirs").map(PathBuf::from),
             load: given.take("--load").map(PathBuf::from),
-            rounds: given.number("--rounds", 6)?,
-            seconds: given.number("--seconds", 3)?,
+            rounds: given.number("--rounds", rounds)?,
+            seconds: given.number("--seconds", seconds)?,
             only: given.take("--only").map_or_else(Vec::new, names),
             server_core: given.number("--server-core", 0)?,
             load_core: given.number("--load-core", 1)?,
@@ -232,23 +238,8 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         return write_pages();
     }
     let options = Options::parse(args)?;
-    let programs = Programs::find(&options)?;
-    let mut results = Results::default();
-    machine::describe(&programs, &options.dir, &mut results)?;
+    let mut results = alternate(&options, measure)?;
     results.about("rounds", &format!("{} of {} s per workload", options.rounds, options.seconds));
-    for round in 0..options.rounds {
-        // The order of the systems alternates between rounds.
-        for turn in 0..2 {
-            let system = (round + turn) % 2;
-            eprintln!("round {} of {}: {}", round + 1, options.rounds, SYSTEMS[system]);
-            let usage = Usage::now()?;
-            measure(system, &programs, &options, &mut results)?;
-            let percent = 100.0 * usage.cores_of_others()?;
-            let advice = if percent > results::OTHERS_PERCENT_MAX { ": stop them" } else { "" };
-            eprintln!("  other programs used {percent:.0} % of a core{advice}");
-            results.add(results::ALL, results::OTHERS, system, percent);
-        }
-    }
     // The tables must not depend on digits that the file does not contain.
     let results = Results::parse(&results.text())?;
     print!("{}", results.all_figures());
@@ -259,6 +250,30 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     Ok(())
 }
 
+/// Measures both systems in each round.
+fn alternate(
+    options: &Options,
+    measure: impl Fn(usize, &Programs, &Options, &mut Results) -> Result<()>,
+) -> Result<Results> {
+    let programs = Programs::find(options)?;
+    let mut results = Results::default();
+    machine::describe(&programs, &options.dir, &mut results)?;
+    for round in 0..options.rounds {
+        // The order of the systems alternates between rounds.
+        for turn in 0..2 {
+            let system = (round + turn) % 2;
+            eprintln!("round {} of {}: {}", round + 1, options.rounds, SYSTEMS[system]);
+            let usage = Usage::now()?;
+            measure(system, &programs, options, &mut results)?;
+            let percent = 100.0 * usage.cores_of_others()?;
+            let advice = if percent > results::OTHERS_PERCENT_MAX { ": stop them" } else { "" };
+            eprintln!("  other programs used {percent:.0} % of a core{advice}");
+            results.add(results::ALL, results::OTHERS, system, percent);
+        }
+    }
+    Ok(results)
+}
+
 /// Starts a cluster and measures all workloads once.
 fn measure(
     system: usize,
@@ -266,7 +281,8 @@ fn measure(
     options: &Options,
     results: &mut Results,
 ) -> Result<()> {
-    let cluster = Cluster::start(&programs.servers[system], &programs.load, options)?;
+    let shape = Shape { members: 3, is_pinned: true, flags: &[] };
+    let cluster = Cluster::start(&programs.servers[system], &programs.load, options, &shape)?;
     for data in [SMALL, LARGE] {
         cluster.fill(data)?;
     }

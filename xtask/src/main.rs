@@ -51,6 +51,8 @@ Checks and tests:
 Measurements:
   compare [--write] [OPTION VALUE]...
                                throughput, latency, CPU and memory next to a real etcd (--help)
+  stalls [OPTION VALUE]...     the slowest put during background work, next to a real etcd (--help)
+  footprint [OPTION VALUE]...  disk space and lists of Kubernetes objects, next to a real etcd (--help)
   large [OPTION VALUE]...      one member with 10 GiB: restart, memory, lists (--help)
   ranges [OPTION VALUE]...     the cost of many ranges on three members (--help)
   failover [--rounds N] [--server ours|etcd]
@@ -98,6 +100,8 @@ fn dispatch() -> Result<()> {
         "blackbox" => e2e::program("blackbox", rest),
         "lab-speed" => e2e::program("lab_speed", rest),
         "compare" => compare::run(rest),
+        "stalls" => compare::stalls::run(rest),
+        "footprint" => compare::footprint::run(rest),
         "large" => large::run(rest),
         "ranges" => ranges::run(rest),
         "fuzz" => fuzz::run(rest),

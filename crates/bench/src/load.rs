@@ -45,6 +45,8 @@ pub struct LoadConfig {
     pub ranges: u64,
     /// The size of a value in bytes.
     pub value_bytes: usize,
+    /// Whether the values are objects of Kubernetes. They have their own sizes.
+    pub objects: bool,
     /// The number of HTTP/2 connections; each thread has at least one. The clients use them in turn.
     pub connections: usize,
     /// The number of clients. Each has one request in progress.
@@ -138,6 +140,7 @@ fn prepare(config: &LoadConfig) -> Result<Arc<Data>, BenchError> {
         keys: config.keys.clone(),
         ranges: config.ranges,
         value_bytes: config.value_bytes,
+        objects: config.objects,
         pool: value_pool(config.value_bytes, config.seed),
         revisions: Revisions::new(if is_update { config.keys.count() } else { 0 }),
     });
@@ -309,7 +312,7 @@ fn fill(config: &LoadConfig, data: &Arc<Data>) -> Result<(), BenchError> {
                         if number >= count {
                             return Ok::<(), BenchError>(());
                         }
-                        let put = Put::new(data.keys.key(number), data.value(number));
+                        let put = Put::new(data.keys.key(number), data.value(number, number));
                         fill_one(&data.client(&client, number), put).await?;
                         bar.inc(1);
                     }
@@ -346,6 +349,7 @@ mod tests {
             keys: Keys::new("k", 4, 10, Distribution::Uniform),
             ranges: 0,
             value_bytes: 8,
+            objects: false,
             connections: 1,
             clients: 4,
             threads: 2,

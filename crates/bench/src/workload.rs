@@ -258,6 +258,8 @@ pub struct Data {
     pub ranges: u64,
     /// The size of a value in bytes.
     pub value_bytes: usize,
+    /// Whether the values are objects of Kubernetes instead of random bytes.
+    pub objects: bool,
     /// Random bytes from which all values are cut.
     pub pool: Bytes,
     /// The cache of [`Operation::Update`]; empty for other operations.
@@ -265,10 +267,13 @@ pub struct Data {
 }
 
 impl Data {
-    /// Returns the value that starts at an offset in the pool. Larger offsets start again at the beginning.
-    pub fn value(&self, offset: u64) -> Bytes {
+    /// Returns a value for a key. `version` can be any number.
+    pub fn value(&self, key: u64, version: u64) -> Bytes {
+        if self.objects {
+            return crate::kubernetes::objects::of_cluster(key, self.keys.count(), version);
+        }
         let offsets = (self.pool.len() - self.value_bytes) as u64 + 1;
-        let start = usize::try_from(offset % offsets).unwrap_or(0);
+        let start = usize::try_from(version % offsets).unwrap_or(0);
         self.pool.slice(start..start + self.value_bytes)
     }
 
@@ -341,7 +346,7 @@ impl User {
         self.next_connection += 1;
         let client = self.data.client(connection, number);
         match operation {
-            Operation::Put => self.put(&client, key).await,
+            Operation::Put => self.put(&client, number, key).await,
             Operation::Get { serializable } => read(&client, Get::key(key), serializable, 1).await,
             Operation::Range { keys, serializable } => {
                 let expected = operation.keys_per_read();
@@ -358,19 +363,24 @@ impl User {
                 if self.random.unit() < reads {
                     read(&client, Get::key(key), serializable, 1).await
                 } else {
-                    self.put(&client, key).await
+                    self.put(&client, number, key).await
                 }
             }
         }
     }
 
     /// Returns a random value.
-    fn value(&mut self) -> Bytes {
-        self.data.value(self.random.next_u64())
+    fn value(&mut self, number: u64) -> Bytes {
+        self.data.value(number, self.random.next_u64())
     }
 
-    async fn put(&mut self, client: &Client, key: Bytes) -> Result<Completed, RequestError> {
-        client.put(Put::new(key, self.value())).await?;
+    async fn put(
+        &mut self,
+        client: &Client,
+        number: u64,
+        key: Bytes,
+    ) -> Result<Completed, RequestError> {
+        client.put(Put::new(key, self.value(number))).await?;
         Ok(Completed::default())
     }
 
@@ -412,7 +422,7 @@ impl User {
         loop {
             let txn = Txn::new()
                 .when([kv::mod_revision(key.clone()).equals(revision)])
-                .then([Put::new(key.clone(), self.value())])
+                .then([Put::new(key.clone(), self.value(number))])
                 .otherwise([Get::key(key.clone())]);
             let response = client.txn(txn).await?;
             if response.succeeded {
@@ -483,7 +493,14 @@ mod tests {
         for ranges in [0, 1, 3] {
             let keys = Keys::new("", 3, 100, Distribution::Uniform);
             let revisions = Revisions::default();
-            let data = Data { keys, ranges, value_bytes: 0, pool: value_pool(0, 1), revisions };
+            let data = Data {
+                keys,
+                ranges,
+                value_bytes: 0,
+                objects: false,
+                pool: value_pool(0, 1),
+                revisions,
+            };
             for drawn in 0..100 {
                 let first = data.keys.number(&data.first_of(drawn, 20)).unwrap();
                 let in_range = |number: &u64| range_of(*number, ranges) == range_of(drawn, ranges);

@@ -1,4 +1,4 @@
-//! Three members of one system, and the load on them.
+//! The members of one system, and the load on them.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::results::{LATENCY, LOAD, MEDIAN_LATENCY, SERVER, THROUGHPUT};
+use super::results::{LATENCY, LOAD, MEDIAN_LATENCY, MEMORY, SERVER, THROUGHPUT};
 use super::{Options, Workload};
 use crate::process::{cpu_seconds, pinned, rss_anon_mib};
 
@@ -17,25 +17,45 @@ const IDLE_CORES_MAX: f64 = 0.15;
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 /// Longest time until the members are idle after a workload.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Members of each system.
-const MEMBERS: u16 = 3;
 /// Most updates must succeed at the first attempt, as in a real cluster.
 const CONFLICTS_PER_UPDATE_MAX: f64 = 0.05;
 
-/// Three members of one system. Dropping it kills them and deletes their data.
+/// How a cluster is started.
+pub(super) struct Shape {
+    pub(super) members: u16,
+    /// Whether the servers share one core, and the load uses another. Otherwise all use the whole machine.
+    pub(super) is_pinned: bool,
+    /// Additional flags of the servers.
+    pub(super) flags: &'static [&'static str],
+}
+
+fn on_core(core: Option<usize>, program: &Path) -> Command {
+    core.map_or_else(|| Command::new(program), |core| pinned(core, program))
+}
+
+/// The members of one system. Dropping it kills them and deletes their data.
 pub(super) struct Cluster {
     members: Vec<Child>,
-    endpoints: String,
+    commands: Vec<Command>,
+    /// The process id of the member that was killed last.
+    killed: Option<u32>,
+    /// The endpoints that receive the load, separated by commas.
+    pub(super) endpoints: String,
     /// The endpoints of clients with TLS.
     tls_endpoints: String,
-    dir: PathBuf,
+    pub(super) dir: PathBuf,
     load: PathBuf,
-    load_core: usize,
+    load_core: Option<usize>,
 }
 
 impl Cluster {
     /// Starts the members, and waits until they serve requests.
-    pub(super) fn start(server: &Path, load: &Path, options: &Options) -> Result<Self> {
+    pub(super) fn start(
+        server: &Path,
+        load: &Path,
+        options: &Options,
+        shape: &Shape,
+    ) -> Result<Self> {
         let dir = options.dir.join(format!("quorate-compare-{}", std::process::id()));
         if dir.exists() {
             std::fs::remove_dir_all(&dir)?;
@@ -43,22 +63,26 @@ impl Cluster {
         std::fs::create_dir_all(&dir)?;
         let client = |member: u16| format!("http://127.0.0.1:{}", options.port + 2 * member);
         let peer = |member: u16| format!("http://127.0.0.1:{}", options.port + 2 * member + 1);
-        let tls_client =
-            |member: u16| format!("https://127.0.0.1:{}", options.port + 2 * MEMBERS + member);
-        let all = |url: &dyn Fn(u16) -> String| (0..MEMBERS).map(url).collect::<Vec<_>>().join(",");
+        let tls_client = |member: u16| {
+            format!("https://127.0.0.1:{}", options.port + 2 * shape.members + member)
+        };
+        let all =
+            |url: &dyn Fn(u16) -> String| (0..shape.members).map(url).collect::<Vec<_>>().join(",");
         let initial = all(&|member| format!("m{member}={}", peer(member)));
         let mut cluster = Self {
             members: Vec::new(),
+            commands: Vec::new(),
+            killed: None,
             endpoints: all(&client),
             tls_endpoints: all(&tls_client),
             dir,
             load: load.to_owned(),
-            load_core: options.load_core,
+            load_core: shape.is_pinned.then_some(options.load_core),
         };
         cluster.create_certificates()?;
-        for member in 0..MEMBERS {
+        for member in 0..shape.members {
             let log = std::fs::File::create(cluster.dir.join(format!("m{member}.log")))?;
-            let mut command = pinned(options.server_core, server);
+            let mut command = on_core(shape.is_pinned.then_some(options.server_core), server);
             if server.file_name().is_some_and(|name| name == "quorate") {
                 command.arg("start");
             }
@@ -72,6 +96,7 @@ impl Cluster {
                 .args(["--initial-advertise-peer-urls", &peer(member)])
                 .args(["--initial-cluster", &initial])
                 .args(["--initial-cluster-state", "new", "--log-level", "error"])
+                .args(shape.flags)
                 .arg("--cert-file")
                 .arg(cluster.certificate("server.crt"))
                 .arg("--key-file")
@@ -81,9 +106,45 @@ impl Cluster {
                 .stderr(log);
             let child = command.spawn().with_context(|| format!("{}", server.display()))?;
             cluster.members.push(child);
+            cluster.commands.push(command);
         }
         cluster.wait_ready()?;
         Ok(cluster)
+    }
+
+    pub(super) fn kill(&mut self, member: usize) -> Result<()> {
+        self.members[member].kill()?;
+        self.killed = Some(self.members[member].id());
+        Ok(self.members[member].wait().map(drop)?)
+    }
+
+    pub(super) fn restart(&mut self, member: usize) -> Result<()> {
+        self.members[member] = self.commands[member].spawn()?;
+        Ok(())
+    }
+
+    /// Runs a command of the client, and returns its output.
+    pub(super) fn client(&self, endpoint: &str, line: &str) -> Result<String> {
+        let mut command = Command::new(&self.load);
+        let output = command.args(line.split(' ')).args(["--endpoints", endpoint]).output()?;
+        ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
+    /// Runs `quorate bench`, and returns numbers of its report by their JSON pointers. No request may fail.
+    pub(super) fn numbers<const N: usize>(
+        &self,
+        line: &str,
+        pointers: [&str; N],
+    ) -> Result<[f64; N]> {
+        let report: serde_json::Value = serde_json::from_str(&self.bench(line, false)?)?;
+        ensure!(report["failures"] == 0, "bench {line}: {report}");
+        let numbers = pointers.iter().filter_map(|pointer| report.pointer(pointer)?.as_f64());
+        numbers
+            .collect::<Vec<_>>()
+            .try_into()
+            .ok()
+            .with_context(|| format!("{report} lacks one of {pointers:?}"))
     }
 
     /// Creates an authority, and a certificate for all members.
@@ -145,14 +206,28 @@ impl Cluster {
         let no_fill = if load.starts_with("watch") { "" } else { "--no-fill " };
         let before = self.cpu_seconds()?;
         let line = format!("{load} {data} {no_fill}--warm-up 1s --duration {seconds}s");
-        let report = self.bench(&line, *tls)?;
+        let (report, memory) = self.with_memory(|| self.bench(&line, *tls))?;
         let cpu = self.cpu_seconds_when_idle()? - before;
-        figures(&report, cpu).with_context(|| format!("{}: {report}", workload.name))
+        let figures =
+            figures(&report, cpu).with_context(|| format!("{}: {report}", workload.name))?;
+        Ok([figures, vec![(MEMORY, memory)]].concat())
+    }
+
+    /// Returns the result of `work`, and the highest memory of the members meanwhile.
+    fn with_memory<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<(T, f64)> {
+        std::thread::scope(|scope| {
+            let (worker, mut highest) = (scope.spawn(work), 0_f64);
+            while !worker.is_finished() {
+                highest = highest.max(self.memory_mib()?);
+                std::thread::sleep(Duration::from_millis(100));
+            }
+            Ok((worker.join().expect("the load does not panic")?, highest))
+        })
     }
 
     /// Runs `quorate bench` and returns its JSON report.
-    fn bench(&self, line: &str, tls: bool) -> Result<String> {
-        let mut command = pinned(self.load_core, &self.load);
+    pub(super) fn bench(&self, line: &str, tls: bool) -> Result<String> {
+        let mut command = on_core(self.load_core, &self.load);
         command
             .args(["bench", "-w", "json"])
             .args(line.split(' '))
@@ -170,12 +245,17 @@ impl Cluster {
     }
 
     fn cpu_seconds(&self) -> Result<f64> {
-        self.members.iter().map(|member| cpu_seconds(member.id())).sum()
+        self.members
+            .iter()
+            .map(Child::id)
+            .filter(|&id| Some(id) != self.killed)
+            .map(cpu_seconds)
+            .sum()
     }
 
     /// Waits until the members have finished their background work, and returns their CPU time. Otherwise a checkpoint
     /// that one workload has started would count for the next one.
-    fn cpu_seconds_when_idle(&self) -> Result<f64> {
+    pub(super) fn cpu_seconds_when_idle(&self) -> Result<f64> {
         let deadline = Instant::now() + IDLE_TIMEOUT;
         loop {
             let before = self.cpu_seconds()?;

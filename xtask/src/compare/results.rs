@@ -160,6 +160,29 @@ impl Results {
         out
     }
 
+    /// A description of the run, and a table with the values of all rounds.
+    pub(super) fn all_rounds(&self) -> String {
+        let mut out = String::new();
+        for (name, text) in &self.about {
+            let _infallible = writeln!(out, "- {name}: {text}");
+        }
+        out.push_str(
+            "\n| workload | figure | etcd | Quorate | Quorate / etcd |\n|---|---|---|---|---|\n",
+        );
+        for [workload, figure, _] in self.values.keys().filter(|[.., system]| system == OURS) {
+            let Some(both) = self.both(workload, figure) else { continue };
+            let [theirs, ours] = both.map(|rounds| {
+                let all: Vec<String> = rounds.iter().copied().map(number).collect();
+                format!("{} ({})", number(Spread::of(rounds).median), all.join(", "))
+            });
+            let ratio =
+                if figure == OTHERS { "-".to_owned() } else { Spread::of_ratios(both).text() };
+            let _infallible =
+                writeln!(out, "| {workload} | {figure} | {theirs} | {ours} | {ratio} |");
+        }
+        out
+    }
+
     /// The part of docs/comparison.md: a description of the run, and all figures.
     pub(super) fn all_figures(&self) -> String {
         let mut out = String::new();

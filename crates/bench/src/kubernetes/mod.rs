@@ -24,7 +24,7 @@
 //! only the frequency increases.
 
 mod api_server;
-mod objects;
+pub(crate) mod objects;
 
 use std::fmt::Write as _;
 use std::rc::Rc;

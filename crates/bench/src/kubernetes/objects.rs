@@ -104,6 +104,20 @@ impl Kind {
     }
 }
 
+/// A version of one of the `count` objects of a cluster. Objects of a kind have neighbouring numbers. For each node there
+/// are 30 pods, 60 events, 3 endpoint slices and 5 custom resources.
+pub(crate) fn of_cluster(number: u64, count: u64, version: u64) -> Bytes {
+    let kind = match u128::from(number) * 100 / u128::from(count) {
+        0 => Kind::Node,
+        1 => Kind::Lease,
+        2..32 => Kind::Pod,
+        32..92 => Kind::Event,
+        92..95 => Kind::EndpointSlice,
+        _ => Kind::Custom,
+    };
+    kind.value(number, 0, version % (1 << 20))
+}
+
 fn name(kind: Kind, number: u64, life: u64) -> String {
     let mut hash = Random::new(number << 20 ^ life);
     match kind {

@@ -132,6 +132,9 @@ struct Load {
     /// --experimental-ranges`
     #[arg(long, value_name = "N", default_value_t = 0)]
     ranges: u64,
+    /// Write objects of Kubernetes instead of random bytes: mostly pods and events, about 3 KB on average
+    #[arg(long, conflicts_with = "value_size")]
+    objects: bool,
     /// Seed for keys and values
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
@@ -271,9 +274,13 @@ impl BenchArgs {
 
 impl Load {
     fn run(self, name: &str, operation: Operation, global: &Global) -> Result<bench::Report> {
+        let values = match self.objects {
+            true => "objects of Kubernetes".to_owned(),
+            false => format!("values of {} B", self.common.value_size),
+        };
         let title = format!(
-            "{name}: {} clients on {} connections, values of {} B, {} keys",
-            self.clients, self.common.connections, self.common.value_size, self.key_space
+            "{name}: {} clients on {} connections, {values}, {} keys",
+            self.clients, self.common.connections, self.key_space
         );
         let keys = Keys::new(&self.prefix, self.key_size, self.key_space, self.dist);
         let config = LoadConfig {
@@ -281,6 +288,7 @@ impl Load {
             operation,
             keys,
             ranges: self.ranges,
+            objects: self.objects,
             value_bytes: self.common.value_size,
             connections: self.common.connections,
             clients: self.clients,
