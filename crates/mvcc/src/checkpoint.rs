@@ -26,7 +26,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::chain::Versions;
-use crate::engine::{Engine, EngineError, Table, Write};
+use crate::disk::read_record;
+use crate::engine::{Engine, EngineError, Getter, Table, Write};
 use crate::job::Job;
 use crate::layout::{self, EventsWriter};
 use crate::memtable::{Memtable, Slot};
@@ -62,7 +63,8 @@ impl<E: Engine> Job<E> {
         covered_from: Revision,
     ) -> Result<(), EngineError> {
         let mut versions = frozen.versions.versions(u64::MAX);
-        while self.write_key(&mut versions, &mut writer.batch, covered_from)? {
+        let mut latest = self.disk.snapshot.getter(Table::Latest);
+        while self.write_key(&mut versions, &mut latest, &mut writer.batch, covered_from)? {
             writer.write_if_full()?;
         }
         Ok(())
@@ -72,6 +74,7 @@ impl<E: Engine> Job<E> {
     fn write_key(
         &self,
         versions: &mut Versions<'_, Slot>,
+        latest: &mut Getter<'_>,
         batch: &mut Batch,
         covered_from: Revision,
     ) -> Result<bool, EngineError> {
@@ -98,7 +101,7 @@ impl<E: Engine> Job<E> {
             }
             covered |= slot.revision() <= covered_from;
         }
-        let old = self.old_latest(&key, oldest.1.as_ref().filter(|_| !recreated))?;
+        let old = self.old_latest(latest, &key, oldest.1.as_ref().filter(|_| !recreated))?;
         match newest {
             Some(record) => batch.latest(&key, record),
             None => {
@@ -124,6 +127,7 @@ impl<E: Engine> Job<E> {
     /// the memtable.
     fn old_latest(
         &self,
+        latest: &mut Getter<'_>,
         key: &[u8],
         oldest: Option<&Record>,
     ) -> Result<Option<Record>, EngineError> {
@@ -132,7 +136,7 @@ impl<E: Engine> Job<E> {
             // This memtable contains the creation of the key, so `Latest` has no version of it.
             return Ok(None);
         }
-        self.disk.latest(key)
+        latest(key)?.map(|row| read_record(key, row)).transpose()
     }
 
     fn write_events(
@@ -141,10 +145,8 @@ impl<E: Engine> Job<E> {
         writer: &mut Writer<'_, E>,
     ) -> Result<(), EngineError> {
         let mut row = EventsWriter::default();
-        let mut next = self.disk.mark.revision.next();
-        while let Some(commit) = frozen.commit_from(next) {
-            row.push(&commit);
-            next = commit.revision.next();
+        for commit in frozen.commits.iter() {
+            row.push(commit);
             if row.len() >= self.limits.events_row_bytes {
                 writer.batch.events(row.take());
                 writer.write_if_full()?;
@@ -173,7 +175,7 @@ impl<E: Engine> Job<E> {
     }
 }
 
-fn pending_row(newest: Revision) -> Write {
+pub(crate) fn pending_row(newest: Revision) -> Write {
     let mut row = BytesMut::new();
     row.put_i64(newest.0);
     Write::Put(Table::Meta, layout::PENDING.into(), row.freeze())
@@ -189,6 +191,7 @@ struct Writer<'a, E> {
 
 impl<E: Engine> Writer<'_, E> {
     fn write_if_full(&mut self) -> Result<(), EngineError> {
+        self.engine.pause();
         if self.batch.bytes < self.bytes_max {
             return Ok(());
         }

@@ -31,6 +31,7 @@ impl<E: Engine> Job<E> {
         let mut batch = Vec::new();
         for (key, changed) in &keys {
             self.versions_behind(key, changed, &mut batch)?;
+            self.engine.pause();
         }
         self.events_behind(collected, &mut batch)?;
         let mark = Mark { collected, ..self.disk.mark };
@@ -70,7 +71,7 @@ impl<E: Engine> Job<E> {
         let newest = if last.deleted { last.revision } else { last.revision.previous() };
         // broken CollectsReadableVersion: let newest = last.revision;
         let (start, end) = (layout::version_row(key, newest), layout::versions_end(key));
-        self.disk.snapshot.scan(Table::Versions, &start, Some(&end), &mut |row, _| {
+        self.disk.snapshot.scan_keys(Table::Versions, &start, Some(&end), &mut |row| {
             batch.push(Write::Delete(Table::Versions, Bytes::copy_from_slice(row)));
             ControlFlow::Continue(())
         })
@@ -83,7 +84,7 @@ impl<E: Engine> Job<E> {
     ) -> Result<(), EngineError> {
         let keep_from = collected.next().min(self.disk.mark.compacted);
         let end = layout::events_row(keep_from);
-        self.disk.snapshot.scan(Table::Events, &[], Some(&end), &mut |row, _| {
+        self.disk.snapshot.scan_keys(Table::Events, &[], Some(&end), &mut |row| {
             batch.push(Write::Delete(Table::Events, Bytes::copy_from_slice(row)));
             ControlFlow::Continue(())
         })

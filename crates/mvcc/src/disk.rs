@@ -12,10 +12,10 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 
 use crate::engine::{EngineError, Snapshot, Table};
-use crate::layout::{self, Mark};
+use crate::layout::{self, Extent, Mark};
 use crate::types::{KeySpan, Record, Revision};
 
 /// The number of rows that a cursor prefetches at first, and the maximum.
@@ -32,6 +32,8 @@ pub(crate) struct Disk {
     pub(crate) mark: Mark,
     /// The newest revision that the tables may contain versions of.
     pub(crate) newest: Revision,
+    /// The keys of the state. Events from before a split also name other keys.
+    pub(crate) span: KeySpan,
 }
 
 /// A version that a cursor has found; without a record it is a tombstone.
@@ -53,7 +55,8 @@ impl Disk {
             Some(row) => layout::read_revision(&row)?,
             None => mark.revision,
         };
-        Ok(Self { snapshot, mark, newest: pending.max(mark.revision) })
+        let span = Extent::read(&*snapshot)?.map_or_else(KeySpan::all, |extent| extent.span);
+        Ok(Self { snapshot, mark, newest: pending.max(mark.revision), span })
     }
 
     /// Whether a read at `at` only needs `Latest`.
@@ -74,7 +77,7 @@ impl Disk {
     }
 
     /// The version of `key` in `Latest`.
-    pub(crate) fn latest(&self, key: &[u8]) -> Result<Option<Record>, EngineError> {
+    fn latest(&self, key: &[u8]) -> Result<Option<Record>, EngineError> {
         let row = self.snapshot.get(Table::Latest, key)?;
         row.map(|row| read_record(key, row)).transpose()
     }
@@ -92,15 +95,16 @@ impl Disk {
 
     /// The version of `key` that was written at `revision`.
     pub(crate) fn version_of(&self, key: &[u8], revision: Revision) -> Result<Record, EngineError> {
-        if let Some(record) = self.latest(key)?
-            && record.mod_revision == revision
-        {
-            return Ok(record);
-        }
-        match self.snapshot.get(Table::Versions, &layout::version_row(key, revision))? {
-            Some(row) if !row.is_empty() => read_record(key, row),
-            _ => Err(EngineError::Corrupted(format!("no version for the event at {revision}"))),
-        }
+        // `Versions` comes first, because the engine reads no value if it does not have the row.
+        let record =
+            match self.snapshot.get(Table::Versions, &layout::version_row(key, revision))? {
+                Some(row) if !row.is_empty() => Some(read_record(key, row)?),
+                _ => self.latest(key)?,
+            };
+        let record = record.filter(|record| record.mod_revision == revision);
+        record.ok_or_else(|| {
+            EngineError::Corrupted(format!("no version for the event at {revision}"))
+        })
     }
 
     /// The cursors that a scan at `at` must merge, in the order of their priority.
@@ -132,12 +136,17 @@ fn after(row: &[u8]) -> Bytes {
     [row, &[0]].concat().into()
 }
 
-fn read_record(key: &[u8], row: Bytes) -> Result<Record, EngineError> {
+fn read_found(expected_key: &[u8], row: Bytes) -> Result<Found, EngineError> {
     let record = Record::decode(row)?;
-    if record.key() != key {
+    let key = record.key();
+    if key != expected_key {
         return Err(EngineError::Corrupted("version under another key".to_owned()));
     }
-    Ok(record)
+    Ok(Found { key, revision: record.mod_revision, record: Some(record) })
+}
+
+pub(crate) fn read_record(key: &[u8], row: Bytes) -> Result<Record, EngineError> {
+    Ok(read_found(key, row)?.record.expect("the row is not a tombstone"))
 }
 
 fn read_version(row: &[u8], value: Bytes) -> Result<Found, EngineError> {
@@ -236,42 +245,38 @@ impl Cursor {
         Ok(())
     }
 
-    /// Reads rows of `Latest`. Their records share one buffer.
+    /// Reads rows of `Latest`.
     fn fill_latest(&mut self) -> Result<(), EngineError> {
-        let mut memory = BytesMut::new();
-        let mut rows: Vec<(usize, usize)> = Vec::new();
-        let rows_max = self.ahead_rows;
-        let mut visit = |key: &[u8], value: &[u8]| {
-            memory.put_slice(key);
-            memory.put_slice(value);
-            rows.push((key.len(), value.len()));
-            let full = rows.len() == rows_max || memory.len() >= AHEAD_BYTES;
-            if full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        let (mut bytes, mut failed) = (0, None);
+        self.over = true;
+        let mut visit = |row: &[u8], value: Bytes| {
+            bytes += value.len();
+            match read_found(row, value) {
+                Ok(found) => self.ahead.push(found),
+                Err(error) => failed = Some(error),
+            }
+            self.over = self.ahead.len() < self.ahead_rows && bytes < AHEAD_BYTES;
+            if self.over && failed.is_none() {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
         };
         let (snapshot, start, end) = (&self.disk.snapshot, &self.start, self.end.as_deref());
         if self.back {
-            snapshot.scan_back(Table::Latest, start, end, &mut visit)?;
+            snapshot.scan_back(Table::Latest, start, end, &mut |row, value| {
+                visit(row, Bytes::copy_from_slice(value))
+            })?;
         } else {
-            snapshot.scan(Table::Latest, start, end, &mut visit)?;
+            snapshot.scan_shared(Table::Latest, start, end, &mut visit)?;
         }
-        self.over = rows.len() < rows_max && memory.len() < AHEAD_BYTES;
-        let mut memory = memory.freeze();
-        let mut last = None;
-        for (key_len, value_len) in rows {
-            let key = memory.split_to(key_len);
-            let record = read_record(&key, memory.split_to(value_len))?;
-            last = Some(key);
-            if record.mod_revision <= self.at {
-                let (key, revision) = (record.key(), record.mod_revision);
-                self.ahead.push(Found { key, revision, record: Some(record) });
-            }
-        }
-        match last {
-            Some(last) if self.back => self.end = Some(last),
-            Some(last) => self.start = after(&last),
+        match self.ahead.last() {
+            Some(last) if self.back => self.end = Some(last.key.clone()),
+            Some(last) => self.start = after(&last.key),
             None => {}
         }
-        Ok(())
+        self.ahead.retain(|found| found.revision <= self.at);
+        failed.map_or(Ok(()), Err)
     }
 
     /// Reads rows of `Versions`: for each key, the first version whose revision is at most `at`. If a key has many

@@ -4,9 +4,13 @@ pub mod conformance;
 pub mod mem;
 pub mod partition;
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+
+use crate::types::KeySpan;
+use partition::{number_of, shifted};
 
 /// The tables of the engine. The keys of each table are ordered bytewise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -19,6 +23,11 @@ pub enum Table {
     Events,
     /// Everything except users' keys: applied index, leases, members, alarms.
     Meta,
+}
+
+impl Table {
+    /// All tables, in their order.
+    pub const ALL: [Table; 4] = [Table::Latest, Table::Versions, Table::Events, Table::Meta];
 }
 
 /// One write of a batch.
@@ -40,19 +49,52 @@ impl Write {
     }
 }
 
+/// Replaces all rows of a span.
+#[derive(Clone, Debug)]
+pub struct Replace {
+    /// The table.
+    pub table: Table,
+    /// The keys of the rows.
+    pub span: KeySpan,
+    /// The [partition] whose rows in the same span are the new rows. With `None`, the span becomes empty.
+    pub source: Option<u64>,
+}
+
+impl Replace {
+    /// The span of the source's rows, and by how much their keys must be [`shifted`].
+    ///
+    /// # Panics
+    /// If there is a source, and the span does not lie in one partition.
+    #[must_use]
+    pub fn source_span(&self) -> Option<(KeySpan, u64)> {
+        let source = self.source?;
+        let KeySpan { start, end } = &self.span;
+        let (target, end) = number_of(start).zip(end.as_ref()).expect("the span is in a partition");
+        assert!(end[..] <= (target + 1).to_be_bytes()[..], "the span is in one partition");
+        let back = |key| shifted(key, source.wrapping_sub(target)).into_owned().into();
+        Some((KeySpan::new(back(start), back(end)), target.wrapping_sub(source)))
+    }
+}
+
+/// How eagerly an engine frees the space of replaced rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Merging {
+    /// When there are enough of them to justify the work.
+    SaveWork,
+    /// As soon as possible.
+    SaveSpace,
+}
+
 /// Why the engine failed. Only [`EngineError::Full`] may be retried; the store stops after any other error.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
     /// The file system reported an error.
     #[error("state engine I/O: {0}")]
     Io(#[from] std::io::Error),
-    /// There may not be enough free space, so the engine did not start the write. Nothing has changed, and the batch
-    /// may be retried when there is more space.
-    #[error("not enough free space for the state: {needed_bytes} bytes needed, {free_bytes} free")]
+    /// The disk has no space for the write. Nothing has changed, and the write may be retried.
+    #[error("not enough free space for the state: {free_bytes} bytes are free")]
     Full {
-        /// An estimate of the most that the batch can take.
-        needed_bytes: u64,
-        /// The free space in the file system and in the engine's file.
+        /// The free space in the file system.
         free_bytes: u64,
     },
     /// The data differs from what was written.
@@ -69,23 +111,74 @@ pub trait Engine: Send + Sync + 'static {
     /// duplicates.
     fn write(&self, batch: &[Write]) -> Result<(), EngineError>;
 
+    /// Like [`Engine::write`], but first replaces spans in the same atomic write. No replaced span may be the source of
+    /// a later one.
+    ///
+    /// The provided implementation reads and writes all their rows.
+    fn replace(&self, spans: &[Replace], batch: &[Write]) -> Result<(), EngineError> {
+        if spans.is_empty() {
+            return self.write(batch);
+        }
+        let (snapshot, mut writes) = (self.snapshot()?, BTreeMap::new());
+        let mut add = |write: Write| {
+            writes.insert((write.place().0, write.place().1.clone()), write);
+            ControlFlow::Continue(())
+        };
+        for replace @ &Replace { table, ref span, .. } in spans {
+            snapshot.scan_keys(table, &span.start, span.end.as_deref(), &mut |key| {
+                add(Write::Delete(table, key.to_vec().into()))
+            })?;
+            let Some((span, shift)) = replace.source_span() else { continue };
+            snapshot.scan(table, &span.start, span.end.as_deref(), &mut |key, value| {
+                add(Write::Put(
+                    table,
+                    shifted(key, shift).into_owned().into(),
+                    value.to_vec().into(),
+                ))
+            })?;
+        }
+        let _: ControlFlow<()> = batch.iter().cloned().try_for_each(add);
+        self.write(&writes.into_values().collect::<Vec<_>>())
+    }
+
     /// The state as of the last completed write.
     fn snapshot(&self) -> Result<Self::Snapshot, EngineError>;
 
-    /// The size of the files on disk, and how much of it is in use, in bytes.
+    /// The size of the files without compression, and how much of it is in use, in bytes.
     fn size_bytes(&self) -> Result<(u64, u64), EngineError>;
 
     /// Returns unused space to the file system without blocking readers.
     fn shrink(&self) -> Result<(), EngineError>;
+
+    /// Whether [`Engine::merge`] has work. Does not wait for the disk or for the writer.
+    fn needs_merge(&self, _merging: Merging) -> bool {
+        false
+    }
+
+    /// Does a limited amount of work that makes reads faster or frees space. The rows stay the same.
+    fn merge(&self, _merging: Merging) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    /// A thread that prepares a write calls this between small pieces of work. The engine may slow it down here.
+    fn pause(&self) {}
 }
 
 /// Called with the key and the value of each row, until it returns `Break`.
 pub type Visit<'a> = &'a mut (dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a);
 
+/// Returns the value of a key in one table.
+pub type Getter<'a> = Box<dyn FnMut(&[u8]) -> Result<Option<Bytes>, EngineError> + 'a>;
+
 /// The data of an engine at one point in time.
 pub trait Snapshot: Send + Sync + 'static {
     /// The value of `key`.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
+
+    /// Like [`Snapshot::get`], for many keys. This may be faster if they are sorted.
+    fn getter(&self, table: Table) -> Getter<'_> {
+        Box::new(move |key| self.get(table, key))
+    }
 
     /// Calls `visit` for the rows with `start <= key < end`, in key order, until it returns `Break`. If `end` is
     /// `None`, the span reaches to the end of the table.
@@ -96,6 +189,45 @@ pub trait Snapshot: Send + Sync + 'static {
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), EngineError>;
+
+    /// Like [`Snapshot::scan`], for a caller that keeps the values. They may share their memory with other rows.
+    fn scan_shared(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut dyn FnMut(&[u8], Bytes) -> ControlFlow<()>,
+    ) -> Result<(), EngineError> {
+        self.scan(table, start, end, &mut |key, value| visit(key, Bytes::copy_from_slice(value)))
+    }
+
+    /// Like [`Snapshot::scan`], without reading the values.
+    fn scan_keys(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>,
+    ) -> Result<(), EngineError> {
+        self.scan(table, start, end, &mut |key, _| visit(key))
+    }
+
+    /// The uncompressed size of the rows with `start <= key < end`. An engine may add a few bytes for each row.
+    ///
+    /// The provided implementation reads all these rows.
+    fn row_bytes(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+    ) -> Result<u64, EngineError> {
+        let mut bytes = 0;
+        self.scan(table, start, end, &mut |key, value| {
+            bytes += (key.len() + value.len()) as u64;
+            ControlFlow::Continue(())
+        })?;
+        Ok(bytes)
+    }
 
     /// Like [`Snapshot::scan`], in reverse order.
     fn scan_back(

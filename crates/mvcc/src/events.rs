@@ -51,7 +51,10 @@ impl<'a> Events<'a> {
     }
 
     /// The next commit without the values.
-    pub(crate) fn next_keys(&mut self) -> Result<Option<EventCommit>, EngineError> {
+    ///
+    /// # Errors
+    /// Those of the engine.
+    pub fn next_keys(&mut self) -> Result<Option<EventCommit>, EngineError> {
         Ok(self.step()?.map(|step| match step {
             Step::Disk(commit) => commit,
             Step::Memtable(commit) => EventCommit::of(&commit),
@@ -97,20 +100,27 @@ impl Iterator for Events<'_> {
 pub(crate) fn next_on_disk(
     disk: &Disk,
     row: &mut VecDeque<EventCommit>,
-    from: Revision,
+    mut from: Revision,
 ) -> Result<Option<EventCommit>, EngineError> {
     if from > disk.mark.revision {
         return Ok(None);
     }
-    if row.is_empty() {
+    while row.is_empty() && from <= disk.mark.revision {
         let mut found = None;
         let start = layout::events_row(from);
         disk.snapshot.scan(Table::Events, &start, None, &mut |key, value| {
             found = Some(layout::read_events(key, &Bytes::copy_from_slice(value)));
             ControlFlow::Break(())
         })?;
-        row.extend(found.transpose()?.into_iter().flatten());
-        row.retain(|commit| commit.revision >= from && commit.revision <= disk.mark.revision);
+        let Some(commits) = found.transpose()? else { break };
+        for mut commit in commits {
+            let is_wanted = (from..=disk.mark.revision).contains(&commit.revision);
+            from = from.max(commit.revision.next());
+            let count = commit.changes.len();
+            commit.changes.retain(|change| disk.span.contains(&change.key));
+            let is_of_other_range = commit.changes.is_empty() && count > 0;
+            row.extend((is_wanted && !is_of_other_range).then_some(commit));
+        }
     }
     Ok(row.pop_front())
 }

@@ -84,7 +84,7 @@ pub struct Export<'a> {
 
 impl View {
     /// Exports everything that this view shows, for [`Import`](crate::Import) on another member. The export keeps the
-    /// view alive, and with it pages of the engine.
+    /// view alive, and with it disk space.
     #[must_use]
     pub fn export(&self) -> Export<'_> {
         Export {

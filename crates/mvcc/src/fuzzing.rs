@@ -120,7 +120,7 @@ pub fn state_chunks(data: &[u8]) -> bool {
 
 fn import(chunks: &[Bytes]) -> Result<State<MemEngine>, ImportError> {
     let limits = Limits { import_write_bytes: 1000, ..Limits::default() };
-    let mut import = Import::begin(Arc::new(MemEngine::new()), limits)?;
+    let mut import = Import::begin(Arc::new(MemEngine::new()), limits);
     for chunk in chunks {
         import.push(chunk)?;
     }

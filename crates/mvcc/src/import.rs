@@ -1,25 +1,22 @@
 //! Imports a state that another member has exported.
 //!
-//! The first write stores a marker, and the last write replaces it by the state's mark. If a crash interrupts the
-//! import, the engine cannot be opened as a state ([`OpenError::ImportUnfinished`]). The import holds at most one write
+//! The first write empties the engine and stores a marker. The last write, which may be the same, replaces the marker by
+//! the state's mark. If a crash comes between
+//! them, the engine cannot be opened as a state ([`OpenError::ImportUnfinished`]). The import holds at most one write
 //! and one row in memory ([`Limits::import_write_bytes`], [`Limits::import_row_bytes`]).
 //!
 //! The import validates everything that it receives: checksums, the encoding of all rows, and the order of each table.
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use crate::engine::{Engine, EngineError, Snapshot, Table, Write};
+use crate::engine::{Engine, EngineError, Replace, Table, Write};
 use crate::export::{CHUNK_HEAD_BYTES, Kind, chunk_sum};
 use crate::layout::{self, Mark};
 use crate::record::{RecordError, get_varint};
 use crate::state::{Limits, OpenError, State};
-use crate::types::{Record, Revision};
-
-/// The number of rows that one write removes while the engine is being emptied.
-const EMPTIED_ROWS: usize = 4096;
+use crate::types::{KeySpan, Record, Revision};
 
 /// Why an import failed. The engine contains no usable state afterwards; start a new import.
 #[derive(Debug, thiserror::Error)]
@@ -65,16 +62,13 @@ pub struct Import<E: Engine> {
     tables: [Vec<Write>; 4],
     last: [Bytes; 4],
     bytes: usize,
+    has_written: bool,
 }
 
 impl<E: Engine> Import<E> {
-    /// Empties `engine` and starts the import. No state may use the engine.
-    ///
-    /// # Errors
-    /// Those of the engine.
-    pub fn begin(engine: Arc<E>, limits: Limits) -> Result<Self, ImportError> {
-        begin(&*engine)?;
-        Ok(Self {
+    /// Starts an import that replaces all rows of `engine`. No state may use the engine.
+    pub fn begin(engine: Arc<E>, limits: Limits) -> Self {
+        Self {
             engine,
             limits,
             sum: 0,
@@ -86,7 +80,8 @@ impl<E: Engine> Import<E> {
             tables: Default::default(),
             last: Default::default(),
             bytes: 0,
-        })
+            has_written: false,
+        }
     }
 
     /// Adds the next chunk. This may write to the engine.
@@ -110,7 +105,7 @@ impl<E: Engine> Import<E> {
         while let Some((kind, key, value)) = self.next_row()? {
             self.take(kind, key, value)?;
         }
-        if self.bytes >= self.limits.import_write_bytes { self.flush() } else { Ok(()) }
+        if self.bytes >= self.limits.import_write_bytes { self.flush([marker()]) } else { Ok(()) }
     }
 
     /// Finishes the import after the last chunk, and opens the state.
@@ -121,8 +116,7 @@ impl<E: Engine> Import<E> {
         let Some(mark) = self.mark.filter(|_| self.over && self.partial.is_empty()) else {
             return Err(ImportError::CutShort);
         };
-        self.flush()?;
-        end(&*self.engine, &mark)?;
+        self.flush(last_rows(&mark))?;
         Ok(State::open_with(self.engine, self.limits)?)
     }
 
@@ -185,10 +179,14 @@ impl<E: Engine> Import<E> {
         Ok(())
     }
 
-    fn flush(&mut self) -> Result<(), ImportError> {
+    /// Writes the received rows, and rows of this crate in `Meta`.
+    fn flush(&mut self, own: impl IntoIterator<Item = Write>) -> Result<(), ImportError> {
         self.bytes = 0;
+        self.tables[Table::Meta as usize].splice(..0, own);
+        let emptied =
+            if std::mem::replace(&mut self.has_written, true) { &[][..] } else { &all_rows() };
         let batch = std::mem::take(&mut self.tables).concat();
-        Ok(self.engine.write(&batch)?)
+        Ok(self.engine.replace(emptied, &batch)?)
     }
 }
 
@@ -228,59 +226,31 @@ fn events_row(row: Bytes, value: &Bytes, newest: Revision) -> Result<Bytes, Impo
     Ok(row)
 }
 
-/// Removes a limited number of rows from an engine that is no longer needed. Returns whether the engine is empty now.
-/// Otherwise, call it again. No state may use the engine. After a crash, it looks like an unfinished import.
+/// Removes all rows of an engine that is no longer needed. No state may use the engine.
 ///
 /// # Errors
 /// Those of the engine. The call may be repeated.
-pub fn clear<E: Engine>(engine: &E) -> Result<bool, EngineError> {
-    for table in TABLES {
-        if remove_some(engine, table)? {
-            return Ok(false);
-        }
-    }
-    engine.write(&[Write::Delete(Table::Meta, layout::IMPORTING.into())])?;
-    Ok(true)
+pub fn clear<E: Engine>(engine: &E) -> Result<(), EngineError> {
+    engine.replace(&all_rows(), &[])
 }
 
-const TABLES: [Table; 4] = [Table::Latest, Table::Versions, Table::Events, Table::Meta];
+fn all_rows() -> [Replace; 4] {
+    Table::ALL.map(|table| Replace { table, span: KeySpan::all(), source: None })
+}
 
-/// The marker of an unfinished import.
-fn importing() -> Write {
+/// Empties the engine, and stores the marker of an unfinished import.
+pub(crate) fn begin<E: Engine>(engine: &E) -> Result<(), EngineError> {
+    engine.replace(&all_rows(), &[marker()])
+}
+
+fn marker() -> Write {
     Write::Put(Table::Meta, layout::IMPORTING.into(), Bytes::from_static(&[1]))
 }
 
-/// Stores the marker of an unfinished import, and empties the engine.
-pub(crate) fn begin<E: Engine>(engine: &E) -> Result<(), EngineError> {
-    engine.write(&[importing()])?;
-    for table in TABLES {
-        while remove_some(engine, table)? {}
-    }
-    Ok(())
-}
-
-/// Removes the marker and stores the mark, in one write.
-pub(crate) fn end<E: Engine>(engine: &E, mark: &Mark) -> Result<(), EngineError> {
-    let importing = Write::Delete(Table::Meta, layout::IMPORTING.into());
-    let mark = Write::Put(Table::Meta, layout::MARK.into(), mark.encode());
-    engine.write(&[importing, mark])
-}
-
-/// Removes up to [`EMPTIED_ROWS`] rows of a table, and stores the marker of an unfinished import with the same write. Returns
-/// whether there were any rows.
-fn remove_some<E: Engine>(engine: &E, table: Table) -> Result<bool, EngineError> {
-    let mut writes = vec![importing()];
-    engine.snapshot()?.scan(table, &[], None, &mut |row, _| {
-        if (table, row) != (Table::Meta, layout::IMPORTING) {
-            writes.push(Write::Delete(table, Bytes::copy_from_slice(row)));
-        }
-        let full = writes.len() > EMPTIED_ROWS;
-        if full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-    })?;
-    let found = writes.len() > 1;
-    if found {
-        writes.sort_unstable_by(|a, b| a.place().cmp(&b.place()));
-        engine.write(&writes)?;
-    }
-    Ok(found)
+/// The writes that replace the marker by the mark.
+pub(crate) fn last_rows(mark: &Mark) -> [Write; 2] {
+    [
+        Write::Delete(Table::Meta, layout::IMPORTING.into()),
+        Write::Put(Table::Meta, layout::MARK.into(), mark.encode()),
+    ]
 }

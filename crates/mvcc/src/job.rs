@@ -7,13 +7,14 @@ use std::sync::Arc;
 
 use crate::disk::Disk;
 use crate::engine::partition::Partition;
-use crate::engine::{Engine, EngineError, Snapshot, Write};
+use crate::engine::{Engine, EngineError, Replace, Snapshot, Write};
 use crate::layout::Mark;
 use crate::memtable::Memtable;
 use crate::state::{AppliedMark, Limits, Ticket};
+use crate::view::Reader;
 
-/// A [checkpoint](crate::State::freeze), a step of [garbage collection](crate::State::collect), or a
-/// [reload](crate::State::reload).
+/// A [checkpoint](crate::State::freeze), a step of [garbage collection](crate::State::collect), a
+/// [reload](crate::State::reload), or a [move](crate::State::move_to).
 pub struct Job<E: Engine> {
     pub(crate) engine: Arc<E>,
     pub(crate) ticket: Ticket,
@@ -23,6 +24,7 @@ pub struct Job<E: Engine> {
     pub(crate) mark: Mark,
     pub(crate) limits: Limits,
     pub(crate) kind: Kind,
+    pub(crate) reader: Reader,
 }
 
 pub(crate) enum Kind {
@@ -32,6 +34,8 @@ pub(crate) enum Kind {
     Collect,
     /// Writes nothing.
     Reload,
+    /// Replaces these spans of the shared engine, and writes the extent (module `relocate`).
+    Move(Vec<Replace>, Write),
 }
 
 /// The result of a job. Pass it to [`State::finish`](crate::State::finish).
@@ -52,7 +56,7 @@ impl<E: Engine> Job<E> {
     pub fn is_one_write(&self) -> bool {
         match &self.kind {
             Kind::Checkpoint(frozen) => frozen.bytes() <= self.limits.checkpoint_write_bytes,
-            Kind::Collect | Kind::Reload => true,
+            Kind::Collect | Kind::Reload | Kind::Move(..) => true,
         }
     }
 
@@ -63,12 +67,31 @@ impl<E: Engine> Job<E> {
         self
     }
 
+    /// Makes a checkpoint smaller after [`EngineError::Full`]: it omits all versions that the state has compacted by now,
+    /// and becomes one write. Otherwise a deletion would need space for a copy of the deleted values, however soon they
+    /// are compacted. Returns whether the job has changed.
+    ///
+    /// After a restart, the compaction is then in effect before its entry is replayed. This is safe, because the entry is
+    /// committed.
+    pub fn omit_compacted(&mut self) -> bool {
+        let compacted = self.reader.view().compacted().min(self.mark.revision);
+        let omitted = if self.is_one_write() { self.mark } else { self.disk.mark }.compacted;
+        let changes = matches!(self.kind, Kind::Checkpoint(_)) && compacted > omitted;
+        if changes {
+            (self.mark.compacted, self.limits.checkpoint_write_bytes) = (compacted, usize::MAX);
+        }
+        changes
+    }
+
     /// Turns a step of garbage collection into a reload, for example because the disk is full.
     ///
     /// # Panics
-    /// If the job is a checkpoint.
+    /// If the job is a checkpoint or a move.
     pub fn skip(&mut self) {
-        assert!(!matches!(self.kind, Kind::Checkpoint(_)), "a frozen memtable must be written");
+        assert!(
+            matches!(self.kind, Kind::Collect | Kind::Reload),
+            "the state does not depend on the job"
+        );
         self.kind = Kind::Reload;
     }
 
@@ -84,8 +107,9 @@ impl<E: Engine> Job<E> {
     /// successful one. After [`EngineError::Full`], the job may run again; it repeats all writes.
     ///
     /// # Panics
-    /// If another writer has changed the engine.
+    /// If another writer has changed the engine, or if the job is a move.
     pub fn run(&self) -> Result<Done, EngineError> {
+        assert!(!matches!(self.kind, Kind::Move(..)), "a move needs `run_together`");
         let (last, mark) = self.all_but_last_write()?;
         if !last.is_empty() {
             self.engine.write(&last)?;
@@ -98,6 +122,7 @@ impl<E: Engine> Job<E> {
         match &self.kind {
             Kind::Checkpoint(frozen) => Ok((self.checkpoint(frozen)?, self.mark)),
             Kind::Collect => self.collect(),
+            Kind::Move(_, extent) => Ok((vec![extent.clone()], self.mark)),
             Kind::Reload => Ok((Vec::new(), self.mark)),
         }
     }
@@ -120,15 +145,19 @@ impl<E: Engine> Job<E> {
 pub fn run_together<E: Engine>(jobs: &[Job<Partition<E>>]) -> Result<Vec<Done>, EngineError> {
     let Some(engine) = jobs.first().map(|job| job.engine.inner()) else { return Ok(Vec::new()) };
     let (mut writes, mut marks) = (Vec::new(), Vec::with_capacity(jobs.len()));
+    let mut spans = Vec::new();
     for job in jobs {
         assert!(Arc::ptr_eq(job.engine.inner(), engine), "the states share one engine");
         let (last, mark) = job.all_but_last_write()?;
         job.engine.inward(last, &mut writes);
         marks.push(mark);
+        if let Kind::Move(moved, _) = &job.kind {
+            spans.extend_from_slice(moved);
+        }
     }
     writes.sort_unstable_by(|a, b| a.place().cmp(&b.place()));
     if !writes.is_empty() {
-        engine.write(&writes)?;
+        engine.replace(&spans, &writes)?;
     }
     let snapshot = Arc::new(engine.snapshot()?);
     jobs.iter()

@@ -6,7 +6,7 @@
 //! | `Versions` | escaped key, `00 00`, complement of the revision (8 bytes, big endian) | the encoded record, or nothing for a tombstone |
 //! | `Events` | last revision of the row (8 bytes, big endian) | see below |
 //! | `Meta` | `01`, the caller's key | the caller's value |
-//! | `Meta` | `00`, a name | data of this crate: see [`MARK`], [`PENDING`], [`IMPORTING`] |
+//! | `Meta` | `00`, a name | data of this crate: see [`MARK`], [`PENDING`], [`IMPORTING`], [`EXTENT`] |
 //!
 //! Escaping replaces each `00` byte of a key by `00 ff`, so that `00 00` marks the end, and escaped keys have the same
 //! order as the keys. The complement sorts the newest version of a key first.
@@ -18,10 +18,10 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::engine::EngineError;
+use crate::engine::{EngineError, Snapshot, Table, Write};
 use crate::record::{get_varint, put_len, put_varint};
 use crate::state::AppliedMark;
-use crate::types::{Commit, Revision};
+use crate::types::{Commit, KeySpan, Revision};
 
 /// The row with the state's [`Mark`].
 pub(crate) const MARK: &[u8] = b"\0mark";
@@ -30,6 +30,8 @@ pub(crate) const MARK: &[u8] = b"\0mark";
 pub(crate) const PENDING: &[u8] = b"\0pending";
 /// A row that exists while an import is incomplete.
 pub(crate) const IMPORTING: &[u8] = b"\0importing";
+/// The row with the state's [`Extent`]. A state without it has all keys of its own keyspace.
+const EXTENT: &[u8] = b"\0extent";
 
 /// The first byte of the callers' keys in `Meta`.
 const CALLERS: u8 = 1;
@@ -171,18 +173,22 @@ impl EventsWriter {
     }
 }
 
-/// A change, as it is stored in `Events`.
+/// A change without values, as it is stored in `Events`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct EventKey {
-    pub(crate) key: Bytes,
-    pub(crate) deleted: bool,
+pub struct EventKey {
+    /// The key.
+    pub key: Bytes,
+    /// Whether the change is a deletion.
+    pub deleted: bool,
 }
 
-/// A commit, as it is stored in `Events`.
+/// A commit without values, as it is stored in `Events`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct EventCommit {
-    pub(crate) revision: Revision,
-    pub(crate) changes: Vec<EventKey>,
+pub struct EventCommit {
+    /// The revision.
+    pub revision: Revision,
+    /// The changes, in the order of the transaction.
+    pub changes: Vec<EventKey>,
 }
 
 impl EventCommit {
@@ -224,6 +230,36 @@ pub(crate) fn read_events(key: &[u8], value: &Bytes) -> Result<Vec<EventCommit>,
         return Err(corrupted("row of events is out of order"));
     }
     Ok(commits)
+}
+
+/// The keys that belong to a state. The row contains the keyspace and the length of the start (varints), the start, and
+/// the end, if there is one.
+#[derive(Clone, Debug)]
+pub(crate) struct Extent {
+    pub(crate) keyspace: u64,
+    pub(crate) span: KeySpan,
+}
+
+impl Extent {
+    pub(crate) fn write(&self) -> Write {
+        let mut row = BytesMut::new();
+        put_varint(&mut row, self.keyspace);
+        put_len(&mut row, self.span.start.len());
+        row.put_slice(&self.span.start);
+        row.put_slice(self.span.end.as_deref().unwrap_or_default());
+        Write::Put(Table::Meta, EXTENT.into(), row.freeze())
+    }
+
+    pub(crate) fn read(snapshot: &dyn Snapshot) -> Result<Option<Self>, EngineError> {
+        let Some(row) = snapshot.get(Table::Meta, EXTENT)? else { return Ok(None) };
+        let mut at = 0;
+        let keyspace = get_varint(&row, &mut at)?;
+        let len = usize::try_from(get_varint(&row, &mut at)?).unwrap_or(usize::MAX);
+        let (start, end) =
+            row[at..].split_at_checked(len).ok_or_else(|| corrupted("the extent is cut off"))?;
+        let end = (!end.is_empty()).then(|| row.slice_ref(end));
+        Ok(Some(Self { keyspace, span: KeySpan { start: row.slice_ref(start), end } }))
+    }
 }
 
 /// Describes what the tables contain.

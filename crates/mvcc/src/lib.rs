@@ -52,25 +52,27 @@
 //! # Modules
 //!
 //! - [`types`](Record), `record`, `span`: revisions, records and spans of keys
-//! - `chain`, `index`, `memtable`, `insert`: the data in memory
+//! - `chain`, `commits`, `index`, `memtable`, `insert`: the data in memory
 //! - `engine`: the interface to the storage engine, an implementation in memory, and a conformance suite
 //! - `layout`, `disk`: the format of the engine's rows, and reading them
 //! - `scan`, `events`, `meta`, `history`: merge the levels for `view`
 //! - `job`, `checkpoint`, `collect`: write to the engine, and remove what compaction made obsolete
 //! - `hash`, `export`, `import`: compare states and copy them to other members
+//! - `relocate`: splits a state, and moves an imported one into its keyspace
 //! - `load`: builds a state from the data of another system
 //! - `model`: the main test
 //!
 //! # Caveats
 //!
 //! - The caller limits the size of the memtables: it checks [`State::memtable_bytes`] and calls [`State::freeze`].
-//! - A view pins memory and pages of the engine for as long as it exists.
+//! - A view pins memory and disk space for as long as it exists.
 //! - [`State::live_keys`] is only correct if the commits are: version 1 creates a key, and only live keys are deleted.
 //! - Clients can read the compacted revision itself, but nothing below it.
 
 mod chain;
 mod checkpoint;
 mod collect;
+mod commits;
 mod counts;
 mod disk;
 pub mod engine;
@@ -94,6 +96,7 @@ mod meta;
 mod model;
 mod name;
 mod record;
+mod relocate;
 mod scan;
 mod span;
 mod state;
@@ -107,6 +110,7 @@ pub use hash::KvHash;
 pub use import::{Import, ImportError, clear};
 pub use insert::{Inserted, Inserter};
 pub use job::{Done, Job, run_together};
+pub use layout::{EventCommit, EventKey};
 pub use load::{Load, version_place};
 pub use meta::MetaScan;
 pub use record::RecordError;

@@ -170,7 +170,7 @@ impl<E: Engine> Load<E> {
             collected: self.compacted,
             live_keys: self.live_keys,
         };
-        import::end(&*self.engine, &mark)?;
+        self.engine.write(&import::last_rows(&mark))?;
         Ok(State::open_with(self.engine, self.limits)?)
     }
 

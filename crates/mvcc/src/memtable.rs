@@ -5,18 +5,17 @@
 //! wrote them. The writer inserts data first and publishes it afterwards. See [`crate::chain`] for why this needs no
 //! lock.
 
-use std::ops::Bound::Included;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use crossbeam_skiplist::SkipMap;
 
 use crate::chain::ChainMap;
+use crate::commits::Commits;
 use crate::types::{Commit, Record, Revision};
 
-/// The memory that a change needs in addition to its key and its encoding: the commit, its entry in the map of
-/// revisions, the change, the version in its chain, and the overhead of the allocator. Measured, for
+/// The memory that a change needs in addition to its key and its encoding: the commit, its entry in the list of
+/// commits, the change, the version in its chain, and the overhead of the allocator. Measured, for
 /// [`Memtable::bytes`].
 const CHANGE_OVERHEAD_BYTES: usize = 400;
 
@@ -57,7 +56,7 @@ impl Slot {
 pub(crate) struct Memtable {
     pub(crate) versions: ChainMap<Slot>,
     pub(crate) meta: ChainMap<Option<Bytes>>,
-    commits: SkipMap<Revision, Arc<Commit>>,
+    pub(crate) commits: Commits,
     bytes: AtomicUsize,
 }
 
@@ -73,7 +72,7 @@ impl Memtable {
         Self {
             versions: ChainMap::new(root_bits),
             meta: ChainMap::new(root_bits.min(META_ROOT_BITS)),
-            commits: SkipMap::new(),
+            commits: Commits::default(),
             bytes: AtomicUsize::new(0),
         }
     }
@@ -106,7 +105,7 @@ impl Memtable {
                 bytes += KEY_OVERHEAD_BYTES;
             }
         }
-        self.commits.insert(commit.revision, Arc::clone(commit));
+        self.commits.push(Arc::clone(commit));
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         grown
     }
@@ -124,7 +123,7 @@ impl Memtable {
 
     /// The first commit at or after `from`.
     pub(crate) fn commit_from(&self, from: Revision) -> Option<Arc<Commit>> {
-        self.commits.lower_bound(Included(&from)).map(|entry| Arc::clone(entry.value()))
+        self.commits.first_from(from).cloned()
     }
 
     /// The approximate memory that the memtable uses.

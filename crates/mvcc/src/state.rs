@@ -81,7 +81,7 @@ pub enum OpenError {
 
 /// A multi-version state. One thread writes, and any thread can read through [`State::reader`].
 pub struct State<E: Engine> {
-    engine: Arc<E>,
+    pub(crate) engine: Arc<E>,
     limits: Limits,
     shared: Arc<Shared>,
     /// What the writer published last.
@@ -194,6 +194,15 @@ impl<E: Engine> State<E> {
     pub fn memtable_bytes(&self) -> usize {
         let levels = &self.now.levels;
         levels.active.bytes() + levels.frozen.as_ref().map_or(0, |frozen| frozen.bytes())
+    }
+
+    /// The uncompressed size of the state's rows in the engine, in bytes.
+    ///
+    /// # Errors
+    /// Those of the engine.
+    pub fn row_bytes(&self) -> Result<u64, EngineError> {
+        let snapshot = &self.now.levels.disk.snapshot;
+        Table::ALL.into_iter().map(|table| snapshot.row_bytes(table, &[], None)).sum()
     }
 
     /// Applies one log entry in memory and publishes it to readers atomically.
@@ -314,7 +323,7 @@ impl<E: Engine> State<E> {
         let running = self.job.replace(ticket.clone());
         assert!(running.is_none(), "a state has one job at a time");
         let (engine, disk) = (Arc::clone(&self.engine), Arc::clone(&self.now.levels.disk));
-        Job { engine, ticket, disk, mark, limits: self.limits, kind }
+        Job { engine, ticket, disk, mark, limits: self.limits, kind, reader: self.reader() }
     }
 
     fn publish(&mut self, published: Published) {

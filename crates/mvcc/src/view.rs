@@ -3,7 +3,7 @@
 //! A view points to what the writer published last: the levels (the active memtable, the frozen one during a
 //! checkpoint, and a snapshot of the engine), the newest revision, the number of the newest batch, and the compacted
 //! revision. The writer continues to add versions to the active memtable, and the view ignores them. A view keeps its
-//! levels in memory and prevents the engine from reusing pages. So take a new view for each request, not one for each
+//! levels in memory and prevents the engine from freeing disk space. So take a new view for each request, not one for each
 //! connection.
 
 use std::collections::BTreeMap;
@@ -367,7 +367,7 @@ impl View {
         if !span.is_empty() {
             let (start, end) = (&span.start, span.end.as_deref());
             let snapshot = &self.published.levels.disk.snapshot;
-            snapshot.scan(Table::Latest, start, end, &mut |key, _| {
+            snapshot.scan_keys(Table::Latest, start, end, &mut |key| {
                 while let Some((newer, record)) = memtables.head()
                     && newer <= key
                 {

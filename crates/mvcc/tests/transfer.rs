@@ -33,7 +33,7 @@ fn large_state() -> State<MemEngine> {
 
 fn import(chunks: &[Bytes]) -> Result<State<MemEngine>, ImportError> {
     let limits = Limits { import_write_bytes: 100_000, ..Limits::default() };
-    let mut import = Import::begin(Arc::new(MemEngine::new()), limits)?;
+    let mut import = Import::begin(Arc::new(MemEngine::new()), limits);
     for chunk in chunks {
         import.push(chunk)?;
     }
@@ -93,7 +93,7 @@ fn missing_repeated_swapped_and_foreign_chunks_are_detected() {
 #[test]
 fn a_row_above_the_limit_is_rejected_before_it_is_complete() {
     let limits = Limits { import_row_bytes: 1_000_000, ..Limits::default() };
-    let mut import = Import::begin(Arc::new(MemEngine::new()), limits).unwrap();
+    let mut import = Import::begin(Arc::new(MemEngine::new()), limits);
     let chunks = export(&large_state().view());
     let refused = chunks.iter().find_map(|chunk| import.push(chunk).err());
     assert!(matches!(refused, Some(ImportError::Malformed("row too long"))), "{refused:?}");

@@ -181,6 +181,12 @@ impl Drop for Listener {
 }
 
 impl Accepted {
+    /// The number of the file descriptor. All lower ones were in use when the connection was accepted.
+    #[must_use]
+    pub fn descriptor(&self) -> u64 {
+        std::os::fd::AsRawFd::as_raw_fd(&self.0).unsigned_abs().into()
+    }
+
     /// Uses the connection in the present async runtime.
     ///
     /// # Errors

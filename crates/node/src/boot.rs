@@ -20,8 +20,8 @@ use raft::{
 };
 use storage::Log;
 use storage::log::{GroupWrite, RecoveredGroup};
-use store::RangeId;
 use store::liveness::Record;
+use store::{NodeId, RangeId};
 
 use crate::core::membership_row;
 pub use crate::core::stored_membership;
@@ -103,7 +103,7 @@ impl LivenessLog {
     }
 }
 
-/// The replica ids of the members.
+/// The ids of the members' replicas in the system range.
 ///
 /// # Errors
 /// Returns [`BootError::Damaged`] if a member has the id 0.
@@ -156,11 +156,30 @@ const RANGES_PARTITION: u64 = 0;
 pub struct Ranges {
     /// The number of ranges. Their ids follow the id of the first range.
     pub count: u64,
-    /// The replicas of each range.
-    pub membership: Membership,
+    /// The replicas of each range, and their nodes.
+    pub nodes: BTreeMap<ReplicaId, NodeId>,
 }
 
 impl Ranges {
+    /// Ranges with a voter on each of these nodes. The replicas are numbered from 1, so all members must use the same
+    /// order.
+    pub fn new(count: u64, nodes: impl IntoIterator<Item = NodeId>) -> Ranges {
+        Ranges { count, nodes: (1..).filter_map(ReplicaId::new).zip(nodes).collect() }
+    }
+
+    /// The id of the replicas on a node.
+    ///
+    /// # Errors
+    /// Returns [`BootError::Damaged`] if the node has none.
+    pub fn replica_on(&self, node: NodeId) -> Result<ReplicaId, BootError> {
+        let found = self.nodes.iter().find_map(|(&id, &on)| (on == node).then_some(id));
+        found.ok_or_else(|| damaged("the additional ranges belong to other members"))
+    }
+
+    fn membership(&self) -> Membership {
+        Membership::of_voters(self.nodes.keys().copied())
+    }
+
     /// The ids of the ranges.
     pub fn ids(&self) -> impl Iterator<Item = RangeId> + use<> {
         (1..=self.count).map(|nth| RangeId(RangeId::FIRST.0 + nth))
@@ -173,7 +192,8 @@ impl Ranges {
     pub fn found<E: Engine>(&self, engine: &Arc<E>) -> Result<(), BootError> {
         let row = pb::Ranges {
             count: self.count,
-            membership: Some(wire::message::encode_membership(&self.membership)),
+            membership: Some(wire::message::encode_membership(&self.membership())),
+            nodes: self.nodes.iter().map(|(id, node)| (id.get(), node.0)).collect(),
         };
         let partition = Partition::new(Arc::clone(engine), RANGES_PARTITION);
         let row = Write::Put(Table::Meta, RANGES_ROW.into(), row.encode_to_vec().into());
@@ -193,7 +213,12 @@ impl Ranges {
         let row = pb::Ranges::decode(row).map_err(damaged)?;
         let membership = row.membership.unwrap_or_default();
         let membership = wire::message::decode_membership(membership).map_err(damaged)?;
-        Ok(Some(Ranges { count: row.count, membership }))
+        let with_node =
+            |id: ReplicaId| (id, NodeId(*row.nodes.get(&id.get()).unwrap_or(&id.get())));
+        Ok(Some(Ranges {
+            count: row.count,
+            nodes: membership.members().into_iter().map(with_node).collect(),
+        }))
     }
 
     /// Determines from log and state how each range starts. Ranges that are not in the log yet are added to it, with
@@ -209,7 +234,7 @@ impl Ranges {
         limits: mvcc::Limits,
     ) -> Result<Vec<(RangeId, Restored)>, BootError> {
         let held: BTreeSet<RangeId> = partitions_held(engine)?.into_iter().map(range_of).collect();
-        let founded = Restored::founding(self.membership.clone());
+        let founded = Restored::founding(self.membership());
         let mut restored = Vec::new();
         let mut founding = Vec::new();
         for range in self.ids() {
@@ -227,7 +252,7 @@ impl Ranges {
             let (applied, membership) = held
                 .transpose()?
                 .flatten()
-                .unwrap_or_else(|| (Restored::FOUNDED_AT, self.membership.clone()));
+                .unwrap_or_else(|| (Restored::FOUNDED_AT, self.membership()));
             restored.push((range, fit(log, group, found, applied, membership)?));
         }
         for writes in founding.chunks(FOUNDED_AT_ONCE) {
@@ -259,8 +284,9 @@ impl Ranges {
 /// The maximum number of ranges that are added to the log with one append.
 const FOUNDED_AT_ONCE: usize = 10_000;
 
-/// The two partitions of a range. One contains its state, and the other can receive a snapshot. The one that has
-/// applied more is the current state, so a crash at any time leaves a valid state.
+/// The two partitions of a range. The first is its span of the keyspace. The second, the *staging partition*, receives
+/// a snapshot, which then moves to the first. The one that has applied more is the current state, so a crash at any time
+/// leaves a valid state.
 pub(crate) fn partitions_of(range: RangeId) -> [u64; 2] {
     [2 * range.0, 2 * range.0 + 1]
 }
@@ -287,7 +313,7 @@ pub fn open_range<E: Engine>(
 ) -> Result<mvcc::State<Partition<E>>, OpenError> {
     let mut furthest: Option<mvcc::State<Partition<E>>> = None;
     for number in partitions_of(range) {
-        let partition = Arc::new(Partition::new(Arc::clone(engine), number));
+        let partition = Arc::new(Partition::open(Arc::clone(engine), number)?);
         match mvcc::State::open_with(partition, limits) {
             Ok(state) => {
                 if furthest.as_ref().is_none_or(|other| other.applied() < state.applied()) {
@@ -456,14 +482,15 @@ mod tests {
         let disk = SimDisk::new(1);
         let (mut log, mut groups) = open(&disk);
         let engine = Arc::new(mvcc::engine::mem::MemEngine::new());
-        let membership = Membership::of_voters([ReplicaId::new(1).unwrap()]);
-        let ranges = Ranges { count: 1, membership };
+        let ranges = Ranges::new(1, [NodeId(7)]);
         ranges.found(&engine).unwrap();
         let limits = mvcc::Limits::default();
         let founded = ranges.restore(&mut log, &mut groups, &engine, limits).unwrap();
         let range = ranges.ids().next().unwrap();
         let target = Partition::new(Arc::clone(&engine), partitions_of(range)[1]);
-        drop(mvcc::Import::begin(Arc::new(target), limits).unwrap());
+        let begun =
+            mvcc::Load::begin(Arc::new(target), limits, mvcc::Revision::FIRST, mvcc::Revision(0));
+        drop(begun.unwrap());
         drop(log);
         let (mut log, mut groups) = open(&disk);
         let again = ranges.restore(&mut log, &mut groups, &engine, limits).unwrap();

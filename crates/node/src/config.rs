@@ -87,6 +87,8 @@ pub struct Config {
     /// the member refuses writes that make the state grow, but still serves reads and deletions. The default has space
     /// for a segment of the log, an interrupted checkpoint, and some deletions.
     pub disk_reserve_bytes: u64,
+    /// The share of the time that background work may take while clients are active, from 1 to 100 (no limit).
+    pub background_percent: u32,
     /// Limits of the API.
     pub limits: etcd::Limits,
 }
@@ -126,6 +128,7 @@ impl Config {
             apply_at_once: 4096,
             compaction_batch: mvcc::Limits::default().collect_changes,
             disk_reserve_bytes: 96 << 20,
+            background_percent: 50,
             limits: etcd::Limits::default(),
         }
     }
@@ -177,6 +180,9 @@ impl Config {
         }
         if self.memory.checkpoint_bytes > self.memory.memtable_bytes_max / 4 {
             return Err("memtable_bytes_max must be at least 4 times checkpoint_bytes".to_owned());
+        }
+        if !(1..=100).contains(&self.background_percent) {
+            return Err("--background-percent must be between 1 and 100".to_owned());
         }
         if self.apply_at_once == 0 {
             return Err("apply_at_once must not be 0, because no entry would be applied".to_owned());

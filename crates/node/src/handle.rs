@@ -30,6 +30,7 @@ pub(crate) struct Shared {
     pub(crate) election_timeout: Duration,
     pub(crate) reader: ArcSwap<Reader>,
     pub(crate) engine: Arc<Engine>,
+    pub(crate) pacer: Arc<crate::runtime::pacer::SleepingPacer>,
     pub(crate) status: ArcSwap<MemberStatus>,
     /// The members with full disks.
     pub(crate) full_disks: ArcSwap<Vec<NodeId>>,
@@ -139,7 +140,13 @@ impl Handle {
         self.shared.full_disks.load().iter().map(|node| node.0).collect()
     }
 
-    /// The size of the state on disk, and how much of it is in use, in bytes.
+    /// The budget for background work, which long work outside of the node should use, too.
+    #[must_use]
+    pub fn pacer(&self) -> Arc<dyn crate::Pacer> {
+        self.shared.pacer.clone()
+    }
+
+    /// The size of the state on disk without compression, and how much of it is in use, in bytes.
     ///
     /// # Errors
     /// Returns an error if the size of the file cannot be read.

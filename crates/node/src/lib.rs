@@ -9,6 +9,7 @@
 pub mod boot;
 mod config;
 pub mod core;
+mod descriptors;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
@@ -24,12 +25,14 @@ mod wire;
 
 pub use config::{Config, InitialState};
 pub use core::Reads;
+pub use descriptors::client_descriptors_max;
 pub use handle::{FEED_COMMITS_MAX, Handle};
 pub use memory::Memory;
 pub use runtime::{
     Node, Outcome, Priority, Restore, RestoreError, RestoredRevisions, StartError, restore,
 };
 pub use state_engine::StateEngineError;
+pub use storage::{Pacer, Unpaced};
 pub use store::{NodeId, RangeId};
 
 /// The free space of the file system that contains `dir`, in bytes.
@@ -41,4 +44,4 @@ pub fn free_bytes(dir: &std::path::Path) -> std::io::Result<u64> {
 }
 
 /// The state engine that nodes use.
-pub type Engine = storage::RedbEngine<env::RealDisk>;
+pub type Engine = storage::LsmEngine<env::RealDisk>;

@@ -12,9 +12,11 @@ const ASSUMED_BYTES: usize = 2048 * MIB;
 /// requests, connections and the allocator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Memory {
-    /// The size of the state engine's page cache.
+    /// The maximum size of the state engine's cache.
     pub engine_cache_bytes: usize,
-    /// The size of the memtables at which a checkpoint writes them to the state engine.
+    /// The size of the memtables at which a checkpoint writes them to the state engine, if the member has little data.
+    pub checkpoint_bytes_min: usize,
+    /// The same with much data.
     pub checkpoint_bytes: usize,
     /// The size of the memtables at which writes wait for a checkpoint. They slow down from half of it. At least four
     /// times `checkpoint_bytes`.
@@ -33,9 +35,10 @@ impl Memory {
         let bytes = bytes.max(Self::BYTES_MIN);
         Memory {
             engine_cache_bytes: (bytes / 8).min(128 * MIB),
+            checkpoint_bytes_min: (bytes / 32).min(3 * MIB),
             checkpoint_bytes: (bytes / 32).min(32 * MIB),
             memtable_bytes_max: bytes / 4,
-            log_cache_bytes: (bytes / 64).min(16 * MIB),
+            log_cache_bytes: MIB,
         }
     }
 

@@ -239,12 +239,12 @@ impl Metrics {
             ),
             (
                 "etcd_mvcc_db_total_size_in_use_in_bytes",
-                "Size of the rows on disk",
+                "Size of the rows on disk, without compression",
                 &self.size.in_use,
             ),
             (
                 "quorate_state_file_bytes",
-                "Size of the file with the rows, including unused space for later writes",
+                "Size of the compressed files with the rows, including replaced rows that no merge has removed yet",
                 &self.size.file,
             ),
             (

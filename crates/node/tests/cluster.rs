@@ -119,7 +119,7 @@ fn a_data_directory_of_etcd_is_refused() {
     std::fs::write(snap.join("db"), b"x").unwrap();
     let refused = Node::start(&config).err().unwrap().to_string();
     assert!(refused.contains("snapshot restore"), "{refused}");
-    assert!(!config.data_dir.join("engine").exists());
+    assert!(!config.data_dir.join("tables").exists());
     std::fs::remove_dir_all(config.data_dir.join("member")).unwrap();
     Node::start(&config).unwrap().stop();
 }

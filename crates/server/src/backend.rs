@@ -96,6 +96,11 @@ pub trait Backend: Clone + Send + 'static {
     /// Returns unused disk space to the file system.
     fn defragment(&self) -> impl Future<Output = Result<(), Error>>;
 
+    /// The budget for background work. Snapshots for clients use it, too.
+    fn pacer(&self) -> Arc<dyn node::Pacer> {
+        Arc::new(node::Unpaced)
+    }
+
     /// Registers the metrics of the backend. Called once.
     fn register_metrics(&self, registry: &mut Registry) {
         let _ = registry;

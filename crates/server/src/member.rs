@@ -97,6 +97,10 @@ impl Backend for Handle {
         Handle::defragment(self).await
     }
 
+    fn pacer(&self) -> std::sync::Arc<dyn node::Pacer> {
+        Self::pacer(self)
+    }
+
     fn register_metrics(&self, registry: &mut Registry) {
         Handle::register_metrics(self, registry);
     }

@@ -13,8 +13,9 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-/// How many bytes to write between two checks.
-const CHECK_INTERVAL_BYTES: u64 = 4 << 20;
+/// How many bytes to write between two checks. The file is synced at each of them. Otherwise the operating system would
+/// write much of it at once, and syncs of the log would wait for that.
+const CHECK_INTERVAL_BYTES: u64 = 1 << 20;
 
 /// Creates the directory if necessary, and deletes all files in it.
 pub(crate) fn clear(dir: &Path) -> io::Result<()> {
@@ -51,10 +52,12 @@ pub(crate) enum ScratchError {
 }
 
 /// Creates the files of one snapshot.
+#[derive(Clone, Copy)]
 pub(crate) struct Scratch<'a> {
     pub(crate) dir: &'a Path,
     pub(crate) reserve_bytes: u64,
     pub(crate) is_disconnected: &'a dyn Fn() -> bool,
+    pub(crate) pacer: &'a dyn node::Pacer,
 }
 
 impl<'a> Scratch<'a> {
@@ -63,12 +66,6 @@ impl<'a> Scratch<'a> {
         self.check(bytes)?;
         let file = tempfile::tempfile_in(self.dir)?;
         Ok(ScratchFile { file, scratch: self, unchecked_bytes: 0 })
-    }
-
-    /// Creates an empty file for data that does not fit into memory while the snapshot is written.
-    pub(crate) fn temporary_file(&self) -> io::Result<File> {
-        self.check(CHECK_INTERVAL_BYTES)?;
-        tempfile::tempfile_in(self.dir)
     }
 
     /// Checks that the client is connected, and that there is enough space for `bytes`.
@@ -95,12 +92,7 @@ pub(crate) struct ScratchFile<'a> {
     unchecked_bytes: u64,
 }
 
-impl<'a> ScratchFile<'a> {
-    /// Returns the [`Scratch`] that has created this file, to create further files.
-    pub(crate) fn scratch(&self) -> &Scratch<'a> {
-        &self.scratch
-    }
-
+impl ScratchFile<'_> {
     /// Returns the file after it was written.
     pub(crate) fn into_file(self) -> File {
         self.file
@@ -111,8 +103,10 @@ impl Write for ScratchFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.unchecked_bytes >= CHECK_INTERVAL_BYTES {
             self.scratch.check(CHECK_INTERVAL_BYTES)?;
+            self.file.sync_data()?;
             self.unchecked_bytes = 0;
         }
+        self.scratch.pacer.pause();
         let written = self.file.write(bytes)?;
         self.unchecked_bytes += written as u64;
         Ok(written)
@@ -120,6 +114,12 @@ impl Write for ScratchFile<'_> {
 
     fn flush(&mut self) -> io::Result<()> {
         self.file.flush()
+    }
+}
+
+impl io::Read for ScratchFile<'_> {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        self.file.read(bytes)
     }
 }
 
@@ -140,7 +140,7 @@ mod tests {
         reserve_bytes: u64,
         is_disconnected: &'a dyn Fn() -> bool,
     ) -> Scratch<'a> {
-        Scratch { dir, reserve_bytes, is_disconnected }
+        Scratch { dir, reserve_bytes, is_disconnected, pacer: &node::Unpaced }
     }
 
     #[test]

@@ -177,6 +177,8 @@ impl<B: Backend> FrontendThread<B> {
             Builder::new_current_thread()
                 .enable_all()
                 .max_blocking_threads(BLOCKING_THREADS_MAX)
+                // The allocator keeps the memory of a thread's last responses until the thread ends.
+                .thread_keep_alive(std::time::Duration::from_secs(1))
                 // With this runtime, only the threads for blocking work call this.
                 .on_thread_start(|| node::Priority::Lowest.apply())
                 .build_local(LocalOptions::default())
@@ -260,6 +262,11 @@ async fn accept(port: Port, frontends: Vec<(mpsc::Sender<Accepted>, Load)>, mut 
             _ = drain.wait_for(|drain| *drain) => return,
         };
         match accepted {
+            Ok((socket, _)) if socket.descriptor() >= node::client_descriptors_max() => {
+                tracing::warn!(
+                    "refused a connection, because too many files are open: raise `ulimit -n`"
+                );
+            }
             Ok((socket, peer)) => {
                 assign(&frontends, Accepted { socket, client: Client { peer, purpose, tls } })
                     .await;

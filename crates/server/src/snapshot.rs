@@ -4,6 +4,7 @@
 //! contains the number of remaining bytes, and the size of the B+ tree is only known at the end. The file is temporary:
 //! see [`crate::scratch`].
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::BufWriter;
 
@@ -11,7 +12,7 @@ use bolt::WriteError;
 use bolt::etcd::{Chunks, Member, Meta, RevisionKey, SnapshotWriter, Version};
 use bolt::sort::{Sorted, Sorter};
 use etcd::Error;
-use mvcc::{KeySpan, ReadError, Revision, View};
+use mvcc::{EventKey, ReadError, Record, Revision, View};
 use proto::etcdserverpb as pb;
 
 use crate::backend::MemberStatus;
@@ -63,8 +64,9 @@ pub(crate) fn chunks(
     chunk_bytes: usize,
     scratch: Scratch<'_>,
 ) -> Result<Chunks<File>, SnapshotError> {
-    let file = scratch.file(status.db_in_use_bytes)?;
-    let sorted = kept(view, file.scratch())?;
+    // The sorted versions need as much space as the database.
+    let file = scratch.file(2 * status.db_in_use_bytes)?;
+    let sorted = by_revision(view, scratch)?;
     let mut writer = SnapshotWriter::create(BufWriter::new(file))?;
     write_alarms(&mut writer, view)?;
     if let Some(version) = &status.cluster_version {
@@ -123,51 +125,58 @@ fn write_alarms(
 /// changes from the compacted revision on.
 fn write_versions(
     view: &View,
-    kept: Option<Sorted<File>>,
+    sorted: Sorted<ScratchFile<'_>>,
     put: &mut dyn FnMut(&Version) -> Result<(), WriteError>,
 ) -> Result<(), SnapshotError> {
+    let decode =
+        |(_, encoded): (_, Vec<u8>)| Record::decode(encoded.into()).map_err(std::io::Error::other);
+    let mut sorted = sorted.map(|pair| pair.and_then(decode)).peekable();
+    let mut next_before = |end: Revision| {
+        sorted
+            .next_if(|record| !record.as_ref().is_ok_and(|record| record.mod_revision >= end))
+            .transpose()
+    };
+    // The original order of these changes within a transaction is not stored. Any order is correct.
     let (mut main, mut sub) = (0, 0);
-    for pair in kept.into_iter().flatten() {
-        let (key, encoded) = pair?;
-        let revision = key.try_into().map_or(0, i64::from_be_bytes);
-        sub = if revision == main { sub + 1 } else { 0 };
-        main = revision;
-        let revision = RevisionKey { main, sub, tombstone: false };
-        put(&Version { revision, encoded: encoded.into() })?;
+    while let Some(Record { mod_revision, encoded, .. }) = next_before(view.compacted())? {
+        sub = if mod_revision.0 == main { sub + 1 } else { 0 };
+        main = mod_revision.0;
+        put(&Version { revision: RevisionKey { main, sub, tombstone: false }, encoded })?;
     }
-    for commit in view.events(view.compacted().max(Revision(1))..=view.revision())? {
-        let commit = commit?;
-        for (sub, change) in (0..).zip(&commit.changes) {
-            let (tombstone, encoded) = match &change.record {
-                Some(record) => (false, record.encoded.clone()),
-                None => {
-                    let deleted =
-                        proto::mvccpb::KeyValue { key: change.key.clone(), ..Default::default() };
-                    (true, prost::Message::encode_to_vec(&deleted).into())
-                }
+    let mut commits = view.events(view.compacted().max(Revision(1))..=view.revision())?;
+    while let Some(commit) = commits.next_keys().map_err(ReadError::from)? {
+        let (main, mut written) = (commit.revision.0, BTreeMap::new());
+        while let Some(record) = next_before(commit.revision.next())? {
+            written.insert(record.key(), record.encoded);
+        }
+        for (sub, EventKey { key, deleted }) in (0..).zip(commit.changes) {
+            let encoded = match deleted {
+                true => prost::Message::encode_to_vec(&proto::mvccpb::KeyValue {
+                    key,
+                    ..Default::default()
+                })
+                .into(),
+                false => written
+                    .get(&key)
+                    .cloned()
+                    .ok_or_else(|| Error::Storage(format!("no version for the event at {main}")))?,
             };
-            let revision = RevisionKey { main: commit.revision.0, sub, tombstone };
-            put(&Version { revision, encoded })?;
+            put(&Version { revision: RevisionKey { main, sub, tombstone: deleted }, encoded })?;
         }
     }
     Ok(())
 }
 
-/// Returns the versions that are older than the compacted revision but were still current at that revision, sorted by
-/// revision. Returns `None` if there was no compaction.
-///
-/// The original order of the changes within a transaction is not stored for these versions. Any order is correct.
-fn kept(view: &View, scratch: &Scratch<'_>) -> Result<Option<Sorted<File>>, SnapshotError> {
-    let compacted = view.compacted();
-    if compacted < Revision(1) {
-        return Ok(None);
-    }
-    let mut sorter = Sorter::new(SORT_BYTES, || scratch.temporary_file());
-    for record in view.scan(&KeySpan::all(), compacted)? {
+/// Sorts all versions by revision. Looking them up in this order would decompress a whole block for each of them.
+fn by_revision<'a>(
+    view: &View,
+    scratch: Scratch<'a>,
+) -> Result<Sorted<ScratchFile<'a>>, SnapshotError> {
+    let mut sorter = Sorter::new(SORT_BYTES, || scratch.file(0));
+    for record in view.versions()? {
         let record = record?;
-        if record.mod_revision < compacted {
-            sorter.push(&record.mod_revision.0.to_be_bytes(), &record.encoded)?;
-        }
+        sorter.push(&record.mod_revision.0.to_be_bytes(), &record.encoded)?;
+        scratch.pacer.pause();
     }
-    Ok(Some(sorter.finish()?))
+    Ok(sorter.finish()?)
 }

@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! quorate data directory
-//! format 2
+//! format 3
 //! cluster 00c0ffee00c0ffee
 //! member 0000000000000001
 //! checksum 5d1f9a77
@@ -23,8 +23,8 @@ use env::{Disk, DiskFile};
 
 /// The format of the directory that this program writes. It refuses directories with a later format.
 ///
-/// In format 1, the state was stored in several engines.
-pub const FORMAT: u32 = 2;
+/// In format 1, the state was stored in several databases of redb, and in format 2 in one.
+pub const FORMAT: u32 = 3;
 
 /// The name of the file that is locked while the directory is in use.
 pub const LOCK: &str = "lock";
@@ -185,7 +185,7 @@ impl<D: Disk> DataDir<D> {
 
     /// The directory of the state engine.
     pub fn engine_dir(&self) -> PathBuf {
-        self.path.join("engine")
+        self.path.join("tables")
     }
 }
 

@@ -41,8 +41,8 @@ impl Replica {
         node_in(&self.nodes, replica)
     }
 
-    /// The members of the group on `node`.
-    pub(crate) fn on(&self, node: NodeId) -> impl Iterator<Item = ReplicaId> {
+    /// The replicas of the group on `node`. They may include removed ones that have sent a message.
+    pub fn on(&self, node: NodeId) -> impl Iterator<Item = ReplicaId> {
         self.nodes.iter().filter(move |&&(_, on)| on == node).map(|&(replica, _)| replica)
     }
 

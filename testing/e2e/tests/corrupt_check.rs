@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
 use e2e::rpc::{Client, block_on};
 use e2e::tools::quorate;
@@ -12,7 +12,8 @@ use prost::Message;
 use proto::etcdserverpb as pb;
 use proto::method;
 
-const PATTERN: &[u8] = &[b'R'; 64];
+/// A value that is too short to be compressed.
+const PATTERN: &[u8] = b"The quick brown fox";
 const EXIT_TIMEOUT: Duration = Duration::from_secs(40);
 const PUT_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -38,27 +39,25 @@ async fn put(client: &Client, key: &str, value: &[u8]) -> Result<i64> {
     }
 }
 
-/// The sizes in the file of the state (`docs/storage-format.md`): a page, and a group with the page of its checksums.
-const PAGE_BYTES: usize = 4096;
-const GROUP_BYTES: usize = 1025 * PAGE_BYTES;
-
 /// Flips a bit in every copy of the pattern in a directory. Returns the number of copies. `is_valid`: corrects the
 /// checksums, so that the member finds valid but wrong data.
 fn corrupt(directory: &Path, is_valid: bool) -> Result<usize> {
     let mut found = 0;
     for entry in std::fs::read_dir(directory)? {
         let path = entry?.path();
-        if path.is_dir() {
-            found += corrupt(&path, is_valid)?;
-            continue;
-        }
         let mut bytes = std::fs::read(&path)?;
         let copies: Vec<usize> =
             (0..bytes.len()).filter(|at| bytes[*at..].starts_with(PATTERN)).collect();
         for at in &copies {
+            let number =
+                path.file_stem().and_then(|name| name.to_str()).unwrap_or_default().parse()?;
+            let is_end = |&end: &usize| bytes[end..].starts_with(&checksum(number, &bytes[..end]));
+            let end =
+                (*at..bytes.len()).find(is_end).context("the value is not in the first block")?;
             bytes[*at] ^= 1;
             if is_valid {
-                correct_checksum(&mut bytes, *at);
+                let sum = checksum(number, &bytes[..end]);
+                bytes[end..][..8].copy_from_slice(&sum);
             }
         }
         if !copies.is_empty() {
@@ -69,26 +68,16 @@ fn corrupt(directory: &Path, is_valid: bool) -> Result<usize> {
     Ok(found)
 }
 
-/// Computes the checksum of the page that contains the byte `at`.
-fn correct_checksum(bytes: &mut [u8], at: usize) {
-    let (group, page) = (at / GROUP_BYTES, at % GROUP_BYTES / PAGE_BYTES - 1);
-    let content = &bytes[at / PAGE_BYTES * PAGE_BYTES..][..PAGE_BYTES];
-    let number = (group * 1024 + page) as u64;
-    let sum = crc32c(&[&number.to_le_bytes()[..], content].concat());
-    bytes[group * GROUP_BYTES + page * 4..][..4].copy_from_slice(&sum.to_le_bytes());
-}
-
-fn crc32c(data: &[u8]) -> u32 {
-    let step = |sum: u32, _| (sum >> 1) ^ (0x82f6_3b78 & (sum & 1).wrapping_neg());
-    !data.iter().fold(!0, |sum, byte| (0..8).fold(sum ^ u32::from(*byte), step))
+/// The checksum of the first block in a file of the state (`docs/storage-format.md`).
+fn checksum(file: u64, content: &[u8]) -> [u8; 8] {
+    xxhash_rust::xxh3::xxh3_64_with_seed(content, file.rotate_left(32)).to_le_bytes()
 }
 
 /// Writes the pattern, and waits until it is in the state file of the third member. Then kills this member.
 async fn store_and_kill(cluster: &mut Cluster) -> Result<Client> {
     let client = |server: usize| Client::new(&cluster.servers[server].settings.endpoint());
     let (first, third) = (client(0)?, client(2)?);
-    // A long value has its own pages, which the member does not read when it starts.
-    put(&first, "corrupt", &PATTERN.repeat(100)).await?;
+    put(&first, "corrupt", PATTERN).await?;
     // After this linearizable read, the third member has applied the put.
     let read = pb::RangeRequest { key: "corrupt".into(), ..Default::default() };
     let _: pb::RangeResponse = call(&third, method::kv::RANGE, &read).await?;
@@ -108,14 +97,19 @@ fn a_member_with_a_damaged_disk_ends() {
     let mut cluster = Cluster::start(&program, 3).expect("three members");
     let outcome = block_on(async {
         let first = store_and_kill(&mut cluster).await?;
-        let state = cluster.servers[2].settings.data_dir.join("engine");
+        let state = cluster.servers[2].settings.data_dir.join("tables");
         ensure!(corrupt(&state, false)? > 0, "the files of the state do not contain the value");
         cluster.servers[2].restart()?;
         let third = Client::new(&cluster.servers[2].settings.endpoint())?;
         let read =
             pb::RangeRequest { key: "corrupt".into(), serializable: true, ..Default::default() };
-        let answer = call::<_, pb::RangeResponse>(&third, method::kv::RANGE, &read).await;
-        ensure!(answer.is_err(), "the member returned damaged data: {answer:?}");
+        // The first reads may arrive before the member listens.
+        let end = Instant::now() + EXIT_TIMEOUT;
+        while !cluster.servers[2].log_end().contains("differs from") && Instant::now() < end {
+            let answer = call::<_, pb::RangeResponse>(&third, method::kv::RANGE, &read).await;
+            ensure!(answer.is_err(), "the member returned damaged data: {answer:?}");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
         let status = cluster.servers[2].wait_exit(EXIT_TIMEOUT)?;
         let log = cluster.servers[2].log_end();
         let explains =
@@ -144,7 +138,7 @@ fn a_corrupt_member_ends_after_it_has_caught_up() {
         }
         let request = pb::CompactionRequest { revision, physical: true };
         let _: pb::CompactionResponse = call(&first, method::kv::COMPACT, &request).await?;
-        let state = cluster.servers[2].settings.data_dir.join("engine");
+        let state = cluster.servers[2].settings.data_dir.join("tables");
         ensure!(corrupt(&state, true)? > 0, "the files of the state do not contain the value");
         cluster.servers[2].restart()?;
         let status = cluster.servers[2].wait_exit(EXIT_TIMEOUT)?;

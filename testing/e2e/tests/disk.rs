@@ -21,6 +21,7 @@ use proto::method;
 use tonic::Code;
 
 const VALUE_BYTES: usize = 1 << 20;
+const ROUNDS_MAX: usize = 4;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
@@ -91,6 +92,22 @@ async fn fill(client: &Client, from: usize, puts_max: usize) -> Result<usize> {
         }
     }
     bail!("the server has accepted {puts_max} MiB")
+}
+
+/// After the first refusal, a member writes its memtable and shrinks its log, which may free enough space for more puts.
+async fn fill_for_good(client: &Client) -> Result<usize> {
+    let mut keys = fill(client, 0, 400).await?;
+    for _ in 0..ROUNDS_MAX {
+        let _: pb::DefragmentResponse =
+            call(client, method::maintenance::DEFRAGMENT, &pb::DefragmentRequest {}).await?;
+        // The member measures its disk twice per second.
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        let more = fill(client, keys, 400).await?;
+        if std::mem::replace(&mut keys, more) == more {
+            return Ok(keys);
+        }
+    }
+    bail!("the disk does not stay full")
 }
 
 /// Repeats a put until it succeeds. The only error may be that the disk is full.
@@ -179,7 +196,7 @@ fn check_command(server: &Server) -> Result<()> {
 async fn fill_and_free(server: &mut Server, disk: &SmallDisk) -> Result<()> {
     let client = Client::new(&server.settings.endpoint())?;
     let began = Instant::now();
-    let full = fill(&client, 0, 400).await?;
+    let full = fill_for_good(&client).await?;
     let left_mib = disk.free_bytes()? >> 20;
     println!("full after {full} MiB, with {left_mib} MiB left; {:?}", began.elapsed());
     ensure!(full > 30, "the server has rejected a put after only {full} MiB");
@@ -188,7 +205,10 @@ async fn fill_and_free(server: &mut Server, disk: &SmallDisk) -> Result<()> {
     if !server.settings.program.is_etcd() {
         check_command(server)?;
         let lines = server.log_with("the disk is full");
-        ensure!(lines.len() == 1 && lines[0].contains("free_bytes"), "{lines:#?}");
+        ensure!(
+            (1..=ROUNDS_MAX).contains(&lines.len()) && lines[0].contains("free_bytes"),
+            "{lines:#?}"
+        );
     }
 
     server.kill()?;

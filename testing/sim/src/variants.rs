@@ -50,6 +50,10 @@ fn with_short_logs(profile: &mut Profile) {
     (profile.catchup_entries, profile.checkpoint_us) = (0, 50_000);
 }
 
+fn with_slow_checkpoints(profile: &mut Profile) {
+    (profile.checkpoint_takes_us, profile.checkpoint_write_bytes) = (2_000_000, 10_000);
+}
+
 /// All variants that the simulator can activate.
 pub const VARIANTS: &[Variant] = &[
     // raft
@@ -73,6 +77,10 @@ pub const VARIANTS: &[Variant] = &[
     variant("NeverResendsConflict", 16),
     variant("IgnoresHalfOfJoint", 17),
     // storage
+    Variant { name: "SkipsSyncOfSortedFile", mistake: None, prepare: |_| () },
+    Variant { name: "RenamesUnsyncedManifest", mistake: None, prepare: |_| () },
+    Variant { name: "DropsTombstonesTooEarly", mistake: None, prepare: |_| () },
+    Variant { name: "IgnoresBlockChecksum", mistake: None, prepare: |_| () },
     variant("RetriesFailedSync", 11),
     variant("SkipsDirectorySync", 11),
     variant("TreatsCorruptionAsTornWrite", 13),
@@ -86,6 +94,13 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "StaysFull", mistake: None, prepare: with_disk_reserve },
     Variant { name: "IgnoresFailedSnapshot", mistake: None, prepare: with_short_logs },
     Variant { name: "IgnoresFailedImport", mistake: None, prepare: with_short_logs },
+    Variant { name: "LeavesSnapshotInStaging", mistake: None, prepare: with_short_logs },
+    Variant { name: "PacesLateCheckpoints", mistake: None, prepare: with_slow_checkpoints },
+    Variant {
+        name: "ConfusesReplicaAndNode",
+        mistake: None,
+        prepare: |profile| profile.with_ranges(2),
+    },
     Variant { name: "ReadsBeforeApplying", mistake: None, prepare: |_| () },
     Variant { name: "ResendsForwardedRequest", mistake: None, prepare: |_| () },
 ];

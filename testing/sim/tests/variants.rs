@@ -12,7 +12,7 @@ use broken::Search;
 use sim::{Detail, Plan, variants};
 
 /// A broken variant, and the seeds with which the simulator must reveal it.
-const VARIANTS: [(&str, RangeInclusive<u64>); 11] = [
+const VARIANTS: [(&str, RangeInclusive<u64>); 14] = [
     ("AcknowledgesBeforeSync", 1..=10),
     ("StoresTermWithoutVote", 1..=10),
     ("KeepsLeadingInHigherTerm", 1..=10),
@@ -24,6 +24,9 @@ const VARIANTS: [(&str, RangeInclusive<u64>); 11] = [
     ("StaysFull", 1..=60),
     ("IgnoresFailedSnapshot", 1..=60),
     ("IgnoresFailedImport", 1..=60),
+    ("LeavesSnapshotInStaging", 1..=60),
+    ("ConfusesReplicaAndNode", 1..=60),
+    ("PacesLateCheckpoints", 1..=60),
 ];
 
 fn run(seed: u64, variant: &variants::Variant) -> Result<(), String> {

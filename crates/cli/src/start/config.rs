@@ -116,6 +116,8 @@ pub(crate) struct Limits {
     pub(crate) learners_max: usize,
     /// The number of changes per step of a compaction; `None` for the default.
     pub(crate) compaction_batch: Option<usize>,
+    /// The budget for background work; `None` for the default.
+    pub(crate) background_percent: Option<u32>,
 }
 
 /// The checked configuration of a member.
@@ -408,6 +410,7 @@ fn limits(flags: &Flags, warnings: &mut Vec<String>) -> std::result::Result<Limi
         snapshot_catchup_entries: catchup_entries(flags)?,
         ranges: flags.experimental_ranges.unwrap_or(0),
         memory: memory(flags)?,
+        background_percent: flags.background_percent,
         reads: reads(flags)?,
         quota_bytes: flags
             .quota_backend_bytes

@@ -226,9 +226,12 @@ flags! {
             max_learners: "max-learners" "ETCD_MAX_LEARNERS" u32;
             /// Number of changes per step of a compaction [default: 8192]
             compaction_batch_limit: "compaction-batch-limit" "ETCD_EXPERIMENTAL_COMPACTION_BATCH_LIMIT" u64;
-            /// Memory for which caches and memtables are sized, in bytes, at least 67108864 (64 MiB). Under load they use about
+            /// Memory for which caches and memtables are sized, in bytes, at least 67108864 (64 MiB). Under load they use up to
             /// half of it [default: the memory of the machine, or the limit of the cgroup]
             memory_bytes: "memory-bytes" "QUORATE_MEMORY_BYTES" u64;
+            /// Share of the time that checkpoints, compaction and snapshots together may take while clients are active, from 1
+            /// to 100 (no limit). A lower value disturbs requests less, and makes this work take longer [default: 50]
+            background_percent: "background-percent" "QUORATE_BACKGROUND_PERCENT" u32;
             /// Number of additional ranges to create with a new cluster. Each has its own keys and revisions; clients
             /// select it with the gRPC header quorate-range [default: 0]
             experimental_ranges: "experimental-ranges" "QUORATE_EXPERIMENTAL_RANGES" u64;

@@ -248,6 +248,7 @@ pub(crate) fn node_config(config: &StartConfig) -> node::Config {
         request_timeout: Duration::from_secs(5) + 2 * config.election_timeout,
         snapshot_catchup_entries: config.limits.snapshot_catchup_entries,
         compaction_batch: config.limits.compaction_batch.unwrap_or(defaults.compaction_batch),
+        background_percent: config.limits.background_percent.unwrap_or(defaults.background_percent),
         limits: limits(config),
         ..defaults
     }

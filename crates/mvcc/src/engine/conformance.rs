@@ -14,8 +14,6 @@ use super::{Engine, Snapshot, Table, Write};
 use crate::engine::mem::MemEngine;
 use crate::{Batch, Change, Commit, Record, Revision, State};
 
-const TABLES: [Table; 4] = [Table::Latest, Table::Versions, Table::Events, Table::Meta];
-
 type Rows = Vec<(Bytes, Bytes)>;
 
 /// Runs the whole suite. `fresh` creates an empty engine that shares no data with other engines. `reopen` closes an
@@ -83,7 +81,7 @@ fn all(snapshot: &impl Snapshot, table: Table) -> Rows {
 
 fn a_fresh_engine_is_empty<E: Engine>(engine: &E) {
     let empty = snapshot(engine);
-    for table in TABLES {
+    for table in Table::ALL {
         assert_eq!(get(&empty, table, b"k"), None);
         assert_eq!(all(&empty, table), []);
         assert_eq!(rows(&empty, table, (b"", None), 1, true), []);
@@ -97,11 +95,11 @@ fn a_fresh_engine_is_empty<E: Engine>(engine: &E) {
 
 fn tables_are_separate<E: Engine>(engine: &E) {
     let batch: Vec<_> =
-        TABLES.map(|table| put(table, b"k", format!("{table:?}").as_bytes())).into();
+        Table::ALL.map(|table| put(table, b"k", format!("{table:?}").as_bytes())).into();
     write(engine, &batch);
     write(engine, &[put(Table::Latest, b"other", b"x"), delete(Table::Events, b"k")]);
     let after = snapshot(engine);
-    for table in TABLES {
+    for table in Table::ALL {
         let expected = (table != Table::Events).then(|| Bytes::from(format!("{table:?}")));
         assert_eq!(get(&after, table, b"k"), expected);
     }
@@ -226,7 +224,7 @@ fn random_batches_match_a_map<E: Engine>(engine: E, reopen: &mut impl FnMut(E) -
     for round in 0..60 {
         let mut batch: BTreeMap<(Table, Bytes), Option<Bytes>> = BTreeMap::new();
         for _ in 0..random.below(200) {
-            let table = TABLES[usize::try_from(random.below(4)).expect("below four")];
+            let table = Table::ALL[usize::try_from(random.below(4)).expect("below four")];
             let key = Bytes::from(random.below(2000).to_string());
             let len = usize::try_from(random.below(600)).expect("a short value");
             let value = (random.below(3) > 0).then(|| vec![round; len].into());
@@ -247,14 +245,14 @@ fn random_batches_match_a_map<E: Engine>(engine: E, reopen: &mut impl FnMut(E) -
             engine = reopen(engine);
         }
         let taken = snapshot(&engine);
-        for table in TABLES {
+        for table in Table::ALL {
             let expected = map.iter().filter(|((other, _), _)| *other == table);
             let expected: Rows =
                 expected.map(|((_, k), value)| (k.clone(), value.clone())).collect();
             assert_eq!(all(&taken, table), expected);
         }
         for _ in 0..50 {
-            let table = TABLES[usize::try_from(random.below(4)).expect("below four")];
+            let table = Table::ALL[usize::try_from(random.below(4)).expect("below four")];
             let key = Bytes::from(random.below(2000).to_string());
             assert_eq!(get(&taken, table, &key).as_ref(), map.get(&(table, key)));
         }

@@ -1,42 +1,115 @@
-//! Stores several states in one engine.
+//! Stores the states of many ranges in one engine.
 //!
-//! A store has thousands of ranges, but only one disk. A [`Partition`] is an [`Engine`] that stores its rows in another
-//! engine: each key has the number of the partition as a prefix. So a state can be opened on a partition as if it had
-//! its own engine. [`run_together`](crate::run_together()) writes the checkpoints of many partitions in one write, and
-//! their states share one snapshot afterwards.
+//! A store has thousands of ranges, but only one disk. A [`Partition`] is an [`Engine`] that shows the rows of one range
+//! in another engine, where each key has a number as its prefix:
 //!
-//! Caveat: a partition keeps its old snapshot, and with it pages of the engine, until it takes a new one
+//! | tables | prefix | rows of a range |
+//! |---|---|---|
+//! | `Latest`, `Versions` | the number of the keyspace | those whose user key lies in the range's span |
+//! | `Events`, `Meta` | the number of the range's partition | all |
+//!
+//! A keyspace has the number of its first partition. Its ranges are neighbouring spans of rows, so a
+//! [split](crate::State::split) moves none. [`run_together`](crate::run_together()) writes the checkpoints of many
+//! partitions in one write, and their states share one snapshot afterwards.
+//!
+//! Caveat: a partition keeps its old snapshot, and with it disk space, until it takes a new one
 //! ([`Partition::snapshot`]).
 
+use std::borrow::Cow;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{Engine, EngineError, Snapshot, Table, Visit, Write};
+use super::{Engine, EngineError, Getter, Replace, Snapshot, Table, Visit, Write};
+use crate::layout::{self, Extent};
+use crate::types::KeySpan;
 
-/// The length of the partition's number, which comes first in each key. It is big endian, so that the rows are ordered
-/// by partition.
+/// The length of the number that comes first in each key. It is big endian, so that the rows are ordered by it.
 const NUMBER_BYTES: usize = 8;
 
 /// Longer keys are copied to the heap to read them.
 const SHORT_KEY_BYTES: usize = 248;
 
+/// Which rows of the inner engine belong to a partition.
+struct Place {
+    number: u64,
+    extent: Extent,
+    /// The span of the extent, as rows of `Versions`.
+    versions: KeySpan,
+}
+
+impl Place {
+    /// The prefix of the rows in a table, and their span without it.
+    fn of(&self, table: Table) -> (u64, &KeySpan) {
+        static ALL: KeySpan = KeySpan { start: Bytes::new(), end: None };
+        match table {
+            Table::Latest => (self.extent.keyspace, &self.extent.span),
+            Table::Versions => (self.extent.keyspace, &self.versions),
+            Table::Events | Table::Meta => (self.number, &ALL),
+        }
+    }
+
+    /// The part of a span that belongs to the partition, as keys of the inner engine.
+    fn span(&self, table: Table, start: &[u8], end: Option<&[u8]>) -> (Bytes, Bytes) {
+        let (prefix, own) = self.of(table);
+        let end = end.into_iter().chain(own.end.as_deref()).min();
+        let end = end.map_or_else(|| row(prefix + 1, &[]), |end| row(prefix, end));
+        (row(prefix, start.max(&own.start)), end)
+    }
+
+    fn row(&self, table: Table, key: &[u8]) -> Bytes {
+        let (prefix, own) = self.of(table);
+        assert!(own.contains(key), "a range only writes the keys of its span");
+        row(prefix, key)
+    }
+}
+
 /// An engine inside another engine. See the [module](self).
 pub struct Partition<E: Engine> {
     inner: Arc<E>,
-    number: u64,
+    place: Arc<Place>,
 }
 
 impl<E: Engine> Partition<E> {
-    /// Returns partition `number` of `inner`. There may be several instances of one partition, but only one may write
-    /// at a time.
+    /// Returns partition `number` of `inner`, with all keys of its own keyspace. There may be several instances of one
+    /// partition, but only one may write at a time.
     ///
     /// # Panics
     /// If `number` is `u64::MAX`, because no key could mark the end of the partition.
     pub fn new(inner: Arc<E>, number: u64) -> Partition<E> {
+        Partition::with_extent(inner, number, Extent { keyspace: number, span: KeySpan::all() })
+    }
+
+    /// Like [`Partition::new`], but with the keyspace and span that a split has given to the partition, if any.
+    ///
+    /// # Errors
+    /// Those of the engine.
+    pub fn open(inner: Arc<E>, number: u64) -> Result<Partition<E>, EngineError> {
+        let whole = Partition::new(inner, number);
+        Ok(match Extent::read(&whole.snapshot()?)? {
+            Some(extent) => Partition::with_extent(whole.inner, number, extent),
+            None => whole,
+        })
+    }
+
+    pub(crate) fn with_extent(inner: Arc<E>, number: u64, extent: Extent) -> Partition<E> {
         assert!(number < u64::MAX, "there must be a number after the last partition");
-        Partition { inner, number }
+        let start = layout::versions_start(&extent.span.start);
+        let versions =
+            KeySpan { start, end: extent.span.end.as_deref().map(layout::versions_start) };
+        Partition { inner, place: Arc::new(Place { number, extent, versions }) }
+    }
+
+    pub(crate) fn extent(&self) -> &Extent {
+        &self.place.extent
+    }
+
+    /// Replaces this partition's rows of a table by those of `source`, or by nothing. The result is for the inner engine.
+    pub(crate) fn replaced(&self, table: Table, source: Option<&Self>) -> Replace {
+        let (start, end) = self.place.span(table, &[], None);
+        let source = source.map(|source| source.place.of(table).0);
+        Replace { table, span: KeySpan::new(start, end), source }
     }
 
     /// The engine that contains the partition.
@@ -48,7 +121,7 @@ impl<E: Engine> Partition<E> {
     /// The number of the partition.
     #[must_use]
     pub fn number(&self) -> u64 {
-        self.number
+        self.place.number
     }
 
     /// The numbers of all partitions of `inner` that contain data, in order.
@@ -76,14 +149,14 @@ impl<E: Engine> Partition<E> {
 
     /// This partition's part of a snapshot of the inner engine.
     pub(crate) fn view_of(&self, inner: &Arc<E::Snapshot>) -> PartitionSnapshot<E::Snapshot> {
-        PartitionSnapshot { inner: Arc::clone(inner), number: self.number }
+        PartitionSnapshot { inner: Arc::clone(inner), place: Arc::clone(&self.place) }
     }
 
     /// Converts writes of this partition to writes of the inner engine.
     pub(crate) fn inward(&self, batch: Vec<Write>, into: &mut Vec<Write>) {
         into.extend(batch.into_iter().map(|write| match write {
-            Write::Put(table, key, value) => Write::Put(table, row(self.number, &key), value),
-            Write::Delete(table, key) => Write::Delete(table, row(self.number, &key)),
+            Write::Put(table, key, value) => Write::Put(table, self.place.row(table, &key), value),
+            Write::Delete(table, key) => Write::Delete(table, self.place.row(table, &key)),
         }));
     }
 }
@@ -92,6 +165,17 @@ impl<E: Engine> Partition<E> {
 #[must_use]
 pub fn number_of(key: &[u8]) -> Option<u64> {
     key.first_chunk::<NUMBER_BYTES>().copied().map(u64::from_be_bytes)
+}
+
+/// Adds `shift` to the number with which a key of the inner engine begins, modulo 2^64.
+#[must_use]
+pub fn shifted(key: &[u8], shift: u64) -> Cow<'_, [u8]> {
+    match number_of(key).filter(|_| shift != 0) {
+        Some(number) => {
+            [&number.wrapping_add(shift).to_be_bytes(), &key[NUMBER_BYTES..]].concat().into()
+        }
+        None => key.into(),
+    }
 }
 
 /// The key of the inner engine for a key of this partition.
@@ -111,6 +195,20 @@ impl<E: Engine> Engine for Partition<E> {
         self.inner.write(&inward)
     }
 
+    fn replace(&self, spans: &[Replace], batch: &[Write]) -> Result<(), EngineError> {
+        let mut inward = Vec::with_capacity(batch.len());
+        self.inward(batch.to_vec(), &mut inward);
+        let inner = |&Replace { table, ref span, source }| {
+            let (start, end) = self.place.span(table, &span.start, span.end.as_deref());
+            Replace { table, span: KeySpan::new(start, end), source }
+        };
+        self.inner.replace(&spans.iter().map(inner).collect::<Vec<_>>(), &inward)
+    }
+
+    fn pause(&self) {
+        self.inner.pause();
+    }
+
     fn snapshot(&self) -> Result<Self::Snapshot, EngineError> {
         Ok(self.view_of(&Arc::new(self.inner.snapshot()?)))
     }
@@ -128,30 +226,33 @@ impl<E: Engine> Engine for Partition<E> {
 /// A snapshot of a partition.
 pub struct PartitionSnapshot<S: Snapshot> {
     inner: Arc<S>,
-    number: u64,
-}
-
-impl<S: Snapshot> PartitionSnapshot<S> {
-    /// A span of this partition, as keys of the inner engine.
-    fn span(&self, start: &[u8], end: Option<&[u8]>) -> (Bytes, Bytes) {
-        let end = match end {
-            Some(end) => row(self.number, end),
-            None => Bytes::copy_from_slice(&(self.number + 1).to_be_bytes()),
-        };
-        (row(self.number, start), end)
-    }
+    place: Arc<Place>,
 }
 
 impl<S: Snapshot> Snapshot for PartitionSnapshot<S> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let (prefix, own) = self.place.of(table);
+        if !own.contains(key) {
+            return Ok(None);
+        }
         // Usually without an allocation, because each read of a key calls this.
         let mut short = [0; NUMBER_BYTES + SHORT_KEY_BYTES];
         let Some(place) = short.get_mut(NUMBER_BYTES..NUMBER_BYTES + key.len()) else {
-            return self.inner.get(table, &row(self.number, key));
+            return self.inner.get(table, &row(prefix, key));
         };
         place.copy_from_slice(key);
-        short[..NUMBER_BYTES].copy_from_slice(&self.number.to_be_bytes());
+        short[..NUMBER_BYTES].copy_from_slice(&prefix.to_be_bytes());
         self.inner.get(table, &short[..NUMBER_BYTES + key.len()])
+    }
+
+    fn getter(&self, table: Table) -> Getter<'_> {
+        let (prefix, own) = self.place.of(table);
+        let (mut inner, mut row) = (self.inner.getter(table), prefix.to_be_bytes().to_vec());
+        Box::new(move |key| {
+            row.truncate(NUMBER_BYTES);
+            row.extend_from_slice(key);
+            if own.contains(key) { inner(&row) } else { Ok(None) }
+        })
     }
 
     fn scan(
@@ -161,9 +262,43 @@ impl<S: Snapshot> Snapshot for PartitionSnapshot<S> {
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), EngineError> {
-        let (start, end) = self.span(start, end);
+        let (start, end) = self.place.span(table, start, end);
         self.inner
             .scan(table, &start, Some(&end), &mut |key, value| visit(&key[NUMBER_BYTES..], value))
+    }
+
+    fn scan_shared(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut dyn FnMut(&[u8], Bytes) -> ControlFlow<()>,
+    ) -> Result<(), EngineError> {
+        let (start, end) = self.place.span(table, start, end);
+        self.inner.scan_shared(table, &start, Some(&end), &mut |key, value| {
+            visit(&key[NUMBER_BYTES..], value)
+        })
+    }
+
+    fn scan_keys(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>,
+    ) -> Result<(), EngineError> {
+        let (start, end) = self.place.span(table, start, end);
+        self.inner.scan_keys(table, &start, Some(&end), &mut |key| visit(&key[NUMBER_BYTES..]))
+    }
+
+    fn row_bytes(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+    ) -> Result<u64, EngineError> {
+        let (start, end) = self.place.span(table, start, end);
+        self.inner.row_bytes(table, &start, Some(&end))
     }
 
     fn scan_back(
@@ -173,7 +308,7 @@ impl<S: Snapshot> Snapshot for PartitionSnapshot<S> {
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), EngineError> {
-        let (start, end) = self.span(start, end);
+        let (start, end) = self.place.span(table, start, end);
         self.inner.scan_back(table, &start, Some(&end), &mut |key, value| {
             visit(&key[NUMBER_BYTES..], value)
         })

@@ -534,7 +534,7 @@ fn import(
     limits: Limits,
     chunks: &[Bytes],
 ) -> Result<State<MemEngine>, ImportError> {
-    let mut import = Import::begin(Arc::clone(engine), limits)?;
+    let mut import = Import::begin(Arc::clone(engine), limits);
     for chunk in chunks {
         import.push(chunk)?;
     }

@@ -11,7 +11,7 @@ use raft::{Entry, Event, LogIndex, LogPosition, Membership, Payload, RoleKind};
 use store::NodeId;
 
 use super::group::Turn;
-use super::{Fatal, Origin, nodes_of};
+use super::{Fatal, Origin};
 use crate::wire;
 
 /// The row of the state that contains the group's membership as of the applied index.
@@ -46,18 +46,18 @@ impl<E: Engine> Turn<'_, E> {
         for event in events {
             match event {
                 Event::Role { role, term, leader } => {
-                    self.role_changed(now, role, term, leader.map(|id| NodeId(id.get())));
+                    self.role_changed(now, role, term, leader.map(|id| self.node_of(id)));
                 }
                 Event::TermCommitted { .. } | Event::SupportRequested { .. } => {}
                 Event::EntriesLost { peer, acknowledged } => tracing::error!(
                     range = self.group.range.0,
-                    member = format_args!("{:x}", peer.get()),
+                    member = format_args!("{:x}", self.node_of(peer).0),
                     entry = acknowledged.0,
                     "a member has lost entries that it had acknowledged: its disk does not keep what was synced, or \
                      is an older copy; remove the member, and add a new one with an empty data directory"
                 ),
                 Event::Membership { index, membership } => {
-                    self.shared.store.set_nodes(self.group.range, nodes_of(&membership));
+                    self.set_nodes(&membership);
                     memberships.insert(index, membership);
                 }
                 Event::TransferEnded { to, outcome } => {

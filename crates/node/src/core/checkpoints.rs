@@ -9,10 +9,11 @@
 //! when the leader has covered 1/n, 2/n and so on. A follower that misses its turn writes when it has covered the way
 //! twice. Here, the leader is that of the system range.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mvcc::engine::Engine;
-use store::NodeId;
+use store::{NodeId, RangeId};
 
 use super::Core;
 
@@ -22,15 +23,21 @@ pub(super) const INTERVAL_IF_FULL: Duration = Duration::from_millis(500);
 /// The way from one checkpoint to the next. Progress is counted in thousandths.
 const WHOLE: u32 = 1000;
 
+/// Within its limits, a checkpoint has this fraction of the size of the data, and this many bytes for each awake range.
+const CHECKPOINTS_PER_STATE: u64 = 128;
+const BYTES_PER_RANGE: usize = 32 << 10;
+
 /// When a checkpoint is due.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointConfig {
-    /// The size of the memtables of all ranges together.
-    pub bytes: usize,
+    /// The size of the memtables of all ranges together, if the member has little data.
+    pub bytes_min: usize,
+    /// The same with much data. Larger checkpoints need fewer merges, and more memory.
+    pub bytes_max: usize,
     /// The time since the last checkpoint.
     pub interval: Duration,
     /// The size of the memtables at which writes wait until a checkpoint has ended. At least four times
-    /// `bytes`.
+    /// `bytes_max`.
     pub memtable_bytes_max: usize,
 }
 
@@ -43,9 +50,28 @@ pub(super) struct Checkpoints {
     pub(super) progress: u32,
     /// The last progress that a peer has reported as leader.
     pub(super) leader: Option<(NodeId, u32)>,
+    /// The reported sizes of the ranges, and their sum.
+    sizes: BTreeMap<RangeId, u64>,
+    state_bytes: u64,
+}
+
+impl Checkpoints {
+    pub(super) fn observe_size(&mut self, range: RangeId, bytes: u64) {
+        let before = self.sizes.insert(range, bytes).unwrap_or(0);
+        self.state_bytes = self.state_bytes - before + bytes;
+    }
 }
 
 impl<E: Engine> Core<E> {
+    /// The size of the memtables at which a checkpoint is due.
+    pub(super) fn checkpoint_bytes(&self) -> usize {
+        let CheckpointConfig { bytes_min, bytes_max, .. } = self.shared.config.checkpoints;
+        let by_size = usize::try_from(self.shared.checkpoints.state_bytes / CHECKPOINTS_PER_STATE);
+        (by_size.unwrap_or(bytes_max) + self.groups.len() * BYTES_PER_RANGE)
+            .max(bytes_min)
+            .min(bytes_max)
+    }
+
     /// Whether this member should begin a round of checkpoints.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn is_checkpoint_due(&self, now: Duration) -> bool {
@@ -80,7 +106,7 @@ impl<E: Engine> Core<E> {
             u32::try_from(part * u128::from(WHOLE) / whole.max(1)).unwrap_or(u32::MAX)
         };
         let by_time = of(elapsed.as_nanos(), self.checkpoint_interval().as_nanos());
-        by_time.max(of(bytes as u128, self.shared.config.checkpoints.bytes as u128))
+        by_time.max(of(bytes as u128, self.checkpoint_bytes() as u128))
     }
 
     /// The progress of the leader at which it is this follower's turn.

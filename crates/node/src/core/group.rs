@@ -54,14 +54,15 @@ impl<E: Engine> Group<E> {
     pub(super) fn new(
         range: RangeId,
         machine: Machine<Partition<E>>,
-        raft: &raft::Raft,
+        replica: &store::Replica,
     ) -> Group<E> {
+        let raft = replica.raft();
         Group {
             range,
             machine,
             role: raft.role(),
             term: raft.term(),
-            leader: raft.leader().map(|id| NodeId(id.get())),
+            leader: raft.leader().map(|id| super::replicas::node_of(replica, id)),
             leader_changes: 0,
             serving: false,
             routes: route::Routes::default(),
@@ -80,11 +81,7 @@ impl<E: Engine> Group<E> {
     pub(super) fn assert_invariants(&self, raft: &raft::Raft) {
         let state = self.machine.state();
         assert_eq!((self.role, self.term), (raft.role(), raft.term()), "the group knows its role");
-        assert_eq!(
-            self.leader,
-            raft.leader().map(|id| NodeId(id.get())),
-            "the group knows its leader"
-        );
+        assert_eq!(self.leader.is_some(), raft.leader().is_some(), "the group knows its leader");
         assert_eq!(state.applied().index, raft.applied().0, "consensus knows the applied index");
         let restored = state.durable().index.max(Restored::FOUNDED_AT.index.0);
         assert!(
@@ -180,6 +177,11 @@ pub(super) struct Shared<E: Engine> {
 }
 
 impl<E: Engine> Shared<E> {
+    /// The replica of a range that has a group.
+    pub(super) fn replica(&self, range: RangeId) -> &store::Replica {
+        self.store.replica(range).expect("a group has its replica")
+    }
+
     pub(super) fn limits(&self, range: RangeId) -> &RangeLimits {
         match self.store.priority(range) {
             RangePriority::High => &self.config.high_priority,
@@ -212,7 +214,7 @@ pub(super) struct Turn<'a, E: Engine> {
 
 impl<E: Engine> Turn<'_, E> {
     pub(super) fn raft(&self) -> &raft::Raft {
-        self.shared.store.replica(self.group.range).expect("a group has its replica").raft()
+        self.shared.replica(self.group.range).raft()
     }
 
     pub(super) fn raft_mut(&mut self) -> &mut raft::Raft {

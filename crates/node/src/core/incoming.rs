@@ -1,8 +1,8 @@
 //! Decides which snapshot to receive next, and where it is written.
 //!
 //! This member imports one snapshot for each priority of ranges at a time, from any peer, in the order of arrival. So a
-//! range with a high priority does not wait for thousands of others. An import writes into the partition that its range
-//! does not use.
+//! range with a high priority does not wait for thousands of others. An import writes into the staging partition of
+//! its range.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,11 +67,11 @@ impl<E: Engine> Core<E> {
         }
     }
 
-    /// Returns `None` if this member has no replica of the range, if another import is running, or if a job of a
-    /// replaced state still uses the partition.
+    /// Returns `None` if this member has no replica of the range, if another import is running, or if the staging
+    /// partition is still in use.
     fn begin_import(&mut self, range: RangeId) -> Option<ImportTarget<E>> {
-        let used = self.partition_in_use(range)?;
-        let number = partitions_of(range).into_iter().find(|&number| number != used)?;
+        let [_, number] = partitions_of(range);
+        self.partition_in_use(range).filter(|&used| used != number)?;
         let priority = self.shared.store.priority(range);
         if self.incoming.running.contains_key(&priority) || !self.backlog.reserve(number) {
             return None;
@@ -88,12 +88,10 @@ impl<E: Engine> Core<E> {
         self.import_ended(range);
     }
 
-    /// Allows the next import. Clears the replaced state, or the snapshot if it was not installed.
+    /// Allows the next import. Moves the snapshot later, or clears it if it was not installed.
     pub(super) fn import_ended(&mut self, range: RangeId) {
         let running = self.incoming.running.remove(&self.shared.store.priority(range));
         assert_eq!(running.map(range_of), Some(range), "the core has permitted this import");
-        for partition in partitions_of(range) {
-            self.clear_if_unused(partition);
-        }
+        self.empty_staging(range);
     }
 }

@@ -5,8 +5,9 @@
 //!
 //! 1. Checkpoints. When they are due ([`checkpoints`](super::checkpoints)), or a client waits for them, a *round*
 //!    begins, in which every range with new data writes it.
-//! 2. Garbage collection. It removes what compaction has made obsolete, and clears the partitions of replaced states and
-//!    unfinished snapshots. The ranges take turns.
+//! 2. Maintenance. *Moves* replace the span of a range by a received snapshot. *Garbage collection* removes what
+//!    compaction has made obsolete, and clears unfinished snapshots; the ranges take turns. It alternates with *merges*
+//!    of the engine's files. One task of maintenance may run between two rounds, so that a high load cannot starve it.
 //! 3. Reloads. After a write, the other ranges read from an old snapshot of the engine, which keeps the disk space of
 //!    everything that has changed since. The tasks of the first two kinds reload some ranges, too.
 //!
@@ -21,22 +22,29 @@ use std::time::Duration;
 
 use etcd::Error;
 use mvcc::engine::partition::Partition;
-use mvcc::engine::{Engine, EngineError};
+use mvcc::engine::{Engine, EngineError, Merging};
 use mvcc::{Done, Job, Revision};
 use raft::LogIndex;
 use store::RangeId;
 
 use super::checkpoints::INTERVAL_IF_FULL;
 use super::group::Group;
+use super::ranges::state_error;
 use super::task::Then;
 use super::{Core, Fatal, Task, TaskKind, Token};
-use crate::boot::range_of;
+use crate::boot::{partitions_of, range_of};
 
 /// The maximum number of checkpoints in one task, and that of reloads.
 pub(super) const RANGES_AT_ONCE: usize = 4096;
 
-/// The maximum number of steps, of partitions to clear, and of reloads in one task of garbage collection.
+/// The maximum number of steps of garbage collection, and of partitions to clear in one task.
 const COLLECTS_AT_ONCE: usize = 16;
+
+/// The maximum number of moves, and of reloads, in a task of maintenance.
+const RANGES_IN_MAINTENANCE: usize = 256;
+
+/// The minimum time between two moves, so that many small snapshots share one write.
+const MOVE_INTERVAL: Duration = Duration::from_millis(250);
 
 type State<E> = mvcc::State<Partition<E>>;
 
@@ -65,8 +73,15 @@ pub(super) struct Backlog {
     collected_last: Option<RangeId>,
     /// Partitions that no range uses any more.
     superseded: BTreeSet<u64>,
-    /// Garbage collection has found the disk full, and waits until this time.
-    collects_from: Duration,
+    /// Ranges whose state is in their staging partition.
+    staged: BTreeSet<RangeId>,
+    moves_from: Duration,
+    needs_merge: bool,
+    /// Whether the last merge came after the last garbage collection.
+    merged_last: bool,
+    last_task: Option<TaskKind>,
+    /// Maintenance has found the disk full, and waits until this time.
+    maintains_from: Duration,
     /// This number of ranges after `reloaded_last` may have an old snapshot. The first range follows the last one.
     stale: usize,
     reloaded_last: Option<RangeId>,
@@ -76,6 +91,11 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
+    /// A range that inserts a large entry begins its checkpoint directly afterwards, so a round keeps the engine busy.
+    fn is_free(&self) -> bool {
+        self.busy.is_empty() && self.round.is_empty()
+    }
+
     /// Records what a range has to write. The core calls this after each turn of the range.
     pub(super) fn observe<E: Engine>(&mut self, group: &mut Group<E>) {
         let state = group.machine.state();
@@ -123,30 +143,82 @@ pub(super) struct Held<E: Engine> {
 
 impl<E: Engine> Core<E> {
     /// Adds the next task to the output, if there is work and no task is running.
-    pub(super) fn schedule_jobs(&mut self, now: Duration) {
+    pub(super) fn schedule_jobs(&mut self, now: Duration) -> Result<(), Fatal> {
+        let has_time =
+            self.memtable_bytes() < self.shared.config.checkpoints.memtable_bytes_max / 2;
+        if self.backlog.last_task == Some(TaskKind::Checkpoint) && has_time {
+            self.maintain(now)?;
+        }
         if self.backlog.busy.is_empty() {
             self.freeze(now);
         }
         self.release_checkpoints();
-        // A range that inserts a large entry begins its checkpoint directly afterwards. The engine must be free then.
-        let is_free = |backlog: &Backlog| backlog.busy.is_empty() && backlog.round.is_empty();
-        if is_free(&self.backlog) && now >= self.backlog.collects_from {
-            self.collect();
-        }
-        if is_free(&self.backlog) && self.backlog.stale > 0 {
+        self.maintain(now)?;
+        if self.backlog.is_free() && self.backlog.stale > 0 {
             self.start(TaskKind::Reload, Vec::new(), Vec::new());
         }
+        Ok(())
+    }
+
+    /// Starts a task of maintenance, if the engine is free and there is work.
+    fn maintain(&mut self, now: Duration) -> Result<(), Fatal> {
+        let backlog = &mut self.backlog;
+        if !backlog.is_free() {
+            return Ok(());
+        }
+        if !backlog.staged.is_empty() && now >= backlog.moves_from {
+            backlog.moves_from = now + MOVE_INTERVAL;
+            return self.move_snapshots();
+        }
+        if now < backlog.maintains_from {
+            return Ok(());
+        }
+        let has_garbage = !backlog.garbage.is_empty() || !backlog.superseded.is_empty();
+        if has_garbage && (backlog.merged_last || !backlog.needs_merge) {
+            backlog.merged_last = false;
+            self.collect();
+        } else if backlog.needs_merge {
+            backlog.merged_last = true;
+            self.start(TaskKind::Merge, Vec::new(), Vec::new());
+        }
+        Ok(())
+    }
+
+    /// Starts to move installed snapshots out of their staging partitions.
+    fn move_snapshots(&mut self) -> Result<(), Fatal> {
+        let mut jobs = Vec::new();
+        while jobs.len() < RANGES_IN_MAINTENANCE
+            && let Some(range) = self.backlog.staged.pop_first()
+        {
+            let [own, staging] = partitions_of(range);
+            assert_eq!(self.partition_in_use(range), Some(staging), "only a move ends the staging");
+            let target = Partition::open(Arc::clone(&self.engine), own).map_err(state_error)?;
+            jobs.push(
+                self.job_of(range, |state| state.move_to(target)).expect("no job is running"),
+            );
+        }
+        self.start(TaskKind::Move, jobs, Vec::new());
+        Ok(())
+    }
+
+    fn merging(&self) -> Merging {
+        if self.shared.is_disk_full() { Merging::SaveSpace } else { Merging::SaveWork }
+    }
+
+    /// Asks the engine whether it needs a merge. Tasks change the answer, but also imports and reads.
+    pub(super) fn observe_engine(&mut self) {
+        self.backlog.needs_merge = self.engine.needs_merge(self.merging());
     }
 
     /// Creates a job of a range, and marks its partition as busy.
     fn job_of(
         &mut self,
         range: RangeId,
-        create: fn(&mut State<E>) -> Option<Job<Partition<E>>>,
+        create: impl FnOnce(&mut State<E>) -> Option<Job<Partition<E>>>,
     ) -> Option<(RangeId, Job<Partition<E>>)> {
         let state = self.groups.get_mut(&range).expect("a range stays awake").machine.state_mut();
-        let job = create(state)?;
         let partition = state.engine().number();
+        let job = create(state)?;
         assert!(!self.backlog.superseded.contains(&partition), "a partition in use is not cleared");
         let is_only_job = self.backlog.busy.insert(partition);
         assert!(is_only_job, "a partition has one job at a time");
@@ -204,7 +276,7 @@ impl<E: Engine> Core<E> {
         self.held = (!jobs.is_empty()).then_some(Held { jobs, durable: 0 });
     }
 
-    /// Starts a step of garbage collection, if there is garbage.
+    /// Starts a step of garbage collection.
     fn collect(&mut self) {
         let Backlog { garbage, collected_last, superseded, .. } = &self.backlog;
         let later = garbage.range((collected_last.map_or(Unbounded, Excluded), Unbounded));
@@ -213,9 +285,6 @@ impl<E: Engine> Core<E> {
             garbage.len().min(if self.shared.is_disk_full() { 1 } else { COLLECTS_AT_ONCE });
         let ranges: Vec<RangeId> = later.chain(garbage).copied().take(count).collect();
         let clears: Vec<u64> = superseded.iter().copied().take(COLLECTS_AT_ONCE).collect();
-        if ranges.is_empty() && clears.is_empty() {
-            return;
-        }
         self.backlog.collected_last = ranges.last().copied();
         let jobs = ranges
             .into_iter()
@@ -250,12 +319,17 @@ impl<E: Engine> Core<E> {
 
     /// Adds a task to the output that removes rows from the partitions `clears`, and runs the jobs.
     fn start(&mut self, kind: TaskKind, mut jobs: Jobs<E>, clears: Vec<u64>) {
+        self.backlog.last_task = Some(kind);
         if kind != TaskKind::Reload {
             self.engine_changes();
         }
         self.add_reloads(
             &mut jobs,
-            if kind == TaskKind::Collect { COLLECTS_AT_ONCE } else { RANGES_AT_ONCE },
+            if matches!(kind, TaskKind::Checkpoint | TaskKind::Reload) {
+                RANGES_AT_ONCE
+            } else {
+                RANGES_IN_MAINTENANCE
+            },
         );
         assert!(!jobs.is_empty(), "at least one range is awake");
         assert_eq!(self.backlog.busy.len(), jobs.len() + clears.len(), "one task runs at a time");
@@ -263,8 +337,9 @@ impl<E: Engine> Core<E> {
         let needs_in_log =
             in_parts.map(|(range, job)| (*range, LogIndex(job.applied().index))).collect();
         let (ranges, mut jobs): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
-        let engine = Arc::clone(&self.engine);
-        let mut task = Task::new(kind, move || run(kind, &engine, &clears, &ranges, &mut jobs));
+        let (engine, merging) = (Arc::clone(&self.engine), self.merging());
+        let mut task =
+            Task::new(kind, move || run(kind, merging, &engine, &clears, &ranges, &mut jobs));
         task.needs_in_log = needs_in_log;
         self.shared.output.tasks.push(task);
     }
@@ -278,6 +353,7 @@ impl<E: Engine> Core<E> {
     ) -> Result<(), Fatal> {
         assert!(!self.backlog.busy.is_empty() && self.held.is_none(), "a task was running");
         self.backlog.busy.clear();
+        self.observe_engine();
         for partition in cleared {
             let was_superseded = self.backlog.superseded.remove(partition);
             assert!(was_superseded, "no import has begun while the partition was cleared");
@@ -292,14 +368,19 @@ impl<E: Engine> Core<E> {
         Ok(())
     }
 
-    /// Clears a partition later, unless it contains the state of its range.
-    pub(super) fn clear_if_unused(&mut self, partition: u64) {
-        if self.partition_in_use(range_of(partition)) != Some(partition) {
-            self.backlog.superseded.insert(partition);
+    /// Empties the staging partition of a range later: by a move if it contains the state, otherwise by clearing it.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(super) fn empty_staging(&mut self, range: RangeId) {
+        let [_, staging] = partitions_of(range);
+        if self.partition_in_use(range) == Some(staging) {
+            // broken LeavesSnapshotInStaging: return;
+            self.backlog.staged.insert(range);
+        } else {
+            self.backlog.superseded.insert(staging);
         }
     }
 
-    /// All ranges must replace their snapshots, because the engine is written or its file was moved.
+    /// All ranges must replace their snapshots, because the engine is written.
     pub(super) fn engine_changes(&mut self) {
         self.backlog.stale = self.groups.len();
     }
@@ -342,9 +423,10 @@ impl<E: Engine> Core<E> {
     }
 }
 
-/// The work of a task. If the disk is full, garbage collection gives up for now, so that checkpoints do not wait for it.
+/// The work of a task. If the disk is full, garbage collection and merges give up for now, so that checkpoints can run.
 fn run<E: Engine>(
     kind: TaskKind,
+    merging: Merging,
     engine: &Arc<E>,
     clears: &[u64],
     ranges: &[RangeId],
@@ -354,7 +436,13 @@ fn run<E: Engine>(
     for &number in clears {
         match mvcc::clear(&Partition::new(Arc::clone(engine), number)) {
             Err(error @ EngineError::Full { .. }) => full = Some(error),
-            is_empty => cleared.extend(is_empty?.then_some(number)),
+            result => result.map(|()| cleared.push(number))?,
+        }
+    }
+    if kind == TaskKind::Merge {
+        match engine.merge(merging) {
+            Err(error @ EngineError::Full { .. }) => full = Some(error),
+            result => result?,
         }
     }
     let done = match mvcc::run_together(jobs) {
@@ -363,12 +451,18 @@ fn run<E: Engine>(
             jobs.iter_mut().for_each(Job::skip);
             mvcc::run_together(jobs)?
         }
+        Err(error @ EngineError::Full { .. }) => {
+            match jobs.iter_mut().map(Job::omit_compacted).max() {
+                Some(true) => mvcc::run_together(jobs)?,
+                _ => return Err(error),
+            }
+        }
         done => done?,
     };
     let done = ranges.iter().copied().zip(done).collect();
     Ok(Box::new(move |core, now| {
         if let Some(error) = full {
-            core.backlog.collects_from = now + INTERVAL_IF_FULL;
+            core.backlog.maintains_from = now + INTERVAL_IF_FULL;
             core.state_full(&error.to_string());
         }
         core.jobs_done(now, done, &cleared)

@@ -20,13 +20,15 @@
 //! until it has applied that index.
 //!
 //! Work that takes long leaves the core as a [`Task`]: large reads and writes (`long`), and writes to the state engine
-//! (`jobs`). The core also decides which snapshots are sent (`outgoing`) and received (`incoming`).
+//! (`jobs`). The core also decides which snapshots are sent (`outgoing`) and received (`incoming`), and how fast all this
+//! background work runs (`budget`).
 //!
 //! All ranges use the same code (`ranges`).
 //!
 //! The core never retries a write. If the outcome of a proposal is unknown, the client receives an error that says so.
 
 mod apply;
+mod budget;
 mod checkpoints;
 mod frames;
 mod group;
@@ -41,6 +43,7 @@ mod quorum;
 mod ranges;
 mod reads;
 mod receive;
+mod replicas;
 mod route;
 mod snapshot;
 mod space;
@@ -60,7 +63,7 @@ use etcd::{Error, Machine, Request};
 use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
 use prost::Message as _;
-use raft::{AfterSync, FetchId, LogIndex, Membership, ReplicaId, SnapshotOutcome, Stopped};
+use raft::{AfterSync, FetchId, LogIndex, Membership, SnapshotOutcome, Stopped};
 use store::{NodeId, RangeId, RangePriority, Store, WriteId};
 
 pub(crate) use apply::membership_row;
@@ -75,6 +78,7 @@ pub use snapshot::snapshot_message;
 pub use space::{DiskSpace, ENGINE_BYTES_A_BYTE, FullDisk};
 pub use task::{Task, TaskKind};
 
+use budget::Budget;
 use checkpoints::Checkpoints;
 use frames::FramesOut;
 use group::{Group, Shared, Turn};
@@ -122,6 +126,8 @@ pub struct CoreConfig {
     pub reads: Reads,
     /// When checkpoints are due.
     pub checkpoints: CheckpointConfig,
+    /// The share of the time that background work may take while clients are active, from 1 to 100.
+    pub background_percent: u32,
 }
 
 /// How a leader confirms its leadership for linearizable reads.
@@ -168,7 +174,7 @@ pub enum Input<E: Engine> {
     ImportFailed(RangeId),
     /// The state engine has no space for a task, for this reason. The driver repeats the task.
     StateFull(String),
-    /// The state engine was moved to another file. The state must open it again.
+    /// The state engine was defragmented. The states must release its old files.
     StateMoved,
     /// A peer has refused a connection, because this member was removed from the cluster.
     Removed,
@@ -217,6 +223,7 @@ pub struct Core<E: Engine> {
     groups: BTreeMap<RangeId, Group<E>>,
     ranges: Ranges,
     backlog: Backlog,
+    budget: Budget,
     held: Option<Held<E>>,
     incoming: Incoming,
     outgoing: Outgoing,
@@ -246,11 +253,16 @@ impl<E: Engine> Core<E> {
         replicas: Vec<(RangeId, raft::Raft)>,
     ) -> Result<Core<E>, Fatal> {
         assert_eq!(store.node(), config.node, "the store of this node");
-        let CheckpointConfig { bytes, memtable_bytes_max, .. } = config.checkpoints;
-        assert!(bytes <= memtable_bytes_max / 4, "a checkpoint is due before writes slow down");
+        let CheckpointConfig { bytes_max, memtable_bytes_max, .. } = config.checkpoints;
+        assert!((1..=100).contains(&config.background_percent), "background work makes progress");
+        assert!(bytes_max <= memtable_bytes_max / 4, "a checkpoint is due before writes slow down");
         store.set_priority(config.system_range, RangePriority::High);
+        let stored = crate::boot::Ranges::read(&engine).map_err(ranges::state_error)?;
         for (range, raft) in replicas {
-            let nodes = nodes_of(raft.membership());
+            let nodes = match stored.as_ref().filter(|_| range != config.system_range) {
+                Some(stored) => stored.nodes.clone(),
+                None => replicas::of_members(raft.membership()),
+            };
             store.add(range, raft, nodes);
         }
         assert!(store.replica(config.system_range).is_some(), "every member has the system range");
@@ -282,6 +294,7 @@ impl<E: Engine> Core<E> {
             groups: BTreeMap::new(),
             ranges: Ranges::default(),
             backlog: Backlog::default(),
+            budget: Budget::default(),
             held: None,
             incoming: Incoming::default(),
             outgoing: Outgoing::default(),
@@ -309,6 +322,7 @@ impl<E: Engine> Core<E> {
         range: RangeId,
     ) -> Result<Option<Turn<'_, E>>, Fatal> {
         self.wake(now, range)?;
+        self.budget.clients_active(now);
         self.touched.insert(range);
         Ok(self.turn(range))
     }
@@ -389,7 +403,7 @@ impl<E: Engine> Core<E> {
     }
 
     fn raft_of(&self, range: RangeId) -> &raft::Raft {
-        self.shared.store.replica(range).expect("a group has its replica").raft()
+        self.shared.replica(range).raft()
     }
 
     /// When the driver must send [`Input::Tick`].
@@ -452,6 +466,7 @@ impl<E: Engine> Core<E> {
             Input::StateBytes(range, bytes) => {
                 if let Some(group) = self.groups.get_mut(&range) {
                     group.machine.observe_size(bytes);
+                    self.shared.checkpoints.observe_size(range, bytes);
                 }
             }
             Input::Tick => self.tick(now)?,
@@ -562,7 +577,7 @@ impl<E: Engine> Core<E> {
         self.unpin_stepped(now)?;
         while let Some(range) = self.stepped.pop_first() {
             if let Some(group) = self.groups.get_mut(&range) {
-                let replica = self.shared.store.replica(range).expect("a group has its replica");
+                let replica = self.shared.replica(range);
                 group.assert_invariants(replica.raft());
                 note_deadline(&mut self.deadlines, group);
                 self.backlog.observe(group);
@@ -570,7 +585,8 @@ impl<E: Engine> Core<E> {
         }
         self.watch_quorum(now);
         self.schedule_imports(now);
-        self.schedule_jobs(now);
+        self.schedule_jobs(now)?;
+        self.decide_budget(now);
         self.throttle(now);
         self.answer_persists();
         self.shared.output.measure = self.measures(now);
@@ -711,11 +727,6 @@ pub(crate) fn peer_urls(
 /// Parses URLs, and skips invalid ones.
 pub(crate) fn parse_urls(urls: &[String]) -> Vec<net::Url> {
     urls.iter().filter_map(|url| url.parse().ok()).collect()
-}
-
-/// The nodes of the replicas. A node, its replicas and the member have the same id.
-fn nodes_of(membership: &raft::Membership) -> BTreeMap<ReplicaId, NodeId> {
-    membership.members().into_iter().map(|id| (id, NodeId(id.get()))).collect()
 }
 
 /// A queue that is ordered by deadline.

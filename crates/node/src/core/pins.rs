@@ -99,7 +99,7 @@ impl Pins {
             let Some((range, to)) = most else { break };
             tracing::warn!(
                 range = range.0,
-                peer = format_args!("{:x}", to.get()),
+                replica = format_args!("{:x}", to.get()),
                 "the log that was kept for a snapshot is too large: truncating it, although the peer may need it"
             );
             self.0.remove(&(range, to));

@@ -25,11 +25,11 @@ use etcd::Machine;
 use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
 use raft::{Entry, Event, Payload, Restored, RoleKind};
-use store::RangeId;
+use store::{NodeId, RangeId};
 
 use super::group::Group;
 use super::{Core, Fatal, membership_row};
-use crate::boot::{open_range, partitions_held, range_of};
+use crate::boot::{open_range, partitions_held, partitions_of, range_of};
 
 /// The limits of one range.
 #[derive(Clone, Copy, Debug)]
@@ -66,12 +66,16 @@ impl Ranges {
 }
 
 impl<E: Engine> Core<E> {
-    /// Wakes the system range and all ranges with data. Finds the partitions of replaced states and unfinished snapshots.
+    /// Wakes the system range and all ranges with data. Finds the snapshots that were not moved or cleared yet.
     pub(super) fn open_ranges(&mut self) -> Result<(), Fatal> {
         self.wake(Duration::ZERO, self.shared.config.system_range)?;
         for number in partitions_held(self.engine()).map_err(state_error)? {
-            self.wake(Duration::ZERO, range_of(number))?;
-            self.clear_if_unused(number);
+            let range = range_of(number);
+            self.wake(Duration::ZERO, range)?;
+            let [own, _] = partitions_of(range);
+            if number != own || self.partition_in_use(range) != Some(own) {
+                self.empty_staging(range);
+            }
         }
         Ok(())
     }
@@ -92,6 +96,12 @@ impl<E: Engine> Core<E> {
     #[must_use]
     pub fn machine_of(&self, range: RangeId) -> Option<&Machine<Partition<E>>> {
         self.groups.get(&range).map(|group| &group.machine)
+    }
+
+    /// The node to which this member sends the requests of a range, if it knows the leader and the range is awake.
+    #[must_use]
+    pub fn leader_of(&self, range: RangeId) -> Option<NodeId> {
+        self.groups.get(&range)?.leader
     }
 
     /// The partition that contains the state of a range. `None` if it is not awake.
@@ -147,13 +157,13 @@ impl<E: Engine> Core<E> {
             machine.skip(applied.0, term.0);
         }
         assert_eq!(machine.applied().index, applied.0, "consensus continues after the state");
-        let group = Group::new(range, machine, raft);
+        let group = Group::new(range, machine, replica);
         self.backlog.range_wakes();
         self.groups.insert(range, group);
         self.turn(range).map_or(Ok(()), |mut turn| turn.serve_if_ready(now))
     }
 }
 
-fn state_error(error: impl std::fmt::Display) -> Fatal {
+pub(super) fn state_error(error: impl std::fmt::Display) -> Fatal {
     Fatal::State(error.to_string())
 }

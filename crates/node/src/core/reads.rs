@@ -6,7 +6,7 @@ use std::time::Duration;
 use etcd::{Error, Request, Response, Route};
 use mvcc::engine::Engine;
 use prost::Message as _;
-use raft::{LogIndex, ReadReady, ReplicaId, Term};
+use raft::{LogIndex, ReadReady, Term};
 use store::NodeId;
 
 use super::group::Turn;
@@ -146,7 +146,7 @@ impl<E: Engine> Turn<'_, E> {
     pub(super) fn read_index_of_peer(&mut self, now: Duration, from: NodeId, point: pb::ReadIndex) {
         let origin = Origin::Peer(from, point.id);
         let confirmed = || {
-            let replica = ReplicaId::new(from.0)?;
+            let replica = self.replica_on(from)?;
             self.raft().read_index_for(replica, Term(point.term?))
         };
         let Some(index) = confirmed() else { return self.read_index(now, origin) };

@@ -444,7 +444,7 @@ impl<E: Engine> Turn<'_, E> {
     /// membership changes use them.
     fn observe_cluster(&mut self, now: Duration) {
         let raft = self.raft();
-        let matched = raft.peers().map(|peer| (peer.id.get(), peer.matched.0)).collect();
+        let matched = raft.peers().map(|peer| (self.node_of(peer.id).0, peer.matched.0)).collect();
         let last_index = raft.last().index.0;
         let connected = |(node, since): (&NodeId, &Duration)| (node.0, now.saturating_sub(*since));
         let facts = etcd::ClusterFacts {

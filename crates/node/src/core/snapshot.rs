@@ -10,7 +10,7 @@ use store::{Envelope, NodeId, RangeId};
 
 use super::group::Turn;
 use super::long::Applying;
-use super::{Core, Fatal, SnapshotOut, Task, nodes_of, stored_membership};
+use super::{Core, Fatal, SnapshotOut, Task, stored_membership};
 
 /// A received snapshot that consensus has not accepted yet.
 pub(super) struct Staged<E: Engine> {
@@ -88,7 +88,7 @@ impl<E: Engine> Turn<'_, E> {
         self.shared.output.tasks.push(Task::free(replaced));
         // The snapshot contains all committed entries that are not applied yet.
         self.group.applying = Applying::default();
-        self.shared.store.set_nodes(self.group.range, nodes_of(&snapshot.membership));
+        self.set_nodes(&snapshot.membership);
         self.shared.output.replaced.push(self.group.range);
         self.shared.members_changed.insert(self.group.range);
         self.proposal_applied(snapshot.position.index, snapshot.position.term);

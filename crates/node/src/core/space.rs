@@ -21,13 +21,14 @@ use std::time::Duration;
 use mvcc::engine::Engine;
 use raft::ReplicaId;
 use raft::quorum::{Joint, Verdict};
-use store::NodeId;
+use store::{NodeId, RangeId};
 
 use super::group::{Shared, Turn};
+use super::replicas::node_of;
 use super::{Core, Fatal};
 
-/// The maximum space in the state engine for each byte in the memtable. Pages are not full, and the number of pages for
-/// a long value is rounded up to a power of two.
+/// The maximum space in the state engine for each byte in the memtable. A checkpoint also copies the version that a
+/// write replaces.
 pub const ENGINE_BYTES_A_BYTE: u64 = 2;
 
 /// A full disk is full until this fraction of the reserve is free in addition. Otherwise each checkpoint, which turns
@@ -130,13 +131,14 @@ impl<E: Engine> Shared<E> {
     }
 
     /// Whether the voters with free space do not form a quorum.
-    fn lacks_quorum(&self, raft: &raft::Raft) -> bool {
+    fn lacks_quorum(&self, range: RangeId) -> bool {
         if self.space.peers.is_empty() {
             return false;
         }
-        let membership = raft.membership();
+        let own = self.replica(range);
+        let membership = own.raft().membership();
         let quorums = Joint { incoming: &membership.voters, outgoing: &membership.voters_outgoing };
-        let has_space = |voter: ReplicaId| Some(self.space.has_peer_space(NodeId(voter.get())));
+        let has_space = |voter: ReplicaId| Some(self.space.has_peer_space(node_of(own, voter)));
         quorums.verdict(has_space) != Verdict::Won
     }
 }
@@ -144,7 +146,7 @@ impl<E: Engine> Shared<E> {
 impl<E: Engine> Turn<'_, E> {
     /// Whether full disks forbid requests that make the state grow.
     pub(super) fn is_short_of_space(&self) -> bool {
-        self.shared.is_disk_full() || self.shared.lacks_quorum(self.raft())
+        self.shared.is_disk_full() || self.shared.lacks_quorum(self.group.range)
     }
 }
 
@@ -152,7 +154,9 @@ impl<E: Engine> Core<E> {
     /// Why this member refuses writes, if it does. A follower with a full disk would refuse them as leader.
     #[must_use]
     pub fn full_disk(&self) -> Option<FullDisk> {
-        let lacks_quorum = || self.system_group().serving && self.shared.lacks_quorum(self.raft());
+        let lacks_quorum = || {
+            self.system_group().serving && self.shared.lacks_quorum(self.shared.config.system_range)
+        };
         self.shared.space.own().or_else(|| lacks_quorum().then_some(FullDisk::Peers))
     }
 
@@ -208,6 +212,7 @@ impl<E: Engine> Core<E> {
         let short = free.into_iter().find(|&(disk, bytes)| bytes < self.needed_bytes(disk));
         // broken StaysFull: if short.is_none() { return Ok(()); }
         self.space_changes(now, |space| space.short = short.map(|(disk, _)| disk))?;
+        self.observe_engine();
         self.shared.output.shrink_log = self.shared.is_disk_full();
         Ok(())
     }

@@ -26,6 +26,10 @@ pub enum TaskKind {
     Checkpoint,
     /// Removes obsolete rows from the state engine.
     Collect,
+    /// Moves received snapshots to the spans of their ranges.
+    Move,
+    /// Merges files of the state engine.
+    Merge,
     /// Replaces old snapshots of the state engine.
     Reload,
     /// Frees memory.

@@ -135,8 +135,10 @@ fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
         apply_at_once: 4096,
         disk_reserve_bytes: DISK_RESERVE_BYTES,
         reads: Reads::Quorum,
+        background_percent: 50,
         checkpoints: CheckpointConfig {
-            bytes: 1 << 20,
+            bytes_min: 1 << 20,
+            bytes_max: 1 << 20,
             memtable_bytes_max: usize::MAX,
             interval: Duration::from_secs(30),
         },

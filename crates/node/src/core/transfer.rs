@@ -71,7 +71,7 @@ impl<E: Engine> Turn<'_, E> {
         };
         let Some(to) = self.successor().filter(|&to| self.has_space(to)) else { return Ok(false) };
         if self.is_logged() {
-            let to = format_args!("{:x}", to.get());
+            let to = format_args!("{:x}", self.node_of(to).0);
             tracing::warn!(to, "{reason}: transferring leadership");
         }
         self.group.handed_over = Some(HandedOver::again(self.group.handed_over, now));
@@ -81,14 +81,14 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     fn has_space(&self, peer: ReplicaId) -> bool {
-        self.shared.space.has_peer_space(NodeId(peer.get()))
+        self.shared.space.has_peer_space(self.node_of(peer))
     }
 
     /// The reachable voter that has most of the log. A voter with a full disk is returned only if all have one.
     pub(super) fn successor(&self) -> Option<ReplicaId> {
         let raft = self.raft();
         let voters = &raft.membership().voters;
-        let heard = |id: ReplicaId| self.shared.heard_since.contains_key(&NodeId(id.get()));
+        let heard = |id: ReplicaId| self.shared.heard_since.contains_key(&self.node_of(id));
         let peers = raft.peers().filter(|peer| voters.contains(&peer.id) && heard(peer.id));
         peers.max_by_key(|peer| (self.has_space(peer.id), peer.matched)).map(|peer| peer.id)
     }
@@ -121,7 +121,7 @@ impl<E: Engine> Turn<'_, E> {
     ) -> Result<(), Fatal> {
         let origin = Origin::Local(token);
         let is_voter = |id: &ReplicaId| self.raft().membership().voters.contains(id);
-        let answer = match ReplicaId::new(to.0).filter(is_voter) {
+        let answer = match self.replica_on(to).filter(is_voter) {
             _ if self.group.role != RoleKind::Leader => Err(Error::NotLeader),
             None => Err(Error::BadLeaderTransferee),
             Some(_) if to == self.shared.config.node => Ok(etcd::Response::Published),

@@ -7,7 +7,6 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use env::{Disk as _, RealDisk};
-use mvcc::engine::Engine as _;
 
 use super::clock::Clock;
 use super::log_thread::{LogCommand, LogThreads};
@@ -140,6 +139,7 @@ impl CoreThread {
         // This time is later than all processed events, as reads require.
         let output = self.core.flush(self.now())?;
         let (removed, measure) = (output.removed, output.measure);
+        self.shared.pacer.set_percent(self.core.background_percent());
         self.carry_out(output);
         self.show_status(began);
         while let Some((out, view)) = self.core.next_snapshot(now)? {
@@ -276,15 +276,14 @@ impl CoreThread {
         if let Some(damage) = engine.damage() {
             return Err(self.damaged(&damage));
         }
-        let size = engine.size_bytes().map_err(|error| Fatal::State(error.to_string()));
-        let (file, _) = size?;
         // The engine may also contain a snapshot that is being received, or the state that a snapshot has replaced. They
         // do not count towards the quota.
-        let in_use = engine.partition_bytes(self.core.machine().state().engine().number());
+        let in_use = self.core.machine().state().row_bytes();
+        let in_use = in_use.map_err(|error| self.damaged(&error.to_string()))?;
         let total = in_use + self.core.machine().state().memtable_bytes() as u64;
         self.core.step(now, Input::StateBytes(SERVED_RANGE, total))?;
         let size = &self.shared.metrics.size;
-        size.file.set(signed(file));
+        size.file.set(signed(engine.disk_bytes()));
         size.in_use.set(signed(in_use));
         size.total.set(signed(total));
         let found = self.disk_space();

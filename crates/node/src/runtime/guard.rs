@@ -24,7 +24,7 @@ pub(super) fn spawn(
 /// threads delay heartbeats so much that the leader is lost.
 #[derive(Clone, Copy, Debug)]
 pub enum Priority {
-    /// For writes that limit the use of memory, such as checkpoints: a tenth of the time of a normal thread.
+    /// For large writes, and for snapshots: a tenth of the time of a normal thread.
     Low = 10,
     /// For reads of many keys. A client can start many of them: each receives a thirtieth of the time of a normal thread.
     Lowest = 15,

@@ -20,6 +20,7 @@ mod core_thread;
 mod force;
 mod guard;
 mod log_thread;
+pub(crate) mod pacer;
 mod peers;
 mod queue;
 mod ranges;

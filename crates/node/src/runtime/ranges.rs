@@ -1,13 +1,13 @@
 //! The additional ranges on disk. They are created with the cluster, and opened at each start.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use env::RealDisk;
-use raft::{GroupId, Membership, Raft};
+use raft::{GroupId, Raft};
 use storage::log::{Log, RecoveredGroup};
-use store::RangeId;
+use store::{NodeId, RangeId};
 
 use super::start::StartError;
 use crate::Engine;
@@ -54,8 +54,8 @@ pub(super) fn found(
     if config.ranges == 0 {
         return Ok(());
     }
-    let membership = Membership::of_voters(boot::replicas(members)?);
-    Ok(boot::Ranges { count: config.ranges, membership }.found(engine)?)
+    let nodes: BTreeSet<NodeId> = members.iter().map(|member| NodeId(member.id)).collect();
+    Ok(boot::Ranges::new(config.ranges, nodes).found(engine)?)
 }
 
 /// Opens the additional ranges. A member that has joined later has none.
@@ -64,6 +64,7 @@ pub(super) fn restore(
     engine: &Arc<Engine>,
     log: &mut Log<RealDisk>,
     groups: &mut BTreeMap<GroupId, RecoveredGroup>,
+    node: NodeId,
     raft_config: &raft::Config,
 ) -> Result<Vec<(RangeId, Raft)>, StartError> {
     let Some(ranges) = boot::Ranges::read(engine)? else {
@@ -82,6 +83,7 @@ pub(super) fn restore(
     }
     let restored = ranges.restore(log, groups, engine, normal_priority(config).state)?;
     let shared = Arc::new(raft::Config {
+        id: ranges.replica_on(node)?,
         recent_bytes_max: RECENT_BYTES_MAX,
         // With a lower limit, the longest entries could only be proposed while no other proposal is in flight.
         uncommitted_bytes_max: UNCOMMITTED_BYTES_MAX.max(2 * config.limits.write_batch_bytes_max),

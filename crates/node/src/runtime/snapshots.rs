@@ -3,7 +3,7 @@
 //! The sender transmits the snapshot's message, then the chunks of the state, then an empty frame. The receiver
 //! responds with one frame when it has everything. The sender reads from a view, one chunk at a time, at the speed of
 //! the connection. So a snapshot uses little memory and does not delay the readers of the log. The receiver writes into
-//! the partition that the range does not use. It becomes the state when consensus accepts the snapshot.
+//! the staging partition of the range. It becomes the state when consensus accepts the snapshot.
 //!
 //! The core decides which snapshot is sent next (`core/outgoing.rs`), and which one is received (`core/incoming.rs`).
 
@@ -16,6 +16,7 @@ use mvcc::engine::partition::Partition;
 use net::Stream;
 use prost::Message as _;
 use raft::{Body, LogPosition, SnapshotOutcome};
+use storage::Pacer;
 use store::NodeId;
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Handle;
@@ -35,16 +36,18 @@ const STREAMS_MAX: usize = 32;
 pub(super) struct Snapshots {
     pub(super) runtime: Handle,
     pub(super) inbox: Inbox,
+    pub(super) pacer: Arc<dyn Pacer>,
 }
 
 impl Snapshots {
     /// Sends `view` to a peer on a new thread, which reports the result to the core.
     pub(super) fn send(&self, out: SnapshotOut, view: mvcc::View, transport: Arc<Transport>) {
         let (inbox, runtime) = (self.inbox.clone(), self.runtime.clone());
+        let pacer = Arc::clone(&self.pacer);
         let failed = Input::SnapshotSent(out.clone(), SnapshotOutcome::Failed);
         let spawned = thread::Builder::new().name("snapshot-out".to_owned()).spawn(move || {
             guard::Priority::Low.apply();
-            let sent = guard::caught(|| runtime.block_on(stream(&out, &view, &transport)));
+            let sent = guard::caught(|| runtime.block_on(stream(&out, &view, &transport, &*pacer)));
             let (peer, range) = (format_args!("{:x}", out.node.0), out.range.0);
             let outcome = match sent.and_then(|sent| sent) {
                 Ok(position) => {
@@ -69,6 +72,7 @@ async fn stream(
     out: &SnapshotOut,
     view: &mvcc::View,
     transport: &Transport,
+    pacer: &dyn Pacer,
 ) -> Result<LogPosition, String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let (position, head) = snapshot_message(out, view)?;
@@ -78,6 +82,7 @@ async fn stream(
     sent.map_err(|error| text(&error))?.map_err(|error| text(&error))?;
     for chunk in view.export() {
         let chunk = chunk.map_err(|error| text(&error))?;
+        pacer.pause();
         let sent = timeout(STALL_MAX, frame::write(&mut socket, &chunk)).await;
         sent.map_err(|error| text(&error))?.map_err(|error| text(&error))?;
     }
@@ -167,7 +172,7 @@ async fn import(
     target: ImportTarget<Engine>,
     position: LogPosition,
 ) -> Result<Box<mvcc::State<Partition<Engine>>>, String> {
-    let mut import = mvcc::Import::begin(target.partition, target.limits).map_err(text)?;
+    let mut import = mvcc::Import::begin(target.partition, target.limits);
     loop {
         let chunk = next(socket).await.map_err(text)?;
         if chunk.is_empty() {

@@ -4,7 +4,6 @@ mod catch_up;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -14,29 +13,29 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use arc_swap::ArcSwap;
 use env::{Disk as _, RealDisk};
 use etcd::{FoundingMember, Machine};
-use mvcc::engine::Engine as _;
 use mvcc::engine::partition::Partition;
 use net::Url;
 use raft::{Raft, ReplicaId};
 use storage::log::{Log, OpenError, Recovered};
-use storage::{DataDir, DataDirError, EngineOptions, Identity, Room};
+use storage::{DataDir, DataDirError, EngineOptions, Identity};
 use store::{NodeId, RangeId, Store};
 use tokio::sync::oneshot;
 
 use super::clock::Clock;
 use super::core_thread::{CoreThread, Ended};
 use super::log_thread::{self, LogThreads};
+use super::pacer::SleepingPacer;
 use super::peers::FromPeers;
 use super::queue::queue;
 use super::ranges;
 use super::restore::refuse_unfinished;
 use super::snapshots::{Receiving, Snapshots};
 use super::workers::Workers;
-use super::{Event, Inbox, Limit, force, guard};
+use super::{Event, Inbox, Limit, force};
 use crate::Engine;
 use crate::boot::{self, BootError, LivenessLog};
 use crate::config::{Config, InitialState};
-use crate::core::{CheckpointConfig, Core, CoreConfig, Input, MemberStatus};
+use crate::core::{CheckpointConfig, Core, CoreConfig, MemberStatus};
 use crate::handle::{Handle, Shared};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
@@ -234,7 +233,9 @@ fn found(
     };
     let holds_data =
         |dir: &Path| fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
-    if !mark.exists() && (holds_data(&log) || holds_data(&data.engine_dir())) {
+    if !mark.exists()
+        && (holds_data(&log) || state_engine::directories(data).iter().any(|dir| holds_data(dir)))
+    {
         return Err(StartError::Damaged(format!(
             "{} contains data, but its file `identity` is missing. Restore the file, or \
              move the directory away and let the member join again",
@@ -298,17 +299,7 @@ fn open_log(
 }
 
 fn engine_options(config: &Config) -> EngineOptions {
-    EngineOptions { cache_bytes: config.memory.engine_cache_bytes, room: Room::default() }
-}
-
-/// The account of free space for the log. It is shared with the state if both are on the same disk.
-fn room_of_log(config: &Config, data: &DataDir<RealDisk>, room_of_state: &Room) -> Room {
-    let device = |dir: &Path| fs::metadata(dir).map(|found| found.dev()).ok();
-    if device(&log_dir(config, data)) == device(&data.engine_dir()) {
-        room_of_state.clone()
-    } else {
-        Room::default()
-    }
+    EngineOptions { cache_bytes: config.memory.engine_cache_bytes, ..EngineOptions::default() }
 }
 
 fn log_dir(config: &Config, data: &DataDir<RealDisk>) -> PathBuf {
@@ -512,6 +503,7 @@ struct Parts {
     log: Log<RealDisk>,
     liveness: LivenessLog,
     core: Core<Engine>,
+    pacer: Arc<SleepingPacer>,
 }
 
 fn restore(
@@ -519,8 +511,8 @@ fn restore(
     data: &DataDir<RealDisk>,
     identity: Identity,
 ) -> Result<Parts, StartError> {
-    let options = engine_options(config);
-    let room = room_of_log(config, data, &options.room);
+    let pacer = Arc::new(SleepingPacer::new());
+    let options = EngineOptions { pacer: pacer.clone(), ..engine_options(config) };
     let engine = state_engine::open(data, options)?.ok_or_else(|| {
         StartError::Damaged(format!("{} contains no state", data.path().display()))
     })?;
@@ -530,8 +522,11 @@ fn restore(
         mvcc::OpenError::ImportUnfinished => StartError::Damaged(error.to_string()),
     })?;
     // A new log would let the member serve without its votes and acknowledged writes.
-    let options =
-        storage::log::Options { must_exist: true, room, ..storage::log::Options::default() };
+    let options = storage::log::Options {
+        must_exist: true,
+        pacer: pacer.clone(),
+        ..storage::log::Options::default()
+    };
     let (mut log, mut recovered) = open_log(config, data, identity, options)?;
     if recovered.torn {
         tracing::info!("removed incomplete writes from the end of the log");
@@ -558,7 +553,14 @@ fn restore(
         ..raft::Config::new(own, seed)
     };
     let groups = &mut recovered.groups;
-    let mut replicas = ranges::restore(config, &engine, &mut log, groups, &raft_config)?;
+    let mut replicas = ranges::restore(
+        config,
+        &engine,
+        &mut log,
+        groups,
+        NodeId(identity.member_id),
+        &raft_config,
+    )?;
     let raft = Raft::new(Duration::ZERO, raft_config, restored)
         .map_err(|error| StartError::Damaged(error.to_string()))?;
     let core_config = CoreConfig {
@@ -574,18 +576,24 @@ fn restore(
         apply_at_once: config.apply_at_once,
         disk_reserve_bytes: config.disk_reserve_bytes,
         reads: config.reads,
-        checkpoints: CheckpointConfig {
-            bytes: config.memory.checkpoint_bytes,
-            memtable_bytes_max: config.memory.memtable_bytes_max,
-            interval: config.checkpoint_interval,
-        },
+        background_percent: config.background_percent,
+        checkpoints: checkpoint_config(config),
     };
     let store = Store::open(Duration::ZERO, core_config.node, store_config(config), record)
         .map_err(|error| StartError::Config(error.to_owned()))?;
     replicas.push((RangeId::FIRST, raft));
     let core = Core::new(core_config, store, engine, replicas)
         .map_err(|error| StartError::Damaged(error.to_string()))?;
-    Ok(Parts { log, liveness, core })
+    Ok(Parts { log, liveness, core, pacer })
+}
+
+fn checkpoint_config(config: &Config) -> CheckpointConfig {
+    CheckpointConfig {
+        bytes_min: config.memory.checkpoint_bytes_min,
+        bytes_max: config.memory.checkpoint_bytes,
+        memtable_bytes_max: config.memory.memtable_bytes_max,
+        interval: config.checkpoint_interval,
+    }
 }
 
 /// The settings of the store. If a leader sends no more heartbeats, the support for it ends before the election
@@ -619,8 +627,10 @@ fn shared(
     identity: Identity,
     state: &mvcc::State<Partition<Engine>>,
     metrics: &Arc<Metrics>,
+    pacer: &Arc<SleepingPacer>,
 ) -> Shared {
     Shared {
+        pacer: Arc::clone(pacer),
         cluster_id: identity.cluster_id,
         node: NodeId(identity.member_id),
         limits: config.limits.clone(),
@@ -643,10 +653,10 @@ fn run(
     parts: Parts,
 ) -> Result<Node, StartError> {
     let node = NodeId(identity.member_id);
-    let Parts { log, liveness, core } = parts;
+    let Parts { log, liveness, core, pacer } = parts;
     let (inbox, events) = Inbox::new(Clock::start());
     let metrics = Arc::new(Metrics::new());
-    let shared = Arc::new(shared(config, identity, core.machine().state(), &metrics));
+    let shared = Arc::new(shared(config, identity, core.machine().state(), &metrics, &pacer));
     let mut threads = Vec::new();
     let (runtime, peers_stop, peers_thread) = peer_runtime()?;
     threads.push(peers_thread);
@@ -681,7 +691,7 @@ fn run(
         transport,
         log,
         workers: Workers::spawn(&inbox, &shared, &mut threads)?,
-        snapshots: Snapshots { runtime, inbox: inbox.clone() },
+        snapshots: Snapshots { runtime, inbox: inbox.clone(), pacer },
         waiting: BTreeMap::new(),
         unapplied_since: None,
         measured: false,
@@ -689,7 +699,6 @@ fn run(
         state_dir: data.engine_dir(),
         stop_by: None,
     };
-    add_checksums(&shared, &inbox)?;
     let (ended_sender, ended) = oneshot::channel();
     threads.push(core_thread.spawn(move |end| {
         let _ = ended_sender.send(end);
@@ -702,29 +711,6 @@ fn run(
         peers: Mutex::new(Some(peers_stop)),
         _data: data,
     })
-}
-
-/// An older version has created the state without checksums. Copies it into a new file, while this member serves.
-fn add_checksums(shared: &Shared, inbox: &Inbox) -> std::io::Result<()> {
-    let engine = Arc::clone(&shared.engine);
-    if engine.has_checksums() {
-        return Ok(());
-    }
-    let inbox = inbox.clone();
-    let thread = std::thread::Builder::new().name("checksums".to_owned());
-    thread.spawn(move || {
-        guard::Priority::Low.apply();
-        tracing::info!("adding checksums to the state, which an older version has created");
-        match engine.shrink() {
-            Ok(()) => tracing::info!("the state has checksums now"),
-            Err(error) => tracing::warn!(
-                %error,
-                "the state has no checksums, so damage is not noticed: free some disk space and run `etcdctl defrag`"
-            ),
-        }
-        inbox.input(Input::StateMoved);
-    })?;
-    Ok(())
 }
 
 /// Starts the log thread and the reader thread. Their queues are bounded by the limits for proposals in flight, and for

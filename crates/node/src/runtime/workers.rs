@@ -3,9 +3,8 @@
 //! Reads, evaluations, entries and the state engine have separate threads. A range may have thousands of waiting reads,
 //! so the threads serve the ranges in turn. A range with much work delays others only by one task for each thread.
 //!
-//! If the disk is full, a thread repeats its task until there is free space. If the task had already begun to write, the
-//! engine repeats only the operation that has failed. Meanwhile the data is still in the memtable, where readers find
-//! it, and in the log.
+//! If the disk is full, a thread repeats its task until there is free space. Meanwhile the data is still in the
+//! memtable, where readers find it, and in the log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -15,8 +14,10 @@ use std::time::Duration;
 
 use crossbeam_channel::Sender;
 use mvcc::engine::EngineError;
+use storage::Pacer as _;
 use store::RangeId;
 
+use super::guard::Priority;
 use super::{Event, Inbox, guard};
 use crate::Engine;
 use crate::core::{Input, Task, TaskKind};
@@ -43,18 +44,16 @@ impl Workers {
         shared: &Shared,
         threads: &mut Vec<JoinHandle<()>>,
     ) -> io::Result<Workers> {
-        let of_engine = inbox.clone();
-        shared.engine.repeat_when_full(Arc::new(move || {
-            wait_for_space(&of_engine, "the disk is full".to_owned())
-        }));
         let cores = thread::available_parallelism().map_or(1, usize::from);
         let count = cores.clamp(*THREADS.start(), *THREADS.end());
-        let mut queue = |name, count| Queue::spawn(name, count, inbox, &shared.metrics, threads);
+        let mut queue =
+            |name, count, priority| Queue::spawn(name, count, priority, inbox, shared, threads);
         Ok(Workers {
-            scan: queue("scan", count)?,
-            evaluate: queue("evaluate", count)?,
-            apply: queue("apply", count)?,
-            engine: queue("checkpoint", 1)?,
+            scan: queue("scan", count, Some(Priority::Low))?,
+            evaluate: queue("evaluate", count, Some(Priority::Low))?,
+            apply: queue("apply", count, Some(Priority::Low))?,
+            // The budget limits this thread. With a low priority, the memtables would grow while the processors are busy.
+            engine: queue("checkpoint", 1, None)?,
         })
     }
 
@@ -63,9 +62,12 @@ impl Workers {
             TaskKind::Scan => &self.scan,
             TaskKind::Evaluate => &self.evaluate,
             TaskKind::Apply => &self.apply,
-            TaskKind::Checkpoint | TaskKind::Collect | TaskKind::Reload | TaskKind::Free => {
-                &self.engine
-            }
+            TaskKind::Checkpoint
+            | TaskKind::Collect
+            | TaskKind::Move
+            | TaskKind::Merge
+            | TaskKind::Reload
+            | TaskKind::Free => &self.engine,
         };
         queue.turns.lock().unwrap_or_else(PoisonError::into_inner).push(task.range, task);
         let _ = queue.tickets.send(());
@@ -116,19 +118,24 @@ impl Queue {
     fn spawn(
         name: &'static str,
         count: usize,
+        priority: Option<Priority>,
         inbox: &Inbox,
-        metrics: &Arc<Metrics>,
+        shared: &Shared,
         threads: &mut Vec<JoinHandle<()>>,
     ) -> io::Result<Queue> {
         let (tickets, taken) = crossbeam_channel::unbounded();
         let turns = Arc::new(Mutex::new(Turns::new()));
         for _ in 0..count {
             let (inbox, taken) = (inbox.clone(), taken.clone());
-            let (turns, metrics) = (Arc::clone(&turns), Arc::clone(metrics));
+            let (turns, metrics) = (Arc::clone(&turns), Arc::clone(&shared.metrics));
+            let pacer = Arc::clone(&shared.pacer);
             threads.push(guard::spawn(name, inbox.clone(), move || {
-                guard::Priority::Low.apply();
+                if let Some(priority) = priority {
+                    priority.apply();
+                }
                 while taken.recv().is_ok() && !inbox.is_closed() {
                     let task = turns.lock().unwrap_or_else(PoisonError::into_inner).pop();
+                    pacer.resume();
                     run(task.expect("each ticket has a task"), &inbox, &metrics);
                 }
             })?);

@@ -371,4 +371,7 @@ pub(crate) struct Ranges {
     pub(crate) count: u64,
     #[prost(message, optional, tag = "2")]
     pub(crate) membership: Option<Membership>,
+    /// The node of each replica. Older versions gave each replica the id of its node.
+    #[prost(btree_map = "uint64, uint64", tag = "3")]
+    pub(crate) nodes: std::collections::BTreeMap<u64, u64>,
 }

@@ -158,7 +158,7 @@ fn minor_version(text: &str) -> Option<(u32, u32)> {
 }
 
 /// Sends the state as an etcd database. The database is first written to a temporary file on a separate thread. This
-/// needs about as much disk space as the state.
+/// needs about twice as much disk space as the state without compression.
 pub(crate) async fn snapshot<B: Backend>(
     context: Rc<Context<B>>,
     responses: Rc<ResponseStream>,
@@ -175,16 +175,17 @@ pub(crate) async fn snapshot<B: Backend>(
     };
     let config = std::sync::Arc::clone(&frontend.config);
     let metrics = std::sync::Arc::clone(&frontend.metrics);
-    let call = context.call;
+    let (call, pacer) = (context.call, frontend.backend.pacer());
     let work = move |sender: MessageSender| {
         let scratch = Scratch {
             dir: &config.snapshot_dir,
             reserve_bytes: config.snapshot_reserve_bytes,
             is_disconnected: &|| sender.is_closed(),
+            pacer: &*pacer,
         };
         let chunk_bytes = config.snapshot_chunk_bytes;
         let chunks = snapshot::chunks(&view, &members, &status, chunk_bytes, scratch)?;
-        // The view prevents the state engine from reusing disk space.
+        // The view prevents the state engine from freeing disk space.
         drop(view);
         for chunk in chunks {
             let chunk = chunk.map_err(snapshot::SnapshotError::from)?;
@@ -195,9 +196,11 @@ pub(crate) async fn snapshot<B: Backend>(
                 version: snapshot::STORAGE_VERSION.to_owned(),
             })?;
             metrics.sent(call, bytes.len());
+            pacer.pause();
             if sender.send(bytes).is_err() {
                 return Ok(());
             }
+            pacer.resume();
         }
         Ok(())
     };

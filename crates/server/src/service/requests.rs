@@ -7,6 +7,7 @@
 //! long again. This must not block the other clients of the frontend thread. So the number of keys is estimated first,
 //! and large reads run on a separate thread.
 
+use std::ops::ControlFlow;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -20,6 +21,10 @@ use crate::backend::Backend;
 use crate::frontend::Frontend;
 use crate::grpc::{Status, encode};
 use crate::read_index::linearizable_view;
+
+/// The frontend thread encodes lists up to this size itself. It frees the buffer later, and the allocator is slow to reuse
+/// memory that another thread has allocated.
+const ENCODE_HERE_BYTES_MAX: usize = 2 << 20;
 
 /// Executes a request.
 pub(crate) async fn execute<B: Backend>(
@@ -63,14 +68,24 @@ pub(crate) async fn execute_encoded<B: Backend>(
     let limits = frontend.config.limits.clone();
     let mut own = pb::ResponseHeader::default();
     frontend.fill_header(&mut own);
-    run_blocking(move || {
+    let work = move || {
         let mut response = etcd::read(&view, &request, &limits)?;
         if let Some(header) = response.header_mut() {
             *header = pb::ResponseHeader { revision: header.revision, ..own };
         }
-        encode_response(&response)
-    })
-    .await?
+        match &response {
+            Response::Range(range)
+                if prost::Message::encoded_len(range) <= ENCODE_HERE_BYTES_MAX =>
+            {
+                Ok(ControlFlow::Continue(response))
+            }
+            _ => encode_response(&response).map(ControlFlow::Break),
+        }
+    };
+    match run_blocking(work).await?? {
+        ControlFlow::Continue(response) => encode_response(&response),
+        ControlFlow::Break(encoded) => Ok(encoded),
+    }
 }
 
 /// Executes a request in an additional range, and returns the encoded response.

@@ -1,234 +1,217 @@
-//! The state engine: [`RedbEngine`] implements the storage trait of `mvcc` with redb.
+//! The state engine: [`LsmEngine`] stores the tables of `mvcc` in sorted, compressed, immutable files.
 //!
-//! A put does not wait for the engine. Applied batches remain in memory, where the log protects them. From time to
-//! time, the node writes them to the engine as one large, sorted and deduplicated batch, together with the applied
-//! index. So the engine must mainly be good at reads, at fast restarts, and at cheap snapshots.
-//! `docs/decisions/0001-state-engine.md` compares the candidates.
+//! It is the lower half of a log-structured merge tree. It has no journal, no memtable and no threads, because a member
+//! already has the first two, and its core decides when background work runs. `docs/decisions/0017-sorted-files.md`
+//! compares it with libraries.
 //!
-//! Each [`Table`] is a redb table of byte strings. Two more tables store the number of bytes in use (`account`).
+//! ```text
+//! table ── run (newest) ── [ slice ]        [ slice ]
+//!       ── run          ──    [ slice ][ slice ]            slice = consecutive rows of one file
+//!       ── run (oldest) ── [  slice  ][  slice  ][  slice  ]
+//! ```
+//!
+//! A batch adds one *run* to each table that it changes. A reader takes the row of the newest run that has the key.
+//! *Merges* combine runs in small steps, and drop replaced rows (`plan`, `edit`). Because runs consist of *slices*, the
+//! engine can remove a span, or copy it to another partition, without writing rows.
 //!
 //! # Durability
 //!
-//! A batch is one transaction with `Durability::Immediate` and quick repair: redb stores the state of its allocator
-//! with every commit, and the commit has two phases. So opening the file after a crash takes milliseconds, without a
-//! scan of the whole file.
+//! The *manifest* lists all slices. Every change takes the same steps:
 //!
-//! # Shrinking
+//! 1. Write and sync the new files, and a new manifest under a temporary name. Sync the directory.
+//! 2. Rename the manifest, and sync the directory again. Now the change is durable, and new snapshots show it.
+//! 3. Delete the files that the manifest does not list. After a crash, the next start does this.
 //!
-//! redb's own compaction needs exclusive access to the file. Instead, [`RedbEngine::shrink`] copies the rows of a
-//! snapshot into a new file, in the order of their keys, which also fills the pages better. Meanwhile, batches are
-//! written to the old file, and the engine copies the keys that they changed again, in several rounds. Only the last
-//! and small round blocks writers. Readers are never blocked: a snapshot keeps the old file open. The disk needs
-//! space for both files. If it does not have enough, the engine keeps the old file unchanged.
+//! If the disk is full before the rename, the engine deletes the new files and returns [`EngineError::Full`]. After any
+//! other failure it refuses all further writes.
 //!
 //! # Damage
 //!
-//! Every page has a checksum, which is verified when the page is read (`pages`). If it is wrong, the engine returns
-//! [`EngineError::Corrupted`], and [`RedbEngine::damage`] describes the damage. redb panics on some kinds of damage. The
-//! engine catches these panics and returns the same error. After any failed write, the engine refuses all further writes,
-//! and redb refuses reads, too.
-//!
-//! # A full disk
-//!
-//! redb cannot continue after a write that ran out of disk space. So the engine estimates generously how much space a
-//! batch needs, and reserves it in [`Room`] until the batch is written. Unused space inside the file counts, too. If
-//! there is not enough space, the engine returns [`EngineError::Full`] before it begins to write, and the caller may
-//! retry.
-//!
-//! Another program may use up the reserved space during the write. Then the write waits until there is space again
-//! ([`RedbEngine::repeat_when_full`]). redb only notices that a sync takes long, and readers do not wait (`backend`).
+//! Every block has a checksum, which is verified when the block is read from the disk. If it is wrong, the engine returns
+//! [`EngineError::Corrupted`], and [`LsmEngine::damage`] describes the damage.
 //!
 //! # Caveats
 //!
-//! - A snapshot keeps all pages that it can read. So the file grows by everything that is overwritten meanwhile.
-//! - A disk that loses a write returns an older page together with its older checksum. This is found by comparing the
-//!   hashes of replicas (`HashKV`), which cover the newest version of each key.
+//! - A snapshot keeps the disk space of files that merges have replaced since.
+//! - All files are open: a few hundred, and about one more for each 100 MiB of rows.
+//! - Each change rewrites the whole manifest, and takes at least three syncs. So batches should be large.
+//!
+//! # Sources
+//!
+//! - O'Neil et al., "The Log-Structured Merge-Tree" (1996)
+//! - Size-tiered merging: Jagadish et al., "Incremental Organization for Data Recording and Warehousing" (VLDB 1997)
 
-mod account;
-mod backend;
-mod pages;
-mod shrink;
+mod block;
+mod builder;
+mod cursor;
+mod edit;
+mod file;
+mod manifest;
+mod plan;
+mod run;
+mod snapshot;
 
 #[cfg(test)]
 mod tests;
 
-use std::any::Any;
-use std::collections::BTreeSet;
 use std::io;
-use std::ops::{Bound, ControlFlow};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bytes::Bytes;
 use env::{Disk, DiskFile};
-use mvcc::engine::{Engine, EngineError, Snapshot, Table, Write};
-use redb::{ReadableDatabase, TableDefinition};
+use mvcc::KeySpan;
+use mvcc::engine::{Engine, EngineError, Merging, Replace, Table, Write};
 
-use crate::room::{Claim, Room};
-use account::Account;
-use backend::{Backend, Patience};
-use pages::{Damage, Pages};
+use crate::pacer::{Pacer, Unpaced};
+use edit::Edit;
+use file::Shared;
+use plan::{Merge, Usage};
+use run::Tables;
+pub use snapshot::LsmSnapshot;
 
-pub use backend::OnFull;
+type Result<T> = std::result::Result<T, EngineError>;
 
-type Rows = TableDefinition<'static, &'static [u8], &'static [u8]>;
-type RowRange = redb::Range<'static, &'static [u8], &'static [u8]>;
-type OpenTable = redb::ReadOnlyTable<&'static [u8], &'static [u8]>;
+const MANIFEST: &str = "manifest";
+const NEW_MANIFEST: &str = "manifest.new";
 
-/// The tables in redb, in the order of [`slot`].
-const TABLES: [Rows; 4] = [
-    TableDefinition::new("latest"),
-    TableDefinition::new("versions"),
-    TableDefinition::new("events"),
-    TableDefinition::new("meta"),
-];
-
-const FILE: &str = "state.redb";
-const NEW_FILE: &str = "state.redb.new";
-
-/// The maximum disk space for one byte of a row. Pages are not full, and redb copies them when they change. A long
-/// value has its own pages, and their number is a power of two.
-const BYTES_A_BYTE: u64 = 2;
-
-/// The maximum disk space that a batch needs in addition to its rows.
-const SLACK_BYTES: u64 = 2 << 20;
-
-const fn slot(table: Table) -> usize {
-    match table {
-        Table::Latest => 0,
-        Table::Versions => 1,
-        Table::Events => 2,
-        Table::Meta => 3,
-    }
-}
-
-/// The options of the engine.
+/// The options of the engine. All may change between starts. Sizes are those before compression.
 #[derive(Clone, Debug)]
 pub struct EngineOptions {
-    /// The size of redb's page cache. Up to half of it holds modified pages. A batch that modifies more is written in
-    /// several parts, which costs almost twice as much.
+    /// The maximum size of the cached blocks.
     pub cache_bytes: usize,
-    /// Reservations of disk space, shared with the log and other engines on the same disk.
-    pub room: Room,
+    /// The size of the values that are compressed together. Larger blocks save space, and slow down reads of one key.
+    pub block_bytes: usize,
+    /// The level of Zstandard.
+    pub compression_level: i32,
+    /// The size at which a file of a small table ends, at least 1. A step of a merge writes one file.
+    pub file_bytes_min: usize,
+    /// The same for a large table, at least `file_bytes_min`.
+    pub file_bytes_max: usize,
+    /// Slows down all writes and merges.
+    pub pacer: Arc<dyn Pacer>,
 }
 
 impl Default for EngineOptions {
     fn default() -> Self {
-        Self { cache_bytes: 128 << 20, room: Room::default() }
+        Self {
+            cache_bytes: 128 << 20,
+            block_bytes: 16 << 10,
+            compression_level: 1,
+            file_bytes_min: 4 << 20,
+            file_bytes_max: 128 << 20,
+            pacer: Arc::new(Unpaced),
+        }
     }
-}
-
-/// A database file. A shrink replaces it by a new one.
-struct Generation<D: Disk> {
-    database: redb::Database,
-    // A second handle of the file, to read its length.
-    file: D::File,
-    patience: Patience,
-    has_checksums: bool,
-    account: Account,
 }
 
 /// The state that only one writer at a time may use.
 struct Writer {
+    next_file: u64,
+    next_run: u64,
     /// The first error of a write.
     failed: Option<String>,
-    /// During a shrink: the keys that were written since it began.
-    touched: Option<BTreeSet<(Table, Bytes)>>,
+    /// The size of the last batch if it has found the disk full, and the free space at that time.
+    refused: Option<(usize, u64)>,
 }
 
 /// The state engine. See the [module](self).
-pub struct RedbEngine<D: Disk> {
+pub struct LsmEngine<D: Disk> {
     disk: D,
     dir: PathBuf,
     options: EngineOptions,
-    current: RwLock<Arc<Generation<D>>>,
+    shared: Arc<Shared>,
+    current: Mutex<LsmSnapshot>,
+    /// The merges that have begun. Only the writer changes them.
+    merges: Mutex<Vec<Merge>>,
+    /// Held while waiting for `writer`, so that a thread that writes in a loop cannot starve the others.
+    queue: Mutex<()>,
     writer: Mutex<Writer>,
-    /// Locked during a shrink.
-    shrinking: Mutex<()>,
-    on_full: Mutex<Option<OnFull>>,
-    damage: Damage,
 }
 
-/// An immutable snapshot of a [`RedbEngine`].
-pub struct RedbSnapshot<D: Disk> {
-    tables: [OpenTable; 4],
-    // Dropped last, because the tables need the open file.
-    _generation: Arc<Generation<D>>,
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl<D: Disk> RedbEngine<D> {
-    /// Opens the engine in `dir`, or creates an empty one.
+fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+fn boxed(file: impl DiskFile) -> Box<dyn DiskFile> {
+    Box::new(file)
+}
+
+impl<D: Disk> LsmEngine<D> {
+    /// Opens the engine in `dir`, or creates an empty one. No other engine may use the directory.
     ///
     /// # Errors
-    /// `Io` if the file system returns an error or the file is in use, `Corrupted` if the file is damaged.
-    pub fn open(disk: D, dir: &Path, options: EngineOptions) -> Result<Self, EngineError> {
+    /// `Io` or `Full` if the file system returns an error; `Corrupted` if the manifest is damaged, or if a file is
+    /// missing or too short.
+    pub fn open(disk: D, dir: &Path, options: EngineOptions) -> Result<Self> {
         disk.create_dir_all(dir)?;
-        // An interrupted shrink or creation left this file behind.
-        match disk.remove(&dir.join(NEW_FILE)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
-            _ => {}
-        }
-        let exists = match disk.open(&dir.join(FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-            other => other.map(|_| true)?,
-        };
-        let damage = Damage::default();
-        let generation = if exists {
-            Generation::open(&disk, dir, FILE, &options, &damage)?
-        } else {
-            // The file gets its final name only when it is complete, so that a crash leaves no file that looks
-            // damaged.
-            let generation = Generation::open(&disk, dir, NEW_FILE, &options, &damage)?;
-            disk.rename(&dir.join(NEW_FILE), &dir.join(FILE))?;
-            generation
-        };
+        // The last process may have ended directly after a rename. The old manifest must not return after this one has
+        // deleted its files.
         disk.sync_dir(dir)?;
-        Ok(Self {
+        let number = |name: &String| name.strip_suffix(".rows")?.parse::<u64>().ok();
+        let found: Vec<u64> = disk.list(dir)?.iter().filter_map(number).collect();
+        let shared = Arc::new(Shared::new(options.cache_bytes));
+        let open = |name: &str| if_found(disk.open(&dir.join(name)).map(boxed));
+        let manifest = open(MANIFEST)?;
+        let (tables, next_file) = match &manifest {
+            Some(manifest) => manifest::read(&**manifest, &open, &shared)?,
+            None if found.is_empty() => (Tables::default(), 1),
+            None => return Err(EngineError::Corrupted("the manifest is missing".to_owned())),
+        };
+        let next_run = tables.iter().flatten().count() as u64;
+        let engine = Self {
             disk,
-            dir: dir.to_path_buf(),
+            dir: dir.to_owned(),
             options,
-            current: RwLock::new(Arc::new(generation)),
-            writer: Mutex::new(Writer { failed: None, touched: None }),
-            shrinking: Mutex::new(()),
-            on_full: Mutex::new(None),
-            damage,
-        })
+            shared,
+            current: Mutex::new(LsmSnapshot::new(tables, Arc::default())),
+            merges: Mutex::default(),
+            queue: Mutex::default(),
+            writer: Mutex::new(Writer { next_file, next_run, failed: None, refused: None }),
+        };
+        engine.delete_unused(found)?;
+        if manifest.is_none() {
+            engine.write(&[])?;
+        }
+        Ok(engine)
     }
 
-    /// From now on, a batch whose space disappears while it is being written waits as long as `on_full` returns true.
-    /// Without this function, or when `on_full` returns false, the write fails, and the engine must be opened again.
-    ///
-    /// This does not apply to [`Engine::shrink`], because its failure is harmless and frees space.
-    pub fn repeat_when_full(&self, on_full: OnFull) {
-        *self.on_full.lock().unwrap_or_else(PoisonError::into_inner) = Some(on_full);
-    }
-
-    /// The first damage that a read has found in the file. The process should stop then: the damaged data cannot be read,
-    /// and more may be damaged.
+    /// The first damage that a read has found. The process should stop then: the damaged data cannot be read, and more
+    /// may be damaged.
     #[must_use]
     pub fn damage(&self) -> Option<String> {
-        self.damage.get().cloned()
+        self.shared.damage.get().cloned()
     }
 
-    /// Whether the file has checksums. An older version may have created it without them. [`Engine::shrink`] adds them.
+    /// The size of the files with the rows, after compression.
     #[must_use]
-    pub fn has_checksums(&self) -> bool {
-        self.current().has_checksums
+    pub fn disk_bytes(&self) -> u64 {
+        self.current().0.usage.iter().map(|usage| usage.disk_bytes as u64).sum()
     }
 
-    /// The size of the rows in one [partition](mvcc::engine::partition), in bytes.
-    #[must_use]
-    pub fn partition_bytes(&self, number: u64) -> u64 {
-        self.current().account.partition_bytes(number)
+    /// The number of bytes by which the files can still grow, so that enough space remains for merges.
+    ///
+    /// # Errors
+    /// Those of the file system.
+    pub fn room_bytes(&self) -> Result<u64> {
+        let for_merges = self.current().0.usage.iter().map(|usage| usage.merge_bytes as u64).max();
+        Ok(self.disk.free_bytes(&self.dir)?.saturating_sub(for_merges.unwrap_or(0)))
     }
 
-    fn current(&self) -> Arc<Generation<D>> {
-        Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
+    fn current(&self) -> LsmSnapshot {
+        lock(&self.current).clone()
     }
 
-    fn writer(&self) -> Result<MutexGuard<'_, Writer>, EngineError> {
-        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+    fn writer(&self) -> Result<MutexGuard<'_, Writer>> {
+        let _first_in_line = lock(&self.queue);
+        let writer = lock(&self.writer);
+        self.options.pacer.resume();
         match &writer.failed {
             None => Ok(writer),
             Some(reason) => {
@@ -236,238 +219,190 @@ impl<D: Disk> RedbEngine<D> {
             }
         }
     }
-}
 
-impl<D: Disk> RedbEngine<D> {
-    /// Reserves the disk space for a batch of `batch_bytes` until the returned value is dropped.
-    fn claim(
+    /// Changes the tables atomically and durably.
+    fn change<T>(
         &self,
-        batch_bytes: usize,
-        free: impl Fn() -> Result<u64, EngineError>,
-    ) -> Result<Claim<'_>, EngineError> {
-        let needed_bytes = BYTES_A_BYTE * batch_bytes as u64 + SLACK_BYTES;
-        let claim = self.options.room.claim(needed_bytes, free)?;
-        claim.map_err(|free_bytes| EngineError::Full { needed_bytes, free_bytes })
-    }
-
-    /// The number of bytes by which the state can still grow: the free space of the disk, and unused space inside the
-    /// file. Only half of the unused space counts, because some of it is fragmented or kept by snapshots.
-    ///
-    /// # Errors
-    /// See [`Engine::size_bytes`].
-    pub fn room_bytes(&self) -> Result<u64, EngineError> {
-        let file_bytes = self.current().file.allocated_bytes()?;
-        let (_, used_bytes) = self.size_bytes()?;
-        let unused_bytes = file_bytes.saturating_sub(BYTES_A_BYTE * used_bytes);
-        Ok(self.disk.free_bytes(&self.dir)? + unused_bytes / 2)
-    }
-}
-
-impl<D: Disk> Generation<D> {
-    fn open(
-        disk: &D,
-        dir: &Path,
-        name: &str,
-        options: &EngineOptions,
-        damage: &Damage,
-    ) -> Result<Self, EngineError> {
-        let path = dir.join(name);
-        let open = || match disk.open(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => disk.create(&path),
-            other => other,
+        writer: &mut Writer,
+        work: impl FnOnce(&mut Edit<'_>) -> Result<T>,
+    ) -> Result<T> {
+        let old = self.current().0;
+        let mut edit = Edit {
+            tables: old.tables.clone(),
+            usage: &old.usage,
+            options: &self.options,
+            shared: &self.shared,
+            next_file: writer.next_file,
+            next_run: writer.next_run,
+            first_run: writer.next_run,
+            create: &|number| self.disk.create(&self.dir.join(file::name(number))).map(boxed),
         };
-        let (stored, file) = (open()?, open()?);
-        fenced(|| {
-            let mut builder = redb::Builder::new();
-            builder.set_cache_size(options.cache_bytes);
-            let room = options.room.clone();
-            let (disk, dir) = (disk.clone(), dir.to_path_buf());
-            let patience = Patience::default();
-            let pages = Pages::open(stored, Arc::clone(damage))?;
-            let has_checksums = pages.has_checksums();
-            let backend = Backend::new(pages, disk, dir, room, patience.clone());
-            let database = builder.create_with_backend(backend).map_err(wrong)?;
-            let stored = Account::read(&database.begin_read().map_err(wrong)?)?;
-            let (is_new, account) = (stored.is_none(), stored.unwrap_or_default());
-            let generation = Self { database, file, patience, has_checksums, account };
-            if is_new {
-                // The first write creates all tables.
-                generation.write(std::iter::empty())?;
+        let renamed =
+            work(&mut edit).and_then(|value| self.replace_manifest(&mut edit).map(|()| value));
+        let created = writer.next_file..edit.next_file;
+        (writer.next_file, writer.next_run) = (edit.next_file, edit.next_run);
+        let complete = || match renamed {
+            Ok(value) => {
+                self.disk.sync_dir(&self.dir)?;
+                *lock(&self.current) = LsmSnapshot::new(edit.tables, Arc::clone(&old.deleted));
+                self.delete_unused(run::files(old.tables.iter().flatten()).into_keys().collect())?;
+                Ok(value)
             }
-            Ok(generation)
+            Err(EngineError::Io(error)) if is_full(&error) => {
+                self.delete_unused(created.collect())?;
+                Err(EngineError::Full { free_bytes: self.disk.free_bytes(&self.dir)? })
+            }
+            Err(error) => Err(error),
+        };
+        complete().inspect_err(|error| match error {
+            EngineError::Full { .. } => {}
+            _ => writer.failed = Some(error.to_string()),
         })
     }
 
-    fn begin(&self) -> Result<redb::WriteTransaction, EngineError> {
-        let mut transaction = self.database.begin_write().map_err(wrong)?;
-        transaction.set_durability(redb::Durability::Immediate).map_err(wrong)?;
-        transaction.set_quick_repair(true);
-        Ok(transaction)
-    }
-
-    /// Writes the rows in one transaction. `None` removes a row.
-    fn write<'a>(
-        &self,
-        rows: impl Iterator<Item = (Table, &'a [u8], Option<&'a [u8]>)>,
-    ) -> Result<(), EngineError> {
-        let transaction = self.begin()?;
-        let mut update = self.account.update();
-        {
-            let [a, b, c, d] = TABLES;
-            let open = |table| transaction.open_table(table).map_err(wrong);
-            let mut tables = [open(a)?, open(b)?, open(c)?, open(d)?];
-            for (table, key, value) in rows {
-                let table = &mut tables[slot(table)];
-                let old = match value {
-                    Some(value) => table.insert(key, value).map_err(wrong)?,
-                    None => table.remove(key).map_err(wrong)?,
-                };
-                update.replace(key, old.as_ref().map(redb::AccessGuard::value), value);
-            }
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn replace_manifest(&self, edit: &mut Edit<'_>) -> Result<()> {
+        for runs in &mut edit.tables {
+            runs.retain(|run| !run.slices.is_empty());
         }
-        update.commit(transaction)
+        let new = self.dir.join(NEW_MANIFEST);
+        let file = self.disk.create(&new)?;
+        file.write_at(&manifest::encode(&edit.tables, edit.next_file), 0)?;
+        // broken RenamesUnsyncedManifest: return Ok(self.disk.rename(&new, &self.dir.join(MANIFEST))?);
+        file.sync()?;
+        self.disk.sync_dir(&self.dir)?;
+        Ok(self.disk.rename(&new, &self.dir.join(MANIFEST))?)
     }
 
-    fn snapshot(self: Arc<Self>) -> Result<RedbSnapshot<D>, EngineError> {
-        let read = self.database.begin_read().map_err(wrong)?;
-        let open = |table| read.open_table(table).map_err(wrong);
-        let [a, b, c, d] = TABLES;
-        let tables = [open(a)?, open(b)?, open(c)?, open(d)?];
-        Ok(RedbSnapshot { tables, _generation: self })
+    /// Deletes an unfinished manifest, and those of these files that the current one does not list.
+    fn delete_unused(&self, mut numbers: Vec<u64>) -> Result<()> {
+        let current = self.current().0;
+        let used = run::files(current.tables.iter().flatten());
+        numbers.retain(|number| !used.contains_key(number));
+        for name in numbers.into_iter().map(file::name).chain([NEW_MANIFEST.to_owned()]) {
+            if_found(self.disk.remove(&self.dir.join(name)))?;
+        }
+        Ok(())
     }
-}
 
-impl<D: Disk> Engine for RedbEngine<D> {
-    type Snapshot = RedbSnapshot<D>;
-
-    fn write(&self, batch: &[Write]) -> Result<(), EngineError> {
+    /// Does one step of the smallest merge of these tables.
+    fn merge_some(&self, tables: &[Table], merging: Merging) -> Result<()> {
         let mut writer = self.writer()?;
-        let bytes = |write: &Write| match write {
-            Write::Put(_, key, value) => key.len() + value.len(),
-            Write::Delete(_, key) => key.len(),
-        };
-        let _claim = self.claim(batch.iter().map(bytes).sum(), || self.room_bytes())?;
-        let current = self.current();
-        let rows = batch.iter().map(|write| match write {
-            Write::Put(table, key, value) => (*table, &key[..], Some(&value[..])),
-            Write::Delete(table, key) => (*table, &key[..], None),
+        let version = self.current().0;
+        let mut merges = lock(&self.merges).clone();
+        for &table in tables {
+            merges.extend(plan::next(&version, table, &merges, merging, &self.options));
+        }
+        if let Some((table, span)) = lock(&version.deleted).take() {
+            // A newer request replaces an older one, so that their number is limited.
+            merges.retain(|merge| merge.span.end.is_none());
+            merges.extend(Merge::of(table, &version.tables[table as usize], span));
+        }
+        merges.sort_by_cached_key(|merge| merge.remaining_bytes(&version));
+        if let Some(at) = merges.iter().position(|merge| tables.contains(&merge.table)) {
+            let merge = merges.remove(at);
+            merges.extend(self.step(&mut writer, merge)?);
+        }
+        *lock(&self.merges) = merges;
+        Ok(())
+    }
+
+    /// Does one step of a merge, and returns the rest.
+    fn step(&self, writer: &mut Writer, mut merge: Merge) -> Result<Option<Merge>> {
+        let Some(next) = self.change(writer, |edit| edit.merge(&merge))? else { return Ok(None) };
+        merge.span.start = next;
+        Ok(Some(merge))
+    }
+
+    /// Makes a writer pay for merges that have fallen behind. This limits runs and garbage under any load.
+    fn merge_overdue(&self) -> Result<()> {
+        for table in Table::ALL {
+            let overdue = || self.current().0.usage[table as usize].overdue_steps(&self.options);
+            for _ in (0..).take_while(|&done| done < overdue()) {
+                match self.merge_some(&[table], Merging::SaveWork) {
+                    // The write may free space.
+                    Err(EngineError::Full { .. }) => break,
+                    other => other?,
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+impl<D: Disk> Engine for LsmEngine<D> {
+    type Snapshot = LsmSnapshot;
+
+    fn write(&self, batch: &[Write]) -> Result<()> {
+        self.replace(&[], batch)
+    }
+
+    fn replace(&self, spans: &[Replace], batch: &[Write]) -> Result<()> {
+        self.merge_overdue()?;
+        let mut writer = self.writer()?;
+        let bytes = batch
+            .iter()
+            .map(|write| if let Write::Put(.., value) = write { value.len() } else { 0 })
+            .sum();
+        if let Some((refused, before)) = writer.refused
+            && let free_bytes = self.disk.free_bytes(&self.dir)?
+            && bytes == refused
+            && free_bytes <= before
+            && free_bytes < bytes as u64
+        {
+            // Another attempt would only fill the disk again.
+            return Err(EngineError::Full { free_bytes });
+        }
+        let result = self.change(&mut writer, |edit| {
+            spans.iter().try_for_each(|span| edit.replace(span))?;
+            let mut by_table = batch.chunk_by(|a, b| a.place().0 == b.place().0);
+            by_table.try_for_each(|writes| edit.write(writes[0].place().0, writes))
         });
-        let on_full = self.on_full.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        current.patience.set(on_full);
-        let written = fenced(|| current.write(rows));
-        current.patience.set(None);
-        if let Err(error) = &written {
-            writer.failed = Some(error.to_string());
-        } else if let Some(touched) = &mut writer.touched {
-            touched.extend(batch.iter().map(|write| match write {
-                Write::Put(table, key, _) | Write::Delete(table, key) => (*table, key.clone()),
-            }));
-        }
-        written
+        writer.refused = match result {
+            Err(EngineError::Full { free_bytes }) => Some((bytes, free_bytes)),
+            _ => None,
+        };
+        result
     }
 
-    fn snapshot(&self) -> Result<RedbSnapshot<D>, EngineError> {
-        fenced(|| self.current().snapshot())
+    fn snapshot(&self) -> Result<LsmSnapshot> {
+        Ok(self.current())
     }
 
-    fn size_bytes(&self) -> Result<(u64, u64), EngineError> {
-        let current = self.current();
-        let total = current.file.len()?;
-        Ok((total, current.account.total_bytes().min(total)))
+    fn size_bytes(&self) -> Result<(u64, u64)> {
+        let usage = &self.current().0.usage;
+        let sum = |part: fn(&Usage) -> usize| usage.iter().map(part).sum::<usize>() as u64;
+        Ok((sum(|usage| usage.live_bytes + usage.garbage_bytes), sum(|usage| usage.live_bytes)))
     }
 
-    fn shrink(&self) -> Result<(), EngineError> {
-        self.copy_and_swap()
-    }
-}
-
-impl<D: Disk> RedbSnapshot<D> {
-    fn range(
-        &self,
-        table: Table,
-        start: &[u8],
-        end: Option<&[u8]>,
-    ) -> Result<Option<RowRange>, EngineError> {
-        if end.is_some_and(|end| end <= start) {
-            return Ok(None);
-        }
-        let end = end.map_or(Bound::Unbounded, Bound::Excluded);
-        let range = self.tables[slot(table)].range::<&[u8]>((Bound::Included(start), end));
-        Ok(Some(range.map_err(wrong)?))
-    }
-}
-
-impl<D: Disk> Snapshot for RedbSnapshot<D> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        fenced(|| {
-            let value = self.tables[slot(table)].get(key).map_err(wrong)?;
-            Ok(value.map(|value| Bytes::copy_from_slice(value.value())))
-        })
+    fn needs_merge(&self, merging: Merging) -> bool {
+        let version = self.current().0;
+        let is_due = |table| plan::next(&version, table, &[], merging, &self.options).is_some();
+        !lock(&self.merges).is_empty()
+            || lock(&version.deleted).is_some()
+            || Table::ALL.into_iter().any(is_due)
     }
 
-    fn scan(
-        &self,
-        table: Table,
-        start: &[u8],
-        end: Option<&[u8]>,
-        visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
-    ) -> Result<(), EngineError> {
-        let Some(mut range) = fenced(|| self.range(table, start, end))? else { return Ok(()) };
-        while let Some((key, value)) = fenced(|| range.next().transpose().map_err(wrong))? {
-            // Not fenced: a panic of `visit` is a bug of the caller, not damage.
-            if visit(key.value(), value.value()).is_break() {
-                break;
+    fn merge(&self, merging: Merging) -> Result<()> {
+        self.merge_some(&Table::ALL, merging)
+    }
+
+    fn shrink(&self) -> Result<()> {
+        for table in Table::ALL {
+            let mut rest =
+                Merge::of(table, &self.current().0.tables[table as usize], KeySpan::all());
+            while let Some(merge) = rest {
+                rest = self.step(&mut *self.writer()?, merge)?;
             }
         }
         Ok(())
     }
 
-    fn scan_back(
-        &self,
-        table: Table,
-        start: &[u8],
-        end: Option<&[u8]>,
-        visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
-    ) -> Result<(), EngineError> {
-        let Some(mut range) = fenced(|| self.range(table, start, end))? else { return Ok(()) };
-        while let Some((key, value)) = fenced(|| range.next_back().transpose().map_err(wrong))? {
-            if visit(key.value(), value.value()).is_break() {
-                break;
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Runs `work` and returns a panic as an error. redb panics only if the file is damaged.
-///
-/// This is safe although the panic may interrupt redb at any point. After a failed write, the engine refuses all
-/// further writes. Reads do not change the state of a snapshot.
-fn fenced<T>(work: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
-    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
-        Err(EngineError::Corrupted(format!("redb panicked: {}", message(&*panic))))
-    })
-}
-
-fn message(panic: &(dyn Any + Send)) -> &str {
-    panic
-        .downcast_ref::<String>()
-        .map(String::as_str)
-        .or_else(|| panic.downcast_ref::<&str>().copied())
-        .unwrap_or("without a message")
-}
-
-/// Converts an error of redb.
-fn wrong(error: impl Into<redb::Error>) -> EngineError {
-    match error.into() {
-        redb::Error::Io(error) if error.kind() == io::ErrorKind::InvalidData => {
-            EngineError::Corrupted(error.to_string())
-        }
-        redb::Error::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-            EngineError::Corrupted(format!("the file is shorter than it should be: {error}"))
-        }
-        redb::Error::Io(error) => EngineError::Io(error),
-        redb::Error::Corrupted(what) => EngineError::Corrupted(what),
-        other => EngineError::Io(io::Error::other(other)),
+    fn pause(&self) {
+        self.options.pacer.pause();
     }
 }

@@ -1,433 +1,388 @@
-//! Tests of the engine: the conformance suite, crashes and damage.
+//! Tests of the engine. The main one compares it with the engine in memory, under crashes, full disks and damage.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, mpsc};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
+use broken::Search;
 use bytes::Bytes;
 use env::{Disk, DiskFile, RealDisk, SimDisk, SplitMix64};
+use mvcc::engine::mem::MemEngine;
 use mvcc::engine::partition::Partition;
-use mvcc::engine::{Engine, EngineError, Snapshot, Table, Write, conformance};
+use mvcc::engine::{Engine, EngineError, Merging, Replace, Snapshot, Table, Write, conformance};
+use mvcc::{AppliedMark, Batch, Change, Commit, Import, KeySpan, Limits, Record, Revision, State};
 
-use super::{EngineOptions, FILE, NEW_FILE, RedbEngine};
+use super::{EngineOptions, LsmEngine, Result, run};
 
 const DIR: &str = "/state";
 
-fn options() -> EngineOptions {
-    EngineOptions { cache_bytes: 16 << 20, ..EngineOptions::default() }
-}
+type Tested = LsmEngine<SimDisk>;
+type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
-fn open(disk: &SimDisk) -> Result<RedbEngine<SimDisk>, EngineError> {
-    RedbEngine::open(disk.clone(), Path::new(DIR), options())
+fn open(disk: &SimDisk) -> Result<Tested> {
+    let options = EngineOptions {
+        cache_bytes: 64 << 10,
+        block_bytes: 256,
+        file_bytes_min: 2048,
+        ..EngineOptions::default()
+    };
+    LsmEngine::open(disk.clone(), Path::new(DIR), options)
 }
 
 #[test]
-fn the_engine_conforms_on_a_real_disk() {
+fn the_engine_conforms() {
     let root = tempfile::tempdir().unwrap();
-    let mut count = 0;
-    conformance::run(
-        || {
-            count += 1;
-            let dir = root.path().join(count.to_string());
-            RedbEngine::open(RealDisk, &dir, options()).unwrap()
-        },
-        |engine: RedbEngine<RealDisk>| {
-            let dir = engine.dir.clone();
-            drop(engine);
-            RedbEngine::open(RealDisk, &dir, options()).unwrap()
-        },
-    );
+    let real = |dir: &Path| LsmEngine::open(RealDisk, dir, EngineOptions::default()).unwrap();
+    let mut dirs = (0..).map(|number: u32| root.path().join(number.to_string()));
+    conformance::run(|| real(&dirs.next().unwrap()), |engine| real(&engine.dir));
+    conformance::run(|| open(&SimDisk::new(1)).unwrap(), |engine| open(&engine.disk).unwrap());
 }
 
-#[test]
-fn the_engine_conforms_on_a_simulated_disk() {
-    conformance::run(
-        || open(&SimDisk::new(1)).unwrap(),
-        |engine: RedbEngine<SimDisk>| {
-            let disk = engine.disk.clone();
-            drop(engine);
-            open(&disk).unwrap()
-        },
-    );
+/// Some keys are too long for the manifest.
+fn key(partition: u64, number: u64) -> Bytes {
+    let padding = vec![0; if number % 13 == 1 { 300 } else { 0 }];
+    [&partition.to_be_bytes()[..], format!("{number:05}").as_bytes(), &padding].concat().into()
 }
 
-type Rows = BTreeMap<Bytes, Bytes>;
-
-fn rows(engine: &RedbEngine<impl Disk>) -> Rows {
-    let snapshot = engine.snapshot().unwrap();
+fn rows(snapshot: &impl Snapshot, table: Table, span: &KeySpan, back: bool) -> Result<Rows> {
     let mut rows = Rows::new();
-    let mut visit = |key: &[u8], value: &[u8]| {
-        rows.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+    let scan = if back { Snapshot::scan_back } else { Snapshot::scan };
+    scan(snapshot, table, &span.start, span.end.as_deref(), &mut |key, value| {
+        rows.push((key.to_vec(), value.to_vec()));
         ControlFlow::Continue(())
-    };
-    snapshot.scan(Table::Latest, b"", None, &mut visit).unwrap();
-    rows
+    })?;
+    Ok(rows)
 }
 
-fn batch(random: &mut SplitMix64, rows: &mut Rows) -> Vec<Write> {
-    let mut batch = BTreeMap::new();
-    for _ in 0..random.below(40) {
-        let key = Bytes::from(format!("key {:03}", random.below(100)));
-        let length = usize::try_from(random.below(600)).unwrap();
-        let value = random.chance(3, 4).then(|| Bytes::from(vec![b'v'; length]));
-        batch.insert(key, value);
+fn content(engine: &impl Engine) -> Result<Vec<Rows>> {
+    Table::ALL
+        .into_iter()
+        .map(|table| rows(&engine.snapshot()?, table, &KeySpan::all(), false))
+        .collect()
+}
+
+fn settle(engine: &Tested, merging: Merging) {
+    let steps = (0..10_000).take_while(|_| engine.needs_merge(merging));
+    steps.for_each(|_| engine.merge(merging).unwrap());
+    assert!(!engine.needs_merge(merging), "merges end");
+}
+
+/// Random operations on the engine and on a model.
+struct Comparison {
+    random: SplitMix64,
+    engine: Tested,
+    model: MemEngine,
+}
+
+impl Comparison {
+    fn table(&mut self) -> Table {
+        if self.random.chance(3, 4) { Table::Latest } else { Table::Versions }
     }
-    for (key, value) in &batch {
-        match value {
-            Some(value) => rows.insert(key.clone(), value.clone()),
-            None => rows.remove(key),
+
+    fn span(&mut self) -> KeySpan {
+        let (partition, start) = (self.random.below(3), self.random.below(200));
+        match self.random.chance(1, 4) {
+            true => KeySpan::prefix(&partition.to_be_bytes()),
+            false => {
+                KeySpan::new(key(partition, start), key(partition, start + self.random.below(100)))
+            }
+        }
+    }
+
+    /// Some batches have neighbouring keys, so that their files overlap few others.
+    fn batch(&mut self) -> Vec<Write> {
+        let (first, width) = (self.random.below(600), 20 << self.random.below(6));
+        let mut writes = BTreeMap::new();
+        for _ in 0..self.random.below(60) {
+            let number = (first + self.random.below(width)) % 600;
+            let (table, key) = (self.table(), key(number / 200, number % 200));
+            let value = self
+                .random
+                .next_u64()
+                .to_le_bytes()
+                .repeat(self.random.below(24).try_into().unwrap());
+            let write = match self.random.chance(3, 4) {
+                true => Write::Put(table, key.clone(), value.into()),
+                false => Write::Delete(table, key.clone()),
+            };
+            writes.insert((table, key), write);
+        }
+        writes.into_values().collect()
+    }
+
+    fn step(&mut self) {
+        let disk = self.engine.disk.clone();
+        let fault = self.random.below(16);
+        match fault {
+            0 | 1 => disk.power_off_after(self.random.below(20)),
+            2 => disk.fail_after(self.random.below(20)),
+            3 => disk.set_capacity_bytes(Some(disk.used_bytes() + self.random.below(4000))),
+            _ => {}
+        }
+        let (mut spans, mut batch) = (Vec::new(), Vec::new());
+        let result = match self.random.below(50) {
+            0 => self.engine.shrink(),
+            1..5 => self.engine.merge(Merging::SaveSpace),
+            5..28 => self.engine.merge(Merging::SaveWork),
+            kind => {
+                let source = self.random.chance(2, 3).then(|| self.random.below(3));
+                spans.extend((kind < 33).then(|| Replace {
+                    table: self.table(),
+                    span: self.span(),
+                    source,
+                }));
+                batch = self.batch();
+                self.engine.replace(&spans, &batch)
+            }
         };
-    }
-    let writes = batch.into_iter().map(|(key, value)| match value {
-        Some(value) => Write::Put(Table::Latest, key, value),
-        None => Write::Delete(Table::Latest, key),
-    });
-    writes.collect()
-}
-
-/// Writes batches until the power fails. Returns the states that the engine may have after a restart: the last
-/// acknowledged one, and the one that was being written.
-fn work(disk: &SimDisk, seed: u64) -> Vec<Rows> {
-    let mut random = SplitMix64::new(seed);
-    let mut states = vec![Rows::new()];
-    let Ok(engine) = open(disk) else { return states };
-    for round in 0..6 {
-        let mut next = states[states.len() - 1].clone();
-        let writes = batch(&mut random, &mut next);
-        states.push(next);
-        if engine.write(&writes).is_err() {
-            return states;
-        }
-        states.remove(0);
-        if round == 3 && engine.shrink().is_err() {
-            return states;
-        }
-    }
-    states
-}
-
-#[test]
-fn every_crash_point_keeps_acknowledged_batches() {
-    let mut points = 0;
-    for seed in 0..3 {
-        let disk = SimDisk::new(seed);
-        work(&disk, seed);
-        let changes = disk.changes();
-        for cut in 0..changes {
-            let disk = SimDisk::new(seed * 7919 + cut);
-            disk.power_off_after(cut);
-            let allowed = work(&disk, seed);
-            disk.crash();
-            let engine = open(&disk).unwrap_or_else(|error| panic!("{seed} {cut}: {error}"));
-            let found = rows(&engine);
-            assert!(allowed.contains(&found), "seed {seed}, cut {cut}");
-            let names = disk.list(Path::new(DIR)).unwrap();
-            assert!(
-                !names.contains(&NEW_FILE.to_owned()),
-                "the file of an interrupted shrink remains"
-            );
-            points += 1;
-        }
-    }
-    assert!(points > 300, "{points}");
-}
-
-#[test]
-fn a_failed_write_stops_the_engine() {
-    let disk = SimDisk::new(1);
-    let engine = open(&disk).unwrap();
-    let put = [Write::Put(Table::Latest, "k".into(), "v".into())];
-    engine.write(&put).unwrap();
-    disk.fail_after(0);
-    engine.write(&put).unwrap_err();
-    engine.write(&put).unwrap_err();
-    engine.shrink().unwrap_err();
-    let snapshot = engine.snapshot();
-    assert!(snapshot.is_err() || snapshot.unwrap().get(Table::Latest, b"k").is_ok());
-}
-
-#[test]
-fn a_full_disk_is_an_error_without_data_loss() {
-    let disk = SimDisk::new(2);
-    let engine = open(&disk).unwrap();
-    engine.write(&[Write::Put(Table::Latest, "k".into(), "v".into())]).unwrap();
-    let (total, _) = engine.size_bytes().unwrap();
-    disk.set_capacity_bytes(Some(total + 100));
-    let big = Bytes::from(vec![7; 1 << 20]);
-    let mut full = None;
-    for key in 0..200_u8 {
-        let write = Write::Put(Table::Latest, Bytes::from(vec![key]), big.clone());
-        if let Err(error) = engine.write(&[write]) {
-            full = Some(error);
-            break;
-        }
-    }
-    let Some(EngineError::Full { needed_bytes, free_bytes }) = full else { panic!("{full:?}") };
-    assert!(free_bytes < needed_bytes && needed_bytes > 4 << 20);
-    // The engine refused the batch before it began to write. So reads continue, and with more space the batch
-    // succeeds.
-    assert_eq!(rows(&engine).get(&b"k"[..]), Some(&Bytes::from("v")));
-    disk.set_capacity_bytes(None);
-    engine.write(&[Write::Put(Table::Latest, "big".into(), big.clone())]).unwrap();
-    assert_eq!(rows(&engine).get(&b"big"[..]), Some(&big));
-    drop(engine);
-    assert_eq!(rows(&open(&disk).unwrap()).len(), 2);
-}
-
-/// Another program uses up the disk after the engine has reserved space and while it writes. The write waits for space,
-/// and readers do not wait for the write.
-#[test]
-fn a_write_whose_space_disappears_waits() {
-    let disk = SimDisk::new(2);
-    let engine = Arc::new(open(&disk).unwrap());
-    let big = Bytes::from(vec![7; 4 << 20]);
-    engine.write(&[Write::Put(Table::Latest, "k".into(), "v".into())]).unwrap();
-    let (read, reads) = mpsc::channel();
-    let waits = {
-        let (engine, disk) = (Arc::downgrade(&engine), disk.clone());
-        move || {
-            let (engine, read) = (engine.upgrade().unwrap(), read.clone());
-            let reader = thread::spawn(move || read.send((rows(&engine), engine.size_bytes())));
-            let end = Instant::now() + Duration::from_secs(60);
-            while !reader.is_finished() {
-                assert!(Instant::now() < end, "the write blocks readers");
-                thread::yield_now();
+        disk.set_capacity_bytes(None);
+        let is_unknown = !matches!(result, Ok(()) | Err(EngineError::Full { .. }));
+        assert!(!is_unknown || (fault < 3 && self.engine.write(&[]).is_err()), "{result:?}");
+        if fault < 3 {
+            if self.random.chance(1, 4) {
+                disk.kill()
+            } else {
+                disk.crash()
             }
-            disk.refuse_writes(false);
-            true
+            self.engine = open(&disk).unwrap();
         }
-    };
-    // This is what `write` does after it has reserved the space.
-    let current = engine.current();
-    current.patience.set(Some(Arc::new(waits)));
-    disk.refuse_writes(true);
-    current.write([(Table::Latest, &b"big"[..], Some(&big[..]))].into_iter()).unwrap();
-    let (seen, size) = reads.try_recv().expect("the write has found the disk full");
-    assert_eq!(seen, Rows::from([("k".into(), "v".into())]));
-    size.unwrap();
-    assert_eq!(rows(&engine).len(), 2);
-    drop((current, engine));
-    assert_eq!(rows(&open(&disk).unwrap()).len(), 2);
-}
+        if result.is_ok()
+            || (is_unknown && content(&self.engine).unwrap() != content(&self.model).unwrap())
+        {
+            self.model.replace(&spans, &batch).unwrap();
+        }
+    }
 
-/// A shrink without enough disk space fails, and the engine continues with the old file.
-#[test]
-fn a_shrink_without_disk_space_changes_nothing() {
-    let disk = SimDisk::new(3);
-    let engine = open(&disk).unwrap();
-    let value = Bytes::from(vec![7; 100_000]);
-    let puts: Vec<_> =
-        (0..50_u8).map(|k| Write::Put(Table::Latest, vec![k].into(), value.clone())).collect();
-    engine.write(&puts).unwrap();
-    let (total, _) = engine.size_bytes().unwrap();
-    disk.set_capacity_bytes(Some(total + 1000));
-    engine.shrink().unwrap_err();
-    disk.set_capacity_bytes(None);
-    engine.write(&[Write::Delete(Table::Latest, vec![0].into())]).unwrap();
-    assert_eq!(rows(&engine).len(), 49);
-    assert_eq!(disk.list(Path::new(DIR)).unwrap(), [FILE]);
-}
-
-#[test]
-fn shrinking_frees_space_during_writes() {
-    let root = tempfile::tempdir().unwrap();
-    let engine = RedbEngine::open(RealDisk, root.path(), options()).unwrap();
-    let key = |key: u32| Bytes::copy_from_slice(&key.to_be_bytes());
-    let value = Bytes::from(vec![7; 1000]);
-    let puts: Vec<_> =
-        (0..20_000).map(|k| Write::Put(Table::Latest, key(k), value.clone())).collect();
-    engine.write(&puts).unwrap();
-    let deletes: Vec<_> = (500..20_000).map(|k| Write::Delete(Table::Latest, key(k))).collect();
-    engine.write(&deletes).unwrap();
-    let (before, used) = engine.size_bytes().unwrap();
-    assert_eq!(used, 500 * (4 + 1000 + 8));
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            for round in 0..200_u32 {
-                let value = Bytes::copy_from_slice(&round.to_be_bytes());
-                engine.write(&[Write::Put(Table::Latest, key(round % 50), value)]).unwrap();
-            }
-        });
-        engine.shrink().unwrap();
-    });
-    let (after, _) = engine.size_bytes().unwrap();
-    assert!(after < before / 4, "{before} bytes before, {after} after");
-    let rows = rows(&engine);
-    assert_eq!(rows.len(), 500);
-    for k in 0..50 {
+    fn check(&mut self) {
+        assert!(content(&self.engine).unwrap() == content(&self.model).unwrap(), "the rows differ");
+        let (ours, model) = (self.engine.current(), self.model.snapshot().unwrap());
+        let (table, span, back) = (self.table(), self.span(), self.random.chance(1, 2));
+        let expected = rows(&model, table, &span, back).unwrap();
+        assert_eq!(rows(&ours, table, &span, back).unwrap(), expected);
+        let (mut get, first) = (ours.getter(table), self.random.below(600));
+        for key in (first..first + 20).map(|number| key(number / 200, number % 200)) {
+            assert_eq!(get(&key).unwrap(), model.get(table, &key).unwrap());
+        }
+        let exact: u64 =
+            expected.iter().map(|(key, value)| (key.len() + value.len() + 8) as u64).sum();
+        let bytes = ours.row_bytes(table, &span.start, span.end.as_deref()).unwrap();
+        assert!(bytes == exact || (table == Table::Versions && bytes > exact), "{bytes} {exact}");
+        let names = self.engine.disk.list(Path::new(DIR)).unwrap();
         assert_eq!(
-            rows[&key(k)][..],
-            (150 + k).to_be_bytes(),
-            "a write during the shrink was lost"
+            names.len(),
+            run::files(ours.0.tables.iter().flatten()).len() + 1,
+            "no file is left over"
         );
     }
-}
 
-/// A thread writes without a break while the engine is shrunk several times. Its batches are so large that each
-/// shrink needs several rounds.
-#[test]
-fn nothing_written_during_a_shrink_is_lost() {
-    const KEYS: u32 = 8000;
-    const WIDTH: u32 = 500;
-    let engine = open(&SimDisk::new(7)).unwrap();
-    let key = |key: u32| Bytes::copy_from_slice(&key.to_be_bytes());
-    let ballast = Bytes::from(vec![7; 500]);
-    let puts: Vec<_> =
-        (0..KEYS).map(|k| Write::Put(Table::Latest, key(k), ballast.clone())).collect();
-    engine.write(&puts).unwrap();
-    let over = AtomicBool::new(false);
-    let (written, shrinks) = std::thread::scope(|scope| {
-        let writer = scope.spawn(|| {
-            let mut written = BTreeMap::new();
-            let mut round = 0_u32;
-            while !over.load(Ordering::Relaxed) {
-                let first = round * WIDTH % KEYS;
-                let value = (!round.is_multiple_of(7)).then(|| key(round));
-                let batch: Vec<_> = (first..first + WIDTH)
-                    .map(|k| match &value {
-                        Some(value) => Write::Put(Table::Latest, key(k), value.clone()),
-                        None => Write::Delete(Table::Latest, key(k)),
-                    })
-                    .collect();
-                engine.write(&batch).unwrap();
-                written.extend((first..first + WIDTH).map(|k| (key(k), value.clone())));
-                round += 1;
-            }
-            written
+    /// Without garbage, every byte of every file is read, so all damage must be noticed.
+    fn damage(&mut self) {
+        let disk = self.engine.disk.fork(0);
+        let names = disk.list(Path::new(DIR)).unwrap();
+        let path = Path::new(DIR)
+            .join(&names[usize::try_from(self.random.below(names.len() as u64)).unwrap()]);
+        let file = disk.open(&path).unwrap();
+        let offset = self.random.below(file.len().unwrap());
+        match self.random.below(8) {
+            0 => disk.remove(&path).unwrap(),
+            1 => file.set_len(offset).unwrap(),
+            _ => assert!(disk.rot(&path, offset, 1 << self.random.below(8))),
+        }
+        let read = open(&disk).and_then(|engine| {
+            content(&engine).inspect_err(|_| assert!(engine.damage().is_some()))
         });
-        let mut shrinks = 0;
-        while shrinks < 5 {
-            engine.shrink().unwrap();
-            shrinks += 1;
-        }
-        over.store(true, Ordering::Relaxed);
-        (writer.join().unwrap(), shrinks)
-    });
-    assert_eq!(shrinks, 5);
-    assert!(written.len() >= WIDTH as usize, "the shrinks blocked the writer");
-    let rows = rows(&engine);
-    for (key, value) in &written {
-        assert_eq!(rows.get(key), value.as_ref(), "{key:?}");
-    }
-    let untouched = (0..KEYS).filter(|k| !written.contains_key(&key(*k)));
-    for k in untouched {
-        assert_eq!(rows.get(&key(k)), Some(&ballast));
+        assert!(matches!(read, Err(EngineError::Corrupted(_))), "damage is not noticed");
     }
 }
 
-#[test]
-fn each_partition_has_its_own_size() {
-    let disk = SimDisk::new(8);
-    let engine = Arc::new(open(&disk).unwrap());
-    let (mut random, mut expected) = (SplitMix64::new(8), [Rows::new(), Rows::new()]);
-    for _ in 0..5 {
-        for (number, rows) in (0..).zip(&mut expected) {
-            Partition::new(Arc::clone(&engine), number).write(&batch(&mut random, rows)).unwrap();
-        }
+fn compare(seed: u64) {
+    let engine = open(&SimDisk::new(seed)).unwrap();
+    let mut comparison =
+        Comparison { random: SplitMix64::new(seed), engine, model: MemEngine::new() };
+    for _ in 0..200 {
+        comparison.step();
+        comparison.check();
     }
-    let row_bytes = |(key, value): (&Bytes, &Bytes)| (8 + key.len() + value.len() + 8) as u64;
-    let [first, second] = expected.map(|rows| rows.iter().map(row_bytes).sum::<u64>());
-    let sizes = |engine: &RedbEngine<_>| [0, 1, 2].map(|number| engine.partition_bytes(number));
-    assert_eq!(sizes(&engine), [first, second, 0]);
-    drop(engine);
-    let engine = open(&disk).unwrap();
-    assert_eq!(sizes(&engine), [first, second, 0]);
-    engine.shrink().unwrap();
-    assert_eq!(sizes(&engine), [first, second, 0]);
+    settle(&comparison.engine, Merging::SaveSpace);
+    comparison.engine.shrink().unwrap();
+    comparison.check();
+    let (total, used) = comparison.engine.size_bytes().unwrap();
+    assert_eq!(total, used, "a shrink leaves no garbage");
+    (0..10).for_each(|_| comparison.damage());
+}
+
+#[test]
+fn the_engine_matches_its_model_under_faults() {
+    (0..20).for_each(compare);
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn the_engine_matches_its_model_with_many_seeds() {
+    (20..1000).for_each(compare);
+}
+
+#[test]
+fn every_variant_is_caught() {
+    let mut search = Search::new("storage");
+    for name in [
+        "SkipsSyncOfSortedFile",
+        "RenamesUnsyncedManifest",
+        "DropsTombstonesTooEarly",
+        "IgnoresBlockChecksum",
+    ] {
+        search.variant(name, None, 0..40, |seed| {
+            compare(seed);
+            Ok(())
+        });
+    }
+    search.end();
 }
 
 #[test]
 fn keys_of_any_length_keep_their_order() {
     let engine = open(&SimDisk::new(4)).unwrap();
-    let lengths = [1, 511, 512, 4096, 65_535, 65_536, 1_000_000, 1_572_864];
-    let keys = lengths.map(|length| Bytes::from(vec![b'k'; length]));
-    let puts = keys.iter().map(|key| Write::Put(Table::Latest, key.clone(), "v".into()));
-    engine.write(&puts.collect::<Vec<_>>()).unwrap();
-    assert!(rows(&engine).keys().eq(keys.iter()));
-    let snapshot = engine.snapshot().unwrap();
+    let keys = [0, 1, 511, 4096, 65_535, 65_536, 1_000_000, 1_572_864]
+        .map(|length| Bytes::from(vec![b'k'; length]));
+    engine.write(&keys.clone().map(|key| Write::Put(Table::Latest, key, "v".into()))).unwrap();
+    assert!(content(&engine).unwrap()[0].iter().map(|(key, _)| key).eq(&keys));
     for key in &keys {
-        assert_eq!(snapshot.get(Table::Latest, key).unwrap(), Some("v".into()));
+        assert_eq!(engine.current().get(Table::Latest, key).unwrap(), Some("v".into()));
     }
 }
 
-/// The file is damaged while the engine is closed. Afterwards, reads return the correct rows or an error. They never
-/// return damaged data, and do not panic.
 #[test]
-fn damage_is_an_error_or_harmless() {
-    let disk = SimDisk::new(5);
-    let path = Path::new(DIR).join(FILE);
-    // If the newest transaction is damaged, redb opens the one before. The caller notices that it is older than the log.
-    let mut states = vec![Rows::new()];
-    {
-        let engine = open(&disk).unwrap();
-        let mut random = SplitMix64::new(5);
-        for _ in 0..20 {
-            let mut next = states[states.len() - 1].clone();
-            let writes = batch(&mut random, &mut next);
-            engine.write(&writes).unwrap();
-            states.push(next);
-        }
+fn a_writer_that_never_merges_cannot_pile_up_runs() {
+    let engine = open(&SimDisk::new(5)).unwrap();
+    for batch in 0..500 {
+        let put =
+            |row: u64| Write::Put(Table::Latest, key(0, row * 500 + batch), vec![7; 1000].into());
+        engine.write(&(0..20).map(put).collect::<Vec<_>>()).unwrap();
+        assert!(engine.current().0.tables[0].len() < 48);
     }
-    disk.kill();
-    let length = disk.open(&path).unwrap().len().unwrap();
-    let mut errors = 0;
-    for cut in [0, 1, 100, 4096, length / 2, length - 1] {
-        let damaged = disk.fork(cut);
-        damaged.open(&path).unwrap().set_len(cut).unwrap();
-        match readable(&damaged) {
-            Err(_) => errors += 1,
-            // An empty file opens as an empty engine. The caller has to notice that its data is missing.
-            Ok(rows) => assert!(states.contains(&rows), "cut at {cut}"),
-        }
-    }
-    assert!(errors >= 3, "only {errors} of the truncated files returned an error");
-    let mut random = SplitMix64::new(6);
-    for _ in 0..300 {
-        let damaged = disk.fork(random.next_u64());
-        let file = damaged.open(&path).unwrap();
-        let page = random.below(length / 4096) * 4096;
-        let noise: Vec<u8> = (0..512).map(|_| random.next_u64().to_le_bytes()[0]).collect();
-        file.write_at(&noise, page + random.below(8) * 512).unwrap();
-        match readable(&damaged) {
-            Err(_) => errors += 1,
-            Ok(rows) => assert!(states.contains(&rows), "damaged data was returned"),
-        }
-    }
-    assert!(errors > 10, "{errors}");
+    assert!(engine.disk_bytes() < engine.size_bytes().unwrap().0 * 3 / 4, "values are compressed");
 }
 
-fn readable(disk: &SimDisk) -> Result<Rows, EngineError> {
-    let engine = open(disk)?;
-    let snapshot = engine.snapshot()?;
-    let mut rows = Rows::new();
-    let mut visit = |key: &[u8], value: &[u8]| {
-        rows.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
-        ControlFlow::Continue(())
+#[test]
+fn a_scan_over_many_tombstones_has_them_removed() {
+    let engine = open(&SimDisk::new(6)).unwrap();
+    let put = |row| Write::Put(Table::Latest, key(0, row), "v".into());
+    engine.write(&(0..20_000).map(put).collect::<Vec<_>>()).unwrap();
+    engine
+        .write(
+            &(5000..7000).map(|row| Write::Delete(Table::Latest, key(0, row))).collect::<Vec<_>>(),
+        )
+        .unwrap();
+    assert!(!engine.needs_merge(Merging::SaveWork));
+    let before = content(&engine).unwrap();
+    settle(&engine, Merging::SaveWork);
+    assert_eq!(engine.current().0.tables[0].len(), 1);
+    assert!(content(&engine).unwrap() == before);
+}
+
+type Range = State<Partition<Tested>>;
+
+/// Puts the keys at one revision, and writes a checkpoint.
+fn put(state: &mut Range, keys: std::ops::Range<u64>, compact: Option<Revision>) {
+    let (index, revision, view) =
+        (state.applied().index + 1, state.revision().next(), state.view());
+    let change = |number| {
+        let key = key(0, number);
+        let old = view.get(&key, view.revision()).unwrap();
+        let (created, version) =
+            old.map_or((revision, 1), |old| (old.create_revision, old.version + 1));
+        Change { record: Some(Record::new(&key, created, revision, version, b"value", None)), key }
     };
-    snapshot.scan(Table::Latest, b"", None, &mut visit)?;
-    Ok(rows)
+    let commit = Some(Arc::new(Commit { revision, changes: keys.map(change).collect() }));
+    state.apply(Batch { index, term: 1, commit, compact, ..Batch::default() });
+    while let Some(job) = state.freeze().or_else(|| state.collect()) {
+        drop(state.finish(job.run().unwrap()));
+    }
 }
 
-/// Older versions used redb's file format as it is.
+/// The revisions that a watch can receive, with their numbers of changes.
+fn events(state: &Range) -> Vec<(i64, usize)> {
+    let view = state.view();
+    let commits =
+        view.events(view.compacted()..=view.revision()).unwrap().map(|commit| commit.unwrap());
+    commits.map(|commit| (commit.revision.0, commit.changes.len())).collect()
+}
+
 #[test]
-fn a_shrink_adds_checksums_to_an_older_file() {
-    let root = tempfile::tempdir().unwrap();
-    drop(redb::Database::create(root.path().join(FILE)).unwrap());
-    let engine = RedbEngine::open(RealDisk, root.path(), options()).unwrap();
-    let mut expected = Rows::new();
-    engine.write(&batch(&mut SplitMix64::new(1), &mut expected)).unwrap();
-    assert!(!engine.has_checksums() && !expected.is_empty());
-    drop(engine);
-    let engine = RedbEngine::open(RealDisk, root.path(), options()).unwrap();
-    assert_eq!(rows(&engine), expected);
+fn a_split_and_the_move_of_a_snapshot_copy_no_rows() {
+    let engine = Arc::new(open(&SimDisk::new(7)).unwrap());
+    let partition = |number| Partition::open(Arc::clone(&engine), number).unwrap();
+    let range = |number| State::open(Arc::new(partition(number))).unwrap();
+    // Without `Meta`, which receives the new spans.
+    let newest_file =
+        || run::files(engine.current().0.tables[..3].iter().flatten()).into_keys().max();
+    let mut parent = range(2);
+    [0..1000, 0..10, 390..420, 900..905].into_iter().for_each(|keys| put(&mut parent, keys, None));
+
+    let before = newest_file();
+    parent.split(key(0, 400), 4, AppliedMark { index: 1, term: 1 }).unwrap();
+    assert_eq!(newest_file(), before);
+    let (mut lower, mut upper) = (range(2), range(4));
+    assert_eq!((lower.live_keys(), upper.live_keys()), (400, 600));
+    assert_eq!(lower.view().count(&KeySpan::all(), Revision(2)).unwrap(), 400);
+    assert_eq!(lower.view().get(&key(0, 400), Revision(2)).unwrap(), None);
+    assert_eq!(events(&lower), [(2, 400), (3, 10), (4, 10)]);
+
+    put(&mut lower, 0..1, Some(Revision(6)));
     engine.shrink().unwrap();
-    assert!(engine.has_checksums());
-    drop(engine);
-    let engine = RedbEngine::open(RealDisk, root.path(), options()).unwrap();
-    assert!(engine.has_checksums());
-    assert_eq!(rows(&engine), expected);
+    assert_eq!(events(&range(2)), [(6, 1)]);
+    assert_eq!(
+        events(&range(4)),
+        [(2, 600), (4, 20), (5, 5)],
+        "each half compacts its own history"
+    );
+
+    let snapshot = upper.view();
+    put(&mut upper, 990..1010, Some(Revision(6)));
+    let mut import = Import::begin(Arc::new(partition(5)), Limits::default());
+    snapshot.export().for_each(|chunk| import.push(&chunk.unwrap()).unwrap());
+    let mut imported = import.finish().unwrap();
+    let before = newest_file();
+    mvcc::run_together(&[imported.move_to(partition(4)).unwrap()]).unwrap();
+    assert_eq!(newest_file(), before);
+    assert_eq!(range(4).view().hash().unwrap(), snapshot.hash().unwrap());
+    assert_eq!(range(2).view().hash().unwrap(), lower.view().hash().unwrap());
+    assert_eq!(Partition::numbers(&*engine).unwrap(), [2, 4]);
+}
+
+#[test]
+fn a_deletion_fits_on_a_full_disk_when_it_is_compacted() {
+    let disk = SimDisk::new(8);
+    let engine = Arc::new(open(&disk).unwrap());
+    let mut state = State::open(Arc::clone(&engine)).unwrap();
+    let mut random = SplitMix64::new(8);
+    let value: Vec<u8> = (0..20_000).flat_map(|_| random.next_u64().to_le_bytes()).collect();
+    let commit = |revision, record| {
+        Some(Arc::new(Commit { revision, changes: vec![Change { key: "k".into(), record }] }))
+    };
+    let record = Record::new(b"k", Revision(2), Revision(2), 1, &value, None);
+    state.apply(Batch {
+        index: 1,
+        term: 1,
+        commit: commit(Revision(2), Some(record)),
+        ..Batch::default()
+    });
+    let done = state.freeze().unwrap().run().unwrap();
+    drop(state.finish(done));
+    disk.set_capacity_bytes(Some(disk.used_bytes() + 10_000));
+
+    state.apply(Batch { index: 2, term: 1, commit: commit(Revision(3), None), ..Batch::default() });
+    let mut job = state.freeze().unwrap();
+    assert!(matches!(job.run(), Err(EngineError::Full { .. })) && !job.omit_compacted());
+    let compaction = Batch { index: 3, term: 1, compact: Some(Revision(3)), ..Batch::default() };
+    state.apply(compaction.clone());
+    assert!(job.omit_compacted());
+    drop(state.finish(job.run().unwrap()));
+    settle(&engine, Merging::SaveSpace);
+    assert!(disk.used_bytes() < 10_000);
+
+    let mut restarted = State::open(engine).unwrap();
+    restarted.apply(compaction);
+    assert_eq!(restarted.view().hash().unwrap(), state.view().hash().unwrap());
 }

@@ -14,7 +14,6 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError};
-use std::time::Duration;
 
 use env::{Disk, DiskFile};
 use raft::{GroupId, LogIndex};
@@ -23,14 +22,32 @@ use super::Log;
 use super::error::{AppendError, Failed};
 use super::format::Record;
 
+/// After this many syncs, the log does a step of cleaning without a budget, so that it cannot grow without limit.
+const POSTPONED_MAX: u32 = 8;
+
 /// The groups whose records are still to be carried out of a segment.
 #[derive(Debug, Default)]
 pub(super) struct Cleaning {
     segment: u64,
     groups: VecDeque<GroupId>,
+    /// The number of syncs since the last step that had no budget for one.
+    postponed: u32,
 }
 
 impl<D: Disk> Log<D> {
+    /// Does a step of cleaning if it is worthwhile, and if the budget for background work allows it.
+    pub(super) fn clean_within_budget(&mut self) -> Result<(), Failed> {
+        if !self.worth_cleaning(self.first_needed(), false) {
+            return Ok(());
+        }
+        if !self.options.pacer.try_resume() && self.cleaning.postponed < POSTPONED_MAX {
+            self.cleaning.postponed += 1;
+            return Ok(());
+        }
+        self.cleaning.postponed = 0;
+        self.clean_step(false).inspect(|()| self.options.pacer.charge())
+    }
+
     /// Carries up to `step_bytes` out of the oldest segment, if cleaning it is worthwhile. The next sync makes the
     /// copies durable. `pressed` means that the disk is full.
     pub(super) fn clean_step(&mut self, pressed: bool) -> Result<(), Failed> {
@@ -53,7 +70,7 @@ impl<D: Disk> Log<D> {
                 break;
             }
         }
-        match self.make_room(false, Duration::ZERO) {
+        match self.make_room(false) {
             Ok(()) => {
                 self.stats.carried_bytes += self.unit.bytes();
                 self.write_unit()
@@ -93,7 +110,7 @@ impl<D: Disk> Log<D> {
         });
         let groups = concerned.collect();
         drop(state);
-        self.cleaning = Cleaning { segment, groups };
+        self.cleaning = Cleaning { segment, groups, postponed: 0 };
     }
 
     /// Adds the live records that `id` has in `segment` to the unit: at least one, and no more after `bytes_max` is

@@ -83,7 +83,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
-use std::time::Duration;
 
 use env::{Disk, DiskFile};
 use raft::{Entry, GroupId, HardState, LogIndex, LogPosition, Synced, Term};
@@ -91,17 +90,13 @@ use raft::{Entry, GroupId, HardState, LogIndex, LogPosition, Synced, Term};
 pub use error::{AppendError, Failed, OpenError, ReadError};
 pub use reader::LogReader;
 
-use crate::room::Room;
+use crate::pacer::{Pacer, Unpaced};
 use format::{
     FRAME_HEADER_BYTES, Frame, FrameHeader, Position, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES,
 };
 use index::Index;
 use segments::{Files, PrepareError, Segments};
 use unit::{Change, Unit};
-
-/// How long an append waits for disk space that the state engine has reserved. The log thread must not wait longer:
-/// it still has to sync earlier writes, and later writes may contain truncations, which free space.
-const ROOM_PATIENCE: Duration = Duration::from_millis(200);
 
 /// The maximum number of cleaning steps in one sync when the disk is full.
 const RELIEF_ROUNDS_MAX: u32 = 64;
@@ -123,8 +118,8 @@ pub struct Options {
     pub step_bytes: u32,
     /// Whether a missing log is an error. Otherwise a new one is created.
     pub must_exist: bool,
-    /// Reservations of disk space, shared with the state engines on the same disk.
-    pub room: Room,
+    /// Postpones cleaning while other background work has used up the budget.
+    pub pacer: Arc<dyn Pacer>,
 }
 
 impl Options {
@@ -146,7 +141,7 @@ impl Default for Options {
             spares_max: 2,
             step_bytes: 256 << 10,
             must_exist: false,
-            room: Room::default(),
+            pacer: Arc::new(Unpaced),
         }
     }
 }
@@ -302,7 +297,7 @@ impl<D: Disk> Log<D> {
             let state = self.shared.state.read().unwrap_or_else(PoisonError::into_inner);
             self.unit.add_writes(&state.index, writes)?;
         }
-        self.make_room(entries, ROOM_PATIENCE)?;
+        self.make_room(entries)?;
         self.write_unit().map_err(Into::into)
     }
 
@@ -312,13 +307,13 @@ impl<D: Disk> Log<D> {
     }
 
     /// Prepares enough segments for the unit, and for the headroom behind it if the unit has entries.
-    fn make_room(&mut self, entries: bool, patience: Duration) -> Result<(), AppendError> {
+    fn make_room(&mut self, entries: bool) -> Result<(), AppendError> {
         let end = self.unit.end();
-        let mut prepared = self.segments.prepare_through(end.segment, patience);
+        let mut prepared = self.segments.prepare_through(end.segment);
         let headroom = u64::from(self.options.headroom_bytes);
         while prepared.is_ok() && entries && self.segments.left_bytes(end) < headroom {
             let last = self.segments.last().unwrap_or(0);
-            prepared = self.segments.prepare_through(last + 1, patience);
+            prepared = self.segments.prepare_through(last + 1);
         }
         self.publish_files();
         match prepared {
@@ -398,7 +393,7 @@ impl<D: Disk> Log<D> {
         if !self.dirty {
             return Ok(());
         }
-        self.clean_step(false)?;
+        self.clean_within_budget()?;
         self.sync_files()?;
         self.seal()?;
         self.after_sync()
@@ -470,7 +465,7 @@ impl<D: Disk> Log<D> {
             return Err(self.fail("a segment could not be freed", &error));
         }
         let prepared = if self.segments.last() == Some(self.tail.segment) {
-            self.segments.prepare(self.options.step_bytes, Duration::ZERO)
+            self.segments.prepare(self.options.step_bytes)
         } else {
             Ok(())
         };

@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, RwLock};
-use std::time::Duration;
 
 use env::disk::SECTOR_BYTES;
 use env::{Disk, DiskFile};
@@ -245,9 +244,11 @@ impl<'a> Replay<'a> {
         })
     }
 
-    fn read<F: DiskFile>(&self, file: &SegmentFile<F>) -> Result<Vec<u8>, OpenError> {
-        let mut bytes = vec![0; self.segment_bytes as usize];
+    fn read<F: DiskFile>(&self, file: &SegmentFile<F>) -> Result<memmap2::MmapMut, OpenError> {
         let path = self.dir.join(&file.name);
+        // Not from the allocator, which would keep this memory after the start. It is more than a small member needs.
+        let mut bytes = memmap2::MmapMut::map_anon(self.segment_bytes as usize)
+            .map_err(|source| io_error(&path, source))?;
         file.file.read_at(&mut bytes, 0).map_err(|source| io_error(&path, source))?;
         Ok(bytes)
     }
@@ -514,9 +515,7 @@ fn resume<D: Disk>(
         segments.adopt(None, file);
     }
     disk.sync_dir(dir).map_err(|source| io_error(dir, source))?;
-    segments
-        .prepare_through(at.tail.segment, Duration::ZERO)
-        .map_err(|error| prepare_error(dir, error))?;
+    segments.prepare_through(at.tail.segment).map_err(|error| prepare_error(dir, error))?;
     let state = SharedState { index, files: segments.files.clone() };
     let mut log = Log {
         options,
@@ -558,8 +557,8 @@ impl<D: Disk> Log<D> {
         }
         // The log must open even if the disk is full, because truncating it may be the only way to free space.
         self.segments.release_before(self.first_durable, self.options.spares_max)?;
-        self.segments.prepare_through(self.tail.segment, Duration::ZERO)?;
-        match self.segments.prepare_through(self.tail.segment + 1, Duration::ZERO) {
+        self.segments.prepare_through(self.tail.segment)?;
+        match self.segments.prepare_through(self.tail.segment + 1) {
             Ok(()) | Err(PrepareError::Full) => {}
             Err(error) => return Err(error),
         }

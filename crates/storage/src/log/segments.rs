@@ -12,11 +12,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use env::{Disk, DiskFile};
-
-use crate::room::Room;
 
 use super::Options;
 use super::format::{FRAME_HEADER_BYTES, Position, SEGMENT_HEADER_BYTES, SegmentHeader};
@@ -84,7 +81,6 @@ pub(super) struct Segments<D: Disk> {
     dir: PathBuf,
     log_id: u64,
     segment_bytes: u32,
-    room: Room,
     pub files: Files<D::File>,
     free: Vec<Arc<SegmentFile<D::File>>>,
     growing: Option<Growing<D::File>>,
@@ -98,7 +94,6 @@ impl<D: Disk> Segments<D> {
             dir,
             log_id: options.log_id,
             segment_bytes: options.segment_bytes,
-            room: options.room.clone(),
             files: Files::new(),
             free: Vec::new(),
             growing: None,
@@ -168,33 +163,24 @@ impl<D: Disk> Segments<D> {
         files as u64 * u64::from(self.segment_bytes)
     }
 
-    /// Prepares all segments up to and including `segment`. [`Segments::prepare`] explains `patience`.
-    pub(super) fn prepare_through(
-        &mut self,
-        segment: u64,
-        patience: Duration,
-    ) -> Result<(), PrepareError> {
+    /// Prepares all segments up to and including `segment`.
+    pub(super) fn prepare_through(&mut self, segment: u64) -> Result<(), PrepareError> {
         while self.last().is_none_or(|last| last < segment) {
-            self.prepare(u32::MAX, patience)?;
+            self.prepare(u32::MAX)?;
         }
         Ok(())
     }
 
     /// Does one step of preparing the next segment, which fills at most `fill_bytes`. `Ok` means that the step is
-    /// done, not that the segment is ready. If the state engine has reserved the disk space that the segment needs,
-    /// this waits for the end of the reservation, but at most `patience`.
+    /// done, not that the segment is ready.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(super) fn prepare(
-        &mut self,
-        fill_bytes: u32,
-        patience: Duration,
-    ) -> Result<(), PrepareError> {
+    pub(super) fn prepare(&mut self, fill_bytes: u32) -> Result<(), PrepareError> {
         if let Some(file) = self.free.pop() {
             return self.number_file(file);
         }
         let mut growing = match self.growing.take() {
             Some(growing) => growing,
-            None => self.begin(patience)?,
+            None => self.begin()?,
         };
         let goal = growing.filled_bytes.saturating_add(fill_bytes).min(self.segment_bytes);
         if let Err(error) = growing.fill(goal) {
@@ -213,24 +199,16 @@ impl<D: Disk> Segments<D> {
         self.number_file(Arc::new(growing.file))
     }
 
-    fn begin(&mut self, patience: Duration) -> io::Result<Growing<D::File>> {
+    fn begin(&mut self) -> io::Result<Growing<D::File>> {
         let (disk, bytes) = (&self.disk, u64::from(self.segment_bytes));
         let name = Self::name(self.next_name);
         let path = self.dir.join(&name);
         self.next_name += 1;
-        let file = self.room.take(
-            bytes,
-            patience,
-            || disk.free_bytes(&self.dir),
-            || {
-                let file = disk.create(&path)?;
-                file.allocate(bytes).inspect_err(|_| {
-                    // If this fails too, the next opening of the log deletes the empty file.
-                    let _ = disk.remove(&path);
-                })?;
-                Ok(file)
-            },
-        )?;
+        let file = disk.create(&path)?;
+        file.allocate(bytes).inspect_err(|_| {
+            // If this fails too, the next opening of the log deletes the empty file.
+            let _ = disk.remove(&path);
+        })?;
         Ok(Growing { file: SegmentFile { name, file }, filled_bytes: 0 })
     }
 

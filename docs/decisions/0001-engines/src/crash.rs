@@ -16,7 +16,7 @@
 //! # Caveats
 //!
 //! `kill -9` ends the process but not the machine, so the kernel keeps data that was written but not synced. The crate
-//! `storage` tests power failures with a simulated disk, but only for redb.
+//! `storage` tests power failures with a simulated disk, but only for our engine.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};

@@ -128,7 +128,17 @@ pub(crate) fn checkpoint<E: Candidate>(state: &mut State<E>) -> Result<(Duration
     let began = Instant::now();
     let done = job.run()?;
     let took = began.elapsed();
-    Ok((took, state.finish(done)))
+    let retired = state.finish(done);
+    maintain(state)?;
+    Ok((took, retired))
+}
+
+/// Does the background work of an engine without threads, and lets the state read its result.
+fn maintain<E: Candidate>(state: &mut State<E>) -> Result<()> {
+    state.engine().after_write()?;
+    let job = state.reload().context("a job is running")?;
+    drop(state.finish(job.run()?));
+    Ok(())
 }
 
 struct Bench<'a, E: Candidate> {
@@ -337,6 +347,7 @@ impl<'a, E: Candidate> Bench<'a, E> {
             && let Some(job) = self.state.collect()
         {
             drop(self.state.finish(job.run()?));
+            maintain(&mut self.state)?;
         }
         Ok(())
     }

@@ -74,7 +74,12 @@ pub(crate) struct Rows {
     #[arg(required = true)]
     rows: Vec<Row>,
     /// Engines to run in this order, for each row and round
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "redb,lmdb,fjall")]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "lmdb,redb,fjall,lsm-tree,ours"
+    )]
     engines: Vec<Kind>,
     /// Size of the engine's cache
     #[arg(long, default_value_t = 128)]

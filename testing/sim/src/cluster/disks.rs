@@ -5,12 +5,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use env::Disk as _;
-use mvcc::engine::mem::MemEngine;
 use node::core::{DiskSpace, DurableWrite, Frames, Input, Task, TaskKind};
 use raft::FetchRequest;
 use storage::log::{AppendError, GroupWrite, ReadError};
 use store::{NodeId, RangeId};
 
+use super::host::Engine;
 use super::host::{Host, LogCommand, of_data};
 use super::{Action, Cluster, ProcessAction};
 use crate::check::{Finding, Rules};
@@ -146,13 +146,13 @@ impl Cluster {
     }
 
     /// Starts a task of the core.
-    pub(super) fn begin_task(
-        &mut self,
-        id: NodeId,
-        mut task: Task<MemEngine>,
-    ) -> Result<(), Finding> {
+    pub(super) fn begin_task(&mut self, id: NodeId, mut task: Task<Engine>) -> Result<(), Finding> {
         match task.kind {
-            TaskKind::Checkpoint | TaskKind::Collect | TaskKind::Reload => {
+            TaskKind::Checkpoint
+            | TaskKind::Collect
+            | TaskKind::Move
+            | TaskKind::Merge
+            | TaskKind::Reload => {
                 return self.queue_job(id, task);
             }
             TaskKind::Evaluate => self.tally.count("long evaluation"),
@@ -169,7 +169,7 @@ impl Cluster {
     }
 
     /// Passes a task to the checkpoint thread. It writes at its end, so that a crash can interrupt it.
-    fn queue_job(&mut self, id: NodeId, task: Task<MemEngine>) -> Result<(), Finding> {
+    fn queue_job(&mut self, id: NodeId, task: Task<Engine>) -> Result<(), Finding> {
         let Some(process) = self.process(id) else { return Ok(()) };
         for &(range, applied) in &task.needs_in_log {
             let durable =
@@ -186,14 +186,21 @@ impl Cluster {
                 format!("n{:x}: {running:?}", id.0),
             ));
         }
-        let takes = self.draw_us(self.plan.profile.checkpoint_takes_us);
+        let percent = process.core.background_percent();
+        let takes = self.draw_us(self.plan.profile.checkpoint_takes_us) * 50 / percent;
         self.post_within(id, self.now + takes, ProcessAction::JobEnds);
         Ok(())
     }
 
     /// Checks after a flush that checkpoints continue.
     pub(super) fn check_checkpoints(&mut self, id: NodeId) -> Result<(), Finding> {
+        let slows_down_at = super::host::memtable_bytes_max(&self.plan.profile) / 2;
         let Some(process) = self.process(id) else { return Ok(()) };
+        let (bytes, percent) = (process.core.memtable_bytes(), process.core.background_percent());
+        if bytes > slows_down_at && percent < 100 {
+            let what = format!("n{:x}: {percent} % with {bytes} bytes in memtables", id.0);
+            return Err(("writes do not wait for paced checkpoints", what));
+        }
         let state = process.core.machine().state();
         let written = state.durable();
         let (last, flushes) = process.last_written;
@@ -214,13 +221,15 @@ impl Cluster {
         self.tally.count(match task.kind {
             TaskKind::Checkpoint => "checkpoint",
             TaskKind::Collect => "collection",
+            TaskKind::Move => "move of a snapshot",
+            TaskKind::Merge => "merge",
             _ => "reload",
         });
         self.step(id, Input::TaskDone(task))
     }
 }
 
-fn run(task: &mut Task<MemEngine>) -> Result<(), Finding> {
+fn run(task: &mut Task<Engine>) -> Result<(), Finding> {
     task.run().map_err(|error| ("the state can be written", error.to_string()))
 }
 

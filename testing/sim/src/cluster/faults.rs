@@ -205,7 +205,7 @@ impl Cluster {
 
     /// Executes a part of the waiting writes before the power failure.
     fn execute_partially(&mut self, id: NodeId, changes: u64) {
-        let partial = self.net.draw(3);
+        let partial = self.net.draw(48);
         let Some(host) = self.hosts.get_mut(&id) else { return };
         host.disk.power_off_after(changes);
         let Some(process) = &mut host.process else { return };
@@ -231,12 +231,9 @@ impl Cluster {
         }
         let _unknown = process.log.sync();
         if let Some(mut job) = process.job.take() {
-            let limit = |writes| {
-                process.core.engine().fail_writes_after(writes);
-            };
-            limit(Some(partial));
+            // The job ends at the failed operation, and the next start loses what was not synced.
+            host.state_disk.fail_after(partial);
             let _unknown = job.run();
-            limit(None);
             self.tally.count("checkpoint interrupted");
         }
     }

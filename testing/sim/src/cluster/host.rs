@@ -1,4 +1,4 @@
-//! A simulated machine and its process. The disk, the state engine and the clock survive a restart of the process.
+//! A simulated machine and its process. The disks and the clock survive a restart of the process.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use env::SimDisk;
-use mvcc::engine::mem::MemEngine;
 use mvcc::engine::partition::Partition;
 use node::boot::{self, LivenessLog};
 use node::core::{
@@ -15,7 +14,7 @@ use node::core::{
 };
 use raft::{AfterSync, HardState, LeaderSupport, LogIndex, LogPosition, Raft, ReplicaId, Term};
 use storage::log::{GroupWrite, LogReader, OpenError, Options, Recovered, RecoveredGroup};
-use storage::{Log, Room};
+use storage::{EngineOptions, Log, Unpaced};
 use store::liveness::Record;
 use store::{NodeId, RangeId, Store, WriteId};
 
@@ -157,11 +156,11 @@ pub(crate) enum LogCommand {
 }
 
 /// The state of the first range.
-type State = mvcc::State<Partition<MemEngine>>;
+type State = mvcc::State<Partition<Engine>>;
 
 /// A running process.
 pub(crate) struct Process {
-    pub(crate) core: Core<MemEngine>,
+    pub(crate) core: Core<Engine>,
     pub(crate) log: Log<SimDisk>,
     pub(crate) liveness: LivenessLog,
     pub(crate) reader: LogReader<SimDisk>,
@@ -176,7 +175,7 @@ pub(crate) struct Process {
     /// When to repeat a write that has failed because the disk was full.
     pub(crate) retry_at: Option<Duration>,
     /// The task that the checkpoint thread is running.
-    pub(crate) job: Option<Task<MemEngine>>,
+    pub(crate) job: Option<Task<Engine>>,
     /// The last entry in the state engine, and the number of flushes since it was written, if newer ones exist.
     pub(crate) last_written: (mvcc::AppliedMark, u32),
     pub(crate) tokens: u64,
@@ -184,7 +183,7 @@ pub(crate) struct Process {
     pub(crate) flush_at: Option<Duration>,
     pub(crate) tick_at: Option<Duration>,
     /// The answers of the core to offers of snapshots.
-    pub(crate) imports: BTreeMap<Token, Option<ImportTarget<MemEngine>>>,
+    pub(crate) imports: BTreeMap<Token, Option<ImportTarget<Engine>>>,
     /// Writes to additional ranges that were not answered yet.
     pub(crate) range_writes: BTreeMap<Token, super::ranges::Write>,
     pub(crate) frontend: Frontend,
@@ -196,7 +195,9 @@ pub(crate) struct Process {
 pub(crate) struct Host {
     pub(crate) id: NodeId,
     pub(crate) disk: SimDisk,
-    engine: Arc<MemEngine>,
+    /// The state engine has a disk of its own, which never becomes full.
+    pub(crate) state_disk: SimDisk,
+    engine: Arc<Engine>,
     pub(crate) clock: Clock,
     /// The version that the next process will run.
     pub(crate) version: Version,
@@ -259,6 +260,25 @@ fn limits(profile: &Profile) -> mvcc::Limits {
     }
 }
 
+pub(super) fn memtable_bytes_max(profile: &Profile) -> usize {
+    4 * profile.checkpoint_write_bytes.max(10_000)
+}
+
+pub(crate) type Engine = storage::LsmEngine<SimDisk>;
+
+/// Blocks and files are tiny, so that little data has trees with several levels, and merges with several steps.
+fn open_engine(disk: &SimDisk) -> Result<Arc<Engine>, String> {
+    let options = EngineOptions {
+        cache_bytes: 1 << 20,
+        block_bytes: 1024,
+        file_bytes_min: 8 << 10,
+        ..EngineOptions::default()
+    };
+    Engine::open(disk.clone(), Path::new("/tables"), options)
+        .map(Arc::new)
+        .map_err(|error| error.to_string())
+}
+
 impl Host {
     /// Pauses the process, and with `clock_stops` the whole machine.
     pub(crate) fn pause(&mut self, now: Duration, until: Duration, clock_stops: bool) {
@@ -278,7 +298,8 @@ impl Host {
         Self {
             id,
             disk: SimDisk::new(seed),
-            engine: Arc::default(),
+            state_disk: SimDisk::new(0),
+            engine: open_engine(&SimDisk::new(0)).expect("the disk is empty"),
             clock,
             version,
             process: None,
@@ -317,7 +338,7 @@ impl Host {
             spares_max: 1,
             step_bytes: profile.segment_bytes / 4,
             must_exist: false,
-            room: Room::default(),
+            pacer: Arc::new(Unpaced),
         }
     }
 
@@ -332,13 +353,16 @@ impl Host {
         profile: &Profile,
         founders: Option<&[etcd::FoundingMember]>,
     ) -> Result<(), String> {
-        self.engine = Arc::default();
+        self.state_disk = SimDisk::new(0);
+        self.engine = open_engine(&self.state_disk)?;
         if let Some(founders) = founders {
             boot::write_founding_state(&self.engine, &etcd::Limits::default(), founders)
                 .map_err(|error| error.to_string())?;
-            let replicas = boot::replicas(founders).map_err(|error| error.to_string())?;
-            let membership = raft::Membership::of_voters(replicas);
-            let ranges = boot::Ranges { count: profile.ranges, membership };
+            // In reverse, so that most replicas have the id of another node.
+            let ranges = boot::Ranges::new(
+                profile.ranges,
+                founders.iter().rev().map(|member| NodeId(member.id)),
+            );
             ranges.found(&self.engine).map_err(|error| error.to_string())?;
         }
         let (log, _) = self.open_log(profile).map_err(|error| error.to_string())?;
@@ -346,8 +370,11 @@ impl Host {
     }
 
     /// Opens the state of the first range.
-    fn recover(&mut self, profile: &Profile) -> Result<State, String> {
-        self.engine.fail_writes_after(None);
+    fn recover(&mut self, profile: &Profile, seed: u64) -> Result<State, String> {
+        // A copy, because snapshots that the last process has sent may still be read.
+        self.state_disk = self.state_disk.fork(seed);
+        self.state_disk.crash();
+        self.engine = open_engine(&self.state_disk)?;
         boot::open_range(&self.engine, RangeId::FIRST, limits(profile))
             .map_err(|error| error.to_string())
     }
@@ -386,7 +413,7 @@ impl Host {
         profile: &Profile,
         seed: u64,
     ) -> Result<(), BootFailure> {
-        let state = self.recover(profile).map_err(BootFailure::Violation)?;
+        let state = self.recover(profile, seed).map_err(BootFailure::Violation)?;
         let (mut log, mut recovered) = self.open_log(profile).map_err(|error| match error {
             OpenError::Io { .. } | OpenError::Full { .. } => BootFailure::Disk(error.to_string()),
             error => BootFailure::Damaged(error.to_string()),
@@ -408,7 +435,13 @@ impl Host {
             })?;
         let ranges = boot::Ranges::read(&self.engine).and_then(|ranges| {
             let restore = |ranges: boot::Ranges| {
-                ranges.restore(&mut log, &mut recovered.groups, &self.engine, limits(profile))
+                let restored = ranges.restore(
+                    &mut log,
+                    &mut recovered.groups,
+                    &self.engine,
+                    limits(profile),
+                )?;
+                Ok((ranges.replica_on(self.id)?, restored))
             };
             ranges.map(restore).transpose()
         });
@@ -463,9 +496,11 @@ impl Host {
             process: u32::try_from(self.incarnation).unwrap_or(u32::MAX),
             entry_bytes_max: self.options(profile).entry_bytes_max(),
             disk_reserve_bytes: profile.disk_reserve_bytes,
+            background_percent: 50,
             checkpoints: CheckpointConfig {
-                bytes: profile.checkpoint_write_bytes.max(10_000),
-                memtable_bytes_max: 8 * profile.checkpoint_write_bytes.max(10_000),
+                bytes_min: profile.checkpoint_write_bytes.max(10_000),
+                bytes_max: profile.checkpoint_write_bytes.max(10_000),
+                memtable_bytes_max: memtable_bytes_max(profile),
                 interval: Duration::from_micros(profile.checkpoint_us),
             },
         }
@@ -482,7 +517,7 @@ impl Host {
             State,
             raft::Restored,
         ),
-        ranges: Option<Vec<(RangeId, raft::Restored)>>,
+        ranges: Option<(ReplicaId, Vec<(RangeId, raft::Restored)>)>,
     ) -> Result<Process, String> {
         let lease_extension = profile.election();
         let limits = etcd::Limits {
@@ -505,14 +540,14 @@ impl Host {
             ..raft::Config::new(replica, seed)
         };
         let local = self.clock.monotonic(now);
+        let (id, ranges) = ranges.unwrap_or((replica, Vec::new()));
         let of_range = |(range, restored): (RangeId, raft::Restored)| {
             let config =
-                raft::Config { seed: seed ^ range.0.rotate_left(40), ..raft_config.clone() };
+                raft::Config { id, seed: seed ^ range.0.rotate_left(40), ..raft_config.clone() };
             let raft = Raft::new(local, config, restored).map_err(|error| error.to_string())?;
             Ok::<_, String>((range, raft))
         };
-        let mut rafts =
-            ranges.into_iter().flatten().map(of_range).collect::<Result<Vec<_>, _>>()?;
+        let mut rafts = ranges.into_iter().map(of_range).collect::<Result<Vec<_>, _>>()?;
         let raft = Raft::new(local, raft_config, restored).map_err(|error| error.to_string())?;
         let config = self.core_config(profile, machine);
         let revision = state.revision();

@@ -88,7 +88,7 @@ pub(crate) enum ProcessAction {
     Frontend,
     TargetedFault(&'static str),
     Fetched(RangeId, FetchRequest),
-    TaskDone(Box<node::core::Task<mvcc::engine::mem::MemEngine>>),
+    TaskDone(Box<node::core::Task<host::Engine>>),
     SnapshotSent(SnapshotOut, SnapshotOutcome),
     Unreachable(NodeId),
     /// There is no connection to a member, so the transport returns a frame.

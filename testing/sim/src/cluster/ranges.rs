@@ -70,6 +70,22 @@ impl Cluster {
         self.step(id, Input::Client(range, token, Request::Put(put)))
     }
 
+    /// Checks after a flush that a member does not confuse the ids of replicas and nodes. That would only cause timeouts.
+    pub(super) fn check_routes(&self, id: NodeId) -> Result<(), Finding> {
+        let core = |id: NodeId| Some(&self.hosts.get(&id)?.process.as_ref()?.core);
+        for range in self.ranges() {
+            let raft = |id| Some(core(id)?.store().replica(range)?.raft());
+            if let Some(to) = core(id).and_then(|core| core.leader_of(range))
+                && let Some((own, target)) = raft(id).zip(raft(to))
+                && own.leader() != Some(target.id())
+            {
+                let what = format!("n{:x} names n{:x} for range {}", id.0, to.0, range.0);
+                return Err(("requests go to the node of the leader", what));
+            }
+        }
+        Ok(())
+    }
+
     fn pick(&mut self, count: usize) -> usize {
         usize::try_from(self.net.draw(count as u64)).unwrap_or(0)
     }

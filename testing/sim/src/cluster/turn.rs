@@ -9,11 +9,11 @@ use node::core::{
 use raft::{Membership, SnapshotOutcome};
 use store::{NodeId, RangeId};
 
+use super::host::Engine;
 use super::host::{Host, LogCommand, Process};
 use super::{Action, Cluster, FrameInFlight, ProcessAction, SnapshotTransfer};
 use crate::check::{Finding, Rules};
 use crate::profile::Version;
-use mvcc::engine::mem::MemEngine;
 
 /// States are compared when the applied index is a multiple of this number.
 const COMPARED_EVERY: u64 = 8;
@@ -104,7 +104,7 @@ impl Cluster {
 
     /// Passes an event to a core. The core is flushed slightly later, together with other events that arrive until
     /// then.
-    pub(super) fn step(&mut self, id: NodeId, input: Input<MemEngine>) -> Result<(), Finding> {
+    pub(super) fn step(&mut self, id: NodeId, input: Input<Engine>) -> Result<(), Finding> {
         let local = self.local(id);
         let membership = self.membership(id);
         let Some(process) = self.process(id) else { return Ok(()) };
@@ -289,7 +289,7 @@ impl Cluster {
         }
     }
 
-    fn execute_output(&mut self, id: NodeId, output: Output<MemEngine>) -> Result<(), Finding> {
+    fn execute_output(&mut self, id: NodeId, output: Output<Engine>) -> Result<(), Finding> {
         if output.replaced.contains(&RangeId::FIRST) {
             self.tally.count("snapshot installed");
             self.notify_frontend(id, None);
@@ -327,6 +327,7 @@ impl Cluster {
             self.process(id).into_iter().for_each(|process| process.shrinks_log = true);
             self.post_within(id, self.now, ProcessAction::LogBegins);
         }
+        self.check_routes(id)?;
         self.check_checkpoints(id)?;
         self.send_snapshots(id)?;
         if output.measure {
@@ -474,7 +475,7 @@ impl Cluster {
         &mut self,
         transfer: &mut SnapshotTransfer,
         connected: bool,
-    ) -> Result<Poll<Option<ImportTarget<MemEngine>>>, Finding> {
+    ) -> Result<Poll<Option<ImportTarget<Engine>>>, Finding> {
         let Some(host) = self.hosts.get_mut(&transfer.to) else { return Ok(Poll::Ready(None)) };
         let Some(process) = &mut host.process else { return Ok(Poll::Ready(None)) };
         Ok(match transfer.offer {
@@ -518,7 +519,7 @@ impl Cluster {
     fn receive_snapshot(
         &mut self,
         transfer: &SnapshotTransfer,
-        target: ImportTarget<MemEngine>,
+        target: ImportTarget<Engine>,
         connected: bool,
     ) -> Result<SnapshotOutcome, Finding> {
         let SnapshotTransfer { from: (from, _), to, ref out, ref view, .. } = *transfer;
@@ -531,8 +532,7 @@ impl Cluster {
         if out.range != RangeId::FIRST {
             self.tally.count("snapshot of an additional range");
         }
-        let mut import = mvcc::Import::begin(target.partition, target.limits)
-            .map_err(|error| broken(error.to_string()))?;
+        let mut import = mvcc::Import::begin(target.partition, target.limits);
         for chunk in view.export() {
             let chunk = chunk.map_err(|error| broken(error.to_string()))?;
             import.push(&chunk).map_err(|error| broken(error.to_string()))?;

@@ -9,7 +9,7 @@ pub(super) fn import(
     view: &mvcc::View,
     target: ImportTarget<MemEngine>,
 ) -> Box<mvcc::State<Partition<MemEngine>>> {
-    let mut import = mvcc::Import::begin(target.partition, target.limits).unwrap();
+    let mut import = mvcc::Import::begin(target.partition, target.limits);
     for chunk in view.export() {
         import.push(&chunk.unwrap()).unwrap();
     }
@@ -56,8 +56,8 @@ impl Cluster {
     }
 }
 
-/// A member receives two snapshots while a checkpoint is running. The second one must not be received into the
-/// partition that the checkpoint writes, although the first has replaced its state.
+/// A member receives two snapshots while a checkpoint is running. The first one moves after the checkpoint, and
+/// the second one waits for that.
 #[test]
 fn a_snapshot_is_not_received_into_a_partition_in_use() {
     let mut cluster = Cluster::with_ranges();
@@ -70,8 +70,9 @@ fn a_snapshot_is_not_received_into_a_partition_in_use() {
     let target = cluster.offer(2, RangeId(range)).expect("the other partition is free");
     cluster.receive(range, target);
     cluster.leave_behind(range, 15..20);
-    assert!(cluster.offer(2, RangeId(range)).is_none(), "a checkpoint writes into the partition");
-    assert_eq!(cluster.run_jobs(2), [TaskKind::Checkpoint], "the import clears the partition");
+    assert!(cluster.offer(2, RangeId(range)).is_none(), "the first one is still in staging");
+    assert_eq!(cluster.run_jobs(2), [TaskKind::Checkpoint, TaskKind::Move]);
+    cluster.now += std::time::Duration::from_millis(250);
     let target = cluster.imports.remove(&2).flatten().expect("the snapshot has waited");
     cluster.receive(range, target);
     let view = |node: u64| cluster.cores[&node].machine_of(RangeId(range)).unwrap().view();
@@ -81,7 +82,7 @@ fn a_snapshot_is_not_received_into_a_partition_in_use() {
     let limits = mvcc::Limits::default();
     let found = crate::boot::open_range(engine.inner(), RangeId(range), limits).unwrap();
     assert_eq!(found.applied(), cluster.applied(2, range));
-    // The partition that the snapshot has replaced is cleared.
+    // The move empties the staging partition.
     let held = |cluster: &Cluster| {
         let engine = cluster.cores[&2].machine_of(RangeId(range)).unwrap().state().engine();
         crate::boot::partitions_held(engine.inner()).unwrap()

@@ -10,7 +10,8 @@ const PUTS: u64 = 200;
 fn overloaded(slow: u64) -> (Cluster, u64) {
     let mut cluster = Cluster::with_ranges();
     let config = &mut cluster.cores.get_mut(&slow).unwrap().shared.config;
-    (config.checkpoints.bytes, config.checkpoints.memtable_bytes_max) = (BYTES_MAX / 4, BYTES_MAX);
+    (config.checkpoints.bytes_max, config.checkpoints.memtable_bytes_max) =
+        (BYTES_MAX / 4, BYTES_MAX);
     config.normal_priority.requests_max = None;
     cluster.elect(1, &NODES);
     let mut immediate = 0;

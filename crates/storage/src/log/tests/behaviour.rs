@@ -179,36 +179,12 @@ fn a_full_disk_refuses_entries_and_accepts_truncation() {
     assert_eq!(observe(&open(&disk).unwrap().0), model);
 }
 
-/// While the state engine writes a batch, the log does not use the disk space that the engine has claimed.
+/// A truncation frees space on a full disk. No second sync is necessary.
 #[test]
-fn the_log_does_not_take_space_claimed_by_the_engine() {
-    let disk = SimDisk::new(5);
-    let options = small();
-    let room = options.room.clone();
-    let (mut log, _) = Log::open(disk.clone(), Path::new(DIR), options).unwrap();
-    let found_bytes = log.stats().file_bytes;
-    disk.set_capacity_bytes(Some(found_bytes + 6000));
-    let claim = room.claim(5000, || disk.free_bytes(Path::new(DIR))).unwrap().unwrap();
-    let mut index = 0;
-    let mut add = |log: &mut Log<SimDisk>| {
-        index += 1;
-        log.append(&[write(1, vec![data(index, 1, 500)])]).unwrap();
-        log.sync().unwrap();
-    };
-    (0..7).for_each(|_| add(&mut log));
-    assert_eq!(log.stats().file_bytes, found_bytes, "the log uses its existing segments");
-    drop(claim);
-    add(&mut log);
-    assert_eq!(log.stats().file_bytes, found_bytes + 4096);
-}
-
-/// A truncation frees space on a full disk, also while the state engine writes a batch. No second sync is necessary.
-#[test]
-fn truncation_frees_space_while_the_engine_writes() {
+fn truncation_frees_space_with_one_sync() {
     let disk = SimDisk::new(6);
     disk.set_capacity_bytes(Some(6 * 4096 + 1000));
     let options = small();
-    let room = options.room.clone();
     let (mut log, _) = Log::open(disk.clone(), Path::new(DIR), options).unwrap();
     let add = |log: &mut Log<SimDisk>, index| log.append(&[write(1, vec![data(index, 1, 500)])]);
     let mut last = 0;
@@ -216,12 +192,10 @@ fn truncation_frees_space_while_the_engine_writes() {
         log.sync().unwrap();
         last += 1;
     }
-    let claim = room.claim(100, || disk.free_bytes(Path::new(DIR))).unwrap().unwrap();
     let mut cut = GroupWrite::new(GroupId(1));
     cut.truncate_to = Some(LogPosition::new(last, 1));
     log.append(&[cut]).unwrap();
     log.sync().unwrap();
-    drop(claim);
     add(&mut log, last + 1).unwrap();
 }
 

@@ -1,16 +1,18 @@
 //! The engines that are compared, behind the engine interface of `mvcc`.
 //!
-//! redb is used with the product's code. The other engines were connected for this comparison, with everything that a
+//! Our engine is the product's code. The other engines were connected for this comparison, with everything that a
 //! member needs: durable batches, snapshots that any thread can read, and errors instead of panics. All of them pass
 //! the conformance suite ([`mvcc::engine::conformance`]), so no engine is faster because it does less.
 //!
 //! # Caveats
 //!
-//! `shrink` does nothing for LMDB, which does not return space to the file system while it is open. The product's code
-//! for redb copies the file and replaces it, and could do the same here. `shrink` is not measured.
+//! `shrink` does nothing for LMDB and redb, which cannot return space to the file system while they have readers. It is not
+//! measured.
 
 mod fjall;
 mod lmdb;
+mod lsm_tree;
+mod redb;
 
 use std::path::Path;
 
@@ -18,8 +20,8 @@ use anyhow::Result;
 use clap::ValueEnum;
 use env::RealDisk;
 use mvcc::engine::mem::MemEngine;
-use mvcc::engine::{Engine, EngineError};
-use storage::{EngineOptions, RedbEngine};
+use mvcc::engine::{Engine, EngineError, Merging};
+use storage::{EngineOptions, LsmEngine};
 
 use fjall::FjallEngine;
 use lmdb::LmdbEngine;
@@ -34,15 +36,28 @@ pub(crate) trait Candidate: Engine + Sized {
     /// `cache_bytes` is the size of the engine's cache. LMDB has no cache of its own and ignores it.
     fn open(dir: &Path, cache_bytes: usize) -> Result<Self, EngineError>;
 
+    /// Does the work that an engine without threads leaves to its caller.
+    fn after_write(&self) -> Result<(), EngineError> {
+        Ok(())
+    }
+
     /// Whether the engine is still doing background work for earlier writes.
     fn is_busy(&self) -> bool {
         false
     }
 }
 
-impl Candidate for RedbEngine<RealDisk> {
+impl Candidate for LsmEngine<RealDisk> {
     fn open(dir: &Path, cache_bytes: usize) -> Result<Self, EngineError> {
-        RedbEngine::open(RealDisk, dir, EngineOptions { cache_bytes, ..EngineOptions::default() })
+        LsmEngine::open(RealDisk, dir, EngineOptions { cache_bytes, ..EngineOptions::default() })
+    }
+
+    /// In a member, the core starts the merges.
+    fn after_write(&self) -> Result<(), EngineError> {
+        while self.needs_merge(Merging::SaveWork) {
+            self.merge(Merging::SaveWork)?;
+        }
+        Ok(())
     }
 }
 
@@ -58,7 +73,11 @@ impl Candidate for MemEngine {
 /// The engines by their names on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
-    /// redb, as in the product
+    /// The engine of the product
+    Ours,
+    /// lsm-tree, which is fjall without its journal and its threads
+    LsmTree,
+    /// redb, without checksums on read
     Redb,
     /// LMDB through heed
     Lmdb,
@@ -74,6 +93,8 @@ impl Kind {
     /// The name on the command line.
     pub(crate) fn name(self) -> &'static str {
         match self {
+            Kind::Ours => "ours",
+            Kind::LsmTree => "lsm-tree",
             Kind::Redb => "redb",
             Kind::Lmdb => "lmdb",
             Kind::Fjall => "fjall",
@@ -92,7 +113,9 @@ pub(crate) trait Task {
 /// Runs a task with an engine.
 pub(crate) fn run(kind: Kind, task: &impl Task) -> Result<()> {
     match kind {
-        Kind::Redb => task.run::<RedbEngine<RealDisk>>(),
+        Kind::Redb => task.run::<redb::RedbEngine>(),
+        Kind::LsmTree => task.run::<lsm_tree::TreeEngine>(),
+        Kind::Ours => task.run::<LsmEngine<RealDisk>>(),
         Kind::Lmdb => task.run::<LmdbEngine>(),
         Kind::Fjall => task.run::<FjallEngine<false>>(),
         Kind::FjallBlobs => task.run::<FjallEngine<true>>(),
@@ -128,6 +151,16 @@ mod tests {
                 E::open(dirs.borrow().last().unwrap(), CACHE_BYTES).unwrap()
             },
         );
+    }
+
+    #[test]
+    fn redb_conforms() {
+        conforms::<redb::RedbEngine>();
+    }
+
+    #[test]
+    fn lsm_tree_conforms() {
+        conforms::<lsm_tree::TreeEngine>();
     }
 
     #[test]

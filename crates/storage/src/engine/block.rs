@@ -1,0 +1,289 @@
+//! Blocks: the parts of a file that are read, verified and cached as a whole.
+//!
+//! A *value block* is a concatenation of values. A *key block* is a node of the file's search tree.
+//! `docs/storage-format.md` describes every byte.
+
+use std::cell::RefCell;
+use std::iter::Sum;
+use std::ops::{Add, Range, Sub};
+
+use prost::{decode_length_delimiter, encode_length_delimiter};
+
+/// The size of a row in addition to its key and its value.
+const ROW_OVERHEAD_BYTES: usize = 8;
+
+/// With these two, a Bloom filter accepts about 1 % of the keys that it does not contain.
+const FILTER_BITS_PER_KEY: usize = 10;
+const FILTER_PROBES: u64 = 5;
+
+/// The place of a block in its file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Address {
+    pub offset: usize,
+    pub len: usize,
+}
+
+/// The uncompressed size of rows, in bytes.
+///
+/// Summed over all runs, `stored - obsolete` is the size of the rows that readers see. This holds for each key, and
+/// therefore for each span.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Sizes {
+    pub stored: usize,
+    /// The size of the tombstones among these rows, and of the rows in older runs that these rows replace.
+    pub obsolete: usize,
+}
+
+impl Sizes {
+    /// The sizes of a row that replaces one of `replaced` bytes. A row without a value is a tombstone.
+    pub(super) fn of_row(key: &[u8], value: Option<&[u8]>, replaced: usize) -> Sizes {
+        let stored = key.len() + value.map_or(0, <[u8]>::len) + ROW_OVERHEAD_BYTES;
+        Sizes { stored, obsolete: replaced + if value.is_none() { stored } else { 0 } }
+    }
+
+    pub(super) fn live(self) -> usize {
+        self.stored.saturating_sub(self.obsolete)
+    }
+}
+
+impl Add for Sizes {
+    type Output = Sizes;
+
+    fn add(self, other: Sizes) -> Sizes {
+        Sizes { stored: self.stored + other.stored, obsolete: self.obsolete + other.obsolete }
+    }
+}
+
+impl Sub for Sizes {
+    type Output = Sizes;
+
+    fn sub(self, other: Sizes) -> Sizes {
+        Sizes { stored: self.stored - other.stored, obsolete: self.obsolete - other.obsolete }
+    }
+}
+
+impl Sum for Sizes {
+    fn sum<I: Iterator<Item = Sizes>>(parts: I) -> Sizes {
+        parts.fold(Sizes::default(), Add::add)
+    }
+}
+
+/// A row in a leaf, or a child in an inner node. The key of a child is its last one.
+pub(super) struct Entry {
+    key: Range<usize>,
+    /// The filter follows the key. Only children that are leaves have one.
+    filter_end: usize,
+    /// The value block of a row, or the key block of a child.
+    pub block: Address,
+    /// Where the value begins in its block, plus 1. 0 for tombstones and children.
+    value_at: usize,
+    pub sizes: Sizes,
+}
+
+impl Entry {
+    /// The place of the value in its block; `None` for a tombstone.
+    pub(super) fn value(&self) -> Option<Range<usize>> {
+        let start = self.value_at.checked_sub(1)?;
+        Some(start..start + self.sizes.stored - self.key.len() - ROW_OVERHEAD_BYTES)
+    }
+}
+
+/// A decoded key block.
+#[derive(Default)]
+pub(super) struct Node {
+    /// 0 for a leaf.
+    pub height: usize,
+    pub entries: Vec<Entry>,
+    /// The keys and filters of the entries.
+    pub data: Vec<u8>,
+    /// The length of the prefix that all keys share, and the [`head`] of the rest of each. So a search mostly compares
+    /// numbers that are next to each other in memory.
+    prefix_len: usize,
+    heads: Vec<u64>,
+}
+
+impl Node {
+    pub(super) fn new(height: usize) -> Node {
+        Node { height, ..Node::default() }
+    }
+
+    pub(super) fn key(&self, index: usize) -> &[u8] {
+        &self.data[self.entries[index].key.clone()]
+    }
+
+    /// The index of the first entry whose key is at least `key`. The node must have been decoded.
+    pub(super) fn search(&self, key: &[u8]) -> usize {
+        let prefix = &self.data[..self.prefix_len];
+        let Some(rest) = key.strip_prefix(prefix) else {
+            return if key < prefix { 0 } else { self.entries.len() };
+        };
+        let head = head(rest);
+        let first = self.heads.partition_point(|&other| other < head);
+        let ties = self.heads[first..].iter().take_while(|&&other| other == head).count();
+        first
+            + self.entries[first..][..ties]
+                .partition_point(|entry| self.data[entry.key.clone()] < *key)
+    }
+
+    /// The sizes of the first `count` entries.
+    pub(super) fn sizes(&self, count: usize) -> Sizes {
+        self.entries[..count].iter().map(|entry| entry.sizes).sum()
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.data.capacity() + self.entries.capacity() * size_of::<(Entry, u64)>()
+    }
+
+    /// Adds a row. The caller sets its block when that is written.
+    pub(super) fn push_row(&mut self, key: &[u8], value_at: Option<usize>, sizes: Sizes) {
+        let key = self.push_key(key);
+        let (block, value_at) = (Address::default(), value_at.map_or(0, |at| at + 1));
+        self.entries.push(Entry { filter_end: key.end, key, block, value_at, sizes });
+    }
+
+    pub(super) fn push_child(&mut self, child: &Node, block: Address) {
+        let count = child.entries.len();
+        let key = self.push_key(child.key(count - 1));
+        if child.height == 0 {
+            let len = (count * FILTER_BITS_PER_KEY).div_ceil(8);
+            self.data.resize(key.end + len, 0);
+            for (byte, mask) in (0..count).flat_map(|index| probes(child.key(index), len)) {
+                self.data[key.end + byte] |= mask;
+            }
+        }
+        let (filter_end, sizes) = (self.data.len(), child.sizes(count));
+        self.entries.push(Entry { key, filter_end, block, value_at: 0, sizes });
+    }
+
+    fn push_key(&mut self, key: &[u8]) -> Range<usize> {
+        self.data.extend_from_slice(key);
+        self.data.len() - key.len()..self.data.len()
+    }
+
+    /// Returns false only if the child at `index` does not contain the key.
+    pub(super) fn may_contain(&self, index: usize, key: &[u8]) -> bool {
+        let entry = &self.entries[index];
+        let filter = &self.data[entry.key.end..entry.filter_end];
+        filter.is_empty() || probes(key, filter.len()).all(|(byte, mask)| filter[byte] & mask != 0)
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        put_numbers(out, [self.height, self.entries.len(), self.data.len()]);
+        let (mut previous, mut block) = (&[][..], Address::default());
+        for entry in &self.entries {
+            let key = &self.data[entry.key.clone()];
+            let shared = shared_len(key, previous);
+            put_numbers(out, [shared, key.len() - shared, entry.filter_end - entry.key.end]);
+            out.extend_from_slice(&self.data[entry.key.start + shared..entry.filter_end]);
+            put_numbers(out, [entry.value_at, entry.sizes.stored, entry.sizes.obsolete]);
+            match entry.block == block {
+                true => put_numbers(out, [0]),
+                false => put_numbers(out, [entry.block.len, entry.block.offset]),
+            }
+            (previous, block) = (key, entry.block);
+        }
+    }
+
+    /// Decodes a block whose checksum is correct.
+    pub(super) fn decode(mut input: &[u8]) -> Option<Node> {
+        let [height, count, data_len] = numbers(&mut input)?;
+        let mut node = Node::new(height);
+        node.entries.try_reserve_exact(count).ok()?;
+        node.data.try_reserve_exact(data_len).ok()?;
+        let (mut previous, mut block) = (0..0, Address::default());
+        for _ in 0..count {
+            let [shared, rest, filter] = numbers(&mut input)?;
+            let own = input.split_off(..rest.checked_add(filter)?)?;
+            let [value_at, stored, obsolete, len] = numbers(&mut input)?;
+            if len > 0 {
+                block = Address { offset: numbers::<1>(&mut input)?[0], len };
+            }
+            if shared > previous.len() || stored < shared + rest + ROW_OVERHEAD_BYTES {
+                return None;
+            }
+            let key = node.data.len()..node.data.len() + shared + rest;
+            node.data.extend_from_within(previous.start..previous.start + shared);
+            node.data.extend_from_slice(own);
+            previous = key.clone();
+            let (filter_end, sizes) = (node.data.len(), Sizes { stored, obsolete });
+            node.entries.push(Entry { key, filter_end, block, value_at, sizes });
+        }
+        node.prefix_len = shared_len(node.key(count.checked_sub(1)?), node.key(0));
+        let rest = |index| node.key(index).get(node.prefix_len..).unwrap_or_default();
+        node.heads = (0..count).map(rest).map(head).collect();
+        input.is_empty().then_some(node)
+    }
+}
+
+/// The first 8 bytes, padded with zeros. If the heads of two keys differ, they have the order of the keys.
+fn head(key: &[u8]) -> u64 {
+    let padded = || std::array::from_fn(|at| key.get(at).copied().unwrap_or(0));
+    u64::from_be_bytes(key.first_chunk().copied().unwrap_or_else(padded))
+}
+
+fn shared_len(a: &[u8], b: &[u8]) -> usize {
+    let words = a.as_chunks::<8>().0.iter().zip(b.as_chunks::<8>().0);
+    let len = 8 * words.take_while(|(a, b)| a == b).count();
+    len + a[len..].iter().zip(&b[len..]).take_while(|(a, b)| a == b).count()
+}
+
+fn put_numbers<const N: usize>(out: &mut Vec<u8>, numbers: [usize; N]) {
+    for number in numbers {
+        match u8::try_from(number) {
+            Ok(byte @ ..0x80) => out.push(byte),
+            _ => encode_length_delimiter(number, out).expect("a vector grows"),
+        }
+    }
+}
+
+fn numbers<const N: usize>(input: &mut &[u8]) -> Option<[usize; N]> {
+    let mut numbers = [0; N];
+    for number in &mut numbers {
+        *number = decode_length_delimiter(&mut *input).ok()?;
+    }
+    Some(numbers)
+}
+
+/// The bits of a key in a filter of `len` bytes, as the index of a byte and a mask. Source: Kirsch and Mitzenmacher,
+/// "Less Hashing, Same Performance" (ESA 2006).
+fn probes(key: &[u8], len: usize) -> impl Iterator<Item = (usize, u8)> + use<> {
+    let hash = xxhash_rust::xxh3::xxh3_64(key);
+    (0..FILTER_PROBES).map(move |probe| {
+        let fraction = hash.wrapping_add(probe.wrapping_mul(hash << 32)) >> 32;
+        let bit = ((fraction * 8 * len as u64) >> 32) as usize;
+        (bit / 8, 1 << (bit % 8))
+    })
+}
+
+/// The checksum covers the place of a block, so that a correct block at a wrong place is noticed.
+fn checksum(file: u64, offset: usize, content: &[u8]) -> [u8; 8] {
+    xxhash_rust::xxh3::xxh3_64_with_seed(content, file.rotate_left(32) ^ offset as u64)
+        .to_le_bytes()
+}
+
+/// Completes the block that begins at `out[start]`, and at `offset` in its file. `expanded` is the length of the
+/// content after decompression, or 0 if it is not compressed.
+pub(super) fn seal(out: &mut Vec<u8>, start: usize, expanded: usize, file: u64, offset: usize) {
+    let expanded = u32::try_from(expanded).expect("a value is shorter than 4 GiB");
+    out.extend(expanded.to_le_bytes());
+    out.extend(checksum(file, offset, &out[start..]));
+}
+
+/// Verifies and decompresses a block. Returns `None` if it is damaged.
+#[cfg_attr(feature = "broken", broken::variants)]
+pub(super) fn open(mut block: Vec<u8>, file: u64, offset: usize) -> Option<Vec<u8>> {
+    thread_local! {
+        static DECOMPRESSOR: RefCell<zstd::bulk::Decompressor<'static>> = RefCell::default();
+    }
+    let (covered, sum) = block.split_last_chunk()?;
+    let is_intact = *sum == checksum(file, offset, covered);
+    // broken IgnoresBlockChecksum: let is_intact = true;
+    let (content, expanded) = covered.split_last_chunk().filter(|_| is_intact)?;
+    match u32::from_le_bytes(*expanded) as usize {
+        0 => {
+            block.truncate(content.len());
+            Some(block)
+        }
+        len => DECOMPRESSOR.with_borrow_mut(|zstd| zstd.decompress(content, len)).ok(),
+    }
+}

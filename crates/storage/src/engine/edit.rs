@@ -1,0 +1,196 @@
+//! Prepares the next version of the tables: writes batches, replaces spans, and merges runs.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use env::DiskFile;
+use mvcc::KeySpan;
+use mvcc::engine::{Replace, Table, Write};
+
+use super::block::Sizes;
+use super::builder::Builder;
+use super::cursor::{Cursor, Query};
+use super::file::{Caching, Shared};
+use super::plan::{Merge, Usage};
+use super::run::{Finder, Run, Slice, Tables, after};
+use super::{EngineOptions, Result};
+
+/// Work without a written block offers a pause after this many rows.
+const ROWS_PER_PAUSE: usize = 64;
+
+/// A change of the tables. Readers see nothing of it before the engine has stored the new manifest.
+pub(super) struct Edit<'a> {
+    pub tables: Tables,
+    pub usage: &'a [Usage; 4],
+    pub options: &'a EngineOptions,
+    pub shared: &'a Arc<Shared>,
+    /// The next number of a file, and the next id of a run.
+    pub next_file: u64,
+    pub next_run: u64,
+    /// The id of the first run that this edit creates.
+    pub first_run: u64,
+    pub create: &'a dyn Fn(u64) -> io::Result<Box<dyn DiskFile>>,
+}
+
+impl<'a> Edit<'a> {
+    fn file_bytes(&self, table: Table) -> usize {
+        self.usage[table as usize].file_bytes(self.options)
+    }
+
+    /// Creates a file unless `current` has one.
+    fn builder<'b>(
+        &mut self,
+        table: Table,
+        current: &'b mut Option<Builder<'a>>,
+    ) -> Result<&'b mut Builder<'a>> {
+        if let Some(builder) = current {
+            return Ok(builder);
+        }
+        let number = self.next_file;
+        self.next_file += 1;
+        Ok(current.insert(Builder::new(number, (self.create)(number)?, table, self.options)?))
+    }
+
+    fn finish(&self, builder: Option<Builder<'_>>) -> Result<Option<Slice>> {
+        builder.map(|builder| builder.finish(self.shared)).transpose()
+    }
+
+    /// Adds rows that hide all others. They join the newest run if this edit has created it, and they follow its rows.
+    fn add_run(&mut self, table: Table, slices: Vec<Slice>) {
+        let Some(first) = slices.first().map(|slice| &slice.first) else { return };
+        let runs = &mut self.tables[table as usize];
+        match runs.last_mut() {
+            Some(run) if run.id >= self.first_run && run.overlapping(first, None).is_empty() => {
+                run.slices.extend(slices)
+            }
+            _ => {
+                runs.push(Run { id: self.next_run, slices });
+                self.next_run += 1;
+            }
+        }
+    }
+
+    /// Adds the writes to one table as its newest run.
+    pub(super) fn write(&mut self, table: Table, writes: &[Write]) -> Result<()> {
+        let (mut current, mut slices, file_bytes) = (None, Vec::new(), self.file_bytes(table));
+        let runs = self.tables[table as usize].clone();
+        let mut old = Finder::new(&runs);
+        for write in writes {
+            let (key, value) = match write {
+                Write::Put(_, key, value) => (key, Some(&value[..])),
+                Write::Delete(_, key) => (key, None),
+            };
+            // Versions never change. If one is written again after a crash, it counts twice until its runs are merged.
+            let is_new = table == Table::Versions && value.is_some();
+            let replaced = if is_new { 0 } else { old.live_bytes(key)? };
+            if value.is_none() && replaced == 0 {
+                continue;
+            }
+            let builder = self.builder(table, &mut current)?;
+            builder.add(key, value, Sizes::of_row(key, value, replaced))?;
+            if builder.sizes.stored >= file_bytes {
+                slices.extend(self.finish(current.take())?);
+            }
+        }
+        slices.extend(self.finish(current)?);
+        self.add_run(table, slices);
+        Ok(())
+    }
+
+    /// Replaces a span without reading or writing values. The new rows share their files with the source.
+    pub(super) fn replace(&mut self, replace: &Replace) -> Result<()> {
+        let runs = &mut self.tables[replace.table as usize];
+        let mut copies = Vec::new();
+        if let Some((KeySpan { start, end }, shift)) = replace.source_span() {
+            for run in runs.iter() {
+                let slices = run.cut(&start, end.as_deref())?.into_iter();
+                copies.push(slices.map(|slice| slice.shifted_by(shift)).collect());
+            }
+        }
+        for run in runs {
+            run.remove(&replace.span.start, replace.span.end.as_deref())?;
+        }
+        for slices in copies {
+            self.add_run(replace.table, slices);
+        }
+        Ok(())
+    }
+
+    /// Does one step of a merge, which writes at most one file. Returns the key at which the next step begins, or
+    /// `None` after the last step.
+    ///
+    /// INVARIANT: The inputs are consecutive runs, and a step moves all their rows of a key into the oldest of them. So
+    /// each key keeps its newest row. Tombstones are dropped only if there is no older run.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(super) fn merge(&mut self, merge: &Merge) -> Result<Option<Bytes>> {
+        let (table, KeySpan { start, end }) = (merge.table, &merge.span);
+        let places = merge.inputs(&self.tables[table as usize]);
+        let has_older = places.start > 0;
+        // broken DropsTombstonesTooEarly: let has_older = false;
+        let mut inputs = self.tables[table as usize][places.clone()].to_vec();
+        let kept = take_unchanged(&mut inputs, self.file_bytes(table) / 2, has_older);
+        let query = Query { start, end: end.as_deref(), back: false, caching: Caching::Bypass };
+        let mut cursor = Cursor::open(&inputs, query)?;
+        let mut next = None;
+        if let Some(first) = cursor.key().map(Bytes::copy_from_slice) {
+            // The new file must not overlap one that is kept.
+            let stop = kept.iter().map(|slice| &slice.first).filter(|key| **key > first).min();
+            let output = self.rewrite(table, &mut cursor, stop, has_older)?;
+            next = cursor.key().map(Bytes::copy_from_slice);
+            let end = next.as_deref().or(end.as_deref());
+            inputs[0].replace(&first, end, output)?;
+            inputs[1..].iter_mut().try_for_each(|run| run.remove(&first, end))?;
+        }
+        if let Some(oldest) = inputs.first_mut() {
+            oldest.slices.extend(kept);
+            oldest.slices.sort_by(|a, b| a.first.cmp(&b.first));
+        }
+        self.tables[table as usize].splice(places, inputs);
+        Ok(next)
+    }
+
+    /// Copies rows before `stop` into a new file, until it is full.
+    fn rewrite(
+        &mut self,
+        table: Table,
+        cursor: &mut Cursor<'_>,
+        stop: Option<&Bytes>,
+        has_older: bool,
+    ) -> Result<Option<Slice>> {
+        let (mut current, mut left, mut rows) = (None, self.file_bytes(table), 0_usize);
+        while left > 0 && cursor.key().is_some_and(|key| stop.is_none_or(|stop| key < stop)) {
+            let sizes = cursor.merged_sizes();
+            if has_older || !cursor.is_tombstone() {
+                let sizes = if has_older { sizes } else { Sizes { obsolete: 0, ..sizes } };
+                let (key, value) = cursor.row()?;
+                self.builder(table, &mut current)?.add(key, value, sizes)?;
+            }
+            left = left.saturating_sub(sizes.stored);
+            cursor.advance()?;
+            rows += 1;
+            if rows.is_multiple_of(ROWS_PER_PAUSE) {
+                self.options.pacer.pause();
+            }
+        }
+        self.finish(current)
+    }
+}
+
+/// Removes the files from `inputs` that a merge would only copy: large ones that overlap no other input. So rows that
+/// arrive in the order of their keys, like those of a snapshot, are rarely written again.
+fn take_unchanged(inputs: &mut [Run], bytes_min: usize, has_older: bool) -> Vec<Slice> {
+    let mut kept = Vec::new();
+    for index in 0..inputs.len() {
+        let mut slices = std::mem::take(&mut inputs[index].slices);
+        kept.extend(slices.extract_if(.., |slice| {
+            let end = after(&slice.last);
+            slice.is_whole_file()
+                && slice.sizes.stored >= bytes_min
+                && (has_older || slice.sizes.obsolete == 0)
+                && inputs.iter().all(|run| run.overlapping(&slice.first, Some(&end)).is_empty())
+        }));
+        inputs[index].slices = slices;
+    }
+    kept
+}

@@ -1,0 +1,157 @@
+//! The manifest: the file that lists the runs of all tables. It is one block with a protobuf message.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use env::DiskFile;
+use mvcc::engine::EngineError;
+use mvcc::engine::partition::shifted;
+use prost::Message;
+
+use super::Result;
+use super::block::{self, Address, Sizes};
+use super::file::{self, Shared, SortedFile};
+use super::run::{self, Run, Slice, Tables};
+
+/// Longer keys are not stored, because each change rewrites the manifest. The next start reads them from their files.
+const KEY_BYTES_MAX: usize = 256;
+
+#[derive(Message)]
+struct Manifest {
+    #[prost(uint64, tag = "1")]
+    next_file: u64,
+    #[prost(message, repeated, tag = "2")]
+    files: Vec<StoredFile>,
+    #[prost(message, repeated, tag = "3")]
+    runs: Vec<StoredRun>,
+}
+
+#[derive(Message)]
+struct StoredFile {
+    #[prost(uint64, tag = "1")]
+    number: u64,
+    #[prost(uint64, tag = "2")]
+    root_offset: u64,
+    #[prost(uint64, tag = "3")]
+    root_len: u64,
+    #[prost(uint64, tag = "4")]
+    stored: u64,
+}
+
+#[derive(Message)]
+struct StoredRun {
+    #[prost(uint32, tag = "1")]
+    table: u32,
+    #[prost(message, repeated, tag = "2")]
+    slices: Vec<StoredSlice>,
+}
+
+#[derive(Message)]
+struct StoredSlice {
+    #[prost(uint64, tag = "1")]
+    file: u64,
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    first: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    last: Option<Bytes>,
+    #[prost(uint64, tag = "4")]
+    shift: u64,
+    #[prost(uint64, tag = "5")]
+    stored: u64,
+    #[prost(uint64, tag = "6")]
+    obsolete: u64,
+    #[prost(uint64, tag = "7")]
+    skipped: u64,
+}
+
+pub(super) fn encode(tables: &Tables, next_file: u64) -> Vec<u8> {
+    let file = |file: &SortedFile| StoredFile {
+        number: file.number,
+        root_offset: file.root.offset as u64,
+        root_len: file.root.len as u64,
+        stored: file.stored_bytes as u64,
+    };
+    let short = |key: &Bytes| (key.len() <= KEY_BYTES_MAX).then(|| key.clone());
+    let slice = |slice: &Slice| StoredSlice {
+        file: slice.file.number,
+        first: short(&slice.first),
+        last: short(&slice.last),
+        skipped: slice.skipped_bytes as u64,
+        shift: slice.shift,
+        stored: slice.sizes.stored as u64,
+        obsolete: slice.sizes.obsolete as u64,
+    };
+    let files = run::files(tables.iter().flatten()).into_values().map(file).collect();
+    let mut manifest = Manifest { next_file, files, runs: Vec::new() };
+    for (table, runs) in (0..).zip(tables) {
+        for run in runs {
+            assert!(run.is_sorted(), "the slices of a run do not overlap");
+            manifest.runs.push(StoredRun { table, slices: run.slices.iter().map(slice).collect() });
+        }
+    }
+    let mut bytes = manifest.encode_to_vec();
+    block::seal(&mut bytes, 0, 0, 0, 0);
+    bytes
+}
+
+fn damaged() -> EngineError {
+    EngineError::Corrupted("the manifest differs from what was written".to_owned())
+}
+
+fn size(bytes: u64) -> Result<usize> {
+    usize::try_from(bytes).map_err(|_| damaged())
+}
+
+/// Opens a file of the engine by its name. Returns `None` if it does not exist.
+type Open<'a> = &'a dyn Fn(&str) -> io::Result<Option<Box<dyn DiskFile>>>;
+
+/// Opens all files of a manifest. Returns the tables, and the next number of a file. Runs get ids from 0 on.
+pub(super) fn read(
+    manifest: &dyn DiskFile,
+    open: Open<'_>,
+    shared: &Arc<Shared>,
+) -> Result<(Tables, u64)> {
+    let mut bytes = vec![0; size(manifest.len()?)?];
+    manifest.read_at(&mut bytes, 0)?;
+    let bytes = block::open(bytes, 0, 0).ok_or_else(damaged)?;
+    let manifest = Manifest::decode(&bytes[..]).map_err(|_| damaged())?;
+    let mut files = BTreeMap::new();
+    for StoredFile { number, root_offset, root_len, stored } in manifest.files {
+        let name = file::name(number);
+        let file =
+            open(&name)?.ok_or_else(|| EngineError::Corrupted(format!("{name} is missing")))?;
+        if file.len()? < root_offset.saturating_add(root_len) {
+            return Err(EngineError::Corrupted(format!("{name} is shorter than it should be")));
+        }
+        let root = Address { offset: size(root_offset)?, len: size(root_len)? };
+        let (stored_bytes, shared) = (size(stored)?, Arc::clone(shared));
+        files.insert(
+            number,
+            Arc::new(SortedFile {
+                number,
+                root,
+                stored_bytes,
+                file,
+                shared,
+                cached: Default::default(),
+            }),
+        );
+    }
+    let slice = |StoredSlice { file, first, last, shift, stored, obsolete, skipped }| {
+        let file = Arc::clone(files.get(&file).ok_or_else(damaged)?);
+        let sizes = Sizes { stored: size(stored)?, obsolete: size(obsolete)? };
+        let skipped_bytes = size(skipped)?;
+        let read = |byte| file.key_at(byte).map(|key| shifted(&key, shift).into_owned().into());
+        let first = first.map_or_else(|| read(skipped_bytes), Ok)?;
+        let last = last.map_or_else(|| read(skipped_bytes + sizes.stored.saturating_sub(1)), Ok)?;
+        Ok(Slice { file, first, last, shift, sizes, skipped_bytes })
+    };
+    let mut tables = Tables::default();
+    for (id, StoredRun { table, slices }) in (0..).zip(manifest.runs) {
+        let run = Run { id, slices: slices.into_iter().map(slice).collect::<Result<_>>()? };
+        tables.get_mut(table as usize).filter(|_| run.is_sorted()).ok_or_else(damaged)?.push(run);
+    }
+    Ok((tables, manifest.next_file))
+}

@@ -1,0 +1,135 @@
+//! Decides which runs to merge.
+//!
+//! | reason | what is merged |
+//! |---|---|
+//! | The files of a table contain too much garbage, or are cut into too many slices. | all its runs |
+//! | The runs after a run are several times as large as it is (*size-tiered* merging). | this run and all newer ones |
+//! | A scan has skipped many tombstones. | their span in all runs |
+//!
+//! So the number of runs, and how often a row is rewritten, grow with the logarithm of the table's size. A large merge
+//! takes many steps. Merges of newer runs may begin meanwhile, and the smallest merge goes first.
+
+use std::ops::{Range, RangeInclusive};
+
+use mvcc::KeySpan;
+use mvcc::engine::{Merging, Table};
+
+use super::EngineOptions;
+use super::block::Sizes;
+use super::run::{self, Run};
+use super::snapshot::Version;
+
+/// A merge of similar runs combines at least this many, and its result is this many times as large as the oldest one.
+/// History is rarely read, so it has more runs and fewer merges.
+fn fan_in(table: Table) -> usize {
+    if table == Table::Latest { 4 } else { 8 }
+}
+
+/// With more runs in a table, merges have fallen behind.
+const RUNS_MAX: usize = 32;
+
+/// A table may have this many partial slices, and one more for each of its files.
+const FRAGMENTS_MAX: usize = 512;
+
+/// A file has about this fraction of the size of its table, within the limits of the options.
+const FILES_PER_TABLE: usize = 64;
+
+/// The sizes of one table.
+pub(super) struct Usage {
+    pub disk_bytes: usize,
+    /// The uncompressed size of the rows that readers see, and of all other rows in the files.
+    pub live_bytes: usize,
+    pub garbage_bytes: usize,
+    /// The disk space that a merge needs before it can delete files: one file of each run.
+    pub merge_bytes: usize,
+    runs: usize,
+    is_fragmented: bool,
+}
+
+impl Usage {
+    pub(super) fn of(runs: &[Run]) -> Usage {
+        let files = run::files(runs);
+        let live_bytes = runs.iter().map(Run::sizes).sum::<Sizes>().live();
+        let stored_bytes: usize = files.values().map(|file| file.stored_bytes).sum();
+        let largest = |run: &Run| run.slices.iter().map(|slice| slice.file.disk_bytes()).max();
+        let fragments =
+            runs.iter().flat_map(|run| &run.slices).filter(|slice| !slice.is_whole_file());
+        Usage {
+            disk_bytes: files.values().map(|file| file.disk_bytes()).sum(),
+            live_bytes,
+            garbage_bytes: stored_bytes.saturating_sub(live_bytes),
+            merge_bytes: runs.iter().filter_map(largest).sum(),
+            runs: runs.len(),
+            is_fragmented: fragments.count() > files.len() + FRAGMENTS_MAX,
+        }
+    }
+
+    /// The uncompressed size at which a new file ends.
+    pub(super) fn file_bytes(&self, options: &EngineOptions) -> usize {
+        (self.live_bytes / FILES_PER_TABLE).clamp(options.file_bytes_min, options.file_bytes_max)
+    }
+
+    /// The number of steps by which merges have fallen behind.
+    pub(super) fn overdue_steps(&self, options: &EngineOptions) -> usize {
+        let garbage = self.garbage_bytes / self.live_bytes.max(options.file_bytes_max);
+        self.runs.saturating_sub(RUNS_MAX) + garbage.min(RUNS_MAX)
+    }
+
+    fn needs_full_merge(&self, merging: Merging, options: &EngineOptions) -> bool {
+        let garbage_max = match merging {
+            Merging::SaveWork => (self.live_bytes / 3).max(options.file_bytes_min),
+            Merging::SaveSpace => (self.live_bytes / 64).max(options.file_bytes_min / 4),
+        };
+        self.garbage_bytes > garbage_max || self.is_fragmented
+    }
+}
+
+/// What remains of a merge. Each step leaves a valid table, so a restart may forget this.
+#[derive(Clone, PartialEq)]
+pub(super) struct Merge {
+    pub table: Table,
+    run_ids: RangeInclusive<u64>,
+    pub span: KeySpan,
+}
+
+impl Merge {
+    pub(super) fn of(table: Table, runs: &[Run], span: KeySpan) -> Option<Merge> {
+        Some(Merge { table, run_ids: runs.first()?.id..=runs.last()?.id, span })
+    }
+
+    /// The places of the inputs among the runs of the table.
+    pub(super) fn inputs(&self, runs: &[Run]) -> Range<usize> {
+        runs.partition_point(|run| run.id < *self.run_ids.start())
+            ..runs.partition_point(|run| run.id <= *self.run_ids.end())
+    }
+
+    pub(super) fn remaining_bytes(&self, version: &Version) -> usize {
+        let (runs, KeySpan { start, end }) = (&version.tables[self.table as usize], &self.span);
+        let slices =
+            runs[self.inputs(runs)].iter().flat_map(|run| run.overlapping(start, end.as_deref()));
+        slices.map(|slice| slice.sizes.stored).sum()
+    }
+}
+
+/// The merge of a table that should begin in addition to the running ones.
+pub(super) fn next(
+    version: &Version,
+    table: Table,
+    running: &[Merge],
+    merging: Merging,
+    options: &EngineOptions,
+) -> Option<Merge> {
+    let runs = &version.tables[table as usize];
+    let of_table = running.iter().filter(|merge| merge.table == table);
+    let taken = of_table.map(|merge| merge.inputs(runs).end).max();
+    if taken.is_none() && version.usage[table as usize].needs_full_merge(merging, options) {
+        return Merge::of(table, runs, KeySpan::all());
+    }
+    let free = &runs[taken.unwrap_or(0)..];
+    // Tiny runs count as equal, because the cost of their merge does not depend on their size.
+    let size = |run: &Run| run.sizes().stored.max(options.file_bytes_min / 16);
+    let sizes: Vec<usize> = free.iter().map(size).collect();
+    let is_outgrown = |&at: &usize| sizes[at..].iter().sum::<usize>() >= fan_in(table) * sizes[at];
+    let oldest = (0..free.len().saturating_sub(fan_in(table) - 1)).find(is_outgrown)?;
+    Merge::of(table, &free[oldest..], KeySpan::all())
+}

@@ -1,0 +1,192 @@
+//! Slices and runs: which rows of which files belong to a table.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mvcc::engine::partition::shifted;
+
+use super::Result;
+use super::block::Sizes;
+use super::file::{Caching, FileCursor, SortedFile};
+
+/// Consecutive rows of a file, at least one.
+#[derive(Clone)]
+pub(super) struct Slice {
+    pub file: Arc<SortedFile>,
+    /// The keys of the first and the last row, as readers see them.
+    pub first: Bytes,
+    pub last: Bytes,
+    /// Readers see this added to the partition number of each key. Unless it is 0, all rows are in one partition.
+    pub shift: u64,
+    pub sizes: Sizes,
+    /// The size of the rows of the file before this slice.
+    pub skipped_bytes: usize,
+}
+
+impl Slice {
+    pub(super) fn is_whole_file(&self) -> bool {
+        self.sizes.stored == self.file.stored_bytes
+    }
+
+    fn key_in_file<'a>(&self, key: &'a [u8]) -> Cow<'a, [u8]> {
+        shifted(key, self.shift.wrapping_neg())
+    }
+
+    /// The first row at or after `start`, which must not be after the last row.
+    pub(super) fn first_from(&self, start: &[u8], caching: Caching) -> Result<FileCursor<'_>> {
+        self.file.seek(&self.key_in_file(start.max(&self.first)), caching)
+    }
+
+    /// The last row before `end`, which must be after the first row.
+    pub(super) fn last_before(
+        &self,
+        end: Option<&[u8]>,
+        caching: Caching,
+    ) -> Result<FileCursor<'_>> {
+        let Some(end) = end.filter(|end| *end <= self.last) else {
+            return self.first_from(&self.last, caching);
+        };
+        let mut cursor = self.first_from(end, caching)?;
+        cursor.advance(true)?;
+        Ok(cursor)
+    }
+
+    /// The rows with `start <= key < end`, if there are any. Reads the file only if a bound is inside the slice.
+    fn cut(&self, start: &[u8], end: Option<&[u8]>) -> Result<Option<Slice>> {
+        if self.last < start || end.is_some_and(|end| end <= self.first) {
+            return Ok(None);
+        }
+        if start <= self.first && end.is_none_or(|end| self.last < end) {
+            return Ok(Some(self.clone()));
+        }
+        let first = self.first_from(start, Caching::Fill)?;
+        let last = self.last_before(end, Caching::Fill)?;
+        let key = |cursor: &FileCursor<'_>| shifted(cursor.key(), self.shift).into_owned().into();
+        Ok((first.key() <= last.key()).then(|| Slice {
+            skipped_bytes: first.sizes_before().stored,
+            first: key(&first),
+            last: key(&last),
+            sizes: last.sizes_before() + last.entry().sizes - first.sizes_before(),
+            ..self.clone()
+        }))
+    }
+
+    /// The same rows in another partition.
+    pub(super) fn shifted_by(self, shift: u64) -> Slice {
+        let key = |key: &[u8]| shifted(key, shift).into_owned().into();
+        let shift = self.shift.wrapping_add(shift);
+        Slice { first: key(&self.first), last: key(&self.last), shift, ..self }
+    }
+}
+
+/// Slices that do not overlap, in the order of their keys.
+#[derive(Clone)]
+pub(super) struct Run {
+    /// Newer runs have higher ids. They are not stored.
+    pub id: u64,
+    pub slices: Vec<Slice>,
+}
+
+impl Run {
+    pub(super) fn sizes(&self) -> Sizes {
+        self.slices.iter().map(|slice| slice.sizes).sum()
+    }
+
+    /// The slices that may have rows with `start <= key < end`.
+    pub(super) fn overlapping(&self, start: &[u8], end: Option<&[u8]>) -> &[Slice] {
+        let rest = &self.slices[self.slices.partition_point(|slice| slice.last < start)..];
+        &rest[..end.map_or(rest.len(), |end| rest.partition_point(|slice| slice.first < end))]
+    }
+
+    /// The rows with `start <= key < end`.
+    pub(super) fn cut(&self, start: &[u8], end: Option<&[u8]>) -> Result<Vec<Slice>> {
+        let slices = self.overlapping(start, end).iter();
+        slices.filter_map(|slice| slice.cut(start, end).transpose()).collect()
+    }
+
+    /// Removes the rows with `start <= key < end`. A slice that only surrounds them stays in one piece.
+    pub(super) fn remove(&mut self, start: &[u8], end: Option<&[u8]>) -> Result<()> {
+        if self.cut(start, end)?.is_empty() { Ok(()) } else { self.replace(start, end, None) }
+    }
+
+    /// Replaces the rows with `start <= key < end`.
+    pub(super) fn replace(
+        &mut self,
+        start: &[u8],
+        end: Option<&[u8]>,
+        new: Option<Slice>,
+    ) -> Result<()> {
+        let mut slices = self.cut(&[], Some(start))?;
+        slices.extend(new);
+        if let Some(end) = end {
+            slices.extend(self.cut(end, None)?);
+        }
+        self.slices = slices;
+        Ok(())
+    }
+
+    pub(super) fn is_sorted(&self) -> bool {
+        self.slices.is_sorted_by(|a, b| a.last < b.first)
+    }
+}
+
+/// The runs of each table, the oldest first. A row hides those with the same key in older runs.
+pub(super) type Tables = [Vec<Run>; 4];
+
+/// Finds rows by their keys. It keeps the last leaf of each run, so neighbouring keys are cheap.
+pub(super) struct Finder<'a> {
+    runs: &'a [Run],
+    last: Vec<Option<(&'a Slice, FileCursor<'a>)>>,
+}
+
+impl<'a> Finder<'a> {
+    pub(super) fn new(runs: &'a [Run]) -> Self {
+        Finder { runs, last: runs.iter().map(|_| None).collect() }
+    }
+
+    /// The newest row with this key. It may be a tombstone.
+    fn find(&mut self, key: &[u8]) -> Result<Option<&mut FileCursor<'a>>> {
+        for (run, last) in self.runs.iter().zip(&mut self.last).rev() {
+            let Some(slice) = run.overlapping(key, None).first().filter(|slice| slice.first <= key)
+            else {
+                continue;
+            };
+            let key = slice.key_in_file(key);
+            if !last
+                .as_mut()
+                .is_some_and(|(other, row)| std::ptr::eq(*other, slice) && row.seek_in_leaf(&key))
+            {
+                *last = slice.file.find(&key)?.map(|row| (slice, row));
+            }
+            if let Some((_, row)) = last.as_mut().filter(|(_, row)| *row.key() == *key) {
+                return Ok(Some(row));
+            }
+        }
+        Ok(None)
+    }
+
+    /// A copy of the value that readers see, so that the caller does not keep a whole block in memory.
+    pub(super) fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
+        let Some(found) = self.find(key)? else { return Ok(None) };
+        Ok(found.row()?.1.map(Bytes::copy_from_slice))
+    }
+
+    /// The size of the row that readers see; 0 if there is none.
+    pub(super) fn live_bytes(&mut self, key: &[u8]) -> Result<usize> {
+        let row = self.find(key)?.filter(|row| row.entry().value().is_some());
+        Ok(row.map_or(0, |row| row.entry().sizes.stored))
+    }
+}
+
+/// The files that these runs use, by their numbers.
+pub(super) fn files<'a>(runs: impl IntoIterator<Item = &'a Run>) -> BTreeMap<u64, &'a SortedFile> {
+    let slices = runs.into_iter().flat_map(|run| &run.slices);
+    slices.map(|slice| (slice.file.number, &*slice.file)).collect()
+}
+
+/// The lowest key after `key`.
+pub(super) fn after(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}

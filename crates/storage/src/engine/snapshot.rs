@@ -1,0 +1,136 @@
+//! Snapshots: the runs of all tables after one write.
+
+use std::ops::ControlFlow;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use mvcc::KeySpan;
+use mvcc::engine::{Getter, Snapshot, Table, Visit};
+
+use super::block::Sizes;
+use super::cursor::{Cursor, Query};
+use super::file::Caching;
+use super::plan::Usage;
+use super::run::{Finder, Tables, after};
+use super::{Result, lock};
+
+/// A scan requests a merge if it skips this many tombstones in a row.
+const TOMBSTONES_MAX: usize = 1024;
+
+/// A span that only contains tombstones, and has slowed down a scan.
+pub(super) type Deleted = Arc<Mutex<Option<(Table, KeySpan)>>>;
+
+pub(super) struct Version {
+    pub tables: Tables,
+    pub usage: [Usage; 4],
+    pub deleted: Deleted,
+}
+
+/// An immutable snapshot of an [`LsmEngine`](super::LsmEngine). It keeps its files open.
+#[derive(Clone)]
+pub struct LsmSnapshot(pub(super) Arc<Version>);
+
+impl LsmSnapshot {
+    pub(super) fn new(tables: Tables, deleted: Deleted) -> Self {
+        let usage = tables.each_ref().map(|runs| Usage::of(runs));
+        Self(Arc::new(Version { tables, usage, deleted }))
+    }
+
+    /// Calls `visit` for each row that is not a tombstone.
+    fn each(
+        &self,
+        table: Table,
+        (start, end): (&[u8], Option<&[u8]>),
+        back: bool,
+        mut visit: impl FnMut(&mut Cursor<'_>) -> Result<ControlFlow<()>>,
+    ) -> Result<()> {
+        let query = Query { start, end, back, caching: Caching::Fill };
+        let mut cursor = Cursor::open(&self.0.tables[table as usize], query)?;
+        while cursor.key().is_some() {
+            if cursor.is_tombstone() {
+                self.skip_tombstones(table, &mut cursor)?;
+            } else if visit(&mut cursor)?.is_break() {
+                break;
+            } else {
+                cursor.advance()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn skip_tombstones(&self, table: Table, cursor: &mut Cursor<'_>) -> Result<()> {
+        let (mut count, mut ends) = (0, [Vec::new(), Vec::new()]);
+        while let Some(key) = cursor.key().filter(|_| cursor.is_tombstone()) {
+            key.clone_into(&mut ends[usize::from(count > 0)]);
+            count += 1;
+            cursor.advance()?;
+        }
+        if count >= TOMBSTONES_MAX {
+            ends.sort();
+            let [first, last] = ends;
+            *lock(&self.0.deleted) = Some((table, KeySpan::new(first.into(), after(&last))));
+        }
+        Ok(())
+    }
+}
+
+fn visit_row(cursor: &mut Cursor<'_>, visit: Visit<'_>) -> Result<ControlFlow<()>> {
+    let (key, value) = cursor.row()?;
+    Ok(visit(key, value.expect("scans skip tombstones")))
+}
+
+impl Snapshot for LsmSnapshot {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
+        Finder::new(&self.0.tables[table as usize]).get(key)
+    }
+
+    fn getter(&self, table: Table) -> Getter<'_> {
+        let mut finder = Finder::new(&self.0.tables[table as usize]);
+        Box::new(move |key| finder.get(key))
+    }
+
+    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<()> {
+        self.each(table, (start, end), false, |cursor| visit_row(cursor, visit))
+    }
+
+    fn scan_back(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<()> {
+        self.each(table, (start, end), true, |cursor| visit_row(cursor, visit))
+    }
+
+    fn scan_shared(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut dyn FnMut(&[u8], Bytes) -> ControlFlow<()>,
+    ) -> Result<()> {
+        self.each(table, (start, end), false, |cursor| {
+            let value = cursor.shared_value()?.expect("scans skip tombstones");
+            Ok(visit(cursor.key().unwrap_or_default(), value))
+        })
+    }
+
+    fn scan_keys(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>,
+    ) -> Result<()> {
+        self.each(table, (start, end), false, |cursor| Ok(visit(cursor.key().unwrap_or_default())))
+    }
+
+    fn row_bytes(&self, table: Table, start: &[u8], end: Option<&[u8]>) -> Result<u64> {
+        let mut sizes = Sizes::default();
+        for run in &self.0.tables[table as usize] {
+            sizes = sizes + run.cut(start, end)?.iter().map(|slice| slice.sizes).sum();
+        }
+        Ok(sizes.live() as u64)
+    }
+}
