@@ -2,8 +2,9 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use super::cluster::{Cluster, Shape};
 use super::results::MEMORY;
@@ -15,6 +16,7 @@ Usage: cargo xtask footprint [OPTION VALUE]...
 
 Writes objects like those of Kubernetes to one member of etcd and of Quorate, and then updates random ones. Reports the
 size of the whole data directory, without compaction or defragmentation, and the time to list all objects in pages.
+At the end it reports the size again, when the member has finished its background work.
 With the default options this needs about 10 GB of disk space.
 
   --objects N        number of objects [default: 1000000]
@@ -23,6 +25,10 @@ With the default options this needs about 10 GB of disk space.
 
 --ours, --theirs, --load, --port and --dir are the same as for `cargo xtask compare`.
 ";
+
+/// A member is at rest if the size of its files has not changed for this time. Checkpoints are more frequent.
+const AT_REST_AFTER: Duration = Duration::from_secs(32);
+const AT_REST_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Runs the task.
 ///
@@ -53,7 +59,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
                 ["/per_second"],
             )?;
             let cpu = cluster.cpu_seconds_when_idle()? - cpu_before;
-            let mib = disk_bytes(&cluster.dir.join("m0"))? as f64 / f64::from(1 << 20);
+            let mib = data_mib(&cluster)?;
             let list =
                 format!("list {data} --clients 1 --total 1 --list-keys {objects} --page 5000");
             let [seconds] = cluster.numbers(&list, ["/seconds"])?;
@@ -69,10 +75,31 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
                 results.add(name, figure, system, value);
             }
         }
+        let mib = data_mib_at_rest(&cluster)?;
+        eprintln!("  at rest: {mib:.0} MiB");
+        results.add("at rest", "data directory, MiB", system, mib);
         Ok(())
     })?;
     print!("{}", results.all_rounds());
     Ok(())
+}
+
+fn data_mib(cluster: &Cluster) -> Result<f64> {
+    Ok(disk_bytes(&cluster.dir.join("m0"))? as f64 / f64::from(1 << 20))
+}
+
+fn data_mib_at_rest(cluster: &Cluster) -> Result<f64> {
+    let began = Instant::now();
+    let (mut last, mut changed) = (0.0, began);
+    while changed.elapsed() < AT_REST_AFTER {
+        ensure!(began.elapsed() < AT_REST_TIMEOUT, "the background work does not end");
+        let now = data_mib(cluster)?;
+        if (now - last).abs() >= 1.0 {
+            (last, changed) = (now, Instant::now());
+        }
+        std::thread::sleep(Duration::from_secs(1));
+    }
+    Ok(last)
 }
 
 /// The allocated space of all files in a directory.

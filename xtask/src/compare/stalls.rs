@@ -18,11 +18,11 @@ Usage: cargo xtask stalls [OPTION VALUE]...
 
 Sends 2,000 puts per second to etcd and to Quorate, in turns, and reports the slowest one: without other requests, while
 a follower catches up, while a client saves a snapshot, and while all revisions are compacted. With the default options
-this takes more than two hours. Stop all other programs that use the CPU or the disk.
+this takes almost two hours. Stop all other programs that use the CPU or the disk.
 
   --members N        1 or 3; with 1 there is no follower [default: 3]
   --rounds N         number of rounds; each measures both systems [default: 5]
-  --seconds N        duration of the load without other requests [default: 600]
+  --seconds N        lowest duration of the load, including the background work [default: 600]
   --revisions N      lowest number of revisions before the background work; 0 omits that work [default: 1000000]
 
 --ours, --theirs, --load, --port and --dir are the same as for `cargo xtask compare`.
@@ -30,11 +30,16 @@ this takes more than two hours. Stop all other programs that use the CPU or the 
 
 const PUTS: &str = "put --value-size 256 --key-space 100000 --no-fill --connections 6";
 
-/// A follower that has missed this many puts needs a snapshot, in both systems.
-const MISSED_PUTS: u64 = 30_000;
+const PUTS_PER_SECOND: u64 = 2000;
+
+/// A follower that has missed the puts of this time needs a snapshot, in both systems.
+const MISSED_SECONDS: u64 = 15;
 
 /// During background work, the load runs for this many seconds, and again until the work has ended.
 const PART_SECONDS: u64 = 10;
+
+/// The pause before the load. Deleting the data of the previous run stalls the disk for some seconds afterwards.
+const PAUSE: Duration = Duration::from_secs(8);
 
 const WORK_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -54,9 +59,9 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     let options = Options::of(given, false, (5, 600))?;
     let results = alternate(&options, |system, programs, options, results| {
         let cluster = Cluster::start(&programs.servers[system], &programs.load, options, &shape)?;
-        let mut run = Run { cluster, system, results };
-        run.record("steady", steady_puts(&run.cluster, options.seconds)?);
-        if revisions > 0 { run.background_work(revisions) } else { Ok(()) }
+        std::thread::sleep(PAUSE);
+        Run { cluster, system, results, seconds: 0, worst: [0.0; 2] }
+            .measure(options.seconds, revisions)
     })?;
     print!("{}", results.all_rounds());
     Ok(())
@@ -64,8 +69,14 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
 
 /// Returns the highest latency and the 99th percentile, in microseconds.
 fn steady_puts(cluster: &Cluster, seconds: u64) -> Result<[f64; 2]> {
-    let line = format!("{PUTS} --clients 200 --rate 2000 --warm-up 100ms --duration {seconds}s");
+    let line = format!(
+        "{PUTS} --clients 200 --rate {PUTS_PER_SECOND} --warm-up 100ms --duration {seconds}s"
+    );
     cluster.numbers(&line, ["/latency_us/max", "/latency_us/p99"])
+}
+
+fn higher(a: [f64; 2], b: [f64; 2]) -> [f64; 2] {
+    [a[0].max(b[0]), a[1].max(b[1])]
 }
 
 /// A part of the status of a member.
@@ -106,10 +117,34 @@ struct Run<'a> {
     cluster: Cluster,
     system: usize,
     results: &'a mut Results,
+    /// The duration of the measured load so far, and its highest latencies.
+    seconds: u64,
+    worst: [f64; 2],
 }
 
 impl Run<'_> {
+    /// The load itself writes the revisions for the background work, if it lasts long enough.
+    fn measure(&mut self, seconds: u64, revisions: u64) -> Result<()> {
+        let mut steady = [0.0; 2];
+        if revisions > 0 {
+            steady = self.puts(revisions.div_ceil(PUTS_PER_SECOND).min(seconds))?;
+            self.background_work(revisions)?;
+        }
+        if self.seconds < seconds {
+            steady = higher(steady, self.puts(seconds - self.seconds)?);
+        }
+        self.record("steady", steady);
+        self.record("whole run", self.worst);
+        Ok(())
+    }
+
+    fn puts(&mut self, seconds: u64) -> Result<[f64; 2]> {
+        self.seconds += seconds;
+        steady_puts(&self.cluster, seconds)
+    }
+
     fn record(&mut self, name: &str, latencies_us: [f64; 2]) {
+        self.worst = higher(self.worst, latencies_us);
         let [worst, p99] = latencies_us.map(|latency| latency / 1000.0);
         eprintln!("  {name:<12} slowest put {worst:.1} ms, p99 {p99:.1} ms");
         self.results.add(name, "slowest put, ms", self.system, worst);
@@ -124,12 +159,16 @@ impl Run<'_> {
         let leader = all.iter().find(leads).context("there is no leader")?;
         let follower = all.iter().position(|endpoint| endpoint != leader);
         self.cluster.endpoints.clone_from(leader);
-        follower.map(|follower| self.cluster.kill(follower)).transpose()?;
-        let puts =
-            revisions.saturating_sub(status(&self.cluster, leader)?.revision).max(MISSED_PUTS);
-        self.cluster.numbers(&format!("{PUTS} --clients 500 --warm-up 0 --total {puts}"), [])?;
-        self.cluster.cpu_seconds_when_idle()?;
+        let missing = revisions.saturating_sub(status(&self.cluster, leader)?.revision);
+        if missing > 0 {
+            self.cluster
+                .numbers(&format!("{PUTS} --clients 500 --warm-up 0 --total {missing}"), [])?;
+            self.cluster.cpu_seconds_when_idle()?;
+        }
         if let Some(follower) = follower {
+            self.cluster.kill(follower)?;
+            let latencies = self.puts(MISSED_SECONDS)?;
+            self.worst = higher(self.worst, latencies);
             self.cluster.restart(follower)?;
             self.during("catch-up", |cluster| {
                 let deadline = Instant::now() + WORK_TIMEOUT;
@@ -158,7 +197,8 @@ impl Run<'_> {
                 let mut worst = [0_f64; 2];
                 while !has_ended.load(Ordering::Relaxed) {
                     let part = steady_puts(&self.cluster, PART_SECONDS)?;
-                    worst = [worst[0].max(part[0]), worst[1].max(part[1])];
+                    worst = higher(worst, part);
+                    self.seconds += PART_SECONDS;
                 }
                 anyhow::Ok(worst)
             });
