@@ -355,3 +355,26 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+#[ignore = "needs a server: cargo xtask e2e"]
+#[cfg(target_os = "linux")]
+fn idle_connections_leave_enough_descriptors_for_a_checkpoint() -> Result<()> {
+    use rustix::process::{Pid, Resource, Rlimit, prlimit};
+    let cluster = Cluster::start(&subject()?, 1)?;
+    let server = &cluster.servers[0];
+    let pid = Pid::from_raw(server.pid().context("the server has ended")?.try_into()?);
+    prlimit(pid, Resource::Nofile, Rlimit { current: Some(256), maximum: Some(256) })?;
+    block_on(async {
+        let client = Client::new(&cluster.endpoints())?;
+        put(&client, "key", "value").await?;
+        let connect = |_| TcpStream::connect(("127.0.0.1", server.settings.client_port));
+        let mut idle = (0..300).map(connect).collect::<Result<Vec<_>, _>>()?;
+        idle[299].set_read_timeout(Some(EXIT_TIMEOUT))?;
+        ensure!(idle[299].read(&mut [0])? == 0, "the server has not closed the last connection");
+        let done: Result<pb::DefragmentResponse, _> =
+            client.call(method::maintenance::DEFRAGMENT, &pb::DefragmentRequest {}).await;
+        ensure!(done.is_ok(), "{done:?}\n{}", server.log_end());
+        Ok(())
+    })
+}

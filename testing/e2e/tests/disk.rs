@@ -21,7 +21,11 @@ use proto::method;
 use tonic::Code;
 
 const VALUE_BYTES: usize = 1 << 20;
-const ROUNDS_MAX: usize = 4;
+const DISK_MIB: u64 = 300;
+/// The current segment and the next one.
+const SMALLEST_LOG_BYTES: u64 = 65 << 20;
+/// A member accepts writes again if its reserve, a third more, and the space for one merge are free.
+const RESUME_BYTES: u64 = (96 + 32 + 4) << 20;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
@@ -95,19 +99,26 @@ async fn fill(client: &Client, from: usize, puts_max: usize) -> Result<usize> {
 }
 
 /// After the first refusal, a member writes its memtable and shrinks its log, which may free enough space for more puts.
-async fn fill_for_good(client: &Client) -> Result<usize> {
-    let mut keys = fill(client, 0, 400).await?;
-    for _ in 0..ROUNDS_MAX {
+/// This fills the disk until the member has nothing left to free. Returns the number of keys.
+async fn fill_for_good(client: &Client, disk: &SmallDisk) -> Result<usize> {
+    let (mut keys, end) = (fill(client, 0, 400).await?, Instant::now() + TIMEOUT);
+    while Instant::now() < end {
         let _: pb::DefragmentResponse =
             call(client, method::maintenance::DEFRAGMENT, &pb::DefragmentRequest {}).await?;
-        // The member measures its disk twice per second.
-        tokio::time::sleep(Duration::from_secs(3)).await;
+        let (log, state) =
+            (dir_bytes(&disk.path().join("log"))?, dir_bytes(&disk.path().join("tables"))?);
+        let stays_full = log <= SMALLEST_LOG_BYTES && log + state + RESUME_BYTES > DISK_MIB << 20;
         let more = fill(client, keys, 400).await?;
-        if std::mem::replace(&mut keys, more) == more {
+        if std::mem::replace(&mut keys, more) == more && stays_full {
             return Ok(keys);
         }
+        tokio::time::sleep(POLL).await;
     }
-    bail!("the disk does not stay full")
+    bail!("the disk does not stay full: {keys} keys, {} bytes are free", disk.free_bytes()?)
+}
+
+fn dir_bytes(dir: &std::path::Path) -> Result<u64> {
+    Ok(std::fs::read_dir(dir)?.filter_map(|entry| Some(entry.ok()?.metadata().ok()?.len())).sum())
 }
 
 /// Repeats a put until it succeeds. The only error may be that the disk is full.
@@ -149,7 +160,7 @@ fn one_member() -> Result<()> {
     if program.is_etcd() {
         program = program.with(&["--quota-backend-bytes", "67108864"]);
     }
-    let disk = SmallDisk::mount(300)?;
+    let disk = SmallDisk::mount(DISK_MIB)?;
     let mut cluster = Cluster::spawn_with(&program, 1, |settings| {
         disk.path().clone_into(&mut settings.data_dir);
     })?;
@@ -196,7 +207,10 @@ fn check_command(server: &Server) -> Result<()> {
 async fn fill_and_free(server: &mut Server, disk: &SmallDisk) -> Result<()> {
     let client = Client::new(&server.settings.endpoint())?;
     let began = Instant::now();
-    let full = fill_for_good(&client).await?;
+    let full = match server.settings.program.is_etcd() {
+        true => fill(&client, 0, 400).await?,
+        false => fill_for_good(&client, disk).await?,
+    };
     let left_mib = disk.free_bytes()? >> 20;
     println!("full after {full} MiB, with {left_mib} MiB left; {:?}", began.elapsed());
     ensure!(full > 30, "the server has rejected a put after only {full} MiB");
@@ -205,10 +219,8 @@ async fn fill_and_free(server: &mut Server, disk: &SmallDisk) -> Result<()> {
     if !server.settings.program.is_etcd() {
         check_command(server)?;
         let lines = server.log_with("the disk is full");
-        ensure!(
-            (1..=ROUNDS_MAX).contains(&lines.len()) && lines[0].contains("free_bytes"),
-            "{lines:#?}"
-        );
+        let resumed = server.log_with("there is free disk space again").len();
+        ensure!(lines.len() == resumed + 1 && lines[0].contains("free_bytes"), "{lines:#?}");
     }
 
     server.kill()?;
@@ -244,7 +256,7 @@ async fn fill_and_free(server: &mut Server, disk: &SmallDisk) -> Result<()> {
 
 fn three_members() -> Result<()> {
     let program = subject()?;
-    let disk = SmallDisk::mount(300)?;
+    let disk = SmallDisk::mount(DISK_MIB)?;
     let mut cluster = Cluster::spawn_with(&program, 3, |settings| {
         if settings.name == "m3" {
             disk.path().clone_into(&mut settings.data_dir);
@@ -368,7 +380,7 @@ fn a_cluster_accepts_writes_while_one_disk_is_full() {
 #[test]
 #[ignore = "needs root: cargo xtask e2e"]
 fn a_member_waits_if_its_space_disappears_during_a_write() {
-    let disk = Arc::new(SmallDisk::mount(300).expect("a tmpfs"));
+    let disk = Arc::new(SmallDisk::mount(DISK_MIB).expect("a tmpfs"));
     let mut cluster = Cluster::spawn_with(&quorate().unwrap(), 1, |settings| {
         disk.path().clone_into(&mut settings.data_dir);
     })
