@@ -136,17 +136,17 @@ fn after(row: &[u8]) -> Bytes {
     [row, &[0]].concat().into()
 }
 
-fn read_found(expected_key: &[u8], row: Bytes) -> Result<Found, EngineError> {
-    let record = Record::decode(row)?;
-    let key = record.key();
-    if key != expected_key {
-        return Err(EngineError::Corrupted("version under another key".to_owned()));
-    }
-    Ok(Found { key, revision: record.mod_revision, record: Some(record) })
+fn read_found(key: &[u8], row: Bytes) -> Result<Found, EngineError> {
+    let record = read_record(key, row)?;
+    Ok(Found { key: record.key(), revision: record.mod_revision, record: Some(record) })
 }
 
 pub(crate) fn read_record(key: &[u8], row: Bytes) -> Result<Record, EngineError> {
-    Ok(read_found(key, row)?.record.expect("the row is not a tombstone"))
+    let record = Record::decode(row)?;
+    if crate::record::key_of(&record.encoded) != key {
+        return Err(EngineError::Corrupted("version under another key".to_owned()));
+    }
+    Ok(record)
 }
 
 fn read_version(row: &[u8], value: Bytes) -> Result<Found, EngineError> {

@@ -47,6 +47,73 @@ impl Write {
             Write::Put(table, key, _) | Write::Delete(table, key) => (*table, key),
         }
     }
+
+    /// Passes a batch to [`Sink::set`].
+    pub fn all(batch: &[Write], sink: &mut dyn Sink) -> Result<(), EngineError> {
+        batch.iter().try_for_each(|write| match write {
+            Write::Put(table, key, value) => sink.set(*table, key, Some(value)),
+            Write::Delete(table, key) => sink.set(*table, key, None),
+        })
+    }
+}
+
+/// Receives the rows of a write one by one, so that they never have to be in memory together. The keys of each table must
+/// increase. The tables may alternate.
+pub trait Sink {
+    /// Writes a row. `None` removes it, if it exists.
+    fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<(), EngineError>;
+
+    /// Like [`Sink::set`], and returns the old value. That may share its memory with other rows.
+    fn swap(
+        &mut self,
+        table: Table,
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<Option<Bytes>, EngineError>;
+}
+
+/// Produces the rows of a write. An engine may call it several times, and each call must produce the same rows.
+pub type Fill<'a> = &'a (dyn Fn(&mut dyn Sink) -> Result<(), EngineError> + 'a);
+
+/// A sink for engines that need a whole batch.
+struct Collected<'a> {
+    snapshot: &'a dyn Snapshot,
+    rows: BTreeMap<(Table, Bytes), Option<Bytes>>,
+}
+
+impl Collected<'_> {
+    fn add(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) -> Option<Option<Bytes>> {
+        self.rows.insert((table, Bytes::copy_from_slice(key)), value.map(Bytes::copy_from_slice))
+    }
+
+    fn replace(&mut self, replace: &Replace) -> Result<(), EngineError> {
+        let (&Replace { table, ref span, .. }, snapshot) = (replace, self.snapshot);
+        snapshot.scan_keys(table, &span.start, span.end.as_deref(), &mut |key| {
+            self.add(table, key, None);
+            ControlFlow::Continue(())
+        })?;
+        let Some((span, shift)) = replace.source_span() else { return Ok(()) };
+        snapshot.scan(table, &span.start, span.end.as_deref(), &mut |key, value| {
+            self.add(table, &shifted(key, shift), Some(value));
+            ControlFlow::Continue(())
+        })
+    }
+}
+
+impl Sink for Collected<'_> {
+    fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<(), EngineError> {
+        self.add(table, key, value);
+        Ok(())
+    }
+
+    fn swap(
+        &mut self,
+        table: Table,
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<Option<Bytes>, EngineError> {
+        self.add(table, key, value).map_or_else(|| self.snapshot.get(table, key), Ok)
+    }
 }
 
 /// Replaces all rows of a span.
@@ -77,10 +144,13 @@ impl Replace {
 }
 
 /// How eagerly an engine frees the space of replaced rows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Merging {
     /// When there are enough of them to justify the work.
+    #[default]
     SaveWork,
+    /// Earlier, because there are few writes.
+    Balanced,
     /// As soon as possible.
     SaveSpace,
 }
@@ -113,32 +183,22 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Like [`Engine::write`], but first replaces spans in the same atomic write. No replaced span may be the source of
     /// a later one.
-    ///
-    /// The provided implementation reads and writes all their rows.
     fn replace(&self, spans: &[Replace], batch: &[Write]) -> Result<(), EngineError> {
-        if spans.is_empty() {
-            return self.write(batch);
-        }
-        let (snapshot, mut writes) = (self.snapshot()?, BTreeMap::new());
-        let mut add = |write: Write| {
-            writes.insert((write.place().0, write.place().1.clone()), write);
-            ControlFlow::Continue(())
-        };
-        for replace @ &Replace { table, ref span, .. } in spans {
-            snapshot.scan_keys(table, &span.start, span.end.as_deref(), &mut |key| {
-                add(Write::Delete(table, key.to_vec().into()))
-            })?;
-            let Some((span, shift)) = replace.source_span() else { continue };
-            snapshot.scan(table, &span.start, span.end.as_deref(), &mut |key, value| {
-                add(Write::Put(
-                    table,
-                    shifted(key, shift).into_owned().into(),
-                    value.to_vec().into(),
-                ))
-            })?;
-        }
-        let _: ControlFlow<()> = batch.iter().cloned().try_for_each(add);
-        self.write(&writes.into_values().collect::<Vec<_>>())
+        self.write_with(spans, &|sink| Write::all(batch, sink))
+    }
+
+    /// Like [`Engine::replace`], with the rows that `fill` produces.
+    ///
+    /// The provided implementation collects them in one batch, with all rows of the spans.
+    fn write_with(&self, spans: &[Replace], fill: Fill<'_>) -> Result<(), EngineError> {
+        let mut sink = Collected { snapshot: &self.snapshot()?, rows: BTreeMap::new() };
+        spans.iter().try_for_each(|span| sink.replace(span))?;
+        fill(&mut sink)?;
+        let batch = sink.rows.into_iter().map(|((table, key), value)| match value {
+            Some(value) => Write::Put(table, key, value),
+            None => Write::Delete(table, key),
+        });
+        self.write(&batch.collect::<Vec<_>>())
     }
 
     /// The state as of the last completed write.
@@ -160,6 +220,9 @@ pub trait Engine: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Frees the disk space that only dropped snapshots have used. Writes and merges do this, too.
+    fn free_unused(&self) {}
+
     /// A thread that prepares a write calls this between small pieces of work. The engine may slow it down here.
     fn pause(&self) {}
 }
@@ -167,18 +230,10 @@ pub trait Engine: Send + Sync + 'static {
 /// Called with the key and the value of each row, until it returns `Break`.
 pub type Visit<'a> = &'a mut (dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a);
 
-/// Returns the value of a key in one table.
-pub type Getter<'a> = Box<dyn FnMut(&[u8]) -> Result<Option<Bytes>, EngineError> + 'a>;
-
 /// The data of an engine at one point in time.
 pub trait Snapshot: Send + Sync + 'static {
     /// The value of `key`.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
-
-    /// Like [`Snapshot::get`], for many keys. This may be faster if they are sorted.
-    fn getter(&self, table: Table) -> Getter<'_> {
-        Box::new(move |key| self.get(table, key))
-    }
 
     /// Calls `visit` for the rows with `start <= key < end`, in key order, until it returns `Break`. If `end` is
     /// `None`, the span reaches to the end of the table.

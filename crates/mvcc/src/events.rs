@@ -1,7 +1,7 @@
 //! Reads the history: which keys each revision changed.
 //!
 //! The engine's rows only contain keys; the values are looked up in the other tables. The memtables contain the newer
-//! commits completely, and they are returned without copying.
+//! commits completely, and their values are returned without copying.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;

@@ -10,7 +10,7 @@ use crate::chain::Versions;
 use crate::disk::{Cursor, Found};
 use crate::engine::EngineError;
 use crate::error::ReadError;
-use crate::memtable::{Slot, stamp};
+use crate::memtable::{Slot, record_of, stamp};
 use crate::types::{Record, Revision};
 use crate::view::{Levels, View};
 
@@ -33,21 +33,19 @@ enum Source<'a> {
 }
 
 impl Source<'_> {
-    fn place(&self) -> Option<(&Bytes, Revision)> {
+    fn place(&self) -> Option<(&[u8], Revision)> {
         match self {
-            Self::Memtable(cursor) => {
-                cursor.head().map(|(key, version)| (key, version.value().revision()))
-            }
-            Self::Disk(cursor) => cursor.head().map(|found| (&found.key, found.revision)),
+            Self::Memtable(cursor) => cursor.head().map(|(key, version)| (key, version.revision())),
+            Self::Disk(cursor) => cursor.head().map(|found| (&found.key[..], found.revision)),
         }
     }
 
-    fn record(&self) -> Option<&Record> {
+    fn record(&self) -> Option<Record> {
         match self {
             Self::Memtable(cursor) => {
-                cursor.head().and_then(|(_, version)| version.value().record())
+                cursor.head().and_then(|(_, version)| record_of(&version.value))
             }
-            Self::Disk(cursor) => cursor.head().and_then(|found| found.record.as_ref()),
+            Self::Disk(cursor) => cursor.head().and_then(|found| found.record.clone()),
         }
     }
 
@@ -86,14 +84,16 @@ impl<'a> History<'a> {
             return Ok(None);
         };
         let Some((key, revision)) = source.place() else { return Ok(None) };
-        let found = Found { key: key.clone(), revision, record: source.record().cloned() };
+        let record = source.record();
+        let key = record.as_ref().map_or_else(|| Bytes::copy_from_slice(key), Record::key);
+        let found = Found { key, revision, record };
         source.advance()?;
         Ok(Some(found))
     }
 
     /// The index of the source with the next version.
     fn first(&self) -> Option<usize> {
-        let mut best: Option<(usize, (&Bytes, Revision))> = None;
+        let mut best: Option<(usize, (&[u8], Revision))> = None;
         for (index, source) in self.sources.iter().enumerate() {
             let Some((key, revision)) = source.place() else { continue };
             let sooner = best.is_none_or(|(_, (other, newer))| {

@@ -1,154 +1,189 @@
-//! An index of a memtable's keys by their hash, to find one key faster than in the ordered map.
+//! The keys of a memtable. There is one writer, which only adds keys, and any number of readers that never wait.
 //!
-//! The index is a tree over the bits of the hash. It has one writer, which only adds entries, and any number of readers
-//! that never wait. Each slot holds the first entry that reaches it; later entries go to the children of the slot,
-//! which are created when they are needed. Entries never move and the tree is never rebuilt, so a reader finds either
-//! an entry or an empty slot.
+//! Each key has one node, which belongs to two structures:
+//!
+//! - A skip list finds it by its order (Pugh, "Skip Lists", CACM 1990). The writer links a node from the lowest level up,
+//!   so a reader that finds it on one level can continue on all lower ones.
+//! - A tree over the bits of a hash finds one key faster. Each link holds the first node that reaches it; later nodes
+//!   become its children. So the tree is never rebuilt.
 //!
 //! The hash is SipHash with a fixed key, so it is the same on all members and in all runs. If an attacker chooses keys
-//! whose hashes are equal in all bits, the tree has no slot for them. They are found in the ordered map only
-//! ([`Place::Unknown`]), in the usual time.
+//! with equal hashes, the tree has no place for them. They are found in the skip list, in the usual time.
 
 use std::hash::{DefaultHasher, Hasher};
-use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-/// The number of children of a slot, as a power of 2.
-const CHILD_BITS: u32 = 2;
+use crate::arena::{Arena, Id, Link};
+use crate::name::Name;
 
-/// An entry of the tree.
-pub(crate) trait Keyed {
-    fn key(&self) -> &Bytes;
+/// The number of children of a node in the tree, as a power of 2.
+const CHILD_BITS: u32 = 1;
+
+/// Each level of the skip list has a quarter of the nodes of the level below. This suffices for 10 million keys.
+const LEVELS: usize = 11;
+
+/// The next node on each level.
+type Tower = [Link; LEVELS];
+
+pub(crate) struct Node {
+    name: Name,
+    next: Tower,
+    hash: u32,
+    children: [Link; 1 << CHILD_BITS],
+    /// The newest version of the key.
+    pub(crate) newest: Link,
 }
 
-struct Slot<T> {
-    entry: OnceLock<(u64, Arc<T>)>,
-    children: OnceLock<Box<[Slot<T>]>>,
+impl Node {
+    pub(crate) fn key(&self) -> &[u8] {
+        self.name.key()
+    }
 }
 
-fn slots<T>(bits: u32) -> Box<[Slot<T>]> {
-    let empty = || Slot { entry: OnceLock::new(), children: OnceLock::new() };
-    std::iter::repeat_with(empty).take(1 << bits).collect()
+/// See the module.
+pub(crate) struct Index {
+    nodes: Arena<Node>,
+    first: Tower,
+    root: Box<[Link]>,
 }
 
-/// The result of a search.
-pub(crate) enum Place<'a, T> {
-    /// The entry with the key.
-    Found(&'a Arc<T>),
-    /// The key does not exist.
-    Absent,
-    /// The tree has no slot for the key, because all bits of the hash are used up. Search the ordered map.
-    Unknown,
-}
-
-/// The result of [`Index::find_or_add`].
-pub(crate) enum Added<'a, T> {
-    /// The key was there already.
-    Found(&'a Arc<T>),
-    /// The key was added.
-    New(&'a Arc<T>),
-    /// See [`Place::Unknown`].
-    Unknown,
-}
-
-/// The tree. See the module.
-pub(crate) struct Index<T> {
-    root: Box<[Slot<T>]>,
-    root_bits: u32,
-}
-
-impl<T: Keyed> Index<T> {
-    /// Creates an empty tree whose root has `2^root_bits` slots.
+impl Index {
+    /// Creates an empty index whose tree begins with `2^root_bits` links.
     pub(crate) fn new(root_bits: u32) -> Self {
-        Self { root: slots(root_bits), root_bits }
+        let root = std::iter::repeat_with(Link::default).take(1 << root_bits).collect();
+        Self { nodes: Arena::new(), first: Tower::default(), root }
     }
 
-    pub(crate) fn find(&self, key: &[u8]) -> Place<'_, T> {
-        let hash = hash(key);
-        let (mut slots, mut bits, mut used) = (&self.root, self.root_bits, 0);
-        while used + bits <= u64::BITS {
-            let slot = &slots[part(hash, used, bits)];
-            match slot.entry.get() {
-                None => return Place::Absent,
-                Some((other, entry)) if *other == hash && entry.key() == key => {
-                    return Place::Found(entry);
-                }
-                Some(_) => {}
-            }
-            let Some(children) = slot.children.get() else { return Place::Absent };
-            slots = children;
-            used += bits;
-            bits = CHILD_BITS;
-        }
-        Place::Unknown
+    pub(crate) fn find(&self, key: &[u8]) -> Option<&Node> {
+        self.search(key, hash(key)).ok()
     }
 
-    /// Finds the entry of `key`, or adds the one that `make` returns. Only one thread may write at a time.
-    pub(crate) fn find_or_add(&self, key: &[u8], make: impl FnOnce() -> Arc<T>) -> Added<'_, T> {
-        let hash = hash(key);
-        let (mut slots, mut bits, mut used) = (&self.root, self.root_bits, 0);
-        while used + bits <= u64::BITS {
-            let slot = &slots[part(hash, used, bits)];
-            match slot.entry.get() {
-                None => {
-                    let (_, entry) = slot.entry.get_or_init(|| (hash, make()));
-                    return Added::New(entry);
-                }
-                Some((other, entry)) if *other == hash && entry.key() == key => {
-                    return Added::Found(entry);
-                }
-                Some(_) => {}
-            }
-            slots = slot.children.get_or_init(|| self::slots(CHILD_BITS));
-            used += bits;
-            bits = CHILD_BITS;
+    /// Returns the node of the key, and whether it is new. Only one thread may write at a time.
+    pub(crate) fn find_or_add(&self, key: &Bytes) -> (&Node, bool) {
+        self.add_with_hash(key, hash(key))
+    }
+
+    fn add_with_hash(&self, key: &Bytes, hash: u32) -> (&Node, bool) {
+        let free = match self.search(key, hash) {
+            Ok(node) => return (node, false),
+            Err(free) => free,
+        };
+        let (next, children, newest) = Default::default();
+        let id = self.nodes.push(Node { name: Name::new(key), next, hash, children, newest });
+        let (node, before) = (&self.nodes[id], self.path(Some(key)));
+        for (level, before) in before.into_iter().enumerate().take(height(id)) {
+            let link = &self.tower(before)[level];
+            node.next[level].set(link.get());
+            link.set(Some(id));
         }
-        Added::Unknown
+        if let Some(link) = free {
+            link.set(Some(id));
+        }
+        (node, true)
+    }
+
+    /// The node of the key, or else the free link for it, if the tree has one.
+    fn search(&self, key: &[u8], hash: u32) -> Result<&Node, Option<&Link>> {
+        let (mut links, mut used) = (&self.root[..], 0);
+        while used < u32::BITS {
+            let link = &links[(hash >> used) as usize & (links.len() - 1)];
+            let node = &self.nodes[link.get().ok_or(Some(link))?];
+            if node.hash == hash && node.key() == key {
+                return Ok(node);
+            }
+            used += links.len().ilog2();
+            links = &node.children;
+        }
+        self.first_from(key).filter(|node| node.key() == key).ok_or(None)
+    }
+
+    fn tower<'a>(&'a self, node: Option<&'a Node>) -> &'a Tower {
+        node.map_or(&self.first, |node| &node.next)
+    }
+
+    /// The last node before `end` on each level.
+    fn path(&self, end: Option<&[u8]>) -> [Option<&Node>; LEVELS] {
+        let (mut path, mut here, mut too_far) = ([None; LEVELS], None, None);
+        for level in (0..LEVELS).rev() {
+            while let Some(id) = self.tower(here)[level].get().filter(|&id| Some(id) != too_far) {
+                let node = &self.nodes[id];
+                if end.is_none_or(|end| node.key() < end) {
+                    here = Some(node)
+                } else {
+                    too_far = Some(id)
+                }
+            }
+            path[level] = here;
+        }
+        path
+    }
+
+    /// The last node before `end`, or the last of all.
+    pub(crate) fn last_before(&self, end: Option<&[u8]>) -> Option<&Node> {
+        self.path(end)[0]
+    }
+
+    /// The first node at or after `start`.
+    pub(crate) fn first_from(&self, start: &[u8]) -> Option<&Node> {
+        let next = self.tower(self.last_before(Some(start)))[0].get().map(|id| &self.nodes[id]);
+        // The writer may have added lower keys since the search.
+        std::iter::successors(next, |node| self.next(node)).find(|node| node.key() >= start)
+    }
+
+    pub(crate) fn next(&self, node: &Node) -> Option<&Node> {
+        node.next[0].get().map(|id| &self.nodes[id])
     }
 }
 
-fn hash(key: &[u8]) -> u64 {
+#[expect(clippy::cast_possible_truncation, reason = "any 32 bits will do")]
+fn hash(key: &[u8]) -> u32 {
     let mut hasher = DefaultHasher::new();
     hasher.write(key);
-    hasher.finish()
+    hasher.finish() as u32
 }
 
-#[expect(clippy::cast_possible_truncation, reason = "masked to a few bits")]
-fn part(hash: u64, used: u32, bits: u32) -> usize {
-    (hash >> used) as usize & ((1 << bits) - 1)
+/// The number of levels of a node. It does not depend on the key, which clients choose.
+fn height(id: Id) -> usize {
+    1 + hash(&id.get().to_le_bytes()).trailing_zeros() as usize / 2
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    impl Keyed for Bytes {
-        fn key(&self) -> &Bytes {
-            self
+    #[test]
+    fn only_added_keys_are_found_even_if_all_hashes_are_equal() {
+        let equal: fn(&[u8]) -> u32 = |_| 7;
+        for (root_bits, hash) in [(3, equal), (0, hash), (13, hash)] {
+            let index = Index::new(root_bits);
+            let mut keys: Vec<Bytes> =
+                (0..5000).map(|number| format!("{number:00$}", number % 90).into()).collect();
+            for is_new in [true, false] {
+                for key in &keys {
+                    assert_eq!(index.search(key, hash(key)).is_err(), is_new);
+                    assert_eq!(index.add_with_hash(key, hash(key)).1, is_new);
+                }
+            }
+            keys.sort();
+            let all = std::iter::successors(index.first_from(b""), |node| index.next(node));
+            assert!(all.map(Node::key).eq(keys));
         }
     }
 
     #[test]
-    fn only_added_keys_are_found() {
-        for root_bits in [0, 3, 13] {
-            add_and_find(&Index::new(root_bits));
-        }
-    }
-
-    fn add_and_find(index: &Index<Bytes>) {
-        let key = |number: u32| Arc::new(Bytes::from(number.to_string()));
-        for number in 0..20_000 {
-            assert!(matches!(index.find(key(number).key()), Place::Absent));
-            let added = index.find_or_add(key(number).key(), || key(number));
-            assert!(matches!(added, Added::New(_)));
-        }
-        for number in 0..20_000 {
-            let Place::Found(found) = index.find(key(number).key()) else { panic!("{number}") };
-            assert_eq!(**found, number.to_string());
-            let added = index.find_or_add(found, || panic!("the key is there already"));
-            assert!(matches!(added, Added::Found(_)));
-        }
-        assert!(matches!(index.find(b"20000"), Place::Absent));
+    fn a_reader_finds_a_key_while_the_writer_adds_others_directly_before_it() {
+        let index = Index::new(3);
+        index.find_or_add(&"z".into());
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                for number in 0..100_000_u32 {
+                    index.find_or_add(&number.to_be_bytes().to_vec().into());
+                }
+            });
+            while !writer.is_finished() {
+                assert_eq!(index.first_from(b"y").unwrap().key(), b"z");
+            }
+        });
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::disk::Disk;
 use crate::engine::partition::Partition;
-use crate::engine::{Engine, EngineError, Replace, Snapshot, Write};
+use crate::engine::{Engine, EngineError, Replace, Sink, Snapshot, Table, Write};
 use crate::layout::Mark;
 use crate::memtable::Memtable;
 use crate::state::{AppliedMark, Limits, Ticket};
@@ -110,27 +110,60 @@ impl<E: Engine> Job<E> {
     /// If another writer has changed the engine, or if the job is a move.
     pub fn run(&self) -> Result<Done, EngineError> {
         assert!(!matches!(self.kind, Kind::Move(..)), "a move needs `run_together`");
-        let (last, mark) = self.all_but_last_write()?;
-        if !last.is_empty() {
-            self.engine.write(&last)?;
+        let last = self.all_but_last_write()?;
+        if !matches!(self.kind, Kind::Reload) {
+            self.engine.write_with(&[], &|sink| last.keys(sink).and_then(|()| last.rest(sink)))?;
         }
-        self.done(Box::new(self.engine.snapshot()?), mark)
+        self.done(Box::new(self.engine.snapshot()?), last.mark)
     }
 
-    /// Returns the last write, and the mark after it.
-    fn all_but_last_write(&self) -> Result<(Vec<Write>, Mark), EngineError> {
-        match &self.kind {
-            Kind::Checkpoint(frozen) => Ok((self.checkpoint(frozen)?, self.mark)),
-            Kind::Collect => self.collect(),
-            Kind::Move(_, extent) => Ok((vec![extent.clone()], self.mark)),
-            Kind::Reload => Ok((Vec::new(), self.mark)),
-        }
+    fn all_but_last_write(&self) -> Result<LastWrite<'_, E>, EngineError> {
+        let (mut keys, mark) = match &self.kind {
+            Kind::Checkpoint(frozen) => {
+                self.write_parts(frozen).map(|()| (Vec::new(), self.mark))?
+            }
+            Kind::Collect => self.collect()?,
+            Kind::Move(_, extent) => (vec![extent.clone()], self.mark),
+            Kind::Reload => (Vec::new(), self.mark),
+        };
+        let rest = keys.split_off(keys.partition_point(|write| write.place().0 < Table::Events));
+        Ok(LastWrite { job: self, keys, rest, mark })
     }
 
     fn done(&self, snapshot: Box<dyn Snapshot>, mark: Mark) -> Result<Done, EngineError> {
         let disk = Disk::load(snapshot)?;
         assert_eq!(disk.mark, mark, "another writer changed the engine");
         Ok(Done { ticket: self.ticket.clone(), disk })
+    }
+}
+
+/// The last write of a job. It has two parts, because the tables of each part order the partitions differently.
+struct LastWrite<'a, E: Engine> {
+    job: &'a Job<E>,
+    keys: Vec<Write>,
+    rest: Vec<Write>,
+    /// The mark after the write.
+    mark: Mark,
+}
+
+impl<E: Engine> LastWrite<'_, E> {
+    /// Writes the rows of `Latest` and `Versions`.
+    fn keys(&self, sink: &mut dyn Sink) -> Result<(), EngineError> {
+        if let Kind::Checkpoint(frozen) = &self.job.kind
+            && self.job.is_one_write()
+        {
+            let left = self.job.write_keys(frozen, bytes::Bytes::new(), sink)?;
+            assert!(left.is_none(), "all versions fit, because the whole memtable does");
+        }
+        Write::all(&self.keys, sink)
+    }
+
+    /// Writes the rows of `Events` and `Meta`.
+    fn rest(&self, sink: &mut dyn Sink) -> Result<(), EngineError> {
+        match &self.job.kind {
+            Kind::Checkpoint(frozen) => self.job.write_rest(frozen, sink),
+            _ => Write::all(&self.rest, sink),
+        }
     }
 }
 
@@ -144,24 +177,31 @@ impl<E: Engine> Job<E> {
 /// If the states are in different engines.
 pub fn run_together<E: Engine>(jobs: &[Job<Partition<E>>]) -> Result<Vec<Done>, EngineError> {
     let Some(engine) = jobs.first().map(|job| job.engine.inner()) else { return Ok(Vec::new()) };
-    let (mut writes, mut marks) = (Vec::new(), Vec::with_capacity(jobs.len()));
-    let mut spans = Vec::new();
+    let (mut writes, mut spans) = (Vec::with_capacity(jobs.len()), Vec::new());
     for job in jobs {
         assert!(Arc::ptr_eq(job.engine.inner(), engine), "the states share one engine");
-        let (last, mark) = job.all_but_last_write()?;
-        job.engine.inward(last, &mut writes);
-        marks.push(mark);
+        writes.push(job.all_but_last_write()?);
         if let Kind::Move(moved, _) = &job.kind {
             spans.extend_from_slice(moved);
         }
     }
-    writes.sort_unstable_by(|a, b| a.place().cmp(&b.place()));
-    if !writes.is_empty() {
-        engine.replace(&spans, &writes)?;
+    let mut by_number: Vec<_> =
+        writes.iter().filter(|last| !matches!(last.job.kind, Kind::Reload)).collect();
+    by_number.sort_by_key(|last| last.job.engine.number());
+    let mut by_span = by_number.clone();
+    by_span.sort_by_key(|last| {
+        let extent = last.job.engine.extent();
+        (extent.keyspace, &extent.span.start)
+    });
+    if !by_number.is_empty() {
+        engine.write_with(&spans, &|sink| {
+            by_span.iter().try_for_each(|last| last.keys(&mut last.job.engine.inward(sink)))?;
+            by_number.iter().try_for_each(|last| last.rest(&mut last.job.engine.inward(sink)))
+        })?;
     }
     let snapshot = Arc::new(engine.snapshot()?);
-    jobs.iter()
-        .zip(marks)
-        .map(|(job, mark)| job.done(Box::new(job.engine.view_of(&snapshot)), mark))
+    writes
+        .iter()
+        .map(|LastWrite { job, mark, .. }| job.done(Box::new(job.engine.view_of(&snapshot)), *mark))
         .collect()
 }

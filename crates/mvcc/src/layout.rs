@@ -56,9 +56,9 @@ pub(crate) const META_END: &[u8] = &[CALLERS + 1];
 /// The prefix of all versions of `key` in `Versions`: the escaped key and its end.
 pub(crate) fn versions_prefix(key: &[u8]) -> BytesMut {
     let mut row = BytesMut::with_capacity(key.len() + 2 + 8 + 8);
-    for &byte in key {
-        row.put_u8(byte);
-        if byte == 0 {
+    for part in key.split_inclusive(|&byte| byte == 0) {
+        row.put_slice(part);
+        if part.ends_with(&[0]) {
             row.put_u8(0xff);
         }
     }
@@ -68,9 +68,25 @@ pub(crate) fn versions_prefix(key: &[u8]) -> BytesMut {
 
 /// The row of a version of `key` in `Versions`.
 pub(crate) fn version_row(key: &[u8], revision: Revision) -> Bytes {
-    let mut row = versions_prefix(key);
-    row.put_u64(!revision.0.cast_unsigned());
-    row.freeze()
+    let mut row = VersionRow::of(key);
+    row.at(revision);
+    row.0.freeze()
+}
+
+/// Like [`version_row`], for several versions of one key.
+pub(crate) struct VersionRow(BytesMut);
+
+impl VersionRow {
+    pub(crate) fn of(key: &[u8]) -> Self {
+        let mut row = versions_prefix(key);
+        row.put_u64(0);
+        Self(row)
+    }
+
+    pub(crate) fn at(&mut self, revision: Revision) -> &[u8] {
+        *self.0.last_chunk_mut().expect("a revision is last") = (!revision.0).to_be_bytes();
+        &self.0
+    }
 }
 
 /// A row after all versions of `key` in `Versions`.
@@ -137,19 +153,20 @@ pub(crate) struct EventsWriter {
 
 impl EventsWriter {
     pub(crate) fn push(&mut self, commit: &Commit) {
-        let changes = commit.changes.iter().map(|change| (&change.key, change.record.is_none()));
+        let changes =
+            commit.changes.iter().map(|change| (&change.key[..], change.record.is_none()));
         self.push_changes(commit.revision, changes);
     }
 
     pub(crate) fn push_keys(&mut self, commit: &EventCommit) {
-        let changes = commit.changes.iter().map(|change| (&change.key, change.deleted));
+        let changes = commit.changes.iter().map(|change| (&change.key[..], change.deleted));
         self.push_changes(commit.revision, changes);
     }
 
-    fn push_changes<'a>(
+    pub(crate) fn push_changes<'a>(
         &mut self,
         revision: Revision,
-        changes: impl ExactSizeIterator<Item = (&'a Bytes, bool)>,
+        changes: impl ExactSizeIterator<Item = (&'a [u8], bool)>,
     ) {
         let before = self.last.map_or(0, |last| last.0);
         assert!(revision.0 > before, "commits are in ascending order");

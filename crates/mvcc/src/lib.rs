@@ -52,7 +52,7 @@
 //! # Modules
 //!
 //! - [`types`](Record), `record`, `span`: revisions, records and spans of keys
-//! - `chain`, `commits`, `index`, `memtable`, `insert`: the data in memory
+//! - `arena`, `chain`, `index`, `memtable`, `insert`: the data in memory
 //! - `engine`: the interface to the storage engine, an implementation in memory, and a conformance suite
 //! - `layout`, `disk`: the format of the engine's rows, and reading them
 //! - `scan`, `events`, `meta`, `history`: merge the levels for `view`
@@ -69,10 +69,10 @@
 //! - [`State::live_keys`] is only correct if the commits are: version 1 creates a key, and only live keys are deleted.
 //! - Clients can read the compacted revision itself, but nothing below it.
 
+mod arena;
 mod chain;
 mod checkpoint;
 mod collect;
-mod commits;
 mod counts;
 mod disk;
 pub mod engine;

@@ -1,62 +1,58 @@
 //! Applied data that was not written to the engine yet.
 //!
-//! A memtable contains a range of commits, ordered by revision. Each version of a key is a pointer to a change of a
-//! commit, so it is stored only once. The memtable also contains meta keys; their stamp is the number of the batch that
-//! wrote them. The writer inserts data first and publishes it afterwards. See [`crate::chain`] for why this needs no
-//! lock.
+//! A memtable contains a range of commits, ordered by revision, and the versions of their keys. It also contains meta
+//! keys; their stamp is the number of the batch that wrote them. The writer inserts data first and publishes it
+//! afterwards. See [`crate::chain`] for why this needs no lock.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
-use crate::chain::ChainMap;
-use crate::commits::Commits;
-use crate::types::{Commit, Record, Revision};
+use crate::arena::{Arena, Id};
+use crate::chain::{ChainMap, Version};
+use crate::layout::EventsWriter;
+use crate::record;
+use crate::types::{Change, Commit, Record, Revision};
 
-/// The memory that a change needs in addition to its key and its encoding: the commit, its entry in the list of
-/// commits, the change, the version in its chain, and the overhead of the allocator. Measured, for
-/// [`Memtable::bytes`].
-const CHANGE_OVERHEAD_BYTES: usize = 400;
+/// The approximate memory that a buffer needs in addition to its content: its reference count and its rounded size, or
+/// the rest of the log entry of which it is a part.
+const BUFFER_OVERHEAD_BYTES: usize = 48;
 
-/// The additional memory for the first version of a key: its entries in the ordered map and in the index.
-const KEY_OVERHEAD_BYTES: usize = 272;
-
-/// The additional memory for a version of a meta key.
-const META_OVERHEAD_BYTES: usize = 160;
+/// Records up to the first size are copied into chunks of up to the second.
+const COPIED_BYTES_MAX: usize = 2 << 10;
+const CHUNK_BYTES_MAX: usize = 32 << 10;
 
 /// The initial size of the index of meta keys, as a power of 2. There are only a few.
 const META_ROOT_BITS: u32 = 6;
 
-/// A version of a key: a pointer to a change of a commit.
-pub(crate) struct Slot {
-    commit: Arc<Commit>,
-    position: u32,
+/// An encoded version of a key; `None` is a tombstone.
+pub(crate) type Slot = Option<Bytes>;
+
+pub(crate) fn record_of(slot: &Slot) -> Option<Record> {
+    slot.clone().map(|encoded| Record::decode(encoded).expect("a record is valid"))
 }
 
-impl Slot {
+impl Version<Slot> {
     pub(crate) fn revision(&self) -> Revision {
-        self.commit.revision
+        Revision(self.stamp.cast_signed())
     }
+}
 
-    /// The version; `None` is a tombstone.
-    pub(crate) fn record(&self) -> Option<&Record> {
-        self.commit.changes[self.position as usize].record.as_ref()
-    }
-
-    /// Whether the same commit deleted the key before it wrote this version. Then the key existed before, although this
-    /// is version 1.
-    pub(crate) fn follows_deletion(&self) -> bool {
-        let changes = &self.commit.changes[..=self.position as usize];
-        matches!(changes, [.., before, this] if before.record.is_none() && before.key == this.key)
-    }
+/// A commit in a memtable.
+enum Stored {
+    /// Most commits write one key. Its version contains all their data.
+    Put(Id),
+    Other(Arc<Commit>),
 }
 
 /// The memtable. See the module.
 pub(crate) struct Memtable {
     pub(crate) versions: ChainMap<Slot>,
     pub(crate) meta: ChainMap<Option<Bytes>>,
-    pub(crate) commits: Commits,
+    commits: Arena<Stored>,
+    /// The free part of the last chunk. Only the writer uses it.
+    chunk: Mutex<BytesMut>,
     bytes: AtomicUsize,
 }
 
@@ -72,7 +68,8 @@ impl Memtable {
         Self {
             versions: ChainMap::new(root_bits),
             meta: ChainMap::new(root_bits.min(META_ROOT_BITS)),
-            commits: Commits::default(),
+            commits: Arena::new(),
+            chunk: Mutex::default(),
             bytes: AtomicUsize::new(0),
         }
     }
@@ -81,49 +78,99 @@ impl Memtable {
     pub(crate) fn insert(&self, commit: &Arc<Commit>) -> i64 {
         let stamp = stamp(commit.revision);
         let mut grown = 0;
-        let mut bytes = 0;
-        for (position, change) in commit.changes.iter().enumerate() {
-            let position = u32::try_from(position).expect("a commit has far fewer changes");
-            bytes += CHANGE_OVERHEAD_BYTES;
-            match &change.record {
-                Some(record) => {
-                    assert_eq!(
-                        record.mod_revision, commit.revision,
-                        "the change belongs to another commit"
-                    );
-                    grown += i64::from(record.version == 1);
-                    bytes += record.encoded.len();
-                }
-                None if self.has_version(&change.key, stamp) => continue,
-                None => {
-                    grown -= 1;
-                    bytes += change.key.len();
-                }
-            }
-            let slot = Slot { commit: Arc::clone(commit), position };
-            if self.versions.insert(&change.key, stamp, slot) {
-                bytes += KEY_OVERHEAD_BYTES;
-            }
+        for record in commit.changes.iter().filter_map(|change| change.record.as_ref()) {
+            assert_eq!(
+                record.mod_revision, commit.revision,
+                "the change belongs to another commit"
+            );
+            grown += i64::from(record.version == 1);
         }
-        self.commits.push(Arc::clone(commit));
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let (stored, bytes) = match &commit.changes[..] {
+            [Change { record: Some(record), .. }] => {
+                let encoded = self.keep(&record.encoded);
+                let key = encoded.slice_ref(record::key_of(&encoded));
+                let (id, added) = self.versions.insert(&key, stamp, Some(encoded));
+                (Stored::Put(id), added + record.encoded.len())
+            }
+            changes => {
+                let mut bytes = BUFFER_OVERHEAD_BYTES + size_of_val(changes);
+                for Change { key, record } in changes {
+                    let slot = record.as_ref().map(|record| record.encoded.clone());
+                    bytes += slot.as_ref().unwrap_or(key).len() + BUFFER_OVERHEAD_BYTES;
+                    if slot.is_some()
+                        || self.versions.get(key, stamp).is_none_or(|last| last.stamp < stamp)
+                    {
+                        grown -= i64::from(slot.is_none());
+                        bytes += self.versions.insert(key, stamp, slot).1;
+                    }
+                }
+                (Stored::Other(Arc::clone(commit)), bytes)
+            }
+        };
+        self.commits.push(stored);
+        self.bytes.fetch_add(bytes + Arena::<Stored>::ELEMENT_BYTES, Ordering::Relaxed);
         grown
     }
 
-    fn has_version(&self, key: &[u8], at: u64) -> bool {
-        self.versions.get(key, at, |slot| stamp(slot.revision()) == at) == Some(true)
+    /// Copies a small record. So the next request can reuse its buffer, which is still in the cache of the processor.
+    fn keep(&self, encoded: &Bytes) -> Bytes {
+        if encoded.len() > COPIED_BYTES_MAX {
+            return encoded.clone();
+        }
+        let mut chunk = self.chunk.lock().unwrap_or_else(PoisonError::into_inner);
+        if chunk.capacity() < encoded.len() {
+            *chunk =
+                BytesMut::with_capacity((self.bytes() / 8).clamp(encoded.len(), CHUNK_BYTES_MAX));
+        }
+        chunk.extend_from_slice(encoded);
+        chunk.split().freeze()
     }
 
     pub(crate) fn insert_meta(&self, key: Bytes, sequence: u64, value: Option<Bytes>) {
         let len = key.len() + value.as_ref().map_or(0, Bytes::len);
-        let new = self.meta.insert(&key, sequence, value);
-        let key_bytes = if new { KEY_OVERHEAD_BYTES } else { 0 };
-        self.bytes.fetch_add(len + META_OVERHEAD_BYTES + key_bytes, Ordering::Relaxed);
+        let (_, added) = self.meta.insert(&key, sequence, value);
+        self.bytes.fetch_add(len + added + BUFFER_OVERHEAD_BYTES, Ordering::Relaxed);
+    }
+
+    fn commits_from(&self, from: Revision) -> impl Iterator<Item = &Stored> {
+        self.commits.skip_while(move |stored| match stored {
+            Stored::Put(id) => self.versions.all[*id].revision() < from,
+            Stored::Other(commit) => commit.revision < from,
+        })
     }
 
     /// The first commit at or after `from`.
     pub(crate) fn commit_from(&self, from: Revision) -> Option<Arc<Commit>> {
-        self.commits.first_from(from).cloned()
+        Some(match self.commits_from(from).next()? {
+            Stored::Put(id) => {
+                let record = record_of(&self.versions.all[*id].value).expect("a put has a record");
+                let (revision, key) = (record.mod_revision, record.key());
+                Arc::new(Commit { revision, changes: vec![Change { key, record: Some(record) }] })
+            }
+            Stored::Other(commit) => Arc::clone(commit),
+        })
+    }
+
+    /// All commits as rows of `Events`, each of about this size.
+    pub(crate) fn events_rows(&self, row_bytes: usize) -> impl Iterator<Item = (Bytes, Bytes)> {
+        let (mut commits, mut row) = (self.commits_from(Revision(0)), EventsWriter::default());
+        std::iter::from_fn(move || {
+            for stored in &mut commits {
+                match stored {
+                    Stored::Put(id) => {
+                        let version = &self.versions.all[*id];
+                        let changes =
+                            version.value.iter().map(|encoded| (record::key_of(encoded), false));
+                        row.push_changes(version.revision(), changes);
+                    }
+                    Stored::Other(commit) => row.push(commit),
+                }
+                if row.len() >= row_bytes {
+                    break;
+                }
+            }
+            row.take()
+        })
     }
 
     /// The approximate memory that the memtable uses.

@@ -59,8 +59,10 @@ impl<'a> MetaScan<'a> {
         let row = self.rows.ahead.last();
         let (key, value) = match (memtable, row) {
             (None, None) => return Ok(None),
-            (Some((key, value)), None) => (key.clone(), value.clone()),
-            (Some((key, value)), Some((other, _))) if key <= other => (key.clone(), value.clone()),
+            (Some((key, value)), None) => (Bytes::copy_from_slice(key), value.clone()),
+            (Some((key, value)), Some((other, _))) if key <= other => {
+                (Bytes::copy_from_slice(key), value.clone())
+            }
             (_, Some((key, value))) => (key.clone(), Some(value.clone())),
         };
         for memtable in &mut self.memtables {

@@ -98,8 +98,7 @@ impl Record {
     /// The key: a slice of the encoding, not a copy.
     #[must_use]
     pub fn key(&self) -> Bytes {
-        let (start, end) = self.fields().key;
-        self.encoded.slice(start..end)
+        self.encoded.slice_ref(key_of(&self.encoded))
     }
 
     /// The value: a slice of the encoding, not a copy.
@@ -114,10 +113,15 @@ impl Record {
     }
 }
 
-/// The fields of an encoded version. `key` and `value` are the positions of their first byte and of the byte after the
-/// last.
+/// The key of a valid encoded version.
+pub(crate) fn key_of(encoded: &[u8]) -> &[u8] {
+    let (start, end) =
+        read_slice(encoded, &mut 0, TAG_KEY).ok().flatten().expect("a record is valid");
+    &encoded[start..end]
+}
+
+/// The fields of an encoded version. `value` is the position of its first byte and of the byte after the last.
 struct Fields {
-    key: (usize, usize),
     value: (usize, usize),
     create_revision: i64,
     mod_revision: i64,
@@ -128,7 +132,7 @@ struct Fields {
 impl Fields {
     fn read(encoded: &[u8]) -> Result<Self, RecordError> {
         let mut at = 0;
-        let key = read_slice(encoded, &mut at, TAG_KEY)?.ok_or(RecordError::OutOfRange)?;
+        read_slice(encoded, &mut at, TAG_KEY)?.ok_or(RecordError::OutOfRange)?;
         let create_revision = read_positive(encoded, &mut at, TAG_CREATE_REVISION)?;
         let mod_revision = read_positive(encoded, &mut at, TAG_MOD_REVISION)?;
         let version = read_positive(encoded, &mut at, TAG_VERSION)?;
@@ -140,7 +144,7 @@ impl Fields {
         if create_revision > mod_revision {
             return Err(RecordError::OutOfRange);
         }
-        Ok(Self { key, value, create_revision, mod_revision, version, lease })
+        Ok(Self { value, create_revision, mod_revision, version, lease })
     }
 }
 

@@ -61,21 +61,25 @@ impl<E: Engine> State<Partition<E>> {
         assert!(span.start < key && span.contains(&key), "each half has a span");
         let upper = KeySpan { start: key.clone(), end: span.end };
         let live_keys = self.view().count(&upper, self.revision())?;
-        let mut writes = Vec::new();
-        let mut half = |number, span, mark: Mark| {
+        let half = |number, span, mark: Mark| {
             let extent = Extent { keyspace, span };
             let mut rows =
                 vec![extent.write(), Write::Put(Table::Meta, layout::MARK.into(), mark.encode())];
             rows.extend((disk.newest > mark.revision).then(|| pending_row(disk.newest)));
             let partition = Partition::with_extent(Arc::clone(self.engine.inner()), number, extent);
-            partition.inward(rows, &mut writes);
-            partition
+            (partition, rows)
         };
         let rest = Mark { live_keys: disk.mark.live_keys - live_keys, ..disk.mark };
         let lower = half(self.engine.number(), KeySpan::new(span.start, key), rest);
         let upper = half(number, upper, Mark { applied, live_keys, ..disk.mark });
-        writes.sort_unstable_by(|a, b| a.place().cmp(&b.place()));
-        self.engine.inner().replace(&[upper.replaced(Table::Events, Some(&lower))], &writes)?;
-        Ok([lower, upper])
+        let mut halves = [&lower, &upper];
+        halves.sort_by_key(|(partition, _)| partition.number());
+        let events = [upper.0.replaced(Table::Events, Some(&lower.0))];
+        self.engine.inner().write_with(&events, &|sink| {
+            halves
+                .iter()
+                .try_for_each(|(partition, rows)| Write::all(rows, &mut partition.inward(sink)))
+        })?;
+        Ok([lower.0, upper.0])
     }
 }

@@ -3,13 +3,11 @@
 //! Each level provides the newest visible version of each of its keys. Newer levels only contain newer revisions. So if
 //! several levels have the same key, the scan takes the version of the newest level and skips the others.
 
-use bytes::Bytes;
-
 use crate::chain::Newest;
 use crate::disk::Cursor;
 use crate::engine::EngineError;
 use crate::error::ReadError;
-use crate::memtable::Slot;
+use crate::memtable::{Slot, record_of};
 use crate::types::Record;
 
 /// The cursor of one level.
@@ -19,18 +17,25 @@ pub(crate) enum Source<'a> {
 }
 
 impl Source<'_> {
-    fn key(&self) -> Option<&Bytes> {
+    fn key(&self) -> Option<&[u8]> {
         match self {
             Self::Memtable(cursor) => cursor.head().map(|(key, _)| key),
-            Self::Disk(cursor) => cursor.head().map(|found| &found.key),
+            Self::Disk(cursor) => cursor.head().map(|found| &found.key[..]),
+        }
+    }
+
+    fn is_live(&self) -> bool {
+        match self {
+            Self::Memtable(cursor) => cursor.head().is_some_and(|(_, slot)| slot.is_some()),
+            Self::Disk(cursor) => cursor.head().is_some_and(|found| found.record.is_some()),
         }
     }
 
     /// The current version; `None` is a tombstone.
-    fn record(&self) -> Option<&Record> {
+    fn record(&self) -> Option<Record> {
         match self {
-            Self::Memtable(cursor) => cursor.head().and_then(|(_, slot)| slot.record()),
-            Self::Disk(cursor) => cursor.head().and_then(|found| found.record.as_ref()),
+            Self::Memtable(cursor) => cursor.head().and_then(|(_, slot)| record_of(slot)),
+            Self::Disk(cursor) => cursor.head().and_then(|found| found.record.clone()),
         }
     }
 
@@ -57,10 +62,10 @@ impl<'a> Merge<'a> {
 
     /// The source with the next key. If several have it, the newest of them.
     fn leader(&self) -> Option<usize> {
-        let mut best: Option<(usize, &Bytes)> = None;
+        let mut best: Option<(usize, &[u8])> = None;
         for (index, source) in self.sources.iter().enumerate() {
             let Some(key) = source.key() else { continue };
-            let sooner = |other: &Bytes| if self.back { key > other } else { key < other };
+            let sooner = |other: &[u8]| if self.back { key > other } else { key < other };
             if best.is_none_or(|(_, other)| sooner(other)) {
                 best = Some((index, key));
             }
@@ -68,10 +73,10 @@ impl<'a> Merge<'a> {
         best.map(|(index, _)| index)
     }
 
-    /// The next key and its version; without a record it is a tombstone.
-    pub(crate) fn head(&self) -> Option<(&Bytes, Option<&Record>)> {
+    /// The next key and whether it is live.
+    pub(crate) fn head(&self) -> Option<(&[u8], bool)> {
         let leader = &self.sources[self.leader()?];
-        leader.key().map(|key| (key, leader.record()))
+        leader.key().map(|key| (key, leader.is_live()))
     }
 
     /// Moves to the next key in all sources.
@@ -120,7 +125,7 @@ impl Iterator for Scan<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let record = self.merge.head()?.1.cloned();
+            let record = self.merge.sources[self.merge.leader()?].record();
             let Some(left) = self.left.checked_sub(1) else {
                 self.merge.sources.clear();
                 return Some(Err(ReadError::TooLong));

@@ -51,7 +51,7 @@ pub struct Limits {
     /// The longest row that an import accepts. A row contains a key and its value, or the keys of one commit.
     pub import_row_bytes: usize,
     /// The initial number of slots in the index of a memtable, as a power of 2, at most 24. The index grows with its
-    /// keys. Each initial slot takes 48 bytes.
+    /// keys. Each initial slot takes 4 bytes.
     pub memtable_root_bits: u32,
 }
 
@@ -63,7 +63,7 @@ impl Default for Limits {
             collect_changes: 8 * 1024,
             import_write_bytes: 8 * 1024 * 1024,
             import_row_bytes: 64 * 1024 * 1024,
-            memtable_root_bits: 13,
+            memtable_root_bits: 14,
         }
     }
 }
@@ -344,7 +344,7 @@ impl PartialEq for Ticket {
 
 /// A memtable or a snapshot that new views no longer need.
 ///
-/// Dropping a memtable takes almost as long as filling it. If older views still use it, the last of them drops it and
+/// Dropping a memtable takes milliseconds. If older views still use it, the last of them drops it and
 /// delays its reader. So keep this value until [`Retired::is_last`], and drop it on a thread that no request waits for.
 #[must_use = "dropping it takes long: do it on a thread that no request waits for"]
 pub struct Retired {

@@ -20,7 +20,7 @@ use crate::engine::{EngineError, Table};
 use crate::error::ReadError;
 use crate::events::Events;
 use crate::layout::meta_row;
-use crate::memtable::{Memtable, stamp};
+use crate::memtable::{Memtable, record_of, stamp};
 use crate::meta::MetaScan;
 use crate::scan::{Merge, Scan, Source};
 use crate::state::AppliedMark;
@@ -138,10 +138,8 @@ impl View {
     pub fn get(&self, key: &[u8], at: Revision) -> Result<Option<Record>, ReadError> {
         self.check(at)?;
         for memtable in self.published.levels.memtables() {
-            if let Some(found) =
-                memtable.versions.get(key, stamp(at), |slot| slot.record().cloned())
-            {
-                return Ok(found);
+            if let Some(found) = memtable.versions.get(key, stamp(at)) {
+                return Ok(record_of(&found.value));
             }
         }
         Ok(self.published.levels.disk.get(key, at)?)
@@ -262,8 +260,8 @@ impl View {
         }
         let mut merge = self.merge(span, at, false)?;
         let mut count = 0;
-        while let Some((_, record)) = merge.head() {
-            count += u64::from(record.is_some());
+        while let Some((_, is_live)) = merge.head() {
+            count += u64::from(is_live);
             merge.advance()?;
         }
         Ok(count)
@@ -299,8 +297,8 @@ impl View {
     pub fn meta_get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
         let sequence = self.published.sequence;
         for memtable in self.published.levels.memtables() {
-            if let Some(found) = memtable.meta.get(key, sequence, Clone::clone) {
-                return Ok(found);
+            if let Some(found) = memtable.meta.get(key, sequence) {
+                return Ok(found.value.clone());
             }
         }
         Ok(self.published.levels.disk.snapshot.get(Table::Meta, &meta_row(key))?)
@@ -368,12 +366,12 @@ impl View {
             let (start, end) = (&span.start, span.end.as_deref());
             let snapshot = &self.published.levels.disk.snapshot;
             snapshot.scan_keys(Table::Latest, start, end, &mut |key| {
-                while let Some((newer, record)) = memtables.head()
+                while let Some((newer, is_live)) = memtables.head()
                     && newer <= key
                 {
                     // A key in a memtable replaces the row of the engine.
                     let same = newer == key;
-                    count += u64::from(record.is_some());
+                    count += u64::from(is_live);
                     if let Err(error) = memtables.advance() {
                         failed = Some(error);
                         return ControlFlow::Break(());
@@ -389,8 +387,8 @@ impl View {
         if let Some(error) = failed {
             return Err(error);
         }
-        while let Some((_, record)) = memtables.head() {
-            count += u64::from(record.is_some());
+        while let Some((_, is_live)) = memtables.head() {
+            count += u64::from(is_live);
             memtables.advance()?;
         }
         Ok(count)

@@ -26,13 +26,14 @@ mod wire;
 pub use config::{Config, InitialState};
 pub use core::Reads;
 pub use descriptors::client_descriptors_max;
+pub use env::DiskFile;
 pub use handle::{FEED_COMMITS_MAX, Handle};
 pub use memory::Memory;
 pub use runtime::{
     Node, Outcome, Priority, Restore, RestoreError, RestoredRevisions, StartError, restore,
 };
 pub use state_engine::StateEngineError;
-pub use storage::{Pacer, Unpaced};
+pub use storage::{Pacer, Unpaced, free_gradually};
 pub use store::{NodeId, RangeId};
 
 /// The free space of the file system that contains `dir`, in bytes.

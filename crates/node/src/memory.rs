@@ -35,7 +35,7 @@ impl Memory {
         let bytes = bytes.max(Self::BYTES_MIN);
         Memory {
             engine_cache_bytes: (bytes / 8).min(128 * MIB),
-            checkpoint_bytes_min: (bytes / 32).min(3 * MIB),
+            checkpoint_bytes_min: (bytes / 32).min(6 * MIB),
             checkpoint_bytes: (bytes / 32).min(32 * MIB),
             memtable_bytes_max: bytes / 4,
             log_cache_bytes: MIB,

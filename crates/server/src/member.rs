@@ -34,12 +34,16 @@ impl Server {
 }
 
 impl Backend for Handle {
-    async fn execute(&self, request: Request) -> Result<Response, Error> {
-        Handle::execute(self, request).await
+    fn execute(&self, request: Request) -> impl Future<Output = Result<Response, Error>> {
+        Handle::execute(self, request)
     }
 
-    async fn execute_in(&self, range: RangeId, request: Request) -> Result<Response, Error> {
-        Handle::execute_in(self, range, request).await
+    fn execute_in(
+        &self,
+        range: RangeId,
+        request: Request,
+    ) -> impl Future<Output = Result<Response, Error>> {
+        Handle::execute_in(self, range, request)
     }
 
     async fn linearizable_view(&self) -> Result<View, Error> {

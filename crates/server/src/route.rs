@@ -6,7 +6,7 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -205,7 +205,8 @@ impl<B: Backend> Context<B> {
         if self.call.kind() != Kind::Unary {
             return Box::pin(dispatch_stream(self, messages)).await;
         }
-        let running = dispatch(self, messages);
+        // Without the pin, the future of each call would have space for two of these.
+        let running = pin!(dispatch(self, messages));
         match metadata.timeout {
             None => running.await,
             Some(timeout) => tokio::time::timeout(timeout, running)

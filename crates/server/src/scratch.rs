@@ -13,6 +13,9 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use bolt::ReadAt;
+use node::DiskFile as _;
+
 /// How many bytes to write between two checks. The file is synced at each of them. Otherwise the operating system would
 /// write much of it at once, and syncs of the log would wait for that.
 const CHECK_INTERVAL_BYTES: u64 = 1 << 20;
@@ -93,9 +96,28 @@ pub(crate) struct ScratchFile<'a> {
 }
 
 impl ScratchFile<'_> {
-    /// Returns the file after it was written.
-    pub(crate) fn into_file(self) -> File {
-        self.file
+    /// The file is read only once, so it should not displace other data from the cache of the operating system.
+    fn has_read(&self, offset: u64, bytes: usize) {
+        let end = offset + bytes as u64;
+        if offset / CHECK_INTERVAL_BYTES < end / CHECK_INTERVAL_BYTES {
+            self.file.uncache(end);
+        }
+    }
+}
+
+impl Drop for ScratchFile<'_> {
+    fn drop(&mut self) {
+        node::free_gradually(&self.file, self.scratch.pacer);
+    }
+}
+
+impl ReadAt for ScratchFile<'_> {
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file.read_exact_at(buffer, offset).map(|()| self.has_read(offset, buffer.len()))
+    }
+
+    fn length(&self) -> io::Result<u64> {
+        self.file.len()
     }
 }
 
@@ -104,6 +126,7 @@ impl Write for ScratchFile<'_> {
         if self.unchecked_bytes >= CHECK_INTERVAL_BYTES {
             self.scratch.check(CHECK_INTERVAL_BYTES)?;
             self.file.sync_data()?;
+            self.file.uncache(self.file.len()?);
             self.unchecked_bytes = 0;
         }
         self.scratch.pacer.pause();
@@ -119,7 +142,8 @@ impl Write for ScratchFile<'_> {
 
 impl io::Read for ScratchFile<'_> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        self.file.read(bytes)
+        let offset = self.file.stream_position()?;
+        self.file.read(bytes).inspect(|&read| self.has_read(offset, read))
     }
 }
 

@@ -5,7 +5,6 @@
 //! see [`crate::scratch`].
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::BufWriter;
 
 use bolt::WriteError;
@@ -57,13 +56,13 @@ impl From<SnapshotError> for Status {
 ///
 /// # Errors
 /// If the state cannot be read, or the file cannot be written. Also from the iterator.
-pub(crate) fn chunks(
+pub(crate) fn chunks<'a>(
     view: &View,
     members: &[pb::Member],
     status: &MemberStatus,
     chunk_bytes: usize,
-    scratch: Scratch<'_>,
-) -> Result<Chunks<File>, SnapshotError> {
+    scratch: Scratch<'a>,
+) -> Result<Chunks<ScratchFile<'a>>, SnapshotError> {
     // The sorted versions need as much space as the database.
     let file = scratch.file(2 * status.db_in_use_bytes)?;
     let sorted = by_revision(view, scratch)?;
@@ -101,7 +100,7 @@ pub(crate) fn chunks(
     })?;
     let (file, _) = writer.finish()?;
     let file = file.into_inner().map_err(std::io::IntoInnerError::into_error)?;
-    Ok(Chunks::new(file.into_file(), chunk_bytes)?)
+    Ok(Chunks::new(file, chunk_bytes)?)
 }
 
 fn write_alarms(

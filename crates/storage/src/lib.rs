@@ -18,4 +18,4 @@ mod pacer;
 pub use data_dir::{DataDir, DataDirError, Identity};
 pub use engine::{EngineOptions, LsmEngine};
 pub use log::{GroupWrite, Log, LogReader};
-pub use pacer::{Pacer, Unpaced};
+pub use pacer::{Pacer, Unpaced, free_gradually};

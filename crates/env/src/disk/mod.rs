@@ -141,6 +141,14 @@ pub trait DiskFile: Send + Sync + 'static {
     /// Any error of the file system.
     fn allocated_bytes(&self) -> io::Result<u64>;
 
+    /// Whether the file is known to have no name any more.
+    fn is_deleted(&self) -> bool {
+        false
+    }
+
+    /// Advises the operating system not to keep the synced data before `end` in its cache.
+    fn uncache(&self, _end: u64) {}
+
     /// Returns the length in bytes.
     ///
     /// # Errors

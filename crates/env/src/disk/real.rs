@@ -124,6 +124,18 @@ impl DiskFile for File {
         Ok(self.metadata()?.blocks() * 512)
     }
 
+    fn is_deleted(&self) -> bool {
+        self.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
+    }
+
+    #[cfg(target_os = "linux")]
+    fn uncache(&self, end: u64) {
+        if let Some(len) = std::num::NonZeroU64::new(end) {
+            let _only_advice =
+                rustix::fs::fadvise(self, 0, Some(len), rustix::fs::Advice::DontNeed);
+        }
+    }
+
     fn len(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
     }

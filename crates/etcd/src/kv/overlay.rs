@@ -8,6 +8,7 @@
 //! When a proposal is applied, it is removed from the overlay and added to the state in one step, so a request never
 //! misses it or sees it twice. If Raft rejects the last proposals, they are removed from the end.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
@@ -99,7 +100,10 @@ impl Overlay {
         if let Some(commit) = &write_batch.commit {
             for change in &commit.changes {
                 let version = Version { revision: commit.revision, record: change.record.clone() };
-                self.keys.entry(change.key.clone()).or_default().push_back(version);
+                self.keys
+                    .entry(change.key.clone())
+                    .or_insert_with(|| VecDeque::with_capacity(1))
+                    .push_back(version);
             }
         }
         for (key, value) in &write_batch.rows {
@@ -185,10 +189,12 @@ fn remove<'a, V>(
     pop: fn(&mut VecDeque<V>) -> Option<V>,
 ) {
     for key in keys {
-        let list = map.get_mut(key).expect("the keys of a proposal are in the overlay");
-        assert!(pop(list).is_some(), "a list in the overlay is never empty");
-        if list.is_empty() {
-            map.remove(key);
+        let Entry::Occupied(mut list) = map.entry(key.clone()) else {
+            unreachable!("the keys of a proposal are in the overlay")
+        };
+        assert!(pop(list.get_mut()).is_some(), "a list in the overlay is never empty");
+        if list.get().is_empty() {
+            list.remove();
         }
     }
 }

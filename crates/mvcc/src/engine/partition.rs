@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{Engine, EngineError, Getter, Replace, Snapshot, Table, Visit, Write};
+use super::{Engine, EngineError, Fill, Replace, Sink, Snapshot, Table, Visit, Write};
 use crate::layout::{self, Extent};
 use crate::types::KeySpan;
 
@@ -57,11 +57,39 @@ impl Place {
         let end = end.map_or_else(|| row(prefix + 1, &[]), |end| row(prefix, end));
         (row(prefix, start.max(&own.start)), end)
     }
+}
 
-    fn row(&self, table: Table, key: &[u8]) -> Bytes {
-        let (prefix, own) = self.of(table);
+/// Converts rows of a partition to rows of the inner engine.
+pub(crate) struct Inward<'a> {
+    place: &'a Place,
+    inner: &'a mut dyn Sink,
+    row: Vec<u8>,
+}
+
+impl Inward<'_> {
+    fn convert(&mut self, table: Table, key: &[u8]) {
+        let (prefix, own) = self.place.of(table);
         assert!(own.contains(key), "a range only writes the keys of its span");
-        row(prefix, key)
+        self.row.clear();
+        self.row.put_u64(prefix);
+        self.row.put_slice(key);
+    }
+}
+
+impl Sink for Inward<'_> {
+    fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<(), EngineError> {
+        self.convert(table, key);
+        self.inner.set(table, &self.row, value)
+    }
+
+    fn swap(
+        &mut self,
+        table: Table,
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<Option<Bytes>, EngineError> {
+        self.convert(table, key);
+        self.inner.swap(table, &self.row, value)
     }
 }
 
@@ -152,12 +180,9 @@ impl<E: Engine> Partition<E> {
         PartitionSnapshot { inner: Arc::clone(inner), place: Arc::clone(&self.place) }
     }
 
-    /// Converts writes of this partition to writes of the inner engine.
-    pub(crate) fn inward(&self, batch: Vec<Write>, into: &mut Vec<Write>) {
-        into.extend(batch.into_iter().map(|write| match write {
-            Write::Put(table, key, value) => Write::Put(table, self.place.row(table, &key), value),
-            Write::Delete(table, key) => Write::Delete(table, self.place.row(table, &key)),
-        }));
+    /// A sink for rows of this partition that passes them to a sink of the inner engine.
+    pub(crate) fn inward<'a>(&'a self, inner: &'a mut dyn Sink) -> Inward<'a> {
+        Inward { place: &self.place, inner, row: Vec::new() }
     }
 }
 
@@ -190,19 +215,16 @@ impl<E: Engine> Engine for Partition<E> {
     type Snapshot = PartitionSnapshot<E::Snapshot>;
 
     fn write(&self, batch: &[Write]) -> Result<(), EngineError> {
-        let mut inward = Vec::with_capacity(batch.len());
-        self.inward(batch.to_vec(), &mut inward);
-        self.inner.write(&inward)
+        self.replace(&[], batch)
     }
 
-    fn replace(&self, spans: &[Replace], batch: &[Write]) -> Result<(), EngineError> {
-        let mut inward = Vec::with_capacity(batch.len());
-        self.inward(batch.to_vec(), &mut inward);
+    fn write_with(&self, spans: &[Replace], fill: Fill<'_>) -> Result<(), EngineError> {
         let inner = |&Replace { table, ref span, source }| {
             let (start, end) = self.place.span(table, &span.start, span.end.as_deref());
             Replace { table, span: KeySpan::new(start, end), source }
         };
-        self.inner.replace(&spans.iter().map(inner).collect::<Vec<_>>(), &inward)
+        let spans: Vec<Replace> = spans.iter().map(inner).collect();
+        self.inner.write_with(&spans, &|sink| fill(&mut self.inward(sink)))
     }
 
     fn pause(&self) {
@@ -243,16 +265,6 @@ impl<S: Snapshot> Snapshot for PartitionSnapshot<S> {
         place.copy_from_slice(key);
         short[..NUMBER_BYTES].copy_from_slice(&prefix.to_be_bytes());
         self.inner.get(table, &short[..NUMBER_BYTES + key.len()])
-    }
-
-    fn getter(&self, table: Table) -> Getter<'_> {
-        let (prefix, own) = self.place.of(table);
-        let (mut inner, mut row) = (self.inner.getter(table), prefix.to_be_bytes().to_vec());
-        Box::new(move |key| {
-            row.truncate(NUMBER_BYTES);
-            row.extend_from_slice(key);
-            if own.contains(key) { inner(&row) } else { Ok(None) }
-        })
     }
 
     fn scan(

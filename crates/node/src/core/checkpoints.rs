@@ -7,7 +7,7 @@
 //! Therefore the members take turns. The leader writes when its checkpoint is due, and reports in its frames how much
 //! of the way to its next checkpoint it has covered (its *progress*). In a cluster of n members, the followers write
 //! when the leader has covered 1/n, 2/n and so on. A follower that misses its turn writes when it has covered the way
-//! twice. Here, the leader is that of the system range.
+//! one and a half times. Here, the leader is that of the system range.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,8 +20,14 @@ use super::Core;
 /// With a full disk, checkpoints are at least this frequent, because they allow the log to be truncated.
 pub(super) const INTERVAL_IF_FULL: Duration = Duration::from_millis(500);
 
+/// There are few writes if no checkpoint was due for this time.
+const FEW_WRITES_AFTER: Duration = Duration::from_secs(15);
+
 /// The way from one checkpoint to the next. Progress is counted in thousandths.
 const WHOLE: u32 = 1000;
+
+/// With this progress, a follower does not wait for its turn any longer.
+const LATE: u32 = WHOLE * 3 / 2;
 
 /// Within its limits, a checkpoint has this fraction of the size of the data, and this many bytes for each awake range.
 const CHECKPOINTS_PER_STATE: u64 = 128;
@@ -56,6 +62,11 @@ pub(super) struct Checkpoints {
 }
 
 impl Checkpoints {
+    /// Whether the memtables fill so slowly that there is time for thorough merges.
+    pub(super) fn has_few_writes(&self, now: Duration) -> bool {
+        now >= self.begun_at + FEW_WRITES_AFTER
+    }
+
     pub(super) fn observe_size(&mut self, range: RangeId, bytes: u64) {
         let before = self.sizes.insert(range, bytes).unwrap_or(0);
         self.state_bytes = self.state_bytes - before + bytes;
@@ -125,7 +136,7 @@ fn is_turn(own: u32, leader: u32, turn: u32) -> bool {
     // After its checkpoint, a follower has covered as much as the leader has since the follower's turn. Half of the way
     // in addition means that it has not written yet.
     let has_written = |since_turn| own < since_turn + WHOLE / 2;
-    own >= 2 * WHOLE || leader.checked_sub(turn).is_some_and(|since_turn| !has_written(since_turn))
+    own >= LATE || leader.checked_sub(turn).is_some_and(|since_turn| !has_written(since_turn))
 }
 
 #[cfg(test)]
@@ -167,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_follower_without_reports_writes_late() {
-        assert!(!is_turn(2 * WHOLE - 1, 0, WHOLE / 3));
-        assert!(is_turn(2 * WHOLE, 0, WHOLE / 3));
+        assert!(!is_turn(LATE - 1, 0, WHOLE / 3));
+        assert!(is_turn(LATE, 0, WHOLE / 3));
     }
 }

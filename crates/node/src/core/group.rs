@@ -78,10 +78,11 @@ impl<E: Engine> Group<E> {
     }
 
     /// What holds after each turn, when the group has processed all output of its replica.
-    pub(super) fn assert_invariants(&self, raft: &raft::Raft) {
-        let state = self.machine.state();
+    pub(super) fn assert_invariants(&self, replica: &store::Replica) {
+        let (raft, state) = (replica.raft(), self.machine.state());
         assert_eq!((self.role, self.term), (raft.role(), raft.term()), "the group knows its role");
-        assert_eq!(self.leader.is_some(), raft.leader().is_some(), "the group knows its leader");
+        let leader = raft.leader().map(|id| super::replicas::node_of(replica, id));
+        assert_eq!(self.leader, leader, "the group knows its leader");
         assert_eq!(state.applied().index, raft.applied().0, "consensus knows the applied index");
         let restored = state.durable().index.max(Restored::FOUNDED_AT.index.0);
         assert!(

@@ -76,6 +76,7 @@ pub(super) struct Backlog {
     /// Ranges whose state is in their staging partition.
     staged: BTreeSet<RangeId>,
     moves_from: Duration,
+    merging: Merging,
     needs_merge: bool,
     /// Whether the last merge came after the last garbage collection.
     merged_last: bool,
@@ -201,13 +202,14 @@ impl<E: Engine> Core<E> {
         Ok(())
     }
 
-    fn merging(&self) -> Merging {
-        if self.shared.is_disk_full() { Merging::SaveSpace } else { Merging::SaveWork }
-    }
-
     /// Asks the engine whether it needs a merge. Tasks change the answer, but also imports and reads.
-    pub(super) fn observe_engine(&mut self) {
-        self.backlog.needs_merge = self.engine.needs_merge(self.merging());
+    pub(super) fn observe_engine(&mut self, now: Duration) {
+        self.backlog.merging = match self.shared.is_disk_full() {
+            true => Merging::SaveSpace,
+            false if self.shared.checkpoints.has_few_writes(now) => Merging::Balanced,
+            false => Merging::SaveWork,
+        };
+        self.backlog.needs_merge = self.engine.needs_merge(self.backlog.merging);
     }
 
     /// Creates a job of a range, and marks its partition as busy.
@@ -337,7 +339,7 @@ impl<E: Engine> Core<E> {
         let needs_in_log =
             in_parts.map(|(range, job)| (*range, LogIndex(job.applied().index))).collect();
         let (ranges, mut jobs): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
-        let (engine, merging) = (Arc::clone(&self.engine), self.merging());
+        let (engine, merging) = (Arc::clone(&self.engine), self.backlog.merging);
         let mut task =
             Task::new(kind, move || run(kind, merging, &engine, &clears, &ranges, &mut jobs));
         task.needs_in_log = needs_in_log;
@@ -353,7 +355,7 @@ impl<E: Engine> Core<E> {
     ) -> Result<(), Fatal> {
         assert!(!self.backlog.busy.is_empty() && self.held.is_none(), "a task was running");
         self.backlog.busy.clear();
-        self.observe_engine();
+        self.observe_engine(now);
         for partition in cleared {
             let was_superseded = self.backlog.superseded.remove(partition);
             assert!(was_superseded, "no import has begun while the partition was cleared");
@@ -364,7 +366,12 @@ impl<E: Engine> Core<E> {
             retired.push(turn.group.machine.state_mut().finish(done));
             turn.cut(now)?;
         }
-        self.shared.output.tasks.push(Task::free(retired));
+        let engine = Arc::clone(&self.engine);
+        self.shared.output.tasks.push(Task::once(TaskKind::Free, move || {
+            drop(retired);
+            engine.free_unused();
+            Box::new(|_, _| Ok(()))
+        }));
         Ok(())
     }
 

@@ -578,7 +578,7 @@ impl<E: Engine> Core<E> {
         while let Some(range) = self.stepped.pop_first() {
             if let Some(group) = self.groups.get_mut(&range) {
                 let replica = self.shared.replica(range);
-                group.assert_invariants(replica.raft());
+                group.assert_invariants(replica);
                 note_deadline(&mut self.deadlines, group);
                 self.backlog.observe(group);
             }

@@ -212,7 +212,7 @@ impl<E: Engine> Core<E> {
         let short = free.into_iter().find(|&(disk, bytes)| bytes < self.needed_bytes(disk));
         // broken StaysFull: if short.is_none() { return Ok(()); }
         self.space_changes(now, |space| space.short = short.map(|(disk, _)| disk))?;
-        self.observe_engine();
+        self.observe_engine(now);
         self.shared.output.shrink_log = self.shared.is_disk_full();
         Ok(())
     }

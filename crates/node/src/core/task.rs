@@ -64,7 +64,7 @@ impl<E: Engine> Task<E> {
     }
 
     /// A task that cannot fail.
-    fn once(kind: TaskKind, work: impl FnOnce() -> Then<E> + Send + 'static) -> Self {
+    pub(super) fn once(kind: TaskKind, work: impl FnOnce() -> Then<E> + Send + 'static) -> Self {
         let mut work = Some(work);
         Task::new(kind, move || Ok(work.take().expect("only a task that has failed runs again")()))
     }

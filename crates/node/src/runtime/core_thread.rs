@@ -187,15 +187,6 @@ impl CoreThread {
     }
 
     fn carry_out(&mut self, output: Output<Engine>) {
-        // Publish commits to watchers before the responses, so that a client that sees its response also sees its
-        // event.
-        if output.replaced.contains(&SERVED_RANGE) {
-            self.state_replaced();
-        }
-        let served = output.published.into_iter().filter(|&(range, _)| range == SERVED_RANGE);
-        let commits: Vec<_> = served.map(|(_, commit)| commit).collect();
-        self.shared.metrics.applied(&commits);
-        self.shared.publish(&commits);
         for write in output.writes {
             let _ = self.log.commands.send(LogCommand::Write(write));
         }
@@ -205,6 +196,15 @@ impl CoreThread {
         for frame in output.send {
             self.transport.send(frame);
         }
+        // Publish commits to watchers before the responses, so that a client that sees its response also sees its
+        // event.
+        if output.replaced.contains(&SERVED_RANGE) {
+            self.state_replaced();
+        }
+        let served = output.published.into_iter().filter(|&(range, _)| range == SERVED_RANGE);
+        let commits: Vec<_> = served.map(|(_, commit)| commit).collect();
+        self.shared.metrics.applied(&commits);
+        self.shared.publish(&commits);
         // If a client has disconnected, its response is dropped.
         for (token, answer) in output.replies {
             if let Some(Reply::Response(reply)) = self.waiting.remove(&token) {

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// The size of the header, which precedes the payload.
@@ -55,11 +55,14 @@ pub(crate) async fn read(input: &mut (impl AsyncRead + Unpin)) -> io::Result<Opt
     if length > PAYLOAD_BYTES_MAX {
         return Err(invalid("frame length out of bounds"));
     }
-    let mut payload = BytesMut::new();
+    let mut payload = Vec::new();
     while payload.len() < length {
         // Allocate memory as bytes arrive, not for the announced length. The buffer at most doubles.
         let missing = length - payload.len();
-        payload.reserve(missing.min(payload.len().max(ROOM_BYTES_MIN)));
+        if payload.len() == payload.capacity() {
+            // A memtable may keep the buffer, so it must have no spare capacity.
+            payload.reserve_exact(missing.min(payload.len().max(ROOM_BYTES_MIN)));
+        }
         let got = (&mut *input).take(missing as u64).read_buf(&mut payload).await?;
         if got == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -68,7 +71,7 @@ pub(crate) async fn read(input: &mut (impl AsyncRead + Unpin)) -> io::Result<Opt
     if crc32c::crc32c(&payload) != checksum {
         return Err(invalid("frame checksum does not match"));
     }
-    Ok(Some(payload.freeze()))
+    Ok(Some(payload.into()))
 }
 
 fn invalid(what: &'static str) -> io::Error {

@@ -1,10 +1,11 @@
 //! Writes a sorted file from its beginning to its end.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use env::DiskFile;
-use mvcc::engine::Table;
+use mvcc::engine::{Merging, Table};
 use zstd::bulk::Compressor;
 
 use super::block::{self, Address, Node, Sizes};
@@ -12,13 +13,20 @@ use super::file::{Shared, SortedFile};
 use super::run::Slice;
 use super::{EngineOptions, Result};
 
-/// The builder writes and syncs pieces of this size. A sync of the log waits for at most one piece.
+/// The builder writes pieces of this size. They are small enough for the cache of the processor.
 fn piece_bytes(options: &EngineOptions) -> usize {
-    options.file_bytes_min / 4
+    options.file_bytes_min / 32
 }
+
+/// A sync of the log waits for at most this many pieces of each table.
+const PIECES_PER_SYNC: usize = 8;
 
 /// After a block that compression has not shrunk by a quarter, the builder stores this many blocks uncompressed.
 const UNCOMPRESSED_BLOCKS: u32 = 31;
+
+thread_local! {
+    static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default();
+}
 
 /// A file that is being written.
 pub(super) struct Builder<'a> {
@@ -26,7 +34,7 @@ pub(super) struct Builder<'a> {
     file: Box<dyn DiskFile>,
     options: &'a EngineOptions,
     value_block_bytes: usize,
-    compressor: Compressor<'static>,
+    compression_level: i32,
     uncompressed_left: u32,
     /// Where the current value block begins in `piece`, and the number of the leaf's rows in earlier blocks.
     block_start: usize,
@@ -36,6 +44,7 @@ pub(super) struct Builder<'a> {
     /// Blocks that are not written yet, and their offset in the file.
     piece: Vec<u8>,
     offset: usize,
+    synced_bytes: usize,
     first: Option<Bytes>,
     pub sizes: Sizes,
 }
@@ -45,25 +54,32 @@ impl<'a> Builder<'a> {
         number: u64,
         file: Box<dyn DiskFile>,
         table: Table,
+        merging: Merging,
         options: &'a EngineOptions,
-    ) -> Result<Self> {
+    ) -> Self {
         // Versions of a key are similar and rarely read, so larger blocks are better for them.
-        let factor = if table == Table::Versions { 2 } else { 1 };
-        Ok(Builder {
+        let is_thorough = merging != Merging::SaveWork;
+        let factor = match table {
+            Table::Versions if is_thorough => 4,
+            Table::Versions => 2,
+            _ => 1,
+        };
+        Builder {
             number,
             file,
             options,
             value_block_bytes: factor * options.block_bytes,
-            compressor: Compressor::new(options.compression_level)?,
+            compression_level: options.compression_levels[usize::from(is_thorough)],
             uncompressed_left: 0,
             block_start: 0,
             placed: 0,
             nodes: vec![Node::default()],
-            piece: Vec::with_capacity(piece_bytes(options) + 4 * options.block_bytes),
+            piece: Vec::with_capacity(piece_bytes(options) + (factor + 1) * options.block_bytes),
             offset: 0,
+            synced_bytes: 0,
             first: None,
             sizes: Sizes::default(),
-        })
+        }
     }
 
     /// Adds a row. A row without a value is a tombstone.
@@ -98,13 +114,14 @@ impl<'a> Builder<'a> {
         }
         let root = self.write_node(height)?;
         self.write_piece()?;
+        self.sync()?;
         let Builder { number, file, sizes, first, .. } = self;
         let (stored_bytes, shared) = (sizes.stored, Arc::clone(shared));
         let file = Arc::new(SortedFile {
             number,
             root,
             stored_bytes,
-            file,
+            file: file.into(),
             shared,
             cached: Default::default(),
         });
@@ -141,7 +158,10 @@ impl<'a> Builder<'a> {
             self.uncompressed_left = self.uncompressed_left.saturating_sub(1);
             return Ok(0);
         }
-        let compressed = self.compressor.compress(&self.piece[self.block_start..])?;
+        let compressed = COMPRESSOR.with_borrow_mut(|zstd| {
+            zstd.set_compression_level(self.compression_level)?;
+            zstd.compress(&self.piece[self.block_start..])
+        })?;
         if compressed.len() > len / 4 * 3 {
             // A short block says little about the next ones.
             let is_typical = len >= self.options.block_bytes / 2;
@@ -187,16 +207,24 @@ impl<'a> Builder<'a> {
         if self.piece.len() >= piece_bytes(self.options) {
             self.write_piece()?;
         }
+        if self.offset - self.synced_bytes >= PIECES_PER_SYNC * piece_bytes(self.options) {
+            self.sync()?;
+        }
         self.block_start = self.piece.len();
         self.options.pacer.pause();
         Ok(Address { offset, len })
     }
 
-    #[cfg_attr(feature = "broken", broken::variants)]
     fn write_piece(&mut self) -> Result<()> {
         self.file.write_at(&self.piece, self.offset as u64)?;
         self.offset += self.piece.len();
         self.piece.clear();
+        Ok(())
+    }
+
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn sync(&mut self) -> Result<()> {
+        self.synced_bytes = self.offset;
         // broken SkipsSyncOfSortedFile: return Ok(());
         Ok(self.file.sync()?)
     }

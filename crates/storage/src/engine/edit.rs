@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use env::DiskFile;
 use mvcc::KeySpan;
-use mvcc::engine::{Replace, Table, Write};
+use mvcc::engine::{Fill, Merging, Replace, Sink, Table};
 
 use super::block::Sizes;
 use super::builder::Builder;
@@ -30,6 +30,8 @@ pub(super) struct Edit<'a> {
     pub next_run: u64,
     /// The id of the first run that this edit creates.
     pub first_run: u64,
+    /// Decides how well new files are compressed.
+    pub merging: Merging,
     pub create: &'a dyn Fn(u64) -> io::Result<Box<dyn DiskFile>>,
 }
 
@@ -49,7 +51,13 @@ impl<'a> Edit<'a> {
         }
         let number = self.next_file;
         self.next_file += 1;
-        Ok(current.insert(Builder::new(number, (self.create)(number)?, table, self.options)?))
+        Ok(current.insert(Builder::new(
+            number,
+            (self.create)(number)?,
+            table,
+            self.merging,
+            self.options,
+        )))
     }
 
     fn finish(&self, builder: Option<Builder<'_>>) -> Result<Option<Slice>> {
@@ -71,30 +79,20 @@ impl<'a> Edit<'a> {
         }
     }
 
-    /// Adds the writes to one table as its newest run.
-    pub(super) fn write(&mut self, table: Table, writes: &[Write]) -> Result<()> {
-        let (mut current, mut slices, file_bytes) = (None, Vec::new(), self.file_bytes(table));
-        let runs = self.tables[table as usize].clone();
-        let mut old = Finder::new(&runs);
-        for write in writes {
-            let (key, value) = match write {
-                Write::Put(_, key, value) => (key, Some(&value[..])),
-                Write::Delete(_, key) => (key, None),
-            };
-            // Versions never change. If one is written again after a crash, it counts twice until its runs are merged.
-            let is_new = table == Table::Versions && value.is_some();
-            let replaced = if is_new { 0 } else { old.live_bytes(key)? };
-            if value.is_none() && replaced == 0 {
-                continue;
-            }
-            let builder = self.builder(table, &mut current)?;
-            builder.add(key, value, Sizes::of_row(key, value, replaced))?;
-            if builder.sizes.stored >= file_bytes {
-                slices.extend(self.finish(current.take())?);
-            }
+    /// Adds the rows of `fill` to each table as its newest run.
+    pub(super) fn write(&mut self, fill: Fill<'_>) -> Result<()> {
+        let tables = self.tables.clone();
+        let runs = tables.each_ref().map(|runs| NewRun {
+            old: Finder::new(runs),
+            file: None,
+            slices: Vec::new(),
+        });
+        let mut sink = NewRuns { edit: self, runs };
+        fill(&mut sink)?;
+        for (table, NewRun { file, mut slices, .. }) in Table::ALL.into_iter().zip(sink.runs) {
+            slices.extend(sink.edit.finish(file)?);
+            sink.edit.add_run(table, slices);
         }
-        slices.extend(self.finish(current)?);
-        self.add_run(table, slices);
         Ok(())
     }
 
@@ -123,7 +121,8 @@ impl<'a> Edit<'a> {
     /// INVARIANT: The inputs are consecutive runs, and a step moves all their rows of a key into the oldest of them. So
     /// each key keeps its newest row. Tombstones are dropped only if there is no older run.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(super) fn merge(&mut self, merge: &Merge) -> Result<Option<Bytes>> {
+    pub(super) fn merge(&mut self, merge: &Merge, merging: Merging) -> Result<Option<Bytes>> {
+        self.merging = merging;
         let (table, KeySpan { start, end }) = (merge.table, &merge.span);
         let places = merge.inputs(&self.tables[table as usize]);
         let has_older = places.start > 0;
@@ -175,6 +174,80 @@ impl<'a> Edit<'a> {
         }
         self.finish(current)
     }
+}
+
+/// The rows that a write adds to one table.
+struct NewRun<'a, 'b> {
+    old: Finder<'b>,
+    file: Option<Builder<'a>>,
+    slices: Vec<Slice>,
+}
+
+struct NewRuns<'a, 'b> {
+    edit: &'b mut Edit<'a>,
+    runs: [NewRun<'a, 'b>; 4],
+}
+
+impl NewRuns<'_, '_> {
+    /// Adds a row that replaces one of `replaced` bytes.
+    fn add(
+        &mut self,
+        table: Table,
+        key: &[u8],
+        value: Option<&[u8]>,
+        replaced: usize,
+    ) -> Result<()> {
+        if value.is_none() && replaced == 0 {
+            return Ok(());
+        }
+        let run = &mut self.runs[table as usize];
+        let builder = self.edit.builder(table, &mut run.file)?;
+        builder.add(key, value, Sizes::of_row(key, value, replaced))?;
+        if builder.sizes.stored >= self.edit.file_bytes(table) {
+            run.slices.extend(self.edit.finish(run.file.take())?);
+        }
+        Ok(())
+    }
+}
+
+impl Sink for NewRuns<'_, '_> {
+    fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<()> {
+        // Versions never change. If one is written again after a crash, it counts twice until its runs are merged.
+        let is_new = table == Table::Versions && value.is_some();
+        let replaced = if is_new { 0 } else { self.runs[table as usize].old.live_bytes(key)? };
+        self.add(table, key, value, replaced)
+    }
+
+    fn swap(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<Option<Bytes>> {
+        let old = self.runs[table as usize].old.get_once(key)?;
+        self.add(table, key, value, Sizes::of_row(key, old.as_deref(), 0).live())?;
+        Ok(old)
+    }
+}
+
+/// The size of the values that `fill` would add to the tables.
+pub(super) fn value_bytes(tables: &Tables, fill: Fill<'_>) -> Result<usize> {
+    struct Counter<'a>([Finder<'a>; 4], usize);
+
+    impl Sink for Counter<'_> {
+        fn set(&mut self, _: Table, _: &[u8], value: Option<&[u8]>) -> Result<()> {
+            self.1 += value.map_or(0, <[u8]>::len);
+            Ok(())
+        }
+
+        fn swap(
+            &mut self,
+            table: Table,
+            key: &[u8],
+            value: Option<&[u8]>,
+        ) -> Result<Option<Bytes>> {
+            self.set(table, key, value)?;
+            self.0[table as usize].get_once(key)
+        }
+    }
+
+    let mut counter = Counter(tables.each_ref().map(|runs| Finder::new(runs)), 0);
+    fill(&mut counter).map(|()| counter.1)
 }
 
 /// Removes the files from `inputs` that a merge would only copy: large ones that overlap no other input. So rows that

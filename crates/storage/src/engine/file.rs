@@ -40,13 +40,15 @@ pub(super) struct Shared {
     cache: quick_cache::sync::Cache<(u64, usize), Block, ByMemory>,
     /// The first damage that a read has found.
     pub damage: OnceLock<String>,
+    /// Files that no snapshot uses any more. Closing a deleted file takes long, so readers leave it to the writer.
+    pub unused: Mutex<Vec<Arc<dyn DiskFile>>>,
 }
 
 impl Shared {
     pub(super) fn new(cache_bytes: usize) -> Shared {
         let blocks = cache_bytes / TYPICAL_BLOCK_BYTES + 1;
         let cache = quick_cache::sync::Cache::with_weighter(blocks, cache_bytes as u64, ByMemory);
-        Shared { cache, damage: OnceLock::new() }
+        Shared { cache, damage: OnceLock::new(), unused: Mutex::default() }
     }
 }
 
@@ -64,7 +66,7 @@ pub(super) struct SortedFile {
     pub root: Address,
     /// The uncompressed size of all rows.
     pub stored_bytes: usize,
-    pub file: Box<dyn DiskFile>,
+    pub file: Arc<dyn DiskFile>,
     pub shared: Arc<Shared>,
     /// The offsets of the first [`LISTED_BLOCKS`] that were added to the cache.
     pub cached: Mutex<Vec<usize>>,
@@ -77,6 +79,7 @@ impl Drop for SortedFile {
             true => cached.iter().for_each(|&offset| drop(cache.remove(&(self.number, offset)))),
             false => cache.retain(|&(file, _), _| file != self.number),
         }
+        lock(&self.shared.unused).push(Arc::clone(&self.file));
     }
 }
 
@@ -183,7 +186,7 @@ impl SortedFile {
 /// The position of a row in a file. The cursor reads a value block only if the caller asks for a value.
 pub(super) struct FileCursor<'a> {
     file: &'a SortedFile,
-    caching: Caching,
+    pub caching: Caching,
     parents: Vec<(Arc<Node>, usize)>,
     node: Arc<Node>,
     index: usize,

@@ -133,7 +133,7 @@ pub(super) fn read(
                 number,
                 root,
                 stored_bytes,
-                file,
+                file: file.into(),
                 shared,
                 cached: Default::default(),
             }),

@@ -20,7 +20,8 @@
 //!
 //! 1. Write and sync the new files, and a new manifest under a temporary name. Sync the directory.
 //! 2. Rename the manifest, and sync the directory again. Now the change is durable, and new snapshots show it.
-//! 3. Delete the files that the manifest does not list. After a crash, the next start does this.
+//! 3. Delete the files that the manifest does not list. After a crash, the next start does this. Their space is
+//!    freed in small steps, when no snapshot uses them any more.
 //!
 //! If the disk is full before the rename, the engine deletes the new files and returns [`EngineError::Full`]. After any
 //! other failure it refuses all further writes.
@@ -60,7 +61,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use env::{Disk, DiskFile};
 use mvcc::KeySpan;
-use mvcc::engine::{Engine, EngineError, Merging, Replace, Table, Write};
+use mvcc::engine::{Engine, EngineError, Fill, Merging, Replace, Table, Write};
 
 use crate::pacer::{Pacer, Unpaced};
 use edit::Edit;
@@ -81,8 +82,8 @@ pub struct EngineOptions {
     pub cache_bytes: usize,
     /// The size of the values that are compressed together. Larger blocks save space, and slow down reads of one key.
     pub block_bytes: usize,
-    /// The level of Zstandard.
-    pub compression_level: i32,
+    /// The levels of Zstandard for new rows and merges that [save work](Merging::SaveWork), and for other merges.
+    pub compression_levels: [i32; 2],
     /// The size at which a file of a small table ends, at least 1. A step of a merge writes one file.
     pub file_bytes_min: usize,
     /// The same for a large table, at least `file_bytes_min`.
@@ -96,7 +97,7 @@ impl Default for EngineOptions {
         Self {
             cache_bytes: 128 << 20,
             block_bytes: 16 << 10,
-            compression_level: 1,
+            compression_levels: [1, 3],
             file_bytes_min: 4 << 20,
             file_bytes_max: 128 << 20,
             pacer: Arc::new(Unpaced),
@@ -226,6 +227,7 @@ impl<D: Disk> LsmEngine<D> {
         writer: &mut Writer,
         work: impl FnOnce(&mut Edit<'_>) -> Result<T>,
     ) -> Result<T> {
+        self.free_unused();
         let old = self.current().0;
         let mut edit = Edit {
             tables: old.tables.clone(),
@@ -234,6 +236,7 @@ impl<D: Disk> LsmEngine<D> {
             shared: &self.shared,
             next_file: writer.next_file,
             next_run: writer.next_run,
+            merging: Merging::SaveWork,
             first_run: writer.next_run,
             create: &|number| self.disk.create(&self.dir.join(file::name(number))).map(boxed),
         };
@@ -249,7 +252,9 @@ impl<D: Disk> LsmEngine<D> {
                 Ok(value)
             }
             Err(EngineError::Io(error)) if is_full(&error) => {
+                drop(edit.tables);
                 self.delete_unused(created.collect())?;
+                self.free_unused();
                 Err(EngineError::Full { free_bytes: self.disk.free_bytes(&self.dir)? })
             }
             Err(error) => Err(error),
@@ -301,15 +306,22 @@ impl<D: Disk> LsmEngine<D> {
         merges.sort_by_cached_key(|merge| merge.remaining_bytes(&version));
         if let Some(at) = merges.iter().position(|merge| tables.contains(&merge.table)) {
             let merge = merges.remove(at);
-            merges.extend(self.step(&mut writer, merge)?);
+            merges.extend(self.step(&mut writer, merge, merging)?);
         }
         *lock(&self.merges) = merges;
         Ok(())
     }
 
     /// Does one step of a merge, and returns the rest.
-    fn step(&self, writer: &mut Writer, mut merge: Merge) -> Result<Option<Merge>> {
-        let Some(next) = self.change(writer, |edit| edit.merge(&merge))? else { return Ok(None) };
+    fn step(
+        &self,
+        writer: &mut Writer,
+        mut merge: Merge,
+        merging: Merging,
+    ) -> Result<Option<Merge>> {
+        let Some(next) = self.change(writer, |edit| edit.merge(&merge, merging))? else {
+            return Ok(None);
+        };
         merge.span.start = next;
         Ok(Some(merge))
     }
@@ -341,29 +353,26 @@ impl<D: Disk> Engine for LsmEngine<D> {
         self.replace(&[], batch)
     }
 
-    fn replace(&self, spans: &[Replace], batch: &[Write]) -> Result<()> {
+    fn write_with(&self, spans: &[Replace], fill: Fill<'_>) -> Result<()> {
         self.merge_overdue()?;
+        self.free_unused();
         let mut writer = self.writer()?;
-        let bytes = batch
-            .iter()
-            .map(|write| if let Write::Put(.., value) = write { value.len() } else { 0 })
-            .sum();
+        let bytes = || edit::value_bytes(&self.current().0.tables, fill);
         if let Some((refused, before)) = writer.refused
             && let free_bytes = self.disk.free_bytes(&self.dir)?
-            && bytes == refused
             && free_bytes <= before
-            && free_bytes < bytes as u64
+            && free_bytes < refused as u64
+            && bytes()? == refused
         {
             // Another attempt would only fill the disk again.
             return Err(EngineError::Full { free_bytes });
         }
         let result = self.change(&mut writer, |edit| {
             spans.iter().try_for_each(|span| edit.replace(span))?;
-            let mut by_table = batch.chunk_by(|a, b| a.place().0 == b.place().0);
-            by_table.try_for_each(|writes| edit.write(writes[0].place().0, writes))
+            edit.write(fill)
         });
         writer.refused = match result {
-            Err(EngineError::Full { free_bytes }) => Some((bytes, free_bytes)),
+            Err(EngineError::Full { free_bytes }) => Some((bytes()?, free_bytes)),
             _ => None,
         };
         result
@@ -383,11 +392,13 @@ impl<D: Disk> Engine for LsmEngine<D> {
         let version = self.current().0;
         let is_due = |table| plan::next(&version, table, &[], merging, &self.options).is_some();
         !lock(&self.merges).is_empty()
+            || !lock(&self.shared.unused).is_empty()
             || lock(&version.deleted).is_some()
             || Table::ALL.into_iter().any(is_due)
     }
 
     fn merge(&self, merging: Merging) -> Result<()> {
+        self.free_unused();
         self.merge_some(&Table::ALL, merging)
     }
 
@@ -396,10 +407,17 @@ impl<D: Disk> Engine for LsmEngine<D> {
             let mut rest =
                 Merge::of(table, &self.current().0.tables[table as usize], KeySpan::all());
             while let Some(merge) = rest {
-                rest = self.step(&mut *self.writer()?, merge)?;
+                rest = self.step(&mut *self.writer()?, merge, Merging::SaveSpace)?;
             }
         }
+        self.free_unused();
         Ok(())
+    }
+
+    fn free_unused(&self) {
+        for file in std::iter::from_fn(|| lock(&self.shared.unused).pop()) {
+            crate::pacer::free_gradually(&*file, &*self.options.pacer);
+        }
     }
 
     fn pause(&self) {

@@ -20,9 +20,14 @@ use super::run::{self, Run};
 use super::snapshot::Version;
 
 /// A merge of similar runs combines at least this many, and its result is this many times as large as the oldest one.
-/// History is rarely read, so it has more runs and fewer merges.
-fn fan_in(table: Table) -> usize {
-    if table == Table::Latest { 4 } else { 8 }
+/// History is rarely read, so it has more runs while there are many writes. Fewer runs need less space, because the versions
+/// of a key are then compressed together.
+fn fan_in(table: Table, merging: Merging) -> usize {
+    match (table, merging) {
+        (_, Merging::Balanced) => 2,
+        (Table::Latest, _) => 6,
+        _ => 12,
+    }
 }
 
 /// With more runs in a table, merges have fallen behind.
@@ -77,7 +82,8 @@ impl Usage {
 
     fn needs_full_merge(&self, merging: Merging, options: &EngineOptions) -> bool {
         let garbage_max = match merging {
-            Merging::SaveWork => (self.live_bytes / 3).max(options.file_bytes_min),
+            Merging::SaveWork => (self.live_bytes / 3).max(2 * options.file_bytes_min),
+            Merging::Balanced => (self.live_bytes / 8).max(options.file_bytes_min),
             Merging::SaveSpace => (self.live_bytes / 64).max(options.file_bytes_min / 4),
         };
         self.garbage_bytes > garbage_max || self.is_fragmented
@@ -129,7 +135,8 @@ pub(super) fn next(
     // Tiny runs count as equal, because the cost of their merge does not depend on their size.
     let size = |run: &Run| run.sizes().stored.max(options.file_bytes_min / 16);
     let sizes: Vec<usize> = free.iter().map(size).collect();
-    let is_outgrown = |&at: &usize| sizes[at..].iter().sum::<usize>() >= fan_in(table) * sizes[at];
-    let oldest = (0..free.len().saturating_sub(fan_in(table) - 1)).find(is_outgrown)?;
+    let is_outgrown =
+        |&at: &usize| sizes[at..].iter().sum::<usize>() >= fan_in(table, merging) * sizes[at];
+    let oldest = (0..free.len().saturating_sub(fan_in(table, merging) - 1)).find(is_outgrown)?;
     Merge::of(table, &free[oldest..], KeySpan::all())
 }

@@ -173,6 +173,13 @@ impl<'a> Finder<'a> {
         Ok(found.row()?.1.map(Bytes::copy_from_slice))
     }
 
+    /// The value of a row that is about to be replaced. Its block is not added to the cache.
+    pub(super) fn get_once(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
+        let Some(found) = self.find(key)? else { return Ok(None) };
+        found.caching = Caching::Bypass;
+        found.shared_value()
+    }
+
     /// The size of the row that readers see; 0 if there is none.
     pub(super) fn live_bytes(&mut self, key: &[u8]) -> Result<usize> {
         let row = self.find(key)?.filter(|row| row.entry().value().is_some());

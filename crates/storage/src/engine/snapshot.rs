@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use mvcc::KeySpan;
-use mvcc::engine::{Getter, Snapshot, Table, Visit};
+use mvcc::engine::{Snapshot, Table, Visit};
 
 use super::block::Sizes;
 use super::cursor::{Cursor, Query};
@@ -82,11 +82,6 @@ fn visit_row(cursor: &mut Cursor<'_>, visit: Visit<'_>) -> Result<ControlFlow<()
 impl Snapshot for LsmSnapshot {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         Finder::new(&self.0.tables[table as usize]).get(key)
-    }
-
-    fn getter(&self, table: Table) -> Getter<'_> {
-        let mut finder = Finder::new(&self.0.tables[table as usize]);
-        Box::new(move |key| finder.get(key))
     }
 
     fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<()> {

@@ -124,7 +124,8 @@ impl Comparison {
         let result = match self.random.below(50) {
             0 => self.engine.shrink(),
             1..5 => self.engine.merge(Merging::SaveSpace),
-            5..28 => self.engine.merge(Merging::SaveWork),
+            5..12 => self.engine.merge(Merging::Balanced),
+            12..28 => self.engine.merge(Merging::SaveWork),
             kind => {
                 let source = self.random.chance(2, 3).then(|| self.random.below(3));
                 spans.extend((kind < 33).then(|| Replace {
@@ -160,9 +161,10 @@ impl Comparison {
         let (table, span, back) = (self.table(), self.span(), self.random.chance(1, 2));
         let expected = rows(&model, table, &span, back).unwrap();
         assert_eq!(rows(&ours, table, &span, back).unwrap(), expected);
-        let (mut get, first) = (ours.getter(table), self.random.below(600));
+        let (mut finder, first) =
+            (run::Finder::new(&ours.0.tables[table as usize]), self.random.below(600));
         for key in (first..first + 20).map(|number| key(number / 200, number % 200)) {
-            assert_eq!(get(&key).unwrap(), model.get(table, &key).unwrap());
+            assert_eq!(finder.get(&key).unwrap(), model.get(table, &key).unwrap());
         }
         let exact: u64 =
             expected.iter().map(|(key, value)| (key.len() + value.len() + 8) as u64).sum();

@@ -261,7 +261,7 @@ fn limits(profile: &Profile) -> mvcc::Limits {
 }
 
 pub(super) fn memtable_bytes_max(profile: &Profile) -> usize {
-    4 * profile.checkpoint_write_bytes.max(10_000)
+    4 * profile.checkpoint_write_bytes.max(5_000)
 }
 
 pub(crate) type Engine = storage::LsmEngine<SimDisk>;
@@ -498,8 +498,8 @@ impl Host {
             disk_reserve_bytes: profile.disk_reserve_bytes,
             background_percent: 50,
             checkpoints: CheckpointConfig {
-                bytes_min: profile.checkpoint_write_bytes.max(10_000),
-                bytes_max: profile.checkpoint_write_bytes.max(10_000),
+                bytes_min: profile.checkpoint_write_bytes.max(5_000),
+                bytes_max: profile.checkpoint_write_bytes.max(5_000),
                 memtable_bytes_max: memtable_bytes_max(profile),
                 interval: Duration::from_micros(profile.checkpoint_us),
             },

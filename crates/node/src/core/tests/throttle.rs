@@ -16,7 +16,11 @@ fn overloaded(slow: u64) -> (Cluster, u64) {
     cluster.elect(1, &NODES);
     let mut immediate = 0;
     for token in 0..PUTS {
-        let put = ep::PutRequest { key: token.to_string().into(), ..Default::default() };
+        let put = ep::PutRequest {
+            key: token.to_string().into(),
+            value: vec![0; 450].into(),
+            ..Default::default()
+        };
         cluster.handle(1, Input::Client(RangeId(1 + token % 2), Token(token), Request::Put(put)));
         cluster.deliver_all(&NODES);
         immediate += u64::from(cluster.replies.contains_key(&token));
