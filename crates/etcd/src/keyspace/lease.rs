@@ -194,7 +194,7 @@ pub(crate) fn revoke_within_limit(draft: &mut Draft<'_>, id: LeaseId) -> Result<
     }
     for key in fitting {
         match draft.latest(&key)? {
-            Some(record) if record.lease == Some(id) => draft.delete(&record),
+            Some(record) if record.lease == Some(id) => draft.delete(key, record.lease),
             _ => return Err(Error::Storage(format!("key {key:?} has another lease"))),
         }
     }

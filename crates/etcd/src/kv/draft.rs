@@ -331,11 +331,9 @@ impl<'a> Draft<'a> {
         change_bytes(key.len()) + detached
     }
 
-    /// Deletes a key. `record` is its current version.
-    pub(crate) fn delete(&mut self, record: &Record) {
-        // A slice would keep the deleted value in memory.
-        let key = Bytes::copy_from_slice(&record.key());
-        self.attach(&key, record.lease, None);
+    /// Deletes a key that exists, and is attached to `lease`.
+    pub(crate) fn delete(&mut self, key: Bytes, lease: Option<LeaseId>) {
+        self.attach(&key, lease, None);
         self.change(key, true, None);
     }
 

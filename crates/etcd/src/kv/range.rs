@@ -39,25 +39,30 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// The current records of all keys, in key order, for a deletion.
+    /// Calls `visit` with the current record of each key, in key order, for a deletion.
     ///
     /// # Errors
     /// [`Error::RequestTooLarge`] as soon as there are more keys than the write batch can contain.
-    pub(crate) fn to_delete(&self, draft: &Draft<'_>) -> Result<Vec<Record>, Error> {
+    pub(crate) fn each_to_delete(
+        &self,
+        draft: &Draft<'_>,
+        mut visit: impl FnMut(Record),
+    ) -> Result<(), Error> {
         let at = draft.revision();
         let span = match self {
-            Self::One(key) => return Ok(draft.get(key, at)?.into_iter().collect()),
+            Self::One(key) => {
+                return draft.get(key, at).map(|found| found.into_iter().for_each(visit));
+            }
             Self::Span(span) => span,
         };
-        let mut records = Vec::new();
         let mut bytes_left = draft.bytes_left()?;
         for record in draft.scan(span, at)? {
             let record = record?;
             let bytes = Draft::deletion_bytes(&record.key(), record.lease);
             bytes_left = bytes_left.checked_sub(bytes).ok_or(Error::RequestTooLarge)?;
-            records.push(record);
+            visit(record);
         }
-        Ok(records)
+        Ok(())
     }
 
     fn count(&self, draft: &Draft<'_>, at: Revision) -> Result<i64, Error> {

@@ -76,14 +76,15 @@ pub(crate) fn delete_range(
     request: &pb::DeleteRangeRequest,
 ) -> Result<wire::DeleteRangeResponse, Error> {
     let target = Target::new(&request.key, &request.range_end);
-    let records = target.to_delete(draft)?;
-    for record in &records {
-        draft.delete(record);
-    }
-    let deleted = i64::try_from(records.len()).expect("fewer keys than bytes of memory");
-    let mut prev_kvs = Vec::new();
-    if request.prev_kv {
-        prev_kvs = records.into_iter().map(|record| record.encoded).collect();
+    let (mut keys, mut prev_kvs) = (Vec::new(), Vec::new());
+    target.each_to_delete(draft, |record| {
+        // A slice would keep the deleted value in memory.
+        keys.push((bytes::Bytes::copy_from_slice(&record.key()), record.lease));
+        prev_kvs.extend(request.prev_kv.then_some(record.encoded));
+    })?;
+    let deleted = i64::try_from(keys.len()).expect("fewer keys than bytes of memory");
+    for (key, lease) in keys {
+        draft.delete(key, lease);
     }
     Ok(wire::DeleteRangeResponse { header: header(draft.revision()), deleted, prev_kvs })
 }

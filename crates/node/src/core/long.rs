@@ -28,7 +28,7 @@ use super::{Fatal, Origin, TaskKind};
 pub(super) struct Busy {
     /// The client that waits for the response, or `Origin::None` after its request has timed out.
     origin: Origin,
-    /// The request, or `None` if a lease is being revoked or the request has timed out.
+    /// The request, or `None` if a lease is being revoked or the result was proposed.
     request: Option<Box<Request>>,
     deadline: Option<Duration>,
     stage: Stage,
@@ -154,13 +154,14 @@ impl<E: Engine> Turn<'_, E> {
         }
     }
 
-    /// Answers a long request that has reached its deadline.
+    /// Answers a long request that has reached its deadline. If its evaluation has begun, it still takes effect, as in
+    /// etcd. Otherwise the timeout would limit the size of deletions.
     pub(super) fn long_timeout(&mut self, now: Duration) {
         let Some(busy) = &mut self.group.busy else { return };
         if busy.deadline.is_none_or(|deadline| deadline > now) {
             return;
         }
-        (busy.deadline, busy.request) = (None, None);
+        busy.deadline = None;
         let origin = std::mem::replace(&mut busy.origin, Origin::None);
         let waits = matches!(busy.stage, Stage::Waits(_));
         self.answer(origin, Err(Error::Timeout));
@@ -173,12 +174,7 @@ impl<E: Engine> Turn<'_, E> {
         let is_it = |busy: &&mut Busy| matches!(busy.stage, Stage::Out(out) if out == id);
         let is_short = self.is_short_of_space();
         let Some(busy) = self.group.busy.as_mut().filter(is_it) else { return Ok(()) };
-        // The revocation of a lease has no request either, but it never times out.
         let ends_lease = done.ends_lease();
-        if busy.request.is_none() && !ends_lease {
-            self.is_free(now);
-            return Ok(());
-        }
         if !self.group.transfers.is_empty() {
             self.put_off();
             return Ok(());

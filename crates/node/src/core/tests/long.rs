@@ -138,9 +138,8 @@ fn a_long_request_goes_to_the_next_leader() {
     assert_eq!(NODES.map(|node| cluster.live_keys(node)), [0; 3]);
 }
 
-/// A long request times out. Its result is not proposed afterwards.
 #[test]
-fn a_long_request_can_time_out() {
+fn a_long_request_takes_effect_after_its_timeout() {
     let mut cluster = Cluster::with_keys();
     cluster.handle(1, ask(100, delete_all()));
     cluster.handle(1, ask(101, put_request(key(60))));
@@ -155,7 +154,7 @@ fn a_long_request_can_time_out() {
     assert!(!cluster.replies.contains_key(&102), "the evaluation is still running");
     cluster.finish_work();
     assert!(is_put(cluster.replies.get(&102)));
-    assert_eq!(NODES.map(|node| cluster.live_keys(node)), [KEYS + 1; 3]);
+    assert_eq!(NODES.map(|node| cluster.live_keys(node)), [1; 3]);
 }
 
 /// A snapshot replaces a state while an entry is being inserted into it. The insertion is dropped.
