@@ -355,6 +355,7 @@ impl<E: Engine> Core<E> {
     ) -> Result<(), Fatal> {
         assert!(!self.backlog.busy.is_empty() && self.held.is_none(), "a task was running");
         self.backlog.busy.clear();
+        self.state_refuses(now, false)?;
         self.observe_engine(now);
         for partition in cleared {
             let was_superseded = self.backlog.superseded.remove(partition);

@@ -456,7 +456,10 @@ impl<E: Engine> Core<E> {
             }
             Input::SnapshotOffered(range, token) => self.snapshot_offered(now, range, token)?,
             Input::ImportFailed(range) => self.import_failed(range),
-            Input::StateFull(reason) => self.state_full(&reason),
+            Input::StateFull(reason) => {
+                self.state_full(&reason);
+                self.state_refuses(now, true)?;
+            }
             Input::StateMoved => self.engine_changes(),
             Input::Removed => self.removed(now),
             Input::Persist(token) => self.persist(token),

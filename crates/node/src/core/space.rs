@@ -74,6 +74,8 @@ impl FullDisk {
 pub(super) struct Space {
     /// Whether the log has refused an entry, and has accepted none since.
     log_refuses: bool,
+    /// Whether the running task of the state engine waits for space.
+    state_refuses: bool,
     /// The disk with too little free space at the last measurement.
     short: Option<FullDisk>,
     /// The peers that have reported a full disk.
@@ -91,7 +93,11 @@ impl Space {
 
     /// The full disk of this member, if there is one.
     fn own(&self) -> Option<FullDisk> {
-        if self.log_refuses { Some(FullDisk::Log) } else { self.short }
+        if self.log_refuses {
+            Some(FullDisk::Log)
+        } else {
+            self.short.or(self.state_refuses.then_some(FullDisk::State))
+        }
     }
 
     /// Whether this member falls behind because its log has no space.
@@ -224,6 +230,15 @@ impl<E: Engine> Core<E> {
             self.answer_without_applying();
         }
         Ok(())
+    }
+
+    /// The state engine has no space for its task, or has completed it. A checkpoint of a deletion copies the deleted
+    /// values, so it may need much more space than the size of its memtable suggests.
+    pub(super) fn state_refuses(&mut self, now: Duration, refuses: bool) -> Result<(), Fatal> {
+        if self.shared.space.state_refuses == refuses {
+            return Ok(());
+        }
+        self.space_changes(now, |space| space.state_refuses = refuses)
     }
 
     fn space_changes(

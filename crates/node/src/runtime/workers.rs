@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
 use mvcc::engine::EngineError;
@@ -29,6 +29,10 @@ const THREADS: std::ops::RangeInclusive<usize> = 2..=8;
 
 /// The pause before a write is repeated because the disk is full.
 const FULL_PAUSE: Duration = Duration::from_millis(200);
+
+/// A failed attempt may read much data. So the pause is this many times as long, up to a maximum.
+const PAUSE_PER_ATTEMPT: u32 = 20;
+const FULL_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The queues of the threads. The threads end when this value is dropped.
 pub(super) struct Workers {
@@ -147,6 +151,7 @@ impl Queue {
 /// Runs a task and returns it to the core.
 fn run(mut task: Task<Engine>, inbox: &Inbox, metrics: &Metrics) {
     loop {
+        let began = Instant::now();
         let result = match task.kind {
             TaskKind::Checkpoint => timed(&metrics.checkpoint_seconds, || task.run()),
             _ => task.run(),
@@ -154,7 +159,7 @@ fn run(mut task: Task<Engine>, inbox: &Inbox, metrics: &Metrics) {
         match result {
             Ok(()) => return inbox.input(Input::TaskDone(task)),
             Err(error @ EngineError::Full { .. }) => {
-                if !wait_for_space(inbox, error.to_string()) {
+                if !wait_for_space(inbox, error.to_string(), began.elapsed()) {
                     return;
                 }
             }
@@ -166,9 +171,12 @@ fn run(mut task: Task<Engine>, inbox: &Inbox, metrics: &Metrics) {
 }
 
 /// Reports a full disk and waits for a short time. Returns false if the node has stopped.
-fn wait_for_space(inbox: &Inbox, reason: String) -> bool {
+fn wait_for_space(inbox: &Inbox, reason: String, attempt: Duration) -> bool {
     inbox.input(Input::StateFull(reason));
-    thread::sleep(FULL_PAUSE);
+    let end = Instant::now() + (attempt * PAUSE_PER_ATTEMPT).clamp(FULL_PAUSE, FULL_PAUSE_MAX);
+    while Instant::now() < end && !inbox.is_closed() {
+        thread::sleep(FULL_PAUSE);
+    }
     !inbox.is_closed()
 }
 

@@ -134,3 +134,14 @@ fn a_disk_stays_full_until_there_is_clearly_more_space() {
         .map(|more_mib: i64| is_full(DISK_RESERVE_BYTES.saturating_add_signed(more_mib << 20)));
     assert_eq!(measured, [false, true, true, true, true, false, false]);
 }
+
+#[test]
+fn a_disk_is_full_while_a_checkpoint_does_not_fit() {
+    let mut cluster = Cluster::with_full_disks(&[]);
+    cluster.handle(3, Input::Persist(Token(900)));
+    cluster.handle(3, Input::StateFull("no space".to_owned()));
+    cluster.handle(3, disk_with(2 * DISK_RESERVE_BYTES));
+    assert_eq!(cluster.full_disk(3), Some(FullDisk::State));
+    cluster.run_jobs(3);
+    assert_eq!(cluster.full_disk(3), None);
+}
