@@ -19,6 +19,9 @@ use super::{EngineOptions, Result};
 /// Work without a written block offers a pause after this many rows.
 const ROWS_PER_PAUSE: usize = 64;
 
+/// A write may be much larger than its table. Each of its files has at least this fraction of the size of the earlier ones.
+const FILES_PER_WRITE: usize = 16;
+
 /// A change of the tables. Readers see nothing of it before the engine has stored the new manifest.
 pub(super) struct Edit<'a> {
     pub tables: Tables,
@@ -86,6 +89,7 @@ impl<'a> Edit<'a> {
             old: Finder::new(runs),
             file: None,
             slices: Vec::new(),
+            bytes: 0,
         });
         let mut sink = NewRuns { edit: self, runs };
         fill(&mut sink)?;
@@ -181,6 +185,8 @@ struct NewRun<'a, 'b> {
     old: Finder<'b>,
     file: Option<Builder<'a>>,
     slices: Vec<Slice>,
+    /// The size of the rows in `slices`.
+    bytes: usize,
 }
 
 struct NewRuns<'a, 'b> {
@@ -203,7 +209,9 @@ impl NewRuns<'_, '_> {
         let run = &mut self.runs[table as usize];
         let builder = self.edit.builder(table, &mut run.file)?;
         builder.add(key, value, Sizes::of_row(key, value, replaced))?;
-        if builder.sizes.stored >= self.edit.file_bytes(table) {
+        let of_run = (run.bytes / FILES_PER_WRITE).min(self.edit.options.file_bytes_max);
+        if builder.sizes.stored >= self.edit.file_bytes(table).max(of_run) {
+            run.bytes += builder.sizes.stored;
             run.slices.extend(self.edit.finish(run.file.take())?);
         }
         Ok(())

@@ -388,3 +388,13 @@ fn a_deletion_fits_on_a_full_disk_when_it_is_compacted() {
     restarted.apply(compaction);
     assert_eq!(restarted.view().hash().unwrap(), state.view().hash().unwrap());
 }
+
+#[test]
+fn a_write_that_is_much_larger_than_its_table_has_few_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = EngineOptions { file_bytes_min: 4 << 10, ..EngineOptions::default() };
+    let engine = LsmEngine::open(env::RealDisk, dir.path(), options).unwrap();
+    let row = |number| Write::Put(Table::Versions, key(0, number), vec![0; 4 << 10].into());
+    engine.write(&(0..600).map(row).collect::<Vec<_>>()).unwrap();
+    assert!(std::fs::read_dir(dir.path()).unwrap().count() < 100);
+}
