@@ -271,11 +271,13 @@ impl<E: Engine> Machine<E> {
         term: u64,
         write_batch: &Bytes,
     ) -> Result<Applied, MalformedWriteBatch> {
-        self.apply_with(now, index, term, write_batch, None)
+        self.apply_with(now, index, term, write_batch, None).inspect(|_| self.state.publish())
     }
 
     /// Like [`Machine::apply`], and also writes a row of the caller atomically, even if the write batch has no effect.
     /// The key of the row must not belong to the state machine. The write batch may be empty.
+    ///
+    /// The caller must [publish](mvcc::State::publish) the state after the last of its entries.
     ///
     /// # Errors
     /// See [`Machine::apply`].
@@ -293,7 +295,7 @@ impl<E: Engine> Machine<E> {
         let decoded = self.take_decoded(term, write_batch);
         let (batch, applied) =
             batch_of((index, term), write_batch, decoded, row, &self.state.view())?;
-        self.state.apply(batch);
+        self.state.apply_unpublished(batch);
         if applied.is_proposal() {
             self.leader_applied(now, term, &applied);
         }

@@ -84,8 +84,9 @@ pub struct State<E: Engine> {
     pub(crate) engine: Arc<E>,
     limits: Limits,
     shared: Arc<Shared>,
-    /// What the writer published last.
+    /// The state after the last batch, and whether readers on other threads see it.
     now: Arc<Published>,
+    is_published: bool,
     /// The running job, if there is one. Only one job at a time writes to the engine.
     job: Option<Ticket>,
     /// The batch that another thread is inserting, if there is one.
@@ -126,7 +127,7 @@ impl<E: Engine> State<E> {
             live_keys: mark.live_keys,
         });
         let shared = Arc::new(Shared::new(Arc::clone(&now)));
-        Ok(Self { engine, limits, shared, now, job: None, inserting: None })
+        Ok(Self { engine, limits, shared, now, is_published: true, job: None, inserting: None })
     }
 
     /// The engine of the state.
@@ -183,10 +184,10 @@ impl<E: Engine> State<E> {
         Reader::new(Arc::clone(&self.shared))
     }
 
-    /// The state after the last batch.
+    /// The state after the last batch, even if that is not published yet.
     #[must_use]
     pub fn view(&self) -> View {
-        self.reader().view()
+        View::new(Arc::clone(&self.now), Arc::clone(&self.shared))
     }
 
     /// The approximate size of the memtables, in bytes.
@@ -214,8 +215,32 @@ impl<E: Engine> State<E> {
     /// its commit, or if the batch compacts a future revision. The entries come from a log of committed write batches,
     /// so this means that the caller applies the wrong entry. Also if another thread is inserting a batch.
     pub fn apply(&mut self, batch: Batch) {
+        self.apply_unpublished(batch);
+        self.publish();
+    }
+
+    /// Like [`State::apply`], but a [`Reader`] may not see the batch before [`State::publish`]. Publishing must synchronize
+    /// with all threads that read, so many batches should share it.
+    ///
+    /// # Panics
+    /// See [`State::apply`].
+    pub fn apply_unpublished(&mut self, batch: Batch) {
         assert!(self.inserting.is_none(), "only one batch is inserted at a time");
-        self.publish(insert::insert(&self.now, batch));
+        self.now = Arc::new(insert::insert(&self.now, batch));
+        self.is_published = false;
+    }
+
+    /// Shows all applied batches to readers.
+    pub fn publish(&mut self) {
+        if !std::mem::replace(&mut self.is_published, true) {
+            self.shared.published.store(Arc::clone(&self.now));
+        }
+    }
+
+    /// Whether readers see all applied batches.
+    #[must_use]
+    pub fn is_published(&self) -> bool {
+        self.is_published
     }
 
     /// Applies a batch with many changes in two steps. The returned value inserts the batch on any thread, and
@@ -247,7 +272,7 @@ impl<E: Engine> State<E> {
         self.inserting = None;
         // A checkpoint may have ended during the insertion, but none can have started.
         let levels = Arc::clone(&self.now.levels);
-        self.publish(Published { levels, ..published });
+        self.replace(Published { levels, ..published });
         true
     }
 
@@ -274,7 +299,7 @@ impl<E: Engine> State<E> {
             frozen: Some(Arc::clone(&frozen)),
             disk: Arc::clone(disk),
         };
-        self.publish(Published { levels: Arc::new(levels), ..*self.now });
+        self.replace(Published { levels: Arc::new(levels), ..*self.now });
         Some(self.begin(Kind::Checkpoint(frozen), mark))
     }
 
@@ -314,7 +339,7 @@ impl<E: Engine> State<E> {
         let active = Arc::clone(&levels.active);
         let retired = Retired { levels: Some(Arc::clone(levels)) };
         let levels = Levels { active, frozen: None, disk: Arc::new(done.disk) };
-        self.publish(Published { levels: Arc::new(levels), ..*self.now });
+        self.replace(Published { levels: Arc::new(levels), ..*self.now });
         retired
     }
 
@@ -326,9 +351,9 @@ impl<E: Engine> State<E> {
         Job { engine, ticket, disk, mark, limits: self.limits, kind, reader: self.reader() }
     }
 
-    fn publish(&mut self, published: Published) {
-        self.now = Arc::new(published);
-        self.shared.published.store(Arc::clone(&self.now));
+    fn replace(&mut self, now: Published) {
+        (self.now, self.is_published) = (Arc::new(now), false);
+        self.publish();
     }
 }
 

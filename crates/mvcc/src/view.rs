@@ -46,7 +46,7 @@ impl Levels {
     }
 }
 
-/// What the writer publishes after every batch.
+/// The state after one batch, as the writer publishes it.
 pub(crate) struct Published {
     pub(crate) levels: Arc<Levels>,
     pub(crate) revision: Revision,
@@ -80,10 +80,10 @@ impl Reader {
         Self { shared }
     }
 
-    /// The state after the last batch.
+    /// The state after the last published batch.
     #[must_use]
     pub fn view(&self) -> View {
-        View { published: self.shared.published.load_full(), shared: Arc::clone(&self.shared) }
+        View::new(self.shared.published.load_full(), Arc::clone(&self.shared))
     }
 }
 
@@ -106,6 +106,10 @@ pub struct Page {
 }
 
 impl View {
+    pub(crate) fn new(published: Arc<Published>, shared: Arc<Shared>) -> Self {
+        Self { published, shared }
+    }
+
     /// The newest revision of the view.
     #[must_use]
     pub fn revision(&self) -> Revision {

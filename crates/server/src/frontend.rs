@@ -41,6 +41,9 @@ use crate::watch::Watches;
 /// How many commits a waiting lock or election request may lag behind. If it lags further, it reads the state again.
 const CHANGES_QUEUE_LEN: usize = 1024;
 
+/// After this many commits, the connections can send the events before their queues fill up.
+const COMMITS_AT_ONCE: usize = 128;
+
 /// The maximum size of a read from a socket.
 const READ_BYTES: usize = 64 << 10;
 
@@ -346,14 +349,20 @@ impl<B: Backend> Frontend<B> {
 
     /// Subscribes to the commits of the member, and passes them to watches and waiting requests.
     async fn follow_commits(self: Rc<Self>) {
+        let mut commits = Vec::new();
         loop {
             let mut feed = self.backend.subscribe();
             Watches::skip_to_current(&self);
             // Sending fails if no request waits. This is not an error.
             let _ = self.changes.send(None);
-            while let Some(commit) = feed.recv().await {
-                Watches::publish(&self, &commit);
-                let _ = self.changes.send(Some(commit));
+            while feed.recv_many(&mut commits, COMMITS_AT_ONCE).await > 0 {
+                Watches::publish(&self, &commits);
+                for commit in commits.drain(..) {
+                    let _ = self.changes.send(Some(commit));
+                }
+                if !feed.is_empty() {
+                    tokio::task::yield_now().await;
+                }
             }
             if *self.drain.borrow() {
                 return;

@@ -116,11 +116,12 @@ impl Watches {
         Stream { frontend: Rc::clone(frontend), id, signals, generation: watches.generation.get() }
     }
 
-    /// Passes a commit to all watches.
-    pub(crate) fn publish<B: Backend>(frontend: &Frontend<B>, commit: &Arc<Commit>) {
+    /// Passes commits to all watches.
+    pub(crate) fn publish<B: Backend>(frontend: &Frontend<B>, commits: &[Arc<Commit>]) {
         let view = frontend.backend.view();
         let watches = &frontend.watches;
-        let published = watches.hub.borrow_mut().publish(commit, &view);
+        let published =
+            commits.iter().try_for_each(|commit| watches.hub.borrow_mut().publish(commit, &view));
         watches.notify(frontend, published);
     }
 

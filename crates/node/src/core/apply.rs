@@ -215,10 +215,11 @@ impl<E: Engine> Turn<'_, E> {
         self.proposal_applied(position.index, position.term);
     }
 
-    /// Reports to consensus that entries up to `last` are applied, and continues the reads and requests that waited for
-    /// them.
+    /// Shows the entries up to `last` to readers, reports them to consensus, and continues the reads and requests that
+    /// waited for them.
     pub(super) fn applied_up_to(&mut self, now: Duration, last: LogIndex) -> Result<(), Fatal> {
         assert_eq!(last.0, self.group.machine.applied().index, "readers see the reported entry");
+        self.group.machine.state_mut().publish();
         self.raft_mut().step(now, raft::Input::Applied(last))?;
         self.give_confirmed();
         self.serve_if_ready(now)?;

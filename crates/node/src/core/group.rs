@@ -84,6 +84,7 @@ impl<E: Engine> Group<E> {
         let leader = raft.leader().map(|id| super::replicas::node_of(replica, id));
         assert_eq!(self.leader, leader, "the group knows its leader");
         assert_eq!(state.applied().index, raft.applied().0, "consensus knows the applied index");
+        assert!(state.is_published(), "a client that receives a response can read its write");
         let restored = state.durable().index.max(Restored::FOUNDED_AT.index.0);
         assert!(
             raft.truncated().index.0 <= restored,

@@ -149,6 +149,7 @@ impl<E: Engine> Core<E> {
             let row = Some(membership_row(raft.membership()));
             let (index, term) = (founded.index.0, founded.term.0);
             machine.apply_with(now, index, term, &Bytes::new(), row).map_err(state_error)?;
+            machine.state_mut().publish();
         }
         let applied = raft.applied();
         if machine.applied().index < applied.0 {
