@@ -68,6 +68,7 @@ pub const CLAIMS: &[&str] = &[
     "log has space again",
     "log read",
     "log truncated",
+    "state full",
     "member joined",
     "member removed",
     "member replaced",

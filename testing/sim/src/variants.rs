@@ -4,8 +4,8 @@
 //! `node`. Some of them only cause damage in rare situations, so the tests of their own crates are more likely to
 //! reveal them than the simulator.
 
-use crate::plan::Plan;
-use crate::profile::{Profile, Support};
+use crate::plan::{Event, Fault, Plan};
+use crate::profile::Support;
 
 /// A broken variant.
 #[derive(Clone, Copy, Debug)]
@@ -15,42 +15,53 @@ pub struct Variant {
     /// The number of the known mistake in `docs/verification.md`.
     pub mistake: Option<u8>,
     /// Changes the settings of a run so that the mistake can have an effect.
-    prepare: fn(&mut Profile),
+    prepare: fn(&mut Plan),
 }
 
 const fn variant(name: &'static str, mistake: u8) -> Variant {
     Variant { name, mistake: Some(mistake), prepare: |_| () }
 }
 
-const fn prepared(name: &'static str, mistake: u8, prepare: fn(&mut Profile)) -> Variant {
+const fn prepared(name: &'static str, mistake: u8, prepare: fn(&mut Plan)) -> Variant {
     Variant { name, mistake: Some(mistake), prepare }
 }
 
 /// A quorum confirms reads.
-fn without_leases(profile: &mut Profile) {
+fn without_leases(Plan { profile, .. }: &mut Plan) {
     profile.support = Support::Timers;
 }
 
-fn with_leases(profile: &mut Profile) {
+fn with_leases(Plan { profile, .. }: &mut Plan) {
     profile.support = Support::Leased;
 }
 
 /// A leader and a follower are no quorum.
-fn with_five_members(profile: &mut Profile) {
-    without_leases(profile);
-    profile.members = 5;
+fn with_five_members(plan: &mut Plan) {
+    without_leases(plan);
+    plan.profile.members = 5;
 }
 
-fn with_disk_reserve(profile: &mut Profile) {
+fn with_disk_reserve(Plan { profile, .. }: &mut Plan) {
     profile.disk_reserve_bytes = 8_000;
 }
 
+/// All faults are full disks. The log soon needs another file, and members use all free space.
+fn with_full_logs(Plan { profile, events, .. }: &mut Plan) {
+    (profile.segment_bytes, profile.value_bytes_max) = (8 << 10, 2_000);
+    profile.disk_reserve_bytes = 0;
+    for (at, planned) in (0..).zip(events) {
+        if let Event::Fault(fault) = &mut planned.event {
+            *fault = Fault::FullDisk { at, for_us: 10_000_000, left_bytes: 0 };
+        }
+    }
+}
+
 /// A follower that lags needs a snapshot.
-fn with_short_logs(profile: &mut Profile) {
+fn with_short_logs(Plan { profile, .. }: &mut Plan) {
     (profile.catchup_entries, profile.checkpoint_us) = (0, 50_000);
 }
 
-fn with_slow_checkpoints(profile: &mut Profile) {
+fn with_slow_checkpoints(Plan { profile, .. }: &mut Plan) {
     (profile.checkpoint_takes_us, profile.checkpoint_write_bytes) = (2_000_000, 10_000);
 }
 
@@ -92,6 +103,8 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "WritesCheckpointBeforeLog", mistake: None, prepare: |_| () },
     Variant { name: "WaitsForReportOfLeader", mistake: None, prepare: |_| () },
     Variant { name: "StaysFull", mistake: None, prepare: with_disk_reserve },
+    Variant { name: "NeverReportsLogSpace", mistake: None, prepare: with_full_logs },
+    Variant { name: "NeverRepeatsCheckpoint", mistake: None, prepare: with_short_logs },
     Variant { name: "IgnoresFailedSnapshot", mistake: None, prepare: with_short_logs },
     Variant { name: "IgnoresFailedImport", mistake: None, prepare: with_short_logs },
     Variant { name: "LeavesSnapshotInStaging", mistake: None, prepare: with_short_logs },
@@ -99,7 +112,7 @@ pub const VARIANTS: &[Variant] = &[
     Variant {
         name: "ConfusesReplicaAndNode",
         mistake: None,
-        prepare: |profile| profile.with_ranges(2),
+        prepare: |plan| plan.profile.with_ranges(2),
     },
     Variant { name: "ReadsBeforeApplying", mistake: None, prepare: |_| () },
     Variant { name: "ResendsForwardedRequest", mistake: None, prepare: |_| () },
@@ -112,8 +125,8 @@ pub fn find(name: &str) -> Option<&'static Variant> {
 }
 
 impl Variant {
-    /// Changes the fault profile of a plan so that the mistake can have an effect.
+    /// Changes a plan so that the mistake can have an effect.
     pub fn prepare(&self, plan: &mut Plan) {
-        (self.prepare)(&mut plan.profile);
+        (self.prepare)(plan);
     }
 }

@@ -12,7 +12,7 @@ use broken::Search;
 use sim::{Detail, Plan, variants};
 
 /// A broken variant, and the seeds with which the simulator must reveal it.
-const VARIANTS: [(&str, RangeInclusive<u64>); 14] = [
+const VARIANTS: [(&str, RangeInclusive<u64>); 16] = [
     ("AcknowledgesBeforeSync", 1..=10),
     ("StoresTermWithoutVote", 1..=10),
     ("KeepsLeadingInHigherTerm", 1..=10),
@@ -22,6 +22,8 @@ const VARIANTS: [(&str, RangeInclusive<u64>); 14] = [
     ("WritesCheckpointBeforeLog", 1..=20),
     ("WaitsForReportOfLeader", 1..=30),
     ("StaysFull", 1..=60),
+    ("NeverReportsLogSpace", 1..=60),
+    ("NeverRepeatsCheckpoint", 1..=60),
     ("IgnoresFailedSnapshot", 1..=60),
     ("IgnoresFailedImport", 1..=60),
     ("LeavesSnapshotInStaging", 1..=60),

@@ -11,6 +11,9 @@
 //! 3. Reloads. After a write, the other ranges read from an old snapshot of the engine, which keeps the disk space of
 //!    everything that has changed since. The tasks of the first two kinds reload some ranges, too.
 //!
+//! If the disk is full, a checkpoint is repeated until there is free space. Meanwhile its data is still in the memtable,
+//! where readers find it, and in the log.
+//!
 //! No decision visits all ranges, because there may be a hundred thousand.
 //!
 //! INVARIANT: At most one of these uses a partition: the state of a range with its job, an import, or its clearing.
@@ -45,6 +48,12 @@ const RANGES_IN_MAINTENANCE: usize = 256;
 
 /// The minimum time between two moves, so that many small snapshots share one write.
 const MOVE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A task that has found the disk full may have read much data. So the pause before its repetition is this many times as
+/// long as the attempt, within these bounds.
+const PAUSE_PER_ATTEMPT: u32 = 20;
+const FULL_PAUSE_MIN: Duration = Duration::from_millis(200);
+const FULL_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 type State<E> = mvcc::State<Partition<E>>;
 
@@ -88,6 +97,8 @@ pub(super) struct Backlog {
     reloaded_last: Option<RangeId>,
     /// The partitions that the current task uses. Empty if there is no task.
     busy: BTreeSet<u64>,
+    /// The last flush that found no task running. So the current one began then.
+    idle_at: Duration,
     persists: Vec<Persist>,
 }
 
@@ -145,6 +156,11 @@ pub(super) struct Held<E: Engine> {
 impl<E: Engine> Core<E> {
     /// Adds the next task to the output, if there is work and no task is running.
     pub(super) fn schedule_jobs(&mut self, now: Duration) -> Result<(), Fatal> {
+        if self.backlog.busy.is_empty() || self.held.is_some() || self.refused.is_some() {
+            self.backlog.idle_at = now;
+        }
+        let repeated = self.refused.take_if(|(at, _)| *at <= now);
+        self.shared.output.tasks.extend(repeated.map(|(_, task)| task));
         let has_time =
             self.memtable_bytes() < self.shared.config.checkpoints.memtable_bytes_max / 2;
         if self.backlog.last_task == Some(TaskKind::Checkpoint) && has_time {
@@ -354,6 +370,7 @@ impl<E: Engine> Core<E> {
         cleared: &[u64],
     ) -> Result<(), Fatal> {
         assert!(!self.backlog.busy.is_empty() && self.held.is_none(), "a task was running");
+        assert!(self.refused.is_none(), "one task runs at a time");
         self.backlog.busy.clear();
         self.state_refuses(now, false)?;
         self.observe_engine(now);
@@ -403,8 +420,25 @@ impl<E: Engine> Core<E> {
         persists.push(Persist { token, ranges: changed.union(garbage).map(goal).collect() });
     }
 
+    /// The engine had no space for a task that cannot be omitted.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(super) fn task_refused(
+        &mut self,
+        now: Duration,
+        task: Task<E>,
+        reason: &str,
+    ) -> Result<(), Fatal> {
+        assert!(!self.backlog.busy.is_empty() && self.refused.is_none(), "one task was running");
+        let attempt = now.saturating_sub(self.backlog.idle_at);
+        let pause = (attempt * PAUSE_PER_ATTEMPT).clamp(FULL_PAUSE_MIN, FULL_PAUSE_MAX);
+        // broken NeverRepeatsCheckpoint: let pause = Duration::from_secs(1 << 20);
+        self.refused = Some((now + pause, task));
+        self.state_full(reason);
+        self.state_refuses(now, true)
+    }
+
     /// The engine has no space for a task. Clients that wait for it receive an error.
-    pub(super) fn state_full(&mut self, reason: &str) {
+    fn state_full(&mut self, reason: &str) {
         for persist in self.backlog.persists.drain(..) {
             let answer = Err(Error::Storage(reason.to_owned()));
             self.shared.output.ready.push((persist.token, answer));

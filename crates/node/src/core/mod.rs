@@ -34,6 +34,7 @@ mod frames;
 mod group;
 mod incoming;
 mod jobs;
+mod log_queue;
 mod long;
 mod members;
 mod outgoing;
@@ -70,6 +71,7 @@ pub(crate) use apply::membership_row;
 pub use apply::stored_membership;
 pub use checkpoints::CheckpointConfig;
 pub use incoming::ImportTarget;
+pub use log_queue::{Appended, LogQueue};
 pub use output::{DurableWrite, FrameOut, Frames, Lane, MemberStatus, Output, SnapshotOut, Token};
 pub use quorum::{MissingMember, QuorumReport};
 pub use ranges::RangeLimits;
@@ -172,8 +174,8 @@ pub enum Input<E: Engine> {
     SnapshotStaged(NodeId, store::Envelope, Box<mvcc::State<Partition<E>>>),
     /// A snapshot of this range was not received completely.
     ImportFailed(RangeId),
-    /// The state engine has no space for a task, for this reason. The driver repeats the task.
-    StateFull(String),
+    /// The state engine had no space for a task, for this reason. The core returns the task again after a pause.
+    StateFull(Task<E>, String),
     /// The state engine was defragmented. The states must release its old files.
     StateMoved,
     /// A peer has refused a connection, because this member was removed from the cluster.
@@ -225,6 +227,8 @@ pub struct Core<E: Engine> {
     backlog: Backlog,
     budget: Budget,
     held: Option<Held<E>>,
+    /// A task for which the state engine had no space, and when to repeat it.
+    refused: Option<(Duration, Task<E>)>,
     incoming: Incoming,
     outgoing: Outgoing,
     /// Ranges that may have reads to confirm.
@@ -296,6 +300,7 @@ impl<E: Engine> Core<E> {
             backlog: Backlog::default(),
             budget: Budget::default(),
             held: None,
+            refused: None,
             incoming: Incoming::default(),
             outgoing: Outgoing::default(),
             touched: BTreeSet::new(),
@@ -414,6 +419,7 @@ impl<E: Engine> Core<E> {
         let others = [
             group,
             report,
+            self.refused.as_ref().map(|&(at, _)| at),
             self.shared.throttle.next_deadline(),
             Some(self.shared.space.measures_at()),
             self.shared.removed_until,
@@ -456,10 +462,7 @@ impl<E: Engine> Core<E> {
             }
             Input::SnapshotOffered(range, token) => self.snapshot_offered(now, range, token)?,
             Input::ImportFailed(range) => self.import_failed(range),
-            Input::StateFull(reason) => {
-                self.state_full(&reason);
-                self.state_refuses(now, true)?;
-            }
+            Input::StateFull(task, reason) => self.task_refused(now, task, &reason)?,
             Input::StateMoved => self.engine_changes(),
             Input::Removed => self.removed(now),
             Input::Persist(token) => self.persist(token),

@@ -13,7 +13,6 @@ use super::incoming::ImportTarget;
 use super::quorum::QuorumReport;
 use super::space::FullDisk;
 use super::task::Task;
-use crate::boot::LivenessLog;
 
 /// Identifies a request of a local client. The driver chooses the number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -55,26 +54,6 @@ pub struct DurableWrite {
     pub liveness: Option<Bytes>,
     /// Frames to send after the sync, which yields the [`Synced`](raft::Synced) that releases them.
     pub then: AfterSync<Frames>,
-}
-
-impl DurableWrite {
-    /// The atomic batch to append to the log. It is empty if the write only delays frames until earlier writes are
-    /// durable.
-    #[must_use]
-    pub fn log_writes(
-        groups: Vec<GroupWrite>,
-        liveness: Option<Bytes>,
-        record: &mut LivenessLog,
-    ) -> Vec<storage::log::GroupWrite> {
-        let write = |group: GroupWrite| storage::log::GroupWrite {
-            reset: group.snapshot.map(|snapshot| snapshot.position),
-            entries: group.entries,
-            hard_state: group.hard_state,
-            ..storage::log::GroupWrite::new(group.range.group())
-        };
-        let groups = groups.into_iter().filter(|group| !group.is_empty()).map(write);
-        groups.chain(liveness.map(|bytes| record.write(bytes))).collect()
-    }
 }
 
 /// A snapshot to send to a peer.

@@ -55,7 +55,7 @@ pub struct Task<E: Engine> {
 }
 
 impl<E: Engine> Task<E> {
-    /// A task of the whole member. The driver repeats `work` while the disk is full.
+    /// A task of the whole member. The core repeats `work` while the disk is full.
     pub(super) fn new(
         kind: TaskKind,
         work: impl FnMut() -> Result<Then<E>, EngineError> + Send + 'static,
@@ -80,7 +80,8 @@ impl<E: Engine> Task<E> {
     /// Executes the task. Writes are durable when this function returns.
     ///
     /// # Errors
-    /// Those of the engine. After [`EngineError::Full`] the driver runs the task again. Other errors stop the member.
+    /// Those of the engine. After [`EngineError::Full`] the driver returns the task with
+    /// [`Input::StateFull`](super::Input::StateFull). Other errors stop the member.
     ///
     /// # Panics
     /// If the task has already succeeded.

@@ -1,31 +1,23 @@
 //! The threads that write and read the log.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use crossbeam_channel::{Receiver as FetchReceiver, Sender as FetchSender};
 use env::RealDisk;
-use raft::{AfterSync, FetchRequest, LogPosition, Synced};
-use storage::log::{AppendError, GroupWrite, Log, LogReader, ReadError};
-use store::{RangeId, WriteId};
+use raft::{FetchRequest, LogPosition};
+use storage::log::{Log, LogReader, ReadError};
+use store::RangeId;
 
 use super::queue::{Nothing, Receiver, Sender};
 use super::{Event, Inbox, guard};
 use crate::boot::LivenessLog;
-use crate::core::{DurableWrite, Frames, Input};
+use crate::core::{DurableWrite, Input, LogQueue};
 use crate::metrics::{Metrics, timed};
 use crate::transport::Transport;
 
 /// The maximum number of commands before a sync. Limits how long the first one waits.
 const GROUP_MAX: usize = 1024;
-
-/// The maximum number of groups that one write to the log truncates.
-const CUTS_AT_ONCE: usize = 1000;
-
-/// The pause before a write is repeated because the disk is full.
-const FULL_PAUSE: Duration = Duration::from_millis(200);
 
 /// A command for the log thread.
 pub(super) enum LogCommand {
@@ -41,36 +33,17 @@ pub(super) type Fetch = (RangeId, FetchRequest);
 
 /// Starts the log thread.
 pub(super) fn spawn_writer(
-    (mut log, liveness): (Log<RealDisk>, LivenessLog),
+    (log, liveness): (Log<RealDisk>, LivenessLog),
     commands: Receiver<LogCommand>,
     transport: Arc<Transport>,
     inbox: Inbox,
     metrics: Arc<Metrics>,
 ) -> std::io::Result<JoinHandle<()>> {
     guard::spawn("log", inbox.clone(), move || {
-        let cannot_write = |error| Event::Fatal(format!("the log cannot be written: {error}"));
-        let synced = match log.sync() {
-            Ok(synced) => synced,
-            Err(error) => return inbox.send(cannot_write(error.to_string())),
-        };
-        let mut writer = Writer {
-            log,
-            liveness,
-            commands,
-            transport,
-            inbox,
-            metrics,
-            backlog: VecDeque::new(),
-            after_sync: AfterSync::default(),
-            synced,
-            written: Vec::new(),
-            cuts: BTreeMap::new(),
-            dirty: false,
-            full: false,
-            stop: false,
-        };
+        let queue = LogQueue::new(liveness);
+        let mut writer = Writer { log, queue, commands, transport, inbox, metrics, stop: false };
         if let Err(error) = writer.run() {
-            writer.inbox.send(cannot_write(error));
+            writer.inbox.send(Event::Fatal(format!("the log cannot be written: {error}")));
         }
         if let Err(error) = writer.log.close() {
             tracing::warn!(%error, "the log was not closed cleanly");
@@ -78,167 +51,87 @@ pub(super) fn spawn_writer(
     })
 }
 
+/// Executes what a [`LogQueue`] decides.
 struct Writer {
     log: Log<RealDisk>,
-    liveness: LivenessLog,
+    queue: LogQueue,
     commands: Receiver<LogCommand>,
     transport: Arc<Transport>,
     inbox: Inbox,
     metrics: Arc<Metrics>,
-    /// Commands that arrived while an earlier one waited for disk space.
-    backlog: VecDeque<LogCommand>,
-    /// Frames to send after the next sync.
-    after_sync: AfterSync<Frames>,
-    /// The latest sync. It also releases the frames of writes without data, because these only wait for earlier writes.
-    synced: Synced,
-    /// Writes that the next sync makes durable.
-    written: Vec<WriteId>,
-    /// Positions up to which logs still have to be truncated.
-    cuts: BTreeMap<RangeId, LogPosition>,
-    dirty: bool,
-    full: bool,
     stop: bool,
 }
 
 impl Writer {
     fn run(&mut self) -> Result<(), String> {
         while !self.stop {
-            let first = match self.backlog.pop_front() {
-                Some(command) => command,
-                None => match self.commands.recv() {
-                    Ok(command) => command,
-                    Err(_) => return Ok(()),
-                },
-            };
-            self.take(first)?;
+            let first = self.wait();
+            let mut has_written = self.append(first)?;
             for _ in 1..GROUP_MAX {
-                let next = self.backlog.pop_front().or_else(|| self.commands.try_recv());
-                let Some(next) = next.filter(|_| !self.stop) else { break };
-                self.take(next)?;
+                let Some(next) = self.commands.try_recv().filter(|_| !self.stop) else { break };
+                has_written |= self.append(Some(next))?;
             }
-            self.sync()?;
+            self.report();
+            if self.queue.needs_sync() {
+                self.sync(has_written)?;
+            }
         }
         Ok(())
     }
 
-    fn take(&mut self, command: LogCommand) -> Result<(), String> {
+    /// The next command. `None` if it is time to repeat a write.
+    fn wait(&mut self) -> Option<LogCommand> {
+        let Some(pause) = self.queue.retry_after() else {
+            return Some(self.commands.recv().unwrap_or(LogCommand::Stop));
+        };
+        match self.commands.recv_timeout(pause) {
+            Ok(command) => Some(command),
+            Err(Nothing::Disconnected) => Some(LogCommand::Stop),
+            Err(Nothing::Timeout) => None,
+        }
+    }
+
+    /// Adds a command to the queue, and appends all that fits. Returns whether the log has changed.
+    fn append(&mut self, command: Option<LogCommand>) -> Result<bool, String> {
         match command {
-            LogCommand::Write(write) => {
-                let groups =
-                    DurableWrite::log_writes(write.groups, write.liveness, &mut self.liveness);
-                if !groups.is_empty() && !self.append(&groups)? {
-                    return Ok(());
-                }
-                self.after_sync.add(write.then, Frames::extend);
-                self.written.push(write.id);
-            }
-            LogCommand::Truncate(positions) => {
-                // A later position of a group is always higher, so it replaces the earlier one.
-                self.cuts.extend(positions);
-                self.cut()?;
-            }
-            LogCommand::FreeSpace => {
-                self.synced = self.log.free_space().map_err(|error| error.to_string())?;
-            }
-            LogCommand::Stop => self.stop = true,
+            Some(LogCommand::Write(write)) => self.queue.write(write),
+            Some(LogCommand::Truncate(positions)) => self.queue.truncate(positions),
+            Some(LogCommand::FreeSpace) => self.queue.shrink(),
+            Some(LogCommand::Stop) => self.stop = true,
+            None => {}
         }
-        Ok(())
+        let mut has_written = false;
+        while let Some(appended) = self.queue.append_next(&mut self.log) {
+            appended.result.map_err(|error| error.to_string())?;
+            let entries: usize = appended.groups.iter().map(|group| group.entries.len()).sum();
+            self.metrics.log_entries.inc_by(entries as u64);
+            has_written |= !appended.groups.is_empty();
+        }
+        Ok(has_written)
     }
 
-    /// Truncates the logs of all groups in `cuts`. If there is not enough disk space to record this, the rest waits.
-    fn cut(&mut self) -> Result<(), String> {
-        while !self.cuts.is_empty() {
-            let some: Vec<(RangeId, LogPosition)> =
-                self.cuts.iter().take(CUTS_AT_ONCE).map(|(&range, &at)| (range, at)).collect();
-            let write = |&(range, position): &(RangeId, LogPosition)| GroupWrite {
-                truncate_to: Some(position),
-                ..GroupWrite::new(range.group())
-            };
-            let writes: Vec<GroupWrite> = some.iter().map(write).collect();
-            match self.log.append(&writes) {
-                Ok(()) => self
-                    .cuts
-                    .retain(|range, _| some.binary_search_by_key(range, |cut| cut.0).is_err()),
-                Err(AppendError::Full { .. }) => return Ok(()),
-                Err(error) => return Err(error.to_string()),
-            }
+    fn report(&mut self) {
+        let Some(is_full) = self.queue.report() else { return };
+        match is_full {
+            true => tracing::warn!(
+                "the log is full: this member confirms no entries until there is space"
+            ),
+            false => tracing::info!("the log has space again"),
         }
-        Ok(())
-    }
-
-    /// Appends writes. Waits for free space if the disk is full. Returns false if the node stops meanwhile.
-    fn append(&mut self, groups: &[GroupWrite]) -> Result<bool, String> {
-        loop {
-            match self.log.append(groups) {
-                Ok(()) => break,
-                Err(AppendError::Full { needed_bytes, left_bytes }) => {
-                    if !self.full {
-                        tracing::warn!(
-                            needed_bytes,
-                            left_bytes,
-                            "the log is full: this member confirms no entries until there is space"
-                        );
-                        self.full = true;
-                        self.inbox.input(Input::LogFull(true));
-                    }
-                    self.sync()?;
-                    self.wait_for_room()?;
-                    if self.stop {
-                        return Ok(false);
-                    }
-                }
-                Err(error) => return Err(error.to_string()),
-            }
-        }
-        let entries: usize = groups.iter().map(|group| group.entries.len()).sum();
-        self.metrics.log_entries.inc_by(entries as u64);
-        self.dirty = true;
-        if self.full {
-            tracing::info!("the log has space again");
-            self.full = false;
-            self.inbox.input(Input::LogFull(false));
-        }
-        Ok(true)
-    }
-
-    /// Waits for a short time. Meanwhile an operator may delete files, or the core may truncate the log. Truncations
-    /// are executed before the waiting writes.
-    fn wait_for_room(&mut self) -> Result<(), String> {
-        match self.commands.recv_timeout(FULL_PAUSE) {
-            Ok(command @ (LogCommand::Truncate(..) | LogCommand::FreeSpace)) => {
-                self.take(command)?;
-                self.dirty = true;
-                self.sync()
-            }
-            Ok(LogCommand::Stop) | Err(Nothing::Disconnected) => {
-                self.stop = true;
-                Ok(())
-            }
-            Ok(command) => {
-                self.backlog.push_back(command);
-                Ok(())
-            }
-            Err(Nothing::Timeout) if self.cuts.is_empty() => Ok(()),
-            // A sync deletes unused segments, which creates space to record further truncations.
-            Err(Nothing::Timeout) => {
-                self.cut()?;
-                self.dirty = true;
-                self.sync()
-            }
-        }
+        self.inbox.input(Input::LogFull(is_full));
     }
 
     /// Makes all appended writes durable, and sends the frames that waited for them.
-    fn sync(&mut self) -> Result<(), String> {
-        if std::mem::take(&mut self.dirty) {
-            self.synced = timed(&self.metrics.wal_fsync_seconds, || self.log.sync())
-                .map_err(|error| error.to_string())?;
-        }
-        for frame in std::mem::take(&mut self.after_sync).release(&self.synced) {
+    fn sync(&mut self, has_written: bool) -> Result<(), String> {
+        let mut sync = || self.queue.sync(&mut self.log);
+        // Without new data the disk is not used, and the duration would distort the metric.
+        let synced =
+            if has_written { timed(&self.metrics.wal_fsync_seconds, sync) } else { sync() };
+        let (frames, written) = synced.map_err(|error| error.to_string())?;
+        for frame in frames {
             self.transport.send(frame);
         }
-        // The store expects a separate confirmation for each write, in order.
-        for id in self.written.drain(..) {
+        for id in written {
             self.inbox.input(Input::LogWritten(id));
         }
         Ok(())

@@ -2,15 +2,11 @@
 //!
 //! Reads, evaluations, entries and the state engine have separate threads. A range may have thousands of waiting reads,
 //! so the threads serve the ranges in turn. A range with much work delays others only by one task for each thread.
-//!
-//! If the disk is full, a thread repeats its task until there is free space. Meanwhile the data is still in the
-//! memtable, where readers find it, and in the log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
 use mvcc::engine::EngineError;
@@ -26,13 +22,6 @@ use crate::metrics::{Metrics, timed};
 
 /// The number of threads for each kind of a range's tasks: one for each processor core, within these bounds.
 const THREADS: std::ops::RangeInclusive<usize> = 2..=8;
-
-/// The pause before a write is repeated because the disk is full.
-const FULL_PAUSE: Duration = Duration::from_millis(200);
-
-/// A failed attempt may read much data. So the pause is this many times as long, up to a maximum.
-const PAUSE_PER_ATTEMPT: u32 = 20;
-const FULL_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The queues of the threads. The threads end when this value is dropped.
 pub(super) struct Workers {
@@ -150,34 +139,17 @@ impl Queue {
 
 /// Runs a task and returns it to the core.
 fn run(mut task: Task<Engine>, inbox: &Inbox, metrics: &Metrics) {
-    loop {
-        let began = Instant::now();
-        let result = match task.kind {
-            TaskKind::Checkpoint => timed(&metrics.checkpoint_seconds, || task.run()),
-            _ => task.run(),
-        };
-        match result {
-            Ok(()) => return inbox.input(Input::TaskDone(task)),
-            Err(error @ EngineError::Full { .. }) => {
-                if !wait_for_space(inbox, error.to_string(), began.elapsed()) {
-                    return;
-                }
-            }
-            Err(error) => {
-                return inbox.send(Event::Fatal(format!("the state cannot be written: {error}")));
-            }
+    let result = match task.kind {
+        TaskKind::Checkpoint => timed(&metrics.checkpoint_seconds, || task.run()),
+        _ => task.run(),
+    };
+    match result {
+        Ok(()) => inbox.input(Input::TaskDone(task)),
+        Err(error @ EngineError::Full { .. }) => {
+            inbox.input(Input::StateFull(task, error.to_string()));
         }
+        Err(error) => inbox.send(Event::Fatal(format!("the state cannot be written: {error}"))),
     }
-}
-
-/// Reports a full disk and waits for a short time. Returns false if the node has stopped.
-fn wait_for_space(inbox: &Inbox, reason: String, attempt: Duration) -> bool {
-    inbox.input(Input::StateFull(reason));
-    let end = Instant::now() + (attempt * PAUSE_PER_ATTEMPT).clamp(FULL_PAUSE, FULL_PAUSE_MAX);
-    while Instant::now() < end && !inbox.is_closed() {
-        thread::sleep(FULL_PAUSE);
-    }
-    !inbox.is_closed()
 }
 
 #[cfg(test)]

@@ -1,17 +1,15 @@
 //! The log thread, the reader thread and the checkpoint thread of a member. Their work takes simulated time, and is
 //! interrupted when the process ends.
 
-use std::path::Path;
 use std::time::Duration;
 
-use env::Disk as _;
-use node::core::{DiskSpace, DurableWrite, Frames, Input, Task, TaskKind};
+use mvcc::engine::EngineError;
+use node::core::{Input, Task, TaskKind};
 use raft::FetchRequest;
-use storage::log::{AppendError, GroupWrite, ReadError};
+use storage::log::{GroupWrite, ReadError};
 use store::{NodeId, RangeId};
 
-use super::host::Engine;
-use super::host::{Host, LogCommand, of_data};
+use super::host::{Engine, Host, of_data};
 use super::{Action, Cluster, ProcessAction};
 use crate::check::{Finding, Rules};
 
@@ -20,16 +18,6 @@ const GROUP_MAX: usize = 64;
 /// The number of flushes after which the state engine must contain some new data. The core is flushed at least every 500
 /// ms, and the longest interval between checkpoints is 5 s.
 const UNWRITTEN_FLUSHES_MAX: u32 = 10_000;
-/// The pause before a write is repeated because the disk is full.
-const FULL_PAUSE: Duration = Duration::from_millis(200);
-
-/// The result of appending all waiting writes.
-enum Appended {
-    Nothing,
-    Something,
-    /// The disk has returned this error.
-    Failed(String),
-}
 
 impl Cluster {
     /// Appends the waiting writes and begins a sync.
@@ -38,26 +26,25 @@ impl Cluster {
         if host.process.as_ref().is_none_or(|process| process.syncing) {
             return Ok(());
         }
-        let was_full = host.process.as_ref().is_some_and(|process| process.log_full);
-        let appended = append_all(host, &mut self.rules)?;
-        let is_full = host.process.as_ref().is_some_and(|process| process.log_full);
         let slow = host.slow_disk;
-        if let Appended::Failed(reason) = appended {
+        if let Some(reason) = append_all(host, &mut self.rules)? {
             self.disk_failed(id, &reason);
             return Ok(());
         }
-        let retry_at = host.process.as_ref().and_then(|process| process.retry_at);
-        if is_full && retry_at.is_none_or(|at| at <= self.now) {
-            let retry_at = self.now + FULL_PAUSE;
-            self.process(id).into_iter().for_each(|process| process.retry_at = Some(retry_at));
-            self.post_within(id, retry_at, ProcessAction::LogBegins);
+        let now = self.now;
+        let Some(process) = self.process(id) else { return Ok(()) };
+        let (report, needs_sync) = (process.log_queue.report(), process.log_queue.needs_sync());
+        if let Some(pause) = process.log_queue.retry_after()
+            && process.retry_at.is_none_or(|at| at <= now)
+        {
+            process.retry_at = Some(now + pause);
+            self.post_within(id, now + pause, ProcessAction::LogBegins);
         }
-        if is_full != was_full {
+        if let Some(is_full) = report {
             self.tally.count(if is_full { "log full" } else { "log has space again" });
             self.step(id, Input::LogFull(is_full))?;
         }
-        let shrinks = self.process(id).is_some_and(|process| process.shrinks_log);
-        if shrinks || matches!(appended, Appended::Something) {
+        if needs_sync {
             let (least, more) = self.plan.profile.sync_us;
             let mut takes = Duration::from_micros(least) + self.draw_us(more);
             if slow.0 > self.now {
@@ -76,9 +63,7 @@ impl Cluster {
         let Some(host) = self.hosts.get_mut(&id) else { return Ok(()) };
         let Some(process) = &mut host.process else { return Ok(()) };
         process.syncing = false;
-        let shrinks = std::mem::take(&mut process.shrinks_log);
-        let synced = if shrinks { process.log.free_space() } else { process.log.sync() };
-        let synced = match synced {
+        let (released, written) = match process.log_queue.sync(&mut process.log) {
             Ok(synced) => synced,
             Err(error) => {
                 let reason = error.to_string();
@@ -87,8 +72,6 @@ impl Cluster {
             }
         };
         self.tally.count("sync");
-        let released = std::mem::take(&mut process.after_sync).release(&synced);
-        let written = std::mem::take(&mut process.written);
         host.mirror = host.shadow.clone();
         host.record = host.shadow_record.clone();
         host.units.clear();
@@ -135,9 +118,9 @@ impl Cluster {
     pub(super) fn measure(&mut self, id: NodeId) -> Result<(), Finding> {
         let Some(host) = self.hosts.get(&id) else { return Ok(()) };
         let unix = host.clock.unix_s(self.now);
-        let log_bytes = host.disk.free_bytes(Path::new("/")).unwrap_or(u64::MAX);
+        let space = host.disk_space();
         self.step(id, Input::WallTime(unix))?;
-        self.step(id, Input::DiskSpace(DiskSpace { log_bytes, state_bytes: u64::MAX }))?;
+        self.step(id, Input::DiskSpace(space))?;
         if self.process(id).is_some_and(|process| process.core.full_disk().is_some()) {
             self.tally.count("full disk noticed");
         }
@@ -160,7 +143,7 @@ impl Cluster {
             TaskKind::Scan | TaskKind::Free => {}
         }
         // The task runs immediately, but is reported later. So its effect on the memory is visible in the meantime.
-        run(&mut task)?;
+        task.run().map_err(cannot_write)?;
         // After all faults have ended, tasks are fast, so that the member can catch up.
         let slowest = if self.healed { 1_000 } else { u64::MAX };
         let takes = self.draw_us(self.plan.profile.workers.takes_us.min(slowest));
@@ -217,7 +200,13 @@ impl Cluster {
         let Some(mut task) = self.process(id).and_then(|process| process.job.take()) else {
             return Ok(());
         };
-        run(&mut task)?;
+        match task.run() {
+            Err(error @ EngineError::Full { .. }) => {
+                self.tally.count("state full");
+                return self.step(id, Input::StateFull(task, error.to_string()));
+            }
+            result => result.map_err(cannot_write)?,
+        }
         self.tally.count(match task.kind {
             TaskKind::Checkpoint => "checkpoint",
             TaskKind::Collect => "collection",
@@ -229,88 +218,49 @@ impl Cluster {
     }
 }
 
-fn run(task: &mut Task<Engine>) -> Result<(), Finding> {
-    task.run().map_err(|error| ("the state can be written", error.to_string()))
+fn cannot_write(error: EngineError) -> Finding {
+    ("the state can be written", error.to_string())
 }
 
-/// Appends the waiting writes as far as there is disk space. Truncations can free some, so they are executed even if
-/// the disk is full.
-fn append_all(host: &mut Host, rules: &mut Rules) -> Result<Appended, Finding> {
-    let Some(process) = &mut host.process else { return Ok(Appended::Nothing) };
-    let mut appended = Appended::Nothing;
-    let mut is_full = false;
-    let mut waiting = std::mem::take(&mut process.log_queue);
-    let mut taken = 0;
-    while let Some(command) = waiting.pop_front() {
-        if taken == GROUP_MAX || (is_full && matches!(command, LogCommand::Write(_))) {
-            process.log_queue.push_back(command);
-            continue;
+/// Appends what the queue of the log allows. Returns the error of the disk, if it has failed.
+fn append_all(host: &mut Host, rules: &mut Rules) -> Result<Option<String>, Finding> {
+    for _ in 0..GROUP_MAX {
+        let Some(process) = &mut host.process else { break };
+        let Some(appended) = process.log_queue.append_next(&mut process.log) else { break };
+        let groups = of_data(appended.groups);
+        if let Err(error) = appended.result {
+            // The write may have reached the disk completely despite the error.
+            host.units.push_back(groups);
+            return Ok(Some(error.to_string()));
         }
-        taken += 1;
-        // If the log refuses the write, the liveness record must be encoded again.
-        let mut liveness = process.liveness.clone();
-        let groups = match &command {
-            LogCommand::Write(write) => {
-                let (groups, record) = (write.groups.clone(), write.liveness.clone());
-                DurableWrite::log_writes(groups, record, &mut liveness)
-            }
-            LogCommand::Truncate(range, to) => {
-                vec![GroupWrite { truncate_to: Some(*to), ..GroupWrite::new(range.group()) }]
-            }
-        };
-        if !groups.is_empty() {
-            match process.log.append(&groups) {
-                Ok(()) => {
-                    process.liveness = liveness;
-                    if let LogCommand::Write(DurableWrite { liveness: Some(record), .. }) = &command
-                    {
-                        host.shadow_record = store::liveness::Record::decode(record)
-                            .map_err(|error| ("promises are durable", error.to_string()))?;
-                    }
-                    let groups = of_data(groups);
-                    for group in &groups {
-                        let first = group.entries.first().map(|entry| entry.index);
-                        let last = host.shadow.last().index;
-                        let over = first.filter(|first| *first <= last && group.reset.is_none());
-                        rules.overwritten += over.map_or(0, |first| last.0 + 1 - first.0);
-                        rules.truncated += u64::from(group.truncate_to.is_some());
-                        if let (Some(stored), None, None) = (group.hard_state, first, group.reset)
-                            && let Some(vote) = stored.vote
-                            // A vote that is stored together with leader support was already recorded earlier.
-                            && stored.leader_support.is_none()
-                        {
-                            let (to, last) = (NodeId(vote.get()), host.shadow.last());
-                            rules.stores_vote(host.id, to, stored.term, last);
-                        }
-                        if let Some(first) = group.entries.first() {
-                            let before = match group.reset {
-                                Some(reset) => reset,
-                                None => host.shadow.before(first.index),
-                            };
-                            rules.appended(host.id, before, &group.entries)?;
-                        }
-                        host.shadow.apply(group);
-                    }
-                    host.units.push_back(groups);
-                }
-                Err(AppendError::Full { .. }) => {
-                    is_full = true;
-                    process.log_queue.push_back(command);
-                    continue;
-                }
-                Err(error) => {
-                    // The write may have reached the disk completely despite the error.
-                    host.units.push_back(of_data(groups));
-                    return Ok(Appended::Failed(error.to_string()));
-                }
-            }
+        if let Some(record) = appended.liveness {
+            host.shadow_record = store::liveness::Record::decode(&record)
+                .map_err(|error| ("promises are durable", error.to_string()))?;
         }
-        appended = Appended::Something;
-        if let LogCommand::Write(write) = command {
-            process.after_sync.add(write.then, Frames::extend);
-            process.written.push(write.id);
-        }
+        groups.iter().try_for_each(|group| observe(host, rules, group))?;
+        host.units.push_back(groups);
     }
-    process.log_full = is_full;
-    Ok(appended)
+    Ok(None)
+}
+
+/// Checks a write of the first range, and adds it to the model of the log.
+fn observe(host: &mut Host, rules: &mut Rules, group: &GroupWrite) -> Result<(), Finding> {
+    let first = group.entries.first().map(|entry| entry.index);
+    let last = host.shadow.last();
+    let over = first.filter(|first| *first <= last.index && group.reset.is_none());
+    rules.overwritten += over.map_or(0, |first| last.index.0 + 1 - first.0);
+    rules.truncated += u64::from(group.truncate_to.is_some());
+    if let (Some(stored), None, None) = (group.hard_state, first, group.reset)
+        && let Some(vote) = stored.vote
+        // A vote that is stored together with leader support was already recorded earlier.
+        && stored.leader_support.is_none()
+    {
+        rules.stores_vote(host.id, NodeId(vote.get()), stored.term, last);
+    }
+    if let Some(first) = first {
+        let before = group.reset.unwrap_or_else(|| host.shadow.before(first));
+        rules.appended(host.id, before, &group.entries)?;
+    }
+    host.shadow.apply(group);
+    Ok(())
 }

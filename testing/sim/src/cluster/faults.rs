@@ -209,23 +209,12 @@ impl Cluster {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         host.disk.power_off_after(changes);
         let Some(process) = &mut host.process else { return };
-        let waiting = std::mem::take(&mut process.log_queue);
-        for command in waiting {
-            let super::host::LogCommand::Write(write) = command else { continue };
-            let groups = node::core::DurableWrite::log_writes(
-                write.groups,
-                write.liveness,
-                &mut process.liveness,
-            );
-            if groups.is_empty() {
-                continue;
-            }
-            // The write may have reached the disk completely despite the error.
-            let appended = process.log.append(&groups).is_ok();
-            let groups = super::host::of_data(groups);
+        while let Some(appended) = process.log_queue.append_next(&mut process.log) {
+            // The write may have reached the disk completely despite an error.
+            let groups = super::host::of_data(appended.groups);
             groups.iter().for_each(|group| host.shadow.apply(group));
             host.units.push_back(groups);
-            if !appended {
+            if appended.result.is_err() {
                 break;
             }
         }
@@ -361,13 +350,17 @@ impl Cluster {
     fn fill_disk(&mut self, at: u64, for_us: u64, left_bytes: u64) {
         let id = self.member_at(at);
         self.host_at(at, "full disk", |host| {
-            host.disk.set_capacity_bytes(Some(host.disk.used_bytes() + left_bytes));
+            // In half of the cases, the state has a disk of its own with free space.
+            let state = left_bytes.is_multiple_of(2).then_some(&host.state_disk);
+            for disk in state.into_iter().chain([&host.disk]) {
+                disk.set_capacity_bytes(Some(disk.used_bytes() + left_bytes));
+            }
         });
         self.post(self.now + us(for_us), Action::FreeDisk(id));
     }
 
     pub(super) fn free_disk(&mut self, id: NodeId) {
-        self.hosts[&id].disk.set_capacity_bytes(None);
+        self.hosts[&id].free_disks();
     }
 
     fn move_leader(&mut self, to: u64) -> Result<(), Finding> {

@@ -5,18 +5,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use env::SimDisk;
+use env::{Disk as _, SimDisk};
 use mvcc::engine::partition::Partition;
 use node::boot::{self, LivenessLog};
 use node::core::{
-    CheckpointConfig, Core, CoreConfig, DurableWrite, Frames, ImportTarget, RangeLimits, Task,
-    Token,
+    CheckpointConfig, Core, CoreConfig, DiskSpace, ImportTarget, LogQueue, RangeLimits, Task, Token,
 };
-use raft::{AfterSync, HardState, LeaderSupport, LogIndex, LogPosition, Raft, ReplicaId, Term};
+use raft::{HardState, LeaderSupport, LogIndex, LogPosition, Raft, ReplicaId, Term};
 use storage::log::{GroupWrite, LogReader, OpenError, Options, Recovered, RecoveredGroup};
 use storage::{EngineOptions, Log, Unpaced};
 use store::liveness::Record;
-use store::{NodeId, RangeId, Store, WriteId};
+use store::{NodeId, RangeId, Store};
 
 use super::watchers::Frontend;
 use crate::profile::{Profile, Support, Version};
@@ -149,12 +148,6 @@ impl Mirror {
     }
 }
 
-/// A command for the log thread.
-pub(crate) enum LogCommand {
-    Write(DurableWrite),
-    Truncate(RangeId, LogPosition),
-}
-
 /// The state of the first range.
 type State = mvcc::State<Partition<Engine>>;
 
@@ -162,16 +155,9 @@ type State = mvcc::State<Partition<Engine>>;
 pub(crate) struct Process {
     pub(crate) core: Core<Engine>,
     pub(crate) log: Log<SimDisk>,
-    pub(crate) liveness: LivenessLog,
     pub(crate) reader: LogReader<SimDisk>,
-    pub(crate) log_queue: VecDeque<LogCommand>,
-    /// Writes that the current sync makes durable.
-    pub(crate) written: Vec<WriteId>,
-    pub(crate) after_sync: AfterSync<Frames>,
+    pub(crate) log_queue: LogQueue,
     pub(crate) syncing: bool,
-    pub(crate) log_full: bool,
-    /// Whether the next sync makes the log as small as possible.
-    pub(crate) shrinks_log: bool,
     /// When to repeat a write that has failed because the disk was full.
     pub(crate) retry_at: Option<Duration>,
     /// The task that the checkpoint thread is running.
@@ -195,7 +181,7 @@ pub(crate) struct Process {
 pub(crate) struct Host {
     pub(crate) id: NodeId,
     pub(crate) disk: SimDisk,
-    /// The state engine has a disk of its own, which never becomes full.
+    /// The state engine has a disk of its own.
     pub(crate) state_disk: SimDisk,
     engine: Arc<Engine>,
     pub(crate) clock: Clock,
@@ -318,6 +304,19 @@ impl Host {
             removed: false,
             commit_checked: 0,
             hard_state_seen: HardState::default(),
+        }
+    }
+
+    pub(crate) fn free_disks(&self) {
+        self.disk.set_capacity_bytes(None);
+        self.state_disk.set_capacity_bytes(None);
+    }
+
+    /// The free space as the real process measures it.
+    pub(crate) fn disk_space(&self) -> DiskSpace {
+        DiskSpace {
+            log_bytes: self.disk.free_bytes(Path::new("/")).unwrap_or(u64::MAX),
+            state_bytes: self.engine.room_bytes().unwrap_or(u64::MAX),
         }
     }
 
@@ -561,13 +560,8 @@ impl Host {
             core,
             reader: log.reader(),
             log,
-            liveness,
-            log_queue: VecDeque::new(),
-            written: Vec::new(),
-            after_sync: AfterSync::default(),
+            log_queue: LogQueue::new(liveness),
             syncing: false,
-            log_full: false,
-            shrinks_log: false,
             retry_at: None,
             job: None,
             last_written: (mvcc::AppliedMark::default(), 0),

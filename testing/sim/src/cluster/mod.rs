@@ -429,7 +429,7 @@ impl Cluster {
             let Some(host) = self.hosts.get_mut(&id) else { continue };
             host.end_pause(self.now);
             host.slow_disk = (Duration::ZERO, 0);
-            host.disk.set_capacity_bytes(None);
+            host.free_disks();
             if !host.is_up() {
                 self.post(self.now, Action::Restart(id));
             }

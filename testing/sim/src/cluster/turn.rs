@@ -10,7 +10,7 @@ use raft::{Membership, SnapshotOutcome};
 use store::{NodeId, RangeId};
 
 use super::host::Engine;
-use super::host::{Host, LogCommand, Process};
+use super::host::{Host, Process};
 use super::{Action, Cluster, FrameInFlight, ProcessAction, SnapshotTransfer};
 use crate::check::{Finding, Rules};
 use crate::profile::Version;
@@ -303,9 +303,8 @@ impl Cluster {
         self.compare_state(id, false)?;
         let Some(process) = self.process(id) else { return Ok(()) };
         process.imports.extend(output.imports);
-        process.log_queue.extend(output.writes.into_iter().map(LogCommand::Write));
-        let truncate = output.truncate.into_iter();
-        process.log_queue.extend(truncate.map(|(range, to)| LogCommand::Truncate(range, to)));
+        output.writes.into_iter().for_each(|write| process.log_queue.write(write));
+        process.log_queue.truncate(output.truncate);
         if !process.log_queue.is_empty() && !process.syncing {
             self.post_within(id, self.now, ProcessAction::LogBegins);
         }
@@ -324,7 +323,7 @@ impl Cluster {
             self.post_within(id, self.now + takes, ProcessAction::Fetched(range, fetch));
         }
         if output.shrink_log {
-            self.process(id).into_iter().for_each(|process| process.shrinks_log = true);
+            self.process(id).into_iter().for_each(|process| process.log_queue.shrink());
             self.post_within(id, self.now, ProcessAction::LogBegins);
         }
         self.check_routes(id)?;
@@ -535,7 +534,9 @@ impl Cluster {
         let mut import = mvcc::Import::begin(target.partition, target.limits);
         for chunk in view.export() {
             let chunk = chunk.map_err(|error| broken(error.to_string()))?;
-            import.push(&chunk).map_err(|error| broken(error.to_string()))?;
+            if let Err(error) = import.push(&chunk) {
+                return self.import_fails(to, out.range, &error);
+            }
             if cut && (self.healed || self.net.draw(2) == 0) {
                 self.tally.count("snapshot connection lost");
                 self.step(to, Input::ImportFailed(out.range))?;
@@ -549,7 +550,10 @@ impl Cluster {
                 return Ok(SnapshotOutcome::Failed);
             }
         }
-        let state = import.finish().map_err(|error| broken(error.to_string()))?;
+        let state = match import.finish() {
+            Ok(state) => state,
+            Err(error) => return self.import_fails(to, out.range, &error),
+        };
         self.tally.count("snapshot received");
         self.trace.story(
             self.now,
@@ -557,5 +561,20 @@ impl Cluster {
         );
         self.step(to, Input::SnapshotStaged(from, envelope, Box::new(state)))?;
         Ok(SnapshotOutcome::Delivered(position.index))
+    }
+
+    /// Only a full disk may refuse a snapshot.
+    fn import_fails(
+        &mut self,
+        id: NodeId,
+        range: RangeId,
+        error: &mvcc::ImportError,
+    ) -> Result<SnapshotOutcome, Finding> {
+        if !matches!(error, mvcc::ImportError::Engine(mvcc::engine::EngineError::Full { .. })) {
+            return Err(("snapshots are complete", error.to_string()));
+        }
+        self.tally.count("snapshot refused by a full disk");
+        self.step(id, Input::ImportFailed(range))?;
+        Ok(SnapshotOutcome::Failed)
     }
 }

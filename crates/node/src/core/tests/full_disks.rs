@@ -26,6 +26,12 @@ impl Cluster {
         self.deliver_all(&NODES);
     }
 
+    /// The disk of a node has no space for its running task.
+    fn refuse_job(&mut self, node: u64) {
+        let task = self.jobs.remove(&node).unwrap();
+        self.handle(node, Input::StateFull(task, "no space".to_owned()));
+    }
+
     /// Puts a key at each node, and returns the replies.
     fn put_everywhere(&mut self) -> Vec<Option<Result<(), Error>>> {
         self.replies.clear();
@@ -139,9 +145,11 @@ fn a_disk_stays_full_until_there_is_clearly_more_space() {
 fn a_disk_is_full_while_a_checkpoint_does_not_fit() {
     let mut cluster = Cluster::with_full_disks(&[]);
     cluster.handle(3, Input::Persist(Token(900)));
-    cluster.handle(3, Input::StateFull("no space".to_owned()));
+    cluster.refuse_job(3);
     cluster.handle(3, disk_with(2 * DISK_RESERVE_BYTES));
     assert_eq!(cluster.full_disk(3), Some(FullDisk::State));
+    assert!(cluster.run_jobs(3).is_empty(), "the next attempt waits");
+    cluster.measure(3, 2 * DISK_RESERVE_BYTES);
     cluster.run_jobs(3);
     assert_eq!(cluster.full_disk(3), None);
 }
