@@ -119,6 +119,8 @@ impl Watches {
     /// Passes commits to all watches.
     pub(crate) fn publish<B: Backend>(frontend: &Frontend<B>, commits: &[Arc<Commit>]) {
         let view = frontend.backend.view();
+        let newest = commits.last().map(|commit| commit.revision);
+        assert!(newest <= Some(view.revision()), "a watcher can read what its event reports");
         let watches = &frontend.watches;
         let published =
             commits.iter().try_for_each(|commit| watches.hub.borrow_mut().publish(commit, &view));

@@ -128,8 +128,10 @@ impl Store {
     ///
     /// # Panics
     /// If the store already has a replica of the range. Two replicas on one store could both vote, although they
-    /// share a disk.
+    /// share a disk. Also if `nodes` places the replica on another node.
     pub fn add(&mut self, range: RangeId, raft: Raft, nodes: BTreeMap<ReplicaId, NodeId>) {
+        let own = nodes.get(&raft.id());
+        assert!(own.is_none_or(|&node| node == self.node), "the replica is on this store");
         let mut replica = Box::new(Replica::new(raft, nodes));
         if let Some((_, last)) = self.replicas.last_key_value() {
             replica.share_nodes(last);
@@ -186,8 +188,13 @@ impl Store {
     }
 
     /// Sets the nodes of the members of a range.
+    ///
+    /// # Panics
+    /// If a known replica has another node. A replica never moves, and its id is never used again.
     pub fn set_nodes(&mut self, range: RangeId, nodes: BTreeMap<ReplicaId, NodeId>) {
         if let Some(replica) = self.replicas.get_mut(&range) {
+            let stays = |(&id, &node)| replica.node_of(id).is_none_or(|known| known == node);
+            assert!(nodes.iter().all(stays), "the id of a replica is never used on a second node");
             replica.nodes = nodes.into_iter().collect();
         }
     }

@@ -70,6 +70,7 @@ impl<E: Engine> Turn<'_, E> {
             return Ok(false);
         };
         let Some(to) = self.successor().filter(|&to| self.has_space(to)) else { return Ok(false) };
+        assert_ne!(to, self.raft().id(), "leadership goes to another replica");
         if self.is_logged() {
             let to = format_args!("{:x}", self.node_of(to).0);
             tracing::warn!(to, "{reason}: transferring leadership");
