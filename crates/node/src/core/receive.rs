@@ -53,7 +53,7 @@ impl<E: Engine> Core<E> {
                     );
                 }
                 Ok(envelope)
-                    if self.shared.throttle.ignores_entries() && has_entries(&envelope) => {}
+                    if has_entries(&envelope) && self.shared.ignores_entries(envelope.range) => {}
                 Ok(envelope) => {
                     // An acknowledgement can end a pin.
                     self.stepped.insert(envelope.range);

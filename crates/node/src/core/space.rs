@@ -12,6 +12,9 @@
 //!
 //! A refused write is not proposed, so the refusal is definite. Only requests that make the state grow are refused.
 //!
+//! While no quorum has free space, followers accept all entries, however large their memtables are (`throttle`). The
+//! leader only proposes deletions then, and the checkpoint of a deletion may not fit before a later compaction.
+//!
 //! A follower that has used up its reserve cannot write its log, so it falls behind. Its clients must use other members.
 //! etcd ends such a member; this one continues when there is space.
 
@@ -136,15 +139,23 @@ impl<E: Engine> Shared<E> {
             .then_some("checkpoints do not keep up")
     }
 
+    /// Whether this member ignores the entries that the leader of a range sends, until a checkpoint has ended.
+    pub(super) fn ignores_entries(&self, range: RangeId) -> bool {
+        self.throttle.is_far_above_limit() && !self.lacks_quorum(range)
+    }
+
     /// Whether the voters with free space do not form a quorum.
     fn lacks_quorum(&self, range: RangeId) -> bool {
-        if self.space.peers.is_empty() {
+        if self.space.peers.is_empty() && !self.is_disk_full() {
             return false;
         }
-        let own = self.replica(range);
+        let Some(own) = self.store.replica(range) else { return false };
         let membership = own.raft().membership();
         let quorums = Joint { incoming: &membership.voters, outgoing: &membership.voters_outgoing };
-        let has_space = |voter: ReplicaId| Some(self.space.has_peer_space(node_of(own, voter)));
+        let has_space = |voter: ReplicaId| match voter == own.raft().id() {
+            true => Some(!self.is_disk_full()),
+            false => Some(self.space.has_peer_space(node_of(own, voter))),
+        };
         quorums.verdict(has_space) != Verdict::Won
     }
 }
@@ -185,7 +196,10 @@ impl<E: Engine> Core<E> {
     pub(super) fn turns_clients_away(&self) -> bool {
         let is_led =
             self.system_group().leader.is_some_and(|leader| leader != self.shared.config.node);
-        is_led && self.shared.space.log_refuses
+        let Space { log_refuses, state_refuses, .. } = self.shared.space;
+        let waits_for_state =
+            state_refuses && self.shared.ignores_entries(self.shared.config.system_range);
+        is_led && (log_refuses || waits_for_state)
     }
 
     /// The free space that this disk needs so that it is not full, in bytes.

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | above half of the limit | As leader, it pauses requests that add data: the less space is left, the longer. |
 //! | at the limit | These requests wait until a checkpoint has ended. If they time out, it transfers its leaderships. |
-//! | a quarter of the limit more | As follower, it ignores new entries. The leader sends them again. |
+//! | a quarter of the limit more | As follower, it ignores new entries. The leader sends them again. `space` has an exception. |
 //!
 //! Reads, keep-alives and deletions are never paused, and committed entries are always applied. So a follower with slow
 //! checkpoints is an ordinary slow follower: the others commit without it, and it cannot win an election while it lags.
@@ -48,8 +48,8 @@ impl Throttle {
         is_paused
     }
 
-    /// Whether this member ignores the entries that leaders send.
-    pub(super) fn ignores_entries(&self) -> bool {
+    /// Whether the memtables are so large that a follower should ignore new entries.
+    pub(super) fn is_far_above_limit(&self) -> bool {
         self.at_limit.is_some_and(|(_, bytes)| self.bytes >= bytes)
     }
 
@@ -83,6 +83,10 @@ impl<E: Engine> Core<E> {
     pub(super) fn throttle(&mut self, now: Duration) {
         let bytes_max = self.shared.config.checkpoints.memtable_bytes_max;
         let bytes = self.memtable_bytes();
+        assert!(
+            bytes < bytes_max || self.background_percent() == 100,
+            "writes do not wait for a paced checkpoint"
+        );
         self.shared.throttle.observe(now, bytes, bytes_max);
     }
 

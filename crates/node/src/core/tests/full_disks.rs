@@ -153,3 +153,47 @@ fn a_disk_is_full_while_a_checkpoint_does_not_fit() {
     cluster.run_jobs(3);
     assert_eq!(cluster.full_disk(3), None);
 }
+
+/// The checkpoints of these nodes do not fit, and deletions have made their memtables far too large.
+fn with_full_memtables(nodes: &[u64]) -> Cluster {
+    let mut cluster = Cluster::with_full_disks(&[]);
+    for token in 0..40 {
+        cluster.put(1, token, "k");
+        cluster.deliver_all(&NODES);
+        for &node in nodes.iter().filter(|_| token == 0) {
+            cluster.handle(node, Input::Persist(Token(900)));
+        }
+    }
+    for &node in nodes {
+        cluster.refuse_job(node);
+        let core = cluster.cores.get_mut(&node).unwrap();
+        let limits = &mut core.shared.config.checkpoints;
+        (limits.bytes_max, limits.memtable_bytes_max) = (1, 4);
+    }
+    cluster.measure(1, u64::MAX);
+    let delete = ep::DeleteRangeRequest { key: "k".into(), ..Default::default() };
+    cluster.handle(1, Input::Client(RangeId::FIRST, Token(100), Request::DeleteRange(delete)));
+    cluster.deliver_all(&NODES);
+    assert!(nodes.iter().all(|node| cluster.cores[node].shared.throttle.is_far_above_limit()));
+    let compact = ep::CompactionRequest { revision: 42, ..Default::default() };
+    cluster.handle(1, Input::Client(RangeId::FIRST, Token(101), Request::Compact(compact)));
+    cluster.deliver_all(&NODES);
+    cluster
+}
+
+#[test]
+fn a_compaction_reaches_members_whose_checkpoints_wait_for_it() {
+    let cluster = with_full_memtables(&NODES);
+    for core in cluster.cores.values() {
+        assert_eq!(core.machine().state().compacted().0, 42);
+        assert!(!core.status().turns_clients_away);
+    }
+}
+
+#[test]
+fn a_single_member_whose_checkpoint_does_not_fit_falls_behind_and_turns_clients_away() {
+    let cluster = with_full_memtables(&[3]);
+    let compacted = NODES.map(|node| cluster.cores[&node].machine().state().compacted().0);
+    assert_eq!(compacted, [42, 42, 0]);
+    assert!(cluster.cores[&3].status().turns_clients_away);
+}
