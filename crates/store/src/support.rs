@@ -162,6 +162,8 @@ impl Store {
             for event in ready.events {
                 match event {
                     liveness::Event::Withdrawn(node, epoch) => {
+                        let stands = liveness.support_for(node) == Some(epoch);
+                        assert!(!stands, "replicas only learn of a withdrawal when it is durable");
                         self.waves.tell(News::Withdrawn(node, epoch));
                     }
                     liveness::Event::Gained(node, epoch) => {

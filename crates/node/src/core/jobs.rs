@@ -337,6 +337,12 @@ impl<E: Engine> Core<E> {
 
     /// Adds a task to the output that removes rows from the partitions `clears`, and runs the jobs.
     fn start(&mut self, kind: TaskKind, mut jobs: Jobs<E>, clears: Vec<u64>) {
+        if kind == TaskKind::Checkpoint {
+            for (range, job) in jobs.iter().filter(|(_, job)| !job.is_one_write()) {
+                let durable = self.raft_of(*range).durable().0;
+                assert!(job.applied().index <= durable, "a checkpoint in parts waits for the log");
+            }
+        }
         self.backlog.last_task = Some(kind);
         if kind != TaskKind::Reload {
             self.engine_changes();

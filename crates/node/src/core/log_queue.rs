@@ -105,8 +105,14 @@ impl LogQueue {
     }
 
     /// Adds positions up to which logs may be truncated. A position replaces the earlier, lower one of its range.
+    ///
+    /// # Panics
+    /// If a position is not higher than the waiting one of its range.
     pub fn truncate(&mut self, positions: Vec<(RangeId, LogPosition)>) {
-        self.truncations.extend(positions);
+        for (range, position) in positions {
+            let earlier = self.truncations.insert(range, position).map(|earlier| earlier.index);
+            assert!(earlier < Some(position.index), "a truncation is never taken back");
+        }
     }
 
     /// Lets the next sync make the log as small as possible.
@@ -135,6 +141,7 @@ impl LogQueue {
             return None;
         }
         let Waiting { id, groups, liveness, then } = self.writes.pop_front()?;
+        assert!(self.unsynced.last() < Some(&id), "the log appends writes in order");
         self.unsynced.push(id);
         self.after_sync.add(then, Frames::extend);
         Some(Appended { groups, liveness, result })
@@ -162,6 +169,7 @@ impl LogQueue {
     /// The value for [`Input::LogFull`](super::Input::LogFull), if it has changed since the last call.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub fn report(&mut self) -> Option<bool> {
+        assert!(!self.is_full || !self.writes.is_empty(), "a refused write waits for space");
         let reported = std::mem::replace(&mut self.reported_full, self.is_full);
         // broken NeverReportsLogSpace: if !self.is_full { return None; }
         (reported != self.is_full).then_some(self.is_full)

@@ -45,7 +45,8 @@ impl Outgoing {
 
     /// Marks the lane as free, because its snapshot has ended.
     pub(super) fn free(&mut self, lane: Lane) {
-        self.busy.remove(&lane);
+        let was_busy = self.busy.remove(&lane);
+        assert!(was_busy, "each snapshot ends once");
     }
 }
 

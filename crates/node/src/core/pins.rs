@@ -47,8 +47,10 @@ impl Pin {
         }
         let peer = raft.peers().find(|peer| peer.id == to)?;
         let beyond = peer.matched > self.position || peer.matched >= raft.last().index;
+        let kept = self.position.max(peer.matched);
+        assert!(raft.truncated().index <= kept, "the log contains the entries after a snapshot");
         let fed = peer.flow == PeerFlow::Replicate && beyond && peer.matched >= upto;
-        (!fed).then(|| self.position.max(peer.matched))
+        (!fed).then_some(kept)
     }
 }
 
@@ -149,6 +151,11 @@ impl<E: Engine> Core<E> {
 
     /// Ends the pins that are no longer needed, in all ranges that had an event.
     pub(super) fn unpin_stepped(&mut self, now: Duration) -> Result<(), Fatal> {
+        let has_pins = !self.shared.pins.0.is_empty();
+        assert!(
+            !(has_pins && self.shared.is_disk_full()),
+            "a full disk keeps no log for snapshots"
+        );
         let ranges = self.shared.pins.0.keys().map(|&(range, _)| range);
         let mut stepped: Vec<RangeId> =
             ranges.filter(|range| self.stepped.contains(range)).collect();
