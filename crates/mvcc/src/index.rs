@@ -20,8 +20,10 @@ use crate::name::Name;
 /// The number of children of a node in the tree, as a power of 2.
 const CHILD_BITS: u32 = 1;
 
-/// Each level of the skip list has a quarter of the nodes of the level below. This suffices for 10 million keys.
-const LEVELS: usize = 11;
+/// Each level of the skip list has a quarter of the nodes of the level below. This suffices for a few million keys.
+const LEVELS: usize = 10;
+
+const _: () = assert!(Arena::<Node>::ELEMENT_BYTES <= 128, "a node fits into two cache lines");
 
 /// The next node on each level.
 type Tower = [Link; LEVELS];
