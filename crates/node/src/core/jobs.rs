@@ -281,7 +281,17 @@ impl<E: Engine> Core<E> {
         }
         let ahead_of_log = jobs.split_off(durable);
         jobs.extend(ahead_of_log.into_iter().map(|(range, job)| (range, job.in_one_write())));
+        self.assert_in_log(&jobs);
         self.start(TaskKind::Checkpoint, jobs, Vec::new());
+    }
+
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn assert_in_log(&self, checkpoints: &Jobs<E>) {
+        // broken WritesCheckpointBeforeLog: return;
+        for (range, job) in checkpoints.iter().filter(|(_, job)| !job.is_one_write()) {
+            let durable = self.raft_of(*range).durable().0;
+            assert!(job.applied().index <= durable, "a checkpoint in parts waits for the log");
+        }
     }
 
     /// Drops the waiting checkpoint of a range, because a snapshot is about to replace its state.
@@ -337,12 +347,6 @@ impl<E: Engine> Core<E> {
 
     /// Adds a task to the output that removes rows from the partitions `clears`, and runs the jobs.
     fn start(&mut self, kind: TaskKind, mut jobs: Jobs<E>, clears: Vec<u64>) {
-        if kind == TaskKind::Checkpoint {
-            for (range, job) in jobs.iter().filter(|(_, job)| !job.is_one_write()) {
-                let durable = self.raft_of(*range).durable().0;
-                assert!(job.applied().index <= durable, "a checkpoint in parts waits for the log");
-            }
-        }
         self.backlog.last_task = Some(kind);
         if kind != TaskKind::Reload {
             self.engine_changes();

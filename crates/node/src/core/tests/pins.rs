@@ -88,7 +88,11 @@ impl Behind {
     /// Begins to send a snapshot to node 2.
     fn send(&mut self) -> (SnapshotOut, mvcc::View) {
         let out = self.out();
-        let view = self.cluster.cores.get_mut(&1).unwrap().snapshot_view(&out).unwrap();
+        let core = self.cluster.cores.get_mut(&1).unwrap();
+        let priority = core.shared.store.priority(self.range);
+        core.outgoing.push(priority, out.clone());
+        core.outgoing.next((out.node, priority));
+        let view = core.snapshot_view(&out).unwrap();
         assert_eq!(self.pinned(), Some(LogIndex(view.applied().index)));
         (out, view)
     }
