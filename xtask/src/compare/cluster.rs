@@ -15,8 +15,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The members are idle if together they use less than this part of a core during one interval.
 const IDLE_CORES_MAX: f64 = 0.15;
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
-/// Longest time until the members are idle after a workload.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Longest time until the members are idle after a workload. The merges after `footprint` take minutes.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Most updates must succeed at the first attempt, as in a real cluster.
 const CONFLICTS_PER_UPDATE_MAX: f64 = 0.05;
 
