@@ -72,7 +72,9 @@ pub(crate) fn chunks<'a>(
         writer.cluster_version(version)?;
     }
     writer.versions(|put| write_versions(view, sorted, put))?;
-    let leases = etcd::leases(view)?;
+    let mut leases = etcd::leases(view)?;
+    // A client may choose a negative id. The file has them last.
+    leases.sort_by_key(|(id, _)| id.0.cast_unsigned());
     writer.leases(leases.into_iter().map(|(id, ttl_s)| bolt::etcd::Lease {
         id: id.0,
         ttl_s,

@@ -110,7 +110,7 @@ impl<F: Write + Seek> SnapshotWriter<F> {
     }
 
     /// Writes the bucket `lease`. The leases must be sorted by their ids as unsigned numbers, so that negative ids come
-    /// last. (etcd only uses positive ids.)
+    /// last.
     ///
     /// # Errors
     /// [`WriteError`].
