@@ -39,6 +39,8 @@ exits! {
     interrupted = 5,
     /// Reading or writing a file or pipe failed.
     io = 6,
+    /// The data of this member is damaged, so another start would not help (`EX_DATAERR`).
+    damaged = 65,
     /// The arguments are invalid.
     bad_args = 128
 }
@@ -80,12 +82,18 @@ impl From<client::Error> for Exit {
             client::Error::Rejected(ref status) if error.reason() == Reason::NoSpace => {
                 Self::failed(format!("{}{NO_SPACE_ADVICE}", status.message))
             }
+            client::Error::Rejected(status)
+                if status.message == etcd::Error::UserEmpty.to_string() =>
+            {
+                Self::failed(format!("{}{NO_USER_ADVICE}", status.message))
+            }
             client::Error::Rejected(status) => Self::failed(status.message),
             other => Self::failed(with_advice(&other)),
         }
     }
 }
 
+const NO_USER_ADVICE: &str = ". If authentication is enabled, pass --user NAME";
 const NO_SPACE_ADVICE: &str = ". The write was refused, because a disk is full or the quota is exceeded. \
                                `quorate endpoint health --cluster` shows the members. Delete keys and run `compact` \
                                and `defrag`, or enlarge the disk";

@@ -23,6 +23,7 @@ use std::sync::OnceLock;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
 use commands::Global;
+use commands::auth::{AuthCommand, RoleCommand, UserCommand};
 #[cfg(feature = "bench")]
 use commands::bench::BenchArgs;
 use commands::cert::CertArgs;
@@ -36,6 +37,7 @@ use commands::maintenance::{AlarmCommand, DefragArgs, MoveLeaderArgs};
 use commands::member::MemberCommand;
 #[cfg(not(all(feature = "bench", feature = "lab")))]
 use commands::missing::MissingArgs;
+use commands::replace::RepairArgs;
 use commands::snapshot::SnapshotCommand;
 use commands::txn::TxnArgs;
 use commands::watch::WatchArgs;
@@ -112,6 +114,13 @@ Example for a cluster of three. Run this on each host, with the name and address
     MoveLeader(MoveLeaderArgs),
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
+    Repair(RepairArgs),
+    #[command(subcommand)]
+    Auth(AuthCommand),
+    #[command(subcommand)]
+    User(UserCommand),
+    #[command(subcommand)]
+    Role(RoleCommand),
     Lock(LockArgs),
     Elect(ElectArgs),
     #[cfg(feature = "bench")]
@@ -209,6 +218,7 @@ fn run(cli: Cli) -> Result<()> {
         Command::Bench(missing) => missing.run("bench"),
         #[cfg(not(feature = "lab"))]
         Command::Lab(missing) => missing.run("lab"),
+        Command::Repair(repair) => repair.run(&global),
         Command::Cert(cert) => cert.run(),
         Command::Version => print::print_text(&format!("quorate {}\n", version())),
         Command::Completion { shell } => {
@@ -250,9 +260,13 @@ async fn run_on_cluster(global: &Global, command: Command) -> Result<()> {
         Command::Defrag(defrag) => defrag.run(cluster).await,
         Command::MoveLeader(target) => target.run(cluster).await,
         Command::Snapshot(snapshot) => snapshot.run(cluster).await,
+        Command::Auth(auth) => auth.run(cluster).await,
+        Command::User(user) => user.run(cluster).await,
+        Command::Role(role) => role.run(cluster).await,
         Command::Lock(lock) => lock.run(cluster).await,
         Command::Elect(elect) => elect.run(cluster).await,
         Command::Start(_)
+        | Command::Repair(_)
         | Command::Demo(_)
         | Command::Lab(_)
         | Command::Bench(_)

@@ -4,6 +4,7 @@
 //! checked configuration. All checks are complete before [`run`] opens a file or a port.
 
 mod advertise;
+mod auth;
 mod compactor;
 pub(crate) mod config;
 mod corrupt_check;
@@ -22,7 +23,7 @@ pub(crate) mod tls;
 
 pub(crate) use config::StartConfig;
 pub(crate) use flags::Flags;
-pub(crate) use member::node_config;
+pub(crate) use member::{full_node_config, node_config};
 pub(crate) use settings::Settings;
 
 use crate::exit::{Exit, Result};

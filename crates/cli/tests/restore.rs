@@ -35,13 +35,13 @@ fn versions() -> Vec<Version> {
 }
 
 /// Writes a snapshot file with its checksum.
-fn snapshot(path: &Path, auth: &Auth) {
+fn snapshot(path: &Path) {
     let database = path.with_extension("db");
     let file = File::options().read(true).write(true).create(true).truncate(true).open(&database);
     let mut writer = SnapshotWriter::create(file.unwrap()).unwrap();
     let all = versions();
     writer.versions(|put| all.iter().try_for_each(put)).unwrap();
-    writer.auth(auth).unwrap();
+    writer.auth(&Auth::default()).unwrap();
     let meta = Meta { consistent_index: 50, scheduled_compact: Some(20), ..Meta::default() };
     writer.meta(&meta).unwrap();
     let (file, _) = writer.finish().unwrap();
@@ -65,7 +65,7 @@ fn error_of(dir: &Path, line: &str) -> String {
 fn a_valid_file_is_restored_but_never_overwrites_data() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    snapshot(&dir.join("good"), &Auth::default());
+    snapshot(&dir.join("good"));
     let status = quorate(dir, "snapshot status good -w json");
     assert!(status.status.success(), "{status:?}");
     assert!(String::from_utf8_lossy(&status.stdout).contains("\"revision\":1000"), "{status:?}");
@@ -93,7 +93,7 @@ fn a_valid_file_is_restored_but_never_overwrites_data() {
 fn the_error_for_an_invalid_file_states_the_problem() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    snapshot(&dir.join("good"), &Auth::default());
+    snapshot(&dir.join("good"));
     let good = fs::read(dir.join("good")).unwrap();
     let mut flipped = good.clone();
     flipped[good.len() / 2] ^= 1;
@@ -126,19 +126,10 @@ fn the_error_for_an_invalid_file_states_the_problem() {
 }
 
 #[test]
-fn a_snapshot_with_authentication_is_rejected() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    snapshot(&dir.join("secret"), &Auth { enabled: true, revision: 3, ..Auth::default() });
-    let error = error_of(dir, "snapshot restore secret --data-dir data");
-    assert!(error.contains("authentication is enabled"), "{error}");
-}
-
-#[test]
 fn invalid_options_are_rejected_first() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    snapshot(&dir.join("good"), &Auth::default());
+    snapshot(&dir.join("good"));
     for (flags, why) in [
         ("--bump-revision 5", "--mark-compacted required"),
         ("--mark-compacted", "--bump-revision"),

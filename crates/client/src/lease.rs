@@ -227,7 +227,8 @@ async fn run(client: Client, id: i64, first: Alive, state: watch::Sender<Option<
                 state.send_replace(Some(alive));
                 tokio::time::sleep_until(alive.renew_at()).await;
             }
-            Ok(Err(_)) => {
+            Ok(Err(failure)) => {
+                client.stream_failed(&failure).await;
                 failures += 1;
                 tokio::time::sleep(client.config().backoff(failures)).await;
             }

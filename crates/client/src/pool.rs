@@ -189,18 +189,20 @@ impl Client {
         let connection = self.shared.slots[slot].connection(config).await?;
         let token = tokio::time::timeout(timeout, self.shared.token.get(config, &connection))
             .await
-            .map_err(|_| Failure::NotSent("no token in time".into()))??;
+            .map_err(|_| {
+                Failure::NotSent("no response to the login, which needs a quorum".into())
+            })??;
         let options = CallOptions {
             timeout: Some(timeout),
             require_leader: config.require_leader,
             range: self.range,
-            token,
+            token: token.clone(),
         };
         let result = tokio::time::timeout(timeout, connection.unary(method, request, options))
             .await
             .unwrap_or(Err(Failure::TimedOut));
         if let Err(failure) = &result {
-            self.shared.token.check(failure).await;
+            self.shared.token.check(failure, token.as_ref()).await;
         }
         result
     }
@@ -219,9 +221,14 @@ impl Client {
         let options = CallOptions { timeout: None, require_leader, range: self.range, token };
         let result = connection.streaming(Method(path), outgoing, options).await;
         if let Err(failure) = &result {
-            self.shared.token.check(failure).await;
+            self.stream_failed(failure).await;
         }
         result
+    }
+
+    /// Must be called when a stream fails, because the server checks the token for each of its requests.
+    pub(crate) async fn stream_failed(&self, failure: &Failure) {
+        self.shared.token.check(failure, None).await;
     }
 
     /// Sends a unary request, and retries it if `safety` allows.

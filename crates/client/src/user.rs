@@ -9,7 +9,7 @@ use http::HeaderValue;
 use proto::etcdserverpb as pb;
 
 use crate::config::Config;
-use crate::error::{Failure, Status};
+use crate::error::{Code, Failure, Status};
 use crate::grpc::{CallOptions, Connection, Method, decode, frame};
 
 /// A user of a cluster with authentication.
@@ -54,14 +54,22 @@ impl Token {
         Ok(token.clone())
     }
 
-    /// Forgets the token if the server has rejected it.
-    pub(crate) async fn check(&self, failure: &Failure) {
+    /// Forgets the token if the server has rejected it. `used` is the token of the call, if it is known.
+    pub(crate) async fn check(&self, failure: &Failure, used: Option<&HeaderValue>) {
         if let Failure::Status(status) = failure
             && TOKEN_REJECTED.contains(&status.message.as_str())
         {
-            *self.0.lock().await = None;
+            let mut token = self.0.lock().await;
+            // Another call may have replaced it already.
+            token.take_if(|current| used.is_none_or(|used| used == current));
         }
     }
+}
+
+/// The failure of a watch that was cancelled for this reason, if a new token would help.
+pub(crate) fn rejected_token(cancel_reason: &str) -> Option<Failure> {
+    let message = TOKEN_REJECTED.into_iter().find(|text| cancel_reason.ends_with(text))?.to_owned();
+    Some(Failure::Status(Status { code: Code::Unauthenticated, message, is_without_effect: true }))
 }
 
 async fn request(user: &User, connection: &Connection) -> Result<Option<HeaderValue>, Failure> {

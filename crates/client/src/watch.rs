@@ -298,6 +298,10 @@ impl Watcher {
             .await
             .unwrap_or(Err(Failure::TimedOut))?
             .ok_or_else(|| Failure::Lost("the stream ended at once".into()))?;
+        if let Some(failure) = crate::user::rejected_token(&created.cancel_reason) {
+            self.client.stream_failed(&failure).await;
+            return Err(failure);
+        }
         if created.canceled {
             return Ok(Err(canceled(&created)));
         }

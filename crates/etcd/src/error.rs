@@ -238,10 +238,20 @@ errors! {
     StreamSort: Unimplemented, Never, NotApplied, "RangeStream does not support custom sort orders";
     /// A streamed range with filters.
     StreamFilter: Unimplemented, Never, NotApplied, "RangeStream does not support revision filters";
+    /// The user has no password, or the given hash of a password is not base64.
+    NoPasswordUser: Unknown, Never, NotApplied, "auth: authentication failed, password was given for no password user";
+    /// bcrypt would ignore the end of the password.
+    PasswordTooLong: Unknown, Never, NotApplied, "bcrypt: password length exceeds 72 bytes";
+    /// This member has only the public key for JSON Web Tokens.
+    VerifyOnly: Unknown, Never, NotApplied, "auth: token signing attempted with verify-only key";
+    /// The name of a user or a role exceeds [`Limits::name_bytes_max`](crate::Limits::name_bytes_max).
+    NameTooLong: InvalidArgument, Never, NotApplied, "quorate: the name is too long: see --max-name-bytes";
     /// This member has no replica of the range.
     RangeNotHere: NotFound, Never, NotApplied, "quorate: this member hosts no such range";
     /// The response is too long to be forwarded from the leader. The request may have been applied.
     ResponseTooLong: ResourceExhausted, Never, Unknown, "quorate: the response is too long to be forwarded from the leader: send the request to the leader, or read fewer keys";
+    /// See [`Limits::response_bytes_max`](crate::Limits::response_bytes_max).
+    WriteReturnsTooMuch: ResourceExhausted, Never, NotApplied, "quorate: this write would return too much: read fewer keys with it, or raise --client-memory-bytes";
 }
 
 #[cfg(test)]

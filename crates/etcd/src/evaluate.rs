@@ -2,7 +2,7 @@
 //! is applied.
 //!
 //! The order of the checks is that of etcd, because a request with several faults must get the same error: quota,
-//! syntax, size, alarms, then the state.
+//! syntax, size, alarms, permissions, then the state. But only a caller with permission can exceed the quota.
 
 use std::time::Duration;
 
@@ -14,13 +14,14 @@ use proto::etcdserverpb::AlarmType;
 
 use crate::cluster::member::{self, ClusterFacts, MemberChange, Membership};
 use crate::error::Error;
+use crate::keyspace::auth::{self, Permissions};
 use crate::keyspace::{self, Executed, LeaseFacts, alarm, lease};
 use crate::kv::draft::{Draft, RowBudget};
 use crate::limits::Limits;
 use crate::long::Long;
 use crate::machine::{Config, Leading, Machine};
 use crate::read::Route;
-use crate::request::{Part, Request, Response};
+use crate::request::{Command, Part, Request, Response};
 use crate::{cluster, kv};
 
 /// The bytes that etcd's log adds to a request: the header with the ID of the request, and the tags. This is the
@@ -61,17 +62,19 @@ pub enum Evaluated {
 impl<E: Engine> Machine<E> {
     /// Evaluates a request on the leader, as if all proposals in flight were applied. A returned proposal is in flight
     /// from then on.
-    pub fn evaluate(&mut self, now: Duration, request: Request) -> Evaluated {
-        self.evaluate_received(now, now, request)
+    pub fn evaluate(&mut self, now: Duration, command: impl Into<Command>) -> Evaluated {
+        self.evaluate_received(now, now, command.into())
     }
 
-    /// Whether the applied state and the last [facts](Machine::observe_cluster) allow the removal of this leader. It
-    /// proposes nothing.
+    /// Whether the applied state and the last [facts](Machine::observe_cluster) allow `command` to remove this
+    /// leader. It proposes nothing.
     ///
     /// # Errors
     /// The error with which the removal would fail, for example because no quorum would remain.
-    pub fn check_own_removal(&self) -> Result<(), Error> {
-        let rows = member::rows(&Draft::new(&self.state.view(), None))?;
+    pub fn check_own_removal(&self, command: &Command) -> Result<(), Error> {
+        let view = self.state.view();
+        Permissions::default().authorize(&view, command, &self.config.limits)?;
+        let rows = member::rows(&Draft::new(&view, None))?;
         let (leader, limits) = (self.config.member_id, &self.config.limits);
         Membership { leader, limits, facts: &self.facts, rows }.check_remove(leader)
     }
@@ -82,7 +85,7 @@ impl<E: Engine> Machine<E> {
         &mut self,
         now: Duration,
         received: Duration,
-        request: Request,
+        command: Command,
     ) -> Evaluated {
         let view = self.state.view();
         let Some(leading) = self.leading.as_mut() else {
@@ -98,10 +101,13 @@ impl<E: Engine> Machine<E> {
             size_bytes: self.size_bytes,
             row_budget: RowBudget::new(self.config.limits.rows_at_once),
         };
-        match evaluator.evaluate(&request) {
+        match evaluator.evaluate(&command) {
             Ok(evaluated) => evaluated,
-            Err(error) if evaluator.row_budget.is_exhausted() || may_be_short(&request, &error) => {
-                Evaluated::Long(Long::Request(Box::new(request)))
+            Err(error)
+                if evaluator.row_budget.is_exhausted()
+                    || may_be_short(&command.request, &error) =>
+            {
+                Evaluated::Long(Long::Request(Box::new(command)))
             }
             Err(error) => Evaluated::Read(Box::new(Err(error))),
         }
@@ -114,6 +120,32 @@ fn may_be_short(request: &Request, error: &Error) -> bool {
     let deletes =
         matches!(request, Request::DeleteRange(_) | Request::Txn(_) | Request::LeaseRevoke(_));
     deletes && *error == Error::RequestTooLarge
+}
+
+impl Permissions {
+    /// Checks a request for the leader against `view`, so that a follower need not forward one that is refused anyway.
+    ///
+    /// # Errors
+    /// The error that a leader with this state would return, if it is about the syntax, the size or a permission.
+    pub fn screen(&mut self, view: &View, command: &Command, limits: &Limits) -> Result<(), Error> {
+        let Err(refusal) = self.authorize(view, command, limits) else { return Ok(()) };
+        kv::check_syntax(&command.request, limits)?;
+        if Admission::of(&command.request).is_too_large(limits) {
+            return Err(Error::RequestTooLarge);
+        }
+        let alarms = keyspace::alarm::active(&Draft::new(view, None))?;
+        if alarms.corrupt || alarms.no_space { Ok(()) } else { Err(refusal) }
+    }
+}
+
+/// Whether etcd reports this refusal before limits and alarms, because it checks it before it proposes the request.
+fn precedes_alarms(request: &Request, refusal: &Error) -> bool {
+    matches!(
+        (request, refusal),
+        (_, Error::InvalidAuthToken)
+            | (Request::Compact(_), _)
+            | (Request::LeaseGrant(_) | Request::LeaseRevoke(_), Error::UserEmpty)
+    )
 }
 
 /// The data that an evaluation needs.
@@ -130,28 +162,32 @@ struct Evaluator<'a> {
 
 impl Evaluator<'_> {
     /// An error depends on the state, so it must be sent like the response to a read.
-    fn evaluate(&mut self, request: &Request) -> Result<Evaluated, Error> {
-        let limits = &self.config.limits;
+    fn evaluate(&mut self, command: &Command) -> Result<Evaluated, Error> {
+        let (request, limits) = (&command.request, &self.config.limits);
         let growth_bytes = request.growth_bytes();
         let is_above = |quota| self.size_bytes + growth_bytes >= quota;
         if growth_bytes > 0 && limits.quota_bytes.is_some_and(is_above) {
+            self.authorize(command)?;
             return self.exceed_quota();
         }
         let admission = Admission::of(request);
-        if let Err(error) =
-            kv::check_syntax(request, limits).and_then(|()| self.check_limits(admission))
-        {
+        if let Err(error) = kv::check_syntax(request, limits) {
             return Ok(Evaluated::Refused(error));
         }
-        match admission {
-            Admission::Write { .. } => {
-                let state = Draft::new(self.view, Some(&self.leading.overlay));
-                self.leading.keyspace.check_alarms(&state, growth_bytes > 0)?;
-            }
-            Admission::Administration if request.part() == Part::Cluster => {
-                return self.change_member(request);
-            }
-            Admission::Administration | Admission::Always => {}
+        let permitted = match self.authorize(command) {
+            Err(refusal) if precedes_alarms(request, &refusal) => return Err(refusal),
+            later => later,
+        };
+        if let Err(error) = self.check_limits(admission) {
+            return Ok(Evaluated::Refused(error));
+        }
+        if let Admission::Write { .. } = admission {
+            let state = Draft::new(self.view, Some(&self.leading.overlay));
+            self.leading.keyspace.check_alarms(&state, growth_bytes > 0)?;
+        }
+        permitted?;
+        if matches!(admission, Admission::Administration) && request.part() == Part::Cluster {
+            return self.change_member(request);
         }
         let facts = self.leading.keyspace.facts(self.now, self.received, request);
         let mut draft = self.leading.draft(self.view, limits).with_row_budget(&self.row_budget);
@@ -165,6 +201,11 @@ impl Evaluator<'_> {
         Ok(Evaluated::Propose { write_batch: self.leading.propose(write_batch, event), outcome })
     }
 
+    fn authorize(&mut self, command: &Command) -> Result<(), Error> {
+        let state = Draft::new(self.view, Some(&self.leading.overlay));
+        self.leading.keyspace.authorize(&state.with_row_budget(&self.row_budget), command)
+    }
+
     /// Checks the number of proposals in flight and the size of the request.
     fn check_limits(&self, admission: Admission) -> Result<(), Error> {
         let limits = &self.config.limits;
@@ -173,11 +214,7 @@ impl Evaluator<'_> {
             _ if self.leading.overlay.len() >= limits.max_proposals_in_flight => {
                 Err(Error::TooManyRequests)
             }
-            Admission::Write { bytes }
-                if bytes + ENTRY_OVERHEAD_BYTES > limits.max_request_bytes =>
-            {
-                Err(Error::RequestTooLarge)
-            }
+            _ if admission.is_too_large(limits) => Err(Error::RequestTooLarge),
             _ => Ok(()),
         }
     }
@@ -216,13 +253,17 @@ impl Evaluator<'_> {
 enum Admission {
     /// A write of this encoded size. Limits and alarms apply.
     Write { bytes: usize },
-    /// A change of members or alarms. An operator needs it to end an alarm, so alarms do not apply.
+    /// A change of members, users, roles or alarms. An operator needs it to end an alarm, so alarms do not apply.
     Administration,
     /// A read or a keep-alive.
     Always,
 }
 
 impl Admission {
+    fn is_too_large(self, limits: &Limits) -> bool {
+        matches!(self, Self::Write { bytes } if bytes + ENTRY_OVERHEAD_BYTES > limits.max_request_bytes)
+    }
+
     fn of(request: &Request) -> Self {
         let bytes = match request {
             _ if request.route() != Route::Leader => return Self::Always,
@@ -252,9 +293,11 @@ pub(crate) fn execute(
         Part::Kv => {
             let records = draft.before();
             let lease_exists = |id| Ok(lease::find(&records, id)?.is_some());
-            Ok((kv::evaluate(draft, request, &lease_exists)?, None))
+            let evaluate = |draft: &mut Draft<'_>| kv::evaluate(draft, request, &lease_exists);
+            Ok((draft.with_response_limit(limits.response_bytes_max, evaluate)?, None))
         }
         Part::Keyspace => keyspace::evaluate(draft, request, facts, limits),
+        Part::Auth => Ok((auth::evaluate(draft, request, limits)?, None)),
         Part::Cluster => {
             assert!(matches!(request, Request::MemberList(_)), "the request changes no member");
             Ok((cluster::list(draft)?, None))

@@ -174,7 +174,7 @@ pub fn requests(data: &[u8]) -> bool {
 macro_rules! kinds {
     ($($number:literal = $name:ident,)*) => {
         fn request(kind: u8, bytes: &[u8]) -> Option<Request> {
-            Some(match kind & 0x1f {
+            Some(match kind & 0x3f {
                 $($number => Request::$name(prost::Message::decode(bytes).ok()?),)*
                 20 => Request::Publish(Publish {
                     member_id: 7,
@@ -207,6 +207,21 @@ kinds! {
     17 = Hash,
     18 = HashKv,
     19 = AuthStatus,
+    21 = AuthEnable,
+    22 = AuthDisable,
+    23 = UserAdd,
+    24 = UserGet,
+    25 = UserList,
+    26 = UserDelete,
+    27 = UserChangePassword,
+    28 = UserGrantRole,
+    29 = UserRevokeRole,
+    30 = RoleAdd,
+    31 = RoleGet,
+    32 = RoleList,
+    33 = RoleDelete,
+    34 = RoleGrantPermission,
+    35 = RoleRevokePermission,
 }
 
 /// Requests for a few keys, two leases and a member.
@@ -257,6 +272,10 @@ pub fn requests_samples() -> Vec<Vec<u8>> {
         (17, Vec::new()),
         (18, pb::HashKvRequest { revision: 0 }.encode_to_vec()),
         (20, b"name".to_vec()),
+        (23, pb::AuthUserAddRequest { name: "u".into(), ..Default::default() }.encode_to_vec()),
+        (30, pb::AuthRoleAddRequest { name: "r".into() }.encode_to_vec()),
+        (28, pb::AuthUserGrantRoleRequest { user: "u".into(), role: "r".into() }.encode_to_vec()),
+        (33, pb::AuthRoleDeleteRequest { role: "r".into() }.encode_to_vec()),
     ];
     let part = |(kind, bytes): &(u8, Vec<u8>)| {
         let length = u8::try_from(bytes.len()).expect("samples are short");

@@ -1,4 +1,4 @@
-//! The services KV, Txn, Lease, Watch and Cluster of etcd as one deterministic state machine.
+//! The services KV, Lease, Watch, Auth and Cluster of etcd as one deterministic state machine.
 //!
 //! The leader evaluates a request and proposes a write batch. Every member applies the batch to its state, which yields
 //! a commit, and the watch hub sends the commit to clients. This crate does no I/O and uses no clocks, threads or
@@ -17,8 +17,8 @@
 //! | module | state | uses |
 //! |---|---|---|
 //! | `kv` | the keys of one range, and its proposals in flight | - |
-//! | `keyspace` | leases, alarms, the quota and the compacted revision | `kv` |
-//! | `cluster` | the members | `kv` |
+//! | `keyspace` | leases, users and roles, alarms, the quota and the compacted revision | `kv` |
+//! | `cluster` | the members, and the comparison of their hashes | `kv` |
 //!
 //! [`Machine`] combines the three parts for a keyspace with one range. It also assigns the revisions: the parts receive
 //! the revision of a write as an argument.
@@ -30,6 +30,7 @@
 //!   text, whether a retry may help, and whether the request may have been applied.
 //! - [`Request::route`] returns which member can answer a request. [`read()`] answers those that do not need the
 //!   leader.
+//! - [`Command`]: a request with its [`Caller`]. [`Permissions`] checks what the caller may do.
 //! - [`Long`]: requests and write batches that take so long that another thread must process them.
 //! - `meta`: the rows of the state that are not users' keys.
 //! - [`watch`]: sends events to watchers. [`restore`]: the rows of a state that is built from other data.
@@ -59,7 +60,7 @@
 //!   arbitrary.
 //! - A streamed range with the order NONE and a sort target other than the key is sorted as a whole, and sent in one
 //!   part. etcd sorts each part.
-//! - Authentication cannot be enabled yet. A key prefix is reserved for its data.
+//! - While authentication is enabled, even a transaction without operations needs credentials.
 //!
 //! # Caveats
 //!
@@ -88,12 +89,16 @@ mod request;
 pub mod restore;
 pub mod watch;
 
+pub use cluster::check::{Check, HashReport};
 pub use cluster::member::{
     ClusterFacts, FoundingMember, MemberChange, cluster_id, member_id, members, parse_urls,
     was_removed,
 };
 pub use error::{Code, Effect, Error, Retry};
 pub use evaluate::Evaluated;
+pub use keyspace::auth::{
+    Accounts, Caller, Identity, Login, Need, Permissions, Proof, accounts, login,
+};
 pub use keyspace::lease::leases;
 pub use kv::range::keys_read_max;
 pub use kv::stream::RangeStream;
@@ -102,5 +107,5 @@ pub use kv::write_batch::MalformedWriteBatch;
 pub use limits::Limits;
 pub use long::{InsertionDone, Long, LongDone};
 pub use machine::{Applied, Config, Expired, Machine};
-pub use read::{Route, read};
-pub use request::{Publish, Request, Response};
+pub use read::{Route, read, read_within};
+pub use request::{Command, Publish, Request, Response};

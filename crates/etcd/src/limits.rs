@@ -38,6 +38,10 @@ pub struct Limits {
     pub strict_reconfig_check: bool,
     /// A peer counts as connected after it has been connected for this time.
     pub healthy_after: Duration,
+    /// The maximum length of the name of a user or a role. Tokens contain the name, and must fit into a header.
+    pub name_bytes_max: usize,
+    /// The maximum size of the keys and values that a write returns. A write that would return more has no effect.
+    pub response_bytes_max: usize,
     /// A part of a streamed range ends when its keys and values have this size.
     pub stream_chunk_bytes: usize,
 }
@@ -59,6 +63,8 @@ impl Default for Limits {
             learner_ready_percent: 90,
             strict_reconfig_check: true,
             healthy_after: Duration::from_secs(5),
+            name_bytes_max: 4096,
+            response_bytes_max: 1 << 30,
             stream_chunk_bytes: 1 << 20,
         }
     }

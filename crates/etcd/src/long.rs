@@ -23,18 +23,19 @@ use mvcc::{Inserted, LeaseId};
 
 use crate::error::Error;
 use crate::evaluate::{Evaluated, execute};
+use crate::keyspace::auth::Permissions;
 use crate::keyspace::{self, LeaseEvent, LeaseFacts};
 use crate::kv::draft::Draft;
 use crate::kv::write_batch::{self, MalformedWriteBatch, WriteBatch};
 use crate::limits::Limits;
 use crate::machine::{Applied, Machine, batch_of};
-use crate::request::{Request, Response};
+use crate::request::{Command, Response};
 
 /// An operation that visits more rows than [`Limits::rows_at_once`]. It has not changed anything yet.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Long {
-    /// A request. Its syntax is valid, and no alarm forbids it.
-    Request(Box<Request>),
+    /// A request. Its syntax is valid, and no alarm forbids it. Its permissions may not have been checked.
+    Request(Box<Command>),
     /// The revocation of an expired lease.
     End(LeaseId),
 }
@@ -79,7 +80,7 @@ impl<E: Engine> Machine<E> {
         let leading = self.leading.as_mut().expect("only a leader evaluates");
         assert_eq!(leading.overlay.len(), 0, "a long-running operation runs alone");
         let facts = match &long {
-            Long::Request(request) => leading.keyspace.facts(now, now, request),
+            Long::Request(command) => leading.keyspace.facts(now, now, &command.request),
             Long::End(_) => LeaseFacts::default(),
         };
         let (view, limits) = (self.state.view(), self.config.limits.clone());
@@ -175,10 +176,11 @@ impl Long {
         limits: &Limits,
     ) -> Result<Outcome, Error> {
         let (response, event) = match self {
-            Long::End(id) => {
-                (Response::Published, Some(keyspace::expire(&mut draft, *id, limits)?))
+            Long::End(id) => (Response::Stored, Some(keyspace::expire(&mut draft, *id, limits)?)),
+            Long::Request(command) => {
+                Permissions::default().authorize_in(&draft, command)?;
+                execute(&mut draft, &command.request, facts, limits)?
             }
-            Long::Request(request) => execute(&mut draft, request, facts, limits)?,
         };
         if draft.is_clean() {
             return Ok(Outcome { response, event, proposal: None });

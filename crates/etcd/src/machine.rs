@@ -30,6 +30,7 @@ use bytes::Bytes;
 use mvcc::engine::Engine;
 use mvcc::{AppliedMark, Batch, Commit, LeaseId, Revision, State, View};
 
+use crate::cluster::check::{self, Check};
 use crate::cluster::member::{self, ClusterFacts, FoundingMember};
 use crate::error::Error;
 use crate::keyspace::{self, LeaseEvent};
@@ -62,6 +63,8 @@ pub struct Applied {
     pub compacted: Option<Revision>,
     /// Whether the entry changed the members of the cluster.
     pub members_changed: bool,
+    /// Whether the entry began a corruption [`Check`]. The member must hash its state before the next entry.
+    pub begins_check: bool,
     /// Whether the entry had no effect because its write batch was evaluated in another term.
     pub stale: bool,
     /// Whether the entry contained a write batch.
@@ -112,6 +115,7 @@ pub(crate) fn batch_of(
         commit: batch.commit.clone(),
         compacted: batch.compact,
         members_changed: batch.meta.iter().any(|(key, _)| key.starts_with(meta::MEMBERS)),
+        begins_check: batch.commit.is_none() && batch.meta.iter().any(Check::is_begun_by),
         stale: false,
         evaluated: true,
     };
@@ -173,6 +177,7 @@ impl<E: Engine> Machine<E> {
         for id in rows.into_keys() {
             member::set(&mut draft, id, &MemberRow { removed: true, ..Default::default() });
         }
+        check::forget(&mut draft)?;
         Ok(draft.finish(term)?.encode())
     }
 

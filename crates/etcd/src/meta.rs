@@ -4,12 +4,16 @@
 //! |---|---|
 //! | `alarm/` kind member | empty; the alarm is active if the row exists |
 //! | `attached/` lease key | empty; the key is attached to the lease |
+//! | `auth/role/` name | an `authpb.Role` |
+//! | `auth/state` | an [`AuthRow`]; absent before the first change of a user or a role |
+//! | `auth/user/` name | a [`UserRow`] |
+//! | `check` | the latest corruption [`Check`](crate::Check) |
 //! | `compacted` | 8 bytes: the compacted revision, as requested |
 //! | `lease/` lease | a [`LeaseRow`] |
 //! | `member/` member | a [`MemberRow`] |
 //!
 //! Numbers in keys are big endian, so that the rows are sorted by number. Lease IDs are signed, so their sign bit is
-//! inverted. The prefix `auth/` is reserved for users and roles.
+//! inverted.
 //!
 //! `compacted` repeats the compacted revision of the multi-version state. It is needed for one case: a compaction at
 //! revision 0 does not change the multi-version state, but a second one must fail.
@@ -19,6 +23,10 @@ use mvcc::LeaseId;
 
 pub(crate) const ALARMS: &[u8] = b"alarm/";
 pub(crate) const ATTACHED: &[u8] = b"attached/";
+pub(crate) const AUTH: &[u8] = b"auth/state";
+pub(crate) const ROLES: &[u8] = b"auth/role/";
+pub(crate) const USERS: &[u8] = b"auth/user/";
+pub(crate) const CHECK: &[u8] = b"check";
 pub(crate) const COMPACTED: &[u8] = b"compacted";
 pub(crate) const LEASES: &[u8] = b"lease/";
 pub(crate) const MEMBERS: &[u8] = b"member/";
@@ -47,6 +55,40 @@ pub(crate) struct MemberRow {
     pub(crate) is_learner: bool,
     #[prost(bool, tag = "5")]
     pub(crate) removed: bool,
+}
+
+/// The state of authentication. It changes whenever a user or a role changes.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct AuthRow {
+    #[prost(bool, tag = "1")]
+    pub(crate) enabled: bool,
+    /// The auth revision.
+    #[prost(uint64, tag = "2")]
+    pub(crate) revision: u64,
+    /// Simple tokens of earlier auth revisions are invalid.
+    #[prost(uint64, tag = "3")]
+    pub(crate) tokens_from: u64,
+    /// The secret that signs simple tokens; empty before the first login.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub(crate) token_key: Bytes,
+}
+
+/// A user, as it is stored: an `authpb.User` with one more field.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct UserRow {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(crate) name: Bytes,
+    /// The bcrypt hash.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(crate) password: Bytes,
+    /// Sorted.
+    #[prost(string, repeated, tag = "3")]
+    pub(crate) roles: Vec<String>,
+    #[prost(message, optional, tag = "4")]
+    pub(crate) options: Option<proto::authpb::UserAddOptions>,
+    /// The user's simple tokens of earlier auth revisions are invalid.
+    #[prost(uint64, tag = "100")]
+    pub(crate) tokens_from: u64,
 }
 
 fn key(prefix: &[u8], parts: &[&[u8]]) -> Bytes {
@@ -85,6 +127,14 @@ pub(crate) fn attached_to(id: LeaseId) -> Bytes {
 /// Extracts the user's key from a row key that [`attached`] has built.
 pub(crate) fn attached_key(key: &Bytes) -> Bytes {
     key.slice(ATTACHED.len() + 8..)
+}
+
+pub(crate) fn user(name: &[u8]) -> Bytes {
+    key(USERS, &[name])
+}
+
+pub(crate) fn role(name: &[u8]) -> Bytes {
+    key(ROLES, &[name])
 }
 
 pub(crate) fn member(id: u64) -> Bytes {

@@ -1,5 +1,7 @@
 //! Reads that only need a view. Any thread can perform them.
 
+use std::cell::RefCell;
+
 use mvcc::View;
 use proto::etcdserverpb as pb;
 
@@ -36,7 +38,11 @@ impl Request {
             Self::Alarm(request) if request.action() == pb::alarm_request::AlarmAction::Get => {
                 Route::ReadIndex
             }
-            Self::AuthStatus(_) => Route::ReadIndex,
+            Self::AuthStatus(_)
+            | Self::UserGet(_)
+            | Self::UserList(_)
+            | Self::RoleGet(_)
+            | Self::RoleList(_) => Route::ReadIndex,
             Self::Hash(_) | Self::HashKv(_) => Route::Here,
             _ => Route::Leader,
         }
@@ -44,16 +50,32 @@ impl Request {
 }
 
 /// Answers a request from a view. The header contains the revision; the caller adds the cluster, the member and the
-/// term.
+/// term. It checks no permissions: see [`Permissions::authorize`](crate::Permissions::authorize).
 ///
 /// # Errors
 /// Those of the request; [`Error::NotLeader`] if only a leader can answer it.
 pub fn read(view: &View, request: &Request, limits: &Limits) -> Result<Response, Error> {
+    read_within(view, request, limits, &mut |_| true)
+}
+
+/// Like [`read()`], with a limit for the memory. Calls `keep` with the size of each key and value that the response needs.
+/// If it returns false, the read continues without them, and the caller must discard the response.
+///
+/// # Errors
+/// See [`read()`].
+pub fn read_within(
+    view: &View,
+    request: &Request,
+    limits: &Limits,
+    keep: &mut dyn FnMut(usize) -> bool,
+) -> Result<Response, Error> {
     if request.route() == Route::Leader {
         return Err(Error::NotLeader);
     }
     kv::check_syntax(request, limits)?;
-    let mut draft = Draft::new(view, None);
+    let keep = RefCell::new(keep);
+    let keep = |bytes| keep.borrow_mut()(bytes);
+    let mut draft = Draft::new(view, None).keeping(&keep);
     let (response, _) = execute(&mut draft, request, &LeaseFacts::default(), limits)?;
     assert!(draft.is_clean(), "only the leader evaluates writes");
     Ok(response)

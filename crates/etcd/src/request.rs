@@ -1,12 +1,33 @@
 //! The requests and responses of the state machine.
 //!
 //! There is a variant for each unary call of the API that reads or changes the replicated state. In addition, a member
-//! uses [`Publish`] to store its own name and URLs. Calls about a single member (Status, Defragment, Snapshot,
-//! MoveLeader) belong to the layers above.
+//! uses [`Publish`] to store its own name and URLs. Authenticate and the calls about a single member (Status,
+//! Defragment, Snapshot, MoveLeader) belong to the layers above.
 
+use bytes::Bytes;
 use proto::{etcdserverpb as pb, wire};
 
+use crate::cluster::check::HashReport;
+use crate::error::Error;
+use crate::keyspace::auth::Caller;
 use crate::keyspace::quota;
+use crate::limits::Limits;
+
+/// A request, and who has sent it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Command {
+    /// Whose permissions apply.
+    pub caller: Caller,
+    /// What to do.
+    pub request: Request,
+}
+
+impl From<Request> for Command {
+    /// The request of a client without credentials.
+    fn from(request: Request) -> Self {
+        Self { caller: Caller::Anonymous, request }
+    }
+}
 
 /// A request with its message.
 #[derive(Clone, Debug, PartialEq)]
@@ -49,8 +70,44 @@ pub enum Request {
     HashKv(pb::HashKvRequest),
     /// Auth.AuthStatus
     AuthStatus(pb::AuthStatusRequest),
+    /// Auth.AuthEnable
+    AuthEnable(pb::AuthEnableRequest),
+    /// Auth.AuthDisable
+    AuthDisable(pb::AuthDisableRequest),
+    /// Auth.UserAdd. Only `hashed_password` counts: the frontend has hashed `password`.
+    UserAdd(pb::AuthUserAddRequest),
+    /// Auth.UserGet
+    UserGet(pb::AuthUserGetRequest),
+    /// Auth.UserList
+    UserList(pb::AuthUserListRequest),
+    /// Auth.UserDelete
+    UserDelete(pb::AuthUserDeleteRequest),
+    /// Auth.UserChangePassword. Only `hashed_password` counts.
+    UserChangePassword(pb::AuthUserChangePasswordRequest),
+    /// Auth.UserGrantRole
+    UserGrantRole(pb::AuthUserGrantRoleRequest),
+    /// Auth.UserRevokeRole
+    UserRevokeRole(pb::AuthUserRevokeRoleRequest),
+    /// Auth.RoleAdd
+    RoleAdd(pb::AuthRoleAddRequest),
+    /// Auth.RoleGet
+    RoleGet(pb::AuthRoleGetRequest),
+    /// Auth.RoleList
+    RoleList(pb::AuthRoleListRequest),
+    /// Auth.RoleDelete
+    RoleDelete(pb::AuthRoleDeleteRequest),
+    /// Auth.RoleGrantPermission
+    RoleGrantPermission(pb::AuthRoleGrantPermissionRequest),
+    /// Auth.RoleRevokePermission
+    RoleRevokePermission(pb::AuthRoleRevokePermissionRequest),
+    /// Stores a random key for signing simple tokens, unless there is one.
+    SetTokenKey(Bytes),
     /// Stores the name and the URLs of a member.
     Publish(Publish),
+    /// Begins a corruption [`Check`](crate::Check).
+    BeginCheck,
+    /// Counts the hash of a member for that check.
+    ReportHash(HashReport),
 }
 
 /// A part of the state machine.
@@ -58,6 +115,8 @@ pub enum Request {
 pub(crate) enum Part {
     Kv,
     Keyspace,
+    /// The users and roles of the keyspace.
+    Auth,
     Cluster,
 }
 
@@ -77,14 +136,32 @@ impl Request {
             | Request::LeaseKeepAlive(_)
             | Request::LeaseTimeToLive(_)
             | Request::LeaseLeases(_)
-            | Request::Alarm(_)
-            | Request::AuthStatus(_) => Part::Keyspace,
+            | Request::Alarm(_) => Part::Keyspace,
+            Request::AuthStatus(_)
+            | Request::AuthEnable(_)
+            | Request::AuthDisable(_)
+            | Request::UserAdd(_)
+            | Request::UserGet(_)
+            | Request::UserList(_)
+            | Request::UserDelete(_)
+            | Request::UserChangePassword(_)
+            | Request::UserGrantRole(_)
+            | Request::UserRevokeRole(_)
+            | Request::RoleAdd(_)
+            | Request::RoleGet(_)
+            | Request::RoleList(_)
+            | Request::RoleDelete(_)
+            | Request::RoleGrantPermission(_)
+            | Request::RoleRevokePermission(_)
+            | Request::SetTokenKey(_) => Part::Auth,
             Request::MemberAdd(_)
             | Request::MemberRemove(_)
             | Request::MemberUpdate(_)
             | Request::MemberList(_)
             | Request::MemberPromote(_)
-            | Request::Publish(_) => Part::Cluster,
+            | Request::Publish(_)
+            | Request::BeginCheck
+            | Request::ReportHash(_) => Part::Cluster,
         }
     }
 
@@ -101,7 +178,14 @@ impl Request {
             | Request::Hash(_)
             | Request::HashKv(_)
             | Request::AuthStatus(_)
-            | Request::Publish(_) => true,
+            | Request::UserGet(_)
+            | Request::UserList(_)
+            | Request::RoleGet(_)
+            | Request::RoleList(_)
+            | Request::SetTokenKey(_)
+            | Request::Publish(_)
+            | Request::BeginCheck
+            | Request::ReportHash(_) => true,
             Request::Put(_)
             | Request::DeleteRange(_)
             | Request::Txn(_)
@@ -112,8 +196,27 @@ impl Request {
             | Request::MemberRemove(_)
             | Request::MemberUpdate(_)
             | Request::MemberPromote(_)
+            | Request::AuthEnable(_)
+            | Request::AuthDisable(_)
+            | Request::UserAdd(_)
+            | Request::UserDelete(_)
+            | Request::UserChangePassword(_)
+            | Request::UserGrantRole(_)
+            | Request::UserRevokeRole(_)
+            | Request::RoleAdd(_)
+            | Request::RoleDelete(_)
+            | Request::RoleGrantPermission(_)
+            | Request::RoleRevokePermission(_)
             | Request::Alarm(_) => false,
         }
+    }
+
+    /// Performs the checks that need neither the state nor the caller.
+    ///
+    /// # Errors
+    /// The error that the request would cause, such as [`Error::EmptyKey`].
+    pub fn check_syntax(&self, limits: &Limits) -> Result<(), Error> {
+        crate::kv::check_syntax(self, limits)
     }
 
     /// How much the request may add to the size of the state, in bytes. This is the estimate that counts for the quota.
@@ -184,13 +287,43 @@ pub enum Response {
     HashKv(pb::HashKvResponse),
     /// To [`Request::AuthStatus`]
     AuthStatus(pb::AuthStatusResponse),
-    /// To [`Request::Publish`]
-    Published,
+    /// To [`Request::AuthEnable`]
+    AuthEnable(pb::AuthEnableResponse),
+    /// To [`Request::AuthDisable`]
+    AuthDisable(pb::AuthDisableResponse),
+    /// To [`Request::UserAdd`]
+    UserAdd(pb::AuthUserAddResponse),
+    /// To [`Request::UserGet`]
+    UserGet(pb::AuthUserGetResponse),
+    /// To [`Request::UserList`]
+    UserList(pb::AuthUserListResponse),
+    /// To [`Request::UserDelete`]
+    UserDelete(pb::AuthUserDeleteResponse),
+    /// To [`Request::UserChangePassword`]
+    UserChangePassword(pb::AuthUserChangePasswordResponse),
+    /// To [`Request::UserGrantRole`]
+    UserGrantRole(pb::AuthUserGrantRoleResponse),
+    /// To [`Request::UserRevokeRole`]
+    UserRevokeRole(pb::AuthUserRevokeRoleResponse),
+    /// To [`Request::RoleAdd`]
+    RoleAdd(pb::AuthRoleAddResponse),
+    /// To [`Request::RoleGet`]
+    RoleGet(pb::AuthRoleGetResponse),
+    /// To [`Request::RoleList`]
+    RoleList(pb::AuthRoleListResponse),
+    /// To [`Request::RoleDelete`]
+    RoleDelete(pb::AuthRoleDeleteResponse),
+    /// To [`Request::RoleGrantPermission`]
+    RoleGrantPermission(pb::AuthRoleGrantPermissionResponse),
+    /// To [`Request::RoleRevokePermission`]
+    RoleRevokePermission(pb::AuthRoleRevokePermissionResponse),
+    /// To the requests that only members send
+    Stored,
 }
 
 impl Response {
     /// The header, so that the caller can add the cluster, the member and the term. It already contains the revision if
-    /// the call returns one. `None` for [`Response::Published`], which is not sent to clients.
+    /// the call returns one. `None` for [`Response::Stored`], which is not sent to clients.
     pub fn header_mut(&mut self) -> Option<&mut pb::ResponseHeader> {
         let header = match self {
             Self::Range(response) => &mut response.header,
@@ -212,7 +345,22 @@ impl Response {
             Self::Hash(response) => &mut response.header,
             Self::HashKv(response) => &mut response.header,
             Self::AuthStatus(response) => &mut response.header,
-            Self::Published => return None,
+            Self::AuthEnable(response) => &mut response.header,
+            Self::AuthDisable(response) => &mut response.header,
+            Self::UserAdd(response) => &mut response.header,
+            Self::UserGet(response) => &mut response.header,
+            Self::UserList(response) => &mut response.header,
+            Self::UserDelete(response) => &mut response.header,
+            Self::UserChangePassword(response) => &mut response.header,
+            Self::UserGrantRole(response) => &mut response.header,
+            Self::UserRevokeRole(response) => &mut response.header,
+            Self::RoleAdd(response) => &mut response.header,
+            Self::RoleGet(response) => &mut response.header,
+            Self::RoleList(response) => &mut response.header,
+            Self::RoleDelete(response) => &mut response.header,
+            Self::RoleGrantPermission(response) => &mut response.header,
+            Self::RoleRevokePermission(response) => &mut response.header,
+            Self::Stored => return None,
         };
         Some(header.get_or_insert_default())
     }

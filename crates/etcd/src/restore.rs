@@ -11,7 +11,8 @@ use mvcc::{LeaseId, Revision};
 use prost::Message as _;
 
 use crate::cluster::member::FoundingMember;
-use crate::meta::{self, LeaseRow, MemberRow};
+use crate::keyspace::auth::{Accounts, FIRST_REVISION};
+use crate::meta::{self, AuthRow, LeaseRow, MemberRow};
 
 /// A row of the meta table: key and value.
 pub type Row = (Bytes, Bytes);
@@ -49,4 +50,15 @@ pub fn alarm_row(kind: i32, member: u64) -> Row {
 #[must_use]
 pub fn compacted_row(revision: Revision) -> Row {
     (Bytes::from_static(meta::COMPACTED), Bytes::copy_from_slice(&revision.0.to_be_bytes()))
+}
+
+/// The rows of all users and roles. They contain no key for simple tokens, so those of the old cluster are invalid.
+#[must_use]
+pub fn account_rows(accounts: &Accounts) -> Vec<Row> {
+    let (enabled, revision) = (accounts.enabled, accounts.revision.max(FIRST_REVISION));
+    let state = AuthRow { enabled, revision, ..AuthRow::default() };
+    let users = accounts.users.iter().map(|user| (meta::user(&user.name), user.encode_to_vec()));
+    let roles = accounts.roles.iter().map(|role| (meta::role(&role.name), role.encode_to_vec()));
+    let all = roles.chain([(Bytes::from_static(meta::AUTH), state.encode_to_vec())]).chain(users);
+    all.map(|(key, value)| (key, value.into())).collect()
 }

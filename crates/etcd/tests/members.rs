@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use etcd::{
-    ClusterFacts, Error, Evaluated, FoundingMember, Limits, Machine, MemberChange, Publish,
-    Request, Response, cluster_id, member_id, parse_urls,
+    Check, ClusterFacts, Error, Evaluated, FoundingMember, HashReport, Limits, Machine,
+    MemberChange, Publish, Request, Response, cluster_id, member_id, parse_urls,
 };
 use mvcc::engine::mem::MemEngine;
 use proto::etcdserverpb as pb;
@@ -43,7 +43,7 @@ fn cluster(ids: &[u64], limits: Limits) -> Leader {
 fn start(leader: &mut Leader, member_id: u64) {
     let client_urls = url(member_id + 1000);
     let publish = Publish { member_id, name: format!("m{member_id}"), client_urls };
-    assert_eq!(leader.request(Request::Publish(publish)), Ok(Response::Published));
+    assert_eq!(leader.request(Request::Publish(publish)), Ok(Response::Stored));
 }
 
 /// Reports that these members are connected and have the whole log.
@@ -293,4 +293,49 @@ fn later_changes_see_a_change_in_flight_until_it_is_retracted() {
     assert_eq!(add(&mut leader, 50, false), Err(Error::MemberNotEnoughStarted));
     leader.machine.retract(1);
     add(&mut leader, 50, false).unwrap();
+}
+
+/// Begins a corruption check.
+fn begin_check(leader: &mut Leader) -> u64 {
+    leader.request(Request::BeginCheck).unwrap();
+    Check::of(&leader.machine.view()).unwrap().number
+}
+
+/// Reports a hash. Returns the damaged members, and whether writes are possible.
+fn report(leader: &mut Leader, check: u64, member_id: u64, hash: u32) -> (Vec<u64>, bool) {
+    leader.request(Request::ReportHash(HashReport { check, member_id, hash })).unwrap();
+    let write = leader.put(support::put("k", "v")).map(drop);
+    assert!(matches!(write, Ok(()) | Err(Error::Corrupt)), "{write:?}");
+    (Check::of(&leader.machine.view()).unwrap().damaged, write.is_ok())
+}
+
+#[test]
+fn writes_stop_until_a_majority_has_the_same_hash() {
+    let leader = &mut cluster(&[LEADER, 8, 9], Limits::default());
+    let check = begin_check(leader);
+    assert_eq!(report(leader, check, LEADER, 1), (vec![], true));
+    assert_eq!(report(leader, check, 8, 2), (vec![], false));
+    // Neither a second report of a member nor that of a stranger decides.
+    assert_eq!(report(leader, check, 8, 1), (vec![], false));
+    assert_eq!(report(leader, check, 55, 1), (vec![], false));
+    assert_eq!(report(leader, check, 9, 1), (vec![8], true));
+    // A member remains damaged until it is removed.
+    let next = begin_check(leader);
+    assert_eq!(report(leader, next, 9, 5), (vec![8], true));
+    assert_eq!(report(leader, check, LEADER, 6), (vec![8], true));
+    remove(leader, 8).unwrap();
+    assert_eq!(report(leader, next, LEADER, 5), (vec![], true));
+}
+
+#[test]
+fn a_learner_has_no_vote_on_the_correct_hash() {
+    let leader = &mut cluster(&[LEADER, 8, 9], Limits::default());
+    let learner = add(leader, 10, true).unwrap();
+    let check = begin_check(leader);
+    assert_eq!(report(leader, check, learner, 2), (vec![], true));
+    assert_eq!(report(leader, check, LEADER, 1), (vec![], true));
+    assert_eq!(report(leader, check, 8, 2), (vec![], false));
+    let mut damaged = vec![8, learner];
+    damaged.sort_unstable();
+    assert_eq!(report(leader, check, 9, 1), (damaged, true));
 }

@@ -662,3 +662,11 @@ fn a_range_response_contains_the_stored_bytes() {
     let decoded: pb::RangeResponse = transcode(&response);
     assert_eq!(decoded.kvs[2].key, &b"c"[..]);
 }
+
+/// `testing/e2e` compares all other rules for users with a real etcd.
+#[test]
+fn permissions_and_tokens_end_in_time() {
+    support::users::a_revocation_in_flight_counts();
+    support::users::a_new_password_ends_simple_tokens();
+    support::users::inner_transactions_need_permissions();
+}

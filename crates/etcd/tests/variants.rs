@@ -7,7 +7,7 @@ mod support;
 use broken::Search;
 use etcd::Limits;
 use support::cluster::{Cluster, Profile};
-use support::leases;
+use support::{leases, users};
 
 #[test]
 fn every_variant_is_caught() {
@@ -21,5 +21,15 @@ fn every_variant_is_caught() {
         Cluster::with(Limits::default()).run(seed, 250, &profile);
         Ok(())
     });
+    for (name, check) in [
+        ("KeepsRevokedPermissions", users::a_revocation_in_flight_counts as fn()),
+        ("KeepsTokensOfOldPassword", users::a_new_password_ends_simple_tokens),
+        ("TrustsInnerTransactions", users::inner_transactions_need_permissions),
+    ] {
+        search.variant(name, None, [0], |_| {
+            check();
+            Ok(())
+        });
+    }
     search.end();
 }

@@ -30,6 +30,11 @@ impl Output {
         self.pieces_len + self.tail.len() - self.written
     }
 
+    /// The approximate memory of the buffers, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.pieces_len + self.tail.capacity()
+    }
+
     /// The current buffer, to append a frame.
     pub(crate) fn tail(&mut self) -> &mut Vec<u8> {
         &mut self.tail

@@ -49,7 +49,7 @@ impl View {
         self.check(at)?;
         let mut hasher = Hasher::default();
         // After a compaction at `at`, only its state would remain of this history.
-        self.hash_history(at, at, &mut hasher)?;
+        self.hash_history(at, at, &mut hasher, &|| {})?;
         Ok(KvHash { hash: hasher.sum, revision: at })
     }
 
@@ -59,11 +59,19 @@ impl View {
     /// # Errors
     /// Those of the engine.
     pub fn hash(&self) -> Result<u32, ReadError> {
+        self.hash_pausing(&|| {})
+    }
+
+    /// Like [`View::hash`]. Calls `pause` after each row, so that the caller can limit the speed.
+    ///
+    /// # Errors
+    /// Those of the engine.
+    pub fn hash_pausing(&self, pause: &dyn Fn()) -> Result<u32, ReadError> {
         let mut hasher = Hasher::default();
         hasher.number(self.revision().0.cast_unsigned());
         hasher.number(self.compacted().0.cast_unsigned());
         hasher.number(self.live_keys());
-        self.hash_history(self.compacted(), self.revision(), &mut hasher)?;
+        self.hash_history(self.compacted(), self.revision(), &mut hasher, pause)?;
         let mut events = Events::new(self.levels(), self.compacted(), self.revision());
         while let Some(commit) = events.next_keys()? {
             hasher.number(commit.revision.0.cast_unsigned());
@@ -71,11 +79,13 @@ impl View {
                 hasher.bytes(&change.key);
                 hasher.number(u64::from(change.deleted));
             }
+            pause();
         }
         for row in self.meta_scan(b"")? {
             let (key, value) = row?;
             hasher.bytes(&key);
             hasher.bytes(&value);
+            pause();
         }
         Ok(hasher.sum)
     }
@@ -86,12 +96,14 @@ impl View {
         first: Revision,
         last: Revision,
         hasher: &mut Hasher,
+        pause: &dyn Fn(),
     ) -> Result<(), ReadError> {
         let mut history = History::new(self.levels(), first, last)?;
         while let Some(found) = history.next()? {
             hasher.bytes(&found.key);
             hasher.number(found.revision.0.cast_unsigned());
             hasher.bytes(found.record.as_ref().map_or(&[], |record| &record.encoded));
+            pause();
         }
         Ok(())
     }

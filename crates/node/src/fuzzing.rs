@@ -124,7 +124,8 @@ pub fn peer_frame_samples() -> Vec<Vec<u8>> {
     for (id, asked) in (1..).zip(samples::requests()) {
         let (kind, request) = request::encode_request(&asked);
         let range = (id % 2 == 0).then_some(2);
-        let forward = pb::Forward { id, kind, request, range, process: 0 };
+        let caller = range.and(request::encode_caller(&etcd::Caller::Member));
+        let forward = pb::Forward { id, kind, request, range, process: 0, caller };
         all.forwards.push(forward.clone());
         frames.push(pb::Frame { forwards: vec![forward], ..Default::default() });
     }

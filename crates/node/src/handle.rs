@@ -4,12 +4,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use etcd::{Error, Request, Response, Route};
+use etcd::{Caller, Command, Error, Request, Response, Route};
 use mvcc::engine::Engine as _;
 use mvcc::{Commit, Reader, View};
 use prometheus_client::registry::Registry;
 use store::{NodeId, RangeId};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::Engine;
 use crate::core::{Input, MemberStatus, Token};
@@ -35,6 +35,8 @@ pub(crate) struct Shared {
     /// The members with full disks.
     pub(crate) full_disks: ArcSwap<Vec<NodeId>>,
     pub(crate) feeds: Mutex<Vec<mpsc::Sender<Arc<Commit>>>>,
+    /// The state to hash for the latest corruption check, and the signal that there is one.
+    pub(crate) check: (Mutex<Option<View>>, Notify),
     pub(crate) in_flight: Arc<Limit>,
     pub(crate) metrics: Arc<Metrics>,
 }
@@ -47,6 +49,12 @@ impl Shared {
         }
         let mut feeds = self.feeds.lock().unwrap_or_else(PoisonError::into_inner);
         feeds.retain(|feed| commits.iter().all(|commit| feed.try_send(Arc::clone(commit)).is_ok()));
+    }
+
+    /// Passes on the state to hash. It replaces that of an earlier check.
+    pub(crate) fn begin_check(&self, view: View) {
+        *self.check.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(view);
+        self.check.1.notify_one();
     }
 
     /// Ends all feeds, because a snapshot has replaced the state.
@@ -87,15 +95,15 @@ impl Handle {
         self.shared.election_timeout
     }
 
-    /// Executes the request on the leader. When this function returns, this member has applied the effect, so a new
-    /// view contains it.
+    /// Executes the request as the member itself, which has all permissions. When this function returns, this member has
+    /// applied the effect, so a new view contains it.
     ///
     /// # Errors
     /// Returns the error of the request, or the reason why it could not be executed. [`Error::effect`] returns whether
     /// it may have had an effect.
     pub async fn execute(&self, request: Request) -> Result<Response, Error> {
         match request.route() {
-            Route::Leader => self.execute_in(SERVED_RANGE, request).await,
+            Route::Leader => self.execute_as(Command { caller: Caller::Member, request }).await,
             Route::ReadIndex => {
                 let view = self.read_index().await?;
                 etcd::read(&view, &request, &self.shared.limits)
@@ -104,13 +112,21 @@ impl Handle {
         }
     }
 
+    /// Executes a client's request on the leader, which checks its permissions.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Handle::execute`].
+    pub async fn execute_as(&self, command: Command) -> Result<Response, Error> {
+        self.execute_in(SERVED_RANGE, command).await
+    }
+
     /// Executes the request on the leader of a range, including reads. The revisions in the response belong
     /// to this range.
     ///
     /// # Errors
     /// Returns the same errors as [`Handle::execute`], and [`Error::RangeNotHere`] if this member has no such range.
-    pub async fn execute_in(&self, range: RangeId, request: Request) -> Result<Response, Error> {
-        self.ask(Reply::Response, |token| Input::Client(range, token, request)).await
+    pub async fn execute_in(&self, range: RangeId, command: Command) -> Result<Response, Error> {
+        self.ask(Reply::Response, |token| Input::Client(range, token, command)).await
     }
 
     /// Returns a view that contains every write that any member acknowledged before the call.
@@ -162,6 +178,17 @@ impl Handle {
         let (sender, receiver) = mpsc::channel(FEED_COMMITS_MAX);
         self.shared.feeds.lock().unwrap_or_else(PoisonError::into_inner).push(sender);
         receiver
+    }
+
+    /// Waits until a corruption [`Check`](etcd::Check) begins, and returns the state to hash. Only one task may call this.
+    pub async fn next_check(&self) -> View {
+        let (view, signal) = &self.shared.check;
+        loop {
+            if let Some(view) = view.lock().unwrap_or_else(PoisonError::into_inner).take() {
+                return view;
+            }
+            signal.notified().await;
+        }
     }
 
     /// Transfers the leadership to `to`. Only the leader can do this.

@@ -30,7 +30,7 @@ pub use env::DiskFile;
 pub use handle::{FEED_COMMITS_MAX, Handle};
 pub use memory::Memory;
 pub use runtime::{
-    Node, Outcome, Priority, Restore, RestoreError, RestoredRevisions, StartError, restore,
+    Node, Outcome, Priority, Restore, RestoreError, RestoredRevisions, StartError, Stopped, restore,
 };
 pub use state_engine::StateEngineError;
 pub use storage::{Pacer, Unpaced, free_gradually};

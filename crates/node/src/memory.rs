@@ -9,7 +9,7 @@ const MIB: usize = 1 << 20;
 const ASSUMED_BYTES: usize = 2048 * MIB;
 
 /// How a member divides its memory. All ranges share the cache and the memtables. The rest of the memory remains for
-/// requests, connections and the allocator.
+/// proposals, peers and the allocator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Memory {
     /// The maximum size of the state engine's cache.
@@ -23,6 +23,8 @@ pub struct Memory {
     pub memtable_bytes_max: usize,
     /// The size of the newest log entries that a range keeps in memory for its followers.
     pub log_cache_bytes: usize,
+    /// The memory that the frontend may use for its clients.
+    pub client_bytes: usize,
 }
 
 impl Memory {
@@ -39,6 +41,7 @@ impl Memory {
             checkpoint_bytes: (bytes / 32).min(32 * MIB),
             memtable_bytes_max: bytes / 4,
             log_cache_bytes: MIB,
+            client_bytes: bytes / 4,
         }
     }
 

@@ -62,8 +62,8 @@ pub enum StateEngineError {
 }
 
 /// What an operator should do if the state on disk is damaged.
-pub(crate) const WHAT_TO_DO: &str = "The disk may be failing. The other members have the data: remove this member from \
-    the cluster, and add it again with an empty data directory";
+pub(crate) const WHAT_TO_DO: &str = "The disk may be failing. The other members have the data: run `quorate repair` \
+    on this host, or remove this member from the cluster and add it again with an empty data directory";
 
 /// The size of the rows that are copied with one write. Every write is synced, so fewer and larger writes are faster.
 const COPIED_BYTES: usize = 32 << 20;

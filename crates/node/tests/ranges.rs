@@ -15,7 +15,7 @@ async fn put(handle: &Handle, range: u64, key: &str, value: &str) -> Result<i64,
         value: value.to_owned().into(),
         ..Default::default()
     };
-    match handle.execute_in(RangeId(range), Request::Put(request)).await? {
+    match handle.execute_in(RangeId(range), Request::Put(request).into()).await? {
         Response::Put(put) => Ok(put.header.unwrap().revision),
         other => panic!("{other:?}"),
     }
@@ -32,7 +32,7 @@ async fn put_surely(handle: &Handle, range: u64, key: &str, value: &str) -> i64 
 
 async fn get(handle: &Handle, range: u64, key: &str) -> Result<Option<String>, Error> {
     let request = pb::RangeRequest { key: key.to_owned().into(), ..Default::default() };
-    match handle.execute_in(RangeId(range), Request::Range(request)).await? {
+    match handle.execute_in(RangeId(range), Request::Range(request).into()).await? {
         Response::Range(range) => Ok(range.kvs.first().map(|kv| {
             let kv: proto::mvccpb::KeyValue = prost::Message::decode(kv.clone()).unwrap();
             String::from_utf8(kv.value.to_vec()).unwrap()

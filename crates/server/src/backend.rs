@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use etcd::{Error, Request, Response};
+use etcd::{Command, Error, Response};
 use mvcc::{Commit, View};
 use node::RangeId;
 use prometheus_client::registry::Registry;
@@ -58,14 +58,14 @@ pub type Feed = mpsc::Receiver<Arc<Commit>>;
 pub trait Backend: Clone + Send + 'static {
     /// Executes a request on the leader, and waits until this member has applied its effect. So a view that is taken
     /// afterwards contains the effect.
-    fn execute(&self, request: Request) -> impl Future<Output = Result<Response, Error>>;
+    fn execute(&self, command: Command) -> impl Future<Output = Result<Response, Error>>;
 
     /// Executes a request in an additional range, which has its own keys and revisions. In contrast to
     /// [`Backend::execute`], also executes reads.
     fn execute_in(
         &self,
         range: RangeId,
-        request: Request,
+        command: Command,
     ) -> impl Future<Output = Result<Response, Error>>;
 
     /// Returns a view for a linearizable read. It contains all writes that any member acknowledged before this call.

@@ -2,10 +2,13 @@
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use net::{Host, Url};
 
+use crate::audit::AuditLog;
+use crate::auth::AuthConfig;
 use crate::connection::INDEXED_FIELDS;
 use crate::gateway::access::Access;
 use crate::grpc::metadata::KNOWN_HEADERS;
@@ -23,6 +26,18 @@ pub struct Config {
     pub listen_http_urls: Vec<Url>,
     /// Additional URLs that serve only metrics and health checks.
     pub listen_metrics_urls: Vec<Url>,
+    /// Whether the URLs for clients serve metrics and health checks over plain HTTP, too.
+    pub metrics_on_client_urls: bool,
+    /// The settings for tokens and passwords.
+    pub auth: AuthConfig,
+    /// Receives a record of each administrative call.
+    pub audit: Option<Arc<dyn AuditLog>>,
+    /// The memory for all connections with their calls, watches, half-received requests and unread responses, in bytes.
+    pub client_memory_bytes: usize,
+    /// How long a large read waits for memory before it fails.
+    pub memory_wait_max: Duration,
+    /// While reads wait for memory, the server closes connections that receive their large responses more slowly than this.
+    pub read_bytes_per_s_min: u64,
     /// The certificates for all URLs that use TLS.
     pub tls: Option<net::tls::Settings>,
     /// Whether to serve the API as JSON, too.
@@ -86,6 +101,12 @@ impl Default for Config {
             }],
             listen_http_urls: Vec::new(),
             listen_metrics_urls: Vec::new(),
+            metrics_on_client_urls: true,
+            auth: AuthConfig::default(),
+            audit: None,
+            client_memory_bytes: 1 << 30,
+            memory_wait_max: Duration::from_secs(30),
+            read_bytes_per_s_min: 512 << 10,
             tls: None,
             json_gateway: true,
             access: Access::default(),
@@ -115,6 +136,11 @@ impl Default for Config {
 }
 
 impl Config {
+    /// The maximum number of operations and comparisons in a transaction and all its inner ones.
+    pub(crate) fn operations_max(&self) -> usize {
+        self.limits.max_txn_ops.max(128).saturating_pow(2)
+    }
+
     /// The maximum size of a gRPC message.
     #[must_use]
     pub fn message_bytes_max(&self) -> usize {

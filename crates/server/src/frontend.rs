@@ -1,6 +1,6 @@
 //! A frontend thread, with its connections, their calls and watches.
 //!
-//! Frontend threads share no data with each other, so they need no locks. All tasks of a thread share its [`Frontend`]
+//! Frontend threads share only what is in [`Shared`], so most calls need no lock. All tasks of a thread share its [`Frontend`]
 //! through an [`Rc`]. Each frontend has its own watch hub, and its own subscription to the commits of the member.
 
 use std::cell::{Cell, RefCell};
@@ -14,6 +14,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use etcd::{Identity, Permissions, Proof};
 use http::Request;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
@@ -27,7 +28,9 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Re
 use tokio::sync::{Notify, broadcast, mpsc, watch};
 use tokio::time::Instant;
 
+use crate::auth::Authenticator;
 use crate::backend::Backend;
+use crate::budget::{Account, Budget};
 use crate::config::Config;
 use crate::connection::{ConnectionState, Driver};
 use crate::gateway;
@@ -46,6 +49,13 @@ const COMMITS_AT_ONCE: usize = 128;
 
 /// The maximum size of a read from a socket.
 const READ_BYTES: usize = 64 << 10;
+
+/// The memory of a connection in addition to its buffers: its task, its socket and its tables of headers.
+const CONNECTION_BYTES: usize = 24 << 10;
+/// The maximum size of the buffers of TLS.
+const TLS_BYTES: usize = 96 << 10;
+/// The maximum size of each of the two buffers of HTTP/1, and so of the headers of a request.
+const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 
 /// The number of bytes that distinguish HTTP/2 from HTTP/1.
 const PROTOCOL_BYTES: usize = 4;
@@ -75,6 +85,8 @@ pub(crate) enum Purpose {
     Http,
     /// Only health checks and metrics.
     Metrics,
+    /// The gRPC calls of the JSON gateway, within the process.
+    Gateway,
 }
 
 /// The first frame on a connection that a client should open to another member: GOAWAY (RFC 9113, section 6.8), which says
@@ -86,24 +98,48 @@ const TURNED_AWAY: [u8; 17] = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0
 const TURN_AWAY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Logs why a client cannot use TLS, unless it has closed the connection, like a port scan.
-fn report(client: Client, error: &std::io::Error) {
+fn report(peer: Remote, error: &std::io::Error) {
     if error.kind() == std::io::ErrorKind::InvalidData {
-        tracing::warn!(peer = %client.peer, %error, "rejected connection on client endpoint");
+        tracing::warn!(%peer, %error, "rejected connection on client endpoint");
     }
 }
 
 /// How a client is connected.
-#[derive(Clone, Copy, Debug)]
 pub(crate) struct Client {
     pub(crate) peer: Remote,
     pub(crate) purpose: Purpose,
     pub(crate) tls: bool,
+    /// The user that its certificate names, if the server trusts these names.
+    pub(crate) certificate: Option<Arc<Identity>>,
+    pub(crate) account: Arc<Account>,
+    /// Executes the JSON requests of this connection.
+    pub(crate) gateway: gateway::Client,
+}
+
+impl Client {
+    /// A client without a certificate.
+    pub(crate) fn new(peer: Remote, purpose: Purpose, tls: bool, account: Arc<Account>) -> Self {
+        Self { peer, purpose, tls, certificate: None, account, gateway: gateway::Client::default() }
+    }
 }
 
 /// An accepted connection that was not yet taken over by a frontend.
 pub(crate) struct Accepted {
     pub(crate) socket: net::Accepted,
-    pub(crate) client: Client,
+    pub(crate) peer: Remote,
+    pub(crate) purpose: Purpose,
+    pub(crate) tls: bool,
+}
+
+/// What all frontend threads share.
+#[derive(Clone)]
+pub(crate) struct Shared {
+    pub(crate) config: Arc<Config>,
+    pub(crate) tls: Option<Arc<net::tls::Acceptor>>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) authenticator: Arc<Authenticator>,
+    pub(crate) budget: Arc<Budget>,
+    pub(crate) drain: Drain,
 }
 
 /// The number of connections of a frontend. The acceptor uses it to balance the load.
@@ -117,6 +153,9 @@ pub(crate) struct Frontend<B> {
     pub(crate) backend: B,
     pub(crate) config: Arc<Config>,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) authenticator: Arc<Authenticator>,
+    pub(crate) permissions: RefCell<Permissions>,
+    pub(crate) budget: Arc<Budget>,
     /// New commits, for requests that wait for a change of a key. `None` means that some commits may be missing, and
     /// that the receiver must read the state again.
     pub(crate) changes: broadcast::Sender<Option<Arc<Commit>>>,
@@ -124,7 +163,8 @@ pub(crate) struct Frontend<B> {
     pub(crate) read_index: ReadIndexBatch,
     /// The buffer for all reads from sockets.
     pub(crate) read_buffer: RefCell<Vec<u8>>,
-    pub(crate) gateway: gateway::Client,
+    /// The queue of the connections that have started many calls in their last turn.
+    pub(crate) busy_connections: tokio::sync::Mutex<()>,
     http2: Arc<http2::Config>,
     tls: Option<Arc<net::tls::Acceptor>>,
     began: Instant,
@@ -139,15 +179,8 @@ pub(crate) struct Frontend<B> {
 }
 
 impl<B: Backend> Frontend<B> {
-    pub(crate) fn new(
-        backend: B,
-        config: Arc<Config>,
-        tls: Option<Arc<net::tls::Acceptor>>,
-        metrics: Arc<Metrics>,
-        drain: Drain,
-        load: Load,
-        seed: u64,
-    ) -> Rc<Frontend<B>> {
+    pub(crate) fn new(backend: B, shared: Shared, load: Load, seed: u64) -> Rc<Frontend<B>> {
+        let Shared { config, tls, metrics, authenticator, budget, drain } = shared;
         let raft_status = backend.raft_status();
         let watch_config = etcd::watch::Config {
             cluster_id: raft_status.cluster_id,
@@ -162,11 +195,14 @@ impl<B: Backend> Frontend<B> {
             backend,
             config,
             metrics,
+            authenticator,
+            permissions: RefCell::default(),
+            budget,
             changes: broadcast::Sender::new(CHANGES_QUEUE_LEN),
             watches,
             read_index: ReadIndexBatch::default(),
             read_buffer: RefCell::new(vec![0; READ_BYTES]),
-            gateway: gateway::Client::default(),
+            busy_connections: Default::default(),
             http2,
             tls,
             began: Instant::now(),
@@ -247,30 +283,38 @@ impl<B: Backend> Frontend<B> {
         Some(header)
     }
 
+    /// Whether authentication is enabled, as far as this member has applied the log.
+    pub(crate) fn is_auth_enabled(&self) -> Result<bool, etcd::Error> {
+        self.permissions.borrow_mut().is_enabled(&self.backend.view())
+    }
+
     fn open(self: &Rc<Self>, accepted: Accepted) {
         self.connections.set(self.connections.get() + 1);
         self.metrics.connections.inc();
-        let frontend = Rc::clone(self);
-        tokio::task::spawn_local(async move {
-            let guard = ConnectionGuard(Rc::clone(&frontend));
-            let peer = accepted.client.peer;
-            if let Err(error) = frontend.serve(accepted).await {
+        let (guard, frontend) = (ConnectionGuard(Rc::clone(self)), Rc::clone(self));
+        let Accepted { socket, peer, purpose, tls } = accepted;
+        let account = self.budget.open(peer);
+        let client = Client::new(peer, purpose, tls, Arc::clone(&account));
+        let task = tokio::task::spawn_local(async move {
+            let _charge = client.account.charge(if tls { TLS_BYTES } else { 0 } + CONNECTION_BYTES);
+            if let Err(error) = frontend.serve(socket, client).await {
                 tracing::debug!(%peer, %error, "connection closed");
             }
             drop(guard);
         });
+        account.served_by(task.abort_handle());
     }
 
     async fn serve(
         self: Rc<Self>,
-        accepted: Accepted,
+        socket: net::Accepted,
+        mut client: Client,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        let Accepted { socket, client } = accepted;
         let first = async {
             let socket = socket.open()?;
             let mut io = match &self.tls {
                 Some(acceptor) if client.tls => {
-                    acceptor.accept(socket).await.inspect_err(|error| report(client, error))?
+                    acceptor.accept(socket).await.inspect_err(|error| report(client.peer, error))?
                 }
                 _ => Stream::Left(socket),
             };
@@ -288,6 +332,12 @@ impl<B: Backend> Frontend<B> {
         if input.is_empty() {
             return Ok(());
         }
+        if self.config.auth.trusts_common_names {
+            let name = net::certificate_of(&io).map(|certificate| certificate.common_name());
+            client.certificate =
+                name.map(|name| Arc::new(Identity { name, proof: Proof::Certificate }));
+        }
+        let client = Rc::new(client);
         let part = input.len().min(http2::PREFACE.len());
         if input[..part] != http2::PREFACE[..part] {
             return self.serve_http1(PrefixedSocket::new(io, input.freeze()), client).await;
@@ -298,16 +348,22 @@ impl<B: Backend> Frontend<B> {
     async fn serve_http1(
         self: Rc<Self>,
         io: PrefixedSocket,
-        client: Client,
+        client: Rc<Client>,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(self.config.header_timeout);
+        builder.max_buf_size(HTTP1_BUFFER_BYTES);
+        let _charge = client.account.charge(2 * HTTP1_BUFFER_BYTES);
         let frontend = Rc::clone(&self);
         let service = service_fn(move |request: Request<Incoming>| {
-            let frontend = Rc::clone(&frontend);
+            let (frontend, client) = (Rc::clone(&frontend), Rc::clone(&client));
             let (head, body) = request.into_parts();
             async move {
-                Ok::<_, Infallible>(pages::serve(&frontend, client, head, Http1Body(body)).await)
+                let response = pages::serve(&frontend, &client, head, Http1Body(body)).await;
+                Ok::<_, Infallible>(response.map(|body| match body {
+                    pages::Body::Whole(bytes) => pages::Body::Whole(client.account.hold(bytes)),
+                    lines => lines,
+                }))
             }
         });
         let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
@@ -323,7 +379,7 @@ impl<B: Backend> Frontend<B> {
         self: Rc<Self>,
         io: impl AsyncRead + AsyncWrite + Unpin,
         input: BytesMut,
-        client: Client,
+        client: Rc<Client>,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         // Monitoring must still work. Over HTTP/1 it does on all ports.
         let is_client = client.purpose != Purpose::Metrics;
@@ -332,18 +388,21 @@ impl<B: Backend> Frontend<B> {
             io.write_all(&TURNED_AWAY).await?;
             return linger(io).await;
         }
-        let connection =
-            ConnectionState::new(http2::Connection::new(self.now(), Arc::clone(&self.http2)));
+        let connection = ConnectionState::new(
+            client,
+            http2::Connection::new(self.now(), Arc::clone(&self.http2)),
+        );
         let number = self.next_connection_id.get();
         self.next_connection_id.set(number + 1);
         self.open_connections.borrow_mut().insert(number, Rc::clone(&connection));
         if *self.drain.borrow() {
             connection.drain();
         }
-        let driver = Driver::new(Rc::clone(&self), client, io, connection, input);
+        let registered = Registered(&self.open_connections, number);
+        let driver = Driver::new(Rc::clone(&self), io, connection, input);
         // `Driver::poll` limits how long it runs, so tokio's cooperative budget is not needed.
         let outcome = tokio::task::unconstrained(driver.run()).await;
-        self.open_connections.borrow_mut().remove(&number);
+        drop(registered);
         linger(outcome?).await
     }
 
@@ -406,6 +465,15 @@ impl<B: Backend> Frontend<B> {
                 }
             }
         }
+    }
+}
+
+/// Removes a connection from the open ones, also if its task is aborted.
+struct Registered<'a>(&'a RefCell<BTreeMap<u64, Rc<ConnectionState>>>, u64);
+
+impl Drop for Registered<'_> {
+    fn drop(&mut self) {
+        self.0.borrow_mut().remove(&self.1);
     }
 }
 

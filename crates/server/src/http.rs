@@ -10,8 +10,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use etcd::{Error, Request as EtcdRequest, Response as EtcdResponse};
-use http::header::{ALLOW, CONTENT_TYPE, HOST, ORIGIN};
+use etcd::{Caller, Error, Need, Request as EtcdRequest, Response as EtcdResponse};
+use http::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE, HOST, ORIGIN};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
@@ -21,6 +21,7 @@ use proto::etcdserverpb as pb;
 use crate::backend::Backend;
 use crate::frontend::{Client, Frontend, Purpose};
 use crate::gateway;
+use crate::grpc::Status;
 use crate::grpc::frame::Source;
 use crate::grpc::metadata::KNOWN_HEADERS;
 use crate::metrics::StateNumbers;
@@ -149,7 +150,7 @@ pub(crate) fn head_of(head: &http2::Head) -> Result<Parts, http::Error> {
 /// Serves a request that is not a gRPC call.
 pub(crate) async fn serve<B: Backend>(
     frontend: &Rc<Frontend<B>>,
-    client: Client,
+    client: &Client,
     head: Parts,
     mut body: impl Source + 'static,
 ) -> Response<Body> {
@@ -169,16 +170,16 @@ pub(crate) async fn serve<B: Backend>(
     }
     let is_json = frontend.config.json_gateway && gateway::is_json(target);
     let mut response = if client.purpose == Purpose::Metrics {
-        page_or_error(frontend, &head.method, target).await.map(Body::Whole)
+        page_or_error(frontend, client, &head, target).await.map(Body::Whole)
     } else if head.method == Method::OPTIONS {
         Response::new(Body::Whole(Bytes::new()))
     } else if is_json {
         let is_post = head.method == Method::POST;
-        gateway::serve(frontend, is_post, target, &head.headers, body).await
+        gateway::serve(frontend, client, is_post, target, &head.headers, body).await
     } else {
         // Read the whole request first, because an error may occur at its end.
         while body.chunk().await.is_some() {}
-        page_or_error(frontend, &head.method, target).await.map(Body::Whole)
+        page_or_error(frontend, client, &head, target).await.map(Body::Whole)
     };
     if client.purpose != Purpose::Metrics {
         access.allow(header(ORIGIN), response.headers_mut());
@@ -188,8 +189,9 @@ pub(crate) async fn serve<B: Backend>(
 
 /// Returns the page with this path and query.
 async fn page_or_error<B: Backend>(
-    frontend: &Frontend<B>,
-    method: &Method,
+    frontend: &Rc<Frontend<B>>,
+    client: &Client,
+    head: &Parts,
     target: &str,
 ) -> Response<Bytes> {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
@@ -205,7 +207,10 @@ async fn page_or_error<B: Backend>(
     if !known && probe.is_none() {
         return error_page(StatusCode::NOT_FOUND, "404 page not found");
     }
-    if method != Method::GET {
+    if client.purpose != Purpose::Metrics && !frontend.config.metrics_on_client_urls {
+        return error_page(StatusCode::NOT_FOUND, "this page is served at --listen-metrics-urls");
+    }
+    if head.method != Method::GET {
         let mut response = error_page(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
         return response;
@@ -215,9 +220,25 @@ async fn page_or_error<B: Backend>(
         (Some((kind, checks, name)), _) => probe_page(frontend, kind, checks, name, &query).await,
         (None, "/health") => health(frontend, &query).await,
         (None, "/version") => version(frontend),
-        (None, "/debug/vars") => variables(frontend),
+        (None, "/debug/vars") => match require_root(frontend, client, head).await {
+            Ok(()) => variables(frontend),
+            Err(status) => error_page(StatusCode::UNAUTHORIZED, &status.message),
+        },
         (None, _) => metrics(frontend),
     }
+}
+
+/// Checks the credentials for a page that shows secrets, such as the command line.
+async fn require_root<B: Backend>(
+    frontend: &Rc<Frontend<B>>,
+    client: &Client,
+    head: &Parts,
+) -> Result<(), Status> {
+    let caller = match head.headers.get(AUTHORIZATION) {
+        Some(token) => crate::auth::identify(frontend, token.as_bytes()).await?,
+        None => client.certificate.clone().map_or(Caller::Anonymous, Caller::User),
+    };
+    Ok(frontend.permissions.borrow_mut().check(&frontend.backend.view(), &caller, Need::Root)?)
 }
 
 /// `/health`: whether the member can serve requests.
@@ -312,10 +333,16 @@ fn version<B: Backend>(frontend: &Frontend<B>) -> Response<Bytes> {
 
 fn metrics<B: Backend>(frontend: &Frontend<B>) -> Response<Bytes> {
     let view = frontend.backend.view();
+    let check = etcd::Check::of(&view).unwrap_or_default();
+    let alarms = maintenance::alarms(frontend).unwrap_or_default();
     let state = StateNumbers {
+        checks: check.number,
+        damaged_members: check.damaged.len() as u64,
+        has_corrupt_alarm: alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt),
         revision: view.revision().0,
         compacted: view.compacted().0,
         keys: view.live_keys(),
+        auth_revision: frontend.permissions.borrow_mut().revision(&view).unwrap_or(0),
     };
     let (raft_status, status) = (frontend.backend.raft_status(), frontend.backend.status());
     page(METRICS_TEXT, frontend.metrics.render(raft_status, &status, state))

@@ -15,21 +15,23 @@
 //! - [`Backend`] is the interface to the member.
 //! - `frontend` is a frontend thread, and `connection` an HTTP/2 connection with its calls.
 //! - `route` selects the service for a request. `grpc` implements the protocol, and `service` the services.
+//! - `auth` finds out who has sent a call, and `audit` records administrative calls.
+//! - `budget` limits the memory that clients hold.
 //! - `gateway` converts requests with JSON into gRPC calls.
 //! - `http` serves health checks, version and metrics over plain HTTP. `metrics` defines the metrics.
 //!
 //! # Architecture invariants
 //!
-//! - Frontend threads share nothing with each other except metrics.
+//! - Frontend threads share nothing with each other except metrics, verified tokens and the memory budget.
 //! - Work that may take long (large reads, snapshots) runs on separate threads.
-//! - Every queue of data for a client is limited.
+//! - All memory that a client makes the server hold counts against one budget.
+//! - Every call checks the permissions of its caller, except health checks, `AuthStatus` and `Authenticate`.
 //! - Every call ends with a status. No message from a client can cause a panic.
-//!
-//! # Caveats
-//!
-//! - Users and roles are not supported yet.
 
+mod audit;
+mod auth;
 mod backend;
+mod budget;
 mod call;
 mod config;
 mod connection;
@@ -53,6 +55,8 @@ mod snapshot;
 mod version;
 mod watch;
 
+pub use audit::{AuditLog, AuditRecord};
+pub use auth::{AuthConfig, Jwt, JwtError};
 pub use backend::{Backend, Feed, MemberStatus, RaftStatus};
 pub use config::{Config, OVERHEAD_BYTES};
 pub use gateway::access::{ANY, Access};

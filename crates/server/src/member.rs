@@ -1,6 +1,6 @@
 //! Implements [`Backend`] for a node.
 
-use etcd::{Error, Request, Response};
+use etcd::{Command, Error, Response};
 use mvcc::View;
 use node::{Handle, RangeId};
 use prometheus_client::registry::Registry;
@@ -34,16 +34,16 @@ impl Server {
 }
 
 impl Backend for Handle {
-    fn execute(&self, request: Request) -> impl Future<Output = Result<Response, Error>> {
-        Handle::execute(self, request)
+    fn execute(&self, command: Command) -> impl Future<Output = Result<Response, Error>> {
+        Handle::execute_as(self, command)
     }
 
     fn execute_in(
         &self,
         range: RangeId,
-        request: Request,
+        command: Command,
     ) -> impl Future<Output = Result<Response, Error>> {
-        Handle::execute_in(self, range, request)
+        Handle::execute_in(self, range, command)
     }
 
     async fn linearizable_view(&self) -> Result<View, Error> {

@@ -3,6 +3,8 @@
 //! The counters of all methods are created at the start, so a call only has to increment them. The page always has the
 //! text format 0.0.4, like that of etcd. The newer OpenMetrics would change the names of some counters.
 
+mod member;
+
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -13,6 +15,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
+pub(crate) use member::StateNumbers;
+
+use self::member::MemberGauges;
 use crate::backend::{MemberStatus, RaftStatus};
 use crate::call::Call;
 use crate::grpc::Status;
@@ -119,25 +124,6 @@ pub(crate) struct Metrics {
     pub(crate) connections: Gauge,
     member: MemberGauges,
     process: ProcessGauges,
-}
-
-struct MemberGauges {
-    has_leader: Gauge,
-    is_leader: Gauge,
-    is_learner: Gauge,
-    committed: Counter,
-    applied: Counter,
-    revision: Gauge,
-    compacted: Gauge,
-    keys: Gauge<u64, AtomicU64>,
-}
-
-/// What the metrics show of the state.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct StateNumbers {
-    pub(crate) revision: i64,
-    pub(crate) compacted: i64,
-    pub(crate) keys: u64,
 }
 
 struct ProcessGauges {
@@ -366,67 +352,6 @@ impl Metrics {
     }
 }
 
-impl MemberGauges {
-    fn new(r: &mut Registry) -> MemberGauges {
-        MemberGauges {
-            has_leader: register(
-                r,
-                "etcd_server_has_leader",
-                "Whether or not a leader is known: 1 is known, 0 is not",
-                Gauge::default(),
-            ),
-            is_leader: register(
-                r,
-                "etcd_server_is_leader",
-                "Whether or not this member leads: 1 if it does, 0 if not",
-                Gauge::default(),
-            ),
-            is_learner: register(
-                r,
-                "etcd_server_is_learner",
-                "Whether or not this member is a learner: 1 if it is, 0 if not",
-                Gauge::default(),
-            ),
-            committed: register(
-                r,
-                "etcd_server_proposals_committed",
-                "Newest log index known to be committed",
-                Counter::default(),
-            ),
-            applied: register(
-                r,
-                "etcd_server_proposals_applied",
-                "Newest log index applied",
-                Counter::default(),
-            ),
-            revision: register(
-                r,
-                "etcd_debugging_mvcc_current_revision",
-                "The newest revision of the store",
-                Gauge::default(),
-            ),
-            compacted: register(
-                r,
-                "etcd_debugging_mvcc_compact_revision",
-                "The oldest revision that can be read",
-                Gauge::default(),
-            ),
-            keys: register(r, "etcd_debugging_mvcc_keys_total", "Number of keys", Gauge::default()),
-        }
-    }
-
-    fn set(&self, raft_status: RaftStatus, status: &MemberStatus, state: StateNumbers) {
-        self.has_leader.set(i64::from(raft_status.leader.is_some()));
-        self.is_leader.set(i64::from(raft_status.leader == Some(raft_status.member_id)));
-        self.is_learner.set(i64::from(raft_status.is_learner));
-        self.committed.inner().store(status.committed, Ordering::Relaxed);
-        self.applied.inner().store(status.applied, Ordering::Relaxed);
-        self.revision.set(state.revision);
-        self.compacted.set(state.compacted);
-        self.keys.set(state.keys);
-    }
-}
-
 impl ProcessGauges {
     fn new(r: &mut Registry) -> ProcessGauges {
         let started: Gauge<f64, AtomicU64> = register(
@@ -608,7 +533,7 @@ mod tests {
             db_in_use_bytes: 50,
             quota_bytes: None,
         };
-        let state = StateNumbers { revision: 7, compacted: 5, keys: 3 };
+        let state = StateNumbers { revision: 7, compacted: 5, keys: 3, ..StateNumbers::default() };
         let text = metrics.render(raft_status, &status, state);
         for line in [
             "# TYPE grpc_server_started_total counter",

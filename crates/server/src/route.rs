@@ -2,30 +2,32 @@
 //!
 //! All calls go through the same steps, in the order of etcd: parse the metadata, check the restrictions for learners
 //! and for clients that require a leader, and read the message. At the end of a call, its duration and status are
-//! counted. Slow calls and internal errors are logged.
+//! counted. Slow calls and internal errors are logged, and administrative calls are recorded in the audit log.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etcd::{Code, Error, Request as EtcdRequest};
+use etcd::{Caller, Code, Error, Need, Request as EtcdRequest};
 use http::StatusCode;
 use http2::{Head, Method, StreamId};
-use net::Remote;
 use node::RangeId;
 use prost::Message;
 use tokio::sync::mpsc;
 
+use crate::audit::AuditRecord;
 use crate::backend::Backend;
+use crate::budget::{Charge, Meter};
 use crate::call::{Call, Kind, unknown};
 use crate::connection::{ConnectionState, RequestBody, ResponseStream};
 use crate::frontend::{Client, Frontend, Purpose};
 use crate::grpc::frame::Source;
-use crate::grpc::metadata::{deadline_exceeded, is_grpc};
-use crate::grpc::{Messages, Metadata, Status, decode, encode};
+use crate::grpc::metadata::{self, deadline_exceeded, is_grpc};
+use crate::grpc::status::code_name;
+use crate::grpc::{Messages, Metadata, Status, decode, encode, operations};
 use crate::http::{self as pages, Body};
 use crate::service::{
     auth, election, health, lease, lock, maintenance, range_stream, requests, watch,
@@ -37,7 +39,11 @@ pub(crate) struct Context<B: Backend> {
     pub(crate) call: Call,
     connection: Rc<ConnectionState>,
     stream: StreamId,
-    peer: Remote,
+    token: Option<Box<[u8]>>,
+    /// The record for the audit log, if the call is administrative.
+    audit: RefCell<Option<Box<AuditRecord>>>,
+    /// The memory of the token and of the only request message.
+    charge: RefCell<Charge>,
     began: Instant,
     require_leader: bool,
     /// The range to which the request is addressed, if it is not the range that contains all keys.
@@ -49,7 +55,6 @@ pub(crate) struct Context<B: Backend> {
 
 /// A request whose headers have arrived.
 pub(crate) struct IncomingRequest<'a> {
-    pub(crate) client: Client,
     pub(crate) stream: StreamId,
     pub(crate) head: &'a Head,
     pub(crate) body: RequestBody,
@@ -61,13 +66,14 @@ pub(crate) fn serve<B: Backend>(
     connection: &Rc<ConnectionState>,
     request: IncomingRequest<'_>,
 ) -> Pin<Box<dyn Future<Output = ()>>> {
-    let IncomingRequest { client, stream, head, body } = request;
+    let IncomingRequest { stream, head, body } = request;
+    let client = &connection.client;
     if !is_grpc(head) || matches!(client.purpose, Purpose::Http | Purpose::Metrics) {
         let head = pages::head_of(head);
         let (frontend, connection) = (Rc::clone(frontend), Rc::clone(connection));
         return Box::pin(async move {
             match head {
-                Ok(head) => serve_plain(&frontend, &connection, stream, client, head, body).await,
+                Ok(head) => serve_plain(&frontend, &connection, stream, head, body).await,
                 Err(error) => {
                     let page = pages::error_page(StatusCode::BAD_REQUEST, &error.to_string());
                     connection.send_page(stream, &page);
@@ -88,12 +94,16 @@ pub(crate) fn serve<B: Backend>(
     };
     frontend.metrics.started(call);
     let metadata = Metadata::read(head);
+    let (token, mut charge) = (metadata::token(head), client.account.charge(0));
+    charge.set(token.as_ref().map_or(0, |token| token.len()));
     let context = Rc::new(Context {
         frontend: Rc::clone(frontend),
         call,
         connection: Rc::clone(connection),
         stream,
-        peer: client.peer,
+        token,
+        audit: RefCell::default(),
+        charge: RefCell::new(charge),
         began: Instant::now(),
         require_leader: metadata.as_ref().is_ok_and(|metadata| metadata.require_leader),
         range: metadata.as_ref().ok().and_then(|metadata| metadata.range).map(RangeId),
@@ -108,7 +118,6 @@ async fn serve_plain<B: Backend>(
     frontend: &Rc<Frontend<B>>,
     connection: &Rc<ConnectionState>,
     stream: StreamId,
-    client: Client,
     head: http::request::Parts,
     mut body: RequestBody,
 ) {
@@ -116,6 +125,7 @@ async fn serve_plain<B: Backend>(
     let (parts, received) = mpsc::channel(1);
     let reading = async move {
         while let Some(part) = body.chunk().await {
+            body.consumed(part.as_ref().map_or(0, Bytes::len));
             if parts.send(part).await.is_err() {
                 break;
             }
@@ -124,7 +134,8 @@ async fn serve_plain<B: Backend>(
         std::future::pending::<()>().await;
     };
     let responding = async {
-        let response = pages::serve(frontend, client, head, ReceivedBody(received)).await;
+        let response =
+            pages::serve(frontend, &connection.client, head, ReceivedBody(received)).await;
         let (head, body) = response.into_parts();
         match body {
             Body::Whole(bytes) => {
@@ -201,6 +212,10 @@ impl<B: Backend> Context<B> {
         if self.range.is_some() && !self.call.is_for_one_range() {
             return Err(Status::unimplemented("this method cannot be used with quorate-range"));
         }
+        if self.range.is_some() {
+            // An additional range has no users of its own.
+            Box::pin(self.require(Need::Root)).await?;
+        }
         let messages = Messages::new(body, metadata.encoding, frontend.config.message_bytes_max());
         if self.call.kind() != Kind::Unary {
             return Box::pin(dispatch_stream(self, messages)).await;
@@ -216,15 +231,70 @@ impl<B: Backend> Context<B> {
         .map(Finished::Message)
     }
 
+    pub(crate) fn client(&self) -> &Client {
+        &self.connection.client
+    }
+
+    /// Verifies the credentials of the call. A token has priority over a certificate. Streams call this for each request,
+    /// because their token may expire.
+    pub(crate) async fn caller(&self) -> Result<Caller, Status> {
+        let caller = match &self.token {
+            Some(token) => crate::auth::identify(&self.frontend, token).await?,
+            None => self.client().certificate.clone().map_or(Caller::Anonymous, Caller::User),
+        };
+        if let Caller::User(identity) = &caller {
+            self.audit_user(&identity.name);
+        }
+        Ok(caller)
+    }
+
+    /// Records the user of an administrative call, whose credentials were valid.
+    pub(crate) fn audit_user(&self, name: &str) {
+        if let Some(record) = &mut *self.audit.borrow_mut() {
+            record.user = Some(name.to_owned());
+        }
+    }
+
+    /// Checks the permissions of the caller against the state of this member.
+    pub(crate) async fn require(&self, need: Need<'_>) -> Result<(), Status> {
+        let (caller, frontend) = (self.caller().await?, &self.frontend);
+        Ok(frontend.permissions.borrow_mut().check(&frontend.backend.view(), &caller, need)?)
+    }
+
+    /// Marks the call as administrative if `arguments` returns any. This must precede the check of its credentials.
+    pub(crate) fn audit(&self, arguments: impl FnOnce() -> Option<serde_json::Value>) {
+        if self.frontend.config.audit.is_some()
+            && let Some(arguments) = arguments()
+        {
+            let (method, peer) = (self.call.names().1, self.peer());
+            let record = AuditRecord { method, arguments, peer, ..AuditRecord::default() };
+            *self.audit.borrow_mut() = Some(Box::new(record));
+        }
+    }
+
+    /// Waits until there is memory for a read that `meter` has refused.
+    pub(crate) async fn wait_for_memory(&self, meter: Meter) -> Result<Meter, Status> {
+        meter.wait(&self.client().account, self.frontend.config.memory_wait_max).await
+    }
+
+    fn peer(&self) -> String {
+        self.client().peer.to_string()
+    }
+
     /// Counts the end of the call. Logs it if it was slow or failed with an internal error.
     fn finish(&self, failed: Option<&Status>) {
         self.is_finished.set(true);
         let took = self.began.elapsed();
         self.frontend.metrics.handled(self.call, failed, took);
+        if let (Some(record), Some(log)) = (self.audit.take(), &self.frontend.config.audit) {
+            let code = code_name(failed.map(|status| status.code));
+            let error = failed.map(|status| status.message.to_string());
+            log.record(AuditRecord { code, error, ..*record });
+        }
         if let Some(status) = failed
             && matches!(status.code, Code::Internal | Code::DataLoss)
         {
-            let (path, peer) = (self.call.path(), self.peer);
+            let (path, peer) = (self.call.path(), self.peer());
             tracing::warn!(path, %peer, code = ?status.code, error = %status.message, "call failed");
         }
         if took > self.frontend.config.slow_request && !self.call.may_wait() {
@@ -237,10 +307,10 @@ impl<B: Backend> Context<B> {
         self.frontend.metrics.slow_requests.inc();
         tracing::warn!(
             path = self.call.path(),
-            peer = %self.peer,
+            peer = %self.peer(),
             took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
             limit_ms = u64::try_from(self.frontend.config.slow_request.as_millis()).unwrap_or(u64::MAX),
-            code = crate::grpc::status::code_name(failed.map(|status| status.code)),
+            code = code_name(failed.map(|status| status.code)),
             "slow request"
         );
     }
@@ -256,8 +326,15 @@ impl<B: Backend> Context<B> {
     /// message is compiled once, and not for each type.
     async fn only(&self, mut messages: Messages) -> Result<Bytes, Status> {
         let request = messages.only().await?;
+        if self.client().account.is_closed() {
+            return Err(Error::TooManyRequests.into());
+        }
         self.frontend.metrics.received(self.call, request.len());
-        Ok(request)
+        self.charge
+            .borrow_mut()
+            .set(request.len() + self.token.as_ref().map_or(0, |token| token.len()));
+        // A message keeps the whole buffer of a read in memory.
+        Ok(if self.call.may_wait() { Bytes::copy_from_slice(&request) } else { request })
     }
 
     /// Reads the next message of a stream.
@@ -338,10 +415,15 @@ async fn state_request<B: Backend>(
     messages: Messages,
     read: fn(Bytes) -> Result<EtcdRequest, Status>,
 ) -> Result<Bytes, Status> {
-    let request = read(context.only(messages).await?)?;
+    let message = context.only(messages).await?;
+    let operations_max = context.frontend.config.operations_max();
+    if context.call == Call::Txn && operations::has_more_than(operations_max, &message) {
+        return Err(Error::TooManyOps.into());
+    }
+    let request = read(message)?;
     let bytes = match context.range {
-        None => requests::execute_encoded(&context.frontend, request).await?,
-        Some(range) => requests::execute_in_range(&context.frontend, range, request).await?,
+        None => requests::execute_encoded(context, request).await?,
+        Some(range) => requests::execute_in_range(context, range, request).await?,
     };
     context.frontend.metrics.sent(context.call, bytes.len());
     Ok(bytes)
@@ -367,6 +449,23 @@ async fn dispatch<B: Backend>(cx: &Rc<Context<B>>, messages: Messages) -> Result
         Call::Hash => |message| decode(message).map(EtcdRequest::Hash),
         Call::HashKv => |message| decode(message).map(EtcdRequest::HashKv),
         Call::AuthStatus => |message| decode(message).map(EtcdRequest::AuthStatus),
+        Call::AuthEnable => |message| decode(message).map(EtcdRequest::AuthEnable),
+        Call::AuthDisable => |message| decode(message).map(EtcdRequest::AuthDisable),
+        Call::UserGet => |message| decode(message).map(EtcdRequest::UserGet),
+        Call::UserList => |message| decode(message).map(EtcdRequest::UserList),
+        Call::UserDelete => |message| decode(message).map(EtcdRequest::UserDelete),
+        Call::UserGrantRole => |message| decode(message).map(EtcdRequest::UserGrantRole),
+        Call::UserRevokeRole => |message| decode(message).map(EtcdRequest::UserRevokeRole),
+        Call::RoleAdd => |message| decode(message).map(EtcdRequest::RoleAdd),
+        Call::RoleGet => |message| decode(message).map(EtcdRequest::RoleGet),
+        Call::RoleList => |message| decode(message).map(EtcdRequest::RoleList),
+        Call::RoleDelete => |message| decode(message).map(EtcdRequest::RoleDelete),
+        Call::RoleGrantPermission => {
+            |message| decode(message).map(EtcdRequest::RoleGrantPermission)
+        }
+        Call::RoleRevokePermission => {
+            |message| decode(message).map(EtcdRequest::RoleRevokePermission)
+        }
         // Rare calls run in a separate, boxed future. This keeps the future small that every call needs.
         _ => {
             return Box::pin(dispatch_rare(cx, messages)).await.map_err(Status::after_other_steps);
@@ -392,7 +491,10 @@ async fn dispatch_rare<B: Backend>(
         Call::Leader => unary(cx, messages, election::leader).await,
         Call::Resign => unary(cx, messages, election::resign).await,
         Call::HealthCheck => unary(cx, messages, health::check).await,
-        _ => dispatch_auth(cx, messages).await,
+        Call::Authenticate => unary(cx, messages, auth::authenticate).await,
+        Call::UserAdd => unary(cx, messages, auth::user_add).await,
+        Call::UserChangePassword => unary(cx, messages, auth::user_change_password).await,
+        other => Err(Status::unimplemented(unknown(other.path()))),
     }
 }
 
@@ -422,41 +524,6 @@ async fn dispatch_stream<B: Backend>(
             let request = decode(cx.only(messages).await?)?;
             cx.stream(|cx, responses| health::watch(cx, responses, request)).await
         }
-        other => Err(Status::unimplemented(unknown(other.path()))),
-    }
-}
-
-async fn dispatch_auth<B: Backend>(
-    cx: &Rc<Context<B>>,
-    messages: Messages,
-) -> Result<Bytes, Status> {
-    match cx.call {
-        Call::AuthDisable => unary(cx, messages, auth::disable).await,
-        Call::UserList => unary(cx, messages, auth::user_list).await,
-        Call::RoleList => unary(cx, messages, auth::role_list).await,
-        call => {
-            let message = cx.only(messages).await?;
-            Err(rejection(call, message).unwrap_or_else(|malformed| malformed))
-        }
-    }
-}
-
-/// The error of a call that always fails. It depends only on the request.
-fn rejection(call: Call, message: Bytes) -> Result<Status, Status> {
-    match call {
-        Call::AuthEnable => decode(message).map(auth::enable),
-        Call::Authenticate => decode(message).map(auth::authenticate),
-        Call::UserAdd => decode(message).map(auth::user_add),
-        Call::UserGet => decode(message).map(auth::user_get),
-        Call::UserDelete => decode(message).map(auth::user_delete),
-        Call::UserChangePassword => decode(message).map(auth::user_change_password),
-        Call::UserGrantRole => decode(message).map(auth::user_grant_role),
-        Call::UserRevokeRole => decode(message).map(auth::user_revoke_role),
-        Call::RoleAdd => decode(message).map(auth::role_add),
-        Call::RoleGet => decode(message).map(auth::role_get),
-        Call::RoleDelete => decode(message).map(auth::role_delete),
-        Call::RoleGrantPermission => decode(message).map(auth::role_grant_permission),
-        Call::RoleRevokePermission => decode(message).map(auth::role_revoke_permission),
         other => Err(Status::unimplemented(unknown(other.path()))),
     }
 }

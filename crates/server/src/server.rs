@@ -10,9 +10,11 @@ use prometheus_client::registry::Registry;
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::{mpsc, watch};
 
+use crate::auth::Authenticator;
 use crate::backend::Backend;
+use crate::budget::Budget;
 use crate::config::Config;
-use crate::frontend::{Accepted, Client, Drain, Frontend, Load, Purpose};
+use crate::frontend::{Accepted, Drain, Frontend, Load, Purpose, Shared};
 use crate::listen::{ListenError, Port, Sockets};
 use crate::metrics::Metrics;
 use crate::scratch;
@@ -29,6 +31,9 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The maximum number of threads per frontend for large reads and snapshots.
 const BLOCKING_THREADS_MAX: usize = 8;
+
+/// The time over which the server measures how fast a client reads.
+const READ_RATE_INTERVAL_S: u64 = 2;
 
 /// Why the server could not start.
 #[derive(Debug, thiserror::Error)]
@@ -94,31 +99,26 @@ impl Server {
             &config.feature_gates,
         );
         backend.register_metrics(&mut registry);
+        let budget = Budget::new(config.client_memory_bytes, &mut registry);
         let metrics = Arc::new(Metrics::new(registry, config.extensive_metrics));
 
-        let config = Arc::new(config);
+        let (authenticator, config) =
+            (Arc::new(Authenticator::new(&config.auth)), Arc::new(config));
         let (drain, draining) = watch::channel(false);
+        let shared = Shared { config, tls, metrics, authenticator, budget, drain: draining };
         let threads = Vec::new();
         let mut server =
             Server { client_addresses, http_addresses, metrics_addresses, drain, threads };
         let mut frontends = Vec::new();
-        for number in 0..config.frontend_threads.get() {
+        for number in 0..shared.config.frontend_threads.get() {
             let (sender, incoming) = mpsc::channel(ASSIGNED_LEN);
             let load = Load::default();
             frontends.push((sender, Arc::clone(&load)));
-            let frontend = FrontendThread {
-                number,
-                backend: backend.clone(),
-                config: Arc::clone(&config),
-                tls: tls.clone(),
-                metrics: Arc::clone(&metrics),
-                drain: draining.clone(),
-                load,
-                incoming,
-            };
+            let (backend, shared) = (backend.clone(), shared.clone());
+            let frontend = FrontendThread { number, backend, shared, load, incoming };
             server.threads.push(frontend.start()?);
         }
-        server.threads.push(Acceptor { ports: reserved, frontends, drain: draining }.start()?);
+        server.threads.push(Acceptor { ports: reserved, frontends, shared }.start()?);
         Ok(server)
     }
 
@@ -163,10 +163,7 @@ impl Drop for Server {
 struct FrontendThread<B> {
     number: usize,
     backend: B,
-    config: Arc<Config>,
-    tls: Option<Arc<net::tls::Acceptor>>,
-    metrics: Arc<Metrics>,
-    drain: Drain,
+    shared: Shared,
     load: Load,
     incoming: mpsc::Receiver<Accepted>,
 }
@@ -184,10 +181,8 @@ impl<B: Backend> FrontendThread<B> {
                 .build_local(LocalOptions::default())
         };
         in_thread(format!("frontend-{}", self.number), runtime, move || async move {
-            let FrontendThread { number, backend, config, tls, metrics, drain, load, incoming } =
-                self;
-            let seed = seed(number);
-            Frontend::new(backend, config, tls, metrics, drain, load, seed).run(incoming).await;
+            let FrontendThread { number, backend, shared, load, incoming } = self;
+            Frontend::new(backend, shared, load, seed(number)).run(incoming).await;
         })
     }
 }
@@ -222,7 +217,7 @@ where
 struct Acceptor {
     ports: Vec<Port>,
     frontends: Vec<(mpsc::Sender<Accepted>, Load)>,
-    drain: Drain,
+    shared: Shared,
 }
 
 impl Acceptor {
@@ -230,7 +225,9 @@ impl Acceptor {
         let runtime =
             || Builder::new_current_thread().enable_all().build_local(LocalOptions::default());
         in_thread("acceptor".to_owned(), runtime, move || async move {
-            let Acceptor { ports, frontends, drain } = self;
+            let Acceptor { ports, frontends, shared } = self;
+            let drain = shared.drain.clone();
+            tokio::task::spawn_local(close_slow_readers(shared));
             let accept =
                 |port| tokio::task::spawn_local(accept(port, frontends.clone(), drain.clone()));
             let tasks: Vec<_> = ports.into_iter().map(accept).collect();
@@ -238,6 +235,14 @@ impl Acceptor {
                 let _ = task.await;
             }
         })
+    }
+}
+
+/// Regularly closes the connections that hold memory for which large reads wait.
+async fn close_slow_readers(Shared { budget, config, .. }: Shared) {
+    loop {
+        tokio::time::sleep(Duration::from_secs(READ_RATE_INTERVAL_S)).await;
+        budget.close_slow_readers(config.read_bytes_per_s_min.saturating_mul(READ_RATE_INTERVAL_S));
     }
 }
 
@@ -268,8 +273,7 @@ async fn accept(port: Port, frontends: Vec<(mpsc::Sender<Accepted>, Load)>, mut 
                 );
             }
             Ok((socket, peer)) => {
-                assign(&frontends, Accepted { socket, client: Client { peer, purpose, tls } })
-                    .await;
+                assign(&frontends, Accepted { socket, peer, purpose, tls }).await;
             }
             Err(error) => {
                 tracing::warn!(%error, "accepting a connection failed");

@@ -8,10 +8,12 @@ use std::collections::BTreeMap;
 use std::io::BufWriter;
 
 use bolt::WriteError;
-use bolt::etcd::{Chunks, Member, Meta, RevisionKey, SnapshotWriter, Version};
+use bolt::etcd::{Auth, Chunks, Member, Meta, Named, RevisionKey, SnapshotWriter, Version};
 use bolt::sort::{Sorted, Sorter};
+use bytes::Bytes;
 use etcd::Error;
 use mvcc::{EventKey, ReadError, Record, Revision, View};
+use prost::Message as _;
 use proto::etcdserverpb as pb;
 
 use crate::backend::MemberStatus;
@@ -68,6 +70,7 @@ pub(crate) fn chunks<'a>(
     let sorted = by_revision(view, scratch)?;
     let mut writer = SnapshotWriter::create(BufWriter::new(file))?;
     write_alarms(&mut writer, view)?;
+    write_accounts(&mut writer, view)?;
     if let Some(version) = &status.cluster_version {
         writer.cluster_version(version)?;
     }
@@ -103,6 +106,18 @@ pub(crate) fn chunks<'a>(
     let (file, _) = writer.finish()?;
     let file = file.into_inner().map_err(std::io::IntoInnerError::into_error)?;
     Ok(Chunks::new(file, chunk_bytes)?)
+}
+
+fn write_accounts(
+    writer: &mut SnapshotWriter<BufWriter<ScratchFile<'_>>>,
+    view: &View,
+) -> Result<(), SnapshotError> {
+    let etcd::Accounts { enabled, revision, users, roles } = etcd::accounts(view)?;
+    let named =
+        |name: &Bytes, encoded: Vec<u8>| Named { name: name.clone(), encoded: encoded.into() };
+    let users = users.iter().map(|user| named(&user.name, user.encode_to_vec())).collect();
+    let roles = roles.iter().map(|role| named(&role.name, role.encode_to_vec())).collect();
+    Ok(writer.auth(&Auth { enabled, revision, users, roles })?)
 }
 
 fn write_alarms(

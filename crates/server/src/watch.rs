@@ -21,11 +21,13 @@ use proto::etcdserverpb::WatchRequest;
 use tokio::sync::Notify;
 
 use crate::backend::Backend;
+use crate::budget::{Account, Charge};
 use crate::frontend::Frontend;
 
 /// Wakes the task of a stream. A signal stays set until the task has waited for it.
-#[derive(Default)]
 struct Signals {
+    /// The memory of the stream's watchers and messages.
+    charge: RefCell<Charge>,
     /// The hub has a message for the stream.
     message: Signal,
     /// The hub may accept another request of the stream.
@@ -106,10 +108,17 @@ impl Watches {
     }
 
     /// Opens a stream. It is closed when the returned value is dropped.
-    pub(crate) fn open<B: Backend>(frontend: &Rc<Frontend<B>>) -> Stream<B> {
+    pub(crate) fn open<B: Backend>(
+        frontend: &Rc<Frontend<B>>,
+        account: &Arc<Account>,
+    ) -> Stream<B> {
         let watches = &frontend.watches;
         let id = watches.hub.borrow_mut().open(watches.now());
-        let signals = Rc::new(Signals::default());
+        let signals = Rc::new(Signals {
+            charge: RefCell::new(account.charge(0)),
+            message: Signal::default(),
+            capacity: Signal::default(),
+        });
         watches.signals.borrow_mut().insert(id, Rc::clone(&signals));
         frontend.metrics.watch_streams.inc();
         watches.wake.notify_one();
@@ -158,6 +167,7 @@ impl Watches {
         let signals = self.signals.borrow();
         while let Some(stream) = hub.next_ready() {
             if let Some(signals) = signals.get(&stream) {
+                signals.charge.borrow_mut().set(hub.memory_bytes(stream));
                 signals.message.set();
             }
         }
@@ -248,14 +258,17 @@ impl<B: Backend> Stream<B> {
         }
     }
 
-    /// Passes a request to the hub. The caller must have waited for [`Stream::accepts`].
-    pub(crate) fn request(&self, request: WatchRequest) -> Result<(), HubReset> {
+    /// Passes a request to the hub, or the reason to refuse it. The caller must have waited for [`Stream::accepts`].
+    pub(crate) fn request(&self, request: Result<WatchRequest, String>) -> Result<(), HubReset> {
         self.check()?;
         let watches = &self.frontend.watches;
         let mut hub = watches.hub.borrow_mut();
         // The term can also change without a commit.
         hub.set_term(self.frontend.backend.raft_status().term);
-        let taken = hub.request(self.id, request);
+        let taken = match request {
+            Ok(request) => hub.request(self.id, request),
+            Err(reason) => hub.refuse(self.id, reason),
+        };
         watches.notify_streams(&mut hub);
         match taken {
             Ok(()) => Ok(()),
@@ -270,6 +283,7 @@ impl<B: Backend> Stream<B> {
             let message = {
                 let mut hub = self.frontend.watches.hub.borrow_mut();
                 let message = hub.take(self.id);
+                self.signals.charge.borrow_mut().set(hub.memory_bytes(self.id));
                 // Taking a message may allow the stream's watchers to continue reading old events.
                 if message.is_some() && hub.is_behind() {
                     self.frontend.watches.wake.notify_one();

@@ -426,7 +426,7 @@ async fn lock_is_given_if_its_release_is_missing_in_the_feed() {
         until_queue_is(&test.client, 2).await;
         test.memory.cut_feeds();
         let delete = pb::DeleteRangeRequest { key: first.key.clone(), ..Default::default() };
-        test.memory.execute(etcd::Request::DeleteRange(delete)).await.unwrap();
+        test.memory.execute(etcd::Request::DeleteRange(delete).into()).await.unwrap();
         // The frontend has subscribed again, and receives new commits.
         for number in 0..20 {
             tokio::time::sleep(Duration::from_millis(100)).await;

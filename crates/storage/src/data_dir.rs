@@ -118,10 +118,7 @@ impl<D: Disk> DataDir<D> {
     pub fn open(disk: D, path: &Path) -> Result<Self, DataDirError> {
         let io = |source| DataDirError::Io { path: path.to_path_buf(), source };
         disk.create_dir_all(path).map_err(io)?;
-        let lock = disk.lock(&path.join(LOCK)).map_err(|source| match source.kind() {
-            io::ErrorKind::WouldBlock => DataDirError::InUse { path: path.to_path_buf() },
-            _ => io(source),
-        })?;
+        let lock = lock(&disk, path)?;
         let identity = read_identity(&disk, path)?;
         Ok(Self { disk, path: path.to_path_buf(), identity, _lock: lock })
     }
@@ -197,7 +194,22 @@ fn encode(identity: Identity) -> String {
     format!("{text}checksum {checksum:08x}\n")
 }
 
-fn read_identity<D: Disk>(disk: &D, dir: &Path) -> Result<Option<Identity>, DataDirError> {
+/// Locks an existing data directory without reading it.
+///
+/// # Errors
+/// `InUse` or `Io`.
+pub fn lock<D: Disk>(disk: &D, dir: &Path) -> Result<D::Lock, DataDirError> {
+    disk.lock(&dir.join(LOCK)).map_err(|source| match source.kind() {
+        io::ErrorKind::WouldBlock => DataDirError::InUse { path: dir.to_path_buf() },
+        _ => DataDirError::Io { path: dir.to_path_buf(), source },
+    })
+}
+
+/// Reads the owner of a data directory; `None` if it is new.
+///
+/// # Errors
+/// `Format`, `Corrupted` or `Io`.
+pub fn read_identity<D: Disk>(disk: &D, dir: &Path) -> Result<Option<Identity>, DataDirError> {
     let path = dir.join(IDENTITY);
     let io = |source| DataDirError::Io { path: path.clone(), source };
     let file = match disk.open(&path) {

@@ -16,7 +16,9 @@ use crate::print::{print, print_text};
 #[command(after_help = "\
 NOSPACE: the database has reached its quota, and the cluster rejects writes. Run compact, then
 defrag, then alarm disarm. Or the disk of this member is full; this alarm ends by itself.
-CORRUPT: the data of some members differs, and the cluster rejects all writes.")]
+CORRUPT: the data of this member differs from that of a majority, and it has stopped. Run repair
+there. If the alarm names no member, no majority has the same data, and the cluster rejects all
+writes. docs/runbooks.md explains what to do.")]
 pub(crate) enum AlarmCommand {
     /// List the active alarms
     List,

@@ -9,7 +9,7 @@ use crate::exit::{Exit, Result};
 use crate::print::cluster::MemberChange;
 use crate::print::{Format, print, print_text};
 
-/// List, add, remove, update and promote members
+/// List, add, remove, replace, update and promote members
 #[derive(Debug, Clone, clap::Subcommand)]
 #[command(after_help = "\
 Make one change at a time. First add a new member, then start it with the settings that `member add`
@@ -20,7 +20,8 @@ Examples:
   quorate member list -w table
   quorate member add four --peer-urls http://10.0.0.4:2380 --learner
   quorate member promote 8e9e05c52164694d
-  quorate member remove 8e9e05c52164694d")]
+  quorate member remove 8e9e05c52164694d
+  quorate member replace three --peer-urls http://10.0.0.5:2380")]
 pub(crate) enum MemberCommand {
     /// List the members
     List {
@@ -43,6 +44,20 @@ pub(crate) enum MemberCommand {
     Remove {
         /// Id of the member in hexadecimal
         id: String,
+    },
+    /// Replace a dead member: remove it, add a learner, and promote the learner when you have started it
+    Replace {
+        /// Name of the dead member, or its id in hexadecimal
+        old: String,
+        /// URLs at which the other members will reach the new one [default: those of the dead member]
+        #[arg(long, value_name = "URL,...", value_delimiter = ',')]
+        peer_urls: Vec<String>,
+        /// Name of the new member [default: that of the dead member]
+        #[arg(long)]
+        name: Option<String>,
+        /// Return after the learner was added; promote it later with `member promote`
+        #[arg(long)]
+        no_wait: bool,
     },
     /// Change the URLs at which the other members reach a member
     Update {
@@ -83,6 +98,17 @@ impl MemberCommand {
                 let header = response.header;
                 print(&MemberChange { id, done: "removed from", header, response }, *style)
             }
+            Self::Replace { old, peer_urls, name, no_wait } => {
+                let id = replace(client, &old, peer_urls, name).await?;
+                if no_wait {
+                    eprintln!("When it is running, run `quorate member promote {id:x}`");
+                    return Ok(());
+                }
+                let waiting = || format!("Waiting until member {id:x} has started and caught up");
+                super::replace::promote(client, id, waiting).await?;
+                eprintln!("Member {id:x} has caught up and votes now");
+                Ok(())
+            }
             Self::Update { id, peer_urls } => {
                 let id = member_id(&id)?;
                 let response = client.member_update(id, required_urls(peer_urls)?).await?;
@@ -97,6 +123,40 @@ impl MemberCommand {
             }
         }
     }
+}
+
+/// Replaces a member by a learner, and returns its id. Only the settings for the learner go to stdout.
+async fn replace(
+    client: &client::Client,
+    old: &str,
+    peer_urls: Vec<String>,
+    name: Option<String>,
+) -> Result<u64> {
+    let members = client.members(true).await?.members;
+    let named = |member: &&pb::Member| member.name == old || format!("{:x}", member.id) == old;
+    let [old] = members.iter().filter(named).collect::<Vec<_>>()[..] else {
+        return Err(Exit::bad_args(format!(
+            "not exactly one member has the name or id {old:?}: see `quorate member list`. If the dead member was \
+             already removed, use `quorate member add --learner`"
+        )));
+    };
+    let name = name.unwrap_or_else(|| old.name.clone());
+    if name.is_empty() {
+        return Err(Exit::bad_args(
+            "this member has never started, so it has no name: pass --name",
+        ));
+    }
+    if members.iter().any(|member| member.name == name && member.id != old.id) {
+        return Err(Exit::bad_args(format!("another member has the name {name:?}")));
+    }
+    let urls = if peer_urls.is_empty() { &old.peer_urls } else { &peer_urls };
+    let added = super::replace::exchange(client, &members, Some(old.id), urls).await?;
+    let id = added.member.as_ref().map_or(0, |member| member.id);
+    eprintln!(
+        "Added member {id:x} as a learner. Start it with an empty data directory and these settings:"
+    );
+    print_text(&start_hint(&name, &added))?;
+    Ok(id)
 }
 
 fn required_urls(peer_urls: Vec<String>) -> Result<Vec<String>> {

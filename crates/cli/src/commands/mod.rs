@@ -1,5 +1,6 @@
 //! The commands of `quorate`. Those that send requests to a cluster behave like the commands of etcdctl.
 
+pub(crate) mod auth;
 #[cfg(feature = "bench")]
 pub(crate) mod bench;
 pub(crate) mod cert;
@@ -13,6 +14,8 @@ pub(crate) mod maintenance;
 pub(crate) mod member;
 #[cfg(not(all(feature = "bench", feature = "lab")))]
 pub(crate) mod missing;
+mod password;
+pub(crate) mod replace;
 pub(crate) mod restore;
 pub(crate) mod session;
 pub(crate) mod snapshot;
@@ -89,6 +92,26 @@ pub(crate) struct Global {
         help_heading = "Global options"
     )]
     command_timeout: Duration,
+    /// NAME or NAME:PASSWORD, if authentication is enabled. Without a password, the command asks for it
+    #[arg(
+        long,
+        global = true,
+        value_name = "NAME",
+        env = "ETCDCTL_USER",
+        hide_env_values = true,
+        help_heading = "Global options"
+    )]
+    user: Option<String>,
+    /// Password of --user. Prefer the environment variable, because other users can see options
+    #[arg(
+        long,
+        global = true,
+        value_name = "TEXT",
+        env = "ETCDCTL_PASSWORD",
+        hide_env_values = true,
+        help_heading = "Global options"
+    )]
+    password: Option<String>,
     #[command(flatten)]
     tls: TlsArgs,
 }
@@ -185,10 +208,23 @@ impl Global {
     pub(crate) fn config(&self) -> Result<Config> {
         let mut config = Config::new(&self.endpoints).map_err(Exit::bad_args)?;
         config.tls = self.tls.connector(&self.endpoints)?;
+        config.user = self.user()?;
         config.connect_timeout = self.dial_timeout;
         config.request_timeout = self.command_timeout;
         config.read_attempt_timeout = config.read_attempt_timeout.min(self.command_timeout);
         Ok(config)
+    }
+
+    fn user(&self) -> Result<Option<client::User>> {
+        let Some(user) = self.user.as_deref().filter(|user| !user.is_empty()) else {
+            return Ok(None);
+        };
+        let (name, password) = match (&self.password, user.split_once(':')) {
+            (Some(password), _) => (user, password.clone()),
+            (None, Some((name, password))) => (name, password.to_owned()),
+            (None, None) => (user, password::read("Password")?),
+        };
+        Ok(Some(client::User { name: name.to_owned(), password }))
     }
 
     /// Whether the output format is JSON.

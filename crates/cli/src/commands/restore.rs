@@ -7,8 +7,8 @@
 //! Memory is limited to the buffer of the sort, the versions of one revision, and the ids of the leases. The disk needs
 //! three times the size of the file: for the file, the temporary data of the sort, and the restored state.
 //!
-//! As with etcdutl, the restored state contains all keys with their history, leases (each with its full time to live)
-//! and alarms. It does not contain the members and other data of the old cluster. The command line defines the new
+//! As with etcdutl, the restored state contains all keys with their history, leases (each with its full time to live),
+//! users, roles and alarms. It does not contain the members and other data of the old cluster. The command line defines the new
 //! cluster.
 //!
 //! Quorate represents two cases differently than etcd:
@@ -23,7 +23,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use bolt::etcd::{Digest, Snapshot, VerifyError, Version};
+use bolt::etcd::{Auth, Digest, Named, Snapshot, VerifyError, Version};
 use bolt::sort::Sorter;
 use bytes::Bytes;
 use mvcc::{LeaseId, Record, Revision, version_place};
@@ -169,19 +169,6 @@ impl Backup {
         if skip_hash_check {
             snapshot.reader().check().map_err(|error| failed(&error))?;
         }
-        let auth = snapshot.auth().map_err(|error| failed(&error))?;
-        if auth.enabled {
-            return Err(failed(
-                &"authentication is enabled in this snapshot, but Quorate does not support it yet: \
-                  all clients could read the restored data. To restore it anyway, run `etcdctl auth \
-                  disable` in the old cluster and save a new snapshot",
-            ));
-        }
-        if !auth.users.is_empty() || !auth.roles.is_empty() {
-            eprintln!(
-                "Warning: users and roles are not restored, because Quorate does not support them yet"
-            );
-        }
         Ok(Self { path: path.to_owned(), snapshot, bytes })
     }
 
@@ -200,6 +187,23 @@ impl Backup {
         Ok(RestoredRevisions { revision: Revision(revision), compacted: Revision(compacted) })
     }
 
+    fn accounts(&self) -> Result<etcd::Accounts> {
+        fn decode<M: prost::Message + Default>(
+            all: Vec<Named>,
+        ) -> std::result::Result<Vec<M>, String> {
+            let decode = |Named { name, encoded }| {
+                M::decode(encoded)
+                    .map_err(|error| format!("invalid user or role {name:?}: {error}"))
+            };
+            all.into_iter().map(decode).collect()
+        }
+        let Auth { enabled, revision, users, roles } =
+            self.snapshot.auth().map_err(|e| self.failed(&e))?;
+        let users = decode(users).map_err(|e| self.failed(&e))?;
+        let roles = decode(roles).map_err(|e| self.failed(&e))?;
+        Ok(etcd::Accounts { enabled, revision, users, roles })
+    }
+
     fn fill(&self, restore: &mut Restore, report: &mut Report) -> Result<()> {
         for lease in self.snapshot.leases().map_err(|e| self.failed(&e))? {
             let lease = lease.map_err(|e| self.failed(&e))?;
@@ -208,6 +212,15 @@ impl Backup {
         }
         for alarm in self.snapshot.alarms().map_err(|e| self.failed(&e))? {
             restore.alarm(alarm.alarm, alarm.member_id)?;
+        }
+        let accounts = self.accounts()?;
+        restore.accounts(&accounts)?;
+        if !accounts.users.is_empty() {
+            let state = if accounts.enabled { "enabled" } else { "disabled" };
+            let (users, roles) = (accounts.users.len(), accounts.roles.len());
+            eprintln!(
+                "The snapshot has {users} users and {roles} roles. Authentication is {state}"
+            );
         }
         let scratch = restore.scratch_dir().to_owned();
         let mut sorter = Sorter::new(SORT_BYTES, || tempfile::tempfile_in(&scratch));

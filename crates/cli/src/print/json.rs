@@ -38,6 +38,19 @@ impl Object {
         self
     }
 
+    /// Adds all fields of another object.
+    pub(crate) fn and(mut self, other: &Self) -> Self {
+        self.0.extend(other.0.iter().cloned());
+        self
+    }
+
+    /// Appends a line for each field, as the output format `fields` has them.
+    pub(crate) fn write_fields(&self, out: &mut String) {
+        for (name, value) in &self.0 {
+            out.push_str(&format!("\"{name}\" : {}", value.to_line().unwrap_or_default()));
+        }
+    }
+
     /// Adds a field, unless its value is the zero value of its Go type.
     pub(crate) fn with_nonzero(self, name: &'static str, value: impl Into<Json>) -> Self {
         let value = value.into();
@@ -199,6 +212,11 @@ messages! {
         "member_id" = |m| m.member_id,
         "revision" = |m| m.revision,
         "raft_term" = |m| m.raft_term,
+    }
+    proto::authpb::Permission {
+        "permType" = |m| m.perm_type,
+        "key" = |m| &m.key,
+        "range_end" = |m| &m.range_end,
     }
     mvccpb::KeyValue {
         "key" = |m| &m.key,

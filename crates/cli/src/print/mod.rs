@@ -3,6 +3,7 @@
 //! Each response implements [`Show`] for the formats `simple`, `fields` and `json`. Some also support `table`. This
 //! module returns text, and a command prints it in one write.
 
+pub(crate) mod auth;
 pub(crate) mod cluster;
 pub(crate) mod json;
 pub(crate) mod kv;

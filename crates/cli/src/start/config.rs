@@ -5,12 +5,16 @@
 //! dangerous to ignore them (proxy mode). All others only cause a warning, so that a Quorate member can replace an
 //! etcd member with the same command line.
 
+mod limits;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use net::Url;
 
+use self::limits::{Limits, limits};
+use super::auth::Auth;
 use super::discovery::Discovery;
 use super::feature_gates::FeatureGates;
 use super::flags::{Flags, go_bool};
@@ -27,10 +31,11 @@ const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 const HEARTBEATS_PER_ELECTION_MIN: u32 = 5;
 /// With a longer timeout, clients would see an outage after each failure of the leader.
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(50);
+/// The defaults of `--corrupt-check-time` and `--compact-hash-check-time`.
+const CORRUPT_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+const COMPACT_HASH_CHECK_PAUSE: Duration = Duration::from_secs(60);
 /// More frequent progress notifications would cost more than they help. The same limit as in etcd.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// Larger requests would delay the requests of other clients.
-const REQUEST_BYTES_RECOMMENDED_MAX: u64 = 10 << 20;
 
 /// Whether the member creates a new cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +55,17 @@ pub(crate) enum AutoCompaction {
     Periodic(Duration),
     /// All revisions except this many of the newest.
     Revision(i64),
+}
+
+/// When the members compare their data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CorruptCheck {
+    /// Before this member serves clients.
+    pub(crate) at_start: bool,
+    /// This long after the last check.
+    pub(crate) interval: Option<Duration>,
+    /// After a compaction, but at least this long after the last check.
+    pub(crate) after_compaction: Option<Duration>,
 }
 
 /// The minimum level of log messages.
@@ -85,41 +101,6 @@ pub(crate) struct Logging {
     pub(crate) rotation: Option<log::rotation::Settings>,
 }
 
-/// The limits of a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Limits {
-    /// The number of log entries that are kept for slow followers after a snapshot.
-    pub(crate) snapshot_catchup_entries: u64,
-    /// The number of additional ranges to create with a new cluster.
-    pub(crate) ranges: u64,
-    /// The sizes of caches and memtables.
-    pub(crate) memory: node::Memory,
-    /// How a leader confirms its leadership before a linearizable read.
-    pub(crate) reads: node::Reads,
-    /// The database size from which the member rejects writes, in bytes.
-    pub(crate) quota_bytes: Option<u64>,
-    /// The maximum number of operations in a transaction.
-    pub(crate) txn_ops_max: usize,
-    /// The maximum size of a request in bytes.
-    pub(crate) request_bytes_max: usize,
-    /// The maximum number of concurrent calls on one client connection.
-    pub(crate) concurrent_streams_max: u32,
-    /// The minimum time between two keepalive pings of a client.
-    pub(crate) ping_interval_min: Duration,
-    /// How long a client connection can be silent until the member sends a keepalive ping.
-    pub(crate) ping_after: Duration,
-    /// How long the member waits for the response to it.
-    pub(crate) ping_timeout: Duration,
-    /// The duration from which a call is logged as slow.
-    pub(crate) slow_request: Duration,
-    /// The maximum number of learners in the cluster.
-    pub(crate) learners_max: usize,
-    /// The number of changes per step of a compaction; `None` for the default.
-    pub(crate) compaction_batch: Option<usize>,
-    /// The budget for background work; `None` for the default.
-    pub(crate) background_percent: Option<u32>,
-}
-
 /// The checked configuration of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StartConfig {
@@ -151,7 +132,11 @@ pub(crate) struct StartConfig {
     pub(crate) force_new_cluster: bool,
     pub(crate) strict_reconfig_check: bool,
     pub(crate) pre_vote: bool,
-    pub(crate) initial_corrupt_check: bool,
+    pub(crate) corrupt_check: CorruptCheck,
+    pub(crate) auth: Auth,
+    pub(crate) audit_log: Option<PathBuf>,
+    /// Whether the client URLs serve health checks and metrics.
+    pub(crate) metrics_on_client_urls: bool,
     pub(crate) heartbeat_interval: Duration,
     pub(crate) election_timeout: Duration,
     pub(crate) auto_compaction: AutoCompaction,
@@ -235,7 +220,10 @@ impl StartConfig {
             force_new_cluster: flags.force_new_cluster.unwrap_or(false),
             strict_reconfig_check: flags.strict_reconfig_check.unwrap_or(true),
             pre_vote: flags.pre_vote.unwrap_or(true),
-            initial_corrupt_check: initial_corrupt_check(flags, &gates),
+            corrupt_check: corrupt_check(flags, &gates)?,
+            auth: Auth::read(flags, &mut warnings)?,
+            audit_log: super::tls::file(&flags.audit_log),
+            metrics_on_client_urls: metrics_on_client_urls(flags)?,
             heartbeat_interval,
             election_timeout,
             auto_compaction: auto_compaction(flags)?,
@@ -379,79 +367,29 @@ fn timing(flags: &Flags) -> std::result::Result<(Duration, Duration), String> {
     Ok((heartbeat, election))
 }
 
-fn limits(flags: &Flags, warnings: &mut Vec<String>) -> std::result::Result<Limits, String> {
-    let request_bytes = flags.max_request_bytes.unwrap_or(3 << 19);
-    let request_bytes_max = etcd::Limits::default().request_bytes_max() as u64;
-    if request_bytes > request_bytes_max {
-        return Err(format!(
-            "--max-request-bytes={request_bytes} exceeds the maximum size of a log entry: use at \
-             most {request_bytes_max}"
-        ));
-    }
-    if request_bytes > REQUEST_BYTES_RECOMMENDED_MAX {
-        warnings.push(format!(
-            "--max-request-bytes={request_bytes} exceeds the recommended {REQUEST_BYTES_RECOMMENDED_MAX}"
-        ));
-    }
-    if let Some(entries) = flags.snapshot_count {
-        warnings.push(format!(
-            "--snapshot-count={entries} is ignored: Quorate writes a checkpoint after a number of \
-             bytes or seconds, not after a number of entries"
-        ));
-    }
-    let above_zero = |flag: &str, value: u64| {
-        if value == 0 { Err(format!("--{flag} must be greater than 0")) } else { Ok(value) }
-    };
-    let size = |flag: &str, value: u64| {
-        usize::try_from(above_zero(flag, value)?).map_err(|_| format!("--{flag} is too large"))
-    };
-    let server = server::Config::default();
-    Ok(Limits {
-        snapshot_catchup_entries: catchup_entries(flags)?,
-        ranges: flags.experimental_ranges.unwrap_or(0),
-        memory: memory(flags)?,
-        background_percent: flags.background_percent,
-        reads: reads(flags)?,
-        quota_bytes: flags
-            .quota_backend_bytes
-            .and_then(|bytes| u64::try_from(bytes).ok())
-            .filter(|bytes| *bytes > 0),
-        txn_ops_max: size("max-txn-ops", flags.max_txn_ops.unwrap_or(128))?,
-        request_bytes_max: size("max-request-bytes", request_bytes)?,
-        concurrent_streams_max: flags.max_concurrent_streams.unwrap_or(u32::MAX),
-        ping_interval_min: time_or_default(
-            "grpc-keepalive-min-time",
-            flags.grpc_keepalive_min_time.as_deref(),
-            server.keepalive_min_time,
-        )?,
-        ping_after: time_or_default(
-            "grpc-keepalive-interval",
-            flags.grpc_keepalive_interval.as_deref(),
-            server.keepalive_interval,
-        )?,
-        ping_timeout: time_or_default(
-            "grpc-keepalive-timeout",
-            flags.grpc_keepalive_timeout.as_deref(),
-            server.keepalive_timeout,
-        )?,
-        slow_request: time_or_default(
-            "warning-unary-request-duration",
-            flags.warning_unary_request_duration.as_deref(),
-            server.slow_request,
-        )?,
-        learners_max: flags.max_learners.unwrap_or(1) as usize,
-        compaction_batch: flags
-            .compaction_batch_limit
-            .filter(|&changes| changes > 0)
-            .map(|changes| size("compaction-batch-limit", changes))
-            .transpose()?,
+/// etcd has had three options for the check at the start. The feature gate is the newest one.
+fn corrupt_check(flags: &Flags, gates: &FeatureGates) -> std::result::Result<CorruptCheck, String> {
+    let old = || go_bool(flags.experimental_initial_corrupt_check.as_deref()?).ok();
+    let interval =
+        flags.corrupt_check_time.as_ref().or(flags.experimental_corrupt_check_time.as_ref());
+    let interval = interval.map_or(Ok(CORRUPT_CHECK_INTERVAL), |time| parse_duration(time));
+    let interval = interval.map_err(|e| format!("--corrupt-check-time: {e}"))?;
+    let pause = flags.compact_hash_check_time.as_deref();
+    let pause = time_or_default("compact-hash-check-time", pause, COMPACT_HASH_CHECK_PAUSE)?;
+    Ok(CorruptCheck {
+        at_start: flags.initial_corrupt_check.or_else(old).unwrap_or(gates.initial_corrupt_check),
+        interval: Some(interval).filter(|interval| !interval.is_zero()),
+        after_compaction: gates.compact_hash_check.then_some(pause),
     })
 }
 
-/// etcd has had three options for this check. The feature gate is the newest one.
-fn initial_corrupt_check(flags: &Flags, gates: &FeatureGates) -> bool {
-    let old = || go_bool(flags.experimental_initial_corrupt_check.as_deref()?).ok();
-    flags.initial_corrupt_check.or_else(old).unwrap_or(gates.initial_corrupt_check)
+fn metrics_on_client_urls(flags: &Flags) -> std::result::Result<bool, String> {
+    match (flags.metrics_on_client_urls, flags.listen_metrics_urls.as_deref()) {
+        (Some(false), None | Some("")) => {
+            Err("--metrics-on-client-urls=false requires --listen-metrics-urls".to_owned())
+        }
+        (given, _) => Ok(given.unwrap_or(true)),
+    }
 }
 
 /// Parses a time. 0 means the default.
@@ -462,37 +400,6 @@ pub(super) fn time_or_default(
 ) -> std::result::Result<Duration, String> {
     let time = given.map_or(Ok(default), parse_duration).map_err(|e| format!("--{flag}: {e}"))?;
     Ok(if time.is_zero() { default } else { time })
-}
-
-fn reads(flags: &Flags) -> std::result::Result<node::Reads, String> {
-    match flags.linearizable_reads.as_deref() {
-        None => Ok(node::Reads::default()),
-        Some("lease") => Ok(node::Reads::Lease),
-        Some("quorum") => Ok(node::Reads::Quorum),
-        Some(other) => Err(format!("--linearizable-reads={other}: use lease or quorum")),
-    }
-}
-
-fn memory(flags: &Flags) -> std::result::Result<node::Memory, String> {
-    let Some(bytes) = flags.memory_bytes else { return Ok(node::Memory::of_this_process()) };
-    let (bytes, min) = (usize::try_from(bytes).unwrap_or(usize::MAX), node::Memory::BYTES_MIN);
-    if bytes < min {
-        return Err(format!(
-            "--memory-bytes={bytes} is too low: the minimum is {min} ({} MiB)",
-            min >> 20
-        ));
-    }
-    Ok(node::Memory::of(bytes))
-}
-
-fn catchup_entries(flags: &Flags) -> std::result::Result<u64, String> {
-    match (flags.snapshot_catchup_entries, &flags.experimental_snapshot_catchup_entries) {
-        (Some(entries), _) => Ok(entries),
-        (None, Some(text)) => text.parse().map_err(|_| {
-            format!("--experimental-snapshot-catchup-entries: {text:?} is not a number")
-        }),
-        (None, None) => Ok(5_000),
-    }
 }
 
 fn auto_compaction(flags: &Flags) -> std::result::Result<AutoCompaction, String> {

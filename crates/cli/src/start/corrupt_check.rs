@@ -1,163 +1,211 @@
-//! `--initial-corrupt-check`: compares the data of this member with the other members before it serves clients.
+//! Takes part in corruption checks. [`etcd::Check`] decides about their results.
 //!
-//! This member hashes its data at its revision, and requests the hash of each other member at the same revision. If a
-//! hash differs, one of the two members is damaged. The start then fails, so that clients do not read damaged data.
-//!
-//! The check must not prevent the start of a whole cluster, so it skips members that do not respond in time, and logs a
-//! warning. It waits for a short time in two cases:
-//!
-//! - This member does not know the client URLs of another member yet. The log may still deliver them.
-//! - Another member cannot return a hash of this revision, because it has already compacted it, or has not applied it
-//!   yet. This member meanwhile catches up, and then compares its new revision.
+//! Every member hashes its state when a check begins, and reports the hash. The leader begins a check after an interval,
+//! and after a compaction. With `--initial-corrupt-check`, a member also begins one before it serves clients.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use client::{Client, Config};
-use mvcc::KvHash;
-use net::tls::Connector;
+use etcd::{Check, HashReport, Request};
 use node::Handle;
-use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 
-use super::StartConfig;
+use super::config::CorruptCheck;
 use crate::exit::{Exit, Result};
 
-/// The time limit for another member to compute its hash, in addition to twice the time that this member has needed.
-const TIMEOUT: Duration = Duration::from_secs(5);
-/// The time limit for connecting to another member.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a member looks at the result of the last check, and whether the next one is due.
+const POLL: Duration = Duration::from_millis(500);
+/// After a compaction, the leader waits at least this many times as long as its last hash took.
+const PAUSE_FACTOR: u32 = 50;
+/// How often a member tries to send its hash, and the pause in between.
+const REPORT_ATTEMPTS: u32 = 10;
+const REPORT_RETRY: Duration = Duration::from_secs(1);
+/// How long the initial check waits for a leader and for other members, in addition to the time for hashing.
+const INITIAL_TIMEOUT: Duration = Duration::from_secs(10);
+const INITIAL_POLL: Duration = Duration::from_millis(20);
 
-/// How long the check waits until hashes are comparable, and how often it tries.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-const CATCH_UP_POLL: Duration = Duration::from_millis(100);
+/// The value of [`Checker::took_ms`] while this member computes a hash.
+const HASHING: u64 = u64::MAX;
 
-/// How long the check waits for the client URLs of the other members, and how often it looks for them.
-const ADDRESSES_TIMEOUT: Duration = Duration::from_secs(3);
-const ADDRESSES_POLL: Duration = Duration::from_millis(50);
-
-/// The result of the comparison with one member.
-enum Compared {
-    /// The data is equal, or the member did not respond and is skipped.
-    Done,
-    /// The hashes are not comparable yet, for this reason.
-    NotYet(String),
+#[derive(Clone)]
+pub(super) struct Checker {
+    handle: Handle,
+    /// How long the last hash took.
+    took_ms: Arc<AtomicU64>,
 }
 
-/// Runs the check.
-///
-/// # Errors
-/// If the data of two members differs, or if this member's data cannot be read.
-pub(super) async fn run(config: &StartConfig, handle: &Handle) -> Result<()> {
-    if handle.view().revision().0 <= 1 {
-        return Ok(());
+impl Checker {
+    pub(super) fn new(handle: Handle) -> Self {
+        Self { handle, took_ms: Arc::default() }
     }
-    let connector = super::member::client_tls(config)?.map(|tls| Connector::new(&tls)).transpose();
-    let connector = connector.map_err(Exit::failed)?.map(Arc::new);
-    let mut remaining = other_members(handle).await?;
-    let deadline = tokio::time::Instant::now() + CATCH_UP_TIMEOUT;
-    loop {
-        let (view, began) = (handle.view(), tokio::time::Instant::now());
-        let own = view.hash_kv(view.revision()).map_err(Exit::failed)?;
-        drop(view);
-        let timeout = TIMEOUT + 2 * began.elapsed();
-        let last = tokio::time::Instant::now() >= deadline;
-        // Send all requests in parallel, because each unreachable member takes the whole time limit.
-        let mut requests = JoinSet::new();
-        for member in remaining {
-            let (revision, tls) = (own.revision.0, connector.clone());
-            requests.spawn(async move {
-                (request_hash(&member.client_urls, tls, revision, timeout).await, member)
+
+    /// How long the last hash took; `None` while this member computes one.
+    fn took(&self) -> Option<Duration> {
+        Some(self.took_ms.load(Ordering::Relaxed))
+            .filter(|ms| *ms != HASHING)
+            .map(Duration::from_millis)
+    }
+
+    /// Reports a hash for each check. Never returns.
+    pub(super) async fn report_hashes(self) {
+        loop {
+            let (view, pacer) = (self.handle.next_check().await, self.handle.pacer());
+            let (member_id, began) = (self.handle.member_id(), Instant::now());
+            self.took_ms.store(HASHING, Ordering::Relaxed);
+            // The process must be able to end without waiting for this thread.
+            let (sender, report) = tokio::sync::oneshot::channel();
+            let thread = std::thread::Builder::new().name("hash".to_owned()).spawn(move || {
+                node::Priority::Lowest.apply();
+                pacer.resume();
+                let hash = view.hash_pausing(&|| pacer.pause()).map_err(etcd::Error::from);
+                let report =
+                    |hash| Ok(HashReport { check: Check::of(&view)?.number, member_id, hash });
+                let _ = sender.send(hash.and_then(report));
             });
-        }
-        let mut again = Vec::new();
-        while let Some(response) = requests.join_next().await {
-            let (response, member) = response.map_err(Exit::failed)?;
-            match compare(config, &own, &member, response)? {
-                Compared::Done => {}
-                Compared::NotYet(reason) if last => {
-                    let id = format!("{:x}", member.id);
-                    tracing::warn!(
-                        member = id,
-                        reason,
-                        "skipped a member in the initial corruption check"
-                    );
-                }
-                Compared::NotYet(_) => again.push(member),
+            let report = report.await;
+            let took_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(0);
+            self.took_ms.store(took_ms, Ordering::Relaxed);
+            match report {
+                Ok(Ok(report)) => self.send(report).await,
+                failed => tracing::error!(?failed, thread = ?thread.err(), "cannot hash the state"),
             }
         }
-        if again.is_empty() {
+    }
+
+    async fn send(&self, report: HashReport) {
+        for _ in 0..REPORT_ATTEMPTS {
+            match self.handle.execute(Request::ReportHash(report)).await {
+                Ok(_) => return,
+                Err(error) => tracing::debug!(%error, "cannot report the hash of the state"),
+            }
+            sleep(REPORT_RETRY).await;
+        }
+    }
+
+    /// Begins checks while this member leads. Never returns.
+    pub(super) async fn begin_checks(self, settings: CorruptCheck) {
+        let observe = || {
+            let view = self.handle.view();
+            (Check::of(&view).unwrap_or_default().number, view.compacted())
+        };
+        let ((mut number, mut compacted), mut began) = (observe(), Instant::now());
+        loop {
+            sleep(POLL).await;
+            let now = observe();
+            if now.0 != number {
+                ((number, compacted), began) = (now, Instant::now());
+            }
+            let Some(took) = self.took() else { continue };
+            let is_over = |time: Option<Duration>| time.is_some_and(|time| began.elapsed() >= time);
+            let pause = settings.after_compaction.map(|pause| pause.max(took * PAUSE_FACTOR));
+            let is_due = is_over(settings.interval) || (now.1 > compacted && is_over(pause));
+            if is_due && self.handle.status().serving && self.has_peers() {
+                if let Err(error) = self.handle.execute(Request::BeginCheck).await {
+                    tracing::warn!(%error, "cannot begin a corruption check");
+                }
+                began = Instant::now();
+            }
+        }
+    }
+
+    fn has_peers(&self) -> bool {
+        etcd::members(&self.handle.view()).is_ok_and(|members| members.len() > 1)
+    }
+
+    /// Logs the members that differ. Returns when this member is one of them.
+    pub(super) async fn until_damaged(self) -> Exit {
+        let mut known = Check::default();
+        loop {
+            let check = Check::of(&self.handle.view()).unwrap_or_default();
+            if let Err(exit) = self.refuse_if_damaged(&check) {
+                return exit;
+            }
+            for id in check.damaged.iter().filter(|id| !known.damaged.contains(id)) {
+                let (member, hashes) = (self.name(*id), self.hashes(&check));
+                tracing::error!(
+                    member,
+                    hashes,
+                    "found data inconsistency: this other member is damaged, and stops. Run `quorate repair` there"
+                );
+            }
+            if check.is_unclear && !known.is_unclear {
+                tracing::error!(
+                    hashes = self.hashes(&check),
+                    "found data inconsistency, and no majority has the same data: the cluster refuses writes. See docs/runbooks.md"
+                );
+            }
+            known = check;
+            sleep(POLL).await;
+        }
+    }
+
+    /// The first step of a start: a damaged member must not serve clients.
+    ///
+    /// # Errors
+    /// If this member is damaged. If `compares` is set, also if its data differs from that of any other member.
+    pub(super) async fn before_serving(&self, compares: bool) -> Result<()> {
+        let before = Check::of(&self.handle.view()).map_err(Exit::failed)?;
+        self.refuse_if_damaged(&before)?;
+        if !compares || self.handle.view().revision().0 <= 1 || !self.has_peers() {
             return Ok(());
         }
-        remaining = again;
-        tokio::time::sleep(CATCH_UP_POLL).await;
-    }
-}
-
-/// Evaluates the response of one member.
-fn compare(
-    config: &StartConfig,
-    own: &KvHash,
-    member: &proto::etcdserverpb::Member,
-    response: std::result::Result<proto::etcdserverpb::HashKvResponse, String>,
-) -> Result<Compared> {
-    let id = format!("{:x}", member.id);
-    let other = match response {
-        Ok(other) => other,
-        // The member has compacted this revision, or has not applied it yet.
-        Err(error) if error.contains("etcdserver: mvcc: required revision") => {
-            return Ok(Compared::NotYet(error));
+        // The check must not prevent the start of a whole cluster, so it skips members that do not respond.
+        let began = tokio::time::timeout(INITIAL_TIMEOUT, self.handle.execute(Request::BeginCheck));
+        if !matches!(began.await, Ok(Ok(_))) {
+            tracing::warn!("skipped the initial corruption check, because there is no leader");
+            return Ok(());
         }
-        Err(error) => {
-            tracing::warn!(member = id, %error, "skipped a member in the initial corruption check");
-            return Ok(Compared::Done);
+        let began = Instant::now();
+        loop {
+            let check = Check::of(&self.handle.view()).map_err(Exit::failed)?;
+            self.refuse_if_damaged(&check)?;
+            let own = check.hashes.get(&self.handle.member_id());
+            let equal = check.hashes.values().filter(|hash| Some(*hash) == own).count();
+            if equal > 1 && !check.is_unclear {
+                tracing::info!(members = equal, "the data is equal on this member and others");
+                return Ok(());
+            }
+            if self.took().is_some_and(|took| began.elapsed() > INITIAL_TIMEOUT + 2 * took) {
+                return self.after_initial_timeout(&check);
+            }
+            sleep(INITIAL_POLL).await;
         }
-    };
-    if other.hash != own.hash {
-        return Err(Exit::failed(format!(
-            "found data inconsistency with peers: at revision {} the hash of {} is {:08x}, but \
-             that of member {id} is {:08x}. One of them is damaged. Run `quorate endpoint hashkv \
-             --cluster` to find out which one, remove it from the cluster, and add it again with an \
-             empty data directory",
-            own.revision.0, config.name, own.hash, other.hash
-        )));
     }
-    tracing::info!(
-        member = id,
-        revision = own.revision.0,
-        "the data is equal on this member and another one"
-    );
-    Ok(Compared::Done)
-}
 
-/// Returns the other members. Waits for a short time until their client URLs are known.
-async fn other_members(handle: &Handle) -> Result<Vec<proto::etcdserverpb::Member>> {
-    let deadline = tokio::time::Instant::now() + ADDRESSES_TIMEOUT;
-    loop {
-        let mut members = etcd::members(&handle.view()).map_err(Exit::failed)?;
-        members.retain(|member| member.id != handle.member_id());
-        let known = members.iter().all(|member| !member.client_urls.is_empty());
-        if known || tokio::time::Instant::now() >= deadline {
-            return Ok(members);
+    fn after_initial_timeout(&self, check: &Check) -> Result<()> {
+        if check.is_unclear {
+            return Err(Exit::failed(format!(
+                "found data inconsistency with peers, and no majority has the same data. The hashes are {}. See \
+                 docs/runbooks.md",
+                self.hashes(check)
+            )));
         }
-        tokio::time::sleep(ADDRESSES_POLL).await;
+        tracing::warn!(
+            "skipped the initial corruption check, because no other member has responded"
+        );
+        Ok(())
     }
-}
 
-async fn request_hash(
-    urls: &[String],
-    tls: Option<Arc<Connector>>,
-    revision: i64,
-    timeout: Duration,
-) -> std::result::Result<proto::etcdserverpb::HashKvResponse, String> {
-    if urls.is_empty() {
-        return Err("its client URLs are unknown".to_owned());
+    fn refuse_if_damaged(&self, check: &Check) -> Result<()> {
+        if !check.damaged.contains(&self.handle.member_id()) {
+            return Ok(());
+        }
+        Err(Exit::damaged(format!(
+            "found data inconsistency with peers: the data of this member, {}, differs from that of a majority. \
+             Restore it from the others with `quorate repair`",
+            self.name(self.handle.member_id())
+        )))
     }
-    let mut config = Config::new(urls).map_err(|error| error.to_string())?;
-    config.tls = tls;
-    config.connect_timeout = CONNECT_TIMEOUT;
-    config.request_timeout = timeout;
-    config.read_attempt_timeout = timeout;
-    // Try each URL once. If all members start together, each refuses connections until its own check has ended.
-    config.attempts_max = u32::try_from(urls.len()).unwrap_or(u32::MAX);
-    Client::new(config).hash_kv(revision).await.map_err(|error| error.to_string())
+
+    fn name(&self, id: u64) -> String {
+        let members = etcd::members(&self.handle.view()).unwrap_or_default();
+        let name = members.into_iter().find(|member| member.id == id).unwrap_or_default().name;
+        format!("{id:x} ({name})")
+    }
+
+    fn hashes(&self, check: &Check) -> String {
+        let of_member = |(id, hash): (&u64, &u32)| format!("{}: {hash:08x}", self.name(*id));
+        check.hashes.iter().map(of_member).collect::<Vec<_>>().join(", ")
+    }
 }

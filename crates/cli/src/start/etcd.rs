@@ -134,7 +134,7 @@ mod tests {
         assert_eq!(config.listen_client_urls.len(), 2);
         assert_eq!(config.progress_notify_interval, std::time::Duration::from_secs(5));
         assert_eq!(config.listen_metrics_urls[0].to_string(), "http://127.0.0.1:2381");
-        assert!(config.initial_corrupt_check);
+        assert!(config.corrupt_check.at_start);
         assert_eq!(config.warnings.len(), 1, "{:?}", config.warnings);
         assert!(config.warnings[0].starts_with("--snapshot-count=10000 is ignored"));
         // For etcd 3.6 and newer.
@@ -143,7 +143,7 @@ mod tests {
             "--watch-progress-notify-interval=5s",
             "--name=cp",
         ]);
-        assert!(newer.initial_corrupt_check);
+        assert!(newer.corrupt_check.at_start);
         assert_eq!(newer.progress_notify_interval, config.progress_notify_interval);
         assert_eq!(newer.warnings, [""; 0]);
     }

@@ -1,11 +1,14 @@
 //! `--feature-gates`: the switches of etcd 3.7 for new features, such as `InitialCorruptCheck=true,AllBeta=false`.
 //!
-//! Only `InitialCorruptCheck` has an effect. The others select between two implementations in etcd, or change behaviour
+//! Only `InitialCorruptCheck` and `CompactHashCheck` have an effect. The others select between two implementations in etcd, or change behaviour
 //! that Quorate does not have.
 
+use super::config::CorruptCheck;
 use super::flags::go_bool;
 
 const INITIAL_CORRUPT_CHECK: &str = "InitialCorruptCheck";
+/// In contrast to etcd, this feature is on unless it is switched off by name.
+const COMPACT_HASH_CHECK: &str = "CompactHashCheck";
 /// Sets all alpha features that are not set by name. `InitialCorruptCheck` is one of them.
 const ALL_ALPHA: &str = "AllAlpha";
 
@@ -13,7 +16,7 @@ const ALL_ALPHA: &str = "AllAlpha";
 const KNOWN: [&str; 11] = [
     ALL_ALPHA,
     "AllBeta",
-    "CompactHashCheck",
+    COMPACT_HASH_CHECK,
     "FastLeaseKeepAlive",
     INITIAL_CORRUPT_CHECK,
     "LeaseCheckpoint",
@@ -28,12 +31,13 @@ const KNOWN: [&str; 11] = [
 const BETA: [&str; 3] = ["AllBeta", "FastLeaseKeepAlive", "TxnModeWriteWithSharedBuffer"];
 
 /// All gates as the metrics report them. A gate without an effect counts as disabled.
-pub(super) fn effective(initial_corrupt_check: bool) -> Vec<(server::FeatureGate, bool)> {
+pub(super) fn effective(checks: CorruptCheck) -> Vec<(server::FeatureGate, bool)> {
     let gate = |name| {
         let stage = if BETA.contains(&name) { "BETA" } else { "ALPHA" };
         (
             server::FeatureGate { name, stage },
-            name == INITIAL_CORRUPT_CHECK && initial_corrupt_check,
+            (name == INITIAL_CORRUPT_CHECK && checks.at_start)
+                || (name == COMPACT_HASH_CHECK && checks.after_compaction.is_some()),
         )
     };
     KNOWN.map(gate).into()
@@ -43,6 +47,7 @@ pub(super) fn effective(initial_corrupt_check: bool) -> Vec<(server::FeatureGate
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct FeatureGates {
     pub(super) initial_corrupt_check: bool,
+    pub(super) compact_hash_check: bool,
     /// The names of the given features that have no effect.
     pub(super) unused: Vec<String>,
 }
@@ -53,7 +58,7 @@ impl FeatureGates {
     /// # Errors
     /// If a feature is unknown, or its value is not a boolean.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let (mut by_name, mut all_alpha) = (None, false);
+        let (mut by_name, mut all_alpha, mut compact_hash_check) = (None, false, true);
         let mut unused = Vec::new();
         for gate in text.split(',').map(str::trim).filter(|gate| !gate.is_empty()) {
             let (name, value) = gate
@@ -70,11 +75,12 @@ impl FeatureGates {
                 go_bool(value.trim()).map_err(|e| format!("--feature-gates: {name}: {e}"))?;
             match name {
                 INITIAL_CORRUPT_CHECK => by_name = Some(value),
+                COMPACT_HASH_CHECK => compact_hash_check = value,
                 ALL_ALPHA => all_alpha = value,
                 _ => unused.push(name.to_owned()),
             }
         }
-        Ok(Self { initial_corrupt_check: by_name.unwrap_or(all_alpha), unused })
+        Ok(Self { initial_corrupt_check: by_name.unwrap_or(all_alpha), compact_hash_check, unused })
     }
 
     /// One message about all features without an effect, if there are any.

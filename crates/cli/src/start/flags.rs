@@ -146,8 +146,8 @@ flags! {
             cors: "cors" "ETCD_CORS" "ORIGIN,...";
             /// Hosts that may appear in the Host header of a request without TLS; * for all [default: *]
             host_whitelist: "host-whitelist" "ETCD_HOST_WHITELIST" "HOST,...";
-            /// Features to switch on or off, with the names of etcd. Only InitialCorruptCheck has an effect: see
-            /// --initial-corrupt-check
+            /// Features to switch on or off, with the names of etcd. Only InitialCorruptCheck and CompactHashCheck have
+            /// an effect: see --initial-corrupt-check and --compact-hash-check-time
             feature_gates: "feature-gates" "ETCD_FEATURE_GATES" "NAME=BOOL,...";
             /// Minimum level of log messages: debug, info, warn or error [default: info]
             log_level: "log-level" "ETCD_LOG_LEVEL" "LEVEL";
@@ -160,7 +160,16 @@ flags! {
             log_rotation_config_json: "log-rotation-config-json" "ETCD_LOG_ROTATION_CONFIG_JSON" "JSON";
             /// Metrics to export: basic, or extensive with histograms [default: basic]
             metrics: "metrics" "ETCD_METRICS" "DETAIL";
-            /// Kind of authentication tokens: simple or jwt; without effect, because users are not supported yet
+            /// Time between two comparisons of the members' data; 0 for none [default: 1h]
+            corrupt_check_time: "corrupt-check-time" "ETCD_CORRUPT_CHECK_TIME" "TIME";
+            /// Minimum time between the last comparison and the one that follows a compaction [default: 1m]
+            compact_hash_check_time: "compact-hash-check-time" "ETCD_COMPACT_HASH_CHECK_TIME" "TIME";
+            /// File that receives a line of JSON for each login and each administrative call [default: none]
+            audit_log: "audit-log" "QUORATE_AUDIT_LOG" "FILE";
+            /// Time that a large read may wait for memory: see --client-memory-bytes [default: 30s]
+            client_memory_wait: "client-memory-wait" "QUORATE_CLIENT_MEMORY_WAIT" "TIME";
+            /// Kind of tokens that users receive: simple, or jwt,sign-method=RS256,priv-key=FILE[,pub-key=FILE][,ttl=5m].
+            /// All members need the same setting [default: simple]
             auth_token: "auth-token" "ETCD_AUTH_TOKEN" "KIND";
             /// Certificate that this member presents to clients (PEM)
             cert_file: "cert-file" "ETCD_CERT_FILE" "FILE";
@@ -229,6 +238,18 @@ flags! {
             /// Memory for which caches and memtables are sized, in bytes, at least 67108864 (64 MiB). Under load they use up to
             /// half of it [default: the memory of the machine, or the limit of the cgroup]
             memory_bytes: "memory-bytes" "QUORATE_MEMORY_BYTES" u64;
+            /// Memory for all client connections with their requests, watches and unread responses, in bytes, at least
+            /// 16777216 (16 MiB). One response may have 3/8 of it [default: a quarter of --memory-bytes]
+            client_memory_bytes: "client-memory-bytes" "QUORATE_CLIENT_MEMORY_BYTES" u64;
+            /// Bytes per second at which a client must read large responses while other reads wait for memory. Otherwise its
+            /// connection is closed [default: 524288]
+            client_read_rate_min: "client-read-rate-min" "QUORATE_CLIENT_READ_RATE_MIN" u64;
+            /// Seconds after which an unused simple token expires [default: 300]
+            auth_token_ttl: "auth-token-ttl" "ETCD_AUTH_TOKEN_TTL" u64;
+            /// Cost of the hashes of new passwords, from 4 to 31. Each step doubles the time of a login [default: 10]
+            bcrypt_cost: "bcrypt-cost" "ETCD_BCRYPT_COST" u32;
+            /// Maximum length of the name of a user or a role, in bytes, up to 32768 [default: 4096]
+            max_name_bytes: "max-name-bytes" "QUORATE_MAX_NAME_BYTES" u16;
             /// Share of the time that checkpoints, compaction and snapshots together may take while clients are active, from 1
             /// to 100 (no limit). A lower value disturbs requests less, and makes this work take longer [default: 50]
             background_percent: "background-percent" "QUORATE_BACKGROUND_PERCENT" u32;
@@ -246,6 +267,9 @@ flags! {
             force_new_cluster: "force-new-cluster" "ETCD_FORCE_NEW_CLUSTER";
             /// Serve the API as JSON under /v3/, too [default: true]
             enable_grpc_gateway: "enable-grpc-gateway" "ETCD_ENABLE_GRPC_GATEWAY";
+            /// Serve /health, /livez, /readyz, /metrics and /version at the client URLs. With false, only --listen-metrics-urls
+            /// serve them [default: true]
+            metrics_on_client_urls: "metrics-on-client-urls" "QUORATE_METRICS_ON_CLIENT_URLS";
             /// Rename the log file when it is full, and start a new one
             enable_log_rotation: "enable-log-rotation" "ETCD_ENABLE_LOG_ROTATION";
             /// Compare the data with other members before serving clients, and exit if it differs
@@ -254,7 +278,7 @@ flags! {
             discovery_insecure_transport: "discovery-insecure-transport" "ETCD_DISCOVERY_INSECURE_TRANSPORT";
             /// Accept any certificate from --discovery-endpoints. An attacker can then add members to the new cluster
             discovery_insecure_skip_tls_verify: "discovery-insecure-skip-tls-verify" "ETCD_DISCOVERY_INSECURE_SKIP_TLS_VERIFY";
-            /// Require a certificate from clients
+            /// Require a certificate from clients. Its common name is the user of a client that sends no token
             client_cert_auth: "client-cert-auth" "ETCD_CLIENT_CERT_AUTH";
             /// Require a certificate from other members
             peer_client_cert_auth: "peer-client-cert-auth" "ETCD_PEER_CLIENT_CERT_AUTH";
@@ -274,13 +298,10 @@ flags! {
             enable_v2: "enable-v2" "ETCD_ENABLE_V2";
             enable_pprof: "enable-pprof" "ETCD_ENABLE_PPROF";
             proxy: "proxy" "ETCD_PROXY";
-            bcrypt_cost: "bcrypt-cost" "ETCD_BCRYPT_COST";
-            auth_token_ttl: "auth-token-ttl" "ETCD_AUTH_TOKEN_TTL";
             backend_batch_interval: "backend-batch-interval" "ETCD_BACKEND_BATCH_INTERVAL";
             backend_batch_limit: "backend-batch-limit" "ETCD_BACKEND_BATCH_LIMIT";
             backend_bbolt_freelist_type: "backend-bbolt-freelist-type" "ETCD_BACKEND_BBOLT_FREELIST_TYPE";
             bootstrap_defrag_threshold: "bootstrap-defrag-threshold-megabytes" "ETCD_BOOTSTRAP_DEFRAG_THRESHOLD_MEGABYTES";
-            compact_hash_check_time: "compact-hash-check-time" "ETCD_COMPACT_HASH_CHECK_TIME";
             compaction_sleep_interval: "compaction-sleep-interval" "ETCD_COMPACTION_SLEEP_INTERVAL";
             enable_distributed_tracing: "enable-distributed-tracing" "ETCD_ENABLE_DISTRIBUTED_TRACING";
             distributed_tracing_address: "distributed-tracing-address" "ETCD_DISTRIBUTED_TRACING_ADDRESS";
@@ -297,7 +318,6 @@ flags! {
             socket_reuse_address: "socket-reuse-address" "ETCD_SOCKET_REUSE_ADDRESS";
             initial_election_tick_advance: "initial-election-tick-advance" "ETCD_INITIAL_ELECTION_TICK_ADVANCE";
             unsafe_no_fsync: "unsafe-no-fsync" "ETCD_UNSAFE_NO_FSYNC";
-            corrupt_check_time: "corrupt-check-time" "ETCD_CORRUPT_CHECK_TIME";
             experimental_corrupt_check_time: "experimental-corrupt-check-time" "ETCD_EXPERIMENTAL_CORRUPT_CHECK_TIME";
             experimental_initial_corrupt_check: "experimental-initial-corrupt-check" "ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK";
             experimental_watch_progress_notify_interval: "experimental-watch-progress-notify-interval" "ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL";

@@ -3,7 +3,8 @@
 use super::flags::Flags;
 
 /// Options that Quorate also supports with their former names, from when they were experimental in etcd.
-const SUPPORTED_FORMER_NAMES: [&str; 3] = [
+const SUPPORTED_FORMER_NAMES: [&str; 4] = [
+    "experimental-corrupt-check-time",
     "experimental-initial-corrupt-check",
     "experimental-snapshot-catchup-entries",
     "experimental-watch-progress-notify-interval",
@@ -16,21 +17,11 @@ const SUPPORTED_FORMER_NAMES: [&str; 3] = [
 pub(super) fn warnings(flags: &Flags) -> Result<Vec<String>, String> {
     let ignored = flags.ignored_options().into_iter();
     let ignored = ignored.filter(|(flag, _)| !SUPPORTED_FORMER_NAMES.contains(flag));
-    let mut warnings: Vec<String> = ignored
+    let warnings: Vec<String> = ignored
         .map(|(flag, value)| {
             format!("--{flag}={value} is ignored, because Quorate has no such setting")
         })
         .collect();
-    let tokens = flags.auth_token.as_deref().unwrap_or_default();
-    match tokens.split(',').next() {
-        None | Some("" | "simple") => {}
-        Some("jwt") => warnings.push(
-            "--auth-token=jwt has no effect, because Quorate does not support users yet".into(),
-        ),
-        Some(other) => {
-            return Err(format!("--auth-token={other}: the kind must be `simple` or `jwt`"));
-        }
-    }
     match flags.proxy.as_deref() {
         None | Some("off" | "") => Ok(warnings),
         Some(other) => {
@@ -53,9 +44,6 @@ mod tests {
         assert_eq!(found(|_| {}), Ok(Vec::new()));
         let logger = found(|flags| flags.logger = Some("zap".into())).unwrap();
         assert_eq!(logger, ["--logger=zap is ignored, because Quorate has no such setting"]);
-        let jwt = found(|flags| flags.auth_token = Some("jwt,pub-key=x".into())).unwrap();
-        assert!(jwt[0].contains("has no effect"), "{jwt:?}");
-        assert!(found(|flags| flags.auth_token = Some("kerberos".into())).is_err());
         assert!(found(|flags| flags.proxy = Some("on".into())).is_err());
     }
 }

@@ -5,6 +5,7 @@
 //! per [`REPEATS_INTERVAL`]. At the end of each interval, it writes how many were suppressed. The limit applies to all
 //! levels except `debug`, which an operator enables to see every message.
 
+pub(super) mod audit;
 mod json;
 pub(super) mod rotation;
 

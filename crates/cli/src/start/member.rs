@@ -12,13 +12,18 @@ use node::{Handle, InitialState, Node, Outcome};
 use server::{Server, Sockets};
 
 use super::config::ClusterState;
+use super::corrupt_check::Checker;
+use super::log::audit::AuditFile;
 use super::log::{self, Repeats};
 use super::signals::Signals;
-use super::{StartConfig, compactor, corrupt_check, feature_gates, systemd};
+use super::{StartConfig, compactor, feature_gates, systemd};
 use crate::exit::{Exit, Result};
 
 /// The pause between two attempts to publish the member's name and URLs.
 const PUBLISH_RETRY: Duration = Duration::from_millis(200);
+
+/// How often a member with unprotected peer URLs checks whether authentication was enabled.
+const AUTH_POLL: Duration = Duration::from_secs(5);
 
 /// Runs a member until it receives a signal, fails, or is removed from the cluster.
 pub(super) fn run(config: &StartConfig) -> Result<()> {
@@ -47,15 +52,10 @@ pub(super) fn run(config: &StartConfig) -> Result<()> {
     }
     let config = &config;
     // An address that is in use must not leave a new cluster behind.
-    let server_config = server_config(config);
-    let urls = [
-        &server_config.listen_client_urls,
-        &server_config.listen_http_urls,
-        &server_config.listen_metrics_urls,
-    ];
-    let tls = urls.into_iter().flatten().any(|url| url.tls).then(|| client_tls(config));
-    let server_config = server::Config { tls: tls.transpose()?.flatten(), ..server_config };
-    let node_config = node::Config { peer_tls: peer_tls(config)?, ..node_config(config) };
+    let audit = config.audit_log.as_deref().map(AuditFile::start).transpose()?;
+    let server_config =
+        server::Config { audit: audit.clone().map(|audit| audit as _), ..server_config(config)? };
+    let node_config = full_node_config(config)?;
     // Neither must a directory that cannot be used.
     if !config.snapshot_dir.starts_with(&config.data_dir) {
         let mut directory = std::fs::DirBuilder::new();
@@ -66,12 +66,15 @@ pub(super) fn run(config: &StartConfig) -> Result<()> {
     let sockets = Sockets::bind(&server_config).map_err(|error| with_advice(&error))?;
     let before = node_config.has_data().then(|| node_config.clone());
     let node = Node::start(&node_config).map_err(|error| with_advice(&error))?;
+    let checker = Checker::new(node.handle().clone());
+    runtime.spawn(checker.clone().report_hashes());
     let (mut end, mut server) = (pin!(end(&node, signals)), None);
-    let outcome = runtime.block_on(prepare(config, &node, &mut end)).unwrap_or_else(|| {
-        let started = Server::serve_member(sockets, server_config, node.handle().clone());
-        server = Some(started.map_err(|error| with_advice(&error))?);
-        runtime.block_on(serve(config, &node, before, end, &repeats))
-    });
+    let outcome =
+        runtime.block_on(prepare(config, &node, &checker, &mut end)).unwrap_or_else(|| {
+            let started = Server::serve_member(sockets, server_config, node.handle().clone());
+            server = Some(started.map_err(|error| with_advice(&error))?);
+            runtime.block_on(serve(config, &node, checker, before, end, &repeats))
+        });
     if matches!(outcome, Ok(Outcome::Stopped)) {
         runtime.block_on(step_down(config, node.handle()));
     }
@@ -79,8 +82,13 @@ pub(super) fn run(config: &StartConfig) -> Result<()> {
         server.shutdown();
     }
     node.stop();
+    audit.inspect(|audit| audit.finish());
     repeats.report();
-    match outcome? {
+    exit(outcome?)
+}
+
+fn exit(outcome: Outcome) -> Result<()> {
+    match outcome {
         Outcome::Stopped => Ok(()),
         // Not a failure, so that systemd does not start the member again.
         Outcome::Removed => {
@@ -108,14 +116,12 @@ async fn end(node: &Node, mut signals: Signals) -> Result<Outcome> {
 async fn prepare(
     config: &StartConfig,
     node: &Node,
+    checker: &Checker,
     end: impl Future<Output = Result<Outcome>>,
 ) -> Option<Result<Outcome>> {
     let prepared = async {
         node.caught_up().await;
-        if config.initial_corrupt_check {
-            corrupt_check::run(config, node.handle()).await?;
-        }
-        Ok(())
+        checker.before_serving(config.corrupt_check.at_start).await
     };
     tokio::select! {
         biased;
@@ -153,6 +159,7 @@ fn with_advice(error: &dyn std::fmt::Display) -> Exit {
 async fn serve(
     config: &StartConfig,
     node: &Node,
+    checker: Checker,
     before: Option<node::Config>,
     end: impl Future<Output = Result<Outcome>>,
     repeats: &Repeats,
@@ -160,10 +167,35 @@ async fn serve(
     tokio::spawn(repeats.clone().report_regularly());
     let publish = tokio::spawn(publish(config.clone(), before, node.handle().clone()));
     let compactor = tokio::spawn(compactor::run(config.auto_compaction, node.handle().clone()));
-    let outcome = end.await;
+    let outcome = tokio::select! {
+        outcome = end => outcome,
+        damaged = checker.clone().until_damaged() => Err(damaged),
+        () = checker.clone().begin_checks(config.corrupt_check) => unreachable!("it never returns"),
+        () = warn_about_open_peer_urls(config, node.handle()) => unreachable!("it never returns"),
+    };
     publish.abort();
     compactor.abort();
     outcome
+}
+
+/// Warns once if authentication is enabled, but anyone who reaches a peer URL can act as a member. Never returns.
+async fn warn_about_open_peer_urls(config: &StartConfig, handle: &Handle) {
+    let is_local =
+        |url: &Url| url.name().is_none_or(|name| ["localhost", "127.0.0.1", "::1"].contains(&name));
+    let is_open =
+        |url: &&Url| !(is_local(url) || url.tls && config.peer_tls.requires_certificates());
+    if let Some(url) = config.listen_peer_urls.iter().find(is_open) {
+        let mut permissions = etcd::Permissions::default();
+        while !permissions.is_enabled(&handle.view()).unwrap_or(false) {
+            tokio::time::sleep(AUTH_POLL).await;
+        }
+        tracing::warn!(
+            %url,
+            "authentication is enabled, but anyone who reaches this peer URL can read and change all data. Use https \
+             with --peer-trusted-ca-file, or a firewall"
+        );
+    }
+    std::future::pending().await
 }
 
 /// Publishes the member's name and client URLs to the cluster, as soon as there is a leader. `before` are the settings of a
@@ -196,15 +228,16 @@ async fn publish(config: StartConfig, before: Option<node::Config>, handle: Hand
 }
 
 /// The settings for TLS with clients. Creates a certificate if the operator has requested that.
-pub(super) fn client_tls(config: &StartConfig) -> Result<Option<net::tls::Settings>> {
+fn client_tls(config: &StartConfig) -> Result<Option<net::tls::Settings>> {
     let dir = config.data_dir.join("fixtures/client");
     config.client_tls.settings(&dir, &config.listen_client_urls)
 }
 
-/// The settings for TLS with other members.
-fn peer_tls(config: &StartConfig) -> Result<Option<net::tls::Settings>> {
+/// The configuration of the node, with the settings for TLS with other members.
+pub(crate) fn full_node_config(config: &StartConfig) -> Result<node::Config> {
     let dir = config.data_dir.join("fixtures/peer");
-    config.peer_tls.settings(&dir, &config.listen_peer_urls)
+    let peer_tls = config.peer_tls.settings(&dir, &config.listen_peer_urls)?;
+    Ok(node::Config { peer_tls, ..node_config(config) })
 }
 
 fn texts(urls: &[Url]) -> Vec<String> {
@@ -212,14 +245,18 @@ fn texts(urls: &[Url]) -> Vec<String> {
 }
 
 fn limits(config: &StartConfig) -> etcd::Limits {
+    let default = etcd::Limits::default();
     etcd::Limits {
+        name_bytes_max: config.limits.name_bytes_max.unwrap_or(default.name_bytes_max),
+        // The same as for a read.
+        response_bytes_max: config.limits.memory.client_bytes / 8 * 3,
         max_txn_ops: config.limits.txn_ops_max,
         max_learners: config.limits.learners_max,
         max_request_bytes: config.limits.request_bytes_max,
         quota_bytes: config.limits.quota_bytes,
         strict_reconfig_check: config.strict_reconfig_check,
         lease_extension: config.election_timeout,
-        ..etcd::Limits::default()
+        ..default
     }
 }
 
@@ -254,14 +291,24 @@ pub(crate) fn node_config(config: &StartConfig) -> node::Config {
     }
 }
 
-fn server_config(config: &StartConfig) -> server::Config {
+fn server_config(config: &StartConfig) -> Result<server::Config> {
     // Serving clients needs about half as much CPU time as consensus and storage.
     let cores = thread::available_parallelism().map_or(1, NonZeroUsize::get);
-    server::Config {
+    let threads = NonZeroUsize::new(cores / 2).unwrap_or(NonZeroUsize::MIN);
+    let urls =
+        [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
+    let tls = urls.into_iter().flatten().any(|url| url.tls).then(|| client_tls(config));
+    Ok(server::Config {
+        tls: tls.transpose()?.flatten(),
+        auth: config.auth.load(threads)?,
+        metrics_on_client_urls: config.metrics_on_client_urls,
+        client_memory_bytes: config.limits.memory.client_bytes,
+        memory_wait_max: config.limits.memory_wait_max,
+        read_bytes_per_s_min: config.limits.read_bytes_per_s_min,
         listen_client_urls: config.listen_client_urls.clone(),
         listen_http_urls: config.listen_client_http_urls.clone(),
         listen_metrics_urls: config.listen_metrics_urls.clone(),
-        frontend_threads: NonZeroUsize::new(cores / 2).unwrap_or(NonZeroUsize::MIN),
+        frontend_threads: threads,
         limits: limits(config),
         max_concurrent_streams: config.limits.concurrent_streams_max,
         keepalive_min_time: config.limits.ping_interval_min,
@@ -274,11 +321,11 @@ fn server_config(config: &StartConfig) -> server::Config {
             ..etcd::watch::Limits::default()
         },
         extensive_metrics: config.extensive_metrics,
-        feature_gates: feature_gates::effective(config.initial_corrupt_check),
+        feature_gates: feature_gates::effective(config.corrupt_check),
         json_gateway: config.json_gateway,
         access: config.access.clone(),
         snapshot_dir: config.snapshot_dir.clone(),
         snapshot_reserve_bytes: 2 * node_config(config).disk_reserve_bytes,
         ..server::Config::default()
-    }
+    })
 }

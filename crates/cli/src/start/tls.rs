@@ -84,6 +84,11 @@ impl Security {
         }
     }
 
+    /// Whether the other end must present a certificate of a trusted authority.
+    pub(super) fn requires_certificates(&self) -> bool {
+        matches!(self, Self::Files(settings) if settings.client_cert_auth || settings.trusted_ca_file.is_some())
+    }
+
     /// A warning if there is a certificate, but no URL that uses it.
     pub(super) fn unused(&self, flag: &str, urls: &[Url]) -> Option<String> {
         let is_unused = matches!(self, Self::Files(_)) && !urls.iter().any(|url| url.tls);

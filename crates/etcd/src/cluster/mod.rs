@@ -1,5 +1,6 @@
-//! The records of the cluster: its members. They have no revisions, and no alarm forbids their changes.
+//! The records of the cluster: its members, and the comparison of their data. They have no revisions, and no alarm forbids their changes.
 
+pub(crate) mod check;
 pub(crate) mod member;
 
 use proto::etcdserverpb as pb;
@@ -48,7 +49,11 @@ pub(crate) fn change(
         }
         Request::Publish(request) => {
             membership.publish(draft, request.clone())?;
-            (Response::Published, None)
+            (Response::Stored, None)
+        }
+        Request::BeginCheck => check::begin(draft).map(|()| (Response::Stored, None))?,
+        Request::ReportHash(report) => {
+            check::report(draft, *report).map(|()| (Response::Stored, None))?
         }
         _ => unreachable!("the request changes no member"),
     })

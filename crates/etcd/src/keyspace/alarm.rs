@@ -67,7 +67,7 @@ pub(crate) fn activate(
 }
 
 /// Deactivates an alarm, and returns it if it was active.
-fn deactivate(
+pub(crate) fn deactivate(
     draft: &mut Draft<'_>,
     member_id: u64,
     kind: i32,

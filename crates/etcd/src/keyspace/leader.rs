@@ -1,4 +1,4 @@
-//! What only the leader knows about a keyspace: the deadlines of its leases, and a cache of its alarms.
+//! What only the leader knows about a keyspace: the deadlines of its leases, and caches of its alarms and permissions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -6,13 +6,14 @@ use std::time::Duration;
 use mvcc::LeaseId;
 
 use super::alarm::{self, Alarms};
+use super::auth::Permissions;
 use super::lease::{self, Revocation};
 use crate::error::Error;
 use crate::kv::draft::Draft;
 use crate::kv::write_batch::WriteBatch;
 use crate::limits::Limits;
 use crate::meta;
-use crate::request::Request;
+use crate::request::{Command, Request};
 
 /// The time until the leader checks a lease again whose revocation is in flight.
 const RECHECK_AFTER: Duration = Duration::from_secs(3);
@@ -97,6 +98,8 @@ pub(crate) struct Leader {
     grants: u64,
     /// The active alarms, including proposals in flight; `None` if they must be read from the state.
     alarms: Option<Alarms>,
+    /// The users and roles, including proposals in flight. Idle ranges have none.
+    permissions: Option<Box<Permissions>>,
 }
 
 impl Leader {
@@ -122,6 +125,7 @@ impl Leader {
             seed: lease::mix(seed),
             grants: 0,
             alarms: None,
+            permissions: None,
         })
     }
 
@@ -161,6 +165,11 @@ impl Leader {
         if alarms.no_space && grows { Err(Error::NoSpace) } else { Ok(()) }
     }
 
+    /// Rejects a request if its caller has no permission for it.
+    pub(crate) fn authorize(&mut self, state: &Draft<'_>, command: &Command) -> Result<(), Error> {
+        self.permissions.get_or_insert_default().authorize_in(state, command)
+    }
+
     /// A request was evaluated, and needs no proposal.
     pub(crate) fn answered(&mut self, now: Duration, event: Option<LeaseEvent>) {
         // There is no deadline if the grant is not applied yet.
@@ -172,7 +181,13 @@ impl Leader {
     }
 
     /// A write batch is in flight from now on.
+    #[cfg_attr(feature = "broken", broken::variants)]
     pub(crate) fn proposed(&mut self, write_batch: &WriteBatch, event: Option<LeaseEvent>) {
+        let changes_users = write_batch.auth_row().is_some();
+        // broken KeepsRevokedPermissions: let changes_users = false;
+        if changes_users {
+            self.permissions = None;
+        }
         if write_batch.commit.is_none()
             && write_batch.rows.iter().any(|(key, _)| key.starts_with(meta::ALARMS))
         {
@@ -192,7 +207,7 @@ impl Leader {
             self.deadlines.set(id, deadline);
             self.not_before = self.last_expiry + REPROPOSE_AFTER;
         }
-        self.alarms = None;
+        (self.alarms, self.permissions) = (None, None);
     }
 
     /// The oldest proposal was applied.

@@ -27,7 +27,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mvcc::{LeaseId, View};
+use mvcc::{KeySpan, LeaseId, View};
 use prost::Message;
 use proto::etcdserverpb as pb;
 
@@ -83,6 +83,18 @@ pub fn leases(view: &View) -> Result<Vec<(LeaseId, i64)>, Error> {
 pub(crate) fn keys(draft: &Draft<'_>, id: LeaseId) -> Result<Vec<Bytes>, Error> {
     let rows = draft.meta_scan(&meta::attached_to(id))?;
     Ok(rows.keys().map(meta::attached_key).collect())
+}
+
+/// The first key that is attached to a lease and not before `from`.
+pub(crate) fn first_key(
+    draft: &Draft<'_>,
+    id: LeaseId,
+    from: &[u8],
+) -> Result<Option<Bytes>, Error> {
+    let span =
+        KeySpan { start: meta::attached(id, from), ..KeySpan::prefix(&meta::attached_to(id)) };
+    let first = draft.meta_span(span)?.next().transpose()?;
+    Ok(first.map(|(row, _)| meta::attached_key(&row)))
 }
 
 /// Responds with the remaining time of a lease. `left` is the time that the leader has measured; without it, the

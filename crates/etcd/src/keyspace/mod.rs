@@ -1,10 +1,11 @@
-//! The records that a keyspace has in addition to its keys: leases, alarms and the compacted revision.
+//! The records that a keyspace has in addition to its keys: leases, users and roles, alarms and the compacted revision.
 //!
 //! The records are rows of the meta table, so every replica has them. The deadlines of leases exist only on the leader
 //! ([`Leader`]). It passes them to an evaluation as [`LeaseFacts`], and the evaluation returns their changes as a
 //! [`LeaseEvent`]. So any thread can evaluate a request.
 
 pub(crate) mod alarm;
+pub(crate) mod auth;
 mod leader;
 pub(crate) mod lease;
 pub(crate) mod quota;
@@ -22,9 +23,6 @@ use crate::limits::Limits;
 use crate::meta;
 use crate::request::{Request, Response, header};
 use lease::Revocation;
-
-/// The revision of users and roles before their first change, as etcd counts it.
-const FIRST_AUTH_REVISION: u64 = 1;
 
 /// A response, and how the request changes the deadline of a lease.
 pub(crate) type Executed = Result<(Response, Option<LeaseEvent>), Error>;
@@ -46,11 +44,6 @@ pub(crate) fn evaluate(
         Request::LeaseLeases(_) => lease::list(draft, facts.by_deadline.iter().copied())?,
         Request::Compact(request) => Response::Compact(compact(draft, request.revision)?),
         Request::Alarm(request) => Response::Alarm(alarm::evaluate(draft, *request)?),
-        Request::AuthStatus(_) => Response::AuthStatus(pb::AuthStatusResponse {
-            header: header(draft.base()),
-            enabled: false,
-            auth_revision: FIRST_AUTH_REVISION,
-        }),
         _ => unreachable!("the request belongs to another part"),
     };
     Ok((response, None))

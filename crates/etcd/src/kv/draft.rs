@@ -54,6 +54,9 @@ pub(crate) struct Draft<'a> {
     bytes: usize,
     bytes_max: usize,
     row_budget: Option<&'a RowBudget>,
+    keep: Option<&'a dyn Fn(usize) -> bool>,
+    /// Without `keep`: how much more the response may contain; `None` after a refusal.
+    response_bytes_left: Cell<Option<usize>>,
 }
 
 /// Limits the number of rows that a request may visit on a thread that other requests wait for. Once the budget is
@@ -123,12 +126,39 @@ impl<'a> Draft<'a> {
             bytes: NUMBERS_BYTES,
             bytes_max: usize::MAX,
             row_budget: None,
+            keep: None,
+            response_bytes_left: Cell::new(Some(usize::MAX)),
         }
     }
 
     /// Limits the number of rows that the draft may visit.
     pub(crate) fn with_row_budget(self, row_budget: &'a RowBudget) -> Self {
         Self { row_budget: Some(row_budget), ..self }
+    }
+
+    /// Asks `keep` before a read keeps a record in memory: see [`read_within`](crate::read_within).
+    pub(crate) fn keeping(self, keep: &'a dyn Fn(usize) -> bool) -> Self {
+        Self { keep: Some(keep), ..self }
+    }
+
+    pub(crate) fn may_keep(&self, record: &Record) -> bool {
+        let (bytes, left) = (record.encoded.len(), &self.response_bytes_left);
+        if let Some(keep) = self.keep {
+            return keep(bytes);
+        }
+        left.set(left.get().and_then(|left| left.checked_sub(bytes + size_of::<Record>())));
+        left.get().is_some()
+    }
+
+    /// Runs `evaluate`, whose response may contain records of at most this size.
+    pub(crate) fn with_response_limit<T>(
+        &mut self,
+        bytes_max: usize,
+        evaluate: impl FnOnce(&mut Self) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        self.response_bytes_left.set(Some(bytes_max));
+        let response = evaluate(self)?;
+        self.response_bytes_left.get().map(|_| response).ok_or(Error::WriteReturnsTooMuch)
     }
 
     /// Allows changes of keys, which receive this revision.
@@ -284,12 +314,20 @@ impl<'a> Draft<'a> {
         &self,
         prefix: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Bytes, Bytes), Error>>, Error> {
-        let lower = Rows { rows: self.view.meta_scan(prefix)?, row_budget: self.row_budget };
+        self.meta_span(KeySpan::prefix(prefix))
+    }
+
+    /// The meta rows of a span that is not empty, in key order.
+    pub(crate) fn meta_span(
+        &self,
+        span: KeySpan,
+    ) -> Result<impl Iterator<Item = Result<(Bytes, Bytes), Error>>, Error> {
+        let lower = Rows { rows: self.view.meta_span(&span)?, row_budget: self.row_budget };
         let mut lower = lower.peekable();
-        let own = self.rows.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
-        let own = own.take_while(move |(key, _)| key.starts_with(prefix));
+        let end = span.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let own = self.rows.range::<[u8], _>((Bound::Included(&span.start[..]), end));
         let own = own.map(|(key, value)| (key, value.as_ref()));
-        let overlay = self.overlay.into_iter().flat_map(move |overlay| overlay.meta_scan(prefix));
+        let overlay = self.overlay.map(|overlay| overlay.meta_scan(&span)).into_iter().flatten();
         let mut upper = Merged { first: own.peekable(), second: overlay.peekable() }.peekable();
         Ok(std::iter::from_fn(move || {
             loop {

@@ -84,14 +84,14 @@ impl Overlay {
         Some(self.meta.get(key)?.back()?.as_ref())
     }
 
-    /// The meta keys with this prefix that proposals change, in key order.
-    pub(crate) fn meta_scan(
-        &self,
-        prefix: &[u8],
-    ) -> impl Iterator<Item = (&Bytes, Option<&Bytes>)> {
+    /// The meta keys of `span` that proposals change, in key order.
+    pub(crate) fn meta_scan<'a>(
+        &'a self,
+        span: &KeySpan,
+    ) -> impl Iterator<Item = (&'a Bytes, Option<&'a Bytes>)> + use<'a> {
+        let end = span.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         self.meta
-            .range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded))
-            .take_while(move |(key, _)| key.starts_with(prefix))
+            .range::<[u8], _>((Bound::Included(&span.start[..]), end))
             .filter_map(|(key, values)| Some((key, values.back()?.as_ref())))
     }
 

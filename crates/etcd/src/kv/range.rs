@@ -139,38 +139,50 @@ pub(crate) fn range(
         response.more = true;
     }
     response.count = count;
-    response.kvs = records.into_iter().map(|record| encoded(request, record)).collect();
+    let is_short = request.sort_target() != SortTarget::Value;
+    let shorten = |record| if is_short { record } else { as_requested(request, record) };
+    response.kvs = records.into_iter().map(|record| shorten(record).encoded).collect();
     Ok(response)
 }
 
-/// Returns the records that pass the filters, but not more than needed, and the number of keys in the span.
+/// Returns the records that pass the filters, but not more than needed, and the number of keys in the span. They only
+/// have values if the response or the sort needs them.
 fn collect(
     draft: &Draft<'_>,
     request: &pb::RangeRequest,
     target: &Target<'_>,
     at: Revision,
 ) -> Result<(Vec<Record>, i64), Error> {
+    let kept = |record| {
+        let needs_value = request.sort_target() == SortTarget::Value;
+        let record = if needs_value { record } else { as_requested(request, record) };
+        draft.may_keep(&record).then_some(record)
+    };
     let span = match target {
         Target::One(key) => {
             let found = draft.get(key, at)?;
             let count = i64::from(found.is_some());
-            let records = found.into_iter().filter(|record| passes(request, record)).collect();
+            let records =
+                Vec::from_iter(found.filter(|record| passes(request, record)).and_then(kept));
             return Ok((records, count));
         }
         Target::Span(span) => span,
     };
     let enough = keys_read_max(request);
     let mut records = Vec::new();
-    let mut count = 0;
+    let (mut count, mut passed) = (0, 0);
     for record in draft.scan(span, at)? {
         let record = record?;
         count += 1;
         if passes(request, &record) {
-            records.push(record);
+            passed += 1;
+            records.extend(kept(record));
         }
-        if records.len() == enough {
+        if passed == enough {
             let count = draft.count(span, at)?;
-            remember_rest(draft, span, at, &records[..enough - 1], count);
+            if records.len() == enough {
+                remember_rest(draft, span, at, &records[..enough - 1], count);
+            }
             return Ok((records, count));
         }
     }
@@ -205,12 +217,12 @@ fn sort(request: &pb::RangeRequest, records: &mut [Record]) {
     }
 }
 
-/// The encoded record, as the response contains it.
-pub(crate) fn encoded(request: &pb::RangeRequest, record: Record) -> Bytes {
+/// The record, as the response contains it.
+pub(crate) fn as_requested(request: &pb::RangeRequest, record: Record) -> Record {
     if !request.keys_only {
-        return record.encoded;
+        return record;
     }
     let lease = record.lease.filter(|_| request.sort_target() == SortTarget::Value);
     let Record { create_revision, mod_revision, version, .. } = record;
-    Record::new(&record.key(), create_revision, mod_revision, version, b"", lease).encoded
+    Record::new(&record.key(), create_revision, mod_revision, version, b"", lease)
 }

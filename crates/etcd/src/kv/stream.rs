@@ -12,6 +12,8 @@
 //! Each part is read from a new view. So a slow client does not pin memory or pages of the engine between two parts. If
 //! the revision is compacted meanwhile, the stream ends with an error, as in etcd.
 
+use std::cell::RefCell;
+
 use bytes::Bytes;
 use mvcc::{KeySpan, Revision, View};
 use proto::etcdserverpb::range_request::SortTarget;
@@ -25,7 +27,7 @@ use crate::limits::Limits;
 use crate::request::header;
 
 /// A range that is sent in parts. See the module.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct RangeStream {
     request: pb::RangeRequest,
     chunk_bytes: usize,
@@ -87,11 +89,26 @@ impl RangeStream {
     /// # Errors
     /// [`Error::Compacted`] if the revision was compacted meanwhile; errors of the engine.
     pub fn next(&mut self, view: &View) -> Result<Option<wire::RangeStreamResponse>, Error> {
+        self.next_within(view, &mut |_| true)
+    }
+
+    /// Like [`RangeStream::next`]. If the response has a single part, it asks `keep` as [`read_within`](crate::read_within)
+    /// does. After a refusal, repeat the call with an earlier clone of the stream.
+    ///
+    /// # Errors
+    /// See [`RangeStream::next`].
+    pub fn next_within(
+        &mut self,
+        view: &View,
+        keep: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Option<wire::RangeStreamResponse>, Error> {
         let Some(rest) = self.rest.take() else { return Ok(None) };
         if self.at < view.compacted() {
             return Err(Error::Compacted);
         }
-        let draft = Draft::new(view, None);
+        let keep = RefCell::new(keep);
+        let keep = |bytes| keep.borrow_mut()(bytes);
+        let draft = Draft::new(view, None).keeping(&keep);
         let has_one_part = self.request.count_only || self.request.sort_target() != SortTarget::Key;
         let part = if has_one_part {
             let whole = range::range(&draft, &self.request)?;
@@ -114,7 +131,7 @@ impl RangeStream {
                 break;
             }
             last = record.key();
-            let kv = range::encoded(&self.request, record);
+            let kv = range::as_requested(&self.request, record).encoded;
             bytes += kv.len();
             kvs.push(kv);
         }

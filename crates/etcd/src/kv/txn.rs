@@ -66,7 +66,8 @@ pub(crate) fn put(
     };
     draft.put(&request.key, kept, &value, lease);
     draft.bytes_left()?;
-    let prev_kv = previous.filter(|_| request.prev_kv).map(|previous| previous.encoded);
+    let prev_kv =
+        previous.filter(|old| request.prev_kv && draft.may_keep(old)).map(|old| old.encoded);
     Ok(wire::PutResponse { header: header(draft.revision()), prev_kv })
 }
 
@@ -80,7 +81,7 @@ pub(crate) fn delete_range(
     target.each_to_delete(draft, |record| {
         // A slice would keep the deleted value in memory.
         keys.push((bytes::Bytes::copy_from_slice(&record.key()), record.lease));
-        prev_kvs.extend(request.prev_kv.then_some(record.encoded));
+        prev_kvs.extend((request.prev_kv && draft.may_keep(&record)).then_some(record.encoded));
     })?;
     let deleted = i64::try_from(keys.len()).expect("fewer keys than bytes of memory");
     for (key, lease) in keys {

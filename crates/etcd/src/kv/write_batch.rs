@@ -20,11 +20,13 @@ use bytes::Bytes;
 use mvcc::{Batch, Change, Commit, Record, Revision, View};
 use prost::Message;
 use prost::encoding::{
-    DecodeContext, WireType, decode_key, encode_key, encode_varint, int64, skip_field, uint64,
+    DecodeContext, WireType, decode_key, encode_key, encode_varint, int64, skip_field, uint32,
+    uint64,
 };
 
 use crate::error::Error;
 use crate::kv::spans;
+use crate::meta::{self, AuthRow};
 
 /// Why a write batch cannot be applied. It is damaged, or another program has proposed it. The member must stop, and a
 /// retry fails, too.
@@ -111,10 +113,13 @@ pub(crate) struct WriteBatchMessage {
 
 /// The newest format. If you add something that members must not ignore, increase it, and store the new format in the
 /// write batches that use the addition. Older members then stop at such an entry instead of applying only a part of it.
-const FORMAT: u32 = SHORT;
+const FORMAT: u32 = AUTHENTICATED;
 
 /// The format of write batches that name only the first and the last of many deleted keys.
 const SHORT: u32 = 1;
+
+/// The format of write batches after which authentication is enabled. Older members would serve anonymous clients.
+const AUTHENTICATED: u32 = 2;
 
 /// The tag of the format, which is absent if it is 0.
 const FORMAT_TAG: u32 = 6;
@@ -175,6 +180,12 @@ impl WriteBatch {
         self.commit.as_ref().map(|commit| commit.revision)
     }
 
+    /// The new [`AuthRow`], if the write batch changes users or roles.
+    pub(crate) fn auth_row(&self) -> Option<&Bytes> {
+        let rows = if self.commit.is_none() { &self.rows[..] } else { &[] };
+        rows.iter().find(|(key, _)| key == meta::AUTH)?.1.as_ref()
+    }
+
     /// An upper bound for the length of [`WriteBatch::encode`].
     pub(crate) fn bytes_max(&self) -> usize {
         let changes = self.changes().iter().map(|change| change_bytes(field_of(change).1.len()));
@@ -201,6 +212,10 @@ impl WriteBatch {
         }
         if let Some(revision) = self.compact {
             int64::encode(5, &revision.0, &mut out);
+        }
+        if self.auth_row().is_some_and(|row| AuthRow::decode(&row[..]).is_ok_and(|row| row.enabled))
+        {
+            uint32::encode(FORMAT_TAG, &AUTHENTICATED, &mut out);
         }
         assert!(out.len() <= bytes_max, "the size of a write batch was calculated correctly");
         out.into()

@@ -27,6 +27,9 @@ const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream
 /// etcd has no such limit.
 const TOO_MANY: &str = "etcdserver: too many watchers on one stream";
 
+/// The memory of a watcher that has a topic of its own, without its keys.
+const WATCHER_BYTES: usize = 768;
+
 pub(super) type StreamKey = Key<Stream>;
 pub(super) type WatcherKey = Key<Watcher>;
 pub(super) type TopicKey = Key<Topic>;
@@ -65,6 +68,8 @@ pub(super) struct Watcher {
     /// The requested start; `Revision(0)` means the next commit.
     pub(super) start: Revision,
     pub(super) fragment: bool,
+    /// Its approximate memory.
+    bytes: usize,
     /// Whether to send a progress notification at the next deadline of the stream; `None` if the client did not request
     /// them.
     pub(super) progress_due: Option<bool>,
@@ -187,6 +192,12 @@ impl Hub {
         self.streams.remove(key);
     }
 
+    /// The approximate memory of a stream's watchers and buffered messages, in bytes. Shared events count in full.
+    #[must_use]
+    pub fn memory_bytes(&self, stream: StreamId) -> usize {
+        self.streams.get(stream.into()).map_or(0, |stream| stream.watcher_bytes + stream.bytes())
+    }
+
     /// Whether the stream accepts a request now.
     #[must_use]
     pub fn accepts(&self, stream: StreamId) -> bool {
@@ -229,6 +240,7 @@ impl Hub {
         };
         let topic = self.topic(keys, filter);
         let start = Revision(request.start_revision);
+        let bytes = WATCHER_BYTES + request.key.len() + request.range_end.len();
         // `schedule` replaces the state below.
         let watcher = self.watchers.insert(Watcher {
             stream: key,
@@ -237,10 +249,12 @@ impl Hub {
             state: WatcherState::Synced { slot: usize::MAX, from: Revision(0) },
             start,
             fragment: request.fragment,
+            bytes,
             progress_due: request.progress_notify.then_some(true),
         });
         let stream = &mut self.streams[key];
         stream.watchers.insert(id, watcher);
+        stream.watcher_bytes += bytes;
         if request.progress_notify {
             stream.notify.insert(watcher);
         }
@@ -539,6 +553,7 @@ impl Hub {
         let watcher = self.watchers.remove(key).expect("the watcher exists");
         let stream = &mut self.streams[watcher.stream];
         stream.watchers.remove(&watcher.id);
+        stream.watcher_bytes -= watcher.bytes;
         stream.notify.remove(&key);
         stream.future.remove(&(watcher.start, key));
         let topic = &mut self.topics[watcher.topic];

@@ -19,12 +19,13 @@ impl Keys {
     /// Converts the keys of a request. Without `range_end` it is one key. The `range_end` `\0` means all keys from
     /// `key` on. An empty `key` means the lowest possible key. Returns `None` for a span that cannot contain keys.
     pub(super) fn parse(key: &Bytes, range_end: &Bytes) -> Option<Self> {
-        let key = if key.is_empty() { Bytes::from_static(&[0]) } else { key.clone() };
+        // The bytes of a request would keep the whole buffer of its connection in memory.
+        let key = Bytes::copy_from_slice(if key.is_empty() { &[0] } else { key });
         match &range_end[..] {
             [] => Some(Self::One(key)),
             [0] => Some(Self::Span(KeySpan { start: key, end: None })),
             end if *end <= key[..] => None,
-            _ => Some(Self::Span(KeySpan { start: key, end: Some(range_end.clone()) })),
+            end => Some(Self::Span(KeySpan { start: key, end: Some(Bytes::copy_from_slice(end)) })),
         }
     }
 }

@@ -30,6 +30,8 @@ impl From<StreamId> for StreamKey {
 
 pub(super) struct Stream {
     pub(super) watchers: BTreeMap<i64, WatcherKey>,
+    /// The approximate memory of the watchers.
+    pub(super) watcher_bytes: usize,
     next_id: i64,
     queue: VecDeque<Message>,
     bytes: usize,
@@ -51,6 +53,7 @@ impl Stream {
     pub(super) fn new(now: Duration, progress_every: Duration) -> Self {
         Self {
             watchers: BTreeMap::new(),
+            watcher_bytes: 0,
             next_id: 0,
             queue: VecDeque::new(),
             bytes: 0,

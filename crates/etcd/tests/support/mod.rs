@@ -6,12 +6,13 @@ pub mod cluster;
 pub mod leases;
 pub mod model;
 pub mod random;
+pub mod users;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd::{Config, Error, Evaluated, Limits, Machine, Request, Response};
+use etcd::{Command, Config, Error, Evaluated, Limits, Machine, Request, Response};
 use mvcc::State;
 use mvcc::engine::mem::MemEngine;
 use prost::Message;
@@ -70,8 +71,8 @@ impl Leader {
         apply(&mut self.machine, self.now, (self.index, self.term), &write_batch)
     }
 
-    pub fn request(&mut self, request: Request) -> Result<Response, Error> {
-        let evaluated = self.machine.evaluate(self.now, request);
+    pub fn request(&mut self, request: impl Into<Command>) -> Result<Response, Error> {
+        let evaluated = self.machine.evaluate(self.now, request.into());
         self.outcome(evaluated)
     }
 

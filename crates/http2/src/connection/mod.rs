@@ -226,6 +226,14 @@ impl Connection {
         self.streams.len()
     }
 
+    /// The approximate memory of the streams and buffers, in bytes. It does not include the data that is queued in streams,
+    /// because only the caller knows how much memory that keeps alive.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        let block = self.block.as_ref().map_or(0, |block| block.bytes.capacity());
+        self.streams.memory_bytes() + self.output.memory_bytes() + block
+    }
+
     /// When the caller must call [`Connection::tick`] next.
     #[must_use]
     pub fn next_deadline(&self) -> Duration {

@@ -66,6 +66,11 @@ impl Streams {
         self.slots.len()
     }
 
+    /// The approximate memory of the slab and the map, which never shrink.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.slab.capacity() * (size_of::<Stream>() + 32)
+    }
+
     /// The slot of an open stream.
     pub(super) fn find(&mut self, id: u32) -> Option<usize> {
         if let Some((last, slot)) = self.last

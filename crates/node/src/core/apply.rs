@@ -71,7 +71,7 @@ impl<E: Engine> Turn<'_, E> {
                     }
                     for (origin, _) in origins {
                         let answer = match outcome {
-                            raft::TransferOutcome::Yielded => Ok(etcd::Response::Published),
+                            raft::TransferOutcome::Yielded => Ok(etcd::Response::Stored),
                             raft::TransferOutcome::Aborted => Err(Error::Timeout),
                             raft::TransferOutcome::Refused => Err(Error::BadLeaderTransferee),
                         };
@@ -205,6 +205,9 @@ impl<E: Engine> Turn<'_, E> {
     ) {
         let range = self.group.range;
         self.shared.output.published.extend(applied.commit.map(|commit| (range, commit)));
+        if applied.begins_check {
+            self.shared.output.checks.push((range, self.group.machine.view()));
+        }
         if applied.members_changed || membership {
             self.shared.members_changed.insert(range);
         }

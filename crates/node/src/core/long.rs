@@ -17,7 +17,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use etcd::{Error, Evaluated, InsertionDone, Long, LongDone, MalformedWriteBatch, Request};
+use etcd::{Command, Error, Evaluated, InsertionDone, Long, LongDone, MalformedWriteBatch};
 use mvcc::engine::Engine;
 use raft::{Entry, LogPosition, Membership};
 
@@ -29,7 +29,7 @@ pub(super) struct Busy {
     /// The client that waits for the response, or `Origin::None` after its request has timed out.
     origin: Origin,
     /// The request, or `None` if a lease is being revoked or the result was proposed.
-    request: Option<Box<Request>>,
+    command: Option<Box<Command>>,
     deadline: Option<Duration>,
     stage: Stage,
 }
@@ -109,13 +109,13 @@ impl<E: Engine> Turn<'_, E> {
         long: Long,
         deadline: Option<Duration>,
     ) {
-        let request = match &long {
-            Long::Request(request) => Some(request.clone()),
+        let command = match &long {
+            Long::Request(command) => Some(command.clone()),
             Long::End(_) => None,
         };
         assert!(self.group.busy.is_none(), "a range has one long evaluation at a time");
         let stage = Stage::Waits(long);
-        self.group.busy = Some(Busy { origin, request, deadline, stage });
+        self.group.busy = Some(Busy { origin, command, deadline, stage });
         self.go_on(now);
     }
 
@@ -149,8 +149,8 @@ impl<E: Engine> Turn<'_, E> {
     /// to the next leader.
     pub(super) fn put_off(&mut self) {
         let Some(busy) = self.group.busy.take() else { return };
-        if let (Some(request), Some(deadline)) = (busy.request, busy.deadline) {
-            self.request_waits(busy.origin, *request, deadline);
+        if let (Some(command), Some(deadline)) = (busy.command, busy.deadline) {
+            self.request_waits(busy.origin, *command, deadline);
         }
     }
 
@@ -180,7 +180,9 @@ impl<E: Engine> Turn<'_, E> {
             return Ok(());
         }
         let origin = busy.origin;
-        if is_short && busy.request.as_ref().is_some_and(|request| request.growth_bytes() > 0) {
+        if is_short
+            && busy.command.as_ref().is_some_and(|command| command.request.growth_bytes() > 0)
+        {
             self.answer(origin, Err(Error::NoSpace));
             self.is_free(now);
             return Ok(());
@@ -188,7 +190,7 @@ impl<E: Engine> Turn<'_, E> {
         match self.group.machine.end_long(now, done) {
             Evaluated::Propose { write_batch, outcome } => {
                 busy.stage = Stage::Proposed;
-                (busy.deadline, busy.request) = (None, None);
+                (busy.deadline, busy.command) = (None, None);
                 let payload = raft::Payload::Data(write_batch);
                 self.propose(now, vec![payload], Some((origin, outcome)));
             }

@@ -60,7 +60,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd::{Error, Machine, Request};
+use etcd::{Command, Error, Machine};
 use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
 use prost::Message as _;
@@ -147,7 +147,7 @@ pub enum Reads {
 /// An event for the core.
 pub enum Input<E: Engine> {
     /// A request of a local client to a range.
-    Client(RangeId, Token, Request),
+    Client(RangeId, Token, Command),
     /// A local client waits until it may read the newest state of a range.
     ReadIndex(RangeId, Token),
     /// A request to transfer the leadership of a range to another node.
@@ -485,11 +485,11 @@ impl<E: Engine> Core<E> {
         now: Duration,
         range: RangeId,
         origin: Origin,
-        request: Request,
+        command: Command,
     ) -> Result<(), Fatal> {
         match self.turn_for_request(now, range)? {
             Some(mut turn) if turn.is_crowded() => turn.answer(origin, Err(Error::TooManyRequests)),
-            Some(mut turn) => turn.request(now, origin, request),
+            Some(mut turn) => turn.request(now, origin, command),
             None => self.shared.answer(range, 0, origin, Err(Error::RangeNotHere)),
         }
         Ok(())

@@ -81,6 +81,8 @@ pub struct Output<E: Engine> {
     /// Results of linearizable reads: after `Ok` the client may read the current state or any later one. Also those of
     /// [`Input::Persist`](super::Input::Persist).
     pub ready: Vec<(Token, Result<(), Error>)>,
+    /// The states to hash for a corruption check.
+    pub checks: Vec<(RangeId, mvcc::View)>,
     /// The applied commits, in order, for watchers.
     pub published: Vec<(RangeId, Arc<mvcc::Commit>)>,
     /// Work for other threads.
@@ -112,6 +114,7 @@ impl<E: Engine> Default for Output<E> {
             send: Vec::new(),
             replies: Vec::new(),
             ready: Vec::new(),
+            checks: Vec::new(),
             published: Vec::new(),
             tasks: Vec::new(),
             fetch: Vec::new(),

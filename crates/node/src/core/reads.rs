@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use etcd::{Error, Request, Response, Route};
+use etcd::{Command, Error, Permissions, Request, Response, Route};
 use mvcc::engine::Engine;
 use prost::Message as _;
 use raft::{LogIndex, ReadReady, Term};
@@ -26,7 +26,7 @@ enum Read {
         deadline: Duration,
     },
     /// A read-only request that may take long. A worker thread evaluates it against the state.
-    Scan { origin: Origin, request: Box<Request>, deadline: Duration },
+    Scan { origin: Origin, command: Box<Command>, deadline: Duration },
     /// A response that is sent when `index` has been applied.
     Answer {
         origin: Origin,
@@ -212,10 +212,10 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     /// Begins a read-only request that may take long. It does not wait for proposals in flight.
-    pub(super) fn scan(&mut self, now: Duration, origin: Origin, request: Request) {
+    pub(super) fn scan(&mut self, now: Duration, origin: Origin, command: Command) {
         let deadline = now + self.shared.config.request_timeout;
-        let request = Box::new(request);
-        self.group.reads.gathered.push(Read::Scan { origin, request, deadline });
+        let command = Box::new(command);
+        self.group.reads.gathered.push(Read::Scan { origin, command, deadline });
     }
 
     /// Sends the leader's response to a local client when this member has applied `index`, so that the client can read
@@ -324,8 +324,8 @@ impl<E: Engine> Turn<'_, E> {
                     self.read_index_waits(origin, deadline);
                 }
                 Read::Point { origin, .. } => self.point(origin, Err(Error::NotLeader)),
-                Read::Scan { origin: origin @ Origin::Local(_), request, deadline } => {
-                    self.request_waits(origin, *request, deadline);
+                Read::Scan { origin: origin @ Origin::Local(_), command, deadline } => {
+                    self.request_waits(origin, *command, deadline);
                 }
                 Read::Scan { origin, .. } => self.answer(origin, Err(Error::NotLeader)),
                 Read::Answer { origin, .. } => self.answer(origin, Err(Error::LeaderChanged)),
@@ -388,18 +388,21 @@ impl<E: Engine> Turn<'_, E> {
             for Confirmed { read, .. } in first.remove() {
                 match read {
                     Read::Point { origin, .. } => self.point(origin, Ok(())),
-                    Read::Scan { origin, request, .. } => self.start_scan(origin, request),
+                    Read::Scan { origin, command, .. } => self.start_scan(origin, command),
                     Read::Answer { origin, answer, .. } => self.answer(origin, *answer),
                 }
             }
         }
     }
 
-    fn start_scan(&mut self, origin: Origin, request: Box<Request>) {
+    fn start_scan(&mut self, origin: Origin, command: Box<Command>) {
         self.group.reads.scans += 1;
         let limits = self.group.machine.config().limits.clone();
         let view = self.group.machine.view();
-        let read = move || etcd::read(&view, &request, &limits);
+        let read = move || {
+            Permissions::default().authorize(&view, &command, &limits)?;
+            etcd::read(&view, &command.request, &limits)
+        };
         self.spawn(TaskKind::Scan, read, move |turn, _, answer| {
             assert!(turn.group.reads.scans > 0, "every running scan is counted");
             turn.group.reads.scans -= 1;
@@ -413,8 +416,8 @@ impl<E: Engine> Turn<'_, E> {
         let gathered = std::mem::take(&mut self.group.reads.gathered);
         for read in gathered {
             match read {
-                Read::Scan { origin: origin @ Origin::Local(_), request, deadline } => {
-                    self.request_waits(origin, *request, deadline);
+                Read::Scan { origin: origin @ Origin::Local(_), command, deadline } => {
+                    self.request_waits(origin, *command, deadline);
                 }
                 Read::Scan { origin, .. } => self.answer(origin, Err(Error::NotLeader)),
                 other => self.group.reads.gathered.push(other),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd::Error;
+use etcd::{Command, Error};
 use mvcc::engine::Engine;
 use prost::Message as _;
 use raft::Body;
@@ -112,7 +112,10 @@ impl<E: Engine> Core<E> {
         let last = self.shared.last_forwards.entry(from).or_default();
         *last = forward.id.max(*last);
         match wire::request::decode_request(forward.kind, forward.request) {
-            Ok(request) => self.request(now, range, origin, request)?,
+            Ok(request) => {
+                let caller = wire::request::decode_caller(forward.caller);
+                self.request(now, range, origin, Command { caller, request })?;
+            }
             Err(error) => {
                 tracing::warn!(peer = format_args!("{:x}", from.0), %error, "invalid forwarded request");
                 let answer = Err(Error::Storage(error.to_string()));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd::{Error, Evaluated, MemberChange, Request, Response};
+use etcd::{Command, Error, Evaluated, MemberChange, Request, Response};
 use mvcc::engine::Engine;
 use prost::Message as _;
 use raft::{LogIndex, MembershipChange, MembershipStep, Payload, ReplicaId, Term};
@@ -39,7 +39,7 @@ pub(super) struct Forwarded {
     deadline: Duration,
     /// The deadline for sending the request again, if the leader has not executed it.
     pub(super) route_by: Duration,
-    pub(super) request: Request,
+    pub(super) command: Command,
     bytes: usize,
 }
 
@@ -55,7 +55,7 @@ const SHORT_FORWARDED_BYTES_MAX: usize = FORWARDED_BYTES_MAX + FORWARDED_BYTES_M
 
 /// A request that waits for a leader.
 pub(super) enum Unrouted {
-    Request(Origin, Request),
+    Request(Origin, Command),
     ReadIndex(Origin),
 }
 
@@ -73,12 +73,12 @@ pub(super) struct Routes {
     /// The sizes of the requests to this leader that have timed out, by id.
     late_bytes: BTreeMap<u64, usize>,
     /// Requests to forward when fewer bytes are in flight.
-    unsent: Waiting<(Origin, Request)>,
+    unsent: Waiting<(Origin, Command)>,
     pub(super) unrouted: Waiting<Unrouted>,
     /// When to continue a membership change that waits in `unrouted` although this member leads.
     pub(super) change_at: Option<Duration>,
     /// Requests to remove this member while it is the leader. The next leader executes them.
-    pub(super) leaving: Waiting<(Origin, Request)>,
+    pub(super) leaving: Waiting<(Origin, Command)>,
 }
 
 impl Routes {
@@ -185,8 +185,8 @@ fn wait_in<T>(queue: &mut Waiting<T>, deadline: Duration, what: T) {
 
 impl<E: Engine> Turn<'_, E> {
     /// Processes a request of a local client, or one that a peer has forwarded.
-    pub(super) fn request(&mut self, now: Duration, origin: Origin, request: Request) {
-        self.request_until(now, origin, request, now + self.shared.config.request_timeout);
+    pub(super) fn request(&mut self, now: Duration, origin: Origin, command: Command) {
+        self.request_until(now, origin, command, now + self.shared.config.request_timeout);
     }
 
     /// Processes a request that may have waited before. It must be evaluated or forwarded by `deadline`. The time for
@@ -195,38 +195,40 @@ impl<E: Engine> Turn<'_, E> {
         &mut self,
         now: Duration,
         origin: Origin,
-        request: Request,
+        command: Command,
         deadline: Duration,
     ) {
-        if self.group.serving && self.removes_self(&request) {
+        if self.group.serving && self.removes_self(&command.request) {
             self.observe_cluster(now);
-            return match self.group.machine.check_own_removal() {
-                Ok(()) => self.group.routes.leaving.push_back((deadline, (origin, request))),
+            return match self.group.machine.check_own_removal(&command) {
+                Ok(()) => self.group.routes.leaving.push_back((deadline, (origin, command))),
                 Err(error) => self.answer(origin, Err(error)),
             };
         }
-        let is_ready =
-            self.group.serving && self.group.transfers.is_empty() && self.has_time_for(&request);
+        let is_ready = self.group.serving
+            && self.group.transfers.is_empty()
+            && self.has_time_for(&command.request);
         if is_ready
-            && !self.is_paused(now, &request)
-            && !(changes_members(&request) && self.change_waits(now))
+            && !self.is_paused(now, &command.request)
+            && !(changes_members(&command.request) && self.change_waits(now))
         {
-            return self.evaluate(now, origin, request, deadline);
+            return self.evaluate(now, origin, command, deadline);
         }
         match (origin, self.group.leader) {
             (Origin::Local(_), Some(leader)) if self.shared.unreachable.contains(&leader) => {
-                self.wait_until(deadline, Unrouted::Request(origin, request));
+                self.wait_until(deadline, Unrouted::Request(origin, command));
             }
             (Origin::Local(_), Some(leader)) if leader != self.shared.config.node => {
-                let is_short = wire::request::encoded_len(&request) <= SHORT_BYTES;
+                let is_short = wire::request::encoded_len(&command.request) <= SHORT_BYTES;
                 let bytes_max =
                     if is_short { SHORT_FORWARDED_BYTES_MAX } else { FORWARDED_BYTES_MAX };
                 if !self.group.routes.may_forward(Some(leader), bytes_max) {
-                    return wait_in(&mut self.group.routes.unsent, deadline, (origin, request));
+                    return wait_in(&mut self.group.routes.unsent, deadline, (origin, command));
                 }
                 let id = self.shared.id();
                 let process = self.shared.processes.get(&leader).copied().unwrap_or_default();
-                let (kind, encoded) = wire::request::encode_request(&request);
+                let (kind, encoded) = wire::request::encode_request(&command.request);
+                let caller = wire::request::encode_caller(&command.caller);
                 let forwarded = Forwarded {
                     origin,
                     leader,
@@ -234,12 +236,12 @@ impl<E: Engine> Turn<'_, E> {
                     at: now,
                     deadline: now + self.shared.config.request_timeout,
                     route_by: deadline,
-                    request,
+                    command,
                     bytes: encoded.len(),
                 };
                 self.group.routes.forward(id, forwarded);
                 let range = Some(self.group.range.0);
-                let forward = pb::Forward { id, kind, request: encoded, range, process };
+                let forward = pb::Forward { id, kind, request: encoded, range, process, caller };
                 self.waits_for(leader);
                 let bytes = forward.encoded_len();
                 self.shared.frames.bulk(leader, bytes).forwards.push(forward);
@@ -248,7 +250,7 @@ impl<E: Engine> Turn<'_, E> {
             (Origin::Peer(..), Some(leader)) if leader != self.shared.config.node => {
                 self.answer(origin, Err(Error::NotLeader));
             }
-            _ => self.wait_until(deadline, Unrouted::Request(origin, request)),
+            _ => self.wait_until(deadline, Unrouted::Request(origin, command)),
         }
     }
 
@@ -288,8 +290,8 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Sends requests to remove this member to the next leader, because leadership is being transferred.
     pub(super) fn leave(&mut self) {
-        for (deadline, (origin, request)) in std::mem::take(&mut self.group.routes.leaving) {
-            self.wait_until(deadline, Unrouted::Request(origin, request));
+        for (deadline, (origin, command)) in std::mem::take(&mut self.group.routes.leaving) {
+            self.wait_until(deadline, Unrouted::Request(origin, command));
         }
     }
 
@@ -308,14 +310,14 @@ impl<E: Engine> Turn<'_, E> {
     /// Forwards postponed requests as far as the limit allows.
     fn pass_on(&mut self, now: Duration) {
         while self.group.routes.may_forward(self.group.leader, FORWARDED_BYTES_MAX)
-            && let Some((deadline, (origin, request))) = self.group.routes.unsent.pop_front()
+            && let Some((deadline, (origin, command))) = self.group.routes.unsent.pop_front()
         {
-            self.request_until(now, origin, request, deadline);
+            self.request_until(now, origin, command, deadline);
         }
     }
 
-    pub(super) fn request_waits(&mut self, origin: Origin, request: Request, deadline: Duration) {
-        self.wait_until(deadline, Unrouted::Request(origin, request));
+    pub(super) fn request_waits(&mut self, origin: Origin, command: Command, deadline: Duration) {
+        self.wait_until(deadline, Unrouted::Request(origin, command));
     }
 
     pub(super) fn read_index_waits(&mut self, origin: Origin, deadline: Duration) {
@@ -327,7 +329,7 @@ impl<E: Engine> Turn<'_, E> {
         let waiting = std::mem::take(&mut self.group.routes.unrouted);
         let reads = |what: &Unrouted| match what {
             Unrouted::ReadIndex(_) => true,
-            Unrouted::Request(_, request) => is_scan(request),
+            Unrouted::Request(_, command) => is_scan(&command.request),
         };
         let (reads, others) = waiting.into_iter().partition(|(_, what)| reads(what));
         self.group.routes.unrouted = others;
@@ -344,29 +346,29 @@ impl<E: Engine> Turn<'_, E> {
     fn route(&mut self, now: Duration, waiting: Waiting<Unrouted>) {
         for (deadline, what) in waiting {
             match what {
-                Unrouted::Request(origin, request) => {
-                    self.request_until(now, origin, request, deadline);
+                Unrouted::Request(origin, command) => {
+                    self.request_until(now, origin, command, deadline);
                 }
                 Unrouted::ReadIndex(origin) => self.read_index_until(origin, deadline),
             }
         }
     }
 
-    fn evaluate(&mut self, now: Duration, origin: Origin, request: Request, deadline: Duration) {
+    fn evaluate(&mut self, now: Duration, origin: Origin, command: Command, deadline: Duration) {
         assert!(self.group.serving, "the state contains all committed entries of earlier leaders");
         assert!(self.group.transfers.is_empty(), "the log does not grow during a transfer");
-        if self.is_short_of_space() && request.growth_bytes() > 0 {
+        if self.is_short_of_space() && command.request.growth_bytes() > 0 {
             return self.answer(origin, Err(Error::NoSpace));
         }
-        if is_scan(&request) {
-            return self.scan(now, origin, request);
+        if is_scan(&command.request) {
+            return self.scan(now, origin, command);
         }
-        if changes_members(&request) {
+        if changes_members(&command.request) {
             self.observe_cluster(now);
         }
         assert!(self.group.busy.is_none(), "a long evaluation runs alone");
         let asked = deadline.saturating_sub(self.shared.config.request_timeout);
-        match self.group.machine.evaluate_received(now, asked, request) {
+        match self.group.machine.evaluate_received(now, asked, command) {
             Evaluated::Refused(error) => self.answer(origin, Err(error)),
             Evaluated::Read(result) => self.answer_when_confirmed(origin, *result),
             Evaluated::Propose { write_batch, outcome } => {
@@ -520,7 +522,7 @@ impl<E: Engine> Turn<'_, E> {
             self.group.routes.late_is_answered(reply.id);
             return self.pass_on(now);
         }
-        let Some(Forwarded { origin, route_by, request, process, .. }) =
+        let Some(Forwarded { origin, route_by, command, process, .. }) =
             self.group.routes.take_forwarded(reply.id)
         else {
             return;
@@ -535,7 +537,7 @@ impl<E: Engine> Turn<'_, E> {
             (None, None) => Err(Error::Timeout),
         };
         if answer == Err(Error::NotLeader) {
-            self.wait_until(route_by, Unrouted::Request(origin, request));
+            self.wait_until(route_by, Unrouted::Request(origin, command));
             // If there is a new leader or a new process of the leader already, no further event reports it.
             let is_new_process = self.shared.processes.get(&from) != Some(&process);
             if self.group.leader.is_some_and(|leader| leader != from || is_new_process) {
@@ -554,11 +556,11 @@ impl<E: Engine> Turn<'_, E> {
         let lost = forwarded.filter(|(_, f)| f.leader == node && f.at <= lost_at);
         for id in lost.map(|(&id, _)| id).collect::<Vec<_>>() {
             if let Some(lost) = self.group.routes.take_forwarded(id) {
-                if lost.request.may_be_repeated() {
-                    self.wait_until(lost.route_by, Unrouted::Request(lost.origin, lost.request));
+                if lost.command.request.may_be_repeated() {
+                    self.wait_until(lost.route_by, Unrouted::Request(lost.origin, lost.command));
                     continue;
                 }
-                // broken ResendsForwardedRequest: self.request(now, lost.origin, lost.request); continue;
+                // broken ResendsForwardedRequest: self.request(now, lost.origin, lost.command); continue;
                 self.answer(lost.origin, Err(Error::TimeoutDueToConnectionLost));
             }
         }
@@ -624,12 +626,14 @@ impl<E: Engine> Shared<E> {
                 self.output.replies.push((token, answer));
             }
             Origin::Peer(node, id) => {
-                let answer = answer.map(|response| wire::request::encode_response(&response));
                 let (kind, response, error) = match answer {
-                    Ok((_, bytes)) if bytes.len() > ANSWER_BYTES_MAX => {
+                    Ok(response) if wire::request::response_len(&response) > ANSWER_BYTES_MAX => {
                         (0, None, Some(wire::request::encode_error(&Error::ResponseTooLong)))
                     }
-                    Ok((kind, bytes)) => (kind, Some(bytes), None),
+                    Ok(response) => {
+                        let (kind, bytes) = wire::request::encode_response(&response);
+                        (kind, Some(bytes), None)
+                    }
                     Err(error) => (0, None, Some(wire::request::encode_error(&error))),
                 };
                 let range = Some(range.0);

@@ -142,7 +142,7 @@ impl<E: Engine> Turn<'_, E> {
     fn step_down(&mut self, now: Duration, origin: Origin) -> Result<(), Fatal> {
         let is_alone = self.raft().membership().voters.len() == 1;
         if self.group.role != RoleKind::Leader || is_alone {
-            self.answer(origin, Ok(etcd::Response::Published));
+            self.answer(origin, Ok(etcd::Response::Stored));
             return Ok(());
         }
         let Some(to) = self.successor() else {
@@ -156,7 +156,7 @@ impl<E: Engine> Turn<'_, E> {
     /// The leader has not received this forwarded request. It waits for the next leader, or for a connection.
     fn not_received(&mut self, id: u64) {
         if let Some(forwarded) = self.group.routes.take_forwarded(id) {
-            self.request_waits(forwarded.origin, forwarded.request, forwarded.route_by);
+            self.request_waits(forwarded.origin, forwarded.command, forwarded.route_by);
         }
     }
 

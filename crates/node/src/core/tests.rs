@@ -292,7 +292,7 @@ impl Cluster {
     fn put(&mut self, node: u64, token: u64, key: &str) {
         let put =
             ep::PutRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..Default::default() };
-        self.handle(node, Input::Client(RangeId::FIRST, Token(token), Request::Put(put)));
+        self.handle(node, Input::Client(RangeId::FIRST, Token(token), Request::Put(put).into()));
     }
 
     /// Removes and returns the frames from one node to another.
@@ -325,7 +325,7 @@ impl Cluster {
 
     fn put_in_range(&mut self, node: u64, range: u64, token: u64) {
         let put = ep::PutRequest { key: Bytes::from_static(b"k"), ..Default::default() };
-        self.handle(node, Input::Client(RangeId(range), Token(token), Request::Put(put)));
+        self.handle(node, Input::Client(RangeId(range), Token(token), Request::Put(put).into()));
     }
 
     /// Delivers all frames, but removes the messages of one range.
@@ -537,7 +537,7 @@ fn a_response_that_depends_on_lost_proposals_is_not_sent() {
     };
     cluster.put(1, 1, "dirty");
     cluster.frames.clear();
-    cluster.handle(1, Input::Client(RangeId::FIRST, Token(2), Request::Txn(txn)));
+    cluster.handle(1, Input::Client(RangeId::FIRST, Token(2), Request::Txn(txn).into()));
     // Node 2 receives the heartbeat that confirms leadership. Its response is not delivered yet.
     let question = cluster.take_frames(1, 2);
     assert!(!question.is_empty());

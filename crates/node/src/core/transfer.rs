@@ -125,7 +125,7 @@ impl<E: Engine> Turn<'_, E> {
         let answer = match self.replica_on(to).filter(is_voter) {
             _ if self.group.role != RoleKind::Leader => Err(Error::NotLeader),
             None => Err(Error::BadLeaderTransferee),
-            Some(_) if to == self.shared.config.node => Ok(etcd::Response::Published),
+            Some(_) if to == self.shared.config.node => Ok(etcd::Response::Stored),
             Some(target) => {
                 self.group.transfers.push((origin, target));
                 let input = raft::Input::TransferLeadership { to: target };

@@ -205,6 +205,9 @@ impl CoreThread {
         let commits: Vec<_> = served.map(|(_, commit)| commit).collect();
         self.shared.metrics.applied(&commits);
         self.shared.publish(&commits);
+        for (_, view) in output.checks.into_iter().filter(|&(range, _)| range == SERVED_RANGE) {
+            self.shared.begin_check(view);
+        }
         // If a client has disconnected, its response is dropped.
         for (token, answer) in output.replies {
             if let Some(Reply::Response(reply)) = self.waiting.remove(&token) {

@@ -27,6 +27,7 @@ mod ranges;
 mod restore;
 mod snapshots;
 mod start;
+mod stopped;
 mod workers;
 
 use std::sync::Arc;
@@ -43,6 +44,7 @@ pub use guard::Priority;
 pub(crate) use ranges::RANGES_MAX;
 pub use restore::{Restore, RestoreError, RestoredRevisions, restore};
 pub use start::{Node, Outcome, StartError};
+pub use stopped::Stopped;
 
 use crate::Engine;
 use crate::core::{ImportTarget, Input, Token};
@@ -77,8 +79,11 @@ impl Event {
     fn bytes(&self) -> usize {
         match self {
             Event::Frame(_, frame, _) => frame.len(),
-            Event::Input(Input::Client(.., Request::Put(put)), _) => put.encoded_len(),
-            Event::Input(Input::Client(.., Request::Txn(txn)), _) => txn.encoded_len(),
+            Event::Input(Input::Client(.., command), _) => match &command.request {
+                Request::Put(put) => put.encoded_len(),
+                Request::Txn(txn) => txn.encoded_len(),
+                _ => 0,
+            },
             _ => 0,
         }
     }

@@ -139,6 +139,14 @@ impl Restore {
         self.row(etcd::restore::alarm_row(kind, member))
     }
 
+    /// Writes all users and roles.
+    ///
+    /// # Errors
+    /// Returns an error if they cannot be written.
+    pub fn accounts(&mut self, accounts: &etcd::Accounts) -> Result<(), RestoreError> {
+        etcd::restore::account_rows(accounts).into_iter().try_for_each(|row| self.row(row))
+    }
+
     /// Writes the changes of one revision: see [`Load::commit`].
     ///
     /// # Errors

@@ -291,7 +291,8 @@ fn open_log(
     Log::open(RealDisk, &log_dir(config, data), options).map_err(|error| match error {
         OpenError::Missing { dir } => StartError::Damaged(format!(
             "the log is missing in {}. If it is in another directory, set --wal-dir. Otherwise the votes and \
-             acknowledged writes of this member are lost: remove it from the cluster and add it again",
+             acknowledged writes of this member are lost: run `quorate repair`, or remove the member from the \
+             cluster and add it again",
             dir.display()
         )),
         error => StartError::Log(error.to_string()),
@@ -412,7 +413,7 @@ fn second_life(config: &Config, id: u64, what: &str, witness: &str) -> StartErro
     let name = &config.name;
     StartError::Join(format!(
         "member {id:x} ({name}) {what}, according to {witness}, but its data directory is empty. Its votes and \
-         acknowledged writes are lost, so it cannot continue. Restore its data; or remove it (`quorate member remove \
+         acknowledged writes are lost, so it cannot continue. Run `quorate repair`; or remove it (`quorate member remove \
          {id:x}`), add it (`quorate member add {name} --peer-urls=...`), and start it with \
          --initial-cluster-state existing"
     ))
@@ -640,6 +641,7 @@ fn shared(
         status: ArcSwap::from_pointee(MemberStatus::default()),
         full_disks: ArcSwap::default(),
         feeds: Mutex::default(),
+        check: Default::default(),
         in_flight: Limit::new(config.requests_in_flight_max),
         metrics: Arc::clone(metrics),
     }

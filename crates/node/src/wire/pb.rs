@@ -83,6 +83,31 @@ pub(crate) struct Forward {
     /// The process that may execute the request. 0 if the sender does not know its number.
     #[prost(uint32, tag = "5")]
     pub(crate) process: u32,
+    /// Absent for a client without credentials.
+    #[prost(message, optional, tag = "6")]
+    pub(crate) caller: Option<Caller>,
+}
+
+/// Who has sent a request. The member that forwards it has verified the credentials.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Caller {
+    #[prost(string, tag = "1")]
+    pub(crate) user: String,
+    #[prost(oneof = "Proof", tags = "2, 3, 4, 5")]
+    pub(crate) proof: Option<Proof>,
+}
+
+/// The credentials of a caller. For a token, this is the auth revision at which it was issued.
+#[derive(Clone, Copy, PartialEq, prost::Oneof)]
+pub(crate) enum Proof {
+    #[prost(message, tag = "2")]
+    Member(Nothing),
+    #[prost(message, tag = "3")]
+    Certificate(Nothing),
+    #[prost(uint64, tag = "4")]
+    SimpleToken(u64),
+    #[prost(uint64, tag = "5")]
+    Jwt(u64),
 }
 
 /// The response to a forwarded request: either `response` or `error`.

@@ -1,7 +1,9 @@
 //! Encodes and decodes forwarded client requests and their responses.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use etcd::{Error, Publish, Request, Response};
+use etcd::{Caller, Error, Identity, Proof, Publish, Request, Response};
 use prost::Message as _;
 
 use super::{Malformed, pb};
@@ -13,6 +15,9 @@ macro_rules! kinds {
             match request {
                 $(Request::$name(message) => ($number, message.encode_to_vec().into()),)*
                 Request::Publish(publish) => (PUBLISH, PublishRow::from(publish).encode_to_vec().into()),
+                Request::SetTokenKey(key) => (SET_TOKEN_KEY, key.clone()),
+                Request::BeginCheck => (BEGIN_CHECK, Bytes::new()),
+                Request::ReportHash(report) => (REPORT_HASH, report.encode_to_vec().into()),
             }
         }
 
@@ -21,6 +26,9 @@ macro_rules! kinds {
             match request {
                 $(Request::$name(message) => message.encoded_len(),)*
                 Request::Publish(publish) => PublishRow::from(publish).encoded_len(),
+                Request::SetTokenKey(key) => key.len(),
+                Request::BeginCheck => 0,
+                Request::ReportHash(report) => report.encoded_len(),
             }
         }
 
@@ -29,15 +37,26 @@ macro_rules! kinds {
             Ok(match kind {
                 $($number => Request::$name(decode(bytes)?),)*
                 PUBLISH => Request::Publish(decode::<PublishRow>(bytes)?.into()),
+                SET_TOKEN_KEY => Request::SetTokenKey(bytes),
+                BEGIN_CHECK => Request::BeginCheck,
+                REPORT_HASH => Request::ReportHash(decode(bytes)?),
                 _ => return Err(Malformed("an unknown type of request")),
             })
+        }
+
+        /// The size of the encoded response.
+        pub(crate) fn response_len(response: &Response) -> usize {
+            match response {
+                $(Response::$name(message) => message.encoded_len(),)*
+                Response::Stored => 0,
+            }
         }
 
         /// Returns the type number of the response, and its encoding.
         pub(crate) fn encode_response(response: &Response) -> (u32, Bytes) {
             match response {
                 $(Response::$name(message) => ($number, message.encode_to_vec().into()),)*
-                Response::Published => (PUBLISH, Bytes::new()),
+                Response::Stored => (PUBLISH, Bytes::new()),
             }
         }
 
@@ -45,7 +64,7 @@ macro_rules! kinds {
         pub(crate) fn decode_response(kind: u32, bytes: Bytes) -> Result<Response, Malformed> {
             Ok(match kind {
                 $($number => Response::$name(decode(bytes)?),)*
-                PUBLISH => Response::Published,
+                PUBLISH => Response::Stored,
                 _ => return Err(Malformed("an unknown type of response")),
             })
         }
@@ -53,6 +72,9 @@ macro_rules! kinds {
 }
 
 const PUBLISH: u32 = 20;
+const SET_TOKEN_KEY: u32 = 36;
+const BEGIN_CHECK: u32 = 37;
+const REPORT_HASH: u32 = 38;
 
 kinds! {
     1 = Range,
@@ -74,6 +96,21 @@ kinds! {
     17 = Hash,
     18 = HashKv,
     19 = AuthStatus,
+    21 = AuthEnable,
+    22 = AuthDisable,
+    23 = UserAdd,
+    24 = UserGet,
+    25 = UserList,
+    26 = UserDelete,
+    27 = UserChangePassword,
+    28 = UserGrantRole,
+    29 = UserRevokeRole,
+    30 = RoleAdd,
+    31 = RoleGet,
+    32 = RoleList,
+    33 = RoleDelete,
+    34 = RoleGrantPermission,
+    35 = RoleRevokePermission,
 }
 
 fn decode<M: prost::Message + Default>(bytes: Bytes) -> Result<M, Malformed> {
@@ -102,6 +139,35 @@ impl From<PublishRow> for Publish {
         let PublishRow { member_id, name, client_urls } = row;
         Publish { member_id, name, client_urls }
     }
+}
+
+/// Encodes who has sent a request; `None` for a client without credentials.
+pub(crate) fn encode_caller(caller: &Caller) -> Option<pb::Caller> {
+    let (user, proof) = match caller {
+        Caller::Anonymous => return None,
+        Caller::Member => (String::new(), pb::Proof::Member(pb::Nothing {})),
+        Caller::User(identity) => {
+            let proof = match identity.proof {
+                Proof::Certificate => pb::Proof::Certificate(pb::Nothing {}),
+                Proof::SimpleToken(revision) => pb::Proof::SimpleToken(revision),
+                Proof::Jwt(revision) => pb::Proof::Jwt(revision),
+            };
+            (identity.name.clone(), proof)
+        }
+    };
+    Some(pb::Caller { user, proof: Some(proof) })
+}
+
+/// Decodes who has sent a request. Credentials of an unknown kind count as none.
+pub(crate) fn decode_caller(caller: Option<pb::Caller>) -> Caller {
+    let Some(pb::Caller { user, proof: Some(proof) }) = caller else { return Caller::Anonymous };
+    let proof = match proof {
+        pb::Proof::Member(_) => return Caller::Member,
+        pb::Proof::Certificate(_) => Proof::Certificate,
+        pb::Proof::SimpleToken(revision) => Proof::SimpleToken(revision),
+        pb::Proof::Jwt(revision) => Proof::Jwt(revision),
+    };
+    Caller::User(Arc::new(Identity { name: user, proof }))
 }
 
 /// Encodes an error. Its text identifies it, as it does for clients.

@@ -4,14 +4,45 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
 use http2::StreamId;
 
 use super::ConnectionState;
+use crate::budget::{Account, Charge};
 use crate::grpc::Status;
 use crate::grpc::frame::Source;
+
+/// A smaller part is copied, because it would keep the whole buffer of a read in memory.
+const SHARED_BYTES_MIN: usize = 4096;
+
+/// The received bytes of a body that are not yet part of a complete message.
+pub(crate) struct Unconsumed {
+    bytes: usize,
+    charge: Charge,
+}
+
+impl Unconsumed {
+    pub(crate) fn new(account: &Arc<Account>) -> Self {
+        Self { bytes: 0, charge: account.charge(0) }
+    }
+
+    pub(crate) fn add(&mut self, bytes: usize) {
+        self.set(self.bytes + bytes);
+    }
+
+    pub(crate) fn remove(&mut self, bytes: usize) {
+        self.set(self.bytes - bytes);
+    }
+
+    /// A growing buffer is up to twice as large as its content.
+    fn set(&mut self, bytes: usize) {
+        self.bytes = bytes;
+        self.charge.set(2 * bytes);
+    }
+}
 
 /// The body of a request.
 pub(crate) enum RequestBody {
@@ -28,8 +59,9 @@ pub(crate) struct StreamingBody {
     parts: RefCell<Parts>,
 }
 
-#[derive(Default)]
 struct Parts {
+    /// Also counts the entries of `waiting`, because a client can send parts of one byte.
+    unconsumed: Unconsumed,
     waiting: VecDeque<Bytes>,
     ended: bool,
 }
@@ -39,7 +71,11 @@ impl StreamingBody {
         Rc::new(StreamingBody {
             connection: Rc::clone(connection),
             stream,
-            parts: RefCell::default(),
+            parts: RefCell::new(Parts {
+                unconsumed: Unconsumed::new(&connection.client.account),
+                waiting: VecDeque::new(),
+                ended: false,
+            }),
         })
     }
 
@@ -47,7 +83,9 @@ impl StreamingBody {
     pub(super) fn push(&self, part: Bytes, end: bool) {
         let mut parts = self.parts.borrow_mut();
         if !part.is_empty() {
-            parts.waiting.push_back(part);
+            parts.unconsumed.add(part.len() + size_of::<Bytes>());
+            let is_small = part.len() < SHARED_BYTES_MIN;
+            parts.waiting.push_back(if is_small { Bytes::copy_from_slice(&part) } else { part });
         }
         parts.ended |= end;
     }
@@ -68,9 +106,16 @@ impl Source for RequestBody {
                     }
                 });
                 let part = part.await?;
+                body.parts.borrow_mut().unconsumed.remove(size_of::<Bytes>());
                 body.connection.release(body.stream, part.len());
                 Some(Ok(part))
             }
+        }
+    }
+
+    fn consumed(&mut self, bytes: usize) {
+        if let RequestBody::Streaming(body) = self {
+            body.parts.borrow_mut().unconsumed.remove(bytes);
         }
     }
 

@@ -14,6 +14,11 @@ use std::task::{Context, Wake, Waker};
 
 use http2::{StreamId, Tag};
 
+/// The memory of a slot, which remains until the connection ends.
+const SLOT_BYTES: usize = 256;
+/// The memory of a running call without its messages. A watch stream needs the most.
+const CALL_BYTES: usize = 6 << 10;
+
 /// A running call. It sends its response itself.
 pub(super) type Running = Pin<Box<dyn Future<Output = ()>>>;
 
@@ -81,6 +86,11 @@ pub(super) struct Calls {
 }
 
 impl Calls {
+    /// The approximate memory of the calls and their slots, in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.slots.len() * SLOT_BYTES + (self.slots.len() - self.free.len()) * CALL_BYTES
+    }
+
     /// Reserves a slot for a call on `stream`.
     pub(super) fn reserve(&mut self, stream: StreamId) -> Tag {
         let slot = self.free.pop().unwrap_or_else(|| {

@@ -4,12 +4,16 @@
 //! output. It continues while there is something to do, but only for a limited number of rounds, so that other
 //! connections of the frontend thread get their turn.
 //!
+//! A turn also ends when it has started many calls. Such connections then wait in one queue, and together get as many turns
+//! as any other connection. So a flood of calls on many connections hardly delays other clients.
+//!
 //! A call usually starts when its message has arrived. Then it has everything it needs, and nearly always ends with the
 //! first poll. If a read contains only the beginning of a request, the call starts without its message, and waits for
 //! it. So its timeout begins immediately.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
+use std::ops::ControlFlow;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
@@ -23,11 +27,18 @@ use tokio::time::Sleep;
 use super::calls::Calls;
 use super::{ConnectionState, RequestBody, StreamingBody};
 use crate::backend::Backend;
-use crate::frontend::{Client, Frontend};
+use crate::budget::Charge;
+use crate::frontend::Frontend;
 use crate::route;
 
 /// The maximum number of rounds before other connections get their turn.
 const ROUNDS_MAX: u32 = 4;
+
+/// The maximum number of calls that start in one turn.
+const CALLS_MAX: u32 = 64;
+
+/// A turn starts no more calls after this time.
+const TURN_MAX: Duration = Duration::from_millis(5);
 
 /// The maximum number of writes per round.
 const WRITES_MAX: u32 = 8;
@@ -44,10 +55,17 @@ const WAITING_LEN: usize = 32;
 /// Reads from and writes to the socket of a connection, until the connection ends.
 pub(crate) struct Driver<B: Backend, I> {
     frontend: Rc<Frontend<B>>,
-    client: Client,
     io: I,
     connection: Rc<ConnectionState>,
+    /// The memory of the buffers and the calls.
+    charge: Charge,
     input: BytesMut,
+    /// Whether `input` may contain complete frames.
+    has_frames: bool,
+    /// The number of calls that have started in this turn.
+    started: u32,
+    /// When the driver has last begun to handle frames.
+    handling_since: Duration,
     calls: Calls,
     /// The bodies that arrive in several parts, by the slot of their call.
     bodies: Vec<Option<Rc<StreamingBody>>>,
@@ -65,7 +83,6 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
     /// Creates the driver of a connection. `input` contains the bytes that were already read.
     pub(crate) fn new(
         frontend: Rc<Frontend<B>>,
-        client: Client,
         io: I,
         connection: Rc<ConnectionState>,
         input: BytesMut,
@@ -74,10 +91,14 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
         let timer = Box::pin(tokio::time::sleep(Duration::ZERO));
         Driver {
             frontend,
-            client,
             io,
+            charge: connection.client.account.charge(0),
             connection,
             input,
+            // The client may not send anything more before it gets a response to these bytes.
+            has_frames: true,
+            started: 0,
+            handling_since: Duration::ZERO,
             calls: Calls::default(),
             bodies: Vec::new(),
             waiting: VecDeque::new(),
@@ -93,38 +114,48 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
     /// # Errors
     /// If reading or writing fails.
     pub(crate) async fn run(mut self) -> io::Result<I> {
-        // The client may not send anything more before it gets a response to these bytes.
-        self.handle(self.frontend.now());
-        std::future::poll_fn(|context| self.poll(context)).await?;
+        while std::future::poll_fn(|context| self.poll(context)).await?.is_continue() {
+            let _first_in_queue = self.frontend.busy_connections.lock().await;
+            tokio::task::yield_now().await;
+        }
         Ok(self.io)
     }
 
-    fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    /// Runs one turn. Returns `Break` if the connection has ended, and `Continue` if it must queue for its next turn.
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<ControlFlow<()>>> {
         self.connection.set_waker(context.waker());
+        self.started = 0;
         for _ in 0..ROUNDS_MAX {
             self.check_signals();
             let was_congested = self.connection.http2.borrow().is_congested();
-            let read = if was_congested { Poll::Pending } else { self.read(context)? };
-            if matches!(read, Poll::Ready(0)) {
+            if !was_congested && !self.has_frames && self.read(context)? == Poll::Ready(0) {
                 // The client has closed the connection, so the results of its calls are not needed.
                 self.calls.clear();
-                return Poll::Ready(Ok(()));
+                return Poll::Ready(Ok(ControlFlow::Break(())));
             }
-            if read.is_ready() {
+            let has_handled = !was_congested && self.has_frames;
+            if has_handled {
                 self.handle(self.frontend.now());
             }
             let has_woken = self.calls.has_woken(context.waker());
             if has_woken {
                 self.poll_calls();
             }
-            let is_active = self.write(context)? | has_woken | read.is_ready();
-            let (is_done, is_congested) = {
+            let is_active = self.write(context)? | has_woken | has_handled;
+            let (is_done, is_congested, http2_bytes) = {
                 let http2 = self.connection.http2.borrow();
-                (http2.is_done(), http2.is_congested())
+                (http2.is_done(), http2.is_congested(), http2.memory_bytes())
             };
+            self.charge.set(http2_bytes + self.input.capacity() + self.calls.memory_bytes());
+            if self.connection.client.account.is_closed() {
+                return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
+            }
             if is_done {
                 self.calls.clear();
-                return Poll::Ready(Ok(()));
+                return Poll::Ready(Ok(ControlFlow::Break(())));
+            }
+            if self.started >= CALLS_MAX {
+                return Poll::Ready(Ok(ControlFlow::Continue(())));
             }
             // If the output was full before this round, the driver has not read. It can read now.
             let is_active = is_active | (was_congested && !is_congested);
@@ -159,15 +190,18 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
             Poll::Ready(Err(error)) => Err(error),
             Poll::Ready(Ok(())) => {
                 self.input.extend_from_slice(buffer.filled());
+                self.has_frames = true;
                 Ok(Poll::Ready(buffer.filled().len()))
             }
         }
     }
 
-    /// Handles the received frames.
+    /// Handles the received frames, until the turn has started enough calls.
     fn handle(&mut self, now: Duration) {
-        loop {
+        self.handling_since = now;
+        while self.started < CALLS_MAX {
             let event = self.connection.http2.borrow_mut().next_event(now, &mut self.input);
+            self.has_frames = event.is_some();
             match event {
                 None => break,
                 Some(Event::Request { stream, head, end: true }) => {
@@ -190,7 +224,7 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
                     }
                 }
                 Some(Event::Failed(error)) => {
-                    let peer = self.client.peer;
+                    let peer = self.connection.client.peer;
                     tracing::debug!(%peer, %error, "the client violated the protocol");
                     self.waiting.clear();
                     self.calls.clear();
@@ -250,13 +284,15 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
             }
             self.bodies[slot] = Some(Rc::clone(body));
         }
-        let request = route::IncomingRequest { client: self.client, stream, head, body };
+        let request = route::IncomingRequest { stream, head, body };
         let call = route::serve(&self.frontend, &self.connection, request);
         if self.calls.start(tag, call) {
             self.end_body(tag);
         } else {
             self.connection.http2.borrow_mut().set_tag(stream, Some(tag));
         }
+        let is_late = self.frontend.now() > self.handling_since + TURN_MAX;
+        self.started = if is_late { CALLS_MAX } else { self.started + 1 };
     }
 
     fn end_body(&mut self, tag: Tag) {
@@ -305,6 +341,7 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
                 Poll::Ready(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
                 Poll::Ready(Ok(bytes)) => {
                     http2.wrote(bytes);
+                    self.connection.client.account.sent(bytes);
                     self.is_unflushed = true;
                 }
                 Poll::Ready(Err(error)) => return Err(error),
@@ -330,7 +367,7 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
         let now = self.frontend.now();
         let mut http2 = self.connection.http2.borrow_mut();
         if let Err(error) = http2.tick(now) {
-            let peer = self.client.peer;
+            let peer = self.connection.client.peer;
             tracing::debug!(%peer, %error, "connection timed out");
         }
         let deadline = http2.next_deadline().max(now + Duration::from_millis(1));

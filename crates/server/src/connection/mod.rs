@@ -28,13 +28,16 @@ use etcd::Error;
 use http2::{Connection, Fields, StreamId};
 use tokio::sync::mpsc;
 
+use crate::frontend::Client;
 use crate::grpc::Status;
 use crate::grpc::status::code_bytes;
 use crate::service::requests::run_blocking;
 
-pub(crate) use body::{RequestBody, StreamingBody};
+pub(crate) use body::{RequestBody, StreamingBody, Unconsumed};
 pub(crate) use driver::Driver;
 
+/// Larger parts of a response are sent without a copy.
+const COPIED_BYTES_MAX: usize = 4096;
 /// The head of a gRPC response.
 const GRPC_HEAD: Fields = Fields::Static(&[("content-type", "application/grpc")]);
 /// Tells clients that a failed request has changed nothing. The error alone may not be enough: etcd returns "database
@@ -48,6 +51,7 @@ pub(crate) const INDEXED_FIELDS: &[(&str, &str)] =
 
 /// The state that the task of a connection shares with its calls.
 pub(crate) struct ConnectionState {
+    pub(crate) client: Rc<Client>,
     http2: RefCell<Connection>,
     /// The server has to stop.
     is_draining: Cell<bool>,
@@ -58,8 +62,9 @@ pub(crate) struct ConnectionState {
 }
 
 impl ConnectionState {
-    pub(crate) fn new(http2: Connection) -> Rc<ConnectionState> {
+    pub(crate) fn new(client: Rc<Client>, http2: Connection) -> Rc<ConnectionState> {
         Rc::new(ConnectionState {
+            client,
             http2: RefCell::new(http2),
             is_draining: Cell::new(false),
             leader_losses: Cell::new(0),
@@ -115,7 +120,7 @@ impl ConnectionState {
         match outcome {
             Ok(message) => {
                 http2.send_head(stream, 200, &GRPC_HEAD, false);
-                http2.send_data(stream, message, false);
+                self.send_data(&mut http2, stream, message);
                 http2.send_trailers(stream, GRPC_OK);
             }
             Err(status) => {
@@ -124,6 +129,15 @@ impl ConnectionState {
                 fields.extend(status.is_without_effect.then_some(WITHOUT_EFFECT));
                 http2.send_head(stream, 200, &Fields::Dynamic(fields), true);
             }
+        }
+    }
+
+    /// Sends a part of a response. If it has to wait for the client, it counts against the memory budget.
+    fn send_data(&self, http2: &mut Connection, stream: StreamId, part: Bytes) {
+        let copy = |output: &mut Vec<u8>| output.extend_from_slice(&part);
+        if part.len() > COPIED_BYTES_MAX || http2.write_through(stream, part.len(), copy).is_none()
+        {
+            http2.send_data(stream, self.client.account.hold(part), false);
         }
     }
 
@@ -136,7 +150,7 @@ impl ConnectionState {
         let is_empty = body.is_empty();
         http2.send_head(stream, response.status().as_u16(), &Fields::Dynamic(fields), is_empty);
         if !is_empty {
-            http2.send_data(stream, body, true);
+            http2.send_data(stream, self.client.account.hold(body), true);
         }
     }
 
@@ -207,15 +221,14 @@ impl ResponseStream {
     /// Sends a message, which must include its prefix. Waits first until the stream is writable.
     pub(crate) async fn send(&self, message: Bytes) {
         self.writable().await;
-        self.connection.http2.borrow_mut().send_data(self.stream, message, false);
+        self.put(message, None);
     }
 
     /// Sends a message in one or two parts. Large parts are not copied.
     pub(crate) fn put(&self, first: Bytes, second: Option<Bytes>) {
         let mut http2 = self.connection.http2.borrow_mut();
-        http2.send_data(self.stream, first, false);
-        if let Some(second) = second {
-            http2.send_data(self.stream, second, false);
+        for part in std::iter::once(first).chain(second) {
+            self.connection.send_data(&mut http2, self.stream, part);
         }
     }
 

@@ -1,13 +1,13 @@
 //! A gRPC client that calls this server within the process.
 
-use std::cell::RefCell;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use h2::client::SendRequest;
 use h2::{RecvStream, SendStream};
 use http::{HeaderMap, Method, Request, Version};
-use net::Remote;
+use tokio::sync::Mutex;
 use tokio::task::spawn_local;
 
 use super::Failure;
@@ -21,15 +21,18 @@ use crate::grpc::{Messages, Status};
 const PIPE_BYTES: usize = 64 << 10;
 
 /// The flow-control window for the responses of a call.
-const WINDOW_BYTES: u32 = 1 << 20;
+const WINDOW_BYTES: u32 = 128 << 10;
+
+/// The memory of a connection in addition to that of its server side: the pipe, the client, and one window.
+const CONNECTION_BYTES: usize = 256 << 10;
 
 /// The window that all calls share: the maximum of HTTP/2. It is never used up, so a client that reads slowly, for example
 /// a paused watch, does not stop the others.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
-/// The connection that the calls of a frontend share, if they have a single request.
+/// The connection that the short calls of one client share.
 #[derive(Default)]
-pub(crate) struct Client(RefCell<Option<SendRequest<Bytes>>>);
+pub(crate) struct Client(Mutex<Option<SendRequest<Bytes>>>);
 
 /// Sends the messages of a call.
 pub(super) struct Requests(SendStream<Bytes>);
@@ -45,25 +48,31 @@ struct Received(RecvStream);
 
 impl Client {
     /// Returns the shared connection, and opens it if necessary.
-    async fn shared<B: Backend>(frontend: &Rc<Frontend<B>>) -> Result<SendRequest<Bytes>, Failure> {
-        let open = frontend.gateway.0.borrow().clone();
-        if let Some(open) = open
+    async fn shared<B: Backend>(
+        frontend: &Rc<Frontend<B>>,
+        client: &frontend::Client,
+    ) -> Result<SendRequest<Bytes>, Failure> {
+        let mut shared = client.gateway.0.lock().await;
+        if let Some(open) = shared.clone()
             && let Ok(ready) = open.ready().await
         {
             return Ok(ready);
         }
-        let opened = Self::open(frontend).await?;
-        *frontend.gateway.0.borrow_mut() = Some(opened.clone());
-        Ok(opened)
+        Ok(shared.insert(Self::open(frontend, client).await?).clone())
     }
 
-    /// Opens a connection. It is closed when its last user is dropped.
-    async fn open<B: Backend>(frontend: &Rc<Frontend<B>>) -> Result<SendRequest<Bytes>, Failure> {
+    /// Opens a connection. It is closed when its last user is dropped, or when its account is.
+    async fn open<B: Backend>(
+        frontend: &Rc<Frontend<B>>,
+        client: &frontend::Client,
+    ) -> Result<SendRequest<Bytes>, Failure> {
         let (near, far) = tokio::io::duplex(PIPE_BYTES);
         let serving = Rc::clone(frontend);
-        let client = frontend::Client { peer: Remote::Unix, purpose: Purpose::Grpc, tls: false };
+        let account = Arc::clone(&client.account);
+        let client = frontend::Client::new(client.peer, Purpose::Gateway, false, account);
         spawn_local(async move {
-            let served = serving.serve_http2(far, BytesMut::new(), client);
+            let _charge = client.account.charge(CONNECTION_BYTES);
+            let served = serving.serve_http2(far, BytesMut::new(), Rc::new(client));
             if let Err(error) = served.await {
                 tracing::debug!(%error, "the connection of the JSON gateway was closed");
             }
@@ -80,14 +89,15 @@ impl Client {
     /// Begins a call. `metadata` contains the headers to forward.
     pub(super) async fn call<B: Backend>(
         frontend: &Rc<Frontend<B>>,
+        client: &frontend::Client,
         call: Call,
         metadata: HeaderMap,
     ) -> Result<(Requests, impl Future<Output = Result<Responses, Failure>>), Failure> {
         // If a client does not read the responses of a stream, the server stops reading its requests. They then fill the
-        // window of the connection, which would block the calls of other clients.
+        // window of the connection, which would block its other calls.
         let mut connection = match call.kind() {
-            Kind::BothStream => Self::open(frontend).await?,
-            _ => Self::shared(frontend).await?,
+            Kind::Unary if !call.may_wait() => Self::shared(frontend, client).await?,
+            _ => Self::open(frontend, client).await?,
         };
         let request = Request::builder()
             .method(Method::POST)

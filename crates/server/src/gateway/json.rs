@@ -80,12 +80,17 @@ pub(super) struct Values<S> {
     bytes_max: usize,
 }
 
+/// The maximum number of values in an object. Each needs up to 700 bytes when it is parsed.
+const VALUES_MAX: usize = 1 << 15;
+
 /// Finds the end of a JSON object that arrives in parts. It examines each byte only once, so a client cannot cause much
 /// work by sending many small parts.
 #[derive(Default)]
 struct ObjectEnd {
     examined: usize,
     depth: usize,
+    /// About the number of values so far.
+    values: usize,
     is_in_string: bool,
     is_escaped: bool,
 }
@@ -100,7 +105,10 @@ impl ObjectEnd {
                 _ if std::mem::take(&mut self.is_escaped) => {}
                 b'\\' if self.is_in_string => self.is_escaped = true,
                 b'"' => self.is_in_string = !self.is_in_string,
-                b'{' if !self.is_in_string => self.depth += 1,
+                b'{' if !self.is_in_string => {
+                    (self.depth, self.values) = (self.depth + 1, self.values + 1);
+                }
+                b'[' | b',' if !self.is_in_string => self.values += 1,
                 b'}' if !self.is_in_string => {
                     self.depth = self.depth.saturating_sub(1);
                     if self.depth == 0 {
@@ -127,9 +135,18 @@ impl<S: Source> Values<S> {
             if end.unwrap_or(self.buffer.len()) > self.bytes_max {
                 return Err(Failure::too_large(self.bytes_max));
             }
+            if self.object.values > VALUES_MAX {
+                return Err(Failure::invalid(format!(
+                    "an object has more than {VALUES_MAX} values"
+                )));
+            }
             if let Some(end) = end {
                 self.object = ObjectEnd::default();
                 let text = self.buffer.split_to(end);
+                self.body.consumed(end);
+                if self.buffer.is_empty() {
+                    self.buffer = BytesMut::new();
+                }
                 return serde_json::from_slice(&text).map(Some).map_err(Failure::invalid);
             }
             match self.body.chunk().await {

@@ -17,6 +17,7 @@ mod client;
 mod json;
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -30,11 +31,12 @@ use tokio::sync::mpsc;
 
 use crate::backend::Backend;
 use crate::call::{Call, Kind};
-use crate::frontend::Frontend;
+use crate::connection::Unconsumed;
+use crate::frontend::{self, Frontend};
 use crate::grpc::Status;
 use crate::grpc::frame::Source;
 use crate::grpc::metadata::parse_timeout;
-use crate::http::Body;
+use crate::http::{Body, error_page};
 use json::{Types, Values};
 
 pub(crate) use client::Client;
@@ -98,6 +100,11 @@ const PATHS: &[(&str, &str)] = &[
     ("election/resign", election::RESIGN),
 ];
 
+/// As in etcd, the common name of a certificate is no user for the gateway. Otherwise any web page could use the certificate
+/// of a browser.
+const COMMON_NAME_REFUSED: &str =
+    "the JSON gateway needs a token, and a client certificate without a common name";
+
 /// How many responses of a stream are queued for the client.
 const QUEUE_LEN: usize = 4;
 
@@ -109,6 +116,23 @@ const JSON_FACTOR: usize = 2;
 pub(crate) struct Lines {
     first: Option<Bytes>,
     later: mpsc::Receiver<Result<Bytes, Failure>>,
+}
+
+/// A body whose received bytes count against the memory budget.
+struct Charged<S>(S, Unconsumed);
+
+impl<S: Source> Source for Charged<S> {
+    async fn chunk(&mut self) -> Option<Result<Bytes, Status>> {
+        Some(self.0.chunk().await?.inspect(|part| self.1.add(part.len())))
+    }
+
+    fn is_ended(&self) -> bool {
+        self.0.is_ended()
+    }
+
+    fn consumed(&mut self, bytes: usize) {
+        self.1.remove(bytes);
+    }
 }
 
 /// A failed call, as grpc-gateway reports it.
@@ -126,17 +150,23 @@ pub(crate) fn is_json(path: &str) -> bool {
 /// Serves a request.
 pub(crate) async fn serve<B: Backend>(
     frontend: &Rc<Frontend<B>>,
+    client: &frontend::Client,
     is_post: bool,
     path: &str,
     headers: &HeaderMap,
     body: impl Source + 'static,
 ) -> Response<Body> {
-    let answer = answer(frontend, is_post, path, headers, body).await;
+    let has_name = client.certificate.as_ref().is_some_and(|user| !user.name.is_empty());
+    if has_name && frontend.is_auth_enabled().unwrap_or(true) {
+        return error_page(StatusCode::BAD_REQUEST, COMMON_NAME_REFUSED).map(Body::Whole);
+    }
+    let answer = answer(frontend, client, is_post, path, headers, body).await;
     answer.unwrap_or_else(|failure| failure.page().map(Body::Whole))
 }
 
 async fn answer<B: Backend>(
     frontend: &Rc<Frontend<B>>,
+    client: &frontend::Client,
     is_post: bool,
     path: &str,
     headers: &HeaderMap,
@@ -153,11 +183,13 @@ async fn answer<B: Backend>(
         return Err(Failure::new(Code::Unimplemented, "Method Not Allowed"));
     }
     let bytes_max = JSON_FACTOR * frontend.config.message_bytes_max();
-    let mut values = Values::new(body, bytes_max);
+    let account = Arc::clone(&client.account);
+    let mut values = Values::new(Charged(body, Unconsumed::new(&account)), bytes_max);
     let metadata = metadata(headers)?;
     if call.kind() == Kind::Unary {
         let request = types.encode(values.next().await?.unwrap_or_else(|| json!({})))?;
-        let (mut requests, responses) = Client::call(frontend, call, metadata).await?;
+        let (mut requests, responses) = Client::call(frontend, client, call, metadata).await?;
+        let _charge = account.charge(2 * request.len());
         requests.send(&request)?;
         requests.end()?;
         let mut responses = responses.await?;
@@ -170,8 +202,9 @@ async fn answer<B: Backend>(
     }
     let (lines, mut later) = mpsc::channel(QUEUE_LEN);
     let frontend = Rc::clone(frontend);
+    let client = frontend::Client::new(client.peer, client.purpose, client.tls, account);
     tokio::task::spawn_local(async move {
-        let running = stream(&frontend, call, metadata, &types, values, &lines);
+        let running = stream(&frontend, &client, call, metadata, &types, values, &lines);
         // If the client disconnects, the call is cancelled.
         let outcome = tokio::select! {
             outcome = running => outcome,
@@ -193,13 +226,14 @@ async fn answer<B: Backend>(
 /// Runs a streaming call until it ends.
 async fn stream<B: Backend>(
     frontend: &Rc<Frontend<B>>,
+    client: &frontend::Client,
     call: Call,
     metadata: HeaderMap,
     types: &Types,
     mut values: Values<impl Source>,
     lines: &mpsc::Sender<Result<Bytes, Failure>>,
 ) -> Result<(), Failure> {
-    let (mut requests, responses) = Client::call(frontend, call, metadata).await?;
+    let (mut requests, responses) = Client::call(frontend, client, call, metadata).await?;
     let sending = async {
         if call.kind() == Kind::BothStream {
             while let Some(value) = values.next().await? {
@@ -221,7 +255,7 @@ async fn stream<B: Backend>(
             let mut line = br#"{"result":"#.to_vec();
             types.decode(response, &mut line)?;
             line.extend(b"}\n");
-            if lines.send(Ok(line.into())).await.is_err() {
+            if lines.send(Ok(client.account.hold(line.into()))).await.is_err() {
                 break;
             }
         }

@@ -43,6 +43,8 @@ pub(crate) trait Source {
     fn chunk(&mut self) -> impl Future<Output = Option<Result<Bytes, Status>>>;
     /// Whether all bytes were returned.
     fn is_ended(&self) -> bool;
+    /// The reader no longer holds this many of the bytes that it has received.
+    fn consumed(&mut self, _bytes: usize) {}
 }
 
 impl<S: Source> Messages<S> {
@@ -84,6 +86,11 @@ impl<S: Source> Messages<S> {
             return Err(Status::internal("unexpected EOF"));
         }
         let message = self.chunk.split_to(length);
+        self.body.consumed(PREFIX_BYTES + length);
+        if self.chunk.is_empty() {
+            // An idle stream must not keep the buffer of its last message.
+            self.chunk = Bytes::new();
+        }
         if compressed { self.decompress(&message).map(Some) } else { Ok(Some(message)) }
     }
 

@@ -35,8 +35,9 @@ pub(crate) const KNOWN_HEADERS: &[&str] = &[
     "client-api-version",
     "quorate-range",
     "quorate-show-version",
-    // The JSON gateway reads these headers.
+    "token",
     "authorization",
+    // The JSON gateway reads this header.
     "origin",
 ];
 const CONTENT_TYPE: usize = 0;
@@ -46,6 +47,13 @@ const HAS_LEADER: usize = 3;
 const CLIENT_API_VERSION: usize = 4;
 const RANGE: usize = 5;
 const SHOW_VERSION: usize = 6;
+const TOKEN: usize = 7;
+const AUTHORIZATION: usize = 8;
+
+/// The token of a call. It is copied, because a call may last for days, and must not keep a whole buffer in memory.
+pub(crate) fn token(head: &Head) -> Option<Box<[u8]>> {
+    head.known_header(TOKEN).or(head.known_header(AUTHORIZATION)).map(|token| token[..].into())
+}
 
 /// Whether the request is a gRPC call.
 pub(crate) fn is_grpc(head: &Head) -> bool {

@@ -19,6 +19,7 @@
 
 pub(crate) mod frame;
 pub(crate) mod metadata;
+pub(crate) mod operations;
 pub(crate) mod status;
 
 pub(crate) use frame::{Messages, decode, encode};

@@ -1,96 +1,82 @@
-//! Users, roles and authentication. They are not supported yet.
+//! The calls of the service Auth that contain passwords. The others go to the state machine unchanged.
 //!
-//! The server behaves like an etcd without users and roles: authentication is disabled, lists are empty, and every user
-//! or role is unknown. Requests that would create a user or a role fail with an error that says that this is not
-//! implemented.
+//! A password never leaves the member that has received it.
 
 use std::rc::Rc;
 
-use etcd::Error;
+use etcd::{Error, Need, Request, Response};
 use proto::etcdserverpb as pb;
 
+use super::requests;
+use crate::auth::{self, Passwords};
 use crate::backend::Backend;
 use crate::grpc::Status;
+use crate::read_index::linearizable_view;
 use crate::route::Context;
 
-fn header<B: Backend>(context: &Context<B>) -> Option<pb::ResponseHeader> {
-    context.frontend.header(context.frontend.backend.view().revision())
-}
-
-fn not_supported(method: &str) -> Status {
-    Status::unimplemented(format!("quorate: {method}: users and roles are not supported yet"))
-}
-
-pub(crate) fn enable(_: pb::AuthEnableRequest) -> Status {
-    Error::RootUserNotExist.into()
-}
-
-/// Succeeds, because authentication is already disabled.
-pub(crate) async fn disable<B: Backend>(
+pub(crate) async fn authenticate<B: Backend>(
     context: Rc<Context<B>>,
-    _: pb::AuthDisableRequest,
-) -> Result<pb::AuthDisableResponse, Status> {
-    Ok(pb::AuthDisableResponse { header: header(&context) })
+    request: pb::AuthenticateRequest,
+) -> Result<pb::AuthenticateResponse, Status> {
+    context.audit(|| Some(serde_json::json!({ "user": crate::audit::short(&request.name) })));
+    let frontend = &context.frontend;
+    let login = etcd::login(&linearizable_view(frontend).await?, &request.name)?;
+    let (passwords, from) = (&frontend.authenticator.passwords, context.client().account.address());
+    if !(passwords.verify(from, request.password, login.hash).await? && login.is_known) {
+        return Err(Error::AuthFailed.into());
+    }
+    context.audit_user(&request.name);
+    // If the password has changed meanwhile, the auth revision in the token shows it.
+    let token = auth::issue(frontend, request.name, login.revision).await?;
+    Ok(pb::AuthenticateResponse {
+        header: frontend.header(frontend.backend.view().revision()),
+        token,
+    })
 }
 
-pub(crate) fn authenticate(_: pb::AuthenticateRequest) -> Status {
-    Error::AuthNotEnabled.into()
-}
-
-pub(crate) fn user_add(request: pb::AuthUserAddRequest) -> Status {
-    if request.name.is_empty() { Error::UserEmpty.into() } else { not_supported("user add") }
-}
-
-pub(crate) fn user_get(_: pb::AuthUserGetRequest) -> Status {
-    Error::UserNotFound.into()
-}
-
-pub(crate) async fn user_list<B: Backend>(
+pub(crate) async fn user_add<B: Backend>(
     context: Rc<Context<B>>,
-    _: pb::AuthUserListRequest,
-) -> Result<pb::AuthUserListResponse, Status> {
-    Ok(pb::AuthUserListResponse { header: header(&context), users: Vec::new() })
+    mut request: pb::AuthUserAddRequest,
+) -> Result<pb::AuthUserAddResponse, Status> {
+    let password = std::mem::take(&mut request.password);
+    context.audit(|| crate::audit::arguments(&Request::UserAdd(request.clone())));
+    if request.options.is_none_or(|options| !options.no_password) {
+        request.hashed_password = hash(&context, password).await?;
+    }
+    match requests::execute(&context, Request::UserAdd(request)).await? {
+        Response::UserAdd(response) => Ok(response),
+        _ => Err(requests::wrong_response_type()),
+    }
 }
 
-pub(crate) fn user_delete(_: pb::AuthUserDeleteRequest) -> Status {
-    Error::UserNotFound.into()
-}
-
-pub(crate) fn user_change_password(_: pb::AuthUserChangePasswordRequest) -> Status {
-    Error::UserNotFound.into()
-}
-
-pub(crate) fn user_grant_role(_: pb::AuthUserGrantRoleRequest) -> Status {
-    Error::UserNotFound.into()
-}
-
-pub(crate) fn user_revoke_role(_: pb::AuthUserRevokeRoleRequest) -> Status {
-    Error::UserNotFound.into()
-}
-
-pub(crate) fn role_add(request: pb::AuthRoleAddRequest) -> Status {
-    if request.name.is_empty() { Error::RoleEmpty.into() } else { not_supported("role add") }
-}
-
-pub(crate) fn role_get(_: pb::AuthRoleGetRequest) -> Status {
-    Error::RoleNotFound.into()
-}
-
-pub(crate) async fn role_list<B: Backend>(
+/// Without a password, the request may contain its hash.
+pub(crate) async fn user_change_password<B: Backend>(
     context: Rc<Context<B>>,
-    _: pb::AuthRoleListRequest,
-) -> Result<pb::AuthRoleListResponse, Status> {
-    Ok(pb::AuthRoleListResponse { header: header(&context), roles: Vec::new() })
+    mut request: pb::AuthUserChangePasswordRequest,
+) -> Result<pb::AuthUserChangePasswordResponse, Status> {
+    let password = std::mem::take(&mut request.password);
+    context.audit(|| crate::audit::arguments(&Request::UserChangePassword(request.clone())));
+    if !password.is_empty() {
+        request.hashed_password = hash(&context, password).await?;
+    }
+    match requests::execute(&context, Request::UserChangePassword(request)).await? {
+        Response::UserChangePassword(response) => Ok(response),
+        _ => Err(requests::wrong_response_type()),
+    }
 }
 
-pub(crate) fn role_delete(_: pb::AuthRoleDeleteRequest) -> Status {
-    Error::RoleNotFound.into()
-}
-
-pub(crate) fn role_grant_permission(_: pb::AuthRoleGrantPermissionRequest) -> Status {
-    Error::RoleNotFound.into()
-}
-
-pub(crate) fn role_revoke_permission(_: pb::AuthRoleRevokePermissionRequest) -> Status {
-    Error::RoleNotFound.into()
+/// Hashes a new password, unless the leader would refuse the request anyway.
+async fn hash<B: Backend>(context: &Context<B>, password: String) -> Result<String, Status> {
+    Passwords::check_length(&password)?;
+    if context.require(Need::Root).await.is_err() {
+        // This member may not have applied the caller's role yet.
+        linearizable_view(&context.frontend).await?;
+        context.require(Need::Root).await?;
+    }
+    context
+        .frontend
+        .authenticator
+        .passwords
+        .hash(context.client().account.address(), password)
+        .await
 }

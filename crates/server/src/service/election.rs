@@ -18,7 +18,6 @@ use tokio::sync::broadcast::error::RecvError;
 use super::session::{self, op};
 use crate::backend::Backend;
 use crate::connection::ResponseStream;
-use crate::frontend::Frontend;
 use crate::grpc::Status;
 use crate::route::Context;
 
@@ -30,9 +29,8 @@ pub(crate) async fn campaign<B: Backend>(
     context: Rc<Context<B>>,
     request: CampaignRequest,
 ) -> Result<CampaignResponse, Status> {
-    let frontend = &context.frontend;
-    let lease = session::lease(frontend, request.lease).await?;
-    let entry = session::enqueue(frontend, &request.name, lease, request.value.clone()).await?;
+    let lease = session::lease(&context, request.lease).await?;
+    let entry = session::enqueue(&context, &request.name, lease, request.value.clone()).await?;
     let leader =
         LeaderKey { name: request.name.clone(), key: entry.key, rev: entry.revision, lease };
     // A candidate that was already in the queue may have a new value.
@@ -40,7 +38,7 @@ pub(crate) async fn campaign<B: Backend>(
     if new_value.is_none() && entry.is_first {
         return Ok(CampaignResponse { header: entry.header, leader: Some(leader) });
     }
-    let (working, candidate) = (Rc::clone(frontend), leader.clone());
+    let (working, candidate) = (Rc::clone(&context), leader.clone());
     let work = async move {
         if let Some(value) = new_value {
             write_value(&working, &candidate, value).await?;
@@ -51,11 +49,8 @@ pub(crate) async fn campaign<B: Backend>(
         // As in etcd, it is older than a new value.
         Ok(entry.header)
     };
-    let (undoing, withdrawn) = (Rc::clone(frontend), leader.clone());
-    let undo = move || {
-        let (frontend, leader) = (Rc::clone(&undoing), withdrawn.clone());
-        async move { leave(&frontend, &leader).await.map(|_| ()) }
-    };
+    let (undoing, withdrawn) = (Rc::clone(&context), leader.clone());
+    let undo = move || session::withdraw(Rc::clone(&undoing), withdrawn.key.clone(), withdrawn.rev);
     let header = session::run_or_undo(work, undo).await?;
     Ok(CampaignResponse { header, leader: Some(leader) })
 }
@@ -65,13 +60,13 @@ pub(crate) async fn proclaim<B: Backend>(
     request: ProclaimRequest,
 ) -> Result<ProclaimResponse, Status> {
     let leader = request.leader.ok_or_else(missing_leader_key)?;
-    let header = write_value(&context.frontend, &leader, request.value).await?;
+    let header = write_value(&context, &leader, request.value).await?;
     Ok(ProclaimResponse { header })
 }
 
 /// Writes the value of a candidate or leader.
 async fn write_value<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+    context: &Context<B>,
     leader: &LeaderKey,
     value: Bytes,
 ) -> Result<Option<pb::ResponseHeader>, Status> {
@@ -82,7 +77,7 @@ async fn write_value<B: Backend>(
         ..Default::default()
     };
     let response = session::txn(
-        frontend,
+        context,
         pb::TxnRequest {
             compare: vec![session::created_at(&leader.key, leader.rev)],
             success: vec![op(Op::RequestPut(put))],
@@ -102,22 +97,15 @@ pub(crate) async fn resign<B: Backend>(
     request: ResignRequest,
 ) -> Result<ResignResponse, Status> {
     let leader = request.leader.ok_or_else(missing_leader_key)?;
-    let header = leave(&context.frontend, &leader).await?;
+    let header = session::leave(&context, leader.key, leader.rev).await?;
     Ok(ResignResponse { header })
-}
-
-async fn leave<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
-    leader: &LeaderKey,
-) -> Result<Option<pb::ResponseHeader>, Status> {
-    session::leave(frontend, leader.key.clone(), leader.rev).await
 }
 
 pub(crate) async fn leader<B: Backend>(
     context: Rc<Context<B>>,
     request: LeaderRequest,
 ) -> Result<wire::LeaderResponse, Status> {
-    let found = session::range(&context.frontend, session::oldest(&request.name)).await?;
+    let found = session::range(&context, session::oldest(&request.name)).await?;
     match found.kvs.into_iter().next() {
         Some(kv) => Ok(wire::LeaderResponse { header: found.header, kv: Some(kv) }),
         None => Err(Status::new(Code::Unknown, "election: no leader")),
@@ -137,7 +125,7 @@ pub(crate) async fn observe<B: Backend>(
     let mut sent: Option<Bytes> = None;
     loop {
         let mut changes = frontend.changes.subscribe();
-        let found = session::range(frontend, session::oldest(&request.name)).await?;
+        let found = session::range(&context, session::oldest(&request.name)).await?;
         let seen = session::revision_of(found.header);
         let mut leader = None;
         if let Some(kv) = found.kvs.into_iter().next() {

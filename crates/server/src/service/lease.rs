@@ -13,32 +13,36 @@ use tokio::task::JoinHandle;
 
 use super::requests;
 use crate::backend::Backend;
+use crate::budget::Charge;
 use crate::connection::ResponseStream;
-use crate::frontend::Frontend;
 use crate::grpc::{Messages, Status};
 use crate::route::Context;
 
 /// The maximum number of requests on one stream that are executed at the same time.
 const IN_PROGRESS_MAX: usize = 1024;
 
+/// The memory of the task that executes a request.
+const RENEWAL_BYTES: usize = 2048;
+
+type Renewal = JoinHandle<Result<pb::LeaseKeepAliveResponse, Status>>;
+
 pub(crate) async fn keep_alive<B: Backend>(
     context: Rc<Context<B>>,
     responses: Rc<ResponseStream>,
     mut messages: Messages,
 ) -> Result<(), Status> {
-    let (sender, mut in_progress) =
-        mpsc::channel::<JoinHandle<Result<pb::LeaseKeepAliveResponse, Status>>>(IN_PROGRESS_MAX);
+    let (sender, mut in_progress) = mpsc::channel::<(Renewal, Charge)>(IN_PROGRESS_MAX);
     let receive = async {
         let sender = sender;
         while let Some(request) = context.next(&mut messages).await? {
-            let renewal = tokio::task::spawn_local(renew(Rc::clone(&context.frontend), request));
+            let renewal = tokio::task::spawn_local(renew(Rc::clone(&context), request));
             // The receiver exists as long as this future.
-            let _ = sender.send(renewal).await;
+            let _ = sender.send((renewal, context.client().account.charge(RENEWAL_BYTES))).await;
         }
         Ok(())
     };
     let respond = async {
-        while let Some(renewal) = in_progress.recv().await {
+        while let Some((renewal, _charge)) = in_progress.recv().await {
             let response = renewal.await.map_err(|error| Status::internal(error.to_string()))??;
             responses.send(context.encode(&response)?).await;
         }
@@ -48,13 +52,13 @@ pub(crate) async fn keep_alive<B: Backend>(
 }
 
 async fn renew<B: Backend>(
-    frontend: Rc<Frontend<B>>,
+    context: Rc<Context<B>>,
     request: pb::LeaseKeepAliveRequest,
 ) -> Result<pb::LeaseKeepAliveResponse, Status> {
     // Take the revision before renewing the lease. If the lease expires at a later revision, the client must not
     // receive a successful response with a revision that includes the expiry.
-    let revision = frontend.backend.view().revision();
-    let response = requests::execute(&frontend, Request::LeaseKeepAlive(request)).await?;
+    let revision = context.frontend.backend.view().revision();
+    let response = requests::execute(&context, Request::LeaseKeepAlive(request)).await?;
     let Response::LeaseKeepAlive(mut response) = response else {
         return Err(requests::wrong_response_type());
     };

@@ -15,14 +15,13 @@ pub(crate) async fn lock<B: Backend>(
     context: Rc<Context<B>>,
     request: LockRequest,
 ) -> Result<LockResponse, Status> {
-    let frontend = &context.frontend;
-    let lease = session::lease(frontend, request.lease).await?;
-    let entry = session::enqueue(frontend, &request.name, lease, bytes::Bytes::new()).await?;
+    let lease = session::lease(&context, request.lease).await?;
+    let entry = session::enqueue(&context, &request.name, lease, bytes::Bytes::new()).await?;
     let key = entry.key;
     if entry.is_first {
         return Ok(LockResponse { header: entry.header, key });
     }
-    let (working, undoing) = (Rc::clone(frontend), Rc::clone(frontend));
+    let (working, undoing) = (Rc::clone(&context), Rc::clone(&context));
     let (held, withdrawn) = (key.clone(), key.clone());
     let work = async move {
         session::wait_for_turn(&working, &request.name, entry.revision).await?;
@@ -34,10 +33,7 @@ pub(crate) async fn lock<B: Backend>(
         }
         Ok(entry.header)
     };
-    let undo = move || {
-        let (frontend, key) = (Rc::clone(&undoing), withdrawn.clone());
-        async move { session::leave(&frontend, key, entry.revision).await.map(|_| ()) }
-    };
+    let undo = move || session::withdraw(Rc::clone(&undoing), withdrawn.clone(), entry.revision);
     let header = session::run_or_undo(work, undo).await?;
     Ok(LockResponse { header, key })
 }
@@ -46,6 +42,6 @@ pub(crate) async fn unlock<B: Backend>(
     context: Rc<Context<B>>,
     request: UnlockRequest,
 ) -> Result<UnlockResponse, Status> {
-    let header = session::delete(&context.frontend, request.key).await?;
+    let header = session::delete(&context, request.key).await?;
     Ok(UnlockResponse { header })
 }

@@ -2,11 +2,12 @@
 
 use std::rc::Rc;
 
-use etcd::{Error, Request, Response};
+use etcd::{Error, Need, Request, Response};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::AlarmType;
 use proto::etcdserverpb::alarm_request::AlarmAction;
 use proto::etcdserverpb::downgrade_request::DowngradeAction;
+use serde_json::{Value, json};
 
 use super::requests;
 use crate::backend::Backend;
@@ -15,12 +16,13 @@ use crate::frontend::Frontend;
 use crate::grpc::{Status, encode};
 use crate::route::Context;
 use crate::scratch::Scratch;
-use crate::snapshot;
+use crate::{audit, snapshot};
 
 pub(crate) async fn status<B: Backend>(
     context: Rc<Context<B>>,
     _: pb::StatusRequest,
 ) -> Result<pb::StatusResponse, Status> {
+    context.require(Need::User).await?;
     let frontend = &context.frontend;
     let (raft_status, status) = (frontend.backend.raft_status(), frontend.backend.status());
     let header = frontend.header(frontend.backend.view().revision());
@@ -58,14 +60,23 @@ pub(crate) async fn alarm<B: Backend>(
     request: pb::AlarmRequest,
 ) -> Result<pb::AlarmResponse, Status> {
     let frontend = &context.frontend;
-    let lists_no_space = request.action() == AlarmAction::Get
-        && matches!(request.alarm(), AlarmType::None | AlarmType::Nospace);
-    match requests::execute(frontend, Request::Alarm(request)).await? {
+    let lists = |kind| {
+        request.action() == AlarmAction::Get && [AlarmType::None, kind].contains(&request.alarm())
+    };
+    match requests::execute(&context, Request::Alarm(request)).await? {
         Response::Alarm(mut response) => {
-            if lists_no_space {
+            if lists(AlarmType::Nospace) {
                 for member in frontend.backend.full_disks() {
                     add_full_disk(member, &mut response.alarms);
                 }
+            }
+            // A damaged member is not an alarm of the state machine, because the others continue to write.
+            if lists(AlarmType::Corrupt) {
+                let damaged = etcd::Check::of(&frontend.backend.view())?.damaged.into_iter();
+                let alarm = AlarmType::Corrupt as i32;
+                response
+                    .alarms
+                    .extend(damaged.map(|member_id| pb::AlarmMember { member_id, alarm }));
             }
             Ok(response)
         }
@@ -98,6 +109,12 @@ fn add_full_disk(member_id: u64, alarms: &mut Vec<pb::AlarmMember>) {
     }
 }
 
+/// Begins a call that needs the role `root`, and that the audit log records.
+async fn administer<B: Backend>(context: &Context<B>, arguments: Value) -> Result<(), Status> {
+    context.audit(|| Some(arguments));
+    context.require(Need::Root).await
+}
+
 fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
@@ -106,6 +123,7 @@ pub(crate) async fn defragment<B: Backend>(
     context: Rc<Context<B>>,
     _: pb::DefragmentRequest,
 ) -> Result<pb::DefragmentResponse, Status> {
+    administer(&context, json!({})).await?;
     context.frontend.backend.defragment().await?;
     Ok(pb::DefragmentResponse::default())
 }
@@ -114,6 +132,7 @@ pub(crate) async fn move_leader<B: Backend>(
     context: Rc<Context<B>>,
     request: pb::MoveLeaderRequest,
 ) -> Result<pb::MoveLeaderResponse, Status> {
+    administer(&context, json!({ "member": audit::member(request.target_id) })).await?;
     let backend = &context.frontend.backend;
     let raft_status = backend.raft_status();
     if raft_status.leader != Some(raft_status.member_id) {
@@ -129,6 +148,8 @@ pub(crate) async fn downgrade<B: Backend>(
     context: Rc<Context<B>>,
     request: pb::DowngradeRequest,
 ) -> Result<pb::DowngradeResponse, Status> {
+    let arguments = json!({ "action": request.action, "version": audit::short(&request.version) });
+    administer(&context, arguments).await?;
     let action = DowngradeAction::try_from(request.action)
         .map_err(|_| Status::new(etcd::Code::Unknown, "etcdserver: unknown method"))?;
     let target = minor_version(&request.version);
@@ -164,15 +185,12 @@ pub(crate) async fn snapshot<B: Backend>(
     responses: Rc<ResponseStream>,
     _: pb::SnapshotRequest,
 ) -> Result<(), Status> {
+    administer(&context, json!({})).await?;
     let frontend = &context.frontend;
     let view = frontend.backend.view();
     let header = frontend.header(view.revision());
     let status = frontend.backend.status();
-    let request = Request::MemberList(pb::MemberListRequest::default());
-    let members = match requests::execute(&context.frontend, request).await? {
-        Response::MemberList(response) => response.members,
-        _ => return Err(requests::wrong_response_type()),
-    };
+    let members = etcd::members(&view)?;
     let config = std::sync::Arc::clone(&frontend.config);
     let metrics = std::sync::Arc::clone(&frontend.metrics);
     let (call, pacer) = (context.call, frontend.backend.pacer());

@@ -1,16 +1,20 @@
 //! KV.RangeStream: a range that is sent in several parts, all at the same revision.
 //!
 //! The parts are read on a separate thread, and only as fast as the client receives them. So the server needs memory
-//! for a few parts only, even for a very long list.
+//! for a few parts only, even for a very long list. Between two parts, the call holds neither a thread nor a view.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
-use etcd::RangeStream;
+use etcd::{Need, RangeStream};
 use proto::etcdserverpb as pb;
 
+use super::requests::run_blocking;
 use crate::backend::Backend;
-use crate::connection::{MessageSender, ResponseStream};
-use crate::grpc::{Status, encode};
+use crate::budget::Meter;
+use crate::connection::ResponseStream;
+use crate::grpc::Status;
+use crate::read_index::linearizable_view;
 use crate::route::Context;
 
 pub(crate) async fn run<B: Backend>(
@@ -19,28 +23,41 @@ pub(crate) async fn run<B: Backend>(
     request: pb::RangeRequest,
 ) -> Result<(), Status> {
     let frontend = &context.frontend;
-    let view = if request.serializable {
-        frontend.backend.view()
-    } else {
-        frontend.backend.linearizable_view().await?
+    if !request.serializable {
+        linearizable_view(frontend).await?;
+    }
+    let caller = context.caller().await?;
+    let (mut stream, header) = {
+        let (view, need) = (frontend.backend.view(), Need::Read(&request.key, &request.range_end));
+        frontend.permissions.borrow_mut().check(&view, &caller, need)?;
+        (
+            RangeStream::begin(&view, request, &frontend.config.limits)?,
+            frontend.header(view.revision()),
+        )
     };
-    let header = frontend.header(view.revision());
-    let mut stream = RangeStream::begin(&view, request, &frontend.config.limits)?;
-    let metrics = std::sync::Arc::clone(&frontend.metrics);
-    let call = context.call;
-    let work = move |sender: MessageSender| {
-        while let Some(mut part) = stream.next(&view)? {
-            // Only the last part has a header. It lacks the fields that describe the member.
-            if let Some(last) = part.range_response.as_mut().filter(|part| part.header.is_some()) {
-                last.header = header;
-            }
-            let bytes = encode(&part)?;
-            metrics.sent(call, bytes.len());
-            if sender.send(bytes).is_err() {
-                break;
-            }
+    let mut meter = Meter::default();
+    loop {
+        responses.writable().await;
+        let (view, account) = (frontend.backend.view(), Arc::clone(&context.client().account));
+        let mut next = stream.clone();
+        let read = move || {
+            let part = next.next_within(&view, &mut |bytes| meter.keep(&account, bytes));
+            (part, next, meter)
+        };
+        let (part, next, used) = run_blocking(read).await?;
+        if used.is_refused() {
+            drop(part);
+            meter = context.wait_for_memory(used).await?;
+            continue;
         }
-        Ok(())
-    };
-    responses.send_from_thread(frontend.config.stream_queue_len, work).await
+        let Some(mut part) = part? else { return Ok(()) };
+        // Only the last part has a header. It lacks the fields that describe the member.
+        if let Some(last) = part.range_response.as_mut().filter(|part| part.header.is_some()) {
+            last.header = header;
+        }
+        let bytes = context.encode(&part)?;
+        drop(part);
+        responses.send(used.hold(bytes)).await;
+        (stream, meter) = (next, Meter::default());
+    }
 }

@@ -7,94 +7,158 @@
 //! long again. This must not block the other clients of the frontend thread. So the number of keys is estimated first,
 //! and large reads run on a separate thread.
 
-use std::ops::ControlFlow;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd::{Error, Request, Response, Route};
+use etcd::{Caller, Command, Error, Request, Response, Route};
 use mvcc::{KeySpan, Revision, View};
 use node::RangeId;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request as Op;
 
 use crate::backend::Backend;
+use crate::budget::Meter;
 use crate::frontend::Frontend;
 use crate::grpc::{Status, encode};
 use crate::read_index::linearizable_view;
+use crate::route::Context;
 
 /// The frontend thread encodes lists up to this size itself. It frees the buffer later, and the allocator is slow to reuse
 /// memory that another thread has allocated.
 const ENCODE_HERE_BYTES_MAX: usize = 2 << 20;
 
-/// Executes a request.
+/// Executes a request with the permissions of the caller.
 pub(crate) async fn execute<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+    context: &Context<B>,
     request: Request,
 ) -> Result<Response, Status> {
-    let view = match route(frontend, &request)? {
-        Route::Leader => {
-            return Ok(with_header(frontend, frontend.backend.execute(request).await?));
-        }
-        Route::Here => frontend.backend.view(),
-        Route::ReadIndex => linearizable_view(frontend).await?,
-    };
-    if !is_large(&view, &request, frontend.config.inline_range_keys) {
-        return Ok(with_header(frontend, etcd::read(&view, &request, &frontend.config.limits)?));
-    }
-    let limits = frontend.config.limits.clone();
-    let response = run_blocking(move || etcd::read(&view, &request, &limits)).await??;
-    Ok(with_header(frontend, response))
+    run(context, request, |response, _| Ok(response), |_| false).await
 }
 
 /// Executes a request, and returns the encoded response.
-pub(crate) async fn execute_encoded<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+pub(crate) fn execute_encoded<B: Backend>(
+    context: &Context<B>,
     request: Request,
-) -> Result<Bytes, Status> {
-    let view = match route(frontend, &request)? {
-        Route::Leader => {
-            return encode_response(&with_header(
-                frontend,
-                frontend.backend.execute(request).await?,
-            ));
-        }
-        Route::Here => frontend.backend.view(),
-        Route::ReadIndex => linearizable_view(frontend).await?,
+) -> impl Future<Output = Result<Bytes, Status>> {
+    let takes_long = |response: &Response| match response {
+        Response::Range(range) => prost::Message::encoded_len(range) > ENCODE_HERE_BYTES_MAX,
+        _ => true,
     };
-    if !is_large(&view, &request, frontend.config.inline_range_keys) {
-        let response = etcd::read(&view, &request, &frontend.config.limits)?;
-        return encode_response(&with_header(frontend, response));
-    }
-    let limits = frontend.config.limits.clone();
-    let mut own = pb::ResponseHeader::default();
-    frontend.fill_header(&mut own);
-    let work = move || {
-        let mut response = etcd::read(&view, &request, &limits)?;
-        if let Some(header) = response.header_mut() {
-            *header = pb::ResponseHeader { revision: header.revision, ..own };
-        }
-        match &response {
-            Response::Range(range)
-                if prost::Message::encoded_len(range) <= ENCODE_HERE_BYTES_MAX =>
-            {
-                Ok(ControlFlow::Continue(response))
-            }
-            _ => encode_response(&response).map(ControlFlow::Break),
-        }
-    };
-    match run_blocking(work).await?? {
-        ControlFlow::Continue(response) => encode_response(&response),
-        ControlFlow::Break(encoded) => Ok(encoded),
-    }
+    run(context, request, |response, meter| Ok(meter.hold(encode_response(response)?)), takes_long)
 }
 
 /// Executes a request in an additional range, and returns the encoded response.
 pub(crate) async fn execute_in_range<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+    context: &Context<B>,
     range: RangeId,
     request: Request,
 ) -> Result<Bytes, Status> {
-    encode_response(&with_header(frontend, frontend.backend.execute_in(range, request).await?))
+    let (command, frontend) = (command(context, request).await?, &context.frontend);
+    encode_response(with_header(frontend, frontend.backend.execute_in(range, command).await?))
+}
+
+/// Converts a response to the result of a call. It receives the memory that a read has reserved.
+type Finish<T> = fn(Response, Meter) -> Result<T, Status>;
+
+/// Executes a request. After a large read, `finish` runs on the same thread if it `takes_long`.
+async fn run<B: Backend, T: Send + 'static>(
+    context: &Context<B>,
+    request: Request,
+    finish: Finish<T>,
+    takes_long: fn(&Response) -> bool,
+) -> Result<T, Status> {
+    let frontend = &context.frontend;
+    let route = route(frontend, &request)?;
+    let command = command(context, request).await?;
+    let view = match route {
+        Route::Leader => {
+            if command.caller == Caller::Anonymous && frontend.is_auth_enabled()? {
+                Box::pin(screen(frontend, &command)).await?;
+            }
+            let response = frontend.backend.execute(command).await?;
+            if context.client().account.is_closed() {
+                return Err(Error::Canceled.into());
+            }
+            return finish(with_header(frontend, response), Meter::default());
+        }
+        Route::Here => frontend.backend.view(),
+        Route::ReadIndex => linearizable_view(frontend).await?,
+    };
+    let (config, account) = (&frontend.config, &context.client().account);
+    frontend.permissions.borrow_mut().authorize(&view, &command, &config.limits)?;
+    if account.is_closed() {
+        return Err(Error::TooManyRequests.into());
+    }
+    if !is_large(&view, &command.request, config.inline_range_keys) {
+        let mut meter = Meter::default();
+        let mut keep = |bytes| meter.keep(account, bytes);
+        let response = etcd::read_within(&view, &command.request, &config.limits, &mut keep)?;
+        if !meter.is_refused() {
+            return finish(with_header(frontend, response), meter);
+        }
+    }
+    Box::pin(read_large(context, view, Arc::new(command), finish, takes_long)).await
+}
+
+/// Keeps the requests of strangers away from the leader. A few compressed bytes can be a large request.
+async fn screen<B: Backend>(frontend: &Rc<Frontend<B>>, command: &Command) -> Result<(), Status> {
+    let view = linearizable_view(frontend).await?;
+    Ok(frontend.permissions.borrow_mut().screen(&view, command, &frontend.config.limits)?)
+}
+
+/// Reads on a separate thread. If there is no memory for the response, waits for it and reads a newer view.
+async fn read_large<B: Backend, T: Send + 'static>(
+    context: &Context<B>,
+    mut view: View,
+    command: Arc<Command>,
+    finish: Finish<T>,
+    takes_long: fn(&Response) -> bool,
+) -> Result<T, Status> {
+    let frontend = &context.frontend;
+    let mut meter = Meter::default();
+    loop {
+        let (config, account) =
+            (Arc::clone(&frontend.config), Arc::clone(&context.client().account));
+        let (asked, own) = (Arc::clone(&command), frontend.header(Revision(0)).unwrap_or_default());
+        let work = move || {
+            let mut keep = |bytes| meter.keep(&account, bytes);
+            let mut response = etcd::read_within(&view, &asked.request, &config.limits, &mut keep)?;
+            if let Some(header) = response.header_mut() {
+                *header = pb::ResponseHeader { revision: header.revision, ..own };
+            }
+            Ok::<_, Status>(match response {
+                _ if meter.is_refused() => Read::Refused(meter),
+                response if takes_long(&response) => Read::Finished(finish(response, meter)?),
+                response => Read::Complete(response, meter),
+            })
+        };
+        meter = match run_blocking(work).await?? {
+            Read::Finished(result) => return Ok(result),
+            Read::Complete(response, meter) => return finish(response, meter),
+            Read::Refused(meter) => context.wait_for_memory(meter).await?,
+        };
+        view = frontend.backend.view();
+        frontend.permissions.borrow_mut().authorize(&view, &command, &frontend.config.limits)?;
+    }
+}
+
+/// The result of a large read.
+enum Read<T> {
+    Finished(T),
+    Complete(Response, Meter),
+    Refused(Meter),
+}
+
+/// Adds the caller to a request. As in etcd, an invalid request is reported before an invalid token.
+async fn command<B: Backend>(context: &Context<B>, request: Request) -> Result<Command, Status> {
+    context.audit(|| crate::audit::arguments(&request));
+    match context.caller().await {
+        Ok(caller) => Ok(Command { caller, request }),
+        Err(status) => Err(request
+            .check_syntax(&context.frontend.config.limits)
+            .map_or_else(Status::from, |()| status)),
+    }
 }
 
 /// Determines where to execute a request. A learner only serves serializable reads.
@@ -179,14 +243,14 @@ macro_rules! encode_kinds {
     ($response:expr, $($kind:ident),*) => {
         match $response {
             $(Response::$kind(message) => encode(message),)*
-            Response::Published => Err(Status::internal("an internal response for a client")),
+            Response::Stored => Err(Status::internal("an internal response for a client")),
         }
     };
 }
 
-fn encode_response(response: &Response) -> Result<Bytes, Status> {
+fn encode_response(response: Response) -> Result<Bytes, Status> {
     encode_kinds!(
-        response,
+        &response,
         Range,
         Put,
         DeleteRange,
@@ -205,7 +269,22 @@ fn encode_response(response: &Response) -> Result<Bytes, Status> {
         Alarm,
         Hash,
         HashKv,
-        AuthStatus
+        AuthStatus,
+        AuthEnable,
+        AuthDisable,
+        UserAdd,
+        UserGet,
+        UserList,
+        UserDelete,
+        UserChangePassword,
+        UserGrantRole,
+        UserRevokeRole,
+        RoleAdd,
+        RoleGet,
+        RoleList,
+        RoleDelete,
+        RoleGrantPermission,
+        RoleRevokePermission
     )
 }
 

@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etcd::{Code, Error, Request, Response};
+use etcd::{Caller, Code, Command, Error, Request, Response};
 use mvcc::{KeySpan, Record, Revision};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -24,8 +24,8 @@ use tokio::sync::oneshot;
 
 use super::requests::{self, wrong_response_type};
 use crate::backend::Backend;
-use crate::frontend::Frontend;
 use crate::grpc::Status;
+use crate::route::Context;
 
 /// The position of a client in a queue.
 pub(crate) struct QueueEntry {
@@ -41,15 +41,12 @@ pub(crate) struct QueueEntry {
 }
 
 /// Returns the requested lease, or creates one if `requested` is 0.
-pub(crate) async fn lease<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
-    requested: i64,
-) -> Result<i64, Status> {
+pub(crate) async fn lease<B: Backend>(context: &Context<B>, requested: i64) -> Result<i64, Status> {
     if requested != 0 {
         return Ok(requested);
     }
-    let request = pb::LeaseGrantRequest { ttl: frontend.config.session_ttl_s, id: 0 };
-    match execute(frontend, Request::LeaseGrant(request)).await? {
+    let request = pb::LeaseGrantRequest { ttl: context.frontend.config.session_ttl_s, id: 0 };
+    match execute(context, Request::LeaseGrant(request)).await? {
         Response::LeaseGrant(granted) => Ok(granted.id),
         _ => Err(wrong_response_type()),
     }
@@ -77,7 +74,7 @@ pub(crate) fn oldest(name: &[u8]) -> pb::RangeRequest {
 
 /// Adds an entry for `lease` to the queue `name`. If there is one already, returns the existing entry.
 pub(crate) async fn enqueue<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+    context: &Context<B>,
     name: &[u8],
     lease: i64,
     value: Bytes,
@@ -93,7 +90,7 @@ pub(crate) async fn enqueue<B: Backend>(
         success: vec![op(Op::RequestPut(put)), op(Op::RequestRange(oldest(name)))],
         failure: vec![op(Op::RequestRange(get)), op(Op::RequestRange(oldest(name)))],
     };
-    let response = txn(frontend, request).await?;
+    let response = txn(context, request).await?;
     let header = response.header;
     let mut found = response.responses.into_iter().map(|item| match item.response {
         Some(wire::Response::ResponseRange(range)) => range.kvs.into_iter().next(),
@@ -118,7 +115,7 @@ pub(crate) async fn enqueue<B: Backend>(
 
 /// Waits until the queue `name` has no entry that is older than `revision`.
 pub(crate) async fn wait_for_turn<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+    context: &Context<B>,
     name: &[u8],
     revision: i64,
 ) -> Result<(), Status> {
@@ -129,8 +126,8 @@ pub(crate) async fn wait_for_turn<B: Backend>(
     };
     loop {
         // Subscribe before reading the queue, so that no change in between is missed.
-        let mut changes = frontend.changes.subscribe();
-        let Some(last) = range(frontend, before.clone()).await?.kvs.into_iter().next() else {
+        let mut changes = context.frontend.changes.subscribe();
+        let Some(last) = range(context, before.clone()).await?.kvs.into_iter().next() else {
             return Ok(());
         };
         let last = Record::decode(last)
@@ -208,17 +205,31 @@ async fn retry_undo<T, U: Future<Output = Result<(), Status>>>(
 
 /// Removes an entry from its queue: deletes the key if it is still the one that was created at `revision`.
 pub(crate) async fn leave<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+    context: &Context<B>,
     key: Bytes,
     revision: i64,
 ) -> Result<Option<pb::ResponseHeader>, Status> {
+    Ok(txn(context, removal(key, revision)).await?.header)
+}
+
+/// Removes an entry that this call has added. The member does it itself, because the caller's token may have expired while
+/// it waited.
+pub(crate) async fn withdraw<B: Backend>(
+    context: Rc<Context<B>>,
+    key: Bytes,
+    revision: i64,
+) -> Result<(), Status> {
+    let command = Command { caller: Caller::Member, request: Request::Txn(removal(key, revision)) };
+    Ok(context.frontend.backend.execute(command).await.map(drop)?)
+}
+
+fn removal(key: Bytes, revision: i64) -> pb::TxnRequest {
     let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
-    let request = pb::TxnRequest {
+    pb::TxnRequest {
         compare: vec![created_at(&key, revision)],
         success: vec![op(Op::RequestDeleteRange(delete))],
         failure: Vec::new(),
-    };
-    Ok(txn(frontend, request).await?.header)
+    }
 }
 
 /// A condition: the key was created at this revision. With revision 0: the key does not exist.
@@ -237,41 +248,38 @@ pub(crate) fn op(request: Op) -> pb::RequestOp {
 }
 
 /// Executes a request. etcd implements locks and elections with its own client, whose errors have no gRPC code.
-async fn execute<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
-    request: Request,
-) -> Result<Response, Status> {
-    requests::execute(frontend, request)
+async fn execute<B: Backend>(context: &Context<B>, request: Request) -> Result<Response, Status> {
+    requests::execute(context, request)
         .await
         .map_err(|status| Status { code: Code::Unknown, ..status })
 }
 
 pub(crate) async fn txn<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+    context: &Context<B>,
     request: pb::TxnRequest,
 ) -> Result<wire::TxnResponse, Status> {
-    match execute(frontend, Request::Txn(request)).await? {
+    match execute(context, Request::Txn(request)).await? {
         Response::Txn(response) => Ok(response),
         _ => Err(wrong_response_type()),
     }
 }
 
 pub(crate) async fn range<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+    context: &Context<B>,
     request: pb::RangeRequest,
 ) -> Result<wire::RangeResponse, Status> {
-    match execute(frontend, Request::Range(request)).await? {
+    match execute(context, Request::Range(request)).await? {
         Response::Range(response) => Ok(response),
         _ => Err(wrong_response_type()),
     }
 }
 
 pub(crate) async fn delete<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+    context: &Context<B>,
     key: Bytes,
 ) -> Result<Option<pb::ResponseHeader>, Status> {
     let request = pb::DeleteRangeRequest { key, ..Default::default() };
-    match execute(frontend, Request::DeleteRange(request)).await? {
+    match execute(context, Request::DeleteRange(request)).await? {
         Response::DeleteRange(response) => Ok(response.header),
         _ => Err(wrong_response_type()),
     }

@@ -6,12 +6,14 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use etcd::Error;
 use etcd::watch::{Kind, Message};
+use etcd::{Code, Error, Need};
 use proto::etcdserverpb::WatchRequest;
+use proto::etcdserverpb::watch_request::RequestUnion;
 
 use crate::backend::Backend;
 use crate::connection::ResponseStream;
+use crate::grpc::status::code_name;
 use crate::grpc::{Messages, Status};
 use crate::metrics::Metrics;
 use crate::route::Context;
@@ -35,7 +37,7 @@ pub(crate) async fn run<B: Backend>(
     responses: Rc<ResponseStream>,
     messages: Messages,
 ) -> Result<(), Status> {
-    let stream = Watches::open(&context.frontend);
+    let stream = Watches::open(&context.frontend, &context.client().account);
     tokio::select! {
         biased;
         outcome = send(&context, &stream, &responses) => outcome,
@@ -51,12 +53,36 @@ async fn receive<B: Backend>(
     loop {
         match context.next::<WatchRequest>(&mut messages).await? {
             Some(request) => {
+                let refusal = Box::pin(refusal(context, &request)).await?;
                 // Events may have filled the stream since the last request.
                 stream.accepts().await?;
-                stream.request(request)?;
+                stream.request(refusal.map_or(Ok(request), Err))?;
             }
             // The client sends no more requests, but still receives events.
             None => std::future::pending().await,
+        }
+    }
+}
+
+/// Returns the reason if the request creates a watch, and the caller may not read its keys. As in etcd, a watch continues
+/// when its permission is revoked.
+async fn refusal<B: Backend>(
+    context: &Context<B>,
+    request: &WatchRequest,
+) -> Result<Option<String>, Status> {
+    let create = match &request.request_union {
+        // etcd reports an invalid revision first.
+        Some(RequestUnion::CreateRequest(create)) if create.start_revision >= 0 => create,
+        _ => return Ok(None),
+    };
+    let key = if create.key.is_empty() { &[0][..] } else { &create.key };
+    match context.require(Need::Read(key, &create.range_end)).await {
+        Ok(()) => Ok(None),
+        // The client should open its stream to another member.
+        Err(status) if matches!(status.code, Code::Unavailable | Code::Internal) => Err(status),
+        // The Go client compares this text, to decide whether it needs a new token.
+        Err(Status { code, message, .. }) => {
+            Ok(Some(format!("rpc error: code = {} desc = {message}", code_name(Some(code)))))
         }
     }
 }
@@ -87,13 +113,14 @@ async fn send<B: Backend>(
 ) -> Result<(), Status> {
     let watchers = Watchers { metrics: &context.frontend.metrics, count: Cell::new(0) };
     loop {
+        // A message counts against the memory budget while it is in the hub or in the connection.
+        responses.writable().await;
         let message = stream.next().await?;
         match message.kind() {
             Kind::Created => watchers.add(1),
             Kind::Canceled | Kind::Compacted { .. } => watchers.add(-1),
             Kind::Refused { .. } | Kind::Events { .. } | Kind::Progress => {}
         }
-        responses.writable().await;
         let length = message.encoded_len();
         let prefix = u32::try_from(length)
             .map_err(|_| Status::internal("a message is larger than gRPC allows"))?;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use etcd::{ClusterFacts, Error, Evaluated, FoundingMember, Machine, Request, Response};
+use etcd::{ClusterFacts, Command, Error, Evaluated, FoundingMember, Machine, Response};
 use mvcc::engine::mem::MemEngine;
 use mvcc::{Commit, Reader, State, View};
 use server::{Backend, Feed, MemberStatus, RaftStatus};
@@ -137,13 +137,13 @@ impl Core {
 }
 
 impl Backend for Memory {
-    async fn execute(&self, request: Request) -> Result<Response, Error> {
+    async fn execute(&self, command: Command) -> Result<Response, Error> {
         if !self.0.has_leader.load(Ordering::Relaxed) {
             return Err(Error::NoLeader);
         }
         let mut core = self.core();
         let now = self.0.began.elapsed();
-        let evaluated = match core.machine.evaluate(now, request) {
+        let evaluated = match core.machine.evaluate(now, command) {
             Evaluated::Long(long) => {
                 let done = core.machine.begin_long(now, long)();
                 core.machine.end_long(now, done)
@@ -162,7 +162,7 @@ impl Backend for Memory {
         }
     }
 
-    async fn execute_in(&self, _: node::RangeId, _: Request) -> Result<Response, Error> {
+    async fn execute_in(&self, _: node::RangeId, _: Command) -> Result<Response, Error> {
         Err(Error::RangeNotHere)
     }
 

@@ -341,7 +341,7 @@ impl Cluster {
         process.waiting.insert(token, number);
         let input = match route {
             Route::ReadIndex => Input::ReadIndex(RangeId::FIRST, token),
-            _ => Input::Client(RangeId::FIRST, token, request),
+            _ => Input::Client(RangeId::FIRST, token, request.into()),
         };
         self.step(at, input).map(|()| number)
     }

@@ -67,7 +67,7 @@ impl Cluster {
         let token = Token(process.tokens);
         process.range_writes.insert(token, write.clone());
         let put = pb::PutRequest { key: write.key, value: write.value, ..Default::default() };
-        self.step(id, Input::Client(range, token, Request::Put(put)))
+        self.step(id, Input::Client(range, token, Request::Put(put).into()))
     }
 
     /// Checks after a flush that a member does not confuse the ids of replicas and nodes. That would only cause timeouts.

@@ -108,7 +108,7 @@ fn full_members_refuse_only_what_needs_space() {
     let delete = ep::DeleteRangeRequest { key: Bytes::from_static(b"k"), ..Default::default() };
     let op = ep::RequestOp { request: Some(Op::RequestDeleteRange(delete)) };
     let txn = ep::TxnRequest { success: vec![op], ..Default::default() };
-    cluster.handle(1, Input::Client(RangeId::FIRST, Token(9), Request::Txn(txn)));
+    cluster.handle(1, Input::Client(RangeId::FIRST, Token(9), Request::Txn(txn).into()));
     cluster.deliver_all(&NODES);
     assert!(matches!(cluster.replies.get(&9), Some(Ok(_))), "{:?}", cluster.replies.get(&9));
     for node in NODES {
@@ -172,11 +172,12 @@ fn with_full_memtables(nodes: &[u64]) -> Cluster {
     }
     cluster.measure(1, u64::MAX);
     let delete = ep::DeleteRangeRequest { key: "k".into(), ..Default::default() };
-    cluster.handle(1, Input::Client(RangeId::FIRST, Token(100), Request::DeleteRange(delete)));
+    cluster
+        .handle(1, Input::Client(RangeId::FIRST, Token(100), Request::DeleteRange(delete).into()));
     cluster.deliver_all(&NODES);
     assert!(nodes.iter().all(|node| cluster.cores[node].shared.throttle.is_far_above_limit()));
     let compact = ep::CompactionRequest { revision: 42, ..Default::default() };
-    cluster.handle(1, Input::Client(RangeId::FIRST, Token(101), Request::Compact(compact)));
+    cluster.handle(1, Input::Client(RangeId::FIRST, Token(101), Request::Compact(compact).into()));
     cluster.deliver_all(&NODES);
     cluster
 }

@@ -163,8 +163,10 @@ fn check_that_another_leads(load_every: Option<u32>, peace: Duration) {
             let value = Bytes::from(vec![0; 16 << 10]);
             let key = Bytes::from_static(b"k");
             let put = ep::PutRequest { key, value, ..Default::default() };
-            cluster
-                .step(old, Input::Client(RangeId::FIRST, Token(steps.into()), Request::Put(put)));
+            cluster.step(
+                old,
+                Input::Client(RangeId::FIRST, Token(steps.into()), Request::Put(put).into()),
+            );
             cluster.flush_to_hung_disk(hung.as_mut().unwrap());
         }
         cluster.advance(&mut hung);
@@ -249,7 +251,7 @@ fn a_checkpoint_waits_for_the_log() {
         cluster.elect(1, &NODES);
         let mut hung = Hung::disk_of(1);
         let put = ep::PutRequest { key: Bytes::from_static(b"k"), ..Default::default() };
-        cluster.step(1, Input::Client(RangeId::FIRST, Token(1), Request::Put(put)));
+        cluster.step(1, Input::Client(RangeId::FIRST, Token(1), Request::Put(put).into()));
         for _ in 0..100 {
             cluster.advance(&mut hung);
         }

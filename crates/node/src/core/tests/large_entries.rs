@@ -32,7 +32,10 @@ impl Cluster {
         for number in 0..count {
             let put = ep::PutRequest { key: large_key(number), lease, ..Default::default() };
             let token = u64::from(number);
-            self.handle(node, Input::Client(RangeId::FIRST, Token(token), Request::Put(put)));
+            self.handle(
+                node,
+                Input::Client(RangeId::FIRST, Token(token), Request::Put(put).into()),
+            );
             self.deliver_all(&NODES);
             assert!(is_put(self.replies.get(&token)), "{:?}", self.replies.get(&token));
         }
@@ -40,7 +43,7 @@ impl Cluster {
 
     fn grant(&mut self, node: u64, ttl: i64) {
         let grant = Request::LeaseGrant(ep::LeaseGrantRequest { ttl, id: 7 });
-        self.handle(node, Input::Client(RangeId::FIRST, Token(1000), grant));
+        self.handle(node, Input::Client(RangeId::FIRST, Token(1000), grant.into()));
         self.deliver_all(&NODES);
         assert!(matches!(self.replies.get(&1000), Some(Ok(_))));
     }
@@ -105,7 +108,7 @@ fn a_request_deletes_more_keys_than_an_entry_can_name() {
     let mut cluster = Cluster::new();
     cluster.elect(1, &NODES);
     cluster.put_large(1, 24, 0);
-    cluster.handle(1, Input::Client(RangeId::FIRST, Token(99), delete_all()));
+    cluster.handle(1, Input::Client(RangeId::FIRST, Token(99), delete_all().into()));
     cluster.pass(200);
     let Some(Ok(Response::DeleteRange(response))) = cluster.replies.get(&99) else {
         panic!("{:?}", cluster.replies.get(&99));
@@ -155,11 +158,11 @@ fn a_forwarded_request_can_cause_an_entry_of_the_maximum_size() {
     for (token, bytes) in [(0, 14 << 20), (1, (2 << 20) - 70)] {
         let key = Bytes::from(vec![b'a' + u8::try_from(token).unwrap(); bytes]);
         let put = Request::Put(ep::PutRequest { key, ..Default::default() });
-        cluster.handle(2, Input::Client(RangeId::FIRST, Token(token), put));
+        cluster.handle(2, Input::Client(RangeId::FIRST, Token(token), put.into()));
         cluster.deliver_all(&NODES);
         assert!(is_put(cluster.replies.get(&token)), "{:?}", cluster.replies.get(&token));
     }
-    cluster.handle(2, Input::Client(RangeId::FIRST, Token(2), delete_all()));
+    cluster.handle(2, Input::Client(RangeId::FIRST, Token(2), delete_all().into()));
     let forwards = cluster.take_frames(2, 1);
     for frame in forwards {
         cluster.step(1, Input::Frame(NodeId(2), frame));
@@ -181,7 +184,7 @@ fn payloads_that_exceed_the_limit_of_the_log_are_not_proposed() {
         Request::Put(ep::PutRequest { key, value, lease: 7, ..Default::default() })
     };
     for (token, bytes) in [(0, 1), (1, 2000), (2, 1)] {
-        cluster.step(1, Input::Client(RangeId::FIRST, Token(token), put("k", bytes)));
+        cluster.step(1, Input::Client(RangeId::FIRST, Token(token), put("k", bytes).into()));
     }
     cluster.flush(1);
     cluster.deliver_all(&NODES);
@@ -191,14 +194,14 @@ fn payloads_that_exceed_the_limit_of_the_log_are_not_proposed() {
     for token in 3..30 {
         cluster.handle(
             1,
-            Input::Client(RangeId::FIRST, Token(token), put(&format!("{token:040}"), 1)),
+            Input::Client(RangeId::FIRST, Token(token), put(&format!("{token:040}"), 1).into()),
         );
         cluster.deliver_all(&NODES);
     }
     cluster.pass(11_000);
     assert_eq!(cluster.keys(1), 28);
     assert!(cluster.cores[&1].next_deadline().unwrap() > cluster.now);
-    cluster.handle(1, Input::Client(RangeId::FIRST, Token(40), put("other", 1)));
+    cluster.handle(1, Input::Client(RangeId::FIRST, Token(40), put("other", 1).into()));
     cluster.deliver_all(&NODES);
     assert!(is_put(cluster.replies.get(&40)));
 }

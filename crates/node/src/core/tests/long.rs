@@ -25,7 +25,7 @@ fn put_request(key: Bytes) -> Request {
 }
 
 fn ask(token: u64, request: Request) -> Input<MemEngine> {
-    Input::Client(RangeId::FIRST, Token(token), request)
+    Input::Client(RangeId::FIRST, Token(token), request.into())
 }
 
 fn deleted(reply: Option<&Result<Response, Error>>) -> i64 {
@@ -74,7 +74,7 @@ impl Cluster {
 fn a_long_request_only_delays_its_own_range() {
     let mut cluster = Cluster::with_rows_at_once(ROWS).and_ranges();
     cluster.elect(1, &NODES);
-    let in_range = |token, request| Input::Client(RANGE, Token(token), request);
+    let in_range = |token, request: Request| Input::Client(RANGE, Token(token), request.into());
     for number in 0..KEYS {
         cluster.handle(1, in_range(number, put_request(key(number))));
         cluster.deliver_all(&NODES);

@@ -28,7 +28,7 @@ fn a_member_can_be_added_immediately_after_another_was_removed() {
     let others: Vec<u64> = NODES.into_iter().filter(|&node| node != dead).collect();
     run(&mut cluster, &others, 1);
     let remove = Request::MemberRemove(ep::MemberRemoveRequest { id: dead });
-    cluster.step(leader, Input::Client(RangeId::FIRST, Token(1), remove));
+    cluster.step(leader, Input::Client(RangeId::FIRST, Token(1), remove.into()));
     while !cluster.replies.contains_key(&1) {
         let now = cluster.now;
         cluster.cores.get_mut(&leader).unwrap().lease(RangeId::FIRST, now);
@@ -36,7 +36,7 @@ fn a_member_can_be_added_immediately_after_another_was_removed() {
         cluster.deliver_all(&others);
     }
     assert!(cluster.replies[&1].is_ok(), "{:?}", cluster.replies[&1]);
-    cluster.step(leader, Input::Client(RangeId::FIRST, Token(2), add("n4", false)));
+    cluster.step(leader, Input::Client(RangeId::FIRST, Token(2), add("n4", false).into()));
     run(&mut cluster, &others, 2);
     assert!(matches!(cluster.replies.get(&2), Some(Ok(_))), "{:?}", cluster.replies.get(&2));
 }
@@ -44,8 +44,8 @@ fn a_member_can_be_added_immediately_after_another_was_removed() {
 #[test]
 fn changes_that_arrive_together_are_executed_one_after_the_other() {
     let (mut cluster, leader) = cluster();
-    cluster.step(leader, Input::Client(RangeId::FIRST, Token(4), add("n4", true)));
-    cluster.step(leader, Input::Client(RangeId::FIRST, Token(5), add("n5", false)));
+    cluster.step(leader, Input::Client(RangeId::FIRST, Token(4), add("n4", true).into()));
+    cluster.step(leader, Input::Client(RangeId::FIRST, Token(5), add("n5", false).into()));
     run(&mut cluster, &NODES, 2);
     for token in [4, 5] {
         let reply = cluster.replies.get(&token);
@@ -63,7 +63,7 @@ fn a_refused_removal_of_the_leader_does_not_move_the_leadership() {
         cluster.handle(node, Input::Unreachable(NodeId(dead), cluster.now));
     }
     let remove = Request::MemberRemove(ep::MemberRemoveRequest { id: leader });
-    cluster.step(leader, Input::Client(RangeId::FIRST, Token(1), remove));
+    cluster.step(leader, Input::Client(RangeId::FIRST, Token(1), remove.into()));
     run(&mut cluster, &others, 2);
     assert_eq!(cluster.replies.get(&1), Some(&Err(Error::Unhealthy)));
     assert!(cluster.cores[&leader].status().serving);

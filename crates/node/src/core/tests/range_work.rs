@@ -5,7 +5,7 @@ use super::*;
 const RANGE: RangeId = RangeId(RANGES[0]);
 
 fn in_range(token: u64, request: Request) -> Input<MemEngine> {
-    Input::Client(RANGE, Token(token), request)
+    Input::Client(RANGE, Token(token), request.into())
 }
 
 fn all_keys() -> Request {

@@ -21,7 +21,10 @@ fn overloaded(slow: u64) -> (Cluster, u64) {
             value: vec![0; 450].into(),
             ..Default::default()
         };
-        cluster.handle(1, Input::Client(RangeId(1 + token % 2), Token(token), Request::Put(put)));
+        cluster.handle(
+            1,
+            Input::Client(RangeId(1 + token % 2), Token(token), Request::Put(put).into()),
+        );
         cluster.deliver_all(&NODES);
         immediate += u64::from(cluster.replies.contains_key(&token));
         wait(&mut cluster, 30);
@@ -51,7 +54,7 @@ fn writes_slow_down_and_then_wait_for_a_checkpoint() {
     assert!(core.next_deadline() > Some(cluster.now), "the core spins while it waits");
     let delete = ep::DeleteRangeRequest { key: "0".into(), ..Default::default() };
     for request in [Request::DeleteRange(delete), Request::LeaseKeepAlive(Default::default())] {
-        cluster.handle(1, Input::Client(RangeId::FIRST, Token(PUTS), request));
+        cluster.handle(1, Input::Client(RangeId::FIRST, Token(PUTS), request.into()));
         cluster.deliver_all(&NODES);
         assert!(matches!(cluster.replies.remove(&PUTS), Some(Ok(_))), "only puts wait");
     }

@@ -1,0 +1,63 @@
+//! Reads passwords.
+
+use std::io::{BufRead as _, IsTerminal as _, Write as _};
+
+use crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
+use crossterm::terminal;
+
+use crate::exit::{Exit, Result};
+
+/// Asks for a password at the terminal without showing it. Without a terminal, reads one line from stdin.
+///
+/// # Errors
+/// If the input ends, or the user interrupts it.
+pub(crate) fn read(prompt: &str) -> Result<String> {
+    if !std::io::stdin().is_terminal() {
+        let line = std::io::stdin().lock().lines().next();
+        let missing = || Exit::bad_args("a password is missing: pass it as an option, or on stdin");
+        return line.ok_or_else(missing)?.map_err(Exit::io);
+    }
+    terminal::enable_raw_mode().map_err(Exit::io)?;
+    eprint!("{prompt}: ");
+    let _only_the_prompt = std::io::stderr().flush();
+    let password = typed();
+    terminal::disable_raw_mode().map_err(Exit::io)?;
+    eprintln!();
+    password
+}
+
+/// Like [`read`]. At a terminal, the user must type the password twice.
+///
+/// # Errors
+/// Also if the password is empty, or the two differ.
+pub(crate) fn read_new(user: &str) -> Result<String> {
+    let password = read(&format!("Password of {user}"))?;
+    if password.is_empty() {
+        return Err(Exit::bad_args("the password is empty"));
+    }
+    if std::io::stdin().is_terminal() && read("The same password again")? != password {
+        return Err(Exit::bad_args("the two passwords differ"));
+    }
+    Ok(password)
+}
+
+fn typed() -> Result<String> {
+    let mut password = String::new();
+    loop {
+        let Event::Key(key) = event::read().map_err(Exit::io)? else { continue };
+        match key.code {
+            _ if key.kind == KeyEventKind::Release => {}
+            KeyCode::Enter => return Ok(password),
+            KeyCode::Backspace => drop(password.pop()),
+            KeyCode::Char(character) if key.modifiers.contains(KeyModifiers::CONTROL) => {
+                match character {
+                    'j' => return Ok(password),
+                    'c' | 'd' => return Err(Exit::interrupted("interrupted")),
+                    _ => {}
+                }
+            }
+            KeyCode::Char(character) => password.push(character),
+            _ => {}
+        }
+    }
+}

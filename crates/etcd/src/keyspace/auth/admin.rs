@@ -1,0 +1,305 @@
+//! Evaluates the requests that read and change users and roles. The caller has checked the permission for them.
+//!
+//! The order of the checks is that of etcd. A request that changes nothing does not increase the auth revision, except
+//! when it grants a permission again.
+
+use base64::Engine as _;
+use bytes::Bytes;
+use prost::Message;
+use proto::authpb::{Permission, Role, permission};
+use proto::etcdserverpb as pb;
+
+use super::{ROOT, all, auth_row, role, user};
+use crate::error::Error;
+use crate::kv::draft::Draft;
+use crate::limits::Limits;
+use crate::meta::{self, AuthRow, UserRow};
+use crate::request::{Request, Response, header};
+
+/// Evaluates a request of the service Auth.
+pub(crate) fn evaluate(
+    draft: &mut Draft<'_>,
+    request: &Request,
+    limits: &Limits,
+) -> Result<Response, Error> {
+    let before = auth_row(draft)?;
+    let header = header(draft.base());
+    let mut auth = Auth { draft, row: before.clone(), limits };
+    macro_rules! empty {
+        ($kind:ident($message:ident), $change:expr) => {
+            $change.map(|()| Response::$kind(pb::$message { header }))?
+        };
+    }
+    let response = match request {
+        Request::AuthEnable(_) => empty!(AuthEnable(AuthEnableResponse), auth.enable()),
+        Request::AuthDisable(_) => {
+            auth.disable();
+            Response::AuthDisable(pb::AuthDisableResponse { header })
+        }
+        Request::SetTokenKey(key) => auth.set_token_key(key).map(|()| Response::Stored)?,
+        Request::UserAdd(add) => empty!(UserAdd(AuthUserAddResponse), auth.add_user(add)),
+        Request::UserDelete(delete) => {
+            empty!(UserDelete(AuthUserDeleteResponse), auth.delete_user(&delete.name))
+        }
+        Request::UserChangePassword(change) => {
+            empty!(UserChangePassword(AuthUserChangePasswordResponse), auth.set_password(change))
+        }
+        Request::UserGrantRole(grant) => {
+            empty!(UserGrantRole(AuthUserGrantRoleResponse), auth.grant_role(grant))
+        }
+        Request::UserRevokeRole(revoke) => {
+            empty!(UserRevokeRole(AuthUserRevokeRoleResponse), auth.revoke_role(revoke))
+        }
+        Request::RoleAdd(add) => empty!(RoleAdd(AuthRoleAddResponse), auth.add_role(&add.name)),
+        Request::RoleDelete(delete) => {
+            empty!(RoleDelete(AuthRoleDeleteResponse), auth.delete_role(&delete.role))
+        }
+        Request::RoleGrantPermission(grant) => {
+            empty!(RoleGrantPermission(AuthRoleGrantPermissionResponse), auth.grant(grant))
+        }
+        Request::RoleRevokePermission(revoke) => {
+            empty!(RoleRevokePermission(AuthRoleRevokePermissionResponse), auth.revoke(revoke))
+        }
+        read => auth.read(read)?,
+    };
+    let Auth { draft, row, .. } = auth;
+    assert!(row != before || draft.is_clean(), "caches of permissions notice every change");
+    if row != before {
+        draft.set(Bytes::from_static(meta::AUTH), Some(row.encode_to_vec().into()));
+    }
+    Ok(response)
+}
+
+/// The users and roles during one request.
+struct Auth<'a, 'd> {
+    draft: &'a mut Draft<'d>,
+    row: AuthRow,
+    limits: &'a Limits,
+}
+
+impl Auth<'_, '_> {
+    fn read(&self, request: &Request) -> Result<Response, Error> {
+        let header = header(self.draft.base());
+        Ok(match request {
+            Request::AuthStatus(_) => Response::AuthStatus(pb::AuthStatusResponse {
+                header,
+                enabled: self.row.enabled,
+                auth_revision: self.row.revision,
+            }),
+            Request::UserGet(get) => {
+                let roles = self.user(&get.name)?.roles;
+                Response::UserGet(pb::AuthUserGetResponse { header, roles })
+            }
+            Request::UserList(_) => {
+                let users = self.names(meta::USERS)?;
+                Response::UserList(pb::AuthUserListResponse { header, users })
+            }
+            Request::RoleGet(get) => {
+                let stored = self.role(&get.role)?.key_permission;
+                let perm = if get.role == ROOT { vec![everything()] } else { stored };
+                Response::RoleGet(pb::AuthRoleGetResponse { header, perm })
+            }
+            Request::RoleList(_) => {
+                let roles = self.names(meta::ROLES)?;
+                Response::RoleList(pb::AuthRoleListResponse { header, roles })
+            }
+            _ => unreachable!("the request belongs to another part"),
+        })
+    }
+
+    fn names(&self, prefix: &[u8]) -> Result<Vec<String>, Error> {
+        let name = |(key, _): (Bytes, _)| String::from_utf8_lossy(&key[prefix.len()..]).into();
+        self.draft.meta_rows(prefix)?.map(|row| row.map(name)).collect()
+    }
+
+    fn user(&self, name: &str) -> Result<UserRow, Error> {
+        user(self.draft, name)?.ok_or(Error::UserNotFound)
+    }
+
+    fn role(&self, name: &str) -> Result<Role, Error> {
+        role(self.draft, name)?.ok_or(Error::RoleNotFound)
+    }
+
+    fn put_user(&mut self, user: &UserRow) {
+        self.draft.set(meta::user(&user.name), Some(user.encode_to_vec().into()));
+    }
+
+    fn put_role(&mut self, role: &Role) {
+        self.draft.set(meta::role(&role.name), Some(role.encode_to_vec().into()));
+    }
+
+    /// Counts a change, and returns its auth revision.
+    fn next_revision(&mut self) -> u64 {
+        self.row.revision += 1;
+        self.row.revision
+    }
+
+    fn check_name(&self, name: &str, if_empty: Error) -> Result<(), Error> {
+        match name.len() {
+            0 => Err(if_empty),
+            bytes if bytes > self.limits.name_bytes_max => Err(Error::NameTooLong),
+            _ => Ok(()),
+        }
+    }
+
+    fn enable(&mut self) -> Result<(), Error> {
+        let root = user(self.draft, ROOT)?.ok_or(Error::RootUserNotExist)?;
+        if !root.has_role(ROOT) {
+            return Err(Error::RootRoleNotExist);
+        }
+        self.row.enabled = true;
+        Ok(())
+    }
+
+    fn disable(&mut self) {
+        if self.row.enabled {
+            let revision = self.next_revision();
+            self.row = AuthRow { revision, tokens_from: revision, ..AuthRow::default() };
+        }
+    }
+
+    /// The first key remains, because several members may propose one at the same time.
+    fn set_token_key(&mut self, key: &Bytes) -> Result<(), Error> {
+        if !self.row.enabled {
+            return Err(Error::AuthNotEnabled);
+        }
+        if self.row.token_key.is_empty() {
+            self.row.token_key = key.clone();
+        }
+        Ok(())
+    }
+
+    fn add_user(&mut self, request: &pb::AuthUserAddRequest) -> Result<(), Error> {
+        self.check_name(&request.name, Error::UserEmpty)?;
+        if user(self.draft, &request.name)?.is_some() {
+            return Err(Error::UserAlreadyExist);
+        }
+        let options = Some(request.options.unwrap_or_default());
+        let user = UserRow { name: request.name.clone().into(), options, ..UserRow::default() };
+        self.put_with_password(user, &request.hashed_password)
+    }
+
+    fn set_password(&mut self, request: &pb::AuthUserChangePasswordRequest) -> Result<(), Error> {
+        self.put_with_password(self.user(&request.name)?, &request.hashed_password)
+    }
+
+    /// `hash` is encoded in base64. The user's earlier simple tokens become invalid.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn put_with_password(&mut self, mut user: UserRow, hash: &str) -> Result<(), Error> {
+        if user.has_password() {
+            let hash = base64::prelude::BASE64_STANDARD.decode(hash);
+            user.password = hash.map_err(|_| Error::NoPasswordUser)?.into();
+        }
+        let revision = self.next_revision();
+        // broken KeepsTokensOfOldPassword: let revision = 0;
+        user.tokens_from = revision;
+        self.put_user(&user);
+        Ok(())
+    }
+
+    fn delete_user(&mut self, name: &str) -> Result<(), Error> {
+        if self.row.enabled && name == ROOT {
+            return Err(Error::InvalidAuthMgmt);
+        }
+        let user = self.user(name)?;
+        self.draft.set(meta::user(&user.name), None);
+        self.next_revision();
+        Ok(())
+    }
+
+    /// The role `root` can be granted although it does not exist.
+    fn grant_role(&mut self, request: &pb::AuthUserGrantRoleRequest) -> Result<(), Error> {
+        let mut user = self.user(&request.user)?;
+        if request.role != ROOT {
+            self.role(&request.role)?;
+        }
+        if let Err(at) = user.roles.binary_search(&request.role) {
+            user.roles.insert(at, request.role.clone());
+            self.put_user(&user);
+            self.next_revision();
+        }
+        Ok(())
+    }
+
+    fn revoke_role(&mut self, request: &pb::AuthUserRevokeRoleRequest) -> Result<(), Error> {
+        if self.row.enabled && request.name == ROOT && request.role == ROOT {
+            return Err(Error::InvalidAuthMgmt);
+        }
+        let user = self.user(&request.name)?;
+        if !user.has_role(&request.role) {
+            return Err(Error::RoleNotGranted);
+        }
+        self.put_without_role(user, &request.role);
+        self.next_revision();
+        Ok(())
+    }
+
+    fn put_without_role(&mut self, mut user: UserRow, name: &str) {
+        user.roles.retain(|role| role != name);
+        self.put_user(&user);
+    }
+
+    fn add_role(&mut self, name: &str) -> Result<(), Error> {
+        self.check_name(name, Error::RoleEmpty)?;
+        if role(self.draft, name)?.is_some() {
+            return Err(Error::RoleAlreadyExist);
+        }
+        self.put_role(&Role { name: name.to_owned().into(), key_permission: Vec::new() });
+        self.next_revision();
+        Ok(())
+    }
+
+    fn delete_role(&mut self, name: &str) -> Result<(), Error> {
+        if self.row.enabled && name == ROOT {
+            return Err(Error::InvalidAuthMgmt);
+        }
+        let role = self.role(name)?;
+        self.draft.set(meta::role(&role.name), None);
+        for user in all::<UserRow>(self.draft, meta::USERS)? {
+            if user.has_role(name) {
+                self.put_without_role(user, name);
+            }
+        }
+        self.next_revision();
+        Ok(())
+    }
+
+    /// Like etcd, this only replaces the first permission with the same first key. So a role can have two permissions for
+    /// the same keys.
+    fn grant(&mut self, request: &pb::AuthRoleGrantPermissionRequest) -> Result<(), Error> {
+        let new = request.perm.clone().ok_or(Error::PermissionNotGiven)?;
+        let has_keys = matches!(new.range_end[..], [] | [0]) || new.key < new.range_end;
+        if new.key.is_empty() || !has_keys {
+            return Err(Error::InvalidAuthMgmt);
+        }
+        let mut role = self.role(&request.name)?;
+        let all = &mut role.key_permission;
+        let first = all.partition_point(|old| old.key < new.key);
+        match all.get_mut(first) {
+            Some(old) if old.key == new.key && old.range_end == new.range_end => *old = new,
+            _ => all.insert(all.partition_point(|old| old.key <= new.key), new),
+        }
+        self.put_role(&role);
+        self.next_revision();
+        Ok(())
+    }
+
+    fn revoke(&mut self, request: &pb::AuthRoleRevokePermissionRequest) -> Result<(), Error> {
+        let mut role = self.role(&request.role)?;
+        let before = role.key_permission.len();
+        role.key_permission
+            .retain(|old| old.key != request.key || old.range_end != request.range_end);
+        if role.key_permission.len() == before {
+            return Err(Error::PermissionNotGranted);
+        }
+        self.put_role(&role);
+        self.next_revision();
+        Ok(())
+    }
+}
+
+/// The permission that clients see for the role `root`.
+fn everything() -> Permission {
+    let perm_type = permission::Type::Readwrite.into();
+    Permission { perm_type, key: Bytes::new(), range_end: Bytes::from_static(&[0]) }
+}

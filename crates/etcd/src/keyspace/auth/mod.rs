@@ -1,0 +1,160 @@
+//! Users, roles and permissions, with the rules of etcd 3.7.
+//!
+//! A role is a set of permissions for keys, and a user has roles. While authentication is enabled, a request needs the
+//! permissions for all keys that it names. The role `root` may do everything. Each change of a user or a role increases
+//! the *auth revision*, which is independent of the revisions of keys.
+//!
+//! - `admin` evaluates the requests that read and change users and roles.
+//! - `permissions` decides whether a [`Caller`] may execute a request.
+//! - `grants` finds out whether the permissions of a user cover some keys.
+//!
+//! The frontend verifies passwords, tokens and certificates, because this needs clocks and takes long. It passes the
+//! result on as a [`Caller`].
+//!
+//! INVARIANT: A request is checked against the state that it is evaluated in. For a write, this includes the proposals in
+//! flight. So when the revocation of a permission is acknowledged, no later write or linearizable read can use it,
+//! whichever member receives the request.
+//!
+//! Sources: `server/auth` and `server/etcdserver/apply/auth.go` of etcd 3.7.3.
+
+mod admin;
+mod grants;
+mod permissions;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mvcc::View;
+use prost::Message;
+use proto::authpb;
+
+pub(crate) use admin::evaluate;
+pub use permissions::{Need, Permissions};
+
+use crate::error::Error;
+use crate::kv::draft::Draft;
+use crate::meta::{self, AuthRow, UserRow};
+
+/// The name of the user and of the role that may do everything.
+const ROOT: &str = "root";
+
+/// The auth revision before the first change.
+pub(crate) const FIRST_REVISION: u64 = 1;
+
+/// Who has sent a request. It only matters while authentication is enabled.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Caller {
+    /// A client without credentials.
+    #[default]
+    Anonymous,
+    /// A member itself, for example for the automatic compaction. It may do everything.
+    Member,
+    /// A client whose credentials the frontend has verified.
+    User(Arc<Identity>),
+}
+
+/// The user that a client has proven to be. The user may no longer exist.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Identity {
+    /// The name of the user.
+    pub name: String,
+    /// How the client has proven it.
+    pub proof: Proof,
+}
+
+/// The kinds of credentials. Each token contains the auth revision at which it was issued.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Proof {
+    /// The common name of a client certificate.
+    Certificate,
+    /// A simple token. It is valid until the user's password changes, the user is deleted, or authentication is disabled.
+    SimpleToken(u64),
+    /// A JSON Web Token. It gives access to keys until any user or role changes.
+    Jwt(u64),
+}
+
+/// What a frontend needs to check a password and to issue a token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Login {
+    /// The bcrypt hash of the user's password. For an unknown user it is that of `root`, so that the check takes as long.
+    pub hash: Bytes,
+    /// Whether the user exists.
+    pub is_known: bool,
+    /// The auth revision for the token.
+    pub revision: u64,
+}
+
+/// Looks up the password of a user.
+///
+/// # Errors
+/// [`Error::AuthNotEnabled`], [`Error::NoPasswordUser`], or an error of the state.
+pub fn login(view: &View, name: &str) -> Result<Login, Error> {
+    let state = Draft::new(view, None);
+    let AuthRow { enabled, revision, .. } = auth_row(&state)?;
+    if !enabled {
+        return Err(Error::AuthNotEnabled);
+    }
+    match user(&state, name)? {
+        Some(user) if !user.has_password() => Err(Error::NoPasswordUser),
+        Some(user) => Ok(Login { hash: user.password, is_known: true, revision }),
+        None => {
+            let hash = user(&state, ROOT)?.map(|root| root.password).unwrap_or_default();
+            Ok(Login { hash, is_known: false, revision })
+        }
+    }
+}
+
+/// All users and roles, as a snapshot of etcd contains them.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Accounts {
+    /// Whether authentication is enabled.
+    pub enabled: bool,
+    /// The auth revision.
+    pub revision: u64,
+    /// The users, sorted by name.
+    pub users: Vec<authpb::User>,
+    /// The roles, sorted by name.
+    pub roles: Vec<authpb::Role>,
+}
+
+/// Reads all users and roles. The result does not contain the key of the simple tokens.
+///
+/// # Errors
+/// If the state cannot be read.
+pub fn accounts(view: &View) -> Result<Accounts, Error> {
+    let state = Draft::new(view, None);
+    let AuthRow { enabled, revision, .. } = auth_row(&state)?;
+    let (users, roles) = (all(&state, meta::USERS)?, all(&state, meta::ROLES)?);
+    Ok(Accounts { enabled, revision, users, roles })
+}
+
+fn decode<M: Message + Default>(row: Bytes) -> Result<M, Error> {
+    M::decode(row).map_err(|error| Error::Storage(format!("invalid user or role: {error}")))
+}
+
+fn all<M: Message + Default>(state: &Draft<'_>, prefix: &[u8]) -> Result<Vec<M>, Error> {
+    state.meta_rows(prefix)?.map(|row| decode(row?.1)).collect()
+}
+
+fn auth_row(state: &Draft<'_>) -> Result<AuthRow, Error> {
+    let first = AuthRow { revision: FIRST_REVISION, ..AuthRow::default() };
+    state.meta_get(meta::AUTH)?.map_or(Ok(first), decode)
+}
+
+fn user(state: &Draft<'_>, name: &str) -> Result<Option<UserRow>, Error> {
+    state.meta_get(&meta::user(name.as_bytes()))?.map(decode).transpose()
+}
+
+fn role(state: &Draft<'_>, name: &str) -> Result<Option<authpb::Role>, Error> {
+    state.meta_get(&meta::role(name.as_bytes()))?.map(decode).transpose()
+}
+
+impl UserRow {
+    fn has_password(&self) -> bool {
+        self.options.is_none_or(|options| !options.no_password)
+    }
+
+    fn has_role(&self, name: &str) -> bool {
+        self.roles.iter().any(|role| role == name)
+    }
+}

@@ -1,0 +1,340 @@
+//! Decides whether a caller may execute a request.
+//!
+//! | requests | need |
+//! |---|---|
+//! | reads, comparisons and watches | read permission for their keys |
+//! | puts and deletions | write permission, and read permission if they return the previous values |
+//! | a put with a lease; renewing or revoking a lease | write permission for all keys of the lease |
+//! | listing the keys of a lease; listing all leases | read permission for all keys of these leases |
+//! | a transaction | all this for both branches, including inner transactions |
+//! | granting a lease; listing members or alarms | any user |
+//! | reading a user or a role | to be this user, or to have this role |
+//! | `AuthStatus` | nothing |
+//! | all others | the role `root` |
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mvcc::{AppliedMark, LeaseId, View};
+use proto::etcdserverpb as pb;
+use proto::etcdserverpb::alarm_request::AlarmAction;
+use proto::etcdserverpb::request_op::Request as Op;
+
+use super::grants::{Access, Grants, RoleSpans};
+use super::{Caller, Identity, Proof, ROOT, auth_row, role, user};
+use crate::cluster::member::parse_urls;
+use crate::error::Error;
+use crate::keyspace::lease;
+use crate::kv::draft::Draft;
+use crate::kv::{self, txn};
+use crate::limits::Limits;
+use crate::meta::AuthRow;
+use crate::request::{Command, Request};
+
+/// What a call needs that is not a request to the state machine.
+#[derive(Clone, Copy, Debug)]
+pub enum Need<'a> {
+    /// Valid credentials of any user.
+    User,
+    /// The role `root`.
+    Root,
+    /// Read permission for a `key` and a `range_end`, as in a range request.
+    Read(&'a [u8], &'a [u8]),
+}
+
+/// Checks permissions, and caches the users and roles that it has read for this. Each thread has its own cache.
+///
+/// A change of any user or role empties the cache. It then loads only the users that send requests.
+#[derive(Debug, Default)]
+pub struct Permissions {
+    /// The last view that the cache was compared with.
+    compared: Option<AppliedMark>,
+    /// The row that the other fields belong to.
+    row: Option<AuthRow>,
+    users: BTreeMap<String, User>,
+    roles: BTreeMap<String, Arc<RoleSpans>>,
+}
+
+#[derive(Debug)]
+struct User {
+    tokens_from: u64,
+    is_root: bool,
+    roles: Vec<String>,
+    grants: Grants,
+}
+
+impl Permissions {
+    /// Whether authentication is enabled in `view`.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn is_enabled(&mut self, view: &View) -> Result<bool, Error> {
+        Ok(self.follow(view)?.enabled)
+    }
+
+    /// The auth revision of `view`.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn revision(&mut self, view: &View) -> Result<u64, Error> {
+        Ok(self.follow(view)?.revision)
+    }
+
+    /// The key that signs simple tokens in `view`. There is none before [`Request::SetTokenKey`].
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn token_key(&mut self, view: &View) -> Result<Option<Bytes>, Error> {
+        Ok(Some(self.follow(view)?.token_key.clone()).filter(|key| !key.is_empty()))
+    }
+
+    /// Checks that the caller has what a call needs in `view`.
+    ///
+    /// # Errors
+    /// [`Error::UserEmpty`] without credentials, [`Error::InvalidAuthToken`] or [`Error::AuthOldRevision`] if the client
+    /// needs a new token, [`Error::PermissionDenied`], [`Error::UserNotFound`], or an error of the state.
+    pub fn check(&mut self, view: &View, caller: &Caller, need: Need<'_>) -> Result<(), Error> {
+        self.follow(view)?;
+        let state = Draft::new(view, None);
+        let Some(rights) = self.rights(&state, caller)? else { return Ok(()) };
+        match need {
+            Need::User => rights.identity().map(drop),
+            Need::Root => rights.root(),
+            Need::Read(key, range_end) => rights.keys(Access::Read, key, range_end),
+        }
+    }
+
+    /// Checks that a request may be [read](crate::read()) from `view`.
+    ///
+    /// # Errors
+    /// Those of [`Permissions::check`]. If the request is also invalid, that error has priority.
+    pub fn authorize(
+        &mut self,
+        view: &View,
+        command: &Command,
+        limits: &Limits,
+    ) -> Result<(), Error> {
+        if !self.follow(view)?.enabled {
+            return Ok(());
+        }
+        let allowed = self.authorize_in(&Draft::new(view, None), command);
+        allowed.or_else(|error| kv::check_syntax(&command.request, limits).and(Err(error)))
+    }
+
+    /// Empties the cache if `view` has other users or roles.
+    fn follow(&mut self, view: &View) -> Result<&AuthRow, Error> {
+        if self.compared != Some(view.applied()) {
+            let row = Some(auth_row(&Draft::new(view, None))?);
+            if self.row != row {
+                *self = Self { row, ..Self::default() };
+            }
+            self.compared = Some(view.applied());
+        }
+        Ok(self.row.as_ref().expect("the row was read with the first view"))
+    }
+
+    /// Checks a request against `state`. The users and roles of `state` must be those of all earlier calls.
+    pub(crate) fn authorize_in(
+        &mut self,
+        state: &Draft<'_>,
+        command: &Command,
+    ) -> Result<(), Error> {
+        self.rights(state, &command.caller)?
+            .map_or(Ok(()), |rights| rights.request(&command.request))
+    }
+
+    /// Returns `None` if the caller may do everything.
+    fn rights<'a>(
+        &'a mut self,
+        state: &'a Draft<'a>,
+        caller: &'a Caller,
+    ) -> Result<Option<Rights<'a>>, Error> {
+        let row = match &self.row {
+            Some(row) => row,
+            None => self.row.insert(auth_row(state)?),
+        };
+        let (revision, tokens_from) = (row.revision, row.tokens_from);
+        let identity = match caller {
+            _ if !row.enabled => return Ok(None),
+            Caller::Member => return Ok(None),
+            Caller::Anonymous => None,
+            Caller::User(identity) => Some(&**identity),
+        };
+        let user = identity.map(|identity| self.user(state, &identity.name)).transpose()?.flatten();
+        if let Some(&Identity { proof: Proof::SimpleToken(issued), .. }) = identity
+            && user.is_none_or(|user| issued < user.tokens_from.max(tokens_from))
+        {
+            return Err(Error::InvalidAuthToken);
+        }
+        Ok(Some(Rights { state, revision, identity, user }))
+    }
+
+    fn user(&mut self, state: &Draft<'_>, name: &str) -> Result<Option<&User>, Error> {
+        if !self.users.contains_key(name)
+            && let Some(row) = user(state, name)?
+        {
+            let roles = row.roles.iter().map(|name| self.role(state, name));
+            let grants = Grants(roles.collect::<Result<_, _>>()?);
+            let (tokens_from, is_root) = (row.tokens_from, row.has_role(ROOT));
+            let user = User { tokens_from, is_root, roles: row.roles, grants };
+            self.users.insert(name.to_owned(), user);
+        }
+        Ok(self.users.get(name))
+    }
+
+    fn role(&mut self, state: &Draft<'_>, name: &str) -> Result<Arc<RoleSpans>, Error> {
+        if let Some(spans) = self.roles.get(name) {
+            return Ok(Arc::clone(spans));
+        }
+        let spans =
+            Arc::new(RoleSpans::new(&role(state, name)?.unwrap_or_default().key_permission));
+        self.roles.insert(name.to_owned(), Arc::clone(&spans));
+        Ok(spans)
+    }
+}
+
+/// What one client may do while authentication is enabled.
+struct Rights<'a> {
+    state: &'a Draft<'a>,
+    /// The auth revision of the state.
+    revision: u64,
+    identity: Option<&'a Identity>,
+    user: Option<&'a User>,
+}
+
+impl Rights<'_> {
+    fn request(&self, request: &Request) -> Result<(), Error> {
+        match request {
+            Request::Range(range) => self.range(range).and_then(|()| self.has_seen_all_changes()),
+            Request::Put(put) => self.put(put),
+            Request::DeleteRange(delete) => self.delete(delete),
+            Request::Txn(request) => {
+                self.identity()?;
+                self.txn(request)?;
+                if txn::is_read_only(request) { self.has_seen_all_changes() } else { Ok(()) }
+            }
+            Request::LeaseRevoke(revoke) => self.lease(Access::Write, LeaseId(revoke.id)),
+            Request::LeaseKeepAlive(renewal) => self.lease(Access::Write, LeaseId(renewal.id)),
+            Request::LeaseTimeToLive(get) if get.keys => self.lease(Access::Read, LeaseId(get.id)),
+            Request::LeaseLeases(_) => self.all_leases(),
+            Request::LeaseGrant(_) | Request::LeaseTimeToLive(_) | Request::MemberList(_) => {
+                self.identity().map(drop)
+            }
+            Request::Alarm(alarm) if alarm.action == AlarmAction::Get as i32 => {
+                self.identity().map(drop)
+            }
+            Request::UserGet(get) if self.identity()?.name == get.name => Ok(()),
+            Request::RoleGet(get) if self.user.is_some_and(|u| u.roles.contains(&get.role)) => {
+                Ok(())
+            }
+            // etcd reports invalid URLs first.
+            Request::MemberAdd(add) => parse_urls(&add.peer_urls).and_then(|_| self.root()),
+            // No client can send `Publish`, and members of older versions send it without a caller.
+            Request::AuthStatus(_) | Request::Publish(_) => Ok(()),
+            _ => self.root(),
+        }
+    }
+
+    fn identity(&self) -> Result<&Identity, Error> {
+        self.identity.ok_or(Error::UserEmpty)
+    }
+
+    /// Like etcd, this accepts a JWT of an old auth revision.
+    fn root(&self) -> Result<(), Error> {
+        match self.user {
+            _ if self.identity()?.name.is_empty() => Err(Error::UserEmpty),
+            None => Err(Error::UserNotFound),
+            Some(user) if user.is_root => Ok(()),
+            Some(_) => Err(Error::PermissionDenied),
+        }
+    }
+
+    /// A read also fails with a JWT from a later state, so that the client retries.
+    fn has_seen_all_changes(&self) -> Result<(), Error> {
+        match self.identity()?.proof {
+            Proof::Jwt(issued) if issued != self.revision => Err(Error::AuthOldRevision),
+            _ => Ok(()),
+        }
+    }
+
+    fn keys(&self, access: Access, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
+        match self.identity()?.proof {
+            Proof::Jwt(0) => return Err(Error::UserEmpty),
+            Proof::Jwt(issued) if issued < self.revision => return Err(Error::AuthOldRevision),
+            _ => {}
+        }
+        match self.user {
+            Some(user) if user.is_root || user.grants.cover(access, key, range_end) => Ok(()),
+            _ => Err(Error::PermissionDenied),
+        }
+    }
+
+    fn range(&self, range: &pb::RangeRequest) -> Result<(), Error> {
+        self.keys(Access::Read, &range.key, &range.range_end)
+    }
+
+    fn put(&self, put: &pb::PutRequest) -> Result<(), Error> {
+        self.keys(Access::Write, &put.key, &[])?;
+        if let Some(id) = txn::lease_id(put.lease) {
+            self.lease(Access::Write, id)?;
+        }
+        if put.prev_kv { self.keys(Access::Read, &put.key, &[]) } else { Ok(()) }
+    }
+
+    fn delete(&self, delete: &pb::DeleteRangeRequest) -> Result<(), Error> {
+        self.keys(Access::Write, &delete.key, &delete.range_end)?;
+        if delete.prev_kv {
+            self.keys(Access::Read, &delete.key, &delete.range_end)
+        } else {
+            Ok(())
+        }
+    }
+
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn txn(&self, txn: &pb::TxnRequest) -> Result<(), Error> {
+        for compare in &txn.compare {
+            self.keys(Access::Read, &compare.key, &compare.range_end)?;
+        }
+        for op in txn.success.iter().chain(&txn.failure) {
+            match &op.request {
+                Some(Op::RequestRange(range)) => self.range(range)?,
+                Some(Op::RequestPut(put)) => self.put(put)?,
+                Some(Op::RequestDeleteRange(delete)) => self.delete(delete)?,
+                Some(Op::RequestTxn(inner)) => {
+                    // broken TrustsInnerTransactions: continue;
+                    self.txn(inner)?;
+                }
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks all keys of a lease. It reads only one key in each span of the user's permissions, because Kubernetes
+    /// attaches up to a thousand keys to a lease.
+    fn lease(&self, access: Access, id: LeaseId) -> Result<(), Error> {
+        self.identity()?;
+        if self.root().is_ok() {
+            return Ok(());
+        }
+        let mut from = &[][..];
+        while let Some(key) = lease::first_key(self.state, id, from)? {
+            self.keys(access, &key, &[])?;
+            let span = self.user.and_then(|user| user.grants.span_with(access, &key));
+            match &span.expect("the user has access to the key").end {
+                Some(end) => from = end,
+                None => break,
+            }
+        }
+        Ok(())
+    }
+
+    fn all_leases(&self) -> Result<(), Error> {
+        self.identity()?;
+        if self.root().is_ok() {
+            return Ok(());
+        }
+        lease::all(self.state)?.into_iter().try_for_each(|(id, _)| self.lease(Access::Read, id))
+    }
+}

@@ -1,0 +1,217 @@
+//! Finds out who has sent a call: verifies tokens and passwords, and issues tokens.
+//!
+//! The result is an [`etcd::Caller`]. The state machine decides what this caller may do.
+//!
+//! - `tokens` signs and verifies both kinds of tokens, and `keys` reads the keys for JSON Web Tokens.
+//! - `passwords` runs bcrypt on other threads.
+//!
+//! A member remembers the tokens that it has verified, so a call needs one lookup and no cryptography.
+//!
+//! # Simple tokens
+//!
+//! A simple token is signed with a key from the replicated state. So every member can verify it, also after a restart,
+//! and a login needs no log entry. It ends with the applied index of the member that has issued it. A member that has not
+//! applied this index first catches up, because it may not know the key or the user yet.
+//!
+//! As in etcd, each use of a simple token extends its life on the member that receives it. A member that sees a token for
+//! the first time counts from the time at which it was issued. This is the only use of another member's clock.
+
+mod keys;
+mod passwords;
+mod tokens;
+
+use std::num::NonZeroUsize;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use etcd::{Caller, Command, Error, Identity, Proof, Request};
+use quick_cache::sync::Cache;
+use ring::rand::{SecureRandom as _, SystemRandom};
+
+pub use keys::{Jwt, JwtError};
+pub(crate) use passwords::Passwords;
+
+use crate::backend::Backend;
+use crate::frontend::Frontend;
+use crate::grpc::Status;
+use crate::read_index::linearizable_view;
+use tokens::Claims;
+
+/// The size of the key for simple tokens: that of the hash in HS256 (RFC 7518 §3.2).
+const TOKEN_KEY_BYTES: usize = 32;
+
+/// The settings for authentication. The defaults are those of etcd.
+#[derive(Clone, Debug)]
+pub struct AuthConfig {
+    /// The keys for JSON Web Tokens. Without them, the member issues simple tokens.
+    pub jwt: Option<Arc<Jwt>>,
+    /// A simple token expires if it is not used for this time. A JSON Web Token expires this long after it was issued.
+    pub token_ttl: Duration,
+    /// The number of verified tokens to remember. A member verifies the others again.
+    pub tokens_cached_max: usize,
+    /// The cost of new password hashes, from 4 to 31. Each step doubles the time of a login.
+    pub bcrypt_cost: u32,
+    /// The number of passwords that are hashed at the same time.
+    pub bcrypt_threads: NonZeroUsize,
+    /// Whether the common name of a client's certificate is its user, if it sends no token.
+    pub trusts_common_names: bool,
+}
+
+impl Default for AuthConfig {
+    fn default() -> Self {
+        Self {
+            jwt: None,
+            token_ttl: Duration::from_secs(300),
+            tokens_cached_max: 1 << 16,
+            bcrypt_cost: 10,
+            bcrypt_threads: NonZeroUsize::MIN,
+            trusts_common_names: false,
+        }
+    }
+}
+
+/// What all frontend threads share for authentication.
+pub(crate) struct Authenticator {
+    verified: Cache<Box<[u8]>, Arc<Verified>>,
+    pub(crate) passwords: Passwords,
+}
+
+/// A token with a valid signature.
+struct Verified {
+    identity: Arc<Identity>,
+    /// The last second in which the token is valid, since 1970.
+    valid_until_s: AtomicU64,
+}
+
+impl Authenticator {
+    pub(crate) fn new(config: &AuthConfig) -> Self {
+        let passwords = Passwords::new(config.bcrypt_cost, config.bcrypt_threads);
+        Self { verified: Cache::new(config.tokens_cached_max), passwords }
+    }
+}
+
+impl Verified {
+    /// Returns the user unless the token has expired, and extends the life of a simple token.
+    fn use_now(&self, ttl: Duration) -> Option<Caller> {
+        let (now, valid_until_s) = (unix_time_s(), self.valid_until_s.load(Ordering::Relaxed));
+        if now > valid_until_s {
+            return None;
+        }
+        let extended = now.saturating_add(ttl.as_secs());
+        if extended > valid_until_s && matches!(self.identity.proof, Proof::SimpleToken(_)) {
+            self.valid_until_s.store(extended, Ordering::Relaxed);
+        }
+        Some(Caller::User(Arc::clone(&self.identity)))
+    }
+}
+
+fn unix_time_s() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs())
+}
+
+/// Returns the caller who has sent this token.
+///
+/// # Errors
+/// [`Error::InvalidAuthToken`] if authentication is enabled, and the token is forged or has expired. Errors of a
+/// linearizable read if the member must catch up.
+pub(crate) async fn identify<B: Backend>(
+    frontend: &Rc<Frontend<B>>,
+    token: &[u8],
+) -> Result<Caller, Status> {
+    let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
+    let verified = match frontend.authenticator.verified.get(token) {
+        Some(verified) => Some(verified),
+        // This keeps the future small that every call needs.
+        None => Box::pin(verify(frontend, token)).await?,
+    };
+    match verified.and_then(|verified| verified.use_now(frontend.config.auth.token_ttl)) {
+        Some(caller) => Ok(caller),
+        None if frontend.is_auth_enabled()? => Err(Error::InvalidAuthToken.into()),
+        None => Ok(Caller::Anonymous),
+    }
+}
+
+/// Checks the signature of a token, and remembers a valid one.
+async fn verify<B: Backend>(
+    frontend: &Rc<Frontend<B>>,
+    token: &[u8],
+) -> Result<Option<Arc<Verified>>, Status> {
+    let Ok(text) = str::from_utf8(token) else { return Ok(None) };
+    let (claims, proof): (_, fn(u64) -> Proof) = match &frontend.config.auth.jwt {
+        Some(jwt) => (verify_jwt(frontend, jwt, text).await?, Proof::Jwt),
+        None => (verify_simple(frontend, text).await?, Proof::SimpleToken),
+    };
+    let Some(claims) = claims.filter(|claims| claims.has_begun(unix_time_s())) else {
+        return Ok(None);
+    };
+    let valid_until_s = AtomicU64::new(claims.valid_until_s());
+    let identity = Identity { proof: proof(claims.revision()), name: claims.username };
+    let verified = Arc::new(Verified { identity: Arc::new(identity), valid_until_s });
+    frontend.authenticator.verified.insert(token.into(), Arc::clone(&verified));
+    Ok(Some(verified))
+}
+
+async fn verify_jwt<B: Backend>(
+    frontend: &Rc<Frontend<B>>,
+    jwt: &Jwt,
+    token: &str,
+) -> Result<Option<Claims>, Status> {
+    let Some(claims) = tokens::verify(jwt, token) else { return Ok(None) };
+    let known = frontend.permissions.borrow_mut().revision(&frontend.backend.view())?;
+    if claims.revision() > known {
+        linearizable_view(frontend).await?;
+    }
+    Ok(Some(claims))
+}
+
+async fn verify_simple<B: Backend>(
+    frontend: &Rc<Frontend<B>>,
+    token: &str,
+) -> Result<Option<Claims>, Status> {
+    let parts = token.rsplit_once('.');
+    let Some((signed, Ok(index))) = parts.map(|(signed, index)| (signed, index.parse())) else {
+        return Ok(None);
+    };
+    if frontend.backend.view().applied().index < index {
+        linearizable_view(frontend).await?;
+    }
+    let key = frontend.permissions.borrow_mut().token_key(&frontend.backend.view())?;
+    Ok(key.and_then(|key| tokens::verify(&Jwt::of_secret(&key), signed)))
+}
+
+/// Issues a token for a user whose password was correct at this auth revision.
+///
+/// # Errors
+/// [`Error::VerifyOnly`] without a private key. Errors of a write, if the cluster has no key for simple tokens yet.
+pub(crate) async fn issue<B: Backend>(
+    frontend: &Rc<Frontend<B>>,
+    user: String,
+    revision: u64,
+) -> Result<String, Status> {
+    let config = &frontend.config.auth;
+    let expires_s = unix_time_s().saturating_add(config.token_ttl.as_secs());
+    if let Some(jwt) = &config.jwt {
+        return tokens::sign(jwt, &user, revision, expires_s);
+    }
+    let key = token_key(frontend).await?;
+    // The current second may be nearly over.
+    let signed = tokens::sign(&Jwt::of_secret(&key), &user, revision, expires_s.saturating_add(1))?;
+    Ok(format!("{signed}.{}", frontend.backend.view().applied().index))
+}
+
+/// Returns the key for simple tokens. The first login after authentication was enabled creates it.
+async fn token_key<B: Backend>(frontend: &Frontend<B>) -> Result<Bytes, Status> {
+    let stored = || frontend.permissions.borrow_mut().token_key(&frontend.backend.view());
+    if let Some(key) = stored()? {
+        return Ok(key);
+    }
+    let mut key = vec![0; TOKEN_KEY_BYTES];
+    SystemRandom::new().fill(&mut key).map_err(|_| Status::internal("no random numbers"))?;
+    let request = Request::SetTokenKey(key.into());
+    frontend.backend.execute(Command { caller: Caller::Member, request }).await?;
+    // A member with a full disk receives the response without applying the entry.
+    Ok(stored()?.ok_or(Error::TimeoutWaitAppliedIndex)?)
+}

@@ -1,0 +1,86 @@
+//! Hashes and checks passwords with bcrypt, which takes tens of milliseconds on purpose.
+//!
+//! Anyone can try to log in. So only a few threads do this work, and each IP address has at most one password in their
+//! queue for each thread. A client that sends thousands of logins delays the login of another client by only one of them.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex, Weak};
+
+use base64::Engine as _;
+use bytes::Bytes;
+use etcd::Error;
+use tokio::sync::{Semaphore, oneshot};
+
+use crate::budget::{Address, lock};
+use crate::grpc::Status;
+
+/// bcrypt ignores the rest of a longer password.
+const PASSWORD_BYTES_MAX: usize = 72;
+
+pub(crate) struct Passwords {
+    cost: u32,
+    thread_count: usize,
+    threads: Arc<Semaphore>,
+    /// The places that each address has in the queue of `threads`.
+    places: Mutex<BTreeMap<Address, Weak<Semaphore>>>,
+}
+
+impl Passwords {
+    pub(super) fn new(cost: u32, threads: NonZeroUsize) -> Self {
+        let (thread_count, threads) = (threads.get(), Arc::new(Semaphore::new(threads.get())));
+        Self { cost, thread_count, threads, places: Mutex::default() }
+    }
+
+    fn places_of(&self, address: Address) -> Arc<Semaphore> {
+        let mut all = lock(&self.places);
+        all.get(&address).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let places = Arc::new(Semaphore::new(self.thread_count));
+            all.retain(|_, places| places.strong_count() > 0);
+            all.insert(address, Arc::downgrade(&places));
+            places
+        })
+    }
+
+    /// Fails if a new password is too long.
+    pub(crate) fn check_length(password: &str) -> Result<(), Error> {
+        if password.len() > PASSWORD_BYTES_MAX { Err(Error::PasswordTooLong) } else { Ok(()) }
+    }
+
+    /// Returns the hash of a new password, encoded in base64.
+    pub(crate) async fn hash(&self, from: Address, password: String) -> Result<String, Status> {
+        let cost = self.cost;
+        let hash = self.run(from, move || bcrypt::hash_with_result(password, cost)).await?;
+        let hash = hash.map_err(|error| Status::internal(format!("bcrypt: {error}")))?;
+        Ok(base64::prelude::BASE64_STANDARD.encode(hash.format_for_version(bcrypt::Version::TwoA)))
+    }
+
+    /// Whether the password has this hash. No password has a malformed hash.
+    pub(crate) async fn verify(
+        &self,
+        from: Address,
+        password: String,
+        hash: Bytes,
+    ) -> Result<bool, Status> {
+        let verify = move || bcrypt::verify(password, &String::from_utf8_lossy(&hash));
+        Ok(self.run(from, verify).await?.unwrap_or(false))
+    }
+
+    /// The threads for large reads are not suitable: they get no CPU time while the member is busy.
+    async fn run<T: Send + 'static>(
+        &self,
+        from: Address,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let _place = self.places_of(from).acquire_owned().await;
+        let permit = Arc::clone(&self.threads).acquire_owned().await;
+        let (sender, result) = oneshot::channel();
+        let thread = std::thread::Builder::new().name("bcrypt".to_owned()).spawn(move || {
+            // Sending fails if the client has disconnected.
+            let _ = sender.send(work());
+            drop(permit);
+        });
+        thread.map_err(|error| Status::internal(format!("cannot start a thread: {error}")))?;
+        result.await.map_err(|_| Status::internal("bcrypt has failed"))
+    }
+}

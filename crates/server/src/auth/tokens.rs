@@ -1,0 +1,55 @@
+//! Signs and verifies JSON Web Tokens (RFC 7519) with the claims of etcd. So etcd and Quorate accept each other's tokens,
+//! and those of other programs that have the key.
+
+use etcd::Error;
+use jsonwebtoken::{Header, Validation};
+use serde::Deserialize;
+
+use super::keys::Jwt;
+use crate::grpc::Status;
+
+/// The content of a token. Numbers may have fractions, and times are seconds since 1970.
+#[derive(Debug, Deserialize)]
+pub(super) struct Claims {
+    pub(super) username: String,
+    revision: f64,
+    exp: Option<f64>,
+    nbf: Option<f64>,
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "rounds down, and saturates")]
+fn whole(number: f64) -> u64 {
+    number as u64
+}
+
+impl Claims {
+    /// The auth revision at which the token was issued.
+    pub(super) fn revision(&self) -> u64 {
+        whole(self.revision)
+    }
+
+    pub(super) fn has_begun(&self, now_s: u64) -> bool {
+        self.nbf.is_none_or(|first| whole(first) <= now_s)
+    }
+
+    /// The last second in which the token is valid.
+    pub(super) fn valid_until_s(&self) -> u64 {
+        self.exp.map_or(u64::MAX, |end| whole(end).saturating_sub(1))
+    }
+}
+
+/// Creates a token that is valid before the second `expires_s`.
+pub(super) fn sign(jwt: &Jwt, user: &str, revision: u64, expires_s: u64) -> Result<String, Status> {
+    let key = jwt.private.as_ref().ok_or(Error::VerifyOnly)?;
+    let claims = serde_json::json!({ "username": user, "revision": revision, "exp": expires_s });
+    jsonwebtoken::encode(&Header::new(jwt.method), &claims, key)
+        .map_err(|error| Status::internal(format!("cannot sign a token: {error}")))
+}
+
+/// Returns the claims if the token was signed with this key and method. The caller must check their times.
+pub(super) fn verify(jwt: &Jwt, token: &str) -> Option<Claims> {
+    let mut rules = Validation::new(jwt.method);
+    rules.required_spec_claims.clear();
+    (rules.validate_exp, rules.validate_aud) = (false, false);
+    jsonwebtoken::decode(token, &jwt.public, &rules).ok().map(|token| token.claims)
+}
