@@ -98,6 +98,11 @@ impl Night {
         for (name, tests) in tests {
             self.job(&name, |night| night.with_other_software(tests))?;
         }
+        self.job("packages and runbooks", |_| {
+            let script = crate::run::root().join("packaging/test");
+            program(&script.to_string_lossy(), &[]).run()?;
+            Ok("Debian package, image, runbooks".to_owned())
+        })?;
         self.job("engines of decision 0001", |_| {
             crate::engines()?;
             Ok("lints, tests, licenses".to_owned())

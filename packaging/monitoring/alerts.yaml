@@ -1,0 +1,104 @@
+# Alert rules for Prometheus. They expect a job named `quorate` with one target for each member. The links in `runbook` are
+# relative to the documentation: docs/ in the repository, /usr/share/doc/quorate/ in the Debian package.
+groups:
+  - name: quorate
+    rules:
+      - alert: QuorateMemberDown
+        expr: up{job="quorate"} == 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not respond. The cluster survives one failure less."
+          runbook: runbooks.md#a-member-is-dead
+      - alert: QuorateNoLeader
+        expr: etcd_server_has_leader{job="quorate"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has no leader, so it refuses writes and linearizable reads."
+          runbook: runbooks.md#the-quorum-is-lost
+      - alert: QuorateFrequentLeaderChanges
+        expr: increase(etcd_server_leader_changes_seen_total{job="quorate"}[15m]) > 4
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has seen more than four leaders in 15 minutes. Check the disks and the network."
+          runbook: operations.md#monitor-the-cluster
+      - alert: QuoratePeerUnreachable
+        expr: rate(etcd_network_peer_sent_failures_total{job="quorate"}[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot send to member {{ $labels.To }}."
+          runbook: operations.md#monitor-the-cluster
+      - alert: QuorateDiskFull
+        expr: quorate_disk_full{job="quorate"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full."
+          runbook: runbooks.md#the-disk-is-full
+      - alert: QuorateSpaceLow
+        expr: etcd_mvcc_db_total_size_in_bytes{job="quorate"} / etcd_server_quota_backend_bytes{job="quorate"} > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota or disk."
+          runbook: runbooks.md#the-disk-is-full
+      - alert: QuorateSlowDisk
+        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job="quorate"}[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "One in 100 syncs of the log on {{ $labels.instance }} takes more than {{ $value | humanizeDuration }}."
+          runbook: operations.md#monitor-the-cluster
+      - alert: QuorateCallsFail
+        expr: >-
+          sum by (instance) (rate(grpc_server_handled_total{job="quorate",grpc_type="unary",grpc_code=~"Internal|Unavailable|DataLoss|DeadlineExceeded|ResourceExhausted"}[5m]))
+          / sum by (instance) (rate(grpc_server_handled_total{job="quorate",grpc_type="unary"}[5m])) > 0.01
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the calls to {{ $labels.instance }} fail."
+          runbook: operations.md#log
+      - alert: QuorateMemberDamaged
+        expr: max(quorate_damaged_members{job="quorate"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The data of a member differs from that of the majority. The log of each member names it."
+          runbook: runbooks.md#a-member-is-damaged
+      - alert: QuorateCorruptAlarm
+        expr: max(quorate_corrupt_alarm{job="quorate"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The data of the members differs, and the cluster refuses writes."
+          runbook: runbooks.md#the-correct-copy-is-unclear
+      - alert: QuorateClientMemoryHigh
+        expr: quorate_client_memory_bytes{job="quorate"} / quorate_client_memory_limit_bytes{job="quorate"} > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Clients hold {{ $value | humanizePercentage }} of their memory on {{ $labels.instance }}."
+          runbook: operations.md#memory-for-clients
+      - alert: QuorateClientsDisconnected
+        expr: increase(quorate_client_memory_closed_connections_total{job="quorate"}[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has closed connections because the memory for clients was used up. Its log has their addresses."
+          runbook: operations.md#memory-for-clients
+      - alert: QuorateFailedLogins
+        expr: >-
+          sum(rate(grpc_server_handled_total{job="quorate",grpc_method="Authenticate",grpc_code="InvalidArgument"}[5m])) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "More than one login per second fails. The audit log has the addresses."
+          runbook: security.md#audit-log
+      - alert: QuorateOpenFilesHigh
+        expr: process_open_fds{job="quorate"} / process_max_fds{job="quorate"} > 0.6
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its open files. It refuses new clients at 75 %."
+          runbook: operations.md#open-files

@@ -1,0 +1,27 @@
+# The settings of this member. Each key is the name of an option of `quorate start --help`.
+#
+# As it is, this file starts a single member that only programs on this machine can reach. For a cluster, change it
+# before the first start: afterwards, the member takes the list of members from its data directory.
+
+data-dir: /var/lib/quorate/data
+audit-log: /var/log/quorate/audit.log
+
+# name: a
+# listen-client-urls: https://10.0.0.1:2379,https://127.0.0.1:2379
+# advertise-client-urls: https://10.0.0.1:2379
+# listen-peer-urls: https://10.0.0.1:2380
+# initial-advertise-peer-urls: https://10.0.0.1:2380
+# initial-cluster: a=https://10.0.0.1:2380,b=https://10.0.0.2:2380,c=https://10.0.0.3:2380
+#
+# `quorate cert --help` shows how to create these files. The group quorate must be able to read them.
+# client-transport-security:
+#   cert-file: /etc/quorate/a.crt
+#   key-file: /etc/quorate/a.key
+# peer-transport-security:
+#   cert-file: /etc/quorate/a.crt
+#   key-file: /etc/quorate/a.key
+#   trusted-ca-file: /etc/quorate/ca.crt
+#
+# Serve health checks and metrics only at their own address.
+# listen-metrics-urls: http://10.0.0.1:2381
+# metrics-on-client-urls: false
