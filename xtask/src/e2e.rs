@@ -129,7 +129,15 @@ pub(crate) fn failover(args: &[String]) -> Result<()> {
 }
 
 pub(crate) fn differential(args: &[String]) -> Result<()> {
-    one("differential", "random_requests", &options(args, &["requests", "seed", "replay"])?)
+    let options = options(args, &["requests", "seed", "replay", "users"])?;
+    let users = options.iter().find(|(name, _)| name == "users");
+    let test = match users.map(|(_, kind)| kind.as_str()) {
+        None => "random_requests_without_users",
+        Some("simple") => "random_requests_with_simple_tokens",
+        Some("jwt") => "random_requests_with_jwt_tokens",
+        Some(other) => bail!("--users {other}: use simple or jwt"),
+    };
+    one("differential", test, &options)
 }
 
 /// Runs a program of the package `e2e` that measures or judges instead of testing.

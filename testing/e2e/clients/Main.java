@@ -31,6 +31,8 @@ public final class Main {
         Client client =
                 Client.builder()
                         .endpoints("https://" + args[1])
+                        .user(bytes("app"))
+                        .password(bytes("secret"))
                         .sslContext(
                                 ssl -> ssl.trustManager(new File(args[2])).keyManager(new File(args[3]), new File(args[4])))
                         .build();

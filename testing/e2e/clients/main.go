@@ -1,35 +1,47 @@
 // Uses etcd's official client.
 //
-//	main use ENDPOINT CA CERTIFICATE KEY   executes the common requests over TLS
+//	main use ENDPOINT CA CERTIFICATE KEY   executes the common requests over TLS, as a user
 //	main errors ENDPOINT                   sends requests that fail, and prints the client's errors
+//	main table CODE:TEXT...                checks that these statuses contain all errors that the client knows
 package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"os"
+	"slices"
+	"strconv"
 	"strings"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.etcd.io/etcd/client/pkg/v3/transport"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 )
 
 func main() {
+	if os.Args[1] == "table" {
+		table(os.Args[2:])
+		return
+	}
 	config := clientv3.Config{Endpoints: os.Args[2:3], DialTimeout: 30 * time.Second}
 	if len(os.Args) > 3 {
 		files := transport.TLSInfo{TrustedCAFile: os.Args[3], CertFile: os.Args[4], KeyFile: os.Args[5]}
 		tls, err := files.ClientConfig()
 		check(err)
-		config.TLS = tls
+		config.TLS, config.Username, config.Password = tls, "app", "secret"
 	}
 	client, err := clientv3.New(config)
 	check(err)
 	defer client.Close()
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 	defer cancel()
 	if os.Args[1] == "errors" {
 		fail(ctx, client)
@@ -89,8 +101,10 @@ func use(ctx context.Context, client *clientv3.Client) {
 
 // Prints the error of each request, as the client returns it.
 func fail(ctx context.Context, client *clientv3.Client) {
+	seen := map[error]bool{}
 	report := func(what string, err error) {
 		if known, is := err.(rpctypes.EtcdError); is {
+			seen[known] = true
 			fmt.Printf("%s: %s: %s\n", what, known.Code(), known.Error())
 		} else {
 			fmt.Printf("%s: %T: %v\n", what, err, err)
@@ -156,6 +170,18 @@ func fail(ctx context.Context, client *clientv3.Client) {
 	}
 	members(ctx, client, report)
 	maintenance(ctx, client, report, revision)
+	raw(ctx, client, report, lease.ID)
+	users(ctx, client, report)
+	withoutQuorum(ctx, client, report)
+	count := 0
+	for _, known := range all {
+		if seen[known] {
+			count++
+		} else {
+			fmt.Println("not caused:", known)
+		}
+	}
+	fmt.Printf("caused %d of %d errors\n", count, len(all))
 }
 
 func members(ctx context.Context, client *clientv3.Client, report func(string, error)) {
@@ -202,4 +228,112 @@ func maintenance(ctx context.Context, client *clientv3.Client, report func(strin
 	defer cancel()
 	_, err = client.Get(late, "k")
 	report("get after its deadline", err)
+}
+
+// Sends requests that the client cannot express, or refuses itself.
+func raw(ctx context.Context, client *clientv3.Client, report func(string, error), lease clientv3.LeaseID) {
+	connection := client.ActiveConnection()
+	_, err := pb.NewLeaseClient(connection).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: int64(lease), TTL: 60})
+	report("lease that exists", rpctypes.Error(err))
+	_, err = pb.NewClusterClient(connection).MemberAdd(ctx, &pb.MemberAddRequest{PeerURLs: []string{"no URL"}})
+	report("member with an invalid URL, unchecked", rpctypes.Error(err))
+	alarms := pb.NewMaintenanceClient(connection)
+	for _, alarm := range []pb.AlarmType{pb.AlarmType_NOSPACE, pb.AlarmType_CORRUPT} {
+		_, err = alarms.Alarm(ctx, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: alarm})
+		check(err)
+		_, err = client.Put(ctx, "k", "v")
+		report("put during the alarm "+alarm.String(), err)
+		_, err = alarms.Alarm(ctx, &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: alarm})
+		check(err)
+	}
+}
+
+// Needs a server that issues JSON Web Tokens.
+func users(ctx context.Context, client *clientv3.Client, report func(string, error)) {
+	step := 0
+	next := func(_ any, err error) {
+		step++
+		report(fmt.Sprint("users, step ", step), rpctypes.Error(err))
+	}
+	as := func(user string) context.Context {
+		login, err := client.Authenticate(ctx, user, "secret")
+		check(err)
+		return metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, login.Token)
+	}
+	next(client.Authenticate(ctx, "root", "secret"))
+	next(client.AuthEnable(ctx))
+	for _, name := range []string{"root", "root", "", "alice"} {
+		next(client.UserAdd(ctx, name, "secret"))
+		next(client.RoleAdd(ctx, name))
+	}
+	next(client.AuthEnable(ctx))
+	next(client.UserGet(ctx, "nobody"))
+	next(client.RoleGet(ctx, "none"))
+	next(client.UserRevokeRole(ctx, "alice", "root"))
+	next(client.RoleRevokePermission(ctx, "alice", "a", ""))
+	next(client.UserGrantRole(ctx, "root", "root"))
+	next(client.AuthEnable(ctx))
+	next(client.Authenticate(ctx, "root", "wrong"))
+	next(client.Put(ctx, "k", "v"))
+	alice := as("alice")
+	next(client.Put(alice, "k", "v"))
+	next(client.UserDelete(as("root"), "root"))
+	next(client.RoleAdd(as("root"), "later"))
+	next(client.Put(alice, "k", "v"))
+	next(client.Put(metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, "forged"), "k", "v"))
+	next(client.AuthDisable(as("root")))
+}
+
+// Adds a voter that never starts.
+func withoutQuorum(ctx context.Context, client *clientv3.Client, report func(string, error)) {
+	added, err := client.MemberAdd(ctx, []string{"http://127.0.0.1:3"})
+	check(err)
+	for leader := uint64(1); leader != 0; time.Sleep(100 * time.Millisecond) {
+		state, err := client.Status(ctx, client.Endpoints()[0])
+		check(err)
+		leader = state.Leader
+	}
+	_, err = client.Put(clientv3.WithRequireLeader(ctx), "k", "v")
+	report("put that requires a leader", err)
+	_, err = client.MoveLeader(ctx, added.Member.ID)
+	report("transfer of the leadership at a follower", err)
+}
+
+// Some errors only occur in races, or never reach a client. The client converts each status in the same way.
+func table(statuses []string) {
+	var converted []error
+	for _, argument := range statuses {
+		number, text, _ := strings.Cut(argument, ":")
+		code, err := strconv.Atoi(number)
+		check(err)
+		sent := status.Error(codes.Code(code), text)
+		// The conversion would correct a wrong code.
+		if known, is := rpctypes.Error(sent).(rpctypes.EtcdError); !is || known.Code() == status.Code(sent) {
+			converted = append(converted, rpctypes.Error(sent))
+		}
+	}
+	for _, known := range all {
+		expect(slices.ContainsFunc(converted, func(err error) bool { return errors.Is(err, known) }), "no status for "+known.Error())
+	}
+	fmt.Printf("recognized %d errors\n", len(all))
+}
+
+// All errors that programs can compare with.
+var all = []error{
+	rpctypes.ErrAuthFailed, rpctypes.ErrAuthNotEnabled, rpctypes.ErrAuthOldRevision, rpctypes.ErrBadLeaderTransferee,
+	rpctypes.ErrClusterIDMismatch, rpctypes.ErrClusterVersionUnavailable, rpctypes.ErrCompacted, rpctypes.ErrCorrupt,
+	rpctypes.ErrDowngradeInProcess, rpctypes.ErrDuplicateKey, rpctypes.ErrEmptyKey, rpctypes.ErrFutureRev,
+	rpctypes.ErrInvalidAuthMgmt, rpctypes.ErrInvalidAuthToken, rpctypes.ErrInvalidDowngradeTargetVersion,
+	rpctypes.ErrInvalidSortOption, rpctypes.ErrKeyNotFound, rpctypes.ErrLeaderChanged, rpctypes.ErrLeaseExist,
+	rpctypes.ErrLeaseNotFound, rpctypes.ErrLeaseProvided, rpctypes.ErrLeaseTTLTooLarge, rpctypes.ErrMemberBadURLs,
+	rpctypes.ErrMemberExist, rpctypes.ErrMemberLearnerNotReady, rpctypes.ErrMemberNotEnoughStarted,
+	rpctypes.ErrMemberNotFound, rpctypes.ErrMemberNotLearner, rpctypes.ErrNoInflightDowngrade, rpctypes.ErrNoLeader,
+	rpctypes.ErrNoSpace, rpctypes.ErrNotCapable, rpctypes.ErrNotLeader, rpctypes.ErrPeerURLExist,
+	rpctypes.ErrPermissionDenied, rpctypes.ErrPermissionNotGranted, rpctypes.ErrRequestTooLarge,
+	rpctypes.ErrRoleAlreadyExist, rpctypes.ErrRoleEmpty, rpctypes.ErrRoleNotFound, rpctypes.ErrRoleNotGranted,
+	rpctypes.ErrRootRoleNotExist, rpctypes.ErrRootUserNotExist, rpctypes.ErrStopped, rpctypes.ErrTimeout,
+	rpctypes.ErrTimeoutDueToConnectionLost, rpctypes.ErrTimeoutDueToLeaderFail, rpctypes.ErrTimeoutWaitAppliedIndex,
+	rpctypes.ErrTooManyLearners, rpctypes.ErrTooManyOps, rpctypes.ErrTooManyRequests, rpctypes.ErrUnhealthy,
+	rpctypes.ErrUserAlreadyExist, rpctypes.ErrUserEmpty, rpctypes.ErrUserNotFound, rpctypes.ErrValueProvided,
+	rpctypes.ErrWrongDowngradeVersionFormat,
 }

@@ -6,6 +6,7 @@ import { Etcd3 } from 'etcd3';
 const [endpoint, ca, certificate, key] = process.argv.slice(3);
 const client = new Etcd3({
   hosts: `https://${endpoint}`,
+  auth: { username: 'app', password: 'secret' },
   credentials: {
     rootCertificate: readFileSync(ca),
     privateKey: readFileSync(key),

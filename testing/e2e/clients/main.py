@@ -7,7 +7,8 @@ import etcd3
 _, _, endpoint, ca, certificate, key = sys.argv
 host, port = endpoint.split(":")
 client = etcd3.client(
-    host=host, port=int(port), ca_cert=ca, cert_cert=certificate, cert_key=key, timeout=60
+    host=host, port=int(port), ca_cert=ca, cert_cert=certificate, cert_key=key, timeout=60,
+    user="app", password="secret",
 )
 events, cancel = client.watch_prefix("python/")
 client.put("python/a", "1")

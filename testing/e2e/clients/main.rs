@@ -15,7 +15,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let tls = TlsOptions::new()
         .ca_certificate(Certificate::from_pem(std::fs::read(ca)?))
         .identity(identity);
-    let options = ConnectOptions::new().with_tls(tls);
+    let options = ConnectOptions::new().with_tls(tls).with_user("app", "secret");
     let mut client = Client::connect([format!("https://{endpoint}")], Some(options)).await?;
     let first = client.put("rust/a", "1", None).await?.header().ok_or("no header")?.revision();
     let txn = Txn::new()

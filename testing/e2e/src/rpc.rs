@@ -12,6 +12,7 @@ use proto::etcdserverpb as pb;
 use proto::method;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder, Streaming};
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
@@ -29,6 +30,14 @@ pub struct RpcError {
     pub message: String,
 }
 
+impl std::fmt::Display for RpcError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:?}: {}", self.code, self.message)
+    }
+}
+
+impl std::error::Error for RpcError {}
+
 impl From<Status> for RpcError {
     fn from(status: Status) -> Self {
         Self { code: status.code(), message: status.message().to_owned() }
@@ -39,6 +48,7 @@ impl From<Status> for RpcError {
 #[derive(Debug, Clone)]
 pub struct Client {
     channel: Channel,
+    token: Option<AsciiMetadataValue>,
 }
 
 impl Client {
@@ -47,7 +57,30 @@ impl Client {
         let endpoint = Endpoint::from_shared(format!("http://{endpoint}"))?
             .connect_timeout(Duration::from_secs(2))
             .timeout(Duration::from_secs(RESPONSE_SECONDS_MAX));
-        Ok(Self { channel: endpoint.connect_lazy() })
+        Ok(Self { channel: endpoint.connect_lazy(), token: None })
+    }
+
+    /// Returns a client on the same connection that sends this token with each call.
+    #[must_use]
+    pub fn with_token(&self, token: Option<&str>) -> Self {
+        let token = token.map(|token| token.parse().expect("a token is printable"));
+        Self { channel: self.channel.clone(), token }
+    }
+
+    /// Logs in, and returns the token.
+    pub async fn authenticate(&self, user: &str, password: &str) -> Result<String, RpcError> {
+        let login = pb::AuthenticateRequest { name: user.into(), password: password.into() };
+        let response: pb::AuthenticateResponse =
+            self.call(method::auth::AUTHENTICATE, &login).await?;
+        Ok(response.token)
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("token", token.clone());
+        }
+        request
     }
 
     fn grpc(&self) -> Grpc<Channel> {
@@ -63,7 +96,7 @@ impl Client {
             .await
             .map_err(|error| RpcError { code: Code::Unavailable, message: error.to_string() })?;
         let path = http::uri::PathAndQuery::from_static(path);
-        let response = grpc.unary(Request::new(request), path, RawCodec).await?;
+        let response = grpc.unary(self.request(request), path, RawCodec).await?;
         Ok(response.into_inner())
     }
 
@@ -90,7 +123,7 @@ impl Client {
             .map_err(|error| RpcError { code: Code::Unavailable, message: error.to_string() })?;
         let path = http::uri::PathAndQuery::from_static(path);
         let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
-        Ok(grpc.streaming(Request::new(requests), path, RawCodec).await?.into_inner())
+        Ok(grpc.streaming(self.request(requests), path, RawCodec).await?.into_inner())
     }
 
     /// Sends a request whose response is a stream.
@@ -99,13 +132,21 @@ impl Client {
         path: &'static str,
         request: &Q,
     ) -> Result<Streaming<Bytes>, RpcError> {
+        self.raw_server_stream(path, request.encode_to_vec().into()).await
+    }
+
+    /// Sends a request as bytes, and returns its responses.
+    pub async fn raw_server_stream(
+        &self,
+        path: &'static str,
+        request: Bytes,
+    ) -> Result<Streaming<Bytes>, RpcError> {
         let mut grpc = self.grpc();
         grpc.ready()
             .await
             .map_err(|error| RpcError { code: Code::Unavailable, message: error.to_string() })?;
         let path = http::uri::PathAndQuery::from_static(path);
-        let request = Request::new(Bytes::from(request.encode_to_vec()));
-        Ok(grpc.server_streaming(request, path, RawCodec).await?.into_inner())
+        Ok(grpc.server_streaming(self.request(request), path, RawCodec).await?.into_inner())
     }
 
     /// Sends one keep-alive request on a new stream.

@@ -2,6 +2,8 @@
 //!
 //! etcd publishes alert rules and a dashboard. The rules here watch the same metrics with the same thresholds, but over
 //! shorter periods. They must be silent while the cluster is healthy, and only those whose cause is present may fire.
+//!
+//! Our own rules and dashboard in `packaging/monitoring` are tested as they are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Child, Command, Stdio};
@@ -26,6 +28,9 @@ const POLL: Duration = Duration::from_millis(500);
 /// The alert for fragmentation ignores states below 100 MiB.
 const QUOTA_BYTES: usize = 160 << 20;
 const VALUE_BYTES: usize = 100_000;
+
+const OWN_RULES: &str = include_str!("../../../packaging/monitoring/alerts.yaml");
+const DASHBOARD: &str = include_str!("../../../packaging/monitoring/dashboard.json");
 
 /// The rules by name.
 const RULES: &[(&str, &str)] = &[
@@ -117,11 +122,12 @@ impl Prometheus {
         let rules = json!({ "groups": [{ "name": "etcd", "rules": rules }] });
         let config = json!({
             "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
-            "rule_files": ["rules.json"],
-            "scrape_configs": [{ "job_name": "etcd", "static_configs": [{ "targets": targets }] }],
+            "rule_files": ["rules.json", "own.yaml"],
+            "scrape_configs": [{ "job_name": "quorate", "static_configs": [{ "targets": targets }] }],
         });
         // JSON is also valid YAML.
         std::fs::write(cluster.file("rules.json"), rules.to_string())?;
+        std::fs::write(cluster.file("own.yaml"), OWN_RULES)?;
         std::fs::write(cluster.file("prometheus.json"), config.to_string())?;
         let log = std::fs::File::create(cluster.file("prometheus.log"))?;
         let address = format!("127.0.0.1:{}", ports::free()?);
@@ -158,7 +164,7 @@ impl Prometheus {
         let end = Instant::now() + SETTLE_MAX;
         let mut since = None;
         loop {
-            let alerts = self.query("ALERTS{alertstate=\"firing\"}")?;
+            let alerts = self.query("ALERTS{alertstate=\"firing\", alertname!~\"Quorate.*\"}")?;
             let names = alerts.iter().filter_map(|labels| labels.get("alertname").cloned());
             let firing: BTreeSet<String> =
                 names.filter(|name| !ignored.contains(&name.as_str())).collect();
@@ -239,6 +245,55 @@ fn alerts() -> Result<()> {
 #[ignore = "needs Prometheus: cargo xtask e2e"]
 fn alerts_fire_only_if_their_cause_is_present() {
     alerts().unwrap_or_else(|error| panic!("{error:#}"));
+}
+
+/// The names of the metrics in a text with queries.
+fn metrics_in(text: &str) -> impl Iterator<Item = &str> {
+    let is_in_name = |c: char| c.is_ascii_lowercase() || c == '_';
+    text.split("{job=")
+        .filter_map(move |before| before.rsplit(|c| !is_in_name(c)).next())
+        .filter(|name| !name.is_empty())
+}
+
+fn own_rules_and_dashboard() -> Result<()> {
+    let mut cluster = start(quorate()?)?;
+    let prometheus = Prometheus::start(&cluster)?;
+    let has_data = |query: &str| {
+        wait_for(query, SETTLE_MAX, || {
+            prometheus.query(query).ok().filter(|found| !found.is_empty())
+        })
+    };
+    has_data("count(up == 1) == 3 and min(count_over_time(up[1m])) > 1")?;
+    block_on(async { put(&Client::new(&cluster.servers[0].settings.endpoint())?, 0, 10).await })?;
+    ensure!(metrics_in(OWN_RULES).count() > 10);
+    for name in metrics_in(OWN_RULES) {
+        has_data(name)?;
+    }
+    let dashboard: Value = serde_json::from_str(DASHBOARD)?;
+    for panel in dashboard["panels"].as_array().context("no panels")? {
+        for target in panel["targets"].as_array().context("no queries")? {
+            let query = target["expr"].as_str().context("no query")?;
+            has_data(&query.replace("$job", "quorate").replace("$__rate_interval", "5m"))?;
+        }
+    }
+    // An alert is pending as soon as its condition holds.
+    let alert = |name: &str| format!("ALERTS{{alertname=~\"Quorate({name})\"}}");
+    let unexpected =
+        prometheus.query(&alert("Member.*|NoLeader|DiskFull|Space.*|Corrupt.*|Client.*"))?;
+    ensure!(unexpected.is_empty(), "{unexpected:?}");
+    block_on(fill(&cluster.servers[0].settings.endpoint()))?;
+    has_data(&alert("SpaceLow"))?;
+    cluster.servers[1].kill()?;
+    cluster.servers[2].kill()?;
+    ["MemberDown", "PeerUnreachable", "NoLeader"]
+        .iter()
+        .try_for_each(|name| has_data(&alert(name)).map(drop))
+}
+
+#[test]
+#[ignore = "needs Prometheus: cargo xtask e2e"]
+fn our_own_rules_and_dashboard_work() {
+    own_rules_and_dashboard().unwrap_or_else(|error| panic!("{error:#}"));
 }
 
 #[test]

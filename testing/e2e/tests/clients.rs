@@ -46,10 +46,11 @@ fn write_certificates(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Each client puts, compares, watches, and uses leases and locks. It must present a certificate.
+/// Each client puts, compares, watches, and uses leases and locks. It must present a certificate, and log in as a user
+/// who has permissions only for these keys.
 #[test]
 #[ignore = "needs the server's binary and the clients: cargo xtask e2e"]
-fn clients_in_five_languages_work_over_tls() {
+fn clients_in_five_languages_work_with_tls_and_a_user() {
     let outcome: Result<()> = (|| {
         let directory = tempfile::tempdir()?;
         write_certificates(directory.path())?;
@@ -68,8 +69,24 @@ fn clients_in_five_languages_work_over_tls() {
             settings.program.extra.push("--client-cert-auth".to_owned());
         })?;
         let endpoint = cluster.servers[0].settings.endpoint();
+        let [ca, certificate, key] = ["ca.crt", "client.crt", "client.key"].map(file);
+        let grant = |language| format!("role grant-permission app readwrite {language}/ --prefix");
+        let users = [
+            "role add app",
+            "user add app:secret",
+            "user grant-role app app",
+            "user add root:root",
+        ];
+        let grants = ["go", "java", "js", "python", "/locks/python", "rust"].map(grant);
+        for line in
+            users.into_iter().chain(grants.iter().map(String::as_str)).chain(["auth enable"])
+        {
+            let tls = ["--cacert", &ca, "--cert", &certificate, "--key", &key];
+            let mut command = Command::new(quorate()?.path);
+            command.args(line.split(' ')).args(tls).arg(format!("--endpoints=https://{endpoint}"));
+            ensure!(command.status()?.success(), "{line}");
+        }
         for (language, command) in COMMANDS {
-            let [ca, certificate, key] = ["ca.crt", "client.crt", "client.key"].map(file);
             let printed = run(command, &["use", &endpoint, &ca, &certificate, &key])?;
             ensure!(printed.trim_end().ends_with("ok"), "{language}: {printed}");
             println!("{language}: ok");
@@ -80,7 +97,9 @@ fn clients_in_five_languages_work_over_tls() {
 }
 
 fn errors_of(program: &Program) -> Result<String> {
-    let cluster = Cluster::start(program, 1)?;
+    let key = clients()?.join("main.go");
+    let jwt = format!("--auth-token=jwt,sign-method=HS256,priv-key={}", key.display());
+    let cluster = Cluster::start(&program.clone().with(&[&jwt]), 1)?;
     run("./main-go", &["errors", &cluster.servers[0].settings.endpoint()])
 }
 
@@ -90,9 +109,21 @@ fn errors_of(program: &Program) -> Result<String> {
 fn the_go_client_returns_the_same_errors_as_with_etcd() {
     let expected = oracle().and_then(|program| errors_of(&program)).expect("etcd");
     let found = quorate().and_then(|program| errors_of(&program)).expect("the server under test");
-    assert!(expected.lines().count() > 30, "{expected}");
+    println!("{found}");
+    assert!(expected.lines().count() > 60, "{expected}");
     for (expected, found) in expected.lines().zip(found.lines()) {
         assert_eq!(expected, found);
     }
     assert_eq!(expected.lines().count(), found.lines().count());
+}
+
+/// This includes the errors that the test above cannot cause.
+#[test]
+#[ignore = "needs the clients: cargo xtask e2e"]
+fn the_go_client_recognizes_all_its_errors_in_our_table() {
+    let status = |error: &etcd::Error| format!("{}:{error}", error.code() as u8);
+    let statuses: Vec<String> = etcd::Error::TABLE.iter().map(status).collect();
+    let arguments: Vec<&str> =
+        ["table"].into_iter().chain(statuses.iter().map(String::as_str)).collect();
+    assert_eq!(run("./main-go", &arguments).expect("the client"), "recognized 57 errors\n");
 }

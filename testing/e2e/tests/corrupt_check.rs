@@ -1,12 +1,14 @@
 //! A member notices damaged data when it reads it. `--initial-corrupt-check` also detects data that is valid but differs
-//! from that of the other members, even if these have compacted its revisions.
+//! from that of the other members, even if these have compacted its revisions. So do the checks of a running cluster.
 
 use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
 use e2e::rpc::{Client, block_on};
+use e2e::server::wait_for;
 use e2e::tools::quorate;
 use prost::Message;
 use proto::etcdserverpb as pb;
@@ -147,4 +149,83 @@ fn a_corrupt_member_ends_after_it_has_caught_up() {
         Ok(())
     });
     outcome.unwrap_or_else(|error| panic!("{error:#}\n{}", cluster.servers[2].log_end()));
+}
+
+/// Starts three members, and gives the third one valid but wrong data. It is down afterwards.
+async fn with_wrong_data(flags: &[&str]) -> Result<(Cluster, Client)> {
+    let mut cluster = Cluster::start(&quorate()?.with(flags), 3)?;
+    let first = store_and_kill(&mut cluster).await?;
+    let state = cluster.servers[2].settings.data_dir.join("tables");
+    ensure!(corrupt(&state, true)? > 0, "the files of the state do not contain the value");
+    Ok((cluster, first))
+}
+
+/// Waits until the third member has ended, and the first one has named it.
+fn third_is_named(cluster: &mut Cluster) -> Result<()> {
+    let status = cluster.servers[2].wait_exit(EXIT_TIMEOUT)?;
+    ensure!(status.code() == Some(65), "{status}: {}", cluster.servers[2].log_end());
+    let named = || cluster.servers[0].log_with("this other member is damaged").pop();
+    let line = wait_for("a message", EXIT_TIMEOUT, named)?;
+    ensure!(line.contains("(m3)\""), "{line}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_compaction_reveals_a_member_that_differs_and_repair_restores_it() {
+    let outcome = block_on(async {
+        let (mut cluster, first) = with_wrong_data(&["--compact-hash-check-time=1s"]).await?;
+        cluster.servers[2].restart()?;
+        cluster.wait_ready()?;
+        let request =
+            pb::CompactionRequest { revision: put(&first, "a", b"v").await?, physical: false };
+        let _: pb::CompactionResponse = call(&first, method::kv::COMPACT, &request).await?;
+        third_is_named(&mut cluster)?;
+        put(&first, "b", b"v").await?;
+
+        let (third, others) =
+            (&cluster.servers[2].settings, cluster.servers[0].settings.endpoint());
+        let url = third.peer_url();
+        let line = format!(
+            "repair --name m3 --listen-peer-urls {url} --initial-advertise-peer-urls {url} --endpoints {others}"
+        );
+        let mut repair = Command::new(quorate()?.path);
+        let output =
+            repair.args(line.split(' ')).arg("--data-dir").arg(&third.data_dir).output()?;
+        ensure!(output.status.success(), "{output:?}");
+        cluster.servers[2].restart()?;
+        cluster.wait_ready()?;
+        // The repaired member must have the correct value, and a vote.
+        cluster.servers[0].kill()?;
+        let third = Client::new(&cluster.servers[2].settings.endpoint())?;
+        put(&third, "c", b"v").await?;
+        let read = pb::RangeRequest { key: "corrupt".into(), ..Default::default() };
+        let response: pb::RangeResponse = call(&third, method::kv::RANGE, &read).await?;
+        ensure!(response.kvs[0].value == PATTERN, "{response:?}");
+        Ok(())
+    });
+    outcome.unwrap_or_else(|error| panic!("{error:#}"));
+}
+
+/// Two members differ while the other one is down. When it returns, it decides.
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn writes_stop_while_the_correct_copy_is_unclear() {
+    let outcome = block_on(async {
+        let (mut cluster, first) = with_wrong_data(&["--corrupt-check-time=2s"]).await?;
+        cluster.servers[1].kill()?;
+        cluster.servers[2].restart()?;
+        let alarm = || cluster.servers[0].log_with("no majority has the same data").pop();
+        wait_for("the alarm", EXIT_TIMEOUT, alarm)?;
+        let write = pb::PutRequest { key: "a".into(), ..Default::default() };
+        let refused = first.call::<_, ()>(method::kv::PUT, &write).await;
+        ensure!(refused.is_err_and(|error| error.message == "etcdserver: corrupt cluster"));
+        let alarms: pb::AlarmResponse = call(&first, method::maintenance::ALARM, &()).await?;
+        ensure!(alarms.alarms[0].alarm() == pb::AlarmType::Corrupt, "{alarms:?}");
+
+        cluster.servers[1].restart()?;
+        third_is_named(&mut cluster)?;
+        put(&first, "a", b"v").await.map(drop)
+    });
+    outcome.unwrap_or_else(|error| panic!("{error:#}"));
 }

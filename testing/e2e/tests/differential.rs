@@ -1,13 +1,16 @@
 //! Sends random requests to a real etcd and to the server under test, and compares the responses: see
 //! `e2e::differential`.
 
+#![expect(clippy::unwrap_used, reason = "a failed test panics")]
+
 use std::time::Duration;
 
+use e2e::differential::users::Tokens;
 use e2e::differential::variants::Variant;
 use e2e::differential::{Plan, replay, run};
 use e2e::tools::{self, Program, subject};
 
-/// The default number of requests. They take one or two minutes.
+/// The default number of requests in all tests together. They take one or two minutes.
 const REQUESTS: u64 = 20_000;
 
 fn variable<T: std::str::FromStr>(name: &str, default: T) -> T {
@@ -21,34 +24,49 @@ fn oracle() -> Program {
     tools::oracle().expect("etcd 3.7")
 }
 
-#[test]
-#[ignore = "needs a real etcd: cargo xtask e2e"]
-fn random_requests() {
+/// Runs the plan from the environment, or replays a part of it. Checks that it has covered enough.
+fn compare(tokens: Option<Tokens>, requests: u64, kinds: usize, errors_min: usize) {
     let subject = subject().unwrap();
-    if let Ok(text) = std::env::var("QUORATE_REPLAY") {
-        let (seed, numbers) = text.split_once(':').expect("SEED:NUMBER,NUMBER,...");
-        let numbers: Vec<u64> = numbers.split(',').map(|number| number.parse().unwrap()).collect();
-        let found =
-            e2e::rpc::block_on(replay(&oracle(), &subject, seed.parse().unwrap(), &numbers));
-        return found.unwrap_or_else(|error| panic!("{error:#}"));
-    }
     let plan = Plan {
-        requests: variable("QUORATE_REQUESTS", REQUESTS),
+        requests: variable("QUORATE_REQUESTS", requests),
         seed: variable("QUORATE_SEED", 1),
         shrink: Duration::from_secs(120),
         variant: None,
+        tokens,
     };
+    if let Ok(text) = std::env::var("QUORATE_REPLAY") {
+        let (seed, numbers) = text.split_once(':').expect("SEED:NUMBER,NUMBER,...");
+        let numbers: Vec<u64> = numbers.split(',').map(|number| number.parse().unwrap()).collect();
+        let plan = Plan { seed: seed.parse().unwrap(), ..plan };
+        let found = e2e::rpc::block_on(replay(&oracle(), &subject, &plan, &numbers));
+        return found.unwrap_or_else(|error| panic!("{error:#}"));
+    }
     let tally = e2e::rpc::block_on(run(&oracle(), &subject, &plan))
         .unwrap_or_else(|error| panic!("{error:#}"));
     println!("{tally:#?}");
-    assert!(
-        tally.steps.len() == 18 || plan.requests < 5_000,
-        "a kind of step did not occur: {tally:?}"
-    );
-    assert!(
-        tally.errors.len() >= 10 || plan.requests < 5_000,
-        "there were too few kinds of errors: {tally:?}"
-    );
+    if plan.requests >= 5_000 {
+        assert!(tally.steps.len() >= kinds, "a kind of step did not occur: {tally:?}");
+        assert!(tally.errors.len() >= errors_min, "there were too few kinds of errors: {tally:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs a real etcd: cargo xtask e2e"]
+fn random_requests_without_users() {
+    compare(None, REQUESTS / 2, 18, 10);
+}
+
+/// In addition, there are the 17 calls of the service Auth.
+#[test]
+#[ignore = "needs a real etcd: cargo xtask e2e"]
+fn random_requests_with_simple_tokens() {
+    compare(Some(Tokens::Simple), REQUESTS / 4, 18 + 17, 25);
+}
+
+#[test]
+#[ignore = "needs a real etcd: cargo xtask e2e"]
+fn random_requests_with_jwt_tokens() {
+    compare(Some(Tokens::Jwt), REQUESTS / 4, 18 + 17, 25);
 }
 
 /// Compares two real etcds. There must be no difference, unless the responses of one are changed to contain a
@@ -56,7 +74,13 @@ fn random_requests() {
 #[test]
 #[ignore = "needs a real etcd: cargo xtask e2e"]
 fn every_mistake_in_a_response_is_detected() {
-    let plan = Plan { requests: 1_500, seed: 11, shrink: Duration::from_secs(8), variant: None };
+    let plan = Plan {
+        requests: 1_500,
+        seed: 11,
+        shrink: Duration::from_secs(8),
+        variant: None,
+        tokens: None,
+    };
     e2e::rpc::block_on(run(&oracle(), &oracle(), &plan)).expect("two etcds are equal");
     for variant in Variant::ALL {
         // Shrinking takes time, so only one of the sequences is shrunk.

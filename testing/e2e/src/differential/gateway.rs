@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use http::Request;
-use http::header::HOST;
+use http::header::{ACCEPT, AUTHORIZATION, HOST};
 use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
@@ -38,6 +38,8 @@ const PATHS: &[(&str, &str)] = &[
 #[derive(Debug)]
 pub struct Gateway {
     address: String,
+    /// The token for the following calls.
+    pub token: Option<String>,
     connection: Mutex<Option<SendRequest<Full<Bytes>>>>,
 }
 
@@ -45,7 +47,7 @@ impl Gateway {
     /// Creates a client. The first call connects.
     #[must_use]
     pub fn new(address: &str) -> Self {
-        Self { address: address.to_owned(), connection: Mutex::new(None) }
+        Self { address: address.to_owned(), token: None, connection: Mutex::new(None) }
     }
 
     /// Sends a request as JSON. The response must be the JSON form of a message, without fields that have default values.
@@ -84,8 +86,12 @@ impl Gateway {
             None => self.connect().await?,
         };
         open.ready().await?;
-        let request = Request::post(path).header(HOST, &self.address).body(Full::from(body))?;
-        let response = open.send_request(request).await?;
+        // Without `Accept`, etcd may treat a client without a token as the user in the certificate of its gateway.
+        let mut request = Request::post(path).header(HOST, &self.address).header(ACCEPT, "*/*");
+        if let Some(token) = &self.token {
+            request = request.header(AUTHORIZATION, token);
+        }
+        let response = open.send_request(request.body(Full::from(body))?).await?;
         let status = response.status().as_u16();
         let body = response.into_body().collect().await?.to_bytes();
         *connection = Some(open);

@@ -312,7 +312,10 @@ fn with_ends(mut txn: pb::TxnRequest) -> pb::TxnRequest {
 }
 
 /// Whether `test` returns true for an operation. It can change those that it visits.
-fn any_operation(txn: &mut pb::TxnRequest, test: &mut impl FnMut(&mut Request) -> bool) -> bool {
+pub(super) fn any_operation(
+    txn: &mut pb::TxnRequest,
+    test: &mut impl FnMut(&mut Request) -> bool,
+) -> bool {
     txn.success.iter_mut().chain(&mut txn.failure).any(|op| match &mut op.request {
         Some(Request::RequestTxn(inner)) => any_operation(inner, test),
         Some(other) => test(other),

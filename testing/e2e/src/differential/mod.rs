@@ -21,6 +21,7 @@ pub mod pair;
 pub mod services;
 pub mod shrink;
 pub mod tls;
+pub mod users;
 pub mod variants;
 
 use std::fmt::Write as _;
@@ -72,13 +73,17 @@ pub enum Step {
     Tls(tls::Connection),
     /// One of the requests to `KV` or `Lease`, through the JSON gateway.
     Json(Box<Self>),
+    /// A request to `Auth`, or another one that only steps with users contain.
+    Auth(users::Request),
+    /// A request with credentials.
+    As(users::Caller, Box<Self>),
 }
 
 impl Step {
-    /// The request without its form of transport.
+    /// The request without its form of transport and its credentials.
     #[must_use]
     pub fn request(&self) -> &Self {
-        if let Self::Json(inner) = self { inner.request() } else { self }
+        if let Self::Json(inner) | Self::As(_, inner) = self { inner.request() } else { self }
     }
 }
 
@@ -93,6 +98,17 @@ pub struct Plan {
     pub shrink: Duration,
     /// A mistake to make in the responses of the server under test. This is for the tests of this test.
     pub variant: Option<Variant>,
+    /// If set, the servers have [`users`], and issue this kind of tokens.
+    pub tokens: Option<users::Tokens>,
+}
+
+impl Plan {
+    fn step(&self, number: u64) -> Step {
+        match self.tokens {
+            Some(_) => users::step(self.seed, number),
+            None => generate::step(self.seed, number),
+        }
+    }
 }
 
 /// The statistics of a run without differences. They show whether the run has covered all kinds of steps.
@@ -117,9 +133,9 @@ pub async fn run(oracle: &Program, subject: &Program, plan: &Plan) -> Result<Tal
         let length =
             EPISODE_STEPS[Rng::new(plan.seed, u64::MAX - episode).index(EPISODE_STEPS.len())];
         let steps: Vec<u64> = (done..plan.requests.min(done + length)).collect();
-        let mut pair = Pair::start(oracle, subject, plan.variant)?;
+        let mut pair = Pair::start(oracle, subject, plan).await?;
         for number in &steps {
-            let step = generate::step(plan.seed, *number);
+            let step = plan.step(*number);
             if let Some(difference) = pair.compare(&step, Some(&mut tally)).await? {
                 drop(pair);
                 let before: Vec<u64> =
@@ -140,10 +156,15 @@ pub async fn run(oracle: &Program, subject: &Program, plan: &Plan) -> Result<Tal
 }
 
 /// Runs some steps of a seed on new servers.
-pub async fn replay(oracle: &Program, subject: &Program, seed: u64, numbers: &[u64]) -> Result<()> {
-    let mut pair = Pair::start(oracle, subject, None)?;
+pub async fn replay(
+    oracle: &Program,
+    subject: &Program,
+    plan: &Plan,
+    numbers: &[u64],
+) -> Result<()> {
+    let mut pair = Pair::start(oracle, subject, plan).await?;
     for number in numbers {
-        let step = generate::step(seed, *number);
+        let step = plan.step(*number);
         println!("{number}: {step:?}");
         if let Some(difference) = pair.compare(&step, None).await? {
             bail!("step {number}\n{difference}");
@@ -163,7 +184,7 @@ async fn report(
     let last = *before.last().context("there is no step")?;
     println!("differential: step {last} differs; shrinking {} steps\n{first}", before.len());
     let steps: Vec<(u64, Step)> =
-        before.iter().map(|number| (*number, generate::step(plan.seed, *number))).collect();
+        before.iter().map(|number| (*number, plan.step(*number))).collect();
     let shrunk = shrink::shrink(oracle, subject, plan, steps, first).await?;
     let mut text = format!("seed {}, step {last}: the responses differ\n", plan.seed);
     let numbers: Vec<String> = shrunk.steps.iter().map(|(number, _)| number.to_string()).collect();
@@ -172,9 +193,11 @@ async fn report(
         let _infallible = writeln!(text, "  {number}: {}", describe(step));
     }
     let _infallible = writeln!(text, "{}", shrunk.difference);
+    let users = plan.tokens.map(|tokens| format!(" --users {tokens:?}").to_lowercase());
     let _infallible = writeln!(
         text,
-        "to repeat them: cargo xtask differential --replay {}:{}",
+        "to repeat them: cargo xtask differential{} --replay {}:{}",
+        users.unwrap_or_default(),
         plan.seed,
         numbers.join(",")
     );

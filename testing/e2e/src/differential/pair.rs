@@ -14,8 +14,9 @@ use tonic::Code;
 use super::gateway::Gateway;
 use super::normalize::{Response, ServerIds, equal, normalize_ties};
 use super::services::{self, Known};
-use super::variants::{Faulty, Variant};
-use super::{COMPACTED, CURRENT, NEAR, Step, Tally, tls};
+use super::users::{self, Logins};
+use super::variants::Faulty;
+use super::{COMPACTED, CURRENT, NEAR, Plan, Step, Tally, tls};
 use crate::certificates::Files;
 use crate::cluster::Cluster;
 use crate::ports;
@@ -49,6 +50,7 @@ struct Side {
     gateway: Gateway,
     ids: ServerIds,
     known: Known,
+    logins: Logins,
     /// The certificates for `tls_port`.
     files: Arc<Files>,
     /// The port for clients with TLS.
@@ -56,10 +58,11 @@ struct Side {
 }
 
 impl Side {
-    fn start(program: &Program, files: &Arc<Files>) -> Result<Self> {
+    fn start(program: &Program, files: &Arc<Files>, plan: &Plan) -> Result<Self> {
         let tls_port = ports::free()?;
         let mut cluster = Cluster::spawn_with(program, 1, |settings| {
             settings.program.extra.extend(tls::flags(files, settings.client_port, tls_port));
+            settings.program.extra.extend(plan.tokens.iter().flat_map(|kind| kind.flags(files)));
         })?;
         cluster.wait_ready()?;
         let client = Client::new(&cluster.endpoints())?;
@@ -71,6 +74,7 @@ impl Side {
             gateway,
             ids,
             known: Known::default(),
+            logins: Logins::default(),
             files: Arc::clone(files),
             tls_port,
         })
@@ -92,7 +96,19 @@ impl Side {
 
     /// Sends a step. `current` is the current revision.
     async fn send(&mut self, step: &Step, current: i64) -> Result<Response> {
+        let (token, step) = match step {
+            Step::As(caller, step) => {
+                (self.logins.token(&self.client.with_token(None), *caller).await, &**step)
+            }
+            step => (None, step),
+        };
+        self.client = self.client.with_token(token.as_deref());
+        self.gateway.token = token;
         let response = match step {
+            Step::Auth(request) => {
+                let response = self.logins.send(&self.client, self.ids, request).await;
+                response.map_or_else(Response::Error, Response::Other)
+            }
             Step::Other(request) => {
                 services::send(&self.client, self.ids, &mut self.known, request, current)
                     .await
@@ -138,7 +154,7 @@ impl Side {
             Step::KeepAlive(one) => {
                 self.client.keep_alive(one).await.map_or_else(Response::Error, Response::KeepAlive)
             }
-            Step::Other(_) | Step::Tls(_) | Step::Json(_) => {
+            Step::Other(_) | Step::Tls(_) | Step::Json(_) | Step::Auth(_) | Step::As(..) => {
                 Response::Other("sent elsewhere".to_owned())
             }
         }
@@ -164,7 +180,6 @@ pub struct Pair {
     oracle: Side,
     subject: Side,
     faulty: Option<Faulty>,
-    has_ids: bool,
     /// The current revision of the real etcd.
     current: i64,
     /// The compact revision of the real etcd.
@@ -172,17 +187,24 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// Starts both servers.
-    pub fn start(oracle: &Program, subject: &Program, variant: Option<Variant>) -> Result<Self> {
+    /// Starts both servers, and creates the first users if the plan has any.
+    pub async fn start(oracle: &Program, subject: &Program, plan: &Plan) -> Result<Self> {
         let files = Arc::new(Files::new()?);
-        Ok(Self {
-            oracle: Side::start(oracle, &files)?,
-            subject: Side::start(subject, &files)?,
-            faulty: variant.map(Faulty::new),
-            has_ids: false,
+        let mut pair = Self {
+            oracle: Side::start(oracle, &files, plan)?,
+            subject: Side::start(subject, &files, plan)?,
+            faulty: plan.variant.map(Faulty::new),
             current: 1,
             compacted: 0,
-        })
+        };
+        pair.oracle.read_ids().await?;
+        pair.subject.read_ids().await?;
+        for step in plan.tokens.iter().flat_map(|_| users::first_steps()) {
+            if let Some(difference) = pair.compare(&step, None).await? {
+                bail!("the responses differ before the first step\n{difference}");
+            }
+        }
+        Ok(pair)
     }
 
     /// Sends a step to both servers. Returns the responses if they differ.
@@ -191,17 +213,13 @@ impl Pair {
         step: &Step,
         tally: Option<&mut Tally>,
     ) -> Result<Option<Difference>> {
-        if !self.has_ids {
-            self.oracle.read_ids().await?;
-            self.subject.read_ids().await?;
-            self.has_ids = true;
-        }
         let step = self.resolve(step.clone());
         let difference = self.exchange(&step, tally).await?;
         if difference.is_none()
-            && let Step::BriefGrant(grant) = &step
+            && let Step::BriefGrant(grant) = step.request()
         {
             let revoke = Step::Revoke(pb::LeaseRevokeRequest { id: grant.id });
+            let revoke = Step::As(users::Caller::Current("root"), Box::new(revoke));
             return self.exchange(&revoke, None).await;
         }
         Ok(difference)
@@ -239,7 +257,7 @@ impl Pair {
     /// Replaces relative revisions by absolute ones.
     fn resolve(&self, mut step: Step) -> Step {
         match &mut step {
-            Step::Json(inner) => **inner = self.resolve(Step::clone(inner)),
+            Step::Json(inner) | Step::As(_, inner) => **inner = self.resolve(Step::clone(inner)),
             Step::Range(range) => self.resolve_range(range),
             Step::Txn(txn) => self.resolve_txn(txn),
             Step::Compact(compact) => self.resolve_revision(&mut compact.revision),
@@ -303,6 +321,8 @@ fn count(tally: &mut Tally, step: &Step, response: &Response, current: i64) {
         Step::KeepAlive(_) => "keep alive",
         Step::Json(_) => "json",
         Step::Tls(_) => "tls",
+        Step::Auth(request) => request.method(),
+        Step::As(_, inner) => return count(tally, inner, response, current),
         Step::Other(request) => match request {
             services::Request::Watch(_) => "watch",
             services::Request::Lock(_) | services::Request::Unlock(_) => "lock",

@@ -50,7 +50,7 @@ pub async fn shrink(
 impl Shrinker<'_> {
     /// Tries a candidate. Returns whether it has reproduced a difference.
     async fn attempt(&mut self, candidate: Vec<(u64, Step)>) -> Result<bool> {
-        let mut pair = Pair::start(self.oracle, self.subject, self.plan.variant)?;
+        let mut pair = Pair::start(self.oracle, self.subject, self.plan).await?;
         for (position, (_, step)) in candidate.iter().enumerate() {
             if let Some(difference) = pair.compare(step, None).await? {
                 let mut steps = candidate;
@@ -134,6 +134,9 @@ fn simplified(step: &Step) -> Vec<Step> {
         Step::Range(range) => simpler_ranges(range).into_iter().map(Step::Range).collect(),
         Step::Put(put) => simpler_puts(put).into_iter().map(Step::Put).collect(),
         Step::Json(inner) => vec![Step::clone(inner)],
+        Step::As(caller, inner) => {
+            simplified(inner).into_iter().map(|step| Step::As(*caller, Box::new(step))).collect()
+        }
         _ => Vec::new(),
     }
 }
