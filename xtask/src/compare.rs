@@ -28,6 +28,7 @@
 //! - At the maximum throughput of many clients, the latency follows from the throughput, because each client always
 //!   waits for one response. Only the workloads with a fixed rate compare latencies under the same load.
 
+pub(crate) mod auth;
 mod cluster;
 pub(crate) mod footprint;
 mod machine;

@@ -42,7 +42,7 @@ Checks and tests:
                                every decoder under libFuzzer (--help)
   blackbox [--seed S] [--minutes M] [--members 3..5] | blackbox judge FILE...
                                real processes under real faults; needs root (--help)
-  differential [--requests N] [--seed S] [--replay FILE]
+  differential [--requests N] [--seed S] [--users simple|jwt] [--replay STEPS]
                                random requests to a real etcd and to Quorate; all responses are compared
   crates, sources, links, licenses
                                single checks of `ci`
@@ -53,6 +53,7 @@ Measurements:
                                throughput, latency, CPU and memory next to a real etcd (--help)
   stalls [OPTION VALUE]...     the slowest put during background work, next to a real etcd (--help)
   footprint [OPTION VALUE]...  disk space and lists of Kubernetes objects, next to a real etcd (--help)
+  auth-cost [OPTION VALUE]...  throughput and CPU time with 1,000 users, next to a real etcd (--help)
   large [OPTION VALUE]...      one member with 10 GiB: restart, memory, lists (--help)
   ranges [OPTION VALUE]...     the cost of many ranges on three members (--help)
   failover [--rounds N] [--server ours|etcd]
@@ -102,6 +103,7 @@ fn dispatch() -> Result<()> {
         "compare" => compare::run(rest),
         "stalls" => compare::stalls::run(rest),
         "footprint" => compare::footprint::run(rest),
+        "auth-cost" => compare::auth::run(rest),
         "large" => large::run(rest),
         "ranges" => ranges::run(rest),
         "fuzz" => fuzz::run(rest),

@@ -43,6 +43,8 @@ pub(super) struct Cluster {
     pub(super) endpoints: String,
     /// The endpoints of clients with TLS.
     tls_endpoints: String,
+    /// The user of the load, as NAME:PASSWORD.
+    pub(super) user: Option<String>,
     pub(super) dir: PathBuf,
     load: PathBuf,
     load_core: Option<usize>,
@@ -75,6 +77,7 @@ impl Cluster {
             killed: None,
             endpoints: all(&client),
             tls_endpoints: all(&tls_client),
+            user: None,
             dir,
             load: load.to_owned(),
             load_core: shape.is_pinned.then_some(options.load_core),
@@ -231,6 +234,7 @@ impl Cluster {
         command
             .args(["bench", "-w", "json"])
             .args(line.split(' '))
+            .args(self.user.iter().flat_map(|user| ["--user", user]))
             .args(["--quiet", "--endpoints"]);
         if tls {
             command.arg(&self.tls_endpoints).arg("--cacert").arg(self.certificate("ca.crt"));

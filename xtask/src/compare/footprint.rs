@@ -46,7 +46,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     let shape =
         Shape { members: 1, is_pinned: false, flags: &["--quota-backend-bytes=100000000000"] };
     let data = format!(
-        "--objects --key-size 64 --key-space {objects} --no-fill --warm-up 0 --command-timeout 60s"
+        "--objects --key-size 64 --key-space {objects} --no-fill --warm-up 0 --command-timeout 600s"
     );
     let results = alternate(&options, |system, programs, options, results| {
         let cluster = Cluster::start(&programs.servers[system], &programs.load, options, &shape)?;

@@ -1,0 +1,136 @@
+//! `auth-cost`: throughput and CPU time with authentication, relative to the same cluster without it.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use super::cluster::{Cluster, Shape};
+use super::results::{SERVER, THROUGHPUT};
+use super::{Options, SMALL, alternate};
+use crate::given::Given;
+
+const HELP: &str = "\
+Usage: cargo xtask auth-cost [OPTION VALUE]...
+
+Creates 1,000 users, and 1,000 roles with 10 permissions each, in three members of etcd and of Quorate. Then runs each
+workload with and without authentication in turns. The load comes from a user with 11 roles.
+
+  --pairs N          number of measurements with and without authentication [default: 12]
+  --seconds N        duration of each measurement [default: 2]
+  --only A,B         names of the workloads [default: put-64,get-linearizable]
+
+The other options are the same as for `cargo xtask compare`.
+";
+
+const USERS: usize = 1_000;
+const PERMISSIONS_PER_ROLE: usize = 10;
+/// The user of the load has this many roles in addition to the one that it needs.
+const OTHER_ROLES: usize = 10;
+const PASSWORD: &str = "secret";
+
+/// Runs the task.
+///
+/// # Errors
+/// If a tool is missing, a server does not start, or a request fails.
+pub(crate) fn run(args: &[String]) -> Result<()> {
+    if args.iter().any(|arg| arg == "--help" || arg == "-h") {
+        print!("{HELP}");
+        return Ok(());
+    }
+    let mut given = Given::parse(args, HELP)?;
+    let pairs: usize = given.number("--pairs", 12)?;
+    let mut options = Options::of(given, false, (1, 2))?;
+    if options.only.is_empty() {
+        options.only = ["put-64", "get-linearizable"].map(str::to_owned).into();
+    }
+    let shape = Shape { members: 3, is_pinned: true, flags: &["--bcrypt-cost=4"] };
+    let results = alternate(&options, |system, programs, options, results| {
+        let mut cluster =
+            Cluster::start(&programs.servers[system], &programs.load, options, &shape)?;
+        cluster.fill(SMALL)?;
+        add_users(&cluster)?;
+        for (workload, pair) in options.workloads().flat_map(|w| (0..pairs).map(move |p| (w, p))) {
+            let mut figures = [Vec::new(), Vec::new()];
+            for is_enabled in [pair % 2 == 0, pair % 2 == 1] {
+                switch(&mut cluster, is_enabled)?;
+                figures[usize::from(is_enabled)] = cluster.measure(workload, options.seconds)?;
+            }
+            for ((figure, without), (_, with)) in figures[0].iter().zip(&figures[1]) {
+                if [THROUGHPUT, SERVER].contains(figure) {
+                    eprintln!(
+                        "  {}: {figure}: {without:.1} without, {with:.1} with",
+                        workload.name
+                    );
+                    results.add(
+                        workload.name,
+                        &format!("{figure}: with / without"),
+                        system,
+                        with / without,
+                    );
+                }
+            }
+        }
+        Ok(())
+    })?;
+    print!("{}", results.all_rounds());
+    Ok(())
+}
+
+fn switch(cluster: &mut Cluster, is_enabled: bool) -> Result<()> {
+    if is_enabled != cluster.user.is_some() {
+        let line = if is_enabled {
+            "auth enable".into()
+        } else {
+            format!("auth disable --user root:{PASSWORD}")
+        };
+        cluster.client(&cluster.endpoints, &line)?;
+        cluster.user = is_enabled.then(|| format!("user0:{PASSWORD}"));
+    }
+    Ok(())
+}
+
+/// The roles come first, because etcd reads the roles of all users after each change.
+fn add_users(cluster: &Cluster) -> Result<()> {
+    eprintln!("  creating {USERS} users and roles");
+    for number in 0..USERS {
+        let name = format!("role{number}");
+        post(cluster, "role/add", &json!({ "name": name }))?;
+        for permission in 0..PERMISSIONS_PER_ROLE {
+            // These are keys in base64.
+            let [key, range_end] =
+                ["A", "z"].map(|end| format!("key{number:06}{permission:02}{end}"));
+            let perm = json!({ "permType": "READWRITE", "key": key, "range_end": range_end });
+            post(cluster, "role/grant", &json!({ "name": name, "perm": perm }))?;
+        }
+    }
+    for number in 0..USERS {
+        let user = format!("user{number}");
+        post(cluster, "user/add", &json!({ "name": user, "password": PASSWORD }))?;
+        for role in if number == 0 { 0..OTHER_ROLES } else { number..number + 1 } {
+            post(cluster, "user/grant", &json!({ "user": user, "role": format!("role{role}") }))?;
+        }
+    }
+    // A check tries the roles of a user in the order of their names.
+    let lines = [
+        "role add workload",
+        "role grant-permission workload readwrite small/ --prefix",
+        "user grant-role user0 workload",
+        &format!("user add root:{PASSWORD}"),
+    ];
+    lines.iter().try_for_each(|line| cluster.client(&cluster.endpoints, line).map(drop))
+}
+
+/// Calls a method of the service Auth with JSON. This is faster than to start a process for each call.
+fn post(cluster: &Cluster, method: &str, request: &Value) -> Result<()> {
+    let host = cluster.endpoints.rsplit("//").next().context("no endpoint")?;
+    let (mut stream, body) = (TcpStream::connect(host)?, request.to_string());
+    let head = format!("POST /v3/auth/{method} HTTP/1.1\r\nHost: {host}\r\nConnection: close");
+    stream
+        .write_all(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes())?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    ensure!(response.starts_with("HTTP/1.1 200"), "{method} {body}: {response}");
+    Ok(())
+}
