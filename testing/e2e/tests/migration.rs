@@ -17,11 +17,14 @@ use proto::method::{auth, kv, lease, watch};
 
 const KEYS: usize = 100_000;
 const KEYS_PER_REVISION: usize = 100;
-/// The ids of the leases, except 0.
-const LEASES: RangeInclusive<i64> = -3..=17;
 const USERS: [&str; 3] = ["root", "alice", "bob"];
 /// The history begins here, in the middle of the first writes.
 const COMPACTED: i64 = 500;
+
+/// The ids of the leases; 0 is left out. etcd 3.5 loses leases with negative ids when it starts.
+fn leases(version: Version) -> RangeInclusive<i64> {
+    if version == Version::V35 { 0..=20 } else { -3..=17 }
+}
 
 fn run(program: &Path, line: &str) -> Result<()> {
     let output = Command::new(program).args(line.split(' ')).output()?;
@@ -34,13 +37,13 @@ fn ctl(version: Version, cluster: &Cluster, line: &str) -> Result<()> {
 }
 
 /// Creates all keys, changes every fourth one, and deletes every tenth one. Returns the last revision.
-async fn write_history(client: &Client) -> Result<i64> {
-    for id in LEASES.filter(|id| *id != 0) {
+async fn write_history(version: Version, client: &Client) -> Result<i64> {
+    for id in leases(version).filter(|id| *id != 0) {
         client.call::<_, ()>(lease::GRANT, &pb::LeaseGrantRequest { id, ttl: 10_000 + id }).await?;
     }
     let key = |number: usize| Bytes::from(format!("key/{number:06}"));
     let put = |number: usize, value: &str| {
-        let lease = { LEASES }.nth(number % 500).unwrap_or(0);
+        let lease = leases(version).nth(number % 500).unwrap_or(0);
         let value = format!("{value} {number}").into();
         Op::RequestPut(pb::PutRequest { key: key(number), value, lease, ..Default::default() })
     };
@@ -83,7 +86,7 @@ fn add_users(version: Version, cluster: &Cluster) -> Result<()> {
 }
 
 /// Describes all that clients can see, in one line for each key, event, lease, user and role.
-async fn contents(cluster: &Cluster, last: i64) -> Result<Vec<String>> {
+async fn contents(version: Version, cluster: &Cluster, last: i64) -> Result<Vec<String>> {
     let anonymous = Client::new(&cluster.endpoints())?;
     let client = anonymous.with_token(Some(&anonymous.authenticate("root", "root").await?));
     let (key, range_end) = (Bytes::from("key/"), Bytes::from("key0"));
@@ -98,7 +101,7 @@ async fn contents(cluster: &Cluster, last: i64) -> Result<Vec<String>> {
             Err(error) => lines.push(format!("{revision} {error}")),
         }
     }
-    for id in LEASES.filter(|id| *id != 0) {
+    for id in leases(version).filter(|id| *id != 0) {
         let request = pb::LeaseTimeToLiveRequest { id, keys: true };
         let mut lease: pb::LeaseTimeToLiveResponse =
             client.call(lease::TIME_TO_LIVE, &request).await?;
@@ -169,15 +172,15 @@ fn moved(from: &Cluster, version: Version, tool: &Path, program: &Program) -> Re
 async fn there_and_back(version: Version) -> Result<()> {
     let (theirs, ours) = (etcd(version)?, quorate()?);
     let first = Cluster::start(&theirs, 1)?;
-    let last = write_history(&Client::new(&first.endpoints())?).await?;
+    let last = write_history(version, &Client::new(&first.endpoints())?).await?;
     add_users(version, &first)?;
-    let expected = contents(&first, last).await?;
+    let expected = contents(version, &first, last).await?;
     ensure!(expected.len() > 3 * KEYS, "only {} lines", expected.len());
 
     let second = moved(&first, version, &ours.path, &ours)?;
     let third = moved(&second, version, &etcd_tool(version, "etcdutl")?, &theirs)?;
     for (name, cluster) in [("Quorate", second), ("etcd again", third)] {
-        let found = contents(&cluster, last).await.context(name)?;
+        let found = contents(version, &cluster, last).await.context(name)?;
         let difference = expected.iter().zip(&found).find(|(expected, found)| expected != found);
         ensure!(difference.is_none() && found.len() == expected.len(), "{name}: {difference:#?}");
         println!("{name}: {} lines in {} revisions are equal", found.len(), last - COMPACTED + 1);
