@@ -73,7 +73,7 @@ impl Grants {
     }
 
     /// Whether the user has this access to all keys that a request names. If the request's span is empty, its first key
-    /// counts, as in etcd.
+    /// counts. etcd may also refuse such a span if it ends before this key.
     pub(super) fn cover(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
         let mut from = key;
         while let Some(span) = self.span_with(access, from) {
