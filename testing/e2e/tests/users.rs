@@ -112,11 +112,13 @@ fn all_members_agree_on_tokens_and_permissions() {
 }
 
 /// The arguments of openssl that create a private key for each method, in different formats.
-const KEYS: [(&[&str], &str); 5] = [
+const KEYS: [(&[&str], &str); 7] = [
     (&["HS256", "HS384", "HS512"], "rand -hex 32"),
     (&["RS256", "RS384", "RS512", "PS256", "PS384", "PS512"], "genrsa 2048"),
     (&["ES256"], "ecparam -genkey -name prime256v1 -noout"),
     (&["ES384"], "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-384"),
+    (&["ES512"], "ecparam -genkey -name secp521r1 -noout"),
+    (&["ES512"], "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-521"),
     (&["EdDSA"], "genpkey -algorithm ed25519"),
 ];
 
@@ -140,8 +142,12 @@ fn etcd_and_quorate_accept_the_json_web_tokens_of_each_other() {
                     let token = issuer.authenticate("alice", "secret").await?;
                     put(verifier, &token, "a/1").await.context(*method)?;
                     let (claims, _signature) = token.rsplit_once('.').context("three parts")?;
-                    let found = message(put(verifier, &format!("{claims}.AAAA"), "a/1").await);
-                    ensure!(found == "etcdserver: invalid auth token", "{method}: {found}");
+                    let other = issuer.authenticate("root", "secret").await?;
+                    for signature in ["AAAA", other.rsplit('.').next().context("three parts")?] {
+                        let forged = format!("{claims}.{signature}");
+                        let found = message(put(verifier, &forged, "a/1").await);
+                        ensure!(found == "etcdserver: invalid auth token", "{method}: {found}");
+                    }
                 }
             }
         }

@@ -16,6 +16,7 @@
 //! As in etcd, each use of a simple token extends its life on the member that receives it. A member that sees a token for
 //! the first time counts from the time at which it was issued. This is the only use of another member's clock.
 
+mod es512;
 mod keys;
 mod passwords;
 mod tokens;

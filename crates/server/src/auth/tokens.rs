@@ -5,7 +5,8 @@ use etcd::Error;
 use jsonwebtoken::{Header, Validation};
 use serde::Deserialize;
 
-use super::keys::Jwt;
+use super::es512;
+use super::keys::{Jwt, Keys};
 use crate::grpc::Status;
 
 /// The content of a token. Numbers may have fractions, and times are seconds since 1970.
@@ -40,16 +41,25 @@ impl Claims {
 
 /// Creates a token that is valid before the second `expires_s`.
 pub(super) fn sign(jwt: &Jwt, user: &str, revision: u64, expires_s: u64) -> Result<String, Status> {
-    let key = jwt.private.as_ref().ok_or(Error::VerifyOnly)?;
     let claims = serde_json::json!({ "username": user, "revision": revision, "exp": expires_s });
-    jsonwebtoken::encode(&Header::new(jwt.method), &claims, key)
-        .map_err(|error| Status::internal(format!("cannot sign a token: {error}")))
+    match &jwt.0 {
+        Keys::Common { method, private: Some(key), .. } => {
+            jsonwebtoken::encode(&Header::new(*method), &claims, key)
+                .map_err(|error| Status::internal(format!("cannot sign a token: {error}")))
+        }
+        Keys::Es512 { private: Some(key), .. } => Ok(es512::sign(key, &claims)),
+        _ => Err(Error::VerifyOnly.into()),
+    }
 }
 
 /// Returns the claims if the token was signed with this key and method. The caller must check their times.
 pub(super) fn verify(jwt: &Jwt, token: &str) -> Option<Claims> {
-    let mut rules = Validation::new(jwt.method);
+    let (method, public) = match &jwt.0 {
+        Keys::Common { method, public, .. } => (*method, public),
+        Keys::Es512 { public, .. } => return es512::verify(public, token),
+    };
+    let mut rules = Validation::new(method);
     rules.required_spec_claims.clear();
     (rules.validate_exp, rules.validate_aud) = (false, false);
-    jsonwebtoken::decode(token, &jwt.public, &rules).ok().map(|token| token.claims)
+    jsonwebtoken::decode(token, public, &rules).ok().map(|token| token.claims)
 }
