@@ -239,7 +239,9 @@ impl<B: Backend> Context<B> {
     /// because their token may expire.
     pub(crate) async fn caller(&self) -> Result<Caller, Status> {
         let caller = match &self.token {
-            Some(token) => crate::auth::identify(&self.frontend, token).await?,
+            Some(token) => {
+                crate::auth::identify(&self.frontend, &self.client().last_token, token).await?
+            }
             None => self.client().certificate.clone().map_or(Caller::Anonymous, Caller::User),
         };
         if let Caller::User(identity) = &caller {

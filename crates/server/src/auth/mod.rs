@@ -5,7 +5,8 @@
 //! - `tokens` signs and verifies both kinds of tokens, and `keys` reads the keys for JSON Web Tokens.
 //! - `passwords` runs bcrypt on other threads.
 //!
-//! A member remembers the tokens that it has verified, so a call needs one lookup and no cryptography.
+//! A member remembers the tokens that it has verified, so a call needs no cryptography. A connection also remembers
+//! its last token, so most calls do not need the cache that all threads share.
 //!
 //! # Simple tokens
 //!
@@ -21,6 +22,7 @@ mod keys;
 mod passwords;
 mod tokens;
 
+use std::cell::RefCell;
 use std::num::NonZeroUsize;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -76,12 +78,17 @@ impl Default for AuthConfig {
 
 /// What all frontend threads share for authentication.
 pub(crate) struct Authenticator {
-    verified: Cache<Box<[u8]>, Arc<Verified>>,
+    verified: Cache<Arc<[u8]>, Arc<Verified>>,
     pub(crate) passwords: Passwords,
 }
 
+/// The last valid token of a connection.
+#[derive(Default)]
+pub(crate) struct LastToken(RefCell<Option<Arc<Verified>>>);
+
 /// A token with a valid signature.
 struct Verified {
+    token: Arc<[u8]>,
     identity: Arc<Identity>,
     /// The last second in which the token is valid, since 1970.
     valid_until_s: AtomicU64,
@@ -120,15 +127,25 @@ fn unix_time_s() -> u64 {
 /// linearizable read if the member must catch up.
 pub(crate) async fn identify<B: Backend>(
     frontend: &Rc<Frontend<B>>,
+    last: &LastToken,
     token: &[u8],
 ) -> Result<Caller, Status> {
     let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
+    let ttl = frontend.config.auth.token_ttl;
+    if let Some(verified) = &*last.0.borrow()
+        && *verified.token == *token
+        && let Some(caller) = verified.use_now(ttl)
+    {
+        return Ok(caller);
+    }
     let verified = match frontend.authenticator.verified.get(token) {
         Some(verified) => Some(verified),
         // This keeps the future small that every call needs.
         None => Box::pin(verify(frontend, token)).await?,
     };
-    match verified.and_then(|verified| verified.use_now(frontend.config.auth.token_ttl)) {
+    let caller = verified.as_ref().and_then(|verified| verified.use_now(ttl));
+    last.0.replace(verified);
+    match caller {
         Some(caller) => Ok(caller),
         None if frontend.is_auth_enabled()? => Err(Error::InvalidAuthToken.into()),
         None => Ok(Caller::Anonymous),
@@ -150,8 +167,9 @@ async fn verify<B: Backend>(
     };
     let valid_until_s = AtomicU64::new(claims.valid_until_s());
     let identity = Identity { proof: proof(claims.revision()), name: claims.username };
-    let verified = Arc::new(Verified { identity: Arc::new(identity), valid_until_s });
-    frontend.authenticator.verified.insert(token.into(), Arc::clone(&verified));
+    let (token, identity) = (token.into(), Arc::new(identity));
+    let verified = Arc::new(Verified { token, identity, valid_until_s });
+    frontend.authenticator.verified.insert(Arc::clone(&verified.token), Arc::clone(&verified));
     Ok(Some(verified))
 }
 
