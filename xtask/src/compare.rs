@@ -145,6 +145,7 @@ const WORKLOADS: &[Workload] = &[
 ];
 
 /// The command line.
+#[derive(Clone)]
 struct Options {
     write: bool,
     ours: Option<PathBuf>,

@@ -1,4 +1,7 @@
-//! `auth-cost`: throughput and CPU time with authentication, relative to the same cluster without it.
+//! `auth-cost`: throughput and CPU time with authentication, relative to an equal cluster without it.
+//!
+//! The speed of a shared machine varies by more than authentication costs. So both clusters run at the same time on the
+//! same core, and both load generators on another. They get equal shares of it, and each disturbance affects both.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -14,14 +17,15 @@ use crate::given::Given;
 const HELP: &str = "\
 Usage: cargo xtask auth-cost [OPTION VALUE]...
 
-Creates 1,000 users, and 1,000 roles with 10 permissions each, in three members of etcd and of Quorate. Then runs each
-workload with and without authentication in turns. The load comes from a user with 11 roles.
+Creates 1,000 users, and 1,000 roles with 10 permissions each, in two clusters of etcd, and then of Quorate. Runs
+each workload on both clusters at the same time. They take turns in requiring authentication. The load comes from a user
+with 11 roles.
 
   --pairs N          number of measurements with and without authentication [default: 12]
-  --seconds N        duration of each measurement [default: 2]
+  --seconds N        duration of each measurement [default: 4]
   --only A,B         names of the workloads [default: put-64,get-linearizable]
 
-The other options are the same as for `cargo xtask compare`.
+The other options are the same as for `cargo xtask compare`. The second cluster uses the next nine ports.
 ";
 
 const USERS: usize = 1_000;
@@ -41,22 +45,24 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     }
     let mut given = Given::parse(args, HELP)?;
     let pairs: usize = given.number("--pairs", 12)?;
-    let mut options = Options::of(given, false, (1, 2))?;
+    let mut options = Options::of(given, false, (1, 4))?;
     if options.only.is_empty() {
         options.only = ["put-64", "get-linearizable"].map(str::to_owned).into();
     }
     let shape = Shape { members: 3, is_pinned: true, flags: &["--bcrypt-cost=4"] };
     let results = alternate(&options, |system, programs, options, results| {
-        let mut cluster =
-            Cluster::start(&programs.servers[system], &programs.load, options, &shape)?;
-        cluster.fill(SMALL)?;
-        add_users(&cluster)?;
-        for (workload, pair) in options.workloads().flat_map(|w| (0..pairs).map(move |p| (w, p))) {
-            let mut figures = [Vec::new(), Vec::new()];
-            for is_enabled in [pair % 2 == 0, pair % 2 == 1] {
-                switch(&mut cluster, is_enabled)?;
-                figures[usize::from(is_enabled)] = cluster.measure(workload, options.seconds)?;
-            }
+        let start = |port| {
+            let options = Options { port, ..options.clone() };
+            Cluster::start(&programs.servers[system], &programs.load, &options, &shape)
+        };
+        let mut clusters = [start(options.port)?, start(options.port + 3 * shape.members)?];
+        eprintln!("  creating {USERS} users and roles");
+        on_both(&clusters, |cluster| cluster.fill(SMALL).and_then(|()| add_users(cluster)))?;
+        for workload in options.workloads().flat_map(|one| std::iter::repeat_n(one, pairs)) {
+            clusters.reverse();
+            switch(&mut clusters[0], false)?;
+            switch(&mut clusters[1], true)?;
+            let figures = on_both(&clusters, |cluster| cluster.measure(workload, options.seconds))?;
             for ((figure, without), (_, with)) in figures[0].iter().zip(&figures[1]) {
                 if [THROUGHPUT, SERVER].contains(figure) {
                     eprintln!(
@@ -78,6 +84,18 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     Ok(())
 }
 
+/// Does the same work on both clusters at the same time.
+fn on_both<T: Send>(
+    clusters: &[Cluster; 2],
+    work: impl Fn(&Cluster) -> Result<T> + Sync,
+) -> Result<[T; 2]> {
+    std::thread::scope(|scope| {
+        let threads = clusters.each_ref().map(|cluster| scope.spawn(|| work(cluster)));
+        let [first, second] = threads.map(|thread| thread.join().expect("the work does not panic"));
+        Ok([first?, second?])
+    })
+}
+
 fn switch(cluster: &mut Cluster, is_enabled: bool) -> Result<()> {
     if is_enabled != cluster.user.is_some() {
         let line = if is_enabled {
@@ -93,7 +111,6 @@ fn switch(cluster: &mut Cluster, is_enabled: bool) -> Result<()> {
 
 /// The roles come first, because etcd reads the roles of all users after each change.
 fn add_users(cluster: &Cluster) -> Result<()> {
-    eprintln!("  creating {USERS} users and roles");
     for number in 0..USERS {
         let name = format!("role{number}");
         post(cluster, "role/add", &json!({ "name": name }))?;

@@ -58,7 +58,8 @@ impl Cluster {
         options: &Options,
         shape: &Shape,
     ) -> Result<Self> {
-        let dir = options.dir.join(format!("quorate-compare-{}", std::process::id()));
+        let dir =
+            options.dir.join(format!("quorate-compare-{}-{}", std::process::id(), options.port));
         if dir.exists() {
             std::fs::remove_dir_all(&dir)?;
         }
