@@ -233,14 +233,17 @@ impl Connection {
         method: Method,
         request: Bytes,
         options: CallOptions,
-    ) -> Result<Bytes, Failure> {
+    ) -> Result<Response, Failure> {
         let response = self.send(method, Outgoing::one(request), options).await?;
         let (parts, mut body) = response.into_parts();
         check_head(parts.status, &parts.headers)?;
         let mut buffer = ResponseBuffer::Empty;
-        while let Piece::Data(data) = next_piece(&mut body).await? {
-            buffer.push(data, self.response_bytes_max)?;
-        }
+        let staleness = loop {
+            match next_piece(&mut body).await? {
+                Piece::Data(data) => buffer.push(data, self.response_bytes_max)?,
+                Piece::End { staleness } => break staleness,
+            }
+        };
         let mut whole = buffer.into_bytes();
         let len = message_len(&whole, self.response_bytes_max)?
             .ok_or_else(|| Failure::Malformed("a response without a message".into()))?;
@@ -251,7 +254,7 @@ impl Connection {
                 whole.len()
             )));
         }
-        Ok(whole)
+        Ok(Response { message: whole, staleness })
     }
 
     /// Starts a call with a streamed response.
@@ -309,6 +312,11 @@ impl Connection {
         if method.0 == proto::method::maintenance::STATUS {
             headers.insert("quorate-show-version", HeaderValue::from_static("true"));
         }
+        if let Some(limit) = options.staleness_max {
+            let value = HeaderValue::try_from(format!("{}ms", limit.as_millis()));
+            headers
+                .insert("quorate-max-staleness", value.expect("digits and a unit are printable"));
+        }
         if let Some(token) = options.token {
             headers.insert("token", token);
         }
@@ -319,6 +327,15 @@ impl Connection {
             if unsent { Failure::NotSent(text) } else { Failure::Lost(text) }
         })
     }
+}
+
+/// The response to a call with one message.
+#[derive(Debug, Clone)]
+pub struct Response {
+    /// The encoded message.
+    pub message: Bytes,
+    /// An upper bound for the staleness, if the server has used [`CallOptions::staleness_max`].
+    pub staleness: Option<Duration>,
 }
 
 /// Options that the client sends with a call.
@@ -333,6 +350,8 @@ pub struct CallOptions {
     pub range: Option<u64>,
     /// The token of the user who sends the call.
     pub token: Option<HeaderValue>,
+    /// A read may lack the writes of this time.
+    pub staleness_max: Option<Duration>,
 }
 
 /// Formats the header `grpc-timeout`, which has at most eight digits and a unit.
@@ -414,8 +433,8 @@ impl<R: Message + Default> Responses<R> {
             }
             match next_piece(&mut self.body).await? {
                 Piece::Data(data) => self.buffer.extend_from_slice(&data),
-                Piece::End if self.buffer.is_empty() => return Ok(None),
-                Piece::End => {
+                Piece::End { .. } if self.buffer.is_empty() => return Ok(None),
+                Piece::End { .. } => {
                     return Err(Failure::Malformed("the stream ended inside a message".into()));
                 }
             }
@@ -427,7 +446,9 @@ impl<R: Message + Default> Responses<R> {
 enum Piece {
     Data(Bytes),
     /// Trailers that report success.
-    End,
+    End {
+        staleness: Option<Duration>,
+    },
 }
 
 /// Receives the next part of a response.
@@ -444,9 +465,17 @@ async fn next_piece(body: &mut Incoming) -> Result<Piece, Failure> {
         Ok(data) => Ok(Piece::Data(data)),
         Err(other) => {
             let trailers = other.into_trailers().unwrap_or_default();
-            check_trailers(&trailers).map(|()| Piece::End)
+            check_trailers(&trailers)?;
+            let staleness = trailers.get("quorate-staleness").map(parse_staleness).transpose()?;
+            Ok(Piece::End { staleness })
         }
     }
+}
+
+fn parse_staleness(value: &HeaderValue) -> Result<Duration, Failure> {
+    let millis = value.to_str().ok().and_then(|text| text.strip_suffix("ms")?.parse().ok());
+    let malformed = || Failure::Malformed(format!("the staleness {value:?}"));
+    millis.map(Duration::from_millis).ok_or_else(malformed)
 }
 
 fn check_head(status: http::StatusCode, headers: &HeaderMap) -> Result<(), Failure> {

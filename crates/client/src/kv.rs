@@ -21,6 +21,8 @@
 //! # Ok(()) }
 //! ```
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use proto::etcdserverpb as pb;
 use proto::method::kv as method;
@@ -92,6 +94,16 @@ pub struct Get(pub pb::RangeRequest);
 pub struct Delete(pub pb::DeleteRangeRequest);
 
 ranges!(Get, Delete);
+
+/// The result of [`Client::get_stale`].
+#[derive(Debug, Clone, PartialEq)]
+pub struct Stale<R> {
+    /// The response of the server.
+    pub response: R,
+    /// The response contains every write that was acknowledged at least this long before the member received the read.
+    /// Zero if the read was linearizable.
+    pub staleness: Duration,
+}
 
 impl Get {
     /// Returns at most this many keys; 0 for no limit.
@@ -399,6 +411,22 @@ impl Client {
     /// [`crate::Reason::FutureRevision`].
     pub async fn get(&self, get: Get) -> crate::Result<pb::RangeResponse> {
         self.call(Safety::Read, method::RANGE, &get.0).await
+    }
+
+    /// Reads keys that may lack the writes of the last `staleness_max`, which is rounded down to milliseconds. A member of
+    /// Quorate usually responds without waiting for the leader. With etcd, the read is linearizable.
+    /// [`Get::serializable`] has no effect.
+    ///
+    /// # Errors
+    /// The errors of [`Client::get`]. The read needs a quorum if the member has not reached one within `staleness_max`.
+    pub async fn get_stale(
+        &self,
+        mut get: Get,
+        staleness_max: Duration,
+    ) -> crate::Result<Stale<pb::RangeResponse>> {
+        // A server that ignores the limit must not exceed it.
+        get.0.serializable = false;
+        self.call_stale(method::RANGE, &get.0, staleness_max).await
     }
 
     /// Reads a range in parts, so that neither side needs memory for all keys at once. This requires etcd 3.7: older

@@ -45,7 +45,7 @@ pub mod watch;
 
 pub use config::{Config, ConfigError, Endpoint, Prefer};
 pub use error::{Code, Effect, Error, Reason};
-pub use kv::{Delete, Get, Put, Txn};
+pub use kv::{Delete, Get, Put, Stale, Txn};
 pub use pool::{Client, Safety};
 pub use user::User;
 pub use watch::{Batch, Watch, WatchError, Watcher};

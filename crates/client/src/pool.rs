@@ -12,8 +12,9 @@ use tokio::time::Instant;
 use crate::config::{Config, Endpoint, Prefer};
 use crate::error::{Error, Failure, FailureClass, classify};
 use crate::grpc::{
-    Boxed, CallOptions, Connection, Method, Outgoing, Requests, Responses, decode, frame,
+    Boxed, CallOptions, Connection, Method, Outgoing, Requests, Response, Responses, decode, frame,
 };
+use crate::kv::Stale;
 use crate::user::Token;
 
 /// Whether a call may change the store. This decides which failures the client may retry.
@@ -30,6 +31,7 @@ pub enum Safety {
 pub struct Client {
     shared: Arc<Shared>,
     range: Option<u64>,
+    staleness_max: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -94,7 +96,7 @@ impl Client {
             find_leader_first: AtomicBool::new(find_leader_first),
             token: Token::default(),
         };
-        Self { shared: Arc::new(shared), range: None }
+        Self { shared: Arc::new(shared), range: None, staleness_max: None }
     }
 
     /// The configuration of this client.
@@ -115,7 +117,7 @@ impl Client {
     /// and revisions, and does not support watches.
     #[must_use]
     pub fn in_range(&self, range: u64) -> Self {
-        Self { shared: Arc::clone(&self.shared), range: Some(range) }
+        Self { range: Some(range), ..self.clone() }
     }
 
     /// The endpoint that would receive the next request.
@@ -168,7 +170,7 @@ impl Client {
         let method = Method(proto::method::maintenance::STATUS);
         let request = frame(&pb::StatusRequest {});
         let status: pb::StatusResponse =
-            decode(self.attempt(slot, method, request, timeout).await?)?;
+            decode(self.attempt(slot, method, request, timeout).await?.message)?;
         let member = status.header.map_or(0, |header| header.member_id);
         Ok(match status.leader {
             0 => Role::Leaderless,
@@ -184,7 +186,7 @@ impl Client {
         method: Method,
         request: Bytes,
         timeout: Duration,
-    ) -> Result<Bytes, Failure> {
+    ) -> Result<Response, Failure> {
         let config = &self.shared.config;
         let connection = self.shared.slots[slot].connection(config).await?;
         let token = tokio::time::timeout(timeout, self.shared.token.get(config, &connection))
@@ -197,6 +199,7 @@ impl Client {
             require_leader: config.require_leader,
             range: self.range,
             token: token.clone(),
+            staleness_max: self.staleness_max,
         };
         let result = tokio::time::timeout(timeout, connection.unary(method, request, options))
             .await
@@ -218,7 +221,8 @@ impl Client {
         let config = &self.shared.config;
         let connection = self.shared.slots[slot].connection(config).await?;
         let token = self.shared.token.get(config, &connection).await?;
-        let options = CallOptions { timeout: None, require_leader, range: self.range, token };
+        let options =
+            CallOptions { require_leader, range: self.range, token, ..CallOptions::default() };
         let result = connection.streaming(Method(path), outgoing, options).await;
         if let Err(failure) = &result {
             self.stream_failed(failure).await;
@@ -256,7 +260,22 @@ impl Client {
         limit: Duration,
     ) -> crate::Result<R> {
         let response = self.call_encoded(safety, Method(path), frame(request), limit).await?;
-        decode(response).map_err(|failure| call_error(failure, safety))
+        decode(response.message).map_err(|failure| call_error(failure, safety))
+    }
+
+    /// Sends a read that may lack the writes of `staleness_max`.
+    pub(crate) async fn call_stale<Q: Message, R: Message + Default>(
+        &self,
+        path: &'static str,
+        request: &Q,
+        staleness_max: Duration,
+    ) -> crate::Result<Stale<R>> {
+        let client = Self { staleness_max: Some(staleness_max), ..self.clone() };
+        let limit = self.shared.config.request_timeout;
+        let Response { message, staleness } =
+            client.call_encoded(Safety::Read, Method(path), frame(request), limit).await?;
+        let response = decode(message).map_err(|failure| call_error(failure, Safety::Read))?;
+        Ok(Stale { response, staleness: staleness.unwrap_or_default() })
     }
 
     /// Sends an encoded request, and returns the encoded response. The future is boxed for the reason in [`Boxed`].
@@ -266,7 +285,7 @@ impl Client {
         method: Method,
         request: Bytes,
         limit: Duration,
-    ) -> Boxed<'_, crate::Result<Bytes>> {
+    ) -> Boxed<'_, crate::Result<Response>> {
         Box::pin(self.call_with_retries(safety, method, request, limit))
     }
 
@@ -276,7 +295,7 @@ impl Client {
         method: Method,
         request: Bytes,
         limit: Duration,
-    ) -> crate::Result<Bytes> {
+    ) -> crate::Result<Response> {
         let config = &self.shared.config;
         let deadline = Instant::now() + limit;
         if self.shared.find_leader_first.swap(false, Ordering::Relaxed) {

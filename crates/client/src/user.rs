@@ -77,7 +77,7 @@ async fn request(user: &User, connection: &Connection) -> Result<Option<HeaderVa
         pb::AuthenticateRequest { name: user.name.clone(), password: user.password.clone() };
     let method = Method(proto::method::auth::AUTHENTICATE);
     let response = match connection.unary(method, frame(&request), CallOptions::default()).await {
-        Ok(response) => decode::<pb::AuthenticateResponse>(response)?,
+        Ok(response) => decode::<pb::AuthenticateResponse>(response.message)?,
         Err(Failure::Status(status)) if status.message == NOT_ENABLED => return Ok(None),
         // The call that needs the token was not sent.
         Err(Failure::Status(status)) => {

@@ -73,6 +73,7 @@
 //! 100,000 random requests.
 
 mod cluster;
+mod duration;
 mod error;
 mod evaluate;
 #[cfg(feature = "fuzzing")]
@@ -94,6 +95,7 @@ pub use cluster::member::{
     ClusterFacts, FoundingMember, MemberChange, cluster_id, member_id, members, parse_urls,
     was_removed,
 };
+pub use duration::parse_duration;
 pub use error::{Code, Effect, Error, Retry};
 pub use evaluate::Evaluated;
 pub use keyspace::auth::{

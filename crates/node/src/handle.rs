@@ -144,6 +144,12 @@ impl Handle {
         self.shared.reader.load().view()
     }
 
+    /// The time since this member has started. On Linux, it continues while the machine sleeps.
+    #[must_use]
+    pub fn now(&self) -> Duration {
+        self.inbox.now()
+    }
+
     /// The status of this member.
     #[must_use]
     pub fn status(&self) -> MemberStatus {

@@ -3,6 +3,7 @@
 //! In production, the [`Backend`] is a `node::Handle`. Tests use a state machine without a log.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use etcd::{Command, Error, Response};
 use mvcc::{Commit, View};
@@ -73,6 +74,9 @@ pub trait Backend: Clone + Send + 'static {
 
     /// Returns the current view of this member, which may lag behind the leader.
     fn view(&self) -> View;
+
+    /// The time of a monotonic clock. It should continue while the machine sleeps.
+    fn now(&self) -> Duration;
 
     /// Returns the current Raft status.
     fn raft_status(&self) -> RaftStatus;

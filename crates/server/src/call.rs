@@ -116,12 +116,18 @@ impl Call {
         self.path()[1..].split_once('/').unwrap_or((self.path(), ""))
     }
 
-    /// Whether a learner serves this method. It only serves ranges that are serializable.
+    /// Whether a learner serves this method. It only serves ranges that are serializable or may be stale.
     pub(crate) fn is_for_learners(self) -> bool {
         matches!(
             self,
             Call::Range | Call::Status | Call::Snapshot | Call::HealthCheck | Call::HealthWatch
         )
+    }
+
+    /// Whether the header `quorate-max-staleness` applies to this method. The reads of a lock, for example, must be
+    /// linearizable.
+    pub(crate) fn may_be_stale(self) -> bool {
+        matches!(self, Call::Range | Call::RangeStream | Call::Txn)
     }
 
     /// Whether a client can send this request to a single range, with the header `quorate-range`.

@@ -1,5 +1,7 @@
 //! Implements [`Backend`] for a node.
 
+use std::time::Duration;
+
 use etcd::{Command, Error, Response};
 use mvcc::View;
 use node::{Handle, RangeId};
@@ -52,6 +54,10 @@ impl Backend for Handle {
 
     fn view(&self) -> View {
         Handle::view(self)
+    }
+
+    fn now(&self) -> Duration {
+        Handle::now(self)
     }
 
     fn raft_status(&self) -> RaftStatus {

@@ -27,6 +27,9 @@ use crate::grpc::status::code_name;
 /// send any text.
 const CLIENT_VERSIONS_MAX: usize = 64;
 
+const STALE_READS_LOCAL: &str = "Reads with quorate-max-staleness that did not wait for the leader";
+const STALE_READS_WAITED: &str = "Reads with quorate-max-staleness that waited for the leader";
+
 /// Counters that etcd defines without the suffix `_total`, which OpenMetrics requires.
 const BARE_COUNTERS: &[&str] = &["etcd_server_health_success", "etcd_server_health_failures"];
 
@@ -113,6 +116,8 @@ pub(crate) struct Metrics {
     pub(crate) received_bytes: Counter,
     pub(crate) sent_bytes: Counter,
     pub(crate) slow_requests: Counter,
+    pub(crate) stale_reads_local: Counter,
+    pub(crate) stale_reads_waited: Counter,
     pub(crate) health_success: Counter,
     pub(crate) health_failures: Counter,
     checks: Family<Check, Gauge>,
@@ -179,6 +184,8 @@ impl Metrics {
                 "quorate_server_slow_requests",
                 "Calls that took longer than the limit for the log",
             ),
+            stale_reads_local: counter(r, "quorate_stale_reads_local", STALE_READS_LOCAL),
+            stale_reads_waited: counter(r, "quorate_stale_reads_waited", STALE_READS_WAITED),
             health_success: counter(
                 r,
                 "etcd_server_health_success",

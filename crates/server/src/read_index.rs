@@ -8,9 +8,24 @@
 //! Caveat: a read that starts just after a request was sent has to wait for this request and for the next one, so it
 //! takes nearly twice as long as necessary. Several concurrent requests would avoid this, but each would serve fewer
 //! reads.
+//!
+//! # Stale reads
+//!
+//! A client may accept a response that lacks the writes of a short time, its *staleness*. After a successful ReadIndex
+//! request, this member has applied all writes that were acknowledged before it sent the request. So the time since
+//! then is an upper bound for the staleness of its state, whoever leads now. Only this member's clock is used.
+//!
+//! | this time, relative to the client's limit | the read |
+//! |---|---|
+//! | at most half | uses the local state |
+//! | more than half | uses the local state, and starts a ReadIndex request, so that later reads need not wait |
+//! | more than the limit | is linearizable |
+//!
+//! `INVARIANT:` A stale read contains every write that was acknowledged at least its staleness before the read began.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::time::Duration;
 
 use etcd::Error;
 use mvcc::View;
@@ -26,20 +41,50 @@ pub(crate) struct ReadIndexBatch {
     waiting: RefCell<Vec<oneshot::Sender<Result<(), Error>>>>,
     /// Whether the task that sends the requests is running.
     is_running: Cell<bool>,
+    /// When this frontend sent its last successful request, by the clock of the backend.
+    confirmed_at: Cell<Option<Duration>>,
 }
 
 /// Returns a view for a linearizable read. It contains all writes that any member acknowledged before this call.
 pub(crate) async fn linearizable_view<B: Backend>(
     frontend: &Rc<Frontend<B>>,
 ) -> Result<View, Status> {
+    join_batch(frontend).await.unwrap_or(Err(Error::Stopped))?;
+    Ok(frontend.backend.view())
+}
+
+/// Waits until the state of this member lacks the writes of at most `staleness_max`. Returns an upper bound for the
+/// staleness of all views that are taken afterwards, relative to the beginning of this call.
+pub(crate) async fn wait_for_staleness<B: Backend>(
+    frontend: &Rc<Frontend<B>>,
+    staleness_max: Duration,
+) -> Result<Duration, Status> {
+    let batch = &frontend.read_index;
+    let since = |confirmed_at| frontend.backend.now().saturating_sub(confirmed_at);
+    match batch.confirmed_at.get().map(since) {
+        Some(staleness) if staleness < staleness_max => {
+            if staleness > staleness_max / 2 && !batch.is_running.get() {
+                drop(join_batch(frontend));
+            }
+            frontend.metrics.stale_reads_local.inc();
+            Ok(staleness)
+        }
+        _ => {
+            frontend.metrics.stale_reads_waited.inc();
+            linearizable_view(frontend).await.map(|_| Duration::ZERO)
+        }
+    }
+}
+
+/// Adds a read to those that wait for the next request. The request is sent even if the receiver is dropped.
+fn join_batch<B: Backend>(frontend: &Rc<Frontend<B>>) -> oneshot::Receiver<Result<(), Error>> {
     let batch = &frontend.read_index;
     let (sender, receiver) = oneshot::channel();
     batch.waiting.borrow_mut().push(sender);
     if !batch.is_running.replace(true) {
         tokio::task::spawn_local(send_requests(Rc::clone(frontend)));
     }
-    receiver.await.unwrap_or(Err(Error::Stopped))?;
-    Ok(frontend.backend.view())
+    receiver
 }
 
 /// Sends one request after the other, until no read is waiting.
@@ -50,7 +95,13 @@ async fn send_requests<B: Backend>(frontend: Rc<Frontend<B>>) {
         if waiting.is_empty() {
             break;
         }
+        // The response may be delayed, and lacks the writes of this delay.
+        let sent_at = frontend.backend.now();
         let outcome = frontend.backend.linearizable_view().await.map(drop);
+        if outcome.is_ok() {
+            let before = batch.confirmed_at.replace(Some(sent_at));
+            assert!(before <= Some(sent_at), "the clock is monotonic");
+        }
         for sender in waiting {
             // Sending fails if the read was canceled. This is not an error.
             let _ = sender.send(outcome.clone());

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use etcd::{Caller, Code, Error, Need, Request as EtcdRequest};
 use http::StatusCode;
 use http2::{Head, Method, StreamId};
+use mvcc::View;
 use node::RangeId;
 use prost::Message;
 use tokio::sync::mpsc;
@@ -29,6 +30,7 @@ use crate::grpc::metadata::{self, deadline_exceeded, is_grpc};
 use crate::grpc::status::code_name;
 use crate::grpc::{Messages, Metadata, Status, decode, encode, operations};
 use crate::http::{self as pages, Body};
+use crate::read_index::{linearizable_view, wait_for_staleness};
 use crate::service::{
     auth, election, health, lease, lock, maintenance, range_stream, requests, watch,
 };
@@ -50,6 +52,9 @@ pub(crate) struct Context<B: Backend> {
     range: Option<RangeId>,
     /// Whether the status must include the version of Quorate.
     pub(crate) wants_version: bool,
+    /// The staleness that the client accepts, and that of the response.
+    pub(crate) staleness_max: Option<Duration>,
+    staleness: Cell<Option<Duration>>,
     is_finished: Cell<bool>,
 }
 
@@ -89,13 +94,14 @@ pub(crate) fn serve<B: Backend>(
     }
     let path = std::str::from_utf8(&head.path).unwrap_or("");
     let Some(call) = Call::of(path) else {
-        connection.respond(stream, Err(&Status::unimplemented(unknown(path))));
+        connection.fail(stream, &Status::unimplemented(unknown(path)));
         return Box::pin(std::future::ready(()));
     };
     frontend.metrics.started(call);
     let metadata = Metadata::read(head);
     let (token, mut charge) = (metadata::token(head), client.account.charge(0));
     charge.set(token.as_ref().map_or(0, |token| token.len()));
+    let staleness_max = metadata.as_ref().ok().and_then(|metadata| metadata.staleness_max);
     let context = Rc::new(Context {
         frontend: Rc::clone(frontend),
         call,
@@ -108,6 +114,8 @@ pub(crate) fn serve<B: Backend>(
         require_leader: metadata.as_ref().is_ok_and(|metadata| metadata.require_leader),
         range: metadata.as_ref().ok().and_then(|metadata| metadata.range).map(RangeId),
         wants_version: metadata.as_ref().is_ok_and(|metadata| metadata.wants_version),
+        staleness_max: staleness_max.filter(|_| call.may_be_stale()),
+        staleness: Cell::new(None),
         is_finished: Cell::new(false),
     });
     Box::pin(context.run(metadata, body))
@@ -178,15 +186,15 @@ impl<B: Backend> Context<B> {
         match outcome {
             Ok(Finished::Message(message)) => {
                 self.finish(None);
-                self.connection.respond(self.stream, Ok(message));
+                self.connection.respond(self.stream, message, self.staleness.get());
             }
             Ok(Finished::Stream(responses, outcome)) => {
                 self.finish(outcome.as_ref().err());
-                responses.end(&outcome);
+                responses.end(&outcome, self.staleness.get());
             }
             Err(status) => {
                 self.finish(Some(&status));
-                self.connection.respond(self.stream, Err(&status));
+                self.connection.fail(self.stream, &status);
             }
         }
     }
@@ -248,6 +256,18 @@ impl<B: Backend> Context<B> {
             self.audit_user(&identity.name);
         }
         Ok(caller)
+    }
+
+    /// Returns a view for a read. The client's limit for the staleness has priority over the consistency of the request.
+    pub(crate) async fn view(&self, is_linearizable: bool) -> Result<View, Status> {
+        let frontend = &self.frontend;
+        match self.staleness_max {
+            Some(limit) => self.staleness.set(Some(wait_for_staleness(frontend, limit).await?)),
+            None if is_linearizable => return linearizable_view(frontend).await,
+            None => {}
+        }
+        assert!(self.staleness.get() <= self.staleness_max, "the client accepts this staleness");
+        Ok(frontend.backend.view())
     }
 
     /// Records the user of an administrative call, whose credentials were valid.

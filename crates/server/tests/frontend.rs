@@ -488,3 +488,63 @@ async fn until_queue_is(client: &Client, keys: i64) {
         .await
         .expect("the queue has a different length");
 }
+
+#[tokio::test]
+async fn a_stale_read_needs_a_leader_only_beyond_its_limit() {
+    let TestServer { server: _server, memory, client } = start().await;
+    let read = async |limit| client.staleness(kv::RANGE, &all(), limit).await.map(Option::unwrap);
+    memory.set_leader(false);
+    assert!(read("1h").await.is_err(), "the member knows nothing about its staleness");
+    memory.set_leader(true);
+    memory.set_read_delay(300);
+    assert_eq!(read("1s").await.unwrap(), "0ms");
+    memory.set_leader(false);
+    assert_eq!(read("1s").await.unwrap(), "300ms", "it counts from the request to the leader");
+    memory.advance_clock(699);
+    for _ in 0..2 {
+        assert_eq!(read("1s").await.unwrap(), "999ms", "a failed request confirms nothing");
+    }
+    memory.advance_clock(2);
+    assert_eq!(read("1s").await.unwrap_err().1, "etcdserver: no leader");
+    let serializable = pb::RangeRequest { serializable: true, ..all() };
+    for path in [kv::RANGE, kv::RANGE_STREAM] {
+        assert!(client.staleness(path, &serializable, "1s").await.is_err());
+        assert_eq!(client.staleness(path, &all(), "1m0.5s").await.unwrap().unwrap(), "1001ms");
+    }
+    memory.set_learner(true);
+    assert_eq!(read("2s").await.unwrap(), "1001ms");
+    assert!(read("5").await.unwrap_err().1.starts_with("quorate-max-staleness: invalid duration"));
+}
+
+#[tokio::test]
+async fn frequent_stale_reads_never_wait() {
+    let TestServer { server: _server, memory, client } = start().await;
+    let read = async || client.staleness(kv::RANGE, &all(), "1s").await.unwrap().unwrap();
+    read().await;
+    for _ in 0..3 {
+        memory.advance_clock(400);
+        assert_eq!(read().await, "400ms", "the member has not asked the leader in vain");
+        memory.advance_clock(400);
+        assert_eq!(read().await, "800ms");
+        // The clock stands still, so only the request in the background can change the staleness.
+        let refreshed = async { while read().await != "0ms" {} };
+        tokio::time::timeout(Duration::from_secs(60), refreshed).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn only_reads_of_keys_may_be_stale() {
+    let TestServer { server: _server, client, .. } = start().await;
+    let txn = |request| {
+        let success = vec![pb::RequestOp { request: Some(request) }];
+        pb::TxnRequest { success, ..Default::default() }
+    };
+    let read = txn(pb::request_op::Request::RequestRange(all()));
+    assert!(client.staleness(kv::TXN, &read, "1h").await.unwrap().is_some());
+    let put = pb::PutRequest { key: "k".into(), ..Default::default() };
+    let write = txn(pb::request_op::Request::RequestPut(put));
+    assert_eq!(client.staleness(kv::TXN, &write, "1h").await, Ok(None));
+    let members = pb::MemberListRequest { linearizable: true };
+    let path = proto::method::cluster::LIST;
+    assert_eq!(client.staleness(path, &members, "1h").await, Ok(None));
+}

@@ -184,3 +184,49 @@ fn stale_serializable_reads_are_detected() {
     let responses = block_on(run(&subject, true)).unwrap_or_else(|error| panic!("{error:#}"));
     assert!(responses.stale > 0, "{responses:?}");
 }
+
+/// Pauses a follower for longer than a short limit. It must then wait for the writes that it has missed. With a long
+/// limit it responds even without a quorum, and reports at least the time since the oldest write that it lacks.
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn stale_reads_keep_their_limit() {
+    const SHORT: Duration = Duration::from_millis(200);
+    const LONG: Duration = Duration::from_secs(3600);
+    let test = async {
+        let mut cluster = Cluster::start(&e2e::tools::quorate()?, 3)?;
+        let endpoints = Vec::from_iter(cluster.servers.iter().map(|one| one.settings.endpoint()));
+        let members = endpoints.iter().map(|one| Client::new(one)).collect::<Result<Vec<_>>>()?;
+        let (follower, others) = ((leader(&members).await? + 1) % 3, [1, 2]);
+        let others = others.map(|offset| (follower + offset) % 3);
+        let writers = others.map(|other| &members[other]);
+        let reader = client::Client::new(client::Config::new([&endpoints[follower]])?);
+        let read = async |limit| reader.get_stale(client::Get::key(KEY), limit).await;
+        for round in 0..3 {
+            read(SHORT).await?;
+            cluster.servers[follower].pause()?;
+            put_until_success(&writers, &round.to_string()).await?;
+            let acknowledged = Instant::now();
+            tokio::time::sleep(SHORT).await;
+            let missed = acknowledged.elapsed();
+            let resume = async {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                cluster.servers[follower].resume()
+            };
+            let (long, short, resumed) = tokio::join!(read(LONG), read(SHORT), resume);
+            let (long, short, ()) = (long?, short?, resumed?);
+            let is_current = |read: &client::Stale<pb::RangeResponse>| {
+                read.response.kvs.first().is_some_and(|pair| pair.value == round.to_string())
+            };
+            ensure!(is_current(&short) && short.staleness <= SHORT, "{short:?}");
+            ensure!(is_current(&long) || long.staleness >= missed, "{long:?} after {missed:?}");
+        }
+        others.iter().try_for_each(|&other| cluster.servers[other].kill())?;
+        tokio::time::sleep(SHORT).await;
+        let alone = read(LONG).await?;
+        ensure!(alone.staleness >= SHORT && alone.response.kvs[0].value == "2", "{alone:?}");
+        let refused = tokio::time::timeout(SHORT, read(SHORT)).await;
+        ensure!(!matches!(refused, Ok(Ok(_))), "{refused:?}");
+        Ok(())
+    };
+    block_on(test).unwrap_or_else(|error| panic!("{error:#}"));
+}

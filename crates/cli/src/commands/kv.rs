@@ -1,6 +1,7 @@
 //! `put`, `get`, `del` and `compact`.
 
 use std::io::Read as _;
+use std::time::Duration;
 
 use bytes::Bytes;
 use client::kv::prefix_end;
@@ -9,6 +10,7 @@ use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
 use super::{Cluster, lease_id};
 use crate::exit::{Exit, Result};
+use crate::print::text::{duration, parse_duration};
 use crate::print::{Format, Style, print, print_text};
 
 /// Write a key
@@ -137,7 +139,8 @@ Examples:
   quorate get /jobs/ --prefix --sort-by modify --order descend --limit 1
                                               the key that was written last
   quorate get colour -w json                  include revisions; keys and values are base64
-  quorate get colour --consistency s          faster, but the value may be outdated")]
+  quorate get colour --consistency s          faster, but the value may be outdated
+  quorate get colour --max-staleness 5s       as fast, and outdated by at most 5 seconds")]
 pub(crate) struct GetArgs {
     #[command(flatten)]
     span: Span,
@@ -157,6 +160,9 @@ pub(crate) struct GetArgs {
     /// outdated
     #[arg(long, value_name = "l|s", default_value = "l")]
     consistency: String,
+    /// Accept a response that lacks the writes of this time, such as 5s. The member then rarely waits for the leader
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "consistency")]
+    pub(super) max_staleness: Option<Duration>,
     /// Print keys without values
     #[arg(long)]
     keys_only: bool,
@@ -217,7 +223,14 @@ impl GetArgs {
             return Err(Exit::bad_args("print-value-only is only for `--write-out=simple`"));
         }
         let count = self.count_only && style.format == Format::Simple;
-        let response = cluster.client.get(self.request()?).await?;
+        let response = match self.max_staleness {
+            None => cluster.client.get(self.request()?).await?,
+            Some(limit) => {
+                let stale = cluster.client.get_stale(self.request()?, limit).await?;
+                eprintln!("staleness: at most {}", duration(stale.staleness));
+                stale.response
+            }
+        };
         if count { print_text(&format!("{}\n", response.count)) } else { print(&response, style) }
     }
 }

@@ -150,6 +150,9 @@ fn op(line: &str) -> Result<pb::RequestOp> {
     let invalid = |exit: Exit| Exit::invalid_input(format!("invalid txn request: {exit}"));
     Ok(match op {
         Op::Put(put) => put.request(false).map_err(invalid)?.into(),
+        Op::Get(get) if get.max_staleness.is_some() => {
+            return Err(invalid(Exit::bad_args("--max-staleness is only for `quorate get`")));
+        }
         Op::Get(get) => get.request().map_err(invalid)?.into(),
         Op::Del(del) => del.request().map_err(invalid)?.into(),
     })

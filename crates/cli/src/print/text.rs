@@ -3,6 +3,8 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+pub(crate) use etcd::parse_duration;
+
 /// Go's `%q`: quotes a string, and escapes characters that are not printable.
 pub(crate) fn quoted(bytes: &[u8]) -> String {
     let mut out = String::from("\"");
@@ -89,38 +91,6 @@ pub(crate) fn duration(duration: Duration) -> String {
                 hours => format!("{hours}h{}m{rest}s", minutes % 60),
             }
         }
-    }
-}
-
-/// Parses a duration in Go's format: `5s`, `1m30s`, `250ms`, `1.5h`.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let bad = || format!("invalid duration {text:?}: use a value such as 5s, 250ms or 1m30s");
-    if text == "0" {
-        return Ok(Duration::ZERO);
-    }
-    let mut rest = text;
-    let mut seconds = 0.0;
-    while !rest.is_empty() {
-        let number_end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(bad)?;
-        let number: f64 = rest[..number_end].parse().map_err(|_| bad())?;
-        rest = &rest[number_end..];
-        let unit_end = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
-        let unit = match &rest[..unit_end] {
-            "ns" => 1e-9,
-            "us" | "µs" => 1e-6,
-            "ms" => 1e-3,
-            "s" => 1.0,
-            "m" => 60.0,
-            "h" => 3600.0,
-            _ => return Err(bad()),
-        };
-        seconds += number * unit;
-        rest = &rest[unit_end..];
-    }
-    if text.is_empty() {
-        Err(bad())
-    } else {
-        Duration::try_from_secs_f64(seconds).map_err(|_| bad())
     }
 }
 

@@ -22,6 +22,7 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
 use etcd::Error;
@@ -30,6 +31,7 @@ use tokio::sync::mpsc;
 
 use crate::frontend::Client;
 use crate::grpc::Status;
+use crate::grpc::metadata::{JSON_STALENESS, STALENESS, staleness_value};
 use crate::grpc::status::code_bytes;
 use crate::service::requests::run_blocking;
 
@@ -43,7 +45,7 @@ const GRPC_HEAD: Fields = Fields::Static(&[("content-type", "application/grpc")]
 /// Tells clients that a failed request has changed nothing. The error alone may not be enough: etcd returns "database
 /// space exceeded" also for a write that it has executed.
 const WITHOUT_EFFECT: (&str, Bytes) = ("quorate-effect", Bytes::from_static(b"none"));
-/// The trailers of a successful call.
+/// The usual trailers of a successful call.
 const GRPC_OK: Fields = Fields::Static(&[("grpc-status", "0")]);
 /// The headers and trailers that most responses contain.
 pub(crate) const INDEXED_FIELDS: &[(&str, &str)] =
@@ -114,22 +116,20 @@ impl ConnectionState {
         .await
     }
 
-    /// Sends the response of a call with a single message.
-    pub(crate) fn respond(&self, stream: StreamId, outcome: Result<Bytes, &Status>) {
+    /// Sends the response of a call with a single message, and its staleness if it is a stale read.
+    pub(crate) fn respond(&self, stream: StreamId, message: Bytes, staleness: Option<Duration>) {
         let mut http2 = self.http2.borrow_mut();
-        match outcome {
-            Ok(message) => {
-                http2.send_head(stream, 200, &GRPC_HEAD, false);
-                self.send_data(&mut http2, stream, message);
-                http2.send_trailers(stream, GRPC_OK);
-            }
-            Err(status) => {
-                let mut fields = vec![("content-type", Bytes::from_static(b"application/grpc"))];
-                fields.extend(status_fields(status));
-                fields.extend(status.is_without_effect.then_some(WITHOUT_EFFECT));
-                http2.send_head(stream, 200, &Fields::Dynamic(fields), true);
-            }
-        }
+        http2.send_head(stream, 200, &GRPC_HEAD, false);
+        self.send_data(&mut http2, stream, message);
+        http2.send_trailers(stream, success(staleness));
+    }
+
+    /// Ends a call that has sent nothing yet with an error.
+    pub(crate) fn fail(&self, stream: StreamId, status: &Status) {
+        let mut fields = vec![("content-type", Bytes::from_static(b"application/grpc"))];
+        fields.extend(status_fields(status));
+        fields.extend(status.is_without_effect.then_some(WITHOUT_EFFECT));
+        self.http2.borrow_mut().send_head(stream, 200, &Fields::Dynamic(fields), true);
     }
 
     /// Sends a part of a response. If it has to wait for the client, it counts against the memory budget.
@@ -162,17 +162,25 @@ impl ConnectionState {
 /// The headers of a plain HTTP response.
 fn page_fields(headers: &http::HeaderMap) -> Vec<(&'static str, Bytes)> {
     // The pages set no other headers.
-    const NAMES: [&str; 7] = [
+    const NAMES: [&str; 8] = [
         "content-type",
         "x-content-type-options",
         "allow",
         "grpc-metadata-content-type",
+        JSON_STALENESS,
         "access-control-allow-origin",
         "access-control-allow-methods",
         "access-control-allow-headers",
     ];
     let value = |name| headers.get(name).map(|value| Bytes::copy_from_slice(value.as_bytes()));
     NAMES.into_iter().filter_map(|name| Some((name, value(name)?))).collect()
+}
+
+/// The trailers of a successful call.
+fn success(staleness: Option<Duration>) -> Fields {
+    let Some(staleness) = staleness else { return GRPC_OK };
+    let status = ("grpc-status", Bytes::from_static(b"0"));
+    Fields::Dynamic(vec![status, (STALENESS, staleness_value(staleness))])
 }
 
 fn status_fields(status: &Status) -> [(&'static str, Bytes); 2] {
@@ -239,9 +247,9 @@ impl ResponseStream {
     }
 
     /// Ends the response with a status.
-    pub(crate) fn end(&self, outcome: &Result<(), Status>) {
+    pub(crate) fn end(&self, outcome: &Result<(), Status>, staleness: Option<Duration>) {
         let trailers = match outcome {
-            Ok(()) => GRPC_OK,
+            Ok(()) => success(staleness),
             Err(status) => Fields::Dynamic(status_fields(status).into()),
         };
         self.connection.http2.borrow_mut().send_trailers(self.stream, trailers);

@@ -15,6 +15,7 @@ use crate::backend::Backend;
 use crate::call::{Call, Kind};
 use crate::frontend::{self, Frontend, Purpose};
 use crate::grpc::frame::{Encoding, PREFIX_BYTES, Source};
+use crate::grpc::metadata::STALENESS;
 use crate::grpc::{Messages, Status};
 
 /// The size of the buffer between the two ends of the connection.
@@ -42,6 +43,8 @@ pub(super) struct Responses {
     /// The status, if the response consists only of headers.
     early: Option<HeaderMap>,
     messages: Messages<Received>,
+    /// The staleness of a stale read, after its last message.
+    pub(super) staleness: Option<http::HeaderValue>,
 }
 
 struct Received(RecvStream);
@@ -113,7 +116,7 @@ impl Client {
             let (head, body) = response.await.map_err(Failure::unavailable)?.into_parts();
             let is_early = head.headers.contains_key("grpc-status");
             let messages = Messages::new(Received(body), Encoding::Identity, u32::MAX as usize);
-            Ok(Responses { early: is_early.then_some(head.headers), messages })
+            Ok(Responses { early: is_early.then_some(head.headers), messages, staleness: None })
         };
         Ok((Requests(sending), responses))
     }
@@ -156,6 +159,7 @@ impl Responses {
             Some(headers) => Some(headers),
             None => self.messages.body_mut().0.trailers().await.map_err(Failure::unavailable)?,
         };
+        self.staleness = trailers.as_ref().and_then(|trailers| trailers.get(STALENESS)).cloned();
         match trailers.as_ref().and_then(Failure::from_trailers) {
             Some(failure) => Err(failure),
             None => Ok(None),

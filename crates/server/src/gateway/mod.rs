@@ -35,7 +35,7 @@ use crate::connection::Unconsumed;
 use crate::frontend::{self, Frontend};
 use crate::grpc::Status;
 use crate::grpc::frame::Source;
-use crate::grpc::metadata::parse_timeout;
+use crate::grpc::metadata::{JSON_STALENESS, parse_timeout};
 use crate::http::{Body, error_page};
 use json::{Types, Values};
 
@@ -198,7 +198,10 @@ async fn answer<B: Backend>(
         responses.next().await?;
         let mut json = Vec::new();
         types.decode(response, &mut json)?;
-        return Ok(page(StatusCode::OK, json).map(Body::Whole));
+        let mut page = page(StatusCode::OK, json);
+        let name = HeaderName::from_static(JSON_STALENESS);
+        page.headers_mut().extend(responses.staleness.map(|value| (name, value)));
+        return Ok(page.map(Body::Whole));
     }
     let (lines, mut later) = mpsc::channel(QUEUE_LEN);
     let frontend = Rc::clone(frontend);

@@ -24,6 +24,23 @@ pub(crate) struct Metadata {
     pub(crate) range: Option<u64>,
     /// The client wants the version of Quorate in the status. Clients of etcd expect only the version of the API.
     pub(crate) wants_version: bool,
+    /// A read may lack the writes of this time. Whole milliseconds, like the staleness in the response.
+    pub(crate) staleness_max: Option<Duration>,
+}
+
+/// The trailer with an upper bound for the staleness of a response, and the header in which the JSON gateway returns it.
+pub(crate) const STALENESS: &str = "quorate-staleness";
+pub(crate) const JSON_STALENESS: &str = "grpc-metadata-quorate-staleness";
+
+/// The value of [`STALENESS`].
+pub(crate) fn staleness_value(staleness: Duration) -> Bytes {
+    format!("{}ms", staleness.as_nanos().div_ceil(1_000_000)).into()
+}
+
+fn parse_staleness_max(value: &[u8]) -> Result<Duration, Status> {
+    let invalid = |why| Status::new(Code::InvalidArgument, format!("quorate-max-staleness: {why}"));
+    let exact = etcd::parse_duration(&String::from_utf8_lossy(value)).map_err(invalid)?;
+    Ok(Duration::from_millis(u64::try_from(exact.as_millis()).unwrap_or(u64::MAX)))
 }
 
 /// The headers that the server reads. Other headers are not stored.
@@ -37,6 +54,7 @@ pub(crate) const KNOWN_HEADERS: &[&str] = &[
     "quorate-show-version",
     "token",
     "authorization",
+    "quorate-max-staleness",
     // The JSON gateway reads this header.
     "origin",
 ];
@@ -49,6 +67,7 @@ const RANGE: usize = 5;
 const SHOW_VERSION: usize = 6;
 const TOKEN: usize = 7;
 const AUTHORIZATION: usize = 8;
+const MAX_STALENESS: usize = 9;
 
 /// The token of a call. It is copied, because a call may last for days, and must not keep a whole buffer in memory.
 pub(crate) fn token(head: &Head) -> Option<Box<[u8]>> {
@@ -64,8 +83,8 @@ impl Metadata {
     /// Parses the headers.
     ///
     /// # Errors
-    /// If the compression is not supported, the client version is not valid UTF-8, or the timeout or range is
-    /// malformed.
+    /// If the compression is not supported, the client version is not valid UTF-8, or the timeout, range or
+    /// staleness is malformed.
     pub(crate) fn read(head: &Head) -> Result<Metadata, Status> {
         Self::from_headers(|index| head.known_header(index))
     }
@@ -110,7 +129,17 @@ impl Metadata {
         });
         let range = range.transpose()?;
         let wants_version = header(SHOW_VERSION).is_some();
-        Ok(Metadata { wants_version, timeout, encoding, require_leader, client_api_version, range })
+        let staleness_max =
+            header(MAX_STALENESS).map(|value| parse_staleness_max(value)).transpose()?;
+        Ok(Metadata {
+            staleness_max,
+            wants_version,
+            timeout,
+            encoding,
+            require_leader,
+            client_api_version,
+            range,
+        })
     }
 }
 
@@ -187,6 +216,7 @@ mod tests {
             (HAS_LEADER, "hasleader"),
             (CLIENT_API_VERSION, "client-api-version"),
             (RANGE, "quorate-range"),
+            (MAX_STALENESS, "quorate-max-staleness"),
         ] {
             assert_eq!(KNOWN_HEADERS[index], name);
         }

@@ -14,7 +14,6 @@ use crate::backend::Backend;
 use crate::budget::Meter;
 use crate::connection::ResponseStream;
 use crate::grpc::Status;
-use crate::read_index::linearizable_view;
 use crate::route::Context;
 
 pub(crate) async fn run<B: Backend>(
@@ -23,9 +22,7 @@ pub(crate) async fn run<B: Backend>(
     request: pb::RangeRequest,
 ) -> Result<(), Status> {
     let frontend = &context.frontend;
-    if !request.serializable {
-        linearizable_view(frontend).await?;
-    }
+    context.view(!request.serializable).await?;
     let caller = context.caller().await?;
     let (mut stream, header) = {
         let (view, need) = (frontend.backend.view(), Need::Read(&request.key, &request.range_end));

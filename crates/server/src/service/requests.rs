@@ -69,7 +69,7 @@ async fn run<B: Backend, T: Send + 'static>(
     takes_long: fn(&Response) -> bool,
 ) -> Result<T, Status> {
     let frontend = &context.frontend;
-    let route = route(frontend, &request)?;
+    let route = route(context, &request)?;
     let command = command(context, request).await?;
     let view = match route {
         Route::Leader => {
@@ -82,8 +82,7 @@ async fn run<B: Backend, T: Send + 'static>(
             }
             return finish(with_header(frontend, response), Meter::default());
         }
-        Route::Here => frontend.backend.view(),
-        Route::ReadIndex => linearizable_view(frontend).await?,
+        Route::Here | Route::ReadIndex => context.view(route == Route::ReadIndex).await?,
     };
     let (config, account) = (&frontend.config, &context.client().account);
     frontend.permissions.borrow_mut().authorize(&view, &command, &config.limits)?;
@@ -161,10 +160,12 @@ async fn command<B: Backend>(context: &Context<B>, request: Request) -> Result<C
     }
 }
 
-/// Determines where to execute a request. A learner only serves serializable reads.
-fn route<B: Backend>(frontend: &Frontend<B>, request: &Request) -> Result<Route, Status> {
+/// Determines where to execute a request. A learner only serves serializable and stale reads.
+fn route<B: Backend>(context: &Context<B>, request: &Request) -> Result<Route, Status> {
     let route = request.route();
-    if route != Route::Here && frontend.backend.raft_status().is_learner {
+    let is_local =
+        route == Route::Here || (route == Route::ReadIndex && context.staleness_max.is_some());
+    if !is_local && context.frontend.backend.raft_status().is_learner {
         return Err(Error::NotSupportedForLearner.into());
     }
     Ok(route)

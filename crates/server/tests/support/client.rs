@@ -127,6 +127,23 @@ impl Client {
         Ok(response.expect("a successful call has a response message"))
     }
 
+    /// Runs a call with this value of `quorate-max-staleness`, and returns the staleness of the response.
+    pub(crate) async fn staleness(
+        &self,
+        path: &str,
+        request: &impl Message,
+        limit: &str,
+    ) -> Result<Option<String>, Failure> {
+        let (outgoing, receiver) = mpsc::unbounded_channel();
+        outgoing.send(framed(request)).unwrap();
+        drop(outgoing);
+        let mut call = self.start(path, &[("quorate-max-staleness", limit)], receiver).await;
+        while call.next::<()>().await.is_some() {}
+        let value = call.trailers.as_ref().and_then(|trailers| trailers.get("quorate-staleness"));
+        let staleness = value.map(|value| value.to_str().unwrap().to_owned());
+        call.end().await.map(|()| staleness)
+    }
+
     pub(crate) async fn unary<A: Message + Default>(
         &self,
         path: &str,

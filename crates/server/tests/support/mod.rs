@@ -33,6 +33,9 @@ struct Shared {
     is_learner: AtomicBool,
     /// The number of linearizable reads that failed because there was no leader.
     reads_refused: AtomicU64,
+    /// The clock for stale reads, and the time by which each linearizable read advances it.
+    clock_ms: AtomicU64,
+    read_delay_ms: AtomicU64,
 }
 
 /// The member.
@@ -71,6 +74,8 @@ impl Memory {
             turns_clients_away: AtomicBool::new(false),
             is_learner: AtomicBool::new(false),
             reads_refused: AtomicU64::new(0),
+            clock_ms: AtomicU64::new(0),
+            read_delay_ms: AtomicU64::new(0),
         }));
         let weak = Arc::downgrade(&memory.0);
         std::thread::spawn(move || {
@@ -102,6 +107,16 @@ impl Memory {
     /// The number of linearizable reads that failed because there was no leader.
     pub(crate) fn reads_refused(&self) -> u64 {
         self.0.reads_refused.load(Ordering::Relaxed)
+    }
+
+    /// Advances the clock for stale reads.
+    pub(crate) fn advance_clock(&self, millis: u64) {
+        self.0.clock_ms.fetch_add(millis, Ordering::Relaxed);
+    }
+
+    /// Lets each linearizable read advance that clock.
+    pub(crate) fn set_read_delay(&self, millis: u64) {
+        self.0.read_delay_ms.store(millis, Ordering::Relaxed);
     }
 
     /// Sets whether the member is a learner.
@@ -168,6 +183,7 @@ impl Backend for Memory {
 
     async fn linearizable_view(&self) -> Result<View, Error> {
         if self.0.has_leader.load(Ordering::Relaxed) {
+            self.advance_clock(self.0.read_delay_ms.load(Ordering::Relaxed));
             Ok(self.view())
         } else {
             self.0.reads_refused.fetch_add(1, Ordering::Relaxed);
@@ -177,6 +193,10 @@ impl Backend for Memory {
 
     fn view(&self) -> View {
         self.0.reader.view()
+    }
+
+    fn now(&self) -> Duration {
+        Duration::from_millis(self.0.clock_ms.load(Ordering::Relaxed))
     }
 
     fn raft_status(&self) -> RaftStatus {
