@@ -90,7 +90,7 @@ impl Door {
             welcome.members = self.describe().await;
             return hello::answer(&mut stream, &welcome).await;
         }
-        if let Some(refusal) = self.wrong_certificate(from, &stream) {
+        if let Some(refusal) = self.wrong_certificate(&hello, &stream) {
             tracing::error!(peer = format_args!("{:x}", from.0), refusal, "refused a peer");
             welcome.refusal = refusal;
             return hello::answer(&mut stream, &welcome).await;
@@ -119,10 +119,12 @@ impl Door {
 
     /// Why the certificate of a connection does not belong to this member, if it does not. Otherwise each member, and
     /// everyone else with a certificate of the same authority, could act as any other member.
-    fn wrong_certificate(&self, from: NodeId, stream: &Stream) -> Option<String> {
+    fn wrong_certificate(&self, hello: &Hello, stream: &Stream) -> Option<String> {
         let certificate = certificate_of(stream).filter(|_| self.links.checks_hosts)?;
-        // This member may not know a new member yet.
-        let urls = self.links.addresses.listed(from)?;
+        let from = NodeId(hello.from);
+        // This member may not know a new member yet. A certificate without any host, like that of a client, fails here.
+        let announced = || crate::core::parse_urls(&hello.peer_urls);
+        let urls = self.links.addresses.listed(from).unwrap_or_else(announced);
         let is_valid = urls.iter().filter_map(Url::name).any(|host| certificate.is_valid_for(host));
         (!is_valid).then(|| {
             let urls: Vec<String> = urls.iter().map(ToString::to_string).collect();
@@ -220,9 +222,61 @@ fn patient<R: AsyncRead>(input: R, silence_max: Duration) -> Pin<Box<TimeoutRead
 
 #[cfg(test)]
 mod tests {
+    use net::tls;
     use tokio::io::AsyncWriteExt as _;
 
     use super::*;
+    use crate::Config;
+
+    /// A peer may forward any request, also in the name of `root`.
+    #[test]
+    fn the_certificate_of_a_client_is_not_that_of_an_unknown_member() {
+        const DAY: Duration = Duration::from_secs(86_400);
+        let dir = tempfile::tempdir().unwrap();
+        let file = |name: &str, content: &str| {
+            std::fs::write(dir.path().join(name), content).unwrap();
+            dir.path().join(name)
+        };
+        let (authority, ca) = tls::Authority::create("ca", DAY).unwrap();
+        let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let urls = vec![format!("https://127.0.0.1:{port}")];
+        let config = |name: &str, hosts: &[String], purpose| {
+            let issued = authority.issue(name, hosts, purpose, DAY).unwrap();
+            let cert_file = file(&format!("{name}.crt"), &issued.certificate);
+            let key_file = file(&format!("{name}.key"), &issued.key);
+            let settings = tls::Settings {
+                identity: Some(tls::Identity { cert_file, key_file }),
+                trusted_ca_file: Some(file("ca.crt", &ca.certificate)),
+                ..tls::Settings::default()
+            };
+            Config {
+                name: name.to_owned(),
+                listen_peer_urls: urls.clone(),
+                advertise_peer_urls: urls.clone(),
+                initial_cluster: [(name.to_owned(), urls.clone())].into(),
+                peer_tls: Some(settings),
+                ..Config::single(dir.path().join(name))
+            }
+        };
+        let member = config("member", &["127.0.0.1".to_owned()], tls::Purpose::Member);
+        let node = crate::Node::start(&member).unwrap();
+        let (cluster_id, to) = (node.handle().cluster_id(), NodeId(node.handle().member_id()));
+        let connect = |config: &Config| {
+            let links = Links::new(config).unwrap();
+            let stranger = Identity { cluster_id, node: NodeId(77), instance: 1 };
+            let hello = stranger.hello(to, Purpose::Snapshot, &links);
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let urls = crate::core::parse_urls(&urls);
+            runtime
+                .unwrap()
+                .block_on(crate::transport::outbound::dial(&links, &urls, &hello))
+                .map(drop)
+        };
+        let refused = connect(&config("alice", &[], tls::Purpose::Client)).unwrap_err();
+        assert!(refused.to_string().contains("the certificate is not valid"), "{refused}");
+        connect(&member).expect("a new member may connect before it is known");
+        node.stop();
+    }
 
     /// An entry may have 16 MiB, and is one frame. On a slow link it takes longer than the timeout.
     #[tokio::test]
