@@ -28,7 +28,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Re
 use tokio::sync::{Notify, broadcast, mpsc, watch};
 use tokio::time::Instant;
 
-use crate::auth::{Authenticator, LastToken};
+use crate::auth::{Authenticator, ConnectionTokens};
 use crate::backend::Backend;
 use crate::budget::{Account, Budget};
 use crate::config::Config;
@@ -111,7 +111,7 @@ pub(crate) struct Client {
     pub(crate) tls: bool,
     /// The user that its certificate names, if the server trusts these names.
     pub(crate) certificate: Option<Arc<Identity>>,
-    pub(crate) last_token: LastToken,
+    pub(crate) tokens: ConnectionTokens,
     pub(crate) account: Arc<Account>,
     /// Executes the JSON requests of this connection.
     pub(crate) gateway: gateway::Client,
@@ -120,8 +120,8 @@ pub(crate) struct Client {
 impl Client {
     /// A client without a certificate.
     pub(crate) fn new(peer: Remote, purpose: Purpose, tls: bool, account: Arc<Account>) -> Self {
-        let (last_token, gateway) = (LastToken::default(), gateway::Client::default());
-        Self { peer, purpose, tls, certificate: None, last_token, account, gateway }
+        let (tokens, gateway) = (ConnectionTokens::default(), gateway::Client::default());
+        Self { peer, purpose, tls, certificate: None, tokens, account, gateway }
     }
 }
 

@@ -235,9 +235,7 @@ async fn require_root<B: Backend>(
     head: &Parts,
 ) -> Result<(), Status> {
     let caller = match head.headers.get(AUTHORIZATION) {
-        Some(token) => {
-            crate::auth::identify(frontend, &client.last_token, token.as_bytes()).await?
-        }
+        Some(token) => crate::auth::identify(frontend, &client.tokens, token.as_bytes()).await?,
         None => client.certificate.clone().map_or(Caller::Anonymous, Caller::User),
     };
     Ok(frontend.permissions.borrow_mut().check(&frontend.backend.view(), &caller, Need::Root)?)

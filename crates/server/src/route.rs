@@ -248,7 +248,7 @@ impl<B: Backend> Context<B> {
     pub(crate) async fn caller(&self) -> Result<Caller, Status> {
         let caller = match &self.token {
             Some(token) => {
-                crate::auth::identify(&self.frontend, &self.client().last_token, token).await?
+                crate::auth::identify(&self.frontend, &self.client().tokens, token).await?
             }
             None => self.client().certificate.clone().map_or(Caller::Anonymous, Caller::User),
         };

@@ -82,9 +82,13 @@ pub(crate) struct Authenticator {
     pub(crate) passwords: Passwords,
 }
 
-/// The last valid token of a connection.
+/// What a connection needs to check its tokens.
 #[derive(Default)]
-pub(crate) struct LastToken(RefCell<Option<Arc<Verified>>>);
+pub(crate) struct ConnectionTokens {
+    last_valid: RefCell<Option<Arc<Verified>>>,
+    /// Held while the signature of a JSON Web Token is checked.
+    verifying: tokio::sync::Mutex<()>,
+}
 
 /// A token with a valid signature.
 struct Verified {
@@ -127,12 +131,12 @@ fn unix_time_s() -> u64 {
 /// linearizable read if the member must catch up.
 pub(crate) async fn identify<B: Backend>(
     frontend: &Rc<Frontend<B>>,
-    last: &LastToken,
+    connection: &ConnectionTokens,
     token: &[u8],
 ) -> Result<Caller, Status> {
     let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
     let ttl = frontend.config.auth.token_ttl;
-    if let Some(verified) = &*last.0.borrow()
+    if let Some(verified) = &*connection.last_valid.borrow()
         && *verified.token == *token
         && let Some(caller) = verified.use_now(ttl)
     {
@@ -141,10 +145,10 @@ pub(crate) async fn identify<B: Backend>(
     let verified = match frontend.authenticator.verified.get(token) {
         Some(verified) => Some(verified),
         // This keeps the future small that every call needs.
-        None => Box::pin(verify(frontend, token)).await?,
+        None => Box::pin(verify(frontend, connection, token)).await?,
     };
     let caller = verified.as_ref().and_then(|verified| verified.use_now(ttl));
-    last.0.replace(verified);
+    connection.last_valid.replace(verified);
     match caller {
         Some(caller) => Ok(caller),
         None if frontend.is_auth_enabled()? => Err(Error::InvalidAuthToken.into()),
@@ -155,11 +159,12 @@ pub(crate) async fn identify<B: Backend>(
 /// Checks the signature of a token, and remembers a valid one.
 async fn verify<B: Backend>(
     frontend: &Rc<Frontend<B>>,
+    connection: &ConnectionTokens,
     token: &[u8],
 ) -> Result<Option<Arc<Verified>>, Status> {
     let Ok(text) = str::from_utf8(token) else { return Ok(None) };
     let (claims, proof): (_, fn(u64) -> Proof) = match &frontend.config.auth.jwt {
-        Some(jwt) => (verify_jwt(frontend, jwt, text).await?, Proof::Jwt),
+        Some(jwt) => (verify_jwt(frontend, connection, jwt, text).await?, Proof::Jwt),
         None => (verify_simple(frontend, text).await?, Proof::SimpleToken),
     };
     let Some(claims) = claims.filter(|claims| claims.has_begun(unix_time_s())) else {
@@ -175,10 +180,18 @@ async fn verify<B: Backend>(
 
 async fn verify_jwt<B: Backend>(
     frontend: &Rc<Frontend<B>>,
+    connection: &ConnectionTokens,
     jwt: &Jwt,
     token: &str,
 ) -> Result<Option<Claims>, Status> {
-    let Some(claims) = tokens::verify(jwt, token) else { return Ok(None) };
+    let turn = connection.verifying.lock().await;
+    let Some(claims) = tokens::verify(jwt, token) else {
+        // A check takes up to milliseconds, and anyone can send thousands of forged tokens. So all other connections get
+        // their turn before this one checks the next.
+        tokio::task::yield_now().await;
+        return Ok(None);
+    };
+    drop(turn);
     let known = frontend.permissions.borrow_mut().revision(&frontend.backend.view())?;
     if claims.revision() > known {
         linearizable_view(frontend).await?;
