@@ -19,7 +19,7 @@ Usage: cargo xtask auth-cost [OPTION VALUE]...
 
 Creates 1,000 users, and 1,000 roles with 10 permissions each, in two clusters of etcd, and then of Quorate. Runs
 each workload on both clusters at the same time. They take turns in requiring authentication. The load comes from a user
-with 11 roles.
+with 11 roles. This takes about 15 minutes, most of them to create the users in etcd.
 
   --pairs N          number of measurements with and without authentication [default: 12]
   --seconds N        duration of each measurement [default: 4]
@@ -129,7 +129,6 @@ fn add_users(cluster: &Cluster) -> Result<()> {
             post(cluster, "user/grant", &json!({ "user": user, "role": format!("role{role}") }))?;
         }
     }
-    // A check tries the roles of a user in the order of their names.
     let lines = [
         "role add workload",
         "role grant-permission workload readwrite small/ --prefix",

@@ -1,8 +1,9 @@
 //! The keys that a user may read and write.
 //!
-//! Each role has two sorted lists of spans, which all its users share. So a check of one key is a binary search in each
-//! role of the user. Several permissions together may cover a span, even if they belong to different roles.
+//! Each role has two sorted lists of spans, which all its users share. So a check of one key is a binary search in some
+//! roles of the user. Several permissions together may cover a span, even if they belong to different roles.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use mvcc::KeySpan;
@@ -64,12 +65,23 @@ fn merged(mut spans: Vec<KeySpan>) -> Vec<KeySpan> {
 
 /// The permissions of all roles of a user.
 #[derive(Debug)]
-pub(super) struct Grants(pub(super) Vec<Arc<RoleSpans>>);
+pub(super) struct Grants {
+    roles: Vec<Arc<RoleSpans>>,
+    /// The role that has allowed the last key. A search begins there, because most clients keep using the same keys.
+    last_used: Cell<usize>,
+}
 
 impl Grants {
+    pub(super) fn new(roles: Vec<Arc<RoleSpans>>) -> Self {
+        Self { roles, last_used: Cell::new(0) }
+    }
+
     /// A span that contains `key`, and in which the user has this access to all keys.
     pub(super) fn span_with(&self, access: Access, key: &[u8]) -> Option<&KeySpan> {
-        self.0.iter().find_map(|role| role.span_with(access, key))
+        let first = self.last_used.get();
+        (first..self.roles.len()).chain(0..first).find_map(|index| {
+            self.roles[index].span_with(access, key).inspect(|_| self.last_used.set(index))
+        })
     }
 
     /// Whether the user has this access to all keys that a request names. If the request's span is empty, its first key
@@ -117,8 +129,8 @@ mod tests {
         };
         let spans = all_spans();
         for (first, second) in spans.iter().flat_map(|a| spans.iter().map(move |b| (a, b))) {
-            let together = Grants(vec![role(&[first, second])]);
-            let apart = Grants(vec![role(&[first]), role(&[second])]);
+            let together = Grants::new(vec![role(&[first, second])]);
+            let apart = Grants::new(vec![role(&[first]), role(&[second])]);
             for asked in &spans {
                 let named = probes.iter().filter(|key| contains(asked, key) || asked.0 == **key);
                 let expected = { named }.all(|key| contains(first, key) || contains(second, key));

@@ -175,7 +175,7 @@ impl Permissions {
             && let Some(row) = user(state, name)?
         {
             let roles = row.roles.iter().map(|name| self.role(state, name));
-            let grants = Grants(roles.collect::<Result<_, _>>()?);
+            let grants = Grants::new(roles.collect::<Result<_, _>>()?);
             let (tokens_from, is_root) = (row.tokens_from, row.has_role(ROOT));
             let user = User { tokens_from, is_root, roles: row.roles, grants };
             self.users.insert(name.to_owned(), user);
