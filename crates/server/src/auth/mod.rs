@@ -46,6 +46,10 @@ use tokens::Claims;
 /// The size of the key for simple tokens: that of the hash in HS256 (RFC 7518 §3.2).
 const TOKEN_KEY_BYTES: usize = 32;
 
+/// The check of a signature takes up to milliseconds, and anyone can send thousands of forged tokens. So a connection waits
+/// for this time after each, and the thread serves the others.
+const FORGED_TOKEN_PAUSE: Duration = Duration::from_millis(2);
+
 /// The settings for authentication. The defaults are those of etcd.
 #[derive(Clone, Debug)]
 pub struct AuthConfig {
@@ -186,9 +190,7 @@ async fn verify_jwt<B: Backend>(
 ) -> Result<Option<Claims>, Status> {
     let turn = connection.verifying.lock().await;
     let Some(claims) = tokens::verify(jwt, token) else {
-        // A check takes up to milliseconds, and anyone can send thousands of forged tokens. So all other connections get
-        // their turn before this one checks the next.
-        tokio::task::yield_now().await;
+        tokio::time::sleep(FORGED_TOKEN_PAUSE).await;
         return Ok(None);
     };
     drop(turn);
