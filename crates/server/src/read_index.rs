@@ -13,7 +13,8 @@
 //!
 //! A client may accept a response that lacks the writes of a short time, its *staleness*. After a successful ReadIndex
 //! request, this member has applied all writes that were acknowledged before it sent the request. So the time since
-//! then is an upper bound for the staleness of its state, whoever leads now. Only this member's clock is used.
+//! then is an upper bound for the staleness of its state, even after a change of the leader. The member uses only its
+//! own clock.
 //!
 //! | this time, relative to the client's limit | the read |
 //! |---|---|
