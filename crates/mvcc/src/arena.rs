@@ -14,7 +14,7 @@ const PAGE_LEN: usize = 16;
 /// The number of an element, from 1 on.
 pub(crate) type Id = NonZeroU32;
 
-/// An id that the writer may change. A reader that sees the id also sees the element.
+/// An id that may change. A reader that sees the id also sees the element.
 #[derive(Default)]
 pub(crate) struct Link(AtomicU32);
 
@@ -25,6 +25,11 @@ impl Link {
 
     pub(crate) fn set(&self, id: Option<Id>) {
         self.0.store(id.map_or(0, Id::get), Ordering::Release);
+    }
+
+    /// Stores `id`, unless the link has a higher one.
+    pub(crate) fn raise(&self, id: Option<Id>) {
+        self.0.fetch_max(id.map_or(0, Id::get), Ordering::AcqRel);
     }
 }
 
@@ -42,7 +47,7 @@ impl<T> Arena<T> {
         Self { pages: boxcar::Vec::new(), last: Link::default() }
     }
 
-    fn len(&self) -> u32 {
+    pub(crate) fn len(&self) -> u32 {
         self.last.get().map_or(0, Id::get)
     }
 

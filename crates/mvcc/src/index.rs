@@ -2,13 +2,24 @@
 //!
 //! Each key has one node, which belongs to two structures:
 //!
-//! - A skip list finds it by its order (Pugh, "Skip Lists", CACM 1990). The writer links a node from the lowest level up,
-//!   so a reader that finds it on one level can continue on all lower ones.
+//! - A skip list finds it by its order (Pugh, "Skip Lists", CACM 1990).
 //! - A tree over the bits of a hash finds one key faster. Each link holds the first node that reaches it; later nodes
 //!   become its children. So the tree is never rebuilt.
 //!
 //! The hash is SipHash with a fixed key, so it is the same on all members and in all runs. If an attacker chooses keys
 //! with equal hashes, the tree has no place for them. They are found in the skip list, in the usual time.
+//!
+//! # Late linking
+//!
+//! Puts and gets need no order. So the writer only adds a node to the tree, and the first thread that needs the order links
+//! all new nodes into the skip list. Usually this is the checkpoint. Linking many nodes together is several times faster,
+//! because the upper levels stay in the cache of the processor.
+//!
+//! Several threads may link the same node at the same time. None waits for another, which may have a low priority:
+//!
+//! 1. Nodes are linked in the order of their ids. So all threads find the same place for a node.
+//! 2. A link only changes to a newer node, which has a higher id. So a late thread cannot undo a change.
+//! 3. A node is linked from the lowest level up. So a reader that finds it on one level can continue on all lower ones.
 
 use std::hash::{DefaultHasher, Hasher};
 
@@ -22,6 +33,10 @@ const CHILD_BITS: u32 = 1;
 
 /// Each level of the skip list has a quarter of the nodes of the level below. This suffices for a few million keys.
 const LEVELS: usize = 10;
+
+/// The writer links the oldest nodes itself if there are more unlinked ones. This limits the delay of a list to a few
+/// milliseconds.
+const UNLINKED_MAX: u32 = if cfg!(test) { 256 } else { 8192 };
 
 const _: () = assert!(Arena::<Node>::ELEMENT_BYTES <= 128, "a node fits into two cache lines");
 
@@ -47,6 +62,8 @@ impl Node {
 pub(crate) struct Index {
     nodes: Arena<Node>,
     first: Tower,
+    /// The skip list contains all nodes up to this one.
+    linked: Link,
     root: Box<[Link]>,
 }
 
@@ -54,7 +71,7 @@ impl Index {
     /// Creates an empty index whose tree begins with `2^root_bits` links.
     pub(crate) fn new(root_bits: u32) -> Self {
         let root = std::iter::repeat_with(Link::default).take(1 << root_bits).collect();
-        Self { nodes: Arena::new(), first: Tower::default(), root }
+        Self { nodes: Arena::new(), first: Tower::default(), linked: Link::default(), root }
     }
 
     pub(crate) fn find(&self, key: &[u8]) -> Option<&Node> {
@@ -73,16 +90,37 @@ impl Index {
         };
         let (next, children, newest) = Default::default();
         let id = self.nodes.push(Node { name: Name::new(key), next, hash, children, newest });
-        let (node, before) = (&self.nodes[id], self.path(Some(key)));
-        for (level, before) in before.into_iter().enumerate().take(height(id)) {
-            let link = &self.tower(before)[level];
-            node.next[level].set(link.get());
-            link.set(Some(id));
-        }
         if let Some(link) = free {
             link.set(Some(id));
         }
-        (node, true)
+        self.link_through(id.get().saturating_sub(UNLINKED_MAX));
+        (&self.nodes[id], true)
+    }
+
+    /// Adds the first `count` nodes to the skip list.
+    fn link_through(&self, count: u32) {
+        let unlinked = || Id::MIN.saturating_add(self.linked.get().map_or(0, Id::get));
+        while let id = unlinked()
+            && id.get() <= count
+        {
+            self.link(id);
+            self.linked.raise(Some(id));
+        }
+    }
+
+    /// Adds a node to the skip list, which must contain all older ones.
+    fn link(&self, id: Id) {
+        let node = &self.nodes[id];
+        for (level, before) in self.path(Some(node.key())).into_iter().enumerate().take(height(id))
+        {
+            let link = &self.tower(before)[level];
+            let next = link.get();
+            // Otherwise another thread has linked this level.
+            if next < Some(id) {
+                node.next[level].raise(next);
+                link.raise(Some(id));
+            }
+        }
     }
 
     /// The node of the key, or else the free link for it, if the tree has one.
@@ -123,13 +161,14 @@ impl Index {
 
     /// The last node before `end`, or the last of all.
     pub(crate) fn last_before(&self, end: Option<&[u8]>) -> Option<&Node> {
+        self.link_through(self.nodes.len());
         self.path(end)[0]
     }
 
     /// The first node at or after `start`.
     pub(crate) fn first_from(&self, start: &[u8]) -> Option<&Node> {
         let next = self.tower(self.last_before(Some(start)))[0].get().map(|id| &self.nodes[id]);
-        // The writer may have added lower keys since the search.
+        // Other threads may have linked lower keys since the search.
         std::iter::successors(next, |node| self.next(node)).find(|node| node.key() >= start)
     }
 
@@ -170,6 +209,39 @@ mod tests {
             keys.sort();
             let all = std::iter::successors(index.first_from(b""), |node| index.next(node));
             assert!(all.map(Node::key).eq(keys));
+        }
+    }
+
+    #[test]
+    fn threads_that_link_the_same_nodes_lose_none() {
+        const KEYS: u32 = 100_000;
+        let (index, added) = (Index::new(10), Link::default());
+        let key = |number: u32| number.reverse_bits().to_be_bytes();
+        std::thread::scope(|scope| {
+            for _ in 0..3 {
+                scope.spawn(|| {
+                    while let last = added.get().map_or(0, Id::get)
+                        && last < KEYS
+                    {
+                        let found = index.first_from(&key(last)).map(Node::key);
+                        assert!(last == 0 || found == Some(&key(last)));
+                    }
+                });
+            }
+            for number in 1..=KEYS {
+                index.find_or_add(&key(number).to_vec().into());
+                added.set(Id::new(number));
+            }
+        });
+        index.link_through(KEYS);
+        for level in 0..LEVELS {
+            let ids = std::iter::successors(index.first[level].get(), |&id| {
+                index.nodes[id].next[level].get()
+            });
+            let mut expected: Vec<Id> =
+                (1..=KEYS).filter_map(Id::new).filter(|&id| height(id) > level).collect();
+            expected.sort_by_key(|id| key(id.get()));
+            assert!(ids.eq(expected), "level {level}");
         }
     }
 
