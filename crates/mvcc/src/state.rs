@@ -226,7 +226,11 @@ impl<E: Engine> State<E> {
     /// See [`State::apply`].
     pub fn apply_unpublished(&mut self, batch: Batch) {
         assert!(self.inserting.is_none(), "only one batch is inserted at a time");
-        self.now = Arc::new(insert::insert(&self.now, batch));
+        let next = insert::insert(&self.now, batch);
+        match Arc::get_mut(&mut self.now) {
+            Some(unshared) => *unshared = next,
+            None => self.now = Arc::new(next),
+        }
         self.is_published = false;
     }
 

@@ -14,7 +14,7 @@
 //! a key was created and then deleted, the commit does not contain it. If a key was deleted and then created, the
 //! commit contains the deletion and the new version.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, btree_map};
 use std::iter::Peekable;
 use std::ops::Bound;
@@ -53,6 +53,8 @@ pub(crate) struct Draft<'a> {
     /// An upper bound for the size of the write batch so far. Each write counts, even if a later one replaces it.
     bytes: usize,
     bytes_max: usize,
+    /// The last record that was read at the view's revision. An update compares a key, and then writes it.
+    last_read: RefCell<Option<Record>>,
     row_budget: Option<&'a RowBudget>,
     keep: Option<&'a dyn Fn(usize) -> bool>,
     /// Without `keep`: how much more the response may contain; `None` after a refusal.
@@ -125,6 +127,7 @@ impl<'a> Draft<'a> {
             rows: BTreeMap::new(),
             bytes: NUMBERS_BYTES,
             bytes_max: usize::MAX,
+            last_read: RefCell::default(),
             row_budget: None,
             keep: None,
             response_bytes_left: Cell::new(Some(usize::MAX)),
@@ -227,7 +230,14 @@ impl<'a> Draft<'a> {
         if let Some(found) = in_flight {
             return Ok(found.cloned());
         }
-        Ok(self.view.get(key, at.min(self.view.revision()))?)
+        if at < self.view.revision() || self.write_revision.is_none() {
+            return Ok(self.view.get(key, at.min(self.view.revision()))?);
+        }
+        let mut last_read = self.last_read.borrow_mut();
+        if last_read.as_ref().is_none_or(|record| record.key() != key) {
+            *last_read = self.view.get(key, self.view.revision())?;
+        }
+        Ok(last_read.clone())
     }
 
     /// The newest version of `key` that the request sees.

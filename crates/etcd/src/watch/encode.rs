@@ -33,6 +33,7 @@ impl EventFilter {
 pub(super) struct Encoder<'a> {
     commit: &'a Commit,
     view: &'a View,
+    /// Empty until the first event, because many commits have no watcher.
     done: Vec<Done>,
 }
 
@@ -44,12 +45,13 @@ struct Done {
 
 impl<'a> Encoder<'a> {
     pub(super) fn new(commit: &'a Commit, view: &'a View) -> Self {
-        Self { commit, view, done: vec![Done::default(); commit.changes.len()] }
+        Self { commit, view, done: Vec::new() }
     }
 
     /// Encodes the event of one change.
     pub(super) fn event(&mut self, at: usize, filter: EventFilter) -> Result<Bytes, ReadError> {
         let change = &self.commit.changes[at];
+        self.done.resize_with(self.commit.changes.len(), Done::default);
         let done = &mut self.done[at];
         if !filter.previous || is_creation(change) {
             let plain =
