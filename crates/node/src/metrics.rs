@@ -106,7 +106,7 @@ pub(crate) struct SentTo {
 }
 
 impl Sent {
-    fn new() -> Sent {
+    pub(crate) fn new() -> Sent {
         Sent {
             frames: Counter::default(),
             bytes: Counter::default(),

@@ -22,7 +22,7 @@ mod ping;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -139,7 +139,7 @@ pub(crate) struct Transport {
     door: Arc<inbound::Door>,
     inbound: Arc<dyn Inbound>,
     sent: Sent,
-    peers: Mutex<BTreeMap<NodeId, outbound::Peer>>,
+    peers: RwLock<BTreeMap<NodeId, outbound::Peer>>,
 }
 
 impl Transport {
@@ -159,7 +159,7 @@ impl Transport {
             let _entered = runtime.enter();
             runtime.spawn(Arc::clone(&door).listen(reserved.open()?, tls));
         }
-        let peers = Mutex::new(BTreeMap::new());
+        let peers = RwLock::new(BTreeMap::new());
         Ok(Arc::new(Transport { links, identity, runtime, door, inbound, sent, peers }))
     }
 
@@ -167,7 +167,7 @@ impl Transport {
     /// members that are no longer in the list.
     pub(crate) fn set_peers(self: &Arc<Self>, peers: &BTreeMap<NodeId, Vec<Url>>) {
         self.links.addresses.set(peers);
-        let mut current = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.peers.write().unwrap_or_else(PoisonError::into_inner);
         for &id in current.keys().filter(|id| !peers.contains_key(id)) {
             self.runtime.spawn(Arc::clone(self).part_from(id));
         }
@@ -189,20 +189,21 @@ impl Transport {
     /// again, and is informed about its removal.
     async fn part_from(self: Arc<Self>, id: NodeId) {
         tokio::time::sleep(FAREWELL).await;
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        self.peers.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
         self.door.disconnect(id);
         self.inbound.unreachable(id, Lane::Bulk, Vec::new());
     }
 
-    /// Queues a frame. Returns false if the frame was dropped, because the peer is unknown or its queue is full.
+    /// Sends or queues a frame, without blocking. Returns false if the frame was dropped, because the peer is unknown or its queue is full.
     pub(crate) fn send(&self, frame: FrameOut) -> bool {
-        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.peers.read().unwrap_or_else(PoisonError::into_inner);
         peers.get(&frame.to).is_some_and(|peer| peer.send(frame.lane, frame.bytes))
     }
 
     /// Sends the queued frames and closes all connections to peers. Blocks for at most [`CLOSE_MAX`].
     pub(crate) fn close(&self) {
-        let peers = std::mem::take(&mut *self.peers.lock().unwrap_or_else(PoisonError::into_inner));
+        let peers =
+            std::mem::take(&mut *self.peers.write().unwrap_or_else(PoisonError::into_inner));
         let tasks: Vec<_> = peers.into_values().flat_map(outbound::Peer::close).collect();
         self.runtime.block_on(async {
             let all = async {

@@ -3,15 +3,20 @@
 //!
 //! Entries can occupy a slow link for seconds. Heartbeats must not wait behind them, because stores that receive no
 //! heartbeats soon withdraw their support for leaders. So heartbeats have their own connection.
+//!
+//! While a task has nothing to send, it lends its connection to the threads of the member. They write short frames
+//! themselves, without blocking. This saves waking the task for each of them.
 
 use std::io;
-use std::sync::Arc;
+use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use net::{Stream, Url};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, WriteHalf};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -31,6 +36,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// Frames are combined into writes of about this size.
 const GATHER_BYTES: usize = 256 << 10;
+/// Longer frames are left to the task, so that their checksums and their encryption do not delay the core.
+const DIRECT_BYTES_MAX: usize = 32 << 10;
 
 /// The queues of one peer. After it is dropped, its tasks send the queued frames and end.
 pub(super) struct Peer {
@@ -43,10 +50,64 @@ pub(super) struct Peer {
 /// The queue and the task of a lane.
 struct Way {
     queue: mpsc::Sender<Bytes>,
-    /// The size of the frames in the queue.
-    bytes: Arc<AtomicUsize>,
+    shared: Arc<Shared>,
     sent: SentTo,
     task: JoinHandle<()>,
+}
+
+/// What the senders of a lane share with its task.
+#[derive(Default)]
+struct Shared {
+    /// The size of the frames in the queue.
+    bytes: AtomicUsize,
+    /// The connection, while the task waits. Senders hold this lock while they add to the queue.
+    lent: Mutex<Option<Writer>>,
+}
+
+impl Shared {
+    fn lent(&self) -> MutexGuard<'_, Option<Writer>> {
+        self.lent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The sending half of a connection.
+struct Writer {
+    out: WriteHalf<Stream>,
+    /// Bytes that precede all frames of the queue.
+    unsent: BytesMut,
+    /// INVARIANT: Frames keep their order, because a sender only writes if no earlier frame waits for the task.
+    is_idle: bool,
+    sent: SentTo,
+}
+
+impl Writer {
+    /// Adds a frame. Only writes if the frame is too long for a copy.
+    async fn add(&mut self, payload: &[u8]) -> io::Result<()> {
+        self.unsent.put_slice(&frame::header(payload)?);
+        self.sent.frame(frame::HEADER_BYTES + payload.len());
+        if payload.len() > GATHER_BYTES {
+            self.flush().await?;
+            return self.out.write_all(payload).await;
+        }
+        self.unsent.put_slice(payload);
+        Ok(())
+    }
+
+    /// If the future is dropped, the bytes that it has not written remain.
+    async fn flush(&mut self) -> io::Result<()> {
+        self.out.write_all_buf(&mut self.unsent).await?;
+        self.out.flush().await
+    }
+
+    /// Adds a short frame, and writes as much as the socket accepts now. Returns whether that was all.
+    fn write_now(&mut self, payload: &[u8]) -> bool {
+        assert!(self.is_idle && payload.len() <= GATHER_BYTES, "adding the frame does not wait");
+        let write = pin!(async {
+            self.add(payload).await?;
+            self.flush().await
+        });
+        matches!(write.poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(())))
+    }
 }
 
 impl Peer {
@@ -62,8 +123,8 @@ impl Peer {
         let sent = sent.to(id);
         let way = |lane| {
             let (queue, frames) = mpsc::channel(OUTBOUND_FRAMES_MAX);
-            let bytes = Arc::new(AtomicUsize::new(0));
-            let frames = Queue { frames, bytes: Arc::clone(&bytes) };
+            let shared = Arc::new(Shared::default());
+            let frames = Queue { frames, shared: Arc::clone(&shared) };
             // Long frames would delay the answers on the other connection.
             let hello = Hello { wants_answers: lane == Lane::First, ..hello.clone() };
             let (links, inbound) = (Arc::clone(&links), Arc::clone(&inbound));
@@ -72,7 +133,7 @@ impl Peer {
             let counted = sent.clone();
             let connector = Connector { id, lane, links, hello, inbound, sent, closed };
             let task = runtime.spawn(connector.run(frames));
-            Way { queue, bytes, sent: counted, task }
+            Way { queue, shared, sent: counted, task }
         };
         let (first, bulk) = (way(Lane::First), way(Lane::Bulk));
         Peer { first, bulk, _open: open }
@@ -92,15 +153,26 @@ impl Peer {
 }
 
 impl Way {
-    fn send(&self, payload: Bytes) -> bool {
-        let length = payload.len();
-        let before = self.bytes.fetch_add(length, Ordering::Relaxed);
+    fn send(&self, mut payload: Bytes) -> bool {
+        let mut lent = self.shared.lent();
+        if let Some(writer) = lent.as_mut().filter(|writer| writer.is_idle) {
+            if payload.len() <= DIRECT_BYTES_MAX {
+                if writer.write_now(&payload) {
+                    return true;
+                }
+                // An empty frame wakes the task, which writes the rest or finds the error.
+                payload = Bytes::new();
+            }
+            writer.is_idle = false;
+        }
+        let (length, bytes) = (payload.len(), &self.shared.bytes);
+        let before = bytes.fetch_add(length, Ordering::Relaxed);
         // An empty queue accepts a frame of any size.
         let has_room = before == 0 || before + length <= OUTBOUND_BYTES_MAX;
         let sent = has_room && self.queue.try_send(payload).is_ok();
         if !sent {
             self.sent.failures.inc();
-            self.bytes.fetch_sub(length, Ordering::Relaxed);
+            bytes.fetch_sub(length, Ordering::Relaxed);
         }
         sent
     }
@@ -109,13 +181,22 @@ impl Way {
 /// The receiving end of a queue.
 struct Queue {
     frames: mpsc::Receiver<Bytes>,
-    bytes: Arc<AtomicUsize>,
+    shared: Arc<Shared>,
 }
 
 impl Queue {
+    fn lend(&self, writer: Writer) {
+        let mut lent = self.shared.lent();
+        *lent = Some(Writer { is_idle: self.frames.is_empty(), ..writer });
+    }
+
+    fn take_back(&self) -> Writer {
+        self.shared.lent().take().expect("only the task takes the connection")
+    }
+
     fn taken(&self, frame: Option<Bytes>) -> Option<Bytes> {
         frame.inspect(|frame| {
-            self.bytes.fetch_sub(frame.len(), Ordering::Relaxed);
+            self.shared.bytes.fetch_sub(frame.len(), Ordering::Relaxed);
         })
     }
 
@@ -191,53 +272,43 @@ impl Connector {
 /// Writes frames until the connection is lost or the peer is dropped. On this connection, the peer only sends the
 /// answers to empty frames. If `measures` is set, there is such a frame every second, even if the connection is busy.
 async fn pump(stream: Stream, frames: &mut Queue, sent: &SentTo, measures: bool) -> io::Result<()> {
-    let (mut answers, mut out) = tokio::io::split(stream);
-    let mut gather = BytesMut::with_capacity(GATHER_BYTES);
+    let (mut answers, out) = tokio::io::split(stream);
+    let mut writer = Writer { out, unsent: BytesMut::new(), is_idle: false, sent: sent.clone() };
     let mut answer = [0; 16];
     let mut pings = Pings::default();
     loop {
-        let payload = tokio::select! {
-            payload = frames.recv() => payload,
-            read = answers.read(&mut answer) => match read? {
-                0 => return Err(io::ErrorKind::ConnectionReset.into()),
-                count => {
+        frames.lend(writer);
+        let payload = loop {
+            let read = tokio::select! {
+                payload = frames.recv() => break Ok(payload),
+                () = sleep(KEEPALIVE_INTERVAL) => break Ok(Some(Bytes::new())),
+                read = answers.read(&mut answer) => read,
+            };
+            match read {
+                Ok(0) => break Err(io::ErrorKind::ConnectionReset.into()),
+                Ok(count) => {
                     if let Some(took) = pings.answered(Instant::now(), count) {
                         sent.round_trip_seconds.observe(took.as_secs_f64());
                     }
-                    continue;
                 }
-            },
-            () = sleep(KEEPALIVE_INTERVAL) => Some(Bytes::new()),
+                Err(error) => break Err(error),
+            }
         };
-        let Some(mut payload) = payload else { return Ok(()) };
-        if payload.is_empty() {
-            pings.sent(Instant::now());
-        } else if measures && pings.is_due(Instant::now()) {
-            gather.put_slice(&frame::header(&[])?);
-            sent.frame(frame::HEADER_BYTES);
+        writer = frames.take_back();
+        let Some(first) = payload? else { return Ok(()) };
+        if measures && !first.is_empty() && pings.is_due(Instant::now()) {
+            writer.add(&[]).await?;
             pings.sent(Instant::now());
         }
-        loop {
-            gather.put_slice(&frame::header(&payload)?);
-            sent.frame(frame::HEADER_BYTES + payload.len());
-            if payload.len() > GATHER_BYTES {
-                out.write_all(&gather).await?;
-                gather.clear();
-                out.write_all(&payload).await?;
-            } else {
-                gather.put_slice(&payload);
+        let mut next = Some(first);
+        while let Some(payload) = next {
+            if payload.is_empty() {
+                pings.sent(Instant::now());
             }
-            if gather.len() > GATHER_BYTES {
-                break;
-            }
-            match frames.try_recv() {
-                Some(next) => payload = next,
-                None => break,
-            }
+            writer.add(&payload).await?;
+            next = if writer.unsent.len() < GATHER_BYTES { frames.try_recv() } else { None };
         }
-        out.write_all(&gather).await?;
-        out.flush().await?;
-        gather.clear();
+        writer.flush().await?;
     }
 }
 
@@ -283,4 +354,40 @@ pub(super) async fn dial_for_welcome(
         }
     }
     Err(last)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The receiver begins late, so that the socket becomes full in the middle of a frame.
+    #[tokio::test]
+    async fn frames_of_senders_and_of_the_task_keep_their_order() {
+        const FRAMES: usize = 600;
+        let (near, mut far) = tokio::net::UnixStream::pair().unwrap();
+        let (queue, frames) = mpsc::channel(OUTBOUND_FRAMES_MAX);
+        let (shared, sent) = (Arc::new(Shared::default()), Sent::new().to(NodeId(2)));
+        let (mut frames, counted) = (Queue { frames, shared: Arc::clone(&shared) }, sent.clone());
+        let task = tokio::spawn(async move {
+            let stream = Stream::Left(net::Socket::Right(near));
+            pump(stream, &mut frames, &counted, false).await.unwrap();
+        });
+        let way = Way { queue, shared, sent, task };
+        let payload = |number: usize| {
+            let len = if number % 50 == 49 { GATHER_BYTES + 1 } else { 1 + number * 50 };
+            Bytes::from(vec![number.to_le_bytes()[0]; len])
+        };
+        for first in (0..FRAMES).step_by(100) {
+            while !way.shared.lent().as_ref().is_some_and(|writer| writer.is_idle) {
+                tokio::task::yield_now().await;
+            }
+            assert!(way.send(payload(first)) && way.queue.capacity() == OUTBOUND_FRAMES_MAX);
+            assert!((first + 1..first + 100).all(|number| way.send(payload(number))));
+            let mut expected = (first..first + 100).map(payload).peekable();
+            while expected.peek().is_some() {
+                let found = frame::read(&mut far).await.unwrap().unwrap();
+                assert!(found.is_empty() || Some(found) == expected.next());
+            }
+        }
+    }
 }
