@@ -2,6 +2,7 @@
 //
 //	main use ENDPOINT CA CERTIFICATE KEY   executes the common requests over TLS, as a user
 //	main errors ENDPOINT                   sends requests that fail, and prints the client's errors
+//	main faults ...                        causes further errors: see faults.go
 //	main table CODE:TEXT...                checks that these statuses contain all errors that the client knows
 package main
 
@@ -29,6 +30,10 @@ import (
 func main() {
 	if os.Args[1] == "table" {
 		table(os.Args[2:])
+		return
+	}
+	if os.Args[1] == "faults" {
+		faults(os.Args[2:])
 		return
 	}
 	config := clientv3.Config{Endpoints: os.Args[2:3], DialTimeout: 30 * time.Second}
@@ -299,7 +304,7 @@ func withoutQuorum(ctx context.Context, client *clientv3.Client, report func(str
 	report("transfer of the leadership at a follower", err)
 }
 
-// Some errors only occur in races, or never reach a client. The client converts each status in the same way.
+// Some errors never reach a client. The client converts each status in the same way.
 func table(statuses []string) {
 	var converted []error
 	for _, argument := range statuses {

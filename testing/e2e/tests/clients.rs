@@ -117,7 +117,50 @@ fn the_go_client_returns_the_same_errors_as_with_etcd() {
     assert_eq!(expected.lines().count(), found.lines().count());
 }
 
-/// This includes the errors that the test above cannot cause.
+/// No request can cause these errors. etcd 3.7 never sends the first three to a client either. The others concern the
+/// version of the cluster, which is always known, and is never being downgraded.
+const IMPOSSIBLE: [etcd::Error; 5] = [
+    etcd::Error::ClusterIdMismatch,
+    etcd::Error::NotCapable,
+    etcd::Error::NoInflightDowngrade,
+    etcd::Error::ClusterVersionUnavailable,
+    etcd::Error::DowngradeInProcess,
+];
+
+/// Runs the faults of `faults.go`. It contains the proxy through which peers reach the last member.
+fn errors_of_faults() -> Result<String> {
+    let hidden = format!("127.0.0.1:{}", e2e::ports::free()?);
+    let program = quorate()?.with(&["--client-memory-bytes=67108864"]);
+    let cluster = Cluster::spawn_with(&program, 3, |settings| {
+        if settings.name == "m3" {
+            settings.program.extra.push(format!("--listen-peer-urls=http://{hidden}"));
+        }
+    })?;
+    let mut line = format!("faults 127.0.0.1:{} {hidden}", cluster.servers[2].settings.peer_port);
+    for server in &cluster.servers {
+        let pid = server.pid().context("a running member")?;
+        line = format!("{line} {}={pid}", server.settings.endpoint());
+    }
+    run("./main-go", &line.split(' ').collect::<Vec<_>>())
+}
+
+/// With faults, etcd's error depends on races. So this only checks that the client recognizes each of ours.
+#[test]
+#[ignore = "needs the server's binary and the clients: cargo xtask e2e"]
+fn faults_cause_the_remaining_errors_of_the_go_client() {
+    let without = quorate().and_then(|program| errors_of(&program)).expect("without faults");
+    let with = errors_of_faults().expect("with faults");
+    println!("{with}");
+    let mut missing: Vec<&str> =
+        without.lines().filter_map(|line| line.strip_prefix("not caused: ")).collect();
+    missing.retain(|text| !with.lines().any(|line| line.strip_prefix("caused: ") == Some(text)));
+    missing.sort_unstable();
+    let mut impossible = IMPOSSIBLE.map(|error| error.to_string());
+    impossible.sort();
+    assert_eq!(missing, impossible);
+}
+
+/// This includes the errors that no request can cause.
 #[test]
 #[ignore = "needs the clients: cargo xtask e2e"]
 fn the_go_client_recognizes_all_its_errors_in_our_table() {

@@ -597,7 +597,10 @@ impl<E: Engine> Turn<'_, E> {
                 break;
             }
             if let Some(late) = self.group.routes.take_late(id) {
-                self.answer(late.origin, Err(Error::Timeout));
+                let is_replaced = self.group.leader.is_some_and(|leader| leader != late.leader);
+                let error =
+                    if is_replaced { Error::TimeoutDueToLeaderFail } else { Error::Timeout };
+                self.answer(late.origin, Err(error));
             }
         }
         self.pass_on(now);
