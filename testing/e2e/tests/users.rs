@@ -155,6 +155,29 @@ fn etcd_and_quorate_accept_the_json_web_tokens_of_each_other() {
     }));
 }
 
+/// Each check of a signature takes time from other clients. So a connection must pause for 2 ms after a forged one.
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn concurrent_requests_do_not_check_forged_tokens_faster() {
+    const REQUESTS: u32 = 500;
+    check(block_on(async {
+        let files = Files::new()?;
+        let flags = files.flags("--auth-token=jwt,sign-method=HS256,priv-key=@ca.key");
+        let cluster = with_users(quorate()?.with(&[&flags[0]]), 1)?;
+        let client = Client::new(&cluster.endpoints())?;
+        let forged = client.authenticate("alice", "secret").await? + "A";
+        let began = std::time::Instant::now();
+        let mut requests = tokio::task::JoinSet::new();
+        for (client, forged) in (0..REQUESTS).map(|_| (client.clone(), forged.clone())) {
+            requests.spawn(async move { message(put(&client, &forged, "a/1").await) });
+        }
+        let messages = requests.join_all().await;
+        ensure!(messages.iter().all(|text| text == "etcdserver: invalid auth token"));
+        ensure!(began.elapsed() >= REQUESTS * Duration::from_millis(2), "{:?}", began.elapsed());
+        Ok(())
+    }));
+}
+
 /// The command line logs in again when its token has expired.
 #[test]
 #[ignore = "needs the server's binary: cargo xtask e2e"]
