@@ -77,10 +77,17 @@ struct Writer {
     unsent: BytesMut,
     /// INVARIANT: Frames keep their order, because a sender only writes if no earlier frame waits for the task.
     is_idle: bool,
+    /// The error of a sender's write. The task must not repeat that write: TLS may have kept a copy of the frame, and the
+    /// peer would receive it twice.
+    failure: Option<io::Error>,
     sent: SentTo,
 }
 
 impl Writer {
+    fn new(out: WriteHalf<Stream>, sent: SentTo) -> Writer {
+        Writer { out, unsent: BytesMut::new(), is_idle: false, failure: None, sent }
+    }
+
     /// Adds a frame. Only writes if the frame is too long for a copy.
     async fn add(&mut self, payload: &[u8]) -> io::Result<()> {
         self.unsent.put_slice(&frame::header(payload)?);
@@ -102,11 +109,14 @@ impl Writer {
     /// Adds a short frame, and writes as much as the socket accepts now. Returns whether that was all.
     fn write_now(&mut self, payload: &[u8]) -> bool {
         assert!(self.is_idle && payload.len() <= GATHER_BYTES, "adding the frame does not wait");
-        let write = pin!(async {
+        let write = async {
             self.add(payload).await?;
             self.flush().await
-        });
-        matches!(write.poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(())))
+        };
+        let polled = pin!(write).poll(&mut Context::from_waker(Waker::noop()));
+        let Poll::Ready(result) = polled else { return false };
+        self.failure = result.err();
+        self.failure.is_none()
     }
 }
 
@@ -160,7 +170,7 @@ impl Way {
                 if writer.write_now(&payload) {
                     return true;
                 }
-                // An empty frame wakes the task, which writes the rest or finds the error.
+                // An empty frame wakes the task, which writes the rest or reports the error.
                 payload = Bytes::new();
             }
             writer.is_idle = false;
@@ -190,8 +200,9 @@ impl Queue {
         *lent = Some(Writer { is_idle: self.frames.is_empty(), ..writer });
     }
 
-    fn take_back(&self) -> Writer {
-        self.shared.lent().take().expect("only the task takes the connection")
+    fn take_back(&self) -> io::Result<Writer> {
+        let mut writer = self.shared.lent().take().expect("only the task takes the connection");
+        writer.failure.take().map_or(Ok(writer), Err)
     }
 
     fn taken(&self, frame: Option<Bytes>) -> Option<Bytes> {
@@ -273,7 +284,7 @@ impl Connector {
 /// answers to empty frames. If `measures` is set, there is such a frame every second, even if the connection is busy.
 async fn pump(stream: Stream, frames: &mut Queue, sent: &SentTo, measures: bool) -> io::Result<()> {
     let (mut answers, out) = tokio::io::split(stream);
-    let mut writer = Writer { out, unsent: BytesMut::new(), is_idle: false, sent: sent.clone() };
+    let mut writer = Writer::new(out, sent.clone());
     let mut answer = [0; 16];
     let mut pings = Pings::default();
     loop {
@@ -294,7 +305,7 @@ async fn pump(stream: Stream, frames: &mut Queue, sent: &SentTo, measures: bool)
                 Err(error) => break Err(error),
             }
         };
-        writer = frames.take_back();
+        writer = frames.take_back()?;
         let Some(first) = payload? else { return Ok(()) };
         if measures && !first.is_empty() && pings.is_due(Instant::now()) {
             writer.add(&[]).await?;
@@ -358,36 +369,54 @@ pub(super) async fn dial_for_welcome(
 
 #[cfg(test)]
 mod tests {
+    use tokio::net::UnixStream;
+
     use super::*;
 
-    /// The receiver begins late, so that the socket becomes full in the middle of a frame.
-    #[tokio::test]
-    async fn frames_of_senders_and_of_the_task_keep_their_order() {
-        const FRAMES: usize = 600;
-        let (near, mut far) = tokio::net::UnixStream::pair().unwrap();
+    /// A lane whose connection is lent, and the other end of the connection. The test acts as the task.
+    async fn lane() -> (Way, Queue, UnixStream) {
+        let (near, far) = UnixStream::pair().unwrap();
+        near.writable().await.unwrap();
         let (queue, frames) = mpsc::channel(OUTBOUND_FRAMES_MAX);
         let (shared, sent) = (Arc::new(Shared::default()), Sent::new().to(NodeId(2)));
-        let (mut frames, counted) = (Queue { frames, shared: Arc::clone(&shared) }, sent.clone());
-        let task = tokio::spawn(async move {
-            let stream = Stream::Left(net::Socket::Right(near));
-            pump(stream, &mut frames, &counted, false).await.unwrap();
-        });
-        let way = Way { queue, shared, sent, task };
-        let payload = |number: usize| {
-            let len = if number % 50 == 49 { GATHER_BYTES + 1 } else { 1 + number * 50 };
-            Bytes::from(vec![number.to_le_bytes()[0]; len])
-        };
-        for first in (0..FRAMES).step_by(100) {
-            while !way.shared.lent().as_ref().is_some_and(|writer| writer.is_idle) {
-                tokio::task::yield_now().await;
-            }
-            assert!(way.send(payload(first)) && way.queue.capacity() == OUTBOUND_FRAMES_MAX);
-            assert!((first + 1..first + 100).all(|number| way.send(payload(number))));
-            let mut expected = (first..first + 100).map(payload).peekable();
-            while expected.peek().is_some() {
-                let found = frame::read(&mut far).await.unwrap().unwrap();
-                assert!(found.is_empty() || Some(found) == expected.next());
-            }
+        let frames = Queue { frames, shared: Arc::clone(&shared) };
+        let (_, out) = tokio::io::split(Stream::Left(net::Socket::Right(near)));
+        frames.lend(Writer::new(out, sent.clone()));
+        (Way { queue, shared, sent, task: tokio::spawn(async {}) }, frames, far)
+    }
+
+    #[tokio::test]
+    async fn a_short_frame_does_not_pass_a_queued_one() {
+        let (way, mut frames, mut far) = lane().await;
+        let long = Bytes::from(vec![7; DIRECT_BYTES_MAX + 1]);
+        assert!(way.send("direct".into()) && way.send(long.clone()) && way.send("a".into()));
+        frames.lend(frames.take_back().unwrap());
+        assert!(way.send("b".into()));
+        let queued: Vec<Bytes> = std::iter::from_fn(|| frames.try_recv()).collect();
+        assert_eq!(queued, [long, "a".into(), "b".into()]);
+        assert_eq!(frame::read(&mut far).await.unwrap().unwrap(), "direct");
+    }
+
+    #[tokio::test]
+    async fn the_task_writes_the_rest_of_a_frame_that_did_not_fit() {
+        let (way, mut frames, mut far) = lane().await;
+        let payload = |number: u8| Bytes::from(vec![number; DIRECT_BYTES_MAX]);
+        let wakes = |&number: &u8| way.send(payload(number)) && !frames.frames.is_empty();
+        let last = (0..=u8::MAX).find(wakes).expect("the socket becomes full");
+        assert_eq!(frames.try_recv(), Some(Bytes::new()));
+        let mut writer = frames.take_back().unwrap();
+        tokio::spawn(async move { writer.flush().await });
+        for number in 0..=last {
+            assert_eq!(frame::read(&mut far).await.unwrap(), Some(payload(number)));
         }
+    }
+
+    #[tokio::test]
+    async fn a_failed_write_is_not_repeated() {
+        let (way, mut frames, far) = lane().await;
+        drop(far);
+        assert!(way.send("lost".into()));
+        assert_eq!(frames.try_recv(), Some(Bytes::new()), "its outcome is unknown");
+        assert!(frames.take_back().is_err());
     }
 }
