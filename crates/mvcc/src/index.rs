@@ -12,8 +12,8 @@
 //! # Late linking
 //!
 //! Puts and gets need no order. So the writer only adds a node to the tree, and the first thread that needs the order links
-//! all new nodes into the skip list. Usually this is the checkpoint. Linking many nodes together is several times faster,
-//! because the upper levels stay in the cache of the processor.
+//! all new nodes into the skip list. Linking many nodes together is several times faster, because the upper levels stay in
+//! the cache of the processor. The writer limits the work that it leaves to others ([`UNLINKED_MAX`]).
 //!
 //! Several threads may link the same node at the same time. None waits for another, which may have a low priority:
 //!
@@ -37,6 +37,9 @@ const LEVELS: usize = 10;
 /// The writer links the oldest nodes itself if there are more unlinked ones. This limits the delay of a list to a few
 /// milliseconds.
 const UNLINKED_MAX: u32 = if cfg!(test) { 256 } else { 8192 };
+
+/// The writer links a longer key immediately, because each comparison with it may take long.
+const UNLINKED_KEY_BYTES_MAX: usize = 256;
 
 const _: () = assert!(Arena::<Node>::ELEMENT_BYTES <= 128, "a node fits into two cache lines");
 
@@ -93,7 +96,8 @@ impl Index {
         if let Some(link) = free {
             link.set(Some(id));
         }
-        self.link_through(id.get().saturating_sub(UNLINKED_MAX));
+        let unlinked = if key.len() <= UNLINKED_KEY_BYTES_MAX { UNLINKED_MAX } else { 0 };
+        self.link_through(id.get().saturating_sub(unlinked));
         (&self.nodes[id], true)
     }
 
@@ -218,20 +222,19 @@ mod tests {
         let (index, added) = (Index::new(10), Link::default());
         let key = |number: u32| number.reverse_bits().to_be_bytes();
         std::thread::scope(|scope| {
-            for _ in 0..3 {
-                scope.spawn(|| {
-                    while let last = added.get().map_or(0, Id::get)
-                        && last < KEYS
-                    {
-                        let found = index.first_from(&key(last)).map(Node::key);
-                        assert!(last == 0 || found == Some(&key(last)));
-                    }
-                });
-            }
-            for number in 1..=KEYS {
-                index.find_or_add(&key(number).to_vec().into());
-                added.set(Id::new(number));
-            }
+            let writer = scope.spawn(|| {
+                for number in 1..=KEYS {
+                    index.find_or_add(&key(number).to_vec().into());
+                    added.set(Id::new(number));
+                }
+            });
+            let read = || {
+                while !writer.is_finished() {
+                    let Some(last) = added.get().map(|id| key(id.get())) else { continue };
+                    assert_eq!(index.first_from(&last).unwrap().key(), last);
+                }
+            };
+            std::thread::scope(|readers| (0..3).for_each(|_| drop(readers.spawn(read))));
         });
         index.link_through(KEYS);
         for level in 0..LEVELS {
