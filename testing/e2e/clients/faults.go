@@ -230,7 +230,8 @@ func stop(ctx context.Context, m member) {
 	check(err)
 	check(syscall.Kill(m.pid, syscall.SIGTERM))
 	_, err = stream.Recv()
-	cause(ctx, rpctypes.ErrStopped, func() error { return err })
+	expect(isStatusOf(err, rpctypes.ErrStopped), fmt.Sprint("end of a watch: ", err))
+	fmt.Println("caused:", rpctypes.ErrStopped)
 }
 
 func changeMembers(ctx context.Context, leader, stopped member) {
