@@ -6,7 +6,7 @@
 //! | log | appends and syncs, with one `fdatasync` for all waiting writes; then sends the frames that waited |
 //! | log reader | reads entries for slow followers |
 //! | checkpoint | writes to the state engine, and frees memory |
-//! | peers | a tokio runtime with the connections to and from peers |
+//! | peers | a tokio runtime with the connections to and from peers; core and log write short frames themselves |
 //! | scan, evaluate and apply, several each | long-running reads, evaluations and applications |
 //! | snapshot, one for each snapshot | sends the state to a peer, or receives it |
 //!
