@@ -146,6 +146,8 @@ impl Replace {
 /// How eagerly an engine frees the space of replaced rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Merging {
+    /// Like `SaveWork`, but merges of history wait as long as they can, because clients are active.
+    Postpone,
     /// When there are enough of them to justify the work.
     #[default]
     SaveWork,

@@ -35,6 +35,10 @@ impl Budget {
     pub(super) fn clients_active(&mut self, now: Duration) {
         self.active_until = now + ACTIVE_FOR;
     }
+
+    pub(super) fn are_clients_active(&self, now: Duration) -> bool {
+        now < self.active_until
+    }
 }
 
 impl<E: Engine> Core<E> {
@@ -52,7 +56,8 @@ impl<E: Engine> Core<E> {
         }
         let is_behind = self.memtable_bytes() >= CHECKPOINTS_BEHIND * self.checkpoint_bytes();
         // broken PacesLateCheckpoints: let is_behind = false;
-        let yields = now < self.budget.active_until && !is_behind && !self.shared.is_disk_full();
+        let yields =
+            self.budget.are_clients_active(now) && !is_behind && !self.shared.is_disk_full();
         self.budget.percent = yields.then_some(self.shared.config.background_percent);
     }
 }

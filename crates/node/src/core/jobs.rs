@@ -223,6 +223,7 @@ impl<E: Engine> Core<E> {
         self.backlog.merging = match self.shared.is_disk_full() {
             true => Merging::SaveSpace,
             false if self.shared.checkpoints.has_few_writes(now) => Merging::Balanced,
+            false if self.budget.are_clients_active(now) => Merging::Postpone,
             false => Merging::SaveWork,
         };
         self.backlog.needs_merge = self.engine.needs_merge(self.backlog.merging);

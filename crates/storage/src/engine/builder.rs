@@ -58,7 +58,7 @@ impl<'a> Builder<'a> {
         options: &'a EngineOptions,
     ) -> Self {
         // Versions of a key are similar and rarely read, so larger blocks are better for them.
-        let is_thorough = merging != Merging::SaveWork;
+        let is_thorough = matches!(merging, Merging::Balanced | Merging::SaveSpace);
         let factor = match table {
             Table::Versions if is_thorough => 4,
             Table::Versions => 2,

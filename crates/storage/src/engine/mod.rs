@@ -304,7 +304,10 @@ impl<D: Disk> LsmEngine<D> {
             merges.extend(Merge::of(table, &version.tables[table as usize], span));
         }
         merges.sort_by_cached_key(|merge| merge.remaining_bytes(&version));
-        if let Some(at) = merges.iter().position(|merge| tables.contains(&merge.table)) {
+        let is_due = |merge: &Merge| {
+            tables.contains(&merge.table) && !merge.waits(&version, merging, &self.options)
+        };
+        if let Some(at) = merges.iter().position(is_due) {
             let merge = merges.remove(at);
             merges.extend(self.step(&mut writer, merge, merging)?);
         }
@@ -391,7 +394,7 @@ impl<D: Disk> Engine for LsmEngine<D> {
     fn needs_merge(&self, merging: Merging) -> bool {
         let version = self.current().0;
         let is_due = |table| plan::next(&version, table, &[], merging, &self.options).is_some();
-        !lock(&self.merges).is_empty()
+        lock(&self.merges).iter().any(|merge| !merge.waits(&version, merging, &self.options))
             || !lock(&self.shared.unused).is_empty()
             || lock(&version.deleted).is_some()
             || Table::ALL.into_iter().any(is_due)

@@ -8,6 +8,9 @@
 //!
 //! So the number of runs, and how often a row is rewritten, grow with the logarithm of the table's size. A large merge
 //! takes many steps. Merges of newer runs may begin meanwhile, and the smallest merge goes first.
+//!
+//! Size-tiered merges of history are not urgent, because requests rarely read it. While clients are active, they wait
+//! until the table has many runs. So a burst of writes does not pay for them, and a lasting load merges more runs at once.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -32,6 +35,9 @@ fn fan_in(table: Table, merging: Merging) -> usize {
 
 /// With more runs in a table, merges have fallen behind.
 const RUNS_MAX: usize = 32;
+
+/// Merges of history may be postponed until a table has this many runs.
+const POSTPONED_RUNS_MAX: usize = RUNS_MAX * 3 / 4;
 
 /// A table may have this many partial slices, and one more for each of its files.
 const FRAGMENTS_MAX: usize = 512;
@@ -82,7 +88,9 @@ impl Usage {
 
     fn needs_full_merge(&self, merging: Merging, options: &EngineOptions) -> bool {
         let garbage_max = match merging {
-            Merging::SaveWork => (self.live_bytes / 3).max(2 * options.file_bytes_min),
+            Merging::Postpone | Merging::SaveWork => {
+                (self.live_bytes / 3).max(2 * options.file_bytes_min)
+            }
             Merging::Balanced => (self.live_bytes / 8).max(options.file_bytes_min),
             Merging::SaveSpace => (self.live_bytes / 64).max(options.file_bytes_min / 4),
         };
@@ -107,6 +115,22 @@ impl Merge {
     pub(super) fn inputs(&self, runs: &[Run]) -> Range<usize> {
         runs.partition_point(|run| run.id < *self.run_ids.start())
             ..runs.partition_point(|run| run.id <= *self.run_ids.end())
+    }
+
+    /// Whether this merge should neither begin nor continue for now.
+    pub(super) fn waits(
+        &self,
+        version: &Version,
+        merging: Merging,
+        options: &EngineOptions,
+    ) -> bool {
+        let usage = &version.usage[self.table as usize];
+        let removes_tombstones = self.span.end.is_some();
+        merging == Merging::Postpone
+            && matches!(self.table, Table::Versions | Table::Events)
+            && usage.runs < POSTPONED_RUNS_MAX
+            && !removes_tombstones
+            && !usage.needs_full_merge(merging, options)
     }
 
     pub(super) fn remaining_bytes(&self, version: &Version) -> usize {
@@ -139,4 +163,5 @@ pub(super) fn next(
         |&at: &usize| sizes[at..].iter().sum::<usize>() >= fan_in(table, merging) * sizes[at];
     let oldest = (0..free.len().saturating_sub(fan_in(table, merging) - 1)).find(is_outgrown)?;
     Merge::of(table, &free[oldest..], KeySpan::all())
+        .filter(|merge| !merge.waits(version, merging, options))
 }

@@ -125,7 +125,8 @@ impl Comparison {
             0 => self.engine.shrink(),
             1..5 => self.engine.merge(Merging::SaveSpace),
             5..12 => self.engine.merge(Merging::Balanced),
-            12..28 => self.engine.merge(Merging::SaveWork),
+            12..22 => self.engine.merge(Merging::SaveWork),
+            22..28 => self.engine.merge(Merging::Postpone),
             kind => {
                 let source = self.random.chance(2, 3).then(|| self.random.below(3));
                 spans.extend((kind < 33).then(|| Replace {
@@ -281,6 +282,21 @@ fn a_scan_over_many_tombstones_has_them_removed() {
     settle(&engine, Merging::SaveWork);
     assert_eq!(engine.current().0.tables[0].len(), 1);
     assert!(content(&engine).unwrap() == before);
+}
+
+#[test]
+fn merges_of_history_are_postponed_until_there_are_many_runs() {
+    let engine = open(&SimDisk::new(9)).unwrap();
+    let runs = || engine.current().0.tables[Table::Versions as usize].len();
+    let write =
+        |row| engine.write(&[Write::Put(Table::Versions, key(0, row), "v".into())]).unwrap();
+    (0..23).for_each(write);
+    settle(&engine, Merging::Postpone);
+    assert_eq!(runs(), 23);
+    assert!(engine.needs_merge(Merging::SaveWork));
+    write(23);
+    settle(&engine, Merging::Postpone);
+    assert_eq!(runs(), 1);
 }
 
 type Range = State<Partition<Tested>>;
