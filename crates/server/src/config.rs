@@ -28,6 +28,8 @@ pub struct Config {
     pub listen_metrics_urls: Vec<Url>,
     /// Whether the URLs for clients serve metrics and health checks over plain HTTP, too.
     pub metrics_on_client_urls: bool,
+    /// Whether `/version` needs no credentials even while authentication is enabled, as in etcd.
+    pub public_version: bool,
     /// The settings for tokens and passwords.
     pub auth: AuthConfig,
     /// Receives a record of each administrative call.
@@ -102,6 +104,7 @@ impl Default for Config {
             listen_http_urls: Vec::new(),
             listen_metrics_urls: Vec::new(),
             metrics_on_client_urls: true,
+            public_version: false,
             auth: AuthConfig::default(),
             audit: None,
             client_memory_bytes: 1 << 30,

@@ -219,8 +219,15 @@ async fn page_or_error<B: Backend>(
     match (probe, path) {
         (Some((kind, checks, name)), _) => probe_page(frontend, kind, checks, name, &query).await,
         (None, "/health") => health(frontend, &query).await,
-        (None, "/version") => version(frontend),
-        (None, "/debug/vars") => match require_root(frontend, client, head).await {
+        (None, "/version") if frontend.config.public_version => version(frontend),
+        (None, "/version") => match require(frontend, client, head, Need::User).await {
+            Ok(()) => version(frontend),
+            Err(status) => {
+                let hint = "send a token, or start the member with --public-version";
+                error_page(StatusCode::UNAUTHORIZED, &format!("{}; {hint}", status.message))
+            }
+        },
+        (None, "/debug/vars") => match require(frontend, client, head, Need::Root).await {
             Ok(()) => variables(frontend),
             Err(status) => error_page(StatusCode::UNAUTHORIZED, &status.message),
         },
@@ -228,17 +235,18 @@ async fn page_or_error<B: Backend>(
     }
 }
 
-/// Checks the credentials for a page that shows secrets, such as the command line.
-async fn require_root<B: Backend>(
+/// Checks the credentials for a page. They are only needed while authentication is enabled.
+async fn require<B: Backend>(
     frontend: &Rc<Frontend<B>>,
     client: &Client,
     head: &Parts,
+    need: Need<'_>,
 ) -> Result<(), Status> {
     let caller = match head.headers.get(AUTHORIZATION) {
         Some(token) => crate::auth::identify(frontend, &client.tokens, token.as_bytes()).await?,
         None => client.certificate.clone().map_or(Caller::Anonymous, Caller::User),
     };
-    Ok(frontend.permissions.borrow_mut().check(&frontend.backend.view(), &caller, Need::Root)?)
+    Ok(frontend.permissions.borrow_mut().check(&frontend.backend.view(), &caller, need)?)
 }
 
 /// `/health`: whether the member can serve requests.

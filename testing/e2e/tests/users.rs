@@ -268,17 +268,24 @@ fn without_credentials_only_health_metrics_and_the_login_are_reachable() {
         let (client_port, peer_port) = (server.settings.client_port, server.settings.peer_port);
         assert_eq!(open_methods(client_port).await?, ["AuthStatus", "Authenticate"]);
         assert_eq!(open_methods(metrics_port).await?, [""; 0]);
-        let monitoring = ["/health", "/livez", "/readyz", "/metrics", "/version"];
+        let monitoring = ["/health", "/livez", "/readyz", "/metrics"];
         assert_eq!(open_paths(client_port), monitoring);
         assert_eq!(open_paths(metrics_port), monitoring);
         assert_eq!(open_paths(peer_port), [""; 0]);
         let json = ["-s", "-d", r#"{"key": "YQ=="}"#, &format!("{endpoint}/v3/kv/range")];
         let response = String::from_utf8(Command::new("curl").args(json).output()?.stdout)?;
         assert!(response.contains("user name is empty"), "{response}");
+        let token = Client::new(&endpoint)?.authenticate("alice", "secret").await?;
+        let version =
+            ["-s", "-H", &format!("Authorization: {token}"), &format!("{endpoint}/version")];
+        let response = String::from_utf8(Command::new("curl").args(version).output()?.stdout)?;
+        assert!(response.contains("etcdserver"), "{response}");
 
         server.terminate()?;
+        server.settings.program.extra.push("--public-version".to_owned());
         server.settings.program.extra.push("--metrics-on-client-urls=false".to_owned());
         server.restart()?;
+        let monitoring = [&monitoring[..], &["/version"]].concat();
         wait_for("health", TIMEOUT, || (open_paths(metrics_port) == monitoring).then_some(()))?;
         assert_eq!(open_paths(client_port), [""; 0]);
         Ok(())

@@ -137,6 +137,8 @@ pub(crate) struct StartConfig {
     pub(crate) audit_log: Option<PathBuf>,
     /// Whether the client URLs serve health checks and metrics.
     pub(crate) metrics_on_client_urls: bool,
+    /// Whether `/version` never needs credentials.
+    pub(crate) public_version: bool,
     pub(crate) heartbeat_interval: Duration,
     pub(crate) election_timeout: Duration,
     pub(crate) auto_compaction: AutoCompaction,
@@ -224,6 +226,7 @@ impl StartConfig {
             auth: Auth::read(flags, &mut warnings)?,
             audit_log: super::tls::file(&flags.audit_log),
             metrics_on_client_urls: metrics_on_client_urls(flags)?,
+            public_version: flags.public_version.unwrap_or(false),
             heartbeat_interval,
             election_timeout,
             auto_compaction: auto_compaction(flags)?,

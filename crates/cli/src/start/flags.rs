@@ -270,6 +270,8 @@ flags! {
             /// Serve /health, /livez, /readyz, /metrics and /version at the client URLs. With false, only --listen-metrics-urls
             /// serve them [default: true]
             metrics_on_client_urls: "metrics-on-client-urls" "QUORATE_METRICS_ON_CLIENT_URLS";
+            /// Serve /version without credentials even while authentication is enabled, as etcd does. Patroni needs this
+            public_version: "public-version" "QUORATE_PUBLIC_VERSION";
             /// Rename the log file when it is full, and start a new one
             enable_log_rotation: "enable-log-rotation" "ETCD_ENABLE_LOG_ROTATION";
             /// Compare the data with other members before serving clients, and exit if it differs

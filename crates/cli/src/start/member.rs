@@ -302,6 +302,7 @@ fn server_config(config: &StartConfig) -> Result<server::Config> {
         tls: tls.transpose()?.flatten(),
         auth: config.auth.load(threads)?,
         metrics_on_client_urls: config.metrics_on_client_urls,
+        public_version: config.public_version,
         client_memory_bytes: config.limits.memory.client_bytes,
         memory_wait_max: config.limits.memory_wait_max,
         read_bytes_per_s_min: config.limits.read_bytes_per_s_min,
