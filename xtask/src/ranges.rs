@@ -1,15 +1,17 @@
 //! `ranges`: measures the cost of many ranges on three members, and the recovery after a member fails.
 //!
-//! The members are real processes that communicate over loopback. A new cluster has one range that holds all keys, and
-//! `--count` additional ranges. The task measures, in this order:
+//! The members are real processes that communicate over loopback. A new cluster has the keyspace `default`, and
+//! the task creates `--count` others, each with one range. The task measures, in this order:
 //!
 //! 1. the memory of a replica, idle and after load, in separate clusters (see `memory`);
-//! 2. idle members without additional ranges, as a baseline;
+//! 2. idle members with only `default`, as a baseline;
 //! 3. members with all ranges: the time until every range has a leader, the number of leaders on each member, and then
 //!    the CPU time and network traffic of the idle members;
-//! 4. load on some of the ranges: puts, log syncs, and entries per sync;
-//! 5. the failure of a member, killed with SIGKILL: the time until every range has a leader again, the traffic that the
-//!    elections cause, and the cost of the idle cluster without this member.
+//! 4. the time until a new keyspace accepts a put;
+//! 5. load on some of the ranges: puts, log syncs, and entries per sync;
+//! 6. the failure of a member, killed with SIGKILL: the time until every range has a leader again, the traffic that the
+//!    elections cause, and the cost of the idle cluster without this member;
+//! 7. the latency of one keyspace next to a flood of writes (see `tenant`).
 //!
 //! # Caveats
 //!
@@ -19,6 +21,7 @@
 //! - All members use loopback and one disk, so the results do not show the effects of a real network.
 
 mod memory;
+mod tenant;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -37,11 +40,11 @@ use crate::process::{cpu_seconds, rss_mib};
 const HELP: &str = "\
 Usage: cargo xtask ranges [OPTION VALUE]...
 
-  --count N          ranges in addition to the one that holds all keys [default: 10000]
+  --count N          keyspaces in addition to default, each with one range [default: 10000]
   --idle-seconds N   length of each idle window [default: 20]
-  --rest-seconds N   time from the start of a cluster to the measurement of its memory [default: 30]
+  --rest-seconds N   time from the creation of the keyspaces to the measurement of the memory [default: 60]
   --kill 0|1         kill a member and measure the recovery [default: 1]
-  --load N,N...      run one load for each N, on N ranges; none: no load [default: 1,100,10000]
+  --load N,N...      run one load for each N, on N ranges; none: no load [default: 1,1000,10000]
   --load-seconds N   length of each load [default: 10]
   --clients N        concurrent clients of the load [default: 256]
   --ours PATH        the binary to measure [default: quorate, built with the profile dist]
@@ -50,6 +53,8 @@ Usage: cargo xtask ranges [OPTION VALUE]...
   --out FILE         also write the table to this file
 ";
 
+/// The number of keyspaces that one command creates.
+const NAMES_PER_COMMAND: usize = 10_000;
 /// Longest time until all ranges have a leader.
 const LEADERS_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time between two reads of the metrics while waiting for leaders.
@@ -74,14 +79,14 @@ struct Options {
 impl Options {
     fn parse(args: &[String]) -> Result<Self> {
         let mut given = Given::parse(args, HELP)?;
-        let loads = match given.take("--load").unwrap_or("1,100,10000") {
+        let loads = match given.take("--load").unwrap_or("1,1000,10000") {
             "none" => Vec::new(),
             list => list.split(',').map(str::parse).collect::<Result<_, _>>().context("--load")?,
         };
         let options = Self {
             count: given.number("--count", 10_000)?,
             idle: Duration::from_secs(given.number("--idle-seconds", 20)?),
-            rest: Duration::from_secs(given.number("--rest-seconds", 30)?),
+            rest: Duration::from_secs(given.number("--rest-seconds", 60)?),
             kill: given.number("--kill", 1_u64)? != 0,
             loads,
             load_seconds: given.number("--load-seconds", 10)?,
@@ -115,23 +120,16 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     }
     let options = Options::parse(args)?;
     let mut table = Table(String::new());
-    table.title(&format!(
-        "Three members, {} ranges in addition to the one that holds all keys",
-        options.count
-    ));
+    table.title(&format!("Three members, {} keyspaces in addition to default", options.count));
     let replica_memory = memory::measure(&options, &mut table)?;
     let mut bare = Cluster::start(&options, 0, &[])?;
     bare.wait_for_leaders(1)?;
     let without = bare.idle(&options)?;
     drop(bare);
-    table.idle("idle, without additional ranges", &without);
+    table.idle("idle, only default", &without);
     let mut cluster = Cluster::start(&options, options.count, &[])?;
     let (took, _) = cluster.wait_for_leaders(options.count + 1)?;
-    table.row(
-        "time from process start until every range has a leader, s",
-        &[took.as_secs_f64()],
-        2,
-    );
+    table.row("time to create all keyspaces, s", &[took.as_secs_f64()], 2);
     let led = cluster.ranges_led()?;
     table.row(
         "ranges led, by member",
@@ -140,6 +138,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     );
     let with = cluster.idle(&options)?;
     table.idle("idle, with all ranges", &with);
+    tenant::first_put(&cluster, &mut table)?;
     for &ranges in &options.loads {
         cluster.load(ranges, &options, &mut table)?;
     }
@@ -147,6 +146,10 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         cluster.kill(&options, &mut table)?;
     }
     drop(cluster);
+    if !options.loads.is_empty() {
+        // In a new cluster, so that no background work of other loads disturbs it.
+        tenant::next_to_flood(&Cluster::start(&options, 2, &[])?, &options, &mut table)?;
+    }
     print!("{}", table.0);
     if let Some(out) = &options.out {
         std::fs::write(out, &table.0).with_context(|| out.display().to_string())?;
@@ -227,11 +230,24 @@ impl Cluster {
             std::fs::remove_dir_all(&dir)?;
         }
         std::fs::create_dir_all(&dir)?;
-        let began = Instant::now();
-        let mut cluster = Self { began, members: BTreeMap::new(), dir };
+        let mut cluster = Self { began: Instant::now(), members: BTreeMap::new(), dir };
         for number in 0..3 {
-            let member = start(options, &cluster.dir, number, ranges, env)?;
+            let member = start(options, &cluster.dir, number, env)?;
             cluster.members.insert(number.into(), member);
+        }
+        cluster.wait_for_leaders(1)?;
+        cluster.began = Instant::now();
+        let names: Vec<String> = (1..=ranges).map(|nth| format!("bench-{nth}")).collect();
+        let ports = cluster.members.values().map(|member| member.client);
+        let endpoints = ports.map(|port| format!("http://127.0.0.1:{port}"));
+        let endpoints = endpoints.collect::<Vec<_>>().join(",");
+        for names in names.chunks(NAMES_PER_COMMAND) {
+            let mut create = Command::new(&options.ours);
+            let output = create
+                .args(["keyspace", "create", "--endpoints", &endpoints])
+                .args(names)
+                .output()?;
+            ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         }
         Ok(cluster)
     }
@@ -302,6 +318,7 @@ impl Cluster {
 
     /// Kills the member that leads the most ranges, and measures how the others take over.
     fn kill(&mut self, options: &Options, table: &mut Table) -> Result<()> {
+        std::thread::sleep(SETTLE);
         let led = self.ranges_led()?;
         let (&victim, &lost) = led.iter().max_by_key(|(_, led)| **led).context("no member")?;
         let before = self.sent()?;
@@ -348,13 +365,19 @@ impl Cluster {
 
     /// Runs puts on `ranges` ranges and returns the report of `quorate bench`.
     fn bench(&self, ranges: u64, options: &Options, seconds: u64) -> Result<serde_json::Value> {
+        let (keys, clients) = (ranges.max(10_000).next_multiple_of(ranges), options.clients);
+        let load =
+            format!("--keyspaces {ranges} --key-space {keys} --clients {clients} --connections 6");
+        self.puts(&load, options, seconds)
+    }
+
+    /// Runs `quorate bench put` with these options, and returns its report.
+    fn puts(&self, load: &str, options: &Options, seconds: u64) -> Result<serde_json::Value> {
         let url = |member: &Member| format!("http://127.0.0.1:{}", member.client);
         let endpoints: Vec<String> = self.members.values().map(url).collect();
-        let keys = ranges.max(10_000).next_multiple_of(ranges).to_string();
         let output = Command::new(&options.ours)
             .args(["bench", "-w", "json", "--endpoints", &endpoints.join(","), "put", "--quiet"])
-            .args(["--ranges", &ranges.to_string(), "--key-space", &keys])
-            .args(["--clients", &options.clients.to_string(), "--connections", "6"])
+            .args(load.split(' '))
             .args(["--duration", &format!("{seconds}s"), "--warm-up", "0"])
             .stderr(Stdio::inherit())
             .output()?;
@@ -413,13 +436,7 @@ impl Drop for Cluster {
 }
 
 /// Starts the process of member `number`.
-fn start(
-    options: &Options,
-    dir: &Path,
-    number: u16,
-    ranges: u64,
-    env: &[(&str, &str)],
-) -> Result<Member> {
+fn start(options: &Options, dir: &Path, number: u16, env: &[(&str, &str)]) -> Result<Member> {
     let url = |port: u16| format!("http://127.0.0.1:{port}");
     let (client, peer) = (options.port + number, |number: u16| options.port + 3 + number);
     let cluster: Vec<String> =
@@ -431,7 +448,14 @@ fn start(
         .arg("start")
         .arg("--data-dir")
         .arg(dir.join(format!("m{number}")))
-        .args(["--name", &format!("m{number}"), "--log-level", "warn"])
+        .args([
+            "--name",
+            &format!("m{number}"),
+            "--log-level",
+            "warn",
+            "--max-keyspaces",
+            "1000000",
+        ])
         .args(["--listen-client-urls", &url(client), "--advertise-client-urls", &url(client)])
         .args([
             "--listen-peer-urls",
@@ -439,12 +463,7 @@ fn start(
             "--initial-advertise-peer-urls",
             &url(peer(number)),
         ])
-        .args([
-            "--initial-cluster",
-            &cluster.join(","),
-            "--experimental-ranges",
-            &ranges.to_string(),
-        ])
+        .args(["--initial-cluster", &cluster.join(",")])
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)

@@ -41,8 +41,9 @@ pub struct LoadConfig {
     pub operation: Operation,
     /// The keys to use.
     pub keys: Keys,
-    /// The number of additional ranges over which the keys are distributed. 0: all keys are in the default range.
-    pub ranges: u64,
+    /// The number of keyspaces over which the keys are distributed: `bench-1`, `bench-2` and so on. They must exist. With 0,
+    /// all keys are in the keyspace of the client.
+    pub keyspaces: u64,
     /// The size of a value in bytes.
     pub value_bytes: usize,
     /// Whether the values are objects of Kubernetes. They have their own sizes.
@@ -90,10 +91,10 @@ pub fn run(title: &str, config: LoadConfig) -> Result<Report, BenchError> {
     if config.rate.is_some_and(|rate| !rate.is_finite() || rate <= 0.0) {
         return Err(BenchError::Config("the rate must be greater than 0".into()));
     }
-    let keys_per_range = config.keys.count() / config.ranges.max(1);
-    if config.operation.keys_per_read() > keys_per_range {
+    let keys_per_keyspace = config.keys.count() / config.keyspaces.max(1);
+    if config.operation.keys_per_read() > keys_per_keyspace {
         return Err(BenchError::Config(format!(
-            "a request cannot read {} of {keys_per_range} keys: increase --key-space",
+            "a request cannot read {} of {keys_per_keyspace} keys: increase --key-space",
             config.operation.keys_per_read()
         )));
     }
@@ -138,7 +139,7 @@ fn prepare(config: &LoadConfig) -> Result<Arc<Data>, BenchError> {
     let is_update = config.operation == Operation::Update;
     let data = Arc::new(Data {
         keys: config.keys.clone(),
-        ranges: config.ranges,
+        keyspaces: config.keyspaces,
         value_bytes: config.value_bytes,
         objects: config.objects,
         pool: value_pool(config.value_bytes, config.seed),
@@ -149,7 +150,7 @@ fn prepare(config: &LoadConfig) -> Result<Arc<Data>, BenchError> {
     }
     if is_update {
         let client = connection(&config.client, 0);
-        runtime()?.block_on(data.revisions.read(&client, &config.keys, config.ranges))?;
+        runtime()?.block_on(data.revisions.read(&client, &config.keys, config.keyspaces))?;
     }
     Ok(data)
 }
@@ -347,7 +348,7 @@ mod tests {
             client: Config::new(["127.0.0.1:1"]).unwrap(),
             operation: Operation::Put,
             keys: Keys::new("k", 4, 10, Distribution::Uniform),
-            ranges: 0,
+            keyspaces: 0,
             value_bytes: 8,
             objects: false,
             connections: 1,

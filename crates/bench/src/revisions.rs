@@ -10,7 +10,7 @@ use client::{Client, Get, kv};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::response_op::Response;
 
-use crate::workload::{FIRST_RANGE, Keys};
+use crate::workload::{Keys, keyspace_name};
 
 /// The number of keys in each request that reads the revisions.
 const PAGE_KEYS: i64 = 10_000;
@@ -33,13 +33,13 @@ impl Revisions {
         &self,
         client: &Client,
         keys: &Keys,
-        ranges: u64,
+        keyspaces: u64,
     ) -> client::Result<()> {
-        if ranges == 0 {
+        if keyspaces == 0 {
             self.read_range(client, keys).await?;
         }
-        for range in FIRST_RANGE..FIRST_RANGE + ranges {
-            self.read_range(&client.in_range(range), keys).await?;
+        for nth in 0..keyspaces {
+            self.read_range(&client.in_keyspace(&keyspace_name(nth)), keys).await?;
         }
         Ok(())
     }

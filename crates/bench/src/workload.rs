@@ -20,9 +20,6 @@ use crate::revisions::{Revisions, mod_revision};
 /// The size of the pool of random bytes from which values are cut.
 const POOL_BYTES: usize = 1 << 16;
 
-/// The id of the first additional range.
-pub(crate) const FIRST_RANGE: u64 = 2;
-
 /// The exponent of the Zipf distribution, as in YCSB.
 const ZIPF_THETA: f64 = 0.99;
 
@@ -254,8 +251,8 @@ impl Operation {
 pub struct Data {
     /// The keys.
     pub keys: Keys,
-    /// The number of additional ranges over which the keys are distributed. 0: all keys are in the default range.
-    pub ranges: u64,
+    /// The number of keyspaces over which the keys are distributed. 0: all keys are in the client's keyspace.
+    pub keyspaces: u64,
     /// The size of a value in bytes.
     pub value_bytes: usize,
     /// Whether the values are objects of Kubernetes instead of random bytes.
@@ -277,15 +274,15 @@ impl Data {
         self.pool.slice(start..start + self.value_bytes)
     }
 
-    /// Returns the client for the range that contains the key.
+    /// Returns the client for the keyspace that contains the key.
     pub fn client(&self, any: &Client, key: u64) -> Client {
-        range_of(key, self.ranges).map_or_else(|| any.clone(), |range| any.in_range(range))
+        keyspace_of(key, self.keyspaces).map_or_else(|| any.clone(), |name| any.in_keyspace(&name))
     }
 
     /// Returns the first key of a read of `keys` keys: the selected one, or an earlier one if fewer keys follow it.
     fn first_of(&self, drawn: u64, keys: u64) -> Bytes {
-        // Only one key in `ranges` is in the range that the request reads.
-        let span = keys.saturating_mul(self.ranges.max(1));
+        // Only one key in `keyspaces` is in the keyspace that the request reads.
+        let span = keys.saturating_mul(self.keyspaces.max(1));
         self.keys.key(drawn.min(self.keys.count().saturating_sub(span)))
     }
 }
@@ -449,9 +446,13 @@ async fn read(
     if done.keys == expected { Ok(done) } else { Err(RequestError::MissingKeys) }
 }
 
-/// Returns the range that contains the key, if the keys are distributed over additional ranges.
-pub(crate) fn range_of(key: u64, ranges: u64) -> Option<u64> {
-    key.checked_rem(ranges).map(|nth| FIRST_RANGE + nth)
+/// Returns the keyspace that contains the key, if the keys are distributed: `bench-1`, `bench-2` and so on.
+pub(crate) fn keyspace_of(key: u64, keyspaces: u64) -> Option<String> {
+    key.checked_rem(keyspaces).map(keyspace_name)
+}
+
+pub(crate) fn keyspace_name(nth: u64) -> String {
+    format!("bench-{}", nth + 1)
 }
 
 /// Creates the pool of random bytes from which values of up to `value_bytes` are cut.
@@ -489,13 +490,13 @@ mod tests {
     }
 
     #[test]
-    fn enough_keys_of_the_range_follow_the_first_key_of_a_read() {
-        for ranges in [0, 1, 3] {
+    fn enough_keys_of_the_keyspace_follow_the_first_key_of_a_read() {
+        for keyspaces in [0, 1, 3] {
             let keys = Keys::new("", 3, 100, Distribution::Uniform);
             let revisions = Revisions::default();
             let data = Data {
                 keys,
-                ranges,
+                keyspaces,
                 value_bytes: 0,
                 objects: false,
                 pool: value_pool(0, 1),
@@ -503,8 +504,9 @@ mod tests {
             };
             for drawn in 0..100 {
                 let first = data.keys.number(&data.first_of(drawn, 20)).unwrap();
-                let in_range = |number: &u64| range_of(*number, ranges) == range_of(drawn, ranges);
-                assert!((first..100).filter(in_range).count() >= 20, "{ranges} {drawn} {first}");
+                let in_range =
+                    |number: &u64| keyspace_of(*number, keyspaces) == keyspace_of(drawn, keyspaces);
+                assert!((first..100).filter(in_range).count() >= 20, "{keyspaces} {drawn} {first}");
             }
         }
     }

@@ -28,6 +28,7 @@ use commands::auth::{AuthCommand, RoleCommand, UserCommand};
 use commands::bench::BenchArgs;
 use commands::cert::CertArgs;
 use commands::endpoint::EndpointArgs;
+use commands::keyspace::KeyspaceCommand;
 use commands::kv::{CompactArgs, DelArgs, GetArgs, PutArgs};
 #[cfg(feature = "lab")]
 use commands::lab::LabArgs;
@@ -105,6 +106,8 @@ Example for a cluster of three. Run this on each host, with the name and address
     Lease(LeaseCommand),
     #[command(visible_alias = "compaction")]
     Compact(CompactArgs),
+    #[command(subcommand)]
+    Keyspace(KeyspaceCommand),
     #[command(subcommand)]
     Member(MemberCommand),
     Endpoint(EndpointArgs),
@@ -254,6 +257,7 @@ async fn run_on_cluster(global: &Global, command: Command) -> Result<()> {
         Command::Watch(watch) => watch.run(cluster).await,
         Command::Lease(lease) => lease.run(cluster).await,
         Command::Compact(compact) => compact.run(cluster).await,
+        Command::Keyspace(keyspace) => keyspace.run(&cluster).await,
         Command::Member(member) => member.run(cluster).await,
         Command::Endpoint(endpoint) => endpoint.run(cluster).await,
         Command::Alarm(alarm) => alarm.run(cluster).await,

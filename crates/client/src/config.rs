@@ -92,6 +92,9 @@ pub struct Config {
     pub tls: Option<Arc<Connector>>,
     /// The user whose permissions the client has, in a cluster with authentication.
     pub user: Option<User>,
+    /// The keyspace to use in a Quorate cluster. Without it, the address selects the keyspace, usually `default`. etcd
+    /// ignores this setting.
+    pub keyspace: Option<String>,
     /// The endpoint that receives a request first.
     pub prefer: Prefer,
     /// The time limit for establishing a TCP and HTTP/2 connection.
@@ -140,6 +143,7 @@ impl Config {
             endpoints,
             tls: None,
             user: None,
+            keyspace: None,
             prefer: Prefer::default(),
             connect_timeout: Duration::from_secs(2),
             request_timeout: Duration::from_secs(5),

@@ -306,8 +306,8 @@ impl Connection {
         if options.require_leader {
             headers.insert("hasleader", HeaderValue::from_static("true"));
         }
-        if let Some(range) = options.range {
-            headers.insert("quorate-range", HeaderValue::from(range));
+        if let Some(name) = options.keyspace {
+            headers.insert("quorate-keyspace", name);
         }
         if method.0 == proto::method::maintenance::STATUS {
             headers.insert("quorate-show-version", HeaderValue::from_static("true"));
@@ -345,9 +345,8 @@ pub struct CallOptions {
     pub timeout: Option<Duration>,
     /// Whether a member without a leader should reject the call.
     pub require_leader: bool,
-    /// The range to send the call to, in a cluster with several ranges. `None` is the range with all keys of the
-    /// cluster.
-    pub range: Option<u64>,
+    /// The name of the keyspace. Without it, the address selects the keyspace.
+    pub keyspace: Option<HeaderValue>,
     /// The token of the user who sends the call.
     pub token: Option<HeaderValue>,
     /// A read may lack the writes of this time.

@@ -35,6 +35,7 @@ pub mod config;
 pub mod election;
 pub mod error;
 pub mod grpc;
+pub mod keyspaces;
 pub mod kv;
 pub mod lease;
 pub mod lock;

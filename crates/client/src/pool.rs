@@ -1,10 +1,12 @@
 //! The client handle: it selects an endpoint for each call and retries failed calls.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::HeaderValue;
 use prost::Message;
 use proto::etcdserverpb as pb;
 use tokio::time::Instant;
@@ -30,7 +32,8 @@ pub enum Safety {
 #[derive(Debug, Clone)]
 pub struct Client {
     shared: Arc<Shared>,
-    range: Option<u64>,
+    keyspace: Option<HeaderValue>,
+    token: Arc<Token>,
     staleness_max: Option<Duration>,
 }
 
@@ -42,7 +45,8 @@ struct Shared {
     preferred: AtomicUsize,
     /// Whether to search for the leader before the next request.
     find_leader_first: AtomicBool,
-    token: Token,
+    /// The token for each keyspace, if the client has a user.
+    tokens: Mutex<BTreeMap<String, Arc<Token>>>,
 }
 
 /// An endpoint, and its connection after the first use.
@@ -94,9 +98,12 @@ impl Client {
             slots,
             preferred: AtomicUsize::new(0),
             find_leader_first: AtomicBool::new(find_leader_first),
-            token: Token::default(),
+            tokens: Mutex::default(),
         };
-        Self { shared: Arc::new(shared), range: None, staleness_max: None }
+        let keyspace = shared.config.keyspace.clone();
+        let (shared, token) = (Arc::new(shared), Arc::default());
+        let client = Self { shared, keyspace: None, token, staleness_max: None };
+        keyspace.map_or_else(|| client.clone(), |name| client.in_keyspace(&name))
     }
 
     /// The configuration of this client.
@@ -109,15 +116,20 @@ impl Client {
     pub fn only(&self, endpoint: &Endpoint) -> Self {
         let mut config = self.shared.config.clone();
         config.endpoints = vec![endpoint.clone()];
-        Self::new(config)
+        Self { keyspace: self.keyspace.clone(), ..Self::new(config) }
     }
 
-    /// Returns a client that sends its requests to another range over the existing connections. Quorate clusters can be
-    /// created with additional ranges (`quorate start --experimental-ranges`). Each of them has its own keys, leases
-    /// and revisions, and does not support watches.
+    /// Returns a client for another keyspace that uses the existing connections. See [`Config::keyspace`].
     #[must_use]
-    pub fn in_range(&self, range: u64) -> Self {
-        Self { range: Some(range), ..self.clone() }
+    pub fn in_keyspace(&self, name: &str) -> Self {
+        // The server explains which names are valid.
+        let keyspace = HeaderValue::from_str(name).unwrap_or(HeaderValue::from_static("?"));
+        let mut client = Self { keyspace: Some(keyspace), ..self.clone() };
+        if self.shared.config.user.is_some() {
+            let mut tokens = self.shared.tokens.lock().unwrap_or_else(PoisonError::into_inner);
+            client.token = Arc::clone(tokens.entry(name.to_owned()).or_default());
+        }
+        client
     }
 
     /// The endpoint that would receive the next request.
@@ -189,15 +201,16 @@ impl Client {
     ) -> Result<Response, Failure> {
         let config = &self.shared.config;
         let connection = self.shared.slots[slot].connection(config).await?;
-        let token = tokio::time::timeout(timeout, self.shared.token.get(config, &connection))
-            .await
-            .map_err(|_| {
-                Failure::NotSent("no response to the login, which needs a quorum".into())
-            })??;
+        let token = tokio::time::timeout(
+            timeout,
+            self.token.get(config, self.keyspace.as_ref(), &connection),
+        )
+        .await
+        .map_err(|_| Failure::NotSent("no response to the login, which needs a quorum".into()))??;
         let options = CallOptions {
             timeout: Some(timeout),
             require_leader: config.require_leader,
-            range: self.range,
+            keyspace: self.keyspace.clone(),
             token: token.clone(),
             staleness_max: self.staleness_max,
         };
@@ -205,7 +218,7 @@ impl Client {
             .await
             .unwrap_or(Err(Failure::TimedOut));
         if let Err(failure) = &result {
-            self.shared.token.check(failure, token.as_ref()).await;
+            self.token.check(failure, token.as_ref()).await;
         }
         result
     }
@@ -220,9 +233,13 @@ impl Client {
     ) -> Result<Responses<R>, Failure> {
         let config = &self.shared.config;
         let connection = self.shared.slots[slot].connection(config).await?;
-        let token = self.shared.token.get(config, &connection).await?;
-        let options =
-            CallOptions { require_leader, range: self.range, token, ..CallOptions::default() };
+        let token = self.token.get(config, self.keyspace.as_ref(), &connection).await?;
+        let options = CallOptions {
+            require_leader,
+            keyspace: self.keyspace.clone(),
+            token,
+            ..CallOptions::default()
+        };
         let result = connection.streaming(Method(path), outgoing, options).await;
         if let Err(failure) = &result {
             self.stream_failed(failure).await;
@@ -232,7 +249,7 @@ impl Client {
 
     /// Must be called when a stream fails, because the server checks the token for each of its requests.
     pub(crate) async fn stream_failed(&self, failure: &Failure) {
-        self.shared.token.check(failure, None).await;
+        self.token.check(failure, None).await;
     }
 
     /// Sends a unary request, and retries it if `safety` allows.

@@ -44,12 +44,13 @@ impl Token {
     pub(crate) async fn get(
         &self,
         config: &Config,
+        keyspace: Option<&HeaderValue>,
         connection: &Connection,
     ) -> Result<Option<HeaderValue>, Failure> {
         let Some(user) = &config.user else { return Ok(None) };
         let mut token = self.0.lock().await;
         if token.is_none() {
-            *token = request(user, connection).await?;
+            *token = request(user, keyspace, connection).await?;
         }
         Ok(token.clone())
     }
@@ -72,11 +73,16 @@ pub(crate) fn rejected_token(cancel_reason: &str) -> Option<Failure> {
     Some(Failure::Status(Status { code: Code::Unauthenticated, message, is_without_effect: true }))
 }
 
-async fn request(user: &User, connection: &Connection) -> Result<Option<HeaderValue>, Failure> {
+async fn request(
+    user: &User,
+    keyspace: Option<&HeaderValue>,
+    connection: &Connection,
+) -> Result<Option<HeaderValue>, Failure> {
     let request =
         pb::AuthenticateRequest { name: user.name.clone(), password: user.password.clone() };
     let method = Method(proto::method::auth::AUTHENTICATE);
-    let response = match connection.unary(method, frame(&request), CallOptions::default()).await {
+    let options = CallOptions { keyspace: keyspace.cloned(), ..CallOptions::default() };
+    let response = match connection.unary(method, frame(&request), options).await {
         Ok(response) => decode::<pb::AuthenticateResponse>(response.message)?,
         Err(Failure::Status(status)) if status.message == NOT_ENABLED => return Ok(None),
         // The call that needs the token was not sent.

@@ -246,8 +246,28 @@ errors! {
     VerifyOnly: Unknown, Never, NotApplied, "auth: token signing attempted with verify-only key";
     /// The name of a user or a role exceeds [`Limits::name_bytes_max`](crate::Limits::name_bytes_max).
     NameTooLong: InvalidArgument, Never, NotApplied, "quorate: the name is too long: see --max-name-bytes";
-    /// This member has no replica of the range.
-    RangeNotHere: NotFound, Never, NotApplied, "quorate: this member hosts no such range";
+    /// The keyspace was never created, or was deleted.
+    KeyspaceNotFound: NotFound, Never, NotApplied, "quorate: the keyspace does not exist";
+    /// Another keyspace has this name.
+    KeyspaceExists: FailedPrecondition, Never, NotApplied, "quorate: the keyspace exists already";
+    /// A copy or an import has not ended yet, or was interrupted.
+    KeyspaceNotReady: FailedPrecondition, Later, NotApplied, "quorate: the keyspace is incomplete: wait for the end of its copy or import, or delete it";
+    /// See [`check_keyspace_name`](crate::check_keyspace_name).
+    KeyspaceNameInvalid: InvalidArgument, Never, NotApplied, "quorate: the name of a keyspace must have 1 to 63 lowercase letters, digits and inner hyphens";
+    /// The keyspace `default` has no record that could change.
+    KeyspaceIsDefault: InvalidArgument, Never, NotApplied, "quorate: the keyspace default cannot be deleted, and --quota-backend-bytes sets its quota";
+    /// See [`Limits::keyspaces_max`](crate::Limits::keyspaces_max).
+    TooManyKeyspaces: ResourceExhausted, Never, NotApplied, "quorate: too many keyspaces: see --max-keyspaces";
+    /// A member has not published that it knows keyspaces. It would send their requests to `default`.
+    KeyspacesNeedUpgrade: FailedPrecondition, Later, NotApplied, "quorate: a member runs a version without keyspaces: upgrade all members first";
+    /// A cluster with authentication creates a keyspace without it only on request.
+    KeyspaceUnprotected: FailedPrecondition, Never, NotApplied, "quorate: anyone could use this keyspace, although the cluster has authentication: give it a root password (--root-password), or allow that (--anonymous)";
+    /// A removal would never end, because the replicas of a keyspace cannot change.
+    KeyspaceWithoutQuorum: Unavailable, Later, NotApplied, "quorate: a keyspace lacks a quorum: start its voters, or delete it if it is incomplete (see `quorate keyspace list`)";
+    /// Clients have activated too many alarms.
+    TooManyAlarms: ResourceExhausted, Never, NotApplied, "quorate: too many alarms are active: disarm them first";
+    /// Only a cluster administrator may make this call.
+    ConcernsCluster: PermissionDenied, Never, NotApplied, "quorate: this call concerns the whole cluster: send it to the keyspace default";
     /// The response is too long to be forwarded from the leader. The request may have been applied.
     ResponseTooLong: ResourceExhausted, Never, Unknown, "quorate: the response is too long to be forwarded from the leader: send the request to the leader, or read fewer keys";
     /// See [`Limits::response_bytes_max`](crate::Limits::response_bytes_max).

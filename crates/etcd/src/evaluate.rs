@@ -164,7 +164,7 @@ impl Evaluator<'_> {
     /// An error depends on the state, so it must be sent like the response to a read.
     fn evaluate(&mut self, command: &Command) -> Result<Evaluated, Error> {
         let (request, limits) = (&command.request, &self.config.limits);
-        let growth_bytes = request.growth_bytes();
+        let growth_bytes = request.growth_bytes(limits);
         let is_above = |quota| self.size_bytes + growth_bytes >= quota;
         if growth_bytes > 0 && limits.quota_bytes.is_some_and(is_above) {
             self.authorize(command)?;

@@ -179,7 +179,7 @@ macro_rules! kinds {
                 20 => Request::Publish(Publish {
                     member_id: 7,
                     name: String::from_utf8_lossy(bytes).into_owned(),
-                    client_urls: Vec::new(),
+                    client_urls: Vec::new(), feature_level: crate::FEATURE_LEVEL,
                 }),
                 _ => return None,
             })

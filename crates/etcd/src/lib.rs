@@ -18,7 +18,7 @@
 //! |---|---|---|
 //! | `kv` | the keys of one range, and its proposals in flight | - |
 //! | `keyspace` | leases, users and roles, alarms, the quota and the compacted revision | `kv` |
-//! | `cluster` | the members, and the comparison of their hashes | `kv` |
+//! | `cluster` | the members, the comparison of their hashes, and the list of keyspaces | `kv` |
 //!
 //! [`Machine`] combines the three parts for a keyspace with one range. It also assigns the revisions: the parts receive
 //! the revision of a write as an argument.
@@ -91,10 +91,15 @@ pub mod restore;
 pub mod watch;
 
 pub use cluster::check::{Check, HashReport};
+pub use cluster::keyspaces::{
+    DEFAULT_KEYSPACE, Keyspace, KeyspaceAction, KeyspaceChange, KeyspacePhase, Keyspaces,
+    check_keyspace_name, keyspace_rows,
+};
 pub use cluster::member::{
     ClusterFacts, FoundingMember, MemberChange, cluster_id, member_id, members, parse_urls,
     was_removed,
 };
+pub use cluster::replicas::{MemberRole, Removal, feature_level, member_roles};
 pub use duration::parse_duration;
 pub use error::{Code, Effect, Error, Retry};
 pub use evaluate::Evaluated;
@@ -110,4 +115,4 @@ pub use limits::Limits;
 pub use long::{InsertionDone, Long, LongDone};
 pub use machine::{Applied, Config, Expired, Machine};
 pub use read::{Route, read, read_within};
-pub use request::{Command, Publish, Request, Response};
+pub use request::{Command, FEATURE_LEVEL, Publish, Request, Response};

@@ -28,10 +28,15 @@ pub struct Limits {
     pub lease_extension: Duration,
     /// The size of the state above which writes that add data are rejected; `None` disables the quota.
     pub quota_bytes: Option<u64>,
+    /// Whether new users, roles and permissions add data like a put. In etcd they do not, but a tenant could fill the
+    /// disks with them.
+    pub users_count_as_data: bool,
     /// The maximum number of proposals that were evaluated but not applied yet.
     pub max_proposals_in_flight: usize,
     /// The maximum number of learners in the cluster.
     pub max_learners: usize,
+    /// The maximum number of keyspaces, without `default`.
+    pub keyspaces_max: u64,
     /// The part of the leader's log, in percent, that a learner must have before it can be promoted.
     pub learner_ready_percent: u64,
     /// Whether to reject membership changes that could cost the quorum.
@@ -58,8 +63,10 @@ impl Default for Limits {
             max_expiries_at_once: 500,
             lease_extension: Duration::from_secs(1),
             quota_bytes: None,
+            users_count_as_data: false,
             max_proposals_in_flight: 1 << 14,
             max_learners: 1,
+            keyspaces_max: 100_000,
             learner_ready_percent: 90,
             strict_reconfig_check: true,
             healthy_after: Duration::from_secs(5),

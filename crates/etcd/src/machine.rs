@@ -63,6 +63,8 @@ pub struct Applied {
     pub compacted: Option<Revision>,
     /// Whether the entry changed the members of the cluster.
     pub members_changed: bool,
+    /// The ids of the keyspaces that the entry has created, changed or deleted.
+    pub keyspaces_changed: Vec<u64>,
     /// Whether the entry began a corruption [`Check`]. The member must hash its state before the next entry.
     pub begins_check: bool,
     /// Whether the entry had no effect because its write batch was evaluated in another term.
@@ -115,6 +117,7 @@ pub(crate) fn batch_of(
         commit: batch.commit.clone(),
         compacted: batch.compact,
         members_changed: batch.meta.iter().any(|(key, _)| key.starts_with(meta::MEMBERS)),
+        keyspaces_changed: batch.meta.iter().filter_map(|row| meta::keyspace_of(&row.0)).collect(),
         begins_check: batch.commit.is_none() && batch.meta.iter().any(Check::is_begun_by),
         stale: false,
         evaluated: true,
@@ -173,7 +176,11 @@ impl<E: Engine> Machine<E> {
         let mut rows = member::rows(&draft)?;
         let own = rows.remove(&self.config.member_id).filter(|row| !row.removed);
         let own = own.ok_or(Error::MemberNotFound)?;
-        member::set(&mut draft, self.config.member_id, &MemberRow { is_learner: false, ..own });
+        member::set(
+            &mut draft,
+            self.config.member_id,
+            &MemberRow { is_learner: false, leaving: false, ..own },
+        );
         for id in rows.into_keys() {
             member::set(&mut draft, id, &MemberRow { removed: true, ..Default::default() });
         }
@@ -225,6 +232,11 @@ impl<E: Engine> Machine<E> {
     /// Updates the size of the state, for the quota.
     pub fn observe_size(&mut self, bytes: u64) {
         self.size_bytes = bytes;
+    }
+
+    /// Replaces [`Limits::quota_bytes`].
+    pub fn set_quota(&mut self, bytes: Option<u64>) {
+        self.config.limits.quota_bytes = bytes;
     }
 
     /// Makes this member the leader of `term`. It must have applied an entry of that term. Each lease gets its whole
@@ -379,6 +391,15 @@ impl<E: Engine> Machine<E> {
             }
         }
         Ok(expired)
+    }
+
+    /// Whether the keyspace has any lease.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn has_leases(&self) -> Result<bool, Error> {
+        let view = self.state.view();
+        Ok(Draft::new(&view, None).meta_rows(meta::LEASES)?.next().transpose()?.is_some())
     }
 
     /// The members of the cluster in the order of their IDs.

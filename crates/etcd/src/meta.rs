@@ -9,8 +9,12 @@
 //! | `auth/user/` name | a [`UserRow`] |
 //! | `check` | the latest corruption [`Check`](crate::Check) |
 //! | `compacted` | 8 bytes: the compacted revision, as requested |
+//! | `keyspace/counts` | how many keyspaces were created, and how many exist |
+//! | `keyspace/id/` id | a [`Keyspace`](crate::Keyspace) |
+//! | `keyspace/name/` name | the id of the keyspace, as a protobuf `UInt64Value` |
 //! | `lease/` lease | a [`LeaseRow`] |
 //! | `member/` member | a [`MemberRow`] |
+//! | `replicas` | a `UInt64Value`: see [`Machine::change_replicas`](crate::Machine::change_replicas) |
 //!
 //! Numbers in keys are big endian, so that the rows are sorted by number. Lease IDs are signed, so their sign bit is
 //! inverted.
@@ -28,6 +32,11 @@ pub(crate) const ROLES: &[u8] = b"auth/role/";
 pub(crate) const USERS: &[u8] = b"auth/user/";
 pub(crate) const CHECK: &[u8] = b"check";
 pub(crate) const COMPACTED: &[u8] = b"compacted";
+pub(crate) const KEYSPACE_LIST: &[u8] = b"keyspace/";
+pub(crate) const KEYSPACE_COUNTS: &[u8] = b"keyspace/counts";
+pub(crate) const KEYSPACES: &[u8] = b"keyspace/id/";
+pub(crate) const KEYSPACE_NAMES: &[u8] = b"keyspace/name/";
+pub(crate) const MEMBERS_AT: &[u8] = b"replicas";
 pub(crate) const LEASES: &[u8] = b"lease/";
 pub(crate) const MEMBERS: &[u8] = b"member/";
 
@@ -55,6 +64,12 @@ pub(crate) struct MemberRow {
     pub(crate) is_learner: bool,
     #[prost(bool, tag = "5")]
     pub(crate) removed: bool,
+    /// Whether the removal has begun, but was not completed yet.
+    #[prost(bool, tag = "6")]
+    pub(crate) leaving: bool,
+    /// What the member has published. A leader that does not know this field drops it.
+    #[prost(uint32, tag = "7")]
+    pub(crate) feature_level: u32,
 }
 
 /// The state of authentication. It changes whenever a user or a role changes.
@@ -143,6 +158,18 @@ pub(crate) fn member(id: u64) -> Bytes {
 
 pub(crate) fn member_of(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.strip_prefix(MEMBERS)?.try_into().ok()?))
+}
+
+pub(crate) fn keyspace(id: u64) -> Bytes {
+    key(KEYSPACES, &[&id.to_be_bytes()])
+}
+
+pub(crate) fn keyspace_of(key: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(key.strip_prefix(KEYSPACES)?.try_into().ok()?))
+}
+
+pub(crate) fn keyspace_name(name: &str) -> Bytes {
+    key(KEYSPACE_NAMES, &[name.as_bytes()])
 }
 
 pub(crate) fn alarm(kind: i32, member: u64) -> Bytes {

@@ -5,9 +5,11 @@
 //! Defragment, Snapshot, MoveLeader) belong to the layers above.
 
 use bytes::Bytes;
+use prost::Message as _;
 use proto::{etcdserverpb as pb, wire};
 
 use crate::cluster::check::HashReport;
+use crate::cluster::keyspaces::KeyspaceChange;
 use crate::error::Error;
 use crate::keyspace::auth::Caller;
 use crate::keyspace::quota;
@@ -108,6 +110,8 @@ pub enum Request {
     BeginCheck,
     /// Counts the hash of a member for that check.
     ReportHash(HashReport),
+    /// Changes the list of keyspaces.
+    Keyspace(KeyspaceChange),
 }
 
 /// A part of the state machine.
@@ -161,8 +165,15 @@ impl Request {
             | Request::MemberPromote(_)
             | Request::Publish(_)
             | Request::BeginCheck
-            | Request::ReportHash(_) => Part::Cluster,
+            | Request::ReportHash(_)
+            | Request::Keyspace(_) => Part::Cluster,
         }
+    }
+
+    /// Whether the request concerns the whole cluster, so that only the range with its records can execute it.
+    #[must_use]
+    pub fn concerns_cluster(&self) -> bool {
+        self.part() == Part::Cluster
     }
 
     /// Whether executing this request twice has the same effect as executing it once. A member sends such a request
@@ -207,6 +218,7 @@ impl Request {
             | Request::RoleDelete(_)
             | Request::RoleGrantPermission(_)
             | Request::RoleRevokePermission(_)
+            | Request::Keyspace(_)
             | Request::Alarm(_) => false,
         }
     }
@@ -222,11 +234,17 @@ impl Request {
     /// How much the request may add to the size of the state, in bytes. This is the estimate that counts for the quota.
     /// It is 0 for requests that only read or delete.
     #[must_use]
-    pub fn growth_bytes(&self) -> u64 {
+    pub fn growth_bytes(&self, limits: &Limits) -> u64 {
+        let of_users = |bytes: usize| if limits.users_count_as_data { bytes as u64 } else { 0 };
         match self {
             Request::Put(put) => quota::put(put),
             Request::Txn(txn) => quota::txn(txn),
             Request::LeaseGrant(_) => quota::LEASE_BYTES,
+            Request::UserAdd(request) => of_users(request.encoded_len()),
+            Request::UserChangePassword(request) => of_users(request.encoded_len()),
+            Request::UserGrantRole(request) => of_users(request.encoded_len()),
+            Request::RoleAdd(request) => of_users(request.encoded_len()),
+            Request::RoleGrantPermission(request) => of_users(request.encoded_len()),
             _ => 0,
         }
     }
@@ -241,7 +259,12 @@ pub struct Publish {
     pub name: String,
     /// The URLs for clients.
     pub client_urls: Vec<String>,
+    /// The [`FEATURE_LEVEL`] of the member's version.
+    pub feature_level: u32,
 }
+
+/// Increases with each feature that all members must know before a cluster uses it. Level 1 has keyspaces.
+pub const FEATURE_LEVEL: u32 = 1;
 
 /// The response to a request of the same kind.
 ///
@@ -317,7 +340,7 @@ pub enum Response {
     RoleGrantPermission(pb::AuthRoleGrantPermissionResponse),
     /// To [`Request::RoleRevokePermission`]
     RoleRevokePermission(pb::AuthRoleRevokePermissionResponse),
-    /// To the requests that only members send
+    /// To [`Request::Keyspace`], and to the requests that only members send
     Stored,
 }
 

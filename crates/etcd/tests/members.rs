@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use etcd::{
-    Check, ClusterFacts, Error, Evaluated, FoundingMember, HashReport, Limits, Machine,
-    MemberChange, Publish, Request, Response, cluster_id, member_id, parse_urls,
+    Check, ClusterFacts, Error, Evaluated, FoundingMember, HashReport, KeyspaceAction,
+    KeyspaceChange, Keyspaces, Limits, Machine, MemberChange, Publish, Removal, Request, Response,
+    cluster_id, member_id, parse_urls,
 };
 use mvcc::engine::mem::MemEngine;
 use proto::etcdserverpb as pb;
@@ -42,7 +43,12 @@ fn cluster(ids: &[u64], limits: Limits) -> Leader {
 
 fn start(leader: &mut Leader, member_id: u64) {
     let client_urls = url(member_id + 1000);
-    let publish = Publish { member_id, name: format!("m{member_id}"), client_urls };
+    let publish = Publish {
+        member_id,
+        name: format!("m{member_id}"),
+        client_urls,
+        feature_level: etcd::FEATURE_LEVEL,
+    };
     assert_eq!(leader.request(Request::Publish(publish)), Ok(Response::Stored));
 }
 
@@ -280,7 +286,12 @@ fn the_list_contains_names_and_urls() {
     assert_eq!(ids, [LEADER, 8]);
     let member = &response.members[0];
     assert_eq!((member.name.as_str(), &member.client_urls), ("m7", &url(1007)));
-    let stranger = Publish { member_id: 99, name: "x".into(), client_urls: vec![] };
+    let stranger = Publish {
+        member_id: 99,
+        name: "x".into(),
+        client_urls: vec![],
+        feature_level: etcd::FEATURE_LEVEL,
+    };
     assert_eq!(leader.request(Request::Publish(stranger)), Err(Error::MemberNotFound));
 }
 
@@ -338,4 +349,40 @@ fn a_learner_has_no_vote_on_the_correct_hash() {
     let mut damaged = vec![8, learner];
     damaged.sort_unstable();
     assert_eq!(report(leader, check, 9, 1), (damaged, true));
+}
+
+fn change(leader: &mut Leader, action: KeyspaceAction, name: &str) -> Result<(), Error> {
+    leader.request(Request::Keyspace(KeyspaceChange::new(action, name))).map(drop)
+}
+
+#[test]
+fn keyspaces_wait_for_the_end_of_a_rolling_upgrade() {
+    let mut leader = cluster(&[1, 2, 3], Limits::default());
+    let old = Publish { member_id: 3, name: "m3".into(), client_urls: url(3), feature_level: 0 };
+    leader.request(Request::Publish(old)).unwrap();
+    assert_eq!(change(&mut leader, KeyspaceAction::Create, "a"), Err(Error::KeyspacesNeedUpgrade));
+    start(&mut leader, 3);
+    assert_eq!(change(&mut leader, KeyspaceAction::Create, "a"), Ok(()));
+}
+
+#[test]
+fn a_failed_creation_deletes_only_an_incomplete_keyspace() {
+    use KeyspaceAction::{Abort, Advance, Begin};
+    let mut leader = cluster(&[1], Limits::default());
+    for (action, name) in [(Begin, "a"), (Begin, "b"), (Advance, "b"), (Abort, "a"), (Abort, "b")] {
+        change(&mut leader, action, name).unwrap();
+    }
+    let left = Keyspaces(&leader.machine.view()).all().unwrap();
+    assert_eq!(left.iter().map(|keyspace| &keyspace.name).collect::<Vec<_>>(), ["b"]);
+}
+
+#[test]
+fn a_removal_does_not_begin_unless_all_keyspaces_can_follow() {
+    let mut leader = cluster(&[1, 2, 3], Limits::default());
+    change(&mut leader, KeyspaceAction::Create, "a").unwrap();
+    let command = Request::MemberRemove(pb::MemberRemoveRequest { id: 3 }).into();
+    let mut begin =
+        |have_quorums| leader.machine.begin_removal(&command, 3, false, || have_quorums);
+    assert_eq!(begin(false), Err(Error::KeyspaceWithoutQuorum));
+    assert!(matches!(begin(true), Ok(Removal::Begins(_))));
 }

@@ -193,8 +193,13 @@ impl<E: Engine> State<E> {
     /// The approximate size of the memtables, in bytes.
     #[must_use]
     pub fn memtable_bytes(&self) -> usize {
-        let levels = &self.now.levels;
-        levels.active.bytes() + levels.frozen.as_ref().map_or(0, |frozen| frozen.bytes())
+        self.now.levels.active.bytes() + self.frozen_bytes()
+    }
+
+    /// The part of [`State::memtable_bytes`] that a checkpoint is writing.
+    #[must_use]
+    pub fn frozen_bytes(&self) -> usize {
+        self.now.levels.frozen.as_ref().map_or(0, |frozen| frozen.bytes())
     }
 
     /// The uncompressed size of the state's rows in the engine, in bytes.

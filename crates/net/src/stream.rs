@@ -44,6 +44,18 @@ pub fn tcp_of(stream: &Stream) -> Option<&TcpStream> {
     }
 }
 
+/// The host name that a client has sent in its handshake (server name indication, RFC 6066 §3).
+#[must_use]
+pub fn server_name_of(stream: &Stream) -> Option<&str> {
+    match stream {
+        Either::Right(stream) => match &**stream {
+            tokio_rustls::TlsStream::Server(stream) => stream.get_ref().1.server_name(),
+            tokio_rustls::TlsStream::Client(_) => None,
+        },
+        Either::Left(_) => None,
+    }
+}
+
 /// The verified certificate of the process at the other end, if it has presented one.
 #[must_use]
 pub fn certificate_of(stream: &Stream) -> Option<Certificate> {

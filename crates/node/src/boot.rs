@@ -5,28 +5,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use env::Disk;
-use etcd::{FoundingMember, Machine};
+use etcd::FoundingMember;
 use mvcc::OpenError;
 use mvcc::engine::partition::Partition;
-use mvcc::engine::{Engine, EngineError, Snapshot as _, Table, Write};
-use prost::Message as _;
+use mvcc::engine::{Engine, EngineError};
 use raft::{
     Entry, GroupId, HardState, LogIndex, LogPosition, Membership, Payload, ReplicaId, RestoreError,
     Restored, Term,
 };
 use storage::Log;
 use storage::log::{GroupWrite, RecoveredGroup};
+use store::RangeId;
 use store::liveness::Record;
-use store::{NodeId, RangeId};
 
 use crate::core::membership_row;
 pub use crate::core::stored_membership;
-
-use crate::wire::{self, pb};
 
 /// A reason why a member cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -121,168 +117,135 @@ pub fn replicas(members: &[FoundingMember]) -> Result<Vec<ReplicaId>, BootError>
 /// Returns [`BootError::Damaged`] if the engine is not empty or fails, and [`BootError::DiskFull`].
 pub fn write_founding_state<E: Engine>(
     engine: &Arc<E>,
-    limits: &etcd::Limits,
     members: &[FoundingMember],
+) -> Result<(), BootError> {
+    write_founding_rows(engine, members, Vec::new())
+}
+
+/// The same with additional rows.
+pub(crate) fn write_founding_rows<E: Engine>(
+    engine: &Arc<E>,
+    members: &[FoundingMember],
+    rows: Vec<etcd::restore::Row>,
 ) -> Result<(), BootError> {
     let [partition, _] = partitions_of(RangeId::FIRST);
     let partition = Partition::new(Arc::clone(engine), partition);
-    let state = mvcc::State::open(Arc::new(partition)).map_err(damaged)?;
-    let config = etcd::Config { member_id: 0, limits: limits.clone(), seed: 0 };
-    let mut machine = Machine::open(state, config);
+    let mut state = mvcc::State::open(Arc::new(partition)).map_err(damaged)?;
     let LogPosition { index, term } = Restored::FOUNDED_AT;
-    let write_batch = Machine::<E>::founding(term.0, members);
-    let row = membership_row(&Membership::of_voters(replicas(members)?));
-    machine
-        .apply_with(Duration::ZERO, index.0, term.0, &write_batch, Some(row))
-        .map_err(damaged)?;
-    if let Some(job) = machine.state_mut().freeze() {
+    let rows = members.iter().map(etcd::restore::member_row).chain(rows);
+    let mut meta: Vec<_> = rows.map(|(key, row)| (key, Some(row))).collect();
+    meta.push(membership_row(&Membership::of_voters(replicas(members)?)));
+    state.apply(mvcc::Batch { index: index.0, term: term.0, meta, ..mvcc::Batch::default() });
+    if let Some(job) = state.freeze() {
         let done = job.run().map_err(|error| match error {
             EngineError::Full { .. } => BootError::DiskFull(error.to_string()),
             error => damaged(error),
         })?;
-        drop(machine.state_mut().finish(done));
+        drop(state.finish(done));
     }
     Ok(())
 }
 
-/// The row that describes the additional ranges.
-const RANGES_ROW: &[u8] = b"ranges";
+/// The position at which the log of a deleted keyspace begins. No other log ever reaches it.
+pub(crate) const TOMBSTONE: LogPosition = LogPosition::new(1 << 61, 1 << 61);
 
-/// The partition of this row. No range uses this number.
-const RANGES_PARTITION: u64 = 0;
+/// Earlier versions described the ranges of `--experimental-ranges` in this partition.
+const EXPERIMENTAL_PARTITION: u64 = 0;
 
-/// The additional ranges of a cluster, which were created when it was founded.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ranges {
-    /// The number of ranges. Their ids follow the id of the first range.
-    pub count: u64,
-    /// The replicas of each range, and their nodes.
-    pub nodes: BTreeMap<ReplicaId, NodeId>,
+/// What a member finds on its disks for the range of a keyspace.
+#[derive(Clone, Debug)]
+pub enum Recovered {
+    /// A replica. Its membership is empty if it has no state, because only the list of keyspaces names the founders.
+    Replica(Box<Restored>),
+    /// The remains of a deleted keyspace.
+    Deleted,
 }
 
-impl Ranges {
-    /// Ranges with a voter on each of these nodes. The replicas are numbered from 1, so all members must use the same
-    /// order.
-    pub fn new(count: u64, nodes: impl IntoIterator<Item = NodeId>) -> Ranges {
-        Ranges { count, nodes: (1..).filter_map(ReplicaId::new).zip(nodes).collect() }
+/// Makes the logs of all keyspaces consistent with their states. `groups` are the groups of the log, without the liveness
+/// record and the system range. `system` is the state of that range.
+///
+/// # Errors
+/// Returns the same errors as [`reconcile`].
+pub fn recover_keyspaces<D: Disk, E: Engine>(
+    log: &mut Log<D>,
+    mut groups: BTreeMap<GroupId, RecoveredGroup>,
+    engine: &Arc<E>,
+    system: &mvcc::View,
+    limits: mvcc::Limits,
+) -> Result<BTreeMap<RangeId, Recovered>, BootError> {
+    let partitions = partitions_held(engine)?;
+    if partitions.contains(&EXPERIMENTAL_PARTITION) {
+        return Err(damaged(
+            "it was created with --experimental-ranges, which keyspaces have replaced. Save a snapshot with the \
+             previous version, and restore it",
+        ));
     }
-
-    /// The id of the replicas on a node.
-    ///
-    /// # Errors
-    /// Returns [`BootError::Damaged`] if the node has none.
-    pub fn replica_on(&self, node: NodeId) -> Result<ReplicaId, BootError> {
-        let found = self.nodes.iter().find_map(|(&id, &on)| (on == node).then_some(id));
-        found.ok_or_else(|| damaged("the additional ranges belong to other members"))
-    }
-
-    fn membership(&self) -> Membership {
-        Membership::of_voters(self.nodes.keys().copied())
-    }
-
-    /// The ids of the ranges.
-    pub fn ids(&self) -> impl Iterator<Item = RangeId> + use<> {
-        (1..=self.count).map(|nth| RangeId(RangeId::FIRST.0 + nth))
-    }
-
-    /// Writes this description into an empty engine. It is durable when this function returns.
-    ///
-    /// # Errors
-    /// Returns [`BootError::Damaged`] if the engine fails.
-    pub fn found<E: Engine>(&self, engine: &Arc<E>) -> Result<(), BootError> {
-        let row = pb::Ranges {
-            count: self.count,
-            membership: Some(wire::message::encode_membership(&self.membership())),
-            nodes: self.nodes.iter().map(|(id, node)| (id.get(), node.0)).collect(),
+    let held: BTreeSet<RangeId> = partitions.into_iter().map(range_of).collect();
+    let mut ranges: BTreeSet<RangeId> = groups.keys().map(|&group| group.into()).collect();
+    ranges.extend(held.iter().filter(|&&range| range != RangeId::FIRST));
+    let mut recovered = BTreeMap::new();
+    for range in ranges {
+        let found = groups.remove(&range.group());
+        let is_tombstone = found.as_ref().is_some_and(|found| found.truncated == TOMBSTONE);
+        if is_tombstone || etcd::Keyspaces(system).was_deleted(range.0).map_err(damaged)? {
+            recovered.insert(range, Recovered::Deleted);
+            continue;
+        }
+        let state = held.contains(&range).then(|| last_applied(engine, range, limits));
+        let (applied, membership) = match (state.transpose()?.flatten(), &found) {
+            (Some(state), _) => state,
+            (None, None) => continue,
+            (None, Some(blank)) if blank.truncated.index == LogIndex(0) => Default::default(),
+            (None, Some(_)) => (Restored::FOUNDED_AT, Membership::default()),
         };
-        let partition = Partition::new(Arc::clone(engine), RANGES_PARTITION);
-        let row = Write::Put(Table::Meta, RANGES_ROW.into(), row.encode_to_vec().into());
-        partition.write(&[row]).map_err(damaged)
+        let restored = fit(log, range.group(), found.unwrap_or_default(), applied, membership)?;
+        recovered.insert(range, Recovered::Replica(Box::new(restored)));
     }
+    Ok(recovered)
+}
 
-    /// Reads the description from an engine. Returns `None` if the engine is empty.
-    ///
-    /// # Errors
-    /// Returns [`BootError::Damaged`] if the description cannot be read.
-    pub fn read<E: Engine>(engine: &Arc<E>) -> Result<Option<Ranges>, BootError> {
-        let partition = Partition::new(Arc::clone(engine), RANGES_PARTITION);
-        let snapshot = partition.snapshot().map_err(damaged)?;
-        let Some(row) = snapshot.get(Table::Meta, RANGES_ROW).map_err(damaged)? else {
-            return Ok(None);
-        };
-        let row = pb::Ranges::decode(row).map_err(damaged)?;
-        let membership = row.membership.unwrap_or_default();
-        let membership = wire::message::decode_membership(membership).map_err(damaged)?;
-        let with_node =
-            |id: ReplicaId| (id, NodeId(*row.nodes.get(&id.get()).unwrap_or(&id.get())));
-        Ok(Some(Ranges {
-            count: row.count,
-            nodes: membership.members().into_iter().map(with_node).collect(),
-        }))
+/// The last applied position of a range, and its membership there. `None` if nothing was applied, for example because a
+/// crash interrupted the first import.
+fn last_applied<E: Engine>(
+    engine: &Arc<E>,
+    range: RangeId,
+    limits: mvcc::Limits,
+) -> Result<Option<(LogPosition, Membership)>, BootError> {
+    let state = open_range(engine, range, limits).map_err(damaged)?;
+    let applied = LogPosition::new(state.applied().index, state.applied().term);
+    if applied.index == LogIndex(0) {
+        return Ok(None);
     }
+    let membership = stored_membership(&state.view()).map_err(BootError::Damaged)?;
+    Ok(Some((applied, membership)))
+}
 
-    /// Determines from log and state how each range starts. Ranges that are not in the log yet are added to it, with
-    /// one sync for all of them.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`reconcile`].
-    pub fn restore<D: Disk, E: Engine>(
-        &self,
-        log: &mut Log<D>,
-        groups: &mut BTreeMap<GroupId, RecoveredGroup>,
-        engine: &Arc<E>,
-        limits: mvcc::Limits,
-    ) -> Result<Vec<(RangeId, Restored)>, BootError> {
-        let held: BTreeSet<RangeId> = partitions_held(engine)?.into_iter().map(range_of).collect();
-        let founded = Restored::founding(self.membership());
-        let mut restored = Vec::new();
-        let mut founding = Vec::new();
-        for range in self.ids() {
-            let group = range.group();
-            let Some(found) = groups.remove(&group) else {
-                founding.push(GroupWrite {
-                    reset: Some(Restored::FOUNDED_AT),
-                    hard_state: Some(founded.hard_state),
-                    ..GroupWrite::new(group)
-                });
-                restored.push((range, founded.clone()));
-                continue;
-            };
-            let held = held.contains(&range).then(|| Self::held(engine, range, limits));
-            let (applied, membership) = held
-                .transpose()?
-                .flatten()
-                .unwrap_or_else(|| (Restored::FOUNDED_AT, self.membership()));
-            restored.push((range, fit(log, group, found, applied, membership)?));
-        }
-        for writes in founding.chunks(FOUNDED_AT_ONCE) {
-            log.append(writes).map_err(log_error)?;
-        }
-        if !founding.is_empty() {
-            log.sync().map_err(log_error)?;
-        }
-        Ok(restored)
+/// Completes a founding replica that has no state yet.
+pub(crate) fn with_founders(mut restored: Restored, founders: Membership) -> Restored {
+    if restored.membership.voters.is_empty() && restored.applied > LogIndex(0) {
+        restored.membership = founders;
     }
+    restored
+}
 
-    /// The last applied position of a range, and its membership there. `None` if nothing was applied, for example
-    /// because a crash interrupted the first import.
-    fn held<E: Engine>(
-        engine: &Arc<E>,
-        range: RangeId,
-        limits: mvcc::Limits,
-    ) -> Result<Option<(LogPosition, Membership)>, BootError> {
-        let state = open_range(engine, range, limits).map_err(damaged)?;
-        let applied = LogPosition::new(state.applied().index, state.applied().term);
-        if applied.index == LogIndex(0) {
-            return Ok(None);
-        }
-        let membership = stored_membership(&state.view()).map_err(BootError::Damaged)?;
-        Ok(Some((applied, membership)))
+/// A replica with an empty log that begins after `position`. Its state must contain everything up to there.
+pub(crate) fn beginning_at(position: LogPosition, membership: Membership) -> Restored {
+    let LogPosition { index, term } = position;
+    Restored {
+        hard_state: HardState { term, commit: index, ..HardState::default() },
+        membership,
+        truncated: position,
+        last_index: index,
+        applied: index,
+        ..Restored::blank()
     }
 }
 
-/// The maximum number of ranges that are added to the log with one append.
-const FOUNDED_AT_ONCE: usize = 10_000;
+/// The write that creates such a log.
+pub(crate) fn begin_log(range: RangeId, position: LogPosition) -> GroupWrite {
+    let hard_state = Some(beginning_at(position, Membership::default()).hard_state);
+    GroupWrite { reset: Some(position), hard_state, ..GroupWrite::new(range.group()) }
+}
 
 /// The two partitions of a range. The first is its span of the keyspace. The second, the *staging partition*, receives
 /// a snapshot, which then moves to the first. The one that has applied more is the current state, so a crash at any time
@@ -298,8 +261,7 @@ pub(crate) fn range_of(partition: u64) -> RangeId {
 
 /// The partitions of all ranges that contain data.
 pub(crate) fn partitions_held<E: Engine>(engine: &Arc<E>) -> Result<BTreeSet<u64>, BootError> {
-    let numbers = Partition::numbers(&**engine).map_err(damaged)?;
-    Ok(numbers.into_iter().filter(|&number| number != RANGES_PARTITION).collect())
+    Ok(Partition::numbers(&**engine).map_err(damaged)?.into_iter().collect())
 }
 
 /// Opens the state of a range. It is empty if nothing was written to it.
@@ -480,20 +442,19 @@ mod tests {
     #[test]
     fn a_crash_in_the_first_import_of_a_range_leaves_it_as_founded() {
         let disk = SimDisk::new(1);
-        let (mut log, mut groups) = open(&disk);
+        let (mut log, _) = open(&disk);
         let engine = Arc::new(mvcc::engine::mem::MemEngine::new());
-        let ranges = Ranges::new(1, [NodeId(7)]);
-        ranges.found(&engine).unwrap();
-        let limits = mvcc::Limits::default();
-        let founded = ranges.restore(&mut log, &mut groups, &engine, limits).unwrap();
-        let range = ranges.ids().next().unwrap();
+        let (range, limits) = (RangeId(2), mvcc::Limits::default());
+        log.append(&[begin_log(range, Restored::FOUNDED_AT)]).unwrap();
+        log.close().unwrap();
         let target = Partition::new(Arc::clone(&engine), partitions_of(range)[1]);
         let begun =
             mvcc::Load::begin(Arc::new(target), limits, mvcc::Revision::FIRST, mvcc::Revision(0));
         drop(begun.unwrap());
-        drop(log);
-        let (mut log, mut groups) = open(&disk);
-        let again = ranges.restore(&mut log, &mut groups, &engine, limits).unwrap();
-        assert_eq!(format!("{again:?}"), format!("{founded:?}"));
+        let (mut log, groups) = open(&disk);
+        let system = open_range(&engine, RangeId::FIRST, limits).unwrap().view();
+        let found = recover_keyspaces(&mut log, groups, &engine, &system, limits).unwrap();
+        let founded = Recovered::Replica(Box::new(Restored::founding(Membership::default())));
+        assert_eq!(format!("{:?}", found[&range]), format!("{founded:?}"));
     }
 }

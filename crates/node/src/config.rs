@@ -43,9 +43,6 @@ pub struct Config {
     pub initial_cluster_token: String,
     /// Whether the member starts a cluster or joins one. Ignored if the member has a state.
     pub initial_state: InitialState,
-    /// The number of ranges to create in addition to the first range, each with its own keys and revisions. Ignored if
-    /// the member has a state.
-    pub ranges: u64,
     /// Create a cluster with one member from the state of this member. For disaster recovery, if the majority is
     /// permanently lost.
     pub force_new_cluster: bool,
@@ -62,8 +59,12 @@ pub struct Config {
     pub request_timeout: Duration,
     /// The maximum number of pending requests. Further ones fail with "too many requests".
     pub requests_in_flight_max: usize,
-    /// The maximum number of these requests that wait in one additional range.
+    /// The maximum number of these requests that wait in one keyspace other than `default`.
     pub range_requests_max: usize,
+    /// The maximum number of requests of one keyspace that the member processes before it continues with others.
+    pub requests_at_once: u64,
+    /// A keyspace frees most of its memory when it has not been used for this time, and has had a checkpoint.
+    pub range_sleep_after: Duration,
     /// The maximum number of entries and changes that a range applies before other ranges continue.
     pub apply_at_once: usize,
     /// The maximum size of uncommitted proposals. Further ones fail with "too many requests".
@@ -74,7 +75,7 @@ pub struct Config {
     pub checkpoint_interval: Duration,
     /// The number of entries that remain in the log after a checkpoint, for slow followers.
     pub snapshot_catchup_entries: u64,
-    /// The same number for each additional range, if it is lower. There may be many of them, and each entry uses 16
+    /// The same number for each keyspace other than `default`, if it is lower. There may be many of them, and each entry uses 16
     /// bytes of memory in addition to its space in the log.
     pub range_catchup_entries: u64,
     /// The amount of log that is kept in addition while snapshots are being sent, for all ranges together. A follower
@@ -110,7 +111,6 @@ impl Config {
             initial_cluster: BTreeMap::from([("default".to_owned(), vec![peer])]),
             initial_cluster_token: "etcd-cluster".to_owned(),
             initial_state: InitialState::New,
-            ranges: 0,
             force_new_cluster: false,
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
@@ -119,6 +119,8 @@ impl Config {
             request_timeout: Duration::from_secs(7),
             requests_in_flight_max: 65_536,
             range_requests_max: 4_096,
+            requests_at_once: 32,
+            range_sleep_after: Duration::from_secs(10),
             uncommitted_bytes_max: 512 << 20,
             memory: Memory::of_this_process(),
             checkpoint_interval: Duration::from_secs(30),
@@ -140,13 +142,6 @@ impl Config {
     pub fn validate(&self) -> Result<(), String> {
         for url in self.listen_peer_urls.iter().chain(&self.advertise_peer_urls) {
             self.validate_peer_url(url)?;
-        }
-        if self.ranges > crate::runtime::RANGES_MAX {
-            return Err(format!(
-                "a cluster cannot have {} additional ranges: the maximum is {}",
-                self.ranges,
-                crate::runtime::RANGES_MAX
-            ));
         }
         self.validate_initial_cluster()
     }

@@ -1,26 +1,29 @@
 //! The interface between a member and its frontend.
 
+mod keyspaces;
+mod served;
+
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use etcd::{Caller, Command, Error, Request, Response, Route};
 use mvcc::engine::Engine as _;
-use mvcc::{Commit, Reader, View};
+use mvcc::{Commit, View};
 use prometheus_client::registry::Registry;
-use store::{NodeId, RangeId};
+use store::NodeId;
 use tokio::sync::{Notify, mpsc, oneshot};
 
+pub use keyspaces::{Access, Content};
+pub(crate) use served::Served;
+
 use crate::Engine;
-use crate::core::{Input, MemberStatus, Token};
+use crate::core::{Input, MemberStatus, RangeStatus, Token};
 use crate::metrics::Metrics;
 use crate::runtime::{Inbox, Limit, Reply};
 
 /// The maximum number of commits that wait for one subscriber. The feed of a slower subscriber ends.
 pub const FEED_COMMITS_MAX: usize = 8192;
-
-/// The range of the requests that name none. Frontends read its views, and receive its commits.
-pub(crate) const SERVED_RANGE: RangeId = RangeId::FIRST;
 
 /// The state that all threads of a node share.
 pub(crate) struct Shared {
@@ -28,13 +31,14 @@ pub(crate) struct Shared {
     pub(crate) node: NodeId,
     pub(crate) limits: etcd::Limits,
     pub(crate) election_timeout: Duration,
-    pub(crate) reader: ArcSwap<Reader>,
+    pub(crate) request_timeout: Duration,
+    /// The system range, which contains the keyspace `default`.
+    pub(crate) default: Arc<Served>,
     pub(crate) engine: Arc<Engine>,
     pub(crate) pacer: Arc<crate::runtime::pacer::SleepingPacer>,
     pub(crate) status: ArcSwap<MemberStatus>,
     /// The members with full disks.
     pub(crate) full_disks: ArcSwap<Vec<NodeId>>,
-    pub(crate) feeds: Mutex<Vec<mpsc::Sender<Arc<Commit>>>>,
     /// The state to hash for the latest corruption check, and the signal that there is one.
     pub(crate) check: (Mutex<Option<View>>, Notify),
     pub(crate) in_flight: Arc<Limit>,
@@ -42,35 +46,29 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Sends applied commits to the subscribers. Removes those that are too slow.
-    pub(crate) fn publish(&self, commits: &[Arc<Commit>]) {
-        if commits.is_empty() {
-            return;
-        }
-        let mut feeds = self.feeds.lock().unwrap_or_else(PoisonError::into_inner);
-        feeds.retain(|feed| commits.iter().all(|commit| feed.try_send(Arc::clone(commit)).is_ok()));
-    }
-
     /// Passes on the state to hash. It replaces that of an earlier check.
     pub(crate) fn begin_check(&self, view: View) {
         *self.check.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(view);
         self.check.1.notify_one();
     }
-
-    /// Ends all feeds, because a snapshot has replaced the state.
-    pub(crate) fn cut_feeds(&self) {
-        self.feeds.lock().unwrap_or_else(PoisonError::into_inner).clear();
-    }
 }
 
-/// Access to a running member. It is cheap to clone and works on any thread and any runtime.
+/// Access to a running member, and to one of its keyspaces. It is cheap to clone and works on any thread and any runtime.
 #[derive(Clone)]
 pub struct Handle {
     pub(crate) shared: Arc<Shared>,
     pub(crate) inbox: Inbox,
+    served: Arc<Served>,
+    name: Arc<str>,
 }
 
 impl Handle {
+    /// A handle for the keyspace `default`.
+    pub(crate) fn new(shared: Arc<Shared>, inbox: Inbox) -> Handle {
+        let (served, name) = (Arc::clone(&shared.default), etcd::DEFAULT_KEYSPACE.into());
+        Handle { shared, inbox, served, name }
+    }
+
     /// The id of the cluster.
     #[must_use]
     pub fn cluster_id(&self) -> u64 {
@@ -117,16 +115,7 @@ impl Handle {
     /// # Errors
     /// Returns the same errors as [`Handle::execute`].
     pub async fn execute_as(&self, command: Command) -> Result<Response, Error> {
-        self.execute_in(SERVED_RANGE, command).await
-    }
-
-    /// Executes the request on the leader of a range, including reads. The revisions in the response belong
-    /// to this range.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`Handle::execute`], and [`Error::RangeNotHere`] if this member has no such range.
-    pub async fn execute_in(&self, range: RangeId, command: Command) -> Result<Response, Error> {
-        self.ask(Reply::Response, |token| Input::Client(range, token, command)).await
+        self.ask(Reply::Response, |token| Input::Client(self.served.range, token, command)).await
     }
 
     /// Returns a view that contains every write that any member acknowledged before the call.
@@ -134,14 +123,14 @@ impl Handle {
     /// # Errors
     /// Returns an error if leadership could not be confirmed in time.
     pub async fn read_index(&self) -> Result<View, Error> {
-        self.ask(Reply::Ready, |token| Input::ReadIndex(SERVED_RANGE, token)).await?;
+        self.ask(Reply::Ready, |token| Input::ReadIndex(self.served.range, token)).await?;
         Ok(self.view())
     }
 
     /// The current state of this member, which may be older than that of the leader.
     #[must_use]
     pub fn view(&self) -> View {
-        self.shared.reader.load().view()
+        self.served.view()
     }
 
     /// The time since this member has started. On Linux, it continues while the machine sleeps.
@@ -154,6 +143,12 @@ impl Handle {
     #[must_use]
     pub fn status(&self) -> MemberStatus {
         **self.shared.status.load()
+    }
+
+    /// The status of this member's replica of the keyspace.
+    #[must_use]
+    pub fn range_status(&self) -> RangeStatus {
+        self.served.status()
     }
 
     /// The ids of the members whose disks are full, as far as this member knows.
@@ -181,9 +176,7 @@ impl Handle {
     /// the state. Then the subscriber must subscribe again and read the missed commits from the state.
     #[must_use]
     pub fn subscribe(&self) -> mpsc::Receiver<Arc<Commit>> {
-        let (sender, receiver) = mpsc::channel(FEED_COMMITS_MAX);
-        self.shared.feeds.lock().unwrap_or_else(PoisonError::into_inner).push(sender);
-        receiver
+        self.served.subscribe()
     }
 
     /// Waits until a corruption [`Check`](etcd::Check) begins, and returns the state to hash. Only one task may call this.
@@ -202,7 +195,7 @@ impl Handle {
     /// # Errors
     /// Returns [`Error::NotLeader`], [`Error::BadLeaderTransferee`], or a timeout.
     pub async fn move_leader(&self, to: u64) -> Result<(), Error> {
-        let input = |token| Input::MoveLeader(SERVED_RANGE, token, NodeId(to));
+        let input = |token| Input::MoveLeader(self.served.range, token, NodeId(to));
         self.ask(Reply::Response, input).await.map(drop)
     }
 
@@ -237,7 +230,7 @@ impl Handle {
 
     async fn ask<T>(
         &self,
-        reply: fn(oneshot::Sender<Result<T, Error>>) -> Reply,
+        reply: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Reply,
         input: impl FnOnce(Token) -> Input<Engine>,
     ) -> Result<T, Error> {
         let Some(_permit) = self.shared.in_flight.acquire() else {

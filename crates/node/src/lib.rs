@@ -24,13 +24,14 @@ pub mod versions;
 mod wire;
 
 pub use config::{Config, InitialState};
-pub use core::Reads;
+pub use core::{RangeReport, RangeStatus, Reads};
 pub use descriptors::client_descriptors_max;
 pub use env::DiskFile;
-pub use handle::{FEED_COMMITS_MAX, Handle};
+pub use handle::{Access, Content, FEED_COMMITS_MAX, Handle};
 pub use memory::Memory;
 pub use runtime::{
-    Node, Outcome, Priority, Restore, RestoreError, RestoredRevisions, StartError, Stopped, restore,
+    LoadError, Node, Outcome, Priority, Restore, RestoreError, RestoredRevisions, StartError,
+    Stopped, restore, restore_temporarily,
 };
 pub use state_engine::StateEngineError;
 pub use storage::{Pacer, Unpaced, free_gradually};

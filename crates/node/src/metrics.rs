@@ -1,7 +1,6 @@
 //! The metrics of a node. They have the names of etcd's metrics if they have the same meaning.
 
 use std::fmt::Write as _;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -39,6 +38,9 @@ pub(crate) struct Metrics {
     /// Entries appended to the log, for all ranges.
     pub(crate) log_entries: Counter,
     ranges_led: Gauge,
+    ranges: Gauge,
+    ranges_awake: Gauge,
+    ranges_unsettled: Gauge,
     disk_full: Gauge,
     confirmed_by_lease: Counter,
     confirmed_by_quorum: Counter,
@@ -161,6 +163,9 @@ impl Metrics {
             snapshots_received: Counter::default(),
             log_entries: Counter::default(),
             ranges_led: Gauge::default(),
+            ranges: Gauge::default(),
+            ranges_awake: Gauge::default(),
+            ranges_unsettled: Gauge::default(),
             disk_full: Gauge::default(),
             confirmed_by_lease: Counter::default(),
             confirmed_by_quorum: Counter::default(),
@@ -188,14 +193,14 @@ impl Metrics {
         }
         self.proposals_pending.set(signed(status.proposals_in_flight as u64));
         self.ranges_led.set(signed(status.ranges_led as u64));
+        self.ranges.set(signed(status.ranges as u64));
+        self.ranges_awake.set(signed(status.ranges_awake as u64));
+        self.ranges_unsettled.set(signed(status.ranges_unsettled as u64));
         self.disk_full.set(i64::from(status.full_disk.is_some_and(FullDisk::is_own)));
     }
 
     /// Counts applied commits by the changes that they contain.
-    pub(crate) fn applied(&self, commits: &[Arc<mvcc::Commit>]) {
-        if commits.is_empty() {
-            return;
-        }
+    pub(crate) fn applied<'a>(&self, commits: impl Iterator<Item = &'a mvcc::Commit>) {
         let (mut puts, mut deletions, mut txns) = (0, 0, 0);
         for commit in commits {
             let written = commit.changes.iter().filter(|change| change.record.is_some()).count();
@@ -227,6 +232,17 @@ impl Metrics {
                 &self.proposals_pending,
             ),
             ("quorate_ranges_led", "Ranges that this member leads", &self.ranges_led),
+            (
+                "quorate_ranges",
+                "Ranges with a replica on this member, one for each keyspace",
+                &self.ranges,
+            ),
+            ("quorate_ranges_awake", "Ranges whose state is open", &self.ranges_awake),
+            (
+                "quorate_ranges_unsettled",
+                "Ranges that this member leads, and whose replicas it has yet to adapt to the members",
+                &self.ranges_unsettled,
+            ),
             (
                 "quorate_disk_full",
                 "1 if the disk of this member has too little free space, so that it refuses writes while it leads",

@@ -90,6 +90,7 @@ pub(crate) fn open(
     if !path.exists() && !convert(data, &old, &options)? {
         return Ok(None);
     }
+    data.raise_format()?;
     delete(&old)?;
     open_or_create(&path, options).map(Some)
 }

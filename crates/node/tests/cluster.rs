@@ -306,6 +306,7 @@ fn a_member_that_has_lost_its_data_is_refused() {
                 member_id: node.handle().member_id(),
                 name: format!("n{n}"),
                 client_urls: vec![format!("http://c{n}:1")],
+                feature_level: etcd::FEATURE_LEVEL,
             };
             nodes[first].handle().execute(Request::Publish(publish)).await.unwrap();
         }

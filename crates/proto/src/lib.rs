@@ -36,6 +36,10 @@ mod generated {
     pub mod v3electionpb {
         include!("gen/v3electionpb.rs");
     }
+    /// Requests and responses of Quorate's own services.
+    pub mod quoratepb {
+        include!("gen/quoratepb.rs");
+    }
     /// Requests and responses of gRPC's health service.
     pub mod health {
         include!("gen/grpc.health.v1.rs");
@@ -48,4 +52,4 @@ pub const DESCRIPTORS: &[u8] = include_bytes!("gen/descriptors.bin");
 pub mod method;
 pub mod wire;
 
-pub use generated::{authpb, etcdserverpb, health, mvccpb, v3electionpb, v3lockpb};
+pub use generated::{authpb, etcdserverpb, health, mvccpb, quoratepb, v3electionpb, v3lockpb};

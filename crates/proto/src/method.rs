@@ -61,6 +61,11 @@ methods! {
         CAMPAIGN = "Campaign", PROCLAIM = "Proclaim", LEADER = "Leader", OBSERVE = "Observe",
         RESIGN = "Resign",
     }
+    /// Keyspaces. Only Quorate has this service.
+    keyspaces = "quoratepb.Keyspaces" {
+        CREATE = "KeyspaceCreate", IMPORT = "KeyspaceImport", GET = "KeyspaceGet",
+        LIST = "KeyspaceList", UPDATE = "KeyspaceUpdate", DELETE = "KeyspaceDelete",
+    }
     /// Health.
     health = "grpc.health.v1.Health" { CHECK = "Check", WATCH = "Watch", }
 }

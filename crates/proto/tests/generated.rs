@@ -19,6 +19,7 @@ const FILES: &[&str] = &[
     "election.proto",
     "header.proto",
     "health.proto",
+    "keyspaces.proto",
     "kv.proto",
     "lease.proto",
     "lock.proto",

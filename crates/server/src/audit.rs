@@ -1,6 +1,6 @@
 //! The audit log: who has made which administrative call, and with which result.
 //!
-//! It covers logins, changes of users, roles, members and alarms, compactions, snapshots, defragmentation, and transfers
+//! It covers logins, changes of users, roles, members, keyspaces and alarms, compactions, snapshots, defragmentation, and transfers
 //! of leadership. It also covers refused calls. It never contains passwords, hashes, tokens or values.
 
 use std::fmt::Debug;
@@ -19,6 +19,8 @@ pub trait AuditLog: Debug + Send + Sync {
 /// One administrative call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuditRecord {
+    /// The keyspace that has served the call, and to which the user belongs.
+    pub keyspace: String,
     /// The name of the method, such as `UserAdd`.
     pub method: &'static str,
     /// The arguments, as a JSON object.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use etcd::{Command, Error, Response};
 use mvcc::{Commit, View};
-use node::RangeId;
+use node::Handle;
 use prometheus_client::registry::Registry;
 use tokio::sync::mpsc;
 
@@ -55,19 +55,37 @@ pub struct MemberStatus {
 /// Commits, in the order in which this member applies them.
 pub type Feed = mpsc::Receiver<Arc<Commit>>;
 
-/// A member, as the frontend uses it.
+/// A member and one of its keyspaces, as the frontend uses them.
 pub trait Backend: Clone + Send + 'static {
     /// Executes a request on the leader, and waits until this member has applied its effect. So a view that is taken
     /// afterwards contains the effect.
     fn execute(&self, command: Command) -> impl Future<Output = Result<Response, Error>>;
 
-    /// Executes a request in an additional range, which has its own keys and revisions. In contrast to
-    /// [`Backend::execute`], also executes reads.
-    fn execute_in(
-        &self,
-        range: RangeId,
-        command: Command,
-    ) -> impl Future<Output = Result<Response, Error>>;
+    /// Opens another keyspace. A backend without a [member](Backend::member) has only `default`.
+    fn keyspace(&self, name: &str) -> impl Future<Output = Result<Self, Error>> {
+        let _ = name;
+        std::future::ready(Err(Error::KeyspaceNotFound))
+    }
+
+    /// The member, which manages the keyspaces. `None` in tests without one.
+    fn member(&self) -> Option<&Handle> {
+        None
+    }
+
+    /// The name of the keyspace that the other methods use.
+    fn keyspace_name(&self) -> &str {
+        self.member().map_or(etcd::DEFAULT_KEYSPACE, Handle::keyspace_name)
+    }
+
+    /// The id of that keyspace. A later keyspace with the same name has another one.
+    fn keyspace_id(&self) -> u64 {
+        self.member().map_or(0, Handle::keyspace_id)
+    }
+
+    /// Whether that keyspace was deleted. Its feeds end then.
+    fn is_deleted(&self) -> bool {
+        self.member().is_some_and(Handle::is_deleted)
+    }
 
     /// Returns a view for a linearizable read. It contains all writes that any member acknowledged before this call.
     fn linearizable_view(&self) -> impl Future<Output = Result<View, Error>>;

@@ -1,6 +1,8 @@
 //! The methods of the gRPC API and their properties.
 
-use proto::method::{auth, cluster, election, health, kv, lease, lock, maintenance, watch};
+use proto::method::{
+    auth, cluster, election, health, keyspaces, kv, lease, lock, maintenance, watch,
+};
 
 /// The type of a gRPC method: whether each side sends one message or a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,6 +108,12 @@ calls! {
     Leader = election::LEADER, Unary;
     Observe = election::OBSERVE, ServerStream;
     Resign = election::RESIGN, Unary;
+    KeyspaceCreate = keyspaces::CREATE, Unary;
+    KeyspaceImport = keyspaces::IMPORT, BothStream;
+    KeyspaceGet = keyspaces::GET, Unary;
+    KeyspaceList = keyspaces::LIST, Unary;
+    KeyspaceUpdate = keyspaces::UPDATE, Unary;
+    KeyspaceDelete = keyspaces::DELETE, Unary;
     HealthCheck = health::CHECK, Unary;
     HealthWatch = health::WATCH, ServerStream;
 }
@@ -130,20 +138,17 @@ impl Call {
         matches!(self, Call::Range | Call::RangeStream | Call::Txn)
     }
 
-    /// Whether a client can send this request to a single range, with the header `quorate-range`.
-    pub(crate) fn is_for_one_range(self) -> bool {
+    /// Whether this call concerns the whole cluster, so that only the keyspace `default` serves it.
+    pub(crate) fn concerns_cluster(self) -> bool {
         matches!(
             self,
-            Call::Range
-                | Call::Put
-                | Call::Txn
-                | Call::DeleteRange
-                | Call::Compact
-                | Call::LeaseGrant
-                | Call::LeaseRevoke
-                | Call::LeaseTimeToLive
-                | Call::LeaseLeases
-        )
+            Call::MemberAdd
+                | Call::MemberRemove
+                | Call::MemberUpdate
+                | Call::MemberPromote
+                | Call::Defragment
+                | Call::Downgrade
+        ) || self.names().0 == keyspaces::SERVICE
     }
 
     /// Whether this call may wait for other clients without a time limit.

@@ -24,6 +24,10 @@ pub struct Config {
     /// The URLs on which to serve only plain HTTP (health, version, metrics). If there are any, `listen_client_urls`
     /// serve only gRPC.
     pub listen_http_urls: Vec<Url>,
+    /// Additional URLs for clients, each of which serves only the keyspace with this name.
+    pub listen_keyspace_urls: Vec<(String, Url)>,
+    /// A host name directly below this domain selects the keyspace that its first label names.
+    pub keyspace_domain: Option<String>,
     /// Additional URLs that serve only metrics and health checks.
     pub listen_metrics_urls: Vec<Url>,
     /// Whether the URLs for clients serve metrics and health checks over plain HTTP, too.
@@ -102,6 +106,8 @@ impl Default for Config {
                 host: Host::Tcp { name: "localhost".to_owned(), port: 2379 },
             }],
             listen_http_urls: Vec::new(),
+            listen_keyspace_urls: Vec::new(),
+            keyspace_domain: None,
             listen_metrics_urls: Vec::new(),
             metrics_on_client_urls: true,
             public_version: false,

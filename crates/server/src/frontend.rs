@@ -1,7 +1,7 @@
 //! A frontend thread, with its connections, their calls and watches.
 //!
 //! Frontend threads share only what is in [`Shared`], so most calls need no lock. All tasks of a thread share its [`Frontend`]
-//! through an [`Rc`]. Each frontend has its own watch hub, and its own subscription to the commits of the member.
+//! through an [`Rc`]. For each [keyspace](crate::keyspace), a frontend has its own watch hub and subscription to the commits.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -14,18 +14,16 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use etcd::{Identity, Permissions, Proof};
-use http::Request;
+use etcd::{Identity, Proof};
+use http::{HeaderMap, HeaderValue, Request};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use mvcc::{Commit, Revision};
 use net::{Remote, Stream};
-use proto::etcdserverpb::ResponseHeader;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
-use tokio::sync::{Notify, broadcast, mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
 use crate::auth::{Authenticator, ConnectionTokens};
@@ -36,16 +34,11 @@ use crate::connection::{ConnectionState, Driver};
 use crate::gateway;
 use crate::grpc::Status;
 use crate::grpc::frame::Source;
+use crate::grpc::metadata::{JSON_KEYSPACE, KEYSPACE};
 use crate::http as pages;
+use crate::keyspace::{Keyspace, Keyspaces};
 use crate::metrics::Metrics;
-use crate::read_index::ReadIndexBatch;
-use crate::watch::Watches;
-
-/// How many commits a waiting lock or election request may lag behind. If it lags further, it reads the state again.
-const CHANGES_QUEUE_LEN: usize = 1024;
-
-/// After this many commits, the connections can send the events before their queues fill up.
-const COMMITS_AT_ONCE: usize = 128;
+use crate::select::{self, Selector};
 
 /// The maximum size of a read from a socket.
 const READ_BYTES: usize = 64 << 10;
@@ -70,9 +63,6 @@ const LINGER_BYTES_MAX: usize = 1 << 20;
 
 /// A time that is never reached.
 const FAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-
-/// The number of election timeouts without a leader after which streams that require a leader are ended.
-const LEADERLESS_TICKS_MAX: u32 = 3;
 
 /// What is served on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,6 +102,7 @@ pub(crate) struct Client {
     /// The user that its certificate names, if the server trusts these names.
     pub(crate) certificate: Option<Arc<Identity>>,
     pub(crate) tokens: ConnectionTokens,
+    pub(crate) selector: Selector,
     pub(crate) account: Arc<Account>,
     /// Executes the JSON requests of this connection.
     pub(crate) gateway: gateway::Client,
@@ -121,7 +112,27 @@ impl Client {
     /// A client without a certificate.
     pub(crate) fn new(peer: Remote, purpose: Purpose, tls: bool, account: Arc<Account>) -> Self {
         let (tokens, gateway) = (ConnectionTokens::default(), gateway::Client::default());
-        Self { peer, purpose, tls, certificate: None, tokens, account, gateway }
+        let selector = Selector::default();
+        Self { peer, purpose, tls, certificate: None, tokens, selector, account, gateway }
+    }
+
+    /// The same client on another connection within this process. Its certificate names no user there.
+    pub(crate) fn forwarded(&self, purpose: Purpose) -> Self {
+        let new = Self::new(self.peer, purpose, self.tls, Arc::clone(&self.account));
+        Self { selector: self.selector.clone(), ..new }
+    }
+
+    /// Takes over what the handshake of TLS has established.
+    fn learn(&mut self, io: &Stream, config: &Config) {
+        let of_host = |host| select::of_host(host, config.keyspace_domain.as_deref());
+        let Selector { fixed, allowed } = &mut self.selector;
+        *fixed = fixed.take().or_else(|| Some(of_host(net::server_name_of(io)?)?.into()));
+        let Some(certificate) = net::certificate_of(io) else { return };
+        *allowed = certificate.keyspaces().into();
+        if config.auth.trusts_common_names {
+            let name = certificate.common_name();
+            self.certificate = Some(Arc::new(Identity { name, proof: Proof::Certificate }));
+        }
     }
 }
 
@@ -131,6 +142,8 @@ pub(crate) struct Accepted {
     pub(crate) peer: Remote,
     pub(crate) purpose: Purpose,
     pub(crate) tls: bool,
+    /// The keyspace of the listener.
+    pub(crate) keyspace: Option<Arc<str>>,
 }
 
 /// What all frontend threads share.
@@ -152,17 +165,10 @@ pub(crate) type Drain = watch::Receiver<bool>;
 
 /// The state that all tasks of a frontend thread share.
 pub(crate) struct Frontend<B> {
-    pub(crate) backend: B,
+    pub(crate) keyspaces: Keyspaces<B>,
     pub(crate) config: Arc<Config>,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) authenticator: Arc<Authenticator>,
-    pub(crate) permissions: RefCell<Permissions>,
     pub(crate) budget: Arc<Budget>,
-    /// New commits, for requests that wait for a change of a key. `None` means that some commits may be missing, and
-    /// that the receiver must read the state again.
-    pub(crate) changes: broadcast::Sender<Option<Arc<Commit>>>,
-    pub(crate) watches: Watches,
-    pub(crate) read_index: ReadIndexBatch,
     /// The buffer for all reads from sockets.
     pub(crate) read_buffer: RefCell<Vec<u8>>,
     /// The queue of the connections that have started many calls in their last turn.
@@ -182,27 +188,14 @@ pub(crate) struct Frontend<B> {
 
 impl<B: Backend> Frontend<B> {
     pub(crate) fn new(backend: B, shared: Shared, load: Load, seed: u64) -> Rc<Frontend<B>> {
-        let Shared { config, tls, metrics, authenticator, budget, drain } = shared;
-        let raft_status = backend.raft_status();
-        let watch_config = etcd::watch::Config {
-            cluster_id: raft_status.cluster_id,
-            member_id: raft_status.member_id,
-            limits: config.watch_limits,
-            seed,
-        };
+        let keyspaces = Keyspaces::new(backend, shared.clone(), seed);
+        let Shared { config, tls, metrics, budget, drain, .. } = shared;
         let http2 = Arc::new(config.http2());
-        let (revision, slow) = (backend.view().revision(), metrics.slow_watchers.clone());
-        let watches = Watches::new(watch_config, revision, raft_status.term, slow);
         Rc::new(Frontend {
-            backend,
+            keyspaces,
             config,
             metrics,
-            authenticator,
-            permissions: RefCell::default(),
             budget,
-            changes: broadcast::Sender::new(CHANGES_QUEUE_LEN),
-            watches,
-            read_index: ReadIndexBatch::default(),
             read_buffer: RefCell::new(vec![0; READ_BYTES]),
             busy_connections: Default::default(),
             http2,
@@ -219,10 +212,9 @@ impl<B: Backend> Frontend<B> {
 
     /// Serves connections until the server has to stop. Then waits for running calls, but at most for `drain_timeout`.
     pub(crate) async fn run(self: Rc<Self>, mut incoming: mpsc::Receiver<Accepted>) {
-        tokio::task::spawn_local(Rc::clone(&self).follow_commits());
-        tokio::task::spawn_local(Rc::clone(&self).watch_for_leader_loss());
+        let frontend = Rc::clone(&self);
+        tokio::task::spawn_local(async move { frontend.keyspaces.maintain().await });
         tokio::task::spawn_local(Rc::clone(&self).turn_clients_away());
-        tokio::task::spawn_local(crate::watch::drive(Rc::clone(&self)));
         loop {
             tokio::select! {
                 accepted = incoming.recv() => match accepted {
@@ -270,33 +262,31 @@ impl<B: Backend> Frontend<B> {
         self.began.checked_add(at).unwrap_or_else(|| Instant::now() + FAR)
     }
 
-    /// Sets the fields of a response header that identify this member and its term.
-    pub(crate) fn fill_header(&self, header: &mut ResponseHeader) {
-        let raft_status = self.backend.raft_status();
-        header.cluster_id = raft_status.cluster_id;
-        header.member_id = raft_status.member_id;
-        header.raft_term = raft_status.term;
+    /// The keyspace of a request that is not a gRPC call.
+    pub(crate) async fn keyspace_of(
+        &self,
+        client: &Client,
+        headers: &HeaderMap,
+    ) -> Result<Rc<Keyspace<B>>, Status> {
+        let value = |name| headers.get(name).map(HeaderValue::as_bytes);
+        let (domain, named) = (self.config.keyspace_domain.as_deref(), value(KEYSPACE));
+        let selected =
+            client.selector.select(domain, value("host"), named.or(value(JSON_KEYSPACE)))?;
+        self.keyspaces.open(&selected.name).await
     }
 
-    /// The header of a response that is based on `revision`.
-    pub(crate) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
-        let mut header = ResponseHeader { revision: revision.0, ..Default::default() };
-        self.fill_header(&mut header);
-        Some(header)
-    }
-
-    /// Whether authentication is enabled, as far as this member has applied the log.
-    pub(crate) fn is_auth_enabled(&self) -> Result<bool, etcd::Error> {
-        self.permissions.borrow_mut().is_enabled(&self.backend.view())
+    fn turns_clients_away(&self) -> bool {
+        self.keyspaces.default().backend.raft_status().turns_clients_away
     }
 
     fn open(self: &Rc<Self>, accepted: Accepted) {
         self.connections.set(self.connections.get() + 1);
         self.metrics.connections.inc();
         let (guard, frontend) = (ConnectionGuard(Rc::clone(self)), Rc::clone(self));
-        let Accepted { socket, peer, purpose, tls } = accepted;
+        let Accepted { socket, peer, purpose, tls, keyspace } = accepted;
         let account = self.budget.open(peer);
-        let client = Client::new(peer, purpose, tls, Arc::clone(&account));
+        let mut client = Client::new(peer, purpose, tls, Arc::clone(&account));
+        client.selector.fixed = keyspace;
         let task = tokio::task::spawn_local(async move {
             let _charge = client.account.charge(if tls { TLS_BYTES } else { 0 } + CONNECTION_BYTES);
             if let Err(error) = frontend.serve(socket, client).await {
@@ -334,11 +324,7 @@ impl<B: Backend> Frontend<B> {
         if input.is_empty() {
             return Ok(());
         }
-        if self.config.auth.trusts_common_names {
-            let name = net::certificate_of(&io).map(|certificate| certificate.common_name());
-            client.certificate =
-                name.map(|name| Arc::new(Identity { name, proof: Proof::Certificate }));
-        }
+        client.learn(&io, &self.config);
         let client = Rc::new(client);
         let part = input.len().min(http2::PREFACE.len());
         if input[..part] != http2::PREFACE[..part] {
@@ -385,7 +371,7 @@ impl<B: Backend> Frontend<B> {
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         // Monitoring must still work. Over HTTP/1 it does on all ports.
         let is_client = client.purpose != Purpose::Metrics;
-        if is_client && self.backend.raft_status().turns_clients_away {
+        if is_client && self.turns_clients_away() {
             let mut io = io;
             io.write_all(&TURNED_AWAY).await?;
             return linger(io).await;
@@ -408,60 +394,12 @@ impl<B: Backend> Frontend<B> {
         linger(outcome?).await
     }
 
-    /// Subscribes to the commits of the member, and passes them to watches and waiting requests.
-    async fn follow_commits(self: Rc<Self>) {
-        let mut commits = Vec::new();
-        loop {
-            let mut feed = self.backend.subscribe();
-            Watches::skip_to_current(&self);
-            // Sending fails if no request waits. This is not an error.
-            let _ = self.changes.send(None);
-            while feed.recv_many(&mut commits, COMMITS_AT_ONCE).await > 0 {
-                Watches::publish(&self, &commits);
-                for commit in commits.drain(..) {
-                    let _ = self.changes.send(Some(commit));
-                }
-                if !feed.is_empty() {
-                    tokio::task::yield_now().await;
-                }
-            }
-            if *self.drain.borrow() {
-                return;
-            }
-            tracing::warn!("the subscription to commits ended; watches read the missed changes");
-            // When the member has stopped, every subscription ends immediately. Do not retry in a busy loop.
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    }
-
-    /// Ends the streams that require a leader when there has been no leader for too long.
-    async fn watch_for_leader_loss(self: Rc<Self>) {
-        let mut interval = tokio::time::interval(self.config.election_timeout);
-        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut leaderless = 0;
-        loop {
-            interval.tick().await;
-            if self.backend.raft_status().leader.is_some() {
-                leaderless = 0;
-                continue;
-            }
-            leaderless += 1;
-            if leaderless >= LEADERLESS_TICKS_MAX {
-                for connection in self.open_connections.borrow().values() {
-                    connection.lost_leader();
-                }
-            }
-        }
-    }
-}
-
-impl<B: Backend> Frontend<B> {
     /// Closes the connections of gRPC clients while they should use other members. Health checks and metrics over
     /// HTTP/1 still work.
     async fn turn_clients_away(self: Rc<Self>) {
         loop {
             tokio::time::sleep(TURN_AWAY_INTERVAL).await;
-            if self.backend.raft_status().turns_clients_away {
+            if self.turns_clients_away() {
                 for connection in self.open_connections.borrow().values() {
                     connection.drain();
                 }

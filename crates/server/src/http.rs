@@ -24,6 +24,7 @@ use crate::gateway;
 use crate::grpc::Status;
 use crate::grpc::frame::Source;
 use crate::grpc::metadata::KNOWN_HEADERS;
+use crate::keyspace::Keyspace;
 use crate::metrics::StateNumbers;
 use crate::service::maintenance;
 
@@ -59,22 +60,22 @@ impl Check {
     }
 
     /// Returns the problem if the check fails.
-    async fn run<B: Backend>(self, frontend: &Frontend<B>) -> Result<(), String> {
+    async fn run<B: Backend>(self, keyspace: &Keyspace<B>) -> Result<(), String> {
         match self {
             Check::DataCorruption => {
-                let alarms = maintenance::alarms(frontend).map_err(|error| error.to_string())?;
+                let alarms = maintenance::alarms(keyspace).map_err(|error| error.to_string())?;
                 match alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt) {
                     true => Err("alarm activated: CORRUPT".to_owned()),
                     false => Ok(()),
                 }
             }
             Check::SerializableRead => {
-                read_one(frontend, true).await.map_err(|error| format!("range error: {error}"))
+                read_one(keyspace, true).await.map_err(|error| format!("range error: {error}"))
             }
             Check::LinearizableRead => {
-                read_one(frontend, false).await.map_err(|error| format!("range error: {error}"))
+                read_one(keyspace, false).await.map_err(|error| format!("range error: {error}"))
             }
-            Check::NonLearner => match frontend.backend.raft_status().is_learner {
+            Check::NonLearner => match keyspace.backend.raft_status().is_learner {
                 true => Err("not supported for learner".to_owned()),
                 false => Ok(()),
             },
@@ -83,14 +84,14 @@ impl Check {
 }
 
 /// Reads a key. It does not need to exist.
-async fn read_one<B: Backend>(frontend: &Frontend<B>, serializable: bool) -> Result<(), Error> {
+async fn read_one<B: Backend>(keyspace: &Keyspace<B>, serializable: bool) -> Result<(), Error> {
     let view = if serializable {
-        frontend.backend.view()
+        keyspace.backend.view()
     } else {
-        frontend.backend.linearizable_view().await?
+        keyspace.backend.linearizable_view().await?
     };
     let range = pb::RangeRequest { key: Bytes::from_static(b"health"), ..Default::default() };
-    match etcd::read(&view, &EtcdRequest::Range(range), &frontend.config.limits)? {
+    match etcd::read(&view, &EtcdRequest::Range(range), &keyspace.config.limits)? {
         EtcdResponse::Range(_) => Ok(()),
         _ => Err(Error::Storage("wrong type of response".to_owned())),
     }
@@ -215,58 +216,68 @@ async fn page_or_error<B: Backend>(
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
         return response;
     }
-    let query = Query(query);
+    let selected = match client.purpose {
+        Purpose::Metrics => Ok(Rc::clone(frontend.keyspaces.default())),
+        _ => frontend.keyspace_of(client, &head.headers).await,
+    };
+    let (query, keyspace) = match &selected {
+        Ok(keyspace) => (Query(query), keyspace),
+        Err(status) => return error_page(StatusCode::SERVICE_UNAVAILABLE, &status.message),
+    };
     match (probe, path) {
-        (Some((kind, checks, name)), _) => probe_page(frontend, kind, checks, name, &query).await,
-        (None, "/health") => health(frontend, &query).await,
-        (None, "/version") if frontend.config.public_version => version(frontend),
-        (None, "/version") => match require(frontend, client, head, Need::User).await {
-            Ok(()) => version(frontend),
+        (Some((kind, checks, name)), _) => probe_page(keyspace, kind, checks, name, &query).await,
+        (None, "/health") => health(keyspace, &query).await,
+        (None, "/version") if frontend.config.public_version => version(keyspace),
+        (None, "/version") => match require(keyspace, client, head, Need::User).await {
+            Ok(()) => version(keyspace),
             Err(status) => {
                 let hint = "send a token, or start the member with --public-version";
                 error_page(StatusCode::UNAUTHORIZED, &format!("{}; {hint}", status.message))
             }
         },
-        (None, "/debug/vars") => match require(frontend, client, head, Need::Root).await {
-            Ok(()) => variables(frontend),
+        _ if !keyspace.is_default() => {
+            error_page(StatusCode::FORBIDDEN, &etcd::Error::ConcernsCluster.to_string())
+        }
+        (None, "/debug/vars") => match require(keyspace, client, head, Need::Root).await {
+            Ok(()) => variables(keyspace),
             Err(status) => error_page(StatusCode::UNAUTHORIZED, &status.message),
         },
-        (None, _) => metrics(frontend),
+        (None, _) => metrics(keyspace),
     }
 }
 
 /// Checks the credentials for a page. They are only needed while authentication is enabled.
 async fn require<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+    keyspace: &Rc<Keyspace<B>>,
     client: &Client,
     head: &Parts,
     need: Need<'_>,
 ) -> Result<(), Status> {
     let caller = match head.headers.get(AUTHORIZATION) {
-        Some(token) => crate::auth::identify(frontend, &client.tokens, token.as_bytes()).await?,
+        Some(token) => crate::auth::identify(keyspace, &client.tokens, token.as_bytes()).await?,
         None => client.certificate.clone().map_or(Caller::Anonymous, Caller::User),
     };
-    Ok(frontend.permissions.borrow_mut().check(&frontend.backend.view(), &caller, need)?)
+    Ok(keyspace.permissions.borrow_mut().check(&keyspace.backend.view(), &caller, need)?)
 }
 
 /// `/health`: whether the member can serve requests.
-async fn health<B: Backend>(frontend: &Frontend<B>, query: &Query<'_>) -> Response<Bytes> {
-    let reason = match unhealthy(frontend, query).await {
+async fn health<B: Backend>(keyspace: &Keyspace<B>, query: &Query<'_>) -> Response<Bytes> {
+    let reason = match unhealthy(keyspace, query).await {
         None => {
-            frontend.metrics.health_success.inc();
+            keyspace.metrics.health_success.inc();
             return page(JSON, "{\"health\":\"true\",\"reason\":\"\"}");
         }
         Some(reason) => reason,
     };
-    frontend.metrics.health_failures.inc();
+    keyspace.metrics.health_failures.inc();
     tracing::warn!(reason, "the health check failed");
     let text = serde_json::json!({ "health": "false", "reason": reason }).to_string();
     error_page(StatusCode::SERVICE_UNAVAILABLE, &text)
 }
 
 /// Returns the reason if the member is not healthy.
-async fn unhealthy<B: Backend>(frontend: &Frontend<B>, query: &Query<'_>) -> Option<String> {
-    let alarms = match maintenance::alarms(frontend) {
+async fn unhealthy<B: Backend>(keyspace: &Keyspace<B>, query: &Query<'_>) -> Option<String> {
+    let alarms = match maintenance::alarms(keyspace) {
         Ok(alarms) => alarms,
         Err(error) => return Some(format!("RANGE ERROR:{error}")),
     };
@@ -277,16 +288,16 @@ async fn unhealthy<B: Backend>(frontend: &Frontend<B>, query: &Query<'_>) -> Opt
         }
     }
     let serializable = query.all("serializable").next() == Some("true");
-    if !serializable && frontend.backend.raft_status().leader.is_none() {
+    if !serializable && keyspace.backend.raft_status().leader.is_none() {
         return Some("RAFT NO LEADER".to_owned());
     }
-    let read = read_one(frontend, serializable).await;
+    let read = read_one(keyspace, serializable).await;
     read.err().map(|error| format!("RANGE ERROR:{error}"))
 }
 
 /// `/livez` and `/readyz`. The path can also contain the name of a single check.
 async fn probe_page<B: Backend>(
-    frontend: &Frontend<B>,
+    keyspace: &Keyspace<B>,
     kind: &'static str,
     checks: &[Check],
     name: Option<&str>,
@@ -304,8 +315,8 @@ async fn probe_page<B: Backend>(
     }
     let (mut report, mut good) = (String::new(), true);
     for check in selected {
-        let result = check.run(frontend).await;
-        frontend.metrics.checked(kind, check.name(), result.is_ok());
+        let result = check.run(keyspace).await;
+        keyspace.metrics.checked(kind, check.name(), result.is_ok());
         // Writing to a string cannot fail.
         let _ = match &result {
             Ok(()) => writeln!(report, "[+]{} ok", check.name()),
@@ -326,8 +337,8 @@ async fn probe_page<B: Backend>(
     response
 }
 
-fn version<B: Backend>(frontend: &Frontend<B>) -> Response<Bytes> {
-    let status = frontend.backend.status();
+fn version<B: Backend>(keyspace: &Keyspace<B>) -> Response<Bytes> {
+    let status = keyspace.backend.status();
     let text = |version: Option<String>, none: &str| version.unwrap_or_else(|| none.to_owned());
     let versions = serde_json::json!({
         "etcdserver": status.version,
@@ -339,10 +350,10 @@ fn version<B: Backend>(frontend: &Frontend<B>) -> Response<Bytes> {
     page(JSON, versions.to_string())
 }
 
-fn metrics<B: Backend>(frontend: &Frontend<B>) -> Response<Bytes> {
-    let view = frontend.backend.view();
+fn metrics<B: Backend>(keyspace: &Keyspace<B>) -> Response<Bytes> {
+    let view = keyspace.backend.view();
     let check = etcd::Check::of(&view).unwrap_or_default();
-    let alarms = maintenance::alarms(frontend).unwrap_or_default();
+    let alarms = maintenance::alarms(keyspace).unwrap_or_default();
     let state = StateNumbers {
         checks: check.number,
         damaged_members: check.damaged.len() as u64,
@@ -350,15 +361,15 @@ fn metrics<B: Backend>(frontend: &Frontend<B>) -> Response<Bytes> {
         revision: view.revision().0,
         compacted: view.compacted().0,
         keys: view.live_keys(),
-        auth_revision: frontend.permissions.borrow_mut().revision(&view).unwrap_or(0),
+        auth_revision: keyspace.permissions.borrow_mut().revision(&view).unwrap_or(0),
     };
-    let (raft_status, status) = (frontend.backend.raft_status(), frontend.backend.status());
-    page(METRICS_TEXT, frontend.metrics.render(raft_status, &status, state))
+    let (raft_status, status) = (keyspace.backend.raft_status(), keyspace.backend.status());
+    page(METRICS_TEXT, keyspace.metrics.render(raft_status, &status, state))
 }
 
 /// `/debug/vars`: a part of the variables that etcd, like other Go programs, publishes there.
-fn variables<B: Backend>(frontend: &Frontend<B>) -> Response<Bytes> {
-    let (raft_status, status) = (frontend.backend.raft_status(), frontend.backend.status());
+fn variables<B: Backend>(keyspace: &Keyspace<B>) -> Response<Bytes> {
+    let (raft_status, status) = (keyspace.backend.raft_status(), keyspace.backend.status());
     let leads = raft_status.leader == Some(raft_status.member_id);
     let arguments: Vec<String> = std::env::args().collect();
     let variables = serde_json::json!({

@@ -14,6 +14,7 @@
 //! - [`Config`] contains the settings and limits.
 //! - [`Backend`] is the interface to the member.
 //! - `frontend` is a frontend thread, and `connection` an HTTP/2 connection with its calls.
+//! - `select` determines the keyspace of a call, and `keyspace` is what a frontend keeps for each.
 //! - `route` selects the service for a request. `grpc` implements the protocol, and `service` the services.
 //! - `auth` finds out who has sent a call, and `audit` records administrative calls.
 //! - `budget` limits the memory that clients hold.
@@ -42,6 +43,7 @@ pub mod fuzzing;
 mod gateway;
 mod grpc;
 mod http;
+mod keyspace;
 mod listen;
 mod member;
 mod metrics;
@@ -49,6 +51,7 @@ mod process;
 mod read_index;
 mod route;
 mod scratch;
+mod select;
 mod server;
 mod service;
 mod snapshot;

@@ -9,6 +9,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use net::tls::{Acceptor, TlsError};
 use net::{Reserved, Url};
@@ -50,6 +51,8 @@ pub(crate) struct Port {
     pub(crate) reserved: Reserved,
     pub(crate) purpose: Purpose,
     pub(crate) tls: bool,
+    /// The only keyspace that it serves, if it is for one.
+    pub(crate) keyspace: Option<Arc<str>>,
 }
 
 impl Sockets {
@@ -64,26 +67,38 @@ impl Sockets {
         };
         let tls = config.tls.as_ref().map(Acceptor::new).transpose()?;
         let mut reserved = Vec::new();
-        for (urls, purpose) in [
+        let general = [
             (&config.listen_client_urls, clients),
             (&config.listen_http_urls, Purpose::Http),
             (&config.listen_metrics_urls, Purpose::Metrics),
-        ] {
-            for url in urls {
-                if url.tls && tls.is_none() {
-                    return Err(ListenError::NoCertificate(url.clone()));
-                }
-                let failed = |source| ListenError::Socket { url: url.clone(), source };
-                let all = Reserved::all(url).map_err(failed)?.into_iter();
-                reserved.extend(all.map(|reserved| Port { reserved, purpose, tls: url.tls }));
+        ];
+        let general = general
+            .into_iter()
+            .flat_map(|(urls, purpose)| urls.iter().map(move |url| (url, purpose, None)));
+        let of_keyspaces = config.listen_keyspace_urls.iter();
+        let of_keyspaces = of_keyspaces.map(|(name, url)| (url, Purpose::Clients, Some(&name[..])));
+        for (url, purpose, keyspace) in general.chain(of_keyspaces) {
+            if url.tls && tls.is_none() {
+                return Err(ListenError::NoCertificate(url.clone()));
             }
+            let failed = |source| ListenError::Socket { url: url.clone(), source };
+            let port = |reserved| Port {
+                reserved,
+                purpose,
+                tls: url.tls,
+                keyspace: keyspace.map(Arc::from),
+            };
+            reserved.extend(Reserved::all(url).map_err(failed)?.into_iter().map(port));
         }
         Ok(Self { reserved, tls })
     }
 
     /// The TCP addresses for these purposes.
     pub(crate) fn addresses(&self, wanted: &[Purpose]) -> Vec<SocketAddr> {
-        let of_purpose = self.reserved.iter().filter(|port| wanted.contains(&port.purpose));
+        let of_purpose = self
+            .reserved
+            .iter()
+            .filter(|port| wanted.contains(&port.purpose) && port.keyspace.is_none());
         of_purpose.filter_map(|port| port.reserved.address()).collect()
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use etcd::{Command, Error, Response};
 use mvcc::View;
-use node::{Handle, RangeId};
+use node::Handle;
 use prometheus_client::registry::Registry;
 
 use crate::backend::{Backend, Feed, MemberStatus, RaftStatus};
@@ -40,12 +40,12 @@ impl Backend for Handle {
         Handle::execute_as(self, command)
     }
 
-    fn execute_in(
-        &self,
-        range: RangeId,
-        command: Command,
-    ) -> impl Future<Output = Result<Response, Error>> {
-        Handle::execute_in(self, range, command)
+    async fn keyspace(&self, name: &str) -> Result<Handle, Error> {
+        Handle::keyspace(self, name).await
+    }
+
+    fn member(&self) -> Option<&Handle> {
+        Some(self)
     }
 
     async fn linearizable_view(&self) -> Result<View, Error> {
@@ -61,12 +61,12 @@ impl Backend for Handle {
     }
 
     fn raft_status(&self) -> RaftStatus {
-        let raft_status = Handle::status(self);
+        let (raft_status, range) = (Handle::status(self), self.range_status());
         RaftStatus {
             cluster_id: self.cluster_id(),
             member_id: self.member_id(),
-            term: raft_status.term.0,
-            leader: raft_status.leader.map(|node| node.0),
+            term: range.term,
+            leader: range.leader.map(|node| node.0),
             is_learner: raft_status.is_learner,
             is_disk_full: raft_status.full_disk.is_some(),
             turns_clients_away: raft_status.turns_clients_away,
@@ -78,7 +78,7 @@ impl Backend for Handle {
     }
 
     fn status(&self) -> MemberStatus {
-        let raft_status = Handle::status(self);
+        let range = self.range_status();
         let (db_size_bytes, db_in_use_bytes) = self.state_bytes().unwrap_or_else(|error| {
             tracing::error!(%error, "cannot determine the size of the state");
             (0, 0)
@@ -87,8 +87,8 @@ impl Backend for Handle {
             version: API_VERSION.to_owned(),
             cluster_version: Some(CLUSTER_VERSION.to_owned()),
             storage_version: Some(CLUSTER_VERSION.to_owned()),
-            committed: raft_status.committed.0,
-            applied: raft_status.applied.0,
+            committed: range.committed,
+            applied: range.applied,
             db_size_bytes,
             db_in_use_bytes,
             quota_bytes: self.limits().quota_bytes,

@@ -33,8 +33,8 @@ use mvcc::View;
 use tokio::sync::oneshot;
 
 use crate::backend::Backend;
-use crate::frontend::Frontend;
 use crate::grpc::Status;
+use crate::keyspace::Keyspace;
 
 /// The linearizable reads of a frontend that wait for the next ReadIndex request.
 #[derive(Default)]
@@ -48,57 +48,57 @@ pub(crate) struct ReadIndexBatch {
 
 /// Returns a view for a linearizable read. It contains all writes that any member acknowledged before this call.
 pub(crate) async fn linearizable_view<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+    keyspace: &Rc<Keyspace<B>>,
 ) -> Result<View, Status> {
-    join_batch(frontend).await.unwrap_or(Err(Error::Stopped))?;
-    Ok(frontend.backend.view())
+    join_batch(keyspace).await.unwrap_or(Err(Error::Stopped))?;
+    Ok(keyspace.backend.view())
 }
 
 /// Waits until the state of this member lacks the writes of at most `staleness_max`. Returns an upper bound for the
 /// staleness of all views that are taken afterwards, relative to the beginning of this call.
 pub(crate) async fn wait_for_staleness<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+    keyspace: &Rc<Keyspace<B>>,
     staleness_max: Duration,
 ) -> Result<Duration, Status> {
-    let batch = &frontend.read_index;
-    let since = |confirmed_at| frontend.backend.now().saturating_sub(confirmed_at);
+    let batch = &keyspace.read_index;
+    let since = |confirmed_at| keyspace.backend.now().saturating_sub(confirmed_at);
     match batch.confirmed_at.get().map(since) {
         Some(staleness) if staleness < staleness_max => {
             if staleness > staleness_max / 2 && !batch.is_running.get() {
-                drop(join_batch(frontend));
+                drop(join_batch(keyspace));
             }
-            frontend.metrics.stale_reads_local.inc();
+            keyspace.metrics.stale_reads_local.inc();
             Ok(staleness)
         }
         _ => {
-            frontend.metrics.stale_reads_waited.inc();
-            linearizable_view(frontend).await.map(|_| Duration::ZERO)
+            keyspace.metrics.stale_reads_waited.inc();
+            linearizable_view(keyspace).await.map(|_| Duration::ZERO)
         }
     }
 }
 
 /// Adds a read to those that wait for the next request. The request is sent even if the receiver is dropped.
-fn join_batch<B: Backend>(frontend: &Rc<Frontend<B>>) -> oneshot::Receiver<Result<(), Error>> {
-    let batch = &frontend.read_index;
+fn join_batch<B: Backend>(keyspace: &Rc<Keyspace<B>>) -> oneshot::Receiver<Result<(), Error>> {
+    let batch = &keyspace.read_index;
     let (sender, receiver) = oneshot::channel();
     batch.waiting.borrow_mut().push(sender);
     if !batch.is_running.replace(true) {
-        tokio::task::spawn_local(send_requests(Rc::clone(frontend)));
+        tokio::task::spawn_local(send_requests(Rc::clone(keyspace)));
     }
     receiver
 }
 
 /// Sends one request after the other, until no read is waiting.
-async fn send_requests<B: Backend>(frontend: Rc<Frontend<B>>) {
-    let batch = &frontend.read_index;
+async fn send_requests<B: Backend>(keyspace: Rc<Keyspace<B>>) {
+    let batch = &keyspace.read_index;
     loop {
         let waiting = batch.waiting.take();
         if waiting.is_empty() {
             break;
         }
         // The response may be delayed, and lacks the writes of this delay.
-        let sent_at = frontend.backend.now();
-        let outcome = frontend.backend.linearizable_view().await.map(drop);
+        let sent_at = keyspace.backend.now();
+        let outcome = keyspace.backend.linearizable_view().await.map(drop);
         if outcome.is_ok() {
             let before = batch.confirmed_at.replace(Some(sent_at));
             assert!(before <= Some(sent_at), "the clock is monotonic");

@@ -1,6 +1,6 @@
 //! Selects the service for a request, and runs the call.
 //!
-//! All calls go through the same steps, in the order of etcd: parse the metadata, check the restrictions for learners
+//! All calls go through the same steps, in the order of etcd: select the keyspace, parse the metadata, check the restrictions for learners
 //! and for clients that require a leader, and read the message. At the end of a call, its duration and status are
 //! counted. Slow calls and internal errors are logged, and administrative calls are recorded in the audit log.
 
@@ -15,7 +15,6 @@ use etcd::{Caller, Code, Error, Need, Request as EtcdRequest};
 use http::StatusCode;
 use http2::{Head, Method, StreamId};
 use mvcc::View;
-use node::RangeId;
 use prost::Message;
 use tokio::sync::mpsc;
 
@@ -30,14 +29,19 @@ use crate::grpc::metadata::{self, deadline_exceeded, is_grpc};
 use crate::grpc::status::code_name;
 use crate::grpc::{Messages, Metadata, Status, decode, encode, operations};
 use crate::http::{self as pages, Body};
+use crate::keyspace::Keyspace;
 use crate::read_index::{linearizable_view, wait_for_staleness};
 use crate::service::{
-    auth, election, health, lease, lock, maintenance, range_stream, requests, watch,
+    auth, election, health, keyspaces, lease, lock, maintenance, members, range_stream, requests,
+    watch,
 };
 
 /// A running gRPC call.
 pub(crate) struct Context<B: Backend> {
     pub(crate) frontend: Rc<Frontend<B>>,
+    pub(crate) keyspace: Rc<Keyspace<B>>,
+    /// The URL that the client has used, if it selects the keyspace and the call lists the members.
+    pub(crate) keyspace_url: Option<String>,
     pub(crate) call: Call,
     connection: Rc<ConnectionState>,
     stream: StreamId,
@@ -48,8 +52,6 @@ pub(crate) struct Context<B: Backend> {
     charge: RefCell<Charge>,
     began: Instant,
     require_leader: bool,
-    /// The range to which the request is addressed, if it is not the range that contains all keys.
-    range: Option<RangeId>,
     /// Whether the status must include the version of Quorate.
     pub(crate) wants_version: bool,
     /// The staleness that the client accepts, and that of the response.
@@ -97,13 +99,33 @@ pub(crate) fn serve<B: Backend>(
         connection.fail(stream, &Status::unimplemented(unknown(path)));
         return Box::pin(std::future::ready(()));
     };
+    begin(frontend, connection, call, IncomingRequest { stream, head, body })
+}
+
+/// Begins a gRPC call in its keyspace.
+fn begin<B: Backend>(
+    frontend: &Rc<Frontend<B>>,
+    connection: &Rc<ConnectionState>,
+    call: Call,
+    IncomingRequest { stream, head, body }: IncomingRequest<'_>,
+) -> Pin<Box<dyn Future<Output = ()>>> {
     frontend.metrics.started(call);
-    let metadata = Metadata::read(head);
+    let (client, authority) = (&connection.client, head.authority.as_deref());
+    let domain = frontend.config.keyspace_domain.as_deref();
+    let selected = client.selector.select(domain, authority, metadata::keyspace(head));
+    let metadata = selected.as_ref().map_err(Status::clone).and_then(|_| Metadata::read(head));
     let (token, mut charge) = (metadata::token(head), client.account.charge(0));
     charge.set(token.as_ref().map_or(0, |token| token.len()));
     let staleness_max = metadata.as_ref().ok().and_then(|metadata| metadata.staleness_max);
-    let context = Rc::new(Context {
+    let needs_url = call == Call::MemberList && selected.as_ref().is_ok_and(|one| one.by_address);
+    let (scheme, host) = (if client.tls { "https" } else { "http" }, authority.unwrap_or_default());
+    let name = selected.as_ref().map_or(etcd::DEFAULT_KEYSPACE, |selected| &selected.name);
+    let open = frontend.keyspaces.get(name);
+    let to_open = open.is_none().then(|| name.to_owned());
+    let mut context = Context {
         frontend: Rc::clone(frontend),
+        keyspace: open.unwrap_or_else(|| Rc::clone(frontend.keyspaces.default())),
+        keyspace_url: needs_url.then(|| format!("{scheme}://{}", String::from_utf8_lossy(host))),
         call,
         connection: Rc::clone(connection),
         stream,
@@ -112,13 +134,18 @@ pub(crate) fn serve<B: Backend>(
         charge: RefCell::new(charge),
         began: Instant::now(),
         require_leader: metadata.as_ref().is_ok_and(|metadata| metadata.require_leader),
-        range: metadata.as_ref().ok().and_then(|metadata| metadata.range).map(RangeId),
         wants_version: metadata.as_ref().is_ok_and(|metadata| metadata.wants_version),
         staleness_max: staleness_max.filter(|_| call.may_be_stale()),
         staleness: Cell::new(None),
         is_finished: Cell::new(false),
-    });
-    Box::pin(context.run(metadata, body))
+    };
+    let Some(name) = to_open else { return Box::pin(Rc::new(context).run(metadata, body)) };
+    Box::pin(async move {
+        // After an error the call only reports it, so it never uses the keyspace that it has begun with.
+        let opened = context.frontend.keyspaces.open(&name).await;
+        let metadata = opened.map(|keyspace| context.keyspace = keyspace).and(metadata);
+        Rc::new(context).run(metadata, body).await;
+    })
 }
 
 /// Serves a request that is not a gRPC call, and sends the response.
@@ -210,19 +237,15 @@ impl<B: Backend> Context<B> {
         frontend
             .metrics
             .client(self.call, version.and_then(|version| str::from_utf8(version).ok()));
-        let raft_status = frontend.backend.raft_status();
+        let raft_status = self.keyspace.backend.raft_status();
         if raft_status.is_learner && !self.call.is_for_learners() {
             return Err(Error::NotSupportedForLearner.into());
         }
         if self.require_leader && raft_status.leader.is_none() {
             return Err(Error::NoLeader.into());
         }
-        if self.range.is_some() && !self.call.is_for_one_range() {
-            return Err(Status::unimplemented("this method cannot be used with quorate-range"));
-        }
-        if self.range.is_some() {
-            // An additional range has no users of its own.
-            Box::pin(self.require(Need::Root)).await?;
+        if !self.keyspace.is_default() && self.call.concerns_cluster() {
+            return Err(Error::ConcernsCluster.into());
         }
         let messages = Messages::new(body, metadata.encoding, frontend.config.message_bytes_max());
         if self.call.kind() != Kind::Unary {
@@ -248,7 +271,7 @@ impl<B: Backend> Context<B> {
     pub(crate) async fn caller(&self) -> Result<Caller, Status> {
         let caller = match &self.token {
             Some(token) => {
-                crate::auth::identify(&self.frontend, &self.client().tokens, token).await?
+                crate::auth::identify(&self.keyspace, &self.client().tokens, token).await?
             }
             None => self.client().certificate.clone().map_or(Caller::Anonymous, Caller::User),
         };
@@ -260,14 +283,14 @@ impl<B: Backend> Context<B> {
 
     /// Returns a view for a read. The client's limit for the staleness has priority over the consistency of the request.
     pub(crate) async fn view(&self, is_linearizable: bool) -> Result<View, Status> {
-        let frontend = &self.frontend;
+        let keyspace = &self.keyspace;
         match self.staleness_max {
-            Some(limit) => self.staleness.set(Some(wait_for_staleness(frontend, limit).await?)),
-            None if is_linearizable => return linearizable_view(frontend).await,
+            Some(limit) => self.staleness.set(Some(wait_for_staleness(keyspace, limit).await?)),
+            None if is_linearizable => return linearizable_view(keyspace).await,
             None => {}
         }
         assert!(self.staleness.get() <= self.staleness_max, "the client accepts this staleness");
-        Ok(frontend.backend.view())
+        Ok(keyspace.backend.view())
     }
 
     /// Records the user of an administrative call, whose credentials were valid.
@@ -279,8 +302,8 @@ impl<B: Backend> Context<B> {
 
     /// Checks the permissions of the caller against the state of this member.
     pub(crate) async fn require(&self, need: Need<'_>) -> Result<(), Status> {
-        let (caller, frontend) = (self.caller().await?, &self.frontend);
-        Ok(frontend.permissions.borrow_mut().check(&frontend.backend.view(), &caller, need)?)
+        let (caller, keyspace) = (self.caller().await?, &self.keyspace);
+        Ok(keyspace.permissions.borrow_mut().check(&keyspace.backend.view(), &caller, need)?)
     }
 
     /// Marks the call as administrative if `arguments` returns any. This must precede the check of its credentials.
@@ -289,7 +312,9 @@ impl<B: Backend> Context<B> {
             && let Some(arguments) = arguments()
         {
             let (method, peer) = (self.call.names().1, self.peer());
-            let record = AuditRecord { method, arguments, peer, ..AuditRecord::default() };
+            let keyspace = self.keyspace.backend.keyspace_name().to_owned();
+            let record =
+                AuditRecord { keyspace, method, arguments, peer, ..AuditRecord::default() };
             *self.audit.borrow_mut() = Some(Box::new(record));
         }
     }
@@ -384,7 +409,8 @@ impl<B: Backend> Context<B> {
         let outcome = tokio::select! {
             biased;
             outcome = handler(Rc::clone(self), Rc::clone(&responses)) => outcome,
-            status = self.connection.interrupted(self.require_leader) => Err(status),
+            status = self.connection.interrupted() => Err(status),
+            status = self.keyspace.interrupted(self.require_leader) => Err(status),
         };
         Ok(Finished::Stream(responses, outcome))
     }
@@ -423,7 +449,8 @@ where
         tokio::select! {
             biased;
             response = handler(Rc::clone(context), request) => response?,
-            status = context.connection.interrupted(false) => return Err(status),
+            status = context.connection.interrupted() => return Err(status),
+            status = context.keyspace.interrupted(false) => return Err(status),
         }
     } else {
         handler(Rc::clone(context), request).await?
@@ -443,10 +470,7 @@ async fn state_request<B: Backend>(
         return Err(Error::TooManyOps.into());
     }
     let request = read(message)?;
-    let bytes = match context.range {
-        None => requests::execute_encoded(context, request).await?,
-        Some(range) => requests::execute_in_range(context, range, request).await?,
-    };
+    let bytes = requests::execute_encoded(context, request).await?;
     context.frontend.metrics.sent(context.call, bytes.len());
     Ok(bytes)
 }
@@ -465,9 +489,10 @@ async fn dispatch<B: Backend>(cx: &Rc<Context<B>>, messages: Messages) -> Result
         Call::MemberAdd => |message| decode(message).map(EtcdRequest::MemberAdd),
         Call::MemberRemove => |message| decode(message).map(EtcdRequest::MemberRemove),
         Call::MemberUpdate => |message| decode(message).map(EtcdRequest::MemberUpdate),
-        Call::MemberList => |message| decode(message).map(EtcdRequest::MemberList),
+        Call::MemberList if cx.keyspace.is_default() => {
+            |message| decode(message).map(EtcdRequest::MemberList)
+        }
         Call::MemberPromote => |message| decode(message).map(EtcdRequest::MemberPromote),
-        Call::Alarm if cx.range.is_some() => |message| decode(message).map(EtcdRequest::Alarm),
         Call::Hash => |message| decode(message).map(EtcdRequest::Hash),
         Call::HashKv => |message| decode(message).map(EtcdRequest::HashKv),
         Call::AuthStatus => |message| decode(message).map(EtcdRequest::AuthStatus),
@@ -512,6 +537,12 @@ async fn dispatch_rare<B: Backend>(
         Call::Proclaim => unary(cx, messages, election::proclaim).await,
         Call::Leader => unary(cx, messages, election::leader).await,
         Call::Resign => unary(cx, messages, election::resign).await,
+        Call::MemberList => unary(cx, messages, members::list).await,
+        Call::KeyspaceCreate => unary(cx, messages, keyspaces::create).await,
+        Call::KeyspaceGet => unary(cx, messages, keyspaces::get).await,
+        Call::KeyspaceList => unary(cx, messages, keyspaces::list).await,
+        Call::KeyspaceUpdate => unary(cx, messages, keyspaces::update).await,
+        Call::KeyspaceDelete => unary(cx, messages, keyspaces::delete).await,
         Call::HealthCheck => unary(cx, messages, health::check).await,
         Call::Authenticate => unary(cx, messages, auth::authenticate).await,
         Call::UserAdd => unary(cx, messages, auth::user_add).await,
@@ -533,6 +564,9 @@ async fn dispatch_stream<B: Backend>(
         Call::Watch => cx.stream(|cx, responses| watch::run(cx, responses, messages)).await,
         Call::LeaseKeepAlive => {
             cx.stream(|cx, responses| lease::keep_alive(cx, responses, messages)).await
+        }
+        Call::KeyspaceImport => {
+            cx.stream(|cx, responses| keyspaces::import(cx, responses, messages)).await
         }
         Call::Snapshot => {
             let request = decode(cx.only(messages).await?)?;

@@ -29,7 +29,7 @@ const ACCEPTED_LAST_MAX: usize = 1024;
 /// How long the acceptor waits after an error, for example when there are no free file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The maximum number of threads per frontend for large reads and snapshots.
+/// The maximum number of threads per frontend for large reads.
 const BLOCKING_THREADS_MAX: usize = 8;
 
 /// The time over which the server measures how fast a client reads.
@@ -249,7 +249,7 @@ async fn close_slow_readers(Shared { budget, config, .. }: Shared) {
 /// Accepts connections until the server has to stop. Clients that have connected before may have sent a request
 /// already, so their connections are accepted as well: they must be informed that the request is not processed.
 async fn accept(port: Port, frontends: Vec<(mpsc::Sender<Accepted>, Load)>, mut drain: Drain) {
-    let Port { reserved, purpose, tls } = port;
+    let Port { reserved, purpose, tls, keyspace } = port;
     let listener = match reserved.open() {
         Ok(listener) => listener,
         Err(error) => {
@@ -273,7 +273,8 @@ async fn accept(port: Port, frontends: Vec<(mpsc::Sender<Accepted>, Load)>, mut 
                 );
             }
             Ok((socket, peer)) => {
-                assign(&frontends, Accepted { socket, peer, purpose, tls }).await;
+                let keyspace = keyspace.clone();
+                assign(&frontends, Accepted { socket, peer, purpose, tls, keyspace }).await;
             }
             Err(error) => {
                 tracing::warn!(%error, "accepting a connection failed");

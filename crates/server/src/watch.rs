@@ -1,4 +1,4 @@
-//! The watches of a frontend thread. They share one hub, which a task drives.
+//! The watches of one keyspace on a frontend thread. They share one hub, which a task drives.
 //!
 //! The hub reports which streams have messages. The task of each stream takes them as fast as its client receives them.
 //! The function [`drive`] does everything else, like reading old events for watchers that lag behind, and sending
@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 
 use crate::backend::Backend;
 use crate::budget::{Account, Charge};
-use crate::frontend::Frontend;
+use crate::keyspace::Keyspace;
 
 /// Wakes the task of a stream. A signal stays set until the task has waited for it.
 struct Signals {
@@ -109,10 +109,10 @@ impl Watches {
 
     /// Opens a stream. It is closed when the returned value is dropped.
     pub(crate) fn open<B: Backend>(
-        frontend: &Rc<Frontend<B>>,
+        keyspace: &Rc<Keyspace<B>>,
         account: &Arc<Account>,
     ) -> Stream<B> {
-        let watches = &frontend.watches;
+        let watches = &keyspace.watches;
         let id = watches.hub.borrow_mut().open(watches.now());
         let signals = Rc::new(Signals {
             charge: RefCell::new(account.charge(0)),
@@ -120,36 +120,36 @@ impl Watches {
             capacity: Signal::default(),
         });
         watches.signals.borrow_mut().insert(id, Rc::clone(&signals));
-        frontend.metrics.watch_streams.inc();
+        keyspace.metrics.watch_streams.inc();
         watches.wake.notify_one();
-        Stream { frontend: Rc::clone(frontend), id, signals, generation: watches.generation.get() }
+        Stream { keyspace: Rc::clone(keyspace), id, signals, generation: watches.generation.get() }
     }
 
     /// Passes commits to all watches.
-    pub(crate) fn publish<B: Backend>(frontend: &Frontend<B>, commits: &[Arc<Commit>]) {
-        let view = frontend.backend.view();
+    pub(crate) fn publish<B: Backend>(keyspace: &Keyspace<B>, commits: &[Arc<Commit>]) {
+        let view = keyspace.backend.view();
         let newest = commits.last().map(|commit| commit.revision);
         assert!(newest <= Some(view.revision()), "a watcher can read what its event reports");
-        let watches = &frontend.watches;
+        let watches = &keyspace.watches;
         let published =
             commits.iter().try_for_each(|commit| watches.hub.borrow_mut().publish(commit, &view));
-        watches.notify(frontend, published);
+        watches.notify(keyspace, published);
     }
 
     /// Must be called when some commits may be missing in the feed. Watchers read the missed changes from the state.
-    pub(crate) fn skip_to_current<B: Backend>(frontend: &Frontend<B>) {
-        let revision = frontend.backend.view().revision();
-        let watches = &frontend.watches;
+    pub(crate) fn skip_to_current<B: Backend>(keyspace: &Keyspace<B>) {
+        let revision = keyspace.backend.view().revision();
+        let watches = &keyspace.watches;
         watches.hub.borrow_mut().jump(revision);
-        watches.notify(frontend, Ok(()));
+        watches.notify(keyspace, Ok(()));
     }
 
     /// Signals the streams that have messages. If the state could not be read, replaces the hub and ends all streams.
-    fn notify<B: Backend, T>(&self, frontend: &Frontend<B>, outcome: Result<T, ReadError>) {
-        let term = frontend.backend.raft_status().term;
+    fn notify<B: Backend, T>(&self, keyspace: &Keyspace<B>, outcome: Result<T, ReadError>) {
+        let term = keyspace.backend.raft_status().term;
         if let Err(error) = outcome {
             tracing::error!(%error, "watches end because the state cannot be read");
-            let revision = frontend.backend.view().revision();
+            let revision = keyspace.backend.view().revision();
             *self.hub.borrow_mut() = Hub::new(self.config, revision, term);
             self.generation.set(self.generation.get() + 1);
             for signals in std::mem::take(&mut *self.signals.borrow_mut()).into_values() {
@@ -187,8 +187,8 @@ impl Watches {
 }
 
 /// Drives the hub of a frontend: reads old events for watchers that lag behind, and handles deadlines.
-pub(crate) async fn drive<B: Backend>(frontend: Rc<Frontend<B>>) {
-    let watches = &frontend.watches;
+pub(crate) async fn drive<B: Backend>(keyspace: Rc<Keyspace<B>>) {
+    let watches = &keyspace.watches;
     loop {
         let (deadline, behind) = {
             let hub = watches.hub.borrow();
@@ -197,14 +197,14 @@ pub(crate) async fn drive<B: Backend>(frontend: Rc<Frontend<B>>) {
         let due = deadline.is_some_and(|deadline| deadline <= watches.now());
         if due {
             watches.hub.borrow_mut().tick(watches.now());
-            watches.notify(&frontend, Ok(()));
+            watches.notify(&keyspace, Ok(()));
         }
         let read = if behind {
-            let view = frontend.backend.view();
+            let view = keyspace.backend.view();
             let commits = watches.config.limits.window_commits_max;
             let read = watches.hub.borrow_mut().catch_up(&view, commits);
             let done = *read.as_ref().unwrap_or(&0);
-            watches.notify(&frontend, read);
+            watches.notify(&keyspace, read);
             done
         } else {
             0
@@ -231,7 +231,7 @@ pub(crate) async fn drive<B: Backend>(frontend: Rc<Frontend<B>>) {
 
 /// A watch stream of a client.
 pub(crate) struct Stream<B: Backend> {
-    frontend: Rc<Frontend<B>>,
+    keyspace: Rc<Keyspace<B>>,
     id: StreamId,
     signals: Rc<Signals>,
     generation: u64,
@@ -240,7 +240,7 @@ pub(crate) struct Stream<B: Backend> {
 impl<B: Backend> Stream<B> {
     /// Fails if the hub was replaced since the stream was opened.
     fn check(&self) -> Result<(), HubReset> {
-        if self.generation == self.frontend.watches.generation.get() {
+        if self.generation == self.keyspace.watches.generation.get() {
             Ok(())
         } else {
             Err(HubReset)
@@ -251,7 +251,7 @@ impl<B: Backend> Stream<B> {
     pub(crate) async fn accepts(&self) -> Result<(), HubReset> {
         loop {
             self.check()?;
-            if self.frontend.watches.hub.borrow().accepts(self.id) {
+            if self.keyspace.watches.hub.borrow().accepts(self.id) {
                 return Ok(());
             }
             self.signals.capacity.wait().await;
@@ -261,10 +261,10 @@ impl<B: Backend> Stream<B> {
     /// Passes a request to the hub, or the reason to refuse it. The caller must have waited for [`Stream::accepts`].
     pub(crate) fn request(&self, request: Result<WatchRequest, String>) -> Result<(), HubReset> {
         self.check()?;
-        let watches = &self.frontend.watches;
+        let watches = &self.keyspace.watches;
         let mut hub = watches.hub.borrow_mut();
         // The term can also change without a commit.
-        hub.set_term(self.frontend.backend.raft_status().term);
+        hub.set_term(self.keyspace.backend.raft_status().term);
         let taken = match request {
             Ok(request) => hub.request(self.id, request),
             Err(reason) => hub.refuse(self.id, reason),
@@ -281,12 +281,12 @@ impl<B: Backend> Stream<B> {
         loop {
             self.check()?;
             let message = {
-                let mut hub = self.frontend.watches.hub.borrow_mut();
+                let mut hub = self.keyspace.watches.hub.borrow_mut();
                 let message = hub.take(self.id);
                 self.signals.charge.borrow_mut().set(hub.memory_bytes(self.id));
                 // Taking a message may allow the stream's watchers to continue reading old events.
                 if message.is_some() && hub.is_behind() {
-                    self.frontend.watches.wake.notify_one();
+                    self.keyspace.watches.wake.notify_one();
                 }
                 message
             };
@@ -303,13 +303,13 @@ impl<B: Backend> Stream<B> {
 
 impl<B: Backend> Drop for Stream<B> {
     fn drop(&mut self) {
-        let watches = &self.frontend.watches;
+        let watches = &self.keyspace.watches;
         if self.check().is_ok() {
             let mut hub = watches.hub.borrow_mut();
             hub.close(self.id);
             watches.count_slow(&hub);
             watches.signals.borrow_mut().remove(&self.id);
         }
-        self.frontend.metrics.watch_streams.dec();
+        self.keyspace.metrics.watch_streams.dec();
     }
 }

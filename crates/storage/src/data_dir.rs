@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! quorate data directory
-//! format 3
+//! format 4
 //! cluster 00c0ffee00c0ffee
 //! member 0000000000000001
 //! checksum 5d1f9a77
@@ -23,8 +23,9 @@ use env::{Disk, DiskFile};
 
 /// The format of the directory that this program writes. It refuses directories with a later format.
 ///
-/// In format 1, the state was stored in several databases of redb, and in format 2 in one.
-pub const FORMAT: u32 = 3;
+/// In format 1, the state was stored in several databases of redb, and in format 2 in one. Format 4 may contain
+/// keyspaces, which an earlier version would ignore.
+pub const FORMAT: u32 = 4;
 
 /// The name of the file that is locked while the directory is in use.
 pub const LOCK: &str = "lock";
@@ -154,6 +155,10 @@ impl<D: Disk> DataDir<D> {
     pub fn raise_format(&self) -> Result<(), DataDirError> {
         let Some(identity) = self.identity else { return Ok(()) };
         let io = |source| DataDirError::Io { path: self.path.clone(), source };
+        // Usually nothing changes, and a start must work on a full disk.
+        if read(&self.disk, &self.path.join(IDENTITY)).map_err(io)? == encode(identity).as_bytes() {
+            return Ok(());
+        }
         self.write_identity(identity).map_err(io)
     }
 
@@ -212,16 +217,21 @@ pub fn lock<D: Disk>(disk: &D, dir: &Path) -> Result<D::Lock, DataDirError> {
 pub fn read_identity<D: Disk>(disk: &D, dir: &Path) -> Result<Option<Identity>, DataDirError> {
     let path = dir.join(IDENTITY);
     let io = |source| DataDirError::Io { path: path.clone(), source };
-    let file = match disk.open(&path) {
+    let bytes = match read(disk, &path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         other => other.map_err(io)?,
     };
-    let mut bytes = vec![0; IDENTITY_BYTES_MAX];
-    let filled = file.read_at(&mut bytes, 0).map_err(io)?;
-    decode(&bytes[..filled]).map(Some).map_err(|wrong| match wrong {
+    decode(&bytes).map(Some).map_err(|wrong| match wrong {
         Wrong::Newer(found) => DataDirError::Format { path: dir.to_path_buf(), found },
         Wrong::Damaged(what) => DataDirError::Corrupted { path: path.clone(), what },
     })
+}
+
+fn read<D: Disk>(disk: &D, path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; IDENTITY_BYTES_MAX];
+    let filled = disk.open(path)?.read_at(&mut bytes, 0)?;
+    bytes.truncate(filled);
+    Ok(bytes)
 }
 
 #[derive(Debug, PartialEq, Eq)]

@@ -72,6 +72,8 @@ pub struct Store {
     elections: Elections,
     /// Responses on behalf of replicas that this store does not have.
     answers: Outbox,
+    /// Whether the next flush returns a write, even an empty one.
+    must_write: bool,
 }
 
 impl Store {
@@ -115,6 +117,7 @@ impl Store {
             waves: Waves::default(),
             elections: Elections::default(),
             answers: Outbox::new(),
+            must_write: false,
         }
     }
 
@@ -173,6 +176,12 @@ impl Store {
         Some(replica.raft)
     }
 
+    /// Lets the next flush return a write, even an empty one. The driver can add records of its own to it, for example
+    /// about added and removed replicas.
+    pub fn request_write(&mut self) {
+        self.must_write = true;
+    }
+
     /// The replica of `range`.
     #[must_use]
     pub fn replica(&self, range: RangeId) -> Option<&Replica> {
@@ -199,9 +208,20 @@ impl Store {
         }
     }
 
+    /// The number of replicas.
+    #[must_use]
+    pub fn replica_count(&self) -> usize {
+        self.replicas.len()
+    }
+
     /// All ranges with their replicas, in order.
     pub fn replicas(&self) -> impl Iterator<Item = (RangeId, &Replica)> {
         self.replicas.iter().map(|(&range, replica)| (range, replica.as_ref()))
+    }
+
+    /// The same, beginning at `first`.
+    pub fn replicas_from(&self, first: RangeId) -> impl Iterator<Item = (RangeId, &Replica)> {
+        self.replicas.range(first..).map(|(&range, replica)| (range, replica.as_ref()))
     }
 
     /// Handles a message from `node`. The store drops messages to ranges or replicas that it does not have, because
@@ -379,7 +399,7 @@ impl Store {
             write.support = liveness.then;
             liveness.token
         });
-        if !tokens.is_empty() || liveness.is_some() {
+        if std::mem::take(&mut self.must_write) || !tokens.is_empty() || liveness.is_some() {
             assert_eq!(
                 tokens.len(),
                 write.groups.len(),

@@ -41,6 +41,11 @@ impl Replica {
         node_in(&self.nodes, replica)
     }
 
+    /// All known members of the group with their nodes. They may include removed ones.
+    pub fn nodes(&self) -> impl Iterator<Item = (ReplicaId, NodeId)> {
+        self.nodes.iter().copied()
+    }
+
     /// The replicas of the group on `node`. They may include removed ones that have sent a message.
     pub fn on(&self, node: NodeId) -> impl Iterator<Item = ReplicaId> {
         self.nodes.iter().filter(move |&&(_, on)| on == node).map(|&(replica, _)| replica)

@@ -195,7 +195,8 @@ impl Store {
     }
 
     /// Whether `node` does not support this store and has sent no message for a while.
-    pub(crate) fn is_gone(&self, node: NodeId) -> bool {
+    #[must_use]
+    pub fn is_gone(&self, node: NodeId) -> bool {
         let Some(liveness) = &self.liveness else { return false };
         let patience = 2 * liveness.config().support_duration;
         let lately = |heard: Duration| self.now < heard + patience;
@@ -405,6 +406,15 @@ impl Store {
             let timeout = replica.raft.config().election_timeout;
             replica.raft.campaign_after(now, timeout + (timeout + each * place) * rank);
             self.touched.insert(range);
+        }
+    }
+
+    /// Begins the first election of a new range. The voter whose store ranks first campaigns in the next wave, so the
+    /// leaders of many new ranges are distributed over the stores. The others wait for their election timeouts.
+    pub fn begin_range(&mut self, now: Duration, range: RangeId) {
+        self.now = self.now.max(now);
+        if self.rank_among(range, |node| !self.is_gone(node)) == Some(0) {
+            self.waves.retry_at(now, range, Retry::Again(self.config.campaign_retries));
         }
     }
 

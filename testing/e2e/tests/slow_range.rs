@@ -12,8 +12,8 @@ use e2e::cluster::Cluster;
 use e2e::rpc::block_on;
 use e2e::tools::subject;
 
-const SLOW: u64 = 2;
-const OTHER: u64 = 3;
+const SLOW: &str = "slow";
+const OTHER: &str = "other";
 /// The number of puts in a transaction, and of concurrent transactions, that create the keys.
 const PUTS: u64 = 100;
 const LOADERS: usize = 8;
@@ -71,14 +71,18 @@ fn summary(what: &str, mut took: Vec<Duration>) -> String {
 fn a_long_deletion_delays_no_other_range() {
     let keys = number("QUORATE_KEYS", 100_000);
     block_on(async {
-        let program = subject()?.with(&["--experimental-ranges", "2"]);
+        let program = subject()?;
         let cluster = Cluster::start(&program, 3)?;
         let endpoints: Vec<String> =
             cluster.servers.iter().map(|server| server.settings.endpoint()).collect();
         let mut config = Config::new(&endpoints)?;
         config.request_timeout = DELETION_MAX;
         let client = Client::new(config);
-        let (slow, other) = (client.in_range(SLOW), client.in_range(OTHER));
+        for name in [SLOW, OTHER].map(str::to_owned) {
+            let request = proto::quoratepb::KeyspaceCreateRequest { name, ..Default::default() };
+            client.keyspace_create(&request).await?;
+        }
+        let (slow, other) = (client.in_keyspace(SLOW), client.in_keyspace(OTHER));
         load(&slow, keys).await.context("the keys")?;
         let end = Instant::now() + BEFORE;
         let before = puts(&other, || Instant::now() >= end).await?;

@@ -102,7 +102,7 @@ pub struct Profile {
     /// moves. Range leases do not tolerate this.
     #[serde(default)]
     pub clocks_stop_in_pauses: bool,
-    /// The number of additional ranges. Their members never change, so these profiles have no such faults.
+    /// The number of names under which clients create and delete keyspaces.
     #[serde(default)]
     pub ranges: u64,
     /// The free space below which a disk counts as full. With 0, it is only full when the log refuses entries.
@@ -497,19 +497,18 @@ impl Profile {
         // Separate random numbers, so that adding this fault did not change the other values of a seed.
         let stops = SplitMix64::new(seed ^ 0x57_0bbe_d0cc).below(2) == 0;
         profile.clocks_stop_in_pauses = stops && profile.support != Support::Leased;
-        if SplitMix64::new(seed ^ 0x4a_4e6e5).below(8) == 0 {
-            profile.with_ranges(1 + seed % 4);
+        if SplitMix64::new(seed ^ 0x4a_4e6e5).below(4) == 0 {
+            profile.with_keyspaces(1 + seed % 4);
         }
         profile
     }
 
-    /// Adds ranges, and removes the faults that change or replace members.
-    pub fn with_ranges(&mut self, ranges: u64) {
-        self.ranges = ranges;
-        let FaultWeights { add_learner, add_voter, promote, remove, rot, wipe, .. } =
-            &mut self.fault_weights;
-        for weight in [add_learner, add_voter, promote, remove, rot, wipe] {
-            *weight = 0;
+    /// Lets clients use this number of keyspaces. All versions that know keyspaces have the liveness of stores, by which
+    /// the leader of a keyspace learns that it can reach a new member.
+    pub fn with_keyspaces(&mut self, count: u64) {
+        (self.ranges, self.versions.older) = (count, 0);
+        if self.support == Support::Timers {
+            self.support = Support::Fortified;
         }
     }
 

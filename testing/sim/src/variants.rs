@@ -26,6 +26,10 @@ const fn prepared(name: &'static str, mistake: u8, prepare: fn(&mut Plan)) -> Va
     Variant { name, mistake: Some(mistake), prepare }
 }
 
+fn with_keyspaces(plan: &mut Plan) {
+    plan.profile.with_keyspaces(2);
+}
+
 /// A quorum confirms reads.
 fn without_leases(Plan { profile, .. }: &mut Plan) {
     profile.support = Support::Timers;
@@ -59,6 +63,12 @@ fn with_full_logs(Plan { profile, events, .. }: &mut Plan) {
 /// A follower that lags needs a snapshot.
 fn with_short_logs(Plan { profile, .. }: &mut Plan) {
     (profile.catchup_entries, profile.checkpoint_us) = (0, 50_000);
+}
+
+/// Checkpoints often find the disk full.
+fn with_full_states(plan: &mut Plan) {
+    with_full_logs(plan);
+    with_short_logs(plan);
 }
 
 fn with_slow_checkpoints(Plan { profile, .. }: &mut Plan) {
@@ -104,16 +114,16 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "WaitsForReportOfLeader", mistake: None, prepare: |_| () },
     Variant { name: "StaysFull", mistake: None, prepare: with_disk_reserve },
     Variant { name: "NeverReportsLogSpace", mistake: None, prepare: with_full_logs },
-    Variant { name: "NeverRepeatsCheckpoint", mistake: None, prepare: with_short_logs },
+    Variant { name: "NeverRepeatsCheckpoint", mistake: None, prepare: with_full_states },
     Variant { name: "IgnoresFailedSnapshot", mistake: None, prepare: with_short_logs },
     Variant { name: "IgnoresFailedImport", mistake: None, prepare: with_short_logs },
     Variant { name: "LeavesSnapshotInStaging", mistake: None, prepare: with_short_logs },
     Variant { name: "PacesLateCheckpoints", mistake: None, prepare: with_slow_checkpoints },
-    Variant {
-        name: "ConfusesReplicaAndNode",
-        mistake: None,
-        prepare: |plan| plan.profile.with_ranges(2),
-    },
+    Variant { name: "ConfusesReplicaAndNode", mistake: None, prepare: with_keyspaces },
+    Variant { name: "ForgetsReplicaTooEarly", mistake: None, prepare: with_keyspaces },
+    Variant { name: "FoundsReplicaAgain", mistake: None, prepare: with_keyspaces },
+    Variant { name: "RemovesMemberWithReplicas", mistake: None, prepare: with_keyspaces },
+    Variant { name: "SleepsWithLeases", mistake: None, prepare: with_keyspaces },
     Variant { name: "ReadsBeforeApplying", mistake: None, prepare: |_| () },
     Variant { name: "ResendsForwardedRequest", mistake: None, prepare: |_| () },
 ];

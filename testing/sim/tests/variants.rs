@@ -12,7 +12,7 @@ use broken::Search;
 use sim::{Detail, Plan, variants};
 
 /// A broken variant, and the seeds with which the simulator must reveal it.
-const VARIANTS: [(&str, RangeInclusive<u64>); 16] = [
+const VARIANTS: [(&str, RangeInclusive<u64>); 20] = [
     ("AcknowledgesBeforeSync", 1..=10),
     ("StoresTermWithoutVote", 1..=10),
     ("KeepsLeadingInHigherTerm", 1..=10),
@@ -28,6 +28,10 @@ const VARIANTS: [(&str, RangeInclusive<u64>); 16] = [
     ("IgnoresFailedImport", 1..=60),
     ("LeavesSnapshotInStaging", 1..=60),
     ("ConfusesReplicaAndNode", 1..=60),
+    ("ForgetsReplicaTooEarly", 1..=60),
+    ("FoundsReplicaAgain", 1..=60),
+    ("RemovesMemberWithReplicas", 21..=120),
+    ("SleepsWithLeases", 1..=60),
     ("PacesLateCheckpoints", 1..=60),
 ];
 

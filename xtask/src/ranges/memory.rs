@@ -5,7 +5,8 @@
 //! member that creates ranges after its start returns the memory, but an idle member keeps it. To exclude such effects:
 //!
 //! 1. Two new clusters are measured, one with a tenth of the ranges and one with all of them, at the same time after
-//!    their start. The difference in memory, divided by the difference in replicas, is the memory of one replica.
+//!    their creation, when they sleep. The difference in memory, divided by the difference in replicas, is the memory
+//!    of one replica.
 //! 2. The members' allocator returns freed memory immediately, so that only memory in use counts.
 //! 3. Only anonymous memory (`RssAnon`) counts, not the pages of mapped files.
 
@@ -73,12 +74,10 @@ pub(super) fn measure(options: &Options, table: &mut Table) -> Result<ReplicaMem
     Ok(ReplicaMemory(each))
 }
 
-/// Waits until `--rest-seconds` after the cluster's start, and returns the memory of each member in MiB.
+/// Waits for `--rest-seconds` after the creation of the keyspaces, and returns the memory of each member in MiB.
 fn idle_memory(cluster: &mut Cluster, ranges: u64, options: &Options) -> Result<Vec<f64>> {
-    let (took, _) = cluster.wait_for_leaders(ranges + 1)?;
-    let left = options.rest.checked_sub(took);
-    ensure!(left.is_some(), "electing all leaders took {took:?}: increase --rest-seconds");
-    std::thread::sleep(left.unwrap_or_default());
+    cluster.wait_for_leaders(ranges + 1)?;
+    std::thread::sleep(options.rest);
     memory(cluster)
 }
 

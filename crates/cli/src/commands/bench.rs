@@ -128,10 +128,10 @@ struct Load {
     /// How the next key is selected: uniform, zipf or sequential
     #[arg(long, value_name = "NAME", default_value = "uniform")]
     dist: Distribution,
-    /// Distribute the keys over this many additional ranges; the cluster must have been created with `quorate start
-    /// --experimental-ranges`
+    /// Distribute the keys over this many keyspaces. Create them first, for example with `quorate keyspace create
+    /// bench-{1..100}`
     #[arg(long, value_name = "N", default_value_t = 0)]
-    ranges: u64,
+    keyspaces: u64,
     /// Write objects of Kubernetes instead of random bytes: mostly pods and events, about 3 KB on average
     #[arg(long, conflicts_with = "value_size")]
     objects: bool,
@@ -287,7 +287,7 @@ impl Load {
             client: global.config()?,
             operation,
             keys,
-            ranges: self.ranges,
+            keyspaces: self.keyspaces,
             objects: self.objects,
             value_bytes: self.common.value_size,
             connections: self.common.connections,

@@ -54,6 +54,9 @@ enum What {
     Client {
         /// Common name in the certificate, and name of its user
         name: String,
+        /// Restrict the certificate to these keyspaces. Otherwise it is valid in all of them, including default
+        #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+        only_keyspaces: Vec<String>,
     },
 }
 
@@ -76,9 +79,13 @@ impl CertArgs {
                 let issued = authority.issue(name, hosts, Purpose::Member, valid_for(365));
                 (name.as_str(), issued.map_err(Exit::bad_args)?)
             }
-            What::Client { name } => {
+            What::Client { name, only_keyspaces } => {
+                let mut names = only_keyspaces.iter();
+                names
+                    .try_for_each(|name| etcd::check_keyspace_name(name))
+                    .map_err(Exit::bad_args)?;
                 let authority = self.authority()?;
-                let issued = authority.issue(name, &[], Purpose::Client, valid_for(365));
+                let issued = authority.issue_for_keyspaces(name, only_keyspaces, valid_for(365));
                 (name.as_str(), issued.map_err(Exit::bad_args)?)
             }
         };

@@ -94,7 +94,7 @@ impl MemberCommand {
             }
             Self::Remove { id } => {
                 let id = member_id(&id)?;
-                let response = client.member_remove(id).await?;
+                let response = super::replace::remove(client, id).await?;
                 let header = response.header;
                 print(&MemberChange { id, done: "removed from", header, response }, *style)
             }
@@ -118,6 +118,7 @@ impl MemberCommand {
             Self::Promote { id } => {
                 let id = member_id(&id)?;
                 let response = client.member_promote(id).await?;
+                super::replace::wait_for_keyspaces(client, id).await?;
                 let header = response.header;
                 print(&MemberChange { id, done: "promoted in", header, response }, *style)
             }

@@ -5,6 +5,7 @@ pub(crate) mod auth;
 pub(crate) mod bench;
 pub(crate) mod cert;
 pub(crate) mod endpoint;
+pub(crate) mod keyspace;
 pub(crate) mod kv;
 #[cfg(feature = "lab")]
 pub(crate) mod lab;
@@ -53,6 +54,16 @@ pub(crate) struct Global {
         help_heading = "Global options"
     )]
     endpoints: Vec<String>,
+    /// The keyspace to use [default: the one that the address selects, usually default]
+    #[arg(
+        long,
+        global = true,
+        value_name = "NAME",
+        env = "QUORATE_KEYSPACE",
+        hide_env_values = true,
+        help_heading = "Global options"
+    )]
+    keyspace: Option<String>,
     /// Output format: simple, fields, json (as printed by etcdctl) or table
     #[arg(
         short = 'w',
@@ -209,6 +220,7 @@ impl Global {
         let mut config = Config::new(&self.endpoints).map_err(Exit::bad_args)?;
         config.tls = self.tls.connector(&self.endpoints)?;
         config.user = self.user()?;
+        config.keyspace = self.keyspace.clone();
         config.connect_timeout = self.dial_timeout;
         config.request_timeout = self.command_timeout;
         config.read_attempt_timeout = config.read_attempt_timeout.min(self.command_timeout);

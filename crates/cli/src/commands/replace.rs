@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 use client::{Client, Endpoint};
 use node::{InitialState, Node, Stopped};
 use proto::etcdserverpb as pb;
+use proto::etcdserverpb::MemberRemoveResponse;
+use proto::quoratepb::Keyspace;
 
 use super::Global;
 use crate::exit::{Exit, Result};
@@ -65,7 +67,7 @@ pub(super) async fn exchange(
     }
     if let Some(id) = old {
         check_stopped(client, members, id).await?;
-        patiently(async || client.member_remove(id).await).await.map_err(|error| {
+        patiently(async || remove(client, id).await).await.map_err(|error| {
             Exit::failed(format!("cannot remove member {id:x}: {}", Exit::from(error)))
         })?;
         eprintln!("Removed member {id:x}");
@@ -108,10 +110,38 @@ async fn patiently<T>(change: impl AsyncFn() -> client::Result<T>) -> client::Re
     }
 }
 
+/// Removes a member. In a cluster with many keyspaces this takes longer than a request may, so the function repeats the
+/// request while the number of the member's replicas decreases.
+///
+/// # Errors
+/// The error of the last request.
+pub(super) async fn remove(client: &Client, id: u64) -> client::Result<MemberRemoveResponse> {
+    let mut left = usize::MAX;
+    loop {
+        let error = match client.member_remove(id).await {
+            Err(error)
+                if left != usize::MAX && error.reason() == client::Reason::MemberNotFound =>
+            {
+                let list = client.members(true).await?;
+                return Ok(MemberRemoveResponse { header: list.header, members: list.members });
+            }
+            Err(error @ client::Error::Unknown(_)) => error,
+            outcome => return outcome,
+        };
+        let Ok(keyspaces) = client.keyspaces().await else { return Err(error) };
+        let has_replica = |one: &&Keyspace| one.voters.contains(&id) || one.learners.contains(&id);
+        let count = keyspaces.iter().filter(has_replica).count();
+        if count >= std::mem::replace(&mut left, count) {
+            return Err(error);
+        }
+        eprintln!("Member {id:x} still has replicas of {count} keyspaces");
+    }
+}
+
 fn is_early(error: &client::Error) -> bool {
-    use etcd::Error::{LearnerNotReady, MemberNotEnoughStarted, Unhealthy};
+    use etcd::Error::{KeyspaceWithoutQuorum, LearnerNotReady, MemberNotEnoughStarted, Unhealthy};
     let text = error.to_string();
-    [LearnerNotReady, MemberNotEnoughStarted, Unhealthy]
+    [KeyspaceWithoutQuorum, LearnerNotReady, MemberNotEnoughStarted, Unhealthy]
         .iter()
         .any(|early| text.contains(&early.to_string()))
 }
@@ -132,7 +162,7 @@ pub(super) async fn promote(client: &Client, id: u64, progress: impl Fn() -> Str
             }
         };
         match attempt.await {
-            Ok(true) => return Ok(()),
+            Ok(true) => return wait_for_keyspaces(client, id).await,
             Err(error @ client::Error::Rejected(_)) if !is_early(&error) => {
                 return Err(error.into());
             }
@@ -142,6 +172,39 @@ pub(super) async fn promote(client: &Client, id: u64, progress: impl Fn() -> Str
             eprintln!("{}", progress());
             reported = Instant::now();
         }
+    }
+}
+
+/// Waits until a new voter of the cluster votes in all keyspaces. Before that, the loss of another member could cost some
+/// of them their quorum.
+///
+/// # Errors
+/// If the member was removed meanwhile.
+pub(super) async fn wait_for_keyspaces(client: &Client, id: u64) -> Result<()> {
+    let mut reported = Instant::now();
+    loop {
+        let lacks = |one: &&Keyspace| one.is_ready && !one.voters.contains(&id);
+        let left = match client.keyspaces().await {
+            Ok(keyspaces) => Some(keyspaces.iter().filter(lacks).count()),
+            // A cluster of etcd, or of an earlier version, has no keyspaces.
+            Err(error) if error.status().is_some_and(|s| s.code == client::Code::Unimplemented) => {
+                Some(0)
+            }
+            Err(_) => None,
+        };
+        if left == Some(0) {
+            return Ok(());
+        }
+        if reported.elapsed() >= PROGRESS_INTERVAL {
+            let members = client.members(false).await.map(|list| list.members);
+            if members.is_ok_and(|members| members.iter().all(|member| member.id != id)) {
+                return Err(Exit::failed(format!("member {id:x} was removed")));
+            }
+            let left = left.map_or("some".to_owned(), |count| count.to_string());
+            eprintln!("Waiting until member {id:x} has received {left} more keyspaces");
+            reported = Instant::now();
+        }
+        tokio::time::sleep(POLL).await;
     }
 }
 
@@ -265,6 +328,7 @@ async fn copy(
             member_id: handle.member_id(),
             name: config.name.clone(),
             client_urls: Vec::new(),
+            feature_level: etcd::FEATURE_LEVEL,
         };
         while handle.read_index().await.is_err() {
             if reported.elapsed() >= PROGRESS_INTERVAL {

@@ -128,6 +128,21 @@ impl RestoreArgs {
     }
 }
 
+/// Converts a snapshot to a state in the empty directory `dir`, for a keyspace.
+///
+/// # Errors
+/// If the snapshot is invalid, or a file operation fails.
+pub(super) fn temporarily(
+    file: &Path,
+    skip_hash_check: bool,
+    bump_revision: u64,
+    dir: &Path,
+) -> Result<mvcc::View> {
+    let backup = Backup::open(file, skip_hash_check)?;
+    let fill = |restore: &mut Restore| backup.fill(restore, &mut Report::default());
+    node::restore_temporarily(dir, backup.revisions(bump_revision)?, fill)
+}
+
 /// The number of restored objects.
 #[derive(Debug, Default)]
 struct Report {

@@ -6,6 +6,7 @@
 pub(crate) mod auth;
 pub(crate) mod cluster;
 pub(crate) mod json;
+pub(crate) mod keyspace;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod snapshot;

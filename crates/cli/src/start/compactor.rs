@@ -5,14 +5,14 @@
 //!   retention time.
 //! - `revision` keeps a number of revisions. It compacts the others every five minutes.
 //!
-//! Only the leader compacts. A new leader has no recorded revisions, so a change of the leader delays the compaction.
-//! It never causes an earlier one.
+//! The leader of `default` compacts all keyspaces. A new leader has no recorded revisions, so a change of the leader
+//! delays the compaction. It never causes an earlier one.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use etcd::{Error, Request};
-use node::Handle;
+use etcd::{Error, Keyspaces, Request};
+use node::{Handle, RangeId};
 use proto::etcdserverpb::CompactionRequest;
 use tokio::time::{Instant, sleep};
 
@@ -22,57 +22,90 @@ const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const SAMPLES_PER_RETENTION: u32 = 10;
 const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(6 * 60);
 
-/// Compacts the history until this task is aborted.
-pub(super) async fn run(mode: AutoCompaction, handle: Handle) {
-    match mode {
-        AutoCompaction::Off => {}
-        AutoCompaction::Periodic(retention) => periodic(retention, &handle).await,
-        AutoCompaction::Revision(kept) => by_revision(kept, &handle).await,
+/// The number of keyspaces whose revisions the member reports at once.
+const KEYSPACES_AT_ONCE: usize = 256;
+
+/// What the compactor remembers about a keyspace.
+#[derive(Default)]
+struct History {
+    /// Different revisions, each with the time at which it was first seen.
+    samples: VecDeque<(Instant, i64)>,
+    /// The last revision that was compacted. An idle keyspace is not woken again.
+    compacted: i64,
+}
+
+impl History {
+    /// Records the current revision. Returns the newest one that is older than the retention time.
+    fn sample(&mut self, revision: i64, retention: Duration) -> i64 {
+        if self.samples.back().is_none_or(|&(_, last)| last != revision) {
+            self.samples.push_back((Instant::now(), revision));
+        }
+        let old = self.samples.partition_point(|(seen, _)| seen.elapsed() >= retention);
+        self.samples.drain(..old.saturating_sub(1));
+        if old == 0 { 0 } else { self.samples[0].1 }
     }
 }
 
-async fn periodic(retention: Duration, handle: &Handle) {
-    let interval = (retention / SAMPLES_PER_RETENTION).min(SAMPLE_INTERVAL_MAX);
-    let mut samples: VecDeque<(Instant, i64)> = VecDeque::new();
+/// Compacts the history until this task is aborted.
+pub(super) async fn run(mode: AutoCompaction, handle: Handle) {
+    let interval = match mode {
+        AutoCompaction::Off => return,
+        AutoCompaction::Periodic(time) => (time / SAMPLES_PER_RETENTION).min(SAMPLE_INTERVAL_MAX),
+        AutoCompaction::Revision(_) => REVISION_INTERVAL,
+    };
+    let mut histories: BTreeMap<u64, History> = BTreeMap::new();
     loop {
         sleep(interval).await;
         if !handle.status().serving {
-            samples.clear();
+            histories.clear();
             continue;
         }
-        samples.push_back((Instant::now(), handle.view().revision().0));
-        let mut due = None;
-        while let Some(&(_, revision)) =
-            samples.front().filter(|(recorded, _)| recorded.elapsed() >= retention)
-        {
-            due = Some(revision);
-            samples.pop_front();
-        }
-        if let Some(revision) = due {
-            compact(revision, handle).await;
-        }
-    }
-}
-
-async fn by_revision(kept: i64, handle: &Handle) {
-    loop {
-        sleep(REVISION_INTERVAL).await;
-        if handle.status().serving {
-            compact(handle.view().revision().0 - kept, handle).await;
+        let Ok(revisions) = revisions(&handle).await else { continue };
+        let mut before = std::mem::take(&mut histories);
+        for (id, name, revision) in revisions {
+            let history = histories.entry(id).or_insert(before.remove(&id).unwrap_or_default());
+            let due = match mode {
+                AutoCompaction::Periodic(retention) => history.sample(revision, retention),
+                AutoCompaction::Revision(kept) => revision - kept,
+                AutoCompaction::Off => return,
+            };
+            if due > history.compacted.max(1) && compact(&handle, id, &name, due).await {
+                history.compacted = due;
+            }
         }
     }
 }
 
-async fn compact(revision: i64, handle: &Handle) {
-    if revision <= handle.view().compacted().0 {
-        return;
+/// The id, the name and the current revision of each keyspace.
+async fn revisions(handle: &Handle) -> Result<Vec<(u64, String, i64)>, Error> {
+    let default = (handle.keyspace_id(), handle.keyspace_name().to_owned());
+    let mut all = vec![(default.0, default.1, handle.view().revision().0)];
+    let keyspaces = Keyspaces(&handle.view()).all()?;
+    for some in keyspaces.chunks(KEYSPACES_AT_ONCE) {
+        let reports = handle.describe(some.iter().map(|one| RangeId(one.id)).collect()).await?;
+        let pairs = some.iter().zip(reports);
+        all.extend(pairs.map(|(one, report)| (one.id, one.name.clone(), report.revision)));
     }
-    let request = CompactionRequest { revision, physical: false };
-    match handle.execute(Request::Compact(request)).await {
-        Ok(_) => tracing::info!(revision, "compacted"),
+    Ok(all)
+}
+
+/// Returns whether the revision is compacted now.
+async fn compact(handle: &Handle, id: u64, keyspace: &str, revision: i64) -> bool {
+    let compacted = async {
+        let handle = handle.keyspace(keyspace).await?;
+        if handle.keyspace_id() != id {
+            return Err(Error::KeyspaceNotFound);
+        }
+        handle.execute(Request::Compact(CompactionRequest { revision, physical: false })).await
+    };
+    match compacted.await {
+        Ok(_) => tracing::info!(keyspace, revision, "compacted"),
         Err(Error::Compacted) => {}
+        Err(Error::KeyspaceNotFound | Error::KeyspaceNotReady) => return false,
         Err(error) => {
-            tracing::warn!(revision, %error, "automatic compaction failed, will try again later")
+            tracing::warn!(keyspace, revision, %error, "automatic compaction failed, will try again later");
+            return false;
         }
     }
+    true
 }

@@ -121,6 +121,8 @@ pub(crate) struct StartConfig {
     pub(crate) listen_peer_urls: Vec<Url>,
     pub(crate) advertise_peer_urls: Vec<Url>,
     pub(crate) listen_metrics_urls: Vec<Url>,
+    pub(crate) listen_keyspace_urls: Vec<(String, Url)>,
+    pub(crate) keyspace_domain: Option<String>,
     /// All initial members with their peer URLs, including this one.
     pub(crate) initial_cluster: BTreeMap<String, Vec<Url>>,
     /// Why `--initial-cluster` is invalid, if it is. Only matters if the member has no data.
@@ -211,6 +213,8 @@ impl StartConfig {
             listen_peer_urls,
             advertise_peer_urls,
             listen_metrics_urls: optional_urls("listen-metrics-urls", &flags.listen_metrics_urls)?,
+            listen_keyspace_urls: keyspace_urls(flags)?,
+            keyspace_domain: keyspace_domain(flags)?,
             initial_cluster: initial_cluster.unwrap_or_default(),
             invalid_cluster,
             discovery: Discovery::read(flags)?,
@@ -269,6 +273,32 @@ fn optional_urls(flag: &str, given: &Option<String>) -> std::result::Result<Vec<
     match given.as_deref() {
         None | Some("") => Ok(Vec::new()),
         Some(_) => urls(flag, given, ""),
+    }
+}
+
+fn keyspace_urls(flags: &Flags) -> std::result::Result<Vec<(String, Url)>, String> {
+    const FLAG: &str = "listen-keyspace-urls";
+    let given = flags.listen_keyspace_urls.as_deref().unwrap_or_default();
+    let mut all = Vec::new();
+    for part in given.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        let (name, url) =
+            part.split_once('=').ok_or_else(|| format!("--{FLAG}: {part:?} is not NAME=URL"))?;
+        etcd::check_keyspace_name(name).map_err(|error| format!("--{FLAG}: {name:?}: {error}"))?;
+        let urls = urls(FLAG, &Some(url.to_owned()), "")?;
+        all.extend(urls.into_iter().map(|url| (name.to_owned(), url)));
+    }
+    Ok(all)
+}
+
+fn keyspace_domain(flags: &Flags) -> std::result::Result<Option<String>, String> {
+    let Some(given) = flags.keyspace_domain.as_deref().filter(|given| !given.is_empty()) else {
+        return Ok(None);
+    };
+    let domain = given.trim_matches('.').to_ascii_lowercase();
+    // Without this check, a mistake would send all clients to the keyspace `default`.
+    match domain.split('.').all(|label| etcd::check_keyspace_name(label).is_ok()) {
+        true => Ok(Some(domain)),
+        false => Err(format!("--keyspace-domain: {given:?} is not a domain like etcd.example")),
     }
 }
 

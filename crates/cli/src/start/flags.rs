@@ -90,6 +90,10 @@ flags! {
             initial_advertise_peer_urls: "initial-advertise-peer-urls" "ETCD_INITIAL_ADVERTISE_PEER_URLS" "URL,...";
             /// Additional URLs for /metrics and /health
             listen_metrics_urls: "listen-metrics-urls" "ETCD_LISTEN_METRICS_URLS" "URL,...";
+            /// Additional URLs for clients, each of which serves only one keyspace, such as team-a=http://0.0.0.0:2479
+            listen_keyspace_urls: "listen-keyspace-urls" "QUORATE_LISTEN_KEYSPACE_URLS" "NAME=URL,...";
+            /// Select keyspaces by host name: with etcd.example, clients of team-a.etcd.example use the keyspace team-a
+            keyspace_domain: "keyspace-domain" "QUORATE_KEYSPACE_DOMAIN" "DOMAIN";
             /// All initial members with their peer URLs, such as a=http://host:2380,b=... [default: only this member]
             initial_cluster: "initial-cluster" "ETCD_INITIAL_CLUSTER" "NAME=URL,...";
             /// Domain whose SRV records contain the peer URLs of all initial members, instead of --initial-cluster
@@ -253,9 +257,8 @@ flags! {
             /// Share of the time that checkpoints, compaction and snapshots together may take while clients are active, from 1
             /// to 100 (no limit). A lower value disturbs requests less, and makes this work take longer [default: 50]
             background_percent: "background-percent" "QUORATE_BACKGROUND_PERCENT" u32;
-            /// Number of additional ranges to create with a new cluster. Each has its own keys and revisions; clients
-            /// select it with the gRPC header quorate-range [default: 0]
-            experimental_ranges: "experimental-ranges" "QUORATE_EXPERIMENTAL_RANGES" u64;
+            /// Maximum number of keyspaces, without default [default: 100000]
+            max_keyspaces: "max-keyspaces" "QUORATE_MAX_KEYSPACES" u64;
         }
         switches {
             /// Reject membership changes that would lose the quorum [default: true]

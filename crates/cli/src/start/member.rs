@@ -22,6 +22,9 @@ use crate::exit::{Exit, Result};
 /// The pause between two attempts to publish the member's name and URLs.
 const PUBLISH_RETRY: Duration = Duration::from_millis(200);
 
+/// How often the member checks that the cluster still has what it has published.
+const REPUBLISH_INTERVAL: Duration = Duration::from_secs(3);
+
 /// How often a member with unprotected peer URLs checks whether authentication was enabled.
 const AUTH_POLL: Duration = Duration::from_secs(5);
 
@@ -205,6 +208,7 @@ async fn publish(config: StartConfig, before: Option<node::Config>, handle: Hand
         member_id: handle.member_id(),
         name: config.name,
         client_urls: texts(&config.advertise_client_urls),
+        feature_level: etcd::FEATURE_LEVEL,
     };
     while let Err(error) = handle.execute(Request::Publish(member.clone())).await {
         tracing::debug!(%error, "cannot publish the member's name yet");
@@ -224,6 +228,13 @@ async fn publish(config: StartConfig, before: Option<node::Config>, handle: Hand
     }
     if let Err(error) = systemd::ready() {
         tracing::warn!(%error, "cannot tell systemd that this member is ready");
+    }
+    // During a rolling upgrade, an older leader drops the feature level.
+    loop {
+        tokio::time::sleep(REPUBLISH_INTERVAL).await;
+        if etcd::feature_level(&handle.view(), member.member_id) != Ok(member.feature_level) {
+            let _ = handle.execute(Request::Publish(member.clone())).await;
+        }
     }
 }
 
@@ -252,6 +263,7 @@ fn limits(config: &StartConfig) -> etcd::Limits {
         response_bytes_max: config.limits.memory.client_bytes / 8 * 3,
         max_txn_ops: config.limits.txn_ops_max,
         max_learners: config.limits.learners_max,
+        keyspaces_max: config.limits.keyspaces_max,
         max_request_bytes: config.limits.request_bytes_max,
         quota_bytes: config.limits.quota_bytes,
         strict_reconfig_check: config.strict_reconfig_check,
@@ -275,7 +287,6 @@ pub(crate) fn node_config(config: &StartConfig) -> node::Config {
             ClusterState::New => InitialState::New,
             ClusterState::Existing => InitialState::Existing,
         },
-        ranges: config.limits.ranges,
         memory: config.limits.memory,
         reads: config.limits.reads,
         force_new_cluster: config.force_new_cluster,
@@ -297,7 +308,13 @@ fn server_config(config: &StartConfig) -> Result<server::Config> {
     let threads = NonZeroUsize::new(cores / 2).unwrap_or(NonZeroUsize::MIN);
     let urls =
         [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
-    let tls = urls.into_iter().flatten().any(|url| url.tls).then(|| client_tls(config));
+    let of_keyspaces = config.listen_keyspace_urls.iter().map(|(_, url)| url);
+    let tls = urls
+        .into_iter()
+        .flatten()
+        .chain(of_keyspaces)
+        .any(|url| url.tls)
+        .then(|| client_tls(config));
     Ok(server::Config {
         tls: tls.transpose()?.flatten(),
         auth: config.auth.load(threads)?,
@@ -309,6 +326,8 @@ fn server_config(config: &StartConfig) -> Result<server::Config> {
         listen_client_urls: config.listen_client_urls.clone(),
         listen_http_urls: config.listen_client_http_urls.clone(),
         listen_metrics_urls: config.listen_metrics_urls.clone(),
+        listen_keyspace_urls: config.listen_keyspace_urls.clone(),
+        keyspace_domain: config.keyspace_domain.clone(),
         frontend_threads: threads,
         limits: limits(config),
         max_concurrent_streams: config.limits.concurrent_streams_max,

@@ -235,13 +235,18 @@ impl Membership<'_> {
 
     /// Stores the name and the client URLs of a member.
     pub(crate) fn publish(&self, draft: &mut Draft<'_>, request: Publish) -> Result<(), Error> {
-        let Publish { member_id, name, client_urls } = request;
+        let Publish { member_id, name, client_urls, feature_level } = request;
         set(
             draft,
             member_id,
-            &MemberRow { name, client_urls, ..self.existing(member_id)?.clone() },
+            &MemberRow { name, client_urls, feature_level, ..self.existing(member_id)?.clone() },
         );
         Ok(())
+    }
+
+    /// Whether all members that have ever served clients have at least this feature level.
+    pub(crate) fn all_have_level(&self, level: u32) -> bool {
+        self.current().all(|(_, row)| row.client_urls.is_empty() || row.feature_level >= level)
     }
 
     fn current(&self) -> impl Iterator<Item = (u64, &MemberRow)> {
@@ -250,6 +255,11 @@ impl Membership<'_> {
 
     fn voters(&self) -> impl Iterator<Item = (u64, &MemberRow)> {
         self.current().filter(|(_, row)| !row.is_learner)
+    }
+
+    /// The voters whose removal has not begun.
+    pub(crate) fn staying_voters(&self) -> impl Iterator<Item = u64> {
+        self.voters().filter(|(_, row)| !row.leaving).map(|(id, _)| id)
     }
 
     fn existing(&self, id: u64) -> Result<&MemberRow, Error> {

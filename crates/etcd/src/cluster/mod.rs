@@ -1,7 +1,10 @@
-//! The records of the cluster: its members, and the comparison of their data. They have no revisions, and no alarm forbids their changes.
+//! The records of the cluster: its members, the comparison of their data, and its keyspaces. They have no revisions,
+//! and no alarm forbids their changes.
 
 pub(crate) mod check;
+pub(crate) mod keyspaces;
 pub(crate) mod member;
+pub(crate) mod replicas;
 
 use proto::etcdserverpb as pb;
 
@@ -16,7 +19,7 @@ pub(crate) fn list(draft: &Draft<'_>) -> Result<Response, Error> {
     Ok(Response::MemberList(pb::MemberListResponse { header, members }))
 }
 
-/// Evaluates a request that changes a member. Also returns how the configuration of Raft must change.
+/// Evaluates a request that changes a record. Also returns how the configuration of Raft must change.
 pub(crate) fn change(
     draft: &mut Draft<'_>,
     request: &Request,
@@ -50,6 +53,9 @@ pub(crate) fn change(
         Request::Publish(request) => {
             membership.publish(draft, request.clone())?;
             (Response::Stored, None)
+        }
+        Request::Keyspace(change) => {
+            keyspaces::change(draft, change, membership).map(|()| (Response::Stored, None))?
         }
         Request::BeginCheck => check::begin(draft).map(|()| (Response::Stored, None))?,
         Request::ReportHash(report) => {

@@ -10,6 +10,9 @@ use crate::kv::draft::Draft;
 use crate::meta;
 use crate::request::header;
 
+/// Clients cannot activate more alarms. The leader reads all of them after each change.
+const ALARMS_MAX: usize = 256;
+
 /// The kinds of alarms that are active.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Alarms {
@@ -25,6 +28,9 @@ pub(super) fn evaluate(
     let (member_id, kind) = (request.member_id, request.alarm);
     let alarms = match request.action() {
         AlarmAction::Get => list(draft, kind)?,
+        AlarmAction::Activate if draft.meta_scan(meta::ALARMS)?.len() >= ALARMS_MAX => {
+            return Err(Error::TooManyAlarms);
+        }
         AlarmAction::Activate => Vec::from_iter(activate(draft, member_id, kind)?),
         AlarmAction::Deactivate => Vec::from_iter(deactivate(draft, member_id, kind)?),
     };

@@ -9,6 +9,12 @@ use yasna::models::ObjectIdentifier;
 /// The attribute `commonName` (X.520).
 const COMMON_NAME: [u64; 4] = [2, 5, 4, 3];
 
+/// The attribute `organizationalUnitName` (X.520).
+const UNIT: [u64; 4] = [2, 5, 4, 11];
+
+/// An organizational unit with this prefix restricts a certificate to the keyspaces that follow, separated by commas.
+pub(super) const KEYSPACES_PREFIX: &str = "keyspace:";
+
 /// A certificate that the other process has presented.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate(CertificateDer<'static>);
@@ -27,6 +33,16 @@ impl Certificate {
             .map(|(_, text)| text)
             .next_back()
             .unwrap_or_default()
+    }
+
+    /// The keyspaces that the organizational units of the subject name, as in `OU=keyspace:events,leases`. Empty if the
+    /// certificate is not restricted.
+    #[must_use]
+    pub fn keyspaces(&self) -> Vec<String> {
+        let subject = self.subject();
+        let units = subject.iter().filter(|(kind, _)| kind.components()[..] == UNIT);
+        let lists = units.filter_map(|(_, text)| text.strip_prefix(KEYSPACES_PREFIX));
+        lists.flat_map(|list| list.split(',')).map(|name| name.trim().to_owned()).collect()
     }
 
     /// The common name of the subject, if the subject has no other attributes.

@@ -91,6 +91,29 @@ impl Authority {
             }
             Purpose::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
         };
+        self.sign(&params)
+    }
+
+    /// Issues the certificate of a client that may only use these keyspaces, or all of them if there is none.
+    ///
+    /// # Errors
+    /// If a name contains invalid characters.
+    pub fn issue_for_keyspaces(
+        &self,
+        common_name: &str,
+        keyspaces: &[String],
+        valid_for: Duration,
+    ) -> Result<Issued, IssueError> {
+        let mut params = params(common_name, &[], valid_for)?;
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        if !keyspaces.is_empty() {
+            let unit = format!("{}{}", super::certificate::KEYSPACES_PREFIX, keyspaces.join(","));
+            params.distinguished_name.push(rcgen::DnType::OrganizationalUnitName, unit);
+        }
+        self.sign(&params)
+    }
+
+    fn sign(&self, params: &rcgen::CertificateParams) -> Result<Issued, IssueError> {
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &self.0)?;
         Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })

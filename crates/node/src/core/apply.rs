@@ -143,6 +143,7 @@ impl<E: Engine> Turn<'_, E> {
         entries: Vec<Entry>,
         memberships: Option<&BTreeMap<LogIndex, Membership>>,
     ) -> Result<(), Fatal> {
+        self.group.used_at = now;
         let bytes_max = self.shared.config.pinned_bytes_max;
         self.shared.pins.applied(self.group.range, &entries, bytes_max);
         for entry in entries {
@@ -211,6 +212,7 @@ impl<E: Engine> Turn<'_, E> {
         if applied.members_changed || membership {
             self.shared.members_changed.insert(range);
         }
+        self.shared.list_changes.ids.extend(applied.keyspaces_changed);
         if membership {
             // The next change can follow.
             self.group.routes.change_at = Some(now);

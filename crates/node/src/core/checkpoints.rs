@@ -9,11 +9,10 @@
 //! when the leader has covered 1/n, 2/n and so on. A follower that misses its turn writes when it has covered the way
 //! one and a half times. Here, the leader is that of the system range.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mvcc::engine::Engine;
-use store::{NodeId, RangeId};
+use store::NodeId;
 
 use super::Core;
 
@@ -56,20 +55,14 @@ pub(super) struct Checkpoints {
     pub(super) progress: u32,
     /// The last progress that a peer has reported as leader.
     pub(super) leader: Option<(NodeId, u32)>,
-    /// The reported sizes of the ranges, and their sum.
-    sizes: BTreeMap<RangeId, u64>,
-    state_bytes: u64,
+    /// The reported size of the state engine.
+    pub(super) state_bytes: u64,
 }
 
 impl Checkpoints {
     /// Whether the memtables fill so slowly that there is time for thorough merges.
     pub(super) fn has_few_writes(&self, now: Duration) -> bool {
         now >= self.begun_at + FEW_WRITES_AFTER
-    }
-
-    pub(super) fn observe_size(&mut self, range: RangeId, bytes: u64) {
-        let before = self.sizes.insert(range, bytes).unwrap_or(0);
-        self.state_bytes = self.state_bytes - before + bytes;
     }
 }
 

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use etcd::Machine;
+use etcd::{Error, Machine};
 use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
 use raft::{ReplicaId, Restored, RoleKind, Term};
@@ -16,11 +16,15 @@ use store::{NodeId, RangeId, RangePriority, Store};
 
 use super::checkpoints::Checkpoints;
 use super::frames::{FramesOut, Sender};
+use super::keyspaces::ListChanges;
 use super::pins::Pins;
+use super::placement::Members;
+use super::share::{Contention, Share};
+use super::size::RowBytes;
 use super::space::Space;
 use super::throttle::Throttle;
 use super::transfer::HandedOver;
-use super::{CoreConfig, Origin, Output, RangeLimits, long, reads, route, snapshot};
+use super::{CoreConfig, Origin, Output, RangeLimits, RangeStatus, long, reads, route, snapshot};
 
 /// The state of one range in the core.
 pub(super) struct Group<E: Engine> {
@@ -46,12 +50,19 @@ pub(super) struct Group<E: Engine> {
     pub(super) deadline: Option<Duration>,
     /// The share of this range in [`Core::memtable_bytes`](super::Core::memtable_bytes).
     pub(super) memtable_bytes: usize,
+    pub(super) row_bytes: RowBytes,
+    pub(super) share: Share,
+    /// Whether frontends read the state, so that the range must stay awake.
+    pub(super) is_open: bool,
+    /// When the range has woken, received a request, or applied an entry.
+    pub(super) used_at: Duration,
 }
 
 impl<E: Engine> Group<E> {
     /// Copies role and leader from the replica. After a restart, a replica that still supports a leader already has
     /// one, and no event reports it.
     pub(super) fn new(
+        now: Duration,
         range: RangeId,
         machine: Machine<Partition<E>>,
         replica: &store::Replica,
@@ -74,7 +85,16 @@ impl<E: Engine> Group<E> {
             handed_over: None,
             deadline: None,
             memtable_bytes: 0,
+            row_bytes: RowBytes::Unknown,
+            share: Share::default(),
+            is_open: false,
+            used_at: now,
         }
+    }
+
+    pub(super) fn status(&self, replica: &store::Replica) -> RangeStatus {
+        let (committed, applied) = (replica.raft().committed().0, self.machine.applied().index);
+        RangeStatus { term: self.term.0, leader: self.leader, committed, applied }
     }
 
     /// What holds after each turn, when the group has processed all output of its replica.
@@ -117,9 +137,9 @@ impl<E: Engine> Group<E> {
         usize::from(self.busy.is_some()) + self.routes.under_way() + self.reads.under_way()
     }
 
-    /// Whether expired leases may be revoked now. During a leadership transfer, or while a worker thread evaluates a
-    /// request, they have to wait.
-    pub(super) fn may_end_leases(&self) -> bool {
+    /// Whether the leader may make proposals of its own now, for example for expired leases. During a leadership
+    /// transfer, or while a worker thread evaluates a request, they have to wait.
+    pub(super) fn may_propose(&self) -> bool {
         self.serving && self.transfers.is_empty() && self.busy.is_none()
     }
 
@@ -127,10 +147,10 @@ impl<E: Engine> Group<E> {
     pub(super) fn next_deadline(&self) -> Option<Duration> {
         let alone = self.busy.as_ref().is_some_and(long::Busy::awaits_the_end_of_flights)
             && self.machine.in_flight() == 0;
-        if alone || self.applying.goes_on() {
+        if alone || self.applying.goes_on() || !self.routes.queued.is_empty() {
             return Some(Duration::ZERO);
         }
-        let expires = self.may_end_leases();
+        let expires = self.may_propose();
         let busy = self.busy.as_ref().and_then(long::Busy::deadline);
         let machine = if expires { self.machine.next_deadline() } else { None };
         [machine, busy, self.routes.next_deadline(), self.reads.next_deadline()]
@@ -148,6 +168,8 @@ pub(super) struct Shared<E: Engine> {
     pub(super) next_id: u64,
     /// The number of the current turn. A turn ends with a flush. The first is 1.
     pub(super) turn: u64,
+    /// How often a range has woken.
+    pub(super) wakes: u64,
     pub(super) unix_time_s: u64,
     pub(super) space: Space,
     pub(super) throttle: Throttle,
@@ -169,6 +191,9 @@ pub(super) struct Shared<E: Engine> {
     pub(super) output: Output<E>,
     /// Ranges whose members have changed in this turn.
     pub(super) members_changed: BTreeSet<RangeId>,
+    pub(super) members: Members,
+    pub(super) list_changes: ListChanges,
+    pub(super) contention: Contention,
     /// When this member was removed from the cluster: the time at which it stops waiting for responses of the leader.
     pub(super) removed_until: Option<Duration>,
     /// See [`MemberStatus`](super::MemberStatus).
@@ -232,6 +257,17 @@ impl<E: Engine> Turn<'_, E> {
     pub(super) fn is_crowded(&self) -> bool {
         let requests_max = self.shared.limits(self.group.range).requests_max;
         requests_max.is_some_and(|max| self.group.under_way() >= max)
+    }
+
+    /// Answers all pending requests and reads with an error. Running scans are answered when they end.
+    pub(super) fn fail_all(&mut self, error: &Error) {
+        let busy = self.group.busy.take().map(|busy| busy.origin());
+        let transfers = std::mem::take(&mut self.group.transfers).into_iter();
+        for origin in transfers.map(|(origin, _)| origin).chain(busy) {
+            self.answer(origin, Err(error.clone()));
+        }
+        self.fail_requests(error);
+        self.fail_reads(error);
     }
 
     /// Records that this range waits for a response of a peer.

@@ -37,6 +37,11 @@ pub(super) struct Incoming {
 }
 
 impl Incoming {
+    /// Whether a snapshot of this range waits or is being received.
+    pub(super) fn concerns(&self, range: RangeId) -> bool {
+        self.uses(partitions_of(range)[1]) || self.offers.iter().any(|offer| offer.0 == range)
+    }
+
     /// Whether an import writes to this partition.
     pub(super) fn uses(&self, partition: u64) -> bool {
         self.running.values().any(|&other| other == partition)
@@ -78,6 +83,7 @@ impl<E: Engine> Core<E> {
         }
         assert!(!self.incoming.uses(number), "a partition has one import at a time");
         self.incoming.running.insert(priority, number);
+        self.ranges.partitions.insert(number);
         let partition = Arc::new(Partition::new(Arc::clone(&self.engine), number));
         Some(ImportTarget { partition, limits: self.shared.limits(range).state })
     }

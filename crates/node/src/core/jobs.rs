@@ -126,6 +126,17 @@ impl Backlog {
         }
     }
 
+    /// The number of ranges that have applied entries which the engine does not contain.
+    pub(super) fn changed_ranges(&self) -> usize {
+        self.changed.len()
+    }
+
+    /// Whether a task uses a partition of this range, or is about to.
+    pub(super) fn concerns(&self, range: RangeId) -> bool {
+        let is_used = |number| self.busy.contains(number) || self.superseded.contains(number);
+        partitions_of(range).iter().any(is_used) || self.staged.contains(&range)
+    }
+
     /// A range has woken. It may take the turn of a range with an old snapshot, so one more reload is needed.
     pub(super) fn range_wakes(&mut self) {
         self.stale += usize::from(self.stale > 0);
@@ -235,7 +246,7 @@ impl<E: Engine> Core<E> {
         range: RangeId,
         create: impl FnOnce(&mut State<E>) -> Option<Job<Partition<E>>>,
     ) -> Option<(RangeId, Job<Partition<E>>)> {
-        let state = self.groups.get_mut(&range).expect("a range stays awake").machine.state_mut();
+        let state = self.groups.get_mut(&range).expect("the range is awake").machine.state_mut();
         let partition = state.engine().number();
         let job = create(state)?;
         assert!(!self.backlog.superseded.contains(&partition), "a partition in use is not cleared");
@@ -391,8 +402,11 @@ impl<E: Engine> Core<E> {
         }
         let mut retired = Vec::with_capacity(done.len());
         for (range, done) in done {
-            let mut turn = self.turn(range).expect("a range stays awake");
-            retired.push(turn.group.machine.state_mut().finish(done));
+            // The keyspace may have been deleted meanwhile.
+            let Some(mut turn) = self.turn(range) else { continue };
+            let state = turn.group.machine.state_mut();
+            turn.group.row_bytes.add(state.frozen_bytes());
+            retired.push(state.finish(done));
             turn.cut(now)?;
         }
         let engine = Arc::clone(&self.engine);
@@ -414,6 +428,38 @@ impl<E: Engine> Core<E> {
         } else {
             self.backlog.superseded.insert(staging);
         }
+    }
+
+    /// Clears the partitions of a deleted keyspace later.
+    pub(super) fn clear_partitions(&mut self, range: RangeId) {
+        let held = partitions_of(range).into_iter().filter(|n| self.ranges.partitions.remove(n));
+        self.backlog.superseded.extend(held);
+    }
+
+    /// Writes a checkpoint of a range as soon as possible, if it has new entries.
+    pub(super) fn write_soon(&mut self, range: RangeId) {
+        self.backlog.round.insert(range);
+    }
+
+    /// Closes the state of a range, if it is awake. A running task ends without it.
+    pub(super) fn drop_group(&mut self, range: RangeId) {
+        let Some(group) = self.groups.remove(&range) else { return };
+        self.drop_held(range);
+        let backlog = &mut self.backlog;
+        for set in
+            [&mut backlog.changed, &mut backlog.round, &mut backlog.garbage, &mut backlog.staged]
+        {
+            set.remove(&range);
+        }
+        for persist in &mut backlog.persists {
+            persist.ranges.retain(|goal| goal.0 != range);
+        }
+        backlog.memtable_bytes -= group.memtable_bytes;
+        backlog.stale = backlog.stale.min(self.groups.len());
+        if let Some(deadline) = group.deadline {
+            self.deadlines.remove(&(deadline, range));
+        }
+        self.shared.output.tasks.push(Task::free(group.machine));
     }
 
     /// All ranges must replace their snapshots, because the engine is written.

@@ -20,8 +20,8 @@ use raft::{AfterSync, LogPosition};
 use storage::log::{AppendError, Failed, GroupWrite, Log};
 use store::{RangeId, WriteId};
 
-use super::{DurableWrite, Frames};
-use crate::boot::LivenessLog;
+use super::{DurableWrite, Frames, LogChange};
+use crate::boot::{self, LivenessLog};
 
 /// The maximum number of ranges that one write to the log truncates.
 const TRUNCATIONS_AT_ONCE: usize = 1000;
@@ -85,7 +85,8 @@ impl LogQueue {
     ///
     /// # Panics
     /// If its id is not higher than those of the writes that are not durable yet.
-    pub fn write(&mut self, DurableWrite { id, groups, liveness, then }: DurableWrite) {
+    pub fn write(&mut self, write: DurableWrite) {
+        let DurableWrite { id, changes, groups, liveness, then } = write;
         let last = self.writes.back().map(|last| last.id).or(self.unsynced.last().copied());
         assert!(last < Some(id), "the log receives writes in order");
         let convert = |group: store::GroupWrite| GroupWrite {
@@ -94,14 +95,25 @@ impl LogQueue {
             hard_state: group.hard_state,
             ..GroupWrite::new(group.range.group())
         };
+        let changes: Vec<_> = changes.into_iter().map(|change| self.change(change)).collect();
         let groups = groups.into_iter().filter(|group| !group.is_empty()).map(convert);
         let record = liveness.clone().map(|bytes| self.liveness.write(bytes));
         self.writes.push_back(Waiting {
             id,
-            groups: groups.chain(record).collect(),
+            groups: changes.into_iter().chain(groups).chain(record).collect(),
             liveness,
             then,
         });
+    }
+
+    fn change(&mut self, (range, change): (RangeId, LogChange)) -> GroupWrite {
+        // A later truncation would bring a forgotten group back.
+        self.truncations.remove(&range);
+        match change {
+            LogChange::Begin(position) => boot::begin_log(range, position),
+            LogChange::Delete => boot::begin_log(range, boot::TOMBSTONE),
+            LogChange::Forget => GroupWrite { forget: true, ..GroupWrite::new(range.group()) },
+        }
     }
 
     /// Adds positions up to which logs may be truncated. A position replaces the earlier, lower one of its range.

@@ -44,6 +44,10 @@ enum Stage {
 }
 
 impl Busy {
+    pub(super) fn origin(&self) -> Origin {
+        self.origin
+    }
+
     /// When the request times out.
     pub(super) fn deadline(&self) -> Option<Duration> {
         self.deadline
@@ -94,6 +98,10 @@ impl Applying {
         (self.turn, self.left) = (turn, 0);
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.out.is_none() && self.queue.is_empty()
+    }
+
     /// Whether there is an entry that may be applied now.
     pub(super) fn goes_on(&self) -> bool {
         self.out.is_none() && !self.queue.is_empty()
@@ -126,7 +134,7 @@ impl<E: Engine> Turn<'_, E> {
             Some(Stage::Waits(long)) => {
                 let work = self.group.machine.begin_long(now, long.clone());
                 let id = self.shared.id();
-                self.spawn(TaskKind::Evaluate, work, move |turn, now, done| {
+                self.spawn(TaskKind::Evaluate, Origin::None, work, move |turn, now, done| {
                     turn.long_evaluated(now, id, done)
                 });
                 if let Some(busy) = &mut self.group.busy {
@@ -181,7 +189,9 @@ impl<E: Engine> Turn<'_, E> {
         }
         let origin = busy.origin;
         if is_short
-            && busy.command.as_ref().is_some_and(|command| command.request.growth_bytes() > 0)
+            && busy.command.as_ref().is_some_and(|command| {
+                command.request.growth_bytes(&self.group.machine.config().limits) > 0
+            })
         {
             self.answer(origin, Err(Error::NoSpace));
             self.is_free(now);
@@ -220,7 +230,9 @@ impl<E: Engine> Turn<'_, E> {
         members: bool,
     ) {
         let id = self.shared.id();
-        self.spawn(TaskKind::Apply, insertion, move |turn, now, done| turn.inserted(now, id, done));
+        self.spawn(TaskKind::Apply, Origin::None, insertion, move |turn, now, done| {
+            turn.inserted(now, id, done)
+        });
         assert!(self.group.applying.out.is_none(), "a range has one insertion at a time");
         self.group.applying.out = Some((id, entry, members));
     }

@@ -1,17 +1,19 @@
 //! Follows the list of members, which the system range stores.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mvcc::engine::Engine;
+use store::NodeId;
 
-use super::{Core, peer_urls};
+use super::{Core, Fatal};
 
 impl<E: Engine> Core<E> {
     /// Reacts if the members of the cluster have changed since the last call.
-    pub(super) fn follow_members(&mut self, now: Duration) {
+    pub(super) fn follow_members(&mut self, now: Duration) -> Result<(), Fatal> {
         let changed = std::mem::take(&mut self.shared.members_changed);
         if !changed.contains(&self.shared.config.system_range) {
-            return;
+            return Ok(());
         }
         self.note_peers(now);
         self.touched.insert(self.shared.config.system_range);
@@ -19,6 +21,7 @@ impl<E: Engine> Core<E> {
         if !membership.members().is_empty() && !membership.contains(own) {
             self.removed(now);
         }
+        self.observe_roles()
     }
 
     /// Reports the members as of the applied index to the driver and the store.
@@ -35,4 +38,17 @@ impl<E: Engine> Core<E> {
             self.shared.output.peers = Some(peers);
         }
     }
+}
+
+/// The peer URLs of all members. Skips invalid ones.
+pub(crate) fn peer_urls(
+    members: Vec<proto::etcdserverpb::Member>,
+) -> BTreeMap<NodeId, Vec<net::Url>> {
+    let of = |member: &proto::etcdserverpb::Member| parse_urls(&member.peer_urls);
+    members.iter().map(|member| (NodeId(member.id), of(member))).collect()
+}
+
+/// Parses URLs, and skips invalid ones.
+pub(crate) fn parse_urls(urls: &[String]) -> Vec<net::Url> {
+    urls.iter().filter_map(|url| url.parse().ok()).collect()
 }

@@ -23,7 +23,8 @@
 //! (`jobs`). The core also decides which snapshots are sent (`outgoing`) and received (`incoming`), and how fast all this
 //! background work runs (`budget`).
 //!
-//! All ranges use the same code (`ranges`).
+//! All ranges use the same code (`ranges`), and share the core fairly (`share`). The system range lists the keyspaces,
+//! whose replicas the core creates and removes (`keyspaces`), and adapts to the members (`placement`).
 //!
 //! The core never retries a write. If the outcome of a proposal is unknown, the client receives an error that says so.
 
@@ -34,18 +35,22 @@ mod frames;
 mod group;
 mod incoming;
 mod jobs;
+mod keyspaces;
 mod log_queue;
 mod long;
 mod members;
 mod outgoing;
 mod output;
 mod pins;
+mod placement;
 mod quorum;
 mod ranges;
 mod reads;
 mod receive;
 mod replicas;
 mod route;
+mod share;
+mod size;
 mod snapshot;
 mod space;
 mod stop;
@@ -72,10 +77,15 @@ pub use apply::stored_membership;
 pub use checkpoints::CheckpointConfig;
 pub use incoming::ImportTarget;
 pub use log_queue::{Appended, LogQueue};
-pub use output::{DurableWrite, FrameOut, Frames, Lane, MemberStatus, Output, SnapshotOut, Token};
+pub(crate) use members::{parse_urls, peer_urls};
+pub use output::{
+    DurableWrite, FrameOut, Frames, Lane, LogChange, MemberStatus, Output, RangeReport,
+    RangeStatus, SnapshotOut, Token,
+};
 pub use quorum::{MissingMember, QuorumReport};
 pub use ranges::RangeLimits;
 pub use receive::{asks, liveness_messages, messages};
+pub(crate) use replicas::{FIRST_FOUNDER, founders, replica_of};
 pub use snapshot::snapshot_message;
 pub use space::{DiskSpace, ENGINE_BYTES_A_BYTE, FullDisk};
 pub use task::{Task, TaskKind};
@@ -86,13 +96,17 @@ use frames::FramesOut;
 use group::{Group, Shared, Turn};
 use incoming::Incoming;
 use jobs::{Backlog, Held};
+use keyspaces::{Lifecycle, ListChanges};
 use outgoing::Outgoing;
 use pins::Pins;
+use placement::{Members, Placement};
 use quorum::QuorumWatch;
 use ranges::Ranges;
+use share::Contention;
 use space::Space;
 use throttle::Throttle;
 
+use crate::boot::Recovered;
 use crate::wire::{self, pb};
 
 /// The settings of a core.
@@ -102,7 +116,7 @@ pub struct CoreConfig {
     pub node: NodeId,
     /// How long a request may wait for a leader and for its entry to be applied.
     pub request_timeout: Duration,
-    /// The range that stores the members of the cluster. It has a high priority.
+    /// The range that stores the members and the keyspaces of the cluster. It has a high priority.
     pub system_range: RangeId,
     /// The settings of the state machines.
     pub machine: etcd::Config,
@@ -110,6 +124,12 @@ pub struct CoreConfig {
     pub high_priority: RangeLimits,
     /// The limits of each other range. They should be lower, because there may be many such ranges.
     pub normal_priority: RangeLimits,
+    /// The settings for the replicas of keyspaces. The core replaces the id, and derives their seeds from the seed.
+    pub replica: raft::Config,
+    /// A range closes its state when it has not been used for this time, and its data is in the state engine.
+    pub sleep_after: Duration,
+    /// The maximum number of requests that a range processes in one turn while others have clients, at least 1.
+    pub requests_at_once: u64,
     /// The amount of log that is kept in addition while snapshots are being sent.
     pub pinned_bytes_max: usize,
     /// A number that no earlier process of this member has used. Ids of requests to peers start from it, so a response
@@ -150,6 +170,13 @@ pub enum Input<E: Engine> {
     Client(RangeId, Token, Command),
     /// A local client waits until it may read the newest state of a range.
     ReadIndex(RangeId, Token),
+    /// A frontend wants to read the state of a range. The answer in [`Output::ready`] comes when the range is awake, and
+    /// has a state. See [`Core::keep_open`].
+    Open(RangeId, Token),
+    /// The driver wants to load the data of a new keyspace. The core answers in [`Output::imports`].
+    LoadBegins(RangeId, Token),
+    /// That load has ended, with or without success.
+    LoadEnded(RangeId),
     /// A request to transfer the leadership of a range to another node.
     MoveLeader(RangeId, Token, NodeId),
     /// A frame from a peer.
@@ -188,8 +215,8 @@ pub enum Input<E: Engine> {
     DiskSpace(DiskSpace),
     /// Whether the log refuses entries, because it has no space for them.
     LogFull(bool),
-    /// The size of a range in bytes, which is compared with the quota.
-    StateBytes(RangeId, u64),
+    /// The size of all ranges in the state engine, in bytes.
+    StateBytes(u64),
     /// Time has passed. The driver sends this at the deadline that [`Core::next_deadline`] returned, or earlier.
     Tick,
 }
@@ -224,6 +251,10 @@ pub struct Core<E: Engine> {
     /// All ranges that are awake.
     groups: BTreeMap<RangeId, Group<E>>,
     ranges: Ranges,
+    lifecycle: Lifecycle,
+    placement: Placement,
+    /// Whether [`Core::begin`] was called.
+    has_begun: bool,
     backlog: Backlog,
     budget: Budget,
     held: Option<Held<E>>,
@@ -242,40 +273,38 @@ pub struct Core<E: Engine> {
 }
 
 impl<E: Engine> Core<E> {
-    /// Creates a core with these replicas, on an empty store. `engine` contains their states.
+    /// Creates a core on an empty store, with the replica of the system range and those of all keyspaces. `engine`
+    /// contains their states.
     ///
     /// # Errors
     /// Returns [`Fatal::State`] if a state cannot be opened.
     ///
     /// # Panics
-    /// Panics if the store belongs to another node, if a range occurs twice, if the system range is missing, or if the
-    /// limit of the memtables is too low for the size of checkpoints.
+    /// Panics if the store belongs to another node, or if the limit of the memtables is too low for the size of
+    /// checkpoints.
     pub fn new(
+        now: Duration,
         config: CoreConfig,
         mut store: Store,
         engine: Arc<E>,
-        replicas: Vec<(RangeId, raft::Raft)>,
+        system: raft::Raft,
+        keyspaces: BTreeMap<RangeId, Recovered>,
     ) -> Result<Core<E>, Fatal> {
         assert_eq!(store.node(), config.node, "the store of this node");
         let CheckpointConfig { bytes_max, memtable_bytes_max, .. } = config.checkpoints;
         assert!((1..=100).contains(&config.background_percent), "background work makes progress");
         assert!(bytes_max <= memtable_bytes_max / 4, "a checkpoint is due before writes slow down");
+        assert!(config.requests_at_once > 0, "every range makes progress");
         store.set_priority(config.system_range, RangePriority::High);
-        let stored = crate::boot::Ranges::read(&engine).map_err(ranges::state_error)?;
-        for (range, raft) in replicas {
-            let nodes = match stored.as_ref().filter(|_| range != config.system_range) {
-                Some(stored) => stored.nodes.clone(),
-                None => replicas::of_members(raft.membership()),
-            };
-            store.add(range, raft, nodes);
-        }
-        assert!(store.replica(config.system_range).is_some(), "every member has the system range");
+        let nodes = replicas::of_members(system.membership());
+        store.add(config.system_range, system, nodes);
         let mut core = Core {
             shared: Shared {
                 next_id: (u64::from(config.process) << 32) + 1,
                 store,
                 config,
                 turn: 1,
+                wakes: 0,
                 unix_time_s: 0,
                 space: Space::default(),
                 throttle: Throttle::default(),
@@ -290,6 +319,9 @@ impl<E: Engine> Core<E> {
                 output: Output::default(),
                 removed_until: None,
                 members_changed: BTreeSet::new(),
+                members: Members::default(),
+                list_changes: ListChanges { is_replaced: true, ..ListChanges::default() },
+                contention: Contention::default(),
                 proposals_failed: 0,
                 confirmed_by_lease: 0,
                 confirmed_by_quorum: 0,
@@ -297,6 +329,9 @@ impl<E: Engine> Core<E> {
             engine,
             groups: BTreeMap::new(),
             ranges: Ranges::default(),
+            lifecycle: Lifecycle::default(),
+            placement: Placement::default(),
+            has_begun: false,
             backlog: Backlog::default(),
             budget: Budget::default(),
             held: None,
@@ -309,7 +344,8 @@ impl<E: Engine> Core<E> {
             stepped: BTreeSet::new(),
             deadlines: BTreeSet::new(),
         };
-        core.open_ranges()?;
+        core.lifecycle.recovered = keyspaces;
+        core.open_ranges(now)?;
         Ok(core)
     }
 
@@ -326,10 +362,15 @@ impl<E: Engine> Core<E> {
         now: Duration,
         range: RangeId,
     ) -> Result<Option<Turn<'_, E>>, Fatal> {
+        // A client may already have seen the creation of the keyspace.
+        self.follow_keyspaces(now)?;
         self.wake(now, range)?;
         self.budget.clients_active(now);
+        self.shared.contention.request_arrives(now, range);
         self.touched.insert(range);
-        Ok(self.turn(range))
+        let Some(turn) = self.turn(range) else { return Ok(None) };
+        turn.group.used_at = now;
+        Ok(Some(turn))
     }
 
     fn system_group(&self) -> &Group<E> {
@@ -367,6 +408,9 @@ impl<E: Engine> Core<E> {
             leader_changes: system.leader_changes,
             proposals_in_flight: system.routes.in_flight(),
             ranges_led: self.ranges.led.len(),
+            ranges: self.shared.store.replica_count(),
+            ranges_awake: self.groups.len(),
+            ranges_unsettled: self.placement.unsettled.len(),
             proposals_failed: self.shared.proposals_failed,
             late_heartbeats: self.shared.store.late_heartbeats(),
             confirmed_by_lease: self.shared.confirmed_by_lease,
@@ -385,7 +429,9 @@ impl<E: Engine> Core<E> {
     /// # Errors
     /// Returns [`Fatal`] if a replica has stopped.
     pub fn begin(&mut self, now: Duration) -> Result<(), Fatal> {
+        self.has_begun = true;
         self.note_peers(now);
+        self.observe_roles()?;
         let own = self.raft().id();
         let membership = self.raft().membership();
         if membership.voters.iter().eq([&own]) && !membership.is_joint() {
@@ -423,6 +469,7 @@ impl<E: Engine> Core<E> {
             self.shared.throttle.next_deadline(),
             Some(self.shared.space.measures_at()),
             self.shared.removed_until,
+            self.placement.has_more.then_some(Duration::ZERO),
         ];
         self.shared.store.next_deadline().into_iter().chain(others.into_iter().flatten()).min()
     }
@@ -438,11 +485,17 @@ impl<E: Engine> Core<E> {
             }
             Input::ReadIndex(range, token) => match self.turn_for_request(now, range)? {
                 Some(mut turn) => turn.read_index(now, Origin::Local(token)),
-                None => self.shared.output.ready.push((token, Err(Error::RangeNotHere))),
+                None => self.shared.output.ready.push((token, Err(Error::KeyspaceNotFound))),
             },
+            Input::Open(range, token) => match self.turn_for_request(now, range)? {
+                Some(mut turn) => turn.open(now, token),
+                None => self.shared.output.ready.push((token, Err(Error::KeyspaceNotFound))),
+            },
+            Input::LoadBegins(range, token) => self.load_begins(range, token)?,
+            Input::LoadEnded(range) => self.load_ended(range),
             Input::MoveLeader(range, token, to) => match self.turn_for_request(now, range)? {
                 Some(mut turn) => turn.move_leader(now, token, to)?,
-                None => self.shared.output.replies.push((token, Err(Error::RangeNotHere))),
+                None => self.shared.output.replies.push((token, Err(Error::KeyspaceNotFound))),
             },
             Input::Frame(from, bytes) => self.frame(now, from, bytes)?,
             Input::Unreachable(node, lost_at) => self.unreachable(now, node, lost_at)?,
@@ -469,12 +522,7 @@ impl<E: Engine> Core<E> {
             Input::WallTime(seconds) => self.shared.unix_time_s = seconds,
             Input::DiskSpace(found) => self.measured(now, found)?,
             Input::LogFull(refuses) => self.log_refuses(now, refuses)?,
-            Input::StateBytes(range, bytes) => {
-                if let Some(group) = self.groups.get_mut(&range) {
-                    group.machine.observe_size(bytes);
-                    self.shared.checkpoints.observe_size(range, bytes);
-                }
-            }
+            Input::StateBytes(bytes) => self.shared.checkpoints.state_bytes = bytes,
             Input::Tick => self.tick(now)?,
         }
         Ok(())
@@ -487,10 +535,13 @@ impl<E: Engine> Core<E> {
         origin: Origin,
         command: Command,
     ) -> Result<(), Fatal> {
+        let is_misdirected =
+            range != self.shared.config.system_range && command.request.concerns_cluster();
         match self.turn_for_request(now, range)? {
+            Some(mut turn) if is_misdirected => turn.answer(origin, Err(Error::ConcernsCluster)),
             Some(mut turn) if turn.is_crowded() => turn.answer(origin, Err(Error::TooManyRequests)),
             Some(mut turn) => turn.request(now, origin, command),
-            None => self.shared.answer(range, 0, origin, Err(Error::RangeNotHere)),
+            None => self.shared.answer(range, 0, origin, Err(Error::KeyspaceNotFound)),
         }
         Ok(())
     }
@@ -549,6 +600,7 @@ impl<E: Engine> Core<E> {
                 turn.group.deadline = None;
                 turn.go_on_applying(now)?;
                 turn.go_on(now);
+                turn.admit_queued(now);
                 turn.expire_leases(now)?;
                 turn.routes_timeout(now);
                 turn.long_timeout(now);
@@ -563,22 +615,11 @@ impl<E: Engine> Core<E> {
     /// # Errors
     /// After [`Fatal`] the core must not be used any more.
     pub fn flush(&mut self, now: Duration) -> Result<Output<E>, Fatal> {
-        // Each iteration can enable the next one. For example, a new leader serves waiting requests, and an applied
-        // entry allows the next one to be returned.
-        loop {
-            while let Some(range) = self.touched.pop_first() {
-                if let Some(mut turn) = self.turn(range) {
-                    turn.hand_over_if_leaving(now)?;
-                    turn.begin_reads(now)?;
-                }
-            }
-            let output = self.shared.store.flush();
-            let idle = output == store::Output::default();
-            self.take(now, output)?;
-            self.follow_members(now);
-            if idle && self.touched.is_empty() {
-                break;
-            }
+        self.advance(now)?;
+        self.free_deleted();
+        self.place_replicas(now)?;
+        if !self.touched.is_empty() || !self.lifecycle.log_changes.is_empty() {
+            self.advance(now)?;
         }
         self.unpin_stepped(now)?;
         while let Some(range) = self.stepped.pop_first() {
@@ -587,6 +628,10 @@ impl<E: Engine> Core<E> {
                 group.assert_invariants(replica);
                 note_deadline(&mut self.deadlines, group);
                 self.backlog.observe(group);
+                if group.is_open {
+                    let status = group.status(replica);
+                    self.shared.output.statuses.push((range, status));
+                }
             }
         }
         self.watch_quorum(now);
@@ -604,6 +649,27 @@ impl<E: Engine> Core<E> {
         Ok(std::mem::take(&mut self.shared.output))
     }
 
+    /// Processes the output of the store until there is none. Each iteration can enable the next one. For example, a new
+    /// leader serves waiting requests, and an applied entry allows the next one to be returned.
+    fn advance(&mut self, now: Duration) -> Result<(), Fatal> {
+        loop {
+            while let Some(range) = self.touched.pop_first() {
+                if let Some(mut turn) = self.turn(range) {
+                    turn.hand_over_if_leaving(now)?;
+                    turn.begin_reads(now)?;
+                }
+            }
+            let output = self.shared.store.flush();
+            let idle = output == store::Output::default();
+            self.take(now, output)?;
+            self.follow_members(now)?;
+            self.follow_keyspaces(now)?;
+            if idle && self.touched.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
     fn take(&mut self, now: Duration, output: store::Output) -> Result<(), Fatal> {
         if let Some(write) = output.write {
             self.take_write(write)?;
@@ -613,7 +679,7 @@ impl<E: Engine> Core<E> {
                 self.shared.frames.message(node, envelope);
             }
         }
-        let memberships = self.take_events(now, output.events);
+        let memberships = self.take_events(now, output.events)?;
         for (range, entries) in output.committed {
             if self.asleep(now, range, &entries)? {
                 continue;
@@ -647,7 +713,7 @@ impl<E: Engine> Core<E> {
         &mut self,
         now: Duration,
         events: Vec<(RangeId, raft::Event)>,
-    ) -> BTreeMap<RangeId, BTreeMap<LogIndex, Membership>> {
+    ) -> Result<BTreeMap<RangeId, BTreeMap<LogIndex, Membership>>, Fatal> {
         let mut memberships = BTreeMap::new();
         let mut events = events.into_iter().peekable();
         while let Some((range, event)) = events.next() {
@@ -655,14 +721,19 @@ impl<E: Engine> Core<E> {
             while let Some((_, event)) = events.next_if(|&(other, _)| other == range) {
                 of_range.push(event);
             }
-            self.ranges.observe(range, &of_range);
+            if self.ranges.observe(range, &of_range) {
+                self.placement.unsettled.insert(range);
+            }
+            if of_range.iter().any(|event| matches!(event, raft::Event::Membership { .. })) {
+                self.wake(now, range)?;
+            }
             self.touched.insert(range);
             let changes = self.turn(range).map(|mut turn| turn.take_events(now, of_range));
             if let Some(changes) = changes.filter(|changes| !changes.is_empty()) {
                 memberships.insert(range, changes);
             }
         }
-        memberships
+        Ok(memberships)
     }
 
     /// Adds a write to the output. One flush may return several writes, in the order of their ids.
@@ -698,6 +769,7 @@ impl<E: Engine> Core<E> {
         );
         self.shared.output.writes.push(DurableWrite {
             id: write.id,
+            changes: std::mem::take(&mut self.lifecycle.log_changes),
             groups: write.groups,
             liveness: write.liveness.map(Bytes::from),
             then: frames.map(|frames| frames.encode(sender)),
@@ -720,19 +792,6 @@ fn note_deadline<E: Engine>(set: &mut BTreeSet<(Duration, RangeId)>, group: &mut
         set.insert((new, group.range));
     }
     group.deadline = deadline;
-}
-
-/// The peer URLs of all members. Skips invalid ones.
-pub(crate) fn peer_urls(
-    members: Vec<proto::etcdserverpb::Member>,
-) -> BTreeMap<NodeId, Vec<net::Url>> {
-    let of = |member: &proto::etcdserverpb::Member| parse_urls(&member.peer_urls);
-    members.iter().map(|member| (NodeId(member.id), of(member))).collect()
-}
-
-/// Parses URLs, and skips invalid ones.
-pub(crate) fn parse_urls(urls: &[String]) -> Vec<net::Url> {
-    urls.iter().filter_map(|url| url.parse().ok()).collect()
 }
 
 /// A queue that is ordered by deadline.

@@ -63,6 +63,7 @@ impl<E: Engine> Core<E> {
         let lanes: Vec<Lane> = self.outgoing.waiting.keys().copied().collect();
         for lane in lanes {
             while let Some(out) = self.outgoing.next(lane) {
+                self.wake(now, out.range)?;
                 if let Some(view) = self.snapshot_view(&out) {
                     return Ok(Some((out, view)));
                 }

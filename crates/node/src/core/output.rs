@@ -47,6 +47,8 @@ pub type Frames = Vec<FrameOut>;
 pub struct DurableWrite {
     /// The driver confirms this number with [`Input::LogWritten`](super::Input::LogWritten).
     pub id: WriteId,
+    /// Logs that begin or end, in order. These changes precede `groups`.
+    pub changes: Vec<(RangeId, LogChange)>,
     /// What each group writes.
     pub groups: Vec<GroupWrite>,
     /// The store's liveness record ([`LivenessLog`](crate::boot::LivenessLog)). It must be written even if nothing in
@@ -54,6 +56,49 @@ pub struct DurableWrite {
     pub liveness: Option<Bytes>,
     /// Frames to send after the sync, which yields the [`Synced`](raft::Synced) that releases them.
     pub then: AfterSync<Frames>,
+}
+
+/// The beginning or the end of the log of a keyspace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogChange {
+    /// An empty log begins after this position.
+    Begin(LogPosition),
+    /// A tombstone replaces the log.
+    Delete,
+    /// The tombstone is no longer needed.
+    Forget,
+}
+
+/// What frontends need to know about the replica of a range.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RangeStatus {
+    /// The current term.
+    pub term: u64,
+    /// The leader, if it is known.
+    pub leader: Option<NodeId>,
+    /// The index of the last entry known to be committed.
+    pub committed: u64,
+    /// The index of the last applied entry.
+    pub applied: u64,
+}
+
+/// What operators see of the replica of a range.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RangeReport {
+    /// The leader, if it is known.
+    pub leader: Option<NodeId>,
+    /// The members whose replicas vote.
+    pub voters: Vec<NodeId>,
+    /// The members with other replicas.
+    pub learners: Vec<NodeId>,
+    /// False while this member leads the range and changes its replicas.
+    pub is_settled: bool,
+    /// The size that counts for the quota, in bytes.
+    pub size_bytes: u64,
+    /// The newest revision.
+    pub revision: i64,
+    /// The number of keys.
+    pub keys: u64,
 }
 
 /// A snapshot to send to a peer.
@@ -97,6 +142,10 @@ pub struct Output<E: Engine> {
     pub imports: Vec<(Token, Option<ImportTarget<E>>)>,
     /// Ranges whose state a snapshot has replaced. Their readers need a new view.
     pub replaced: Vec<RangeId>,
+    /// The status of the [open](super::Core::keep_open) ranges that had an event.
+    pub statuses: Vec<(RangeId, RangeStatus)>,
+    /// Ranges whose keyspace was deleted.
+    pub deleted: Vec<RangeId>,
     /// The driver must now measure the wall-clock time, the size of the state and the free disk space, and report them.
     pub measure: bool,
     /// The log must become as small as possible, because the disk is full.
@@ -121,6 +170,8 @@ impl<E: Engine> Default for Output<E> {
             truncate: Vec::new(),
             imports: Vec::new(),
             replaced: Vec::new(),
+            statuses: Vec::new(),
+            deleted: Vec::new(),
             peers: None,
             measure: false,
             shrink_log: false,
@@ -157,6 +208,12 @@ pub struct MemberStatus {
     pub proposals_in_flight: usize,
     /// The number of ranges that this member leads.
     pub ranges_led: usize,
+    /// The number of ranges that have a replica on this member.
+    pub ranges: usize,
+    /// How many of them are awake.
+    pub ranges_awake: usize,
+    /// The number of ranges that this member leads, and whose replicas it has yet to adapt to the members.
+    pub ranges_unsettled: usize,
     /// The number of local clients' requests that were not committed in time, or whose leader was lost.
     pub proposals_failed: u64,
     /// The number of heartbeats that were sent late ([`store::Store::late_heartbeats`]).

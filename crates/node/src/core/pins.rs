@@ -72,12 +72,16 @@ impl Pins {
         self.0.remove(&(range, to)).is_some()
     }
 
+    pub(super) fn remove_range(&mut self, range: RangeId) {
+        self.0.retain(|&(other, _), _| other != range);
+    }
+
     fn of(&self, range: RangeId) -> impl Iterator<Item = (ReplicaId, &Pin)> {
         let of = self.0.iter().filter(move |((of, _), _)| *of == range);
         of.map(|(&(_, to), pin)| (to, pin))
     }
 
-    fn is_pinned(&self, range: RangeId) -> bool {
+    pub(super) fn is_pinned(&self, range: RangeId) -> bool {
         self.of(range).next().is_some()
     }
 

@@ -1,34 +1,32 @@
 //! The ranges of a member. There may be thousands, most of them inactive.
 //!
-//! Each range has its own keys, and its log assigns its revisions (*dense mode*). A request names its range, and takes
-//! the same path in each: the leader of the range evaluates and proposes it, and all members write it to their shared
-//! log and apply it. Ranges differ only in their priority, which selects their [`RangeLimits`] and the order of their
-//! elections and snapshots. The *system range* also stores the members of the cluster.
+//! Each keyspace has one range, whose log assigns its revisions (*dense mode*). A request names its range, and takes the
+//! same path in each: the leader of the range evaluates and proposes it, and all members write it to their shared log and
+//! apply it. Ranges differ only in their priority, which selects their [`RangeLimits`] and the order of their elections
+//! and snapshots. The *system range* contains the keyspace `default`, the members and the list of the other keyspaces.
 //!
-//! A range that has never received a request only has a replica in the store, and no [`Group`]. Its log contains only
-//! the empty entries that new leaders append. They are applied without opening a state. The range *wakes* when it
-//! receives its first request or its first entry with data. Then its state is opened.
+//! An idle range *sleeps*: it has a replica in the store, but no [`Group`]. The empty entries that new leaders append are
+//! applied without opening its state. The range *wakes* when it receives a request, another entry or a snapshot.
 //!
-//! # Caveats
-//!
-//! - A change of the members only changes the replicas of the system range. A member that is replaced, or a restart
-//!   with `--force-new-cluster`, leaves the others with fewer replicas.
-//! - No revision, watch or lease covers more than one range.
-//! - A range stays awake until the process ends.
+//! INVARIANT: The engine contains all data of a sleeping range, and the range has no leases, which could expire.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd::Machine;
+use etcd::{Error, Machine};
 use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
-use raft::{Entry, Event, Payload, Restored, RoleKind};
+use raft::{Entry, Event, Membership, Payload, Restored, RoleKind};
 use store::{NodeId, RangeId};
 
 use super::group::Group;
-use super::{Core, Fatal, membership_row};
+use super::jobs::RANGES_AT_ONCE;
+use super::keyspaces::quota_of;
+use super::replicas::{founders, node_of};
+use super::{Core, Fatal, RangeReport, RangeStatus, membership_row};
 use crate::boot::{open_range, partitions_held, partitions_of, range_of};
 
 /// The limits of one range.
@@ -50,34 +48,146 @@ pub(super) struct Ranges {
     pub(super) led: BTreeSet<RangeId>,
     /// The last range that was checked for a transfer because of the full disk, if more ranges follow.
     pub(super) looked_at: Option<RangeId>,
+    /// The last range that was checked for idleness, if more ranges follow.
+    checked_at: Option<RangeId>,
+    /// The partitions that may contain data.
+    pub(super) partitions: BTreeSet<u64>,
+    /// The contents of the sleeping ranges that were awake before.
+    contents: BTreeMap<RangeId, Contents>,
+}
+
+/// The fields of a [`RangeReport`] that describe a state.
+#[derive(Clone, Copy)]
+struct Contents {
+    size_bytes: u64,
+    revision: mvcc::Revision,
+    keys: u64,
+}
+
+impl Contents {
+    const EMPTY: Self = Self { size_bytes: 0, revision: mvcc::Revision::FIRST, keys: 0 };
+
+    fn of<E: Engine>(group: &mut Group<E>) -> Result<Self, Error> {
+        let (size_bytes, state) = (group.size_bytes()?, group.machine.state());
+        Ok(Self { size_bytes, revision: state.revision(), keys: state.live_keys() })
+    }
 }
 
 impl Ranges {
-    /// Records which ranges this member leads.
-    pub(super) fn observe(&mut self, range: RangeId, events: &[Event]) {
+    /// Records which ranges this member leads. Returns whether it has become the leader of this one.
+    pub(super) fn observe(&mut self, range: RangeId, events: &[Event]) -> bool {
+        let mut is_elected = false;
         for event in events {
-            match event {
-                Event::Role { role: RoleKind::Leader, .. } => self.led.insert(range),
-                Event::Role { .. } => self.led.remove(&range),
-                _ => continue,
+            let Event::Role { role, .. } = event else { continue };
+            is_elected = *role == RoleKind::Leader;
+            if is_elected {
+                self.led.insert(range)
+            } else {
+                self.led.remove(&range)
             };
         }
+        is_elected
+    }
+
+    /// The ranges that may have data in the engine. A range can occur twice.
+    pub(super) fn on_disk(&self) -> impl Iterator<Item = RangeId> {
+        self.partitions.iter().copied().map(range_of)
+    }
+
+    pub(super) fn forget(&mut self, range: RangeId) {
+        self.led.remove(&range);
+        self.contents.remove(&range);
     }
 }
 
 impl<E: Engine> Core<E> {
-    /// Wakes the system range and all ranges with data. Finds the snapshots that were not moved or cleared yet.
-    pub(super) fn open_ranges(&mut self) -> Result<(), Fatal> {
-        self.wake(Duration::ZERO, self.shared.config.system_range)?;
-        for number in partitions_held(self.engine()).map_err(state_error)? {
-            let range = range_of(number);
-            self.wake(Duration::ZERO, range)?;
-            let [own, _] = partitions_of(range);
-            if number != own || self.partition_in_use(range) != Some(own) {
-                self.empty_staging(range);
+    /// Wakes the system range, and creates the replicas of the keyspaces that it lists.
+    pub(super) fn open_ranges(&mut self, now: Duration) -> Result<(), Fatal> {
+        let system = self.shared.config.system_range;
+        self.ranges.partitions = partitions_held(self.engine()).map_err(state_error)?;
+        self.open_stored(now, system)?;
+        self.wake(now, system)?;
+        self.keep_open(system, true);
+        self.follow_keyspaces(now)
+    }
+
+    /// Wakes a range if it has data, because it may have leases or garbage. Finds a snapshot that was not moved or
+    /// cleared yet.
+    pub(super) fn open_stored(&mut self, now: Duration, range: RangeId) -> Result<(), Fatal> {
+        let [own, staging] = partitions_of(range).map(|n| self.ranges.partitions.contains(&n));
+        if own || staging {
+            self.wake(now, range)?;
+        }
+        if staging {
+            self.empty_staging(range);
+        }
+        Ok(())
+    }
+
+    /// Keeps a range awake while frontends read its state, or allows it to sleep again. Returns its status if it is awake.
+    /// The output contains all later changes of the status.
+    pub fn keep_open(&mut self, range: RangeId, is_open: bool) -> Option<RangeStatus> {
+        let group = self.groups.get_mut(&range)?;
+        group.is_open = is_open;
+        Some(group.status(self.shared.replica(range)))
+    }
+
+    /// Reports on a replica without waking it. The report is empty if this member has none.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn describe(&mut self, range: RangeId) -> Result<RangeReport, Error> {
+        let Some(replica) = self.shared.store.replica(range) else {
+            return Ok(RangeReport::default());
+        };
+        let Contents { size_bytes, revision, keys } = match self.groups.get_mut(&range) {
+            Some(group) => Contents::of(group)?,
+            None => self.ranges.contents.get(&range).copied().unwrap_or(Contents::EMPTY),
+        };
+        let (raft, node) = (replica.raft(), |&id| node_of(replica, id));
+        Ok(RangeReport {
+            leader: raft.leader().as_ref().map(node),
+            voters: raft.membership().voters.iter().map(node).collect(),
+            learners: raft.membership().learners.iter().map(node).collect(),
+            is_settled: !self.placement.unsettled.contains(&range),
+            size_bytes,
+            revision: revision.0,
+            keys,
+        })
+    }
+
+    /// Checks some of the awake ranges. The next call continues with others.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(super) fn put_idle_ranges_to_sleep(&mut self, now: Duration) -> Result<(), Fatal> {
+        let after = self.ranges.checked_at.map_or(Unbounded, Excluded);
+        let next: Vec<_> = self.groups.range((after, Unbounded)).take(RANGES_AT_ONCE).collect();
+        self.ranges.checked_at = next.get(RANGES_AT_ONCE - 1).map(|(range, _)| **range);
+        let idle = next.into_iter().filter(|(_, group)| self.is_idle(now, group));
+        for range in idle.map(|(&range, _)| range).collect::<Vec<_>>() {
+            let group = self.groups.get_mut(&range).expect("the range is awake");
+            group.used_at = now;
+            let has_leases = group.machine.has_leases().map_err(state_error)?;
+            // broken SleepsWithLeases: let has_leases = false;
+            if !has_leases {
+                self.ranges.contents.insert(range, Contents::of(group).map_err(state_error)?);
+                self.drop_group(range);
             }
         }
         Ok(())
+    }
+
+    fn is_idle(&self, now: Duration, group: &Group<E>) -> bool {
+        let (range, state) = (group.range, group.machine.state());
+        let is_unused = !group.is_open && now >= group.used_at + self.shared.config.sleep_after;
+        is_unused
+            && state.durable() == state.applied()
+            && !state.has_garbage()
+            && group.under_way() == 0
+            && group.applying.is_empty()
+            && group.transfers.is_empty()
+            && !self.backlog.concerns(range)
+            && !self.incoming.concerns(range)
+            && !self.shared.pins.is_pinned(range)
     }
 
     /// The engine that stores all ranges.
@@ -138,16 +248,29 @@ impl<E: Engine> Core<E> {
         if self.groups.contains_key(&range) {
             return Ok(());
         }
-        let Some(replica) = self.shared.store.replica(range) else { return Ok(()) };
+        if self.shared.store.replica(range).is_none() {
+            return Ok(());
+        }
+        let mut config = self.shared.config.machine.clone();
+        // A leader that wakes again in the same term must choose other ids for leases.
+        config.seed ^= self.shared.wakes.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        self.shared.wakes += 1;
+        let mut founded_with = None;
+        if range != self.shared.config.system_range {
+            let Some(keyspace) = self.keyspace(range)? else { return Ok(()) };
+            config.limits.quota_bytes = quota_of(&keyspace);
+            config.limits.users_count_as_data = true;
+            founded_with = Some(Membership::of_voters(founders(&keyspace).into_keys()));
+        }
         let state = open_range(self.engine(), range, self.shared.limits(range).state)
             .map_err(state_error)?;
-        let mut machine = Machine::open(state, self.shared.config.machine.clone());
-        let raft = replica.raft();
-        let founded = Restored::FOUNDED_AT;
+        let mut machine = Machine::open(state, config);
+        let replica = self.shared.replica(range);
+        let (raft, founded) = (replica.raft(), Restored::FOUNDED_AT);
         // A replica that was added later has applied nothing, and receives its state as a snapshot.
         if machine.applied().index == 0 && raft.applied() >= founded.index {
-            let row = Some(membership_row(raft.membership()));
             let (index, term) = (founded.index.0, founded.term.0);
+            let row = founded_with.as_ref().map(membership_row);
             machine.apply_with(now, index, term, &Bytes::new(), row).map_err(state_error)?;
             machine.state_mut().publish();
         }
@@ -158,7 +281,9 @@ impl<E: Engine> Core<E> {
             machine.skip(applied.0, term.0);
         }
         assert_eq!(machine.applied().index, applied.0, "consensus continues after the state");
-        let group = Group::new(range, machine, replica);
+        let group = Group::new(now, range, machine, replica);
+        self.ranges.partitions.insert(partitions_of(range)[0]);
+        self.ranges.contents.remove(&range);
         self.backlog.range_wakes();
         self.groups.insert(range, group);
         self.turn(range).map_or(Ok(()), |mut turn| turn.serve_if_ready(now))

@@ -10,7 +10,7 @@ use raft::{LogIndex, ReadReady, Term};
 use store::NodeId;
 
 use super::group::Turn;
-use super::{Fatal, Origin, TaskKind};
+use super::{Fatal, Origin, TaskKind, Token};
 use crate::wire::pb;
 
 /// How long a follower waits before it requests a read index again, if the leader has not answered or could not confirm
@@ -142,6 +142,14 @@ impl<E: Engine> Turn<'_, E> {
         self.read_index_until(origin, now + self.shared.config.request_timeout);
     }
 
+    /// Reports when a frontend may read the state. A blank replica would look like an empty keyspace.
+    pub(super) fn open(&mut self, now: Duration, token: Token) {
+        match self.group.machine.applied().index {
+            0 => self.read_index(now, Origin::Local(token)),
+            _ => self.point(Origin::Local(token), Ok(())),
+        }
+    }
+
     /// Processes a peer's request for a read index.
     pub(super) fn read_index_of_peer(&mut self, now: Duration, from: NodeId, point: pb::ReadIndex) {
         let origin = Origin::Peer(from, point.id);
@@ -199,6 +207,15 @@ impl<E: Engine> Turn<'_, E> {
         void.extend(self.group.reads.extract(is_void));
         for read in void {
             self.give_up(read, &Error::LeaderChanged);
+        }
+    }
+
+    pub(super) fn fail_reads(&mut self, error: &Error) {
+        let Reads { gathered, rounds, confirmed, .. } = std::mem::take(&mut self.group.reads);
+        let rounds = rounds.into_values().flat_map(|round| round.reads);
+        let confirmed = confirmed.into_values().flatten().map(|confirmed| confirmed.read);
+        for read in gathered.into_iter().chain(rounds).chain(confirmed) {
+            self.give_up(read, error);
         }
     }
 
@@ -284,8 +301,11 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Whether this member holds the range lease, so that no other member can be the leader at `now`. The waiting reads
     /// began before `now`. So every write that was acknowledged before they began is committed on this member.
+    ///
+    /// Other keyspaces than `default` ask a quorum. A lease would outlast their deletion, because stores support it.
     fn holds_lease(&mut self, now: Duration) -> bool {
         self.shared.config.reads == super::Reads::Lease
+            && self.group.range == self.shared.config.system_range
             && self.shared.store.lease(self.group.range, now).is_some()
     }
 
@@ -403,7 +423,7 @@ impl<E: Engine> Turn<'_, E> {
             Permissions::default().authorize(&view, &command, &limits)?;
             etcd::read(&view, &command.request, &limits)
         };
-        self.spawn(TaskKind::Scan, read, move |turn, _, answer| {
+        self.spawn(TaskKind::Scan, origin, read, move |turn, _, answer| {
             assert!(turn.group.reads.scans > 0, "every running scan is counted");
             turn.group.reads.scans -= 1;
             turn.answer(origin, answer);

@@ -54,11 +54,7 @@ impl<E: Engine> Core<E> {
                 }
                 Ok(envelope)
                     if has_entries(&envelope) && self.shared.ignores_entries(envelope.range) => {}
-                Ok(envelope) => {
-                    // An acknowledgement can end a pin.
-                    self.stepped.insert(envelope.range);
-                    self.shared.store.receive(now, from, envelope)?;
-                }
+                Ok(envelope) => self.receive(now, from, envelope)?,
                 Err(error) => self.not_understood(from, &error),
             }
         }

@@ -75,6 +75,8 @@ pub(super) struct Routes {
     /// Requests to forward when fewer bytes are in flight.
     unsent: Waiting<(Origin, Command)>,
     pub(super) unrouted: Waiting<Unrouted>,
+    /// Requests that wait for the next turn (`share`).
+    pub(super) queued: Waiting<(Origin, Command)>,
     /// When to continue a membership change that waits in `unrouted` although this member leads.
     pub(super) change_at: Option<Duration>,
     /// Requests to remove this member while it is the leader. The next leader executes them.
@@ -108,7 +110,8 @@ impl Routes {
 
     /// The number of requests that wait for a leader, for another member or for their entry.
     pub(super) fn under_way(&self) -> usize {
-        self.in_flight.len() + self.forwarded.len() + self.unsent.len() + self.unrouted.len()
+        let waiting = self.unsent.len() + self.unrouted.len() + self.queued.len();
+        self.in_flight.len() + self.forwarded.len() + waiting
     }
 
     /// Whether this member may forward another request, if up to `bytes_max` may be in flight.
@@ -184,14 +187,31 @@ fn wait_in<T>(queue: &mut Waiting<T>, deadline: Duration, what: T) {
 }
 
 impl<E: Engine> Turn<'_, E> {
-    /// Processes a request of a local client, or one that a peer has forwarded.
-    pub(super) fn request(&mut self, now: Duration, origin: Origin, command: Command) {
-        self.request_until(now, origin, command, now + self.shared.config.request_timeout);
+    pub(super) fn fail_requests(&mut self, error: &Error) {
+        let Routes { in_flight, forwarded, unsent, unrouted, queued, leaving, .. } =
+            std::mem::take(&mut self.group.routes);
+        let proposed = in_flight.into_iter().filter_map(|proposal| Some(proposal.waiting?.0));
+        let forwarded = forwarded.into_values().map(|forwarded| forwarded.origin);
+        let waiting =
+            [unsent, queued, leaving].into_iter().flatten().map(|(_, (origin, _))| origin);
+        for origin in proposed.chain(forwarded).chain(waiting) {
+            self.answer(origin, Err(error.clone()));
+        }
+        for (_, what) in unrouted {
+            self.fail_unrouted(what, error.clone());
+        }
+    }
+
+    fn fail_unrouted(&mut self, what: Unrouted, error: Error) {
+        match what {
+            Unrouted::Request(origin, _) => self.answer(origin, Err(error)),
+            Unrouted::ReadIndex(origin) => self.point(origin, Err(error)),
+        }
     }
 
     /// Processes a request that may have waited before. It must be evaluated or forwarded by `deadline`. The time for
     /// its execution starts then.
-    fn request_until(
+    pub(super) fn request_until(
         &mut self,
         now: Duration,
         origin: Origin,
@@ -262,14 +282,14 @@ impl<E: Engine> Turn<'_, E> {
     /// Whether the request must wait because the memtables are too large (`throttle.rs`). With full disks, it is refused
     /// instead.
     fn is_paused(&mut self, now: Duration, request: &Request) -> bool {
-        request.growth_bytes() > 0
+        self.group.growth_bytes(request) > 0
             && !self.is_short_of_space()
-            && self.shared.throttle.holds_back(now, self.group.range)
+            && self.shared.throttle.holds_back(now, self.group.range, self.group.memtable_bytes)
     }
 
     /// Whether a membership change must wait, because an earlier one is not applied yet, or a range lease under an
     /// earlier membership has not ended.
-    fn change_waits(&mut self, now: Duration) -> bool {
+    pub(super) fn change_waits(&mut self, now: Duration) -> bool {
         // A lease under the current membership usually lasts as long as the earlier ones. Then the change is possible
         // immediately.
         let _lease = self.shared.store.lease(self.group.range, now);
@@ -357,8 +377,8 @@ impl<E: Engine> Turn<'_, E> {
     fn evaluate(&mut self, now: Duration, origin: Origin, command: Command, deadline: Duration) {
         assert!(self.group.serving, "the state contains all committed entries of earlier leaders");
         assert!(self.group.transfers.is_empty(), "the log does not grow during a transfer");
-        if self.is_short_of_space() && command.request.growth_bytes() > 0 {
-            return self.answer(origin, Err(Error::NoSpace));
+        if let Err(error) = self.check_space(self.group.growth_bytes(&command.request)) {
+            return self.answer(origin, Err(error));
         }
         if is_scan(&command.request) {
             return self.scan(now, origin, command);
@@ -367,6 +387,13 @@ impl<E: Engine> Turn<'_, E> {
             self.observe_cluster(now);
         }
         assert!(self.group.busy.is_none(), "a long evaluation runs alone");
+        if let Request::MemberRemove(remove) = &command.request {
+            match self.removal_waits(now, &command, remove.id) {
+                Ok(false) => {}
+                Ok(true) => return self.request_waits(origin, command, deadline),
+                Err(error) => return self.answer_when_confirmed(origin, Err(error)),
+            }
+        }
         let asked = deadline.saturating_sub(self.shared.config.request_timeout);
         match self.group.machine.evaluate_received(now, asked, command) {
             Evaluated::Refused(error) => self.answer(origin, Err(error)),
@@ -380,6 +407,15 @@ impl<E: Engine> Turn<'_, E> {
                 self.propose(now, vec![payload], Some((origin, outcome)));
             }
             Evaluated::Long(long) => self.takes_long(now, origin, long, Some(deadline)),
+        }
+    }
+
+    /// Refuses a request that adds data if disks are full. Otherwise prepares the check of the quota.
+    fn check_space(&mut self, growth_bytes: u64) -> Result<(), Error> {
+        match growth_bytes {
+            0 => Ok(()),
+            _ if self.is_short_of_space() => Err(Error::NoSpace),
+            _ => self.group.observe_size(growth_bytes),
         }
     }
 
@@ -460,7 +496,7 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Revokes expired leases.
     pub(super) fn expire_leases(&mut self, now: Duration) -> Result<(), Fatal> {
-        if !self.group.may_end_leases() {
+        if !self.group.may_propose() {
             return Ok(());
         }
         let expired =
@@ -582,15 +618,10 @@ impl<E: Engine> Turn<'_, E> {
         for (_, (origin, _)) in unsent.drain(..late).collect::<Vec<_>>() {
             self.answer(origin, Err(Error::Timeout));
         }
-        while let Some(&(deadline, _)) = self.group.routes.unrouted.front() {
-            if deadline > now {
-                break;
-            }
-            match self.group.routes.unrouted.pop_front() {
-                Some((_, Unrouted::Request(origin, _))) => self.answer(origin, Err(Error::Timeout)),
-                Some((_, Unrouted::ReadIndex(origin))) => self.point(origin, Err(Error::Timeout)),
-                None => {}
-            }
+        while self.group.routes.unrouted.front().is_some_and(|&(deadline, _)| deadline <= now)
+            && let Some((_, what)) = self.group.routes.unrouted.pop_front()
+        {
+            self.fail_unrouted(what, Error::Timeout);
         }
         while let Some((&id, first)) = self.group.routes.forwarded.first_key_value() {
             if first.deadline > now {

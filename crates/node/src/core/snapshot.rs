@@ -10,6 +10,7 @@ use store::{Envelope, NodeId, RangeId};
 
 use super::group::Turn;
 use super::long::Applying;
+use super::size::RowBytes;
 use super::{Core, Fatal, SnapshotOut, Task, stored_membership};
 
 /// A received snapshot that consensus has not accepted yet.
@@ -77,7 +78,7 @@ impl<E: Engine> Turn<'_, E> {
                 || Fatal::State("consensus accepted a snapshot that was not received".to_owned()),
             )?;
         self.retire();
-        let machine = Machine::open(*staged.state, self.shared.config.machine.clone());
+        let machine = Machine::open(*staged.state, self.group.machine.config().clone());
         assert_eq!(
             machine.applied().index,
             snapshot.position.index.0,
@@ -88,7 +89,9 @@ impl<E: Engine> Turn<'_, E> {
         self.shared.output.tasks.push(Task::free(replaced));
         // The snapshot contains all committed entries that are not applied yet.
         self.group.applying = Applying::default();
+        self.group.row_bytes = RowBytes::Unknown;
         self.set_nodes(&snapshot.membership);
+        self.shared.list_changes.is_replaced |= self.group.range == self.shared.config.system_range;
         self.shared.output.replaced.push(self.group.range);
         self.shared.members_changed.insert(self.group.range);
         self.proposal_applied(snapshot.position.index, snapshot.position.term);
@@ -125,7 +128,6 @@ impl<E: Engine> Core<E> {
         if !self.awaits(out) {
             return None;
         }
-        // A range that is not awake has never truncated its log, so no replica needs its snapshot.
         let view = self.machine_of(out.range)?.view();
         assert!(
             view.applied().index >= self.raft_of(out.range).truncated().index.0,

@@ -233,6 +233,8 @@ impl<E: Engine> Core<E> {
         // broken StaysFull: if short.is_none() { return Ok(()); }
         self.space_changes(now, |space| space.short = short.map(|(disk, _)| disk))?;
         self.observe_engine(now);
+        self.observe_reachable();
+        self.put_idle_ranges_to_sleep(now)?;
         self.shared.output.shrink_log = self.shared.is_disk_full();
         Ok(())
     }

@@ -175,6 +175,7 @@ impl<E: Engine> Turn<'_, E> {
             Unrouted::Request(origin, _) => Some((origin, Error::NotLeader)),
             Unrouted::ReadIndex(_) => None,
         }));
+        answers.extend(routes.queued.drain(..).map(|(_, (origin, _))| (origin, Error::NotLeader)));
         let in_flight = routes.in_flight.drain(..).filter_map(|proposal| proposal.waiting);
         answers.extend(in_flight.map(|(origin, _)| (origin, Error::Timeout)));
         for (origin, error) in answers {

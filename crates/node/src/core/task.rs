@@ -11,7 +11,7 @@ use raft::LogIndex;
 use store::RangeId;
 
 use super::group::Turn;
-use super::{Core, Fatal};
+use super::{Core, Fatal, Origin};
 
 /// What a task does. The driver uses this to choose a thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,10 +108,12 @@ impl<E: Engine> fmt::Debug for Task<E> {
 }
 
 impl<E: Engine> Turn<'_, E> {
-    /// Runs `work` on another thread, and `then` with its result in a later turn of this range.
+    /// Runs `work` on another thread, and `then` with its result in a later turn of this range. If the keyspace is
+    /// deleted meanwhile, `waiting` receives an error instead.
     pub(super) fn spawn<T: Send + 'static>(
         &mut self,
         kind: TaskKind,
+        waiting: Origin,
         work: impl FnOnce() -> T + Send + 'static,
         then: impl FnOnce(&mut Turn<'_, E>, Duration, T) -> Result<(), Fatal> + Send + 'static,
     ) {
@@ -120,7 +122,11 @@ impl<E: Engine> Turn<'_, E> {
             let result = work();
             Box::new(move |core: &mut Core<E>, now| {
                 core.touched.insert(range);
-                then(&mut core.turn(range).expect("a range stays awake"), now, result)
+                if let Some(mut turn) = core.turn(range) {
+                    return then(&mut turn, now, result);
+                }
+                core.shared.answer(range, 0, waiting, Err(etcd::Error::KeyspaceNotFound));
+                Ok(())
             })
         });
         self.shared.output.tasks.push(Task { range: Some(range), ..task });

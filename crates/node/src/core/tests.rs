@@ -82,6 +82,11 @@ fn run(mut task: Task<MemEngine>) -> Input<MemEngine> {
     Input::TaskDone(task)
 }
 
+/// The replica of a range on one of the [`NODES`].
+fn replica_in(range: RangeId, node: u64) -> ReplicaId {
+    replica(if range == RangeId::FIRST { node } else { super::FIRST_FOUNDER + node - 1 })
+}
+
 fn replica(node: u64) -> ReplicaId {
     ReplicaId::new(node).unwrap()
 }
@@ -107,13 +112,18 @@ fn core_on(store: Store, config: CoreConfig, raft: &raft::Config, ranges: u64) -
         peer_urls: vec![format!("http://n{id}:1")],
     });
     let engine = Arc::new(MemEngine::new());
-    crate::boot::write_founding_state(&engine, &config.machine.limits, &members).unwrap();
-    let replicas = (0..=ranges).map(|nth| {
-        let raft = raft::Config { seed: raft.seed + nth, ..raft.clone() };
-        let restored = Restored::founding(Membership::of_voters(NODES.map(replica)));
-        (RangeId(1 + nth), Raft::new(Duration::ZERO, raft, restored).unwrap())
-    });
-    Core::new(config, store, engine, replicas.collect()).unwrap()
+    let keyspace = |id| etcd::Keyspace {
+        id,
+        name: format!("k{id}"),
+        founders: NODES.into(),
+        ..etcd::Keyspace::default()
+    };
+    let keyspaces: Vec<_> = (2..2 + ranges).map(keyspace).collect();
+    crate::boot::write_founding_rows(&engine, &members, etcd::keyspace_rows(&keyspaces)).unwrap();
+    let restored = Restored::founding(Membership::of_voters(NODES.map(replica)));
+    let system = Raft::new(Duration::ZERO, raft.clone(), restored).unwrap();
+    let config = CoreConfig { replica: raft.clone(), ..config };
+    Core::new(Duration::ZERO, config, store, engine, system, BTreeMap::new()).unwrap()
 }
 
 fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
@@ -129,6 +139,9 @@ fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
             requests_max: Some(RANGE_REQUESTS_MAX),
             state,
         },
+        replica: raft::Config::new(replica(node), 11 * node),
+        sleep_after: Duration::from_secs(1000),
+        requests_at_once: u64::MAX,
         pinned_bytes_max: PINNED_BYTES_MAX,
         process: PROCESS + u32::try_from(node).unwrap(),
         entry_bytes_max: storage::log::Options::default().entry_bytes_max(),

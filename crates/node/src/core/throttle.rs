@@ -9,6 +9,9 @@
 //! Reads, keep-alives and deletions are never paused, and committed entries are always applied. So a follower with slow
 //! checkpoints is an ordinary slow follower: the others commit without it, and it cannot win an election while it lags.
 //!
+//! Below the limit, a range does not pause if its memtable has less than half of the average size. So a flood of writes
+//! to one keyspace does not slow down the others.
+//!
 //! One large deletion can exceed any limit. So the last step counts from the size with which the limit was reached.
 
 use std::collections::BTreeSet;
@@ -30,6 +33,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 pub(super) struct Throttle {
     /// The size of the memtables after the last turn.
     bytes: usize,
+    /// Below the limit, a range with a smaller memtable does not pause.
+    small_bytes: usize,
     /// The end of the current pause. [`Duration::MAX`] at the limit.
     until: Duration,
     /// The ranges with requests that wait for the end of the pause.
@@ -40,8 +45,9 @@ pub(super) struct Throttle {
 
 impl Throttle {
     /// Whether a range must wait before it evaluates a request that adds data. If so, the core continues with it after the pause.
-    pub(super) fn holds_back(&mut self, now: Duration, range: RangeId) -> bool {
-        let is_paused = now < self.until;
+    pub(super) fn holds_back(&mut self, now: Duration, range: RangeId, own_bytes: usize) -> bool {
+        let is_paused =
+            now < self.until && (self.at_limit.is_some() || own_bytes >= self.small_bytes);
         if is_paused {
             self.waiting.insert(range);
         }
@@ -87,6 +93,7 @@ impl<E: Engine> Core<E> {
             bytes < bytes_max || self.background_percent() == 100,
             "writes do not wait for a paced checkpoint"
         );
+        self.shared.throttle.small_bytes = bytes / (2 * self.backlog.changed_ranges().max(1));
         self.shared.throttle.observe(now, bytes, bytes_max);
     }
 
@@ -96,7 +103,9 @@ impl<E: Engine> Core<E> {
             && let Some(range) = self.shared.throttle.waiting.pop_first()
         {
             self.touched.insert(range);
-            self.turn(range).expect("a range stays awake").route_waiting(now);
+            if let Some(mut turn) = self.turn(range) {
+                turn.route_waiting(now);
+            }
         }
     }
 }

@@ -85,13 +85,16 @@ impl<E: Engine> Turn<'_, E> {
         self.shared.space.has_peer_space(self.node_of(peer))
     }
 
-    /// The reachable voter that has most of the log. A voter with a full disk is returned only if all have one.
+    /// The reachable voter that has most of the log. A voter that leaves, or has a full disk, is the last choice.
     pub(super) fn successor(&self) -> Option<ReplicaId> {
         let raft = self.raft();
         let voters = &raft.membership().voters;
         let heard = |id: ReplicaId| self.shared.heard_since.contains_key(&self.node_of(id));
         let peers = raft.peers().filter(|peer| voters.contains(&peer.id) && heard(peer.id));
-        peers.max_by_key(|peer| (self.has_space(peer.id), peer.matched)).map(|peer| peer.id)
+        let stays = |id: ReplicaId| !self.shared.members.is_leaving(self.node_of(id));
+        peers
+            .max_by_key(|peer| (stays(peer.id), self.has_space(peer.id), peer.matched))
+            .map(|peer| peer.id)
     }
 
     /// Transfers the leadership if a client has asked this leader to remove itself. The next leader executes the

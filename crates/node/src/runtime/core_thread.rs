@@ -7,6 +7,9 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use env::{Disk as _, RealDisk};
+use etcd::Error;
+use mvcc::engine::Engine as _;
+use store::RangeId;
 
 use super::clock::Clock;
 use super::log_thread::{LogCommand, LogThreads};
@@ -18,7 +21,7 @@ use crate::Engine;
 use crate::core::{
     Core, DiskSpace, ENGINE_BYTES_A_BYTE, Fatal, FullDisk, Input, MemberStatus, Output, Token,
 };
-use crate::handle::{SERVED_RANGE, Shared};
+use crate::handle::{Served, Shared};
 use crate::metrics::signed;
 use crate::state_engine::WHAT_TO_DO;
 use crate::transport::Transport;
@@ -45,6 +48,8 @@ pub(super) struct CoreThread {
     pub(super) snapshots: Snapshots,
     /// The recipients of the answers that the core has not given yet.
     pub(super) waiting: BTreeMap<Token, Reply>,
+    /// The ranges that frontends use.
+    pub(super) served: BTreeMap<RangeId, Arc<Served>>,
     /// Since when committed entries wait to be applied.
     pub(super) unapplied_since: Option<Duration>,
     /// Whether the core has received measurements after its last flush.
@@ -176,6 +181,11 @@ impl CoreThread {
                 self.inbox.took(bytes.len());
                 Input::Frame(from, bytes)
             }
+            Event::Describe(ranges, reply) => {
+                let _ =
+                    reply.send(ranges.into_iter().map(|range| self.core.describe(range)).collect());
+                return Ok(None);
+            }
             Event::Fatal(reason) => return Ok(Some(Ended::Fatal(reason))),
             Event::Stop => {
                 self.stop_by = Some(now + STOP_MAX);
@@ -186,28 +196,19 @@ impl CoreThread {
         Ok(None)
     }
 
-    fn carry_out(&mut self, output: Output<Engine>) {
-        for write in output.writes {
+    fn carry_out(&mut self, mut output: Output<Engine>) {
+        for write in output.writes.drain(..) {
             let _ = self.log.commands.send(LogCommand::Write(write));
         }
-        if let Some(peers) = output.peers {
+        if let Some(peers) = output.peers.take() {
             self.transport.set_peers(&peers);
         }
-        for frame in output.send {
+        for frame in output.send.drain(..) {
             self.transport.send(frame);
         }
         // Publish commits to watchers before the responses, so that a client that sees its response also sees its
         // event.
-        if output.replaced.contains(&SERVED_RANGE) {
-            self.state_replaced();
-        }
-        let served = output.published.into_iter().filter(|&(range, _)| range == SERVED_RANGE);
-        let commits: Vec<_> = served.map(|(_, commit)| commit).collect();
-        self.shared.metrics.applied(&commits);
-        self.shared.publish(&commits);
-        for (_, view) in output.checks.into_iter().filter(|&(range, _)| range == SERVED_RANGE) {
-            self.shared.begin_check(view);
-        }
+        self.publish(&mut output);
         // If a client has disconnected, its response is dropped.
         for (token, answer) in output.replies {
             if let Some(Reply::Response(reply)) = self.waiting.remove(&token) {
@@ -215,8 +216,12 @@ impl CoreThread {
             }
         }
         for (token, answer) in output.ready {
-            if let Some(Reply::Ready(reply)) = self.waiting.remove(&token) {
-                let _ = reply.send(answer);
+            match self.waiting.remove(&token) {
+                Some(Reply::Ready(reply)) => drop(reply.send(answer)),
+                Some(Reply::Open(range, reply)) => {
+                    drop(reply.send(answer.and_then(|()| self.open(range))))
+                }
+                _ => {}
             }
         }
         for (token, answer) in output.imports {
@@ -264,27 +269,67 @@ impl CoreThread {
         }
     }
 
-    fn state_replaced(&mut self) {
-        let reader = self.core.machine().state().reader();
-        self.shared.reader.store(Arc::new(reader));
-        self.shared.cut_feeds();
+    /// Passes the changes of ranges to the frontends that use them.
+    fn publish(&mut self, output: &mut Output<Engine>) {
+        for range in &output.deleted {
+            self.served.remove(range).inspect(|served| served.delete());
+        }
+        for &range in &output.replaced {
+            if let Some((served, machine)) =
+                self.served.get(&range).zip(self.core.machine_of(range))
+            {
+                served.replace(machine.state().reader());
+            }
+        }
+        for (range, status) in &output.statuses {
+            self.served.get(range).inspect(|served| served.set_status(*status));
+        }
+        self.shared.metrics.applied(output.published.iter().map(|(_, commit)| &**commit));
+        for commits in output.published.chunk_by(|one, next| one.0 == next.0) {
+            self.served.get(&commits[0].0).inspect(|served| served.publish(commits));
+        }
+        for (_, view) in output.checks.drain(..) {
+            self.shared.begin_check(view);
+        }
+    }
+
+    /// Lets a frontend use a range that the core has woken.
+    fn open(&mut self, range: RangeId) -> Result<Arc<Served>, Error> {
+        let status = self.core.keep_open(range, true).ok_or(Error::KeyspaceNotFound)?;
+        let state = self.core.machine_of(range).expect("the range is awake").state();
+        let new = || Served::new(range, state.reader(), status);
+        Ok(Arc::clone(self.served.entry(range).or_insert_with(new)))
+    }
+
+    /// Lets the ranges sleep that no frontend uses any more.
+    fn close_unused(&mut self) {
+        self.served.retain(|&range, served| {
+            let is_used = Arc::strong_count(served) > 1;
+            if !is_used {
+                self.core.keep_open(range, false);
+            }
+            is_used
+        });
     }
 
     /// Reports the time, the size of the state and the free disk space to the core.
     fn measure(&mut self, now: Duration) -> Result<(), Fatal> {
         self.measured = true;
+        self.close_unused();
         let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.core.step(now, Input::WallTime(unix.as_secs()))?;
         let engine = &self.shared.engine;
         if let Some(damage) = engine.damage() {
             return Err(self.damaged(&damage));
         }
-        // The engine may also contain a snapshot that is being received, or the state that a snapshot has replaced. They
-        // do not count towards the quota.
+        // The metrics compare this size with the quota of the keyspace `default`. The engine also contains other keyspaces,
+        // and snapshots that are being received.
         let in_use = self.core.machine().state().row_bytes();
         let in_use = in_use.map_err(|error| self.damaged(&error.to_string()))?;
         let total = in_use + self.core.machine().state().memtable_bytes() as u64;
-        self.core.step(now, Input::StateBytes(SERVED_RANGE, total))?;
+        let (_, all_ranges) =
+            engine.size_bytes().map_err(|error| self.damaged(&error.to_string()))?;
+        self.core.step(now, Input::StateBytes(all_ranges))?;
         let size = &self.shared.metrics.size;
         size.file.set(signed(engine.disk_bytes()));
         size.in_use.set(signed(in_use));

@@ -8,6 +8,8 @@
 //! 1. The state is written, including the removal. It is now ahead of the log.
 //! 2. The log is reset to the same position. If the process crashes before, the next start does this.
 //!
+//! Then the member does the same for the range of each keyspace.
+//!
 //! Another start with the flag finds no other members, and changes nothing.
 //!
 //! # Caveats
@@ -15,24 +17,37 @@
 //! If the other members are only partitioned, and not lost, they still have the old membership and may elect a leader.
 //! Then there are two clusters with the same id. Their members refuse to connect to each other.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use env::RealDisk;
-use etcd::Machine;
+use etcd::{KeyspacePhase, Keyspaces};
 use mvcc::engine::EngineError;
 use mvcc::engine::partition::Partition;
-use raft::{GroupId, HardState, LogPosition, Membership, Payload, ReplicaId, Restored, Term};
+use raft::{GroupId, LogIndex, LogPosition, Membership, Payload, ReplicaId, Restored, Term};
 use storage::Log;
-use storage::log::GroupWrite;
+use store::{NodeId, RangeId};
 
 use super::start::StartError;
 use crate::Engine;
-use crate::core::{membership_row, stored_membership};
+use crate::boot::{self, Recovered};
+use crate::core::{founders, membership_row, replica_of};
 
 /// The amount of log that is read at once.
 const READ_BYTES: usize = 4 << 20;
+
+/// The number of keyspaces that share one write.
+const KEYSPACES_AT_ONCE: usize = 256;
+
+type Machine = etcd::Machine<Partition<Engine>>;
+
+/// A range that has applied the removal of the other replicas, but has not written it yet.
+struct Unwritten {
+    range: RangeId,
+    position: LogPosition,
+    checkpoint: mvcc::Job<Partition<Engine>>,
+}
 
 /// Makes `own` the only member. `restored` describes the log, which must be consistent with the state.
 ///
@@ -40,79 +55,125 @@ const READ_BYTES: usize = 4 << 20;
 /// Returns [`StartError::Config`] if this member itself was removed, or the error of the log or the state.
 pub(super) fn alone(
     log: &mut Log<RealDisk>,
-    group: GroupId,
     restored: Restored,
-    machine: &mut Machine<Partition<Engine>>,
+    machine: &mut Machine,
     own: ReplicaId,
 ) -> Result<Restored, StartError> {
-    let others = |machine: &Machine<Partition<Engine>>| -> Result<BTreeSet<u64>, StartError> {
-        let members = machine.members().map_err(damaged)?;
-        Ok(members.iter().map(|member| member.id).filter(|id| *id != own.get()).collect())
-    };
-    let membership = Membership::of_voters([own]);
-    let stored = stored_membership(&machine.view()).map_err(StartError::Damaged)?;
-    let nothing_new = restored.last_index == restored.applied;
-    if nothing_new && stored == membership && others(machine)?.is_empty() {
+    if is_alone(&restored, own) {
         tracing::warn!("--force-new-cluster: this member already is the only one; remove the flag");
         return Ok(restored);
     }
-    let last = replay(log, group, &restored, machine)?;
-    let removed = others(machine)?;
-    let term = Term(last.term.max(restored.hard_state.term).0 + 1);
-    let position = LogPosition { index: last.index.next(), term };
-    let write_batch = machine.alone(term.0).map_err(|error| {
+    let position = replay(log, RangeId::FIRST.group(), &restored, machine)?;
+    let members = machine.members().map_err(damaged)?;
+    let others = members.iter().filter(|member| member.id != own.get());
+    let removed: Vec<String> = others.map(|member| format!("{:x}", member.id)).collect();
+    let write_batch = machine.alone(position.term.0).map_err(|error| {
         StartError::Config(format!(
             "--force-new-cluster: this member cannot continue alone: {error}"
         ))
     })?;
-    let row = Some(membership_row(&membership));
-    machine
-        .apply_with(Duration::ZERO, position.index.0, term.0, &write_batch, row)
-        .map_err(damaged)?;
-    if let Some(job) = machine.state_mut().freeze() {
-        // If this fails, the state must not contain parts of entries that another member could still overwrite.
-        let done = job.in_one_write().run().map_err(|error| match error {
-            EngineError::Full { .. } => StartError::DiskFull(error.to_string()),
-            error => damaged(error),
-        })?;
-        drop(machine.state_mut().finish(done));
-    }
-    let hard_state = HardState { term, vote: None, commit: position.index, leader_support: None };
-    let write = GroupWrite {
-        reset: Some(position),
-        hard_state: Some(hard_state),
-        ..GroupWrite::new(group)
-    };
-    log.append(&[write]).map_err(|error| StartError::Log(error.to_string()))?;
-    log.sync().map_err(|error| StartError::Log(error.to_string()))?;
-    let removed: Vec<String> = removed.iter().map(|id| format!("{id:x}")).collect();
+    write(log, vec![remove_others(RangeId::FIRST, position, machine, &write_batch, own)?])?;
     tracing::warn!(
         ?removed,
         "--force-new-cluster: this member now is the only one of its cluster; remove the flag"
     );
-    Ok(Restored {
-        written_by: Some(own),
-        hard_state,
-        membership,
-        truncated: position,
-        terms: Vec::new(),
-        last_index: position.index,
-        applied: position.index,
-        entries: Vec::new(),
-    })
+    Ok(boot::beginning_at(position, Membership::of_voters([own])))
+}
+
+/// Makes the replicas of this member the only ones of their keyspaces. `system` is the state machine with their list.
+///
+/// # Errors
+/// Returns the error of the log or the state.
+pub(super) fn keyspaces_alone(
+    log: &mut Log<RealDisk>,
+    system: &Machine,
+    recovered: &mut BTreeMap<RangeId, Recovered>,
+    limits: mvcc::Limits,
+) -> Result<(), StartError> {
+    let node = NodeId(system.config().member_id);
+    for keyspaces in Keyspaces(&system.view()).all().map_err(damaged)?.chunks(KEYSPACES_AT_ONCE) {
+        let mut unwritten = Vec::new();
+        for keyspace in keyspaces.iter().filter(|one| one.phase() != KeyspacePhase::Loading) {
+            let (range, own) = (RangeId(keyspace.id), replica_of(keyspace, node));
+            let founders = Membership::of_voters(founders(keyspace).into_keys());
+            let restored = match recovered.get(&range) {
+                Some(Recovered::Replica(found)) => boot::with_founders((**found).clone(), founders),
+                None if founders.contains(own) => Restored::founding(founders),
+                _ => Restored::blank(),
+            };
+            if restored.applied == LogIndex(0) {
+                tracing::error!(
+                    keyspace = keyspace.name,
+                    "--force-new-cluster: this member has never received the data of a keyspace, which remains \
+                     unavailable; delete it, and restore it from a snapshot"
+                );
+                continue;
+            }
+            if is_alone(&restored, own) && recovered.contains_key(&range) {
+                continue;
+            }
+            let state = boot::open_range(system.state().engine().inner(), range, limits);
+            let mut machine = Machine::open(state.map_err(damaged)?, system.config().clone());
+            if machine.applied().index == 0 {
+                machine.skip(Restored::FOUNDED_AT.index.0, Restored::FOUNDED_AT.term.0);
+            }
+            let position = replay(log, range.group(), &restored, &mut machine)?;
+            let write_batch = machine.detach(position.term.0).map_err(damaged)?;
+            unwritten.push(remove_others(range, position, &mut machine, &write_batch, own)?);
+            let restored = boot::beginning_at(position, Membership::of_voters([own]));
+            recovered.insert(range, Recovered::Replica(Box::new(restored)));
+        }
+        write(log, unwritten)?;
+    }
+    Ok(())
+}
+
+fn is_alone(restored: &Restored, own: ReplicaId) -> bool {
+    restored.last_index == restored.applied && restored.membership == Membership::of_voters([own])
+}
+
+/// Applies the last entry of the old cluster.
+fn remove_others(
+    range: RangeId,
+    position: LogPosition,
+    machine: &mut Machine,
+    write_batch: &Bytes,
+    own: ReplicaId,
+) -> Result<Unwritten, StartError> {
+    let row = Some(membership_row(&Membership::of_voters([own])));
+    let LogPosition { index, term } = position;
+    machine.apply_with(Duration::ZERO, index.0, term.0, write_batch, row).map_err(damaged)?;
+    let checkpoint = machine.state_mut().freeze().expect("the state has a new entry");
+    // If the write fails, the state must not contain parts of entries that another member could still overwrite.
+    Ok(Unwritten { range, position, checkpoint: checkpoint.in_one_write() })
+}
+
+/// Writes the states, and then resets the logs.
+fn write(log: &mut Log<RealDisk>, ranges: Vec<Unwritten>) -> Result<(), StartError> {
+    if ranges.is_empty() {
+        return Ok(());
+    }
+    let parts = |one: Unwritten| (one.checkpoint, boot::begin_log(one.range, one.position));
+    let (checkpoints, resets): (Vec<_>, Vec<_>) = ranges.into_iter().map(parts).unzip();
+    mvcc::run_together(&checkpoints).map_err(|error| match error {
+        EngineError::Full { .. } => StartError::DiskFull(error.to_string()),
+        error => damaged(error),
+    })?;
+    log.append(&resets).map_err(|error| StartError::Log(error.to_string()))?;
+    log.sync().map(drop).map_err(|error| StartError::Log(error.to_string()))
 }
 
 fn damaged(error: impl std::fmt::Display) -> StartError {
     StartError::Damaged(error.to_string())
 }
 
-/// Applies the rest of the log and returns its last position. Skips changes of the Raft membership, because the new
-/// membership replaces them.
+/// Applies the rest of the log, and returns the position for one more entry with a new term. Skips changes of the Raft
+/// membership, because the new membership replaces them.
 fn replay(
     log: &Log<RealDisk>,
     group: GroupId,
     restored: &Restored,
-    machine: &mut Machine<Partition<Engine>>,
+    machine: &mut Machine,
 ) -> Result<LogPosition, StartError> {
     let applied = machine.applied();
     let mut last = LogPosition::new(applied.index, applied.term);
@@ -133,5 +194,6 @@ fn replay(
                 .map_err(|error| damaged(format!("entry {last}: {error}")))?;
         }
     }
-    Ok(last)
+    let term = Term(last.term.max(restored.hard_state.term).0 + 1);
+    Ok(LogPosition { index: last.index.next(), term })
 }

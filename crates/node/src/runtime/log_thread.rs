@@ -151,6 +151,8 @@ pub(super) fn spawn_reader(
                 Ok(entries) => entries,
                 // The entries were truncated meanwhile, so the follower receives a snapshot instead.
                 Err(ReadError::Truncated { .. } | ReadError::Beyond { .. }) => Vec::new(),
+                // The keyspace was deleted meanwhile.
+                Err(ReadError::UnknownGroup(_)) => Vec::new(),
                 Err(error) => {
                     inbox.send(Event::Fatal(format!("the log cannot be read: {error}")));
                     return;

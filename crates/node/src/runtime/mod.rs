@@ -9,6 +9,7 @@
 //! | peers | a tokio runtime with the connections to and from peers; core and log write short frames themselves |
 //! | scan, evaluate and apply, several each | long-running reads, evaluations and applications |
 //! | snapshot, one for each snapshot | sends the state to a peer, or receives it |
+//! | load, one for each copy or import | writes the data of a new keyspace |
 //!
 //! The threads for tasks and snapshots have a lower [`Priority`], and so do the server's threads for large reads.
 //!
@@ -19,6 +20,7 @@ mod clock;
 mod core_thread;
 mod force;
 mod guard;
+mod load;
 mod log_thread;
 pub(crate) mod pacer;
 mod peers;
@@ -37,17 +39,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use etcd::{Error, Request, Response};
 use prost::Message as _;
-use store::NodeId;
+use store::{NodeId, RangeId};
 use tokio::sync::oneshot;
 
 pub use guard::Priority;
-pub(crate) use ranges::RANGES_MAX;
-pub use restore::{Restore, RestoreError, RestoredRevisions, restore};
+pub use load::LoadError;
+pub(crate) use load::load;
+pub use restore::{Restore, RestoreError, RestoredRevisions, restore, restore_temporarily};
 pub use start::{Node, Outcome, StartError};
 pub use stopped::Stopped;
 
 use crate::Engine;
-use crate::core::{ImportTarget, Input, Token};
+use crate::core::{ImportTarget, Input, RangeReport, Token};
+use crate::handle::Served;
 use clock::Clock;
 use queue::{Receiver, Sender, queue};
 
@@ -61,6 +65,7 @@ const INBOX_PEERS_BYTES_MAX: usize = 256 << 20;
 pub(crate) enum Reply {
     Response(oneshot::Sender<Result<Response, Error>>),
     Ready(oneshot::Sender<Result<(), Error>>),
+    Open(RangeId, oneshot::Sender<Result<Arc<Served>, Error>>),
     Import(oneshot::Sender<Option<ImportTarget<Engine>>>),
 }
 
@@ -70,6 +75,8 @@ pub(crate) enum Event {
     Input(Input<Engine>, Option<(Token, Reply)>),
     /// A frame of a peer, and its time of arrival.
     Frame(NodeId, Bytes, Duration),
+    /// A request for reports on replicas.
+    Describe(Vec<RangeId>, oneshot::Sender<Result<Vec<RangeReport>, Error>>),
     Fatal(String),
     Stop,
 }
@@ -122,7 +129,7 @@ impl Inbox {
     /// Sends an input with a new token. Receiving the answer fails if the core has stopped.
     pub(crate) fn ask<T>(
         &self,
-        reply: fn(oneshot::Sender<T>) -> Reply,
+        reply: impl FnOnce(oneshot::Sender<T>) -> Reply,
         input: impl FnOnce(Token) -> Input<Engine>,
     ) -> oneshot::Receiver<T> {
         let token = Token(self.next_token.fetch_add(1, Ordering::Relaxed));

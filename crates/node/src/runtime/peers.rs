@@ -51,7 +51,7 @@ impl Inbound for FromPeers {
     }
 
     fn describe(&self) -> Option<Vec<DescribedMember>> {
-        let view = self.shared.reader.load().view();
+        let view = self.shared.default.view();
         if view.applied().index < self.committed_at_start.0 {
             return None;
         }
@@ -74,7 +74,7 @@ impl Inbound for FromPeers {
     }
 
     fn was_removed(&self, node: NodeId) -> bool {
-        let view = self.shared.reader.load().view();
+        let view = self.shared.default.view();
         etcd::was_removed(&view, node.0).unwrap_or(false)
     }
 

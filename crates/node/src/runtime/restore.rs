@@ -122,6 +122,30 @@ pub struct Restore {
 }
 
 impl Restore {
+    /// Creates a state engine in `dir`.
+    fn begin(
+        dir: &Path,
+        scratch: &Path,
+        revisions: RestoredRevisions,
+    ) -> Result<Self, RestoreError> {
+        let options = EngineOptions { cache_bytes: CACHE_BYTES, ..EngineOptions::default() };
+        let engine = state_engine::open_or_create(dir, options)?;
+        let [partition, _] = boot::partitions_of(RangeId::FIRST);
+        let RestoredRevisions { revision, compacted } = revisions;
+        let limits = mvcc::Limits { import_write_bytes: WRITE_BYTES, ..mvcc::Limits::default() };
+        let load =
+            Load::begin(Arc::new(Partition::new(engine, partition)), limits, revision, compacted)?;
+        let mut restore = Restore { load, leases: BTreeSet::new(), scratch: scratch.to_owned() };
+        if compacted > Revision(0) {
+            restore.row(etcd::restore::compacted_row(compacted))?;
+        }
+        Ok(restore)
+    }
+
+    fn finish(self) -> Result<mvcc::State<Partition<Engine>>, RestoreError> {
+        Ok(self.load.finish(AppliedMark { index: POSITION.index.0, term: POSITION.term.0 })?)
+    }
+
     /// Writes a lease with its granted time to live in seconds.
     ///
     /// # Errors
@@ -209,6 +233,21 @@ pub fn restore<X: From<RestoreError>>(
     built
 }
 
+/// Builds a state in the empty directory `dir`, so that the caller can [export](mvcc::View::export) it to a new keyspace.
+/// `fill` writes the state. The caller must delete the directory.
+///
+/// # Errors
+/// Returns a [`RestoreError`] or the error of `fill`.
+pub fn restore_temporarily<X: From<RestoreError>>(
+    dir: &Path,
+    revisions: RestoredRevisions,
+    fill: impl FnOnce(&mut Restore) -> Result<(), X>,
+) -> Result<mvcc::View, X> {
+    let mut restore = Restore::begin(&dir.join("state"), dir, revisions)?;
+    fill(&mut restore)?;
+    Ok(restore.finish()?.view())
+}
+
 /// Checks that the directory is empty or does not exist. Returns whether it exists.
 fn is_free(path: &Path, what: &'static str) -> Result<bool, RestoreError> {
     let mut entries = match fs::read_dir(path) {
@@ -247,20 +286,9 @@ impl Building {
         fs::File::create(&mark).and_then(|file| file.sync_all()).map_err(io_error(&mark))?;
         RealDisk.sync_dir(data.path()).map_err(io_error(data.path()))?;
         let (members, identity) = start::founding_identity(config)?;
-        let options = EngineOptions { cache_bytes: CACHE_BYTES, ..EngineOptions::default() };
-        let engine = state_engine::open_or_create(&data.engine_dir(), options)?;
-        let [partition, _] = boot::partitions_of(RangeId::FIRST);
-        let RestoredRevisions { revision, compacted } = revisions;
-        let limits = mvcc::Limits { import_write_bytes: WRITE_BYTES, ..mvcc::Limits::default() };
-        let load =
-            Load::begin(Arc::new(Partition::new(engine, partition)), limits, revision, compacted)?;
-        let scratch = data.path().to_owned();
-        let mut restore = Restore { load, leases: BTreeSet::new(), scratch };
+        let mut restore = Restore::begin(&data.engine_dir(), data.path(), revisions)?;
         for member in &members {
             restore.row(etcd::restore::member_row(member))?;
-        }
-        if compacted > Revision(0) {
-            restore.row(etcd::restore::compacted_row(compacted))?;
         }
         let voters = boot::replicas(&members).map_err(StartError::from)?;
         if let (key, Some(value)) = membership_row(&Membership::of_voters(voters)) {
@@ -275,8 +303,7 @@ impl Building {
         config: &Config,
         data: &mut DataDir<RealDisk>,
     ) -> Result<Identity, RestoreError> {
-        let applied = AppliedMark { index: POSITION.index.0, term: POSITION.term.0 };
-        drop(self.restore.load.finish(applied)?);
+        drop(self.restore.finish()?);
         start::make_log(config, data, self.identity)?;
         data.claim(self.identity)?;
         fs::remove_file(&self.mark).map_err(io_error(&self.mark))?;

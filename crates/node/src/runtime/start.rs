@@ -35,8 +35,8 @@ use super::{Event, Inbox, Limit, force};
 use crate::Engine;
 use crate::boot::{self, BootError, LivenessLog};
 use crate::config::{Config, InitialState};
-use crate::core::{CheckpointConfig, Core, CoreConfig, MemberStatus};
-use crate::handle::{Handle, Shared};
+use crate::core::{CheckpointConfig, Core, CoreConfig, MemberStatus, RangeStatus};
+use crate::handle::{Handle, Served, Shared};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::state_engine::{self, StateEngineError};
@@ -255,8 +255,7 @@ fn found(
         InitialState::New => {
             let (members, identity) = founding_identity(config)?;
             let engine = state_engine::open_or_create(&data.engine_dir(), engine_options(config))?;
-            boot::write_founding_state(&engine, &config.limits, &members)?;
-            ranges::found(config, &engine, &members)?;
+            boot::write_founding_state(&engine, &members)?;
             identity
         }
         InitialState::Existing => {
@@ -320,8 +319,7 @@ pub(super) fn founding_identity(
     let ids: BTreeSet<u64> = members.iter().map(|member| member.id).collect();
     let own = members.iter().find(|member| member.name == config.name);
     let own = own.ok_or_else(|| StartError::Config("not a member".to_owned()))?;
-    // Members that disagree about the number of ranges must not form a cluster, so the number is part of the id.
-    let cluster_id = etcd::cluster_id(&ids) ^ config.ranges.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let cluster_id = etcd::cluster_id(&ids);
     let identity = Identity { cluster_id, member_id: own.id };
     Ok((members, identity))
 }
@@ -541,8 +539,12 @@ fn restore(
     let machine_config =
         etcd::Config { member_id: identity.member_id, limits: config.limits.clone(), seed };
     let mut machine = Machine::open(state, machine_config.clone());
+    let limits = ranges::normal_priority(config).state;
+    let mut keyspaces =
+        boot::recover_keyspaces(&mut log, recovered.groups, &engine, &machine.view(), limits)?;
     if config.force_new_cluster {
-        restored = force::alone(&mut log, group, restored, &mut machine, own)?;
+        restored = force::alone(&mut log, restored, &mut machine, own)?;
+        force::keyspaces_alone(&mut log, &machine, &mut keyspaces, limits)?;
     }
     let raft_config = raft::Config {
         election_timeout: config.election_timeout,
@@ -553,15 +555,7 @@ fn restore(
         uncommitted_bytes_max: config.uncommitted_bytes_max,
         ..raft::Config::new(own, seed)
     };
-    let groups = &mut recovered.groups;
-    let mut replicas = ranges::restore(
-        config,
-        &engine,
-        &mut log,
-        groups,
-        NodeId(identity.member_id),
-        &raft_config,
-    )?;
+    let replica = ranges::replica(config, &raft_config);
     let raft = Raft::new(Duration::ZERO, raft_config, restored)
         .map_err(|error| StartError::Damaged(error.to_string()))?;
     let core_config = CoreConfig {
@@ -571,6 +565,9 @@ fn restore(
         machine: machine_config,
         high_priority: ranges::high_priority(config),
         normal_priority: ranges::normal_priority(config),
+        replica,
+        sleep_after: config.range_sleep_after,
+        requests_at_once: config.requests_at_once,
         pinned_bytes_max: config.snapshot_pinned_bytes_max,
         process: process_number(seed),
         entry_bytes_max: storage::log::Options::default().entry_bytes_max(),
@@ -582,8 +579,7 @@ fn restore(
     };
     let store = Store::open(Duration::ZERO, core_config.node, store_config(config), record)
         .map_err(|error| StartError::Config(error.to_owned()))?;
-    replicas.push((RangeId::FIRST, raft));
-    let core = Core::new(core_config, store, engine, replicas)
+    let core = Core::new(Duration::ZERO, core_config, store, engine, raft, keyspaces)
         .map_err(|error| StartError::Damaged(error.to_string()))?;
     Ok(Parts { log, liveness, core, pacer })
 }
@@ -636,11 +632,11 @@ fn shared(
         node: NodeId(identity.member_id),
         limits: config.limits.clone(),
         election_timeout: config.election_timeout,
-        reader: ArcSwap::from_pointee(state.reader()),
+        request_timeout: config.request_timeout,
+        default: Served::new(RangeId::FIRST, state.reader(), RangeStatus::default()),
         engine: Arc::clone(state.engine().inner()),
         status: ArcSwap::from_pointee(MemberStatus::default()),
         full_disks: ArcSwap::default(),
-        feeds: Mutex::default(),
         check: Default::default(),
         in_flight: Limit::new(config.requests_in_flight_max),
         metrics: Arc::clone(metrics),
@@ -695,6 +691,7 @@ fn run(
         workers: Workers::spawn(&inbox, &shared, &mut threads)?,
         snapshots: Snapshots { runtime, inbox: inbox.clone(), pacer },
         waiting: BTreeMap::new(),
+        served: BTreeMap::from([(RangeId::FIRST, Arc::clone(&shared.default))]),
         unapplied_since: None,
         measured: false,
         log_dir: log_dir(config, &data),
@@ -706,7 +703,7 @@ fn run(
         let _ = ended_sender.send(end);
     })?);
     Ok(Node {
-        handle: Handle { shared, inbox },
+        handle: Handle::new(shared, inbox),
         committed_at_start,
         ended: Mutex::new(Some(ended)),
         threads: Mutex::new(threads),

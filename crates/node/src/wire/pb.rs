@@ -388,15 +388,3 @@ pub(crate) struct InstallSnapshot {
     #[prost(message, optional, tag = "3")]
     pub(crate) membership: Option<Membership>,
 }
-
-/// The additional ranges of a cluster. This message is stored on disk and never sent.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Ranges {
-    #[prost(uint64, tag = "1")]
-    pub(crate) count: u64,
-    #[prost(message, optional, tag = "2")]
-    pub(crate) membership: Option<Membership>,
-    /// The node of each replica. Older versions gave each replica the id of its node.
-    #[prost(btree_map = "uint64, uint64", tag = "3")]
-    pub(crate) nodes: std::collections::BTreeMap<u64, u64>,
-}

@@ -18,6 +18,7 @@ macro_rules! kinds {
                 Request::SetTokenKey(key) => (SET_TOKEN_KEY, key.clone()),
                 Request::BeginCheck => (BEGIN_CHECK, Bytes::new()),
                 Request::ReportHash(report) => (REPORT_HASH, report.encode_to_vec().into()),
+                Request::Keyspace(change) => (KEYSPACE, change.encode_to_vec().into()),
             }
         }
 
@@ -29,6 +30,7 @@ macro_rules! kinds {
                 Request::SetTokenKey(key) => key.len(),
                 Request::BeginCheck => 0,
                 Request::ReportHash(report) => report.encoded_len(),
+                Request::Keyspace(change) => change.encoded_len(),
             }
         }
 
@@ -40,6 +42,7 @@ macro_rules! kinds {
                 SET_TOKEN_KEY => Request::SetTokenKey(bytes),
                 BEGIN_CHECK => Request::BeginCheck,
                 REPORT_HASH => Request::ReportHash(decode(bytes)?),
+                KEYSPACE => Request::Keyspace(decode(bytes)?),
                 _ => return Err(Malformed("an unknown type of request")),
             })
         }
@@ -75,6 +78,7 @@ const PUBLISH: u32 = 20;
 const SET_TOKEN_KEY: u32 = 36;
 const BEGIN_CHECK: u32 = 37;
 const REPORT_HASH: u32 = 38;
+const KEYSPACE: u32 = 39;
 
 kinds! {
     1 = Range,
@@ -125,19 +129,21 @@ struct PublishRow {
     name: String,
     #[prost(string, repeated, tag = "3")]
     client_urls: Vec<String>,
+    #[prost(uint32, tag = "4")]
+    feature_level: u32,
 }
 
 impl From<&Publish> for PublishRow {
     fn from(publish: &Publish) -> PublishRow {
-        let Publish { member_id, name, client_urls } = publish.clone();
-        PublishRow { member_id, name, client_urls }
+        let Publish { member_id, name, client_urls, feature_level } = publish.clone();
+        PublishRow { member_id, name, client_urls, feature_level }
     }
 }
 
 impl From<PublishRow> for Publish {
     fn from(row: PublishRow) -> Publish {
-        let PublishRow { member_id, name, client_urls } = row;
-        Publish { member_id, name, client_urls }
+        let PublishRow { member_id, name, client_urls, feature_level } = row;
+        Publish { member_id, name, client_urls, feature_level }
     }
 }
 
@@ -216,6 +222,7 @@ mod tests {
             member_id: 7,
             name: "a".into(),
             client_urls: vec!["http://a:1".into()],
+            feature_level: etcd::FEATURE_LEVEL,
         });
         for request in [put, publish] {
             let (kind, bytes) = encode_request(&request);

@@ -102,8 +102,12 @@ pub(crate) fn requests() -> Vec<Request> {
         success: vec![op(api::request_op::Request::RequestTxn(inner))],
         failure: vec![op(api::request_op::Request::RequestRange(range.clone()))],
     };
-    let publish =
-        Publish { member_id: 7, name: "a".into(), client_urls: vec!["http://a:1".into()] };
+    let publish = Publish {
+        member_id: 7,
+        name: "a".into(),
+        client_urls: vec!["http://a:1".into()],
+        feature_level: etcd::FEATURE_LEVEL,
+    };
     vec![
         Request::Put(put),
         Request::Range(range),

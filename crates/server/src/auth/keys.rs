@@ -90,7 +90,13 @@ impl Jwt {
             let method = method.parse().map_err(|_| JwtError::Method(method.to_owned()))?;
             Keys::common(method, private, public)?
         });
-        match tokens::sign(&jwt, "test", 1, 1) {
+        match tokens::sign(
+            &jwt,
+            super::tokens::Audience { name: etcd::DEFAULT_KEYSPACE, id: 0 },
+            "test",
+            1,
+            1,
+        ) {
             Ok(token) if tokens::verify(&jwt, &token).is_none() => Err(JwtError::Mismatch),
             _ => Ok(jwt),
         }

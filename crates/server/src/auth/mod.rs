@@ -8,6 +8,8 @@
 //! A member remembers the tokens that it has verified, so a call needs no cryptography. A connection also remembers
 //! its last token, so most calls do not need the cache that all threads share.
 //!
+//! A token is only valid in the keyspace that has issued it, although all of them use the same keys for JSON Web Tokens.
+//!
 //! # Simple tokens
 //!
 //! A simple token is signed with a key from the replicated state. So every member can verify it, also after a restart,
@@ -38,10 +40,10 @@ pub use keys::{Jwt, JwtError};
 pub(crate) use passwords::Passwords;
 
 use crate::backend::Backend;
-use crate::frontend::Frontend;
 use crate::grpc::Status;
+use crate::keyspace::Keyspace;
 use crate::read_index::linearizable_view;
-use tokens::Claims;
+use tokens::{Audience, Claims};
 
 /// The size of the key for simple tokens: that of the hash in HS256 (RFC 7518 §3.2).
 const TOKEN_KEY_BYTES: usize = 32;
@@ -97,6 +99,8 @@ pub(crate) struct ConnectionTokens {
 /// A token with a valid signature.
 struct Verified {
     token: Arc<[u8]>,
+    /// The id of the keyspace in which it is valid.
+    keyspace_id: u64,
     identity: Arc<Identity>,
     /// The last second in which the token is valid, since 1970.
     valid_until_s: AtomicU64,
@@ -134,56 +138,64 @@ fn unix_time_s() -> u64 {
 /// [`Error::InvalidAuthToken`] if authentication is enabled, and the token is forged or has expired. Errors of a
 /// linearizable read if the member must catch up.
 pub(crate) async fn identify<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+    keyspace: &Rc<Keyspace<B>>,
     connection: &ConnectionTokens,
     token: &[u8],
 ) -> Result<Caller, Status> {
     let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
-    let ttl = frontend.config.auth.token_ttl;
+    let (ttl, id) = (keyspace.config.auth.token_ttl, keyspace.backend.keyspace_id());
     if let Some(verified) = &*connection.last_valid.borrow()
         && *verified.token == *token
+        && verified.keyspace_id == id
         && let Some(caller) = verified.use_now(ttl)
     {
         return Ok(caller);
     }
-    let verified = match frontend.authenticator.verified.get(token) {
-        Some(verified) => Some(verified),
-        // This keeps the future small that every call needs.
-        None => Box::pin(verify(frontend, connection, token)).await?,
-    };
+    let verified =
+        match keyspace.authenticator.verified.get(token).filter(|known| known.keyspace_id == id) {
+            Some(verified) => Some(verified),
+            // This keeps the future small that every call needs.
+            None => Box::pin(verify(keyspace, connection, token)).await?,
+        };
     let caller = verified.as_ref().and_then(|verified| verified.use_now(ttl));
     connection.last_valid.replace(verified);
     match caller {
         Some(caller) => Ok(caller),
-        None if frontend.is_auth_enabled()? => Err(Error::InvalidAuthToken.into()),
+        None if keyspace.is_auth_enabled()? => Err(Error::InvalidAuthToken.into()),
         None => Ok(Caller::Anonymous),
     }
 }
 
 /// Checks the signature of a token, and remembers a valid one.
 async fn verify<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+    keyspace: &Rc<Keyspace<B>>,
     connection: &ConnectionTokens,
     token: &[u8],
 ) -> Result<Option<Arc<Verified>>, Status> {
     let Ok(text) = str::from_utf8(token) else { return Ok(None) };
-    let (claims, proof): (_, fn(u64) -> Proof) = match &frontend.config.auth.jwt {
-        Some(jwt) => (verify_jwt(frontend, connection, jwt, text).await?, Proof::Jwt),
-        None => (verify_simple(frontend, text).await?, Proof::SimpleToken),
+    let (claims, proof): (_, fn(u64) -> Proof) = match &keyspace.config.auth.jwt {
+        Some(jwt) => (verify_jwt(keyspace, connection, jwt, text).await?, Proof::Jwt),
+        None => (verify_simple(keyspace, text).await?, Proof::SimpleToken),
     };
-    let Some(claims) = claims.filter(|claims| claims.has_begun(unix_time_s())) else {
+    let audience = audience(keyspace);
+    let is_valid = |claims: &Claims| claims.has_begun(unix_time_s()) && claims.is_for(audience);
+    let Some(claims) = claims.filter(is_valid) else {
         return Ok(None);
     };
     let valid_until_s = AtomicU64::new(claims.valid_until_s());
     let identity = Identity { proof: proof(claims.revision()), name: claims.username };
     let (token, identity) = (token.into(), Arc::new(identity));
-    let verified = Arc::new(Verified { token, identity, valid_until_s });
-    frontend.authenticator.verified.insert(Arc::clone(&verified.token), Arc::clone(&verified));
+    let verified = Arc::new(Verified { token, keyspace_id: audience.id, identity, valid_until_s });
+    keyspace.authenticator.verified.insert(Arc::clone(&verified.token), Arc::clone(&verified));
     Ok(Some(verified))
 }
 
+fn audience<B: Backend>(keyspace: &Keyspace<B>) -> Audience<'_> {
+    Audience { name: keyspace.backend.keyspace_name(), id: keyspace.backend.keyspace_id() }
+}
+
 async fn verify_jwt<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+    keyspace: &Rc<Keyspace<B>>,
     connection: &ConnectionTokens,
     jwt: &Jwt,
     token: &str,
@@ -194,25 +206,25 @@ async fn verify_jwt<B: Backend>(
         return Ok(None);
     };
     drop(turn);
-    let known = frontend.permissions.borrow_mut().revision(&frontend.backend.view())?;
+    let known = keyspace.permissions.borrow_mut().revision(&keyspace.backend.view())?;
     if claims.revision() > known {
-        linearizable_view(frontend).await?;
+        linearizable_view(keyspace).await?;
     }
     Ok(Some(claims))
 }
 
 async fn verify_simple<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+    keyspace: &Rc<Keyspace<B>>,
     token: &str,
 ) -> Result<Option<Claims>, Status> {
     let parts = token.rsplit_once('.');
     let Some((signed, Ok(index))) = parts.map(|(signed, index)| (signed, index.parse())) else {
         return Ok(None);
     };
-    if frontend.backend.view().applied().index < index {
-        linearizable_view(frontend).await?;
+    if keyspace.backend.view().applied().index < index {
+        linearizable_view(keyspace).await?;
     }
-    let key = frontend.permissions.borrow_mut().token_key(&frontend.backend.view())?;
+    let key = keyspace.permissions.borrow_mut().token_key(&keyspace.backend.view())?;
     Ok(key.and_then(|key| tokens::verify(&Jwt::of_secret(&key), signed)))
 }
 
@@ -221,31 +233,37 @@ async fn verify_simple<B: Backend>(
 /// # Errors
 /// [`Error::VerifyOnly`] without a private key. Errors of a write, if the cluster has no key for simple tokens yet.
 pub(crate) async fn issue<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+    keyspace: &Rc<Keyspace<B>>,
     user: String,
     revision: u64,
 ) -> Result<String, Status> {
-    let config = &frontend.config.auth;
+    let config = &keyspace.config.auth;
     let expires_s = unix_time_s().saturating_add(config.token_ttl.as_secs());
     if let Some(jwt) = &config.jwt {
-        return tokens::sign(jwt, &user, revision, expires_s);
+        return tokens::sign(jwt, audience(keyspace), &user, revision, expires_s);
     }
-    let key = token_key(frontend).await?;
+    let key = token_key(keyspace).await?;
     // The current second may be nearly over.
-    let signed = tokens::sign(&Jwt::of_secret(&key), &user, revision, expires_s.saturating_add(1))?;
-    Ok(format!("{signed}.{}", frontend.backend.view().applied().index))
+    let signed = tokens::sign(
+        &Jwt::of_secret(&key),
+        audience(keyspace),
+        &user,
+        revision,
+        expires_s.saturating_add(1),
+    )?;
+    Ok(format!("{signed}.{}", keyspace.backend.view().applied().index))
 }
 
 /// Returns the key for simple tokens. The first login after authentication was enabled creates it.
-async fn token_key<B: Backend>(frontend: &Frontend<B>) -> Result<Bytes, Status> {
-    let stored = || frontend.permissions.borrow_mut().token_key(&frontend.backend.view());
+async fn token_key<B: Backend>(keyspace: &Keyspace<B>) -> Result<Bytes, Status> {
+    let stored = || keyspace.permissions.borrow_mut().token_key(&keyspace.backend.view());
     if let Some(key) = stored()? {
         return Ok(key);
     }
     let mut key = vec![0; TOKEN_KEY_BYTES];
     SystemRandom::new().fill(&mut key).map_err(|_| Status::internal("no random numbers"))?;
     let request = Request::SetTokenKey(key.into());
-    frontend.backend.execute(Command { caller: Caller::Member, request }).await?;
+    keyspace.backend.execute(Command { caller: Caller::Member, request }).await?;
     // A member with a full disk receives the response without applying the entry.
     Ok(stored()?.ok_or(Error::TimeoutWaitAppliedIndex)?)
 }

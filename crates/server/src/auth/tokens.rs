@@ -1,7 +1,7 @@
 //! Signs and verifies JSON Web Tokens (RFC 7519) with the claims of etcd. So etcd and Quorate accept each other's tokens,
 //! and those of other programs that have the key.
 
-use etcd::Error;
+use etcd::{DEFAULT_KEYSPACE, Error};
 use jsonwebtoken::{Header, Validation};
 use serde::Deserialize;
 
@@ -12,10 +12,23 @@ use crate::grpc::Status;
 /// The content of a token. Numbers may have fractions, and times are seconds since 1970.
 #[derive(Debug, Deserialize)]
 pub(super) struct Claims {
+    /// The alias protects `default` from verifiers that ignore the keyspace, such as etcd: they find no user.
+    #[serde(alias = "keyspace_username")]
     pub(super) username: String,
     revision: f64,
     exp: Option<f64>,
     nbf: Option<f64>,
+    /// Absent for `default`, as in the tokens of etcd.
+    keyspace: Option<String>,
+    /// Distinguishes the keyspace from a deleted one with the same name. Other issuers may leave it out.
+    keyspace_id: Option<f64>,
+}
+
+/// The keyspace for which a token is valid.
+#[derive(Clone, Copy)]
+pub(super) struct Audience<'a> {
+    pub(super) name: &'a str,
+    pub(super) id: u64,
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "rounds down, and saturates")]
@@ -29,6 +42,11 @@ impl Claims {
         whole(self.revision)
     }
 
+    pub(super) fn is_for(&self, keyspace: Audience<'_>) -> bool {
+        self.keyspace.as_deref().unwrap_or(DEFAULT_KEYSPACE) == keyspace.name
+            && self.keyspace_id.is_none_or(|id| whole(id) == keyspace.id)
+    }
+
     pub(super) fn has_begun(&self, now_s: u64) -> bool {
         self.nbf.is_none_or(|first| whole(first) <= now_s)
     }
@@ -40,8 +58,20 @@ impl Claims {
 }
 
 /// Creates a token that is valid before the second `expires_s`.
-pub(super) fn sign(jwt: &Jwt, user: &str, revision: u64, expires_s: u64) -> Result<String, Status> {
-    let claims = serde_json::json!({ "username": user, "revision": revision, "exp": expires_s });
+pub(super) fn sign(
+    jwt: &Jwt,
+    keyspace: Audience<'_>,
+    user: &str,
+    revision: u64,
+    expires_s: u64,
+) -> Result<String, Status> {
+    let mut claims = serde_json::json!({ "revision": revision, "exp": expires_s });
+    if keyspace.name == DEFAULT_KEYSPACE {
+        claims["username"] = user.into();
+    } else {
+        claims["keyspace_username"] = user.into();
+        (claims["keyspace"], claims["keyspace_id"]) = (keyspace.name.into(), keyspace.id.into());
+    }
     match &jwt.0 {
         Keys::Common { method, private: Some(key), .. } => {
             jsonwebtoken::encode(&Header::new(*method), &claims, key)

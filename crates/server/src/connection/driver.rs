@@ -74,9 +74,8 @@ pub(crate) struct Driver<B: Backend, I> {
     timer: Pin<Box<Sleep>>,
     /// Whether the socket may still have output in a buffer. Only TLS has one.
     is_unflushed: bool,
-    /// The values of these fields in `connection` that the driver has already handled.
+    /// The value of this field in `connection` that the driver has already handled.
     is_draining: bool,
-    leader_losses: u64,
 }
 
 impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
@@ -87,7 +86,6 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
         connection: Rc<ConnectionState>,
         input: BytesMut,
     ) -> Self {
-        let leader_losses = connection.leader_losses.get();
         let timer = Box::pin(tokio::time::sleep(Duration::ZERO));
         Driver {
             frontend,
@@ -105,7 +103,6 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
             timer,
             is_unflushed: false,
             is_draining: false,
-            leader_losses,
         }
     }
 
@@ -167,13 +164,8 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
         Poll::Pending
     }
 
-    /// Checks whether the server has to stop, or there was no leader for too long.
+    /// Checks whether the server has to stop.
     fn check_signals(&mut self) {
-        let leader_losses = self.connection.leader_losses.get();
-        if self.leader_losses != leader_losses {
-            self.leader_losses = leader_losses;
-            self.calls.wake_all();
-        }
         if self.connection.is_draining.get() && !self.is_draining {
             self.is_draining = true;
             self.connection.http2.borrow_mut().shutdown();

@@ -33,7 +33,6 @@ use crate::frontend::Client;
 use crate::grpc::Status;
 use crate::grpc::metadata::{JSON_STALENESS, STALENESS, staleness_value};
 use crate::grpc::status::code_bytes;
-use crate::service::requests::run_blocking;
 
 pub(crate) use body::{RequestBody, StreamingBody, Unconsumed};
 pub(crate) use driver::Driver;
@@ -57,8 +56,6 @@ pub(crate) struct ConnectionState {
     http2: RefCell<Connection>,
     /// The server has to stop.
     is_draining: Cell<bool>,
-    /// How often there was no leader for too long.
-    leader_losses: Cell<u64>,
     /// Wakes the task of the connection.
     waker: RefCell<Option<Waker>>,
 }
@@ -69,7 +66,6 @@ impl ConnectionState {
             client,
             http2: RefCell::new(http2),
             is_draining: Cell::new(false),
-            leader_losses: Cell::new(0),
             waker: RefCell::default(),
         })
     }
@@ -77,12 +73,6 @@ impl ConnectionState {
     /// Begins a graceful shutdown: ends the streams, and closes the connection when its other calls have ended.
     pub(crate) fn drain(&self) {
         self.is_draining.set(true);
-        self.wake();
-    }
-
-    /// Ends the streams that require a leader.
-    pub(crate) fn lost_leader(&self) {
-        self.leader_losses.set(self.leader_losses.get() + 1);
         self.wake();
     }
 
@@ -100,16 +90,11 @@ impl ConnectionState {
         }
     }
 
-    /// Waits until the server stops, or, if `require_leader` is set, until there has been no leader for too long. Calls
-    /// without a time limit must end then. The task of the connection polls all calls when this happens.
-    pub(crate) async fn interrupted(&self, require_leader: bool) -> Status {
-        let before = self.leader_losses.get();
+    /// Waits until the server stops. Calls without a time limit must end then. The task of the connection polls all calls when this happens.
+    pub(crate) async fn interrupted(&self) -> Status {
         poll_fn(|_| {
             if self.is_draining.get() {
                 return Poll::Ready(Error::Stopped.into());
-            }
-            if require_leader && self.leader_losses.get() != before {
-                return Poll::Ready(Error::NoLeader.into());
             }
             Poll::Pending
         })
@@ -255,22 +240,23 @@ impl ResponseStream {
         self.connection.http2.borrow_mut().send_trailers(self.stream, trailers);
     }
 
-    /// Runs `work` on a thread that may block, and sends the messages that it produces. At most `queue_len` messages
-    /// are queued between the threads.
+    /// Runs `work` on a new thread, and sends the messages that it produces. At most `queue_len` messages are queued
+    /// between the threads. A thread of the pool would be missing for other calls while the client does not read.
     pub(crate) async fn send_from_thread<T: Send + 'static>(
         &self,
         queue_len: usize,
         work: impl FnOnce(MessageSender) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
         let (sender, mut receiver) = mpsc::channel(queue_len);
-        let working = run_blocking(move || work(MessageSender(sender)));
-        let sending = async {
-            while let Some(message) = receiver.recv().await {
-                self.send(message).await;
-            }
-        };
-        let (outcome, ()) = tokio::join!(working, sending);
-        outcome?
+        let (done, outcome) = tokio::sync::oneshot::channel();
+        let thread = std::thread::Builder::new().name("send".to_owned());
+        thread
+            .spawn(move || drop(done.send(work(MessageSender(sender)))))
+            .map_err(|error| Status::internal(format!("cannot start a thread: {error}")))?;
+        while let Some(message) = receiver.recv().await {
+            self.send(message).await;
+        }
+        outcome.await.map_err(|_| Status::internal("a worker thread failed".to_owned()))?
     }
 }
 

@@ -1,7 +1,6 @@
 //! A gRPC client that calls this server within the process.
 
 use std::rc::Rc;
-use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use h2::client::SendRequest;
@@ -11,6 +10,8 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_local;
 
 use super::Failure;
+use http::uri::Authority;
+
 use crate::backend::Backend;
 use crate::call::{Call, Kind};
 use crate::frontend::{self, Frontend, Purpose};
@@ -71,8 +72,7 @@ impl Client {
     ) -> Result<SendRequest<Bytes>, Failure> {
         let (near, far) = tokio::io::duplex(PIPE_BYTES);
         let serving = Rc::clone(frontend);
-        let account = Arc::clone(&client.account);
-        let client = frontend::Client::new(client.peer, Purpose::Gateway, false, account);
+        let client = client.forwarded(Purpose::Gateway);
         spawn_local(async move {
             let _charge = client.account.charge(CONNECTION_BYTES);
             let served = serving.serve_http2(far, BytesMut::new(), Rc::new(client));
@@ -94,7 +94,7 @@ impl Client {
         frontend: &Rc<Frontend<B>>,
         client: &frontend::Client,
         call: Call,
-        metadata: HeaderMap,
+        mut metadata: HeaderMap,
     ) -> Result<(Requests, impl Future<Output = Result<Responses, Failure>>), Failure> {
         // If a client does not read the responses of a stream, the server stops reading its requests. They then fill the
         // window of the connection, which would block its other calls.
@@ -102,10 +102,14 @@ impl Client {
             Kind::Unary if !call.may_wait() => Self::shared(frontend, client).await?,
             _ => Self::open(frontend, client).await?,
         };
+        // The host may select the keyspace.
+        let host = metadata.remove(http::header::HOST);
+        let host = host.as_ref().and_then(|host| host.to_str().ok()?.parse::<Authority>().ok());
+        let host = host.unwrap_or(Authority::from_static("localhost"));
         let request = Request::builder()
             .method(Method::POST)
             .version(Version::HTTP_2)
-            .uri(format!("http://localhost{}", call.path()))
+            .uri(format!("http://{host}{}", call.path()))
             .header("content-type", "application/grpc")
             .header("te", "trailers");
         let mut request = request.body(()).map_err(Failure::internal)?;

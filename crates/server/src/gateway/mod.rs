@@ -35,7 +35,7 @@ use crate::connection::Unconsumed;
 use crate::frontend::{self, Frontend};
 use crate::grpc::Status;
 use crate::grpc::frame::Source;
-use crate::grpc::metadata::{JSON_STALENESS, parse_timeout};
+use crate::grpc::metadata::{JSON_STALENESS, KEYSPACE, parse_timeout};
 use crate::http::{Body, error_page};
 use json::{Types, Values};
 
@@ -91,6 +91,11 @@ const PATHS: &[(&str, &str)] = &[
     ("auth/role/delete", auth::ROLE_DELETE),
     ("auth/role/grant", auth::ROLE_GRANT_PERMISSION),
     ("auth/role/revoke", auth::ROLE_REVOKE_PERMISSION),
+    ("keyspace/create", proto::method::keyspaces::CREATE),
+    ("keyspace/get", proto::method::keyspaces::GET),
+    ("keyspace/list", proto::method::keyspaces::LIST),
+    ("keyspace/update", proto::method::keyspaces::UPDATE),
+    ("keyspace/delete", proto::method::keyspaces::DELETE),
     ("lock/lock", lock::LOCK),
     ("lock/unlock", lock::UNLOCK),
     ("election/campaign", election::CAMPAIGN),
@@ -157,7 +162,10 @@ pub(crate) async fn serve<B: Backend>(
     body: impl Source + 'static,
 ) -> Response<Body> {
     let has_name = client.certificate.as_ref().is_some_and(|user| !user.name.is_empty());
-    if has_name && frontend.is_auth_enabled().unwrap_or(true) {
+    if has_name
+        && let Ok(keyspace) = frontend.keyspace_of(client, headers).await
+        && keyspace.is_auth_enabled().unwrap_or(true)
+    {
         return error_page(StatusCode::BAD_REQUEST, COMMON_NAME_REFUSED).map(Body::Whole);
     }
     let answer = answer(frontend, client, is_post, path, headers, body).await;
@@ -205,7 +213,7 @@ async fn answer<B: Backend>(
     }
     let (lines, mut later) = mpsc::channel(QUEUE_LEN);
     let frontend = Rc::clone(frontend);
-    let client = frontend::Client::new(client.peer, client.purpose, client.tls, account);
+    let client = client.forwarded(client.purpose);
     tokio::task::spawn_local(async move {
         let running = stream(&frontend, &client, call, metadata, &types, values, &lines);
         // If the client disconnects, the call is cancelled.
@@ -283,7 +291,7 @@ fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Failure> {
                 let text = String::from_utf8_lossy(value.as_bytes());
                 return Err(Failure::invalid(format!("invalid grpc-timeout: {text}")));
             }
-            "grpc-timeout" => Some(name.clone()),
+            "grpc-timeout" | "host" | KEYSPACE => Some(name.clone()),
             _ if name == AUTHORIZATION => Some(name.clone()),
             name => name.strip_prefix("grpc-metadata-").and_then(|name| name.parse().ok()),
         };

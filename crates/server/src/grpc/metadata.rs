@@ -20,8 +20,6 @@ pub(crate) struct Metadata {
     pub(crate) require_leader: bool,
     /// The version of the client library, if the client sends it.
     pub(crate) client_api_version: Option<Bytes>,
-    /// The range to which the request is addressed, if it is not the range that contains all keys of the cluster.
-    pub(crate) range: Option<u64>,
     /// The client wants the version of Quorate in the status. Clients of etcd expect only the version of the API.
     pub(crate) wants_version: bool,
     /// A read may lack the writes of this time. Whole milliseconds, like the staleness in the response.
@@ -31,6 +29,10 @@ pub(crate) struct Metadata {
 /// The trailer with an upper bound for the staleness of a response, and the header in which the JSON gateway returns it.
 pub(crate) const STALENESS: &str = "quorate-staleness";
 pub(crate) const JSON_STALENESS: &str = "grpc-metadata-quorate-staleness";
+
+/// The header that names a keyspace, and its other form for the JSON gateway.
+pub(crate) const KEYSPACE: &str = "quorate-keyspace";
+pub(crate) const JSON_KEYSPACE: &str = "grpc-metadata-quorate-keyspace";
 
 /// The value of [`STALENESS`].
 pub(crate) fn staleness_value(staleness: Duration) -> Bytes {
@@ -50,20 +52,21 @@ pub(crate) const KNOWN_HEADERS: &[&str] = &[
     "grpc-encoding",
     "hasleader",
     "client-api-version",
-    "quorate-range",
+    KEYSPACE,
     "quorate-show-version",
     "token",
     "authorization",
     "quorate-max-staleness",
-    // The JSON gateway reads this header.
+    // The JSON gateway reads these headers.
     "origin",
+    JSON_KEYSPACE,
 ];
 const CONTENT_TYPE: usize = 0;
 const TIMEOUT: usize = 1;
 const ENCODING: usize = 2;
 const HAS_LEADER: usize = 3;
 const CLIENT_API_VERSION: usize = 4;
-const RANGE: usize = 5;
+const KEYSPACE_NAME: usize = 5;
 const SHOW_VERSION: usize = 6;
 const TOKEN: usize = 7;
 const AUTHORIZATION: usize = 8;
@@ -72,6 +75,11 @@ const MAX_STALENESS: usize = 9;
 /// The token of a call. It is copied, because a call may last for days, and must not keep a whole buffer in memory.
 pub(crate) fn token(head: &Head) -> Option<Box<[u8]>> {
     head.known_header(TOKEN).or(head.known_header(AUTHORIZATION)).map(|token| token[..].into())
+}
+
+/// The keyspace that the client names.
+pub(crate) fn keyspace(head: &Head) -> Option<&[u8]> {
+    head.known_header(KEYSPACE_NAME).map(Bytes::as_ref)
 }
 
 /// Whether the request is a gRPC call.
@@ -83,8 +91,8 @@ impl Metadata {
     /// Parses the headers.
     ///
     /// # Errors
-    /// If the compression is not supported, the client version is not valid UTF-8, or the timeout, range or
-    /// staleness is malformed.
+    /// If the compression is not supported, the client version is not valid UTF-8, or the timeout or staleness
+    /// is malformed.
     pub(crate) fn read(head: &Head) -> Result<Metadata, Status> {
         Self::from_headers(|index| head.known_header(index))
     }
@@ -117,17 +125,6 @@ impl Metadata {
         {
             return Err(Error::InvalidClientApiVersion.into());
         }
-        let range = header(RANGE).map(|value| {
-            let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-            number.ok_or_else(|| {
-                let value = String::from_utf8_lossy(value);
-                Status::new(
-                    Code::InvalidArgument,
-                    format!("quorate-range \"{value}\" is not a number"),
-                )
-            })
-        });
-        let range = range.transpose()?;
         let wants_version = header(SHOW_VERSION).is_some();
         let staleness_max =
             header(MAX_STALENESS).map(|value| parse_staleness_max(value)).transpose()?;
@@ -138,7 +135,6 @@ impl Metadata {
             encoding,
             require_leader,
             client_api_version,
-            range,
         })
     }
 }
@@ -198,11 +194,6 @@ mod tests {
         headers[CLIENT_API_VERSION] = Some(Bytes::from_static(b"\xff"));
         assert_eq!(read(&headers), Err(Error::InvalidClientApiVersion.into()));
         headers[CLIENT_API_VERSION] = None;
-        headers[RANGE] = Some("17".into());
-        assert_eq!(read(&headers).unwrap().range, Some(17));
-        headers[RANGE] = Some("-1".into());
-        assert_eq!(read(&headers).unwrap_err().code, Code::InvalidArgument);
-        headers[RANGE] = None;
         headers[ENCODING] = Some("snappy".into());
         assert_eq!(read(&headers).unwrap_err().code, Code::Unimplemented);
     }
@@ -215,7 +206,7 @@ mod tests {
             (ENCODING, "grpc-encoding"),
             (HAS_LEADER, "hasleader"),
             (CLIENT_API_VERSION, "client-api-version"),
-            (RANGE, "quorate-range"),
+            (KEYSPACE_NAME, "quorate-keyspace"),
             (MAX_STALENESS, "quorate-max-staleness"),
         ] {
             assert_eq!(KNOWN_HEADERS[index], name);

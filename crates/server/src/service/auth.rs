@@ -19,17 +19,17 @@ pub(crate) async fn authenticate<B: Backend>(
     request: pb::AuthenticateRequest,
 ) -> Result<pb::AuthenticateResponse, Status> {
     context.audit(|| Some(serde_json::json!({ "user": crate::audit::short(&request.name) })));
-    let frontend = &context.frontend;
-    let login = etcd::login(&linearizable_view(frontend).await?, &request.name)?;
-    let (passwords, from) = (&frontend.authenticator.passwords, context.client().account.address());
+    let keyspace = &context.keyspace;
+    let login = etcd::login(&linearizable_view(keyspace).await?, &request.name)?;
+    let (passwords, from) = (&keyspace.authenticator.passwords, context.client().account.address());
     if !(passwords.verify(from, request.password, login.hash).await? && login.is_known) {
         return Err(Error::AuthFailed.into());
     }
     context.audit_user(&request.name);
     // If the password has changed meanwhile, the auth revision in the token shows it.
-    let token = auth::issue(frontend, request.name, login.revision).await?;
+    let token = auth::issue(keyspace, request.name, login.revision).await?;
     Ok(pb::AuthenticateResponse {
-        header: frontend.header(frontend.backend.view().revision()),
+        header: keyspace.header(keyspace.backend.view().revision()),
         token,
     })
 }
@@ -66,15 +66,18 @@ pub(crate) async fn user_change_password<B: Backend>(
 }
 
 /// Hashes a new password, unless the leader would refuse the request anyway.
-async fn hash<B: Backend>(context: &Context<B>, password: String) -> Result<String, Status> {
+pub(super) async fn hash<B: Backend>(
+    context: &Context<B>,
+    password: String,
+) -> Result<String, Status> {
     Passwords::check_length(&password)?;
     if context.require(Need::Root).await.is_err() {
         // This member may not have applied the caller's role yet.
-        linearizable_view(&context.frontend).await?;
+        linearizable_view(&context.keyspace).await?;
         context.require(Need::Root).await?;
     }
     context
-        .frontend
+        .keyspace
         .authenticator
         .passwords
         .hash(context.client().account.address(), password)

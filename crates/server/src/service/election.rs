@@ -119,12 +119,12 @@ pub(crate) async fn observe<B: Backend>(
     responses: Rc<ResponseStream>,
     request: LeaderRequest,
 ) -> Result<(), Status> {
-    let frontend = &context.frontend;
+    let keyspace = &context.keyspace;
     let prefix = Bytes::from([&request.name[..], b"/"].concat());
     let span = KeySpan::prefix(&prefix);
     let mut sent: Option<Bytes> = None;
     loop {
-        let mut changes = frontend.changes.subscribe();
+        let mut changes = keyspace.changes();
         let found = session::range(&context, session::oldest(&request.name)).await?;
         let seen = session::revision_of(found.header);
         let mut leader = None;
@@ -147,7 +147,7 @@ pub(crate) async fn observe<B: Backend>(
                     if let Some(kv) = new_leader_value(&commit.changes, leader.as_ref()) {
                         sent = Some(kv.clone());
                         let response = wire::LeaderResponse {
-                            header: frontend.header(commit.revision),
+                            header: keyspace.header(commit.revision),
                             kv: Some(kv),
                         };
                         responses.send(context.encode(&response)?).await;

@@ -57,7 +57,7 @@ async fn renew<B: Backend>(
 ) -> Result<pb::LeaseKeepAliveResponse, Status> {
     // Take the revision before renewing the lease. If the lease expires at a later revision, the client must not
     // receive a successful response with a revision that includes the expiry.
-    let revision = context.frontend.backend.view().revision();
+    let revision = context.keyspace.backend.view().revision();
     let response = requests::execute(&context, Request::LeaseKeepAlive(request)).await?;
     let Response::LeaseKeepAlive(mut response) = response else {
         return Err(requests::wrong_response_type());

@@ -9,11 +9,11 @@ use proto::etcdserverpb::alarm_request::AlarmAction;
 use proto::etcdserverpb::downgrade_request::DowngradeAction;
 use serde_json::{Value, json};
 
-use super::requests;
-use crate::backend::Backend;
+use super::{keyspaces, requests};
+use crate::backend::{Backend, MemberStatus};
 use crate::connection::{MessageSender, ResponseStream};
-use crate::frontend::Frontend;
 use crate::grpc::{Status, encode};
+use crate::keyspace::Keyspace;
 use crate::route::Context;
 use crate::scratch::Scratch;
 use crate::{audit, snapshot};
@@ -23,14 +23,14 @@ pub(crate) async fn status<B: Backend>(
     _: pb::StatusRequest,
 ) -> Result<pb::StatusResponse, Status> {
     context.require(Need::User).await?;
-    let frontend = &context.frontend;
-    let (raft_status, status) = (frontend.backend.raft_status(), frontend.backend.status());
-    let header = frontend.header(frontend.backend.view().revision());
+    let keyspace = &context.keyspace;
+    let (raft_status, status) = (keyspace.backend.raft_status(), status_of(keyspace).await?);
+    let header = keyspace.header(keyspace.backend.view().revision());
     let mut errors = Vec::new();
     if raft_status.leader.is_none() {
         errors.push(Error::NoLeader.to_string());
     }
-    for alarm in alarms(frontend)? {
+    for alarm in alarms(keyspace)? {
         errors.push(format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().as_str_name()));
     }
     let version = match context.wants_version {
@@ -54,25 +54,42 @@ pub(crate) async fn status<B: Backend>(
     })
 }
 
+/// The status with the size and the quota of the keyspace. For `default`, the size is that of the whole member.
+async fn status_of<B: Backend>(keyspace: &Keyspace<B>) -> Result<MemberStatus, Status> {
+    let status = keyspace.backend.status();
+    let Some(member) = keyspace.backend.member().filter(|_| !keyspace.is_default()) else {
+        return Ok(status);
+    };
+    let own =
+        keyspaces::describe_one(member, keyspaces::find(member, member.keyspace_name())?).await?;
+    let quota_bytes = Some(own.quota_bytes).filter(|&bytes| bytes > 0);
+    Ok(MemberStatus {
+        db_size_bytes: own.size_bytes,
+        db_in_use_bytes: own.size_bytes,
+        quota_bytes,
+        ..status
+    })
+}
+
 /// Lists, activates or deactivates alarms.
 pub(crate) async fn alarm<B: Backend>(
     context: Rc<Context<B>>,
     request: pb::AlarmRequest,
 ) -> Result<pb::AlarmResponse, Status> {
-    let frontend = &context.frontend;
+    let keyspace = &context.keyspace;
     let lists = |kind| {
         request.action() == AlarmAction::Get && [AlarmType::None, kind].contains(&request.alarm())
     };
     match requests::execute(&context, Request::Alarm(request)).await? {
         Response::Alarm(mut response) => {
             if lists(AlarmType::Nospace) {
-                for member in frontend.backend.full_disks() {
+                for member in keyspace.backend.full_disks() {
                     add_full_disk(member, &mut response.alarms);
                 }
             }
             // A damaged member is not an alarm of the state machine, because the others continue to write.
             if lists(AlarmType::Corrupt) {
-                let damaged = etcd::Check::of(&frontend.backend.view())?.damaged.into_iter();
+                let damaged = etcd::Check::of(&keyspace.backend.view())?.damaged.into_iter();
                 let alarm = AlarmType::Corrupt as i32;
                 response
                     .alarms
@@ -86,11 +103,11 @@ pub(crate) async fn alarm<B: Backend>(
 
 /// The active alarms, as far as this member has applied them. Unlike [`alarm`], does not include full disks of other
 /// members, because this member still works.
-pub(crate) fn alarms<B: Backend>(frontend: &Frontend<B>) -> Result<Vec<pb::AlarmMember>, Error> {
+pub(crate) fn alarms<B: Backend>(keyspace: &Keyspace<B>) -> Result<Vec<pb::AlarmMember>, Error> {
     let request = Request::Alarm(pb::AlarmRequest::default());
-    match etcd::read(&frontend.backend.view(), &request, &frontend.config.limits)? {
+    match etcd::read(&keyspace.backend.view(), &request, &keyspace.config.limits)? {
         Response::Alarm(mut response) => {
-            let raft_status = frontend.backend.raft_status();
+            let raft_status = keyspace.backend.raft_status();
             if raft_status.is_disk_full {
                 add_full_disk(raft_status.member_id, &mut response.alarms);
             }
@@ -124,7 +141,7 @@ pub(crate) async fn defragment<B: Backend>(
     _: pb::DefragmentRequest,
 ) -> Result<pb::DefragmentResponse, Status> {
     administer(&context, json!({})).await?;
-    context.frontend.backend.defragment().await?;
+    context.keyspace.backend.defragment().await?;
     Ok(pb::DefragmentResponse::default())
 }
 
@@ -133,7 +150,7 @@ pub(crate) async fn move_leader<B: Backend>(
     request: pb::MoveLeaderRequest,
 ) -> Result<pb::MoveLeaderResponse, Status> {
     administer(&context, json!({ "member": audit::member(request.target_id) })).await?;
-    let backend = &context.frontend.backend;
+    let backend = &context.keyspace.backend;
     let raft_status = backend.raft_status();
     if raft_status.leader != Some(raft_status.member_id) {
         return Err(Error::NotLeader.into());
@@ -156,7 +173,7 @@ pub(crate) async fn downgrade<B: Backend>(
     if action != DowngradeAction::Cancel && target.is_none() {
         return Err(Error::WrongDowngradeVersionFormat.into());
     }
-    let version = context.frontend.backend.status().cluster_version;
+    let version = context.keyspace.backend.status().cluster_version;
     let Some(current) = version.as_deref().and_then(minor_version) else {
         return Err(Error::ClusterVersionUnavailable.into());
     };
@@ -164,7 +181,7 @@ pub(crate) async fn downgrade<B: Backend>(
     if action == DowngradeAction::Enable || (action == DowngradeAction::Validate && !is_valid) {
         return Err(Error::InvalidDowngradeTargetVersion.into());
     }
-    let header = context.frontend.header(context.frontend.backend.view().revision());
+    let header = context.keyspace.header(context.keyspace.backend.view().revision());
     let version = format!("{}.{}", current.0, current.1);
     Ok(pb::DowngradeResponse { header, version })
 }
@@ -186,15 +203,17 @@ pub(crate) async fn snapshot<B: Backend>(
     _: pb::SnapshotRequest,
 ) -> Result<(), Status> {
     administer(&context, json!({})).await?;
-    let frontend = &context.frontend;
-    let view = frontend.backend.view();
-    let header = frontend.header(view.revision());
-    let status = frontend.backend.status();
+    let keyspace = &context.keyspace;
+    let permit = std::sync::Arc::clone(&keyspace.snapshots).acquire_owned().await;
+    let status = status_of(keyspace).await?;
+    let view = keyspace.backend.view();
+    let header = keyspace.header(view.revision());
     let members = etcd::members(&view)?;
-    let config = std::sync::Arc::clone(&frontend.config);
-    let metrics = std::sync::Arc::clone(&frontend.metrics);
-    let (call, pacer) = (context.call, frontend.backend.pacer());
+    let config = std::sync::Arc::clone(&keyspace.config);
+    let metrics = std::sync::Arc::clone(&keyspace.metrics);
+    let (call, pacer) = (context.call, keyspace.backend.pacer());
     let work = move |sender: MessageSender| {
+        let _permit = permit;
         let scratch = Scratch {
             dir: &config.snapshot_dir,
             reserve_bytes: config.snapshot_reserve_bytes,
@@ -222,7 +241,7 @@ pub(crate) async fn snapshot<B: Backend>(
         }
         Ok(())
     };
-    responses.send_from_thread(frontend.config.stream_queue_len, work).await
+    responses.send_from_thread(keyspace.config.stream_queue_len, work).await
 }
 
 #[cfg(test)]

@@ -4,9 +4,11 @@
 pub(crate) mod auth;
 pub(crate) mod election;
 pub(crate) mod health;
+pub(crate) mod keyspaces;
 pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod maintenance;
+pub(crate) mod members;
 pub(crate) mod range_stream;
 pub(crate) mod requests;
 mod session;

@@ -21,21 +21,21 @@ pub(crate) async fn run<B: Backend>(
     responses: Rc<ResponseStream>,
     request: pb::RangeRequest,
 ) -> Result<(), Status> {
-    let frontend = &context.frontend;
+    let keyspace = &context.keyspace;
     context.view(!request.serializable).await?;
     let caller = context.caller().await?;
     let (mut stream, header) = {
-        let (view, need) = (frontend.backend.view(), Need::Read(&request.key, &request.range_end));
-        frontend.permissions.borrow_mut().check(&view, &caller, need)?;
+        let (view, need) = (keyspace.backend.view(), Need::Read(&request.key, &request.range_end));
+        keyspace.permissions.borrow_mut().check(&view, &caller, need)?;
         (
-            RangeStream::begin(&view, request, &frontend.config.limits)?,
-            frontend.header(view.revision()),
+            RangeStream::begin(&view, request, &keyspace.config.limits)?,
+            keyspace.header(view.revision()),
         )
     };
     let mut meter = Meter::default();
     loop {
         responses.writable().await;
-        let (view, account) = (frontend.backend.view(), Arc::clone(&context.client().account));
+        let (view, account) = (keyspace.backend.view(), Arc::clone(&context.client().account));
         let mut next = stream.clone();
         let read = move || {
             let part = next.next_within(&view, &mut |bytes| meter.keep(&account, bytes));

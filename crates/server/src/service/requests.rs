@@ -13,14 +13,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etcd::{Caller, Command, Error, Request, Response, Route};
 use mvcc::{KeySpan, Revision, View};
-use node::RangeId;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request as Op;
 
 use crate::backend::Backend;
 use crate::budget::Meter;
-use crate::frontend::Frontend;
 use crate::grpc::{Status, encode};
+use crate::keyspace::Keyspace;
 use crate::read_index::linearizable_view;
 use crate::route::Context;
 
@@ -48,16 +47,6 @@ pub(crate) fn execute_encoded<B: Backend>(
     run(context, request, |response, meter| Ok(meter.hold(encode_response(response)?)), takes_long)
 }
 
-/// Executes a request in an additional range, and returns the encoded response.
-pub(crate) async fn execute_in_range<B: Backend>(
-    context: &Context<B>,
-    range: RangeId,
-    request: Request,
-) -> Result<Bytes, Status> {
-    let (command, frontend) = (command(context, request).await?, &context.frontend);
-    encode_response(with_header(frontend, frontend.backend.execute_in(range, command).await?))
-}
-
 /// Converts a response to the result of a call. It receives the memory that a read has reserved.
 type Finish<T> = fn(Response, Meter) -> Result<T, Status>;
 
@@ -68,24 +57,24 @@ async fn run<B: Backend, T: Send + 'static>(
     finish: Finish<T>,
     takes_long: fn(&Response) -> bool,
 ) -> Result<T, Status> {
-    let frontend = &context.frontend;
+    let keyspace = &context.keyspace;
     let route = route(context, &request)?;
     let command = command(context, request).await?;
     let view = match route {
         Route::Leader => {
-            if command.caller == Caller::Anonymous && frontend.is_auth_enabled()? {
-                Box::pin(screen(frontend, &command)).await?;
+            if command.caller == Caller::Anonymous && keyspace.is_auth_enabled()? {
+                Box::pin(screen(keyspace, &command)).await?;
             }
-            let response = frontend.backend.execute(command).await?;
+            let response = keyspace.backend.execute(command).await?;
             if context.client().account.is_closed() {
                 return Err(Error::Canceled.into());
             }
-            return finish(with_header(frontend, response), Meter::default());
+            return finish(with_header(keyspace, response), Meter::default());
         }
         Route::Here | Route::ReadIndex => context.view(route == Route::ReadIndex).await?,
     };
-    let (config, account) = (&frontend.config, &context.client().account);
-    frontend.permissions.borrow_mut().authorize(&view, &command, &config.limits)?;
+    let (config, account) = (&keyspace.config, &context.client().account);
+    keyspace.permissions.borrow_mut().authorize(&view, &command, &config.limits)?;
     if account.is_closed() {
         return Err(Error::TooManyRequests.into());
     }
@@ -94,16 +83,16 @@ async fn run<B: Backend, T: Send + 'static>(
         let mut keep = |bytes| meter.keep(account, bytes);
         let response = etcd::read_within(&view, &command.request, &config.limits, &mut keep)?;
         if !meter.is_refused() {
-            return finish(with_header(frontend, response), meter);
+            return finish(with_header(keyspace, response), meter);
         }
     }
     Box::pin(read_large(context, view, Arc::new(command), finish, takes_long)).await
 }
 
 /// Keeps the requests of strangers away from the leader. A few compressed bytes can be a large request.
-async fn screen<B: Backend>(frontend: &Rc<Frontend<B>>, command: &Command) -> Result<(), Status> {
-    let view = linearizable_view(frontend).await?;
-    Ok(frontend.permissions.borrow_mut().screen(&view, command, &frontend.config.limits)?)
+async fn screen<B: Backend>(keyspace: &Rc<Keyspace<B>>, command: &Command) -> Result<(), Status> {
+    let view = linearizable_view(keyspace).await?;
+    Ok(keyspace.permissions.borrow_mut().screen(&view, command, &keyspace.config.limits)?)
 }
 
 /// Reads on a separate thread. If there is no memory for the response, waits for it and reads a newer view.
@@ -114,12 +103,12 @@ async fn read_large<B: Backend, T: Send + 'static>(
     finish: Finish<T>,
     takes_long: fn(&Response) -> bool,
 ) -> Result<T, Status> {
-    let frontend = &context.frontend;
+    let keyspace = &context.keyspace;
     let mut meter = Meter::default();
     loop {
         let (config, account) =
-            (Arc::clone(&frontend.config), Arc::clone(&context.client().account));
-        let (asked, own) = (Arc::clone(&command), frontend.header(Revision(0)).unwrap_or_default());
+            (Arc::clone(&keyspace.config), Arc::clone(&context.client().account));
+        let (asked, own) = (Arc::clone(&command), keyspace.header(Revision(0)).unwrap_or_default());
         let work = move || {
             let mut keep = |bytes| meter.keep(&account, bytes);
             let mut response = etcd::read_within(&view, &asked.request, &config.limits, &mut keep)?;
@@ -137,8 +126,8 @@ async fn read_large<B: Backend, T: Send + 'static>(
             Read::Complete(response, meter) => return finish(response, meter),
             Read::Refused(meter) => context.wait_for_memory(meter).await?,
         };
-        view = frontend.backend.view();
-        frontend.permissions.borrow_mut().authorize(&view, &command, &frontend.config.limits)?;
+        view = keyspace.backend.view();
+        keyspace.permissions.borrow_mut().authorize(&view, &command, &keyspace.config.limits)?;
     }
 }
 
@@ -155,7 +144,7 @@ async fn command<B: Backend>(context: &Context<B>, request: Request) -> Result<C
     match context.caller().await {
         Ok(caller) => Ok(Command { caller, request }),
         Err(status) => Err(request
-            .check_syntax(&context.frontend.config.limits)
+            .check_syntax(&context.keyspace.config.limits)
             .map_or_else(Status::from, |()| status)),
     }
 }
@@ -165,7 +154,7 @@ fn route<B: Backend>(context: &Context<B>, request: &Request) -> Result<Route, S
     let route = request.route();
     let is_local =
         route == Route::Here || (route == Route::ReadIndex && context.staleness_max.is_some());
-    if !is_local && context.frontend.backend.raft_status().is_learner {
+    if !is_local && context.keyspace.backend.raft_status().is_learner {
         return Err(Error::NotSupportedForLearner.into());
     }
     Ok(route)
@@ -181,9 +170,9 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
 }
 
 /// Completes the header of a response.
-fn with_header<B: Backend>(frontend: &Frontend<B>, mut response: Response) -> Response {
+fn with_header<B: Backend>(keyspace: &Keyspace<B>, mut response: Response) -> Response {
     if let Some(header) = response.header_mut() {
-        frontend.fill_header(header);
+        keyspace.fill_header(header);
     }
     response
 }

@@ -45,7 +45,7 @@ pub(crate) async fn lease<B: Backend>(context: &Context<B>, requested: i64) -> R
     if requested != 0 {
         return Ok(requested);
     }
-    let request = pb::LeaseGrantRequest { ttl: context.frontend.config.session_ttl_s, id: 0 };
+    let request = pb::LeaseGrantRequest { ttl: context.keyspace.config.session_ttl_s, id: 0 };
     match execute(context, Request::LeaseGrant(request)).await? {
         Response::LeaseGrant(granted) => Ok(granted.id),
         _ => Err(wrong_response_type()),
@@ -126,7 +126,7 @@ pub(crate) async fn wait_for_turn<B: Backend>(
     };
     loop {
         // Subscribe before reading the queue, so that no change in between is missed.
-        let mut changes = context.frontend.changes.subscribe();
+        let mut changes = context.keyspace.changes();
         let Some(last) = range(context, before.clone()).await?.kvs.into_iter().next() else {
             return Ok(());
         };
@@ -220,7 +220,7 @@ pub(crate) async fn withdraw<B: Backend>(
     revision: i64,
 ) -> Result<(), Status> {
     let command = Command { caller: Caller::Member, request: Request::Txn(removal(key, revision)) };
-    Ok(context.frontend.backend.execute(command).await.map(drop)?)
+    Ok(context.keyspace.backend.execute(command).await.map(drop)?)
 }
 
 fn removal(key: Bytes, revision: i64) -> pb::TxnRequest {

@@ -37,7 +37,7 @@ pub(crate) async fn run<B: Backend>(
     responses: Rc<ResponseStream>,
     messages: Messages,
 ) -> Result<(), Status> {
-    let stream = Watches::open(&context.frontend, &context.client().account);
+    let stream = Watches::open(&context.keyspace, &context.client().account);
     tokio::select! {
         biased;
         outcome = send(&context, &stream, &responses) => outcome,
@@ -111,7 +111,7 @@ async fn send<B: Backend>(
     stream: &Stream<B>,
     responses: &ResponseStream,
 ) -> Result<(), Status> {
-    let watchers = Watchers { metrics: &context.frontend.metrics, count: Cell::new(0) };
+    let watchers = Watchers { metrics: &context.keyspace.metrics, count: Cell::new(0) };
     loop {
         // A message counts against the memory budget while it is in the hub or in the connection.
         responses.writable().await;
@@ -124,7 +124,7 @@ async fn send<B: Backend>(
         let length = message.encoded_len();
         let prefix = u32::try_from(length)
             .map_err(|_| Status::internal("a message is larger than gRPC allows"))?;
-        context.frontend.metrics.sent(context.call, PREFIX_BYTES + length);
+        context.keyspace.metrics.sent(context.call, PREFIX_BYTES + length);
         if length < SHARED_BYTES_MIN
             && responses
                 .write_through(PREFIX_BYTES + length, |out| {

@@ -177,10 +177,6 @@ impl Backend for Memory {
         }
     }
 
-    async fn execute_in(&self, _: node::RangeId, _: Command) -> Result<Response, Error> {
-        Err(Error::RangeNotHere)
-    }
-
     async fn linearizable_view(&self) -> Result<View, Error> {
         if self.0.has_leader.load(Ordering::Relaxed) {
             self.advance_clock(self.0.read_delay_ms.load(Ordering::Relaxed));

@@ -179,6 +179,7 @@ impl Unit {
             outlook = Outlook::default();
         }
         if let Some(position) = write.reset {
+            assert!(position.index < INDEX_END, "indexes are exhausted");
             outlook.hard_state = hard_state.take().unwrap_or(outlook.hard_state);
             outlook.truncated = position;
             outlook.last = position;

@@ -295,7 +295,12 @@ impl Cluster {
         }
         let client_urls = vec![format!("http://c{:x}:1", id.0)];
         let name = format!("m{:x}", id.0);
-        let publish = etcd::Publish { member_id: id.0, name, client_urls };
+        let publish = etcd::Publish {
+            member_id: id.0,
+            name,
+            client_urls,
+            feature_level: etcd::FEATURE_LEVEL,
+        };
         self.invoke(client, id, Request::Publish(publish)).map(drop)
     }
 

@@ -104,6 +104,7 @@ impl Cluster {
         let entries = match process.reader.entries(range.group(), first, last, bytes_max) {
             Ok(entries) => entries,
             Err(ReadError::Truncated { .. }) => Vec::new(),
+            Err(ReadError::UnknownGroup(_)) if range != RangeId::FIRST => Vec::new(),
             Err(error) => {
                 let reason = error.to_string();
                 self.disk_failed(id, &reason);
@@ -157,7 +158,8 @@ impl Cluster {
         for &(range, applied) in &task.needs_in_log {
             let durable =
                 process.core.store().replica(range).map(|replica| replica.raft().durable());
-            if Some(applied) > durable {
+            // The keyspace may have been deleted in the same turn.
+            if durable.is_some_and(|durable| applied > durable) {
                 let what =
                     format!("n{:x} writes entry {applied}, its log ends at {durable:?}", id.0);
                 return Err(("a checkpoint in several parts waits for the log", what));

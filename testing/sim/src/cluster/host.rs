@@ -170,7 +170,7 @@ pub(crate) struct Process {
     pub(crate) tick_at: Option<Duration>,
     /// The answers of the core to offers of snapshots.
     pub(crate) imports: BTreeMap<Token, Option<ImportTarget<Engine>>>,
-    /// Writes to additional ranges that were not answered yet.
+    /// Puts to keyspaces that were not answered yet.
     pub(crate) range_writes: BTreeMap<Token, super::ranges::Write>,
     pub(crate) frontend: Frontend,
     /// The applied index at which the state was last compared with other members.
@@ -355,14 +355,8 @@ impl Host {
         self.state_disk = SimDisk::new(0);
         self.engine = open_engine(&self.state_disk)?;
         if let Some(founders) = founders {
-            boot::write_founding_state(&self.engine, &etcd::Limits::default(), founders)
+            boot::write_founding_state(&self.engine, founders)
                 .map_err(|error| error.to_string())?;
-            // In reverse, so that most replicas have the id of another node.
-            let ranges = boot::Ranges::new(
-                profile.ranges,
-                founders.iter().rev().map(|member| NodeId(member.id)),
-            );
-            ranges.found(&self.engine).map_err(|error| error.to_string())?;
         }
         let (log, _) = self.open_log(profile).map_err(|error| error.to_string())?;
         log.close().map_err(|error| error.to_string())
@@ -425,31 +419,13 @@ impl Host {
             return Err(BootFailure::Violation(format!("the log of {} is gone", self.id.0)));
         }
         self.check_recovered(&found).map_err(BootFailure::Violation)?;
-        let restored =
-            boot::reconcile(&mut log, group, found, &state).map_err(|error| match error {
-                boot::BootError::Log(reason) | boot::BootError::DiskFull(reason) => {
-                    BootFailure::Disk(reason)
-                }
-                boot::BootError::Damaged(reason) => BootFailure::Violation(reason),
-            })?;
-        let ranges = boot::Ranges::read(&self.engine).and_then(|ranges| {
-            let restore = |ranges: boot::Ranges| {
-                let restored = ranges.restore(
-                    &mut log,
-                    &mut recovered.groups,
-                    &self.engine,
-                    limits(profile),
-                )?;
-                Ok((ranges.replica_on(self.id)?, restored))
-            };
-            ranges.map(restore).transpose()
-        });
-        let ranges = ranges.map_err(|error| match error {
+        let failure = |error| match error {
             boot::BootError::Log(reason) | boot::BootError::DiskFull(reason) => {
                 BootFailure::Disk(reason)
             }
             boot::BootError::Damaged(reason) => BootFailure::Violation(reason),
-        })?;
+        };
+        let restored = boot::reconcile(&mut log, group, found, &state).map_err(failure)?;
         if restored.truncated != self.mirror.truncated {
             // The log was restarted after the state.
             self.mirror = Mirror {
@@ -459,6 +435,10 @@ impl Host {
                 bound: self.mirror.bound,
             };
         }
+        let (groups, view) = (recovered.groups, state.view());
+        let ranges =
+            boot::recover_keyspaces(&mut log, groups, &self.engine, &view, limits(profile));
+        let ranges = ranges.map_err(failure)?;
         // No other member has received a promise that was not durable.
         self.hard_state_seen = self.mirror.hard_state;
         self.shadow = self.mirror.clone();
@@ -472,7 +452,12 @@ impl Host {
         Ok(())
     }
 
-    fn core_config(&self, profile: &Profile, machine: etcd::Config) -> CoreConfig {
+    fn core_config(
+        &self,
+        profile: &Profile,
+        machine: etcd::Config,
+        replica: raft::Config,
+    ) -> CoreConfig {
         let range = RangeLimits {
             catchup_entries: profile.catchup_entries,
             requests_max: None,
@@ -490,6 +475,9 @@ impl Host {
             machine,
             high_priority: range,
             normal_priority: RangeLimits { requests_max: Some(100), ..range },
+            replica,
+            sleep_after: Duration::from_millis(200),
+            requests_at_once: 2,
             // With this limit some simulations give up pins and others do not.
             pinned_bytes_max: 2 * profile.segment_bytes as usize,
             process: u32::try_from(self.incarnation).unwrap_or(u32::MAX),
@@ -516,7 +504,7 @@ impl Host {
             State,
             raft::Restored,
         ),
-        ranges: Option<(ReplicaId, Vec<(RangeId, raft::Restored)>)>,
+        keyspaces: BTreeMap<RangeId, boot::Recovered>,
     ) -> Result<Process, String> {
         let lease_extension = profile.election();
         let limits = etcd::Limits {
@@ -539,21 +527,12 @@ impl Host {
             ..raft::Config::new(replica, seed)
         };
         let local = self.clock.monotonic(now);
-        let (id, ranges) = ranges.unwrap_or((replica, Vec::new()));
-        let of_range = |(range, restored): (RangeId, raft::Restored)| {
-            let config =
-                raft::Config { id, seed: seed ^ range.0.rotate_left(40), ..raft_config.clone() };
-            let raft = Raft::new(local, config, restored).map_err(|error| error.to_string())?;
-            Ok::<_, String>((range, raft))
-        };
-        let mut rafts = ranges.into_iter().map(of_range).collect::<Result<Vec<_>, _>>()?;
+        let config = self.core_config(profile, machine, raft_config.clone());
         let raft = Raft::new(local, raft_config, restored).map_err(|error| error.to_string())?;
-        let config = self.core_config(profile, machine);
         let revision = state.revision();
         let frontend = Frontend::new(&profile.frontend, self.id, seed, revision);
         let store = Store::open(local, self.id, profile.store(self.version), record)?;
-        rafts.push((RangeId::FIRST, raft));
-        let core = Core::new(config, store, Arc::clone(&self.engine), rafts);
+        let core = Core::new(local, config, store, Arc::clone(&self.engine), raft, keyspaces);
         let mut core = core.map_err(|error| error.to_string())?;
         core.begin(local).map_err(|error| error.to_string())?;
         Ok(Process {

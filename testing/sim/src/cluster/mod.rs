@@ -73,7 +73,7 @@ pub(crate) enum Action {
     ClientTimeout(u64),
     /// Ends the lack of disk space.
     FreeDisk(NodeId),
-    /// A client writes to an additional range.
+    /// A client creates or deletes a keyspace, or writes to it.
     WriteToRange,
 }
 
@@ -141,8 +141,7 @@ pub(crate) struct Cluster {
     rules: Rules,
     trace: Trace,
     recorded: Recorded,
-    /// The successful writes to additional ranges.
-    acknowledged: ranges::Acknowledged,
+    keyspaces: ranges::Observed,
     tally: Tally,
     /// Whether all faults have ended.
     healed: bool,
@@ -166,7 +165,7 @@ impl Cluster {
             rules: Rules::default(),
             trace: Trace::new(detail),
             recorded: Recorded::default(),
-            acknowledged: ranges::Acknowledged::default(),
+            keyspaces: ranges::Observed::default(),
             tally: Tally::default(),
             healed: false,
             removals: false,
@@ -471,7 +470,8 @@ impl Cluster {
             None => format!("n{:x}: down", host.id.0),
         };
         let all: Vec<String> = self.hosts.values().map(of).collect();
-        format!("healed, and not recovered within {CONVERGE_WITHIN:?}: {}", all.join("; "))
+        let (all, keyspaces) = (all.join("; "), self.describe_keyspaces());
+        format!("healed, and not recovered within {CONVERGE_WITHIN:?}: {all}{keyspaces}")
     }
 
     /// The number of leases according to the leader, or 1 if there is no leader.
@@ -509,8 +509,9 @@ impl Cluster {
         }
         let (first, rest) = states.split_first().ok_or(("liveness", "no members".to_owned()))?;
         let applied = first.1.applied().index;
+        let ids: Vec<NodeId> = states.iter().map(|(id, _)| *id).collect();
         if rest.iter().any(|(_, view)| view.applied().index != applied)
-            || !self.have_ranges_converged()
+            || !self.have_keyspaces_converged(&ids)?
         {
             return Ok(false);
         }
@@ -523,7 +524,6 @@ impl Cluster {
                 return Err(("identical states", what));
             }
         }
-        self.check_ranges()?;
         Ok(true)
     }
 }

@@ -43,6 +43,9 @@ impl Cluster {
         self.repair.is_none()
             && !self.removals
             && all_there
+            && voters.iter().all(|voter| {
+                self.are_keyspaces_replicated(NodeId(voter.get())) || self.plan.profile.ranges == 0
+            })
             && voters.len() >= 3
             && !leader.membership().is_joint()
             && voters.iter().any(|voter| voter.get() == id.0)

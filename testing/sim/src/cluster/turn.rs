@@ -326,7 +326,8 @@ impl Cluster {
             self.process(id).into_iter().for_each(|process| process.log_queue.shrink());
             self.post_within(id, self.now, ProcessAction::LogBegins);
         }
-        self.check_routes(id)?;
+        self.tally.add("keyspace deleted", output.deleted.len() as u64);
+        self.check_replicas(id)?;
         self.check_checkpoints(id)?;
         self.send_snapshots(id)?;
         if output.measure {
@@ -335,6 +336,7 @@ impl Cluster {
         if output.removed {
             self.trace.story(self.now, format_args!("n{:x} is removed, and ends", id.0));
             self.tally.count("member removed");
+            self.check_drained(id)?;
             self.end_process(id);
             self.hosts.entry(id).and_modify(|host| host.removed = true);
         }
@@ -529,7 +531,7 @@ impl Cluster {
             return Ok(SnapshotOutcome::Failed);
         };
         if out.range != RangeId::FIRST {
-            self.tally.count("snapshot of an additional range");
+            self.tally.count("snapshot of a keyspace");
         }
         let mut import = mvcc::Import::begin(target.partition, target.limits);
         for chunk in view.export() {

@@ -17,8 +17,7 @@ const NAME_BYTES_MAX: u16 = 1 << 15;
 pub(crate) struct Limits {
     /// The number of log entries that are kept for slow followers after a snapshot.
     pub(crate) snapshot_catchup_entries: u64,
-    /// The number of additional ranges to create with a new cluster.
-    pub(crate) ranges: u64,
+    pub(crate) keyspaces_max: u64,
     /// The sizes of caches and memtables.
     pub(crate) memory: node::Memory,
     /// How long a large read may wait for memory.
@@ -70,7 +69,7 @@ pub(super) fn limits(flags: &Flags, warnings: &mut Vec<String>) -> Result<Limits
     let server = server::Config::default();
     Ok(Limits {
         snapshot_catchup_entries: catchup_entries(flags)?,
-        ranges: flags.experimental_ranges.unwrap_or(0),
+        keyspaces_max: flags.max_keyspaces.unwrap_or(etcd::Limits::default().keyspaces_max),
         memory: memory(flags)?,
         memory_wait_max: time_or_default(
             "client-memory-wait",

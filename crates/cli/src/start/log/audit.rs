@@ -77,12 +77,12 @@ impl AuditFile {
 
 impl AuditLog for AuditFile {
     fn record(&self, record: AuditRecord) {
-        let AuditRecord { method, arguments, user, peer, code, error } = record;
+        let AuditRecord { keyspace, method, arguments, user, peer, code, error } = record;
         let is_limited = user.is_none() && error.is_some();
         let line = || {
             let line = json!({
                 "ts": now(), "method": method, "arguments": arguments, "user": user, "peer": peer, "code": code,
-                "error": error,
+                "error": error, "keyspace": keyspace,
             });
             Some(format!("{line}\n"))
         };

@@ -141,6 +141,16 @@ fn auth_row(state: &Draft<'_>) -> Result<AuthRow, Error> {
     state.meta_get(meta::AUTH)?.map_or(Ok(first), decode)
 }
 
+/// Removes the key for simple tokens, which makes them invalid. The next login creates a new one.
+pub(crate) fn forget_token_key(draft: &mut Draft<'_>) -> Result<(), Error> {
+    let row = auth_row(draft)?;
+    if !row.token_key.is_empty() {
+        let row = AuthRow { token_key: bytes::Bytes::new(), ..row };
+        draft.set(meta::AUTH.into(), Some(prost::Message::encode_to_vec(&row).into()));
+    }
+    Ok(())
+}
+
 fn user(state: &Draft<'_>, name: &str) -> Result<Option<UserRow>, Error> {
     state.meta_get(&meta::user(name.as_bytes()))?.map(decode).transpose()
 }

@@ -66,7 +66,7 @@ impl Behind {
     }
 
     fn flow(&self) -> PeerFlow {
-        self.raft().peers().find(|peer| peer.id == replica(2)).unwrap().flow
+        self.raft().peers().find(|peer| peer.id == replica_in(self.range, 2)).unwrap().flow
     }
 
     fn truncated(&self) -> LogIndex {
@@ -82,7 +82,7 @@ impl Behind {
     }
 
     fn pinned(&self) -> Option<LogIndex> {
-        self.cluster.cores[&1].pinned(self.range, replica(2))
+        self.cluster.cores[&1].pinned(self.range, replica_in(self.range, 2))
     }
 
     /// Begins to send a snapshot to node 2.
@@ -99,12 +99,12 @@ impl Behind {
 
     fn out(&self) -> SnapshotOut {
         let send = raft::SendSnapshot {
-            to: replica(2),
+            to: replica_in(self.range, 2),
             term: self.raft().term(),
             session: raft::Session(LogIndex(2)),
             at_least: self.truncated(),
         };
-        SnapshotOut { range: self.range, node: NodeId(2), send, from: replica(1) }
+        SnapshotOut { range: self.range, node: NodeId(2), send, from: replica_in(self.range, 1) }
     }
 
     /// Delivers the snapshot.
@@ -190,7 +190,8 @@ fn the_removal_of_the_follower_unpins_the_log() {
     behind.writes();
     assert!(!behind.is_truncated());
     let now = behind.cluster.now;
-    let change = raft::MembershipChange::of([raft::MembershipStep::Remove(replica(2))]);
+    let change =
+        raft::MembershipChange::of([raft::MembershipStep::Remove(replica_in(behind.range, 2))]);
     let core = behind.cluster.cores.get_mut(&1).unwrap();
     let raft = core.shared.store.raft_mut(RangeId::FIRST).unwrap();
     let _position = raft.propose(now, vec![raft::Payload::membership(change)]).unwrap();

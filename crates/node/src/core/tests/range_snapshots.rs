@@ -22,12 +22,17 @@ pub(super) fn snapshot(cluster: &Cluster, range: u64) -> (mvcc::View, store::Env
     let view = core.machine_of(RangeId(range)).unwrap().view();
     let term = core.store().replica(RangeId(range)).unwrap().raft().term();
     let send = raft::SendSnapshot {
-        to: replica(2),
+        to: replica_in(RangeId(range), 2),
         term,
         session: raft::Session(raft::LogIndex(2)),
         at_least: raft::LogIndex(1),
     };
-    let out = SnapshotOut { range: RangeId(range), node: NodeId(2), send, from: replica(1) };
+    let out = SnapshotOut {
+        range: RangeId(range),
+        node: NodeId(2),
+        send,
+        from: replica_in(RangeId(range), 1),
+    };
     let (_, envelope) = snapshot_message(&out, &view).unwrap();
     (view, envelope)
 }

@@ -96,7 +96,7 @@ fn a_read_index_belongs_to_its_range() {
     cluster.handle(2, Input::ReadIndex(RangeId::FIRST, Token(3)));
     cluster.handle(2, Input::ReadIndex(RangeId(99), Token(4)));
     cluster.deliver_without_range(RANGE.0);
-    assert_eq!(cluster.ready, [(3, Ok(())), (4, Err(Error::RangeNotHere))].into());
+    assert_eq!(cluster.ready, [(3, Ok(())), (4, Err(Error::KeyspaceNotFound))].into());
     for frame in entries {
         cluster.handle(2, Input::Frame(NodeId(1), frame));
     }
@@ -221,8 +221,8 @@ fn a_snapshot_does_not_affect_proposals_of_other_ranges() {
     let raft = cluster.cores[&1].store().replica(RANGE).unwrap().raft();
     let (term, commit) = (raft.term().next(), raft.last());
     let message = raft::Message {
-        from: replica(2),
-        to: replica(1),
+        from: replica_in(RANGE, 2),
+        to: replica_in(RANGE, 1),
         term,
         body: raft::Body::Heartbeat { commit, round: 1 },
     };

@@ -1,0 +1,119 @@
+//! Manages the keyspaces of a Quorate cluster. These calls need a client of the keyspace `default`, and the role `root` if
+//! it has authentication.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use proto::method::keyspaces as method;
+use proto::quoratepb as pb;
+
+use crate::error::{Error, Failure};
+use crate::grpc::{Requests, Responses};
+use crate::pool::{Client, Safety, call_error};
+
+/// The time limit for a copy. It is only there because every call has one.
+const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+
+impl Client {
+    /// Creates an empty keyspace, or a copy of another one. It can be used when this call returns.
+    ///
+    /// # Errors
+    /// The errors of a write. The call is rejected if the name is invalid or in use.
+    pub async fn keyspace_create(
+        &self,
+        request: &pb::KeyspaceCreateRequest,
+    ) -> crate::Result<pb::Keyspace> {
+        let limit =
+            if request.copy_of.is_empty() { self.config().request_timeout } else { COPY_TIMEOUT };
+        self.call_within(Safety::Write, method::CREATE, request, limit).await
+    }
+
+    /// Begins to create a keyspace from an exported state. `first` is its first chunk.
+    ///
+    /// # Errors
+    /// If no member accepts the call.
+    pub async fn keyspace_import(
+        &self,
+        create: pb::KeyspaceCreateRequest,
+        first: Bytes,
+    ) -> crate::Result<Import> {
+        let first = pb::KeyspaceImportRequest { create: Some(create), chunk: first };
+        let opened = self.open_stream(method::IMPORT, &first).await;
+        let (requests, responses) = opened.map_err(|failure| call_error(failure, Safety::Write))?;
+        Ok(Import { requests, responses })
+    }
+
+    /// Describes a keyspace.
+    ///
+    /// # Errors
+    /// The errors of a read. The call is rejected if the keyspace does not exist.
+    pub async fn keyspace(&self, name: &str) -> crate::Result<pb::Keyspace> {
+        self.call(Safety::Read, method::GET, &pb::KeyspaceRequest { name: name.to_owned() }).await
+    }
+
+    /// Describes all keyspaces: `default`, and then the others in the order of their names. A long list needs several
+    /// calls, so it may lack keyspaces that are created meanwhile.
+    ///
+    /// # Errors
+    /// The errors of a read.
+    pub async fn keyspaces(&self) -> crate::Result<Vec<pb::Keyspace>> {
+        let (mut all, mut request) = (Vec::new(), pb::KeyspaceListRequest::default());
+        loop {
+            let page: pb::KeyspaceListResponse =
+                self.call(Safety::Read, method::LIST, &request).await?;
+            all.extend(page.keyspaces);
+            if page.next.is_empty() {
+                return Ok(all);
+            }
+            request.after = page.next;
+        }
+    }
+
+    /// Changes the quota of a keyspace. 0 removes it.
+    ///
+    /// # Errors
+    /// The errors of a write.
+    pub async fn keyspace_update(
+        &self,
+        name: &str,
+        quota_bytes: u64,
+    ) -> crate::Result<pb::Keyspace> {
+        let request = pb::KeyspaceUpdateRequest { name: name.to_owned(), quota_bytes };
+        self.call(Safety::Write, method::UPDATE, &request).await
+    }
+
+    /// Deletes a keyspace with all its data.
+    ///
+    /// # Errors
+    /// The errors of a write.
+    pub async fn keyspace_delete(&self, name: &str) -> crate::Result<()> {
+        let request = pb::KeyspaceRequest { name: name.to_owned() };
+        let deleted = self.call(Safety::Write, method::DELETE, &request).await;
+        deleted.map(|pb::KeyspaceDeleteResponse {}| ())
+    }
+}
+
+/// A running import. If it is dropped before its last chunk, the cluster deletes the keyspace.
+#[derive(Debug)]
+pub struct Import {
+    requests: Requests<pb::KeyspaceImportRequest>,
+    responses: Responses<pb::Keyspace>,
+}
+
+impl Import {
+    /// Sends the next chunk. Returns false if the call has ended: [`Import::finish`] then returns the reason.
+    pub async fn send(&self, chunk: Bytes) -> bool {
+        self.requests.send(&pb::KeyspaceImportRequest { create: None, chunk }).await
+    }
+
+    /// Ends the state, and waits until the keyspace is ready.
+    ///
+    /// # Errors
+    /// The errors of a write. The call is rejected if the name is in use, or the state is invalid.
+    pub async fn finish(mut self) -> crate::Result<pb::Keyspace> {
+        self.send(Bytes::new()).await;
+        let created = self.responses.message().await;
+        let created = created.map_err(|failure| call_error(failure, Safety::Write))?;
+        created.ok_or_else(|| Error::Unknown(Failure::Lost("the call has ended early".to_owned())))
+    }
+}

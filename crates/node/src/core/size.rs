@@ -1,0 +1,61 @@
+//! The size of a range, which counts for the quota of its keyspace.
+//!
+//! To measure the rows of a range, the core reads the index of every file that contains some. That is too slow after each
+//! checkpoint of a thousand ranges. So it keeps an upper bound, and measures only when the bound reaches the quota, or
+//! when an operator asks.
+
+use etcd::{Error, Request};
+use mvcc::engine::Engine;
+
+use super::ENGINE_BYTES_A_BYTE;
+use super::group::Group;
+
+/// The size of a range's rows in the state engine, without compression.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) enum RowBytes {
+    #[default]
+    Unknown,
+    AtMost(u64),
+    Exactly(u64),
+}
+
+impl RowBytes {
+    /// The range reads from a new snapshot of the engine, to which it has written a memtable of this size.
+    pub(super) fn add(&mut self, memtable_bytes: usize) {
+        if let Self::AtMost(bytes) | Self::Exactly(bytes) = *self {
+            *self = Self::AtMost(bytes + ENGINE_BYTES_A_BYTE * memtable_bytes as u64);
+        }
+    }
+}
+
+impl<E: Engine> Group<E> {
+    /// See [`Request::growth_bytes`].
+    pub(super) fn growth_bytes(&self, request: &Request) -> u64 {
+        request.growth_bytes(&self.machine.config().limits)
+    }
+
+    /// The size of the rows and the memtables, in bytes.
+    pub(super) fn size_bytes(&mut self) -> Result<u64, Error> {
+        let state = self.machine.state();
+        let rows = match self.row_bytes {
+            RowBytes::Exactly(bytes) => bytes,
+            _ => state.row_bytes().map_err(|error| Error::Storage(error.to_string()))?,
+        };
+        self.row_bytes = RowBytes::Exactly(rows);
+        Ok(rows + state.memtable_bytes() as u64)
+    }
+
+    /// Tells the state machine its size, precisely enough to decide on a request that adds `growth_bytes`.
+    pub(super) fn observe_size(&mut self, growth_bytes: u64) -> Result<(), Error> {
+        let Some(quota_bytes) = self.machine.config().limits.quota_bytes else { return Ok(()) };
+        let memtable_bytes = self.machine.state().memtable_bytes() as u64;
+        let bytes = match self.row_bytes {
+            RowBytes::AtMost(rows) if rows + memtable_bytes + growth_bytes < quota_bytes => {
+                rows + memtable_bytes
+            }
+            _ => self.size_bytes()?,
+        };
+        self.machine.observe_size(bytes);
+        Ok(())
+    }
+}

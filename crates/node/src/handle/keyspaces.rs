@@ -1,0 +1,263 @@
+//! Opens and manages keyspaces.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use etcd::{
+    Caller, Command, Error, Keyspace, KeyspaceAction, KeyspaceChange, KeyspacePhase, Keyspaces,
+    MemberRole, Request,
+};
+use mvcc::View;
+use proto::etcdserverpb as pb;
+use store::RangeId;
+use tokio::sync::oneshot;
+
+use super::Handle;
+use crate::core::{Input, RangeReport};
+use crate::runtime::{Event, LoadError, Reply, load};
+
+/// The longest time between two checks whether a new keyspace has a leader, or all its replicas.
+const POLL: Duration = Duration::from_millis(20);
+
+/// The data of a new keyspace.
+pub enum Content {
+    /// None.
+    Empty,
+    /// The state of another keyspace.
+    Copy(View),
+    /// The chunks of an [exported](View::export) state. The iterator may block.
+    Chunks(Box<dyn Iterator<Item = Result<Bytes, Error>> + Send>),
+}
+
+/// Who may use a new keyspace.
+pub enum Access {
+    /// Whom its data allows. Without users this is everyone.
+    Unchanged,
+    /// The same, but the creation fails if the data has authentication disabled.
+    Protected,
+    /// Authentication is enabled, and the user `root` has the password with this hash.
+    Root(String),
+}
+
+impl Handle {
+    /// The name of the keyspace that this handle uses.
+    #[must_use]
+    pub fn keyspace_name(&self) -> &str {
+        &self.name
+    }
+
+    /// The id of that keyspace. No other keyspace of the cluster ever has it.
+    #[must_use]
+    pub fn keyspace_id(&self) -> u64 {
+        self.served.range.0
+    }
+
+    /// Whether this member has applied the deletion of that keyspace. Its subscriptions end then.
+    #[must_use]
+    pub fn is_deleted(&self) -> bool {
+        self.served.is_deleted()
+    }
+
+    /// A handle for the keyspace `default`. Its state also contains the members and the list of keyspaces.
+    #[must_use]
+    pub fn default_keyspace(&self) -> Handle {
+        let (served, name) = (Arc::clone(&self.shared.default), etcd::DEFAULT_KEYSPACE.into());
+        Handle { served, name, ..self.clone() }
+    }
+
+    /// A handle for another keyspace. The keyspace needs more memory as long as the handle exists.
+    ///
+    /// # Errors
+    /// [`Error::KeyspaceNotFound`] and [`Error::KeyspaceNotReady`]. Errors of a linearizable read, if this member does
+    /// not know the keyspace or has no data of it yet.
+    pub async fn keyspace(&self, name: &str) -> Result<Handle, Error> {
+        let cluster = self.default_keyspace();
+        if name == etcd::DEFAULT_KEYSPACE {
+            return Ok(cluster);
+        }
+        let find = |view: View| match Keyspaces(&view).by_name(name)? {
+            Some(found) if found.phase() == KeyspacePhase::Ready => Ok(RangeId(found.id)),
+            Some(_) => Err(Error::KeyspaceNotReady),
+            None => Err(Error::KeyspaceNotFound),
+        };
+        let known = find(cluster.view());
+        let range = match known {
+            Ok(range) => range,
+            Err(_) => find(cluster.read_index().await?)?,
+        };
+        self.open(range, name).await
+    }
+
+    async fn open(&self, range: RangeId, name: &str) -> Result<Handle, Error> {
+        let reply = |sender| Reply::Open(range, sender);
+        let served = self.ask(reply, |token| Input::Open(range, token)).await?;
+        Ok(Handle { served, name: name.into(), ..self.clone() })
+    }
+
+    /// Changes the list of keyspaces, if the caller has the role `root` in the keyspace `default`.
+    ///
+    /// # Errors
+    /// Those of the change, and of [`Handle::execute`].
+    pub async fn change_keyspace(
+        &self,
+        caller: Caller,
+        change: KeyspaceChange,
+    ) -> Result<(), Error> {
+        let command = Command { caller, request: Request::Keyspace(change) };
+        self.default_keyspace().execute_as(command).await.map(drop)
+    }
+
+    /// Creates an empty keyspace, and waits until it has a leader. A quota of 0 means none.
+    ///
+    /// # Errors
+    /// Those of [`Handle::change_keyspace`]. After [`Error::Timeout`], the keyspace may exist.
+    pub async fn create_keyspace(
+        &self,
+        caller: Caller,
+        name: &str,
+        quota_bytes: u64,
+    ) -> Result<Keyspace, Error> {
+        let change = KeyspaceChange::new(KeyspaceAction::Create, name);
+        let keyspace = self.add_keyspace(caller, KeyspaceChange { quota_bytes, ..change }).await?;
+        // A read would wake the range.
+        let (began, range) = (Instant::now(), RangeId(keyspace.id));
+        loop {
+            let report = self.describe(vec![range]).await.unwrap_or_default();
+            if report.iter().any(|report| report.leader.is_some()) {
+                return Ok(keyspace);
+            }
+            if began.elapsed() >= self.shared.request_timeout {
+                return Err(Error::Timeout);
+            }
+            tokio::time::sleep(POLL.min(began.elapsed() / 2)).await;
+        }
+    }
+
+    async fn add_keyspace(
+        &self,
+        caller: Caller,
+        change: KeyspaceChange,
+    ) -> Result<Keyspace, Error> {
+        let name = change.name.clone();
+        self.change_keyspace(caller, change).await?;
+        // A member with a full disk receives the response without applying the entry.
+        Keyspaces(&self.shared.default.view()).by_name(&name)?.ok_or(Error::Timeout)
+    }
+
+    /// Creates a keyspace with data or with a user. This member writes the data and sends it to the others. Clients can
+    /// use the keyspace when a quorum of the members has it.
+    ///
+    /// # Errors
+    /// After an error, the member tries to delete the keyspace. If that fails, or if the future is dropped, the keyspace
+    /// remains in the list, but never becomes ready. After an error in the last step it may be ready.
+    pub async fn load_keyspace(
+        &self,
+        caller: Caller,
+        name: &str,
+        quota_bytes: u64,
+        (content, access): (Content, Access),
+    ) -> Result<Keyspace, LoadError> {
+        let loader = if matches!(content, Content::Empty) { 0 } else { self.member_id() };
+        let begin = KeyspaceChange::new(KeyspaceAction::Begin, name);
+        let keyspace = self.add_keyspace(caller, KeyspaceChange { quota_bytes, loader, ..begin });
+        let keyspace = keyspace.await?;
+        if keyspace.phase() == KeyspacePhase::Ready {
+            // Another administrator has replaced it meanwhile.
+            return Err(Error::KeyspaceExists.into());
+        }
+        let range = RangeId(keyspace.id);
+        let change = |action| {
+            let change = KeyspaceChange { id: keyspace.id, ..KeyspaceChange::new(action, name) };
+            self.change_keyspace(Caller::Member, change)
+        };
+        let steps = async {
+            if loader != 0 {
+                self.load(range, content).await?;
+                change(KeyspaceAction::Advance).await?;
+            }
+            self.open(range, name).await?.set_access(access).await?;
+            self.wait_for_voters(range).await?;
+            Ok::<_, LoadError>(change(KeyspaceAction::Advance).await?)
+        };
+        if let Err(error) = steps.await {
+            let _ = change(KeyspaceAction::Abort).await;
+            return Err(error);
+        }
+        Ok(Keyspace { phase: KeyspacePhase::Ready.into(), ..keyspace })
+    }
+
+    async fn set_access(&self, access: Access) -> Result<(), Error> {
+        let hashed_password = match access {
+            Access::Protected if !etcd::Permissions::default().is_enabled(&self.view())? => {
+                return Err(Error::KeyspaceUnprotected);
+            }
+            Access::Unchanged | Access::Protected => return Ok(()),
+            Access::Root(hash) => hash,
+        };
+        let execute = |request| self.execute_as(Command { caller: Caller::Member, request });
+        let mut add = pb::AuthUserAddRequest { name: "root".into(), ..Default::default() };
+        add.hashed_password.clone_from(&hashed_password);
+        if let Err(error) = execute(Request::UserAdd(add)).await {
+            if error != Error::UserAlreadyExist {
+                return Err(error);
+            }
+            let name = "root".into();
+            let change =
+                pb::AuthUserChangePasswordRequest { name, hashed_password, ..Default::default() };
+            execute(Request::UserChangePassword(change)).await?;
+        }
+        let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
+        execute(Request::UserGrantRole(grant)).await?;
+        execute(Request::AuthEnable(pb::AuthEnableRequest {})).await.map(drop)
+    }
+
+    async fn load(&self, range: RangeId, content: Content) -> Result<(), LoadError> {
+        let (inbox, pacer) = (self.inbox.clone(), self.pacer());
+        let (sender, result) = oneshot::channel();
+        let work = move || {
+            let target = inbox.ask(Reply::Import, |token| Input::LoadBegins(range, token));
+            let target = target.blocking_recv().ok().flatten().ok_or(Error::KeyspaceNotFound)?;
+            let loaded = match content {
+                Content::Empty => unreachable!("an empty keyspace has no loader"),
+                Content::Chunks(mut chunks) => load(target, &mut chunks, &*pacer),
+                Content::Copy(view) => {
+                    let failed = |error: mvcc::ReadError| Error::Storage(error.to_string());
+                    let mut chunks = view.export().map(|chunk| chunk.map_err(failed));
+                    load(target, &mut chunks, &*pacer)
+                }
+            };
+            inbox.input(Input::LoadEnded(range));
+            loaded
+        };
+        let thread = std::thread::Builder::new().name("load".to_owned());
+        thread.spawn(move || sender.send(work())).map_err(|e| Error::Storage(e.to_string()))?;
+        result.await.unwrap_or(Err(Error::Stopped.into()))
+    }
+
+    /// Waits until a quorum of the cluster's voters are voters of a range, and no other one is about to become one.
+    async fn wait_for_voters(&self, range: RangeId) -> Result<(), Error> {
+        loop {
+            let view = self.shared.default.view();
+            Keyspaces(&view).by_id(range.0)?.ok_or(Error::KeyspaceNotFound)?;
+            let roles = etcd::member_roles(&view)?;
+            let voters = roles.values().filter(|&&role| role == MemberRole::Voter).count();
+            let report = self.describe(vec![range]).await?.pop().unwrap_or_default();
+            if report.is_settled && report.voters.len() > voters / 2 {
+                return Ok(());
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// Reports on the replicas of this member. The report is empty for a range that has none.
+    ///
+    /// # Errors
+    /// If the member has stopped, or cannot read a state.
+    pub async fn describe(&self, ranges: Vec<RangeId>) -> Result<Vec<RangeReport>, Error> {
+        let _permit = self.shared.in_flight.acquire().ok_or(Error::TooManyRequests)?;
+        let (sender, reports) = oneshot::channel();
+        self.inbox.send(Event::Describe(ranges, sender));
+        reports.await.unwrap_or(Err(Error::Stopped))
+    }
+}

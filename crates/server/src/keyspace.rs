@@ -1,0 +1,281 @@
+//! What a frontend thread keeps for each keyspace that its clients use.
+//!
+//! The first call for a keyspace *opens* it on this thread. It is closed again when it has had no call for a while, so
+//! idle keyspaces cost the frontend nothing.
+//!
+//! INVARIANT: A call reaches views, watches, permissions and tokens only through its [`Keyspace`]. So no data crosses
+//! keyspaces.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use etcd::{DEFAULT_KEYSPACE, Error, Permissions};
+use mvcc::{Commit, Revision};
+use proto::etcdserverpb::ResponseHeader;
+use tokio::sync::{Notify, Semaphore, broadcast};
+use tokio::task::{AbortHandle, spawn_local};
+
+use crate::auth::Authenticator;
+use crate::backend::Backend;
+use crate::config::Config;
+use crate::frontend::{Drain, Shared};
+use crate::grpc::Status;
+use crate::metrics::Metrics;
+use crate::read_index::ReadIndexBatch;
+use crate::watch::Watches;
+
+/// How many commits a waiting lock or election request may lag behind. If it lags further, it reads the state again.
+const CHANGES_QUEUE_LEN: usize = 1024;
+
+/// After this many commits, the connections can send the events before their queues fill up.
+const COMMITS_AT_ONCE: usize = 128;
+
+/// The number of election timeouts without a leader after which streams that require a leader are ended.
+const LEADERLESS_TICKS_MAX: u32 = 3;
+
+/// The number of election timeouts without a call after which a keyspace is closed.
+const UNUSED_TICKS_MAX: u32 = 5;
+
+/// The number of snapshots of a keyspace that a frontend thread sends at the same time. Further ones wait.
+const SNAPSHOTS_AT_ONCE: usize = 4;
+
+/// A keyspace, as one frontend thread uses it.
+pub(crate) struct Keyspace<B> {
+    pub(crate) backend: B,
+    pub(crate) config: Arc<Config>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) authenticator: Arc<Authenticator>,
+    pub(crate) permissions: RefCell<Permissions>,
+    pub(crate) watches: Watches,
+    pub(crate) read_index: ReadIndexBatch,
+    /// See [`SNAPSHOTS_AT_ONCE`].
+    pub(crate) snapshots: Arc<Semaphore>,
+    /// See [`Keyspace::changes`].
+    changes: OnceCell<broadcast::Sender<Option<Arc<Commit>>>>,
+    /// Notified when the keyspace is deleted, or has had no leader for too long.
+    interruption: Notify,
+    leaderless_ticks: Cell<u32>,
+    unused_ticks: Cell<u32>,
+}
+
+/// An open keyspace, and the tasks that work for it.
+struct Open<B> {
+    keyspace: Rc<Keyspace<B>>,
+    tasks: [AbortHandle; 2],
+}
+
+impl<B> Drop for Open<B> {
+    fn drop(&mut self) {
+        self.tasks.iter().for_each(AbortHandle::abort);
+    }
+}
+
+/// The open keyspaces of a frontend thread.
+pub(crate) struct Keyspaces<B> {
+    default: Open<B>,
+    others: RefCell<BTreeMap<String, Open<B>>>,
+    shared: Shared,
+    seed: u64,
+}
+
+impl<B: Backend> Keyspaces<B> {
+    pub(crate) fn new(default: B, shared: Shared, seed: u64) -> Self {
+        Self {
+            default: Open::new(default, &shared, seed),
+            others: RefCell::default(),
+            shared,
+            seed,
+        }
+    }
+
+    /// The keyspace `default`, which is always open.
+    pub(crate) fn default(&self) -> &Rc<Keyspace<B>> {
+        &self.default.keyspace
+    }
+
+    /// Returns a keyspace if it is open.
+    pub(crate) fn get(&self, name: &str) -> Option<Rc<Keyspace<B>>> {
+        if name == DEFAULT_KEYSPACE {
+            return Some(Rc::clone(self.default()));
+        }
+        let others = self.others.borrow();
+        let keyspace =
+            &others.get(name).filter(|open| !open.keyspace.backend.is_deleted())?.keyspace;
+        keyspace.unused_ticks.set(0);
+        Some(Rc::clone(keyspace))
+    }
+
+    /// Returns a keyspace, and opens it if necessary.
+    pub(crate) async fn open(&self, name: &str) -> Result<Rc<Keyspace<B>>, Status> {
+        if let Some(keyspace) = self.get(name) {
+            return Ok(keyspace);
+        }
+        let backend = self.default().backend.keyspace(name).await;
+        let backend = backend.map_err(|error| with_name(error, name))?;
+        // Another call may have opened it meanwhile.
+        Ok(self.get(name).unwrap_or_else(|| {
+            let open = Open::new(backend, &self.shared, self.seed);
+            let keyspace = Rc::clone(&open.keyspace);
+            if let Some(deleted) = self.others.borrow_mut().insert(name.to_owned(), open) {
+                deleted.keyspace.interruption.notify_waiters();
+            }
+            keyspace
+        }))
+    }
+
+    /// Regularly checks the leaders of all keyspaces, and closes those that are unused or deleted.
+    pub(crate) async fn maintain(&self) {
+        let mut interval = tokio::time::interval(self.shared.config.election_timeout);
+        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            interval.tick().await;
+            self.default().check_leader();
+            self.others.borrow_mut().retain(|_, open| {
+                open.keyspace.check_leader();
+                open.is_needed()
+            });
+        }
+    }
+}
+
+/// Converts an error, and names the keyspace in it if it is about one.
+pub(crate) fn with_name(error: Error, name: &str) -> Status {
+    let is_about_name =
+        matches!(error, Error::KeyspaceNotFound | Error::KeyspaceExists | Error::KeyspaceNotReady);
+    let mut status = Status::from(error);
+    if is_about_name {
+        status.message =
+            status.message.replacen("the keyspace", &format!("keyspace {name}"), 1).into();
+    }
+    status
+}
+
+impl<B: Backend> Open<B> {
+    fn new(backend: B, shared: &Shared, seed: u64) -> Self {
+        let raft_status = backend.raft_status();
+        let watch_config = etcd::watch::Config {
+            cluster_id: raft_status.cluster_id,
+            member_id: raft_status.member_id,
+            limits: shared.config.watch_limits,
+            seed,
+        };
+        let (revision, slow) = (backend.view().revision(), shared.metrics.slow_watchers.clone());
+        let keyspace = Rc::new(Keyspace {
+            backend,
+            config: Arc::clone(&shared.config),
+            metrics: Arc::clone(&shared.metrics),
+            authenticator: Arc::clone(&shared.authenticator),
+            permissions: RefCell::default(),
+            watches: Watches::new(watch_config, revision, raft_status.term, slow),
+            read_index: ReadIndexBatch::default(),
+            snapshots: Arc::new(Semaphore::new(SNAPSHOTS_AT_ONCE)),
+            changes: OnceCell::new(),
+            interruption: Notify::new(),
+            leaderless_ticks: Cell::new(0),
+            unused_ticks: Cell::new(0),
+        });
+        let tasks = [
+            spawn_local(Rc::clone(&keyspace).follow_commits(shared.drain.clone())).abort_handle(),
+            spawn_local(crate::watch::drive(Rc::clone(&keyspace))).abort_handle(),
+        ];
+        Self { keyspace, tasks }
+    }
+
+    /// Counts one tick.
+    fn is_needed(&self) -> bool {
+        if self.keyspace.backend.is_deleted() {
+            self.keyspace.interruption.notify_waiters();
+            return false;
+        }
+        let has_calls = Rc::strong_count(&self.keyspace) > 1 + self.tasks.len();
+        let ticks = &self.keyspace.unused_ticks;
+        ticks.set(if has_calls { 0 } else { ticks.get() + 1 });
+        ticks.get() < UNUSED_TICKS_MAX
+    }
+}
+
+impl<B: Backend> Keyspace<B> {
+    pub(crate) fn is_default(&self) -> bool {
+        self.backend.keyspace_name() == DEFAULT_KEYSPACE
+    }
+
+    /// Sets the fields of a response header that identify this member and its term.
+    pub(crate) fn fill_header(&self, header: &mut ResponseHeader) {
+        let raft_status = self.backend.raft_status();
+        header.cluster_id = raft_status.cluster_id;
+        header.member_id = raft_status.member_id;
+        header.raft_term = raft_status.term;
+    }
+
+    /// The header of a response that is based on `revision`.
+    pub(crate) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
+        let mut header = ResponseHeader { revision: revision.0, ..Default::default() };
+        self.fill_header(&mut header);
+        Some(header)
+    }
+
+    /// Whether authentication is enabled, as far as this member has applied the log.
+    pub(crate) fn is_auth_enabled(&self) -> Result<bool, Error> {
+        self.permissions.borrow_mut().is_enabled(&self.backend.view())
+    }
+
+    /// Subscribes to new commits, for a request that waits for a change of a key. `None` means that some commits may be
+    /// missing, and that the receiver must read the state again.
+    pub(crate) fn changes(&self) -> broadcast::Receiver<Option<Arc<Commit>>> {
+        self.changes.get_or_init(|| broadcast::Sender::new(CHANGES_QUEUE_LEN)).subscribe()
+    }
+
+    /// Waits until the keyspace is deleted, or, if `require_leader` is set, until it has had no leader for too long.
+    pub(crate) async fn interrupted(&self, require_leader: bool) -> Status {
+        while !self.backend.is_deleted() {
+            self.interruption.notified().await;
+            if require_leader && !self.backend.is_deleted() {
+                return Error::NoLeader.into();
+            }
+        }
+        with_name(Error::KeyspaceNotFound, self.backend.keyspace_name())
+    }
+
+    fn check_leader(&self) {
+        let has_leader = self.backend.raft_status().leader.is_some();
+        let ticks = if has_leader { 0 } else { self.leaderless_ticks.get().saturating_add(1) };
+        self.leaderless_ticks.set(ticks);
+        if ticks >= LEADERLESS_TICKS_MAX {
+            self.interruption.notify_waiters();
+        }
+    }
+
+    fn announce(&self, commit: Option<Arc<Commit>>) {
+        // Sending fails if no request waits. This is not an error.
+        let _ = self.changes.get().map(|changes| changes.send(commit));
+    }
+
+    /// Subscribes to the commits of the keyspace, and passes them to watches and waiting requests.
+    async fn follow_commits(self: Rc<Self>, drain: Drain) {
+        let mut commits = Vec::new();
+        loop {
+            let mut feed = self.backend.subscribe();
+            Watches::skip_to_current(&self);
+            self.announce(None);
+            while feed.recv_many(&mut commits, COMMITS_AT_ONCE).await > 0 {
+                Watches::publish(&self, &commits);
+                commits.drain(..).for_each(|commit| self.announce(Some(commit)));
+                if !feed.is_empty() {
+                    tokio::task::yield_now().await;
+                }
+            }
+            if self.backend.is_deleted() {
+                return self.interruption.notify_waiters();
+            }
+            if *drain.borrow() {
+                return;
+            }
+            tracing::warn!("the subscription to commits ended; watches read the missed changes");
+            // When the member has stopped, every subscription ends immediately. Do not retry in a busy loop.
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! Cluster.MemberList for a keyspace other than `default`, whose state has no members.
+
+use std::rc::Rc;
+
+use etcd::Need;
+use mvcc::Revision;
+use proto::etcdserverpb as pb;
+
+use crate::backend::Backend;
+use crate::grpc::Status;
+use crate::read_index::linearizable_view;
+use crate::route::Context;
+
+/// Some clients replace their endpoints by the URLs in this list. If the address selects the keyspace, the URLs of the
+/// members would lead them to `default`. So they receive the URL that they have used instead.
+pub(crate) async fn list<B: Backend>(
+    context: Rc<Context<B>>,
+    request: pb::MemberListRequest,
+) -> Result<pb::MemberListResponse, Status> {
+    context.require(Need::User).await?;
+    let cluster = context.frontend.keyspaces.default();
+    let view = match request.linearizable {
+        true => linearizable_view(cluster).await?,
+        false => cluster.backend.view(),
+    };
+    let mut members = etcd::members(&view)?;
+    if let Some(url) = &context.keyspace_url {
+        let started = members.iter_mut().filter(|member| !member.client_urls.is_empty());
+        started.for_each(|member| member.client_urls = vec![url.clone()]);
+    }
+    Ok(pb::MemberListResponse { header: context.keyspace.header(Revision(0)), members })
+}

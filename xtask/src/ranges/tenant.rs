@@ -1,0 +1,80 @@
+//! What one tenant sees: the time until a new keyspace accepts a put, and the latency next to a flood of writes.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+
+use super::{Cluster, Options, Table};
+
+/// The number of keyspaces that are created one after the other.
+const CREATIONS: usize = 100;
+
+/// The load of the tenant that is measured.
+const STEADY: &str = "--rate 200 --clients 64 --connections 3 --key-space 1000";
+
+/// A flood of large writes.
+const LARGE: &str = "--clients 64 --value-size 100000";
+
+/// Sends a request to the JSON gateway on a new connection.
+fn post(port: u16, keyspace: &str, path: &str, body: &str) -> Result<()> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    let request = format!(
+        "POST /v3/{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nquorate-keyspace: {keyspace}\r\n\
+         Content-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    stream.write_all(request.as_bytes())?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    ensure!(response.starts_with("HTTP/1.1 200"), "{path}: {response}");
+    Ok(())
+}
+
+/// Creates keyspaces at one member after the other, and writes to each at the next member. Deletes them afterwards.
+pub(super) fn first_put(cluster: &Cluster, table: &mut Table) -> Result<()> {
+    let ports: Vec<u16> = cluster.members.values().map(|member| member.client).collect();
+    let name = |nth| format!("new-{nth}");
+    let request = |nth| format!(r#"{{"name": "{}"}}"#, name(nth));
+    let mut times = Vec::new();
+    for nth in 0..CREATIONS {
+        let began = Instant::now();
+        post(ports[nth % ports.len()], "default", "keyspace/create", &request(nth))?;
+        post(ports[(nth + 1) % ports.len()], &name(nth), "kv/put", r#"{"key": "YQ=="}"#)?;
+        times.push(began.elapsed().as_secs_f64() * 1e3);
+    }
+    times.sort_by(f64::total_cmp);
+    let figures = [50, 90, 100].map(|percent| times[CREATIONS * percent / 100 - 1]);
+    table.row("one more keyspace and its first put: p50, p90, maximum, ms", &figures, 1);
+    (0..CREATIONS).try_for_each(|nth| post(ports[0], "default", "keyspace/delete", &request(nth)))
+}
+
+/// Measures steady puts to one keyspace: alone, and while clients flood a neighbour or the keyspace itself.
+pub(super) fn next_to_flood(cluster: &Cluster, options: &Options, table: &mut Table) -> Result<()> {
+    let flood = |(keyspace, load): (&str, &str)| {
+        let load = format!("--keyspace {keyspace} {load} --connections 6 --key-space 1000");
+        cluster.puts(&load, options, options.load_seconds)
+    };
+    let small = format!("--clients {}", options.clients);
+    for (what, flooded) in [
+        ("alone", None),
+        ("with small puts to another keyspace", Some(("bench-1", &*small))),
+        ("with small puts to the same keyspace", Some(("bench-2", &*small))),
+        ("with large puts to another keyspace", Some(("bench-1", LARGE))),
+        ("with large puts to the same keyspace", Some(("bench-2", LARGE))),
+    ] {
+        let (steady, flood) = std::thread::scope(|scope| {
+            let flood = scope.spawn(|| flooded.map(flood).transpose());
+            let load = format!("--keyspace bench-2 {STEADY}");
+            (cluster.puts(&load, options, options.load_seconds), flood.join())
+        });
+        let (steady, flood) = (steady?, flood.ok().context("the flood has panicked")??);
+        let ms = |name| steady["latency_us"][name].as_f64().unwrap_or(f64::NAN) / 1e3;
+        table.row(&format!("200 puts/s {what}: p50, p99, ms"), &[ms("p50"), ms("p99")], 2);
+        if let Some(puts) = flood.and_then(|report| report["per_second"].as_f64()) {
+            table.row("  puts/s of the flood", &[puts], 0);
+        }
+    }
+    Ok(())
+}
