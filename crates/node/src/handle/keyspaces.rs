@@ -32,9 +32,9 @@ pub enum Content {
 
 /// Who may use a new keyspace.
 pub enum Access {
-    /// Whom its data allows. Without users this is everyone.
+    /// The keyspace keeps the users of its data. If authentication is disabled there, it serves all clients.
     Unchanged,
-    /// The same, but the creation fails if the data has authentication disabled.
+    /// Like `Unchanged`, but the member refuses data in which authentication is disabled.
     Protected,
     /// Authentication is enabled, and the user `root` has the password with this hash.
     Root(String),
