@@ -224,7 +224,11 @@ impl Cluster {
         {
             return Ok(false);
         }
-        for (range, first) in keyspace_replicas(cores[0]) {
+        let keyspaces = Keyspaces(&system).all().map_err(unreadable)?;
+        let ranges: Vec<RangeId> = keyspaces.iter().map(|keyspace| RangeId(keyspace.id)).collect();
+        for &range in &ranges {
+            // A member that has just installed a snapshot of the list creates the replicas in its next turn.
+            let Some(first) = cores[0].store().replica(range) else { return Ok(false) };
             let applied =
                 |core: &&Core<Engine>| Some(core.store().replica(range)?.raft().applied());
             if cores.iter().any(|core| applied(core) != Some(first.raft().last().index))
@@ -241,8 +245,7 @@ impl Cluster {
                 }
             }
         }
-        for keyspace in Keyspaces(&system).all().map_err(unreadable)? {
-            let range = RangeId(keyspace.id);
+        for range in ranges {
             let views: Result<Vec<_>, _> = cores.iter().map(|core| view_of(core, range)).collect();
             self.check_data(range, &views?)?;
         }
@@ -258,7 +261,9 @@ impl Cluster {
         if hashes.windows(2).any(|pair| pair[0] != pair[1])
             || views.iter().any(|view| view.revision() != first.revision())
         {
-            return Err(("identical states", format!("range {}", range.0)));
+            let state = |view: &View| (view.applied(), view.revision(), view.hash().ok());
+            let states: Vec<_> = views.iter().map(state).collect();
+            return Err(("identical states", format!("range {}: {states:?}", range.0)));
         }
         let mut revisions = BTreeSet::new();
         for record in first.versions().map_err(unreadable)? {
