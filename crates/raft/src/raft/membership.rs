@@ -23,10 +23,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use crate::error::Refused;
 use crate::progress::Progress;
 use crate::types::{
-    Body, Event, LogIndex, MembershipChange, Message, Payload, ReplicaId, Session, TransferOutcome,
+    Body, Entry, Event, LogIndex, MembershipChange, MembershipStep, Message, Payload, ReplicaId,
+    Session, TransferOutcome, Transition,
 };
 
 use super::leader::Leader;
@@ -65,6 +68,33 @@ impl Raft {
 
     fn may_change_membership(&self, leader: &Leader) -> bool {
         self.change_possible_at(leader).is_some_and(|at| at <= self.now)
+    }
+
+    /// Removes the `lost` replicas without a quorum, and makes this replica a voter. For disasters only.
+    ///
+    /// This replica commits its whole log in the next term, followed by entries that change the membership. One of them has
+    /// the `context`. Afterwards the remaining voters elect a leader as usual.
+    ///
+    /// This breaks the guarantees of Raft: entries that only the lost replicas had are lost, even if they were committed.
+    /// The lost replicas must never run again. Call this method on one replica only, whose log is at least as up to date
+    /// as those of all remaining ones.
+    ///
+    /// # Panics
+    /// If this replica is among the lost ones, or has no membership yet.
+    pub fn remove_by_force(&mut self, now: Duration, lost: &[ReplicaId], context: Bytes) {
+        assert!(!lost.contains(&self.config.id), "this replica remains");
+        assert!(!self.membership.voters.is_empty(), "this replica has the data");
+        self.advance_to(now);
+        self.become_follower(self.term.next(), None);
+        let removals = lost.iter().copied().map(MembershipStep::Remove);
+        let steps = removals.chain([MembershipStep::AddVoter(self.config.id)]).collect();
+        let change = MembershipChange { transition: Transition::JointExplicit, steps, context };
+        // The log may end in a joint configuration. Otherwise the first change has no effect.
+        for change in [MembershipChange::leave_joint(), change, MembershipChange::leave_joint()] {
+            let (index, payload) = (self.log.last_index().next(), Payload::membership(change));
+            self.append(Entry { index, term: self.term, payload });
+        }
+        self.log.commit_to(self.log.last_index());
     }
 
     /// The change at `index` is delivered, and takes effect.

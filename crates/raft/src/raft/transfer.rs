@@ -27,6 +27,12 @@ pub(super) struct Transfer {
 }
 
 impl Raft {
+    /// The replica to which this leader is transferring its leadership, if any.
+    pub fn transfer_target(&self) -> Option<ReplicaId> {
+        let Role::Leader(leader) = &self.role else { return None };
+        leader.transfer.as_ref().map(|transfer| transfer.to)
+    }
+
     pub(super) fn on_transfer(&mut self, to: ReplicaId) {
         let is_possible = to != self.config.id && self.membership.voters.contains(&to);
         let deadline = self.now + self.config.election_timeout;

@@ -98,3 +98,24 @@ fn exchange_small_messages(cluster: &mut Cluster) {
         }
     }
 }
+
+/// Three of five replicas are lost. The most recent one removes them, and the other one receives its entries.
+#[test]
+fn a_minority_continues_after_a_removal_by_force() {
+    let mut cluster = Cluster::of(5);
+    cluster.elect(1);
+    cluster.propose(1, vec![data("x")]).expect("replica 1 leads");
+    cluster.settle_among(&[1, 2, 4]);
+    let (now, before) = (cluster.now, cluster.terms(4));
+    cluster.raft_mut(4).remove_by_force(now, &[id(1), id(2), id(3)], bytes::Bytes::new());
+    cluster.step(4, Input::Timeout);
+    cluster.settle_among(&[4, 5]);
+    cluster.now += Duration::from_secs(60);
+    cluster.step(4, Input::Campaign);
+    cluster.settle_among(&[4, 5]);
+    cluster.propose(4, vec![data("y")]).expect("replica 4 leads");
+    cluster.settle_among(&[4, 5]);
+    assert_eq!(cluster.raft(4).committed(), cluster.raft(5).last().index);
+    assert_eq!(cluster.raft(5).membership().voters, [id(4), id(5)].into());
+    assert!(cluster.terms(5).starts_with(&before));
+}
