@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::{Client, Code, Delete, Get, Put, Txn, Watch, WatchError, Watcher, kv};
+use client::{Client, Code, Config, Delete, Get, Put, Txn, Watch, WatchError, Watcher, kv};
 use indicatif::ProgressBar;
 use proto::etcdserverpb as pb;
 use tokio::sync::Notify;
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::objects::Kind;
 use super::{KubernetesConfig, Step};
-use crate::load::wait_until_due;
+use crate::load::{connection, wait_until_due};
 use crate::report::Tally;
 use crate::revisions::mod_revision;
 use crate::{BenchError, RequestError};
@@ -79,7 +79,9 @@ struct EventLease {
 }
 
 pub(super) struct ApiServer {
-    connections: Vec<Client>,
+    /// The connections to each keyspace. The first one has all kinds of objects that `separate` does not list.
+    keyspaces: Vec<Vec<Client>>,
+    separate: Vec<Kind>,
     next_connection: Cell<usize>,
     prefix: String,
     compaction_interval: Duration,
@@ -88,7 +90,8 @@ pub(super) struct ApiServer {
     /// The number of events that were created.
     events: Cell<u64>,
     event_lease: RefCell<Option<EventLease>>,
-    halves: RefCell<HashMap<i64, Half>>,
+    /// By keyspace and revision.
+    halves: RefCell<HashMap<(usize, i64), Half>>,
     /// The revision up to which the watch of the pods has delivered everything.
     pods_revision: Cell<i64>,
     pods_changed: Notify,
@@ -99,7 +102,21 @@ pub(super) struct ApiServer {
 }
 
 impl ApiServer {
-    pub(super) fn new(config: &KubernetesConfig, connections: Vec<Client>) -> Self {
+    pub(super) fn new(config: &KubernetesConfig) -> Self {
+        let connect = |keyspace: Option<String>| {
+            let client = Config { keyspace, ..config.client.clone() };
+            (0..config.connections).map(|index| connection(&client, index)).collect()
+        };
+        let (mut keyspaces, mut separate) =
+            (vec![connect(config.client.keyspace.clone())], Vec::new());
+        for (kind, name) in
+            [(Kind::Event, &config.events_keyspace), (Kind::Lease, &config.leases_keyspace)]
+        {
+            if name.is_some() {
+                keyspaces.push(connect(name.clone()));
+                separate.push(kind);
+            }
+        }
         let pods = config.nodes * config.pods_per_node;
         let count = |kind: Kind| match kind {
             Kind::Lease | Kind::Node | Kind::Custom => config.nodes,
@@ -109,7 +126,8 @@ impl ApiServer {
         };
         let cached = |kind| vec![Cached::default(); usize::try_from(count(kind)).unwrap_or(0)];
         Self {
-            connections,
+            keyspaces,
+            separate,
             next_connection: Cell::new(0),
             prefix: config.prefix.clone(),
             compaction_interval: config.compaction_interval,
@@ -134,11 +152,16 @@ impl ApiServer {
         self.cache[&(kind as u8)].borrow().len() as u64
     }
 
-    /// The next connection. All members receive the same number of requests.
-    fn client(&self) -> &Client {
+    fn keyspace_of(&self, kind: Kind) -> usize {
+        self.separate.iter().position(|&other| other == kind).map_or(0, |at| at + 1)
+    }
+
+    /// The next connection for a kind of objects. All members receive the same number of requests.
+    fn client(&self, kind: Kind) -> &Client {
+        let connections = &self.keyspaces[self.keyspace_of(kind)];
         let next = self.next_connection.get();
         self.next_connection.set(next.wrapping_add(1));
-        &self.connections[next % self.connections.len()]
+        &connections[next % connections.len()]
     }
 
     fn cached(&self, kind: Kind, number: u64) -> Cached {
@@ -156,17 +179,23 @@ impl ApiServer {
         }
     }
 
+    async fn delete_all(&self, client: &Client) -> client::Result<()> {
+        loop {
+            let get = Get::prefix(self.prefix.clone()).limit(10 * PAGE_KEYS).keys_only();
+            let found = client.get(get).await?.kvs;
+            let (Some(first), Some(last)) = (found.first(), found.last()) else { return Ok(()) };
+            let end = [&last.key[..], &[0]].concat();
+            client.delete(Delete::range(first.key.clone(), end)).await?;
+        }
+    }
+
     /// Deletes what an earlier run has left, and creates all objects.
     pub(super) async fn create_objects(
         self: &Rc<Self>,
         bar: &ProgressBar,
     ) -> Result<(), BenchError> {
-        loop {
-            let get = Get::prefix(self.prefix.clone()).limit(10 * PAGE_KEYS).keys_only();
-            let found = self.client().get(get).await?.kvs;
-            let (Some(first), Some(last)) = (found.first(), found.last()) else { break };
-            let end = [&last.key[..], &[0]].concat();
-            self.client().delete(Delete::range(first.key.clone(), end)).await?;
+        for connections in &self.keyspaces {
+            self.delete_all(&connections[0]).await?;
         }
         let all: Vec<(Kind, u64)> = Kind::ALL
             .into_iter()
@@ -181,7 +210,7 @@ impl ApiServer {
                     while let Some(&(kind, number)) = all.get(next.replace(next.get() + 1)) {
                         let put =
                             Put::new(kind.key(&server.prefix, number, 0), kind.value(number, 0, 0));
-                        let written = server.client().put(put).await?.header;
+                        let written = server.client(kind).put(put).await?.header;
                         let revision = written.map_or(0, |header| header.revision);
                         server.learn(kind, number, Cached { revision, ..Cached::default() });
                         bar.inc(1);
@@ -208,7 +237,7 @@ impl ApiServer {
     /// Watches a kind of objects from this revision on; 0: from now on.
     async fn watch(&self, kind: Kind, revision: i64) -> Result<Watcher, WatchError> {
         let watch = Watch::prefix(kind.prefix(&self.prefix)).prev_kv().progress_notify();
-        self.client().watch(watch.from_revision(revision)).await
+        self.client(kind).watch(watch.from_revision(revision)).await
     }
 
     /// Receives the events of a watch. If the server ends the watch, this counts as an error, and a new watch begins.
@@ -246,7 +275,7 @@ impl ApiServer {
         let mut revision = batch.header.revision;
         for kv in batch.events.iter().filter_map(|event| event.kv.as_ref()) {
             revision = kv.mod_revision;
-            self.match_halves(revision, Half::Arrived(now));
+            self.match_halves(kind, revision, Half::Arrived(now));
         }
         if kind == Kind::Pod {
             self.pods_revision.set(revision.max(self.pods_revision.get()));
@@ -260,16 +289,17 @@ impl ApiServer {
         *results.events.errors.entry(format!("a watch ended: {error}")).or_default() += 1;
     }
 
-    fn match_halves(&self, revision: i64, half: Half) {
+    fn match_halves(&self, kind: Kind, revision: i64, half: Half) {
+        let write = (self.keyspace_of(kind), revision);
         let mut halves = self.halves.borrow_mut();
-        match (halves.remove(&revision), half) {
+        match (halves.remove(&write), half) {
             (Some(Half::Begun(begun)), Half::Arrived(arrived))
             | (Some(Half::Arrived(arrived)), Half::Begun(begun)) => {
                 let took = arrived.saturating_duration_since(begun);
                 self.results.borrow_mut().events.record(took);
             }
             (_, half) => {
-                halves.insert(revision, half);
+                halves.insert(write, half);
             }
         }
     }
@@ -387,8 +417,8 @@ impl ApiServer {
                 .when([kv::mod_revision(key.clone()).equals(revision)])
                 .then([Put::new(key.clone(), kind.value(number, life, next))])
                 .otherwise([Get::key(key)]);
-            let response = self.client().txn(txn).await;
-            let Some(found) = self.written(response, begin) else { return };
+            let response = self.client(kind).txn(txn).await;
+            let Some(found) = self.written(kind, response, begin) else { return };
             match found {
                 Ok(revision) => {
                     return self.learn(kind, number, Cached { revision, life, version: next });
@@ -408,8 +438,8 @@ impl ApiServer {
             .when([kv::mod_revision(key.clone()).equals(cached.revision)])
             .then([Delete::key(key.clone())])
             .otherwise([Get::key(key)]);
-        let response = self.client().txn(txn).await;
-        self.written(response, begin);
+        let response = self.client(Kind::Pod).txn(txn).await;
+        self.written(Kind::Pod, response, begin);
     }
 
     async fn create_pod(&self, pod: u64) {
@@ -437,14 +467,15 @@ impl ApiServer {
             .when([kv::mod_revision(key.clone()).equals(0)])
             .then([Put::new(key.clone(), kind.value(number, life, 0)).lease(lease)])
             .otherwise([Get::key(key)]);
-        let response = self.client().txn(txn).await;
-        self.written(response, begin)?.ok()
+        let response = self.client(kind).txn(txn).await;
+        self.written(kind, response, begin)?.ok()
     }
 
     /// Records the result of a write. Returns its revision, or the current revision of the key if the comparison has
     /// failed.
     fn written(
         &self,
+        kind: Kind,
         response: client::Result<pb::TxnResponse>,
         begin: Instant,
     ) -> Option<Result<i64, i64>> {
@@ -455,7 +486,7 @@ impl ApiServer {
         }
         let revision = response.header.map_or(0, |header| header.revision);
         self.results.borrow_mut().writes.record(begin.elapsed());
-        self.match_halves(revision, Half::Begun(begin));
+        self.match_halves(kind, revision, Half::Begun(begin));
         Some(Ok(revision))
     }
 
@@ -472,7 +503,7 @@ impl ApiServer {
             lease.events += 1;
             return Ok(lease.id);
         }
-        let id = self.client().grant(EVENT_SECONDS, None).await?.id;
+        let id = self.client(Kind::Event).grant(EVENT_SECONDS, None).await?.id;
         self.event_lease.replace(Some(EventLease { id, events: 1, since: Instant::now() }));
         Ok(id)
     }
@@ -494,14 +525,15 @@ impl ApiServer {
 
     async fn read_object(&self, number: u64) -> Result<(), RequestError> {
         let key = Kind::Node.key(&self.prefix, number % self.count(Kind::Node), 0);
-        let found = self.client().get(Get::key(key)).await?;
+        let found = self.client(Kind::Node).get(Get::key(key)).await?;
         if found.kvs.len() == 1 { Ok(()) } else { Err(RequestError::MissingKeys) }
     }
 
     /// Waits until the cache contains everything that was written before.
     async fn read_cache(&self) -> Result<(), RequestError> {
         let newest = Get::prefix(Kind::Pod.prefix(&self.prefix)).limit(1).keys_only();
-        let revision = self.client().get(newest).await?.header.map_or(0, |header| header.revision);
+        let revision =
+            self.client(Kind::Pod).get(newest).await?.header.map_or(0, |header| header.revision);
         while self.pods_revision.get() < revision {
             let changed = self.pods_changed.notified();
             self.progress_wanted.notify_one();
@@ -515,7 +547,7 @@ impl ApiServer {
         let prefix = kind.prefix(&self.prefix);
         let mut keys = 0;
         let streamed = async {
-            let mut parts = self.client().get_in_parts(Get::prefix(prefix.clone())).await?;
+            let mut parts = self.client(kind).get_in_parts(Get::prefix(prefix.clone())).await?;
             while let Some(part) = parts.next().await? {
                 keys += part.kvs.len();
             }
@@ -524,7 +556,7 @@ impl ApiServer {
         match streamed.await {
             Err(client::Error::Rejected(status)) if status.code == Code::Unimplemented => {
                 let end = kv::prefix_end(prefix.as_bytes());
-                keys = self.list(prefix.into(), end, usize::MAX).await?;
+                keys = self.list(kind, prefix.into(), end, usize::MAX).await?;
             }
             other => other?,
         }
@@ -538,16 +570,22 @@ impl ApiServer {
         let prefix = Kind::Pod.prefix(&self.prefix);
         let end = kv::prefix_end(prefix.as_bytes());
         let first = format!("{prefix}team-{}", number % 10);
-        self.list(first.into(), end, 2).await?;
+        self.list(Kind::Pod, first.into(), end, 2).await?;
         Ok(())
     }
 
     /// Lists pages at the same revision. Returns the number of keys.
-    async fn list(&self, first: Bytes, end: Bytes, pages_max: usize) -> client::Result<usize> {
+    async fn list(
+        &self,
+        kind: Kind,
+        first: Bytes,
+        end: Bytes,
+        pages_max: usize,
+    ) -> client::Result<usize> {
         let (mut next, mut revision, mut keys) = (first, 0, 0);
         for _page in 0..pages_max {
             let page = Get::range(next, end.clone()).limit(PAGE_KEYS).revision(revision);
-            let response = self.client().get(page).await?;
+            let response = self.client(kind).get(page).await?;
             keys += response.kvs.len();
             if revision == 0 {
                 revision = response.header.map_or(0, |header| header.revision);
@@ -560,14 +598,22 @@ impl ApiServer {
 
     /// Compacts the history that is older than an interval, once per interval.
     pub(super) async fn compact_regularly(self: Rc<Self>) {
+        let mut old = vec![0; self.keyspaces.len()];
         loop {
-            let old = self.pods_revision.get();
-            sleep(self.compaction_interval).await;
-            if old > 0
-                && let Err(error) = self.client().compact(old, false).await
-            {
-                self.failed(&error);
+            for (connections, old) in self.keyspaces.iter().zip(&mut old) {
+                let compacted = self.compact(&connections[0], old).await;
+                compacted.unwrap_or_else(|error| self.failed(&error));
             }
+            sleep(self.compaction_interval).await;
+        }
+    }
+
+    /// Compacts up to `old`, unless that is 0, and sets `old` to the current revision.
+    async fn compact(&self, client: &Client, old: &mut i64) -> client::Result<()> {
+        let header = client.get(Get::key(self.prefix.clone())).await?.header;
+        match std::mem::replace(old, header.map_or(0, |header| header.revision)) {
+            0 => Ok(()),
+            revision => client.compact(revision, false).await.map(drop),
         }
     }
 }

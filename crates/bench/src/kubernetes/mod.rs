@@ -30,12 +30,11 @@ use std::fmt::Write as _;
 use std::rc::Rc;
 use std::time::Duration;
 
-use client::{Client, Config};
+use client::Config;
 use tokio::task::LocalSet;
 
 use self::api_server::ApiServer;
 use crate::BenchError;
-use crate::load::connection;
 use crate::progress::bar;
 use crate::report::Tally;
 
@@ -49,6 +48,10 @@ const PRECISION: f64 = 1.25;
 pub struct KubernetesConfig {
     /// The endpoints and limits.
     pub client: Config,
+    /// A separate keyspace for events, as with `--etcd-servers-overrides` of API servers.
+    pub events_keyspace: Option<String>,
+    /// Another one for the leases of the nodes.
+    pub leases_keyspace: Option<String>,
     /// The number of connections, distributed over the endpoints.
     pub connections: usize,
     /// The common prefix of all keys. The benchmark deletes existing keys with this prefix.
@@ -112,6 +115,13 @@ pub fn run(
             "the prefix must not be empty, because its keys are deleted".into(),
         ));
     }
+    let separate = [&config.events_keyspace, &config.leases_keyspace];
+    let main = Some(config.client.keyspace.clone().unwrap_or_else(|| "default".to_owned()));
+    if separate.contains(&&main) || (separate[0].is_some() && separate[0] == separate[1]) {
+        return Err(BenchError::Config(
+            "events and leases each need a keyspace of their own, or none".into(),
+        ));
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(LocalSet::new().run_until(measure(config, measured)))
 }
@@ -120,9 +130,7 @@ async fn measure(
     config: &KubernetesConfig,
     mut measured: impl FnMut(&Step),
 ) -> Result<KubernetesReport, BenchError> {
-    let connections: Vec<Client> =
-        (0..config.connections).map(|index| connection(&config.client, index)).collect();
-    let server = Rc::new(ApiServer::new(config, connections));
+    let server = Rc::new(ApiServer::new(config));
     let objects = bar(config.progress, Some(server.objects()), "creating objects");
     server.create_objects(&objects).await?;
     objects.finish_and_clear();

@@ -196,6 +196,12 @@ struct Nodes {
     /// Send only the requests of --nodes, without looking for the highest number
     #[arg(long)]
     no_search: bool,
+    /// Store events in this keyspace, like --etcd-servers-overrides of API servers
+    #[arg(long, value_name = "NAME")]
+    events_keyspace: Option<String>,
+    /// Store the leases of the nodes in this keyspace
+    #[arg(long, value_name = "NAME")]
+    leases_keyspace: Option<String>,
     /// Number of HTTP/2 connections, distributed over the endpoints
     #[arg(long, value_name = "N", default_value_t = 6)]
     connections: usize,
@@ -213,6 +219,8 @@ impl Nodes {
             client: global.config()?,
             connections: self.connections,
             prefix: self.prefix,
+            events_keyspace: self.events_keyspace,
+            leases_keyspace: self.leases_keyspace,
             nodes: self.nodes,
             pods_per_node: self.pods_per_node,
             duration: self.duration,
