@@ -38,8 +38,11 @@ use commands::maintenance::{AlarmCommand, DefragArgs, MoveLeaderArgs};
 use commands::member::MemberCommand;
 #[cfg(not(all(feature = "bench", feature = "lab")))]
 use commands::missing::MissingArgs;
+use commands::node::NodeCommand;
+use commands::recover::{RecoverArgs, UpgradeCommand};
 use commands::replace::RepairArgs;
 use commands::snapshot::SnapshotCommand;
+use commands::top::{RangeCommand, TopArgs};
 use commands::txn::TxnArgs;
 use commands::watch::WatchArgs;
 use demo::DemoArgs;
@@ -88,7 +91,10 @@ Examples:
 Example for a cluster of three. Run this on each host, with the name and address of that host:
   quorate start --name a --listen-peer-urls http://10.0.0.1:2380 \\
     --initial-advertise-peer-urls http://10.0.0.1:2380 \\
-    --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,c=http://10.0.0.3:2380"
+    --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,c=http://10.0.0.3:2380
+
+Example for a further node, with a token from `quorate node token`:
+  quorate start --name d --listen-peer-urls http://10.0.0.4:2380 --join 10.0.0.1:2380 --token TOKEN"
     )]
     Start(Box<Settings>),
     Demo(DemoArgs),
@@ -109,6 +115,11 @@ Example for a cluster of three. Run this on each host, with the name and address
     #[command(subcommand)]
     Keyspace(KeyspaceCommand),
     #[command(subcommand)]
+    Node(NodeCommand),
+    #[command(subcommand)]
+    Range(RangeCommand),
+    Top(TopArgs),
+    #[command(subcommand)]
     Member(MemberCommand),
     Endpoint(EndpointArgs),
     #[command(subcommand)]
@@ -118,6 +129,9 @@ Example for a cluster of three. Run this on each host, with the name and address
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
     Repair(RepairArgs),
+    Recover(RecoverArgs),
+    #[command(subcommand)]
+    Upgrade(UpgradeCommand),
     #[command(subcommand)]
     Auth(AuthCommand),
     #[command(subcommand)]
@@ -258,6 +272,11 @@ async fn run_on_cluster(global: &Global, command: Command) -> Result<()> {
         Command::Lease(lease) => lease.run(cluster).await,
         Command::Compact(compact) => compact.run(cluster).await,
         Command::Keyspace(keyspace) => keyspace.run(&cluster).await,
+        Command::Node(node) => node.run(&cluster).await,
+        Command::Range(range) => range.run(&cluster).await,
+        Command::Top(top) => top.run(&cluster).await,
+        Command::Recover(recover) => recover.run(&cluster).await,
+        Command::Upgrade(upgrade) => upgrade.run(&cluster).await,
         Command::Member(member) => member.run(cluster).await,
         Command::Endpoint(endpoint) => endpoint.run(cluster).await,
         Command::Alarm(alarm) => alarm.run(cluster).await,

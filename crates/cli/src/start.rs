@@ -16,6 +16,7 @@ pub(crate) mod flags;
 mod ignored;
 mod log;
 mod member;
+mod node;
 pub(crate) mod settings;
 mod signals;
 mod systemd;

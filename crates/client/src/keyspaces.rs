@@ -9,9 +9,10 @@ use proto::quoratepb as pb;
 
 use crate::error::{Error, Failure};
 use crate::grpc::{Requests, Responses};
+use crate::maintenance::Snapshot;
 use crate::pool::{Client, Safety, call_error};
 
-/// The time limit for a copy. It is only there because every call has one.
+/// The time limit for a keyspace whose replicas must receive data. It is only there because every call has one.
 const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl Client {
@@ -23,8 +24,8 @@ impl Client {
         &self,
         request: &pb::KeyspaceCreateRequest,
     ) -> crate::Result<pb::Keyspace> {
-        let limit =
-            if request.copy_of.is_empty() { self.config().request_timeout } else { COPY_TIMEOUT };
+        let is_quick = request.copy_of.is_empty() && request.root_password.is_empty();
+        let limit = if is_quick { self.config().request_timeout } else { COPY_TIMEOUT };
         self.call_within(Safety::Write, method::CREATE, request, limit).await
     }
 
@@ -69,17 +70,24 @@ impl Client {
         }
     }
 
-    /// Changes the quota of a keyspace. 0 removes it.
+    /// Changes the quota or the rules of a keyspace. Its replicas move afterwards.
     ///
     /// # Errors
     /// The errors of a write.
     pub async fn keyspace_update(
         &self,
-        name: &str,
-        quota_bytes: u64,
+        request: &pb::KeyspaceUpdateRequest,
     ) -> crate::Result<pb::Keyspace> {
-        let request = pb::KeyspaceUpdateRequest { name: name.to_owned(), quota_bytes };
-        self.call(Safety::Write, method::UPDATE, &request).await
+        self.call(Safety::Write, method::UPDATE, request).await
+    }
+
+    /// Begins to download a snapshot of any keyspace. It contains all writes before the call.
+    ///
+    /// # Errors
+    /// The errors of a read.
+    pub async fn keyspace_snapshot(&self, name: &str) -> crate::Result<Snapshot> {
+        let request = pb::KeyspaceRequest { name: name.to_owned() };
+        Ok(Snapshot::new(self.server_stream(method::SNAPSHOT, &request).await?))
     }
 
     /// Deletes a keyspace with all its data.

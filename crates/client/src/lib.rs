@@ -40,6 +40,7 @@ pub mod kv;
 pub mod lease;
 pub mod lock;
 pub mod maintenance;
+pub mod nodes;
 mod pool;
 mod user;
 pub mod watch;

@@ -91,7 +91,7 @@ impl Client {
     /// The errors of a read.
     pub async fn snapshot(&self) -> crate::Result<Snapshot> {
         let responses = self.server_stream(method::SNAPSHOT, &pb::SnapshotRequest {}).await?;
-        Ok(Snapshot { responses, check: Check::default(), remaining_bytes: None })
+        Ok(Snapshot::new(responses))
     }
 }
 
@@ -109,6 +109,10 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    pub(crate) fn new(responses: Responses<pb::SnapshotResponse>) -> Self {
+        Self { responses, check: Check::default(), remaining_bytes: None }
+    }
+
     /// Returns the next chunk, or `None` if the snapshot is complete and its checksum is correct.
     ///
     /// # Errors

@@ -44,6 +44,15 @@ pub enum Code {
     Unauthenticated = 16,
 }
 
+impl Code {
+    /// The code with this number, or [`Code::Unknown`].
+    #[must_use]
+    pub fn of(number: u8) -> Self {
+        let all = Error::TABLE.iter().map(Error::code).chain([Self::Unimplemented, Self::Internal]);
+        all.into_iter().find(|&code| code as u8 == number).unwrap_or(Self::Unknown)
+    }
+}
+
 /// Whether a retry may help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
@@ -255,15 +264,24 @@ errors! {
     /// See [`check_keyspace_name`](crate::check_keyspace_name).
     KeyspaceNameInvalid: InvalidArgument, Never, NotApplied, "quorate: the name of a keyspace must have 1 to 63 lowercase letters, digits and inner hyphens";
     /// The keyspace `default` has no record that could change.
-    KeyspaceIsDefault: InvalidArgument, Never, NotApplied, "quorate: the keyspace default cannot be deleted, and --quota-backend-bytes sets its quota";
+    KeyspaceIsDefault: InvalidArgument, Never, NotApplied, "quorate: the keyspace default cannot be deleted, is on every node, and --quota-backend-bytes sets its quota";
     /// See [`Limits::keyspaces_max`](crate::Limits::keyspaces_max).
     TooManyKeyspaces: ResourceExhausted, Never, NotApplied, "quorate: too many keyspaces: see --max-keyspaces";
-    /// A member has not published that it knows keyspaces. It would send their requests to `default`.
-    KeyspacesNeedUpgrade: FailedPrecondition, Later, NotApplied, "quorate: a member runs a version without keyspaces: upgrade all members first";
+    /// A member has not published the current [`FEATURE_LEVEL`](crate::FEATURE_LEVEL).
+    UpgradeUnfinished: FailedPrecondition, Later, NotApplied, "quorate: the previous version cannot do this: upgrade all members, and run `quorate upgrade finalize`";
+    /// This node does not serve the keyspace, so its frontend forwards the call. Clients see this error if no node accepts
+    /// the call, and at the end of a stream whose replica has moved.
+    NoReplica: Unavailable, Later, NotApplied, "quorate: the keyspace has moved to other nodes, or they cannot be reached: try again";
+    /// A new keyspace would violate its constraints.
+    NoSuitableNode: FailedPrecondition, Never, NotApplied, "quorate: no node passes the constraints: see `quorate node list`";
+    /// See [`NodeAction::Join`](crate::NodeAction::Join).
+    JoinTokenInvalid: Unauthenticated, Never, NotApplied, "quorate: the token is unknown or has expired: create one with `quorate node token`";
+    /// Only a node that cannot be reached can be lost.
+    NodeIsRunning: FailedPrecondition, Never, NotApplied, "quorate: the node is not lost, because it still responds";
     /// A cluster with authentication creates a keyspace without it only on request.
     KeyspaceUnprotected: FailedPrecondition, Never, NotApplied, "quorate: anyone could use this keyspace, although the cluster has authentication: give it a root password (--root-password), or allow that (--anonymous)";
     /// A removal would never end, because the replicas of a keyspace cannot change.
-    KeyspaceWithoutQuorum: Unavailable, Later, NotApplied, "quorate: a keyspace lacks a quorum: start its voters, or delete it if it is incomplete (see `quorate keyspace list`)";
+    KeyspaceWithoutQuorum: Unavailable, Later, NotApplied, "quorate: a keyspace lacks a quorum: start its nodes, run `quorate recover` if they are lost, or delete it if it is incomplete (see `quorate keyspace list`)";
     /// Clients have activated too many alarms.
     TooManyAlarms: ResourceExhausted, Never, NotApplied, "quorate: too many alarms are active: disarm them first";
     /// Only a cluster administrator may make this call.

@@ -180,6 +180,7 @@ macro_rules! kinds {
                     member_id: 7,
                     name: String::from_utf8_lossy(bytes).into_owned(),
                     client_urls: Vec::new(), feature_level: crate::FEATURE_LEVEL,
+locality: Vec::new(),
                 }),
                 _ => return None,
             })

@@ -18,7 +18,7 @@
 //! |---|---|---|
 //! | `kv` | the keys of one range, and its proposals in flight | - |
 //! | `keyspace` | leases, users and roles, alarms, the quota and the compacted revision | `kv` |
-//! | `cluster` | the members, the comparison of their hashes, and the list of keyspaces | `kv` |
+//! | `cluster` | the members, the comparison of their hashes, and the keyspaces with their placements | `kv` |
 //!
 //! [`Machine`] combines the three parts for a keyspace with one range. It also assigns the revisions: the parts receive
 //! the revision of a write as an argument.
@@ -99,7 +99,9 @@ pub use cluster::member::{
     ClusterFacts, FoundingMember, MemberChange, cluster_id, member_id, members, parse_urls,
     was_removed,
 };
-pub use cluster::replicas::{MemberRole, Removal, feature_level, member_roles};
+pub use cluster::moves::{PlacementChange, PlacementChanges, PlacementStep};
+pub use cluster::nodes::{NodeAction, NodeChange, is_published, is_upgraded, nodes};
+pub use cluster::replicas::{Removal, known_generation};
 pub use duration::parse_duration;
 pub use error::{Code, Effect, Error, Retry};
 pub use evaluate::Evaluated;

@@ -31,6 +31,7 @@ use mvcc::engine::Engine;
 use mvcc::{AppliedMark, Batch, Commit, LeaseId, Revision, State, View};
 
 use crate::cluster::check::{self, Check};
+use crate::cluster::keyspaces;
 use crate::cluster::member::{self, ClusterFacts, FoundingMember};
 use crate::error::Error;
 use crate::keyspace::{self, LeaseEvent};
@@ -179,12 +180,19 @@ impl<E: Engine> Machine<E> {
         member::set(
             &mut draft,
             self.config.member_id,
-            &MemberRow { is_learner: false, leaving: false, ..own },
+            &MemberRow {
+                is_learner: false,
+                leaving: false,
+                draining: false,
+                is_managed: false,
+                ..own
+            },
         );
         for id in rows.into_keys() {
             member::set(&mut draft, id, &MemberRow { removed: true, ..Default::default() });
         }
         check::forget(&mut draft)?;
+        keyspaces::keep_only(&mut draft, self.config.member_id)?;
         Ok(draft.finish(term)?.encode())
     }
 

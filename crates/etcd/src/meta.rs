@@ -9,6 +9,7 @@
 //! | `auth/user/` name | a [`UserRow`] |
 //! | `check` | the latest corruption [`Check`](crate::Check) |
 //! | `compacted` | 8 bytes: the compacted revision, as requested |
+//! | `join/` hash of a token | a `UInt64Value`: when the token expires, in seconds since 1970 |
 //! | `keyspace/counts` | how many keyspaces were created, and how many exist |
 //! | `keyspace/id/` id | a [`Keyspace`](crate::Keyspace) |
 //! | `keyspace/name/` name | the id of the keyspace, as a protobuf `UInt64Value` |
@@ -36,7 +37,8 @@ pub(crate) const KEYSPACE_LIST: &[u8] = b"keyspace/";
 pub(crate) const KEYSPACE_COUNTS: &[u8] = b"keyspace/counts";
 pub(crate) const KEYSPACES: &[u8] = b"keyspace/id/";
 pub(crate) const KEYSPACE_NAMES: &[u8] = b"keyspace/name/";
-pub(crate) const MEMBERS_AT: &[u8] = b"replicas";
+pub(crate) const GENERATION: &[u8] = b"replicas";
+pub(crate) const JOIN_TOKENS: &[u8] = b"join/";
 pub(crate) const LEASES: &[u8] = b"lease/";
 pub(crate) const MEMBERS: &[u8] = b"member/";
 
@@ -70,6 +72,13 @@ pub(crate) struct MemberRow {
     /// What the member has published. A leader that does not know this field drops it.
     #[prost(uint32, tag = "7")]
     pub(crate) feature_level: u32,
+    #[prost(string, repeated, tag = "8")]
+    pub(crate) locality: Vec<String>,
+    /// See [`placement::Node::is_managed`].
+    #[prost(bool, tag = "9")]
+    pub(crate) is_managed: bool,
+    #[prost(bool, tag = "10")]
+    pub(crate) draining: bool,
 }
 
 /// The state of authentication. It changes whenever a user or a role changes.

@@ -10,6 +10,8 @@ use proto::{etcdserverpb as pb, wire};
 
 use crate::cluster::check::HashReport;
 use crate::cluster::keyspaces::KeyspaceChange;
+use crate::cluster::moves::PlacementChanges;
+use crate::cluster::nodes::NodeChange;
 use crate::error::Error;
 use crate::keyspace::auth::Caller;
 use crate::keyspace::quota;
@@ -111,7 +113,11 @@ pub enum Request {
     /// Counts the hash of a member for that check.
     ReportHash(HashReport),
     /// Changes the list of keyspaces.
-    Keyspace(KeyspaceChange),
+    Keyspace(Box<KeyspaceChange>),
+    /// Changes a node.
+    Node(NodeChange),
+    /// Changes where replicas and leaders are.
+    Placement(PlacementChanges),
 }
 
 /// A part of the state machine.
@@ -166,6 +172,8 @@ impl Request {
             | Request::Publish(_)
             | Request::BeginCheck
             | Request::ReportHash(_)
+            | Request::Node(_)
+            | Request::Placement(_)
             | Request::Keyspace(_) => Part::Cluster,
         }
     }
@@ -196,6 +204,7 @@ impl Request {
             | Request::SetTokenKey(_)
             | Request::Publish(_)
             | Request::BeginCheck
+            | Request::Placement(_)
             | Request::ReportHash(_) => true,
             Request::Put(_)
             | Request::DeleteRange(_)
@@ -219,6 +228,7 @@ impl Request {
             | Request::RoleGrantPermission(_)
             | Request::RoleRevokePermission(_)
             | Request::Keyspace(_)
+            | Request::Node(_)
             | Request::Alarm(_) => false,
         }
     }
@@ -251,7 +261,7 @@ impl Request {
 }
 
 /// The name and the client URLs of a member. Each member sends them when it starts.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Publish {
     /// The ID of the member.
     pub member_id: u64,
@@ -259,11 +269,14 @@ pub struct Publish {
     pub name: String,
     /// The URLs for clients.
     pub client_urls: Vec<String>,
-    /// The [`FEATURE_LEVEL`] of the member's version.
+    /// The [`FEATURE_LEVEL`] of the member's version, or a lower one while its upgrade can be taken back.
     pub feature_level: u32,
+    /// See [`placement::Node::locality`].
+    pub locality: Vec<String>,
 }
 
-/// Increases with each feature that all members must know before a cluster uses it. Level 1 has keyspaces.
+/// Increases with each feature that all members must know before a cluster uses it. Level 1 has keyspaces and
+/// managed nodes.
 pub const FEATURE_LEVEL: u32 = 1;
 
 /// The response to a request of the same kind.
@@ -340,7 +353,7 @@ pub enum Response {
     RoleGrantPermission(pb::AuthRoleGrantPermissionResponse),
     /// To [`Request::RoleRevokePermission`]
     RoleRevokePermission(pb::AuthRoleRevokePermissionResponse),
-    /// To [`Request::Keyspace`], and to the requests that only members send
+    /// To [`Request::Keyspace`], [`Request::Node`], and to the requests that only members send
     Stored,
 }
 

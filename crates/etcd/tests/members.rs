@@ -12,7 +12,9 @@ use etcd::{
     KeyspaceChange, Keyspaces, Limits, Machine, MemberChange, Publish, Removal, Request, Response,
     cluster_id, member_id, parse_urls,
 };
+use etcd::{NodeAction, NodeChange, PlacementChange, PlacementChanges, PlacementStep};
 use mvcc::engine::mem::MemEngine;
+use placement::{Disk, Health, Placement};
 use proto::etcdserverpb as pb;
 use support::{LEADER, Leader};
 
@@ -48,6 +50,7 @@ fn start(leader: &mut Leader, member_id: u64) {
         name: format!("m{member_id}"),
         client_urls,
         feature_level: etcd::FEATURE_LEVEL,
+        locality: Vec::new(),
     };
     assert_eq!(leader.request(Request::Publish(publish)), Ok(Response::Stored));
 }
@@ -56,6 +59,7 @@ fn start(leader: &mut Leader, member_id: u64) {
 fn observe(leader: &mut Leader, connected: &[u64]) {
     let others = connected.iter().filter(|id| **id != LEADER);
     leader.machine.observe_cluster(ClusterFacts {
+        conditions: Default::default(),
         unix_time_s: 1_700_000_000,
         connected_for: others.clone().map(|id| (*id, Duration::from_secs(5))).collect(),
         matched: others.map(|id| (*id, 100)).collect(),
@@ -291,6 +295,7 @@ fn the_list_contains_names_and_urls() {
         name: "x".into(),
         client_urls: vec![],
         feature_level: etcd::FEATURE_LEVEL,
+        locality: Vec::new(),
     };
     assert_eq!(leader.request(Request::Publish(stranger)), Err(Error::MemberNotFound));
 }
@@ -352,15 +357,20 @@ fn a_learner_has_no_vote_on_the_correct_hash() {
 }
 
 fn change(leader: &mut Leader, action: KeyspaceAction, name: &str) -> Result<(), Error> {
-    leader.request(Request::Keyspace(KeyspaceChange::new(action, name))).map(drop)
+    leader
+        .request(Request::Keyspace(
+            KeyspaceChange { node: 1, ..KeyspaceChange::new(action, name) }.into(),
+        ))
+        .map(drop)
 }
 
 #[test]
 fn keyspaces_wait_for_the_end_of_a_rolling_upgrade() {
     let mut leader = cluster(&[1, 2, 3], Limits::default());
-    let old = Publish { member_id: 3, name: "m3".into(), client_urls: url(3), feature_level: 0 };
+    let old =
+        Publish { member_id: 3, name: "m3".into(), client_urls: url(3), ..Publish::default() };
     leader.request(Request::Publish(old)).unwrap();
-    assert_eq!(change(&mut leader, KeyspaceAction::Create, "a"), Err(Error::KeyspacesNeedUpgrade));
+    assert_eq!(change(&mut leader, KeyspaceAction::Create, "a"), Err(Error::UpgradeUnfinished));
     start(&mut leader, 3);
     assert_eq!(change(&mut leader, KeyspaceAction::Create, "a"), Ok(()));
 }
@@ -369,7 +379,15 @@ fn keyspaces_wait_for_the_end_of_a_rolling_upgrade() {
 fn a_failed_creation_deletes_only_an_incomplete_keyspace() {
     use KeyspaceAction::{Abort, Advance, Begin};
     let mut leader = cluster(&[1], Limits::default());
-    for (action, name) in [(Begin, "a"), (Begin, "b"), (Advance, "b"), (Abort, "a"), (Abort, "b")] {
+    for (action, name) in [
+        (Begin, "a"),
+        (Begin, "b"),
+        (Advance, "b"),
+        (Advance, "b"),
+        (Advance, "b"),
+        (Abort, "a"),
+        (Abort, "b"),
+    ] {
         change(&mut leader, action, name).unwrap();
     }
     let left = Keyspaces(&leader.machine.view()).all().unwrap();
@@ -378,11 +396,60 @@ fn a_failed_creation_deletes_only_an_incomplete_keyspace() {
 
 #[test]
 fn a_removal_does_not_begin_unless_all_keyspaces_can_follow() {
-    let mut leader = cluster(&[1, 2, 3], Limits::default());
+    let mut leader =
+        cluster(&[1, 2, 3], Limits { strict_reconfig_check: false, ..Limits::default() });
     change(&mut leader, KeyspaceAction::Create, "a").unwrap();
     let command = Request::MemberRemove(pb::MemberRemoveRequest { id: 3 }).into();
-    let mut begin =
-        |have_quorums| leader.machine.begin_removal(&command, 3, false, || have_quorums);
-    assert_eq!(begin(false), Err(Error::KeyspaceWithoutQuorum));
-    assert!(matches!(begin(true), Ok(Removal::Begins(_))));
+    let mut begin = |down: &[u64]| {
+        let conditions = down.iter().map(|&id| (id, (Health::Down, Disk::Ample))).collect();
+        let connected_for = [2, 3].map(|id| (id, Duration::MAX)).into();
+        leader.machine.observe_cluster(ClusterFacts {
+            conditions,
+            connected_for,
+            ..ClusterFacts::default()
+        });
+        leader.machine.begin_removal(&command, 3, false)
+    };
+    assert_eq!(begin(&[2, 3]), Err(Error::KeyspaceWithoutQuorum));
+    assert!(matches!(begin(&[3]), Ok(Removal::Begins(_))));
+}
+
+#[test]
+fn a_change_of_an_earlier_placement_has_no_effect() {
+    let mut leader = cluster(&[1, 2, 3], Limits::default());
+    change(&mut leader, KeyspaceAction::Create, "a").unwrap();
+    let current =
+        |leader: &Leader| Keyspaces(&leader.machine.view()).by_id(2).unwrap().unwrap().placement;
+    let first = current(&leader);
+    for node in [1, 2] {
+        let step = Some(PlacementStep::Plan(Placement { leader: node, ..first.clone() }));
+        let changes = vec![PlacementChange { range: 2, generation: first.generation, step }];
+        leader.request(Request::Placement(PlacementChanges { changes })).unwrap();
+        assert_eq!(
+            current(&leader),
+            Placement { leader: 1, generation: first.generation + 1, ..first.clone() }
+        );
+    }
+    assert!(leader.machine.change_replicas(5).unwrap().is_some());
+    assert_eq!(leader.machine.change_replicas(4), Ok(None), "the range knows a later placement");
+}
+
+#[test]
+fn a_node_joins_once_with_a_token_that_has_not_expired() {
+    let mut leader = cluster(&[1], Limits::default());
+    let mut at = |unix_time_s, action, token: &str| {
+        leader.machine.observe_cluster(ClusterFacts { unix_time_s, ..ClusterFacts::default() });
+        let change = NodeChange {
+            token: token.into(),
+            ttl_s: 10,
+            peer_urls: url(7),
+            ..NodeChange::new(action, 0)
+        };
+        leader.request(Request::Node(change)).map(|_| leader.machine.members().unwrap().len())
+    };
+    assert_eq!(at(100, NodeAction::AddToken, "secret"), Ok(1));
+    assert_eq!(at(101, NodeAction::Join, "guess"), Err(Error::JoinTokenInvalid));
+    assert_eq!(at(102, NodeAction::Join, "secret"), Ok(2));
+    assert_eq!(at(103, NodeAction::Join, "secret"), Ok(2), "the first response may have been lost");
+    assert_eq!(at(110, NodeAction::Join, "secret"), Err(Error::JoinTokenInvalid));
 }

@@ -157,12 +157,12 @@ const EXPERIMENTAL_PARTITION: u64 = 0;
 pub enum Recovered {
     /// A replica. Its membership is empty if it has no state, because only the list of keyspaces names the founders.
     Replica(Box<Restored>),
-    /// The remains of a deleted keyspace.
+    /// The remains of a deleted keyspace, or of a replica that has moved.
     Deleted,
 }
 
 /// Makes the logs of all keyspaces consistent with their states. `groups` are the groups of the log, without the liveness
-/// record and the system range. `system` is the state of that range.
+/// record and the system range. `system` is the state of that range, and `node` this member.
 ///
 /// # Errors
 /// Returns the same errors as [`reconcile`].
@@ -170,7 +170,7 @@ pub fn recover_keyspaces<D: Disk, E: Engine>(
     log: &mut Log<D>,
     mut groups: BTreeMap<GroupId, RecoveredGroup>,
     engine: &Arc<E>,
-    system: &mvcc::View,
+    (system, node): (&mvcc::View, store::NodeId),
     limits: mvcc::Limits,
 ) -> Result<BTreeMap<RangeId, Recovered>, BootError> {
     let partitions = partitions_held(engine)?;
@@ -187,7 +187,7 @@ pub fn recover_keyspaces<D: Disk, E: Engine>(
     for range in ranges {
         let found = groups.remove(&range.group());
         let is_tombstone = found.as_ref().is_some_and(|found| found.truncated == TOMBSTONE);
-        if is_tombstone || etcd::Keyspaces(system).was_deleted(range.0).map_err(damaged)? {
+        if is_tombstone || has_left(system, node, range).map_err(damaged)? {
             recovered.insert(range, Recovered::Deleted);
             continue;
         }
@@ -202,6 +202,16 @@ pub fn recover_keyspaces<D: Disk, E: Engine>(
         recovered.insert(range, Recovered::Replica(Box::new(restored)));
     }
     Ok(recovered)
+}
+
+/// Whether the keyspace was deleted, or its replica on this node has moved. Its data may be partly erased then.
+fn has_left(system: &mvcc::View, node: store::NodeId, range: RangeId) -> Result<bool, etcd::Error> {
+    let list = etcd::Keyspaces(system);
+    let Some(keyspace) = list.by_id(range.0)? else { return list.was_deleted(range.0) };
+    Ok(keyspace
+        .placement
+        .on(node.0)
+        .is_none_or(|own| own.state() == placement::ReplicaState::Removed))
 }
 
 /// The last applied position of a range, and its membership there. `None` if nothing was applied, for example because a
@@ -453,7 +463,9 @@ mod tests {
         drop(begun.unwrap());
         let (mut log, groups) = open(&disk);
         let system = open_range(&engine, RangeId::FIRST, limits).unwrap().view();
-        let found = recover_keyspaces(&mut log, groups, &engine, &system, limits).unwrap();
+        let found =
+            recover_keyspaces(&mut log, groups, &engine, (&system, store::NodeId(1)), limits)
+                .unwrap();
         let founded = Recovered::Replica(Box::new(Restored::founding(Membership::default())));
         assert_eq!(format!("{:?}", found[&range]), format!("{founded:?}"));
     }

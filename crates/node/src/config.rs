@@ -7,6 +7,9 @@ use std::time::Duration;
 use crate::core::Reads;
 use crate::memory::Memory;
 
+/// With a lower speed, the receiver of a replica would give up between two of its parts.
+const MOVE_BYTES_PER_S_MIN: u64 = 1 << 20;
+
 /// Whether the member starts a cluster or joins one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum InitialState {
@@ -43,6 +46,16 @@ pub struct Config {
     pub initial_cluster_token: String,
     /// Whether the member starts a cluster or joins one. Ignored if the member has a state.
     pub initial_state: InitialState,
+    /// If this is not empty, the first start asks the members at these peer URLs to add this node, and ignores the three
+    /// settings above.
+    pub join_urls: Vec<String>,
+    /// The token that permits this.
+    pub join_token: String,
+    /// The time after which the cluster replaces all replicas of an unreachable node.
+    pub dead_after: Duration,
+    /// The maximum speed at which this member sends a replica of a keyspace to another node, at least 1. A node receives
+    /// one replica at a time.
+    pub move_bytes_per_s: u64,
     /// Create a cluster with one member from the state of this member. For disaster recovery, if the majority is
     /// permanently lost.
     pub force_new_cluster: bool,
@@ -111,6 +124,10 @@ impl Config {
             initial_cluster: BTreeMap::from([("default".to_owned(), vec![peer])]),
             initial_cluster_token: "etcd-cluster".to_owned(),
             initial_state: InitialState::New,
+            join_urls: Vec::new(),
+            join_token: String::new(),
+            dead_after: Duration::from_secs(300),
+            move_bytes_per_s: 32 << 20,
             force_new_cluster: false,
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
@@ -143,7 +160,15 @@ impl Config {
         for url in self.listen_peer_urls.iter().chain(&self.advertise_peer_urls) {
             self.validate_peer_url(url)?;
         }
-        self.validate_initial_cluster()
+        for url in &self.join_urls {
+            self.validate_peer_url(url)?;
+        }
+        if self.join_urls.is_empty() { self.validate_initial_cluster() } else { Ok(()) }
+    }
+
+    /// Whether the first start creates a new cluster.
+    pub(crate) fn founds_cluster(&self) -> bool {
+        self.initial_state == InitialState::New && self.join_urls.is_empty()
     }
 
     /// Whether this member has started before. It then ignores the settings for a new cluster.
@@ -178,6 +203,9 @@ impl Config {
         }
         if !(1..=100).contains(&self.background_percent) {
             return Err("--background-percent must be between 1 and 100".to_owned());
+        }
+        if self.move_bytes_per_s < MOVE_BYTES_PER_S_MIN {
+            return Err(format!("--move-bytes-per-second must be at least {MOVE_BYTES_PER_S_MIN}"));
         }
         if self.apply_at_once == 0 {
             return Err("apply_at_once must not be 0, because no entry would be applied".to_owned());

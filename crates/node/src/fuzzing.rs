@@ -167,6 +167,7 @@ pub fn peer_hello_samples() -> Vec<Vec<u8>> {
         instance: 4,
         wants_answers: true,
         peer_urls: vec!["http://a:1".to_owned()],
+        ..hello::Hello::default()
     };
     let hello = hello.encode_to_vec();
     let mut stream = Vec::from(hello::MAGIC);

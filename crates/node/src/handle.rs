@@ -1,26 +1,31 @@
 //! The interface between a member and its frontend.
 
+mod calls;
 mod keyspaces;
+mod nodes;
 mod served;
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use etcd::{Caller, Command, Error, Request, Response, Route};
+use etcd::{Caller, Command, Error, KeyspaceAction, KeyspaceChange, Request, Response, Route};
 use mvcc::engine::Engine as _;
 use mvcc::{Commit, View};
 use prometheus_client::registry::Registry;
 use store::NodeId;
 use tokio::sync::{Notify, mpsc, oneshot};
 
+pub(crate) use calls::Calls;
 pub use keyspaces::{Access, Content};
+pub use nodes::{Forwarded, ForwardedClient};
 pub(crate) use served::Served;
 
 use crate::Engine;
 use crate::core::{Input, MemberStatus, RangeStatus, Token};
 use crate::metrics::Metrics;
 use crate::runtime::{Inbox, Limit, Reply};
+use crate::transport::{Identity, Links};
 
 /// The maximum number of commits that wait for one subscriber. The feed of a slower subscriber ends.
 pub const FEED_COMMITS_MAX: usize = 8192;
@@ -43,6 +48,15 @@ pub(crate) struct Shared {
     pub(crate) check: (Mutex<Option<View>>, Notify),
     pub(crate) in_flight: Arc<Limit>,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) nodes: ArcSwap<Vec<placement::Node>>,
+    /// What a frontend needs to connect to another one, and where such connections arrive.
+    pub(crate) peers: (Arc<Links>, Identity),
+    pub(crate) forwarded: Mutex<Option<mpsc::Sender<Forwarded>>>,
+    pub(crate) calls: Mutex<calls::Calls>,
+    pub(crate) samples: Mutex<calls::Samples>,
+    pub(crate) data_dir: Mutex<std::path::PathBuf>,
+    /// Whether the data directory has the newest format.
+    pub(crate) is_upgraded: std::sync::atomic::AtomicBool,
 }
 
 impl Shared {
@@ -124,7 +138,8 @@ impl Handle {
     /// Returns an error if leadership could not be confirmed in time.
     pub async fn read_index(&self) -> Result<View, Error> {
         self.ask(Reply::Ready, |token| Input::ReadIndex(self.served.range, token)).await?;
-        Ok(self.view())
+        // The core thread no longer updates the view then.
+        self.ended().map_or_else(|| Ok(self.view()), Err)
     }
 
     /// The current state of this member, which may be older than that of the leader.
@@ -195,8 +210,18 @@ impl Handle {
     /// # Errors
     /// Returns [`Error::NotLeader`], [`Error::BadLeaderTransferee`], or a timeout.
     pub async fn move_leader(&self, to: u64) -> Result<(), Error> {
+        let is_placed = self.served.range != self.shared.default.range;
+        if is_placed {
+            // Otherwise the new leader would transfer the leadership back.
+            let change = KeyspaceChange::new(KeyspaceAction::SetLeader, &self.name);
+            let change = KeyspaceChange { id: self.keyspace_id(), node: to, ..change };
+            self.change_keyspace(Caller::Member, change).await?;
+        }
         let input = |token| Input::MoveLeader(self.served.range, token, NodeId(to));
-        self.ask(Reply::Response, input).await.map(drop)
+        match self.ask(Reply::Response, input).await {
+            Err(Error::NotLeader) if is_placed => Ok(()),
+            result => result.map(drop),
+        }
     }
 
     /// Transfers the leadership of all ranges, because this member will stop. Returns when another member leads, or at

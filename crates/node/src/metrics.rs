@@ -240,7 +240,7 @@ impl Metrics {
             ("quorate_ranges_awake", "Ranges whose state is open", &self.ranges_awake),
             (
                 "quorate_ranges_unsettled",
-                "Ranges that this member leads, and whose replicas it has yet to adapt to the members",
+                "Ranges that this member leads, and has yet to adapt to their placements",
                 &self.ranges_unsettled,
             ),
             (

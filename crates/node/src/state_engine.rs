@@ -19,6 +19,7 @@ use env::{Disk as _, RealDisk};
 use mvcc::engine::mem::MemEngine;
 use mvcc::engine::partition::Partition;
 use mvcc::engine::{EngineError, Table, Write};
+use storage::data_dir::{FORMAT_PREVIOUS, raise_format};
 use storage::legacy::Database;
 use storage::{DataDir, EngineOptions};
 use store::RangeId;
@@ -90,7 +91,7 @@ pub(crate) fn open(
     if !path.exists() && !convert(data, &old, &options)? {
         return Ok(None);
     }
-    data.raise_format()?;
+    raise_format(&RealDisk, data.path(), FORMAT_PREVIOUS)?;
     delete(&old)?;
     open_or_create(&path, options).map(Some)
 }
@@ -157,7 +158,7 @@ fn convert(
         delete(std::slice::from_ref(&new))?;
     }
     copied?;
-    data.raise_format()?;
+    raise_format(&RealDisk, data.path(), FORMAT_PREVIOUS)?;
     let io = |error| StateEngineError::Io { path: path.clone(), error };
     fs::rename(&new, &path).map_err(io)?;
     RealDisk.sync_dir(data.path()).map_err(io)?;

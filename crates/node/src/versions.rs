@@ -27,6 +27,7 @@ pub fn older(frame: Bytes) -> Bytes {
     frame.liveness.clear();
     (frame.closing, frame.process, frame.disk_full) = (None, 0, None);
     frame.checkpoint_progress = None;
+    (frame.declines_leadership, frame.disk_percent, frame.loads) = (false, 0, Vec::new());
     frame.forwards.iter_mut().for_each(|forward| forward.process = 0);
     frame.read_indexes.iter_mut().for_each(|point| (point.term, point.range) = (None, None));
     frame.read_index_replies.iter_mut().for_each(|reply| reply.range = None);
@@ -103,6 +104,12 @@ struct Parts {
     disk_full: Option<bool>,
     #[prost(uint32, optional, tag = "10")]
     checkpoint_progress: Option<u32>,
+    #[prost(bool, tag = "11")]
+    declines_leadership: bool,
+    #[prost(uint32, tag = "12")]
+    disk_percent: u32,
+    #[prost(bytes = "bytes", repeated, tag = "13")]
+    loads: Vec<Bytes>,
     #[prost(string, tag = "1000")]
     more: String,
 }

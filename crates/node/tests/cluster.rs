@@ -307,6 +307,7 @@ fn a_member_that_has_lost_its_data_is_refused() {
                 name: format!("n{n}"),
                 client_urls: vec![format!("http://c{n}:1")],
                 feature_level: etcd::FEATURE_LEVEL,
+                locality: Vec::new(),
             };
             nodes[first].handle().execute(Request::Publish(publish)).await.unwrap();
         }

@@ -31,11 +31,16 @@ async fn open(node: &Node, name: &str) -> Handle {
     surely(async || node.handle().keyspace(name).await).await
 }
 
+fn settings(name: &str) -> KeyspaceChange {
+    KeyspaceChange::new(KeyspaceAction::Create, name)
+}
+
 async fn create(node: &Node, name: &str) {
-    let create = async || match node.handle().create_keyspace(Caller::Anonymous, name, 0).await {
-        Err(Error::KeyspaceExists) => Ok(()),
-        other => other.map(drop),
-    };
+    let create =
+        async || match node.handle().create_keyspace(Caller::Anonymous, settings(name)).await {
+            Err(Error::KeyspaceExists) => Ok(()),
+            other => other.map(drop),
+        };
     surely(create).await;
 }
 
@@ -69,7 +74,16 @@ fn start_with_keyspaces(configs: &[Config]) -> Vec<Node> {
 }
 
 fn start(configs: &[Config]) -> Vec<Node> {
-    configs.iter().map(|config| Node::start(config).unwrap()).collect()
+    let nodes: Vec<Node> = configs.iter().map(|config| Node::start(config).unwrap()).collect();
+    nodes.iter().zip(configs).for_each(|(node, config)| publish(node, config));
+    nodes
+}
+
+/// Only a node that has published its name receives replicas.
+fn publish(node: &Node, config: &Config) {
+    let (member_id, name) = (node.handle().member_id(), config.name.clone());
+    let publish = etcd::Publish { member_id, name, ..Default::default() };
+    run(surely(async || node.handle().execute(Request::Publish(publish.clone())).await));
 }
 
 fn stop(nodes: Vec<Node>) {
@@ -110,7 +124,7 @@ fn a_keyspace_with_the_name_of_a_deleted_one_is_empty() {
     let delete = KeyspaceChange::new(KeyspaceAction::Delete, "a");
     run(nodes[0].handle().change_keyspace(Caller::Anonymous, delete)).unwrap();
     run(create(&nodes[0], "a"));
-    assert!(old.is_deleted());
+    assert_eq!(old.ended(), Some(Error::KeyspaceNotFound));
     assert_eq!(run(old.read_index()).err(), Some(Error::KeyspaceNotFound));
     assert_eq!(run(get(&nodes[0], "a")), None);
     drop(old);
@@ -127,7 +141,11 @@ fn a_copy_has_the_history_and_is_replicated_before_it_is_ready() {
     let mut nodes = start_with_keyspaces(&configs(dir.path(), 3));
     let copier = nodes.pop().unwrap();
     let load = |name, content| {
-        run(copier.handle().load_keyspace(Caller::Anonymous, name, 0, (content, Access::Unchanged)))
+        run(copier.handle().load_keyspace(
+            Caller::Anonymous,
+            settings(name),
+            (content, Access::Unchanged),
+        ))
     };
     let source = run(async { open(&copier, "a").await.read_index().await }).unwrap();
     load("copy", Content::Copy(source.clone())).unwrap();
@@ -163,6 +181,7 @@ fn keyspaces_move_to_a_new_member_before_the_old_one_is_removed() {
     };
     second.initial_cluster.insert(second.name.clone(), peer_urls);
     let new = Node::start(&second).unwrap();
+    publish(&new, &second);
     let remove = Request::MemberRemove(pb::MemberRemoveRequest { id: old.handle().member_id() });
     run(until(async || new.handle().execute(remove.clone()).await == Err(Error::MemberNotFound)));
     old.stop();

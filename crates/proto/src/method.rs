@@ -65,6 +65,17 @@ methods! {
     keyspaces = "quoratepb.Keyspaces" {
         CREATE = "KeyspaceCreate", IMPORT = "KeyspaceImport", GET = "KeyspaceGet",
         LIST = "KeyspaceList", UPDATE = "KeyspaceUpdate", DELETE = "KeyspaceDelete",
+        SNAPSHOT = "KeyspaceSnapshot",
+    }
+    /// Nodes. Only Quorate has this service.
+    nodes = "quoratepb.Nodes" {
+        LIST = "NodeList", DRAIN = "NodeDrain", TOKEN = "NodeToken", RECOVER = "Recover",
+        UPGRADE_FINALIZE = "UpgradeFinalize",
+    }
+    /// The calls of one node of Quorate to another.
+    peer = "quoratepb.Peer" {
+        REPLICAS = "PeerReplicas", REPORT = "PeerReport", RECOVER = "PeerRecover",
+        FINALIZE = "PeerFinalize",
     }
     /// Health.
     health = "grpc.health.v1.Health" { CHECK = "Check", WATCH = "Watch", }

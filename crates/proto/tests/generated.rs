@@ -25,6 +25,7 @@ const FILES: &[&str] = &[
     "lock.proto",
     "maintenance.proto",
     "mvcc.proto",
+    "nodes.proto",
     "watch.proto",
 ];
 

@@ -82,9 +82,9 @@ pub trait Backend: Clone + Send + 'static {
         self.member().map_or(0, Handle::keyspace_id)
     }
 
-    /// Whether that keyspace was deleted. Its feeds end then.
-    fn is_deleted(&self) -> bool {
-        self.member().is_some_and(Handle::is_deleted)
+    /// Why this backend no longer serves that keyspace, if it does not: see [`Handle::ended`]. Its feeds end then.
+    fn ended(&self) -> Option<Error> {
+        self.member()?.ended()
     }
 
     /// Returns a view for a linearizable read. It contains all writes that any member acknowledged before this call.

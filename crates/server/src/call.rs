@@ -1,7 +1,7 @@
 //! The methods of the gRPC API and their properties.
 
 use proto::method::{
-    auth, cluster, election, health, keyspaces, kv, lease, lock, maintenance, watch,
+    auth, cluster, election, health, keyspaces, kv, lease, lock, maintenance, nodes, peer, watch,
 };
 
 /// The type of a gRPC method: whether each side sends one message or a stream.
@@ -114,6 +114,16 @@ calls! {
     KeyspaceList = keyspaces::LIST, Unary;
     KeyspaceUpdate = keyspaces::UPDATE, Unary;
     KeyspaceDelete = keyspaces::DELETE, Unary;
+    KeyspaceSnapshot = keyspaces::SNAPSHOT, ServerStream;
+    NodeList = nodes::LIST, Unary;
+    NodeDrain = nodes::DRAIN, Unary;
+    NodeToken = nodes::TOKEN, Unary;
+    Recover = nodes::RECOVER, Unary;
+    UpgradeFinalize = nodes::UPGRADE_FINALIZE, Unary;
+    PeerReplicas = peer::REPLICAS, Unary;
+    PeerReport = peer::REPORT, Unary;
+    PeerRecover = peer::RECOVER, Unary;
+    PeerFinalize = peer::FINALIZE, Unary;
     HealthCheck = health::CHECK, Unary;
     HealthWatch = health::WATCH, ServerStream;
 }
@@ -148,7 +158,7 @@ impl Call {
                 | Call::MemberPromote
                 | Call::Defragment
                 | Call::Downgrade
-        ) || self.names().0 == keyspaces::SERVICE
+        ) || [keyspaces::SERVICE, nodes::SERVICE, peer::SERVICE].contains(&self.names().0)
     }
 
     /// Whether this call may wait for other clients without a time limit.

@@ -31,12 +31,13 @@ use crate::backend::Backend;
 use crate::budget::{Account, Budget};
 use crate::config::Config;
 use crate::connection::{ConnectionState, Driver};
+use crate::forward::Tunnels;
 use crate::gateway;
 use crate::grpc::Status;
 use crate::grpc::frame::Source;
 use crate::grpc::metadata::{JSON_KEYSPACE, KEYSPACE};
 use crate::http as pages;
-use crate::keyspace::{Keyspace, Keyspaces};
+use crate::keyspace::Keyspaces;
 use crate::metrics::Metrics;
 use crate::select::{self, Selector};
 
@@ -77,6 +78,8 @@ pub(crate) enum Purpose {
     Metrics,
     /// The gRPC calls of the JSON gateway, within the process.
     Gateway,
+    /// The gRPC calls that another node forwards or makes.
+    Forwarded,
 }
 
 /// The first frame on a connection that a client should open to another member: GOAWAY (RFC 9113, section 6.8), which says
@@ -106,14 +109,28 @@ pub(crate) struct Client {
     pub(crate) account: Arc<Account>,
     /// Executes the JSON requests of this connection.
     pub(crate) gateway: gateway::Client,
+    pub(crate) tunnels: Tunnels,
+    /// Whether this is a node, which has all permissions.
+    pub(crate) is_member: bool,
 }
 
 impl Client {
     /// A client without a certificate.
     pub(crate) fn new(peer: Remote, purpose: Purpose, tls: bool, account: Arc<Account>) -> Self {
         let (tokens, gateway) = (ConnectionTokens::default(), gateway::Client::default());
-        let selector = Selector::default();
-        Self { peer, purpose, tls, certificate: None, tokens, selector, account, gateway }
+        let (selector, tunnels, is_member) = (Selector::default(), Tunnels::default(), false);
+        Self {
+            peer,
+            purpose,
+            tls,
+            certificate: None,
+            tokens,
+            selector,
+            account,
+            gateway,
+            tunnels,
+            is_member,
+        }
     }
 
     /// The same client on another connection within this process. Its certificate names no user there.
@@ -137,7 +154,13 @@ impl Client {
 }
 
 /// An accepted connection that was not yet taken over by a frontend.
-pub(crate) struct Accepted {
+pub(crate) enum Accepted {
+    Client(ClientSocket),
+    Peer(Box<node::Forwarded>),
+}
+
+/// The connection of a client, before any handshake.
+pub(crate) struct ClientSocket {
     pub(crate) socket: net::Accepted,
     pub(crate) peer: Remote,
     pub(crate) purpose: Purpose,
@@ -184,6 +207,8 @@ pub(crate) struct Frontend<B> {
     connections: Cell<usize>,
     idle: Notify,
     load: Load,
+    /// See [`Frontend::own_client`].
+    own_client: RefCell<Option<Rc<Client>>>,
 }
 
 impl<B: Backend> Frontend<B> {
@@ -207,6 +232,7 @@ impl<B: Backend> Frontend<B> {
             connections: Cell::new(0),
             idle: Notify::new(),
             load,
+            own_client: RefCell::default(),
         })
     }
 
@@ -262,17 +288,21 @@ impl<B: Backend> Frontend<B> {
         self.began.checked_add(at).unwrap_or_else(|| Instant::now() + FAR)
     }
 
-    /// The keyspace of a request that is not a gRPC call.
-    pub(crate) async fn keyspace_of(
-        &self,
-        client: &Client,
-        headers: &HeaderMap,
-    ) -> Result<Rc<Keyspace<B>>, Status> {
+    /// The name of the keyspace of a request that is not a gRPC call.
+    pub(crate) fn select(&self, client: &Client, headers: &HeaderMap) -> Result<String, Status> {
         let value = |name| headers.get(name).map(HeaderValue::as_bytes);
         let (domain, named) = (self.config.keyspace_domain.as_deref(), value(KEYSPACE));
         let selected =
             client.selector.select(domain, value("host"), named.or(value(JSON_KEYSPACE)))?;
-        self.keyspaces.open(&selected.name).await
+        Ok(selected.name.into_owned())
+    }
+
+    /// This node, as a client of others.
+    pub(crate) fn own_client(&self) -> Rc<Client> {
+        let mut own = self.own_client.borrow_mut();
+        own.take_if(|own| own.account.is_closed());
+        let described = node::ForwardedClient { is_member: true, ..Default::default() };
+        Rc::clone(own.get_or_insert_with(|| Rc::new(Client::of_peer(&self.budget, described))))
     }
 
     fn turns_clients_away(&self) -> bool {
@@ -283,13 +313,24 @@ impl<B: Backend> Frontend<B> {
         self.connections.set(self.connections.get() + 1);
         self.metrics.connections.inc();
         let (guard, frontend) = (ConnectionGuard(Rc::clone(self)), Rc::clone(self));
-        let Accepted { socket, peer, purpose, tls, keyspace } = accepted;
-        let account = self.budget.open(peer);
-        let mut client = Client::new(peer, purpose, tls, Arc::clone(&account));
-        client.selector.fixed = keyspace;
+        let client = match &accepted {
+            &Accepted::Client(ClientSocket { peer, purpose, tls, ref keyspace, .. }) => {
+                let selector = Selector { fixed: keyspace.clone(), ..Selector::default() };
+                Client { selector, ..Client::new(peer, purpose, tls, self.budget.open(peer)) }
+            }
+            Accepted::Peer(forwarded) => Client::of_peer(&self.budget, forwarded.1.clone()),
+        };
+        let (account, peer, tls) = (Arc::clone(&client.account), client.peer, client.tls);
         let task = tokio::task::spawn_local(async move {
             let _charge = client.account.charge(if tls { TLS_BYTES } else { 0 } + CONNECTION_BYTES);
-            if let Err(error) = frontend.serve(socket, client).await {
+            let served = match accepted {
+                Accepted::Client(accepted) => frontend.serve(accepted.socket, client).await,
+                Accepted::Peer(forwarded) => {
+                    Box::pin(frontend.serve_http2(forwarded.0, BytesMut::new(), Rc::new(client)))
+                        .await
+                }
+            };
+            if let Err(error) = served {
                 tracing::debug!(%peer, %error, "connection closed");
             }
             drop(guard);

@@ -19,11 +19,13 @@ use hyper::body::{Frame, SizeHint};
 use proto::etcdserverpb as pb;
 
 use crate::backend::Backend;
+use crate::call::Call;
+use crate::forward::{Outgoing, Target};
 use crate::frontend::{Client, Frontend, Purpose};
 use crate::gateway;
 use crate::grpc::Status;
 use crate::grpc::frame::Source;
-use crate::grpc::metadata::KNOWN_HEADERS;
+use crate::grpc::metadata::{self, KNOWN_HEADERS};
 use crate::keyspace::Keyspace;
 use crate::metrics::StateNumbers;
 use crate::service::maintenance;
@@ -31,6 +33,7 @@ use crate::service::maintenance;
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
 const METRICS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// A condition that a probe checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -204,7 +207,8 @@ async fn page_or_error<B: Backend>(
         ("/readyz", name) => Some(("readyz", Check::READYZ, name)),
         _ => None,
     };
-    let known = matches!(path, "/health" | "/version" | "/metrics" | "/debug/vars");
+    let known =
+        matches!(path, "/health" | "/version" | "/metrics" | "/metrics/keyspaces" | "/debug/vars");
     if !known && probe.is_none() {
         return error_page(StatusCode::NOT_FOUND, "404 page not found");
     }
@@ -216,9 +220,18 @@ async fn page_or_error<B: Backend>(
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
         return response;
     }
-    let selected = match client.purpose {
-        Purpose::Metrics => Ok(Rc::clone(frontend.keyspaces.default())),
-        _ => frontend.keyspace_of(client, &head.headers).await,
+    let selected = async {
+        let name = match client.purpose {
+            Purpose::Metrics => etcd::DEFAULT_KEYSPACE.to_owned(),
+            _ => frontend.select(client, &head.headers)?,
+        };
+        Ok((frontend.keyspaces.open(&name).await, name))
+    };
+    let selected = match selected.await {
+        Ok((Err(status), name)) if status.is_no_replica() => {
+            return Box::pin(remote_page(frontend, client, head, (&name, path))).await;
+        }
+        selected => selected.and_then(|(opened, _)| opened),
     };
     let (query, keyspace) = match &selected {
         Ok(keyspace) => (Query(query), keyspace),
@@ -242,7 +255,67 @@ async fn page_or_error<B: Backend>(
             Ok(()) => variables(keyspace),
             Err(status) => error_page(StatusCode::UNAUTHORIZED, &status.message),
         },
+        (None, "/metrics/keyspaces") => Box::pin(keyspace_metrics(keyspace, client, head)).await,
         (None, _) => metrics(keyspace),
+    }
+}
+
+/// A page of a keyspace that other nodes serve. It is healthy if one of them can read it.
+async fn remote_page<B: Backend>(
+    frontend: &Rc<Frontend<B>>,
+    client: &Client,
+    head: &Parts,
+    (name, path): (&str, &str),
+) -> Response<Bytes> {
+    let (own, target) = (frontend.own_client(), Target::Keyspace(name));
+    let read = async {
+        let range = pb::RangeRequest { key: Bytes::from_static(b"health"), ..Default::default() };
+        let outgoing = Outgoing::of_member(frontend, &own, target, Call::Range);
+        outgoing.ask::<pb::RangeResponse>(&range).await.map(drop)
+    };
+    let (checked, page) = match path {
+        "/version" if frontend.config.public_version => {
+            (Ok(()), version(frontend.keyspaces.default()))
+        }
+        "/version" => {
+            let token = head.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
+            let headers = metadata::forwarded(token, (false, false), None);
+            let outgoing =
+                Outgoing { frontend, client, target, call: Call::Status, authority: None, headers };
+            (outgoing.unary(&[]).await.map(drop), version(frontend.keyspaces.default()))
+        }
+        "/health" => (read.await, page(JSON, "{\"health\":\"true\",\"reason\":\"\"}")),
+        _ if path.starts_with("/livez") => (Ok(()), page(TEXT, "ok\n")),
+        _ if path.starts_with("/readyz") => (read.await, page(TEXT, "ok\n")),
+        _ => return error_page(StatusCode::FORBIDDEN, &Error::ConcernsCluster.to_string()),
+    };
+    match checked {
+        Ok(()) => page,
+        Err(status) if path == "/version" && status.code != etcd::Code::Unavailable => {
+            error_page(StatusCode::UNAUTHORIZED, &status.message)
+        }
+        Err(status) => error_page(StatusCode::SERVICE_UNAVAILABLE, &status.message),
+    }
+}
+
+/// `/metrics/keyspaces`. Tenants can reach the client URLs, and must not learn each other's names there.
+async fn keyspace_metrics<B: Backend>(
+    cluster: &Rc<Keyspace<B>>,
+    client: &Client,
+    head: &Parts,
+) -> Response<Bytes> {
+    if client.purpose != Purpose::Metrics
+        && let Err(status) = require(cluster, client, head, Need::Root).await
+    {
+        let text = format!("{}; send a token, or use --listen-metrics-urls", status.message);
+        return error_page(StatusCode::UNAUTHORIZED, &text);
+    }
+    let text = async {
+        crate::metrics::keyspaces::text(cluster.backend.member().ok_or(Error::NotCapable)?).await
+    };
+    match text.await {
+        Ok(text) => page(OPEN_METRICS, text),
+        Err(error) => error_page(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
     }
 }
 

@@ -55,7 +55,7 @@ pub(crate) struct Keyspace<B> {
     pub(crate) snapshots: Arc<Semaphore>,
     /// See [`Keyspace::changes`].
     changes: OnceCell<broadcast::Sender<Option<Arc<Commit>>>>,
-    /// Notified when the keyspace is deleted, or has had no leader for too long.
+    /// Notified when the keyspace is deleted or moves away, or has had no leader for too long.
     interruption: Notify,
     leaderless_ticks: Cell<u32>,
     unused_ticks: Cell<u32>,
@@ -103,7 +103,7 @@ impl<B: Backend> Keyspaces<B> {
         }
         let others = self.others.borrow();
         let keyspace =
-            &others.get(name).filter(|open| !open.keyspace.backend.is_deleted())?.keyspace;
+            &others.get(name).filter(|open| open.keyspace.backend.ended().is_none())?.keyspace;
         keyspace.unused_ticks.set(0);
         Some(Rc::clone(keyspace))
     }
@@ -186,7 +186,7 @@ impl<B: Backend> Open<B> {
 
     /// Counts one tick.
     fn is_needed(&self) -> bool {
-        if self.keyspace.backend.is_deleted() {
+        if self.keyspace.backend.ended().is_some() {
             self.keyspace.interruption.notify_waiters();
             return false;
         }
@@ -228,15 +228,34 @@ impl<B: Backend> Keyspace<B> {
         self.changes.get_or_init(|| broadcast::Sender::new(CHANGES_QUEUE_LEN)).subscribe()
     }
 
-    /// Waits until the keyspace is deleted, or, if `require_leader` is set, until it has had no leader for too long.
+    /// Waits until the keyspace is deleted or moves away, or, if `require_leader` is set, until it has had no leader for too long.
     pub(crate) async fn interrupted(&self, require_leader: bool) -> Status {
-        while !self.backend.is_deleted() {
+        loop {
+            if let Some(reason) = self.backend.ended() {
+                return with_name(reason, self.backend.keyspace_name());
+            }
             self.interruption.notified().await;
-            if require_leader && !self.backend.is_deleted() {
+            if require_leader && self.backend.ended().is_none() {
                 return Error::NoLeader.into();
             }
         }
-        with_name(Error::KeyspaceNotFound, self.backend.keyspace_name())
+    }
+
+    /// Waits up to an election timeout for a leader, except in `default`, which fails at once as in etcd. The leaders of
+    /// other keyspaces move together with their replicas, just when clients open their watches again, and etcd's clients
+    /// give up a watch after this error.
+    pub(crate) async fn wait_for_leader(&self) -> Result<(), Error> {
+        const CHECKS: u32 = 50;
+        for _ in (0..CHECKS).filter(|_| !self.is_default()) {
+            tokio::time::sleep(self.config.election_timeout / CHECKS).await;
+            if let Some(reason) = self.backend.ended() {
+                return Err(reason);
+            }
+            if self.backend.raft_status().leader.is_some() {
+                return Ok(());
+            }
+        }
+        Err(Error::NoLeader)
     }
 
     fn check_leader(&self) {
@@ -267,7 +286,7 @@ impl<B: Backend> Keyspace<B> {
                     tokio::task::yield_now().await;
                 }
             }
-            if self.backend.is_deleted() {
+            if self.backend.ended().is_some() {
                 return self.interruption.notify_waiters();
             }
             if *drain.borrow() {

@@ -36,6 +36,7 @@ mod budget;
 mod call;
 mod config;
 mod connection;
+mod forward;
 mod frontend;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]

@@ -3,6 +3,7 @@
 //! The counters of all methods are created at the start, so a call only has to increment them. The page always has the
 //! text format 0.0.4, like that of etcd. The newer OpenMetrics would change the names of some counters.
 
+pub(crate) mod keyspaces;
 mod member;
 
 use std::sync::atomic::{AtomicU64, Ordering};

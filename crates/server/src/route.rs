@@ -23,6 +23,7 @@ use crate::backend::Backend;
 use crate::budget::{Charge, Meter};
 use crate::call::{Call, Kind, unknown};
 use crate::connection::{ConnectionState, RequestBody, ResponseStream};
+use crate::forward::{self, Outgoing, Target};
 use crate::frontend::{Client, Frontend, Purpose};
 use crate::grpc::frame::Source;
 use crate::grpc::metadata::{self, deadline_exceeded, is_grpc};
@@ -32,16 +33,18 @@ use crate::http::{self as pages, Body};
 use crate::keyspace::Keyspace;
 use crate::read_index::{linearizable_view, wait_for_staleness};
 use crate::service::{
-    auth, election, health, keyspaces, lease, lock, maintenance, members, range_stream, requests,
-    watch,
+    auth, election, health, keyspaces, lease, lock, maintenance, members, nodes, peer,
+    range_stream, recovery, requests, watch,
 };
 
 /// A running gRPC call.
 pub(crate) struct Context<B: Backend> {
     pub(crate) frontend: Rc<Frontend<B>>,
     pub(crate) keyspace: Rc<Keyspace<B>>,
-    /// The URL that the client has used, if it selects the keyspace and the call lists the members.
-    pub(crate) keyspace_url: Option<String>,
+    /// The name of the keyspace, if this node has no replica of it. Then `keyspace` is `default`.
+    remote: Option<String>,
+    /// The host that the client has used, if it selects the keyspace and the call lists the members.
+    pub(crate) keyspace_host: Option<String>,
     pub(crate) call: Call,
     connection: Rc<ConnectionState>,
     stream: StreamId,
@@ -111,21 +114,26 @@ fn begin<B: Backend>(
 ) -> Pin<Box<dyn Future<Output = ()>>> {
     frontend.metrics.started(call);
     let (client, authority) = (&connection.client, head.authority.as_deref());
-    let domain = frontend.config.keyspace_domain.as_deref();
+    let is_forwarded = client.purpose == Purpose::Forwarded;
+    let domain = frontend.config.keyspace_domain.as_deref().filter(|_| !is_forwarded);
     let selected = client.selector.select(domain, authority, metadata::keyspace(head));
     let metadata = selected.as_ref().map_err(Status::clone).and_then(|_| Metadata::read(head));
     let (token, mut charge) = (metadata::token(head), client.account.charge(0));
     charge.set(token.as_ref().map_or(0, |token| token.len()));
     let staleness_max = metadata.as_ref().ok().and_then(|metadata| metadata.staleness_max);
-    let needs_url = call == Call::MemberList && selected.as_ref().is_ok_and(|one| one.by_address);
-    let (scheme, host) = (if client.tls { "https" } else { "http" }, authority.unwrap_or_default());
+    let by_address = match is_forwarded {
+        true => authority != Some(forward::NO_ADDRESS.as_bytes()),
+        false => selected.as_ref().is_ok_and(|one| one.by_address),
+    };
+    let host = || String::from_utf8_lossy(authority.unwrap_or_default()).into_owned();
     let name = selected.as_ref().map_or(etcd::DEFAULT_KEYSPACE, |selected| &selected.name);
     let open = frontend.keyspaces.get(name);
     let to_open = open.is_none().then(|| name.to_owned());
     let mut context = Context {
         frontend: Rc::clone(frontend),
         keyspace: open.unwrap_or_else(|| Rc::clone(frontend.keyspaces.default())),
-        keyspace_url: needs_url.then(|| format!("{scheme}://{}", String::from_utf8_lossy(host))),
+        remote: None,
+        keyspace_host: (call == Call::MemberList && by_address).then(host),
         call,
         connection: Rc::clone(connection),
         stream,
@@ -142,9 +150,14 @@ fn begin<B: Backend>(
     let Some(name) = to_open else { return Box::pin(Rc::new(context).run(metadata, body)) };
     Box::pin(async move {
         // After an error the call only reports it, so it never uses the keyspace that it has begun with.
-        let opened = context.frontend.keyspaces.open(&name).await;
-        let metadata = opened.map(|keyspace| context.keyspace = keyspace).and(metadata);
-        Rc::new(context).run(metadata, body).await;
+        let opened = match context.frontend.keyspaces.open(&name).await {
+            Err(status) if context.may_forward(&status) => {
+                context.remote = Some(name);
+                Ok(())
+            }
+            opened => opened.map(|keyspace| context.keyspace = keyspace),
+        };
+        Rc::new(context).run(opened.and(metadata), body).await;
     })
 }
 
@@ -238,13 +251,14 @@ impl<B: Backend> Context<B> {
             .metrics
             .client(self.call, version.and_then(|version| str::from_utf8(version).ok()));
         let raft_status = self.keyspace.backend.raft_status();
-        if raft_status.is_learner && !self.call.is_for_learners() {
+        let is_learner = raft_status.is_learner && self.keyspace.is_default();
+        if is_learner && !self.call.is_for_learners() && !self.client().is_member {
             return Err(Error::NotSupportedForLearner.into());
         }
-        if self.require_leader && raft_status.leader.is_none() {
-            return Err(Error::NoLeader.into());
+        if self.require_leader && raft_status.leader.is_none() && self.remote.is_none() {
+            Box::pin(self.keyspace.wait_for_leader()).await?;
         }
-        if !self.keyspace.is_default() && self.call.concerns_cluster() {
+        if (self.remote.is_some() || !self.keyspace.is_default()) && self.call.concerns_cluster() {
             return Err(Error::ConcernsCluster.into());
         }
         let messages = Messages::new(body, metadata.encoding, frontend.config.message_bytes_max());
@@ -262,6 +276,48 @@ impl<B: Backend> Context<B> {
         .map(Finished::Message)
     }
 
+    /// Whether another node should serve a call that has failed like this.
+    pub(crate) fn may_forward(&self, status: &Status) -> bool {
+        status.is_no_replica() && self.client().purpose != Purpose::Forwarded
+    }
+
+    /// This call, for a node that serves this keyspace.
+    pub(crate) fn outgoing<'a>(&'a self, keyspace: &'a str) -> Outgoing<'a, B> {
+        let (frontend, client, call) = (&self.frontend, self.client(), self.call);
+        let (target, authority) = (Target::Keyspace(keyspace), self.keyspace_host.as_deref());
+        let (token, leader, version) =
+            (self.token.as_deref(), self.require_leader, self.wants_version);
+        let headers = metadata::forwarded(token, (leader, version), self.staleness_max);
+        Outgoing { frontend, client, target, call, authority, headers }
+    }
+
+    async fn forward_unary(&self, keyspace: &str, message: Bytes) -> Result<Bytes, Status> {
+        let outgoing = self.outgoing(keyspace);
+        let (response, staleness) = tokio::select! {
+            biased;
+            response = outgoing.unary(&message) => response?,
+            status = self.connection.interrupted(), if self.call.may_wait() => return Err(status),
+        };
+        self.staleness.set(staleness);
+        self.frontend.metrics.sent(self.call, response.len());
+        Ok(response)
+    }
+
+    async fn forward_stream(&self, keyspace: &str, messages: Messages) -> Result<Finished, Status> {
+        let (only, messages) = match self.call.kind() {
+            Kind::BothStream => (None, Some(messages)),
+            Kind::Unary | Kind::ServerStream => (Some(self.only(messages).await?), None),
+        };
+        let accepted = self.outgoing(keyspace).begin(only.as_deref()).await?;
+        let responses = Rc::new(ResponseStream::open(&self.connection, self.stream));
+        let outcome = tokio::select! {
+            biased;
+            outcome = accepted.relay(messages, &responses) => outcome,
+            status = self.connection.interrupted() => Err(status),
+        };
+        Ok(Finished::Stream(responses, outcome.map(|staleness| self.staleness.set(staleness))))
+    }
+
     pub(crate) fn client(&self) -> &Client {
         &self.connection.client
     }
@@ -273,6 +329,7 @@ impl<B: Backend> Context<B> {
             Some(token) => {
                 crate::auth::identify(&self.keyspace, &self.client().tokens, token).await?
             }
+            None if self.client().is_member => Caller::Member,
             None => self.client().certificate.clone().map_or(Caller::Anonymous, Caller::User),
         };
         if let Caller::User(identity) = &caller {
@@ -469,13 +526,26 @@ async fn state_request<B: Backend>(
     if context.call == Call::Txn && operations::has_more_than(operations_max, &message) {
         return Err(Error::TooManyOps.into());
     }
-    let request = read(message)?;
-    let bytes = requests::execute_encoded(context, request).await?;
+    let copy = (!context.keyspace.is_default()).then(|| message.clone());
+    let bytes = match (requests::execute_encoded(context, read(message)?).await, copy) {
+        // The replica has moved meanwhile.
+        (Err(status), Some(message)) if context.may_forward(&status) => {
+            return Box::pin(
+                context.forward_unary(context.keyspace.backend.keyspace_name(), message),
+            )
+            .await;
+        }
+        (result, _) => result?,
+    };
     context.frontend.metrics.sent(context.call, bytes.len());
     Ok(bytes)
 }
 
 async fn dispatch<B: Backend>(cx: &Rc<Context<B>>, messages: Messages) -> Result<Bytes, Status> {
+    if let Some(keyspace) = &cx.remote {
+        return Box::pin(async { cx.forward_unary(keyspace, cx.only(messages).await?).await })
+            .await;
+    }
     let read: fn(Bytes) -> Result<EtcdRequest, Status> = match cx.call {
         Call::Range => |message| decode(message).map(EtcdRequest::Range),
         Call::Put => |message| decode(message).map(EtcdRequest::Put),
@@ -543,6 +613,15 @@ async fn dispatch_rare<B: Backend>(
         Call::KeyspaceList => unary(cx, messages, keyspaces::list).await,
         Call::KeyspaceUpdate => unary(cx, messages, keyspaces::update).await,
         Call::KeyspaceDelete => unary(cx, messages, keyspaces::delete).await,
+        Call::NodeList => unary(cx, messages, nodes::list).await,
+        Call::NodeDrain => unary(cx, messages, nodes::drain).await,
+        Call::NodeToken => unary(cx, messages, nodes::token).await,
+        Call::Recover => unary(cx, messages, recovery::recover).await,
+        Call::UpgradeFinalize => unary(cx, messages, nodes::finalize).await,
+        Call::PeerReplicas => unary(cx, messages, peer::replicas).await,
+        Call::PeerReport => unary(cx, messages, peer::report).await,
+        Call::PeerRecover => unary(cx, messages, peer::recover).await,
+        Call::PeerFinalize => unary(cx, messages, peer::finalize).await,
         Call::HealthCheck => unary(cx, messages, health::check).await,
         Call::Authenticate => unary(cx, messages, auth::authenticate).await,
         Call::UserAdd => unary(cx, messages, auth::user_add).await,
@@ -555,6 +634,9 @@ async fn dispatch_stream<B: Backend>(
     cx: &Rc<Context<B>>,
     messages: Messages,
 ) -> Result<Finished, Status> {
+    if let Some(keyspace) = &cx.remote {
+        return cx.forward_stream(keyspace, messages).await;
+    }
     match cx.call {
         Call::RangeStream => {
             let request = decode(cx.only(messages).await?)?;
@@ -567,6 +649,10 @@ async fn dispatch_stream<B: Backend>(
         }
         Call::KeyspaceImport => {
             cx.stream(|cx, responses| keyspaces::import(cx, responses, messages)).await
+        }
+        Call::KeyspaceSnapshot => {
+            let request = decode(cx.only(messages).await?)?;
+            cx.stream(|cx, responses| keyspaces::snapshot(cx, responses, request)).await
         }
         Call::Snapshot => {
             let request = decode(cx.only(messages).await?)?;

@@ -14,7 +14,7 @@ use crate::auth::Authenticator;
 use crate::backend::Backend;
 use crate::budget::Budget;
 use crate::config::Config;
-use crate::frontend::{Accepted, Drain, Frontend, Load, Purpose, Shared};
+use crate::frontend::{Accepted, ClientSocket, Drain, Frontend, Load, Purpose, Shared};
 use crate::listen::{ListenError, Port, Sockets};
 use crate::metrics::Metrics;
 use crate::scratch;
@@ -118,7 +118,8 @@ impl Server {
             let frontend = FrontendThread { number, backend, shared, load, incoming };
             server.threads.push(frontend.start()?);
         }
-        server.threads.push(Acceptor { ports: reserved, frontends, shared }.start()?);
+        let forwarded = backend.member().map(node::Handle::forwarded);
+        server.threads.push(Acceptor { ports: reserved, forwarded, frontends, shared }.start()?);
         Ok(server)
     }
 
@@ -216,6 +217,7 @@ where
 /// Accepts connections and assigns them to frontends.
 struct Acceptor {
     ports: Vec<Port>,
+    forwarded: Option<mpsc::Receiver<node::Forwarded>>,
     frontends: Vec<(mpsc::Sender<Accepted>, Load)>,
     shared: Shared,
 }
@@ -225,9 +227,12 @@ impl Acceptor {
         let runtime =
             || Builder::new_current_thread().enable_all().build_local(LocalOptions::default());
         in_thread("acceptor".to_owned(), runtime, move || async move {
-            let Acceptor { ports, frontends, shared } = self;
+            let Acceptor { ports, forwarded, frontends, shared } = self;
             let drain = shared.drain.clone();
             tokio::task::spawn_local(close_slow_readers(shared));
+            if let Some(forwarded) = forwarded {
+                tokio::task::spawn_local(accept_forwarded(forwarded, frontends.clone()));
+            }
             let accept =
                 |port| tokio::task::spawn_local(accept(port, frontends.clone(), drain.clone()));
             let tasks: Vec<_> = ports.into_iter().map(accept).collect();
@@ -274,13 +279,27 @@ async fn accept(port: Port, frontends: Vec<(mpsc::Sender<Accepted>, Load)>, mut 
             }
             Ok((socket, peer)) => {
                 let keyspace = keyspace.clone();
-                assign(&frontends, Accepted { socket, peer, purpose, tls, keyspace }).await;
+                assign(
+                    &frontends,
+                    Accepted::Client(ClientSocket { socket, peer, purpose, tls, keyspace }),
+                )
+                .await;
             }
             Err(error) => {
                 tracing::warn!(%error, "accepting a connection failed");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
+    }
+}
+
+/// Accepts the connections of other nodes.
+async fn accept_forwarded(
+    mut forwarded: mpsc::Receiver<node::Forwarded>,
+    frontends: Vec<(mpsc::Sender<Accepted>, Load)>,
+) {
+    while let Some(connection) = forwarded.recv().await {
+        assign(&frontends, Accepted::Peer(Box::new(connection))).await;
     }
 }
 

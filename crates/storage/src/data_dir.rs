@@ -27,6 +27,9 @@ use env::{Disk, DiskFile};
 /// keyspaces, which an earlier version would ignore.
 pub const FORMAT: u32 = 4;
 
+/// The format of the previous version. A directory keeps it until the operator finalizes the upgrade.
+pub const FORMAT_PREVIOUS: u32 = 3;
+
 /// The name of the file that is locked while the directory is in use.
 pub const LOCK: &str = "lock";
 const IDENTITY: &str = "identity";
@@ -140,39 +143,12 @@ impl<D: Disk> DataDir<D> {
                 Err(DataDirError::Foreign { path: self.path.clone(), found, expected: identity })
             }
             None => {
-                self.write_identity(identity)
+                write_identity(&self.disk, &self.path, identity, FORMAT)
                     .map_err(|source| DataDirError::Io { path: self.path.clone(), source })?;
                 self.identity = Some(identity);
                 Ok(())
             }
         }
-    }
-
-    /// Marks an existing directory with the present format, so that older versions of this program refuse it.
-    ///
-    /// # Errors
-    /// Returns `Io`.
-    pub fn raise_format(&self) -> Result<(), DataDirError> {
-        let Some(identity) = self.identity else { return Ok(()) };
-        let io = |source| DataDirError::Io { path: self.path.clone(), source };
-        // Usually nothing changes, and a start must work on a full disk.
-        if read(&self.disk, &self.path.join(IDENTITY)).map_err(io)? == encode(identity).as_bytes() {
-            return Ok(());
-        }
-        self.write_identity(identity).map_err(io)
-    }
-
-    fn write_identity(&self, identity: Identity) -> io::Result<()> {
-        let new = self.path.join(IDENTITY_NEW);
-        match self.disk.remove(&new) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let file = self.disk.create(&new)?;
-        file.write_at(encode(identity).as_bytes(), 0)?;
-        file.sync()?;
-        self.disk.rename(&new, &self.path.join(IDENTITY))?;
-        self.disk.sync_dir(&self.path)
     }
 
     /// The directory.
@@ -191,10 +167,49 @@ impl<D: Disk> DataDir<D> {
     }
 }
 
-fn encode(identity: Identity) -> String {
+/// The format of a directory. A new one gets [`FORMAT`].
+///
+/// # Errors
+/// Those of [`read_identity`].
+pub fn format<D: Disk>(disk: &D, dir: &Path) -> Result<u32, DataDirError> {
+    Ok(read_owner(disk, dir)?.map_or(FORMAT, |(_, format)| format))
+}
+
+/// Marks a directory with a format, unless it has this or a later one. Versions that do not know the format then refuse it.
+/// The caller must hold its lock.
+///
+/// # Errors
+/// Those of [`read_identity`].
+pub fn raise_format<D: Disk>(disk: &D, dir: &Path, format: u32) -> Result<(), DataDirError> {
+    match read_owner(disk, dir)? {
+        Some((identity, found)) if found < format => write_identity(disk, dir, identity, format)
+            .map_err(|source| DataDirError::Io { path: dir.to_path_buf(), source }),
+        _ => Ok(()),
+    }
+}
+
+fn write_identity<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    identity: Identity,
+    format: u32,
+) -> io::Result<()> {
+    let new = dir.join(IDENTITY_NEW);
+    match disk.remove(&new) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let file = disk.create(&new)?;
+    file.write_at(encode(identity, format).as_bytes(), 0)?;
+    file.sync()?;
+    disk.rename(&new, &dir.join(IDENTITY))?;
+    disk.sync_dir(dir)
+}
+
+fn encode(identity: Identity, format: u32) -> String {
     let Identity { cluster_id, member_id } = identity;
     let text =
-        format!("{TITLE}\nformat {FORMAT}\ncluster {cluster_id:016x}\nmember {member_id:016x}\n");
+        format!("{TITLE}\nformat {format}\ncluster {cluster_id:016x}\nmember {member_id:016x}\n");
     let checksum = crc32c::crc32c(text.as_bytes());
     format!("{text}checksum {checksum:08x}\n")
 }
@@ -215,6 +230,10 @@ pub fn lock<D: Disk>(disk: &D, dir: &Path) -> Result<D::Lock, DataDirError> {
 /// # Errors
 /// `Format`, `Corrupted` or `Io`.
 pub fn read_identity<D: Disk>(disk: &D, dir: &Path) -> Result<Option<Identity>, DataDirError> {
+    Ok(read_owner(disk, dir)?.map(|(identity, _)| identity))
+}
+
+fn read_owner<D: Disk>(disk: &D, dir: &Path) -> Result<Option<(Identity, u32)>, DataDirError> {
     let path = dir.join(IDENTITY);
     let io = |source| DataDirError::Io { path: path.clone(), source };
     let bytes = match read(disk, &path) {
@@ -240,7 +259,7 @@ enum Wrong {
     Damaged(&'static str),
 }
 
-fn decode(bytes: &[u8]) -> Result<Identity, Wrong> {
+fn decode(bytes: &[u8]) -> Result<(Identity, u32), Wrong> {
     let text = str::from_utf8(bytes).map_err(|_| Wrong::Damaged("it is not text"))?;
     let (summed, checksum) = text
         .rsplit_once("checksum ")
@@ -266,10 +285,11 @@ fn decode(bytes: &[u8]) -> Result<Identity, Wrong> {
     if format > FORMAT {
         return Err(Wrong::Newer(format));
     }
-    Ok(Identity {
+    let identity = Identity {
         cluster_id: field("cluster", 16, "it has no cluster")?,
         member_id: field("member", 16, "it has no member")?,
-    })
+    };
+    Ok((identity, format))
 }
 
 #[cfg(test)]
@@ -326,8 +346,8 @@ mod tests {
 
     #[test]
     fn every_flipped_bit_of_the_identity_is_detected() {
-        let text = encode(OURS);
-        assert_eq!(decode(text.as_bytes()), Ok(OURS));
+        let text = encode(OURS, FORMAT);
+        assert_eq!(decode(text.as_bytes()), Ok((OURS, FORMAT)));
         for bit in 0..text.len() * 8 {
             let mut damaged = text.clone().into_bytes();
             damaged[bit / 8] ^= 1 << (bit % 8);

@@ -208,6 +208,11 @@ impl Store {
         }
     }
 
+    /// Lets the voter on `node` rank first in the elections of a range. The current leader remains.
+    pub fn prefer_leader(&mut self, range: RangeId, node: NodeId) {
+        self.replicas.entry(range).and_modify(|replica| replica.preferred = Some(node));
+    }
+
     /// The number of replicas.
     #[must_use]
     pub fn replica_count(&self) -> usize {

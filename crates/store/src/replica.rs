@@ -15,11 +15,13 @@ pub struct Replica {
     pub(crate) nodes: Arc<[(ReplicaId, NodeId)]>,
     /// The replica's deadline in the store's set of deadlines.
     pub(crate) deadline: Option<Duration>,
+    /// The node that campaigns first, if it is available.
+    pub(crate) preferred: Option<NodeId>,
 }
 
 impl Replica {
     pub(crate) fn new(raft: Raft, nodes: BTreeMap<ReplicaId, NodeId>) -> Replica {
-        Replica { raft, nodes: nodes.into_iter().collect(), deadline: None }
+        Replica { raft, nodes: nodes.into_iter().collect(), deadline: None, preferred: None }
     }
 
     /// Shares the memory of the list of nodes with `other` if both lists are equal.

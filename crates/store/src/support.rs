@@ -434,7 +434,7 @@ impl Store {
 
     fn rank_among(&self, range: RangeId, there: impl Fn(NodeId) -> bool) -> Option<u32> {
         let replica = self.replicas.get(&range)?;
-        let key = |node: NodeId| (mixed(range.0, node.0), node.0);
+        let key = |node: NodeId| (replica.preferred == Some(node), mixed(range.0, node.0), node.0);
         let membership = replica.raft.membership();
         let voters = || {
             let of = replica.nodes.iter().filter(|&&(id, _)| membership.is_voter(id));

@@ -321,6 +321,16 @@ impl Plan {
         Self::draw_in(seed, Profile::draw(seed))
     }
 
+    /// Like [`Plan::draw`]. With `always_moves`, the plan has keyspaces whose replicas move, as a quarter of all do anyway.
+    #[must_use]
+    pub fn draw_with(seed: u64, always_moves: bool) -> Self {
+        let mut profile = Profile::draw(seed);
+        if always_moves {
+            profile.with_keyspaces(1 + seed % 4);
+        }
+        Self::draw_in(seed, profile)
+    }
+
     /// Draws a plan with the given parameters.
     #[must_use]
     pub fn draw_in(seed: u64, profile: Profile) -> Self {

@@ -504,8 +504,9 @@ impl Profile {
     }
 
     /// Lets clients use this number of keyspaces. All versions that know keyspaces have the liveness of stores, by which
-    /// the leader of a keyspace learns that it can reach a new member.
+    /// the leader of a keyspace learns that it can reach a new member. The shortest entries could not contain placements.
     pub fn with_keyspaces(&mut self, count: u64) {
+        self.write_batch_bytes_max = None;
         (self.ranges, self.versions.older) = (count, 0);
         if self.support == Support::Timers {
             self.support = Support::Fortified;

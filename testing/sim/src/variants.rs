@@ -1,7 +1,7 @@
 //! Known mistakes in the members' code, which the simulator can activate to test its checks.
 //!
-//! The crate [`broken`] describes how they are compiled. This list contains those of `raft`, `storage`, `store` and
-//! `node`. Some of them only cause damage in rare situations, so the tests of their own crates are more likely to
+//! The crate [`broken`] describes how they are compiled. This list contains those of `raft`, `storage`, `store`,
+//! `placement` and `node`. Some of them only cause damage in rare situations, so the tests of their own crates are more likely to
 //! reveal them than the simulator.
 
 use crate::plan::{Event, Fault, Plan};
@@ -28,6 +28,12 @@ const fn prepared(name: &'static str, mistake: u8, prepare: fn(&mut Plan)) -> Va
 
 fn with_keyspaces(plan: &mut Plan) {
     plan.profile.with_keyspaces(2);
+}
+
+/// There are more nodes than replicas, and checkpoints are rare, so that a restart repeats many changes of the list.
+fn with_moves(plan: &mut Plan) {
+    with_keyspaces(plan);
+    (plan.profile.members, plan.profile.checkpoint_us) = (plan.profile.members.max(4), 30_000_000);
 }
 
 /// A quorum confirms reads.
@@ -109,7 +115,7 @@ pub const VARIANTS: &[Variant] = &[
     variant("TreatsReadErrorAsEndOfLog", 14),
     // store
     prepared("IgnoresClockDrift", 10, with_leases),
-    // node
+    // node and placement
     Variant { name: "WritesCheckpointBeforeLog", mistake: None, prepare: |_| () },
     Variant { name: "WaitsForReportOfLeader", mistake: None, prepare: |_| () },
     Variant { name: "StaysFull", mistake: None, prepare: with_disk_reserve },
@@ -124,6 +130,14 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "FoundsReplicaAgain", mistake: None, prepare: with_keyspaces },
     Variant { name: "RemovesMemberWithReplicas", mistake: None, prepare: with_keyspaces },
     Variant { name: "SleepsWithLeases", mistake: None, prepare: with_keyspaces },
+    Variant { name: "AddsReplicaTooEarly", mistake: None, prepare: with_moves },
+    Variant { name: "BalancesWithoutMargin", mistake: None, prepare: with_moves },
+    Variant { name: "ErasesReplicaTooEarly", mistake: None, prepare: with_moves },
+    Variant { name: "RemovesVoterFirst", mistake: None, prepare: with_moves },
+    Variant { name: "ReportsMoveTooEarly", mistake: None, prepare: with_moves },
+    Variant { name: "ReusesReplicaId", mistake: None, prepare: with_moves },
+    Variant { name: "ServesReplacedReplica", mistake: None, prepare: with_moves },
+    Variant { name: "TransfersToLaggingReplica", mistake: None, prepare: with_moves },
     Variant { name: "ReadsBeforeApplying", mistake: None, prepare: |_| () },
     Variant { name: "ResendsForwardedRequest", mistake: None, prepare: |_| () },
 ];

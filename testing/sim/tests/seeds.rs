@@ -43,7 +43,7 @@ fn entries_need_not_name_all_deleted_keys() {
     let mut tally = Tally::default();
     for seed in 1..=20 {
         let mut profile = Profile::draw(seed);
-        profile.write_batch_bytes_max = Some(200);
+        (profile.write_batch_bytes_max, profile.ranges) = (Some(200), 0);
         profile.value_bytes_max = 8;
         profile.keys = 100;
         profile.clients = 16;

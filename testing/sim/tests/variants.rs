@@ -12,7 +12,7 @@ use broken::Search;
 use sim::{Detail, Plan, variants};
 
 /// A broken variant, and the seeds with which the simulator must reveal it.
-const VARIANTS: [(&str, RangeInclusive<u64>); 20] = [
+const VARIANTS: [(&str, RangeInclusive<u64>); 28] = [
     ("AcknowledgesBeforeSync", 1..=10),
     ("StoresTermWithoutVote", 1..=10),
     ("KeepsLeadingInHigherTerm", 1..=10),
@@ -28,10 +28,18 @@ const VARIANTS: [(&str, RangeInclusive<u64>); 20] = [
     ("IgnoresFailedImport", 1..=60),
     ("LeavesSnapshotInStaging", 1..=60),
     ("ConfusesReplicaAndNode", 1..=60),
-    ("ForgetsReplicaTooEarly", 1..=60),
+    ("ForgetsReplicaTooEarly", 26..=125),
     ("FoundsReplicaAgain", 1..=60),
-    ("RemovesMemberWithReplicas", 21..=120),
+    ("RemovesMemberWithReplicas", 4..=120),
     ("SleepsWithLeases", 1..=60),
+    ("AddsReplicaTooEarly", 5..=60),
+    ("BalancesWithoutMargin", 1..=60),
+    ("ErasesReplicaTooEarly", 16..=115),
+    ("RemovesVoterFirst", 1..=60),
+    ("ReportsMoveTooEarly", 1..=60),
+    ("ReusesReplicaId", 6..=60),
+    ("ServesReplacedReplica", 1..=60),
+    ("TransfersToLaggingReplica", 1..=60),
     ("PacesLateCheckpoints", 1..=60),
 ];
 
@@ -73,7 +81,7 @@ fn collect_names(directory: &Path, names: &mut BTreeSet<String>) {
 fn the_list_contains_all_variants_of_the_sources() {
     let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates");
     let mut names = BTreeSet::new();
-    for name in ["raft", "storage", "store", "node"] {
+    for name in ["raft", "storage", "store", "placement", "node"] {
         collect_names(&crates.join(name).join("src"), &mut names);
     }
     let listed = variants::VARIANTS.iter().map(|variant| variant.name.to_owned());

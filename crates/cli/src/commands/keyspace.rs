@@ -1,4 +1,4 @@
-//! `quorate keyspace`: creates, lists, changes, copies and deletes keyspaces.
+//! `quorate keyspace`: creates, lists, changes, copies, saves and deletes keyspaces.
 
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use client::Client;
 use proto::quoratepb as pb;
 use tokio::task::JoinSet;
 
-use super::{Cluster, restore};
+use super::{Cluster, backup, restore, waiting};
 use crate::exit::{Exit, Result};
 use crate::print::keyspace::{KeyspaceDetails, KeyspaceList};
 use crate::print::{Format, print, print_text, text};
@@ -31,6 +31,7 @@ always exists. If it has authentication, these commands need its role root.
 Examples:
   quorate keyspace create team-a --quota 2GiB
   quorate --keyspace team-a put colour red
+  quorate keyspace create bank --replicas 5 --survive region --prefer-leader region=eu
   quorate keyspace list
 
 Other clients select a keyspace by its address: see --listen-keyspace-urls and --keyspace-domain
@@ -51,15 +52,22 @@ pub(crate) enum KeyspaceCommand {
         /// The name of the keyspace
         name: String,
     },
-    /// Change the quota of a keyspace
+    /// Change the quota of a keyspace, or where its replicas are. Other settings remain; an empty value removes a rule
     Update {
         /// The name of the keyspace
         name: String,
         /// The size from which writes are refused, such as 2GiB; 0 removes the quota
         #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-        quota: u64,
+        quota: Option<u64>,
+        #[command(flatten)]
+        rules: RuleArgs,
     },
-    /// Create a keyspace with the keys, history, leases, users and roles of another one
+    /// Save a snapshot of each keyspace, and a script that restores them
+    Backup {
+        /// A new or empty directory
+        dir: PathBuf,
+    },
+    /// Create a keyspace with the keys, history, leases, users, roles and rules of another one
     Copy {
         /// The existing keyspace. Writes to it during the copy are not copied
         from: String,
@@ -106,13 +114,67 @@ pub(crate) struct Settings {
     /// Allow a keyspace without authentication, although default has it. Anyone who can connect can use it
     #[arg(long, conflicts_with = "root_password")]
     anonymous: bool,
+    #[command(flatten)]
+    rules: RuleArgs,
+}
+
+/// Where the replicas of a keyspace should be.
+#[derive(Debug, Clone, Default, PartialEq, clap::Args)]
+pub(crate) struct RuleArgs {
+    /// The number of replicas [default: 3, or fewer while the cluster has fewer nodes]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    replicas: Option<u32>,
+    /// What the --locality of each node with a replica must have, such as region=eu, or must lack, such as zone!=a
+    #[arg(long, value_name = "FILTER,...", value_delimiter = ',')]
+    constraint: Option<Vec<String>>,
+    /// The same for the leader. The first filter that an available node passes decides
+    #[arg(long, value_name = "FILTER,...", value_delimiter = ',')]
+    prefer_leader: Option<Vec<String>>,
+    /// Keep the quorum if any one zone, region or other tier of --locality fails
+    #[arg(long, value_name = "TIER")]
+    survive: Option<String>,
+}
+
+impl RuleArgs {
+    /// Changes the rules of the keyspace `base`, or the default ones. Returns `None` if there are no changes.
+    async fn apply(&self, client: &Client, base: Option<&str>) -> Result<Option<pb::Rules>> {
+        if *self == Self::default() {
+            return Ok(None);
+        }
+        let old = match base {
+            Some(name) => client.keyspace(name).await?.rules.unwrap_or_default(),
+            None => pb::Rules::default(),
+        };
+        let filters =
+            |list: &Vec<String>| list.iter().filter(|one| !one.is_empty()).cloned().collect();
+        Ok(Some(pb::Rules {
+            replicas: self.replicas.unwrap_or(old.replicas),
+            constraints: self.constraint.as_ref().map_or(old.constraints, filters),
+            leader_preferences: self.prefer_leader.as_ref().map_or(old.leader_preferences, filters),
+            survive: self.survive.clone().unwrap_or(old.survive),
+        }))
+    }
 }
 
 impl Settings {
-    fn request(&self, name: String, copy_of: String) -> pb::KeyspaceCreateRequest {
+    async fn request(
+        &self,
+        client: &Client,
+        name: String,
+        copy_of: Option<String>,
+    ) -> Result<pb::KeyspaceCreateRequest> {
         let (quota_bytes, anonymous) = (self.quota.unwrap_or(0), self.anonymous);
         let root_password = self.root_password.clone().unwrap_or_default();
-        pb::KeyspaceCreateRequest { name, quota_bytes, copy_of, root_password, anonymous }
+        let (rules, copy_of) =
+            (self.rules.apply(client, copy_of.as_deref()).await?, copy_of.unwrap_or_default());
+        Ok(pb::KeyspaceCreateRequest {
+            name,
+            quota_bytes,
+            copy_of,
+            root_password,
+            anonymous,
+            rules,
+        })
     }
 }
 
@@ -125,33 +187,50 @@ impl KeyspaceCommand {
         let (verb, keyspaces) = match self {
             Self::List => return print(&KeyspaceList(client.keyspaces().await?), *style),
             Self::Show { name } => {
-                let (keyspace, members) =
-                    (client.keyspace(&name).await?, client.members(false).await?);
-                return print(&KeyspaceDetails { keyspace, members: members.members }, *style);
+                let (keyspace, nodes) =
+                    (client.keyspace(&name).await?, super::node::list(client).await?.nodes);
+                return print(&KeyspaceDetails { keyspace, nodes }, *style);
             }
             Self::Delete { names, yes } => return delete(client, names, yes).await,
+            Self::Backup { dir } => return backup::run(client, &dir).await,
             Self::Create { names, settings } => {
+                let request = settings.request(client, String::new(), None).await?;
                 let create = |name| {
-                    let (client, request) = (client.clone(), settings.request(name, String::new()));
+                    let (client, request) =
+                        (client.clone(), pb::KeyspaceCreateRequest { name, ..request.clone() });
                     async move { client.keyspace_create(&request).await }
                 };
-                ("created", for_each(names, create).await?)
+                ("created", for_each(names, CALLS_AT_ONCE, create).await?)
             }
-            Self::Update { name, quota } => {
-                ("updated", vec![client.keyspace_update(&name, quota).await?])
+            Self::Update { quota: None, rules, .. } if rules == RuleArgs::default() => {
+                return Err(Exit::bad_args(
+                    "nothing to change: see `quorate keyspace update --help`",
+                ));
+            }
+            Self::Update { name, quota, rules } => {
+                let rules = rules.apply(client, Some(&name)).await?;
+                let request = pb::KeyspaceUpdateRequest { name, quota_bytes: quota, rules };
+                ("updated", vec![client.keyspace_update(&request).await?])
             }
             Self::Copy { from, to, settings } => {
-                let request = settings.request(to, from);
+                let request = settings.request(client, to, Some(from)).await?;
                 ("created", vec![waiting("copying", client.keyspace_create(&request)).await?])
             }
             Self::Restore { name, file, skip_hash_check, bump_revision, settings } => {
-                let request = settings.request(name, String::new());
+                let request = settings.request(client, name, None).await?;
+                let client = &allowed_endpoints(client, &request).await?;
                 (
                     "restored",
                     vec![import(client, request, &file, skip_hash_check, bump_revision).await?],
                 )
             }
         };
+        if let Some(troubled) = keyspaces.iter().find(|keyspace| !keyspace.problems.is_empty()) {
+            let (name, problems) = (&troubled.name, troubled.problems.join("; "));
+            eprintln!(
+                "Warning: {name}: {problems}. Replicas move if they can: see `quorate keyspace show {name}`"
+            );
+        }
         match (style.format, &keyspaces[..]) {
             (Format::Simple, [one]) => print_text(&format!("Keyspace {} {verb}\n", one.name)),
             (Format::Simple, many) => print_text(&format!("{} keyspaces {verb}\n", many.len())),
@@ -161,7 +240,11 @@ impl KeyspaceCommand {
 }
 
 /// Makes one call for each name, several at the same time. After an error, it begins no further ones.
-async fn for_each<T, F>(names: Vec<String>, call: impl Fn(String) -> F) -> Result<Vec<T>>
+pub(super) async fn for_each<T, F>(
+    names: Vec<String>,
+    at_once: usize,
+    call: impl Fn(String) -> F,
+) -> Result<Vec<T>>
 where
     T: Send + 'static,
     F: Future<Output = client::Result<T>> + Send + 'static,
@@ -174,7 +257,7 @@ where
     let (mut running, mut done, mut failure) = (JoinSet::new(), Vec::new(), None);
     let mut reported = Instant::now();
     loop {
-        let room = if failure.is_none() { CALLS_AT_ONCE - running.len() } else { 0 };
+        let room = if failure.is_none() { at_once - running.len() } else { 0 };
         names.by_ref().take(room).for_each(|name| drop(running.spawn(call(name))));
         let Some(result) = running.join_next().await else { break };
         match result.map_err(Exit::failed)? {
@@ -192,17 +275,6 @@ where
     failure.map_or(Ok(done), |error| Err(error.into()))
 }
 
-/// Reports regularly that a call is still running.
-async fn waiting<T>(what: &str, call: impl Future<Output = T>) -> T {
-    let (began, mut call) = (Instant::now(), std::pin::pin!(call));
-    loop {
-        match tokio::time::timeout(PROGRESS_INTERVAL, call.as_mut()).await {
-            Ok(result) => return result,
-            Err(_) => eprintln!("{what}: {} s", began.elapsed().as_secs()),
-        }
-    }
-}
-
 async fn delete(client: &Client, names: Vec<String>, yes: bool) -> Result<()> {
     let what = match &names[..] {
         [name] => format!("keyspace {name}"),
@@ -215,7 +287,7 @@ async fn delete(client: &Client, names: Vec<String>, yes: bool) -> Result<()> {
         let client = client.clone();
         async move { client.keyspace_delete(&name).await }
     };
-    for_each(names, delete).await?;
+    for_each(names, CALLS_AT_ONCE, delete).await?;
     print_text(&format!("Deleted {what}\n"))
 }
 
@@ -227,6 +299,31 @@ fn is_confirmed(question: &str) -> Result<bool> {
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer).map_err(Exit::io)?;
     Ok(["y", "yes"].contains(&answer.trim()))
+}
+
+/// A client that uses only nodes which pass the constraints, because the node that receives a snapshot stores it.
+async fn allowed_endpoints(client: &Client, request: &pb::KeyspaceCreateRequest) -> Result<Client> {
+    let constraints = request.rules.clone().unwrap_or_default().constraints;
+    if constraints.is_empty() {
+        return Ok(client.clone());
+    }
+    let rules = placement::Rules { constraints, ..placement::Rules::default() };
+    let nodes = super::node::list(client).await?.nodes;
+    let is_allowed = |node: &pb::Node| rules.allow(&node.locality);
+    let mut endpoints = Vec::new();
+    for member in client.members(false).await?.members {
+        if nodes.iter().any(|node| node.id == member.id && node.health == "up" && is_allowed(node))
+        {
+            endpoints.extend(
+                member.client_urls.iter().filter_map(|url| client::Endpoint::parse(url).ok()),
+            );
+        }
+    }
+    // The given endpoints may be the only ones that this machine can reach.
+    if endpoints.is_empty() || nodes.iter().all(is_allowed) {
+        return Ok(client.clone());
+    }
+    Ok(Client::new(client::Config { endpoints, ..client.config().clone() }))
 }
 
 /// Converts a snapshot to a state in a temporary directory, and sends this state.

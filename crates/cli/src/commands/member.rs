@@ -118,7 +118,7 @@ impl MemberCommand {
             Self::Promote { id } => {
                 let id = member_id(&id)?;
                 let response = client.member_promote(id).await?;
-                super::replace::wait_for_keyspaces(client, id).await?;
+                super::replace::wait_for_keyspaces(client).await?;
                 let header = response.header;
                 print(&MemberChange { id, done: "promoted in", header, response }, *style)
             }

@@ -1,6 +1,7 @@
 //! The commands of `quorate`. Those that send requests to a cluster behave like the commands of etcdctl.
 
 pub(crate) mod auth;
+mod backup;
 #[cfg(feature = "bench")]
 pub(crate) mod bench;
 pub(crate) mod cert;
@@ -15,11 +16,14 @@ pub(crate) mod maintenance;
 pub(crate) mod member;
 #[cfg(not(all(feature = "bench", feature = "lab")))]
 pub(crate) mod missing;
+pub(crate) mod node;
 mod password;
+pub(crate) mod recover;
 pub(crate) mod replace;
 pub(crate) mod restore;
 pub(crate) mod session;
 pub(crate) mod snapshot;
+pub(crate) mod top;
 pub(crate) mod txn;
 pub(crate) mod watch;
 pub(crate) mod words;
@@ -284,4 +288,15 @@ pub(crate) fn lease_id(text: &str) -> Result<i64> {
 /// If it is not a hexadecimal number.
 pub(crate) fn member_id(text: &str) -> Result<u64> {
     hex_id(text, "member ID", u64::from_str_radix)
+}
+
+/// Reports regularly that a call is still running.
+async fn waiting<T>(what: &str, call: impl Future<Output = T>) -> T {
+    let (began, mut call) = (std::time::Instant::now(), std::pin::pin!(call));
+    loop {
+        match tokio::time::timeout(Duration::from_secs(2), call.as_mut()).await {
+            Ok(result) => return result,
+            Err(_) => eprintln!("{what}: {} s", began.elapsed().as_secs()),
+        }
+    }
 }

@@ -13,13 +13,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use ::node::{InitialState, Node, Stopped};
 use client::{Client, Endpoint};
-use node::{InitialState, Node, Stopped};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::MemberRemoveResponse;
-use proto::quoratepb::Keyspace;
+use proto::quoratepb as quorate;
 
-use super::Global;
+use super::{Global, node};
 use crate::exit::{Exit, Result};
 use crate::print::{print_text, text};
 use crate::start::config::Defaults;
@@ -67,9 +67,8 @@ pub(super) async fn exchange(
     }
     if let Some(id) = old {
         check_stopped(client, members, id).await?;
-        patiently(async || remove(client, id).await).await.map_err(|error| {
-            Exit::failed(format!("cannot remove member {id:x}: {}", Exit::from(error)))
-        })?;
+        let removed = patiently(async || remove(client, id).await).await;
+        removed.map_err(|error| Exit::failed(format!("cannot remove member {id:x}: {error}")))?;
         eprintln!("Removed member {id:x}");
     }
     let added = patiently(async || client.member_add(urls.clone(), true).await).await;
@@ -98,7 +97,9 @@ async fn check_stopped(client: &Client, members: &[pb::Member], id: u64) -> Resu
 }
 
 /// Repeats a membership change while the cluster is not ready for it.
-async fn patiently<T>(change: impl AsyncFn() -> client::Result<T>) -> client::Result<T> {
+async fn patiently<T, E: ToString>(
+    change: impl AsyncFn() -> std::result::Result<T, E>,
+) -> std::result::Result<T, E> {
     let began = Instant::now();
     loop {
         match change().await {
@@ -110,35 +111,27 @@ async fn patiently<T>(change: impl AsyncFn() -> client::Result<T>) -> client::Re
     }
 }
 
-/// Removes a member. In a cluster with many keyspaces this takes longer than a request may, so the function repeats the
-/// request while the number of the member's replicas decreases.
+/// Removes a member. Moving its replicas away can take longer than a request may. Then the cluster completes the removal
+/// by itself, and this function waits for that.
 ///
 /// # Errors
-/// The error of the last request.
-pub(super) async fn remove(client: &Client, id: u64) -> client::Result<MemberRemoveResponse> {
-    let mut left = usize::MAX;
-    loop {
-        let error = match client.member_remove(id).await {
-            Err(error)
-                if left != usize::MAX && error.reason() == client::Reason::MemberNotFound =>
-            {
-                let list = client.members(true).await?;
-                return Ok(MemberRemoveResponse { header: list.header, members: list.members });
-            }
-            Err(error @ client::Error::Unknown(_)) => error,
-            outcome => return outcome,
-        };
-        let Ok(keyspaces) = client.keyspaces().await else { return Err(error) };
-        let has_replica = |one: &&Keyspace| one.voters.contains(&id) || one.learners.contains(&id);
-        let count = keyspaces.iter().filter(has_replica).count();
-        if count >= std::mem::replace(&mut left, count) {
-            return Err(error);
-        }
-        eprintln!("Member {id:x} still has replicas of {count} keyspaces");
+/// If the cluster refuses the removal, or makes no progress.
+pub(super) async fn remove(client: &Client, id: u64) -> Result<MemberRemoveResponse> {
+    let error = match client.member_remove(id).await {
+        Err(error @ client::Error::Unknown(_)) => error,
+        outcome => return Ok(outcome?),
+    };
+    let stays = |node: &quorate::Node| node.id == id && node.duty != "leaving";
+    if !node::list(client).await.is_ok_and(|cluster| !cluster.nodes.iter().any(stays)) {
+        return Err(error.into());
     }
+    let replicas = |cluster: &_| node::of_node(cluster, id, |node| node.replicas);
+    node::wait_for(client, &format!("Replicas on member {id:x}"), replicas).await?;
+    let list = client.members(true).await?;
+    Ok(MemberRemoveResponse { header: list.header, members: list.members })
 }
 
-fn is_early(error: &client::Error) -> bool {
+fn is_early(error: &impl ToString) -> bool {
     use etcd::Error::{KeyspaceWithoutQuorum, LearnerNotReady, MemberNotEnoughStarted, Unhealthy};
     let text = error.to_string();
     [KeyspaceWithoutQuorum, LearnerNotReady, MemberNotEnoughStarted, Unhealthy]
@@ -162,7 +155,7 @@ pub(super) async fn promote(client: &Client, id: u64, progress: impl Fn() -> Str
             }
         };
         match attempt.await {
-            Ok(true) => return wait_for_keyspaces(client, id).await,
+            Ok(true) => return wait_for_keyspaces(client).await,
             Err(error @ client::Error::Rejected(_)) if !is_early(&error) => {
                 return Err(error.into());
             }
@@ -175,36 +168,25 @@ pub(super) async fn promote(client: &Client, id: u64, progress: impl Fn() -> Str
     }
 }
 
-/// Waits until a new voter of the cluster votes in all keyspaces. Before that, the loss of another member could cost some
-/// of them their quorum.
+/// Waits until all keyspaces have the replicas that a new voter makes possible. Before that, the loss of another member could
+/// cost some of them their quorum.
 ///
 /// # Errors
-/// If the member was removed meanwhile.
-pub(super) async fn wait_for_keyspaces(client: &Client, id: u64) -> Result<()> {
-    let mut reported = Instant::now();
-    loop {
-        let lacks = |one: &&Keyspace| one.is_ready && !one.voters.contains(&id);
-        let left = match client.keyspaces().await {
-            Ok(keyspaces) => Some(keyspaces.iter().filter(lacks).count()),
-            // A cluster of etcd, or of an earlier version, has no keyspaces.
-            Err(error) if error.status().is_some_and(|s| s.code == client::Code::Unimplemented) => {
-                Some(0)
-            }
-            Err(_) => None,
-        };
-        if left == Some(0) {
-            return Ok(());
+/// If the cluster makes no progress.
+pub(super) async fn wait_for_keyspaces(client: &Client) -> Result<()> {
+    match node::list(client).await {
+        // A cluster of etcd, or of an earlier version, has no keyspaces.
+        Err(error)
+            if error.status().is_some_and(|status| status.code == client::Code::Unimplemented) =>
+        {
+            Ok(())
         }
-        if reported.elapsed() >= PROGRESS_INTERVAL {
-            let members = client.members(false).await.map(|list| list.members);
-            if members.is_ok_and(|members| members.iter().all(|member| member.id != id)) {
-                return Err(Exit::failed(format!("member {id:x} was removed")));
-            }
-            let left = left.map_or("some".to_owned(), |count| count.to_string());
-            eprintln!("Waiting until member {id:x} has received {left} more keyspaces");
-            reported = Instant::now();
+        _ => {
+            node::wait_for(client, "Keyspaces that lack a replica", |cluster| {
+                cluster.under_replicated
+            })
+            .await
         }
-        tokio::time::sleep(POLL).await;
     }
 }
 
@@ -243,6 +225,7 @@ impl RepairArgs {
         node_config.initial_cluster.insert(config.name.clone(), urls.clone());
         (node_config.initial_state, node_config.force_new_cluster) =
             (InitialState::Existing, false);
+        node_config.join_urls.clear();
         let node = Node::start(&node_config).map_err(Exit::failed)?;
         // A learner that has a name was one before. One without a name is left from an interrupted repair.
         let was_learner = old.is_some_and(|old| old.is_learner && !old.name.is_empty());
@@ -280,7 +263,7 @@ fn check_owner(dir: &Path) -> Result<()> {
 
 /// Finds the member that these settings and this data belong to. `None` if it was already removed.
 fn identify<'a>(
-    config: &node::Config,
+    config: &::node::Config,
     stopped: &Stopped,
     list: &'a pb::MemberListResponse,
 ) -> Result<Option<&'a pb::Member>> {
@@ -329,6 +312,7 @@ async fn copy(
             name: config.name.clone(),
             client_urls: Vec::new(),
             feature_level: etcd::FEATURE_LEVEL,
+            locality: config.node.locality.clone(),
         };
         while handle.read_index().await.is_err() {
             if reported.elapsed() >= PROGRESS_INTERVAL {

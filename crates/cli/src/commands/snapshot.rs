@@ -5,6 +5,8 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use client::maintenance::Snapshot;
+
 use super::Cluster;
 use super::restore::RestoreArgs;
 use crate::exit::{Exit, Result};
@@ -66,27 +68,30 @@ impl SnapshotCommand {
     }
 }
 
-/// Writes the snapshot to `PATH.part`, syncs it and renames it to `PATH`.
 async fn save(path: &Path, cluster: &Cluster) -> Result<()> {
     if cluster.client.config().endpoints.len() != 1 {
         return Err(Exit::bad_args(
             "snapshot must be requested to one selected node, not multiple",
         ));
     }
-    let mut part = path.as_os_str().to_owned();
-    part.push(".part");
-    let part = PathBuf::from(part);
-    let saved = save_part(&part, path, cluster).await;
-    if saved.is_err() {
-        let _may_not_exist = std::fs::remove_file(&part);
-    }
-    saved?;
+    write(cluster.client.snapshot().await?, path).await?;
     print_text(&format!("Snapshot saved at {}\n", path.display()))
 }
 
-async fn save_part(part: &Path, path: &Path, cluster: &Cluster) -> Result<()> {
+/// Writes a snapshot to `PATH.part`, syncs it and renames it to `PATH`.
+pub(super) async fn write(snapshot: Snapshot, path: &Path) -> Result<()> {
+    let mut part = path.as_os_str().to_owned();
+    part.push(".part");
+    let part = PathBuf::from(part);
+    let saved = write_part(snapshot, &part, path).await;
+    if saved.is_err() {
+        let _may_not_exist = std::fs::remove_file(&part);
+    }
+    saved
+}
+
+async fn write_part(mut snapshot: Snapshot, part: &Path, path: &Path) -> Result<()> {
     let part_error = |e: std::io::Error| Exit::io(format!("{}: {e}", part.display()));
-    let mut snapshot = cluster.client.snapshot().await?;
     // Like the data directory, only the owner may read it.
     let mut options = File::options();
     options.write(true).create(true).truncate(true).mode(0o600);

@@ -2,10 +2,10 @@
 
 use std::fmt::Write as _;
 
-use proto::etcdserverpb::Member;
-use proto::quoratepb::Keyspace;
+use proto::quoratepb::{Keyspace, Node};
 
 use super::json::{Json, Object, list};
+use super::node::{name_of, running_move};
 use super::{Show, Style, text};
 
 const HEADINGS: &[&str] =
@@ -14,10 +14,10 @@ const HEADINGS: &[&str] =
 /// Several keyspaces, one in each row.
 pub(crate) struct KeyspaceList(pub(crate) Vec<Keyspace>);
 
-/// One keyspace, with the members that its replicas refer to.
+/// One keyspace, with the nodes that its replicas refer to.
 pub(crate) struct KeyspaceDetails {
     pub(crate) keyspace: Keyspace,
-    pub(crate) members: Vec<Member>,
+    pub(crate) nodes: Vec<Node>,
 }
 
 /// The cells for [`HEADINGS`].
@@ -26,6 +26,7 @@ fn row(keyspace: &Keyspace) -> Vec<String> {
     let state = match keyspace {
         Keyspace { is_ready: false, .. } => "incomplete",
         Keyspace { leader: 0, .. } => "no leader",
+        Keyspace { problems, .. } if !problems.is_empty() => "has problems",
         _ => "ready",
     };
     vec![
@@ -40,7 +41,14 @@ fn row(keyspace: &Keyspace) -> Vec<String> {
     ]
 }
 
-fn object(keyspace: &Keyspace) -> Object {
+pub(super) fn object(keyspace: &Keyspace) -> Object {
+    let rules = keyspace.rules.clone().unwrap_or_default();
+    let texts = |texts: &[String]| list(texts.iter().map(String::as_str));
+    let rules = Object::default()
+        .with("replicas", u64::from(rules.replicas))
+        .with("constraints", texts(&rules.constraints))
+        .with("leader_preferences", texts(&rules.leader_preferences))
+        .with("survive", rules.survive.as_str());
     Object::default()
         .with("name", keyspace.name.as_str())
         .with("id", keyspace.id)
@@ -52,19 +60,18 @@ fn object(keyspace: &Keyspace) -> Object {
         .with("leader", keyspace.leader)
         .with("voters", list(keyspace.voters.iter().copied()))
         .with("learners", list(keyspace.learners.iter().copied()))
+        .with("calls_per_s", keyspace.calls_per_s)
+        .with("lag_entries", keyspace.lag_entries)
+        .with("rules", rules)
+        .with("joining", list(keyspace.joining.iter().copied()))
+        .with("leaving", list(keyspace.leaving.iter().copied()))
+        .with("move_reason", keyspace.move_reason.as_str())
+        .with("problems", texts(&keyspace.problems))
 }
 
 impl Show for KeyspaceList {
     fn simple(&self, _: Style, out: &mut String) {
-        let mut rows = vec![HEADINGS.iter().map(|&heading| heading.to_owned()).collect()];
-        rows.extend(self.0.iter().map(row));
-        let width = |column: usize| rows.iter().map(|row: &Vec<String>| row[column].len()).max();
-        let widths: Vec<usize> = (0..HEADINGS.len()).filter_map(width).collect();
-        for row in &rows {
-            let cells = row.iter().zip(&widths).map(|(cell, &width)| format!("{cell:width$}"));
-            *out += cells.collect::<Vec<_>>().join("  ").trim_end();
-            out.push('\n');
-        }
+        *out += &text::columns(HEADINGS, self.0.iter().map(row).collect());
     }
 
     fn fields(&self, _: Style, out: &mut String) {
@@ -85,17 +92,37 @@ impl Show for KeyspaceList {
 
 impl Show for KeyspaceDetails {
     fn simple(&self, _: Style, out: &mut String) {
-        let Self { keyspace, members } = self;
+        let Self { keyspace, nodes } = self;
         let general = HEADINGS.iter().zip(row(keyspace)).take_while(|(name, _)| **name != "LEADER");
         for (heading, cell) in general {
             // Writing to a string cannot fail.
             let _ = writeln!(out, "{:10}{cell}", heading.to_lowercase());
         }
+        let rules = keyspace.rules.clone().unwrap_or_default();
+        let settings = [
+            (
+                "replicas",
+                if rules.replicas == 0 { String::new() } else { rules.replicas.to_string() },
+            ),
+            ("only in", rules.constraints.join(",")),
+            ("leader in", rules.leader_preferences.join(", or else ")),
+            ("survives", rules.survive),
+            ("moving", running_move(keyspace, nodes)),
+        ];
+        let problems = keyspace.problems.iter().map(|problem| ("problem", problem.clone()));
+        for (heading, text) in
+            settings.into_iter().chain(problems).filter(|(_, text)| !text.is_empty())
+        {
+            let _ = writeln!(out, "{heading:10}{text}");
+        }
         let voter = |&id| (id, if id == keyspace.leader { "leader" } else { "voter" });
         let learners = keyspace.learners.iter().map(|&id| (id, "learner"));
         for (id, role) in keyspace.voters.iter().map(voter).chain(learners) {
-            let name = members.iter().find(|member| member.id == id).map_or("", |one| &one.name);
-            let _ = writeln!(out, "{role:10}{id:x} {name}");
+            let locality =
+                nodes.iter().find(|node| node.id == id).map(|node| node.locality.join(","));
+            let line =
+                format!("{role:10}{id:x} {} {}", name_of(nodes, id), locality.unwrap_or_default());
+            let _ = writeln!(out, "{}", line.trim_end());
         }
     }
 

@@ -9,6 +9,7 @@ pub(crate) mod json;
 pub(crate) mod keyspace;
 pub(crate) mod kv;
 pub(crate) mod lease;
+pub(crate) mod node;
 pub(crate) mod snapshot;
 pub(crate) mod text;
 

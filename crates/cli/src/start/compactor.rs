@@ -5,14 +5,14 @@
 //!   retention time.
 //! - `revision` keeps a number of revisions. It compacts the others every five minutes.
 //!
-//! The leader of `default` compacts all keyspaces. A new leader has no recorded revisions, so a change of the leader
-//! delays the compaction. It never causes an earlier one.
+//! Each replica records the revisions of its keyspace, and the leader compacts it. A new replica or process has no recorded
+//! revisions, which delays the compaction. It never causes an earlier one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use etcd::{Error, Keyspaces, Request};
-use node::{Handle, RangeId};
+use node::{Handle, RangeId, RangeReport};
 use proto::etcdserverpb::CompactionRequest;
 use tokio::time::{Instant, sleep};
 
@@ -56,35 +56,35 @@ pub(super) async fn run(mode: AutoCompaction, handle: Handle) {
     let mut histories: BTreeMap<u64, History> = BTreeMap::new();
     loop {
         sleep(interval).await;
-        if !handle.status().serving {
-            histories.clear();
-            continue;
-        }
         let Ok(revisions) = revisions(&handle).await else { continue };
         let mut before = std::mem::take(&mut histories);
-        for (id, name, revision) in revisions {
+        for (id, name, RangeReport { revision, leader, .. }) in revisions {
             let history = histories.entry(id).or_insert(before.remove(&id).unwrap_or_default());
             let due = match mode {
                 AutoCompaction::Periodic(retention) => history.sample(revision, retention),
                 AutoCompaction::Revision(kept) => revision - kept,
                 AutoCompaction::Off => return,
             };
-            if due > history.compacted.max(1) && compact(&handle, id, &name, due).await {
+            let leads = leader.is_some_and(|leader| leader.0 == handle.member_id());
+            if leads && due > history.compacted.max(1) && compact(&handle, id, &name, due).await {
                 history.compacted = due;
             }
         }
     }
 }
 
-/// The id, the name and the current revision of each keyspace.
-async fn revisions(handle: &Handle) -> Result<Vec<(u64, String, i64)>, Error> {
-    let default = (handle.keyspace_id(), handle.keyspace_name().to_owned());
-    let mut all = vec![(default.0, default.1, handle.view().revision().0)];
-    let keyspaces = Keyspaces(&handle.view()).all()?;
+/// The id, the name and the state of each keyspace that has a replica on this member.
+async fn revisions(handle: &Handle) -> Result<Vec<(u64, String, RangeReport)>, Error> {
+    let mut keyspaces = Keyspaces(&handle.view()).all()?;
+    keyspaces.retain(|keyspace| keyspace.placement.on(handle.member_id()).is_some());
+    let (id, name) = (handle.keyspace_id(), handle.keyspace_name().to_owned());
+    keyspaces.push(etcd::Keyspace { id, name, ..Default::default() });
+    let mut all = Vec::new();
     for some in keyspaces.chunks(KEYSPACES_AT_ONCE) {
         let reports = handle.describe(some.iter().map(|one| RangeId(one.id)).collect()).await?;
-        let pairs = some.iter().zip(reports);
-        all.extend(pairs.map(|(one, report)| (one.id, one.name.clone(), report.revision)));
+        all.extend(
+            some.iter().zip(reports).map(|(one, report)| (one.id, one.name.clone(), report)),
+        );
     }
     Ok(all)
 }
@@ -101,7 +101,7 @@ async fn compact(handle: &Handle, id: u64, keyspace: &str, revision: i64) -> boo
     match compacted.await {
         Ok(_) => tracing::info!(keyspace, revision, "compacted"),
         Err(Error::Compacted) => {}
-        Err(Error::KeyspaceNotFound | Error::KeyspaceNotReady) => return false,
+        Err(Error::KeyspaceNotFound | Error::KeyspaceNotReady | Error::NoReplica) => return false,
         Err(error) => {
             tracing::warn!(keyspace, revision, %error, "automatic compaction failed, will try again later");
             return false;

@@ -18,6 +18,7 @@ use super::auth::Auth;
 use super::discovery::Discovery;
 use super::feature_gates::FeatureGates;
 use super::flags::{Flags, go_bool};
+use super::node::NodeSettings;
 use super::tls::Security;
 use super::{advertise, ignored, log};
 use crate::exit::{Exit, Result};
@@ -129,6 +130,7 @@ pub(crate) struct StartConfig {
     pub(crate) invalid_cluster: Option<String>,
     /// Where a member of a new cluster finds the others, if they are not in `initial_cluster`.
     pub(crate) discovery: Option<Discovery>,
+    pub(crate) node: NodeSettings,
     pub(crate) cluster_token: String,
     pub(crate) cluster_state: ClusterState,
     pub(crate) force_new_cluster: bool,
@@ -176,10 +178,9 @@ impl StartConfig {
     }
 
     fn build(flags: &Flags, defaults: Defaults) -> std::result::Result<Self, String> {
-        let name = flags.name.clone().unwrap_or_else(|| "default".into());
         let data_dir = flags.data_dir.clone().unwrap_or_else(|| match defaults {
             Defaults::Quorate => "quorate.data".into(),
-            Defaults::Etcd => format!("{name}.etcd"),
+            Defaults::Etcd => format!("{}.etcd", flags.name.as_deref().unwrap_or("default")),
         });
         let listen_client_urls =
             urls("listen-client-urls", &flags.listen_client_urls, DEFAULT_CLIENT_URL)?;
@@ -187,7 +188,10 @@ impl StartConfig {
         let advertise_client_urls =
             advertised_client_urls(flags, &listen_client_urls, defaults, &mut warnings)?;
         let listen_peer_urls = urls("listen-peer-urls", &flags.listen_peer_urls, DEFAULT_PEER_URL)?;
-        let advertise_peer_urls = advertised_peer_urls(flags, &listen_peer_urls, &mut warnings)?;
+        let advertise_peer_urls =
+            advertised_peer_urls(flags, &listen_peer_urls, defaults, &mut warnings)?;
+        let node = NodeSettings::read(flags, &advertise_peer_urls)?;
+        let name = flags.name.clone().unwrap_or_else(|| node.default_name(&advertise_peer_urls));
         let initial_cluster = initial_cluster(flags, &name, &advertise_peer_urls);
         let invalid_cluster = initial_cluster.as_ref().err().cloned();
         let (heartbeat_interval, election_timeout) = timing(flags)?;
@@ -217,6 +221,7 @@ impl StartConfig {
             keyspace_domain: keyspace_domain(flags)?,
             initial_cluster: initial_cluster.unwrap_or_default(),
             invalid_cluster,
+            node,
             discovery: Discovery::read(flags)?,
             cluster_token: flags
                 .initial_cluster_token
@@ -326,11 +331,16 @@ fn advertised_client_urls(
 fn advertised_peer_urls(
     flags: &Flags,
     listen: &[Url],
+    defaults: Defaults,
     warnings: &mut Vec<String>,
 ) -> std::result::Result<Vec<Url>, String> {
     const FLAG: &str = "initial-advertise-peer-urls";
     let given = &flags.initial_advertise_peer_urls;
-    if given.is_none() && listen.iter().any(|url| advertise::unspecified(url).is_some()) {
+    // Command lines that are written for etcd may rely on its default.
+    let is_for_etcd = defaults == Defaults::Etcd || flags.initial_cluster.is_some();
+    let follows_listen =
+        !is_for_etcd || listen.iter().any(|url| advertise::unspecified(url).is_some());
+    if given.is_none() && follows_listen {
         return Ok(advertise::reachable(FLAG, listen, warnings));
     }
     let urls = urls(FLAG, given, DEFAULT_PEER_URL)?;

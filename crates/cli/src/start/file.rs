@@ -14,10 +14,11 @@ use super::flags::Flags;
 use super::settings::ignore_variables;
 
 /// Options whose numbers are nanoseconds in the file.
-const TIMES: [&str; 13] = [
+const TIMES: [&str; 14] = [
     "backend-batch-interval",
     "compact-hash-check-time",
     "corrupt-check-time",
+    "dead-after",
     "discovery-dial-timeout",
     "discovery-keepalive-time",
     "discovery-keepalive-timeout",

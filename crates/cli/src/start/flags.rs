@@ -78,15 +78,15 @@ flags! {
             /// URLs at which to serve clients [default: http://localhost:2379]
             listen_client_urls: "listen-client-urls" "ETCD_LISTEN_CLIENT_URLS" "URL,...";
             /// URLs at which clients reach this member [default: the value of --listen-client-urls, with this machine's
-            /// address instead of 0.0.0.0]
+            /// address instead of 0.0.0.0; with --initial-cluster, otherwise http://localhost:2380]
             advertise_client_urls: "advertise-client-urls" "ETCD_ADVERTISE_CLIENT_URLS" "URL,...";
             /// URLs at which to serve HTTP (health, metrics); the client URLs then serve only gRPC [default: the client
             /// URLs serve both]
             listen_client_http_urls: "listen-client-http-urls" "ETCD_LISTEN_CLIENT_HTTP_URLS" "URL,...";
             /// URLs at which to serve other members [default: http://localhost:2380]
             listen_peer_urls: "listen-peer-urls" "ETCD_LISTEN_PEER_URLS" "URL,...";
-            /// URLs at which other members reach this member [default: http://localhost:2380, or this machine's address
-            /// if --listen-peer-urls contains 0.0.0.0]
+            /// URLs at which other members reach this member [default: those of --listen-peer-urls, with this
+            /// machine's address instead of 0.0.0.0]
             initial_advertise_peer_urls: "initial-advertise-peer-urls" "ETCD_INITIAL_ADVERTISE_PEER_URLS" "URL,...";
             /// Additional URLs for /metrics and /health
             listen_metrics_urls: "listen-metrics-urls" "ETCD_LISTEN_METRICS_URLS" "URL,...";
@@ -96,6 +96,15 @@ flags! {
             keyspace_domain: "keyspace-domain" "QUORATE_KEYSPACE_DOMAIN" "DOMAIN";
             /// All initial members with their peer URLs, such as a=http://host:2380,b=... [default: only this member]
             initial_cluster: "initial-cluster" "ETCD_INITIAL_CLUSTER" "NAME=URL,...";
+            /// Peer address of a member of a running cluster, such as 10.0.0.1:2380. The first start joins that cluster
+            join: "join" "QUORATE_JOIN" "ADDRESS,...";
+            /// Secret that permits joining, from `quorate node token`. Prefer QUORATE_TOKEN, which other users cannot see
+            token: "token" "QUORATE_TOKEN" "TEXT";
+            /// Where this node is, the widest tier first, such as region=eu,zone=b
+            locality: "locality" "QUORATE_LOCALITY" "KEY=VALUE,...";
+            /// Time after which the cluster replaces the replicas of an unreachable node. A keyspace that would lose its quorum
+            /// with the next failure waits a fifth of it. Use the same value on all nodes [default: 5m]
+            dead_after: "dead-after" "QUORATE_DEAD_AFTER" "TIME";
             /// Domain whose SRV records contain the peer URLs of all initial members, instead of --initial-cluster
             discovery_srv: "discovery-srv" "ETCD_DISCOVERY_SRV" "DOMAIN";
             /// Text after a hyphen in the names of these records, such as _etcd-server-TEXT._tcp.example.com
@@ -257,6 +266,8 @@ flags! {
             /// Share of the time that checkpoints, compaction and snapshots together may take while clients are active, from 1
             /// to 100 (no limit). A lower value disturbs requests less, and makes this work take longer [default: 50]
             background_percent: "background-percent" "QUORATE_BACKGROUND_PERCENT" u32;
+            /// Maximum speed at which this node sends a replica of a keyspace to another one [default: 33554432]
+            move_bytes_per_second: "move-bytes-per-second" "QUORATE_MOVE_BYTES_PER_SECOND" u64;
             /// Maximum number of keyspaces, without default [default: 100000]
             max_keyspaces: "max-keyspaces" "QUORATE_MAX_KEYSPACES" u64;
         }

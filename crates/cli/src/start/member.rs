@@ -49,6 +49,9 @@ pub(super) fn run(config: &StartConfig) -> Result<()> {
         if let Some(reason) = &config.invalid_cluster {
             return Err(Exit::failed(reason));
         }
+        if !config.node.join_urls.is_empty() && config.node.token.is_empty() {
+            return Err(Exit::failed("--join needs --token: create one with `quorate node token`"));
+        }
         if let Some(discovery) = config.discovery.take() {
             runtime.block_on(discovery.find(&mut config))?;
         }
@@ -96,8 +99,8 @@ fn exit(outcome: Outcome) -> Result<()> {
         // Not a failure, so that systemd does not start the member again.
         Outcome::Removed => {
             tracing::error!(
-                "this member was removed from the cluster. To add it again, run `quorate member add` and start \
-                 it with an empty --data-dir"
+                "this member was removed from the cluster. To add it again, start it with an empty --data-dir, and \
+                 with --join or after `quorate member add`"
             );
             Ok(())
         }
@@ -204,11 +207,12 @@ async fn warn_about_open_peer_urls(config: &StartConfig, handle: &Handle) {
 /// Publishes the member's name and client URLs to the cluster, as soon as there is a leader. `before` are the settings of a
 /// member that has data, which ignores some of them.
 async fn publish(config: StartConfig, before: Option<node::Config>, handle: Handle) {
-    let member = Publish {
+    let mut member = Publish {
         member_id: handle.member_id(),
         name: config.name,
         client_urls: texts(&config.advertise_client_urls),
-        feature_level: etcd::FEATURE_LEVEL,
+        feature_level: handle.feature_level(),
+        locality: config.node.locality,
     };
     while let Err(error) = handle.execute(Request::Publish(member.clone())).await {
         tracing::debug!(%error, "cannot publish the member's name yet");
@@ -229,10 +233,11 @@ async fn publish(config: StartConfig, before: Option<node::Config>, handle: Hand
     if let Err(error) = systemd::ready() {
         tracing::warn!(%error, "cannot tell systemd that this member is ready");
     }
-    // During a rolling upgrade, an older leader drops the feature level.
+    // The feature level rises when the upgrade is finalized, and an older leader drops it.
     loop {
         tokio::time::sleep(REPUBLISH_INTERVAL).await;
-        if etcd::feature_level(&handle.view(), member.member_id) != Ok(member.feature_level) {
+        member.feature_level = handle.feature_level();
+        if etcd::is_published(&handle.view(), &member) != Ok(true) {
             let _ = handle.execute(Request::Publish(member.clone())).await;
         }
     }
@@ -289,6 +294,10 @@ pub(crate) fn node_config(config: &StartConfig) -> node::Config {
         },
         memory: config.limits.memory,
         reads: config.limits.reads,
+        join_urls: texts(&config.node.join_urls),
+        join_token: config.node.token.clone(),
+        dead_after: config.node.dead_after.unwrap_or(defaults.dead_after),
+        move_bytes_per_s: config.node.move_bytes_per_s.unwrap_or(defaults.move_bytes_per_s),
         force_new_cluster: config.force_new_cluster,
         heartbeat_interval: config.heartbeat_interval,
         election_timeout: config.election_timeout,

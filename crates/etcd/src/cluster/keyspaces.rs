@@ -9,6 +9,7 @@
 
 use bytes::Bytes;
 use mvcc::{KeySpan, View};
+use placement::{Placement, ReplicaState, Rules};
 use prost::Message;
 
 use super::member::Membership;
@@ -37,25 +38,28 @@ pub struct Keyspace {
     /// The size from which writes that add data are refused, or 0 if there is no quota.
     #[prost(uint64, tag = "3")]
     pub quota_bytes: u64,
-    /// The members that had the first replicas. Their replicas have consecutive ids, in this order.
-    #[prost(fixed64, repeated, tag = "4")]
-    pub founders: Vec<u64>,
+    /// Where the replicas of its range are.
+    #[prost(message, required, tag = "4")]
+    pub placement: Placement,
     /// Whether clients can use it.
     #[prost(enumeration = "KeyspacePhase", tag = "5")]
     pub phase: i32,
+    /// Where they should be.
+    #[prost(message, required, tag = "6")]
+    pub rules: Rules,
 }
 
-/// An empty keyspace is ready at once, or after `Preparing`. A copy passes through `Loading` and `Replicating`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+/// An empty keyspace without a password is ready at once. Others pass through all phases, from the last to the first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 pub enum KeyspacePhase {
     /// Clients can use the keyspace.
     Ready = 0,
-    /// The only founder has all data, and sends it to the other members.
+    /// The placement controller adds the other replicas.
     Replicating = 1,
-    /// The only founder writes the data. There are no replicas yet.
-    Loading = 2,
-    /// All founders have replicas, and one member creates the first user.
-    Preparing = 3,
+    /// The only replica is running, and its node creates the first user.
+    Preparing = 2,
+    /// One node writes the data. There is no replica yet.
+    Loading = 3,
 }
 
 /// A request to change the list.
@@ -70,12 +74,15 @@ pub struct KeyspaceChange {
     /// If this is not 0, an existing keyspace must also have this id.
     #[prost(uint64, tag = "3")]
     pub id: u64,
-    /// The quota for [`KeyspaceAction::Create`] and [`KeyspaceAction::SetQuota`].
-    #[prost(uint64, tag = "4")]
-    pub quota_bytes: u64,
-    /// The member that loads the data of a new keyspace, or 0 for an empty one.
+    /// The new quota, if it changes.
+    #[prost(uint64, optional, tag = "4")]
+    pub quota_bytes: Option<u64>,
+    /// The node for [`KeyspaceAction::Begin`] and [`KeyspaceAction::SetLeader`].
     #[prost(fixed64, tag = "5")]
-    pub loader: u64,
+    pub node: u64,
+    /// The new rules, if they change. They must be [valid](Rules::check).
+    #[prost(message, optional, tag = "6")]
+    pub rules: Option<Rules>,
 }
 
 /// The kinds of changes.
@@ -83,16 +90,18 @@ pub struct KeyspaceChange {
 pub enum KeyspaceAction {
     /// Adds a keyspace.
     Create = 0,
-    /// Changes the quota.
-    SetQuota = 1,
+    /// Changes the quota or the rules.
+    Update = 1,
     /// Begins the next [`KeyspacePhase`].
     Advance = 2,
     /// Removes a keyspace with all its data.
     Delete = 3,
-    /// Like `Create`, but even an empty keyspace is not ready before `Advance`.
+    /// Adds a keyspace that one node loads.
     Begin = 4,
     /// Like `Delete`, but keeps a keyspace that is ready, because clients may have written to it.
     Abort = 5,
+    /// Names the node that should lead.
+    SetLeader = 6,
 }
 
 impl KeyspaceChange {
@@ -152,8 +161,7 @@ impl Keyspaces<'_> {
 
     /// All keyspaces, in the order of their ids.
     pub fn all(self) -> Result<Vec<Keyspace>, Error> {
-        let state = Draft::new(self.0, None);
-        state.meta_rows(meta::KEYSPACES)?.map(|row| decode(row?.1)).collect()
+        all(&Draft::new(self.0, None))
     }
 
     /// Up to `limit` keyspaces whose names follow `after`, in the order of their names.
@@ -191,7 +199,11 @@ pub(crate) fn exist(state: &Draft<'_>) -> Result<bool, Error> {
     Ok(counts(state)?.existing > 0)
 }
 
-fn by_id(state: &Draft<'_>, id: u64) -> Result<Option<Keyspace>, Error> {
+pub(super) fn all(state: &Draft<'_>) -> Result<Vec<Keyspace>, Error> {
+    state.meta_rows(meta::KEYSPACES)?.map(|row| decode(row?.1)).collect()
+}
+
+pub(super) fn by_id(state: &Draft<'_>, id: u64) -> Result<Option<Keyspace>, Error> {
     state.meta_get(&meta::keyspace(id))?.map(decode).transpose()
 }
 
@@ -204,7 +216,7 @@ fn named(state: &Draft<'_>, row: Bytes) -> Result<Keyspace, Error> {
     by_id(state, decode(row)?)?.ok_or_else(|| Error::Storage("a name has no keyspace".to_owned()))
 }
 
-fn store(draft: &mut Draft<'_>, keyspace: &Keyspace) {
+pub(super) fn store(draft: &mut Draft<'_>, keyspace: &Keyspace) {
     draft.set(meta::keyspace(keyspace.id), Some(keyspace.encode_to_vec().into()));
 }
 
@@ -231,13 +243,28 @@ pub(super) fn change(
         (KeyspaceAction::Create | KeyspaceAction::Begin, _) => create(draft, change, members)?,
         _ if is_default => return Err(Error::KeyspaceIsDefault),
         (_, None) => return Err(Error::KeyspaceNotFound),
-        (KeyspaceAction::SetQuota, Some(keyspace)) => {
-            store(draft, &Keyspace { quota_bytes: change.quota_bytes, ..keyspace });
+        (KeyspaceAction::Update, Some(mut keyspace)) => {
+            keyspace.quota_bytes = change.quota_bytes.unwrap_or(keyspace.quota_bytes);
+            if let Some(rules) = &change.rules {
+                // A plan for the old rules must have no effect.
+                keyspace.placement.generation += 1;
+                keyspace.rules.clone_from(rules);
+            }
+            store(draft, &keyspace);
+        }
+        (KeyspaceAction::SetLeader, Some(mut keyspace)) => {
+            let placement = &mut keyspace.placement;
+            if !placement.serving().any(|replica| replica.node == change.node) {
+                return Err(Error::BadLeaderTransferee);
+            }
+            (placement.leader, placement.generation) = (change.node, placement.generation + 1);
+            store(draft, &keyspace);
         }
         (KeyspaceAction::Advance, Some(keyspace)) => {
             let phase = match keyspace.phase() {
-                KeyspacePhase::Loading => KeyspacePhase::Replicating,
-                _ => KeyspacePhase::Ready,
+                KeyspacePhase::Loading => KeyspacePhase::Preparing,
+                KeyspacePhase::Preparing => KeyspacePhase::Replicating,
+                KeyspacePhase::Replicating | KeyspacePhase::Ready => KeyspacePhase::Ready,
             };
             store(draft, &Keyspace { phase: phase.into(), ..keyspace });
         }
@@ -261,20 +288,36 @@ fn create(
     if existing >= members.limits.keyspaces_max {
         return Err(Error::TooManyKeyspaces);
     }
-    if !members.all_have_level(1) {
-        return Err(Error::KeyspacesNeedUpgrade);
+    if !members.rows.values().all(meta::MemberRow::is_upgraded) {
+        return Err(Error::UpgradeUnfinished);
     }
-    let founders: Vec<u64> = members.staying_voters().collect();
-    let (founders, phase) = match change.loader {
-        0 if change.action() == KeyspaceAction::Begin => (founders, KeyspacePhase::Preparing),
-        0 => (founders, KeyspacePhase::Ready),
-        loader if founders.contains(&loader) => (vec![loader], KeyspacePhase::Loading),
-        _ => return Err(Error::MemberNotFound),
+    let (id, name, nodes) = (FIRST_ID + created, change.name.clone(), members.nodes());
+    let rules = change.rules.clone().unwrap_or_default();
+    let placement = placement::first_placement(id, &rules, &nodes).ok_or(Error::NoSuitableNode)?;
+    let (placement, phase) = match change.action() {
+        KeyspaceAction::Begin if members.existing(change.node)?.leaving => {
+            return Err(Error::MemberNotFound);
+        }
+        KeyspaceAction::Begin => (Placement::founded(&[change.node]), KeyspacePhase::Loading),
+        _ => (placement, KeyspacePhase::Ready),
     };
-    let (id, name, quota_bytes) = (FIRST_ID + created, change.name.clone(), change.quota_bytes);
-    assert!(!founders.is_empty(), "a cluster keeps a voter");
+    let quota_bytes = change.quota_bytes.unwrap_or(0);
     store_counts(draft, Counts { created: created + 1, existing: existing + 1 });
     draft.set(meta::keyspace_name(&name), Some(id.encode_to_vec().into()));
-    store(draft, &Keyspace { id, name, quota_bytes, founders, phase: phase.into() });
+    store(draft, &Keyspace { id, name, quota_bytes, placement, phase: phase.into(), rules });
+    Ok(())
+}
+
+/// Gives each keyspace only the replica on `node`, or none if the node has no data of it.
+pub(crate) fn keep_only(draft: &mut Draft<'_>, node: u64) -> Result<(), Error> {
+    for mut keyspace in all(draft)? {
+        let placement = &mut keyspace.placement;
+        placement.replicas.retain(|replica| replica.node == node);
+        let own = placement.replicas.iter_mut().filter(|own| own.state() != ReplicaState::Removed);
+        own.for_each(|own| own.set_state(ReplicaState::Active));
+        placement.leader = node;
+        placement.skip_lost_changes();
+        store(draft, &keyspace);
+    }
     Ok(())
 }

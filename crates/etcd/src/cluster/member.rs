@@ -36,6 +36,8 @@ pub struct ClusterFacts {
     pub matched: BTreeMap<u64, u64>,
     /// The last log entry of the leader.
     pub last_index: u64,
+    /// The health and the disk of each member, including the leader.
+    pub conditions: BTreeMap<u64, (placement::Health, placement::Disk)>,
 }
 
 /// A change of Raft's configuration. The numbers are member IDs.
@@ -43,7 +45,7 @@ pub struct ClusterFacts {
 pub enum MemberChange {
     /// Adds a voter, or promotes a learner.
     AddVoter(u64),
-    /// Adds a learner.
+    /// Adds a learner, or demotes a voter.
     AddLearner(u64),
     /// Removes a member.
     Remove(u64),
@@ -189,7 +191,7 @@ impl Membership<'_> {
             Some(_) => return Err(Error::MemberExist),
             None => self.check_urls_unused(id, &peer_urls)?,
         }
-        let learners = self.current().filter(|(_, row)| row.is_learner).count();
+        let learners = self.current().filter(|(_, row)| row.is_learner && !row.is_managed).count();
         if request.is_learner && learners >= self.limits.max_learners {
             return Err(Error::TooManyLearners);
         }
@@ -233,23 +235,16 @@ impl Membership<'_> {
         Ok(())
     }
 
-    /// Stores the name and the client URLs of a member.
+    /// Stores the name and the client URLs of a member. It keeps its locality unless it names a new one.
     pub(crate) fn publish(&self, draft: &mut Draft<'_>, request: Publish) -> Result<(), Error> {
-        let Publish { member_id, name, client_urls, feature_level } = request;
-        set(
-            draft,
-            member_id,
-            &MemberRow { name, client_urls, feature_level, ..self.existing(member_id)?.clone() },
-        );
+        let Publish { member_id, name, client_urls, feature_level, locality } = request;
+        let row = self.existing(member_id)?.clone();
+        let locality = if locality.is_empty() { row.locality.clone() } else { locality };
+        set(draft, member_id, &MemberRow { name, client_urls, feature_level, locality, ..row });
         Ok(())
     }
 
-    /// Whether all members that have ever served clients have at least this feature level.
-    pub(crate) fn all_have_level(&self, level: u32) -> bool {
-        self.current().all(|(_, row)| row.client_urls.is_empty() || row.feature_level >= level)
-    }
-
-    fn current(&self) -> impl Iterator<Item = (u64, &MemberRow)> {
+    pub(super) fn current(&self) -> impl Iterator<Item = (u64, &MemberRow)> {
         self.rows.iter().filter(|(_, row)| !row.removed).map(|(id, row)| (*id, row))
     }
 
@@ -262,11 +257,11 @@ impl Membership<'_> {
         self.voters().filter(|(_, row)| !row.leaving).map(|(id, _)| id)
     }
 
-    fn existing(&self, id: u64) -> Result<&MemberRow, Error> {
+    pub(super) fn existing(&self, id: u64) -> Result<&MemberRow, Error> {
         self.rows.get(&id).filter(|row| !row.removed).ok_or(Error::MemberNotFound)
     }
 
-    fn check_urls_unused(&self, id: u64, urls: &[String]) -> Result<(), Error> {
+    pub(super) fn check_urls_unused(&self, id: u64, urls: &[String]) -> Result<(), Error> {
         let mut others = self.current().filter(|(other, _)| *other != id);
         if others.any(|(_, row)| row.peer_urls.iter().any(|url| urls.contains(url))) {
             return Err(Error::PeerUrlExist);

@@ -4,6 +4,8 @@
 pub(crate) mod check;
 pub(crate) mod keyspaces;
 pub(crate) mod member;
+pub(crate) mod moves;
+pub(crate) mod nodes;
 pub(crate) mod replicas;
 
 use proto::etcdserverpb as pb;
@@ -56,6 +58,10 @@ pub(crate) fn change(
         }
         Request::Keyspace(change) => {
             keyspaces::change(draft, change, membership).map(|()| (Response::Stored, None))?
+        }
+        Request::Node(change) => (Response::Stored, nodes::change(draft, change, membership)?),
+        Request::Placement(changes) => {
+            moves::change(draft, changes, membership).map(|()| (Response::Stored, None))?
         }
         Request::BeginCheck => check::begin(draft).map(|()| (Response::Stored, None))?,
         Request::ReportHash(report) => {

@@ -127,6 +127,9 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Stops serving. Proposals that are not applied yet may never be committed.
     pub(super) fn retire(&mut self) {
+        if let Some(to) = self.group.transfer_waits.take() {
+            self.group.transfers.retain(|&transfer| transfer != (Origin::None, to));
+        }
         self.leave();
         self.put_off();
         if std::mem::take(&mut self.group.serving) {

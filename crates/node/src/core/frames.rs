@@ -19,6 +19,8 @@ pub(super) struct Sender {
     pub(super) process: u32,
     pub(super) is_disk_full: bool,
     pub(super) checkpoint_progress: u32,
+    pub(super) declines_leadership: bool,
+    pub(super) disk_percent: u32,
 }
 
 /// One or more frames for each peer and lane, in the order in which they are sent.
@@ -75,6 +77,8 @@ impl FramesOut {
             if lane == Lane::First {
                 frame.disk_full = Some(sender.is_disk_full);
                 frame.checkpoint_progress = Some(sender.checkpoint_progress);
+                frame.declines_leadership = sender.declines_leadership;
+                frame.disk_percent = sender.disk_percent;
             }
             FrameOut { to, lane, bytes: frame.encode_to_vec().into() }
         };

@@ -17,8 +17,8 @@ use store::{NodeId, RangeId, RangePriority, Store};
 use super::checkpoints::Checkpoints;
 use super::frames::{FramesOut, Sender};
 use super::keyspaces::ListChanges;
+use super::nodes::Nodes;
 use super::pins::Pins;
-use super::placement::Members;
 use super::share::{Contention, Share};
 use super::size::RowBytes;
 use super::space::Space;
@@ -40,6 +40,8 @@ pub(super) struct Group<E: Engine> {
     pub(super) reads: reads::Reads,
     pub(super) staged: Option<snapshot::Staged<E>>,
     pub(super) transfers: Vec<(Origin, ReplicaId)>,
+    /// The target of a transfer that consensus does not know of yet.
+    pub(super) transfer_waits: Option<ReplicaId>,
     /// The request that a worker thread evaluates, if any. No other request is evaluated meanwhile.
     pub(super) busy: Option<long::Busy>,
     /// Committed entries that are not applied yet.
@@ -54,6 +56,10 @@ pub(super) struct Group<E: Engine> {
     pub(super) share: Share,
     /// Whether frontends read the state, so that the range must stay awake.
     pub(super) is_open: bool,
+    /// Whether the range has removed this replica, so that it receives no more entries.
+    pub(super) is_removed: bool,
+    /// The number of requests since the last measurement of the load.
+    pub(super) requests: u64,
     /// When the range has woken, received a request, or applied an entry.
     pub(super) used_at: Duration,
 }
@@ -79,7 +85,8 @@ impl<E: Engine> Group<E> {
             routes: route::Routes::default(),
             reads: reads::Reads::default(),
             staged: None,
-            transfers: Vec::new(),
+            transfers: raft.transfer_target().map(|to| (Origin::None, to)).into_iter().collect(),
+            transfer_waits: None,
             busy: None,
             applying: long::Applying::default(),
             handed_over: None,
@@ -88,6 +95,8 @@ impl<E: Engine> Group<E> {
             row_bytes: RowBytes::Unknown,
             share: Share::default(),
             is_open: false,
+            is_removed: false,
+            requests: 0,
             used_at: now,
         }
     }
@@ -191,7 +200,7 @@ pub(super) struct Shared<E: Engine> {
     pub(super) output: Output<E>,
     /// Ranges whose members have changed in this turn.
     pub(super) members_changed: BTreeSet<RangeId>,
-    pub(super) members: Members,
+    pub(super) nodes: Nodes,
     pub(super) list_changes: ListChanges,
     pub(super) contention: Contention,
     /// When this member was removed from the cluster: the time at which it stops waiting for responses of the leader.
@@ -222,6 +231,8 @@ impl<E: Engine> Shared<E> {
             process: self.config.process,
             is_disk_full: self.is_disk_full(),
             checkpoint_progress: self.checkpoints.progress,
+            declines_leadership: self.declines_leadership(),
+            disk_percent: self.nodes.disk_percent.get(&self.config.node).copied().unwrap_or(0),
         }
     }
 
@@ -268,6 +279,14 @@ impl<E: Engine> Turn<'_, E> {
         }
         self.fail_requests(error);
         self.fail_reads(error);
+    }
+
+    /// The range has removed this replica. Returns all requests that had no effect, so that other nodes can serve them.
+    pub(super) fn give_back(&mut self) {
+        self.group.is_removed = true;
+        self.answer_without_applying();
+        self.give_back_requests();
+        self.fail_reads(&Error::NoReplica);
     }
 
     /// Records that this range waits for a response of a peer.

@@ -1,7 +1,8 @@
 //! Creates and removes replicas, as the list of keyspaces in the system range changes.
 //!
-//! Every member has a replica of each keyspace. The *founders* of a keyspace begin with the same log and elect a leader.
-//! Other members begin with a blank replica, until the leader adds it (`placement`) and sends a snapshot.
+//! A member has a replica of each keyspace whose placement names it. The *founders* of a keyspace begin with the same log and
+//! elect a leader. Later replicas begin blank, until the leader adds them (`moves`) and sends a snapshot. `erase` describes
+//! how replicas end when they move.
 //!
 //! After a restart, the system range replays its log, so this member may see the same creation or deletion again:
 //!
@@ -14,6 +15,9 @@
 //! INVARIANT: A member forgets the log of a keyspace only when the deletion is in its state engine. Until then, a replay
 //! could create the replica again, without its votes and entries.
 //!
+//! INVARIANT: A member creates a blank replica only when its placement is in the state engine. Until then, a replay could
+//! show an earlier replica of the same range as removed, and the member would erase the data of the new one.
+//!
 //! INVARIANT: The tombstone precedes all writes of later keyspaces in the shared log. So when a keyspace has a leader, a
 //! deleted one with the same name has no quorum, even after restarts.
 
@@ -24,16 +28,20 @@ use std::time::Duration;
 use etcd::{Error, Keyspace, KeyspacePhase, Keyspaces};
 use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
+use placement::{Placement, ReplicaState};
 use raft::{Body, LogPosition, Membership, Payload, ReplicaId, Restored};
 use store::{Envelope, NodeId, RangeId};
 
 use super::ranges::state_error;
-use super::{Core, Fatal, ImportTarget, LogChange, Token, replicas};
+use super::{Core, Fatal, ImportTarget, LogChange, Origin, Token, replicas};
 use crate::boot::{self, Recovered, partitions_of};
 
 /// The limits for messages that wait for the creation of their replica: the number of ranges, and of messages for each.
 const EARLY_RANGES_MAX: usize = 1024;
 const EARLY_MESSAGES_MAX: usize = 8;
+
+/// The minimum time between two checkpoints for which replicas wait.
+const CHECKPOINT_PAUSE: Duration = Duration::from_millis(100);
 
 /// See the module.
 #[derive(Default)]
@@ -46,12 +54,29 @@ pub(super) struct Lifecycle {
     early: BTreeMap<RangeId, Vec<(NodeId, Envelope)>>,
     /// Deleted keyspaces that still use disk space, each with an index of the system range that includes the deletion.
     deleted: BTreeMap<RangeId, u64>,
+    /// Blank replicas to create, each with an index of the system range that includes its placement.
+    blank: BTreeMap<RangeId, u64>,
+    /// Replicas wait until the state engine has the system range up to this index.
+    pub(super) needs_durable: u64,
+    /// The index that the last such checkpoint included, and when the next one may begin.
+    requested: (u64, Duration),
     /// The keyspaces whose data the driver is loading.
     loading: BTreeSet<RangeId>,
     /// Changes for the next write to the log, in order.
     pub(super) log_changes: Vec<(RangeId, LogChange)>,
     /// The settings for each id that a replica on this member has. The replicas share them to save memory.
     configs: BTreeMap<ReplicaId, Arc<raft::Config>>,
+}
+
+impl Lifecycle {
+    pub(super) fn has_had_keyspaces(&self) -> bool {
+        self.next > RangeId::FIRST.0 + 1
+    }
+
+    /// When to request the next checkpoint.
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
+        (self.needs_durable > self.requested.0).then_some(self.requested.1)
+    }
 }
 
 /// The changes of the list that the core has not followed yet.
@@ -78,7 +103,10 @@ impl<E: Engine> Core<E> {
         let list = Keyspaces(&view);
         if is_replaced {
             let known = self.ranges_here().into_iter().chain(self.ranges.on_disk());
-            ids.extend(known.chain(self.lifecycle.recovered.keys().copied()).map(|range| range.0));
+            let Lifecycle { recovered, blank, .. } = &self.lifecycle;
+            let pending =
+                recovered.keys().chain(blank.keys()).copied().chain(self.erasures.ranges());
+            ids.extend(known.chain(pending).map(|range| range.0));
             for keyspace in list.all().map_err(state_error)? {
                 ids.remove(&keyspace.id);
                 self.keyspace_exists(now, &keyspace)?;
@@ -91,6 +119,7 @@ impl<E: Engine> Core<E> {
                 None => {}
             }
         }
+        self.controller.is_outdated = true;
         self.lifecycle.next = list.next_id().map_err(state_error)?;
         let later = self.lifecycle.early.split_off(&RangeId(self.lifecycle.next));
         for (from, envelope) in
@@ -104,37 +133,96 @@ impl<E: Engine> Core<E> {
     }
 
     fn keyspace_exists(&mut self, now: Duration, keyspace: &Keyspace) -> Result<(), Fatal> {
-        let range = RangeId(keyspace.id);
+        let (range, placement) = (RangeId(keyspace.id), &keyspace.placement);
+        self.moves.placement_changed(range);
+        let serves = self.serves(placement);
         if let Some(turn) = self.turn(range) {
             turn.group.machine.set_quota(quota_of(keyspace));
+            if !serves && std::mem::take(&mut turn.group.is_open) {
+                turn.shared.output.moved.push(range);
+            }
         }
+        let own = placement.on(self.shared.config.node.0);
+        let Some(own) = own.filter(|own| own.state() != ReplicaState::Removed) else {
+            self.lifecycle.blank.remove(&range);
+            self.has_no_place(range, placement.generation, own.map(|own| own.id));
+            return Ok(());
+        };
         let has_none = keyspace.phase() == KeyspacePhase::Loading
-            || matches!(self.lifecycle.recovered.get(&range), Some(Recovered::Deleted));
-        if has_none || self.shared.store.replica(range).is_some() {
+            || matches!(self.lifecycle.recovered.get(&range), Some(Recovered::Deleted))
+            || self.erasures.is_running(range);
+        if has_none {
             return Ok(());
         }
-        self.add_replica(now, keyspace)?;
-        self.open_stored(now, range)
+        self.erasures.forget(range);
+        let id = ReplicaId::new(own.id).ok_or_else(|| state_error("a replica has the id 0"))?;
+        if let Some(replica) = self.shared.store.replica(range) {
+            assert_eq!(replica.raft().id(), id, "a node has one replica of a range");
+            self.moves.unsettled.extend(replica.raft().is_leader().then_some(range));
+            self.shared.store.set_nodes(range, replicas::nodes_of(placement, Some(replica)));
+            self.shared.store.prefer_leader(range, NodeId(placement.leader));
+        } else if placement.founder_ids().contains(&own.id) || self.may_add_blank(range) {
+            self.add_replica(now, keyspace, id)?;
+            self.open_stored(now, range)?;
+        }
+        Ok(())
+    }
+
+    /// Whether the clients of this member should use its own replica.
+    pub(super) fn serves(&self, placement: &Placement) -> bool {
+        placement.serving().any(|replica| replica.node == self.shared.config.node.0)
+    }
+
+    /// Whether the placement that has added a replica is in the state engine. Otherwise requests a checkpoint.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn may_add_blank(&mut self, range: RangeId) -> bool {
+        // broken AddsReplicaTooEarly: return true;
+        let state = self.machine().state();
+        let (applied, durable) = (state.applied().index, state.durable().index);
+        let at = *self.lifecycle.blank.entry(range).or_insert(applied);
+        if at <= durable {
+            return self.lifecycle.blank.remove(&range).is_some();
+        }
+        self.lifecycle.needs_durable = self.lifecycle.needs_durable.max(at);
+        false
+    }
+
+    /// Continues what waits for a checkpoint of the system range. The core calls this in each turn.
+    pub(super) fn follow_checkpoints(&mut self, now: Duration) {
+        self.free_deleted();
+        self.erase_replicas();
+        let durable = self.machine().state().durable().index;
+        let ready = self.lifecycle.blank.iter().filter(|&(_, &at)| at <= durable);
+        self.shared.list_changes.ids.extend(ready.map(|(range, _)| range.0));
+        if self.lifecycle.next_deadline().is_some_and(|at| at <= now) {
+            self.lifecycle.requested = (self.lifecycle.needs_durable, now + CHECKPOINT_PAUSE);
+            self.write_soon(self.shared.config.system_range);
+        }
     }
 
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn add_replica(&mut self, now: Duration, keyspace: &Keyspace) -> Result<(), Fatal> {
-        let (range, node) = (RangeId(keyspace.id), self.shared.config.node);
-        let mut nodes = replicas::founders(keyspace);
-        let founders = Membership::of_voters(nodes.keys().copied());
-        let id = replicas::replica_of(keyspace, node);
+    fn add_replica(
+        &mut self,
+        now: Duration,
+        keyspace: &Keyspace,
+        id: ReplicaId,
+    ) -> Result<(), Fatal> {
+        let (range, placement) = (RangeId(keyspace.id), &keyspace.placement);
+        let (nodes, founders) =
+            (replicas::nodes_of(placement, None), replicas::founders(placement));
         let recovered = self.lifecycle.recovered.remove(&range);
         // broken FoundsReplicaAgain: let recovered = None;
         let is_founded = recovered.is_none() && founders.contains(id);
-        let restored = match recovered {
+        self.ranges.unconfirmed.extend((!self.has_begun || recovered.is_some()).then_some(range));
+        let mut restored = match recovered {
             Some(Recovered::Replica(restored)) => boot::with_founders(*restored, founders),
             Some(Recovered::Deleted) => unreachable!("a deleted keyspace has no replica"),
-            None if is_founded => self.found(keyspace, founders)?,
+            None if is_founded => self.found(range, founders)?,
             None => Restored::blank(),
         };
-        for (id, node) in replicas::of_members(&restored.membership) {
-            nodes.entry(id).or_insert(node);
-        }
+        // The store could not end the support for a leader on an unknown node. Only range leases rely on this support, and
+        // keyspaces have none.
+        restored.hard_state.leader_support.take_if(|support| !nodes.contains_key(&support.leader));
         let template = &self.shared.config.replica;
         let config = self.lifecycle.configs.entry(id);
         let config = config.or_insert_with(|| Arc::new(raft::Config { id, ..template.clone() }));
@@ -145,6 +233,7 @@ impl<E: Engine> Core<E> {
             raft.share_membership(previous.raft());
         }
         self.shared.store.add(range, raft, nodes);
+        self.shared.store.prefer_leader(range, NodeId(placement.leader));
         if is_founded && self.has_begun {
             self.shared.store.begin_range(now, range);
         }
@@ -152,35 +241,57 @@ impl<E: Engine> Core<E> {
     }
 
     /// Begins the log of a founder. The log of a copy begins after the data that this member has loaded.
-    fn found(&mut self, keyspace: &Keyspace, founders: Membership) -> Result<Restored, Fatal> {
-        let range = RangeId(keyspace.id);
+    fn found(&mut self, range: RangeId, founders: Membership) -> Result<Restored, Fatal> {
         let mut position = Restored::FOUNDED_AT;
-        if keyspace.phase() == KeyspacePhase::Replicating {
+        if self.ranges.partitions.contains(&partitions_of(range)[0]) {
             let limits = self.shared.limits(range).state;
             let loaded = boot::open_range(&self.engine, range, limits).map_err(state_error)?;
-            position = LogPosition::new(loaded.applied().index, loaded.applied().term);
+            let loaded = LogPosition::new(loaded.applied().index, loaded.applied().term);
+            position = if loaded.index > position.index { loaded } else { position };
         }
         self.change_log(range, LogChange::Begin(position));
         Ok(boot::beginning_at(position, founders))
     }
 
-    fn change_log(&mut self, range: RangeId, change: LogChange) {
+    pub(super) fn change_log(&mut self, range: RangeId, change: LogChange) {
         assert_ne!(range, self.shared.config.system_range, "the system range always exists");
         self.lifecycle.log_changes.push((range, change));
         self.shared.store.request_write();
     }
 
-    /// Stops the replica of a deleted keyspace, if there is one.
-    fn delete(&mut self, range: RangeId) {
+    /// Stops the replica of a range, if there is one. Its pending requests fail with `error`.
+    pub(super) fn drop_replica(&mut self, range: RangeId, error: &Error) {
         if let Some(mut turn) = self.turn(range) {
-            turn.fail_all(&Error::KeyspaceNotFound);
+            turn.fail_all(error);
         }
         self.drop_group(range);
         self.shared.store.remove(range);
         self.shared.pins.remove_range(range);
+        self.shared.nodes.behind.remove(&range);
         self.ranges.forget(range);
         self.lifecycle.recovered.remove(&range);
         self.shared.output.truncate.retain(|&(other, _)| other != range);
+    }
+
+    /// Whether the driver writes a snapshot or a copy into the partitions of a range.
+    pub(super) fn is_written_to(&self, range: RangeId) -> bool {
+        self.lifecycle.loading.contains(&range) || self.incoming.concerns(range)
+    }
+
+    /// The error for a request to a range of which this member has no usable replica.
+    pub(super) fn absent(&self, range: RangeId, origin: Origin) -> Error {
+        match (Keyspaces(&self.machine().view()).was_deleted(range.0), origin) {
+            (Ok(true), _) => Error::KeyspaceNotFound,
+            (_, Origin::Peer(..)) => Error::NotLeader,
+            (_, Origin::Local(_) | Origin::None) => Error::NoReplica,
+        }
+    }
+
+    fn delete(&mut self, range: RangeId) {
+        self.drop_replica(range, &Error::KeyspaceNotFound);
+        self.lifecycle.blank.remove(&range);
+        self.erasures.forget(range);
+        self.moves.placement_changed(range);
         self.shared.output.deleted.push(range);
         self.change_log(range, LogChange::Delete);
         self.lifecycle.deleted.insert(range, self.machine().applied().index);
@@ -189,14 +300,13 @@ impl<E: Engine> Core<E> {
 
     /// Frees the disk space of the keyspaces whose deletion is in the state engine.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(super) fn free_deleted(&mut self) {
+    fn free_deleted(&mut self) {
         let durable = self.machine().state().durable().index;
         // broken ForgetsReplicaTooEarly: let durable = u64::MAX;
-        let Lifecycle { deleted, loading, .. } = &self.lifecycle;
-        let is_free = |&(range, &at): &(&RangeId, &u64)| {
-            at <= durable && !loading.contains(range) && !self.incoming.concerns(*range)
-        };
-        let free: Vec<RangeId> = deleted.iter().filter(is_free).map(|(&range, _)| range).collect();
+        let is_free =
+            |&(range, &at): &(&RangeId, &u64)| at <= durable && !self.is_written_to(*range);
+        let free: Vec<_> =
+            self.lifecycle.deleted.iter().filter(is_free).map(|(&id, _)| id).collect();
         for range in free {
             self.lifecycle.deleted.remove(&range);
             assert!(

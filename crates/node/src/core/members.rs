@@ -21,7 +21,14 @@ impl<E: Engine> Core<E> {
         if !membership.members().is_empty() && !membership.contains(own) {
             self.removed(now);
         }
-        self.observe_roles()
+        self.read_nodes(now)
+    }
+
+    /// Reads the records of the nodes, because they may have changed.
+    pub(super) fn read_nodes(&mut self, now: Duration) -> Result<(), Fatal> {
+        let records = etcd::nodes(&self.machine().view()).map_err(super::ranges::state_error)?;
+        self.shared.set_nodes(now, records);
+        Ok(())
     }
 
     /// Reports the members as of the applied index to the driver and the store.

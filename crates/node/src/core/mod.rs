@@ -24,13 +24,17 @@
 //! background work runs (`budget`).
 //!
 //! All ranges use the same code (`ranges`), and share the core fairly (`share`). The system range lists the keyspaces,
-//! whose replicas the core creates and removes (`keyspaces`), and adapts to the members (`placement`).
+//! whose replicas the core creates and removes (`keyspaces`, `erase`). Its leader decides where they are (`controller`),
+//! and the leader of each range moves them there (`moves`).
 //!
 //! The core never retries a write. If the outcome of a proposal is unknown, the client receives an error that says so.
 
 mod apply;
 mod budget;
 mod checkpoints;
+mod config;
+mod controller;
+mod erase;
 mod frames;
 mod group;
 mod incoming;
@@ -39,14 +43,16 @@ mod keyspaces;
 mod log_queue;
 mod long;
 mod members;
+mod moves;
+mod nodes;
 mod outgoing;
 mod output;
 mod pins;
-mod placement;
 mod quorum;
 mod ranges;
 mod reads;
 mod receive;
+mod recovery;
 mod replicas;
 mod route;
 mod share;
@@ -75,6 +81,7 @@ use store::{NodeId, RangeId, RangePriority, Store, WriteId};
 pub(crate) use apply::membership_row;
 pub use apply::stored_membership;
 pub use checkpoints::CheckpointConfig;
+pub use config::{CoreConfig, Reads};
 pub use incoming::ImportTarget;
 pub use log_queue::{Appended, LogQueue};
 pub(crate) use members::{parse_urls, peer_urls};
@@ -85,21 +92,24 @@ pub use output::{
 pub use quorum::{MissingMember, QuorumReport};
 pub use ranges::RangeLimits;
 pub use receive::{asks, liveness_messages, messages};
-pub(crate) use replicas::{FIRST_FOUNDER, founders, replica_of};
+pub(crate) use replicas::founders;
 pub use snapshot::snapshot_message;
 pub use space::{DiskSpace, ENGINE_BYTES_A_BYTE, FullDisk};
 pub use task::{Task, TaskKind};
 
 use budget::Budget;
 use checkpoints::Checkpoints;
+use controller::Controller;
+use erase::Erasures;
 use frames::FramesOut;
 use group::{Group, Shared, Turn};
 use incoming::Incoming;
 use jobs::{Backlog, Held};
 use keyspaces::{Lifecycle, ListChanges};
+use moves::Moves;
+use nodes::Nodes;
 use outgoing::Outgoing;
 use pins::Pins;
-use placement::{Members, Placement};
 use quorum::QuorumWatch;
 use ranges::Ranges;
 use share::Contention;
@@ -108,61 +118,6 @@ use throttle::Throttle;
 
 use crate::boot::Recovered;
 use crate::wire::{self, pb};
-
-/// The settings of a core.
-#[derive(Clone, Debug)]
-pub struct CoreConfig {
-    /// The id of this node.
-    pub node: NodeId,
-    /// How long a request may wait for a leader and for its entry to be applied.
-    pub request_timeout: Duration,
-    /// The range that stores the members and the keyspaces of the cluster. It has a high priority.
-    pub system_range: RangeId,
-    /// The settings of the state machines.
-    pub machine: etcd::Config,
-    /// The limits of each range with a high priority.
-    pub high_priority: RangeLimits,
-    /// The limits of each other range. They should be lower, because there may be many such ranges.
-    pub normal_priority: RangeLimits,
-    /// The settings for the replicas of keyspaces. The core replaces the id, and derives their seeds from the seed.
-    pub replica: raft::Config,
-    /// A range closes its state when it has not been used for this time, and its data is in the state engine.
-    pub sleep_after: Duration,
-    /// The maximum number of requests that a range processes in one turn while others have clients, at least 1.
-    pub requests_at_once: u64,
-    /// The amount of log that is kept in addition while snapshots are being sent.
-    pub pinned_bytes_max: usize,
-    /// A number that no earlier process of this member has used. Ids of requests to peers start from it, so a response
-    /// to an earlier process matches no request.
-    pub process: u32,
-    /// The size of the longest payload that the log accepts, as returned by [`raft::Payload::size_bytes`]. The core
-    /// never proposes a longer one.
-    pub entry_bytes_max: usize,
-    /// The maximum number of entries and changes that a range applies in one turn, at least 1. The next turn continues
-    /// with the rest, so that other ranges do not wait.
-    pub apply_at_once: usize,
-    /// The free space that must remain on the disks, in addition to what the next checkpoint needs. With less, this
-    /// member refuses writes that make the state grow.
-    pub disk_reserve_bytes: u64,
-    /// How a leader confirms its leadership for reads.
-    pub reads: Reads,
-    /// When checkpoints are due.
-    pub checkpoints: CheckpointConfig,
-    /// The share of the time that background work may take while clients are active, from 1 to 100.
-    pub background_percent: u32,
-}
-
-/// How a leader confirms its leadership for linearizable reads.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Reads {
-    /// The leader asks a quorum, once for all waiting reads. This does not depend on clocks.
-    #[default]
-    Quorum,
-    /// The leader uses its range lease and sends no messages. Without a lease it does the same as with
-    /// [`Reads::Quorum`]. This is only correct if all clocks run at the same speed, within the drift that the store's
-    /// settings allow, and continue while a machine sleeps or its host pauses it.
-    Lease,
-}
 
 /// An event for the core.
 pub enum Input<E: Engine> {
@@ -179,6 +134,9 @@ pub enum Input<E: Engine> {
     LoadEnded(RangeId),
     /// A request to transfer the leadership of a range to another node.
     MoveLeader(RangeId, Token, NodeId),
+    /// These nodes are lost for ever. If the range needs them for a quorum, this member removes their replicas by force. The
+    /// answer is in [`Output::ready`].
+    Recover(RangeId, Token, Vec<NodeId>),
     /// A frame from a peer.
     Frame(NodeId, Bytes),
     /// The connection to a peer was lost, or could not be opened. Frames that were sent before this time may be lost.
@@ -252,7 +210,9 @@ pub struct Core<E: Engine> {
     groups: BTreeMap<RangeId, Group<E>>,
     ranges: Ranges,
     lifecycle: Lifecycle,
-    placement: Placement,
+    erasures: Erasures,
+    moves: Moves,
+    controller: Controller,
     /// Whether [`Core::begin`] was called.
     has_begun: bool,
     backlog: Backlog,
@@ -319,7 +279,7 @@ impl<E: Engine> Core<E> {
                 output: Output::default(),
                 removed_until: None,
                 members_changed: BTreeSet::new(),
-                members: Members::default(),
+                nodes: Nodes::default(),
                 list_changes: ListChanges { is_replaced: true, ..ListChanges::default() },
                 contention: Contention::default(),
                 proposals_failed: 0,
@@ -330,7 +290,9 @@ impl<E: Engine> Core<E> {
             groups: BTreeMap::new(),
             ranges: Ranges::default(),
             lifecycle: Lifecycle::default(),
-            placement: Placement::default(),
+            erasures: Erasures::default(),
+            moves: Moves::default(),
+            controller: Controller::default(),
             has_begun: false,
             backlog: Backlog::default(),
             budget: Budget::default(),
@@ -362,15 +324,25 @@ impl<E: Engine> Core<E> {
         now: Duration,
         range: RangeId,
     ) -> Result<Option<Turn<'_, E>>, Fatal> {
-        // A client may already have seen the creation of the keyspace.
-        self.follow_keyspaces(now)?;
         self.wake(now, range)?;
         self.budget.clients_active(now);
         self.shared.contention.request_arrives(now, range);
         self.touched.insert(range);
         let Some(turn) = self.turn(range) else { return Ok(None) };
         turn.group.used_at = now;
+        turn.group.requests += 1;
         Ok(Some(turn))
+    }
+
+    /// The same for a new request, which a replica refuses if its range has removed it.
+    fn turn_for_new(
+        &mut self,
+        now: Duration,
+        range: RangeId,
+    ) -> Result<Option<Turn<'_, E>>, Fatal> {
+        // A client may already have seen the creation of the keyspace.
+        self.follow_keyspaces(now)?;
+        if self.erasures.is_running(range) { Ok(None) } else { self.turn_for_request(now, range) }
     }
 
     fn system_group(&self) -> &Group<E> {
@@ -395,13 +367,15 @@ impl<E: Engine> Core<E> {
         let raft = self.raft();
         let own = raft.id();
         let system = self.system_group();
+        let is_managed =
+            self.shared.nodes.get(self.shared.config.node).is_some_and(|own| own.is_managed);
         MemberStatus {
             leader: system.leader,
             term: system.term,
             committed: raft.committed(),
             last: raft.last().index,
             applied: LogIndex(system.machine.applied().index),
-            is_learner: !raft.membership().is_voter(own),
+            is_learner: !raft.membership().is_voter(own) && !is_managed,
             serving: system.serving,
             full_disk: self.full_disk(),
             turns_clients_away: self.turns_clients_away(),
@@ -410,7 +384,7 @@ impl<E: Engine> Core<E> {
             ranges_led: self.ranges.led.len(),
             ranges: self.shared.store.replica_count(),
             ranges_awake: self.groups.len(),
-            ranges_unsettled: self.placement.unsettled.len(),
+            ranges_unsettled: self.moves.unsettled.len(),
             proposals_failed: self.shared.proposals_failed,
             late_heartbeats: self.shared.store.late_heartbeats(),
             confirmed_by_lease: self.shared.confirmed_by_lease,
@@ -431,7 +405,7 @@ impl<E: Engine> Core<E> {
     pub fn begin(&mut self, now: Duration) -> Result<(), Fatal> {
         self.has_begun = true;
         self.note_peers(now);
-        self.observe_roles()?;
+        self.read_nodes(now)?;
         let own = self.raft().id();
         let membership = self.raft().membership();
         if membership.voters.iter().eq([&own]) && !membership.is_joint() {
@@ -469,7 +443,9 @@ impl<E: Engine> Core<E> {
             self.shared.throttle.next_deadline(),
             Some(self.shared.space.measures_at()),
             self.shared.removed_until,
-            self.placement.has_more.then_some(Duration::ZERO),
+            self.moves.next_deadline(),
+            self.controller.next_deadline(),
+            self.lifecycle.next_deadline(),
         ];
         self.shared.store.next_deadline().into_iter().chain(others.into_iter().flatten()).min()
     }
@@ -483,19 +459,23 @@ impl<E: Engine> Core<E> {
             Input::Client(range, token, request) => {
                 self.request(now, range, Origin::Local(token), request)?;
             }
-            Input::ReadIndex(range, token) => match self.turn_for_request(now, range)? {
+            Input::ReadIndex(range, token) => match self.turn_for_new(now, range)? {
                 Some(mut turn) => turn.read_index(now, Origin::Local(token)),
-                None => self.shared.output.ready.push((token, Err(Error::KeyspaceNotFound))),
+                None => self.refuse_read(range, token),
             },
-            Input::Open(range, token) => match self.turn_for_request(now, range)? {
-                Some(mut turn) => turn.open(now, token),
-                None => self.shared.output.ready.push((token, Err(Error::KeyspaceNotFound))),
-            },
+            Input::Open(range, token) => {
+                let is_confirmed = !self.ranges.unconfirmed.contains(&range);
+                match self.turn_for_new(now, range)? {
+                    Some(mut turn) => turn.open(now, token, is_confirmed),
+                    None => self.refuse_read(range, token),
+                }
+            }
+            Input::Recover(range, token, lost) => self.recover(now, range, token, &lost)?,
             Input::LoadBegins(range, token) => self.load_begins(range, token)?,
             Input::LoadEnded(range) => self.load_ended(range),
-            Input::MoveLeader(range, token, to) => match self.turn_for_request(now, range)? {
+            Input::MoveLeader(range, token, to) => match self.turn_for_new(now, range)? {
                 Some(mut turn) => turn.move_leader(now, token, to)?,
-                None => self.shared.output.replies.push((token, Err(Error::KeyspaceNotFound))),
+                None => self.shared.output.replies.push((token, Err(Error::NotLeader))),
             },
             Input::Frame(from, bytes) => self.frame(now, from, bytes)?,
             Input::Unreachable(node, lost_at) => self.unreachable(now, node, lost_at)?,
@@ -504,7 +484,10 @@ impl<E: Engine> Core<E> {
                 self.undelivered(now, node, frame.forwards);
             }
             Input::StepDown(token) => self.step_down(now, token)?,
-            Input::LogWritten(id) => self.shared.store.log_written(now, id)?,
+            Input::LogWritten(id) => {
+                self.erasures.unsynced.take_if(|last| *last == id);
+                self.shared.store.log_written(now, id)?;
+            }
             Input::TaskDone(task) => task.finish(self, now)?,
             Input::Fetched(range, id, entries) => {
                 self.raft_input(range, now, raft::Input::Fetched { id, entries })?;
@@ -537,13 +520,18 @@ impl<E: Engine> Core<E> {
     ) -> Result<(), Fatal> {
         let is_misdirected =
             range != self.shared.config.system_range && command.request.concerns_cluster();
-        match self.turn_for_request(now, range)? {
+        match self.turn_for_new(now, range)? {
             Some(mut turn) if is_misdirected => turn.answer(origin, Err(Error::ConcernsCluster)),
             Some(mut turn) if turn.is_crowded() => turn.answer(origin, Err(Error::TooManyRequests)),
             Some(mut turn) => turn.request(now, origin, command),
-            None => self.shared.answer(range, 0, origin, Err(Error::KeyspaceNotFound)),
+            None => self.shared.answer(range, 0, origin, Err(self.absent(range, origin))),
         }
         Ok(())
+    }
+
+    fn refuse_read(&mut self, range: RangeId, token: Token) {
+        let error = self.absent(range, Origin::Local(token));
+        self.shared.output.ready.push((token, Err(error)));
     }
 
     fn raft_input(
@@ -616,8 +604,10 @@ impl<E: Engine> Core<E> {
     /// After [`Fatal`] the core must not be used any more.
     pub fn flush(&mut self, now: Duration) -> Result<Output<E>, Fatal> {
         self.advance(now)?;
-        self.free_deleted();
-        self.place_replicas(now)?;
+        self.follow_checkpoints(now);
+        self.follow_keyspaces(now)?;
+        self.control(now);
+        self.move_replicas(now)?;
         if !self.touched.is_empty() || !self.lifecycle.log_changes.is_empty() {
             self.advance(now)?;
         }
@@ -628,10 +618,13 @@ impl<E: Engine> Core<E> {
                 group.assert_invariants(replica);
                 note_deadline(&mut self.deadlines, group);
                 self.backlog.observe(group);
-                if group.is_open {
-                    let status = group.status(replica);
-                    self.shared.output.statuses.push((range, status));
-                }
+                let unapplied = replica.raft().committed().0 - replica.raft().applied().0;
+                let is_behind = unapplied > self.shared.config.apply_at_once as u64;
+                let status = group.is_open.then(|| (range, group.status(replica)));
+                self.shared.output.statuses.extend(status);
+                let behind = &mut self.shared.nodes.behind;
+                let _was_changed =
+                    if is_behind { behind.insert(range) } else { behind.remove(&range) };
             }
         }
         self.watch_quorum(now);
@@ -657,6 +650,7 @@ impl<E: Engine> Core<E> {
                 if let Some(mut turn) = self.turn(range) {
                     turn.hand_over_if_leaving(now)?;
                     turn.begin_reads(now)?;
+                    turn.begin_transfer(now)?;
                 }
             }
             let output = self.shared.store.flush();
@@ -693,6 +687,8 @@ impl<E: Engine> Core<E> {
         for (range, ready) in output.reads {
             if let Some(mut turn) = self.turn(range) {
                 turn.read_confirmed(now, ready);
+                let waits = turn.group.transfer_waits.is_some();
+                self.touched.extend(waits.then_some(range));
             }
         }
         for (range, failed) in output.failed_reads {
@@ -721,8 +717,8 @@ impl<E: Engine> Core<E> {
             while let Some((_, event)) = events.next_if(|&(other, _)| other == range) {
                 of_range.push(event);
             }
-            if self.ranges.observe(range, &of_range) {
-                self.placement.unsettled.insert(range);
+            if self.ranges.observe(range, &of_range) && range != self.shared.config.system_range {
+                self.moves.unsettled.insert(range);
             }
             if of_range.iter().any(|event| matches!(event, raft::Event::Membership { .. })) {
                 self.wake(now, range)?;
@@ -767,6 +763,9 @@ impl<E: Engine> Core<E> {
             self.shared.output.writes.last().is_none_or(|last| last.id < write.id),
             "the driver receives writes in order"
         );
+        if !self.lifecycle.log_changes.is_empty() {
+            self.erasures.unsynced = Some(write.id);
+        }
         self.shared.output.writes.push(DurableWrite {
             id: write.id,
             changes: std::mem::take(&mut self.lifecycle.log_changes),

@@ -107,7 +107,7 @@ mod tests {
             session: Session(LogIndex(1)),
             at_least: LogIndex(1),
         };
-        SnapshotOut { range, node: NodeId(node), send, from: replica(9) }
+        SnapshotOut { range, node: NodeId(node), send, from: replica(9), is_move: false }
     }
 
     /// Each lane sends one snapshot at a time. Other ranges do not delay one with a high priority.

@@ -65,7 +65,7 @@ pub enum LogChange {
     Begin(LogPosition),
     /// A tombstone replaces the log.
     Delete,
-    /// The tombstone is no longer needed.
+    /// The log or its tombstone is no longer needed.
     Forget,
 }
 
@@ -91,8 +91,16 @@ pub struct RangeReport {
     pub voters: Vec<NodeId>,
     /// The members with other replicas.
     pub learners: Vec<NodeId>,
-    /// False while this member leads the range and changes its replicas.
-    pub is_settled: bool,
+    /// The last entry of the log. `None` if this member has no data of the range.
+    pub last: Option<LogPosition>,
+    /// Whether this member can reach a quorum of the voters.
+    pub has_quorum: bool,
+    /// If this member leads: the nodes whose replicas lack committed entries, and how many.
+    pub lags: Vec<(NodeId, u64)>,
+    /// The number of calls that this member has served for the keyspace since its start. The driver counts them.
+    pub calls: u64,
+    /// Their recent rate.
+    pub calls_per_s: u64,
     /// The size that counts for the quota, in bytes.
     pub size_bytes: u64,
     /// The newest revision.
@@ -112,6 +120,8 @@ pub struct SnapshotOut {
     pub send: raft::SendSnapshot,
     /// The replica that sends it.
     pub from: raft::ReplicaId,
+    /// Whether it fills a new replica of a keyspace. Other snapshots restore a voter, so their rate is not limited.
+    pub is_move: bool,
 }
 
 /// The output of the core. Its parts may be executed in parallel and in any order, except that writes must be executed
@@ -146,6 +156,10 @@ pub struct Output<E: Engine> {
     pub statuses: Vec<(RangeId, RangeStatus)>,
     /// Ranges whose keyspace was deleted.
     pub deleted: Vec<RangeId>,
+    /// Open ranges whose clients must now use other nodes. They are closed.
+    pub moved: Vec<RangeId>,
+    /// All nodes, if anything about them has changed.
+    pub nodes: Option<Vec<placement::Node>>,
     /// The driver must now measure the wall-clock time, the size of the state and the free disk space, and report them.
     pub measure: bool,
     /// The log must become as small as possible, because the disk is full.
@@ -172,6 +186,8 @@ impl<E: Engine> Default for Output<E> {
             replaced: Vec::new(),
             statuses: Vec::new(),
             deleted: Vec::new(),
+            moved: Vec::new(),
+            nodes: None,
             peers: None,
             measure: false,
             shrink_log: false,
@@ -194,7 +210,7 @@ pub struct MemberStatus {
     pub last: LogIndex,
     /// The last applied entry.
     pub applied: LogIndex,
-    /// Whether this member is a learner, which has no vote.
+    /// Whether this member is a learner in etcd's sense, which has no vote and serves few calls.
     pub is_learner: bool,
     /// Whether this member leads and serves requests.
     pub serving: bool,
@@ -212,7 +228,7 @@ pub struct MemberStatus {
     pub ranges: usize,
     /// How many of them are awake.
     pub ranges_awake: usize,
-    /// The number of ranges that this member leads, and whose replicas it has yet to adapt to the members.
+    /// The number of ranges that this member leads, and has yet to adapt to their placements.
     pub ranges_unsettled: usize,
     /// The number of local clients' requests that were not committed in time, or whose leader was lost.
     pub proposals_failed: u64,

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use etcd::{Error, Machine};
 use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
-use raft::{Entry, Event, Membership, Payload, Restored, RoleKind};
+use raft::{Entry, Event, Payload, Restored, RoleKind};
 use store::{NodeId, RangeId};
 
 use super::group::Group;
@@ -52,6 +52,9 @@ pub(super) struct Ranges {
     checked_at: Option<RangeId>,
     /// The partitions that may contain data.
     pub(super) partitions: BTreeSet<u64>,
+    /// The replicas from an earlier process that no frontend has used yet. Their ranges may have removed them meanwhile, so
+    /// they ask the leader before they serve anything.
+    pub(super) unconfirmed: BTreeSet<RangeId>,
     /// The contents of the sleeping ranges that were awake before.
     contents: BTreeMap<RangeId, Contents>,
 }
@@ -96,6 +99,7 @@ impl Ranges {
 
     pub(super) fn forget(&mut self, range: RangeId) {
         self.led.remove(&range);
+        self.unconfirmed.remove(&range);
         self.contents.remove(&range);
     }
 }
@@ -124,9 +128,13 @@ impl<E: Engine> Core<E> {
         Ok(())
     }
 
-    /// Keeps a range awake while frontends read its state, or allows it to sleep again. Returns its status if it is awake.
-    /// The output contains all later changes of the status.
+    /// Keeps a range awake while frontends read its state, or allows it to sleep again. Returns its status if it is awake,
+    /// and if clients should use this replica. The output contains all later changes of both.
     pub fn keep_open(&mut self, range: RangeId, is_open: bool) -> Option<RangeStatus> {
+        if is_open && range != self.shared.config.system_range {
+            self.keyspace(range).ok()?.filter(|keyspace| self.serves(&keyspace.placement))?;
+            self.ranges.unconfirmed.remove(&range);
+        }
         let group = self.groups.get_mut(&range)?;
         group.is_open = is_open;
         Some(group.status(self.shared.replica(range)))
@@ -137,7 +145,8 @@ impl<E: Engine> Core<E> {
     /// # Errors
     /// If the state cannot be read.
     pub fn describe(&mut self, range: RangeId) -> Result<RangeReport, Error> {
-        let Some(replica) = self.shared.store.replica(range) else {
+        let replica = self.shared.store.replica(range).filter(|_| !self.erasures.is_running(range));
+        let Some(replica) = replica else {
             return Ok(RangeReport::default());
         };
         let Contents { size_bytes, revision, keys } = match self.groups.get_mut(&range) {
@@ -145,15 +154,27 @@ impl<E: Engine> Core<E> {
             None => self.ranges.contents.get(&range).copied().unwrap_or(Contents::EMPTY),
         };
         let (raft, node) = (replica.raft(), |&id| node_of(replica, id));
+        let lag = |peer: raft::PeerStatus| {
+            (node_of(replica, peer.id), raft.committed().0.saturating_sub(peer.matched.0))
+        };
         Ok(RangeReport {
+            last: Some(raft.last()).filter(|_| !raft.membership().voters.is_empty()),
+            has_quorum: raft.is_quorum(|id| self.shared.nodes.is_up(node_of(replica, id))),
+            lags: raft.peers().map(lag).filter(|&(_, lag)| lag > 0).collect(),
             leader: raft.leader().as_ref().map(node),
             voters: raft.membership().voters.iter().map(node).collect(),
             learners: raft.membership().learners.iter().map(node).collect(),
-            is_settled: !self.placement.unsettled.contains(&range),
             size_bytes,
             revision: revision.0,
             keys,
+            ..RangeReport::default()
         })
+    }
+
+    /// The ranges that this member leads, in order.
+    #[must_use]
+    pub fn ranges_led(&self) -> Vec<RangeId> {
+        self.ranges.led.iter().copied().collect()
     }
 
     /// Checks some of the awake ranges. The next call continues with others.
@@ -260,7 +281,7 @@ impl<E: Engine> Core<E> {
             let Some(keyspace) = self.keyspace(range)? else { return Ok(()) };
             config.limits.quota_bytes = quota_of(&keyspace);
             config.limits.users_count_as_data = true;
-            founded_with = Some(Membership::of_voters(founders(&keyspace).into_keys()));
+            founded_with = Some(founders(&keyspace.placement));
         }
         let state = open_range(self.engine(), range, self.shared.limits(range).state)
             .map_err(state_error)?;

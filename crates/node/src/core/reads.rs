@@ -103,6 +103,14 @@ impl Reads {
         self.gathered.len() + rounds + confirmed + self.scans
     }
 
+    /// Whether a response waits that would fail with the leadership.
+    pub(super) fn has_speculative(&self) -> bool {
+        let rounds = self.rounds.values().flat_map(|round| &round.reads);
+        let confirmed = self.confirmed.values().flatten().map(|confirmed| &confirmed.read);
+        let mut all = self.gathered.iter().chain(rounds).chain(confirmed);
+        all.any(|read| matches!(read, Read::Answer { speculative: Some(_), .. }))
+    }
+
     pub(super) fn next_deadline(&self) -> Option<Duration> {
         [self.rounds_deadline, self.confirmed_deadline, self.again].into_iter().flatten().min()
     }
@@ -142,17 +150,24 @@ impl<E: Engine> Turn<'_, E> {
         self.read_index_until(origin, now + self.shared.config.request_timeout);
     }
 
-    /// Reports when a frontend may read the state. A blank replica would look like an empty keyspace.
-    pub(super) fn open(&mut self, now: Duration, token: Token) {
-        match self.group.machine.applied().index {
-            0 => self.read_index(now, Origin::Local(token)),
-            _ => self.point(Origin::Local(token), Ok(())),
+    /// Reports when a frontend may read the state. A blank replica would look like an empty keyspace, and one that is not
+    /// confirmed may have been replaced long ago.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(super) fn open(&mut self, now: Duration, token: Token, is_confirmed: bool) {
+        // broken ServesReplacedReplica: let is_confirmed = true;
+        if is_confirmed && self.group.machine.applied().index > 0 {
+            self.point(Origin::Local(token), Ok(()));
+        } else {
+            self.read_index(now, Origin::Local(token));
         }
     }
 
     /// Processes a peer's request for a read index.
     pub(super) fn read_index_of_peer(&mut self, now: Duration, from: NodeId, point: pb::ReadIndex) {
         let origin = Origin::Peer(from, point.id);
+        if self.group.range != self.shared.config.system_range && self.replica_on(from).is_none() {
+            return self.point(origin, Err(Error::NoReplica));
+        }
         let confirmed = || {
             let replica = self.replica_on(from)?;
             self.raft().read_index_for(replica, Term(point.term?))
@@ -211,7 +226,9 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     pub(super) fn fail_reads(&mut self, error: &Error) {
-        let Reads { gathered, rounds, confirmed, .. } = std::mem::take(&mut self.group.reads);
+        let Reads { gathered, rounds, confirmed, scans, .. } =
+            std::mem::take(&mut self.group.reads);
+        self.group.reads.scans = scans;
         let rounds = rounds.into_values().flat_map(|round| round.reads);
         let confirmed = confirmed.into_values().flatten().map(|confirmed| confirmed.read);
         for read in gathered.into_iter().chain(rounds).chain(confirmed) {
@@ -245,7 +262,8 @@ impl<E: Engine> Turn<'_, E> {
         index: LogIndex,
     ) {
         let is_applied = index.0 <= self.group.machine.applied().index;
-        if is_applied || self.shared.space.log_refuses() || self.shared.removed_until.is_some() {
+        let is_removed = self.group.is_removed || self.shared.removed_until.is_some();
+        if is_applied || self.shared.space.log_refuses() || is_removed {
             return self.answer(origin, answer);
         }
         let answer = Box::new(answer);

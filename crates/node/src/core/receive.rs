@@ -27,7 +27,10 @@ impl<E: Engine> Core<E> {
         self.reachable(now, from);
         if let Some(is_full) = frame.disk_full {
             self.shared.space.peer_reports(from, is_full);
+            self.shared.nodes.peer_declines(from, frame.declines_leadership);
+            self.shared.nodes.disk_percent.insert(from, frame.disk_percent);
         }
+        self.controller.loads_reported(now, frame.loads);
         if let Some(progress) = frame.checkpoint_progress
             && self.system_group().leader == Some(from)
         {
@@ -67,7 +70,7 @@ impl<E: Engine> Core<E> {
             }
         }
         for point in frame.read_indexes {
-            if let Some(mut turn) = self.turn_for_request(now, RangeId(point.range()))? {
+            if let Some(mut turn) = self.turn_for_new(now, RangeId(point.range()))? {
                 turn.read_index_of_peer(now, from, point);
             }
         }

@@ -1,25 +1,21 @@
 //! Translates between the ids of replicas, which consensus uses, and those of their nodes.
 //!
-//! A replica has an id of its own within its range. The store knows the node of each. The founders of a keyspace number
-//! their replicas from [`FIRST_FOUNDER`]. All other replicas begin and end together with their member, so they take its id.
+//! A replica of a keyspace has an id of its own within its range, and the placement names its node. A replica of the system
+//! range begins and ends together with its member, so it takes the id of this member.
 //!
 //! INVARIANT: A range never uses an id for a second replica, because the new one could repeat a vote of the old one. The
 //! ids of removed members stay in the state, and are refused for new members.
 
 use std::collections::BTreeMap;
 
-use etcd::Keyspace;
 use mvcc::engine::Engine;
+use placement::Placement;
 use raft::{Membership, ReplicaId};
 use store::{NodeId, Replica};
 
 use super::group::Turn;
 
-/// The id of the first replica of a keyspace. It is short in messages, and differs from the ids of members, which are
-/// hashes of 64 bits, or numbers from 1 in tests.
-pub(crate) const FIRST_FOUNDER: u64 = 101;
-
-/// The node of a replica. A replica that the store does not know belongs to a new or removed member.
+/// The node of a replica. If the store does not know a replica of a keyspace yet, the result is the id of no node.
 #[cfg_attr(feature = "broken", broken::variants)]
 pub(super) fn node_of(own: &Replica, id: ReplicaId) -> NodeId {
     // broken ConfusesReplicaAndNode: return NodeId(id.get());
@@ -31,16 +27,26 @@ pub(super) fn of_members(membership: &Membership) -> BTreeMap<ReplicaId, NodeId>
     membership.members().into_iter().map(|id| (id, NodeId(id.get()))).collect()
 }
 
-/// The first replicas of a keyspace, with their nodes.
-pub(crate) fn founders(keyspace: &Keyspace) -> BTreeMap<ReplicaId, NodeId> {
-    let ids = (FIRST_FOUNDER..).filter_map(ReplicaId::new);
-    ids.zip(keyspace.founders.iter().map(|&id| NodeId(id))).collect()
+/// The membership with which the range of a keyspace has begun.
+pub(crate) fn founders(placement: &Placement) -> Membership {
+    Membership::of_voters(placement.founder_ids().filter_map(ReplicaId::new))
 }
 
-/// The id of the replica that a node has of a keyspace.
-pub(crate) fn replica_of(keyspace: &Keyspace, node: NodeId) -> ReplicaId {
-    let founder = founders(keyspace).into_iter().find_map(|(id, on)| (on == node).then_some(id));
-    founder.or(ReplicaId::new(node.0)).expect("members have ids other than 0")
+/// The nodes of the replicas in a placement. `own` adds those that the placement lacks, but that this replica still or
+/// already deals with.
+pub(super) fn nodes_of(
+    placement: &Placement,
+    own: Option<&Replica>,
+) -> BTreeMap<ReplicaId, NodeId> {
+    let listed = placement.replicas.iter();
+    let listed = listed.filter_map(|one| Some((ReplicaId::new(one.id)?, NodeId(one.node))));
+    let known = own.into_iter().flat_map(|own| {
+        let is_new = |id: ReplicaId| id.get() >= placement::FIRST_REPLICA_ID + placement.created;
+        own.nodes().filter(move |&(id, _)| {
+            is_new(id) || own.raft().membership().contains(id) || own.raft().leader() == Some(id)
+        })
+    });
+    known.chain(listed).collect()
 }
 
 impl<E: Engine> Turn<'_, E> {
@@ -54,11 +60,12 @@ impl<E: Engine> Turn<'_, E> {
         own.on(node).find(|&id| own.raft().membership().contains(id))
     }
 
-    /// Tells the store the nodes of a new membership. It keeps those that [`node_of`] cannot derive.
+    /// Tells the store the nodes of a new membership of the system range.
     pub(super) fn set_nodes(&mut self, membership: &Membership) {
-        let known = self.shared.replica(self.group.range).nodes();
-        let members = membership.members().into_iter().map(|id| (id, self.node_of(id)));
-        let nodes = known.filter(|(id, node)| id.get() != node.0).chain(members).collect();
+        if self.group.range != self.shared.config.system_range {
+            return;
+        }
+        let nodes = of_members(membership);
         self.shared.store.set_nodes(self.group.range, nodes);
     }
 }

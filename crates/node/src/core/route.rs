@@ -120,7 +120,7 @@ impl Routes {
     }
 
     fn forward(&mut self, id: u64, forwarded: Forwarded) {
-        assert!(matches!(forwarded.origin, Origin::Local(_)), "a request is forwarded only once");
+        assert!(!matches!(forwarded.origin, Origin::Peer(..)), "a request is forwarded only once");
         assert!(self.forwarded.last_key_value().is_none_or(|(&last, _)| last < id), "ids increase");
         if self.forwarded_to.replace(forwarded.leader) != Some(forwarded.leader) {
             self.forwarded_bytes = 0;
@@ -202,6 +202,20 @@ impl<E: Engine> Turn<'_, E> {
         }
     }
 
+    /// Fails the requests that were neither proposed nor forwarded.
+    pub(super) fn give_back_requests(&mut self) {
+        let Routes { unsent, unrouted, queued, .. } = &mut self.group.routes;
+        let requests = unsent.drain(..).chain(queued.drain(..));
+        let requests = requests.map(|(_, (origin, command))| Unrouted::Request(origin, command));
+        for what in requests.chain(unrouted.drain(..).map(|(_, what)| what)).collect::<Vec<_>>() {
+            let is_forwarded = matches!(what, Unrouted::Request(Origin::Peer(..), _));
+            self.fail_unrouted(
+                what,
+                if is_forwarded { Error::NotLeader } else { Error::NoReplica },
+            );
+        }
+    }
+
     fn fail_unrouted(&mut self, what: Unrouted, error: Error) {
         match what {
             Unrouted::Request(origin, _) => self.answer(origin, Err(error)),
@@ -235,10 +249,14 @@ impl<E: Engine> Turn<'_, E> {
             return self.evaluate(now, origin, command, deadline);
         }
         match (origin, self.group.leader) {
-            (Origin::Local(_), Some(leader)) if self.shared.unreachable.contains(&leader) => {
+            (Origin::Local(_) | Origin::None, Some(leader))
+                if self.shared.unreachable.contains(&leader) =>
+            {
                 self.wait_until(deadline, Unrouted::Request(origin, command));
             }
-            (Origin::Local(_), Some(leader)) if leader != self.shared.config.node => {
+            (Origin::Local(_) | Origin::None, Some(leader))
+                if leader != self.shared.config.node =>
+            {
                 let is_short = wire::request::encoded_len(&command.request) <= SHORT_BYTES;
                 let bytes_max =
                     if is_short { SHORT_FORWARDED_BYTES_MAX } else { FORWARDED_BYTES_MAX };
@@ -383,7 +401,7 @@ impl<E: Engine> Turn<'_, E> {
         if is_scan(&command.request) {
             return self.scan(now, origin, command);
         }
-        if changes_members(&command.request) {
+        if command.request.concerns_cluster() {
             self.observe_cluster(now);
         }
         assert!(self.group.busy.is_none(), "a long evaluation runs alone");
@@ -481,6 +499,7 @@ impl<E: Engine> Turn<'_, E> {
     /// Passes facts about the cluster to the state machine that are not part of the replicated state. The checks of
     /// membership changes use them.
     fn observe_cluster(&mut self, now: Duration) {
+        self.shared.observe_nodes(now);
         let raft = self.raft();
         let matched = raft.peers().map(|peer| (self.node_of(peer.id).0, peer.matched.0)).collect();
         let last_index = raft.last().index.0;
@@ -490,6 +509,13 @@ impl<E: Engine> Turn<'_, E> {
             connected_for: self.shared.heard_since.iter().map(connected).collect(),
             matched,
             last_index,
+            conditions: self
+                .shared
+                .nodes
+                .all
+                .iter()
+                .map(|one| (one.id, (one.health, one.disk)))
+                .collect(),
         };
         self.group.machine.observe_cluster(facts);
     }
@@ -701,7 +727,13 @@ fn is_failure(error: &Error) -> bool {
 const ANSWER_BYTES_MAX: usize = frame::PAYLOAD_BYTES_MAX - (1 << 20);
 
 fn changes_members(request: &Request) -> bool {
-    matches!(request, Request::MemberAdd(_) | Request::MemberRemove(_) | Request::MemberPromote(_))
+    match request {
+        Request::Node(change) => change.changes_membership(),
+        _ => matches!(
+            request,
+            Request::MemberAdd(_) | Request::MemberRemove(_) | Request::MemberPromote(_)
+        ),
+    }
 }
 
 /// Converts a membership change for consensus. A replica has the id of its member.

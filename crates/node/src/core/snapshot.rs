@@ -111,10 +111,14 @@ impl<E: Engine> Core<E> {
         let Some(replica) = self.shared.store.replica(range) else { return };
         let Some(node) = replica.node_of(send.to) else { return };
         let from = replica.raft().id();
+        let is_learner = replica.raft().membership().learners.contains(&send.to);
+        let is_move = is_learner && range != self.shared.config.system_range;
         // A new snapshot replaces the previous one.
         self.shared.pins.remove(range, send.to);
-        self.outgoing
-            .push(self.shared.store.priority(range), SnapshotOut { range, node, send, from });
+        self.outgoing.push(
+            self.shared.store.priority(range),
+            SnapshotOut { range, node, send, from, is_move },
+        );
     }
 
     /// Whether the result of a snapshot still matters. The next leader sends its own snapshots.

@@ -233,7 +233,10 @@ impl<E: Engine> Core<E> {
         // broken StaysFull: if short.is_none() { return Ok(()); }
         self.space_changes(now, |space| space.short = short.map(|(disk, _)| disk))?;
         self.observe_engine(now);
-        self.observe_reachable();
+        let used = u128::from(self.shared.checkpoints.state_bytes);
+        let percent = (100 * used / (used + u128::from(found.state_bytes)).max(1)).try_into();
+        self.shared.nodes.disk_percent.insert(self.shared.config.node, percent.unwrap_or(100));
+        self.control_regularly(now);
         self.put_idle_ranges_to_sleep(now)?;
         self.shared.output.shrink_log = self.shared.is_disk_full();
         Ok(())

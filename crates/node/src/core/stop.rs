@@ -51,6 +51,7 @@ impl<E: Engine> Core<E> {
 
     /// Transfers the leadership of all ranges. Answers the request when the system range has another leader.
     pub(super) fn step_down(&mut self, now: Duration, token: Token) -> Result<(), Fatal> {
+        self.shared.nodes.is_stopping = true;
         for range in self.groups() {
             let origin = if range == self.shared.config.system_range {
                 Origin::Local(token)

@@ -18,6 +18,8 @@ use super::{Core, Fatal, Origin};
 pub enum TaskKind {
     /// Reads many keys.
     Scan,
+    /// Plans the moves of replicas and leaders.
+    Plan,
     /// Evaluates a request that concerns many keys. Other writes to the range wait.
     Evaluate,
     /// Inserts an entry with many changes into the memtable. Later entries of the range wait.
@@ -108,8 +110,8 @@ impl<E: Engine> fmt::Debug for Task<E> {
 }
 
 impl<E: Engine> Turn<'_, E> {
-    /// Runs `work` on another thread, and `then` with its result in a later turn of this range. If the keyspace is
-    /// deleted meanwhile, `waiting` receives an error instead.
+    /// Runs `work` on another thread, and `then` with its result in a later turn of this range. If the replica
+    /// ends meanwhile, `waiting` receives an error instead.
     pub(super) fn spawn<T: Send + 'static>(
         &mut self,
         kind: TaskKind,
@@ -117,15 +119,16 @@ impl<E: Engine> Turn<'_, E> {
         work: impl FnOnce() -> T + Send + 'static,
         then: impl FnOnce(&mut Turn<'_, E>, Duration, T) -> Result<(), Fatal> + Send + 'static,
     ) {
-        let range = self.group.range;
+        let (range, replica) = (self.group.range, self.raft().id());
         let task = Task::once(kind, move || {
             let result = work();
             Box::new(move |core: &mut Core<E>, now| {
                 core.touched.insert(range);
-                if let Some(mut turn) = core.turn(range) {
+                if let Some(mut turn) = core.turn(range).filter(|turn| turn.raft().id() == replica)
+                {
                     return then(&mut turn, now, result);
                 }
-                core.shared.answer(range, 0, waiting, Err(etcd::Error::KeyspaceNotFound));
+                core.shared.answer(range, 0, waiting, Err(core.absent(range, waiting)));
                 Ok(())
             })
         });

@@ -84,7 +84,7 @@ fn run(mut task: Task<MemEngine>) -> Input<MemEngine> {
 
 /// The replica of a range on one of the [`NODES`].
 fn replica_in(range: RangeId, node: u64) -> ReplicaId {
-    replica(if range == RangeId::FIRST { node } else { super::FIRST_FOUNDER + node - 1 })
+    replica(if range == RangeId::FIRST { node } else { placement::FIRST_REPLICA_ID + node - 1 })
 }
 
 fn replica(node: u64) -> ReplicaId {
@@ -115,7 +115,7 @@ fn core_on(store: Store, config: CoreConfig, raft: &raft::Config, ranges: u64) -
     let keyspace = |id| etcd::Keyspace {
         id,
         name: format!("k{id}"),
-        founders: NODES.into(),
+        placement: placement::Placement { leader: 0, ..placement::Placement::founded(&NODES) },
         ..etcd::Keyspace::default()
     };
     let keyspaces: Vec<_> = (2..2 + ranges).map(keyspace).collect();
@@ -140,6 +140,7 @@ fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
             state,
         },
         replica: raft::Config::new(replica(node), 11 * node),
+        dead_after: Duration::from_secs(300),
         sleep_after: Duration::from_secs(1000),
         requests_at_once: u64::MAX,
         pinned_bytes_max: PINNED_BYTES_MAX,
@@ -221,7 +222,7 @@ impl Cluster {
             match task.kind {
                 TaskKind::Scan => self.scans.push((node, task)),
                 TaskKind::Evaluate | TaskKind::Apply => self.work.push((node, task)),
-                TaskKind::Free => {}
+                TaskKind::Plan | TaskKind::Free => {}
                 _ => assert!(self.jobs.insert(node, task).is_none(), "two tasks use the engine"),
             }
         }

@@ -1,4 +1,4 @@
-//! Transfers of leadership, on request or because this member cannot write.
+//! Transfers of leadership: on request, for placement, or because this member cannot write.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use mvcc::engine::Engine;
 use raft::{ReplicaId, RoleKind};
 use store::{NodeId, RangeId};
 
-use super::group::Turn;
+use super::group::{Group, Turn};
 use super::jobs::RANGES_AT_ONCE;
 use super::{Core, Fatal, Origin, Token};
 
@@ -59,7 +59,40 @@ impl<E: Engine> Core<E> {
     }
 }
 
+impl<E: Engine> Group<E> {
+    /// Stops evaluating requests, and transfers the leadership when all evaluated ones that only read have their responses.
+    /// These would fail otherwise.
+    pub(super) fn transfer_soon(&mut self, to: ReplicaId) {
+        assert!(self.may_propose(), "one transfer runs at a time");
+        self.transfers.push((Origin::None, to));
+        self.transfer_waits = Some(to);
+    }
+}
+
 impl<E: Engine> Turn<'_, E> {
+    /// Continues [`Group::transfer_soon`].
+    pub(super) fn begin_transfer(&mut self, now: Duration) -> Result<(), Fatal> {
+        let Group { transfer_waits, reads, .. } = &mut *self.group;
+        let Some(to) = transfer_waits.take_if(|_| !reads.has_speculative()) else { return Ok(()) };
+        self.group.transfers.push((Origin::None, to));
+        Ok(self.raft_mut().step(now, raft::Input::TransferLeadership { to })?)
+    }
+
+    /// Transfers the leadership, because the operator wants no leaders on this node.
+    pub(super) fn hand_over_to_serving_node(&mut self, now: Duration) {
+        let recently = self.group.handed_over.is_some_and(|before| now < before.at + before.kept);
+        let nodes = &self.shared.nodes;
+        let is_better = |&to: &ReplicaId| {
+            nodes.is_serving(self.node_of(to)) && nodes.accepts_leadership(self.node_of(to))
+        };
+        if let Some(to) =
+            self.successor().filter(is_better).filter(|_| !recently && self.group.may_propose())
+        {
+            self.group.handed_over = Some(HandedOver::again(self.group.handed_over, now));
+            self.group.transfer_soon(to);
+        }
+    }
+
     /// Transfers the leadership if this member cannot write and a voter has free space, because that voter can accept
     /// writes. If this member is elected again and again, transfers become less and less frequent. Returns whether a
     /// transfer has begun.
@@ -85,13 +118,13 @@ impl<E: Engine> Turn<'_, E> {
         self.shared.space.has_peer_space(self.node_of(peer))
     }
 
-    /// The reachable voter that has most of the log. A voter that leaves, or has a full disk, is the last choice.
+    /// The reachable voter that has most of the log. A voter that drains, leaves or has a full disk is the last choice.
     pub(super) fn successor(&self) -> Option<ReplicaId> {
         let raft = self.raft();
         let voters = &raft.membership().voters;
         let heard = |id: ReplicaId| self.shared.heard_since.contains_key(&self.node_of(id));
         let peers = raft.peers().filter(|peer| voters.contains(&peer.id) && heard(peer.id));
-        let stays = |id: ReplicaId| !self.shared.members.is_leaving(self.node_of(id));
+        let stays = |id: ReplicaId| self.shared.nodes.is_serving(self.node_of(id));
         peers
             .max_by_key(|peer| (stays(peer.id), self.has_space(peer.id), peer.matched))
             .map(|peer| peer.id)

@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use etcd::{
     Caller, Command, Error, Keyspace, KeyspaceAction, KeyspaceChange, KeyspacePhase, Keyspaces,
-    MemberRole, Request,
+    Request,
 };
 use mvcc::View;
+use placement::{Disk, Duty, Node};
 use proto::etcdserverpb as pb;
 use store::RangeId;
 use tokio::sync::oneshot;
@@ -53,10 +54,11 @@ impl Handle {
         self.served.range.0
     }
 
-    /// Whether this member has applied the deletion of that keyspace. Its subscriptions end then.
+    /// Why this handle no longer works, if it does not: [`Error::KeyspaceNotFound`] after a deletion, and
+    /// [`Error::NoReplica`] if the replica moves to another node. Its subscriptions end then.
     #[must_use]
-    pub fn is_deleted(&self) -> bool {
-        self.served.is_deleted()
+    pub fn ended(&self) -> Option<Error> {
+        self.served.ended()
     }
 
     /// A handle for the keyspace `default`. Its state also contains the members and the list of keyspaces.
@@ -69,24 +71,28 @@ impl Handle {
     /// A handle for another keyspace. The keyspace needs more memory as long as the handle exists.
     ///
     /// # Errors
-    /// [`Error::KeyspaceNotFound`] and [`Error::KeyspaceNotReady`]. Errors of a linearizable read, if this member does
-    /// not know the keyspace or has no data of it yet.
+    /// [`Error::KeyspaceNotFound`] and [`Error::KeyspaceNotReady`]. [`Error::NoReplica`] if other nodes serve it: see
+    /// [`Handle::route`]. Errors of a linearizable read, if this member does not know the keyspace, or uses it for the first
+    /// time since its start.
     pub async fn keyspace(&self, name: &str) -> Result<Handle, Error> {
         let cluster = self.default_keyspace();
         if name == etcd::DEFAULT_KEYSPACE {
             return Ok(cluster);
         }
         let find = |view: View| match Keyspaces(&view).by_name(name)? {
-            Some(found) if found.phase() == KeyspacePhase::Ready => Ok(RangeId(found.id)),
+            Some(found) if found.phase() == KeyspacePhase::Ready => Ok(found),
             Some(_) => Err(Error::KeyspaceNotReady),
             None => Err(Error::KeyspaceNotFound),
         };
         let known = find(cluster.view());
-        let range = match known {
-            Ok(range) => range,
+        let found = match known {
+            Ok(found) => found,
             Err(_) => find(cluster.read_index().await?)?,
         };
-        self.open(range, name).await
+        if !found.placement.serving().any(|replica| replica.node == self.member_id()) {
+            return Err(Error::NoReplica);
+        }
+        self.open(RangeId(found.id), name).await
     }
 
     async fn open(&self, range: RangeId, name: &str) -> Result<Handle, Error> {
@@ -104,22 +110,25 @@ impl Handle {
         caller: Caller,
         change: KeyspaceChange,
     ) -> Result<(), Error> {
-        let command = Command { caller, request: Request::Keyspace(change) };
+        let command = Command { caller, request: Request::Keyspace(Box::new(change)) };
         self.default_keyspace().execute_as(command).await.map(drop)
     }
 
-    /// Creates an empty keyspace, and waits until it has a leader. A quota of 0 means none.
+    /// Creates an empty keyspace with the name and the settings of `change`. If this member has a replica, waits until it
+    /// has a leader.
     ///
     /// # Errors
     /// Those of [`Handle::change_keyspace`]. After [`Error::Timeout`], the keyspace may exist.
     pub async fn create_keyspace(
         &self,
         caller: Caller,
-        name: &str,
-        quota_bytes: u64,
+        change: KeyspaceChange,
     ) -> Result<Keyspace, Error> {
-        let change = KeyspaceChange::new(KeyspaceAction::Create, name);
-        let keyspace = self.add_keyspace(caller, KeyspaceChange { quota_bytes, ..change }).await?;
+        let change = KeyspaceChange { action: KeyspaceAction::Create.into(), ..change };
+        let keyspace = self.add_keyspace(caller, change).await?;
+        if keyspace.placement.on(self.member_id()).is_none() {
+            return Ok(keyspace);
+        }
         // A read would wake the range.
         let (began, range) = (Instant::now(), RangeId(keyspace.id));
         loop {
@@ -146,7 +155,7 @@ impl Handle {
     }
 
     /// Creates a keyspace with data or with a user. This member writes the data and sends it to the others. Clients can
-    /// use the keyspace when a quorum of the members has it.
+    /// use the keyspace when it has its replicas.
     ///
     /// # Errors
     /// After an error, the member tries to delete the keyspace. If that fails, or if the future is dropped, the keyspace
@@ -154,14 +163,12 @@ impl Handle {
     pub async fn load_keyspace(
         &self,
         caller: Caller,
-        name: &str,
-        quota_bytes: u64,
+        change: KeyspaceChange,
         (content, access): (Content, Access),
     ) -> Result<Keyspace, LoadError> {
-        let loader = if matches!(content, Content::Empty) { 0 } else { self.member_id() };
-        let begin = KeyspaceChange::new(KeyspaceAction::Begin, name);
-        let keyspace = self.add_keyspace(caller, KeyspaceChange { quota_bytes, loader, ..begin });
-        let keyspace = keyspace.await?;
+        let (action, node) = (KeyspaceAction::Begin.into(), self.member_id());
+        let keyspace = self.add_keyspace(caller, KeyspaceChange { action, node, ..change }).await?;
+        let name = &keyspace.name;
         if keyspace.phase() == KeyspacePhase::Ready {
             // Another administrator has replaced it meanwhile.
             return Err(Error::KeyspaceExists.into());
@@ -172,19 +179,20 @@ impl Handle {
             self.change_keyspace(Caller::Member, change)
         };
         let steps = async {
-            if loader != 0 {
+            if !matches!(content, Content::Empty) {
                 self.load(range, content).await?;
-                change(KeyspaceAction::Advance).await?;
             }
+            change(KeyspaceAction::Advance).await?;
             self.open(range, name).await?.set_access(access).await?;
-            self.wait_for_voters(range).await?;
+            change(KeyspaceAction::Advance).await?;
+            self.wait_for_replicas(range).await?;
             Ok::<_, LoadError>(change(KeyspaceAction::Advance).await?)
         };
         if let Err(error) = steps.await {
             let _ = change(KeyspaceAction::Abort).await;
             return Err(error);
         }
-        Ok(Keyspace { phase: KeyspacePhase::Ready.into(), ..keyspace })
+        Ok(Keyspaces(&self.shared.default.view()).by_id(range.0)?.ok_or(Error::KeyspaceNotFound)?)
     }
 
     async fn set_access(&self, access: Access) -> Result<(), Error> {
@@ -219,7 +227,7 @@ impl Handle {
             let target = inbox.ask(Reply::Import, |token| Input::LoadBegins(range, token));
             let target = target.blocking_recv().ok().flatten().ok_or(Error::KeyspaceNotFound)?;
             let loaded = match content {
-                Content::Empty => unreachable!("an empty keyspace has no loader"),
+                Content::Empty => unreachable!("an empty keyspace has nothing to load"),
                 Content::Chunks(mut chunks) => load(target, &mut chunks, &*pacer),
                 Content::Copy(view) => {
                     let failed = |error: mvcc::ReadError| Error::Storage(error.to_string());
@@ -235,16 +243,24 @@ impl Handle {
         result.await.unwrap_or(Err(Error::Stopped.into()))
     }
 
-    /// Waits until a quorum of the cluster's voters are voters of a range, and no other one is about to become one.
-    async fn wait_for_voters(&self, range: RangeId) -> Result<(), Error> {
+    /// Waits until a range has as many replicas as the reachable nodes permit, and all pass its constraints.
+    async fn wait_for_replicas(&self, range: RangeId) -> Result<(), Error> {
         loop {
-            let view = self.shared.default.view();
-            Keyspaces(&view).by_id(range.0)?.ok_or(Error::KeyspaceNotFound)?;
-            let roles = etcd::member_roles(&view)?;
-            let voters = roles.values().filter(|&&role| role == MemberRole::Voter).count();
-            let report = self.describe(vec![range]).await?.pop().unwrap_or_default();
-            if report.is_settled && report.voters.len() > voters / 2 {
+            let found = Keyspaces(&self.shared.default.view()).by_id(range.0)?;
+            let Keyspace { rules, placement, .. } = found.ok_or(Error::KeyspaceNotFound)?;
+            let nodes = self.nodes();
+            let allowed = nodes.iter().filter(|node| rules.allow(&node.locality));
+            let is_usable = |node: &&Node| {
+                node.is_up() && node.duty == Duty::Serving && node.disk != Disk::Full
+            };
+            let needed = allowed.clone().filter(is_usable).count().min(rules.target());
+            let has = |node: &&Node| placement.serving().any(|replica| replica.node == node.id);
+            let count = allowed.filter(has).count();
+            if !placement.is_moving() && count >= needed && count == placement.serving().count() {
                 return Ok(());
+            }
+            if needed == 0 {
+                return Err(Error::NoSuitableNode);
             }
             tokio::time::sleep(POLL).await;
         }

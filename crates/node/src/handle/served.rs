@@ -1,9 +1,10 @@
 //! What the core thread publishes about a range whose keyspace frontends use.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use arc_swap::ArcSwap;
+use etcd::Error;
 use mvcc::{Commit, Reader, View};
 use store::{NodeId, RangeId};
 use tokio::sync::mpsc;
@@ -21,7 +22,11 @@ pub(crate) struct Served {
     leader: AtomicU64,
     committed: AtomicU64,
     applied: AtomicU64,
-    is_deleted: AtomicBool,
+    /// Why this member no longer serves the keyspace.
+    end: OnceLock<Error>,
+    /// The number of calls, and how many of them the core thread has counted.
+    pub(crate) calls: AtomicU64,
+    counted: AtomicU64,
 }
 
 impl Served {
@@ -34,7 +39,9 @@ impl Served {
             leader: AtomicU64::default(),
             committed: AtomicU64::default(),
             applied: AtomicU64::default(),
-            is_deleted: AtomicBool::default(),
+            end: OnceLock::new(),
+            calls: AtomicU64::default(),
+            counted: AtomicU64::default(),
         };
         served.set_status(status);
         Arc::new(served)
@@ -61,16 +68,22 @@ impl Served {
         self.applied.store(status.applied, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_deleted(&self) -> bool {
-        self.is_deleted.load(Ordering::Relaxed)
+    pub(crate) fn ended(&self) -> Option<Error> {
+        self.end.get().cloned()
     }
 
-    /// The feed of a deleted keyspace ends immediately.
+    /// The number of calls since the last use of this function.
+    pub(crate) fn take_calls(&self) -> u64 {
+        let calls = self.calls.load(Ordering::Relaxed);
+        calls - self.counted.swap(calls, Ordering::Relaxed)
+    }
+
+    /// After [`Served::end`], a feed ends immediately.
     pub(crate) fn subscribe(&self) -> mpsc::Receiver<Arc<Commit>> {
         let (sender, receiver) = mpsc::channel(FEED_COMMITS_MAX);
         let mut feeds = self.feeds.lock().unwrap_or_else(PoisonError::into_inner);
         feeds.retain(|feed| !feed.is_closed());
-        feeds.extend(Some(sender).filter(|_| !self.is_deleted()));
+        feeds.extend(Some(sender).filter(|_| self.end.get().is_none()));
         receiver
     }
 
@@ -86,8 +99,8 @@ impl Served {
         self.end_feeds();
     }
 
-    pub(crate) fn delete(&self) {
-        self.is_deleted.store(true, Ordering::Relaxed);
+    pub(crate) fn end(&self, reason: Error) {
+        self.end.get_or_init(|| reason);
         self.end_feeds();
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -19,9 +19,10 @@ use super::workers::Workers;
 use super::{Event, Inbox, Reply, guard};
 use crate::Engine;
 use crate::core::{
-    Core, DiskSpace, ENGINE_BYTES_A_BYTE, Fatal, FullDisk, Input, MemberStatus, Output, Token,
+    Core, DiskSpace, ENGINE_BYTES_A_BYTE, Fatal, FullDisk, Input, MemberStatus, Output,
+    RangeReport, Token,
 };
-use crate::handle::{Served, Shared};
+use crate::handle::{Calls, Served, Shared};
 use crate::metrics::signed;
 use crate::state_engine::WHAT_TO_DO;
 use crate::transport::Transport;
@@ -182,8 +183,11 @@ impl CoreThread {
                 Input::Frame(from, bytes)
             }
             Event::Describe(ranges, reply) => {
-                let _ =
-                    reply.send(ranges.into_iter().map(|range| self.core.describe(range)).collect());
+                let _ = reply.send(ranges.into_iter().map(|range| self.describe(range)).collect());
+                return Ok(None);
+            }
+            Event::RangesLed(reply) => {
+                let _ = reply.send(self.core.ranges_led());
                 return Ok(None);
             }
             Event::Fatal(reason) => return Ok(Some(Ended::Fatal(reason))),
@@ -194,6 +198,15 @@ impl CoreThread {
         };
         self.core.step(now, input)?;
         Ok(None)
+    }
+
+    fn describe(&mut self, range: RangeId) -> Result<RangeReport, Error> {
+        let (calls, calls_per_s) = self.calls().of(range);
+        Ok(RangeReport { calls, calls_per_s, ..self.core.describe(range)? })
+    }
+
+    fn calls(&self) -> MutexGuard<'_, Calls> {
+        self.shared.calls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn carry_out(&mut self, mut output: Output<Engine>) {
@@ -272,7 +285,14 @@ impl CoreThread {
     /// Passes the changes of ranges to the frontends that use them.
     fn publish(&mut self, output: &mut Output<Engine>) {
         for range in &output.deleted {
-            self.served.remove(range).inspect(|served| served.delete());
+            self.served.remove(range).inspect(|served| served.end(Error::KeyspaceNotFound));
+            self.calls().forget(*range);
+        }
+        for range in &output.moved {
+            self.served.remove(range).inspect(|served| served.end(Error::NoReplica));
+        }
+        if let Some(nodes) = output.nodes.take() {
+            self.shared.nodes.store(Arc::new(nodes));
         }
         for &range in &output.replaced {
             if let Some((served, machine)) =
@@ -295,7 +315,7 @@ impl CoreThread {
 
     /// Lets a frontend use a range that the core has woken.
     fn open(&mut self, range: RangeId) -> Result<Arc<Served>, Error> {
-        let status = self.core.keep_open(range, true).ok_or(Error::KeyspaceNotFound)?;
+        let status = self.core.keep_open(range, true).ok_or(Error::NoReplica)?;
         let state = self.core.machine_of(range).expect("the range is awake").state();
         let new = || Served::new(range, state.reader(), status);
         Ok(Arc::clone(self.served.entry(range).or_insert_with(new)))
@@ -315,6 +335,10 @@ impl CoreThread {
     /// Reports the time, the size of the state and the free disk space to the core.
     fn measure(&mut self, now: Duration) -> Result<(), Fatal> {
         self.measured = true;
+        let mut calls = self.calls();
+        self.served.iter().for_each(|(&range, served)| calls.add(range, served.take_calls()));
+        calls.update_rates(now);
+        drop(calls);
         self.close_unused();
         let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.core.step(now, Input::WallTime(unix.as_secs()))?;

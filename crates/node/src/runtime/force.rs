@@ -32,7 +32,7 @@ use store::{NodeId, RangeId};
 use super::start::StartError;
 use crate::Engine;
 use crate::boot::{self, Recovered};
-use crate::core::{founders, membership_row, replica_of};
+use crate::core::{founders, membership_row};
 
 /// The amount of log that is read at once.
 const READ_BYTES: usize = 4 << 20;
@@ -94,21 +94,24 @@ pub(super) fn keyspaces_alone(
     for keyspaces in Keyspaces(&system.view()).all().map_err(damaged)?.chunks(KEYSPACES_AT_ONCE) {
         let mut unwritten = Vec::new();
         for keyspace in keyspaces.iter().filter(|one| one.phase() != KeyspacePhase::Loading) {
-            let (range, own) = (RangeId(keyspace.id), replica_of(keyspace, node));
-            let founders = Membership::of_voters(founders(keyspace).into_keys());
+            let (range, founders) = (RangeId(keyspace.id), founders(&keyspace.placement));
+            let own = keyspace.placement.wanted().find(|own| own.node == node.0);
+            let own = own.and_then(|own| ReplicaId::new(own.id));
             let restored = match recovered.get(&range) {
                 Some(Recovered::Replica(found)) => boot::with_founders((**found).clone(), founders),
-                None if founders.contains(own) => Restored::founding(founders),
+                None if own.is_some_and(|own| founders.contains(own)) => {
+                    Restored::founding(founders)
+                }
                 _ => Restored::blank(),
             };
-            if restored.applied == LogIndex(0) {
+            let Some(own) = own.filter(|_| restored.applied > LogIndex(0)) else {
                 tracing::error!(
                     keyspace = keyspace.name,
-                    "--force-new-cluster: this member has never received the data of a keyspace, which remains \
-                     unavailable; delete it, and restore it from a snapshot"
+                    "--force-new-cluster: this member has no replica of a keyspace, which remains unavailable; \
+                     delete it, and restore it from a snapshot"
                 );
                 continue;
-            }
+            };
             if is_alone(&restored, own) && recovered.contains_key(&range) {
                 continue;
             }

@@ -9,7 +9,7 @@ use mvcc::engine::EngineError;
 use raft::{Membership, ReplicaId};
 
 use crate::Engine;
-use crate::core::{FIRST_FOUNDER, ImportTarget, membership_row};
+use crate::core::{ImportTarget, membership_row};
 
 /// A state with a higher index or term is invalid. It leaves room for any number of entries and elections.
 const POSITION_MAX: u64 = 1 << 56;
@@ -64,7 +64,7 @@ pub(crate) fn load(
     let config = etcd::Config { member_id: 0, limits: etcd::Limits::default(), seed: 0 };
     let mut machine = Machine::open(state, config);
     let (index, term) = (applied.index + 1, applied.term + 1);
-    let row = membership_row(&Membership::of_voters(ReplicaId::new(FIRST_FOUNDER)));
+    let row = membership_row(&Membership::of_voters(ReplicaId::new(placement::FIRST_REPLICA_ID)));
     machine
         .apply_with(Duration::ZERO, index, term, &machine.detach(term)?, Some(row))
         .map_err(|error| LoadError::Invalid(error.to_string()))?;

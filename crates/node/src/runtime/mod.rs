@@ -77,6 +77,8 @@ pub(crate) enum Event {
     Frame(NodeId, Bytes, Duration),
     /// A request for reports on replicas.
     Describe(Vec<RangeId>, oneshot::Sender<Result<Vec<RangeReport>, Error>>),
+    /// A request for the ranges that this member leads.
+    RangesLed(oneshot::Sender<Vec<RangeId>>),
     Fatal(String),
     Stop,
 }

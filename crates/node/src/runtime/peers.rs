@@ -1,15 +1,17 @@
 //! Receives the messages of peers.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use etcd::{Caller, Command, Error, NodeChange, Request, Response};
 use prometheus_client::metrics::counter::Counter;
 use raft::LogIndex;
-use store::NodeId;
+use store::{NodeId, RangeId};
+use tokio::sync::{mpsc, oneshot};
 
-use super::Inbox;
 use super::snapshots::Receiving;
+use super::{Inbox, Reply};
 use crate::core::{Input, Lane};
 use crate::handle::Shared;
 use crate::transport::Inbound;
@@ -80,5 +82,15 @@ impl Inbound for FromPeers {
 
     fn snapshot(&self, from: NodeId, stream: net::Stream) {
         self.receiving.receive(from, stream);
+    }
+
+    fn join(&self, change: NodeChange) -> oneshot::Receiver<Result<Response, Error>> {
+        let command = Command { caller: Caller::Member, request: Request::Node(change) };
+        self.inbox.ask(Reply::Response, |token| Input::Client(RangeId::FIRST, token, command))
+    }
+
+    fn frontend(&self) -> Option<mpsc::OwnedPermit<crate::Forwarded>> {
+        let queue = self.shared.forwarded.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        queue?.try_reserve_owned().ok()
     }
 }

@@ -10,6 +10,7 @@
 use std::io;
 use std::sync::Arc;
 use std::thread;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mvcc::engine::partition::Partition;
@@ -37,6 +38,8 @@ pub(super) struct Snapshots {
     pub(super) runtime: Handle,
     pub(super) inbox: Inbox,
     pub(super) pacer: Arc<dyn Pacer>,
+    /// See [`Config::move_bytes_per_s`](crate::Config).
+    pub(super) move_bytes_per_s: u64,
 }
 
 impl Snapshots {
@@ -44,10 +47,13 @@ impl Snapshots {
     pub(super) fn send(&self, out: SnapshotOut, view: mvcc::View, transport: Arc<Transport>) {
         let (inbox, runtime) = (self.inbox.clone(), self.runtime.clone());
         let pacer = Arc::clone(&self.pacer);
+        let rate = if out.is_move { self.move_bytes_per_s } else { u64::MAX };
         let failed = Input::SnapshotSent(out.clone(), SnapshotOutcome::Failed);
         let spawned = thread::Builder::new().name("snapshot-out".to_owned()).spawn(move || {
             guard::Priority::Low.apply();
-            let sent = guard::caught(|| runtime.block_on(stream(&out, &view, &transport, &*pacer)));
+            let sent = guard::caught(|| {
+                runtime.block_on(stream(&out, &view, &transport, (&*pacer, rate)))
+            });
             let (peer, range) = (format_args!("{:x}", out.node.0), out.range.0);
             let outcome = match sent.and_then(|sent| sent) {
                 Ok(position) => {
@@ -72,7 +78,7 @@ async fn stream(
     out: &SnapshotOut,
     view: &mvcc::View,
     transport: &Transport,
-    pacer: &dyn Pacer,
+    (pacer, bytes_per_s): (&dyn Pacer, u64),
 ) -> Result<LogPosition, String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let (position, head) = snapshot_message(out, view)?;
@@ -80,9 +86,14 @@ async fn stream(
     let mut socket = transport.dial_snapshot(out.node).await.map_err(|error| text(&error))?;
     let sent = timeout(STALL_MAX, frame::write(&mut socket, &head)).await;
     sent.map_err(|error| text(&error))?.map_err(|error| text(&error))?;
+    let mut next_at = Instant::now();
     for chunk in view.export() {
         let chunk = chunk.map_err(|error| text(&error))?;
         pacer.pause();
+        // This thread has nothing else to do.
+        thread::sleep(next_at.saturating_duration_since(Instant::now()));
+        pacer.resume();
+        next_at = Instant::now() + Duration::from_secs_f64(chunk.len() as f64 / bytes_per_s as f64);
         let sent = timeout(STALL_MAX, frame::write(&mut socket, &chunk)).await;
         sent.map_err(|error| text(&error))?.map_err(|error| text(&error))?;
     }

@@ -1,6 +1,7 @@
 //! Starts a node with its settings and the data on disk.
 
 mod catch_up;
+mod join;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -8,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
 use env::{Disk as _, RealDisk};
@@ -21,6 +22,7 @@ use storage::{DataDir, DataDirError, EngineOptions, Identity};
 use store::{NodeId, RangeId, Store};
 use tokio::sync::oneshot;
 
+use self::join::{ask_members, join, refuse_second_life};
 use super::clock::Clock;
 use super::core_thread::{CoreThread, Ended};
 use super::log_thread::{self, LogThreads};
@@ -34,7 +36,7 @@ use super::workers::Workers;
 use super::{Event, Inbox, Limit, force};
 use crate::Engine;
 use crate::boot::{self, BootError, LivenessLog};
-use crate::config::{Config, InitialState};
+use crate::config::Config;
 use crate::core::{CheckpointConfig, Core, CoreConfig, MemberStatus, RangeStatus};
 use crate::handle::{Handle, Served, Shared};
 use crate::memory::Memory;
@@ -42,16 +44,6 @@ use crate::metrics::Metrics;
 use crate::state_engine::{self, StateEngineError};
 use crate::transport::hello::DescribedMember;
 use crate::transport::{self, Links, Port, Transport};
-
-/// How long a joining member tries to reach the cluster.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How long, and how often, a joining member requests the member list until it contains the member.
-const KNOWN_TIMEOUT: Duration = Duration::from_secs(5);
-const KNOWN_POLL: Duration = Duration::from_millis(100);
-
-/// How long each of the other founding members may take to answer whether this member has already served.
-const SECOND_LIFE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A reason why a node could not be started.
 #[derive(Debug, thiserror::Error)]
@@ -221,7 +213,7 @@ fn found(
     data: &mut DataDir<RealDisk>,
 ) -> Result<Identity, StartError> {
     config.validate().map_err(StartError::Config)?;
-    if config.initial_state == InitialState::New {
+    if config.founds_cluster() {
         let (_, identity) = founding_identity(config)?;
         refuse_second_life(config, links, identity)?;
     }
@@ -251,14 +243,14 @@ fn found(
         _ => {}
     }
     state_engine::remove(data)?;
-    let identity = match config.initial_state {
-        InitialState::New => {
+    let identity = match config.founds_cluster() {
+        true => {
             let (members, identity) = founding_identity(config)?;
             let engine = state_engine::open_or_create(&data.engine_dir(), engine_options(config))?;
             boot::write_founding_state(&engine, &members)?;
             identity
         }
-        InitialState::Existing => {
+        false => {
             let identity = join(config, links)?;
             state_engine::open_or_create(&data.engine_dir(), engine_options(config))?;
             identity
@@ -338,165 +330,6 @@ fn refuse_etcd(data: &DataDir<RealDisk>) -> Result<(), StartError> {
     )))
 }
 
-/// The URLs of the other members in `--initial-cluster`.
-fn others(config: &Config) -> Vec<Url> {
-    config
-        .initial_cluster
-        .iter()
-        .filter(|(name, _)| **name != config.name)
-        .flat_map(|(_, urls)| crate::core::parse_urls(urls))
-        .collect()
-}
-
-/// Refuses to start a member that has lost its data.
-///
-/// If the data directory is empty although the member has already served, its votes, acknowledged entries and promises
-/// of support are lost. It could vote twice, or a quorum could lose an acknowledged write. So this function asks every
-/// reachable member, because a single one may not have the latest member list. A founding member that is no longer in
-/// the list was removed, and must not return either.
-///
-/// Caveat: If no member that has seen this one is running, the loss is not detected.
-fn refuse_second_life(
-    config: &Config,
-    links: &Links,
-    identity: Identity,
-) -> Result<(), StartError> {
-    let others = others(config);
-    if others.is_empty() {
-        return Ok(());
-    }
-    let founds = config.initial_state == InitialState::New;
-    for url in others {
-        let Some((cluster_id, members)) = ask_member(links, &url)? else { continue };
-        if cluster_id != identity.cluster_id {
-            continue;
-        }
-        let known = members.iter().find(|member| member.id == identity.member_id);
-        let what = match known {
-            Some(member) if member.started => "has already been bootstrapped",
-            // A joining member may not be in every member list yet.
-            None if founds => "was removed",
-            _ => continue,
-        };
-        return Err(second_life(config, identity.member_id, what, &url.to_string()));
-    }
-    Ok(())
-}
-
-/// Requests the cluster id and the member list from the member at this URL, if it is running. A member that has
-/// just started may have to apply its log before it can answer.
-fn ask_member(links: &Links, url: &Url) -> Result<Option<(u64, Vec<DescribedMember>)>, StartError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let deadline = Instant::now() + KNOWN_TIMEOUT;
-    loop {
-        let asked = runtime.block_on(async {
-            let described = transport::describe(links, std::slice::from_ref(url));
-            tokio::time::timeout(SECOND_LIFE_TIMEOUT, described).await
-        });
-        let Ok(Ok((cluster_id, members))) = asked else { return Ok(None) };
-        if !members.is_empty() {
-            return Ok(Some((cluster_id, members)));
-        }
-        if Instant::now() >= deadline {
-            tracing::warn!(
-                %url,
-                "this member has just started and cannot return the member list yet"
-            );
-            return Ok(None);
-        }
-    }
-}
-
-fn second_life(config: &Config, id: u64, what: &str, witness: &str) -> StartError {
-    let name = &config.name;
-    StartError::Join(format!(
-        "member {id:x} ({name}) {what}, according to {witness}, but its data directory is empty. Its votes and \
-         acknowledged writes are lost, so it cannot continue. Run `quorate repair`; or remove it (`quorate member remove \
-         {id:x}`), add it (`quorate member add {name} --peer-urls=...`), and start it with \
-         --initial-cluster-state existing"
-    ))
-}
-
-/// Requests the cluster id and the member list from any member of the cluster.
-fn ask_members(config: &Config, links: &Links) -> Result<(u64, Vec<DescribedMember>), StartError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let others = others(config);
-    if others.is_empty() {
-        return Err(StartError::Join(
-            "--initial-cluster contains no other member: use the value that `member add` has printed"
-                .to_owned(),
-        ));
-    }
-    let deadline = Instant::now() + JOIN_TIMEOUT;
-    loop {
-        match runtime.block_on(transport::describe(links, &others)) {
-            Ok(described) => return Ok(described),
-            Err(error) if Instant::now() >= deadline => {
-                return Err(StartError::Join(format!(
-                    "none of {} responds ({error}): check --initial-cluster, and that a \
-                     member of the cluster is running",
-                    others.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-                )));
-            }
-            Err(error) => {
-                tracing::warn!(%error, "waiting for a response of the cluster");
-                std::thread::sleep(Duration::from_millis(500));
-            }
-        }
-    }
-}
-
-/// Finds the identity of this member in an existing cluster.
-///
-/// The member that answers may not have applied the addition of this one yet, although another member has acknowledged
-/// it. So this function repeats the request for a while.
-fn join(config: &Config, links: &Links) -> Result<Identity, StartError> {
-    let deadline = Instant::now() + KNOWN_TIMEOUT;
-    let mut told = false;
-    loop {
-        let (cluster_id, members) = ask_members(config, links)?;
-        let own: BTreeSet<&String> = config.advertise_peer_urls.iter().collect();
-        let me = members.iter().find(|m| m.peer_urls.iter().collect::<BTreeSet<_>>() == own);
-        let Some(me) = me else {
-            if Instant::now() >= deadline {
-                return Err(unknown_member(config));
-            }
-            if !told {
-                tracing::warn!("waiting until the member list contains this member");
-                told = true;
-            }
-            std::thread::sleep(KNOWN_POLL);
-            continue;
-        };
-        if !me.name.is_empty() && me.name != config.name {
-            return Err(StartError::Join(format!(
-                "the member with these peer URLs has started already, as {}",
-                me.name
-            )));
-        }
-        let identity = Identity { cluster_id, member_id: me.id };
-        let refused = match me.started {
-            true => Err(second_life(config, me.id, "has already been bootstrapped", "the cluster")),
-            false => refuse_second_life(config, links, identity),
-        };
-        match refused {
-            // The member that answers may not have applied the removal and the new addition of this one yet.
-            Err(_) if Instant::now() < deadline => std::thread::sleep(KNOWN_POLL),
-            refused => return refused.map(|()| identity),
-        }
-    }
-}
-
-fn unknown_member(config: &Config) -> StartError {
-    StartError::Join(format!(
-        "the cluster has no member with the peer URLs {:?}: run `quorate member add {} \
-         --peer-urls={}` first",
-        config.advertise_peer_urls,
-        config.name,
-        config.advertise_peer_urls.join(",")
-    ))
-}
-
 /// The parts of a member that are opened from disk.
 struct Parts {
     log: Log<RealDisk>,
@@ -534,14 +367,19 @@ fn restore(
     let group = RangeId::FIRST.group();
     let found = recovered.groups.remove(&group).unwrap_or_default();
     let mut restored = boot::reconcile(&mut log, group, found, &state)?;
-    let own = replica(identity.member_id)?;
+    let (own, node) = (replica(identity.member_id)?, NodeId(identity.member_id));
     let seed = process_seed(identity.member_id);
     let machine_config =
         etcd::Config { member_id: identity.member_id, limits: config.limits.clone(), seed };
     let mut machine = Machine::open(state, machine_config.clone());
     let limits = ranges::normal_priority(config).state;
-    let mut keyspaces =
-        boot::recover_keyspaces(&mut log, recovered.groups, &engine, &machine.view(), limits)?;
+    let mut keyspaces = boot::recover_keyspaces(
+        &mut log,
+        recovered.groups,
+        &engine,
+        (&machine.view(), node),
+        limits,
+    )?;
     if config.force_new_cluster {
         restored = force::alone(&mut log, restored, &mut machine, own)?;
         force::keyspaces_alone(&mut log, &machine, &mut keyspaces, limits)?;
@@ -558,30 +396,35 @@ fn restore(
     let replica = ranges::replica(config, &raft_config);
     let raft = Raft::new(Duration::ZERO, raft_config, restored)
         .map_err(|error| StartError::Damaged(error.to_string()))?;
-    let core_config = CoreConfig {
-        node: NodeId(identity.member_id),
+    let core_config = core_config(config, machine_config, replica);
+    let store = Store::open(Duration::ZERO, core_config.node, store_config(config), record)
+        .map_err(|error| StartError::Config(error.to_owned()))?;
+    let core = Core::new(Duration::ZERO, core_config, store, engine, raft, keyspaces)
+        .map_err(|error| StartError::Damaged(error.to_string()))?;
+    Ok(Parts { log, liveness, core, pacer })
+}
+
+fn core_config(config: &Config, machine: etcd::Config, replica: raft::Config) -> CoreConfig {
+    CoreConfig {
+        node: NodeId(machine.member_id),
+        dead_after: config.dead_after,
         request_timeout: config.request_timeout,
         system_range: RangeId::FIRST,
-        machine: machine_config,
         high_priority: ranges::high_priority(config),
         normal_priority: ranges::normal_priority(config),
-        replica,
         sleep_after: config.range_sleep_after,
         requests_at_once: config.requests_at_once,
         pinned_bytes_max: config.snapshot_pinned_bytes_max,
-        process: process_number(seed),
+        process: process_number(replica.seed),
         entry_bytes_max: storage::log::Options::default().entry_bytes_max(),
         apply_at_once: config.apply_at_once,
         disk_reserve_bytes: config.disk_reserve_bytes,
         reads: config.reads,
         background_percent: config.background_percent,
         checkpoints: checkpoint_config(config),
-    };
-    let store = Store::open(Duration::ZERO, core_config.node, store_config(config), record)
-        .map_err(|error| StartError::Config(error.to_owned()))?;
-    let core = Core::new(Duration::ZERO, core_config, store, engine, raft, keyspaces)
-        .map_err(|error| StartError::Damaged(error.to_string()))?;
-    Ok(Parts { log, liveness, core, pacer })
+        machine,
+        replica,
+    }
 }
 
 fn checkpoint_config(config: &Config) -> CheckpointConfig {
@@ -621,7 +464,8 @@ fn process_number(seed: u64) -> u32 {
 
 fn shared(
     config: &Config,
-    identity: Identity,
+    (links, identity): (Arc<Links>, transport::Identity),
+    is_upgraded: bool,
     state: &mvcc::State<Partition<Engine>>,
     metrics: &Arc<Metrics>,
     pacer: &Arc<SleepingPacer>,
@@ -629,7 +473,7 @@ fn shared(
     Shared {
         pacer: Arc::clone(pacer),
         cluster_id: identity.cluster_id,
-        node: NodeId(identity.member_id),
+        node: identity.node,
         limits: config.limits.clone(),
         election_timeout: config.election_timeout,
         request_timeout: config.request_timeout,
@@ -640,6 +484,13 @@ fn shared(
         check: Default::default(),
         in_flight: Limit::new(config.requests_in_flight_max),
         metrics: Arc::clone(metrics),
+        nodes: ArcSwap::default(),
+        peers: (links, identity),
+        forwarded: Mutex::default(),
+        calls: Mutex::default(),
+        samples: Mutex::default(),
+        data_dir: Mutex::new(config.data_dir.clone()),
+        is_upgraded: is_upgraded.into(),
     }
 }
 
@@ -654,7 +505,18 @@ fn run(
     let Parts { log, liveness, core, pacer } = parts;
     let (inbox, events) = Inbox::new(Clock::start());
     let metrics = Arc::new(Metrics::new());
-    let shared = Arc::new(shared(config, identity, core.machine().state(), &metrics, &pacer));
+    let (links, instance) = (Arc::new(links), process_seed(identity.member_id));
+    let own = transport::Identity { cluster_id: identity.cluster_id, node, instance };
+    let is_upgraded =
+        storage::data_dir::format(&RealDisk, data.path())? == storage::data_dir::FORMAT;
+    let shared = Arc::new(shared(
+        config,
+        (Arc::clone(&links), own),
+        is_upgraded,
+        core.machine().state(),
+        &metrics,
+        &pacer,
+    ));
     let mut threads = Vec::new();
     let (runtime, peers_stop, peers_thread) = peer_runtime()?;
     threads.push(peers_thread);
@@ -666,16 +528,9 @@ fn run(
         receiving,
         committed_at_start,
     });
-    let transport_identity = transport::Identity {
-        cluster_id: identity.cluster_id,
-        node,
-        instance: process_seed(identity.member_id),
-    };
     let known_peers = known_peers(config, &links, core.machine())?;
-    let transport = {
-        let (links, sent) = (Arc::new(links), metrics.sent.clone());
-        Transport::start(transport_identity, links, ports, from_peers, runtime.clone(), sent)?
-    };
+    let transport =
+        Transport::start(own, links, ports, from_peers, runtime.clone(), metrics.sent.clone())?;
     transport.set_peers(&known_peers);
 
     let log = log_threads((log, liveness), &mut threads, &transport, &inbox, metrics)?;
@@ -689,7 +544,12 @@ fn run(
         transport,
         log,
         workers: Workers::spawn(&inbox, &shared, &mut threads)?,
-        snapshots: Snapshots { runtime, inbox: inbox.clone(), pacer },
+        snapshots: Snapshots {
+            runtime,
+            inbox: inbox.clone(),
+            pacer,
+            move_bytes_per_s: config.move_bytes_per_s,
+        },
         waiting: BTreeMap::new(),
         served: BTreeMap::from([(RangeId::FIRST, Arc::clone(&shared.default))]),
         unapplied_since: None,

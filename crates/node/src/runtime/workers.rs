@@ -52,7 +52,7 @@ impl Workers {
 
     pub(super) fn send(&self, task: Task<Engine>) {
         let queue = match task.kind {
-            TaskKind::Scan => &self.scan,
+            TaskKind::Scan | TaskKind::Plan => &self.scan,
             TaskKind::Evaluate => &self.evaluate,
             TaskKind::Apply => &self.apply,
             TaskKind::Checkpoint

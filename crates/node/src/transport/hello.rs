@@ -21,6 +21,10 @@ pub(crate) enum Purpose {
     Snapshot = 1,
     /// A new member requests the member list.
     Describe = 2,
+    /// A new node asks to become a member.
+    Join = 3,
+    /// The gRPC calls of one client, over HTTP/2.
+    Calls = 4,
 }
 
 /// The first message, sent by the member that has opened the connection.
@@ -45,6 +49,29 @@ pub(crate) struct Hello {
     /// The URLs at which the calling member accepts peers, in case the member list has others.
     #[prost(string, repeated, tag = "8")]
     pub(crate) peer_urls: Vec<String>,
+    /// For [`Purpose::Join`].
+    #[prost(string, tag = "9")]
+    pub(crate) token: String,
+    /// For [`Purpose::Calls`].
+    #[prost(message, optional, tag = "10")]
+    pub(crate) client: Option<ForwardedClient>,
+}
+
+/// A client whose calls one node forwards to another.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ForwardedClient {
+    /// Its IP address and port. Empty if it has none.
+    #[prost(string, tag = "1")]
+    pub address: String,
+    /// Whether it uses TLS.
+    #[prost(bool, tag = "2")]
+    pub tls: bool,
+    /// The user that its certificate names, if the node trusts these names.
+    #[prost(string, optional, tag = "3")]
+    pub user: Option<String>,
+    /// Whether the node itself makes the calls. They have all permissions.
+    #[prost(bool, tag = "4")]
+    pub is_member: bool,
 }
 
 /// The response to [`Hello`]. The connection is accepted if `refusal` is empty.
@@ -59,6 +86,10 @@ pub(crate) struct Welcome {
     /// The calling member was removed from the cluster, so the refusal is permanent.
     #[prost(bool, tag = "4")]
     pub(crate) removed: bool,
+    /// The peer has done what [`Purpose::Join`] or [`Purpose::Calls`] asks for. If this is false without a refusal, it is
+    /// not ready, or has an older version.
+    #[prost(bool, tag = "5")]
+    pub(crate) is_done: bool,
 }
 
 /// An entry of the member list for a new member.
@@ -145,7 +176,7 @@ pub(crate) fn refusal(hello: &Hello, cluster_id: u64, node: NodeId) -> Option<St
     if hello.version != PROTOCOL_VERSION {
         return Some(format!("peer protocol version {} is not {PROTOCOL_VERSION}", hello.version));
     }
-    if hello.purpose == Purpose::Describe as i32 {
+    if matches!(hello.purpose(), Purpose::Describe | Purpose::Join) {
         return None;
     }
     if hello.cluster_id != cluster_id {

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use etcd::{Code, Error, NodeAction, NodeChange};
 use net::{Accepted, Listener, Stream, Url, certificate_of};
 use tokio::io::{AsyncRead, AsyncWrite, WriteHalf};
 use tokio::sync::watch;
@@ -95,9 +96,33 @@ impl Door {
             welcome.refusal = refusal;
             return hello::answer(&mut stream, &welcome).await;
         }
+        if hello.purpose() == Purpose::Join {
+            self.join(hello, &mut welcome).await;
+            return hello::answer(&mut stream, &welcome).await;
+        }
         if self.inbound.was_removed(from) {
             welcome.removed = true;
             return hello::answer(&mut stream, &welcome).await;
+        }
+        self.serve_member(hello, welcome, stream).await
+    }
+
+    /// Serves the connection of a member that may connect.
+    async fn serve_member(
+        &self,
+        hello: Hello,
+        mut welcome: Welcome,
+        mut stream: Stream,
+    ) -> io::Result<()> {
+        let from = NodeId(hello.from);
+        if hello.purpose() == Purpose::Calls {
+            let place = self.links.addresses.listed(from).and_then(|_| self.inbound.frontend());
+            welcome.is_done = place.is_some();
+            hello::answer(&mut stream, &welcome).await?;
+            if let Some(place) = place {
+                place.send((stream, hello.client.unwrap_or_default()));
+            }
+            return Ok(());
         }
         let Some(closed) = self.register(&hello) else {
             welcome.refusal = format!(
@@ -115,6 +140,22 @@ impl Door {
             return Ok(());
         }
         self.receive(from, stream, closed, hello.wants_answers).await
+    }
+
+    /// Adds the calling node to the cluster. After a temporary error, it asks again.
+    async fn join(&self, Hello { token, peer_urls, .. }: Hello, welcome: &mut Welcome) {
+        let change = NodeChange { token, peer_urls, ..NodeChange::new(NodeAction::Join, 0) };
+        match self.inbound.join(change).await.unwrap_or(Err(Error::Stopped)) {
+            Ok(_) => welcome.is_done = true,
+            Err(error) if error.code() == Code::Unavailable => {}
+            Err(Error::PeerUrlExist) => {
+                welcome.refusal =
+                    "a member has these peer URLs. If it has lost its data, remove it first with \
+                                   `quorate node decommission`"
+                        .to_owned();
+            }
+            Err(error) => welcome.refusal = error.to_string(),
+        }
     }
 
     /// Why the certificate of a connection does not belong to this member, if it does not. Otherwise each member, and

@@ -1,4 +1,5 @@
-//! Connections between members: two to each peer for messages, and one for each snapshot.
+//! Connections between members: two to each peer for messages, one for each snapshot, and one for each client whose
+//! calls a frontend forwards.
 //!
 //! A member connects to the advertised URLs of its peers. It sends on the connections that it has opened, and receives
 //! on those that it has accepted. So a proxy in front of a member can observe and delay everything that the member
@@ -30,6 +31,7 @@ use net::tls::{Acceptor, Connector, TlsError};
 use net::{Reserved, Stream, Url};
 use prometheus_client::metrics::counter::Counter;
 use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
 
 use self::addresses::Addresses;
 use crate::NodeId;
@@ -84,6 +86,15 @@ pub(crate) trait Inbound: Send + Sync + 'static {
 
     /// Receives a snapshot from a peer on this connection.
     fn snapshot(&self, from: NodeId, stream: Stream);
+
+    /// Adds a node to the cluster.
+    fn join(
+        &self,
+        change: etcd::NodeChange,
+    ) -> oneshot::Receiver<Result<etcd::Response, etcd::Error>>;
+
+    /// Reserves a place for a connection in the queue of the frontend. `None` if the frontend cannot take one.
+    fn frontend(&self) -> Option<mpsc::OwnedPermit<crate::Forwarded>>;
 }
 
 /// The identity that this process presents to its peers.
@@ -233,6 +244,7 @@ impl Identity {
             instance: self.instance,
             wants_answers: false,
             peer_urls: links.own_urls.clone(),
+            ..hello::Hello::default()
         }
     }
 }
@@ -249,6 +261,34 @@ pub(crate) async fn describe(
     };
     let (_, welcome) = outbound::dial_for_welcome(links, urls, &hello).await?;
     Ok((welcome.cluster_id, welcome.members))
+}
+
+/// Asks the first member that responds to add this node. Returns whether it has done so.
+pub(crate) async fn join(
+    links: &Links,
+    urls: &[Url],
+    token: &str,
+) -> Result<bool, hello::HelloError> {
+    let nobody = Identity { cluster_id: 0, node: NodeId(0), instance: 0 };
+    let hello = nobody.hello(NodeId(0), hello::Purpose::Join, links);
+    let hello = hello::Hello { token: token.to_owned(), ..hello };
+    Ok(outbound::dial_for_welcome(links, urls, &hello).await?.1.is_done)
+}
+
+/// Opens a connection to the frontend of another member.
+pub(crate) async fn dial_frontend(
+    links: &Links,
+    identity: Identity,
+    to: NodeId,
+    client: hello::ForwardedClient,
+) -> io::Result<Stream> {
+    let hello = identity.hello(to, hello::Purpose::Calls, links);
+    let hello = hello::Hello { client: Some(client), ..hello };
+    let dialed = outbound::dial_for_welcome(links, &links.addresses.of(to), &hello).await;
+    match dialed.map_err(io::Error::other)? {
+        (stream, welcome) if welcome.is_done => Ok(stream),
+        _ => Err(io::Error::other("it does not serve clients yet, or runs the previous version")),
+    }
 }
 
 /// Reserves all addresses of `urls`. The sockets do not listen yet, so peers are refused until the member can answer

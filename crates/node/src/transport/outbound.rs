@@ -329,8 +329,8 @@ async fn pump(stream: Stream, frames: &mut Queue, sent: &SentTo, measures: bool)
 #[cfg(target_os = "linux")]
 fn give_up_when_unheard(stream: &Stream, hello: &Hello) -> io::Result<()> {
     let Some(stream) = net::tcp_of(stream) else { return Ok(()) };
-    let messages = hello.purpose == Purpose::Messages as i32;
-    let unheard_max = if messages { super::SILENCE_MAX } else { super::STALL_MAX };
+    let is_snapshot = hello.purpose() == Purpose::Snapshot;
+    let unheard_max = if is_snapshot { super::STALL_MAX } else { super::SILENCE_MAX };
     socket2::SockRef::from(stream).set_tcp_user_timeout(Some(unheard_max))
 }
 

@@ -31,6 +31,23 @@ pub(crate) struct Frame {
     /// How much of the way to its next checkpoint the sender has covered, in thousandths.
     #[prost(uint32, optional, tag = "10")]
     pub(crate) checkpoint_progress: Option<u32>,
+    /// Whether the sender would be a bad leader now. Only frames that have `disk_full` report this, and `disk_percent`.
+    #[prost(bool, tag = "11")]
+    pub(crate) declines_leadership: bool,
+    /// The share of its disk space that the sender uses.
+    #[prost(uint32, tag = "12")]
+    pub(crate) disk_percent: u32,
+    /// The busiest ranges that the sender leads, for the placement controller.
+    #[prost(message, repeated, tag = "13")]
+    pub(crate) loads: Vec<Load>,
+}
+
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct Load {
+    #[prost(uint64, tag = "1")]
+    pub(crate) range: u64,
+    #[prost(uint32, tag = "2")]
+    pub(crate) requests_per_s: u32,
 }
 
 /// The sending process stops, and will not execute requests that were forwarded to it with higher ids than this.

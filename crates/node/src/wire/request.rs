@@ -19,6 +19,8 @@ macro_rules! kinds {
                 Request::BeginCheck => (BEGIN_CHECK, Bytes::new()),
                 Request::ReportHash(report) => (REPORT_HASH, report.encode_to_vec().into()),
                 Request::Keyspace(change) => (KEYSPACE, change.encode_to_vec().into()),
+                Request::Node(change) => (NODE, change.encode_to_vec().into()),
+                Request::Placement(changes) => (PLACEMENT, changes.encode_to_vec().into()),
             }
         }
 
@@ -31,6 +33,8 @@ macro_rules! kinds {
                 Request::BeginCheck => 0,
                 Request::ReportHash(report) => report.encoded_len(),
                 Request::Keyspace(change) => change.encoded_len(),
+                Request::Node(change) => change.encoded_len(),
+                Request::Placement(changes) => changes.encoded_len(),
             }
         }
 
@@ -43,6 +47,8 @@ macro_rules! kinds {
                 BEGIN_CHECK => Request::BeginCheck,
                 REPORT_HASH => Request::ReportHash(decode(bytes)?),
                 KEYSPACE => Request::Keyspace(decode(bytes)?),
+                NODE => Request::Node(decode(bytes)?),
+                PLACEMENT => Request::Placement(decode(bytes)?),
                 _ => return Err(Malformed("an unknown type of request")),
             })
         }
@@ -79,6 +85,8 @@ const SET_TOKEN_KEY: u32 = 36;
 const BEGIN_CHECK: u32 = 37;
 const REPORT_HASH: u32 = 38;
 const KEYSPACE: u32 = 39;
+const NODE: u32 = 40;
+const PLACEMENT: u32 = 41;
 
 kinds! {
     1 = Range,
@@ -131,19 +139,21 @@ struct PublishRow {
     client_urls: Vec<String>,
     #[prost(uint32, tag = "4")]
     feature_level: u32,
+    #[prost(string, repeated, tag = "5")]
+    locality: Vec<String>,
 }
 
 impl From<&Publish> for PublishRow {
     fn from(publish: &Publish) -> PublishRow {
-        let Publish { member_id, name, client_urls, feature_level } = publish.clone();
-        PublishRow { member_id, name, client_urls, feature_level }
+        let Publish { member_id, name, client_urls, feature_level, locality } = publish.clone();
+        PublishRow { member_id, name, client_urls, feature_level, locality }
     }
 }
 
 impl From<PublishRow> for Publish {
     fn from(row: PublishRow) -> Publish {
-        let PublishRow { member_id, name, client_urls, feature_level } = row;
-        Publish { member_id, name, client_urls, feature_level }
+        let PublishRow { member_id, name, client_urls, feature_level, locality } = row;
+        Publish { member_id, name, client_urls, feature_level, locality }
     }
 }
 
@@ -223,6 +233,7 @@ mod tests {
             name: "a".into(),
             client_urls: vec!["http://a:1".into()],
             feature_level: etcd::FEATURE_LEVEL,
+            locality: Vec::new(),
         });
         for request in [put, publish] {
             let (kind, bytes) = encode_request(&request);

@@ -107,6 +107,7 @@ pub(crate) fn requests() -> Vec<Request> {
         name: "a".into(),
         client_urls: vec!["http://a:1".into()],
         feature_level: etcd::FEATURE_LEVEL,
+        locality: Vec::new(),
     };
     vec![
         Request::Put(put),

@@ -401,6 +401,319 @@ pub struct MemberPromoteResponse {
     #[prost(message, repeated, tag = "2")]
     pub members: ::prost::alloc::vec::Vec<Member>,
 }
+/// Lists, raises or clears alarms.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AlarmRequest {
+    /// The action.
+    #[prost(enumeration = "alarm_request::AlarmAction", tag = "1")]
+    pub action: i32,
+    /// The member whose alarms are meant; 0 for all members.
+    #[prost(uint64, tag = "2")]
+    pub member_id: u64,
+    /// The kind of alarm.
+    #[prost(enumeration = "AlarmType", tag = "3")]
+    pub alarm: i32,
+}
+/// Nested message and enum types in `AlarmRequest`.
+pub mod alarm_request {
+    /// The actions.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum AlarmAction {
+        /// List the alarms.
+        Get = 0,
+        /// Raise an alarm.
+        Activate = 1,
+        /// Clear an alarm.
+        Deactivate = 2,
+    }
+    impl AlarmAction {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Get => "GET",
+                Self::Activate => "ACTIVATE",
+                Self::Deactivate => "DEACTIVATE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "GET" => Some(Self::Get),
+                "ACTIVATE" => Some(Self::Activate),
+                "DEACTIVATE" => Some(Self::Deactivate),
+                _ => None,
+            }
+        }
+    }
+}
+/// An alarm that has been raised.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AlarmMember {
+    /// The member that it concerns.
+    #[prost(uint64, tag = "1")]
+    pub member_id: u64,
+    /// The kind of alarm.
+    #[prost(enumeration = "AlarmType", tag = "2")]
+    pub alarm: i32,
+}
+/// The response to AlarmRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AlarmResponse {
+    /// Which member responded, and the revision of its store.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// The alarms that were listed, raised or cleared.
+    #[prost(message, repeated, tag = "2")]
+    pub alarms: ::prost::alloc::vec::Vec<AlarmMember>,
+}
+/// Returns the status of a member.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StatusRequest {}
+/// The state of a downgrade.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DowngradeInfo {
+    /// Whether a downgrade is in progress.
+    #[prost(bool, tag = "1")]
+    pub enabled: bool,
+    /// The version that the cluster is downgraded to.
+    #[prost(string, tag = "2")]
+    pub target_version: ::prost::alloc::string::String,
+}
+/// The response to StatusRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StatusResponse {
+    /// Which member responded, and the revision of its store.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// The version of the API that the member serves.
+    #[prost(string, tag = "2")]
+    pub version: ::prost::alloc::string::String,
+    /// The size of the state on disk, in bytes.
+    #[prost(int64, tag = "3")]
+    pub db_size: i64,
+    /// The id of the leader, as far as this member has learned it; 0 for none.
+    #[prost(uint64, tag = "4")]
+    pub leader: u64,
+    /// The highest log index that the member has seen committed.
+    #[prost(uint64, tag = "5")]
+    pub raft_index: u64,
+    /// The member's Raft term.
+    #[prost(uint64, tag = "6")]
+    pub raft_term: u64,
+    /// The highest log index that the member has applied.
+    #[prost(uint64, tag = "7")]
+    pub raft_applied_index: u64,
+    /// The member's problems, such as active alarms.
+    #[prost(string, repeated, tag = "8")]
+    pub errors: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The part of dbSize that is in use, in bytes.
+    #[prost(int64, tag = "9")]
+    pub db_size_in_use: i64,
+    /// Whether the member is a learner.
+    #[prost(bool, tag = "10")]
+    pub is_learner: bool,
+    /// The version of the storage format.
+    #[prost(string, tag = "11")]
+    pub storage_version: ::prost::alloc::string::String,
+    /// The quota for dbSize, in bytes; 0 for none.
+    #[prost(int64, tag = "12")]
+    pub db_size_quota: i64,
+    /// The state of a downgrade.
+    #[prost(message, optional, tag = "13")]
+    pub downgrade_info: ::core::option::Option<DowngradeInfo>,
+}
+/// Returns unused space to the file system.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DefragmentRequest {}
+/// The response to DefragmentRequest.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DefragmentResponse {
+    /// Which member responded, and the revision of its store.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+}
+/// Returns a checksum of the whole database.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HashRequest {}
+/// The response to HashRequest.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HashResponse {
+    /// Which member responded, and the revision of its store.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// The checksum. It may differ between members that have applied the same index.
+    #[prost(uint32, tag = "2")]
+    pub hash: u32,
+}
+/// Returns a checksum of all versions up to a revision.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HashKvRequest {
+    /// The revision; 0 for the newest.
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+}
+/// The response to HashKVRequest.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HashKvResponse {
+    /// Which member responded, and the revision of its store.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// The checksum. It is equal on all members if the revision and the compact revision are equal.
+    #[prost(uint32, tag = "2")]
+    pub hash: u32,
+    /// The oldest revision that can be read.
+    #[prost(int64, tag = "3")]
+    pub compact_revision: i64,
+    /// The revision up to which the checksum was computed.
+    #[prost(int64, tag = "4")]
+    pub hash_revision: i64,
+}
+/// Downloads a snapshot of the member's state.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotRequest {}
+/// A part of the snapshot.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotResponse {
+    /// Which member responded, and the revision of its store.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// The number of bytes that follow this part.
+    #[prost(uint64, tag = "2")]
+    pub remaining_bytes: u64,
+    /// The data. The last part is the SHA-256 of all previous parts.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub blob: ::prost::bytes::Bytes,
+    /// The version of the storage format.
+    #[prost(string, tag = "4")]
+    pub version: ::prost::alloc::string::String,
+}
+/// Transfers the leadership to another member.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveLeaderRequest {
+    /// The id of the new leader.
+    #[prost(uint64, tag = "1")]
+    pub target_id: u64,
+}
+/// The response to MoveLeaderRequest, sent once the new member leads.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveLeaderResponse {
+    /// Which member responded, and the revision of its store.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+}
+/// Prepares the cluster for a downgrade to an older version.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DowngradeRequest {
+    /// The action.
+    #[prost(enumeration = "downgrade_request::DowngradeAction", tag = "1")]
+    pub action: i32,
+    /// The target version.
+    #[prost(string, tag = "2")]
+    pub version: ::prost::alloc::string::String,
+}
+/// Nested message and enum types in `DowngradeRequest`.
+pub mod downgrade_request {
+    /// The actions.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum DowngradeAction {
+        /// Check whether the downgrade is possible.
+        Validate = 0,
+        /// Start the downgrade.
+        Enable = 1,
+        /// Cancel the downgrade.
+        Cancel = 2,
+    }
+    impl DowngradeAction {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Validate => "VALIDATE",
+                Self::Enable => "ENABLE",
+                Self::Cancel => "CANCEL",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "VALIDATE" => Some(Self::Validate),
+                "ENABLE" => Some(Self::Enable),
+                "CANCEL" => Some(Self::Cancel),
+                _ => None,
+            }
+        }
+    }
+}
+/// The response to DowngradeRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DowngradeResponse {
+    /// Which member responded, and the revision of its store.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// The current version of the cluster.
+    #[prost(string, tag = "2")]
+    pub version: ::prost::alloc::string::String,
+}
+/// The kinds of alarm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum AlarmType {
+    /// In a request: alarms of all kinds.
+    None = 0,
+    /// The member has used up its space quota.
+    Nospace = 1,
+    /// The member's state differs from the state of other members.
+    Corrupt = 2,
+}
+impl AlarmType {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::None => "NONE",
+            Self::Nospace => "NOSPACE",
+            Self::Corrupt => "CORRUPT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "NONE" => Some(Self::None),
+            "NOSPACE" => Some(Self::Nospace),
+            "CORRUPT" => Some(Self::Corrupt),
+            _ => None,
+        }
+    }
+}
 /// Reads a key or a span of keys.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RangeRequest {
@@ -989,319 +1302,6 @@ pub struct LeaseLeasesResponse {
     /// The leases.
     #[prost(message, repeated, tag = "2")]
     pub leases: ::prost::alloc::vec::Vec<LeaseStatus>,
-}
-/// Lists, raises or clears alarms.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AlarmRequest {
-    /// The action.
-    #[prost(enumeration = "alarm_request::AlarmAction", tag = "1")]
-    pub action: i32,
-    /// The member whose alarms are meant; 0 for all members.
-    #[prost(uint64, tag = "2")]
-    pub member_id: u64,
-    /// The kind of alarm.
-    #[prost(enumeration = "AlarmType", tag = "3")]
-    pub alarm: i32,
-}
-/// Nested message and enum types in `AlarmRequest`.
-pub mod alarm_request {
-    /// The actions.
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
-    #[repr(i32)]
-    pub enum AlarmAction {
-        /// List the alarms.
-        Get = 0,
-        /// Raise an alarm.
-        Activate = 1,
-        /// Clear an alarm.
-        Deactivate = 2,
-    }
-    impl AlarmAction {
-        /// String value of the enum field names used in the ProtoBuf definition.
-        ///
-        /// The values are not transformed in any way and thus are considered stable
-        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-        pub fn as_str_name(&self) -> &'static str {
-            match self {
-                Self::Get => "GET",
-                Self::Activate => "ACTIVATE",
-                Self::Deactivate => "DEACTIVATE",
-            }
-        }
-        /// Creates an enum from field names used in the ProtoBuf definition.
-        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-            match value {
-                "GET" => Some(Self::Get),
-                "ACTIVATE" => Some(Self::Activate),
-                "DEACTIVATE" => Some(Self::Deactivate),
-                _ => None,
-            }
-        }
-    }
-}
-/// An alarm that has been raised.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AlarmMember {
-    /// The member that it concerns.
-    #[prost(uint64, tag = "1")]
-    pub member_id: u64,
-    /// The kind of alarm.
-    #[prost(enumeration = "AlarmType", tag = "2")]
-    pub alarm: i32,
-}
-/// The response to AlarmRequest.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct AlarmResponse {
-    /// Which member responded, and the revision of its store.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// The alarms that were listed, raised or cleared.
-    #[prost(message, repeated, tag = "2")]
-    pub alarms: ::prost::alloc::vec::Vec<AlarmMember>,
-}
-/// Returns the status of a member.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StatusRequest {}
-/// The state of a downgrade.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DowngradeInfo {
-    /// Whether a downgrade is in progress.
-    #[prost(bool, tag = "1")]
-    pub enabled: bool,
-    /// The version that the cluster is downgraded to.
-    #[prost(string, tag = "2")]
-    pub target_version: ::prost::alloc::string::String,
-}
-/// The response to StatusRequest.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StatusResponse {
-    /// Which member responded, and the revision of its store.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// The version of the API that the member serves.
-    #[prost(string, tag = "2")]
-    pub version: ::prost::alloc::string::String,
-    /// The size of the state on disk, in bytes.
-    #[prost(int64, tag = "3")]
-    pub db_size: i64,
-    /// The id of the leader, as far as this member has learned it; 0 for none.
-    #[prost(uint64, tag = "4")]
-    pub leader: u64,
-    /// The highest log index that the member has seen committed.
-    #[prost(uint64, tag = "5")]
-    pub raft_index: u64,
-    /// The member's Raft term.
-    #[prost(uint64, tag = "6")]
-    pub raft_term: u64,
-    /// The highest log index that the member has applied.
-    #[prost(uint64, tag = "7")]
-    pub raft_applied_index: u64,
-    /// The member's problems, such as active alarms.
-    #[prost(string, repeated, tag = "8")]
-    pub errors: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The part of dbSize that is in use, in bytes.
-    #[prost(int64, tag = "9")]
-    pub db_size_in_use: i64,
-    /// Whether the member is a learner.
-    #[prost(bool, tag = "10")]
-    pub is_learner: bool,
-    /// The version of the storage format.
-    #[prost(string, tag = "11")]
-    pub storage_version: ::prost::alloc::string::String,
-    /// The quota for dbSize, in bytes; 0 for none.
-    #[prost(int64, tag = "12")]
-    pub db_size_quota: i64,
-    /// The state of a downgrade.
-    #[prost(message, optional, tag = "13")]
-    pub downgrade_info: ::core::option::Option<DowngradeInfo>,
-}
-/// Returns unused space to the file system.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DefragmentRequest {}
-/// The response to DefragmentRequest.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DefragmentResponse {
-    /// Which member responded, and the revision of its store.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-}
-/// Returns a checksum of the whole database.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HashRequest {}
-/// The response to HashRequest.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HashResponse {
-    /// Which member responded, and the revision of its store.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// The checksum. It may differ between members that have applied the same index.
-    #[prost(uint32, tag = "2")]
-    pub hash: u32,
-}
-/// Returns a checksum of all versions up to a revision.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HashKvRequest {
-    /// The revision; 0 for the newest.
-    #[prost(int64, tag = "1")]
-    pub revision: i64,
-}
-/// The response to HashKVRequest.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HashKvResponse {
-    /// Which member responded, and the revision of its store.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// The checksum. It is equal on all members if the revision and the compact revision are equal.
-    #[prost(uint32, tag = "2")]
-    pub hash: u32,
-    /// The oldest revision that can be read.
-    #[prost(int64, tag = "3")]
-    pub compact_revision: i64,
-    /// The revision up to which the checksum was computed.
-    #[prost(int64, tag = "4")]
-    pub hash_revision: i64,
-}
-/// Downloads a snapshot of the member's state.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SnapshotRequest {}
-/// A part of the snapshot.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SnapshotResponse {
-    /// Which member responded, and the revision of its store.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// The number of bytes that follow this part.
-    #[prost(uint64, tag = "2")]
-    pub remaining_bytes: u64,
-    /// The data. The last part is the SHA-256 of all previous parts.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub blob: ::prost::bytes::Bytes,
-    /// The version of the storage format.
-    #[prost(string, tag = "4")]
-    pub version: ::prost::alloc::string::String,
-}
-/// Transfers the leadership to another member.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MoveLeaderRequest {
-    /// The id of the new leader.
-    #[prost(uint64, tag = "1")]
-    pub target_id: u64,
-}
-/// The response to MoveLeaderRequest, sent once the new member leads.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MoveLeaderResponse {
-    /// Which member responded, and the revision of its store.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-}
-/// Prepares the cluster for a downgrade to an older version.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DowngradeRequest {
-    /// The action.
-    #[prost(enumeration = "downgrade_request::DowngradeAction", tag = "1")]
-    pub action: i32,
-    /// The target version.
-    #[prost(string, tag = "2")]
-    pub version: ::prost::alloc::string::String,
-}
-/// Nested message and enum types in `DowngradeRequest`.
-pub mod downgrade_request {
-    /// The actions.
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
-    #[repr(i32)]
-    pub enum DowngradeAction {
-        /// Check whether the downgrade is possible.
-        Validate = 0,
-        /// Start the downgrade.
-        Enable = 1,
-        /// Cancel the downgrade.
-        Cancel = 2,
-    }
-    impl DowngradeAction {
-        /// String value of the enum field names used in the ProtoBuf definition.
-        ///
-        /// The values are not transformed in any way and thus are considered stable
-        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-        pub fn as_str_name(&self) -> &'static str {
-            match self {
-                Self::Validate => "VALIDATE",
-                Self::Enable => "ENABLE",
-                Self::Cancel => "CANCEL",
-            }
-        }
-        /// Creates an enum from field names used in the ProtoBuf definition.
-        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-            match value {
-                "VALIDATE" => Some(Self::Validate),
-                "ENABLE" => Some(Self::Enable),
-                "CANCEL" => Some(Self::Cancel),
-                _ => None,
-            }
-        }
-    }
-}
-/// The response to DowngradeRequest.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DowngradeResponse {
-    /// Which member responded, and the revision of its store.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// The current version of the cluster.
-    #[prost(string, tag = "2")]
-    pub version: ::prost::alloc::string::String,
-}
-/// The kinds of alarm.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum AlarmType {
-    /// In a request: alarms of all kinds.
-    None = 0,
-    /// The member has used up its space quota.
-    Nospace = 1,
-    /// The member's state differs from the state of other members.
-    Corrupt = 2,
-}
-impl AlarmType {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::None => "NONE",
-            Self::Nospace => "NOSPACE",
-            Self::Corrupt => "CORRUPT",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "NONE" => Some(Self::None),
-            "NOSPACE" => Some(Self::Nospace),
-            "CORRUPT" => Some(Self::Corrupt),
-            _ => None,
-        }
-    }
 }
 /// A request of the client within the stream.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

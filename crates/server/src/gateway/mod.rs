@@ -96,6 +96,9 @@ const PATHS: &[(&str, &str)] = &[
     ("keyspace/list", proto::method::keyspaces::LIST),
     ("keyspace/update", proto::method::keyspaces::UPDATE),
     ("keyspace/delete", proto::method::keyspaces::DELETE),
+    ("node/list", proto::method::nodes::LIST),
+    ("node/drain", proto::method::nodes::DRAIN),
+    ("node/token", proto::method::nodes::TOKEN),
     ("lock/lock", lock::LOCK),
     ("lock/unlock", lock::UNLOCK),
     ("election/campaign", election::CAMPAIGN),
@@ -163,7 +166,8 @@ pub(crate) async fn serve<B: Backend>(
 ) -> Response<Body> {
     let has_name = client.certificate.as_ref().is_some_and(|user| !user.name.is_empty());
     if has_name
-        && let Ok(keyspace) = frontend.keyspace_of(client, headers).await
+        && let Ok(name) = frontend.select(client, headers)
+        && let Ok(keyspace) = frontend.keyspaces.open(&name).await
         && keyspace.is_auth_enabled().unwrap_or(true)
     {
         return error_page(StatusCode::BAD_REQUEST, COMMON_NAME_REFUSED).map(Body::Whole);

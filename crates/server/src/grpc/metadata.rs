@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etcd::{Code, Error};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use http2::Head;
 
 use super::Status;
@@ -80,6 +81,26 @@ pub(crate) fn token(head: &Head) -> Option<Box<[u8]>> {
 /// The keyspace that the client names.
 pub(crate) fn keyspace(head: &Head) -> Option<&[u8]> {
     head.known_header(KEYSPACE_NAME).map(Bytes::as_ref)
+}
+
+/// The headers with which another node serves a call like this one. The frontend of the client enforces the timeout.
+pub(crate) fn forwarded(
+    token: Option<&[u8]>,
+    (require_leader, wants_version): (bool, bool),
+    staleness_max: Option<Duration>,
+) -> HeaderMap {
+    let staleness = staleness_max.map(staleness_value);
+    // A token that is no valid header must still be refused, and not be ignored.
+    let value =
+        |bytes| HeaderValue::from_bytes(bytes).unwrap_or(HeaderValue::from_static("invalid"));
+    let headers = [
+        (TOKEN, token),
+        (HAS_LEADER, require_leader.then_some(&b"true"[..])),
+        (SHOW_VERSION, wants_version.then_some(b"true")),
+        (MAX_STALENESS, staleness.as_deref()),
+    ];
+    let name = |index: usize| HeaderName::from_static(KNOWN_HEADERS[index]);
+    headers.into_iter().filter_map(|(index, bytes)| Some((name(index), value(bytes?)))).collect()
 }
 
 /// Whether the request is a gRPC call.

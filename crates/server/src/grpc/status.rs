@@ -26,6 +26,13 @@ impl Status {
         Status { is_without_effect: false, ..self }
     }
 
+    /// Whether the call has had no effect, and another node may serve it.
+    pub(crate) fn is_no_replica(&self) -> bool {
+        self.is_without_effect
+            && self.code == Code::Unavailable
+            && *self == etcd::Error::NoReplica.into()
+    }
+
     /// The server does not implement this method.
     pub(crate) fn unimplemented(message: impl Into<Cow<'static, str>>) -> Status {
         Status::new(Code::Unimplemented, message)

@@ -1,4 +1,4 @@
-//! quoratepb.Keyspaces: creates, lists, changes and deletes keyspaces. All calls need a *cluster administrator*: a user of
+//! quoratepb.Keyspaces: creates, lists, changes, saves and deletes keyspaces. All calls need a *cluster administrator*: a user of
 //! the keyspace `default` with the role `root`.
 
 use std::rc::Rc;
@@ -8,42 +8,80 @@ use etcd::{
     Caller, Code, DEFAULT_KEYSPACE, Error, KeyspaceAction, KeyspaceChange, KeyspacePhase,
     Keyspaces, Need,
 };
-use node::{Access, Content, Handle, LoadError, RangeId};
+use node::{Access, Content, Handle, LoadError};
+use placement::{Node, ReplicaState, Rules};
 use proto::quoratepb as pb;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
+use super::peer::{self, RANGES_AT_ONCE};
 use crate::audit::short;
 use crate::backend::Backend;
+use crate::call::Call;
 use crate::connection::ResponseStream;
+use crate::forward::{Outgoing, Target};
+use crate::frontend::Frontend;
 use crate::grpc::{Messages, Status};
 use crate::keyspace::with_name;
 use crate::read_index::linearizable_view;
 use crate::route::Context;
 
-/// The number of keyspaces in one response. The core measures their sizes between two turns.
-const PAGE_LEN: usize = 256;
-
 /// The number of received chunks that wait for the disk.
 const CHUNKS_QUEUE_LEN: usize = 4;
 
 /// Checks the caller against the newest users and roles. `arguments` are those for the audit log.
-async fn administer<B: Backend>(
+pub(super) async fn administer<B: Backend>(
     context: &Context<B>,
     arguments: Option<Value>,
 ) -> Result<(Handle, Caller), Status> {
-    assert!(context.keyspace.is_default(), "other keyspaces do not serve these calls");
     context.audit(|| arguments);
     linearizable_view(&context.keyspace).await?;
+    Ok((administer_locally(context, None).await?, context.caller().await?))
+}
+
+/// Checks the caller against the users and roles that this member knows, for calls that must work without a quorum.
+pub(super) async fn administer_locally<B: Backend>(
+    context: &Context<B>,
+    arguments: Option<Value>,
+) -> Result<Handle, Status> {
+    assert!(context.keyspace.is_default(), "other keyspaces do not serve these calls");
+    context.audit(|| arguments);
     context.require(Need::Root).await?;
-    let member = context.keyspace.backend.member().ok_or(Error::NotCapable)?;
-    Ok((member.clone(), context.caller().await?))
+    Ok(context.keyspace.backend.member().ok_or(Error::NotCapable)?.clone())
 }
 
 fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
     let (name, copy_of) = (short(&request.name), short(&request.copy_of));
-    let (quota_bytes, anonymous) = (request.quota_bytes, request.anonymous);
-    json!({ "keyspace": name, "quota_bytes": quota_bytes, "copy_of": copy_of, "anonymous": anonymous })
+    let (quota_bytes, anonymous, rules) =
+        (request.quota_bytes, request.anonymous, audited(&request.rules));
+    json!({ "keyspace": name, "quota_bytes": quota_bytes, "copy_of": copy_of, "anonymous": anonymous, "rules": rules })
+}
+
+fn audited(rules: &Option<pb::Rules>) -> Value {
+    let Ok(Some(rules)) = checked(rules.clone()) else { return Value::Null };
+    let Rules { replicas, constraints, leader_preferences, survive } = rules;
+    json!({ "replicas": replicas, "constraints": constraints, "leader_preferences": leader_preferences, "survive": survive })
+}
+
+fn checked(rules: Option<pb::Rules>) -> Result<Option<Rules>, Status> {
+    let Some(pb::Rules { replicas, constraints, leader_preferences, survive }) = rules else {
+        return Ok(None);
+    };
+    let rules = Rules { replicas, constraints, leader_preferences, survive };
+    rules
+        .check()
+        .map_err(|problem| Status::new(Code::InvalidArgument, format!("quorate: {problem}")))?;
+    Ok(Some(rules))
+}
+
+/// The name and the settings of a new keyspace.
+fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceChange, Status> {
+    let (quota_bytes, rules) = (Some(request.quota_bytes), checked(request.rules.clone())?);
+    Ok(KeyspaceChange {
+        quota_bytes,
+        rules,
+        ..KeyspaceChange::new(KeyspaceAction::Create, &request.name)
+    })
 }
 
 /// A cluster with authentication must not become open to everyone by accident.
@@ -65,22 +103,28 @@ pub(crate) async fn create<B: Backend>(
     request: pb::KeyspaceCreateRequest,
 ) -> Result<pb::Keyspace, Status> {
     let (member, caller) = administer(&context, Some(arguments(&request))).await?;
-    let pb::KeyspaceCreateRequest { name, quota_bytes, copy_of, .. } = &request;
-    let access = access(&context, &request).await?;
-    let content = match &access {
-        _ if !copy_of.is_empty() => {
-            etcd::check_keyspace_name(copy_of)?;
-            let view = async { member.keyspace(copy_of).await?.read_index().await };
-            Content::Copy(view.await.map_err(|error| with_name(error, copy_of))?)
+    let pb::KeyspaceCreateRequest { name, copy_of, .. } = &request;
+    let mut change = settings(&request)?;
+    let mut content = Content::Empty;
+    if !copy_of.is_empty() {
+        // Data that is pinned to a region must not leave it by accident.
+        change.rules = change.rules.or(Some(find(&member, copy_of)?.rules));
+        let view = async { member.keyspace(copy_of).await?.read_index().await };
+        content = match view.await.map_err(|error| with_name(error, copy_of)) {
+            Err(status) if context.may_forward(&status) => {
+                return context.outgoing(copy_of).ask(&request).await;
+            }
+            view => Content::Copy(view?),
+        };
+    }
+    match (content, access(&context, &request).await?) {
+        (Content::Empty, Access::Protected) => Err(Error::KeyspaceUnprotected.into()),
+        (Content::Empty, Access::Unchanged) => {
+            let created = member.create_keyspace(caller, change).await;
+            Ok(as_planned(&member, created.map_err(|error| with_name(error, name))?))
         }
-        Access::Root(_) => Content::Empty,
-        Access::Protected => return Err(Error::KeyspaceUnprotected.into()),
-        Access::Unchanged => {
-            let created = member.create_keyspace(caller, name, *quota_bytes).await;
-            return describe_one(&member, created.map_err(|error| with_name(error, name))?).await;
-        }
-    };
-    load(member, caller, request, (content, access)).await
+        content => load(context, (member, caller), change, content).await,
+    }
 }
 
 pub(crate) async fn import<B: Backend>(
@@ -94,6 +138,17 @@ pub(crate) async fn import<B: Backend>(
     if !request.copy_of.is_empty() {
         return Err(Status::new(Code::InvalidArgument, "quorate: an import cannot be a copy"));
     }
+    let change = settings(&request)?;
+    let own = member
+        .nodes()
+        .iter()
+        .find(|node| node.id == member.member_id())
+        .cloned()
+        .unwrap_or_default();
+    if change.rules.as_ref().is_some_and(|rules| !rules.allow(&own.locality)) {
+        let text = "quorate: this node would store the data, but violates the constraints: use the endpoint of another one";
+        return Err(Status::new(Code::FailedPrecondition, text));
+    }
     let access = access(&context, &request).await?;
     let (sender, mut chunks) = mpsc::channel::<Bytes>(CHUNKS_QUEUE_LEN);
     let receive = async {
@@ -105,23 +160,29 @@ pub(crate) async fn import<B: Backend>(
         Ok(())
     };
     let chunks = std::iter::from_fn(move || chunks.blocking_recv().map(Ok));
-    let loading = load(member, caller, request, (Content::Chunks(Box::new(chunks)), access));
+    let loading = load(
+        Rc::clone(&context),
+        (member, caller),
+        change,
+        (Content::Chunks(Box::new(chunks)), access),
+    );
     let ((), created) = tokio::try_join!(receive, loading)?;
     responses.send(context.encode(&created)?).await;
     Ok(())
 }
 
 /// Runs a copy or an import in a task of its own, so that it is completed or undone even if the client disconnects.
-async fn load(
-    member: Handle,
-    caller: Caller,
-    request: pb::KeyspaceCreateRequest,
+async fn load<B: Backend>(
+    context: Rc<Context<B>>,
+    (member, caller): (Handle, Caller),
+    change: KeyspaceChange,
     content: (Content, Access),
 ) -> Result<pb::Keyspace, Status> {
+    let (name, frontend) = (change.name.clone(), Rc::clone(&context.frontend));
     let task = tokio::task::spawn_local(async move {
-        match member.load_keyspace(caller, &request.name, request.quota_bytes, content).await {
-            Ok(created) => describe_one(&member, created).await,
-            Err(LoadError::Cluster(error)) => Err(with_name(error, &request.name)),
+        match member.load_keyspace(caller, change, content).await {
+            Ok(created) => Ok(describe(&frontend, &member, vec![created]).await.remove(0)),
+            Err(LoadError::Cluster(error)) => Err(with_name(error, &name)),
             Err(invalid) => Err(Status::new(Code::InvalidArgument, invalid.to_string())),
         }
     });
@@ -133,7 +194,7 @@ pub(crate) async fn get<B: Backend>(
     request: pb::KeyspaceRequest,
 ) -> Result<pb::Keyspace, Status> {
     let (member, _) = administer(&context, None).await?;
-    describe_one(&member, find(&member, &request.name)?).await
+    Ok(describe(&context.frontend, &member, vec![find(&member, &request.name)?]).await.remove(0))
 }
 
 pub(crate) async fn list<B: Backend>(
@@ -141,24 +202,45 @@ pub(crate) async fn list<B: Backend>(
     request: pb::KeyspaceListRequest,
 ) -> Result<pb::KeyspaceListResponse, Status> {
     let (member, _) = administer(&context, None).await?;
-    let mut page = Keyspaces(&member.view()).page(&request.after, PAGE_LEN)?;
-    let next = page.get(PAGE_LEN - 1).map(|last| last.name.clone()).unwrap_or_default();
+    let mut page = Keyspaces(&member.view()).page(&request.after, RANGES_AT_ONCE)?;
+    let next = page.get(RANGES_AT_ONCE - 1).map(|last| last.name.clone()).unwrap_or_default();
     if request.after.is_empty() {
         page.insert(0, find(&member, DEFAULT_KEYSPACE)?);
     }
-    Ok(pb::KeyspaceListResponse { keyspaces: describe(&member, page).await?, next })
+    Ok(pb::KeyspaceListResponse {
+        keyspaces: describe(&context.frontend, &member, page).await,
+        next,
+    })
 }
 
 pub(crate) async fn update<B: Backend>(
     context: Rc<Context<B>>,
-    pb::KeyspaceUpdateRequest { name, quota_bytes }: pb::KeyspaceUpdateRequest,
+    pb::KeyspaceUpdateRequest { name, quota_bytes, rules }: pb::KeyspaceUpdateRequest,
 ) -> Result<pb::Keyspace, Status> {
-    let arguments = json!({ "keyspace": short(&name), "quota_bytes": quota_bytes });
+    let arguments =
+        json!({ "keyspace": short(&name), "quota_bytes": quota_bytes, "rules": audited(&rules) });
     let (member, caller) = administer(&context, Some(arguments)).await?;
+    let rules = checked(rules)?;
     let change =
-        KeyspaceChange { quota_bytes, ..KeyspaceChange::new(KeyspaceAction::SetQuota, &name) };
+        KeyspaceChange { quota_bytes, rules, ..KeyspaceChange::new(KeyspaceAction::Update, &name) };
     member.change_keyspace(caller, change).await.map_err(|error| with_name(error, &name))?;
-    describe_one(&member, find(&member, &name)?).await
+    Ok(describe(&context.frontend, &member, vec![find(&member, &name)?]).await.remove(0))
+}
+
+/// Sends the snapshot of any keyspace, with all writes before the call. The administrator needs no user in that keyspace.
+pub(crate) async fn snapshot<B: Backend>(
+    context: Rc<Context<B>>,
+    responses: Rc<ResponseStream>,
+    pb::KeyspaceRequest { name }: pb::KeyspaceRequest,
+) -> Result<(), Status> {
+    let (member, _) = administer(&context, Some(json!({ "keyspace": short(&name) }))).await?;
+    let target = match find(&member, &name)?.name == DEFAULT_KEYSPACE {
+        true => Target::Node(member.member_id()),
+        false => Target::Keyspace(&name),
+    };
+    let client = context.frontend.own_client();
+    let outgoing = Outgoing::of_member(&context.frontend, &client, target, Call::Snapshot);
+    outgoing.begin(Some(&[])).await?.relay(None, &responses).await.map(drop)
 }
 
 pub(crate) async fn delete<B: Backend>(
@@ -184,36 +266,62 @@ pub(crate) fn find(member: &Handle, name: &str) -> Result<etcd::Keyspace, Status
         .ok_or_else(|| with_name(Error::KeyspaceNotFound, name))
 }
 
-pub(crate) async fn describe_one(
-    member: &Handle,
-    keyspace: etcd::Keyspace,
-) -> Result<pb::Keyspace, Status> {
-    Ok(describe(member, vec![keyspace]).await?.remove(0))
+/// Describes a keyspace that was just created, from its record alone.
+fn as_planned(member: &Handle, keyspace: etcd::Keyspace) -> pb::Keyspace {
+    let mut voters: Vec<u64> = keyspace.placement.wanted().map(|replica| replica.node).collect();
+    voters.sort_unstable();
+    let state = pb::Keyspace {
+        leader: keyspace.placement.leader,
+        voters,
+        revision: 1,
+        ..Default::default()
+    };
+    combine(keyspace, state, &member.nodes())
 }
 
-/// Combines the records of keyspaces with the state of this member's replicas.
-async fn describe(
+/// Combines the records of keyspaces with what their most recent replicas report.
+pub(super) async fn describe<B: Backend>(
+    frontend: &Rc<Frontend<B>>,
     member: &Handle,
     keyspaces: Vec<etcd::Keyspace>,
-) -> Result<Vec<pb::Keyspace>, Status> {
-    let ranges = keyspaces.iter().map(|keyspace| RangeId(keyspace.id)).collect();
-    let reports = member.describe(ranges).await?;
-    let ids = |nodes: Vec<node::NodeId>| {
-        let mut ids: Vec<u64> = nodes.into_iter().map(|node| node.0).collect();
-        ids.sort_unstable();
-        ids
+) -> Vec<pb::Keyspace> {
+    let ((mut reports, _), nodes) = (
+        peer::replicas_of(frontend, member, &keyspaces, &placement::Node::is_up).await,
+        member.nodes(),
+    );
+    let describe = |keyspace: etcd::Keyspace| {
+        let reports = reports.remove(&keyspace.id).unwrap_or_default().into_iter();
+        let states: Vec<_> = reports
+            .map(|(node, one)| (node, one.last_term, one.keyspace.unwrap_or_default()))
+            .collect();
+        let calls_per_s = states.iter().map(|(.., state)| state.calls_per_s).sum();
+        let best = states
+            .into_iter()
+            .max_by_key(|(node, term, state)| (*term, state.leader == *node, state.revision));
+        combine(keyspace, pb::Keyspace { calls_per_s, ..best.unwrap_or_default().2 }, &nodes)
     };
-    let combine = |(keyspace, report): (etcd::Keyspace, node::RangeReport)| pb::Keyspace {
-        is_ready: keyspace.phase() == KeyspacePhase::Ready,
-        name: keyspace.name,
-        id: keyspace.id,
-        quota_bytes: keyspace.quota_bytes,
-        leader: report.leader.map_or(0, |node| node.0),
-        voters: ids(report.voters),
-        learners: ids(report.learners),
-        size_bytes: report.size_bytes,
-        revision: report.revision,
-        keys: report.keys,
+    keyspaces.into_iter().map(describe).collect()
+}
+
+fn combine(keyspace: etcd::Keyspace, state: pb::Keyspace, nodes: &[Node]) -> pb::Keyspace {
+    let is_ready = keyspace.phase() == KeyspacePhase::Ready;
+    let etcd::Keyspace { id, name, quota_bytes, placement, rules, .. } = keyspace;
+    let problems = match name == DEFAULT_KEYSPACE {
+        true => Vec::new(),
+        false => placement::problems(&rules, &placement, state.leader, nodes),
     };
-    Ok(keyspaces.into_iter().zip(reports).map(combine).collect())
+    let with = |state| placement.with(state).map(|replica| replica.node).collect();
+    let Rules { replicas, constraints, leader_preferences, survive } = rules;
+    pb::Keyspace {
+        id,
+        name,
+        quota_bytes,
+        is_ready,
+        rules: Some(pb::Rules { replicas, constraints, leader_preferences, survive }),
+        problems: problems.iter().map(ToString::to_string).collect(),
+        joining: with(ReplicaState::Joining),
+        leaving: with(ReplicaState::Leaving),
+        move_reason: placement.reason().to_string(),
+        ..state
+    }
 }

@@ -60,9 +60,9 @@ async fn status_of<B: Backend>(keyspace: &Keyspace<B>) -> Result<MemberStatus, S
     let Some(member) = keyspace.backend.member().filter(|_| !keyspace.is_default()) else {
         return Ok(status);
     };
-    let own =
-        keyspaces::describe_one(member, keyspaces::find(member, member.keyspace_name())?).await?;
-    let quota_bytes = Some(own.quota_bytes).filter(|&bytes| bytes > 0);
+    let quota_bytes = keyspaces::find(member, member.keyspace_name())?.quota_bytes;
+    let quota_bytes = Some(quota_bytes).filter(|&bytes| bytes > 0);
+    let own = member.describe(vec![node::RangeId(member.keyspace_id())]).await?.remove(0);
     Ok(MemberStatus {
         db_size_bytes: own.size_bytes,
         db_in_use_bytes: own.size_bytes,
@@ -204,6 +204,10 @@ pub(crate) async fn snapshot<B: Backend>(
 ) -> Result<(), Status> {
     administer(&context, json!({})).await?;
     let keyspace = &context.keyspace;
+    if context.client().is_member {
+        // A backup must not be older than its command.
+        crate::read_index::linearizable_view(keyspace).await?;
+    }
     let permit = std::sync::Arc::clone(&keyspace.snapshots).acquire_owned().await;
     let status = status_of(keyspace).await?;
     let view = keyspace.backend.view();

@@ -24,7 +24,8 @@ pub(crate) async fn list<B: Backend>(
         false => cluster.backend.view(),
     };
     let mut members = etcd::members(&view)?;
-    if let Some(url) = &context.keyspace_url {
+    if let Some(host) = &context.keyspace_host {
+        let url = format!("{}://{host}", if context.client().tls { "https" } else { "http" });
         let started = members.iter_mut().filter(|member| !member.client_urls.is_empty());
         started.for_each(|member| member.client_urls = vec![url.clone()]);
     }

@@ -59,6 +59,9 @@ async fn run<B: Backend, T: Send + 'static>(
 ) -> Result<T, Status> {
     let keyspace = &context.keyspace;
     let route = route(context, &request)?;
+    if let Some(member) = keyspace.backend.member() {
+        member.count_call(|| first_key(&request));
+    }
     let command = command(context, request).await?;
     let view = match route {
         Route::Leader => {
@@ -87,6 +90,18 @@ async fn run<B: Backend, T: Send + 'static>(
         }
     }
     Box::pin(read_large(context, view, Arc::new(command), finish, takes_long)).await
+}
+
+/// The key by which operators recognize a request.
+fn first_key(request: &Request) -> Option<&[u8]> {
+    let key = match request {
+        Request::Range(range) => &range.key,
+        Request::Put(put) => &put.key,
+        Request::DeleteRange(delete) => &delete.key,
+        Request::Txn(txn) => &txn.compare.first()?.key,
+        _ => return None,
+    };
+    Some(key)
 }
 
 /// Keeps the requests of strangers away from the leader. A few compressed bytes can be a large request.

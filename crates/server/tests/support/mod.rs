@@ -59,6 +59,7 @@ impl Memory {
         machine.apply(Duration::ZERO, 1, TERM, &founding).expect("the first entry can be applied");
         machine.lead(Duration::ZERO, TERM).expect("no leases yet");
         machine.observe_cluster(ClusterFacts {
+            conditions: Default::default(),
             unix_time_s: 1_700_000_000,
             connected_for: BTreeMap::new(),
             matched: BTreeMap::new(),

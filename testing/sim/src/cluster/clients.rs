@@ -300,6 +300,7 @@ impl Cluster {
             name,
             client_urls,
             feature_level: etcd::FEATURE_LEVEL,
+            locality: Vec::new(),
         };
         self.invoke(client, id, Request::Publish(publish)).map(drop)
     }

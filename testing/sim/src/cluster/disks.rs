@@ -141,7 +141,7 @@ impl Cluster {
             }
             TaskKind::Evaluate => self.tally.count("long evaluation"),
             TaskKind::Apply => self.tally.count("long application"),
-            TaskKind::Scan | TaskKind::Free => {}
+            TaskKind::Scan | TaskKind::Plan | TaskKind::Free => {}
         }
         // The task runs immediately, but is reported later. So its effect on the memory is visible in the meantime.
         task.run().map_err(cannot_write)?;

@@ -142,6 +142,7 @@ impl Cluster {
         process.tokens += 1;
         let token = Token(process.tokens);
         self.tally.count("planned stop");
+        self.moves.stopping.insert((id, self.hosts[&id].incarnation));
         self.step(id, Input::StepDown(token))?;
         let at = self.now + self.draw_us(self.plan.profile.election_us);
         self.post_within(id, at, ProcessAction::Stop { by, then: for_us });

@@ -436,8 +436,13 @@ impl Host {
             };
         }
         let (groups, view) = (recovered.groups, state.view());
-        let ranges =
-            boot::recover_keyspaces(&mut log, groups, &self.engine, &view, limits(profile));
+        let ranges = boot::recover_keyspaces(
+            &mut log,
+            groups,
+            &self.engine,
+            (&view, self.id),
+            limits(profile),
+        );
         let ranges = ranges.map_err(failure)?;
         // No other member has received a promise that was not durable.
         self.hard_state_seen = self.mirror.hard_state;
@@ -476,6 +481,7 @@ impl Host {
             high_priority: range,
             normal_priority: RangeLimits { requests_max: Some(100), ..range },
             replica,
+            dead_after: 15 * profile.election(),
             sleep_after: Duration::from_millis(200),
             requests_at_once: 2,
             // With this limit some simulations give up pins and others do not.

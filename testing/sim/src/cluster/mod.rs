@@ -4,6 +4,7 @@ mod clients;
 mod disks;
 mod faults;
 pub(crate) mod host;
+mod moves;
 mod net;
 mod ranges;
 mod record;
@@ -142,6 +143,7 @@ pub(crate) struct Cluster {
     trace: Trace,
     recorded: Recorded,
     keyspaces: ranges::Observed,
+    moves: moves::Observed,
     tally: Tally,
     /// Whether all faults have ended.
     healed: bool,
@@ -166,6 +168,7 @@ impl Cluster {
             trace: Trace::new(detail),
             recorded: Recorded::default(),
             keyspaces: ranges::Observed::default(),
+            moves: moves::Observed::default(),
             tally: Tally::default(),
             healed: false,
             removals: false,
@@ -441,8 +444,13 @@ impl Cluster {
         let deadline = self.now + CONVERGE_WITHIN;
         let mut asked = None;
         let mut left = 0;
+        // Comparing all keyspaces after each event would take longer than the whole run.
+        let pause = Duration::from_millis(if self.plan.profile.ranges > 0 { 37 } else { 0 });
+        let mut next_check = self.now;
         loop {
-            if let Some(op) = asked.filter(|&op| self.clients.is_over(op)) {
+            if let Some(op) = asked.filter(|&op| next_check <= self.now && self.clients.is_over(op))
+            {
+                next_check = self.now + pause;
                 if self.clients.succeeded(op) {
                     left = self.leases()?;
                     if left == 0 && self.agree()? {

@@ -1,18 +1,18 @@
 //! The keyspaces of a simulated cluster, other than `default`.
 //!
-//! Clients create them, write to them and delete them, while faults occur and members join and leave. Afterwards, all
-//! members must be voters of each keyspace and have the same data: every acknowledged write at its revision, no gaps, and
-//! nothing from another keyspace. Reads and watches are only simulated in `default`, with the same code.
+//! Clients create them, write to them and delete them, while faults occur and replicas move (`moves`). Afterwards, the moves
+//! must end, and all replicas must have the same data: every acknowledged write at its revision, no gaps, and nothing from
+//! another keyspace. Other nodes must have none of it. Reads and watches are only simulated in `default`, with the same code.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use etcd::{Error, KeyspaceAction, KeyspaceChange, Keyspaces, MemberRole, Request, Response};
+use etcd::{Error, KeyspaceAction, KeyspaceChange, Keyspaces, Request, Response};
 use mvcc::engine::partition::Partition;
 use mvcc::{Revision, View};
 use node::core::{Core, Input, Token};
+use placement::{Duty, ReplicaState};
 use proto::etcdserverpb as pb;
-use raft::LogIndex;
 use store::{NodeId, RangeId, Replica};
 
 use super::host::Engine;
@@ -25,8 +25,8 @@ const WRITE_EVERY_US: u64 = 100_000;
 /// One in this many requests is followed by a pause that is this many times as long, so that ranges fall asleep.
 const PAUSE_ONE_IN: u64 = 40;
 
-/// One in this many requests deletes its keyspace, and as many grant a lease.
-const DELETE_ONE_IN: u64 = 30;
+/// One in this many requests deletes its keyspace. Two grant a lease, and eight come from the operator.
+const DELETE_ONE_IN: u64 = 80;
 
 /// A put to a range.
 #[derive(Clone, Debug)]
@@ -41,10 +41,6 @@ pub(crate) struct Write {
 pub(crate) struct Observed {
     /// The puts that a client knows to be successful, by range and revision.
     acknowledged: BTreeMap<(RangeId, Revision), Write>,
-    /// The last committed entry that each replica has had on disk.
-    durable: BTreeMap<(NodeId, RangeId), LogIndex>,
-    /// The highest index that any replica of a range has applied, and the nodes of the voters there.
-    voters: BTreeMap<RangeId, (LogIndex, BTreeSet<NodeId>)>,
     /// The ranges that were awake at the end of a member's last turn.
     awake: BTreeSet<(NodeId, RangeId)>,
 }
@@ -56,12 +52,7 @@ impl Observed {
     }
 }
 
-fn voters_of(replica: &Replica) -> BTreeSet<NodeId> {
-    let voters = replica.raft().membership().voters.iter();
-    voters.map(|&id| replica.node_of(id).unwrap_or(NodeId(id.get()))).collect()
-}
-
-fn keyspace_replicas(core: &Core<Engine>) -> impl Iterator<Item = (RangeId, &Replica)> {
+pub(super) fn keyspace_replicas(core: &Core<Engine>) -> impl Iterator<Item = (RangeId, &Replica)> {
     core.store().replicas().filter(|&(range, _)| range != RangeId::FIRST)
 }
 
@@ -76,12 +67,12 @@ fn view_of(core: &Core<Engine>, range: RangeId) -> Result<View, Finding> {
         .map_err(unreadable)
 }
 
-fn unreadable(error: impl std::fmt::Display) -> Finding {
+pub(super) fn unreadable(error: impl std::fmt::Display) -> Finding {
     ("states can be read", error.to_string())
 }
 
 impl Cluster {
-    fn core(&self, id: NodeId) -> Option<&Core<Engine>> {
+    pub(super) fn core(&self, id: NodeId) -> Option<&Core<Engine>> {
         Some(&self.hosts.get(&id)?.process.as_ref()?.core)
     }
 
@@ -97,7 +88,13 @@ impl Cluster {
             |id: &NodeId| self.hosts[id].is_up() && self.hosts[id].paused_until <= self.now;
         let ready: Vec<NodeId> = self.hosts.keys().copied().filter(is_ready).collect();
         let Some(&id) = ready.get(self.pick(ready.len())) else { return Ok(()) };
+        self.start_added();
         let (range, request) = self.draw_request(id)?;
+        // A frontend forwards the request if its node has no replica.
+        let has_replica = |id: &&NodeId| {
+            self.core(**id).is_some_and(|core| core.store().replica(range).is_some())
+        };
+        let id = *[id].iter().chain(&ready).find(has_replica).unwrap_or(&id);
         let Some(process) = self.process(id) else { return Ok(()) };
         process.tokens += 1;
         let token = Token(process.tokens);
@@ -109,15 +106,18 @@ impl Cluster {
 
     fn draw_request(&mut self, id: NodeId) -> Result<(RangeId, Request), Finding> {
         let name = format!("k{}", self.net.draw(self.plan.profile.ranges));
-        let change =
-            |action| (RangeId::FIRST, Request::Keyspace(KeyspaceChange::new(action, &name)));
+        let change = |action, rules| {
+            let change = KeyspaceChange { rules, ..KeyspaceChange::new(action, &name) };
+            (RangeId::FIRST, Request::Keyspace(change.into()))
+        };
         let view = self.core(id).expect("the member is running").machine().view();
         let Some(keyspace) = Keyspaces(&view).by_name(&name).map_err(unreadable)? else {
-            return Ok(change(KeyspaceAction::Create));
+            return Ok(change(KeyspaceAction::Create, Some(self.draw_rules())));
         };
         let request = match self.net.draw(DELETE_ONE_IN) {
-            0 => return Ok(change(KeyspaceAction::Delete)),
-            1 => Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 5, id: 0 }),
+            0 => return Ok(change(KeyspaceAction::Delete, None)),
+            3..=10 => return Ok((RangeId::FIRST, self.draw_change(&name))),
+            1 | 2 => Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 5, id: 0 }),
             _ => Request::Put(pb::PutRequest {
                 key: format!("key {}", self.net.draw(5)).into(),
                 value: format!("{} {:x} ", keyspace.id, self.net.draw(u64::MAX)).repeat(4).into(),
@@ -132,39 +132,30 @@ impl Cluster {
         let Some(process) = self.hosts.get(&id).and_then(|host| host.process.as_ref()) else {
             return Ok(());
         };
-        for (range, replica) in keyspace_replicas(&process.core) {
-            let (raft, seen) = (replica.raft(), &mut self.keyspaces);
-            let durable = seen.durable.entry((id, range)).or_default();
-            if raft.last().index < *durable {
-                let what = format!("n{:x} had entry {durable} of range {}", id.0, range.0);
-                return Err(("a replica keeps its committed entries", what));
-            }
-            *durable = raft.committed().min(raft.durable()).max(*durable);
-            let (index, voters) = seen.voters.entry(range).or_default();
-            if raft.delivered() > *index {
-                let now = voters_of(replica);
-                self.tally.add(
-                    "voters of a keyspace changed",
-                    u64::from(!voters.is_empty() && *voters != now),
-                );
-                (*index, *voters) = (raft.delivered(), now);
-            }
+        for (range, _) in keyspace_replicas(&process.core) {
+            let seen = &mut self.keyspaces;
             if process.core.machine_of(range).is_some() {
                 seen.awake.insert((id, range));
             } else if seen.awake.remove(&(id, range)) {
                 self.tally.count("range fell asleep");
             }
         }
-        self.check_routes(id)
+        self.check_routes(id)?;
+        if self.plan.profile.ranges > 0 { self.check_moves(id) } else { Ok(()) }
     }
 
     /// Checks that a member does not confuse the ids of replicas and nodes. That would only cause timeouts.
     fn check_routes(&self, id: NodeId) -> Result<(), Finding> {
         let Some(core) = self.core(id) else { return Ok(()) };
         for (range, own) in keyspace_replicas(core) {
+            let is_it =
+                |(_, target): &(NodeId, &Replica)| Some(target.raft().id()) == own.raft().leader();
+            let all = self
+                .hosts
+                .keys()
+                .filter_map(|&node| Some((node, self.core(node)?.store().replica(range)?)));
             if let Some(to) = core.leader_of(range)
-                && let Some(target) = self.core(to).and_then(|core| core.store().replica(range))
-                && own.raft().leader() != Some(target.raft().id())
+                && all.into_iter().find(is_it).is_some_and(|(node, _)| node != to)
             {
                 let what = format!("n{:x} names n{:x} for range {}", id.0, to.0, range.0);
                 return Err(("requests go to the node of the leader", what));
@@ -173,27 +164,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// A member ends because it was removed, so no keyspace may need its vote.
-    pub(super) fn check_drained(&self, id: NodeId) -> Result<(), Finding> {
-        let Some(core) = self.core(id) else { return Ok(()) };
-        let is_voter =
-            |range| self.keyspaces.voters.get(&range).is_some_and(|(_, all)| all.contains(&id));
-        match keyspace_replicas(core).find(|&(range, _)| is_voter(range)) {
-            None => Ok(()),
-            Some((range, _)) => {
-                Err(("a removed member is no voter", format!("n{:x} in range {}", id.0, range.0)))
-            }
-        }
-    }
-
-    /// Whether all voters of the cluster are voters of each keyspace, as far as this member knows.
-    pub(super) fn are_keyspaces_replicated(&self, id: NodeId) -> bool {
-        let Some(core) = self.core(id) else { return false };
-        let all = core.store().replica(RangeId::FIRST).map(voters_of);
-        keyspace_replicas(core).all(|(_, replica)| Some(voters_of(replica)) == all)
-    }
-
-    fn pick(&mut self, count: usize) -> usize {
+    pub(super) fn pick(&mut self, count: usize) -> usize {
         usize::try_from(self.net.draw(count as u64)).unwrap_or(0)
     }
 
@@ -218,38 +189,67 @@ impl Cluster {
     pub(super) fn have_keyspaces_converged(&self, members: &[NodeId]) -> Result<bool, Finding> {
         let cores: Vec<_> = members.iter().filter_map(|&id| self.core(id)).collect();
         let system = cores[0].machine().view();
-        let roles = etcd::member_roles(&system).map_err(unreadable)?;
-        if roles.values().any(|&role| role == MemberRole::Leaving)
-            || !members.iter().all(|&id| self.are_keyspaces_replicated(id))
+        let nodes = etcd::nodes(&system).map_err(unreadable)?;
+        let keyspaces = Keyspaces(&system).all().map_err(unreadable)?;
+        let range_of = |etcd::Keyspace { id, rules, placement, .. }| placement::Range {
+            id,
+            rules,
+            placement,
+            load: 0,
+        };
+        let mut ranges: Vec<_> = keyspaces.into_iter().map(range_of).collect();
+        let leader = self.leader().map_or(0, |leader| leader.0);
+        if nodes.iter().any(|node| node.duty == Duty::Leaving)
+            || placement::plan_voters(&nodes, leader).is_some()
+            || !placement::plan(&nodes, &mut ranges).is_empty()
+            || !ranges.iter().all(|range| self.is_settled(range))
         {
             return Ok(false);
         }
-        let keyspaces = Keyspaces(&system).all().map_err(unreadable)?;
-        let ranges: Vec<RangeId> = keyspaces.iter().map(|keyspace| RangeId(keyspace.id)).collect();
-        for &range in &ranges {
-            // A member that has just installed a snapshot of the list creates the replicas in its next turn.
-            let Some(first) = cores[0].store().replica(range) else { return Ok(false) };
-            let applied =
-                |core: &&Core<Engine>| Some(core.store().replica(range)?.raft().applied());
-            if cores.iter().any(|core| applied(core) != Some(first.raft().last().index))
-                || first.raft().leader().is_none()
-                || !etcd::leases(&view_of(cores[0], range)?).map_err(unreadable)?.is_empty()
+        for core in &cores {
+            let belongs = |id| {
+                ranges.iter().any(|range| {
+                    range.id == id && range.placement.on(core.store().node().0).is_some()
+                })
+            };
+            let held = Partition::numbers(&**core.engine())
+                .map_err(unreadable)?
+                .into_iter()
+                .map(|number| number / 2);
+            if !held
+                .chain(keyspace_replicas(core).map(|(range, _)| range.0))
+                .all(|id| id == RangeId::FIRST.0 || belongs(id))
             {
                 return Ok(false);
             }
         }
-        for core in &cores {
-            for number in Partition::numbers(&**core.engine()).map_err(unreadable)? {
-                if Keyspaces(&system).was_deleted(number / 2).map_err(unreadable)? {
-                    return Ok(false);
-                }
+        for placement::Range { id, placement, .. } in ranges {
+            let cores =
+                placement.replicas.iter().filter_map(|replica| self.core(NodeId(replica.node)));
+            let views =
+                cores.map(|core| view_of(core, RangeId(id))).collect::<Result<Vec<_>, _>>()?;
+            if !etcd::leases(&views[0]).map_err(unreadable)?.is_empty() {
+                return Ok(false);
             }
-        }
-        for range in ranges {
-            let views: Result<Vec<_>, _> = cores.iter().map(|core| view_of(core, range)).collect();
-            self.check_data(range, &views?)?;
+            self.check_data(RangeId(id), &views)?;
         }
         Ok(true)
+    }
+
+    /// Whether the replicas and the leader are where the placement wants them, and have applied the whole log.
+    fn is_settled(&self, placement::Range { id, placement, .. }: &placement::Range) -> bool {
+        let raft = |node| Some(self.core(NodeId(node))?.store().replica(RangeId(*id))?.raft());
+        let Some(leader) = raft(placement.leader).filter(|raft| raft.is_leader()) else {
+            return false;
+        };
+        let voters =
+            placement.replicas.iter().filter_map(|replica| raft::ReplicaId::new(replica.id));
+        *leader.membership() == raft::Membership::of_voters(voters)
+            && placement.replicas.iter().all(|replica| {
+                let is_current =
+                    raft(replica.node).is_some_and(|raft| raft.applied() == leader.last().index);
+                is_current && replica.state() == ReplicaState::Active
+            })
     }
 
     fn check_data(&self, range: RangeId, views: &[View]) -> Result<(), Finding> {
@@ -299,6 +299,11 @@ impl Cluster {
             };
             keyspace_replicas(core).map(of_replica).collect::<String>()
         };
-        self.hosts.keys().filter_map(|&id| Some((id, self.core(id)?))).map(of_core).collect()
+        let cores = self.hosts.keys().filter_map(|&id| Some((id, self.core(id)?)));
+        let list = self
+            .leader()
+            .and_then(|id| self.core(id))
+            .map(|core| Keyspaces(&core.machine().view()).all());
+        format!("{}; {list:?}", cores.map(of_core).collect::<String>())
     }
 }

@@ -313,6 +313,7 @@ impl Cluster {
             self.replied(id, token, reply)?;
         }
         for (token, point) in output.ready {
+            self.check_opened(id, token, &point)?;
             self.read_index(id, token, point);
         }
         for task in output.tasks {
@@ -336,7 +337,7 @@ impl Cluster {
         if output.removed {
             self.trace.story(self.now, format_args!("n{:x} is removed, and ends", id.0));
             self.tally.count("member removed");
-            self.check_drained(id)?;
+            self.check_empty(id)?;
             self.end_process(id);
             self.hosts.entry(id).and_modify(|host| host.removed = true);
         }

@@ -181,7 +181,13 @@ fn a_snapshot_replaces_a_long_entry() {
         session: raft::Session(raft::LogIndex(2)),
         at_least: raft::LogIndex(1),
     };
-    let out = SnapshotOut { range: RangeId::FIRST, node: NodeId(3), send, from: replica(1) };
+    let out = SnapshotOut {
+        range: RangeId::FIRST,
+        node: NodeId(3),
+        send,
+        from: replica(1),
+        is_move: false,
+    };
     let view = cluster.cores[&1].machine().view();
     let (_, envelope) = snapshot_message(&out, &view).unwrap();
     let target = cluster.offer(3, RangeId::FIRST).unwrap();

@@ -104,7 +104,13 @@ impl Behind {
             session: raft::Session(LogIndex(2)),
             at_least: self.truncated(),
         };
-        SnapshotOut { range: self.range, node: NodeId(2), send, from: replica_in(self.range, 1) }
+        SnapshotOut {
+            range: self.range,
+            node: NodeId(2),
+            send,
+            from: replica_in(self.range, 1),
+            is_move: false,
+        }
     }
 
     /// Delivers the snapshot.

@@ -28,6 +28,7 @@ pub(super) fn snapshot(cluster: &Cluster, range: u64) -> (mvcc::View, store::Env
         at_least: raft::LogIndex(1),
     };
     let out = SnapshotOut {
+        is_move: false,
         range: RangeId(range),
         node: NodeId(2),
         send,

@@ -96,7 +96,7 @@ fn a_read_index_belongs_to_its_range() {
     cluster.handle(2, Input::ReadIndex(RangeId::FIRST, Token(3)));
     cluster.handle(2, Input::ReadIndex(RangeId(99), Token(4)));
     cluster.deliver_without_range(RANGE.0);
-    assert_eq!(cluster.ready, [(3, Ok(())), (4, Err(Error::KeyspaceNotFound))].into());
+    assert_eq!(cluster.ready, [(3, Ok(())), (4, Err(Error::NoReplica))].into());
     for frame in entries {
         cluster.handle(2, Input::Frame(NodeId(1), frame));
     }

@@ -1,0 +1,89 @@
+//! `quorate recover` and `quorate upgrade`: changes of the whole cluster that cannot be undone.
+
+use proto::quoratepb as pb;
+
+use super::{Cluster, node, waiting};
+use crate::exit::{Exit, Result};
+use crate::print::node::RecoveryList;
+use crate::print::{print, print_text};
+
+/// Continue after so many nodes are lost for ever that keyspaces have no quorum
+#[derive(Debug, Clone, clap::Args)]
+#[command(after_help = "\
+Without --lost, the command only shows the keyspaces that have no quorum, and the most recent replica
+of each. With --lost, it removes these nodes, and each of those keyspaces continues from that replica.
+
+Writes that only the lost nodes had are lost, even if they were acknowledged, and their revisions are
+used again. So restart clients that cache data, such as the API servers of Kubernetes. If the nodes
+can come back, start them instead. Never start them after a recovery.
+
+Examples:
+  quorate recover
+  quorate recover --lost c,d,e")]
+pub(crate) struct RecoverArgs {
+    /// The names or ids of all unreachable nodes. To continue an interrupted recovery, pass no value
+    #[arg(long, value_name = "NODE,...", value_delimiter = ',', num_args = 0..)]
+    lost: Option<Vec<String>>,
+}
+
+impl RecoverArgs {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// If the lost nodes are not exactly the unreachable ones, or a request fails.
+    pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
+        let nodes = node::list(client).await?.nodes;
+        let named = self.lost.iter().flatten().map(|name| Ok(node::find_in(&nodes, name)?.id));
+        let request = pb::RecoverRequest {
+            lost: named.collect::<Result<_>>()?,
+            dry_run: self.lost.is_none(),
+        };
+        let ranges = waiting("asking all nodes", client.recover(&request)).await?;
+        let down = nodes.iter().filter(|node| node.health != "up");
+        let name = |node: &pb::Node| {
+            if node.name.is_empty() { format!("{:x}", node.id) } else { node.name.clone() }
+        };
+        let down = down.map(name).collect::<Vec<_>>().join(",");
+        let (count, gone) = (ranges.len(), ranges.iter().filter(|range| range.node == 0).count());
+        print(&RecoveryList { ranges, nodes }, *style)?;
+        match (request.dry_run, count) {
+            (true, 0) => eprintln!("All keyspaces have a quorum, so there is nothing to recover."),
+            (true, _) => eprintln!(
+                "Keyspaces without a quorum: {count}. If the unreachable nodes are lost for ever, run `quorate recover \
+                 --lost {down}`. Writes that only they had will be lost."
+            ),
+            (false, _) => eprintln!(
+                "Recovered keyspaces: {}. They receive new replicas now: see `quorate top`. Restart clients that cache \
+                 their data.",
+                count - gone
+            ),
+        }
+        if gone > 0 && !request.dry_run {
+            return Err(Exit::failed(format!(
+                "keyspaces without any replica: {gone}. Delete them, and restore them with `quorate keyspace restore`"
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// Complete an upgrade from the previous version
+#[derive(Debug, Clone, clap::Subcommand)]
+pub(crate) enum UpgradeCommand {
+    /// Allow the features of this version. Until then, each node can return to the previous one
+    Finalize,
+}
+
+impl UpgradeCommand {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// If a node is down, or runs the previous version.
+    pub(crate) async fn run(self, cluster: &Cluster) -> Result<()> {
+        let Self::Finalize = self;
+        waiting("finalizing", cluster.client.upgrade_finalize()).await?;
+        print_text(
+            "The upgrade is final. The previous version can no longer use the data directories\n",
+        )
+    }
+}

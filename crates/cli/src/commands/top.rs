@@ -1,0 +1,101 @@
+//! `quorate top` and `quorate range`: where the data and the load are.
+
+use std::io::IsTerminal as _;
+use std::time::Duration;
+
+use proto::quoratepb as pb;
+
+use super::Cluster;
+use crate::exit::Result;
+use crate::print::node::{Overview, RangeList};
+use crate::print::{Format, print, print_text, render};
+
+/// How often `top` updates the screen. The nodes measure their rates in the same interval.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Moves the cursor to the top, and clears the screen.
+const CLEAR: &str = "\x1b[H\x1b[2J";
+
+/// Show nodes, running moves, problems, and the largest and busiest keyspaces and keys
+#[derive(Debug, Clone, clap::Args)]
+#[command(after_help = "\
+In a terminal, the command updates its output until you press Ctrl-C. It also works without a quorum.
+
+Examples:
+  quorate top
+  quorate top --largest-keys
+  quorate top -w json")]
+pub(crate) struct TopArgs {
+    /// The length of each list
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    limit: u32,
+    /// Print once, and exit
+    #[arg(long)]
+    once: bool,
+    /// Also search for the largest keys, which reads the largest keyspaces completely. Implies --once
+    #[arg(long)]
+    largest_keys: bool,
+}
+
+impl TopArgs {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// If it prints once, and the request fails.
+    pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
+        let request = pb::NodeListRequest { top: self.limit, largest_keys: self.largest_keys };
+        let is_live = style.format == Format::Simple && std::io::stdout().is_terminal();
+        if self.once || self.largest_keys || !is_live {
+            return print(
+                &Overview(super::waiting("asking all nodes", client.nodes(request)).await?),
+                *style,
+            );
+        }
+        loop {
+            let screen = match client.nodes(request).await {
+                Ok(cluster) => render(&Overview(cluster), *style)?,
+                Err(error) => format!("{error}\n"),
+            };
+            print_text(&format!("{CLEAR}{screen}"))?;
+            tokio::time::sleep(REFRESH_INTERVAL).await;
+        }
+    }
+}
+
+/// Show ranges: the Raft groups of the keyspaces
+#[derive(Debug, Clone, clap::Subcommand)]
+pub(crate) enum RangeCommand {
+    /// List all ranges with their leaders, replicas, load and running moves
+    List {
+        /// Only those with a replica on the node with this name or id
+        #[arg(long)]
+        node: Option<String>,
+        /// Only those that are moving, have no leader, or violate a rule
+        #[arg(long)]
+        unsettled: bool,
+    },
+}
+
+impl RangeCommand {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
+        let Self::List { node, unsettled } = self;
+        let (nodes, mut keyspaces) =
+            (super::node::list(client).await?.nodes, client.keyspaces().await?);
+        if let Some(name) = node {
+            let id = super::node::find_in(&nodes, &name)?.id;
+            keyspaces.retain(|one| {
+                [&one.voters, &one.learners, &one.joining].iter().any(|ids| ids.contains(&id))
+            });
+        }
+        if unsettled {
+            keyspaces.retain(|one| {
+                one.leader == 0 || !one.move_reason.is_empty() || !one.problems.is_empty()
+            });
+        }
+        print(&RangeList { keyspaces, nodes }, *style)
+    }
+}

@@ -1,0 +1,277 @@
+//! Formats nodes, ranges, and the overview of a cluster.
+
+use std::fmt::Write as _;
+
+use proto::quoratepb::{Keyspace, Node, NodeListResponse, RankedKey, Recovery};
+
+use super::json::{Json, Object, list};
+use super::{Show, Style, keyspace, text};
+
+const NODE_HEADINGS: &[&str] = &[
+    "NAME", "ID", "STATE", "LOCALITY", "VOTER", "REPLICAS", "LEADERS", "CALLS/S", "LAG", "USED",
+    "FREE", "VERSION",
+];
+const RANGE_HEADINGS: &[&str] =
+    &["RANGE", "KEYSPACE", "LEADER", "VOTERS", "SIZE", "CALLS/S", "LAG", "MOVE", "PROBLEMS"];
+const RECOVERY_HEADINGS: &[&str] = &["KEYSPACE", "MOST RECENT REPLICA", "REVISION", "KEYS"];
+
+type Rows = Vec<Vec<String>>;
+
+/// All nodes, one in each row.
+pub(crate) struct NodeList(pub(crate) Vec<Node>);
+
+/// The ranges of keyspaces, one in each row.
+pub(crate) struct RangeList {
+    pub(crate) keyspaces: Vec<Keyspace>,
+    pub(crate) nodes: Vec<Node>,
+}
+
+/// The ranges without a quorum.
+pub(crate) struct RecoveryList {
+    pub(crate) ranges: Vec<Recovery>,
+    pub(crate) nodes: Vec<Node>,
+}
+
+/// The output of `quorate top`.
+pub(crate) struct Overview(pub(crate) NodeListResponse);
+
+/// The name of a node, or its id if it has none or was removed.
+pub(super) fn name_of(nodes: &[Node], id: u64) -> String {
+    let node = nodes.iter().find(|node| node.id == id && !node.name.is_empty());
+    node.map_or_else(|| format!("{id:x}"), |node| node.name.clone())
+}
+
+fn names_of(nodes: &[Node], ids: &[u64]) -> String {
+    let mut names: Vec<String> = ids.iter().map(|&id| name_of(nodes, id)).collect();
+    names.sort();
+    names.join(",")
+}
+
+fn or_dash(text: String) -> String {
+    if text.is_empty() { "-".to_owned() } else { text }
+}
+
+fn node_rows(nodes: &[Node]) -> Rows {
+    let row = |node: &Node| {
+        let reported = |text: String| if node.version.is_empty() { String::new() } else { text };
+        let state = if node.duty == "serving" {
+            node.health.clone()
+        } else {
+            format!("{},{}", node.health, node.duty)
+        };
+        let cells = [
+            node.name.clone(),
+            format!("{:x}", node.id),
+            state,
+            node.locality.join(","),
+            if node.is_voter { "yes" } else { "no" }.to_owned(),
+            node.replicas.to_string(),
+            reported(node.leaders.to_string()),
+            reported(node.calls_per_s.to_string()),
+            node.lag_entries.to_string(),
+            reported(text::size(node.disk_used_bytes)),
+            reported(text::size(node.disk_free_bytes)),
+            node.version.clone(),
+        ];
+        cells.map(or_dash).to_vec()
+    };
+    nodes.iter().map(row).collect()
+}
+
+fn node_object(node: &Node) -> Object {
+    Object::default()
+        .with("name", node.name.as_str())
+        .with("id", node.id)
+        .with("health", node.health.as_str())
+        .with("duty", node.duty.as_str())
+        .with("locality", list(node.locality.iter().map(String::as_str)))
+        .with("peer_urls", list(node.peer_urls.iter().map(String::as_str)))
+        .with("is_voter", node.is_voter)
+        .with("replicas", node.replicas)
+        .with("leaders", node.leaders)
+        .with("calls_per_s", node.calls_per_s)
+        .with("lag_entries", node.lag_entries)
+        .with("disk_used_bytes", node.disk_used_bytes)
+        .with("disk_free_bytes", node.disk_free_bytes)
+        .with("version", node.version.as_str())
+}
+
+/// For example `a -> d (balance)`. Empty if no replica moves.
+pub(super) fn running_move(keyspace: &Keyspace, nodes: &[Node]) -> String {
+    let [from, to] = [&keyspace.leaving, &keyspace.joining].map(|ids| names_of(nodes, ids));
+    let what = match (from.is_empty(), to.is_empty()) {
+        (true, true) => return String::new(),
+        (true, false) => format!("add {to}"),
+        (false, true) => format!("remove {from}"),
+        (false, false) => format!("{from} -> {to}"),
+    };
+    format!("{what} ({})", keyspace.move_reason)
+}
+
+fn range_rows(keyspaces: &[Keyspace], nodes: &[Node]) -> Rows {
+    let row = |keyspace: &Keyspace| {
+        let cells = [
+            keyspace.id.to_string(),
+            keyspace.name.clone(),
+            if keyspace.leader == 0 { String::new() } else { name_of(nodes, keyspace.leader) },
+            names_of(nodes, &keyspace.voters),
+            text::size(keyspace.size_bytes),
+            keyspace.calls_per_s.to_string(),
+            keyspace.lag_entries.to_string(),
+            running_move(keyspace, nodes),
+            keyspace.problems.join("; "),
+        ];
+        cells.map(or_dash).to_vec()
+    };
+    keyspaces.iter().map(row).collect()
+}
+
+fn write_all(objects: impl Iterator<Item = Object>, out: &mut String) {
+    for object in objects {
+        object.write_fields(out);
+        out.push('\n');
+    }
+}
+
+impl Show for NodeList {
+    fn simple(&self, _: Style, out: &mut String) {
+        *out += &text::columns(NODE_HEADINGS, node_rows(&self.0));
+    }
+
+    fn fields(&self, _: Style, out: &mut String) {
+        write_all(self.0.iter().map(node_object), out);
+    }
+
+    fn json(&self, _: Style) -> Json {
+        Object::default().with("nodes", list(self.0.iter().map(node_object))).into()
+    }
+
+    fn table(&self) -> Option<(&'static [&'static str], Rows)> {
+        Some((NODE_HEADINGS, node_rows(&self.0)))
+    }
+}
+
+impl Show for RangeList {
+    fn simple(&self, _: Style, out: &mut String) {
+        *out += &text::columns(RANGE_HEADINGS, range_rows(&self.keyspaces, &self.nodes));
+    }
+
+    fn fields(&self, _: Style, out: &mut String) {
+        write_all(self.keyspaces.iter().map(keyspace::object), out);
+    }
+
+    fn json(&self, _: Style) -> Json {
+        Object::default().with("ranges", list(self.keyspaces.iter().map(keyspace::object))).into()
+    }
+
+    fn table(&self) -> Option<(&'static [&'static str], Rows)> {
+        Some((RANGE_HEADINGS, range_rows(&self.keyspaces, &self.nodes)))
+    }
+}
+
+impl RecoveryList {
+    fn rows(&self) -> Rows {
+        let row = |range: &Recovery| match range.node {
+            0 => [range.keyspace.as_str(), "none is left", "-", "-"].map(str::to_owned).to_vec(),
+            node => {
+                let (revision, keys) = (range.revision.to_string(), range.keys.to_string());
+                vec![range.keyspace.clone(), name_of(&self.nodes, node), revision, keys]
+            }
+        };
+        self.ranges.iter().map(row).collect()
+    }
+
+    fn objects(&self) -> impl Iterator<Item = Object> {
+        self.ranges.iter().map(|range| {
+            let object = Object::default()
+                .with("keyspace", range.keyspace.as_str())
+                .with("node", range.node);
+            object.with("revision", range.revision).with("keys", range.keys)
+        })
+    }
+}
+
+impl Show for RecoveryList {
+    fn simple(&self, _: Style, out: &mut String) {
+        if !self.ranges.is_empty() {
+            *out += &text::columns(RECOVERY_HEADINGS, self.rows());
+        }
+    }
+
+    fn fields(&self, _: Style, out: &mut String) {
+        write_all(self.objects(), out);
+    }
+
+    fn json(&self, _: Style) -> Json {
+        Object::default().with("ranges", list(self.objects())).into()
+    }
+
+    fn table(&self) -> Option<(&'static [&'static str], Rows)> {
+        Some((RECOVERY_HEADINGS, self.rows()))
+    }
+}
+
+impl Overview {
+    fn object(&self) -> Object {
+        let cluster = &self.0;
+        let keyspaces = |keyspaces: &[Keyspace]| list(keyspaces.iter().map(keyspace::object));
+        let keys = |keys: &[RankedKey], amount| {
+            let object = |one: &RankedKey| {
+                let object = Object::default().with("keyspace", one.keyspace.as_str());
+                object.with("key", &*String::from_utf8_lossy(&one.key)).with(amount, one.amount)
+            };
+            list(keys.iter().map(object))
+        };
+        Object::default()
+            .with("nodes", list(cluster.nodes.iter().map(node_object)))
+            .with("keyspaces", cluster.keyspaces)
+            .with("moving", cluster.moving)
+            .with("under_replicated", cluster.under_replicated)
+            .with("troubled", cluster.troubled)
+            .with("unsettled", keyspaces(&cluster.unsettled))
+            .with("busiest", keyspaces(&cluster.busiest))
+            .with("largest", keyspaces(&cluster.largest))
+            .with("busiest_keys", keys(&cluster.busiest_keys, "calls_per_s"))
+            .with("largest_keys", keys(&cluster.largest_keys, "value_bytes"))
+    }
+}
+
+impl Show for Overview {
+    fn simple(&self, _: Style, out: &mut String) {
+        let NodeListResponse { nodes, keyspaces, moving, troubled, .. } = &self.0;
+        // Writing to a string cannot fail.
+        let _ = writeln!(
+            out,
+            "nodes: {}  keyspaces: {keyspaces}  moving: {moving}  with problems: {troubled}\n",
+            nodes.len()
+        );
+        *out += &text::columns(NODE_HEADINGS, node_rows(nodes));
+        let keys = |keys: &[RankedKey], amount: fn(u64) -> String| -> Rows {
+            keys.iter()
+                .map(|one| vec![one.keyspace.clone(), amount(one.amount), text::quoted(&one.key)])
+                .collect()
+        };
+        let sections: [(&str, &[&str], Rows); 5] = [
+            ("Moves and problems", RANGE_HEADINGS, range_rows(&self.0.unsettled, nodes)),
+            ("Busiest keyspaces", &RANGE_HEADINGS[..7], range_rows(&self.0.busiest, nodes)),
+            ("Largest keyspaces", &RANGE_HEADINGS[..7], range_rows(&self.0.largest, nodes)),
+            (
+                "Busiest keys",
+                &["KEYSPACE", "CALLS/S", "KEY"],
+                keys(&self.0.busiest_keys, |rate| rate.to_string()),
+            ),
+            ("Largest keys", &["KEYSPACE", "SIZE", "KEY"], keys(&self.0.largest_keys, text::size)),
+        ];
+        for (title, headings, rows) in sections.into_iter().filter(|(.., rows)| !rows.is_empty()) {
+            let _ = write!(out, "\n{title}\n{}", text::columns(headings, rows));
+        }
+    }
+
+    fn fields(&self, _: Style, out: &mut String) {
+        self.object().write_fields(out);
+    }
+
+    fn json(&self, _: Style) -> Json {
+        self.object().into()
+    }
+}

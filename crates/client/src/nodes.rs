@@ -1,0 +1,70 @@
+//! Manages the nodes of a Quorate cluster. These calls need a client of the keyspace `default`, and the role `root` if it has
+//! authentication.
+
+use std::time::Duration;
+
+use proto::method::nodes as method;
+use proto::quoratepb as pb;
+
+use crate::pool::{Client, Safety};
+
+/// The time limit for calls that work on all nodes or keyspaces. It is only there because every call has one.
+const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
+
+impl Client {
+    /// Describes all nodes, and as many keyspaces and keys as the request asks for. This works without a quorum.
+    ///
+    /// # Errors
+    /// The errors of a read.
+    pub async fn nodes(&self, request: pb::NodeListRequest) -> crate::Result<pb::NodeListResponse> {
+        // Attempts of a read have a short time limit, but the member may have to wait for a node that has just failed.
+        let limit = if request.largest_keys { LONG_TIMEOUT } else { self.config().request_timeout };
+        self.call_within(Safety::Write, method::LIST, &request, limit).await
+    }
+
+    /// Begins to move all leaders away from a node, or with `resume` allows them again.
+    ///
+    /// # Errors
+    /// The errors of a write.
+    pub async fn node_drain(&self, id: u64, resume: bool) -> crate::Result<()> {
+        let done =
+            self.call(Safety::Write, method::DRAIN, &pb::NodeDrainRequest { id, resume }).await;
+        done.map(|pb::Done {}| ())
+    }
+
+    /// Creates a token with which nodes can join for the time `ttl`. With `None`, deletes all tokens instead.
+    ///
+    /// # Errors
+    /// The errors of a write.
+    pub async fn node_token(&self, ttl: Option<Duration>) -> crate::Result<String> {
+        let request = pb::NodeTokenRequest {
+            ttl_s: ttl.map_or(0, |ttl| ttl.as_secs()),
+            revoke: ttl.is_none(),
+        };
+        let response: pb::NodeTokenResponse =
+            self.call(Safety::Write, method::TOKEN, &request).await?;
+        Ok(response.token)
+    }
+
+    /// Returns the ranges that have no quorum. Unless it is a dry run, removes the lost nodes, and continues each of these
+    /// ranges from its most recent replica. Acknowledged writes may be lost.
+    ///
+    /// # Errors
+    /// The errors of a write. The call is rejected unless the lost nodes are exactly the unreachable ones.
+    pub async fn recover(&self, request: &pb::RecoverRequest) -> crate::Result<Vec<pb::Recovery>> {
+        let response =
+            self.call_within(Safety::Write, method::RECOVER, request, LONG_TIMEOUT).await;
+        response.map(|pb::RecoverResponse { ranges }| ranges)
+    }
+
+    /// Allows the features of this version. No node can return to the previous version afterwards.
+    ///
+    /// # Errors
+    /// The errors of a write. The call is rejected if a node is down or runs the previous version.
+    pub async fn upgrade_finalize(&self) -> crate::Result<()> {
+        let request = pb::UpgradeFinalizeRequest {};
+        let done =
+            self.call_within(Safety::Write, method::UPGRADE_FINALIZE, &request, LONG_TIMEOUT).await;
+        done.map(|pb::Done {}| ())
+    }
+}

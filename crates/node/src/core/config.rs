@@ -1,0 +1,64 @@
+//! The settings of the core.
+
+use std::time::Duration;
+
+use store::{NodeId, RangeId};
+
+use super::{CheckpointConfig, RangeLimits};
+
+/// The settings of a core.
+#[derive(Clone, Debug)]
+pub struct CoreConfig {
+    /// The id of this node.
+    pub node: NodeId,
+    /// How long a request may wait for a leader and for its entry to be applied.
+    pub request_timeout: Duration,
+    /// The range that stores the members and the keyspaces of the cluster. It has a high priority.
+    pub system_range: RangeId,
+    /// The settings of the state machines.
+    pub machine: etcd::Config,
+    /// The limits of each range with a high priority.
+    pub high_priority: RangeLimits,
+    /// The limits of each other range. They should be lower, because there may be many such ranges.
+    pub normal_priority: RangeLimits,
+    /// The settings for the replicas of keyspaces. The core replaces the id, and derives their seeds from the seed.
+    pub replica: raft::Config,
+    /// The time after which the placement controller replaces all replicas of an unreachable node.
+    pub dead_after: Duration,
+    /// A range closes its state when it has not been used for this time, and its data is in the state engine.
+    pub sleep_after: Duration,
+    /// The maximum number of requests that a range processes in one turn while others have clients, at least 1.
+    pub requests_at_once: u64,
+    /// The amount of log that is kept in addition while snapshots are being sent.
+    pub pinned_bytes_max: usize,
+    /// A number that no earlier process of this member has used. Ids of requests to peers start from it, so a response
+    /// to an earlier process matches no request.
+    pub process: u32,
+    /// The size of the longest payload that the log accepts, as returned by [`raft::Payload::size_bytes`]. The core
+    /// never proposes a longer one.
+    pub entry_bytes_max: usize,
+    /// The maximum number of entries and changes that a range applies in one turn, at least 1. The next turn continues
+    /// with the rest, so that other ranges do not wait.
+    pub apply_at_once: usize,
+    /// The free space that must remain on the disks, in addition to what the next checkpoint needs. With less, this
+    /// member refuses writes that make the state grow.
+    pub disk_reserve_bytes: u64,
+    /// How a leader confirms its leadership for reads.
+    pub reads: Reads,
+    /// When checkpoints are due.
+    pub checkpoints: CheckpointConfig,
+    /// The share of the time that background work may take while clients are active, from 1 to 100.
+    pub background_percent: u32,
+}
+
+/// How a leader confirms its leadership for linearizable reads.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Reads {
+    /// The leader asks a quorum, once for all waiting reads. This does not depend on clocks.
+    #[default]
+    Quorum,
+    /// The leader uses its range lease and sends no messages. Without a lease it does the same as with
+    /// [`Reads::Quorum`]. This is only correct if all clocks run at the same speed, within the drift that the store's
+    /// settings allow, and continue while a machine sleeps or its host pauses it.
+    Lease,
+}

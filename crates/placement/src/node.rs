@@ -1,0 +1,100 @@
+//! What placement knows about a node.
+
+/// A node of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Node {
+    /// The id of the node, which is also its id as a member.
+    pub id: u64,
+    /// Its name, for messages.
+    pub name: String,
+    /// Tiers of the form `key=value`, the widest first.
+    pub locality: Vec<String>,
+    /// What the operator wants it to have.
+    pub duty: Duty,
+    /// Whether it can be reached.
+    pub health: Health,
+    /// How full its disk is.
+    pub disk: Disk,
+    /// Whether its replica of the system range votes.
+    pub is_voter: bool,
+    /// Whether [`plan_voters`](crate::plan_voters) has chosen that role, and not a call of etcd's API.
+    pub is_managed: bool,
+}
+
+/// What a node may have.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Duty {
+    /// Replicas and leaders.
+    #[default]
+    Serving,
+    /// Its current replicas, but no leaders, because the operator wants to stop it.
+    Draining,
+    /// Nothing yet: the node has never started, or it is a learner in etcd's sense.
+    Waiting,
+    /// Nothing any more, because its removal has begun.
+    Leaving,
+}
+
+/// Whether a node can be reached, and for how long that has been so. The variants are ordered from good to bad.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Health {
+    /// It has been reachable for so long that it may receive work from others.
+    #[default]
+    Steady,
+    /// It has just become reachable.
+    Returned,
+    /// It has just become unreachable.
+    Silent,
+    /// It has been unreachable for so long that its ranges have elected other leaders.
+    Down,
+    /// A range replaces its replica if one more failure would cost the quorum.
+    Overdue,
+    /// All ranges replace their replicas.
+    Dead,
+}
+
+/// How much of its disk space a node uses. The gap between the outer variants prevents moves back and forth.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Disk {
+    /// Less than 80 %.
+    #[default]
+    Ample,
+    /// The node receives replicas only if a rule requires that.
+    Scarce,
+    /// At least 95 %. Replicas move to nodes with ample space.
+    AlmostFull,
+    /// The node refuses writes.
+    Full,
+}
+
+impl Disk {
+    /// Classifies the used share of the space, in percent.
+    #[must_use]
+    pub fn of_percent(used: u32) -> Self {
+        match used {
+            0..80 => Self::Ample,
+            80..95 => Self::Scarce,
+            _ => Self::AlmostFull,
+        }
+    }
+}
+
+impl Node {
+    /// Whether the node can be reached.
+    #[must_use]
+    pub fn is_up(&self) -> bool {
+        self.health <= Health::Returned
+    }
+
+    /// The tier with this key, such as `zone=b` for `zone`, and all wider ones. Two regions may both have a zone `b`.
+    pub(crate) fn tiers_to(&self, key: &str) -> Option<&[String]> {
+        let has_key = |tier: &String| tier.split_once('=').is_some_and(|(own, _)| own == key);
+        Some(&self.locality[..=self.locality.iter().position(has_key)?])
+    }
+
+    /// The number of tiers that two nodes share, from the widest on.
+    #[must_use]
+    pub fn closeness(&self, other: &Self) -> usize {
+        self.locality.iter().zip(&other.locality).take_while(|(own, other)| own == other).count()
+    }
+}

@@ -1,0 +1,338 @@
+//! Plans the moves of replicas and leaders.
+//!
+//! The goals have a fixed order, and no move makes an earlier goal worse:
+//!
+//! 1. No replica is on a node that is dead, leaves, or violates a constraint. The range has enough replicas.
+//! 2. The replicas have the best locations ([`Misfit`]).
+//! 3. No replica is on a node whose disk is almost full.
+//! 4. The nodes have similar numbers of replicas.
+//!
+//! A leader is on a node that is available and passes the best preference. Among these nodes, the leaders of busy ranges
+//! are balanced by their load, and all others by their number.
+//!
+//! A move for balance needs a margin, so that the sum of the squares of all counts decreases. So the moves end as long as
+//! nodes and load stay the same.
+
+use std::collections::BTreeMap;
+
+use crate::fit::{Misfit, exchange, mixed, spare};
+use crate::{Disk, Duty, Health, Node, Placement, Reason, Replica, ReplicaState, Rules};
+
+/// The maximum number of replicas that join one node at the same time.
+const JOINING_MAX: usize = 32;
+
+/// The maximum number of ranges that one plan changes.
+const CHANGES_MAX: usize = 512;
+
+/// Two counts are balanced if they differ by at most 1 plus the higher count divided by this number.
+const MARGIN_DIVISOR: usize = 20;
+
+/// A range, as the plan sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Range {
+    /// Its id.
+    pub id: u64,
+    /// Its rules.
+    pub rules: Rules,
+    /// Its placement.
+    pub placement: Placement,
+    /// The requests per second that its leader receives, if the range is busy. Otherwise 0.
+    pub load: u64,
+}
+
+/// Chooses the nodes for a new range. Returns `None` if no node passes the constraints.
+///
+/// This function does not know the other ranges. Consecutive ids receive their leaders in turn, and their other replicas by
+/// a hash, so the ranges of a failed node are spread over all others.
+#[must_use]
+pub fn first_placement(id: u64, rules: &Rules, nodes: &[Node]) -> Option<Placement> {
+    let is_allowed = |node: &&Node| {
+        matches!(node.duty, Duty::Serving | Duty::Draining) && rules.allow(&node.locality)
+    };
+    let mut left: Vec<&Node> = nodes.iter().filter(is_allowed).collect();
+    let trouble =
+        |node: &Node| (!node.is_up(), node.duty != Duty::Serving, node.disk == Disk::Full);
+    let as_leader = |node: &Node| (trouble(node), rules.leader_rank(node), node.disk);
+    let best = left.iter().map(|node| as_leader(node)).min()?;
+    let leaders: Vec<&Node> = left.iter().copied().filter(|node| as_leader(node) == best).collect();
+    let mut chosen = vec![leaders[usize::try_from(id % leaders.len() as u64).unwrap_or(0)]];
+    while chosen.len() < rules.target() {
+        left.retain(|node| chosen.iter().all(|other| other.id != node.id));
+        let rate = |node: &&&Node| {
+            let misfit = Misfit::of(rules, &exchange(&chosen, None, Some(node)));
+            (trouble(node), misfit, node.disk, mixed(id, node.id))
+        };
+        let Some(next) = left.iter().min_by_key(rate) else { break };
+        chosen.push(next);
+    }
+    Some(Placement::founded(&chosen.iter().map(|node| node.id).collect::<Vec<_>>()))
+}
+
+/// Changes the placements of some ranges, but not their generations. Returns the positions of these ranges.
+///
+/// `nodes` lacks the nodes that were removed from the cluster. Call the function again when placements or nodes have
+/// changed.
+pub fn plan(nodes: &[Node], ranges: &mut [Range]) -> Vec<usize> {
+    let mut planner = Planner { nodes, usage: BTreeMap::new() };
+    ranges.iter().for_each(|range| planner.count(range, 1));
+    let mut changed = Vec::new();
+    let passes: [fn(&Planner<'_>, &Range) -> Option<Placement>; 3] =
+        [|p, range| p.repair(range), |p, range| p.lead(range), |p, range| p.improve(range)];
+    for pass in passes {
+        for (at, range) in ranges.iter_mut().enumerate() {
+            if changed.len() < CHANGES_MAX
+                && let Some(placement) = pass(&planner, range)
+            {
+                planner.count(range, -1);
+                range.placement = placement;
+                range.placement.leader = planner.leader_of(range);
+                planner.count(range, 1);
+                changed.push(at);
+            }
+        }
+    }
+    changed.sort_unstable();
+    changed.dedup();
+    changed
+}
+
+/// What a node has, including the moves that are planned or running.
+#[derive(Clone, Copy, Default)]
+struct Usage {
+    replicas: usize,
+    joining: usize,
+    leaders: usize,
+    load: u64,
+}
+
+struct Planner<'a> {
+    nodes: &'a [Node],
+    usage: BTreeMap<u64, Usage>,
+}
+
+#[cfg_attr(feature = "broken", broken::variants)]
+fn is_unbalanced(more: usize, fewer: usize) -> bool {
+    // broken BalancesWithoutMargin: return more > fewer;
+    more > fewer + 1 + more / MARGIN_DIVISOR
+}
+
+impl<'a> Planner<'a> {
+    fn node(&self, id: u64) -> Option<&'a Node> {
+        self.nodes.iter().find(|node| node.id == id)
+    }
+
+    fn usage(&self, node: u64) -> Usage {
+        self.usage.get(&node).copied().unwrap_or_default()
+    }
+
+    /// Adds a range to the usage if `sign` is 1, and subtracts it if `sign` is -1.
+    fn count(&mut self, range: &Range, sign: isize) {
+        // A range without a quorum cannot move, and must not keep others waiting.
+        let can_move = self.has_quorum(range);
+        for replica in range.placement.wanted() {
+            let usage = self.usage.entry(replica.node).or_default();
+            usage.replicas = usage.replicas.saturating_add_signed(sign);
+            if can_move && replica.state() == ReplicaState::Joining {
+                usage.joining = usage.joining.saturating_add_signed(sign);
+            }
+        }
+        let usage = self.usage.entry(range.placement.leader).or_default();
+        usage.leaders = usage.leaders.saturating_add_signed(sign);
+        usage.load = usage.load.saturating_add_signed(sign as i64 * range.load.cast_signed());
+    }
+
+    fn has_quorum(&self, range: &Range) -> bool {
+        range.placement.has_quorum(self.nodes)
+    }
+
+    /// The nodes of the wanted replicas, without removed nodes.
+    fn wanted_nodes(&self, range: &Range) -> Vec<&'a Node> {
+        range.placement.wanted().filter_map(|replica| self.node(replica.node)).collect()
+    }
+
+    /// The nodes that could receive a replica, now or soon.
+    fn candidates(&self, range: &Range) -> impl Iterator<Item = &'a Node> {
+        self.nodes.iter().filter(|node| {
+            node.duty == Duty::Serving
+                && node.health < Health::Overdue
+                && !range.placement.on(node.id).is_some_and(Replica::is_wanted)
+                && range.rules.allow(&node.locality)
+        })
+    }
+
+    /// The best node for a new replica instead of the one on `old`, among those that `may`. Returns `None` if the range
+    /// should wait for that node, because a worse choice would cause a second move.
+    fn best_node(
+        &self,
+        range: &Range,
+        old: Option<u64>,
+        may: impl Fn(&Node) -> bool,
+    ) -> Option<(Misfit, &'a Node)> {
+        let wanted = self.wanted_nodes(range);
+        let state_on = |node: &Node| range.placement.on(node.id).map(Replica::state);
+        let is_busy = |node: &Node| {
+            state_on(node) == Some(ReplicaState::Removed)
+                || self.usage(node.id).joining >= JOINING_MAX
+        };
+        let rate = |node| (Misfit::of(&range.rules, &exchange(&wanted, old, Some(node))), node);
+        let usable = |node: &&Node| node.is_up() && node.disk < Disk::Full && may(node);
+        let best = self.candidates(range).filter(usable).map(rate).min_by_key(|&(misfit, node)| {
+            let lacks_data = state_on(node) != Some(ReplicaState::Leaving);
+            (misfit, lacks_data, node.disk, self.usage(node.id).replicas, mixed(range.id, node.id))
+        });
+        best.filter(|(_, node)| !is_busy(node))
+    }
+
+    /// Why a wanted replica cannot stay.
+    fn must_go(&self, range: &Range, replica: &Replica) -> Option<Reason> {
+        let Some(node) = self.node(replica.node).filter(|node| node.duty != Duty::Leaving) else {
+            return Some(Reason::NodeLeaves);
+        };
+        let is_lost = match node.health {
+            Health::Dead => true,
+            Health::Down | Health::Overdue if replica.state() == ReplicaState::Joining => true,
+            Health::Overdue if node.duty != Duty::Draining => {
+                let down = self.wanted_nodes(range).iter().filter(|node| !node.is_up()).count();
+                down >= spare(range.placement.wanted().count())
+            }
+            _ => false,
+        };
+        if is_lost {
+            return Some(Reason::NodeDown);
+        }
+        if replica.state() == ReplicaState::Joining && node.disk == Disk::Full {
+            return Some(Reason::DiskSpace);
+        }
+        // Clients keep their other replicas while one moves.
+        let may_begin = !range.placement.is_moving() || replica.state() == ReplicaState::Joining;
+        (may_begin && !range.rules.allow(&node.locality)).then_some(Reason::Constraint)
+    }
+
+    /// The first goal.
+    fn repair(&self, range: &Range) -> Option<Placement> {
+        let placement = &range.placement;
+        let is_gone = |replica: &Replica| {
+            replica.state() == ReplicaState::Removed && self.node(replica.node).is_none()
+        };
+        if placement.replicas.iter().any(is_gone) {
+            let replicas = placement.replicas.iter().copied().filter(|one| !is_gone(one)).collect();
+            return Some(Placement { replicas, ..placement.clone() });
+        }
+        let (count, target) = (placement.wanted().count(), range.rules.target());
+        let replaced = placement.wanted().find_map(|old| self.replace(range, old, count));
+        if replaced.is_some() || !self.has_quorum(range) {
+            return replaced;
+        }
+        if count < target {
+            let (_, new) = self.best_node(range, None, |_| true)?;
+            return Some(changed(range, None, Some(new), Reason::TooFew));
+        }
+        if count == target || placement.is_moving() {
+            return None;
+        }
+        let wanted = self.wanted_nodes(range);
+        let old = wanted.iter().min_by_key(|old| {
+            let misfit = Misfit::of(&range.rules, &exchange(&wanted, Some(old.id), None));
+            (old.is_up(), misfit, std::cmp::Reverse(self.usage(old.id).replicas))
+        })?;
+        Some(changed(range, Some(old.id), None, Reason::TooMany))
+    }
+
+    /// Replaces a replica that cannot stay. If the cluster has no other node, the range continues without a replica that
+    /// has no data yet, or whose node leaves.
+    fn replace(&self, range: &Range, old: &Replica, count: usize) -> Option<Placement> {
+        let reason = self.must_go(range, old)?;
+        let is_joining = old.state() == ReplicaState::Joining;
+        if !is_joining && !self.has_quorum(range) {
+            return None;
+        }
+        let is_surplus = count > range.rules.target();
+        let new = self.best_node(range, Some(old.node), |_| !is_surplus).map(|(_, node)| node);
+        let is_final = reason == Reason::NodeLeaves && self.candidates(range).next().is_none();
+        let may_shrink = count > 1 && (is_surplus || is_joining || is_final);
+        (new.is_some() || may_shrink).then(|| changed(range, Some(old.node), new, reason))
+    }
+
+    /// The other goals. They wait while a node of the range is unavailable.
+    fn improve(&self, range: &Range) -> Option<Placement> {
+        let wanted = self.wanted_nodes(range);
+        let is_calm = |node: &&Node| node.health == Health::Steady && node.duty != Duty::Leaving;
+        if wanted.len() != range.placement.wanted().count() || !wanted.iter().all(is_calm) {
+            return None;
+        }
+        let is_erasing = |old: &Replica| self.node(old.node).is_some_and(Node::is_up);
+        if range.placement.is_moving()
+            || range.placement.with(ReplicaState::Removed).any(is_erasing)
+        {
+            return None;
+        }
+        let before = Misfit::of(&range.rules, &wanted);
+        let replicas = |node: &Node| self.usage(node.id).replicas;
+        let moves = wanted.iter().filter_map(|old| {
+            let is_steady = |node: &Node| node.health == Health::Steady;
+            let (after, new) = self.best_node(range, Some(old.id), is_steady)?;
+            let reason = match after.cmp(&before) {
+                std::cmp::Ordering::Less => Reason::Locality,
+                std::cmp::Ordering::Greater => return None,
+                _ if new.disk != Disk::Ample => return None,
+                _ if old.disk >= Disk::AlmostFull => Reason::DiskSpace,
+                _ if is_unbalanced(replicas(old), replicas(new)) => Reason::Balance,
+                _ => return None,
+            };
+            Some((after, reason, *old, new))
+        });
+        let (_, reason, old, new) = moves.min_by_key(|&(after, reason, old, _)| {
+            (after, reason as i32, std::cmp::Reverse(replicas(old)))
+        })?;
+        Some(changed(range, Some(old.id), Some(new), reason))
+    }
+
+    fn lead(&self, range: &Range) -> Option<Placement> {
+        let leader = self.better_leader(range, 1)?;
+        Some(Placement { leader, ..range.placement.clone() })
+    }
+
+    /// The leader of a range that the usage does not include.
+    fn leader_of(&self, range: &Range) -> u64 {
+        self.better_leader(range, 0).unwrap_or(range.placement.leader)
+    }
+
+    /// The node that should lead instead of the current one. `counted` is how often the usage includes the range.
+    fn better_leader(&self, range: &Range, counted: usize) -> Option<u64> {
+        let Range { rules, placement, .. } = range;
+        // Less is better. A joining replica leads only if all others leave.
+        let rank = |node: &Node| {
+            let is_joining =
+                placement.on(node.id).map(Replica::state) != Some(ReplicaState::Active);
+            let is_unfit = node.duty != Duty::Serving || node.disk == Disk::Full;
+            (node.health >= Health::Down, is_unfit, is_joining, rules.leader_rank(node))
+        };
+        let cost = |node: &Node| match range.load {
+            0 => (self.usage(node.id).leaders as u64, mixed(range.id, node.id)),
+            _ => (self.usage(node.id).load, mixed(range.id, node.id)),
+        };
+        let wanted = placement.wanted().filter_map(|replica| self.node(replica.node));
+        let new = wanted.clone().min_by_key(|node| (rank(node), node.health, cost(node)))?;
+        let Some(old) = wanted.clone().find(|node| node.id == placement.leader) else {
+            return Some(new.id);
+        };
+        let (from, to) = (self.usage(old.id), self.usage(new.id));
+        let is_overloaded = match range.load {
+            0 => is_unbalanced(from.leaders + 1 - counted, to.leaders),
+            // Measurements vary, so a move must gain a fifth.
+            load => 5 * (to.load + load) < 4 * (from.load + load - counted as u64 * load),
+        };
+        let is_better = rank(new) < rank(old) || (rank(new) == rank(old) && is_overloaded);
+        let is_ready = new.health == Health::Steady || (new.is_up() && old.health >= Health::Down);
+        (new.id != old.id && is_better && is_ready).then_some(new.id)
+    }
+}
+
+fn changed(range: &Range, old: Option<u64>, new: Option<&Node>, reason: Reason) -> Placement {
+    let mut placement = range.placement.clone();
+    old.into_iter().for_each(|old| placement.remove(old));
+    new.into_iter().for_each(|new| placement.add(new.id));
+    assert!(placement.wanted().next().is_some(), "a range keeps a replica");
+    placement.set_reason(reason);
+    placement
+}

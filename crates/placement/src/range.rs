@@ -1,0 +1,223 @@
+//! Where the replicas of a range are, and where they move.
+//!
+//! ```text
+//!             the range has its           the controller            the range has          the node has
+//!             voters                      chooses another node      removed it             erased it
+//! Joining ----------------------> Active ---------------> Leaving ---------------> Removed -----------> (not listed)
+//! ```
+//!
+//! If the node of a joining replica fails, the controller can also let that replica leave, and keep the old one.
+//!
+//! INVARIANT: A node has at most one replica in the list. So it receives a new one only after it has erased the old one,
+//! and never confuses their votes or entries.
+//!
+//! INVARIANT: An id is never used for a second replica, which could repeat a vote of the first one.
+
+use std::fmt;
+
+use crate::Node;
+
+/// The id of the first replica of a range. It differs from the ids of nodes in tests, so that a confusion has an effect.
+pub const FIRST_REPLICA_ID: u64 = 101;
+
+/// See the module.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Placement {
+    /// Increases with each change. A change names the generation that it is based on, and has no effect on another one.
+    #[prost(uint64, tag = "1")]
+    pub generation: u64,
+    /// The replicas, in the order of their ids.
+    #[prost(message, repeated, tag = "2")]
+    pub replicas: Vec<Replica>,
+    /// The number of replicas that the range has ever had.
+    #[prost(uint64, tag = "3")]
+    pub created: u64,
+    /// The number of replicas with which the range began. They have the first ids.
+    #[prost(uint64, tag = "4")]
+    pub founders: u64,
+    /// The node that should lead. Another one leads while this node cannot.
+    #[prost(fixed64, tag = "5")]
+    pub leader: u64,
+    /// Why replicas join or leave.
+    #[prost(enumeration = "Reason", tag = "6")]
+    pub reason: i32,
+}
+
+/// A replica in a [`Placement`].
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Replica {
+    /// Its id within the range.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Its node.
+    #[prost(fixed64, tag = "2")]
+    pub node: u64,
+    /// How far its move has come.
+    #[prost(enumeration = "ReplicaState", tag = "3")]
+    pub state: i32,
+}
+
+/// See the module.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub enum ReplicaState {
+    /// The replica has the data, and should vote.
+    Active = 0,
+    /// The replica should receive the data, and then vote.
+    Joining = 1,
+    /// The range should remove the replica, as soon as it has enough other voters.
+    Leaving = 2,
+    /// The range has removed the replica. Its node should erase it.
+    Removed = 3,
+}
+
+/// Why the replicas of a range change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub enum Reason {
+    /// They do not.
+    None = 0,
+    /// A node has been unreachable for too long.
+    NodeDown = 1,
+    /// A node leaves the cluster.
+    NodeLeaves = 2,
+    /// A node does not pass the constraints.
+    Constraint = 3,
+    /// The range has fewer replicas than its rules demand.
+    TooFew = 4,
+    /// It has more.
+    TooMany = 5,
+    /// Another node is in a better location.
+    Locality = 6,
+    /// The disk of a node is almost full.
+    DiskSpace = 7,
+    /// A node has more replicas than another one.
+    Balance = 8,
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::None => "",
+            Self::NodeDown => "node down",
+            Self::NodeLeaves => "node leaves",
+            Self::Constraint => "constraint",
+            Self::TooFew => "too few replicas",
+            Self::TooMany => "too many replicas",
+            Self::Locality => "better location",
+            Self::DiskSpace => "disk space",
+            Self::Balance => "balance",
+        })
+    }
+}
+
+impl Replica {
+    /// Whether the replica should be a voter.
+    #[must_use]
+    pub fn is_wanted(&self) -> bool {
+        matches!(self.state(), ReplicaState::Active | ReplicaState::Joining)
+    }
+}
+
+impl Placement {
+    /// The placement of a new range with replicas on these nodes. The first one should lead.
+    ///
+    /// # Panics
+    /// If there are no nodes, or if one occurs twice.
+    #[must_use]
+    pub fn founded(nodes: &[u64]) -> Self {
+        let (founders, leader) = (nodes.len() as u64, nodes[0]);
+        let mut placement = Self { generation: 1, founders, leader, ..Self::default() };
+        nodes.iter().for_each(|&node| placement.push(node, ReplicaState::Active));
+        placement
+    }
+
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn push(&mut self, node: u64, state: ReplicaState) {
+        assert!(self.on(node).is_none(), "a node has one replica of a range");
+        let id = FIRST_REPLICA_ID + self.created;
+        // broken ReusesReplicaId: let id = self.replicas.last().map_or(id, |last| last.id + 1);
+        self.created += 1;
+        self.replicas.push(Replica { id, node, state: state.into() });
+    }
+
+    /// The ids of the replicas with which the range began.
+    #[must_use]
+    pub fn founder_ids(&self) -> std::ops::Range<u64> {
+        FIRST_REPLICA_ID..FIRST_REPLICA_ID + self.founders
+    }
+
+    /// The replica on a node.
+    #[must_use]
+    pub fn on(&self, node: u64) -> Option<&Replica> {
+        self.replicas.iter().find(|replica| replica.node == node)
+    }
+
+    /// The replicas in this state.
+    pub fn with(&self, state: ReplicaState) -> impl Iterator<Item = &Replica> + Clone {
+        self.replicas.iter().filter(move |replica| replica.state() == state)
+    }
+
+    /// The replicas that should be voters.
+    pub fn wanted(&self) -> impl Iterator<Item = &Replica> + Clone {
+        self.replicas.iter().filter(|replica| replica.is_wanted())
+    }
+
+    /// The replicas that serve clients. Leaving replicas do so only if the others are no majority, because they stop
+    /// receiving entries before the list says so.
+    pub fn serving(&self) -> impl Iterator<Item = &Replica> {
+        let (active, leaving) = (self.with(ReplicaState::Active), self.with(ReplicaState::Leaving));
+        let are_needed = active.clone().count() <= leaving.clone().count();
+        active.chain(leaving.filter(move |_| are_needed))
+    }
+
+    /// Whether most replicas with data can be reached. This is an estimate, because the voters change during a move.
+    /// Replicas on nodes that `nodes` lacks do not count: a recovery removes them. It may leave only joining ones.
+    #[must_use]
+    pub fn has_quorum(&self, nodes: &[Node]) -> bool {
+        let voters = self.with(ReplicaState::Active).chain(self.with(ReplicaState::Leaving));
+        let node_of = |replica: &Replica| nodes.iter().find(|node| node.id == replica.node);
+        let are_lost = voters.clone().all(|replica| node_of(replica).is_none());
+        let own =
+            voters.chain(self.with(ReplicaState::Joining).filter(|_| are_lost)).filter_map(node_of);
+        2 * own.clone().filter(|node| node.is_up()).count() > own.count()
+    }
+
+    /// Whether a replica joins or leaves.
+    #[must_use]
+    pub fn is_moving(&self) -> bool {
+        self.with(ReplicaState::Joining).chain(self.with(ReplicaState::Leaving)).next().is_some()
+    }
+
+    /// Lets a replica join on a node, or keeps the one that is leaving there.
+    pub(crate) fn add(&mut self, node: u64) {
+        match self.replicas.iter_mut().find(|replica| replica.node == node) {
+            Some(old) => {
+                assert_eq!(old.state(), ReplicaState::Leaving, "the replica still has its data");
+                // The range may have removed it already, so it must not serve clients yet.
+                old.set_state(ReplicaState::Joining);
+            }
+            None => self.push(node, ReplicaState::Joining),
+        }
+    }
+
+    /// Lets the replica on a node leave.
+    pub(crate) fn remove(&mut self, node: u64) {
+        let old = self.replicas.iter_mut().find(|replica| replica.node == node);
+        old.filter(|old| old.is_wanted()).expect("it is wanted").set_state(ReplicaState::Leaving);
+    }
+
+    /// Skips all generations and replica ids that lost entries of the system range may have used.
+    pub fn skip_lost_changes(&mut self) {
+        const LOST_CHANGES_MAX: u64 = 10_000;
+        self.generation += LOST_CHANGES_MAX;
+        self.created += LOST_CHANGES_MAX;
+    }
+
+    /// Records that the members of the range are exactly the wanted replicas, and that all of them vote.
+    pub fn settle(&mut self) {
+        for replica in &mut self.replicas {
+            let is_wanted = replica.is_wanted();
+            replica.set_state(if is_wanted { ReplicaState::Active } else { ReplicaState::Removed });
+        }
+        self.set_reason(Reason::None);
+    }
+}
