@@ -115,6 +115,11 @@ impl Night {
             let args = ["--minutes", FAULTS_MINUTES, "--members", "3"].map(str::to_owned);
             e2e::program_with("blackbox", &args, &night.server)?;
             Ok(format!("{FAULTS_MINUTES} minutes with 3 members"))
+        })?;
+        self.job("faults while nodes join and leave", |night| {
+            let args = ["--minutes", FAULTS_MINUTES, "--members", "5", "--keyspace", "yes"];
+            e2e::program_with("blackbox", &args.map(str::to_owned), &night.server)?;
+            Ok(format!("{FAULTS_MINUTES} minutes with 5 nodes"))
         })
     }
 

@@ -113,6 +113,19 @@ impl Cluster {
         Ok(settings)
     }
 
+    /// Returns the settings for a node that joins through the first running member. `flags` must contain the token.
+    pub fn joining_node(&self, name: &str, flags: &[&str]) -> Result<Settings> {
+        let member = self.servers.iter().find(|server| server.is_running());
+        let join = format!("--join={}", member.context("no member runs")?.settings.peer_url());
+        let program = self.program.clone().with(&[&join]).with(flags);
+        Ok(Settings {
+            program,
+            initial_cluster: String::new(),
+            existing: false,
+            ..self.joining(name)?
+        })
+    }
+
     /// Starts a new member and adds it to this cluster.
     pub fn join(&mut self, settings: Settings) -> Result<&mut Server> {
         self.servers.push(Server::start(settings)?);

@@ -12,6 +12,7 @@
 //! - [`blackbox`]: injects faults into networks, disks, processes and clocks, and checks what clients observe.
 //! - [`failover`]: measures how long clients wait for a new leader.
 //! - [`browser`], [`lab_page`]: control a real browser, to test and measure the page of the lab.
+//! - [`shell`], [`tenants`]: the commands of an operator, and a writer and a watcher in each of many keyspaces.
 //! - [`disk`]: a small file system that tests can fill.
 //! - [`tools`], [`ports`], [`random`]: programs, free ports, random numbers.
 //!
@@ -31,5 +32,7 @@ pub mod ports;
 pub mod random;
 pub mod rpc;
 pub mod server;
+pub mod shell;
+pub mod tenants;
 pub mod tools;
 pub mod transcript;

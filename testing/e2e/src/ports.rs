@@ -2,7 +2,7 @@
 //!
 //! A port that is free now may be used by another test process before a server listens on it. Clients of one test
 //! would then write to the servers of another. Therefore each process reserves a block of ports. It listens on the first
-//! one until it ends, so no other process can reserve the same block. `QUORATE_PORTS` is the first of the 240 ports that
+//! one until it ends, so no other process can reserve the same block. `QUORATE_PORTS` is the first of the 800 ports that
 //! all processes share.
 
 use std::io::ErrorKind;
@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use anyhow::{Context, Result, bail};
 
 const FIRST: u16 = 12_480;
-/// The number of ports in a block. Two clusters of five members need 20.
-const BLOCK: u16 = 30;
+/// The number of ports in a block. Ten clusters of three members need 60.
+const BLOCK: u16 = 100;
 const BLOCKS: u16 = 8;
 
 #[derive(Debug)]
@@ -68,7 +68,7 @@ fn range() -> Result<u16> {
     let first = text.parse().ok().filter(|first: &u16| first.checked_add(BLOCK * BLOCKS).is_some());
     first
         .filter(|first| *first >= 1024)
-        .with_context(|| format!("QUORATE_PORTS={text} is not the first of 240 unprivileged ports"))
+        .with_context(|| format!("QUORATE_PORTS={text} is not the first of 800 unprivileged ports"))
 }
 
 #[cfg(test)]

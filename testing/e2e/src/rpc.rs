@@ -49,6 +49,7 @@ impl From<Status> for RpcError {
 pub struct Client {
     channel: Channel,
     token: Option<AsciiMetadataValue>,
+    keyspace: Option<AsciiMetadataValue>,
 }
 
 impl Client {
@@ -57,14 +58,20 @@ impl Client {
         let endpoint = Endpoint::from_shared(format!("http://{endpoint}"))?
             .connect_timeout(Duration::from_secs(2))
             .timeout(Duration::from_secs(RESPONSE_SECONDS_MAX));
-        Ok(Self { channel: endpoint.connect_lazy(), token: None })
+        Ok(Self { channel: endpoint.connect_lazy(), token: None, keyspace: None })
     }
 
     /// Returns a client on the same connection that sends this token with each call.
     #[must_use]
     pub fn with_token(&self, token: Option<&str>) -> Self {
         let token = token.map(|token| token.parse().expect("a token is printable"));
-        Self { channel: self.channel.clone(), token }
+        Self { token, ..self.clone() }
+    }
+
+    /// Returns a client on the same connection whose calls select this keyspace.
+    #[must_use]
+    pub fn with_keyspace(&self, name: &str) -> Self {
+        Self { keyspace: Some(name.parse().expect("a name is printable")), ..self.clone() }
     }
 
     /// Logs in, and returns the token.
@@ -79,6 +86,9 @@ impl Client {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.clone());
+        }
+        if let Some(keyspace) = &self.keyspace {
+            request.metadata_mut().insert("quorate-keyspace", keyspace.clone());
         }
         request
     }

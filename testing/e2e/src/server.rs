@@ -54,7 +54,7 @@ pub struct Settings {
     pub peer_port: u16,
     /// The data directory.
     pub data_dir: PathBuf,
-    /// etcd's `--initial-cluster`.
+    /// etcd's `--initial-cluster`. It is empty for a node that joins with a token.
     pub initial_cluster: String,
     /// Whether the member joins an existing cluster (`--initial-cluster-state existing`).
     pub existing: bool,
@@ -104,7 +104,9 @@ impl Settings {
             ("--initial-cluster-state", state),
             ("--initial-cluster-token", &self.token),
         ] {
-            command.args([flag, value]);
+            if !value.is_empty() {
+                command.args([flag, value]);
+            }
         }
         command.arg("--data-dir").arg(&self.data_dir).args(&self.program.extra);
         command

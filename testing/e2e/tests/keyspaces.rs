@@ -2,7 +2,6 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::certificates::Files;
@@ -10,49 +9,9 @@ use e2e::cluster::Cluster;
 use e2e::ports;
 use e2e::rpc::{Client, block_on};
 use e2e::server::{Server, wait_for};
+use e2e::shell::{TIMEOUT, check, command, etcdctl, json, output, refused, run};
 use e2e::tools::{Version, etcd_tool, oracle, quorate};
 use proto::etcdserverpb as pb;
-use serde_json::Value;
-
-const TIMEOUT: Duration = Duration::from_secs(120);
-
-fn check(outcome: Result<()>) {
-    outcome.unwrap_or_else(|error| panic!("{error:#}"));
-}
-
-/// Runs a program, and returns all that it prints.
-fn output(command: &mut Command) -> Result<String> {
-    let output = command.stdin(Stdio::null()).output()?;
-    let text = String::from_utf8([output.stdout, output.stderr].concat())?;
-    ensure!(output.status.success(), "{command:?}: {text}");
-    Ok(text.trim().to_owned())
-}
-
-fn command(endpoint: &str, line: &str) -> Result<Command> {
-    let mut command = Command::new(quorate()?.path);
-    command.args(["--endpoints", endpoint, "--command-timeout=30s"]).args(line.split(' '));
-    Ok(command)
-}
-
-/// Runs the commands of `quorate` that are separated by semicolons. Returns what the last one prints.
-fn run(endpoint: &str, lines: &str) -> Result<String> {
-    lines.split("; ").try_fold(String::new(), |_, line| output(&mut command(endpoint, line)?))
-}
-
-fn etcdctl(endpoint: &str, line: &str) -> Result<String> {
-    let mut command = Command::new(etcd_tool(Version::V37, "etcdctl")?);
-    output(command.args(line.split(' ')).args(["--endpoints", endpoint, "--command-timeout=30s"]))
-}
-
-fn json(outcome: Result<String>) -> Result<Value> {
-    Ok(serde_json::from_str(&outcome?)?)
-}
-
-fn refused(outcome: Result<String>, reason: &str) -> Result<()> {
-    let error = outcome.map_or_else(|error| error.to_string(), |text| format!("success: {text}"));
-    ensure!(error.contains(reason), "expected {reason:?}, found {error}");
-    Ok(())
-}
 
 /// A member with the keyspaces `a` and `b`, and the endpoint of a listener for each.
 fn with_listeners(flags: &[&str]) -> Result<(Cluster, [String; 2])> {

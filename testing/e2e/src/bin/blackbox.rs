@@ -5,17 +5,18 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
 use e2e::blackbox::schedule::Kind;
-use e2e::blackbox::{Options, host, run, verdict};
+use e2e::blackbox::{Options, host, regions, run, verdict};
 use e2e::rpc::block_on;
 use e2e::tools::subject;
 
 const HELP: &str = "\
 Usage: cargo xtask blackbox [--seed S] [--minutes M] [--members 3..5] [--out DIR] [--keep yes]
-                            [--only KIND] [--lie yes] [--compare no]
+                            [--only KIND] [--lie yes] [--compare no] [--keyspace yes]
+       cargo xtask blackbox regions
        cargo xtask blackbox judge FILE...
 
 Injects faults into a cluster of real processes and checks everything that clients observe. `judge` checks the stored
-history of an earlier run again.
+history of an earlier run again. `regions` measures keyspaces with placement rules on nine nodes in three regions.
 
   --seed S      determines the faults, their order, and which members fail [default: the time]
   --minutes M   duration of the run [default: 1]
@@ -24,6 +25,7 @@ history of an earlier run again.
   --keep yes    also store the history of a successful run
   --only KIND   inject only this kind of fault; the table at the end of a run contains the names
   --compare no  start members without --initial-corrupt-check, which detects flipped bits in the pages of the state
+  --keyspace yes  let the clients use a keyspace with three replicas, and let new nodes join with a token
   --lie yes     let fdatasync return success without syncing; such a run must fail
 
 Needs root, iproute2, iptables, e2fsprogs, util-linux and a C compiler.
@@ -33,6 +35,9 @@ fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let outcome = match args.split_first() {
         Some((word, files)) if word == "judge" => check_files(files),
+        Some((word, [])) if word == "regions" => {
+            host::enter().and_then(|()| block_on(regions::run(&subject()?)))
+        }
         Some((word, _)) if word == "--help" || word == "help" => {
             print!("{HELP}");
             Ok(())
@@ -88,6 +93,7 @@ fn options(args: &[String]) -> Result<Options> {
         kinds: Kind::ALL.to_vec(),
         lie: false,
         compare: true,
+        keyspace: false,
     };
     let mut args = args.iter();
     while let Some(name) = args.next() {
@@ -104,6 +110,7 @@ fn options(args: &[String]) -> Result<Options> {
                 options.kinds = vec![kind];
             }
             "--compare" => options.compare = value != "no",
+            "--keyspace" => options.keyspace = value == "yes",
             "--lie" => options.lie = value == "yes",
             "--keep" => options.keep = value == "yes",
             _ => bail!("there is no option {name:?}\n\n{HELP}"),

@@ -53,6 +53,8 @@ pub struct Member {
     log: PathBuf,
     initial_cluster: String,
     existing: bool,
+    /// The flags of a node that joins with a token.
+    join: Vec<String>,
     child: Option<Child>,
 }
 
@@ -81,14 +83,26 @@ impl Member {
             log: directory.join(format!("{name}.log")),
             initial_cluster: initial_cluster(&all),
             existing: false,
+            join: Vec::new(),
             child: None,
         })
     }
 
-    /// From its next start on, the member join_existing an existing cluster.
+    /// From its next start on, the member joins an existing cluster.
     pub fn join_existing(&mut self, slots: &[Slot]) {
         self.initial_cluster = initial_cluster(slots);
         self.existing = true;
+    }
+
+    /// From its next start on, the member joins with a token, through the members in these slots.
+    pub fn join_with_token(&mut self, slots: &[Slot], token: &str) {
+        let urls: Vec<String> = slots
+            .iter()
+            .filter(|&&slot| slot != self.slot)
+            .map(|&slot| net::peer_url(slot))
+            .collect();
+        self.initial_cluster.clear();
+        self.join = vec![format!("--join={}", urls.join(",")), format!("--token={token}")];
     }
 
     /// Starts the process.
@@ -120,8 +134,11 @@ impl Member {
             ("--initial-cluster-state", state.to_owned()),
             ("--initial-cluster-token", "blackbox".to_owned()),
         ] {
-            command.arg(flag).arg(value);
+            if !value.is_empty() {
+                command.arg(flag).arg(value);
+            }
         }
+        command.args(&self.join);
         command.arg("--data-dir").arg(self.volume.data_dir()).args(&self.program.extra);
         command.env("LD_PRELOAD", &self.shim).env("QUORATE_SHIM", &self.page_path);
         // In a process group of its own, a stopped process stays stopped. The kernel continues the stopped processes

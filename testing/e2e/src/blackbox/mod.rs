@@ -36,6 +36,7 @@ pub mod net;
 pub mod operations;
 pub mod proxy;
 pub mod record;
+pub mod regions;
 pub mod run;
 pub mod schedule;
 pub mod testbed;

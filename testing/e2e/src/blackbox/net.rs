@@ -17,6 +17,10 @@ use super::host::call;
 
 /// The port for clients.
 pub const CLIENT_PORT: u16 = 2379;
+/// The keyspace of the clients in a run with nodes, and its port.
+pub const KEYSPACE: &str = "tenant";
+/// See [`KEYSPACE`].
+pub const KEYSPACE_PORT: u16 = 2381;
 /// The port for peers, of the members and of their proxies.
 pub const PEER_PORT: u16 = 2380;
 

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use history::record::{Call, Compact, Revision};
 use prost::Message;
 use proto::etcdserverpb as pb;
-use proto::method;
+use proto::{method, quoratepb};
 use tokio::time::{Instant, sleep};
 
 use super::net::{self, Slot};
@@ -65,7 +65,7 @@ impl Testbed {
     }
 
     /// Removes a member, which need not run, and adds a new one with an empty disk in its slot. In half of the cases
-    /// the new member joins as a learner and is promoted.
+    /// the new member joins as a learner and is promoted. In a run with a keyspace, it joins with a token.
     pub(super) async fn replace(&mut self, slot: Slot) -> Result<()> {
         let url = net::peer_url(slot);
         let in_slot = |list: &[pb::Member]| {
@@ -88,6 +88,9 @@ impl Testbed {
             self.member(slot).kill()?;
         }
         self.member(slot).volume.wipe()?;
+        if self.has_keyspace() {
+            return self.join_with_token(slot, old).await;
+        }
         let learner = self.rng.one_in(2);
         let request = pb::MemberAddRequest { peer_urls: vec![url.clone()], is_learner: learner };
         let done = ["etcdserver: Peer URLs already exists"];
@@ -110,6 +113,19 @@ impl Testbed {
         self.wait_serving(Instant::now() + RECOVERY).await?;
         let is_voter = in_slot(&self.list(None).await?).is_some_and(|member| !member.is_learner);
         ensure!(is_voter, "the new m{slot} is not a voter");
+        self.record_occurrence(Kind::Replace, 1)
+    }
+
+    /// Starts a new node in the slot of the removed member `old`. Replicas move to it during the next steps.
+    async fn join_with_token(&mut self, slot: Slot, old: u64) -> Result<()> {
+        let request = quoratepb::NodeTokenRequest { ttl_s: RECOVERY.as_secs(), revoke: false };
+        let created: quoratepb::NodeTokenResponse =
+            self.call_any("token", Some(slot), method::nodes::TOKEN, &request, &[]).await?;
+        let slots = self.slots();
+        self.member(slot).join_with_token(&slots, &created.token);
+        self.member(slot).start()?;
+        self.wait_serving(Instant::now() + RECOVERY).await?;
+        ensure!(self.id(slot).await? != old, "the new node has the ID of the old one");
         self.record_occurrence(Kind::Replace, 1)
     }
 

@@ -35,6 +35,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Link {
     /// The maximum delay of a chunk. The minimum is a quarter of it.
     pub delay_ms: AtomicU64,
+    /// An additional delay that is the same for all chunks, like that of a long cable.
+    pub latency_ms: AtomicU64,
     /// Discards all bytes. A connection that has lost bytes is closed when this ends, because the rest of its stream
     /// is useless.
     pub swallow: AtomicBool,
@@ -186,7 +188,8 @@ async fn read_chunks(
                 delay_ms_max / 4 + rng.below(delay_ms_max - delay_ms_max / 4 + 1)
             }
         };
-        let due = Instant::now() + Duration::from_millis(delay_ms);
+        let due = Instant::now()
+            + Duration::from_millis(delay_ms + link.latency_ms.load(Ordering::SeqCst));
         sender.send((due, buffer[..length].to_vec())).await.map_err(|_| Broken)?;
     }
 }
@@ -197,7 +200,9 @@ async fn write_chunks(
 ) -> Result<(), Broken> {
     while let Some((due, bytes)) = receiver.recv().await {
         if due > Instant::now() {
-            tokio::time::sleep_until(due).await;
+            // The timers of tokio are late by up to 2 ms, which is too much for a measurement.
+            let sleep = move || std::thread::sleep(due.saturating_duration_since(Instant::now()));
+            tokio::task::spawn_blocking(sleep).await.map_err(|_| Broken)?;
         }
         to.write_all(&bytes).await.map_err(|_| Broken)?;
     }

@@ -55,6 +55,8 @@ pub struct Options {
     pub lie: bool,
     /// Starts the members with `--initial-corrupt-check`.
     pub compare: bool,
+    /// The clients use a keyspace whose replicas move, and new members join with a token.
+    pub keyspace: bool,
 }
 
 /// Executes a run inside of the namespaces of [`super::host::enter`]. Returns everything that failed as one error.
@@ -66,7 +68,9 @@ pub async fn run(program: &Program, options: &Options) -> Result<()> {
     lock.try_lock().map_err(|error| anyhow::anyhow!("{error}"))?;
     let Options { seed, minutes, members, .. } = options;
     println!("blackbox: seed {seed}, {minutes} minutes, {members} members");
-    let testbed = Testbed::build(program, directory.path(), *members, *seed).await;
+    let testbed =
+        Testbed::build(&vec![program.clone(); *members], directory.path(), options.keyspace, *seed)
+            .await;
     let mut testbed = testbed.with_context(|| logs_in(&directory))?;
     let outcome = tokio::select! {
         outcome = run_workload(&mut testbed, options) => outcome,

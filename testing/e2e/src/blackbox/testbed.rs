@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use proto::etcdserverpb as pb;
-use proto::method;
+use proto::{method, quoratepb};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::host::Helpers;
@@ -62,41 +62,95 @@ pub struct Testbed {
     pub sync_mode: SyncMode,
     /// Connections to all members. Requests on them are not recorded.
     connections: Vec<Client>,
+    /// The same for the keyspace `default`, which serves the calls that concern the whole cluster.
+    cluster: Vec<Client>,
 }
 
 impl Testbed {
-    /// Creates network, disks and proxies, starts the members, and waits until they serve.
+    /// Creates network, disks and proxies, starts the members, and waits until they serve. Each member has its own program.
+    /// With `has_keyspace`, the clients use [`net::KEYSPACE`], of which only three members have a replica.
     pub async fn build(
-        program: &Program,
+        programs: &[Program],
         directory: &Path,
-        members: usize,
+        has_keyspace: bool,
         seed: u64,
     ) -> Result<Self> {
+        let members = programs.len();
         let helpers = Helpers::build(directory)?;
         net::build(members)?;
         let proxies = Proxies::start(members, seed).await?;
-        let new = |slot| Member::new(program, directory, &helpers, slot, members);
+        let listener = format!(
+            "--listen-keyspace-urls={}=http://0.0.0.0:{}",
+            net::KEYSPACE,
+            net::KEYSPACE_PORT
+        );
+        let flags: &[&str] = if has_keyspace { &[&listener] } else { &[] };
+        let new = |slot: Slot| {
+            Member::new(&programs[slot - 1].clone().with(flags), directory, &helpers, slot, members)
+        };
         let all = (1..=members).map(new).collect::<Result<Vec<_>>>()?;
         let shared = SharedState {
             incarnations: all.iter().map(|member| Arc::clone(&member.incarnation)).collect(),
+            port: if has_keyspace { net::KEYSPACE_PORT } else { net::CLIENT_PORT },
             record: Arc::new(Record::default()),
             keys: Keys::new(GROUPS),
             leases: Arc::default(),
         };
         let admin = Worker::new(&shared, ADMIN, seed)?;
         let slots = 1..=members;
-        let connections =
+        let connections = shared.connect()?;
+        let cluster =
             slots.map(|slot| Client::new(&net::endpoint(slot))).collect::<Result<Vec<_>>>()?;
         let rng = Rng::new(seed, 2);
         let occurrences = BTreeMap::new();
         let sync_mode = SyncMode::Normal;
-        let mut testbed =
-            Self { members: all, proxies, shared, admin, rng, occurrences, sync_mode, connections };
+        let mut testbed = Self {
+            members: all,
+            proxies,
+            shared,
+            admin,
+            rng,
+            occurrences,
+            sync_mode,
+            connections,
+            cluster,
+        };
         for member in &mut testbed.members {
             member.start()?;
         }
+        if has_keyspace {
+            testbed.create_keyspace(net::KEYSPACE, quoratepb::Rules::default()).await?;
+        }
         testbed.wait_serving(Instant::now() + RECOVERY).await?;
         Ok(testbed)
+    }
+
+    /// Waits until all members have started, and creates a keyspace.
+    pub async fn create_keyspace(&self, name: &str, rules: quoratepb::Rules) -> Result<()> {
+        let end = Instant::now() + RECOVERY;
+        while self.list(None).await?.iter().any(|member| member.client_urls.is_empty()) {
+            ensure!(Instant::now() < end, "a member has not started");
+            sleep(POLL).await;
+        }
+        let request = quoratepb::KeyspaceCreateRequest {
+            name: name.to_owned(),
+            rules: Some(rules),
+            ..Default::default()
+        };
+        self.call_any("keyspace create", None, method::keyspaces::CREATE, &request, &[]).await
+    }
+
+    /// Returns whether the clients use [`net::KEYSPACE`].
+    #[must_use]
+    pub fn has_keyspace(&self) -> bool {
+        self.shared.port == net::KEYSPACE_PORT
+    }
+
+    /// Returns the member ID of a slot. The responses for a keyspace may come from another member.
+    pub async fn id(&self, slot: Slot) -> Result<u64> {
+        let call = self.cluster[slot - 1].call(method::maintenance::STATUS, &pb::StatusRequest {});
+        let status: pb::StatusResponse = received(timeout(STATUS_TIMEOUT, call).await)?;
+        Ok(status.header.context("the response has no header")?.member_id)
     }
 
     /// Returns the slots of all members.
@@ -147,6 +201,7 @@ impl Testbed {
                 && let Some(header) = status.header
                 && status.leader != 0
                 && status.leader == header.member_id
+                && self.id(slot).await.is_ok_and(|id| id == status.leader)
             {
                 found = found.max(Some((status.raft_term, slot, status.leader)));
             }
@@ -188,7 +243,7 @@ impl Testbed {
         let mut last = String::new();
         while Instant::now() < end {
             for slot in self.slots().into_iter().filter(|slot| Some(*slot) != except) {
-                match timeout(RECOVERY / 6, self.connection(slot).call(path, request)).await {
+                match timeout(RECOVERY / 6, self.cluster[slot - 1].call(path, request)).await {
                     Ok(Ok(response)) => return Ok(response),
                     Ok(Err(RpcError { message, .. })) if done.contains(&message.as_str()) => {
                         return Ok(A::default());

@@ -23,7 +23,6 @@ use tokio::time::Instant;
 use tonic::Streaming;
 
 use super::convert;
-use super::net::endpoint;
 use super::record::Record;
 use super::worker::SharedState;
 use crate::rpc::Client;
@@ -68,9 +67,7 @@ impl Watcher {
         span: Span,
         options: (bool, bool, Filters),
     ) -> Result<Self> {
-        let slots = 1..=shared.incarnations.len();
-        let connections =
-            slots.map(|slot| Client::new(&endpoint(slot))).collect::<Result<Vec<_>>>()?;
+        let connections = shared.connect()?;
         let (prev_kv, progress_notify, filters) = options;
         let watch = Watch {
             client: ClientId(id),

@@ -16,7 +16,7 @@ use proto::etcdserverpb as pb;
 use proto::method;
 
 use super::convert;
-use super::net::{Slot, endpoint};
+use super::net::{Slot, address};
 use super::record::{KEYS_PER_GROUP, Keys, Record};
 use crate::random::Rng;
 use crate::rpc::{Client, RpcError};
@@ -36,12 +36,22 @@ const LEASES_MAX: usize = 12;
 pub struct SharedState {
     /// For each slot, from 1 on, the number of times that the member's process was started.
     pub incarnations: Vec<Arc<AtomicU32>>,
+    /// The port that the clients use on each member.
+    pub port: u16,
     /// The record of all operations.
     pub record: Arc<Record>,
     /// The keys that are in use.
     pub keys: Arc<Keys>,
     /// The leases that were granted last.
     pub leases: Arc<Mutex<VecDeque<LeaseId>>>,
+}
+
+impl SharedState {
+    /// Returns a new connection to each member.
+    pub fn connect(&self) -> Result<Vec<Client>> {
+        let connect = |slot| Client::new(&format!("{}:{}", address(slot), self.port));
+        (1..=self.incarnations.len()).map(connect).collect()
+    }
 }
 
 /// A client with a connection to each member.
@@ -58,9 +68,7 @@ pub struct Worker {
 impl Worker {
     /// Creates a client. Its ID and the seed determine which calls it sends.
     pub fn new(shared: &SharedState, id: u32, seed: u64) -> Result<Self> {
-        let slots = 1..=shared.incarnations.len();
-        let connections =
-            slots.map(|slot| Client::new(&endpoint(slot))).collect::<Result<Vec<_>>>()?;
+        let connections = shared.connect()?;
         let rng = Rng::new(seed, 10_000 + u64::from(id));
         Ok(Self { id: ClientId(id), shared: shared.clone(), connections, rng, read_at: None })
     }
