@@ -424,6 +424,12 @@ impl Cluster {
         let profile = &mut self.plan.profile;
         (profile.loss_one_in, profile.duplicate_one_in, profile.late_one_in) = (0, 0, 0);
         profile.sync_us.1 = profile.sync_us.1.min(10_000);
+        if profile.ranges > 0 {
+            // If a round trip takes most of an election timeout, nodes seem to fail again and again, and moves never end.
+            let delay_max = profile.election_us / 10;
+            profile.delay_us =
+                (profile.delay_us.0.min(delay_max), profile.delay_us.1.min(delay_max));
+        }
         profile.frontend.read_us = profile.frontend.read_us.min(5_000);
         self.post(self.now, Action::OperatorStep);
         let ids: Vec<NodeId> = self.hosts.keys().copied().collect();
