@@ -234,7 +234,7 @@ async fn open_methods(port: u16) -> Result<Vec<String>> {
                 Ok(response) => response.unwrap_or_default().escape_ascii().to_string(),
                 Err(error) => error.to_string(),
             };
-            let refusals = ["user name is empty", "404 Not Found"];
+            let refusals = ["user name is empty", "only nodes can make this call", "404 Not Found"];
             if !refusals.iter().any(|refusal| text.contains(refusal)) {
                 open.push(method.name().to_owned());
             }
