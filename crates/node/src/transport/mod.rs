@@ -269,8 +269,8 @@ pub(crate) async fn join(
     urls: &[Url],
     token: &str,
 ) -> Result<bool, hello::HelloError> {
-    let nobody = Identity { cluster_id: 0, node: NodeId(0), instance: 0 };
-    let hello = nobody.hello(NodeId(0), hello::Purpose::Join, links);
+    let joiner = Identity { cluster_id: 0, node: NodeId(0), instance: 0 };
+    let hello = joiner.hello(NodeId(0), hello::Purpose::Join, links);
     let hello = hello::Hello { token: token.to_owned(), ..hello };
     Ok(outbound::dial_for_welcome(links, urls, &hello).await?.1.is_done)
 }
