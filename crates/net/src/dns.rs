@@ -172,11 +172,20 @@ mod tests {
         packet.build_bytes_vec().unwrap()
     }
 
+    /// A port that is free for one protocol can be in use for the other, so this tries several.
+    fn sockets_on_one_port() -> (TcpListener, UdpSocket) {
+        let attempt = |_| {
+            let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
+            let udp = UdpSocket::bind(tcp.local_addr().unwrap()).ok()?;
+            Some((tcp, udp))
+        };
+        (0..100).find_map(attempt).expect("no port is free for both TCP and UDP")
+    }
+
     #[test]
     fn a_long_response_is_requested_again_over_tcp() {
-        let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let (tcp, udp) = sockets_on_one_port();
         let name_server = udp.local_addr().unwrap();
-        let tcp = TcpListener::bind(name_server).unwrap();
         let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
         let resolver = Resolver {
             name_servers: vec![silent.local_addr().unwrap(), name_server],
