@@ -3,6 +3,7 @@
 mod calls;
 mod keyspaces;
 mod nodes;
+mod rate;
 mod served;
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,6 +20,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 pub(crate) use calls::Calls;
 pub use keyspaces::{Access, Content};
 pub use nodes::{Forwarded, ForwardedClient};
+pub use rate::Admission;
 pub(crate) use served::Served;
 
 use crate::Engine;

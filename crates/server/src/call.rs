@@ -161,6 +161,19 @@ impl Call {
         ) || [keyspaces::SERVICE, nodes::SERVICE, peer::SERVICE].contains(&self.names().0)
     }
 
+    /// Whether the rate limit of a keyspace applies to this method. Monitoring and leases must keep working above the limit.
+    pub(crate) fn has_rate_limit(self) -> bool {
+        !matches!(
+            self,
+            Call::Status
+                | Call::MemberList
+                | Call::HealthCheck
+                | Call::HealthWatch
+                | Call::LeaseKeepAlive
+                | Call::Watch
+        )
+    }
+
     /// Whether this call may wait for other clients without a time limit.
     pub(crate) fn may_wait(self) -> bool {
         matches!(self, Call::Lock | Call::Campaign) || self.kind() != Kind::Unary

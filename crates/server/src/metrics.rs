@@ -28,6 +28,8 @@ use crate::grpc::status::code_name;
 /// send any text.
 const CLIENT_VERSIONS_MAX: usize = 64;
 
+const SLOW_REQUESTS: &str = "Calls that took longer than the limit for the log";
+const RATE_LIMITED: &str = "Calls that the rate limit of their keyspace has delayed or refused";
 const STALE_READS_LOCAL: &str = "Reads with quorate-max-staleness that did not wait for the leader";
 const STALE_READS_WAITED: &str = "Reads with quorate-max-staleness that waited for the leader";
 
@@ -117,6 +119,7 @@ pub(crate) struct Metrics {
     pub(crate) received_bytes: Counter,
     pub(crate) sent_bytes: Counter,
     pub(crate) slow_requests: Counter,
+    pub(crate) rate_limited_calls: Counter,
     pub(crate) stale_reads_local: Counter,
     pub(crate) stale_reads_waited: Counter,
     pub(crate) health_success: Counter,
@@ -180,11 +183,8 @@ impl Metrics {
                 "etcd_network_client_grpc_sent_bytes",
                 "The total number of bytes sent to grpc clients",
             ),
-            slow_requests: counter(
-                r,
-                "quorate_server_slow_requests",
-                "Calls that took longer than the limit for the log",
-            ),
+            slow_requests: counter(r, "quorate_server_slow_requests", SLOW_REQUESTS),
+            rate_limited_calls: counter(r, "quorate_server_rate_limited_calls", RATE_LIMITED),
             stale_reads_local: counter(r, "quorate_stale_reads_local", STALE_READS_LOCAL),
             stale_reads_waited: counter(r, "quorate_stale_reads_waited", STALE_READS_WAITED),
             health_success: counter(

@@ -15,6 +15,7 @@ use etcd::{Caller, Code, Error, Need, Request as EtcdRequest};
 use http::StatusCode;
 use http2::{Head, Method, StreamId};
 use mvcc::View;
+use node::{Admission, Handle};
 use prost::Message;
 use tokio::sync::mpsc;
 
@@ -53,7 +54,8 @@ pub(crate) struct Context<B: Backend> {
     audit: RefCell<Option<Box<AuditRecord>>>,
     /// The memory of the token and of the only request message.
     charge: RefCell<Charge>,
-    began: Instant,
+    /// When the call has begun, or has passed the rate limit. That wait says nothing about the health of the member.
+    began: Cell<Instant>,
     require_leader: bool,
     /// Whether the status must include the version of Quorate.
     pub(crate) wants_version: bool,
@@ -140,7 +142,7 @@ fn begin<B: Backend>(
         token,
         audit: RefCell::default(),
         charge: RefCell::new(charge),
-        began: Instant::now(),
+        began: Cell::new(Instant::now()),
         require_leader: metadata.as_ref().is_ok_and(|metadata| metadata.require_leader),
         wants_version: metadata.as_ref().is_ok_and(|metadata| metadata.wants_version),
         staleness_max: staleness_max.filter(|_| call.may_be_stale()),
@@ -388,7 +390,7 @@ impl<B: Backend> Context<B> {
     /// Counts the end of the call. Logs it if it was slow or failed with an internal error.
     fn finish(&self, failed: Option<&Status>) {
         self.is_finished.set(true);
-        let took = self.began.elapsed();
+        let took = self.began.get().elapsed();
         self.frontend.metrics.handled(self.call, failed, took);
         if let (Some(record), Some(log)) = (self.audit.take(), &self.frontend.config.audit) {
             let code = code_name(failed.map(|status| status.code));
@@ -422,14 +424,42 @@ impl<B: Backend> Context<B> {
     /// Encodes a response message, and counts it as sent.
     pub(crate) fn encode(&self, message: &impl Message) -> Result<Bytes, Status> {
         let bytes = encode(message)?;
-        self.frontend.metrics.sent(self.call, bytes.len());
+        self.count_response(bytes.len());
         Ok(bytes)
+    }
+
+    fn count_response(&self, bytes: usize) {
+        self.frontend.metrics.sent(self.call, bytes);
+        self.rate_limited().inspect(|member| member.count_response(bytes));
+    }
+
+    /// The member, if a rate limit applies to this call.
+    fn rate_limited(&self) -> Option<&Handle> {
+        let member = self.keyspace.backend.member().filter(|member| member.rate_limit().is_some());
+        member.filter(|_| self.call.has_rate_limit() && !self.client().is_member)
+    }
+
+    /// Waits until the rate limit allows this call. Strangers do not count, or they could use up the limit of a tenant.
+    async fn wait_for_rate_limit(&self, member: &Handle, bytes: usize) -> Result<(), Status> {
+        if self.keyspace.is_auth_enabled()? && !matches!(self.caller().await, Ok(Caller::User(_))) {
+            return Ok(());
+        }
+        let (wait, outcome) = match member.admit(bytes) {
+            Admission::Begin(Duration::ZERO) => return Ok(()),
+            Admission::Begin(wait) => (wait, Ok(())),
+            Admission::Refuse(wait) => (wait, Err(Error::RateLimited.into())),
+        };
+        self.frontend.metrics.rate_limited_calls.inc();
+        let until = Instant::now() + wait;
+        self.began.set(until);
+        tokio::time::sleep_until(until.into()).await;
+        outcome
     }
 
     /// Reads the message of a call that has exactly one. Decoding it is a separate step, so that the code that waits for a
     /// message is compiled once, and not for each type.
     async fn only(&self, mut messages: Messages) -> Result<Bytes, Status> {
-        let request = messages.only().await?;
+        let mut request = messages.only().await?;
         if self.client().account.is_closed() {
             return Err(Error::TooManyRequests.into());
         }
@@ -437,8 +467,15 @@ impl<B: Backend> Context<B> {
         self.charge
             .borrow_mut()
             .set(request.len() + self.token.as_ref().map_or(0, |token| token.len()));
-        // A message keeps the whole buffer of a read in memory.
-        Ok(if self.call.may_wait() { Bytes::copy_from_slice(&request) } else { request })
+        let limited = self.rate_limited();
+        if self.call.may_wait() || limited.is_some() {
+            // A message keeps the whole buffer of a read in memory.
+            request = Bytes::copy_from_slice(&request);
+        }
+        if let Some(member) = limited {
+            Box::pin(self.wait_for_rate_limit(member, request.len())).await?;
+        }
+        Ok(request)
     }
 
     /// Reads the next message of a stream.
@@ -537,7 +574,7 @@ async fn state_request<B: Backend>(
         }
         (result, _) => result?,
     };
-    context.frontend.metrics.sent(context.call, bytes.len());
+    context.count_response(bytes.len());
     Ok(bytes)
 }
 

@@ -163,6 +163,44 @@ fn a_quota_stops_only_its_own_keyspace() {
 }
 
 #[test]
+#[ignore = "needs curl: cargo xtask e2e"]
+fn a_rate_limit_delays_only_the_users_of_its_own_keyspace() {
+    check((|| {
+        let (cluster, [a, b]) = with_listeners(&[])?;
+        let main = cluster.endpoints();
+        let delayed = || {
+            let page = output(Command::new("curl").args(["-s", &format!("{main}/metrics")]))?;
+            let value = |line: &str| {
+                line.strip_prefix("quorate_server_rate_limited_calls_total ")?.parse::<u64>().ok()
+            };
+            page.lines().find_map(value).context("no metric")
+        };
+        let large = format!("put k {}", "x".repeat(100_000));
+        run(&a, &format!("{large}; user add root:secret; user grant-role root root; auth enable"))?;
+        run(&main, "keyspace update a --rate-limit 1")?;
+        ensure!(run(&main, "keyspace show a")?.contains("1 calls/s"));
+        for _ in 0..3 {
+            refused(run(&a, &large), "user name is empty")?;
+            run(&b, &large)?;
+        }
+        assert_eq!(delayed()?, 0, "strangers and neighbours do not count");
+
+        // One response uses the limit of ten seconds.
+        let get = "get k --user root:secret --command-timeout 60s";
+        wait_for("the limit", TIMEOUT, || {
+            refused(etcdctl(&a, get), "exceeds its rate limit").ok()
+        })?;
+        let before = delayed()?;
+        ensure!(before > 0);
+        etcdctl(&a, "member list --user root:secret")?;
+        run(&main, "keyspace update a --rate-limit 0")?;
+        etcdctl(&a, get)?;
+        assert_eq!(delayed()?, before);
+        Ok(())
+    })());
+}
+
+#[test]
 #[ignore = "needs the server's binary: cargo xtask e2e"]
 fn watches_leases_and_locks_stay_in_their_keyspace_until_it_is_deleted() {
     check((|| {

@@ -2,7 +2,7 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
@@ -16,6 +16,12 @@ const STEADY: &str = "--rate 200 --clients 64 --connections 3 --key-space 1000";
 
 /// A flood of large writes.
 const LARGE: &str = "--clients 64 --value-size 100000";
+
+/// A flood begins this long before the measurement, and ends this long after it.
+const MARGIN_SECONDS: u64 = 1;
+
+/// The rate limits with which the neighbour is flooded, too.
+const RATE_LIMITS: [u32; 2] = [100, 1000];
 
 /// Sends a request to the JSON gateway on a new connection.
 fn post(port: u16, keyspace: &str, path: &str, body: &str) -> Result<()> {
@@ -52,29 +58,53 @@ pub(super) fn first_put(cluster: &Cluster, table: &mut Table) -> Result<()> {
 
 /// Measures steady puts to one keyspace: alone, and while clients flood a neighbour or the keyspace itself.
 pub(super) fn next_to_flood(cluster: &Cluster, options: &Options, table: &mut Table) -> Result<()> {
-    let flood = |(keyspace, load): (&str, &str)| {
-        let load = format!("--keyspace {keyspace} {load} --connections 6 --key-space 1000");
-        cluster.puts(&load, options, options.load_seconds)
-    };
+    let port = cluster.members[&0].client;
     let small = format!("--clients {}", options.clients);
-    for (what, flooded) in [
-        ("alone", None),
-        ("with small puts to another keyspace", Some(("bench-1", &*small))),
-        ("with small puts to the same keyspace", Some(("bench-2", &*small))),
-        ("with large puts to another keyspace", Some(("bench-1", LARGE))),
-        ("with large puts to the same keyspace", Some(("bench-2", LARGE))),
-    ] {
-        let (steady, flood) = std::thread::scope(|scope| {
-            let flood = scope.spawn(|| flooded.map(flood).transpose());
-            let load = format!("--keyspace bench-2 {STEADY}");
-            (cluster.puts(&load, options, options.load_seconds), flood.join())
-        });
-        let (steady, flood) = (steady?, flood.ok().context("the flood has panicked")??);
-        let ms = |name| steady["latency_us"][name].as_f64().unwrap_or(f64::NAN) / 1e3;
-        table.row(&format!("200 puts/s {what}: p50, p99, ms"), &[ms("p50"), ms("p99")], 2);
-        if let Some(puts) = flood.and_then(|report| report["per_second"].as_f64()) {
-            table.row("  puts/s of the flood", &[puts], 0);
+    let mut measure = |what: &str, flooded| steady_puts(cluster, options, table, what, flooded);
+    measure("alone", None)?;
+    for limit in RATE_LIMITS {
+        let request = format!(r#"{{"name": "bench-1", "rate_limit": {limit}}}"#);
+        post(port, "default", "keyspace/update", &request)?;
+        for (size, load) in [("small", &*small), ("large", LARGE)] {
+            let what = format!("with {size} puts to a keyspace with --rate-limit {limit}");
+            measure(&what, Some(("bench-1", load)))?;
         }
+    }
+    measure("alone again", None)?;
+    post(port, "default", "keyspace/update", r#"{"name": "bench-1", "rate_limit": 0}"#)?;
+    for (size, load) in [("small", &*small), ("large", LARGE)] {
+        measure(&format!("with {size} puts to another keyspace"), Some(("bench-1", load)))?;
+        measure(&format!("with {size} puts to the same keyspace"), Some(("bench-2", load)))?;
+    }
+    Ok(())
+}
+
+/// Measures the steady puts while clients flood a keyspace with a load.
+fn steady_puts(
+    cluster: &Cluster,
+    options: &Options,
+    table: &mut Table,
+    what: &str,
+    flooded: Option<(&str, &str)>,
+) -> Result<()> {
+    let flood = |(keyspace, load): (&str, &str)| {
+        let load =
+            format!("--keyspace {keyspace} {load} --connections 6 --key-space 1000 --no-fill");
+        cluster.puts(&load, options, options.load_seconds + 2 * MARGIN_SECONDS)
+    };
+    let (steady, flood) = std::thread::scope(|scope| {
+        let flood = scope.spawn(|| flooded.map(flood).transpose());
+        std::thread::sleep(Duration::from_secs(MARGIN_SECONDS));
+        let load = format!("--keyspace bench-2 {STEADY} --no-fill");
+        (cluster.puts(&load, options, options.load_seconds), flood.join())
+    });
+    let (steady, flood) = (steady?, flood.ok().context("the flood has panicked")??);
+    let ms = |name| steady["latency_us"][name].as_f64().unwrap_or(f64::NAN) / 1e3;
+    table.row(&format!("200 puts/s {what}: p50, p99, ms"), &[ms("p50"), ms("p99")], 2);
+    if let Some(report) = flood {
+        let figures =
+            ["per_second", "failures"].map(|name| report[name].as_f64().unwrap_or(f64::NAN));
+        table.row("  the flood: puts/s, failures", &figures, 0);
     }
     Ok(())
 }

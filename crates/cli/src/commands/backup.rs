@@ -87,6 +87,7 @@ fn script_for(keyspaces: &[pb::Keyspace]) -> String {
         let (name, rules) = (&keyspace.name, keyspace.rules.clone().unwrap_or_default());
         let options = [
             ("quota", keyspace.quota_bytes.to_string()),
+            ("rate-limit", keyspace.rate_limit.to_string()),
             ("replicas", rules.replicas.to_string()),
             ("constraint", rules.constraints.join(",")),
             ("prefer-leader", rules.leader_preferences.join(",")),

@@ -29,7 +29,7 @@ Each keyspace has its own keys, revisions, leases, watches, users and quota. The
 always exists. If it has authentication, these commands need its role root.
 
 Examples:
-  quorate keyspace create team-a --quota 2GiB
+  quorate keyspace create team-a --quota 2GiB --rate-limit 1000
   quorate --keyspace team-a put colour red
   quorate keyspace create bank --replicas 5 --survive region --prefer-leader region=eu
   quorate keyspace list
@@ -52,13 +52,16 @@ pub(crate) enum KeyspaceCommand {
         /// The name of the keyspace
         name: String,
     },
-    /// Change the quota of a keyspace, or where its replicas are. Other settings remain; an empty value removes a rule
+    /// Change the limits of a keyspace, or where its replicas are. Other settings remain; an empty value removes a rule
     Update {
         /// The name of the keyspace
         name: String,
         /// The size from which writes are refused, such as 2GiB; 0 removes the quota
         #[arg(long, value_name = "SIZE", value_parser = parse_size)]
         quota: Option<u64>,
+        /// The calls per second that each replica serves; 0 removes the limit
+        #[arg(long, value_name = "N")]
+        rate_limit: Option<u32>,
         #[command(flatten)]
         rules: RuleArgs,
     },
@@ -108,6 +111,9 @@ pub(crate) struct Settings {
     /// The size from which writes are refused, such as 2GiB [default: no quota]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     quota: Option<u64>,
+    /// The calls per second that each replica serves. Further calls wait. Each 4 KiB count as one more call [default: no limit]
+    #[arg(long, value_name = "N")]
+    rate_limit: Option<u32>,
     /// Begin with authentication enabled, and with this password for the keyspace's user root
     #[arg(long, value_name = "TEXT", env = "QUORATE_ROOT_PASSWORD", hide_env_values = true)]
     root_password: Option<String>,
@@ -174,6 +180,7 @@ impl Settings {
             root_password,
             anonymous,
             rules,
+            rate_limit: self.rate_limit.unwrap_or(0),
         })
     }
 }
@@ -202,14 +209,17 @@ impl KeyspaceCommand {
                 };
                 ("created", for_each(names, CALLS_AT_ONCE, create).await?)
             }
-            Self::Update { quota: None, rules, .. } if rules == RuleArgs::default() => {
+            Self::Update { quota: None, rate_limit: None, rules, .. }
+                if rules == RuleArgs::default() =>
+            {
                 return Err(Exit::bad_args(
                     "nothing to change: see `quorate keyspace update --help`",
                 ));
             }
-            Self::Update { name, quota, rules } => {
+            Self::Update { name, quota, rate_limit, rules } => {
                 let rules = rules.apply(client, Some(&name)).await?;
-                let request = pb::KeyspaceUpdateRequest { name, quota_bytes: quota, rules };
+                let request =
+                    pb::KeyspaceUpdateRequest { name, quota_bytes: quota, rules, rate_limit };
                 ("updated", vec![client.keyspace_update(&request).await?])
             }
             Self::Copy { from, to, settings } => {

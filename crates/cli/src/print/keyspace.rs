@@ -57,6 +57,7 @@ pub(super) fn object(keyspace: &Keyspace) -> Object {
         .with("revision", keyspace.revision)
         .with("size_bytes", keyspace.size_bytes)
         .with("quota_bytes", keyspace.quota_bytes)
+        .with("rate_limit", u64::from(keyspace.rate_limit))
         .with("leader", keyspace.leader)
         .with("voters", list(keyspace.voters.iter().copied()))
         .with("learners", list(keyspace.learners.iter().copied()))
@@ -99,11 +100,11 @@ impl Show for KeyspaceDetails {
             let _ = writeln!(out, "{:10}{cell}", heading.to_lowercase());
         }
         let rules = keyspace.rules.clone().unwrap_or_default();
+        let unless_zero =
+            |number: u32, unit| if number == 0 { String::new() } else { format!("{number}{unit}") };
         let settings = [
-            (
-                "replicas",
-                if rules.replicas == 0 { String::new() } else { rules.replicas.to_string() },
-            ),
+            ("limit", unless_zero(keyspace.rate_limit, " calls/s at each replica")),
+            ("replicas", unless_zero(rules.replicas, "")),
             ("only in", rules.constraints.join(",")),
             ("leader in", rules.leader_preferences.join(", or else ")),
             ("survives", rules.survive),

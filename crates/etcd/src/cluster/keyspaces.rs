@@ -47,6 +47,9 @@ pub struct Keyspace {
     /// Where they should be.
     #[prost(message, required, tag = "6")]
     pub rules: Rules,
+    /// The calls per second that each replica serves, or 0 if there is no limit.
+    #[prost(uint32, tag = "7")]
+    pub rate_limit: u32,
 }
 
 /// An empty keyspace without a password is ready at once. Others pass through all phases, from the last to the first.
@@ -83,6 +86,9 @@ pub struct KeyspaceChange {
     /// The new rules, if they change. They must be [valid](Rules::check).
     #[prost(message, optional, tag = "6")]
     pub rules: Option<Rules>,
+    /// The new rate limit, if it changes.
+    #[prost(uint32, optional, tag = "7")]
+    pub rate_limit: Option<u32>,
 }
 
 /// The kinds of changes.
@@ -90,7 +96,7 @@ pub struct KeyspaceChange {
 pub enum KeyspaceAction {
     /// Adds a keyspace.
     Create = 0,
-    /// Changes the quota or the rules.
+    /// Changes the quota, the rate limit or the rules.
     Update = 1,
     /// Begins the next [`KeyspacePhase`].
     Advance = 2,
@@ -245,6 +251,7 @@ pub(super) fn change(
         (_, None) => return Err(Error::KeyspaceNotFound),
         (KeyspaceAction::Update, Some(mut keyspace)) => {
             keyspace.quota_bytes = change.quota_bytes.unwrap_or(keyspace.quota_bytes);
+            keyspace.rate_limit = change.rate_limit.unwrap_or(keyspace.rate_limit);
             if let Some(rules) = &change.rules {
                 // A plan for the old rules must have no effect.
                 keyspace.placement.generation += 1;
@@ -301,10 +308,14 @@ fn create(
         KeyspaceAction::Begin => (Placement::founded(&[change.node]), KeyspacePhase::Loading),
         _ => (placement, KeyspacePhase::Ready),
     };
-    let quota_bytes = change.quota_bytes.unwrap_or(0);
+    let (quota_bytes, rate_limit) =
+        (change.quota_bytes.unwrap_or(0), change.rate_limit.unwrap_or(0));
     store_counts(draft, Counts { created: created + 1, existing: existing + 1 });
     draft.set(meta::keyspace_name(&name), Some(id.encode_to_vec().into()));
-    store(draft, &Keyspace { id, name, quota_bytes, placement, phase: phase.into(), rules });
+    store(
+        draft,
+        &Keyspace { id, name, quota_bytes, placement, phase: phase.into(), rules, rate_limit },
+    );
     Ok(())
 }
 

@@ -54,6 +54,8 @@ pub(super) struct Group<E: Engine> {
     pub(super) memtable_bytes: usize,
     pub(super) row_bytes: RowBytes,
     pub(super) share: Share,
+    /// See [`etcd::Keyspace::rate_limit`]. The frontends apply it, because they serve the reads.
+    pub(super) rate_limit: u32,
     /// Whether frontends read the state, so that the range must stay awake.
     pub(super) is_open: bool,
     /// Whether the range has removed this replica, so that it receives no more entries.
@@ -94,6 +96,7 @@ impl<E: Engine> Group<E> {
             memtable_bytes: 0,
             row_bytes: RowBytes::Unknown,
             share: Share::default(),
+            rate_limit: 0,
             is_open: false,
             is_removed: false,
             requests: 0,
@@ -103,7 +106,8 @@ impl<E: Engine> Group<E> {
 
     pub(super) fn status(&self, replica: &store::Replica) -> RangeStatus {
         let (committed, applied) = (replica.raft().committed().0, self.machine.applied().index);
-        RangeStatus { term: self.term.0, leader: self.leader, committed, applied }
+        let Self { term, leader, rate_limit, .. } = *self;
+        RangeStatus { term: term.0, leader, committed, applied, rate_limit }
     }
 
     /// What holds after each turn, when the group has processed all output of its replica.

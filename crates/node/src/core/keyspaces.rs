@@ -141,6 +141,11 @@ impl<E: Engine> Core<E> {
             if !serves && std::mem::take(&mut turn.group.is_open) {
                 turn.shared.output.moved.push(range);
             }
+            if std::mem::replace(&mut turn.group.rate_limit, keyspace.rate_limit)
+                != keyspace.rate_limit
+            {
+                self.touched.insert(range);
+            }
         }
         let own = placement.on(self.shared.config.node.0);
         let Some(own) = own.filter(|own| own.state() != ReplicaState::Removed) else {

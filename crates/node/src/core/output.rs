@@ -80,6 +80,8 @@ pub struct RangeStatus {
     pub committed: u64,
     /// The index of the last applied entry.
     pub applied: u64,
+    /// See [`etcd::Keyspace::rate_limit`].
+    pub rate_limit: u32,
 }
 
 /// What operators see of the replica of a range.

@@ -276,12 +276,13 @@ impl<E: Engine> Core<E> {
         // A leader that wakes again in the same term must choose other ids for leases.
         config.seed ^= self.shared.wakes.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.shared.wakes += 1;
-        let mut founded_with = None;
+        let (mut founded_with, mut rate_limit) = (None, 0);
         if range != self.shared.config.system_range {
             let Some(keyspace) = self.keyspace(range)? else { return Ok(()) };
             config.limits.quota_bytes = quota_of(&keyspace);
             config.limits.users_count_as_data = true;
             founded_with = Some(founders(&keyspace.placement));
+            rate_limit = keyspace.rate_limit;
         }
         let state = open_range(self.engine(), range, self.shared.limits(range).state)
             .map_err(state_error)?;
@@ -302,7 +303,7 @@ impl<E: Engine> Core<E> {
             machine.skip(applied.0, term.0);
         }
         assert_eq!(machine.applied().index, applied.0, "consensus continues after the state");
-        let group = Group::new(now, range, machine, replica);
+        let group = Group { rate_limit, ..Group::new(now, range, machine, replica) };
         self.ranges.partitions.insert(partitions_of(range)[0]);
         self.ranges.contents.remove(&range);
         self.backlog.range_wakes();

@@ -1,6 +1,6 @@
 //! What the core thread publishes about a range whose keyspace frontends use.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use arc_swap::ArcSwap;
@@ -10,6 +10,7 @@ use store::{NodeId, RangeId};
 use tokio::sync::mpsc;
 
 use super::FEED_COMMITS_MAX;
+use super::rate::Rate;
 use crate::core::RangeStatus;
 
 /// See the module.
@@ -22,6 +23,9 @@ pub(crate) struct Served {
     leader: AtomicU64,
     committed: AtomicU64,
     applied: AtomicU64,
+    rate_limit: AtomicU32,
+    /// How much of that limit the clients have used. Keyspaces without a limit never take this lock.
+    pub(super) rate: Mutex<Rate>,
     /// Why this member no longer serves the keyspace.
     end: OnceLock<Error>,
     /// The number of calls, and how many of them the core thread has counted.
@@ -39,6 +43,8 @@ impl Served {
             leader: AtomicU64::default(),
             committed: AtomicU64::default(),
             applied: AtomicU64::default(),
+            rate_limit: AtomicU32::default(),
+            rate: Mutex::default(),
             end: OnceLock::new(),
             calls: AtomicU64::default(),
             counted: AtomicU64::default(),
@@ -58,7 +64,12 @@ impl Served {
             leader: Some(NodeId(read(&self.leader))).filter(|node| node.0 != 0),
             applied: read(&self.applied),
             committed: read(&self.committed),
+            rate_limit: self.rate_limit(),
         }
+    }
+
+    pub(super) fn rate_limit(&self) -> u32 {
+        self.rate_limit.load(Ordering::Relaxed)
     }
 
     pub(crate) fn set_status(&self, status: RangeStatus) {
@@ -66,6 +77,7 @@ impl Served {
         self.leader.store(status.leader.map_or(0, |node| node.0), Ordering::Relaxed);
         self.committed.store(status.committed, Ordering::Relaxed);
         self.applied.store(status.applied, Ordering::Relaxed);
+        self.rate_limit.store(status.rate_limit, Ordering::Relaxed);
     }
 
     pub(crate) fn ended(&self) -> Option<Error> {

@@ -53,6 +53,9 @@ pub struct Keyspace {
     /// The number of committed entries that its slowest replica lacks.
     #[prost(uint64, tag = "17")]
     pub lag_entries: u64,
+    /// The calls per second that each replica serves. Each 4 KiB of a request or response count as one more call. 0: no limit.
+    #[prost(uint32, tag = "18")]
+    pub rate_limit: u32,
 }
 /// Where the replicas of a keyspace should be. A filter is "key=value" or "key!=value", and refers to the locality of a node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -91,6 +94,9 @@ pub struct KeyspaceCreateRequest {
     /// Where its replicas should be. Absent: anywhere, or like those of copy_of.
     #[prost(message, optional, tag = "6")]
     pub rules: ::core::option::Option<Rules>,
+    /// Its rate limit. 0: none.
+    #[prost(uint32, tag = "7")]
+    pub rate_limit: u32,
 }
 /// Creates a keyspace with data from a snapshot. The only response comes when it is ready.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -138,6 +144,9 @@ pub struct KeyspaceUpdateRequest {
     /// The new rules, if they change.
     #[prost(message, optional, tag = "3")]
     pub rules: ::core::option::Option<Rules>,
+    /// The new rate limit, if it changes. 0: none.
+    #[prost(uint32, optional, tag = "4")]
+    pub rate_limit: ::core::option::Option<u32>,
 }
 /// The keyspace is deleted. Members free its disk space afterwards.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -16,6 +16,7 @@ type Labels = [(&'static str, String); 1];
 struct Row {
     labels: Labels,
     quota_bytes: u64,
+    rate_limit: u32,
     is_leader: bool,
     report: RangeReport,
 }
@@ -23,9 +24,12 @@ struct Row {
 /// The name of each gauge, its description, and how to compute it.
 type Definition = (&'static str, &'static str, fn(&Row) -> u64);
 
-const GAUGES: [Definition; 7] = [
+const GAUGES: [Definition; 8] = [
     ("size_bytes", "The size that counts for the quota", |row| row.report.size_bytes),
     ("quota_bytes", "The quota, or 0", |row| row.quota_bytes),
+    ("rate_limit", "The calls per second that this replica may serve, or 0", |row| {
+        row.rate_limit.into()
+    }),
     ("keys", "The number of keys", |row| row.report.keys),
     ("revision", "The newest revision of this replica", |row| row.report.revision.unsigned_abs()),
     ("has_leader", "Whether this replica knows a leader", |row| row.report.leader.is_some().into()),
@@ -53,6 +57,7 @@ pub(crate) async fn text(member: &Handle) -> Result<String, Error> {
         Row {
             labels: [("keyspace", keyspace.name)],
             quota_bytes: keyspace.quota_bytes,
+            rate_limit: keyspace.rate_limit,
             is_leader,
             report,
         }

@@ -52,9 +52,14 @@ pub(super) async fn administer_locally<B: Backend>(
 
 fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
     let (name, copy_of) = (short(&request.name), short(&request.copy_of));
-    let (quota_bytes, anonymous, rules) =
-        (request.quota_bytes, request.anonymous, audited(&request.rules));
-    json!({ "keyspace": name, "quota_bytes": quota_bytes, "copy_of": copy_of, "anonymous": anonymous, "rules": rules })
+    json!({
+        "keyspace": name,
+        "quota_bytes": request.quota_bytes,
+        "rate_limit": request.rate_limit,
+        "copy_of": copy_of,
+        "anonymous": request.anonymous,
+        "rules": audited(&request.rules),
+    })
 }
 
 fn audited(rules: &Option<pb::Rules>) -> Value {
@@ -80,6 +85,7 @@ fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceChange, Statu
     Ok(KeyspaceChange {
         quota_bytes,
         rules,
+        rate_limit: Some(request.rate_limit),
         ..KeyspaceChange::new(KeyspaceAction::Create, &request.name)
     })
 }
@@ -215,14 +221,18 @@ pub(crate) async fn list<B: Backend>(
 
 pub(crate) async fn update<B: Backend>(
     context: Rc<Context<B>>,
-    pb::KeyspaceUpdateRequest { name, quota_bytes, rules }: pb::KeyspaceUpdateRequest,
+    pb::KeyspaceUpdateRequest { name, quota_bytes, rules, rate_limit }: pb::KeyspaceUpdateRequest,
 ) -> Result<pb::Keyspace, Status> {
-    let arguments =
-        json!({ "keyspace": short(&name), "quota_bytes": quota_bytes, "rules": audited(&rules) });
+    let arguments = json!({
+        "keyspace": short(&name),
+        "quota_bytes": quota_bytes,
+        "rate_limit": rate_limit,
+        "rules": audited(&rules),
+    });
     let (member, caller) = administer(&context, Some(arguments)).await?;
     let rules = checked(rules)?;
-    let change =
-        KeyspaceChange { quota_bytes, rules, ..KeyspaceChange::new(KeyspaceAction::Update, &name) };
+    let unchanged = KeyspaceChange::new(KeyspaceAction::Update, &name);
+    let change = KeyspaceChange { quota_bytes, rules, rate_limit, ..unchanged };
     member.change_keyspace(caller, change).await.map_err(|error| with_name(error, &name))?;
     Ok(describe(&context.frontend, &member, vec![find(&member, &name)?]).await.remove(0))
 }
@@ -305,7 +315,7 @@ pub(super) async fn describe<B: Backend>(
 
 fn combine(keyspace: etcd::Keyspace, state: pb::Keyspace, nodes: &[Node]) -> pb::Keyspace {
     let is_ready = keyspace.phase() == KeyspacePhase::Ready;
-    let etcd::Keyspace { id, name, quota_bytes, placement, rules, .. } = keyspace;
+    let etcd::Keyspace { id, name, quota_bytes, placement, rules, rate_limit, .. } = keyspace;
     let problems = match name == DEFAULT_KEYSPACE {
         true => Vec::new(),
         false => placement::problems(&rules, &placement, state.leader, nodes),
@@ -316,6 +326,7 @@ fn combine(keyspace: etcd::Keyspace, state: pb::Keyspace, nodes: &[Node]) -> pb:
         id,
         name,
         quota_bytes,
+        rate_limit,
         is_ready,
         rules: Some(pb::Rules { replicas, constraints, leader_preferences, survive }),
         problems: problems.iter().map(ToString::to_string).collect(),
