@@ -453,3 +453,28 @@ fn a_node_joins_once_with_a_token_that_has_not_expired() {
     assert_eq!(at(103, NodeAction::Join, "secret"), Ok(2), "the first response may have been lost");
     assert_eq!(at(110, NodeAction::Join, "secret"), Err(Error::JoinTokenInvalid));
 }
+
+#[test]
+fn a_member_that_starts_without_a_locality_keeps_its_last_one() {
+    let mut leader = cluster(&[1], Limits::default());
+    let with = |tiers| Publish { member_id: 1, locality: urls(tiers), ..Publish::default() };
+    let is_published =
+        |leader: &Leader, tiers| etcd::is_published(&leader.machine.view(), &with(tiers)).unwrap();
+    leader.request(Request::Publish(with(&["zone=a"]))).unwrap();
+    leader.request(Request::Publish(with(&[]))).unwrap();
+    assert!(is_published(&leader, &["zone=a"]) && !is_published(&leader, &["zone=b"]));
+    assert!(is_published(&leader, &[]), "otherwise the member would publish again and again");
+}
+
+#[test]
+fn a_recovery_skips_the_generations_and_replica_ids_of_lost_changes() {
+    let mut leader = cluster(&[1, 2, 3], Limits::default());
+    change(&mut leader, KeyspaceAction::Create, "a").unwrap();
+    let current =
+        |leader: &Leader| Keyspaces(&leader.machine.view()).by_id(2).unwrap().unwrap().placement;
+    let before = current(&leader);
+    leader.request(Request::Node(NodeChange::new(NodeAction::SkipLostChanges, 0))).unwrap();
+    let after = current(&leader);
+    assert_eq!(after.replicas, before.replicas);
+    assert!(after.generation > before.generation + 1000 && after.created > before.created + 1000);
+}

@@ -100,7 +100,8 @@ pub fn nodes(view: &View) -> Result<Vec<Node>, Error> {
 pub fn is_published(view: &View, publish: &Publish) -> Result<bool, Error> {
     let row = member::rows(&Draft::new(view, None))?.remove(&publish.member_id);
     Ok(row.is_some_and(|row| {
-        row.feature_level == publish.feature_level && row.locality == publish.locality
+        let has_locality = publish.locality.is_empty() || row.locality == publish.locality;
+        row.feature_level == publish.feature_level && has_locality
     }))
 }
 
