@@ -231,6 +231,13 @@ fn a_node_without_a_replica_serves_the_users_of_a_keyspace() {
             "keyspace=\"a\"",
         )?;
 
+        let token = format!("--token={}", run(&home, "node token")?);
+        let mut twin = cluster.joining_node("twin", &[&token])?;
+        twin.name = "other".to_owned();
+        let twin = cluster.join(twin)?;
+        twin.wait_exit(TIMEOUT)?;
+        refused(Ok(twin.log_end()), "another node has the name other")?;
+
         run(&home, "user add root:admin; user grant-role root root; auth enable")?;
         for line in [
             "node list",

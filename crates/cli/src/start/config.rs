@@ -622,6 +622,19 @@ mod tests {
     }
 
     #[test]
+    fn peers_learn_the_listen_address_unless_the_options_are_those_of_etcd() {
+        let advertised = |initial_cluster: Option<&str>| {
+            let config = start(|flags| {
+                flags.listen_peer_urls = some("http://10.0.0.7:2390");
+                flags.initial_cluster = initial_cluster.map(str::to_owned);
+            });
+            config.unwrap().advertise_peer_urls[0].to_string()
+        };
+        assert_eq!(advertised(None), "http://10.0.0.7:2390");
+        assert_eq!(advertised(Some("default=http://localhost:2380")), DEFAULT_PEER_URL);
+    }
+
+    #[test]
     fn a_member_never_advertises_all_addresses_by_itself() {
         let config = start(|flags| {
             flags.listen_client_urls = some("http://0.0.0.0:2379");
