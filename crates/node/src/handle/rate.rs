@@ -14,6 +14,9 @@ const BURST: Duration = Duration::from_secs(1);
 /// The longest wait of a call. Clients of etcd usually give up after five seconds.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
+/// Waiting calls begin together, at multiples of this time. Otherwise each would need its own messages and its own sync.
+const STEP: Duration = Duration::from_millis(20);
+
 /// A large message delays later calls by at most this time, so that one list cannot block its keyspace for minutes.
 const DEBT_MAX: Duration = Duration::from_secs(10);
 
@@ -38,7 +41,10 @@ pub(crate) struct Rate {
 
 impl Rate {
     fn admit(&mut self, now: Duration, limit: u32, bytes: usize) -> Admission {
-        let wait = self.used_until.saturating_sub(now + BURST);
+        let wait = match self.used_until.saturating_sub(BURST) {
+            at if at <= now => Duration::ZERO,
+            at => next_step(at) - now,
+        };
         if wait > WAIT_MAX {
             return Admission::Refuse(WAIT_MAX);
         }
@@ -51,6 +57,13 @@ impl Rate {
         let cost = Duration::from_secs(calls as u64) / limit;
         self.used_until = (self.used_until.max(now) + cost).min(now + BURST + DEBT_MAX);
     }
+}
+
+/// Rounds up to a multiple of [`STEP`].
+fn next_step(at: Duration) -> Duration {
+    const _: () =
+        assert!(1000_u32.is_multiple_of(STEP.subsec_millis()), "each second begins with a step");
+    Duration::new(at.as_secs(), at.subsec_nanos().next_multiple_of(STEP.subsec_nanos()))
 }
 
 impl Handle {
@@ -89,7 +102,7 @@ mod tests {
         let mut rate = Rate::default();
         let calls: Vec<_> = (0..1000).map(|_| rate.admit(HOUR, 100, 10)).collect();
         assert_eq!(calls[..=100], [AT_ONCE; 101], "an idle hour allows a burst of one second");
-        assert_eq!(calls[150], Admission::Begin(Duration::from_millis(500)));
+        assert_eq!(calls[149..=150], [Admission::Begin(Duration::from_millis(500)); 2]);
         assert_eq!(calls[400], Admission::Begin(WAIT_MAX));
         assert_eq!(calls[401..], [Admission::Refuse(WAIT_MAX); 599]);
         let later = HOUR + WAIT_MAX + Duration::from_millis(10);
