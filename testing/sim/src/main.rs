@@ -42,6 +42,13 @@ fn dispatch() -> Result<ExitCode> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let (command, rest) =
         args.split_first().map_or(("help", &[][..]), |(first, rest)| (first, rest));
+    if args.iter().any(|arg| arg == "--help" || arg == "-h") {
+        print!("{HELP}");
+        return Ok(ExitCode::SUCCESS);
+    }
+    if let Some(unknown) = rest.iter().find(|arg| arg.starts_with('-') && !is_option(arg)) {
+        bail!("unknown option {unknown}\n\n{HELP}");
+    }
     match command {
         "run" => run(rest),
         "plan" => {
@@ -49,12 +56,17 @@ fn dispatch() -> Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         "replay" | "hash" | "shrink" | "trace" => simulate(command, rest),
-        "help" | "--help" | "-h" => {
+        "help" => {
             print!("{HELP}");
             Ok(ExitCode::SUCCESS)
         }
         other => bail!("unknown command {other:?}\n\n{HELP}"),
     }
+}
+
+/// Whether the help describes this option.
+fn is_option(arg: &str) -> bool {
+    HELP.split(|letter: char| letter != '-' && !letter.is_alphabetic()).any(|word| word == arg)
 }
 
 /// Executes a command for a single plan, with the selected variant.
