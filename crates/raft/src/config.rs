@@ -47,6 +47,9 @@ pub struct Config {
     /// The size of the cache of recent entries, in bytes. Entries that are not yet durable or not yet committed always
     /// stay in memory, even beyond this limit.
     pub recent_bytes_max: usize,
+    /// Whether that cache keeps applied entries for peers that may need them after an election. Without this, only a leader
+    /// keeps them, and only until all peers have them. That saves memory on a node with many groups.
+    pub caches_for_elections: bool,
     /// The maximum number of reads that wait for confirmation. Must be greater than zero.
     pub reads_pending_max: usize,
     /// The maximum number of rounds of heartbeats that confirm reads at the same time. Must be greater than zero. Reads
@@ -72,6 +75,7 @@ impl Config {
             committed_bytes_max: 4 << 20,
             applying_bytes_max: 32 << 20,
             recent_bytes_max: 16 << 20,
+            caches_for_elections: true,
             reads_pending_max: 65_536,
             read_rounds_max: 4,
         }

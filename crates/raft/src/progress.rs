@@ -214,9 +214,9 @@ impl Progress {
         self.support.is_some() && self.absent_since.is_none()
     }
 
-    /// Whether the peer has the whole log up to `last`, and has reported the commit index.
-    pub(crate) fn is_up_to_date(&self, last: LogIndex, committed: LogIndex) -> bool {
-        self.flow == Flow::Replicate && self.matched == last && self.commit_reported >= committed
+    /// Whether the peer has the whole log up to `last`.
+    pub(crate) fn has_all(&self, last: LogIndex) -> bool {
+        self.flow == Flow::Replicate && self.matched == last
     }
 
     /// The entry before the next one to send.

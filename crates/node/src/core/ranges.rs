@@ -192,6 +192,7 @@ impl<E: Engine> Core<E> {
             if !has_leases {
                 self.ranges.contents.insert(range, Contents::of(group).map_err(state_error)?);
                 self.drop_group(range);
+                self.shared.store.raft_mut(range).into_iter().for_each(raft::Raft::free_memory);
             }
         }
         Ok(())

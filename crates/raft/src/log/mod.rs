@@ -281,6 +281,14 @@ impl Log {
         }
     }
 
+    /// Removes the entries up to `last` from memory, as far as they are applied and durable.
+    pub(crate) fn evict_up_to(&mut self, last: LogIndex) {
+        let last = last.min(self.applied).min(self.durable);
+        while self.tail.front().is_some_and(|entry| entry.index <= last) {
+            self.pop_front();
+        }
+    }
+
     /// Frees unused memory.
     pub(crate) fn shrink(&mut self) {
         self.tail.shrink_to_fit();

@@ -11,6 +11,10 @@
 //! With leader support (`fortify.rs`), most followers need no heartbeats, and a supporting follower counts as if it had
 //! just responded. If no follower needs heartbeats and the leader does not have to wait for anything else, the timer is
 //! off.
+//!
+//! A follower does not respond to a new commit index, and the message may be lost. So the leader asks for it with a
+//! heartbeat, but only after an election timeout without a response. In a group with occasional proposals, the next
+//! append usually repeats the commit index before that.
 
 use std::time::Duration;
 
@@ -25,6 +29,9 @@ use super::{Raft, Role};
 enum Pace {
     /// Never: the peer is up to date and supports the leader, or it is probably down.
     Never,
+    /// Once, by this time: the peer has all entries and supports the leader, but has not reported the commit index that
+    /// it was sent.
+    Once(Duration),
     /// At every heartbeat interval.
     Normal,
     /// Every [`SLOW_TIMEOUTS`] election timeouts: the peer does not respond, and the leader does not need it for a
@@ -112,7 +119,7 @@ impl Raft {
     fn send_due_heartbeats(&mut self, slow_due: bool) {
         let Role::Leader(leader) = &self.role else { return };
         let is_due = |&id: &ReplicaId| match self.pace(leader, id) {
-            Pace::Normal => true,
+            Pace::Normal | Pace::Once(_) => true,
             Pace::Slow => slow_due,
             Pace::Never => false,
         };
@@ -138,10 +145,13 @@ impl Raft {
         }
         let timeout = self.config.election_timeout;
         let is_idle = peer.supports_leader()
-            && peer.is_up_to_date(self.log.last_index(), self.log.committed())
+            && peer.has_all(self.log.last_index())
             && !leader.reads.wait_for(peer.round);
-        if is_idle || peer.is_absent(self.now, timeout) {
+        let (committed, ask_at) = (self.log.committed(), peer.last_response + timeout);
+        if (is_idle && peer.commit_reported >= committed) || peer.is_absent(self.now, timeout) {
             Pace::Never
+        } else if is_idle && peer.commit_sent >= committed && self.now < ask_at {
+            Pace::Once(ask_at)
         } else if peer.is_unresponsive(self.now, 2 * timeout) && self.is_supported_by_quorum(leader)
         {
             Pace::Slow
@@ -153,8 +163,15 @@ impl Raft {
     /// Switches the leader's timers on or off, depending on what it waits for.
     pub(super) fn schedule_heartbeats(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
-        let any = |pace| leader.peers.ids().any(|id| self.pace(leader, id) == pace);
-        let (any_normal, any_slow) = (any(Pace::Normal), any(Pace::Slow));
+        let (mut any_normal, mut any_slow, mut once) = (false, false, None::<Duration>);
+        for id in leader.peers.ids() {
+            match self.pace(leader, id) {
+                Pace::Never => {}
+                Pace::Once(at) => once = Some(once.map_or(at, |other| other.min(at))),
+                Pace::Normal => any_normal = true,
+                Pace::Slow => any_slow = true,
+            }
+        }
         // Check-quorum needs the timer while the leader depends on responses, or on its own disk.
         let may_step_down =
             !self.is_supported_by_quorum(leader) || self.writes.oldest_begun_at().is_some();
@@ -165,10 +182,13 @@ impl Raft {
         let deadline = self.now + self.config.heartbeat_interval;
         let slow_deadline = self.now + self.config.election_timeout * SLOW_TIMEOUTS;
         let Role::Leader(leader) = &mut self.role else { return };
-        if is_on && !leader.sends_heartbeats {
-            leader.heartbeat_deadline = deadline;
+        if is_on {
+            let running = leader.sends_heartbeats.then_some(leader.heartbeat_deadline);
+            leader.heartbeat_deadline = running.map_or(deadline, |running| running.min(deadline));
+        } else if let Some(at) = once {
+            leader.heartbeat_deadline = at;
         }
-        leader.sends_heartbeats = is_on;
+        leader.sends_heartbeats = is_on || once.is_some();
         leader.slow_heartbeat_deadline =
             any_slow.then(|| leader.slow_heartbeat_deadline.unwrap_or(slow_deadline));
         leader.leave_joint_deadline = leave_joint_deadline;

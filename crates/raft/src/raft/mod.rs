@@ -324,9 +324,20 @@ impl Raft {
         self.flush_leader();
         self.flush_acknowledgement();
         self.flush_write();
-        self.log.evict(self.config.recent_bytes_max);
+        self.evict();
         let ready = self.out.take();
         (ready != Ready::default()).then_some(ready)
+    }
+
+    fn evict(&mut self) {
+        self.log.evict(self.config.recent_bytes_max);
+        if !self.config.caches_for_elections {
+            let slowest = match &self.role {
+                Role::Leader(leader) => leader.peers.iter().map(|(_, peer)| peer.matched).min(),
+                _ => None,
+            };
+            self.log.evict_up_to(slowest.unwrap_or(self.log.last_index()));
+        }
     }
 
     /// Every method that takes an input or the time begins with this call.

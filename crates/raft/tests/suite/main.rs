@@ -15,6 +15,7 @@
 mod checks;
 mod cluster;
 mod golden;
+mod idle;
 mod paper;
 mod quorum;
 mod regressions;

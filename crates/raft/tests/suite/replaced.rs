@@ -7,7 +7,7 @@ use raft::{Body, Epoch, Input};
 use crate::cluster::{Cluster, data, id};
 
 /// Three replicas. The first one leads, and the others support it.
-fn fortified() -> Cluster {
+pub(crate) fn fortified() -> Cluster {
     let mut cluster = Cluster::with(3, |config| config.fortify = true);
     cluster.elect(1);
     let (term, leader) = (cluster.raft(1).term(), id(1));

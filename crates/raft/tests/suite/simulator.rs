@@ -222,6 +222,7 @@ impl Simulator {
         config.pre_vote = self.profile.pre_vote;
         config.check_quorum = self.profile.check_quorum;
         config.fortify = self.profile.fortify && !self.old_version.contains(&id);
+        config.caches_for_elections = id.get() != 2;
         if self.profile.small_limits {
             let rng = &mut self.rng;
             config.append_bytes_max = if rng.chance(500) { 1 } else { rng.size(1, 200) };

@@ -533,7 +533,8 @@ impl Host {
             ..raft::Config::new(replica, seed)
         };
         let local = self.clock.monotonic(now);
-        let config = self.core_config(profile, machine, raft_config.clone());
+        let of_keyspaces = raft::Config { caches_for_elections: false, ..raft_config.clone() };
+        let config = self.core_config(profile, machine, of_keyspaces);
         let raft = Raft::new(local, raft_config, restored).map_err(|error| error.to_string())?;
         let revision = state.revision();
         let frontend = Frontend::new(&profile.frontend, self.id, seed, revision);
