@@ -264,7 +264,7 @@ errors! {
     /// See [`check_keyspace_name`](crate::check_keyspace_name).
     KeyspaceNameInvalid: InvalidArgument, Never, NotApplied, "quorate: the name of a keyspace must have 1 to 63 lowercase letters, digits and inner hyphens";
     /// The keyspace `default` has no record that could change.
-    KeyspaceIsDefault: InvalidArgument, Never, NotApplied, "quorate: the keyspace default cannot be deleted, is on every node, has no rate limit, and --quota-backend-bytes sets its quota";
+    KeyspaceIsDefault: InvalidArgument, Never, NotApplied, "quorate: the keyspace default cannot be changed or deleted: it is on every node, has no rate limit, and --quota-backend-bytes sets its quota";
     /// See [`Limits::keyspaces_max`](crate::Limits::keyspaces_max).
     TooManyKeyspaces: ResourceExhausted, Never, NotApplied, "quorate: too many keyspaces: see --max-keyspaces";
     /// A member has not published the current [`FEATURE_LEVEL`](crate::FEATURE_LEVEL).
@@ -290,8 +290,8 @@ errors! {
     ResponseTooLong: ResourceExhausted, Never, Unknown, "quorate: the response is too long to be forwarded from the leader: send the request to the leader, or read fewer keys";
     /// See [`Limits::response_bytes_max`](crate::Limits::response_bytes_max).
     WriteReturnsTooMuch: ResourceExhausted, Never, NotApplied, "quorate: this write would return too much: read fewer keys with it, or raise --client-memory-bytes";
-    /// Too many calls wait for the [rate limit](crate::Keyspace::rate_limit).
-    RateLimited: ResourceExhausted, Later, NotApplied, "quorate: the keyspace exceeds its rate limit: send fewer calls, or raise it with `quorate keyspace update --rate-limit`";
+    /// The call has waited too long for the [rate limit](crate::Keyspace::rate_limit).
+    RateLimited: ResourceExhausted, Later, NotApplied, "quorate: the keyspace exceeds its rate limit: make fewer or smaller calls, or raise it with `quorate keyspace update --rate-limit`";
 }
 
 #[cfg(test)]

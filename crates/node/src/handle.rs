@@ -20,7 +20,6 @@ use tokio::sync::{Notify, mpsc, oneshot};
 pub(crate) use calls::Calls;
 pub use keyspaces::{Access, Content};
 pub use nodes::{Forwarded, ForwardedClient};
-pub use rate::Admission;
 pub(crate) use served::Served;
 
 use crate::Engine;

@@ -161,15 +161,18 @@ impl Call {
         ) || [keyspaces::SERVICE, nodes::SERVICE, peer::SERVICE].contains(&self.names().0)
     }
 
-    /// Whether the rate limit of a keyspace applies to this method. Monitoring and leases must keep working above the limit.
+    /// Whether the rate limit of a keyspace applies to this method. Above the limit, monitoring must keep
+    /// working, and clients must be able to keep their leases and to release their locks.
     pub(crate) fn has_rate_limit(self) -> bool {
         !matches!(
             self,
             Call::Status
-                | Call::MemberList
                 | Call::HealthCheck
                 | Call::HealthWatch
                 | Call::LeaseKeepAlive
+                | Call::LeaseRevoke
+                | Call::Unlock
+                | Call::Resign
                 | Call::Watch
         )
     }

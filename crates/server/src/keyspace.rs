@@ -143,8 +143,13 @@ impl<B: Backend> Keyspaces<B> {
 
 /// Converts an error, and names the keyspace in it if it is about one.
 pub(crate) fn with_name(error: Error, name: &str) -> Status {
-    let is_about_name =
-        matches!(error, Error::KeyspaceNotFound | Error::KeyspaceExists | Error::KeyspaceNotReady);
+    let is_about_name = matches!(
+        error,
+        Error::KeyspaceNotFound
+            | Error::KeyspaceExists
+            | Error::KeyspaceNotReady
+            | Error::RateLimited
+    );
     let mut status = Status::from(error);
     if is_about_name {
         status.message =

@@ -15,7 +15,7 @@ use etcd::{Caller, Code, Error, Need, Request as EtcdRequest};
 use http::StatusCode;
 use http2::{Head, Method, StreamId};
 use mvcc::View;
-use node::{Admission, Handle};
+use node::Handle;
 use prost::Message;
 use tokio::sync::mpsc;
 
@@ -31,12 +31,15 @@ use crate::grpc::metadata::{self, deadline_exceeded, is_grpc};
 use crate::grpc::status::code_name;
 use crate::grpc::{Messages, Metadata, Status, decode, encode, operations};
 use crate::http::{self as pages, Body};
-use crate::keyspace::Keyspace;
+use crate::keyspace::{Keyspace, with_name};
 use crate::read_index::{linearizable_view, wait_for_staleness};
 use crate::service::{
     auth, election, health, keyspaces, lease, lock, maintenance, members, nodes, peer,
     range_stream, recovery, requests, watch,
 };
+
+/// The longest wait for a rate limit. Clients of etcd usually give up after five seconds.
+const RATE_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// A running gRPC call.
 pub(crate) struct Context<B: Backend> {
@@ -56,6 +59,8 @@ pub(crate) struct Context<B: Backend> {
     charge: RefCell<Charge>,
     /// When the call has begun, or has passed the rate limit. That wait says nothing about the health of the member.
     began: Cell<Instant>,
+    /// The time after which the client gives up.
+    timeout: Option<Duration>,
     require_leader: bool,
     /// Whether the status must include the version of Quorate.
     pub(crate) wants_version: bool,
@@ -143,6 +148,7 @@ fn begin<B: Backend>(
         audit: RefCell::default(),
         charge: RefCell::new(charge),
         began: Cell::new(Instant::now()),
+        timeout: metadata.as_ref().ok().and_then(|metadata| metadata.timeout),
         require_leader: metadata.as_ref().is_ok_and(|metadata| metadata.require_leader),
         wants_version: metadata.as_ref().is_ok_and(|metadata| metadata.wants_version),
         staleness_max: staleness_max.filter(|_| call.may_be_stale()),
@@ -269,7 +275,7 @@ impl<B: Backend> Context<B> {
         }
         // Without the pin, the future of each call would have space for two of these.
         let running = pin!(dispatch(self, messages));
-        match metadata.timeout {
+        match self.timeout {
             None => running.await,
             Some(timeout) => tokio::time::timeout(timeout, running)
                 .await
@@ -403,7 +409,9 @@ impl<B: Backend> Context<B> {
             let (path, peer) = (self.call.path(), self.peer());
             tracing::warn!(path, %peer, code = ?status.code, error = %status.message, "call failed");
         }
-        if took > self.frontend.config.slow_request && !self.call.may_wait() {
+        // Only the node with the replica knows whether a call has waited for a rate limit.
+        let may_wait = self.call.may_wait() || self.remote.is_some();
+        if took > self.frontend.config.slow_request && !may_wait {
             self.slow(took, failed);
         }
     }
@@ -434,7 +442,7 @@ impl<B: Backend> Context<B> {
     }
 
     /// The member, if a rate limit applies to this call.
-    fn rate_limited(&self) -> Option<&Handle> {
+    pub(crate) fn rate_limited(&self) -> Option<&Handle> {
         let member = self.keyspace.backend.member().filter(|member| member.rate_limit().is_some());
         member.filter(|_| self.call.has_rate_limit() && !self.client().is_member)
     }
@@ -444,16 +452,16 @@ impl<B: Backend> Context<B> {
         if self.keyspace.is_auth_enabled()? && !matches!(self.caller().await, Ok(Caller::User(_))) {
             return Ok(());
         }
-        let (wait, outcome) = match member.admit(bytes) {
-            Admission::Begin(Duration::ZERO) => return Ok(()),
-            Admission::Begin(wait) => (wait, Ok(())),
-            Admission::Refuse(wait) => (wait, Err(Error::RateLimited.into())),
-        };
+        if member.try_admit(bytes) {
+            return Ok(());
+        }
         self.frontend.metrics.rate_limited_calls.inc();
-        let until = Instant::now() + wait;
-        self.began.set(until);
-        tokio::time::sleep_until(until.into()).await;
-        outcome
+        // The call must have time to run before its client gives up.
+        let wait = self.timeout.map_or(RATE_WAIT_MAX, |timeout| RATE_WAIT_MAX.min(timeout / 2));
+        self.began.set(Instant::now() + wait);
+        let admitted = tokio::time::timeout(wait, member.admit(bytes)).await;
+        self.began.set(Instant::now());
+        admitted.map_err(|_| with_name(Error::RateLimited, member.keyspace_name()))
     }
 
     /// Reads the message of a call that has exactly one. Decoding it is a separate step, so that the code that waits for a

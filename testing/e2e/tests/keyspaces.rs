@@ -192,10 +192,17 @@ fn a_rate_limit_delays_only_the_users_of_its_own_keyspace() {
         })?;
         let before = delayed()?;
         ensure!(before > 0);
-        etcdctl(&a, "member list --user root:secret")?;
-        run(&main, "keyspace update a --rate-limit 0")?;
+        etcdctl(&a, "endpoint status --user root:secret")?;
+        run(&main, "keyspace update a --rate-limit 100000")?;
         etcdctl(&a, get)?;
         assert_eq!(delayed()?, before);
+
+        run(&main, "keyspace update b --rate-limit 1")?;
+        let lease = json(run(&b, "lease grant 600 -w json"))?["ID"].as_i64().context("an id")?;
+        let save = format!("snapshot save {}", cluster.file("b.db").display());
+        let is_refused = || refused(etcdctl(&b, &save), "keyspace b exceeds").ok();
+        wait_for("the limit for snapshots", TIMEOUT, is_refused)?;
+        run(&b, &format!("lease keep-alive --once {lease:x}; lease revoke {lease:x}"))?;
         Ok(())
     })());
 }

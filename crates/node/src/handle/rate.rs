@@ -1,9 +1,10 @@
-//! Limits the calls per second that one node serves for a keyspace.
+//! Limits the calls per second that one node serves for a keyspace, with a token bucket.
 //!
-//! This is the generic cell rate algorithm (ITU-T I.371, annex A), a token bucket that needs only one number. A call above
-//! the limit waits instead of failing, because most clients would repeat it at once, and so cause more load.
+//! A call above the limit waits in a queue instead of failing, because most clients would repeat it at once, and so cause more
+//! load. It takes its tokens only when it begins. So a call that gives up costs nothing, and waiting calls notice both large
+//! responses and a new limit.
 
-use std::sync::PoisonError;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::Handle;
@@ -11,59 +12,46 @@ use super::Handle;
 /// A keyspace that has not used its limit for this time can make up for it at once.
 const BURST: Duration = Duration::from_secs(1);
 
-/// The longest wait of a call. Clients of etcd usually give up after five seconds.
-const WAIT_MAX: Duration = Duration::from_secs(3);
-
-/// Waiting calls begin together, at multiples of this time. Otherwise each would need its own messages and its own sync.
+/// Waiting calls begin together, at this interval. Otherwise each would need its own messages and its own sync.
 const STEP: Duration = Duration::from_millis(20);
 
-/// A large message delays later calls by at most this time, so that one list cannot block its keyspace for minutes.
+/// Large messages delay later calls by at most this time, so that one list cannot block its keyspace for minutes.
 const DEBT_MAX: Duration = Duration::from_secs(10);
 
 /// A request or response counts as one more call for each of these numbers of bytes.
 const BYTES_PER_CALL: usize = 4 << 10;
 
-/// What a call does because of the rate limit of its keyspace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Admission {
-    /// It begins after this time, which is zero below the limit.
-    Begin(Duration),
-    /// Too many calls are waiting. This one fails after this time, and does not count.
-    Refuse(Duration),
-}
-
 /// See the module.
 #[derive(Default)]
-pub(crate) struct Rate {
-    /// The earlier calls have used the limit up to this time.
-    used_until: Duration,
+pub(super) struct Rate {
+    bucket: Mutex<Bucket>,
+    /// The first waiting call holds this lock, and the others receive it in the order of their arrival.
+    queue: tokio::sync::Mutex<()>,
 }
 
-impl Rate {
-    fn admit(&mut self, now: Duration, limit: u32, bytes: usize) -> Admission {
-        let wait = match self.used_until.saturating_sub(BURST) {
-            at if at <= now => Duration::ZERO,
-            at => next_step(at) - now,
-        };
-        if wait > WAIT_MAX {
-            return Admission::Refuse(WAIT_MAX);
+#[derive(Default)]
+struct Bucket {
+    /// The number of calls that the limit had not made up for at the time `at`.
+    used: f64,
+    at: Duration,
+}
+
+impl Bucket {
+    /// Counts a call if the limit allows it now.
+    fn admit(&mut self, now: Duration, limit: u32, bytes: usize) -> bool {
+        self.count(now, limit, 0);
+        let is_allowed = self.used + 1.0 <= f64::from(limit) * BURST.as_secs_f64();
+        if is_allowed {
+            self.count(now, limit, 1 + bytes / BYTES_PER_CALL);
         }
-        self.count(now, limit, 1 + bytes / BYTES_PER_CALL);
-        Admission::Begin(wait)
+        is_allowed
     }
 
     fn count(&mut self, now: Duration, limit: u32, calls: usize) {
-        assert!(limit > 0, "the keyspace has a limit");
-        let cost = Duration::from_secs(calls as u64) / limit;
-        self.used_until = (self.used_until.max(now) + cost).min(now + BURST + DEBT_MAX);
+        let calls_in = |time: Duration| f64::from(limit) * time.as_secs_f64();
+        let used = (self.used - calls_in(now.saturating_sub(self.at))).max(0.0) + calls as f64;
+        *self = Self { used: used.min(calls_in(BURST + DEBT_MAX)), at: self.at.max(now) };
     }
-}
-
-/// Rounds up to a multiple of [`STEP`].
-fn next_step(at: Duration) -> Duration {
-    const _: () =
-        assert!(1000_u32.is_multiple_of(STEP.subsec_millis()), "each second begins with a step");
-    Duration::new(at.as_secs(), at.subsec_nanos().next_multiple_of(STEP.subsec_nanos()))
 }
 
 impl Handle {
@@ -73,20 +61,33 @@ impl Handle {
         Some(self.served.rate_limit()).filter(|&limit| limit > 0)
     }
 
-    /// Counts a call whose request has this size against the [rate limit](Handle::rate_limit).
+    /// Counts a call whose request has this size against the [rate limit](Handle::rate_limit), if it need not wait.
     #[must_use]
-    pub fn admit(&self, request_bytes: usize) -> Admission {
-        let Some(limit) = self.rate_limit() else { return Admission::Begin(Duration::ZERO) };
-        let mut rate = self.served.rate.lock().unwrap_or_else(PoisonError::into_inner);
-        rate.admit(self.now(), limit, request_bytes)
+    pub fn try_admit(&self, request_bytes: usize) -> bool {
+        self.served.rate.queue.try_lock().is_ok_and(|_first| self.admit_first(request_bytes))
     }
 
-    /// Counts a response of this size against the [rate limit](Handle::rate_limit). A large one delays later calls.
+    /// Waits until the rate limit allows such a call, and counts it. If the future is dropped, the call does not count.
+    pub async fn admit(&self, request_bytes: usize) {
+        let _first = self.served.rate.queue.lock().await;
+        while !self.admit_first(request_bytes) {
+            tokio::time::sleep(STEP).await;
+        }
+    }
+
+    /// Counts a response of this size against the rate limit. A large one delays later calls.
     pub fn count_response(&self, bytes: usize) {
         if let Some(limit) = self.rate_limit().filter(|_| bytes >= BYTES_PER_CALL) {
-            let mut rate = self.served.rate.lock().unwrap_or_else(PoisonError::into_inner);
-            rate.count(self.now(), limit, bytes / BYTES_PER_CALL);
+            self.bucket().count(self.now(), limit, bytes / BYTES_PER_CALL);
         }
+    }
+
+    fn admit_first(&self, bytes: usize) -> bool {
+        self.rate_limit().is_none_or(|limit| self.bucket().admit(self.now(), limit, bytes))
+    }
+
+    fn bucket(&self) -> MutexGuard<'_, Bucket> {
+        self.served.rate.bucket.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -94,28 +95,31 @@ impl Handle {
 mod tests {
     use super::*;
 
-    const AT_ONCE: Admission = Admission::Begin(Duration::ZERO);
-    const HOUR: Duration = Duration::from_secs(3600);
+    /// How many of a thousand small calls may begin at this second.
+    fn admitted(bucket: &mut Bucket, second: f64, limit: u32) -> usize {
+        (0..1000).filter(|_| bucket.admit(Duration::from_secs_f64(second), limit, 10)).count()
+    }
 
     #[test]
-    fn calls_wait_after_a_burst_and_fail_if_too_many_wait() {
-        let mut rate = Rate::default();
-        let calls: Vec<_> = (0..1000).map(|_| rate.admit(HOUR, 100, 10)).collect();
-        assert_eq!(calls[..=100], [AT_ONCE; 101], "an idle hour allows a burst of one second");
-        assert_eq!(calls[149..=150], [Admission::Begin(Duration::from_millis(500)); 2]);
-        assert_eq!(calls[400], Admission::Begin(WAIT_MAX));
-        assert_eq!(calls[401..], [Admission::Refuse(WAIT_MAX); 599]);
-        let later = HOUR + WAIT_MAX + Duration::from_millis(10);
-        assert_eq!(rate.admit(later, 100, 10), AT_ONCE, "refused calls do not count");
+    fn an_idle_keyspace_can_make_up_for_one_second() {
+        let mut bucket = Bucket::default();
+        assert_eq!(admitted(&mut bucket, 3600.0, 100), 100);
+        assert_eq!(admitted(&mut bucket, 3600.5, 100), 50, "refused calls do not count");
     }
 
     #[test]
     fn large_messages_delay_later_calls_for_a_limited_time() {
-        let mut rate = Rate::default();
-        assert_eq!(rate.admit(HOUR, 100, 299 * BYTES_PER_CALL), AT_ONCE);
-        assert_eq!(rate.admit(HOUR, 100, 0), Admission::Begin(Duration::from_secs(2)));
-        rate.count(HOUR, 1, (1 << 30) / BYTES_PER_CALL);
-        assert_eq!(rate.admit(HOUR, 100, 0), Admission::Refuse(WAIT_MAX));
-        assert_eq!(rate.admit(HOUR + DEBT_MAX, 100, 0), AT_ONCE);
+        let mut bucket = Bucket::default();
+        assert!(bucket.admit(Duration::ZERO, 100, 299 * BYTES_PER_CALL));
+        assert_eq!([2.0, 2.5].map(|second| admitted(&mut bucket, second, 100)), [0, 50]);
+        bucket.count(Duration::from_secs(3), 100, (1 << 30) / BYTES_PER_CALL);
+        assert_eq!([13.0, 13.5].map(|second| admitted(&mut bucket, second, 100)), [0, 50]);
+    }
+
+    #[test]
+    fn a_higher_limit_has_an_effect_at_once() {
+        let mut bucket = Bucket::default();
+        bucket.count(Duration::ZERO, 10, 1_000_000);
+        assert_eq!(admitted(&mut bucket, 0.0, 500), 390);
     }
 }

@@ -24,8 +24,8 @@ pub(crate) struct Served {
     committed: AtomicU64,
     applied: AtomicU64,
     rate_limit: AtomicU32,
-    /// How much of that limit the clients have used. Keyspaces without a limit never take this lock.
-    pub(super) rate: Mutex<Rate>,
+    /// How much of that limit the clients have used.
+    pub(super) rate: Rate,
     /// Why this member no longer serves the keyspace.
     end: OnceLock<Error>,
     /// The number of calls, and how many of them the core thread has counted.
@@ -44,7 +44,7 @@ impl Served {
             committed: AtomicU64::default(),
             applied: AtomicU64::default(),
             rate_limit: AtomicU32::default(),
-            rate: Mutex::default(),
+            rate: Rate::default(),
             end: OnceLock::new(),
             calls: AtomicU64::default(),
             counted: AtomicU64::default(),

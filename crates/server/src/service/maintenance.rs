@@ -216,6 +216,7 @@ pub(crate) async fn snapshot<B: Backend>(
     let config = std::sync::Arc::clone(&keyspace.config);
     let metrics = std::sync::Arc::clone(&keyspace.metrics);
     let (call, pacer) = (context.call, keyspace.backend.pacer());
+    let limited = context.rate_limited().cloned();
     let work = move |sender: MessageSender| {
         let _permit = permit;
         let scratch = Scratch {
@@ -237,6 +238,7 @@ pub(crate) async fn snapshot<B: Backend>(
                 version: snapshot::STORAGE_VERSION.to_owned(),
             })?;
             metrics.sent(call, bytes.len());
+            limited.iter().for_each(|member| member.count_response(bytes.len()));
             pacer.pause();
             if sender.send(bytes).is_err() {
                 return Ok(());
