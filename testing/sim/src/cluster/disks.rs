@@ -15,9 +15,10 @@ use crate::check::{Finding, Rules};
 
 /// The maximum number of writes before a sync.
 const GROUP_MAX: usize = 64;
-/// The number of flushes after which the state engine must contain some new data. The core is flushed at least every 500
-/// ms, and the longest interval between checkpoints is 5 s.
+/// The state engine must contain some new data after both of these numbers. Time alone does not count the pauses of a
+/// process, and a busy core is flushed thousands of times between two checkpoints.
 const UNWRITTEN_FLUSHES_MAX: u32 = 10_000;
+const UNWRITTEN_INTERVALS_MAX: u64 = 2;
 
 impl Cluster {
     /// Appends the waiting writes and begins a sync.
@@ -180,6 +181,9 @@ impl Cluster {
     /// Checks after a flush that checkpoints continue.
     pub(super) fn check_checkpoints(&mut self, id: NodeId) -> Result<(), Finding> {
         let slows_down_at = super::host::memtable_bytes_max(&self.plan.profile) / 2;
+        let patience =
+            Duration::from_micros(UNWRITTEN_INTERVALS_MAX * self.plan.profile.checkpoint_us);
+        let now = self.now;
         let Some(process) = self.process(id) else { return Ok(()) };
         let (bytes, percent) = (process.core.memtable_bytes(), process.core.background_percent());
         if bytes > slows_down_at && percent < 100 {
@@ -188,10 +192,10 @@ impl Cluster {
         }
         let state = process.core.machine().state();
         let written = state.durable();
-        let (last, flushes) = process.last_written;
+        let (last, flushes, since) = process.last_written;
         let is_same = written == last && written != state.applied();
-        process.last_written = (written, if is_same { flushes + 1 } else { 0 });
-        if flushes > UNWRITTEN_FLUSHES_MAX {
+        process.last_written = if is_same { (last, flushes + 1, since) } else { (written, 0, now) };
+        if flushes > UNWRITTEN_FLUSHES_MAX && now > since + patience {
             let what = format!("n{:x}: {:?} of {:?}", id.0, state.durable(), state.applied());
             return Err(("applied entries are written to the state engine", what));
         }

@@ -162,8 +162,8 @@ pub(crate) struct Process {
     pub(crate) retry_at: Option<Duration>,
     /// The task that the checkpoint thread is running.
     pub(crate) job: Option<Task<Engine>>,
-    /// The last entry in the state engine, and the number of flushes since it was written, if newer ones exist.
-    pub(crate) last_written: (mvcc::AppliedMark, u32),
+    /// The last entry in the state engine, and for how many flushes and since when newer ones have existed.
+    pub(crate) last_written: (mvcc::AppliedMark, u32, Duration),
     pub(crate) tokens: u64,
     pub(crate) waiting: BTreeMap<Token, u64>,
     pub(crate) flush_at: Option<Duration>,
@@ -550,7 +550,7 @@ impl Host {
             syncing: false,
             retry_at: None,
             job: None,
-            last_written: (mvcc::AppliedMark::default(), 0),
+            last_written: (mvcc::AppliedMark::default(), 0, now),
             tokens: 0,
             waiting: BTreeMap::new(),
             flush_at: None,
