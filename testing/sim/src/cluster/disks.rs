@@ -194,7 +194,9 @@ impl Cluster {
         let written = state.durable();
         let (last, flushes, since) = process.last_written;
         let is_same = written == last && written != state.applied();
-        process.last_written = if is_same { (last, flushes + 1, since) } else { (written, 0, now) };
+        // A checkpoint may wait for the log, whose disk can hang.
+        let counted = flushes + u32::from(!process.syncing);
+        process.last_written = if is_same { (last, counted, since) } else { (written, 0, now) };
         if flushes > UNWRITTEN_FLUSHES_MAX && now > since + patience {
             let what = format!("n{:x}: {:?} of {:?}", id.0, state.durable(), state.applied());
             return Err(("applied entries are written to the state engine", what));
