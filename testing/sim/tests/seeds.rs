@@ -98,6 +98,17 @@ fn stored_plans_are_clean() {
     assert!(count > 0, "there are no stored plans");
 }
 
+/// In seed 3318, a new leader confirms a read of a replica whose removal it has not applied yet. In seed 336, the log of a
+/// member hangs for longer than several checkpoint intervals.
+#[test]
+fn seeds_with_moves_that_have_failed_are_clean() {
+    for seed in [336, 3318] {
+        if let Some(violation) = sim::run(&Plan::draw_with(seed, true), Detail::Nothing).violation {
+            panic!("seed {seed}: {violation}");
+        }
+    }
+}
+
 /// A seed must have the same result in every process.
 #[test]
 fn a_seed_has_the_same_result_in_every_process() {

@@ -425,11 +425,22 @@ impl<E: Engine> Turn<'_, E> {
             }
             for Confirmed { read, .. } in first.remove() {
                 match read {
-                    Read::Point { origin, .. } => self.point(origin, Ok(())),
+                    Read::Point { origin, .. } => self.point(origin, self.check_membership(origin)),
                     Read::Scan { origin, command, .. } => self.start_scan(origin, command),
                     Read::Answer { origin, answer, .. } => self.answer(origin, *answer),
                 }
             }
+        }
+    }
+
+    /// Fails if a local client would use a replica that its keyspace has removed. A new leader may have accepted the request
+    /// for the read index before it has applied the removal. But that index includes the removal, so this replica knows it.
+    fn check_membership(&self, origin: Origin) -> Result<(), Error> {
+        let is_placed = self.group.range != self.shared.config.system_range;
+        let is_member = || self.raft().membership().contains(self.raft().id());
+        match origin {
+            Origin::Local(_) if is_placed && !is_member() => Err(Error::NoReplica),
+            _ => Ok(()),
         }
     }
 
