@@ -7,7 +7,7 @@
 //! keyspaces.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +15,11 @@ use std::time::Duration;
 use etcd::{DEFAULT_KEYSPACE, Error, Permissions};
 use mvcc::{Commit, Revision};
 use proto::etcdserverpb::ResponseHeader;
-use tokio::sync::{Notify, Semaphore, broadcast};
+use tokio::sync::{Notify, Semaphore, broadcast, oneshot};
 use tokio::task::{AbortHandle, spawn_local};
 
 use crate::auth::Authenticator;
-use crate::backend::Backend;
+use crate::backend::{Backend, Feed};
 use crate::config::Config;
 use crate::frontend::{Drain, Shared};
 use crate::grpc::Status;
@@ -55,6 +55,8 @@ pub(crate) struct Keyspace<B> {
     pub(crate) snapshots: Arc<Semaphore>,
     /// See [`Keyspace::changes`].
     changes: OnceCell<broadcast::Sender<Option<Arc<Commit>>>>,
+    /// Starts the task that follows the commits. See [`Keyspace::follow`].
+    first_feed: Cell<Option<oneshot::Sender<Feed>>>,
     /// Notified when the keyspace is deleted or moves away, or has had no leader for too long.
     interruption: Notify,
     leaderless_ticks: Cell<u32>,
@@ -76,7 +78,7 @@ impl<B> Drop for Open<B> {
 /// The open keyspaces of a frontend thread.
 pub(crate) struct Keyspaces<B> {
     default: Open<B>,
-    others: RefCell<BTreeMap<String, Open<B>>>,
+    others: RefCell<HashMap<String, Open<B>>>,
     shared: Shared,
     seed: u64,
 }
@@ -168,6 +170,7 @@ impl<B: Backend> Open<B> {
             seed,
         };
         let (revision, slow) = (backend.view().revision(), shared.metrics.slow_watchers.clone());
+        let (first_feed, feed) = oneshot::channel();
         let keyspace = Rc::new(Keyspace {
             backend,
             config: Arc::clone(&shared.config),
@@ -178,12 +181,14 @@ impl<B: Backend> Open<B> {
             read_index: ReadIndexBatch::default(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_AT_ONCE)),
             changes: OnceCell::new(),
+            first_feed: Cell::new(Some(first_feed)),
             interruption: Notify::new(),
             leaderless_ticks: Cell::new(0),
             unused_ticks: Cell::new(0),
         });
         let tasks = [
-            spawn_local(Rc::clone(&keyspace).follow_commits(shared.drain.clone())).abort_handle(),
+            spawn_local(Rc::clone(&keyspace).follow_commits(feed, shared.drain.clone()))
+                .abort_handle(),
             spawn_local(crate::watch::drive(Rc::clone(&keyspace))).abort_handle(),
         ];
         Self { keyspace, tasks }
@@ -230,11 +235,14 @@ impl<B: Backend> Keyspace<B> {
     /// Subscribes to new commits, for a request that waits for a change of a key. `None` means that some commits may be
     /// missing, and that the receiver must read the state again.
     pub(crate) fn changes(&self) -> broadcast::Receiver<Option<Arc<Commit>>> {
+        self.follow();
         self.changes.get_or_init(|| broadcast::Sender::new(CHANGES_QUEUE_LEN)).subscribe()
     }
 
     /// Waits until the keyspace is deleted or moves away, or, if `require_leader` is set, until it has had no leader for too long.
     pub(crate) async fn interrupted(&self, require_leader: bool) -> Status {
+        // The end of the feed is the first sign of a deletion or move.
+        self.follow();
         loop {
             if let Some(reason) = self.backend.ended() {
                 return with_name(reason, self.backend.keyspace_name());
@@ -277,13 +285,27 @@ impl<B: Backend> Keyspace<B> {
         let _ = self.changes.get().map(|changes| changes.send(commit));
     }
 
-    /// Subscribes to the commits of the keyspace, and passes them to watches and waiting requests.
-    async fn follow_commits(self: Rc<Self>, drain: Drain) {
+    /// Lets this thread receive all commits from now on, until it closes the keyspace. Only streams and waiting requests need
+    /// them, and each commit wakes the thread.
+    pub(crate) fn follow(&self) {
+        if let Some(task) = self.first_feed.take() {
+            // The task has ended if the keyspace was closed.
+            let _ = task.send(self.subscribe());
+        }
+    }
+
+    fn subscribe(&self) -> Feed {
+        let feed = self.backend.subscribe();
+        Watches::skip_to_current(self);
+        self.announce(None);
+        feed
+    }
+
+    /// Passes the commits of the keyspace to watches and waiting requests.
+    async fn follow_commits(self: Rc<Self>, first: oneshot::Receiver<Feed>, drain: Drain) {
+        let Ok(mut feed) = first.await else { return };
         let mut commits = Vec::new();
         loop {
-            let mut feed = self.backend.subscribe();
-            Watches::skip_to_current(&self);
-            self.announce(None);
             while feed.recv_many(&mut commits, COMMITS_AT_ONCE).await > 0 {
                 Watches::publish(&self, &commits);
                 commits.drain(..).for_each(|commit| self.announce(Some(commit)));
@@ -300,6 +322,7 @@ impl<B: Backend> Keyspace<B> {
             tracing::warn!("the subscription to commits ended; watches read the missed changes");
             // When the member has stopped, every subscription ends immediately. Do not retry in a busy loop.
             tokio::time::sleep(Duration::from_millis(10)).await;
+            feed = self.subscribe();
         }
     }
 }

@@ -112,6 +112,7 @@ impl Watches {
         keyspace: &Rc<Keyspace<B>>,
         account: &Arc<Account>,
     ) -> Stream<B> {
+        keyspace.follow();
         let watches = &keyspace.watches;
         let id = watches.hub.borrow_mut().open(watches.now());
         let signals = Rc::new(Signals {
