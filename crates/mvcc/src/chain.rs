@@ -41,6 +41,10 @@ impl<V> ChainMap<V> {
         Self { index: Index::new(root_bits), all: Arena::new() }
     }
 
+    pub(crate) fn key_count(&self) -> u32 {
+        self.index.len()
+    }
+
     /// Adds a version, or replaces the version with the same stamp. Only one thread may write, and stamps must not
     /// decrease. Returns the id of the version, and the number of bytes by which the map has grown.
     pub(crate) fn insert(&self, key: &Bytes, stamp: u64, value: V) -> (Id, usize) {

@@ -77,6 +77,10 @@ impl Index {
         Self { nodes: Arena::new(), first: Tower::default(), linked: Link::default(), root }
     }
 
+    pub(crate) fn len(&self) -> u32 {
+        self.nodes.len()
+    }
+
     pub(crate) fn find(&self, key: &[u8]) -> Option<&Node> {
         self.search(key, hash(key)).ok()
     }

@@ -26,6 +26,9 @@ const CHUNK_BYTES_MAX: usize = 32 << 10;
 /// The initial size of the index of meta keys, as a power of 2. There are only a few.
 const META_ROOT_BITS: u32 = 6;
 
+/// The size up to which the index of users' keys adapts to the previous memtable, as a power of 2.
+const ROOT_BITS_MAX: u32 = 14;
+
 /// An encoded version of a key; `None` is a tombstone.
 pub(crate) type Slot = Option<Bytes>;
 
@@ -71,6 +74,16 @@ impl Memtable {
             commits: Arena::new(),
             chunk: Mutex::default(),
             bytes: AtomicUsize::new(0),
+        }
+    }
+
+    /// Creates the next memtable. Its index starts with about one slot for each key of this one, and at least with
+    /// `2^root_bits`. Fewer slots make each search visit more nodes.
+    pub(crate) fn successor(&self, root_bits: u32) -> Self {
+        let expected = self.versions.key_count().next_power_of_two().ilog2().min(ROOT_BITS_MAX);
+        Self {
+            versions: ChainMap::new(root_bits.max(expected)),
+            ..Self::new(root_bits.min(META_ROOT_BITS))
         }
     }
 

@@ -51,7 +51,7 @@ pub struct Limits {
     /// The longest row that an import accepts. A row contains a key and its value, or the keys of one commit.
     pub import_row_bytes: usize,
     /// The initial number of slots in the index of a memtable, as a power of 2, at most 24. The index grows with its
-    /// keys. Each initial slot takes 4 bytes.
+    /// keys, and begins with more slots after a memtable with many keys. Each initial slot takes 4 bytes.
     pub memtable_root_bits: u32,
 }
 
@@ -304,7 +304,7 @@ impl<E: Engine> State<E> {
         };
         let frozen = Arc::clone(&now.levels.active);
         let levels = Levels {
-            active: Arc::new(Memtable::new(self.limits.memtable_root_bits)),
+            active: Arc::new(frozen.successor(self.limits.memtable_root_bits)),
             frozen: Some(Arc::clone(&frozen)),
             disk: Arc::clone(disk),
         };
