@@ -87,8 +87,8 @@ pub(crate) enum Purpose {
 /// they try again. Those in Rust send a request too early, but learn that they can safely repeat it.
 const TURNED_AWAY: [u8; 17] = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// How often a frontend checks whether its clients should use other members.
-const TURN_AWAY_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a frontend checks whether its clients should use other members. The member measures its disks equally often.
+const TURN_AWAY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Logs why a client cannot use TLS, unless it has closed the connection, like a port scan.
 fn report(peer: Remote, error: &std::io::Error) {

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use etcd::{Code, Error, NodeAction, NodeChange};
 use net::{Accepted, Listener, Stream, Url, certificate_of};
-use tokio::io::{AsyncRead, AsyncWrite, WriteHalf};
+use tokio::io::{AsyncWrite, WriteHalf};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use tokio_io_timeout::TimeoutReader;
 
 use super::hello::{self, DescribedMember, Hello, Purpose, Welcome};
+use super::silence::SilenceLimit;
 use super::{Identity, Inbound, Links, SILENCE_MAX, frame};
 use crate::NodeId;
 
@@ -201,7 +201,7 @@ impl Door {
         let received_bytes = self.inbound.received_bytes(from);
         // A long entry may take more than the timeout on a slow link, but bytes keep arriving.
         let (stream, mut out) = tokio::io::split(stream);
-        let stream = patient(stream, SILENCE_MAX);
+        let stream = SilenceLimit::new(stream, SILENCE_MAX);
         let mut stream = tokio::io::BufReader::with_capacity(64 << 10, stream);
         loop {
             let frame = tokio::select! {
@@ -252,13 +252,6 @@ async fn answer_ping(out: &mut WriteHalf<Stream>) -> io::Result<()> {
         Poll::Ready(Ok(()))
     })
     .await
-}
-
-/// Wraps a reader so that it fails with `TimedOut` if no byte arrives for this duration.
-fn patient<R: AsyncRead>(input: R, silence_max: Duration) -> Pin<Box<TimeoutReader<R>>> {
-    let mut reader = TimeoutReader::new(input);
-    reader.set_timeout(Some(silence_max));
-    Box::pin(reader)
 }
 
 #[cfg(test)]
@@ -324,7 +317,7 @@ mod tests {
     async fn a_slow_frame_arrives_if_bytes_keep_arriving() {
         const SILENCE_MAX: Duration = Duration::from_millis(500);
         let (mut out, input) = tokio::io::duplex(1 << 10);
-        let mut input = patient(input, SILENCE_MAX);
+        let mut input = SilenceLimit::new(input, SILENCE_MAX);
         let payload = vec![7; 1 << 10];
         let sends = async {
             out.write_all(&frame::header(&payload).unwrap()).await.unwrap();

@@ -20,6 +20,7 @@ pub(crate) mod hello;
 mod inbound;
 mod outbound;
 mod ping;
+mod silence;
 
 use std::collections::BTreeMap;
 use std::io;
