@@ -311,3 +311,30 @@ fn recovery_and_a_backup_bring_back_all_keyspaces_after_most_nodes_are_lost() {
         Ok(())
     })());
 }
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn recovery_waits_for_all_remaining_nodes_and_uses_the_most_recent_replica() {
+    check((|| {
+        let mut cluster = cluster_of(5, &[])?;
+        let main = cluster.endpoints();
+        let [outdated, recent] = [3, 4].map(|at| cluster.servers[at].settings.endpoint());
+        run(&main, "keyspace create a --replicas 5; put k old --keyspace a")?;
+        settled(&main, |top| of_serving_nodes(top, "lag_entries") == [0; 5])?;
+        cluster.servers[3].kill()?;
+        eventually(&recent, "put k new --keyspace a")?;
+        // The member has applied the put. Its log has it at the latest after a regular stop.
+        cluster.servers[4].terminate()?;
+        for server in &mut cluster.servers[..3] {
+            server.kill()?;
+        }
+
+        cluster.servers[3].restart()?;
+        let recover = || run(&outdated, "recover --lost m1,m2,m3");
+        wait_for("the refusal", TIMEOUT, || refused(recover(), "m5").ok())?;
+        cluster.servers[4].restart()?;
+        wait_for("the recovery", TIMEOUT, || recover().ok())?;
+        assert_eq!(eventually(&outdated, "get k --keyspace a")?, "k\nnew");
+        Ok(())
+    })());
+}
