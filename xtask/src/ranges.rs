@@ -49,7 +49,7 @@ Usage: cargo xtask ranges [OPTION VALUE]...
   --clients N        concurrent clients of the load [default: 256]
   --ours PATH        the binary to measure [default: quorate, built with the profile dist]
   --dir PATH         parent directory of the data [default: the system's temporary directory]
-  --port N           first of six consecutive ports [default: 24890]
+  --port N           first of twenty consecutive ports [default: 24890]
   --out FILE         also write the table to this file
 ";
 
@@ -62,6 +62,7 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(20);
 /// Wait before an idle window, so that the work that follows an election is finished.
 const SETTLE: Duration = Duration::from_secs(5);
 
+#[derive(Clone)]
 struct Options {
     count: u64,
     idle: Duration,
@@ -225,7 +226,8 @@ struct Cluster {
 
 impl Cluster {
     fn start(options: &Options, ranges: u64, env: &[(&str, &str)]) -> Result<Self> {
-        let dir = options.dir.join(format!("quorate-ranges-{}", std::process::id()));
+        let dir =
+            options.dir.join(format!("quorate-ranges-{}-{}", std::process::id(), options.port));
         if dir.exists() {
             std::fs::remove_dir_all(&dir)?;
         }

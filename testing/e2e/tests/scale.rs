@@ -73,10 +73,12 @@ fn cost(clusters: &[Cluster]) -> Result<(f64, f64)> {
 
 /// Runs one control plane with 20 nodes for each pair of endpoints and options. Returns cores and MiB.
 fn control_planes(clusters: &[Cluster], targets: &[(String, String)]) -> Result<(f64, f64)> {
-    const WINDOW: Duration = Duration::from_secs(30);
+    // The window begins after the first checkpoint, which writes the initial objects, and contains two further ones.
+    const WARM_UP: Duration = Duration::from_secs(45);
+    const WINDOW: Duration = Duration::from_secs(60);
     // Control planes neither start nor send their regular requests at the same moment.
     const START_INTERVAL: Duration = Duration::from_millis(970);
-    let (mut benches, seconds) = (Vec::new(), targets.len() + 50);
+    let (mut benches, seconds) = (Vec::new(), targets.len() + 110);
     for (endpoints, options) in targets {
         let line = format!(
             "bench kubernetes --nodes 20 --no-search --duration {seconds}s --quiet -w json{options}"
@@ -84,7 +86,7 @@ fn control_planes(clusters: &[Cluster], targets: &[(String, String)]) -> Result<
         benches.push(command(endpoints, &line)?.stdout(Stdio::piped()).spawn()?);
         std::thread::sleep(START_INTERVAL);
     }
-    std::thread::sleep(WINDOW / 2);
+    std::thread::sleep(WARM_UP);
     let before = cost(clusters)?;
     std::thread::sleep(WINDOW);
     let after = cost(clusters)?;

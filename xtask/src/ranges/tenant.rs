@@ -60,34 +60,49 @@ pub(super) fn first_put(cluster: &Cluster, table: &mut Table) -> Result<()> {
 pub(super) fn next_to_flood(cluster: &Cluster, options: &Options, table: &mut Table) -> Result<()> {
     let port = cluster.members[&0].client;
     let small = format!("--clients {}", options.clients);
-    let mut measure = |what: &str, flooded| steady_puts(cluster, options, table, what, flooded);
+    let mut measure =
+        |what: &str, flood: Option<Flood<'_>>| steady_puts(cluster, options, table, what, flood);
+    let flood = |keyspace, load| Some(Flood { cluster, keyspace, load });
     measure("alone", None)?;
     for limit in RATE_LIMITS {
         let request = format!(r#"{{"name": "bench-1", "rate_limit": {limit}}}"#);
         post(port, "default", "keyspace/update", &request)?;
         for (size, load) in [("small", &*small), ("large", LARGE)] {
             let what = format!("with {size} puts to a keyspace with --rate-limit {limit}");
-            measure(&what, Some(("bench-1", load)))?;
+            measure(&what, flood("bench-1", load))?;
         }
     }
     measure("alone again", None)?;
     post(port, "default", "keyspace/update", r#"{"name": "bench-1", "rate_limit": 0}"#)?;
     for (size, load) in [("small", &*small), ("large", LARGE)] {
-        measure(&format!("with {size} puts to another keyspace"), Some(("bench-1", load)))?;
-        measure(&format!("with {size} puts to the same keyspace"), Some(("bench-2", load)))?;
+        // The best isolation without a limit: this flood shares only the processors and the disk.
+        let other =
+            Cluster::start(&Options { port: options.port + 10, ..options.clone() }, 1, &[])?;
+        let what = format!("with {size} puts to another cluster on this machine");
+        measure(&what, Some(Flood { cluster: &other, keyspace: "bench-1", load }))?;
+        drop(other);
+        measure(&format!("with {size} puts to another keyspace"), flood("bench-1", load))?;
+        measure(&format!("with {size} puts to the same keyspace"), flood("bench-2", load))?;
     }
     Ok(())
 }
 
-/// Measures the steady puts while clients flood a keyspace with a load.
+/// Where a flood goes, and the options of its clients.
+struct Flood<'a> {
+    cluster: &'a Cluster,
+    keyspace: &'a str,
+    load: &'a str,
+}
+
+/// Measures the steady puts during a flood.
 fn steady_puts(
     cluster: &Cluster,
     options: &Options,
     table: &mut Table,
     what: &str,
-    flooded: Option<(&str, &str)>,
+    flooded: Option<Flood<'_>>,
 ) -> Result<()> {
-    let flood = |(keyspace, load): (&str, &str)| {
+    let flood = |Flood { cluster, keyspace, load }| {
         let load =
             format!("--keyspace {keyspace} {load} --connections 6 --key-space 1000 --no-fill");
         cluster.puts(&load, options, options.load_seconds + 2 * MARGIN_SECONDS)

@@ -44,6 +44,9 @@ pub struct Link {
     pub delayed: AtomicU64,
     /// The number of discarded chunks.
     pub swallowed: AtomicU64,
+    /// The number of forwarded chunks, and by how many microseconds they have exceeded their delays in total.
+    pub forwarded: AtomicU64,
+    pub late_us: AtomicU64,
 }
 
 /// The proxies of all members.
@@ -144,7 +147,7 @@ async fn forward_one_way(
     let rng = Rng::new(proxies.seed, stream);
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     let read = read_chunks(proxies, link, from, sender, rng, generation);
-    tokio::try_join!(read, write_chunks(to, receiver)).map(|_| ())
+    tokio::try_join!(read, write_chunks(link, to, receiver)).map(|_| ())
 }
 
 /// The time at which a chunk is due, and its bytes.
@@ -195,6 +198,7 @@ async fn read_chunks(
 }
 
 async fn write_chunks(
+    link: &Link,
     mut to: OwnedWriteHalf,
     mut receiver: mpsc::Receiver<DelayedChunk>,
 ) -> Result<(), Broken> {
@@ -204,6 +208,9 @@ async fn write_chunks(
             let sleep = move || std::thread::sleep(due.saturating_duration_since(Instant::now()));
             tokio::task::spawn_blocking(sleep).await.map_err(|_| Broken)?;
         }
+        link.forwarded.fetch_add(1, Ordering::Relaxed);
+        link.late_us
+            .fetch_add(due.elapsed().as_micros().try_into().unwrap_or(0), Ordering::Relaxed);
         to.write_all(&bytes).await.map_err(|_| Broken)?;
     }
     to.shutdown().await.map_err(|_| Broken)

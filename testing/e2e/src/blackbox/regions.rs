@@ -60,6 +60,7 @@ async fn measure(testbed: &mut Testbed) -> Result<()> {
         testbed.create_keyspace(name, rules).await?;
         let leader = leader_in_first_region(testbed, name).await?;
         let (mut puts, mut gets) = (Vec::new(), Vec::new());
+        take_lateness(testbed);
         for number in 0..PUTS {
             puts.push(put(&leader, number).await?);
             // A get needs the same messages, but no disk.
@@ -68,12 +69,17 @@ async fn measure(testbed: &mut Testbed) -> Result<()> {
             leader.call::<_, ()>(method::kv::RANGE, &get).await?;
             gets.push(began.elapsed());
         }
+        let actual = Duration::from_millis(round_trip) + 2 * take_lateness(testbed);
+        println!(
+            "{name}: the proxies are set to {round_trip} ms, and take {actual:.1?} on average"
+        );
         for (what, mut times) in [("put", puts), ("get", gets)] {
             times.sort();
             let (p50, p99) = (times[PUTS / 2], times[PUTS * 99 / 100 - 1]);
-            let ratio = p50.div_duration_f64(Duration::from_millis(round_trip));
+            let [of_set, of_actual] =
+                [Duration::from_millis(round_trip), actual].map(|trip| p50.div_duration_f64(trip));
             println!(
-                "{name}: {what} p50 {p50:.1?}, p99 {p99:.1?}; p50 is {ratio:.2}x the round trip of {round_trip} ms"
+                "{name}: {what} p50 {p50:.1?}, p99 {p99:.1?}; p50 is {of_set:.3}x the first, {of_actual:.3}x the second"
             );
         }
     }
@@ -93,6 +99,19 @@ async fn measure(testbed: &mut Testbed) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// By how much the proxies in the first region have exceeded their delays since the last call, on average.
+fn take_lateness(testbed: &Testbed) -> Duration {
+    let (mut late_us, mut chunks) = (0, 0);
+    for from in 1..=NODES_PER_REGION {
+        for to in 1..=NODES_PER_REGION {
+            let link = testbed.proxies.link(from, to);
+            late_us += link.late_us.swap(0, Ordering::Relaxed);
+            chunks += link.forwarded.swap(0, Ordering::Relaxed);
+        }
+    }
+    Duration::from_micros(late_us / chunks.max(1))
 }
 
 async fn leader_in_first_region(testbed: &Testbed, keyspace: &str) -> Result<Client> {
