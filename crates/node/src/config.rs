@@ -76,6 +76,8 @@ pub struct Config {
     pub range_requests_max: usize,
     /// The maximum number of requests of one keyspace that the member processes before it continues with others.
     pub requests_at_once: u64,
+    /// While other keyspaces have clients, the writes of a keyspace wait if it has this many bytes in flight.
+    pub bytes_at_once: usize,
     /// A keyspace frees most of its memory when it has not been used for this time, and has had a checkpoint.
     pub range_sleep_after: Duration,
     /// The maximum number of entries and changes that a range applies before other ranges continue.
@@ -137,6 +139,7 @@ impl Config {
             requests_in_flight_max: 65_536,
             range_requests_max: 4_096,
             requests_at_once: 32,
+            bytes_at_once: 1 << 20,
             range_sleep_after: Duration::from_secs(10),
             uncommitted_bytes_max: 512 << 20,
             memory: Memory::of_this_process(),

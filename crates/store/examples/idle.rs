@@ -139,14 +139,16 @@ impl Cluster {
                 raft.free_memory();
             }
             let mut outbox = vec![output.messages];
+            let mut support = output.support;
             if let Some(write) = output.write {
                 let synced = Synced::in_memory();
                 outbox.push(write.then.release(&synced));
-                for (to, message) in write.support.release(&synced) {
-                    self.liveness_messages += 1;
-                    self.queue.push_back((at, to, Delivery::Liveness(id, message)));
-                }
+                support.extend(write.support.release(&synced));
                 self.queue.push_back((at, id, Delivery::Written(write.id)));
+            }
+            for (to, message) in support {
+                self.liveness_messages += 1;
+                self.queue.push_back((at, to, Delivery::Liveness(id, message)));
             }
             for (to, envelopes) in outbox.into_iter().flatten() {
                 self.raft_messages += envelopes.len();

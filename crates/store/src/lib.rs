@@ -26,6 +26,7 @@ mod config;
 mod elections;
 pub mod liveness;
 mod output;
+mod pages;
 mod replica;
 mod support;
 mod types;
@@ -37,10 +38,12 @@ use std::time::Duration;
 use elections::Elections;
 use liveness::{Liveness, Record};
 use raft::{Body, Input, Raft, ReplicaId, Stopped, WriteToken};
+use replica::NodeLists;
 use waves::Waves;
 
 pub use config::Config;
 pub use output::{GroupWrite, LogWrite, Outbox, Output};
+pub use pages::{RangeMap, RangeSet};
 pub use replica::Replica;
 pub use types::{Envelope, NodeId, RangeId, RangePriority, WriteId};
 
@@ -49,6 +52,8 @@ struct UnderWay {
     id: WriteId,
     groups: Vec<(RangeId, WriteToken)>,
     liveness: Option<liveness::WriteToken>,
+    /// When the write has begun, if it contains data of a group. Without data, the disk is not used.
+    began: Option<Duration>,
 }
 
 /// The replicas of one node.
@@ -57,15 +62,17 @@ pub struct Store {
     config: Config,
     /// The latest time that the driver has passed in. Never decreases.
     now: Duration,
-    /// Boxed, because the nodes of the map reserve more space than they use.
-    replicas: BTreeMap<RangeId, Box<Replica>>,
-    touched: BTreeSet<RangeId>,
+    replicas: RangeMap<Replica>,
+    node_lists: NodeLists,
+    touched: RangeSet,
     deadlines: BTreeSet<(Duration, RangeId)>,
     writes: VecDeque<UnderWay>,
     next_write: WriteId,
     liveness: Option<Liveness>,
     /// The liveness record for the next write.
     liveness_write: Option<liveness::Write>,
+    /// Messages of store liveness that need no write.
+    liveness_messages: Vec<(NodeId, liveness::Message)>,
     /// Other stores that do not support this one, each with the time of its last message since then.
     gone: BTreeMap<NodeId, Option<Duration>>,
     waves: Waves,
@@ -106,13 +113,15 @@ impl Store {
             node,
             config,
             now,
-            replicas: BTreeMap::new(),
-            touched: BTreeSet::new(),
+            replicas: RangeMap::default(),
+            node_lists: NodeLists::default(),
+            touched: RangeSet::default(),
             deadlines: BTreeSet::new(),
             writes: VecDeque::new(),
             next_write: WriteId(1),
             liveness,
             liveness_write: None,
+            liveness_messages: Vec::new(),
             gone: BTreeMap::new(),
             waves: Waves::default(),
             elections: Elections::default(),
@@ -135,10 +144,7 @@ impl Store {
     pub fn add(&mut self, range: RangeId, raft: Raft, nodes: BTreeMap<ReplicaId, NodeId>) {
         let own = nodes.get(&raft.id());
         assert!(own.is_none_or(|&node| node == self.node), "the replica is on this store");
-        let mut replica = Box::new(Replica::new(raft, nodes));
-        if let Some((_, last)) = self.replicas.last_key_value() {
-            replica.share_nodes(last);
-        }
+        let replica = Replica::new(raft, self.node_lists.share(nodes));
         let before = self.replicas.insert(range, replica);
         assert!(before.is_none(), "range {range:?} has a replica here already");
         self.touched.insert(range);
@@ -168,7 +174,7 @@ impl Store {
     /// Removes the replica of `range` and returns it. Its pending work is lost. A replica that was the leader must
     /// first release the followers that support it.
     pub fn remove(&mut self, range: RangeId) -> Option<Raft> {
-        let replica = self.replicas.remove(&range)?;
+        let replica = self.replicas.remove(range)?;
         if let Some(deadline) = replica.deadline {
             self.deadlines.remove(&(deadline, range));
         }
@@ -185,13 +191,13 @@ impl Store {
     /// The replica of `range`.
     #[must_use]
     pub fn replica(&self, range: RangeId) -> Option<&Replica> {
-        self.replicas.get(&range).map(Box::as_ref)
+        self.replicas.get(range)
     }
 
     /// The consensus core of the replica of `range`, for an input. The next flush returns its output. Returns `None`
     /// if the store has no replica of the range.
     pub fn raft_mut(&mut self, range: RangeId) -> Option<&mut Raft> {
-        let replica = self.replicas.get_mut(&range)?;
+        let replica = self.replicas.get_mut(range)?;
         self.touched.insert(range);
         Some(&mut replica.raft)
     }
@@ -201,16 +207,18 @@ impl Store {
     /// # Panics
     /// If a known replica has another node. A replica never moves, and its id is never used again.
     pub fn set_nodes(&mut self, range: RangeId, nodes: BTreeMap<ReplicaId, NodeId>) {
-        if let Some(replica) = self.replicas.get_mut(&range) {
+        if let Some(replica) = self.replicas.get_mut(range) {
             let stays = |(&id, &node)| replica.node_of(id).is_none_or(|known| known == node);
             assert!(nodes.iter().all(stays), "the id of a replica is never used on a second node");
-            replica.nodes = nodes.into_iter().collect();
+            replica.nodes = self.node_lists.share(nodes);
         }
     }
 
     /// Lets the voter on `node` rank first in the elections of a range. The current leader remains.
     pub fn prefer_leader(&mut self, range: RangeId, node: NodeId) {
-        self.replicas.entry(range).and_modify(|replica| replica.preferred = Some(node));
+        if let Some(replica) = self.replicas.get_mut(range) {
+            replica.preferred = Some(node);
+        }
     }
 
     /// The number of replicas.
@@ -221,12 +229,12 @@ impl Store {
 
     /// All ranges with their replicas, in order.
     pub fn replicas(&self) -> impl Iterator<Item = (RangeId, &Replica)> {
-        self.replicas.iter().map(|(&range, replica)| (range, replica.as_ref()))
+        self.replicas.iter()
     }
 
     /// The same, beginning at `first`.
     pub fn replicas_from(&self, first: RangeId) -> impl Iterator<Item = (RangeId, &Replica)> {
-        self.replicas.range(first..).map(|(&range, replica)| (range, replica.as_ref()))
+        self.replicas.iter_from(first)
     }
 
     /// Handles a message from `node`. The store drops messages to ranges or replicas that it does not have, because
@@ -243,7 +251,7 @@ impl Store {
     ) -> Result<(), Stopped> {
         self.now = self.now.max(now);
         self.heard_of(node);
-        let replica = self.replicas.get_mut(&envelope.range);
+        let replica = self.replicas.get_mut(envelope.range);
         if replica.is_none_or(|replica| replica.raft.id() != envelope.message.to) {
             self.answer_for_absent(node, &envelope);
             return Ok(());
@@ -251,7 +259,7 @@ impl Store {
         if matches!(envelope.message.body, Body::PreVote { .. } | Body::Vote { .. }) {
             self.tell_if_withdrawn(envelope.range);
         }
-        let Some(replica) = self.replicas.get_mut(&envelope.range) else { return Ok(()) };
+        let Some(replica) = self.replicas.get_mut(envelope.range) else { return Ok(()) };
         replica.meet(envelope.message.from, node);
         self.touched.insert(envelope.range);
         replica.raft.step(now, Input::Receive(envelope.message))
@@ -268,12 +276,15 @@ impl Store {
         self.now = self.now.max(now);
         let done = self.writes.pop_front().expect("a write is under way");
         assert_eq!(done.id, write, "writes complete in order");
+        if let Some((liveness, began)) = self.liveness.as_mut().zip(done.began) {
+            liveness.disk_has_written(began);
+        }
         if let Some(token) = done.liveness {
             self.step_liveness(liveness::Input::Written(token));
         }
         for (range, token) in done.groups {
             // The replica may have been removed while the write was under way.
-            if let Some(replica) = self.replicas.get_mut(&range) {
+            if let Some(replica) = self.replicas.get_mut(range) {
                 self.touched.insert(range);
                 replica.raft.step(now, Input::LogWritten(token))?;
             }
@@ -308,7 +319,7 @@ impl Store {
                 break;
             }
             self.deadlines.pop_first();
-            let Some(replica) = self.replicas.get_mut(&range) else { continue };
+            let Some(replica) = self.replicas.get_mut(range) else { continue };
             assert_eq!(
                 replica.deadline,
                 Some(deadline),
@@ -341,7 +352,7 @@ impl Store {
     /// # Errors
     /// [`Stopped`] if a replica cannot continue.
     pub fn unreachable(&mut self, now: Duration, node: NodeId) -> Result<(), Stopped> {
-        for (&range, replica) in &mut self.replicas {
+        for (range, replica) in self.replicas.iter_mut() {
             // An idle leader has no messages under way that could be lost. It contacts followers on a store that is
             // gone when that store returns.
             if !replica.raft.is_leader() || replica.raft.next_deadline().is_none() {
@@ -359,8 +370,11 @@ impl Store {
     /// Returns the work of all replicas that have received input since the last call. The driver may write to the log
     /// and send [`Output::messages`] in parallel.
     pub fn flush(&mut self) -> Output {
-        let mut output =
-            Output { messages: std::mem::take(&mut self.answers), ..Output::default() };
+        let mut output = Output {
+            messages: std::mem::take(&mut self.answers),
+            support: std::mem::take(&mut self.liveness_messages),
+            ..Output::default()
+        };
         let mut tokens = Vec::new();
         // A store that has never supported this one may be new. Leaders must contact it first.
         let known = |node| self.support_from(node).is_some();
@@ -368,7 +382,7 @@ impl Store {
         let gone: Vec<NodeId> = gone.collect();
         let mut write = LogWrite::new(self.next_write);
         while let Some(range) = self.touched.pop_first() {
-            let Some(replica) = self.replicas.get_mut(&range) else { continue };
+            let Some(replica) = self.replicas.get_mut(range) else { continue };
             while let Some(mut ready) = replica.raft.ready() {
                 let about = support::Surroundings {
                     now: self.now,
@@ -414,7 +428,8 @@ impl Store {
                 self.writes.back().is_none_or(|last| last.id < write.id),
                 "writes begin in order"
             );
-            self.writes.push_back(UnderWay { id: write.id, groups: tokens, liveness });
+            let began = write.groups.iter().any(|group| !group.is_empty()).then_some(self.now);
+            self.writes.push_back(UnderWay { id: write.id, groups: tokens, liveness, began });
             self.next_write = WriteId(self.next_write.0 + 1);
             output.write = Some(write);
         }

@@ -78,6 +78,8 @@ pub struct Output {
     pub write: Option<LogWrite>,
     /// Messages to send immediately.
     pub messages: Outbox,
+    /// Messages of store liveness to send immediately.
+    pub support: Vec<(NodeId, liveness::Message)>,
     /// Entries to apply.
     pub committed: Vec<(RangeId, Vec<Entry>)>,
     /// Confirmed linearizable reads.

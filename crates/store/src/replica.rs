@@ -1,6 +1,6 @@
 //! The replica of one range on this store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,11 +8,33 @@ use raft::{Raft, ReplicaId};
 
 use crate::types::NodeId;
 
+/// The number of different lists that [`NodeLists`] remembers.
+const SHARED_LISTS_MAX: usize = 64;
+
+/// The nodes of all members of a group, ordered by replica.
+type NodeList = Arc<[(ReplicaId, NodeId)]>;
+
+/// The latest different lists. Most ranges have one of a few, and every message needs one, so sharing them keeps them in the
+/// cache of the processor.
+#[derive(Default)]
+pub(crate) struct NodeLists(VecDeque<NodeList>);
+
+impl NodeLists {
+    pub(crate) fn share(&mut self, nodes: BTreeMap<ReplicaId, NodeId>) -> NodeList {
+        let new: NodeList = nodes.into_iter().collect();
+        if let Some(known) = self.0.iter().find(|known| **known == new) {
+            return Arc::clone(known);
+        }
+        self.0.push_front(Arc::clone(&new));
+        self.0.truncate(SHARED_LISTS_MAX);
+        new
+    }
+}
+
 /// A member of a range's Raft group on this store.
 pub struct Replica {
     pub(crate) raft: Raft,
-    /// The nodes of all members of the group, ordered by replica. Ranges with the same members share the memory.
-    pub(crate) nodes: Arc<[(ReplicaId, NodeId)]>,
+    pub(crate) nodes: NodeList,
     /// The replica's deadline in the store's set of deadlines.
     pub(crate) deadline: Option<Duration>,
     /// The node that campaigns first, if it is available.
@@ -20,15 +42,8 @@ pub struct Replica {
 }
 
 impl Replica {
-    pub(crate) fn new(raft: Raft, nodes: BTreeMap<ReplicaId, NodeId>) -> Replica {
-        Replica { raft, nodes: nodes.into_iter().collect(), deadline: None, preferred: None }
-    }
-
-    /// Shares the memory of the list of nodes with `other` if both lists are equal.
-    pub(crate) fn share_nodes(&mut self, other: &Replica) {
-        if self.nodes == other.nodes {
-            self.nodes = Arc::clone(&other.nodes);
-        }
+    pub(crate) fn new(raft: Raft, nodes: NodeList) -> Replica {
+        Replica { raft, nodes, deadline: None, preferred: None }
     }
 
     /// The state of the consensus core.

@@ -41,7 +41,6 @@
 //! - Highest random weight: Thaler and Ravishankar, *A Name-Based Mapping Scheme for Rendezvous*, 1996
 
 use std::collections::BTreeSet;
-use std::ops::Bound;
 use std::time::Duration;
 
 use raft::{Body, Event, Input, Message, Raft, ReplicaId, RoleKind, Stopped};
@@ -137,7 +136,7 @@ impl Store {
     /// expired.
     pub fn lease(&mut self, range: RangeId, now: Duration) -> Option<Duration> {
         self.now = self.now.max(now);
-        let Replica { raft, nodes, .. } = self.replicas.get_mut(&range)?.as_mut();
+        let Replica { raft, nodes, .. } = self.replicas.get_mut(range)?;
         let support = |id: ReplicaId, epoch: Epoch| {
             let support = self.liveness.as_ref()?.support_from(node_in(nodes, id)?)?;
             (support.epoch == epoch).then_some(support.until)
@@ -159,6 +158,7 @@ impl Store {
                 assert!(self.liveness_write.is_none(), "one write of the record at a time");
                 self.liveness_write = ready.write;
             }
+            self.liveness_messages.extend(ready.messages);
             for event in ready.events {
                 match event {
                     liveness::Event::Withdrawn(node, epoch) => {
@@ -206,7 +206,7 @@ impl Store {
     /// Notifies the replica of `range` if it supports a leader whose store this store no longer supports. A wave may
     /// reach the replica later, but it must know this when it starts and before it handles a request for its vote.
     pub(crate) fn tell_if_withdrawn(&mut self, range: RangeId) {
-        let Some(replica) = self.replicas.get_mut(&range) else { return };
+        let Some(replica) = self.replicas.get_mut(range) else { return };
         let Some(leader_support) = replica.raft.leader_support() else { return };
         let Some(node) = replica.node_of(leader_support.leader) else { return };
         let stands = self.liveness.as_ref().is_some_and(|liveness| {
@@ -274,7 +274,7 @@ impl Store {
         for _ in 0..self.config.campaigns_per_wave * LOOKED_AT_PER_CAMPAIGN {
             let room = self.has_room(*campaigns);
             let Some((range, retry)) = self.waves.next_retry(self.now, room) else { break };
-            let term = self.replicas.get(&range).map(|replica| replica.raft.term());
+            let term = self.replicas.get(range).map(|replica| replica.raft.term());
             let began = match retry {
                 Retry::Next(before) if term != Some(before) => false,
                 Retry::Next(_) => self.campaign(range, 0),
@@ -312,7 +312,7 @@ impl Store {
     }
 
     fn repeat_releases(&mut self, range: RangeId) {
-        let Some(replica) = self.replicas.get_mut(&range) else { return };
+        let Some(replica) = self.replicas.get_mut(range) else { return };
         if replica.raft.release_deadline().is_none() {
             return;
         }
@@ -339,13 +339,12 @@ impl Store {
     }
 
     fn next_range(&self, after: Option<RangeId>) -> Option<RangeId> {
-        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.replicas.range((from, Bound::Unbounded)).next().map(|(&range, _)| range)
+        self.replicas.iter_after(after).next().map(|(range, _)| range)
     }
 
     /// Notifies the replica of `range` of a change. Returns false if the change does not concern it.
     fn hears(&mut self, range: RangeId, news: News) -> bool {
-        let Some(replica) = self.replicas.get_mut(&range) else { return false };
+        let Some(replica) = self.replicas.get_mut(range) else { return false };
         let (now, raft) = (self.now, &replica.raft);
         match news {
             News::Withdrawn(node, epoch) => {
@@ -400,9 +399,9 @@ impl Store {
         }
         let per_wave = u32::try_from(self.config.campaigns_per_wave).unwrap_or(u32::MAX);
         let each = self.config.wave_interval / per_wave;
-        for (range, place) in self.replicas.keys().copied().zip(0_u32..).collect::<Vec<_>>() {
+        for (range, place) in self.replicas.keys().zip(0_u32..).collect::<Vec<_>>() {
             let Some(rank) = self.rank(range) else { continue };
-            let Some(replica) = self.replicas.get_mut(&range) else { continue };
+            let Some(replica) = self.replicas.get_mut(range) else { continue };
             let timeout = replica.raft.config().election_timeout;
             replica.raft.campaign_after(now, timeout + (timeout + each * place) * rank);
             self.touched.insert(range);
@@ -433,7 +432,7 @@ impl Store {
     }
 
     fn rank_among(&self, range: RangeId, there: impl Fn(NodeId) -> bool) -> Option<u32> {
-        let replica = self.replicas.get(&range)?;
+        let replica = self.replicas.get(range)?;
         let key = |node: NodeId| (replica.preferred == Some(node), mixed(range.0, node.0), node.0);
         let membership = replica.raft.membership();
         let voters = || {
@@ -464,7 +463,7 @@ impl Store {
     /// Begins a campaign to replace a leader whose store is gone, and schedules the next attempt. Returns false if
     /// there was nothing to do, for example because the range has a new leader.
     fn campaign(&mut self, range: RangeId, retries_left: u8) -> bool {
-        let Some(replica) = self.replicas.get(&range) else { return false };
+        let Some(replica) = self.replicas.get(range) else { return false };
         let raft = &replica.raft;
         let moot = raft.is_leader()
             || (raft.leader().is_some() && !raft.has_withdrawn_support())
@@ -486,7 +485,7 @@ impl Store {
             return false;
         }
         self.touched.insert(range);
-        if let Some(replica) = self.replicas.get_mut(&range) {
+        if let Some(replica) = self.replicas.get_mut(range) {
             quietly(replica.raft.step(self.now, Input::Campaign));
             let timeout = replica.raft.config().election_timeout;
             self.election_begins(range, timeout);
@@ -497,7 +496,7 @@ impl Store {
     /// Begins a campaign if the replica's election timeout has passed and it still has no leader. Returns false if
     /// there was nothing to do.
     fn campaign_if_due(&mut self, range: RangeId) -> Result<bool, Stopped> {
-        let Some(replica) = self.replicas.get(&range) else { return Ok(false) };
+        let Some(replica) = self.replicas.get(range) else { return Ok(false) };
         if replica.raft.campaign_deadline().is_none_or(|deadline| deadline > self.now) {
             return Ok(false);
         }
@@ -506,7 +505,7 @@ impl Store {
             return Ok(true);
         }
         self.touched.insert(range);
-        let Some(replica) = self.replicas.get_mut(&range) else { return Ok(false) };
+        let Some(replica) = self.replicas.get_mut(range) else { return Ok(false) };
         replica.deadline = None;
         replica.raft.step(self.now, Input::Timeout)?;
         let timeout = replica.raft.config().election_timeout;

@@ -115,6 +115,8 @@ pub const VARIANTS: &[Variant] = &[
     variant("TreatsReadErrorAsEndOfLog", 14),
     // store
     prepared("IgnoresClockDrift", 10, with_leases),
+    prepared("PromisesWithoutWriting", 11, with_leases),
+    Variant { name: "TrustsHangingDisk", mistake: None, prepare: with_leases },
     // node and placement
     Variant { name: "WritesCheckpointBeforeLog", mistake: None, prepare: |_| () },
     Variant { name: "WaitsForReportOfLeader", mistake: None, prepare: |_| () },

@@ -232,6 +232,7 @@ impl<E: Engine> Turn<'_, E> {
         self.give_confirmed();
         self.serve_if_ready(now)?;
         self.go_on(now);
+        self.admit_writes(now);
         Ok(())
     }
 

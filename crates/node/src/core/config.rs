@@ -29,6 +29,8 @@ pub struct CoreConfig {
     pub sleep_after: Duration,
     /// The maximum number of requests that a range processes in one turn while others have clients, at least 1.
     pub requests_at_once: u64,
+    /// The size of the proposals in flight from which the writes of a range wait while others have clients, at least 1.
+    pub bytes_at_once: usize,
     /// The amount of log that is kept in addition while snapshots are being sent.
     pub pinned_bytes_max: usize,
     /// A number that no earlier process of this member has used. Ids of requests to peers start from it, so a response

@@ -221,9 +221,9 @@ impl<E: Engine> Core<E> {
         }
         self.controller.measured_at = now;
         let mut loads = Vec::new();
-        for (range, group) in &mut self.groups {
+        for (range, group) in self.groups.iter_mut() {
             let per_s = std::mem::take(&mut group.requests) / elapsed.as_secs();
-            if group.serving && per_s >= BUSY_PER_S && *range != self.shared.config.system_range {
+            if group.serving && per_s >= BUSY_PER_S && range != self.shared.config.system_range {
                 loads.push(pb::Load {
                     range: range.0,
                     requests_per_s: per_s.try_into().unwrap_or(u32::MAX),

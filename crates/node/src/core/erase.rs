@@ -74,8 +74,7 @@ impl<E: Engine> Core<E> {
         // broken ErasesReplicaTooEarly: let durable = u64::MAX;
         let is_synced = self.lifecycle.log_changes.is_empty() && self.erasures.unsynced.is_none();
         for (range, stage) in self.erasures.stages.clone() {
-            let waits =
-                || self.groups.get(&range).is_some_and(|group| group.routes.has_forwarded());
+            let waits = || self.groups.get(range).is_some_and(|group| group.routes.has_forwarded());
             let next = match stage {
                 Stage::Retired(at) if at <= durable && !waits() && !self.is_written_to(range) => {
                     self.turn(range).into_iter().for_each(|mut turn| turn.give_back());

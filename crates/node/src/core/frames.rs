@@ -55,6 +55,19 @@ impl FramesOut {
         &mut last.frame
     }
 
+    pub(super) fn liveness(&mut self, messages: Vec<(NodeId, store::liveness::Message)>) {
+        for (node, message) in messages {
+            let message = wire::liveness::encode(message);
+            self.first(node, message.encoded_len()).liveness.push(message);
+        }
+    }
+
+    pub(super) fn messages(&mut self, outbox: store::Outbox) {
+        for (node, envelopes) in outbox {
+            envelopes.into_iter().for_each(|envelope| self.message(node, envelope));
+        }
+    }
+
     pub(super) fn message(&mut self, node: NodeId, envelope: Envelope) {
         let lane = match envelope.message.body {
             // An append without entries must not overtake those with entries. Neither must a new commit index: a

@@ -64,7 +64,7 @@ impl<E: Engine> Core<E> {
     pub(super) fn schedule_imports(&mut self, now: Duration) {
         for (range, token, deadline) in std::mem::take(&mut self.incoming.offers) {
             match self.begin_import(range) {
-                None if now < deadline && self.groups.contains_key(&range) => {
+                None if now < deadline && self.groups.contains(range) => {
                     self.incoming.offers.push((range, token, deadline));
                 }
                 target => self.shared.output.imports.push((token, target)),

@@ -19,7 +19,6 @@
 //! INVARIANT: At most one of these uses a partition: the state of a range with its job, an import, or its clearing.
 
 use std::collections::BTreeSet;
-use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,7 +27,7 @@ use mvcc::engine::partition::Partition;
 use mvcc::engine::{Engine, EngineError, Merging};
 use mvcc::{Done, Job, Revision};
 use raft::LogIndex;
-use store::RangeId;
+use store::{RangeId, RangeSet};
 
 use super::checkpoints::INTERVAL_IF_FULL;
 use super::group::Group;
@@ -74,16 +73,16 @@ pub(super) struct Backlog {
     /// The approximate size of all memtables at the last flush.
     memtable_bytes: usize,
     /// Ranges that have applied entries which the engine does not contain.
-    changed: BTreeSet<RangeId>,
+    changed: RangeSet,
     /// Ranges whose checkpoint of the current round has not begun.
-    round: BTreeSet<RangeId>,
+    round: RangeSet,
     /// Ranges with obsolete rows, and the last one that had its turn.
-    garbage: BTreeSet<RangeId>,
+    garbage: RangeSet,
     collected_last: Option<RangeId>,
     /// Partitions that no range uses any more.
     superseded: BTreeSet<u64>,
     /// Ranges whose state is in their staging partition.
-    staged: BTreeSet<RangeId>,
+    staged: RangeSet,
     moves_from: Duration,
     merging: Merging,
     needs_merge: bool,
@@ -115,15 +114,8 @@ impl Backlog {
         let counted = std::mem::replace(&mut group.memtable_bytes, state.memtable_bytes());
         assert!(counted <= self.memtable_bytes, "the total contains every memtable");
         self.memtable_bytes = self.memtable_bytes - counted + group.memtable_bytes;
-        let is_changed = state.durable() != state.applied();
-        for (set, belongs) in
-            [(&mut self.changed, is_changed), (&mut self.garbage, state.has_garbage())]
-        {
-            match belongs {
-                true => set.insert(group.range),
-                false => set.remove(&group.range),
-            };
-        }
+        self.changed.set(group.range, state.durable() != state.applied());
+        self.garbage.set(group.range, state.has_garbage());
     }
 
     /// The number of ranges that have applied entries which the engine does not contain.
@@ -134,7 +126,7 @@ impl Backlog {
     /// Whether a task uses a partition of this range, or is about to.
     pub(super) fn concerns(&self, range: RangeId) -> bool {
         let is_used = |number| self.busy.contains(number) || self.superseded.contains(number);
-        partitions_of(range).iter().any(is_used) || self.staged.contains(&range)
+        partitions_of(range).iter().any(is_used) || self.staged.contains(range)
     }
 
     /// A range has woken. It may take the turn of a range with an old snapshot, so one more reload is needed.
@@ -246,7 +238,7 @@ impl<E: Engine> Core<E> {
         range: RangeId,
         create: impl FnOnce(&mut State<E>) -> Option<Job<Partition<E>>>,
     ) -> Option<(RangeId, Job<Partition<E>>)> {
-        let state = self.groups.get_mut(&range).expect("the range is awake").machine.state_mut();
+        let state = self.groups.get_mut(range).expect("the range is awake").machine.state_mut();
         let partition = state.engine().number();
         let job = create(state)?;
         assert!(!self.backlog.superseded.contains(&partition), "a partition in use is not cleared");
@@ -266,7 +258,7 @@ impl<E: Engine> Core<E> {
         while jobs.len() < RANGES_AT_ONCE
             && let Some(range) = self.backlog.round.pop_first()
         {
-            match self.groups[&range].machine.state().is_inserting() {
+            match self.groups[range].machine.state().is_inserting() {
                 true => inserting.push(range),
                 false => jobs.extend(self.job_of(range, State::freeze)),
             }
@@ -319,11 +311,11 @@ impl<E: Engine> Core<E> {
     /// Starts a step of garbage collection.
     fn collect(&mut self) {
         let Backlog { garbage, collected_last, superseded, .. } = &self.backlog;
-        let later = garbage.range((collected_last.map_or(Unbounded, Excluded), Unbounded));
+        let later = garbage.iter_after(*collected_last);
         // The steps share one write. A full disk may only have space for a single one.
         let count =
             garbage.len().min(if self.shared.is_disk_full() { 1 } else { COLLECTS_AT_ONCE });
-        let ranges: Vec<RangeId> = later.chain(garbage).copied().take(count).collect();
+        let ranges: Vec<RangeId> = later.chain(garbage.iter()).take(count).collect();
         let clears: Vec<u64> = superseded.iter().copied().take(COLLECTS_AT_ONCE).collect();
         self.backlog.collected_last = ranges.last().copied();
         let jobs = ranges
@@ -348,10 +340,9 @@ impl<E: Engine> Core<E> {
     fn add_reloads(&mut self, jobs: &mut Jobs<E>, count_max: usize) {
         assert!(self.backlog.stale <= self.groups.len(), "only awake ranges have a snapshot");
         let count = self.backlog.stale.min(count_max);
-        let later =
-            self.groups.range((self.backlog.reloaded_last.map_or(Unbounded, Excluded), Unbounded));
+        let later = self.groups.iter_after(self.backlog.reloaded_last);
         let ranges: Vec<RangeId> =
-            later.chain(&self.groups).map(|(&range, _)| range).take(count).collect();
+            later.chain(self.groups.iter()).map(|(range, _)| range).take(count).collect();
         self.backlog.stale -= count;
         self.backlog.reloaded_last = ranges.last().copied();
         jobs.extend(ranges.into_iter().filter_map(|range| self.job_of(range, State::reload)));
@@ -443,13 +434,13 @@ impl<E: Engine> Core<E> {
 
     /// Closes the state of a range, if it is awake. A running task ends without it.
     pub(super) fn drop_group(&mut self, range: RangeId) {
-        let Some(group) = self.groups.remove(&range) else { return };
+        let Some(group) = self.groups.remove(range) else { return };
         self.drop_held(range);
         let backlog = &mut self.backlog;
         for set in
             [&mut backlog.changed, &mut backlog.round, &mut backlog.garbage, &mut backlog.staged]
         {
-            set.remove(&range);
+            set.remove(range);
         }
         for persist in &mut backlog.persists {
             persist.ranges.retain(|goal| goal.0 != range);
@@ -469,12 +460,14 @@ impl<E: Engine> Core<E> {
 
     pub(super) fn persist(&mut self, token: Token) {
         let Backlog { changed, garbage, round, persists, .. } = &mut self.backlog;
-        let goal = |&range: &RangeId| {
-            let state = self.groups[&range].machine.state();
+        let goal = |range| {
+            let state = self.groups[range].machine.state();
             (range, state.applied().index, state.compacted())
         };
-        round.extend(changed.union(garbage));
-        persists.push(Persist { token, ranges: changed.union(garbage).map(goal).collect() });
+        let mut ranges = changed.clone();
+        ranges.extend(garbage.iter());
+        round.extend(ranges.iter());
+        persists.push(Persist { token, ranges: ranges.iter().map(goal).collect() });
     }
 
     /// The engine had no space for a task that cannot be omitted.
@@ -505,7 +498,7 @@ impl<E: Engine> Core<E> {
     /// Answers the clients whose data is written now.
     pub(super) fn answer_persists(&mut self) {
         let is_written = |&mut (range, applied, compacted): &mut (RangeId, u64, Revision)| {
-            let state = self.groups[&range].machine.state();
+            let state = self.groups[range].machine.state();
             applied <= state.durable().index && compacted <= state.collected()
         };
         let done = self.backlog.persists.extract_if(.., |persist| {

@@ -272,7 +272,7 @@ impl<E: Engine> Core<E> {
         self.drop_group(range);
         self.shared.store.remove(range);
         self.shared.pins.remove_range(range);
-        self.shared.nodes.behind.remove(&range);
+        self.shared.nodes.behind.remove(range);
         self.ranges.forget(range);
         self.lifecycle.recovered.remove(&range);
         self.shared.output.truncate.retain(|&(other, _)| other != range);
@@ -333,13 +333,30 @@ impl<E: Engine> Core<E> {
     ) -> Result<(), Fatal> {
         let Lifecycle { next, early, .. } = &mut self.lifecycle;
         if envelope.range.0 < *next || has_data(&envelope) || early.len() >= EARLY_RANGES_MAX {
-            // An acknowledgement can end a pin.
-            self.stepped.insert(envelope.range);
-            return Ok(self.shared.store.receive(now, from, envelope)?);
+            return self.pass_to_replica(now, from, envelope);
         }
         let waiting = early.entry(envelope.range).or_default();
         if waiting.len() < EARLY_MESSAGES_MAX {
             waiting.push((from, envelope));
+        }
+        Ok(())
+    }
+
+    /// Most messages concern only consensus. The group needs a check if the commit index has changed, or if an
+    /// acknowledgement may have ended a pin.
+    fn pass_to_replica(
+        &mut self,
+        now: Duration,
+        from: NodeId,
+        envelope: Envelope,
+    ) -> Result<(), Fatal> {
+        let (range, store) = (envelope.range, &mut self.shared.store);
+        let committed =
+            |store: &store::Store| store.replica(range).map(|own| own.raft().committed());
+        let before = committed(store);
+        store.receive(now, from, envelope)?;
+        if committed(store) != before || self.has_pin(range) {
+            self.stepped.insert(range);
         }
         Ok(())
     }

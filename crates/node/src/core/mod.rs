@@ -76,7 +76,7 @@ use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
 use prost::Message as _;
 use raft::{AfterSync, FetchId, LogIndex, Membership, SnapshotOutcome, Stopped};
-use store::{NodeId, RangeId, RangePriority, Store, WriteId};
+use store::{NodeId, RangeId, RangeMap, RangePriority, RangeSet, Store, WriteId};
 
 pub(crate) use apply::membership_row;
 pub use apply::stored_membership;
@@ -117,7 +117,7 @@ use space::Space;
 use throttle::Throttle;
 
 use crate::boot::Recovered;
-use crate::wire::{self, pb};
+use crate::wire::pb;
 
 /// An event for the core.
 pub enum Input<E: Engine> {
@@ -207,7 +207,7 @@ pub struct Core<E: Engine> {
     /// The engine that stores all ranges.
     engine: Arc<E>,
     /// All ranges that are awake.
-    groups: BTreeMap<RangeId, Group<E>>,
+    groups: RangeMap<Group<E>>,
     ranges: Ranges,
     lifecycle: Lifecycle,
     erasures: Erasures,
@@ -223,9 +223,9 @@ pub struct Core<E: Engine> {
     incoming: Incoming,
     outgoing: Outgoing,
     /// Ranges that may have reads to confirm.
-    touched: BTreeSet<RangeId>,
+    touched: RangeSet,
     /// Ranges that had an event since the last flush. Their deadlines may have changed.
-    stepped: BTreeSet<RangeId>,
+    stepped: RangeSet,
     deadlines: BTreeSet<(Duration, RangeId)>,
     /// Peers that have sent a message which this version does not support.
     not_understood: BTreeSet<NodeId>,
@@ -254,7 +254,10 @@ impl<E: Engine> Core<E> {
         let CheckpointConfig { bytes_max, memtable_bytes_max, .. } = config.checkpoints;
         assert!((1..=100).contains(&config.background_percent), "background work makes progress");
         assert!(bytes_max <= memtable_bytes_max / 4, "a checkpoint is due before writes slow down");
-        assert!(config.requests_at_once > 0, "every range makes progress");
+        assert!(
+            config.requests_at_once > 0 && config.bytes_at_once > 0,
+            "every range makes progress"
+        );
         store.set_priority(config.system_range, RangePriority::High);
         let nodes = replicas::of_members(system.membership());
         store.add(config.system_range, system, nodes);
@@ -287,7 +290,7 @@ impl<E: Engine> Core<E> {
                 confirmed_by_quorum: 0,
             },
             engine,
-            groups: BTreeMap::new(),
+            groups: RangeMap::default(),
             ranges: Ranges::default(),
             lifecycle: Lifecycle::default(),
             erasures: Erasures::default(),
@@ -300,10 +303,10 @@ impl<E: Engine> Core<E> {
             refused: None,
             incoming: Incoming::default(),
             outgoing: Outgoing::default(),
-            touched: BTreeSet::new(),
+            touched: RangeSet::default(),
             not_understood: BTreeSet::new(),
             quorum: QuorumWatch::default(),
-            stepped: BTreeSet::new(),
+            stepped: RangeSet::default(),
             deadlines: BTreeSet::new(),
         };
         core.lifecycle.recovered = keyspaces;
@@ -313,7 +316,7 @@ impl<E: Engine> Core<E> {
 
     /// Begins to work on a range, if it is awake.
     fn turn(&mut self, range: RangeId) -> Option<Turn<'_, E>> {
-        let group = self.groups.get_mut(&range)?;
+        let group = self.groups.get_mut(range)?;
         self.stepped.insert(range);
         Some(Turn { group, shared: &mut self.shared })
     }
@@ -346,7 +349,7 @@ impl<E: Engine> Core<E> {
     }
 
     fn system_group(&self) -> &Group<E> {
-        &self.groups[&self.shared.config.system_range]
+        &self.groups[self.shared.config.system_range]
     }
 
     /// The state machine of the system range.
@@ -567,7 +570,7 @@ impl<E: Engine> Core<E> {
 
     /// All ranges that have a [`Group`].
     fn groups(&self) -> Vec<RangeId> {
-        self.groups.keys().copied().collect()
+        self.groups.keys().collect()
     }
 
     fn tick(&mut self, now: Duration) -> Result<(), Fatal> {
@@ -613,7 +616,7 @@ impl<E: Engine> Core<E> {
         }
         self.unpin_stepped(now)?;
         while let Some(range) = self.stepped.pop_first() {
-            if let Some(group) = self.groups.get_mut(&range) {
+            if let Some(group) = self.groups.get_mut(range) {
                 let replica = self.shared.replica(range);
                 group.assert_invariants(replica);
                 note_deadline(&mut self.deadlines, group);
@@ -622,9 +625,7 @@ impl<E: Engine> Core<E> {
                 let is_behind = unapplied > self.shared.config.apply_at_once as u64;
                 let status = group.is_open.then(|| (range, group.status(replica)));
                 self.shared.output.statuses.extend(status);
-                let behind = &mut self.shared.nodes.behind;
-                let _was_changed =
-                    if is_behind { behind.insert(range) } else { behind.remove(&range) };
+                self.shared.nodes.behind.set(range, is_behind);
             }
         }
         self.watch_quorum(now);
@@ -668,11 +669,8 @@ impl<E: Engine> Core<E> {
         if let Some(write) = output.write {
             self.take_write(write)?;
         }
-        for (node, envelopes) in output.messages {
-            for envelope in envelopes {
-                self.shared.frames.message(node, envelope);
-            }
-        }
+        self.shared.frames.liveness(output.support);
+        self.shared.frames.messages(output.messages);
         let memberships = self.take_events(now, output.events)?;
         for (range, entries) in output.committed {
             if self.asleep(now, range, &entries)? {
@@ -745,19 +743,8 @@ impl<E: Engine> Core<E> {
             }
         }
         let mut frames = AfterSync::new(FramesOut::default());
-        frames.add(write.support, |frames, messages| {
-            for (node, message) in messages {
-                let message = wire::liveness::encode(message);
-                frames.first(node, message.encoded_len()).liveness.push(message);
-            }
-        });
-        frames.add(write.then, |frames, outbox| {
-            for (node, envelopes) in outbox {
-                for envelope in envelopes {
-                    frames.message(node, envelope);
-                }
-            }
-        });
+        frames.add(write.support, FramesOut::liveness);
+        frames.add(write.then, FramesOut::messages);
         let sender = self.shared.sender();
         assert!(
             self.shared.output.writes.last().is_none_or(|last| last.id < write.id),

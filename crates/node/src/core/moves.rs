@@ -217,7 +217,7 @@ impl<E: Engine> Core<E> {
         match (Leader { replica, placement, wanted, nodes: &self.shared.nodes }).next_step() {
             Step::Rest => return Ok(true),
             Step::Transfer(to) if may_transfer => self.transfer(now, range, to)?,
-            Step::Wait | Step::Transfer(_) => drop(self.touched.insert(range)),
+            Step::Wait | Step::Transfer(_) => self.touched.insert(range),
             Step::Change(steps) => self.change_replicas(now, range, placement.generation, steps)?,
             Step::Report => return self.report_settled(now, range, placement.generation),
         }
@@ -255,7 +255,7 @@ impl<E: Engine> Core<E> {
     fn transfer(&mut self, now: Duration, range: RangeId, to: ReplicaId) -> Result<(), Fatal> {
         let pause = TRANSFER_PAUSE_TIMEOUTS * self.shared.config.replica.election_timeout;
         self.touched.insert(range);
-        match self.groups.get_mut(&range) {
+        match self.groups.get_mut(range) {
             Some(group) if group.may_propose() => group.transfer_soon(to),
             Some(_) => return Ok(()),
             None => self.raft_input(range, now, raft::Input::TransferLeadership { to })?,

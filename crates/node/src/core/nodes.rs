@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mvcc::engine::Engine;
 use placement::{Disk, Duty, Health, Node};
-use store::{NodeId, RangeId};
+use store::{NodeId, RangeSet};
 
 use super::group::Shared;
 
@@ -32,7 +32,7 @@ pub(super) struct Nodes {
     /// Whether this member is about to stop.
     pub(super) is_stopping: bool,
     /// The ranges in which this member has many committed entries to apply.
-    pub(super) behind: BTreeSet<RangeId>,
+    pub(super) behind: RangeSet,
     /// The leaving nodes that have no replica of a keyspace. Only the leader of the system range knows them.
     pub(super) empty: BTreeSet<NodeId>,
 }

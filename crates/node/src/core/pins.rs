@@ -153,6 +153,11 @@ impl<E: Engine> Core<E> {
         self.shared.pins.0.get(&(range, to)).map(|pin| pin.position)
     }
 
+    /// Whether the log of a range is kept for a snapshot.
+    pub(super) fn has_pin(&self, range: RangeId) -> bool {
+        self.shared.pins.0.keys().any(|&(pinned, _)| pinned == range)
+    }
+
     /// Ends the pins that are no longer needed, in all ranges that had an event.
     pub(super) fn unpin_stepped(&mut self, now: Duration) -> Result<(), Fatal> {
         let has_pins = !self.shared.pins.0.is_empty();
@@ -162,7 +167,7 @@ impl<E: Engine> Core<E> {
         );
         let ranges = self.shared.pins.0.keys().map(|&(range, _)| range);
         let mut stepped: Vec<RangeId> =
-            ranges.filter(|range| self.stepped.contains(range)).collect();
+            ranges.filter(|&range| self.stepped.contains(range)).collect();
         stepped.dedup();
         for range in stepped {
             if let Some(mut turn) = self.turn(range) {

@@ -11,7 +11,6 @@
 //! INVARIANT: The engine contains all data of a sleeping range, and the range has no leases, which could expire.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -135,7 +134,7 @@ impl<E: Engine> Core<E> {
             self.keyspace(range).ok()?.filter(|keyspace| self.serves(&keyspace.placement))?;
             self.ranges.unconfirmed.remove(&range);
         }
-        let group = self.groups.get_mut(&range)?;
+        let group = self.groups.get_mut(range)?;
         group.is_open = is_open;
         Some(group.status(self.shared.replica(range)))
     }
@@ -149,7 +148,7 @@ impl<E: Engine> Core<E> {
         let Some(replica) = replica else {
             return Ok(RangeReport::default());
         };
-        let Contents { size_bytes, revision, keys } = match self.groups.get_mut(&range) {
+        let Contents { size_bytes, revision, keys } = match self.groups.get_mut(range) {
             Some(group) => Contents::of(group)?,
             None => self.ranges.contents.get(&range).copied().unwrap_or(Contents::EMPTY),
         };
@@ -180,12 +179,12 @@ impl<E: Engine> Core<E> {
     /// Checks some of the awake ranges. The next call continues with others.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn put_idle_ranges_to_sleep(&mut self, now: Duration) -> Result<(), Fatal> {
-        let after = self.ranges.checked_at.map_or(Unbounded, Excluded);
-        let next: Vec<_> = self.groups.range((after, Unbounded)).take(RANGES_AT_ONCE).collect();
-        self.ranges.checked_at = next.get(RANGES_AT_ONCE - 1).map(|(range, _)| **range);
+        let next: Vec<_> =
+            self.groups.iter_after(self.ranges.checked_at).take(RANGES_AT_ONCE).collect();
+        self.ranges.checked_at = next.get(RANGES_AT_ONCE - 1).map(|&(range, _)| range);
         let idle = next.into_iter().filter(|(_, group)| self.is_idle(now, group));
-        for range in idle.map(|(&range, _)| range).collect::<Vec<_>>() {
-            let group = self.groups.get_mut(&range).expect("the range is awake");
+        for range in idle.map(|(range, _)| range).collect::<Vec<_>>() {
+            let group = self.groups.get_mut(range).expect("the range is awake");
             group.used_at = now;
             let has_leases = group.machine.has_leases().map_err(state_error)?;
             // broken SleepsWithLeases: let has_leases = false;
@@ -227,13 +226,13 @@ impl<E: Engine> Core<E> {
     /// The state machine of a range, if it is awake.
     #[must_use]
     pub fn machine_of(&self, range: RangeId) -> Option<&Machine<Partition<E>>> {
-        self.groups.get(&range).map(|group| &group.machine)
+        self.groups.get(range).map(|group| &group.machine)
     }
 
     /// The node to which this member sends the requests of a range, if it knows the leader and the range is awake.
     #[must_use]
     pub fn leader_of(&self, range: RangeId) -> Option<NodeId> {
-        self.groups.get(&range)?.leader
+        self.groups.get(range)?.leader
     }
 
     /// The partition that contains the state of a range. `None` if it is not awake.
@@ -249,7 +248,7 @@ impl<E: Engine> Core<E> {
         range: RangeId,
         entries: &[Entry],
     ) -> Result<bool, Fatal> {
-        if self.groups.contains_key(&range) {
+        if self.groups.contains(range) {
             return Ok(false);
         }
         let empty = |entry: &Entry| matches!(entry.payload, Payload::Empty);
@@ -267,7 +266,7 @@ impl<E: Engine> Core<E> {
 
     /// Opens the state of a range on this member, if it is not awake yet.
     pub(super) fn wake(&mut self, now: Duration, range: RangeId) -> Result<(), Fatal> {
-        if self.groups.contains_key(&range) {
+        if self.groups.contains(range) {
             return Ok(());
         }
         if self.shared.store.replica(range).is_none() {

@@ -297,12 +297,13 @@ impl<E: Engine> Turn<'_, E> {
         self.group.busy.is_none() || is_scan(request)
     }
 
-    /// Whether the request must wait because the memtables are too large (`throttle.rs`). With full disks, it is refused
-    /// instead.
+    /// Whether the request must wait because the memtables are too large (`throttle.rs`), or because the range has used its
+    /// share (`share.rs`). With full disks, it is refused instead.
     fn is_paused(&mut self, now: Duration, request: &Request) -> bool {
         self.group.growth_bytes(request) > 0
             && !self.is_short_of_space()
-            && self.shared.throttle.holds_back(now, self.group.range, self.group.memtable_bytes)
+            && (self.shared.throttle.holds_back(now, self.group.range, self.group.memtable_bytes)
+                || self.holds_back_write(now))
     }
 
     /// Whether a membership change must wait, because an earlier one is not applied yet, or a range lease under an

@@ -4,6 +4,10 @@
 //! have clients, each of them therefore processes at most [`CoreConfig::requests_at_once`](super::CoreConfig) requests in a
 //! turn. The others wait for the next turn, which begins immediately. A range that is alone has no limit, because large
 //! turns are more efficient.
+//!
+//! All ranges also share the log and the connections to peers, where a small entry waits behind all earlier ones. So while
+//! several ranges have clients, each leader also limits the size of its proposals in flight
+//! ([`CoreConfig::bytes_at_once`](super::CoreConfig)). Further writes wait, in their order, until entries are applied.
 
 use std::time::Duration;
 
@@ -37,11 +41,12 @@ impl Contention {
     }
 }
 
-/// How many requests a range has processed in a turn.
+/// How many requests a range has processed in a turn, and whether writes wait for its proposals in flight.
 #[derive(Default)]
 pub(super) struct Share {
     turn: u64,
     used: u64,
+    has_waiting_writes: bool,
 }
 
 impl<E: Engine> Turn<'_, E> {
@@ -64,9 +69,29 @@ impl<E: Engine> Turn<'_, E> {
         }
     }
 
+    /// Whether a write must wait for proposals in flight. If so, [`Turn::admit_writes`] continues it.
+    pub(super) fn holds_back_write(&mut self, now: Duration) -> bool {
+        let waits = self.has_too_many_bytes(now);
+        self.group.share.has_waiting_writes |= waits;
+        waits
+    }
+
+    /// Continues the waiting writes, after entries were applied.
+    pub(super) fn admit_writes(&mut self, now: Duration) {
+        if self.group.share.has_waiting_writes && !self.has_too_many_bytes(now) {
+            self.group.share.has_waiting_writes = false;
+            self.route_waiting(now);
+        }
+    }
+
+    fn has_too_many_bytes(&self, now: Duration) -> bool {
+        now < self.shared.contention.others_until
+            && self.raft().proposed_bytes() >= self.shared.config.bytes_at_once
+    }
+
     fn has_share(&mut self, now: Duration) -> bool {
         if self.group.share.turn != self.shared.turn {
-            self.group.share = Share { turn: self.shared.turn, used: 0 };
+            (self.group.share.turn, self.group.share.used) = (self.shared.turn, 0);
         }
         now >= self.shared.contention.others_until
             || self.group.share.used < self.shared.config.requests_at_once

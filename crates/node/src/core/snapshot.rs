@@ -158,7 +158,9 @@ impl<E: Engine> Core<E> {
             let output = self.shared.store.flush();
             self.take(now, output)?;
             // The state is still here if consensus has rejected it.
-            self.groups.entry(range).and_modify(|group| group.staged = None);
+            if let Some(group) = self.groups.get_mut(range) {
+                group.staged = None;
+            }
         }
         self.import_ended(range);
         Ok(())

@@ -143,6 +143,7 @@ fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
         dead_after: Duration::from_secs(300),
         sleep_after: Duration::from_secs(1000),
         requests_at_once: u64::MAX,
+        bytes_at_once: usize::MAX,
         pinned_bytes_max: PINNED_BYTES_MAX,
         process: PROCESS + u32::try_from(node).unwrap(),
         entry_bytes_max: storage::log::Options::default().entry_bytes_max(),

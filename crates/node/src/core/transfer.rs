@@ -1,6 +1,5 @@
 //! Transfers of leadership: on request, for placement, or because this member cannot write.
 
-use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
 use etcd::Error;
@@ -41,8 +40,7 @@ impl<E: Engine> Core<E> {
     /// Transfers the leadership of some ranges because this member cannot write, first of those with a high priority.
     /// The next call continues with others.
     pub(super) fn hand_over_ranges(&mut self, now: Duration) -> Result<(), Fatal> {
-        let after = self.ranges.looked_at.map_or(Unbounded, Excluded);
-        let awake = self.groups.range((after, Unbounded)).map(|(&range, _)| range);
+        let awake = self.groups.iter_after(self.ranges.looked_at).map(|(range, _)| range);
         let next: Vec<RangeId> =
             self.shared.store.high_priority().chain(awake).take(RANGES_AT_ONCE).collect();
         self.ranges.looked_at = next.last().copied().filter(|_| next.len() == RANGES_AT_ONCE);

@@ -1,6 +1,6 @@
 //! The thread that runs the core.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -50,7 +50,7 @@ pub(super) struct CoreThread {
     /// The recipients of the answers that the core has not given yet.
     pub(super) waiting: BTreeMap<Token, Reply>,
     /// The ranges that frontends use.
-    pub(super) served: BTreeMap<RangeId, Arc<Served>>,
+    pub(super) served: HashMap<RangeId, Arc<Served>>,
     /// Since when committed entries wait to be applied.
     pub(super) unapplied_since: Option<Duration>,
     /// Whether the core has received measurements after its last flush.

@@ -57,7 +57,7 @@ pub(super) struct Leader {
     /// the last membership change.
     pub(super) change_allowed_from: LogIndex,
     /// The size of the entries of this term that are not delivered yet, in bytes.
-    undelivered_bytes: usize,
+    pub(super) undelivered_bytes: usize,
 }
 
 impl Leader {

@@ -26,6 +26,14 @@ impl Raft {
         &self.config
     }
 
+    /// The size of this leader's proposals that it has not returned as committed entries yet, in bytes. 0 in other roles.
+    pub fn proposed_bytes(&self) -> usize {
+        match &self.role {
+            Role::Leader(leader) => leader.undelivered_bytes,
+            _ => 0,
+        }
+    }
+
     /// The current term.
     pub fn term(&self) -> Term {
         self.term

@@ -25,7 +25,7 @@
 //! that time. This assumes monotonic clocks that run between 1 - r and 1 + r times as fast as true time, where r is
 //! [`Config::drift_ppm_max`].
 //!
-//! 1. A reads its clock when it hands a heartbeat to its disk. This is the stamp s. On its own clock, A relies on the
+//! 1. A reads its clock when it creates a heartbeat. This is the stamp s. On its own clock, A relies on the
 //!    response until `s + D - margin`. In true time, that is at most (D - margin) / (1 - r) after the stamp.
 //! 2. B receives the heartbeat later, at t on its own clock, and withdraws its support at t + D at the earliest. In
 //!    true time, that is at least D / (1 + r) after it received the heartbeat. The margin is large enough to make
@@ -59,8 +59,10 @@
 //!   too early, which breaks the promise, and so does a requester's clock that stops. So `now` must come from a clock
 //!   that cannot be set, and that continues while the machine is suspended (on Linux `CLOCK_BOOTTIME`). If `now`
 //!   decreases, the last value remains valid.
-//! - *Hanging disk.* Heartbeats and responses are sent only after a write to the disk, even if the record is
-//!   unchanged. So a store that cannot write loses its support, and gives none.
+//! - *Hanging disk.* A store sends heartbeats and responses only if its disk has completed a write that began less than
+//!   a heartbeat interval ago. Otherwise it writes its record first, even if that is unchanged. So a store that cannot
+//!   write loses its support, and gives none. An idle store syncs once per interval, whatever the number of its peers, and
+//!   a busy one needs no additional sync.
 //! - *Messages that are lost, repeated, delayed or reordered.* Only the stamp counts. An old heartbeat can extend a
 //!   promise, but cannot renew one that was withdrawn.
 //!
@@ -100,6 +102,11 @@ const EPOCH_JUMP_MAX: u64 = 1 << 32;
 
 fn is_plausible(epoch: Epoch, known: Epoch) -> bool {
     epoch.0 >= 1 && epoch.0.saturating_sub(known.0) <= EPOCH_JUMP_MAX
+}
+
+/// The minimum of recent times. It slowly increases, because networks and disks may change.
+fn recent_minimum(known: Option<Duration>, took: Duration) -> Duration {
+    known.map_or(took, |known| took.min(known + known / 64 + Duration::from_micros(1)))
 }
 
 /// The messages between stores. They concern all ranges that both stores have in common.
@@ -175,6 +182,8 @@ pub enum Event {
 pub struct Ready {
     /// A write of the record. There is no further write before this one is durable.
     pub write: Option<Write>,
+    /// Messages to send immediately. The durable record already covers them.
+    pub messages: Vec<(NodeId, Message)>,
     /// Changes for the store, in order.
     pub events: Vec<Event>,
 }
@@ -225,6 +234,7 @@ struct Waiting {
 struct UnderWay {
     token: WriteToken,
     record: Record,
+    began: Duration,
     /// When the heartbeats that follow the write should have been sent.
     due: Option<Duration>,
 }
@@ -255,6 +265,10 @@ pub struct Liveness {
     next_token: WriteToken,
     /// The durable record. Replicas may rely only on this.
     durable: Record,
+    /// When the latest completed write to the disk has begun.
+    disk_worked_at: Option<Duration>,
+    /// The estimated duration of a write of the record, if it does not have to wait.
+    write_time: Option<Duration>,
     events: Vec<Event>,
 }
 
@@ -293,6 +307,8 @@ impl Liveness {
             under_way: None,
             next_token: WriteToken(1),
             durable: record,
+            disk_worked_at: None,
+            write_time: None,
             events: Vec::new(),
         })
     }
@@ -303,12 +319,13 @@ impl Liveness {
         &self.config
     }
 
-    /// The time from a heartbeat to its response, including two disk writes, if neither has to wait. This is the
-    /// maximum of all stores that support this one, or zero if there are none.
+    /// The time of a request and its response with two disk writes, if neither has to wait. This is the maximum of all
+    /// stores that support this one, or zero if there are none.
     #[must_use]
     pub fn round_trip(&self) -> Duration {
         let there = self.asked.values().filter(|asked| asked.live);
-        there.filter_map(|asked| asked.round_trip).max().unwrap_or_default()
+        let slowest = there.filter_map(|asked| asked.round_trip).max();
+        slowest.map_or(Duration::ZERO, |trip| trip + 2 * self.write_time.unwrap_or_default())
     }
 
     /// How often the regular heartbeats were sent more than a heartbeat interval late, because the driver or the disk
@@ -351,6 +368,12 @@ impl Liveness {
         }
     }
 
+    /// Reports that other data is durable on the same disk, whose write has begun at `began` or later. This can save a
+    /// write of the record.
+    pub fn disk_has_written(&mut self, began: Duration) {
+        self.disk_worked_at = self.disk_worked_at.max(Some(began));
+    }
+
     /// The time at which the driver must pass in [`Input::Timeout`]. Takes time linear in the number of peers.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
@@ -363,8 +386,19 @@ impl Liveness {
     /// The output since the last call, or `None` if there is none.
     pub fn ready(&mut self) -> Option<Ready> {
         let events = std::mem::take(&mut self.events);
-        let write = self.begin_write();
-        (write.is_some() || !events.is_empty()).then_some(Ready { write, events })
+        let mut ready = Ready { events, ..Ready::default() };
+        if self.under_way.is_none() && (self.unwritten || !self.waiting.is_empty()) {
+            self.assert_promises();
+            let record = self.record();
+            if self.needs_write(&record) {
+                ready.write = Some(self.begin_write(record));
+            } else {
+                ready.messages = self.take_waiting();
+                let due = self.due.take();
+                self.count_if_late(due);
+            }
+        }
+        (ready != Ready::default()).then_some(ready)
     }
 
     /// The support that `node` has promised to this store. It may have expired.
@@ -405,7 +439,7 @@ impl Liveness {
         self.peers = peers;
     }
 
-    /// Adds a heartbeat to `node` to the next write.
+    /// Adds a heartbeat to `node` to the waiting messages.
     fn ask(&mut self, node: NodeId) {
         let Some(asked) = self.asked.get(&node) else { return };
         assert!(asked.epoch <= self.last_epoch, "the record contains every epoch asked in");
@@ -453,10 +487,7 @@ impl Liveness {
             "this store relies on no more than it has asked for"
         );
         asked.until = asked.until.max(Some(until));
-        let took = now - stamp;
-        // The minimum of recent times. It slowly increases, because the network may change.
-        asked.round_trip =
-            Some(asked.round_trip.map_or(took, |known| took.min(known + known / 64)));
+        asked.round_trip = Some(recent_minimum(asked.round_trip, now - stamp));
         if !asked.live && now < until {
             asked.live = true;
             self.events.push(Event::Gained(from, epoch));
@@ -510,24 +541,40 @@ impl Liveness {
         Record { asked: self.last_epoch, supported: self.granted.iter().map(supported).collect() }
     }
 
-    fn begin_write(&mut self) -> Option<Write> {
-        if self.under_way.is_some() || (!self.unwritten && self.waiting.is_empty()) {
-            return None;
-        }
-        self.assert_promises();
-        let token = self.next_token;
-        self.next_token = WriteToken(token.0 + 1);
-        let record = self.record();
-        self.unwritten = false;
-        let waiting = std::mem::take(&mut self.waiting).into_iter();
-        let then = waiting.flat_map(|(node, waiting)| {
-            waiting.heartbeat.into_iter().chain(waiting.answer).map(move |message| (node, message))
-        });
-        self.under_way = Some(UnderWay { token, record: record.clone(), due: self.due.take() });
-        Some(Write { token, record, then: AfterSync::new(then.collect()) })
+    /// Whether the waiting messages must follow a write.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn needs_write(&self, record: &Record) -> bool {
+        let is_recent = |began| self.now < began + self.config.heartbeat_interval;
+        let disk_works = self.disk_worked_at.is_some_and(is_recent);
+        // broken TrustsHangingDisk: let disk_works = self.disk_worked_at.is_some();
+        // broken PromisesWithoutWriting: if disk_works && !self.unwritten { return false; }
+        self.unwritten || !disk_works || *record != self.durable
     }
 
-    /// Checks a write before it begins: it must cover its messages, and take back nothing that is durable.
+    fn take_waiting(&mut self) -> Vec<(NodeId, Message)> {
+        let waiting = std::mem::take(&mut self.waiting).into_iter();
+        let messages = waiting.flat_map(|(node, waiting)| {
+            waiting.heartbeat.into_iter().chain(waiting.answer).map(move |message| (node, message))
+        });
+        messages.collect()
+    }
+
+    fn begin_write(&mut self, record: Record) -> Write {
+        let token = self.next_token;
+        self.next_token = WriteToken(token.0 + 1);
+        self.unwritten = false;
+        let (began, due) = (self.now, self.due.take());
+        self.under_way = Some(UnderWay { token, record: record.clone(), began, due });
+        Write { token, record, then: AfterSync::new(self.take_waiting()) }
+    }
+
+    /// The heartbeats that were `due` at this time leave now.
+    fn count_if_late(&mut self, due: Option<Duration>) {
+        let is_late = |due: Duration| self.now > due + self.config.heartbeat_interval;
+        self.late_heartbeats += u64::from(due.is_some_and(is_late));
+    }
+
+    /// Checks the next record: it must cover the waiting messages, and take back nothing that is durable.
     fn assert_promises(&self) {
         assert!(self.durable.asked <= self.last_epoch, "the record keeps every epoch asked in");
         assert!(self.asked.keys().eq(&self.peers), "this store asks exactly its peers");
@@ -560,11 +607,12 @@ impl Liveness {
     }
 
     fn on_written(&mut self, token: WriteToken) {
-        let UnderWay { token: expected, record, due } =
+        let UnderWay { token: expected, record, began, due } =
             self.under_way.take().expect("a write is under way");
         assert_eq!(expected, token, "the write that completes is the one under way");
-        let is_late = |due: Duration| self.now > due + self.config.heartbeat_interval;
-        self.late_heartbeats += u64::from(due.is_some_and(is_late));
+        self.count_if_late(due);
+        self.disk_has_written(began);
+        self.write_time = Some(recent_minimum(self.write_time, self.now - began));
         for (&node, before) in &self.durable.supported {
             let after = record.supported.get(&node).copied();
             let after = after.expect("the record keeps every node");
@@ -620,6 +668,38 @@ mod tests {
         }
     }
 
+    /// Returns how often a store with four peers writes its record in 100 intervals.
+    fn writes_in_100_intervals(has_other_writes: bool) -> u64 {
+        let Config { heartbeat_interval, support_duration: duration, .. } = Config::default();
+        let mut liveness = Liveness::new(Duration::ZERO, Config::default(), None).unwrap();
+        liveness.step(Duration::ZERO, Input::Peers((1..=4).map(NodeId).collect()));
+        let (mut writes, mut sent) = (0, 0);
+        for step in 0..400 {
+            let now = heartbeat_interval / 4 * step;
+            if has_other_writes {
+                liveness.disk_has_written(now);
+            }
+            let heartbeat = Message::Heartbeat { epoch: Epoch(1), stamp: now, duration };
+            liveness.step(now, Input::Receive(NodeId(u64::from(step % 4) + 1), heartbeat));
+            liveness.step(now, Input::Timeout);
+            while let Some(Ready { write, messages, .. }) = liveness.ready() {
+                sent += messages.len();
+                let Some(write) = write else { continue };
+                writes += 1;
+                sent += write.then.release(&Synced::in_memory()).len();
+                liveness.step(now, Input::Written(write.token));
+            }
+        }
+        assert_eq!(sent, 800, "a heartbeat and a response for each peer and interval");
+        writes
+    }
+
+    #[test]
+    fn only_new_promises_and_an_idle_disk_need_writes() {
+        assert_eq!(writes_in_100_intervals(true), 4);
+        assert_eq!(writes_in_100_intervals(false), 4 + 99);
+    }
+
     /// The store ignores a heartbeat with an impossible epoch, and still accepts correct ones afterwards.
     #[test]
     fn an_impossible_epoch_is_ignored() {
@@ -633,9 +713,11 @@ mod tests {
             let heartbeat = Message::Heartbeat { epoch, stamp, duration };
             liveness.step(Duration::ZERO, Input::Receive(peer, heartbeat));
             liveness.step(Duration::ZERO, Input::Receive(peer, Message::Refusal { epoch }));
-            while let Some(ready) = liveness.ready() {
-                let Some(write) = ready.write else { continue };
-                liveness.step(Duration::ZERO, Input::Written(write.token));
+            while let Some(Ready { write, mut messages, .. }) = liveness.ready() {
+                if let Some(write) = write {
+                    liveness.step(Duration::ZERO, Input::Written(write.token));
+                    messages.extend(write.then.release(&Synced::in_memory()));
+                }
                 let answer = |(_, message)| match message {
                     Message::Support { epoch, .. } => Some(epoch),
                     Message::Heartbeat { epoch, .. } => {
@@ -644,7 +726,6 @@ mod tests {
                     }
                     Message::Refusal { .. } => None,
                 };
-                let messages = write.then.release(&Synced::in_memory());
                 answers.extend(messages.into_iter().filter_map(answer));
             }
         }

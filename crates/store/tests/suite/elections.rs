@@ -128,13 +128,14 @@ impl Cluster {
                 let raft = store.raft_mut(range).expect("the replica exists");
                 raft.step(self.now, raft::Input::Applied(last)).expect("safety is not broken");
             }
+            let mut support = output.support;
             if let Some(write) = output.write {
                 store.log_written(self.now, write.id).expect("safety is not broken");
                 let synced = Synced::in_memory();
                 post(write.then.release(&synced));
-                let support = write.support.release(&synced);
-                sent.extend(support.into_iter().map(|(to, one)| (to, Sent::Liveness(one))));
+                support.extend(write.support.release(&synced));
             }
+            sent.extend(support.into_iter().map(|(to, one)| (to, Sent::Liveness(one))));
             for (to, what) in sent {
                 self.post(n, to.0, what);
             }

@@ -417,6 +417,9 @@ impl Cluster {
         for (to, envelopes) in output.messages {
             self.send_all(id, to, envelopes)?;
         }
+        for (to, message) in output.support {
+            self.send_liveness(id, to, message);
+        }
         if let Some(write) = output.write {
             for group in &write.groups {
                 if let Some(snapshot) = &group.snapshot {

@@ -6,7 +6,7 @@
 //!   or to its disk while it is down or paused. No store relies on support that was withdrawn.
 //! - *Epochs*: a store asks for support in epochs that never decrease and that increase with every restart. It stores
 //!   an epoch before it uses it. The epochs in which it gives support never decrease on disk.
-//! - *Disk*: a store whose disk hangs sends no messages.
+//! - *Disk*: a store whose disk hangs sends no messages after one heartbeat interval.
 //! - *Cost*: each store sends one heartbeat per interval to each other store, and gets one response.
 //! - *Recovery*: after the last fault, all stores support each other within a limited time.
 //!
@@ -84,6 +84,7 @@ struct Node {
     record: Option<Record>,
     /// The write that is under way.
     write: Option<Write>,
+    hung_since: Duration,
     hung_until: Duration,
     /// During a pause: the inputs that wait for its end.
     paused: Option<VecDeque<Input>>,
@@ -138,6 +139,7 @@ impl Cluster {
                 liveness: None,
                 record: None,
                 write: None,
+                hung_since: Duration::ZERO,
                 hung_until: Duration::ZERO,
                 paused: None,
                 asked: BTreeMap::new(),
@@ -289,6 +291,10 @@ impl Cluster {
                     Event::Lapsed(..) => "lapsed",
                 });
             }
+            for (to, message) in ready.messages {
+                self.tally.add("sent without a write");
+                self.send(id, to, message)?;
+            }
             if let Some(write) = ready.write {
                 self.write(id, write)?;
             }
@@ -337,7 +343,10 @@ impl Cluster {
     }
 
     fn send(&mut self, from: NodeId, to: NodeId, message: Message) -> Result<(), Violation> {
-        if self.now < self.nodes[&from].hung_until {
+        // The store measures the interval with its own clock, which may be slow.
+        let interval = Config::default().heartbeat_interval * 101 / 100;
+        let Node { hung_since, hung_until, .. } = self.nodes[&from];
+        if (hung_since + interval..hung_until).contains(&self.now) {
             return Err(format!("{from:?} sent {message:?} while its disk hangs"));
         }
         if let Message::Heartbeat { epoch, .. } = message {
@@ -395,6 +404,9 @@ impl Cluster {
         if self.rng.chance(profile.hang) {
             self.tally.add("hung disk");
             let length = Duration::from_millis(self.rng.one_of([100, 700, 3_000]));
+            if self.nodes[&id].hung_until <= self.now {
+                self.node(id).hung_since = self.now;
+            }
             self.node(id).hung_until = self.now + length;
         }
         if self.rng.chance(profile.partition) {
@@ -502,7 +514,7 @@ fn run(seed: u64, profile: FaultProfile) -> Result<Tally, Violation> {
     Ok(cluster.tally)
 }
 
-const KINDS: [&str; 14] = [
+const KINDS: [&str; 15] = [
     "a write survived a crash",
     "a write was lost in a crash",
     "relied on support",
@@ -510,6 +522,7 @@ const KINDS: [&str; 14] = [
     "all stores support each other",
     "gained",
     "hung disk",
+    "sent without a write",
     "lapsed",
     "lost",
     "partition",
@@ -537,8 +550,13 @@ fn no_store_relies_on_withdrawn_support() {
 #[test]
 fn every_variant_is_caught() {
     let mut search = Search::new("store");
-    search.variant("IgnoresClockDrift", Some(10), 1..=100, |seed| {
-        run(seed, FaultProfile::draw(seed)).map(drop)
-    });
+    for (name, mistake) in [
+        ("IgnoresClockDrift", Some(10)),
+        ("PromisesWithoutWriting", Some(11)),
+        ("TrustsHangingDisk", None),
+    ] {
+        search
+            .variant(name, mistake, 1..=100, |seed| run(seed, FaultProfile::draw(seed)).map(drop));
+    }
     search.end();
 }

@@ -484,6 +484,7 @@ impl Host {
             dead_after: 15 * profile.election(),
             sleep_after: Duration::from_millis(200),
             requests_at_once: 2,
+            bytes_at_once: 512,
             // With this limit some simulations give up pins and others do not.
             pinned_bytes_max: 2 * profile.segment_bytes as usize,
             process: u32::try_from(self.incarnation).unwrap_or(u32::MAX),

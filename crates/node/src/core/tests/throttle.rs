@@ -87,3 +87,32 @@ fn a_follower_whose_checkpoint_hangs_falls_behind_and_catches_up() {
     wait(&mut cluster, 1_000);
     assert_eq!(cluster.cores[&2].status().applied, cluster.cores[&1].status().applied);
 }
+
+/// Sends 20 puts of 1,000 bytes to one range. Returns how many of them the leader proposes at once.
+fn proposed_at_once(has_neighbour: bool) -> usize {
+    let mut cluster = Cluster::with_ranges();
+    let config = &mut cluster.cores.get_mut(&1).unwrap().shared.config;
+    (config.bytes_at_once, config.normal_priority.requests_max) = (3_000, None);
+    cluster.elect(1, &NODES);
+    if has_neighbour {
+        cluster.put_in_range(1, 1, PUTS);
+    }
+    for token in 0..20 {
+        let put =
+            ep::PutRequest { key: "k".into(), value: vec![0; 1_000].into(), ..Default::default() };
+        cluster.handle(1, Input::Client(RangeId(2), Token(token), Request::Put(put).into()));
+    }
+    let proposed = cluster.cores[&1].groups[RangeId(2)].routes.in_flight();
+    cluster.deliver_all(&NODES);
+    let revision = |token| match &cluster.replies[&token] {
+        Ok(Response::Put(put)) => put.header.as_ref().unwrap().revision,
+        other => panic!("{other:?}"),
+    };
+    assert!((0..20).map(revision).eq(2..22), "the writes keep their order");
+    proposed
+}
+
+#[test]
+fn a_range_limits_its_bytes_in_flight_only_while_another_one_has_clients() {
+    assert_eq!((proposed_at_once(false), proposed_at_once(true)), (20, 3));
+}
