@@ -44,8 +44,9 @@ pub struct Link {
     pub delayed: AtomicU64,
     /// The number of discarded chunks.
     pub swallowed: AtomicU64,
-    /// The number of forwarded chunks, and by how many microseconds they have exceeded their delays in total.
+    /// The number of forwarded chunks.
     pub forwarded: AtomicU64,
+    /// By how many microseconds they have exceeded their delays in total.
     pub late_us: AtomicU64,
 }
 
