@@ -279,7 +279,7 @@ async fn remote_page<B: Backend>(
         }
         "/version" => {
             let token = head.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
-            let headers = metadata::forwarded(token, (false, false), None);
+            let headers = metadata::forwarded(token, (false, false), None, None);
             let outgoing =
                 Outgoing { frontend, client, target, call: Call::Status, authority: None, headers };
             (outgoing.unary(&[]).await.map(drop), version(frontend.keyspaces.default()))

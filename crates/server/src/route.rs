@@ -295,7 +295,8 @@ impl<B: Backend> Context<B> {
         let (target, authority) = (Target::Keyspace(keyspace), self.keyspace_host.as_deref());
         let (token, leader, version) =
             (self.token.as_deref(), self.require_leader, self.wants_version);
-        let headers = metadata::forwarded(token, (leader, version), self.staleness_max);
+        let left = self.timeout.map(|timeout| timeout.saturating_sub(self.began.get().elapsed()));
+        let headers = metadata::forwarded(token, (leader, version), self.staleness_max, left);
         Outgoing { frontend, client, target, call, authority, headers }
     }
 

@@ -230,6 +230,10 @@ fn a_node_without_a_replica_serves_the_users_of_a_keyspace() {
             output(Command::new("curl").args(["-s", &format!("{home}/metrics/keyspaces")])),
             "keyspace=\"a\"",
         )?;
+        // The replica knows the timeout, so it refuses the call before the client gives up.
+        run(&home, "keyspace update a --rate-limit 1")?;
+        let large = format!("put k {} --command-timeout 3s", "x".repeat(100_000));
+        wait_for("a refusal", TIMEOUT, || refused(tenant(&large), "rate limit").ok())?;
 
         let token = format!("--token={}", run(&home, "node token")?);
         let mut twin = cluster.joining_node("twin", &[&token])?;

@@ -34,6 +34,8 @@ struct Bucket {
     /// The number of calls that the limit had not made up for at the time `at`.
     used: f64,
     at: Duration,
+    /// The limit at that time.
+    limit: u32,
 }
 
 impl Bucket {
@@ -48,9 +50,13 @@ impl Bucket {
     }
 
     fn count(&mut self, now: Duration, limit: u32, calls: usize) {
+        // Calls that a higher limit has allowed must not block the keyspace for longer than they would have before.
+        if limit < self.limit {
+            self.used *= f64::from(limit) / f64::from(self.limit);
+        }
         let calls_in = |time: Duration| f64::from(limit) * time.as_secs_f64();
         let used = (self.used - calls_in(now.saturating_sub(self.at))).max(0.0) + calls as f64;
-        *self = Self { used: used.min(calls_in(BURST + DEBT_MAX)), at: self.at.max(now) };
+        *self = Self { used: used.min(calls_in(BURST + DEBT_MAX)), at: self.at.max(now), limit };
     }
 }
 
@@ -114,6 +120,13 @@ mod tests {
         assert_eq!([2.0, 2.5].map(|second| admitted(&mut bucket, second, 100)), [0, 50]);
         bucket.count(Duration::from_secs(3), 100, (1 << 30) / BYTES_PER_CALL);
         assert_eq!([13.0, 13.5].map(|second| admitted(&mut bucket, second, 100)), [0, 50]);
+    }
+
+    #[test]
+    fn a_lower_limit_does_not_count_earlier_calls_as_debt() {
+        let mut bucket = Bucket::default();
+        assert_eq!(admitted(&mut bucket, 0.0, 800), 800);
+        assert_eq!(admitted(&mut bucket, 0.5, 100), 50);
     }
 
     #[test]

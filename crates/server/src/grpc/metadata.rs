@@ -83,18 +83,23 @@ pub(crate) fn keyspace(head: &Head) -> Option<&[u8]> {
     head.known_header(KEYSPACE_NAME).map(Bytes::as_ref)
 }
 
-/// The headers with which another node serves a call like this one. The frontend of the client enforces the timeout.
+/// The headers with which another node serves a call like this one. `timeout` is the time that the call has left.
 pub(crate) fn forwarded(
     token: Option<&[u8]>,
     (require_leader, wants_version): (bool, bool),
     staleness_max: Option<Duration>,
+    timeout: Option<Duration>,
 ) -> HeaderMap {
+    // The header has at most eight digits. The frontend of the client also enforces longer timeouts.
+    let timeout_ms = timeout.map(|timeout| timeout.as_millis() + 1).filter(|&ms| ms < 100_000_000);
+    let timeout = timeout_ms.map(|ms| format!("{ms}m"));
     let staleness = staleness_max.map(staleness_value);
     // A token that is no valid header must still be refused, and not be ignored.
     let value =
         |bytes| HeaderValue::from_bytes(bytes).unwrap_or(HeaderValue::from_static("invalid"));
     let headers = [
         (TOKEN, token),
+        (TIMEOUT, timeout.as_deref().map(str::as_bytes)),
         (HAS_LEADER, require_leader.then_some(&b"true"[..])),
         (SHOW_VERSION, wants_version.then_some(b"true")),
         (MAX_STALENESS, staleness.as_deref()),
