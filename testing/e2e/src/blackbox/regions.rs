@@ -59,29 +59,7 @@ async fn measure(testbed: &mut Testbed) -> Result<()> {
     {
         testbed.create_keyspace(name, rules).await?;
         let leader = leader_in_first_region(testbed, name).await?;
-        let (mut puts, mut gets) = (Vec::new(), Vec::new());
-        take_lateness(testbed);
-        for number in 0..PUTS {
-            puts.push(put(&leader, number).await?);
-            // A get needs the same messages, but no disk.
-            let (began, get) =
-                (Instant::now(), pb::RangeRequest { key: "0".into(), ..Default::default() });
-            leader.call::<_, ()>(method::kv::RANGE, &get).await?;
-            gets.push(began.elapsed());
-        }
-        let actual = Duration::from_millis(round_trip) + 2 * take_lateness(testbed);
-        println!(
-            "{name}: the proxies are set to {round_trip} ms, and take {actual:.1?} on average"
-        );
-        for (what, mut times) in [("put", puts), ("get", gets)] {
-            times.sort();
-            let (p50, p99) = (times[PUTS / 2], times[PUTS * 99 / 100 - 1]);
-            let [of_set, of_actual] =
-                [Duration::from_millis(round_trip), actual].map(|trip| p50.div_duration_f64(trip));
-            println!(
-                "{name}: {what} p50 {p50:.1?}, p99 {p99:.1?}; p50 is {of_set:.3}x the first, {of_actual:.3}x the second"
-            );
-        }
+        print_latencies(testbed, name, &leader, Duration::from_millis(round_trip)).await?;
     }
     for slot in 1..=NODES_PER_REGION {
         testbed.member(slot).kill()?;
@@ -99,6 +77,43 @@ async fn measure(testbed: &mut Testbed) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// A linearizable get needs the same messages as a put, but no disk. A serializable get only needs the way between the
+/// client and the leader, which is no part of a commit.
+async fn print_latencies(
+    testbed: &Testbed,
+    name: &str,
+    leader: &Client,
+    round_trip: Duration,
+) -> Result<()> {
+    let mut times = [Vec::new(), Vec::new(), Vec::new()];
+    take_lateness(testbed);
+    for number in 0..PUTS {
+        times[0].push(put(leader, number).await?);
+        times[1].push(get(leader, false).await?);
+        // The other calls find idle threads, too.
+        sleep(round_trip / 2).await;
+        times[2].push(get(leader, true).await?);
+    }
+    let actual = round_trip + 2 * take_lateness(testbed);
+    println!("{name}: the proxies are set to {round_trip:?}, and take {actual:.1?} on average");
+    for (what, mut times) in ["put", "get", "serializable get"].into_iter().zip(times) {
+        times.sort();
+        let (p50, p99) = (times[PUTS / 2], times[PUTS * 99 / 100 - 1]);
+        let [of_set, of_actual] = [round_trip, actual].map(|trip| p50.div_duration_f64(trip));
+        println!(
+            "{name}: {what} p50 {p50:.1?}, p99 {p99:.1?}; p50 is {of_set:.3}x the first, {of_actual:.3}x the second"
+        );
+    }
+    Ok(())
+}
+
+async fn get(client: &Client, serializable: bool) -> Result<Duration> {
+    let (began, get) =
+        (Instant::now(), pb::RangeRequest { key: "0".into(), serializable, ..Default::default() });
+    client.call::<_, ()>(method::kv::RANGE, &get).await?;
+    Ok(began.elapsed())
 }
 
 /// By how much the proxies in the first region have exceeded their delays since the last call, on average.
