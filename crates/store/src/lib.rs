@@ -202,6 +202,12 @@ impl Store {
         Some(&mut replica.raft)
     }
 
+    /// Whether a replica may have output, because it was used after the last [`Store::flush`].
+    #[must_use]
+    pub fn has_touched_replicas(&self) -> bool {
+        !self.touched.is_empty()
+    }
+
     /// Sets the nodes of the members of a range.
     ///
     /// # Panics

@@ -109,6 +109,14 @@ fn seeds_with_moves_that_have_failed_are_clean() {
     }
 }
 
+/// The check of a move wakes a leader whose disk is full, so it hands over its range at the very end of a turn.
+#[test]
+fn a_leader_may_step_down_when_it_wakes() {
+    if let Some(violation) = sim::run(&Plan::draw(31_517_875_070_191), Detail::Nothing).violation {
+        panic!("{violation}");
+    }
+}
+
 /// A seed must have the same result in every process.
 #[test]
 fn a_seed_has_the_same_result_in_every_process() {

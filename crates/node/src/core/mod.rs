@@ -611,7 +611,7 @@ impl<E: Engine> Core<E> {
         self.follow_keyspaces(now)?;
         self.control(now);
         self.move_replicas(now)?;
-        if !self.touched.is_empty() || !self.lifecycle.log_changes.is_empty() {
+        if self.has_touched_ranges() || !self.lifecycle.log_changes.is_empty() {
             self.advance(now)?;
         }
         self.unpin_stepped(now)?;
@@ -659,10 +659,15 @@ impl<E: Engine> Core<E> {
             self.take(now, output)?;
             self.follow_members(now)?;
             self.follow_keyspaces(now)?;
-            if idle && self.touched.is_empty() {
+            if idle && !self.has_touched_ranges() {
                 return Ok(());
             }
         }
+    }
+
+    /// Whether a group or a replica has had an input whose consequences [`Core::advance`] has not processed.
+    fn has_touched_ranges(&self) -> bool {
+        !self.touched.is_empty() || self.shared.store.has_touched_replicas()
     }
 
     fn take(&mut self, now: Duration, output: store::Output) -> Result<(), Fatal> {
