@@ -13,10 +13,15 @@
 use std::collections::VecDeque;
 use std::sync::{Mutex, TryLockError};
 
+use bytes::Bytes;
+
 use crate::types::{KeySpan, Revision};
 
 /// The number of cached counts. It limits how many paginated lists can run at the same time without counting again.
 const KEPT_MAX: usize = 256;
+
+/// The maximum size of the two keys of a cached span. So the cache of a state needs at most half a megabyte.
+const SPAN_BYTES_MAX: usize = 2 << 10;
 
 struct Known {
     at: Revision,
@@ -48,6 +53,12 @@ impl Counts {
     }
 
     pub(crate) fn put(&self, span: KeySpan, at: Revision, count: u64) {
+        if span.start.len() + span.end.as_ref().map_or(0, Bytes::len) > SPAN_BYTES_MAX {
+            return;
+        }
+        // The keys may be slices of a large request.
+        let copy = |key: &Bytes| Bytes::copy_from_slice(key);
+        let span = KeySpan { start: copy(&span.start), end: span.end.as_ref().map(copy) };
         self.with(|known| {
             if known.len() == KEPT_MAX {
                 known.pop_front();

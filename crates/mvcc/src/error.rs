@@ -22,6 +22,9 @@ pub enum ReadError {
     /// The read would visit more rows than its limit ([`Scan::look_at`](crate::Scan::look_at)).
     #[error("the read exceeds its limit of rows")]
     TooLong,
+    /// The [`Monitor`](crate::Monitor) of the view has ended the read.
+    #[error("the read was interrupted")]
+    Interrupted,
     /// The engine failed, and the store stops.
     #[error(transparent)]
     Engine(#[from] EngineError),

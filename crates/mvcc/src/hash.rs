@@ -78,6 +78,7 @@ impl View {
             for change in &commit.changes {
                 hasher.bytes(&change.key);
                 hasher.number(u64::from(change.deleted));
+                self.visit(change.key.len())?;
             }
             pause();
         }
@@ -100,6 +101,7 @@ impl View {
     ) -> Result<(), ReadError> {
         let mut history = History::new(self.levels(), first, last)?;
         while let Some(found) = history.next()? {
+            self.visit(found.key.len())?;
             hasher.bytes(&found.key);
             hasher.number(found.revision.0.cast_unsigned());
             hasher.bytes(found.record.as_ref().map_or(&[], |record| &record.encoded));

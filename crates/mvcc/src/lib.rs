@@ -94,6 +94,7 @@ mod memtable;
 mod meta;
 #[cfg(test)]
 mod model;
+mod monitor;
 mod name;
 mod record;
 mod relocate;
@@ -113,6 +114,7 @@ pub use job::{Done, Job, run_together};
 pub use layout::{EventCommit, EventKey};
 pub use load::{Load, version_place};
 pub use meta::MetaScan;
+pub use monitor::{Cancellation, Monitor};
 pub use record::RecordError;
 pub use scan::Scan;
 pub use state::{AppliedMark, Batch, Limits, OpenError, Retired, State};

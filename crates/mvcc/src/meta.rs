@@ -10,6 +10,7 @@ use crate::disk::Disk;
 use crate::engine::{EngineError, Table};
 use crate::error::ReadError;
 use crate::layout;
+use crate::monitor::{self, Monitor};
 use crate::types::KeySpan;
 use crate::view::Levels;
 
@@ -26,6 +27,7 @@ pub struct MetaScan<'a> {
     rows: Rows,
     /// The number of rows that the scan may still visit.
     left: usize,
+    monitor: Option<&'a dyn Monitor>,
 }
 
 impl<'a> MetaScan<'a> {
@@ -33,12 +35,13 @@ impl<'a> MetaScan<'a> {
         levels: &'a Levels,
         span: &KeySpan,
         sequence: u64,
+        monitor: Option<&'a dyn Monitor>,
     ) -> Result<Self, EngineError> {
         let memtables = levels.memtables();
         let memtables =
             memtables.map(|memtable| Newest::new(&memtable.meta, span, sequence, false));
         let rows = Rows::new(&levels.disk, span)?;
-        Ok(Self { memtables: memtables.collect(), rows, left: usize::MAX })
+        Ok(Self { memtables: memtables.collect(), rows, left: usize::MAX, monitor })
     }
 
     /// Limits the scan to `rows` more rows, including removed ones. If there are more, the scan returns
@@ -91,6 +94,7 @@ impl MetaScan<'_> {
     fn next_within(&mut self) -> Result<Option<(Bytes, Bytes)>, ReadError> {
         while let Some((key, value)) = self.step()? {
             self.left = self.left.checked_sub(1).ok_or(ReadError::TooLong)?;
+            monitor::visit(self.monitor, key.len() + value.as_ref().map_or(0, Bytes::len))?;
             if let Some(value) = value {
                 return Ok(Some((key, value)));
             }

@@ -8,6 +8,7 @@ use crate::disk::Cursor;
 use crate::engine::EngineError;
 use crate::error::ReadError;
 use crate::memtable::{Slot, record_of};
+use crate::monitor::{self, Monitor};
 use crate::types::Record;
 
 /// The cursor of one level.
@@ -100,11 +101,12 @@ pub struct Scan<'a> {
     merge: Merge<'a>,
     /// The number of rows that the scan may still visit.
     left: usize,
+    monitor: Option<&'a dyn Monitor>,
 }
 
 impl<'a> Scan<'a> {
-    pub(crate) fn new(merge: Merge<'a>) -> Self {
-        Self { merge, left: usize::MAX }
+    pub(crate) fn new(merge: Merge<'a>, monitor: Option<&'a dyn Monitor>) -> Self {
+        Self { merge, left: usize::MAX, monitor }
     }
 
     /// Limits the scan to `rows` more rows, including deleted ones. If there are more, the scan returns
@@ -125,7 +127,14 @@ impl Iterator for Scan<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let record = self.merge.sources[self.merge.leader()?].record();
+            let source = &self.merge.sources[self.merge.leader()?];
+            let record = source.record();
+            let key_bytes = || source.key().map_or(0, <[u8]>::len);
+            let bytes = record.as_ref().map_or_else(key_bytes, |record| record.encoded.len());
+            if let Err(error) = monitor::visit(self.monitor, bytes) {
+                self.merge.sources.clear();
+                return Some(Err(error));
+            }
             let Some(left) = self.left.checked_sub(1) else {
                 self.merge.sources.clear();
                 return Some(Err(ReadError::TooLong));

@@ -22,6 +22,7 @@ use crate::events::Events;
 use crate::layout::meta_row;
 use crate::memtable::{Memtable, record_of, stamp};
 use crate::meta::MetaScan;
+use crate::monitor::{self, Monitor};
 use crate::scan::{Merge, Scan, Source};
 use crate::state::AppliedMark;
 use crate::types::{KeySpan, Record, Revision};
@@ -92,6 +93,7 @@ impl Reader {
 pub struct View {
     published: Arc<Published>,
     shared: Arc<Shared>,
+    monitor: Option<Arc<dyn Monitor>>,
 }
 
 /// One page of a list, in key order. See [`View::page`].
@@ -107,7 +109,20 @@ pub struct Page {
 
 impl View {
     pub(crate) fn new(published: Arc<Published>, shared: Arc<Shared>) -> Self {
-        Self { published, shared }
+        Self { published, shared, monitor: None }
+    }
+
+    /// The same state. Its gets, scans, counts and hashes report each row to `monitor`, and fail with
+    /// [`ReadError::Interrupted`] when the monitor ends them.
+    #[must_use]
+    pub fn monitored(&self, monitor: Arc<dyn Monitor>) -> View {
+        let (published, shared) = (Arc::clone(&self.published), Arc::clone(&self.shared));
+        View { published, shared, monitor: Some(monitor) }
+    }
+
+    /// Reports a row to the monitor.
+    pub(crate) fn visit(&self, bytes: usize) -> Result<(), ReadError> {
+        monitor::visit(self.monitor.as_deref(), bytes)
     }
 
     /// The newest revision of the view.
@@ -141,12 +156,18 @@ impl View {
     /// [`View::revision`]; errors of the engine.
     pub fn get(&self, key: &[u8], at: Revision) -> Result<Option<Record>, ReadError> {
         self.check(at)?;
+        let found = self.find(key, at)?;
+        self.visit(found.as_ref().map_or(0, |record| record.encoded.len()))?;
+        Ok(found)
+    }
+
+    fn find(&self, key: &[u8], at: Revision) -> Result<Option<Record>, EngineError> {
         for memtable in self.published.levels.memtables() {
             if let Some(found) = memtable.versions.get(key, stamp(at)) {
                 return Ok(record_of(&found.value));
             }
         }
-        Ok(self.published.levels.disk.get(key, at)?)
+        self.published.levels.disk.get(key, at)
     }
 
     /// The records of `span` that are live at `at`, in key order.
@@ -154,7 +175,7 @@ impl View {
     /// # Errors
     /// See [`View::get`]. The iterator returns them, too.
     pub fn scan(&self, span: &KeySpan, at: Revision) -> Result<Scan<'_>, ReadError> {
-        Ok(Scan::new(self.merge(span, at, false)?))
+        Ok(Scan::new(self.merge(span, at, false)?, self.monitor.as_deref()))
     }
 
     /// Like [`View::scan`], in reverse order.
@@ -162,7 +183,7 @@ impl View {
     /// # Errors
     /// See [`View::scan`].
     pub fn scan_back(&self, span: &KeySpan, at: Revision) -> Result<Scan<'_>, ReadError> {
-        Ok(Scan::new(self.merge(span, at, true)?))
+        Ok(Scan::new(self.merge(span, at, true)?, self.monitor.as_deref()))
     }
 
     /// The first `limit` records of `span` at `at`, and the total number of records. The count for the next page is
@@ -239,6 +260,7 @@ impl View {
         let mut changes = 0;
         while let Some(commit) = commits.next_keys()? {
             changes += commit.changes.len();
+            self.visit(commit.changes.iter().map(|change| change.key.len()).sum())?;
             if changes > CHANGES_SINCE_COUNT_MAX {
                 return Ok(None);
             }
@@ -260,11 +282,12 @@ impl View {
     fn count_anew(&self, span: &KeySpan, at: Revision) -> Result<u64, ReadError> {
         let levels = &self.published.levels;
         if levels.disk.latest_suffices(at) {
-            return Ok(self.count_latest(span, at)?);
+            return self.count_latest(span, at);
         }
         let mut merge = self.merge(span, at, false)?;
         let mut count = 0;
-        while let Some((_, is_live)) = merge.head() {
+        while let Some((key, is_live)) = merge.head() {
+            self.visit(key.len())?;
             count += u64::from(is_live);
             merge.advance()?;
         }
@@ -329,7 +352,12 @@ impl View {
     }
 
     pub(crate) fn meta_rows(&self, span: &KeySpan) -> Result<MetaScan<'_>, EngineError> {
-        MetaScan::new(&self.published.levels, span, self.published.sequence)
+        MetaScan::new(
+            &self.published.levels,
+            span,
+            self.published.sequence,
+            self.monitor.as_deref(),
+        )
     }
 
     pub(crate) fn levels(&self) -> &Levels {
@@ -348,6 +376,7 @@ impl View {
 
     fn merge(&self, span: &KeySpan, at: Revision, back: bool) -> Result<Merge<'_>, ReadError> {
         self.check(at)?;
+        self.visit(0)?;
         let mut sources = self.memtable_sources(span, at, back);
         let cursors = self.published.levels.disk.cursors(span, at, back)?;
         sources.extend(cursors.into_iter().map(Source::Disk));
@@ -362,7 +391,8 @@ impl View {
     }
 
     /// Counts the rows of `Latest` without copying them, and corrects the count by the keys in the memtables.
-    fn count_latest(&self, span: &KeySpan, at: Revision) -> Result<u64, EngineError> {
+    fn count_latest(&self, span: &KeySpan, at: Revision) -> Result<u64, ReadError> {
+        self.visit(0)?;
         let mut memtables = Merge::new(self.memtable_sources(span, at, false), false);
         let mut count = 0;
         let mut failed = None;
@@ -370,13 +400,18 @@ impl View {
             let (start, end) = (&span.start, span.end.as_deref());
             let snapshot = &self.published.levels.disk.snapshot;
             snapshot.scan_keys(Table::Latest, start, end, &mut |key| {
+                if let Err(error) = self.visit(key.len()) {
+                    failed = Some(error);
+                    return ControlFlow::Break(());
+                }
                 while let Some((newer, is_live)) = memtables.head()
                     && newer <= key
                 {
                     // A key in a memtable replaces the row of the engine.
                     let same = newer == key;
                     count += u64::from(is_live);
-                    if let Err(error) = memtables.advance() {
+                    let visited = if same { Ok(()) } else { self.visit(newer.len()) };
+                    if let Err(error) = visited.and_then(|()| Ok(memtables.advance()?)) {
                         failed = Some(error);
                         return ControlFlow::Break(());
                     }
@@ -391,7 +426,8 @@ impl View {
         if let Some(error) = failed {
             return Err(error);
         }
-        while let Some((_, is_live)) = memtables.head() {
+        while let Some((key, is_live)) = memtables.head() {
+            self.visit(key.len())?;
             count += u64::from(is_live);
             memtables.advance()?;
         }

@@ -3,6 +3,7 @@
 mod support;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use bytes::Bytes;
 use mvcc::engine::mem::MemEngine;
@@ -113,4 +114,37 @@ fn older_views_keep_a_retired_memtable() {
     assert!(retired.is_last());
     drop(retired);
     assert!(after.get(b"a", Revision(2)).unwrap().is_some());
+}
+
+/// Allows a number of rows.
+struct Rows(AtomicI64);
+
+impl mvcc::Monitor for Rows {
+    fn visit(&self, _: usize) -> bool {
+        self.0.fetch_sub(1, Ordering::Relaxed) > 0
+    }
+}
+
+#[test]
+fn a_monitor_ends_every_kind_of_read() {
+    let mut state = State::open(Arc::new(MemEngine::new())).unwrap();
+    let key = |number: i64| format!("{number:04}");
+    apply(&mut state, (0..100).map(|n| support::put(key(n).as_bytes(), 2, 2, 1, b"")).collect());
+    apply(&mut state, (0..99).map(|n| Change { key: key(n).into(), record: None }).collect());
+    let (all, at) = (KeySpan::all(), Revision(3));
+    for is_on_disk in [false, true] {
+        let view = |rows| state.view().monitored(Arc::new(Rows(AtomicI64::new(rows))));
+        let ended = |error| matches!(error, Some(ReadError::Interrupted));
+        assert!(ended(view(0).get(b"0099", at).err()));
+        assert!(ended(view(50).scan(&all, Revision(2)).unwrap().find_map(Result::err)));
+        assert!(ended(view(50).count(&all, Revision(2)).err()));
+        assert!(ended(view(1).count(&all, at).err()));
+        assert!(ended(view(50).hash_kv(Revision(2)).err()));
+        assert!(ended(view(50).hash().err()));
+        assert_eq!(view(1000).hash().unwrap(), state.view().hash().unwrap());
+        if !is_on_disk {
+            assert!(ended(view(50).scan(&all, at).unwrap().find_map(Result::err)), "tombstones");
+            support::checkpoint(&mut state);
+        }
+    }
 }

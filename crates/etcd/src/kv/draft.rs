@@ -103,6 +103,7 @@ impl From<ReadError> for Error {
             ReadError::Compacted { .. } => Self::Compacted,
             ReadError::Future { .. } => Self::FutureRev,
             ReadError::TooLong => Self::RequestTooLarge,
+            ReadError::Interrupted => Self::Canceled,
             ReadError::Engine(error) => Self::Storage(error.to_string()),
         }
     }

@@ -1,0 +1,42 @@
+//! Lets the owner of a view end a long read, for example because its client has gone.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::error::ReadError;
+
+/// Is told about each row that the reads of a [view](crate::View::monitored) visit.
+pub trait Monitor: Send + Sync {
+    /// A read has visited a row of this size, or has searched for one. Returns whether it may continue.
+    fn visit(&self, bytes: usize) -> bool;
+}
+
+/// A monitor that ends all reads as soon as any thread cancels them.
+#[derive(Debug, Default)]
+pub struct Cancellation(AtomicBool);
+
+impl Cancellation {
+    /// Ends the reads at their next row.
+    pub fn cancel(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether [`Cancellation::cancel`] was called.
+    #[must_use]
+    pub fn is_canceled(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl Monitor for Cancellation {
+    fn visit(&self, _: usize) -> bool {
+        !self.is_canceled()
+    }
+}
+
+/// Reports a row to the monitor, if there is one.
+pub(crate) fn visit(monitor: Option<&dyn Monitor>, bytes: usize) -> Result<(), ReadError> {
+    match monitor {
+        Some(monitor) if !monitor.visit(bytes) => Err(ReadError::Interrupted),
+        _ => Ok(()),
+    }
+}
