@@ -251,6 +251,8 @@ errors! {
     NoPasswordUser: Unknown, Never, NotApplied, "auth: authentication failed, password was given for no password user";
     /// bcrypt would ignore the end of the password.
     PasswordTooLong: Unknown, Never, NotApplied, "bcrypt: password length exceeds 72 bytes";
+    /// The hash of a password exceeds [`Limits::bcrypt_cost_max`](crate::Limits::bcrypt_cost_max).
+    PasswordCostTooHigh: InvalidArgument, Never, NotApplied, "quorate: the bcrypt cost of the password's hash is too high: set the password again, or raise --bcrypt-cost-max";
     /// This member has only the public key for JSON Web Tokens.
     VerifyOnly: Unknown, Never, NotApplied, "auth: token signing attempted with verify-only key";
     /// The name of a user or a role exceeds [`Limits::name_bytes_max`](crate::Limits::name_bytes_max).

@@ -106,7 +106,8 @@ pub use duration::parse_duration;
 pub use error::{Code, Effect, Error, Retry};
 pub use evaluate::Evaluated;
 pub use keyspace::auth::{
-    Accounts, Caller, Identity, Login, Need, Permissions, Proof, accounts, login,
+    Accounts, Caller, Identity, Login, Need, Permissions, Proof, accounts, check_password_cost,
+    check_password_costs, login,
 };
 pub use keyspace::lease::leases;
 pub use kv::range::keys_read_max;

@@ -45,6 +45,8 @@ pub struct Limits {
     pub healthy_after: Duration,
     /// The maximum length of the name of a user or a role. Tokens contain the name, and must fit into a header.
     pub name_bytes_max: usize,
+    /// The highest cost of the bcrypt hash of a password. Each step doubles the time of a login.
+    pub bcrypt_cost_max: u32,
     /// The maximum size of the keys and values that a write returns. A write that would return more has no effect.
     pub response_bytes_max: usize,
     /// A part of a streamed range ends when its keys and values have this size.
@@ -71,6 +73,7 @@ impl Default for Limits {
             strict_reconfig_check: true,
             healthy_after: Duration::from_secs(5),
             name_bytes_max: 4096,
+            bcrypt_cost_max: 14,
             response_bytes_max: 1 << 30,
             stream_chunk_bytes: 1 << 20,
         }

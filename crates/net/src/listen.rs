@@ -5,8 +5,9 @@ use std::io;
 use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use socket2::{Domain, Protocol, SockAddr, Type};
+use socket2::{Domain, Protocol, SockAddr, SockRef, TcpKeepalive, Type};
 use tokio::net::{TcpListener, UnixListener};
 use tokio_util::either::Either;
 
@@ -15,6 +16,9 @@ use crate::url::{Host, Url};
 
 /// The maximum number of connections that wait to be accepted.
 const BACKLOG: i32 = 4096;
+
+/// Ends the idle connections of machines that have failed.
+const KEEPALIVE: TcpKeepalive = TcpKeepalive::new().with_time(Duration::from_secs(60));
 
 /// An address that is reserved for this process. Clients are refused until [`Reserved::listen`] is called.
 #[derive(Debug)]
@@ -160,7 +164,9 @@ impl Listener {
         match &self.listener {
             Either::Left(listener) => {
                 let (stream, address) = listener.accept().await?;
-                stream.set_nodelay(true)?;
+                // These fail only if the connection has ended already, which its first read reports.
+                let _ = stream.set_nodelay(true);
+                let _ = SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE);
                 let address = SocketAddr::new(address.ip().to_canonical(), address.port());
                 Ok((Accepted(stream.into_std()?.into()), Remote::Tcp(address)))
             }

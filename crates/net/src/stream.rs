@@ -1,6 +1,7 @@
 //! A connection over a TCP or unix socket, with or without TLS.
 
 use std::io;
+use std::os::fd::AsRawFd as _;
 
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsStream;
@@ -34,13 +35,26 @@ pub async fn dial(url: &Url) -> io::Result<Socket> {
 /// The TCP socket of a connection, for options of the operating system. `None` for a unix socket.
 #[must_use]
 pub fn tcp_of(stream: &Stream) -> Option<&TcpStream> {
-    let socket = match stream {
-        Either::Left(socket) => socket,
-        Either::Right(stream) => stream.get_ref().0,
-    };
-    match socket {
+    match socket_of(stream) {
         Either::Left(stream) => Some(stream),
         Either::Right(_) => None,
+    }
+}
+
+/// The number of the file descriptor. All lower ones were in use when the connection was opened.
+#[must_use]
+pub fn descriptor_of(stream: &Stream) -> u64 {
+    let descriptor = match socket_of(stream) {
+        Either::Left(stream) => stream.as_raw_fd(),
+        Either::Right(stream) => stream.as_raw_fd(),
+    };
+    descriptor.unsigned_abs().into()
+}
+
+fn socket_of(stream: &Stream) -> &Socket {
+    match stream {
+        Either::Left(socket) => socket,
+        Either::Right(stream) => stream.get_ref().0,
     }
 }
 

@@ -56,6 +56,9 @@ pub struct Config {
     /// The maximum speed at which this member sends a replica of a keyspace to another node, at least 1. A node receives
     /// one replica at a time.
     pub move_bytes_per_s: u64,
+    /// The number of connections to the peer ports whose peers are not identified yet. A low limit for open files
+    /// reduces it.
+    pub peer_handshakes_max: usize,
     /// Create a cluster with one member from the state of this member. For disaster recovery, if the majority is
     /// permanently lost.
     pub force_new_cluster: bool,
@@ -130,6 +133,7 @@ impl Config {
             join_token: String::new(),
             dead_after: Duration::from_secs(300),
             move_bytes_per_s: 32 << 20,
+            peer_handshakes_max: 256,
             force_new_cluster: false,
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),

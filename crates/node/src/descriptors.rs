@@ -1,4 +1,15 @@
 //! The limit for open files, which connections share with the log and the state engine.
+//!
+//! A member that cannot create a file has to stop. So everything that others can make it open has a share of the limit:
+//!
+//! | what | share |
+//! |---|---|
+//! | connections of clients, also those between nodes for forwarded calls | while 3/4 are not in use |
+//! | temporary files of snapshots | while 13/16 are not in use |
+//! | connections of unidentified peers | 1/16 |
+//! | connections for forwarded calls that are being opened | 1/64 for each node |
+//!
+//! A new descriptor has the lowest free number, which shows how many are in use.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -12,9 +23,35 @@ pub(crate) fn raise_limit() {
     }
 }
 
-/// The number of open files from which a server must refuse clients: three quarters of the limit. A member that cannot
-/// create a file has to stop.
+/// So many 64ths of the limit.
+fn share(parts: u64) -> u64 {
+    getrlimit(Resource::Nofile).current.map_or(u64::MAX, |limit| limit.saturating_mul(parts) / 64)
+}
+
+/// `wanted`, but at least 1 and at most the share.
+fn within_share(wanted: usize, parts: u64) -> usize {
+    usize::try_from(share(parts)).unwrap_or(usize::MAX).min(wanted).max(1)
+}
+
+/// The number of open files from which a server must refuse clients.
 #[must_use]
 pub fn client_descriptors_max() -> u64 {
-    getrlimit(Resource::Nofile).current.map_or(u64::MAX, |limit| limit - limit / 4)
+    share(48)
+}
+
+/// The number of open files from which a snapshot for a client must fail.
+#[must_use]
+pub fn scratch_descriptors_max() -> u64 {
+    share(52)
+}
+
+/// The number of unidentified peers, if the operator wants to allow `wanted`.
+pub(crate) fn handshakes_max(wanted: usize) -> usize {
+    within_share(wanted, 4)
+}
+
+/// The number of connections for clients that a node opens to one other node at the same time. They must fit into its
+/// share for unidentified peers.
+pub(crate) fn dials_max(handshakes_max: usize) -> usize {
+    within_share(handshakes_max / 4, 1)
 }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use etcd::{Caller, Command, Error, KeyspaceAction, KeyspaceChange, Request, Response, Route};
+use etcd::{Caller, Command, Error, Request, Response, Route};
 use mvcc::engine::Engine as _;
 use mvcc::{Commit, View};
 use prometheus_client::registry::Registry;
@@ -214,9 +214,7 @@ impl Handle {
         let is_placed = self.served.range != self.shared.default.range;
         if is_placed {
             // Otherwise the new leader would transfer the leadership back.
-            let change = KeyspaceChange::new(KeyspaceAction::SetLeader, &self.name);
-            let change = KeyspaceChange { id: self.keyspace_id(), node: to, ..change };
-            self.change_keyspace(Caller::Member, change).await?;
+            self.name_leader(to).await?;
         }
         let input = |token| Input::MoveLeader(self.served.range, token, NodeId(to));
         match self.ask(Reply::Response, input).await {

@@ -23,6 +23,13 @@ pub(crate) struct Metrics {
     pub(crate) wal_fsync_seconds: Histogram,
     /// The time from the commit of entries until readers see them.
     commit_seconds: Histogram,
+    /// The duration of a turn of the core in which it has applied changes of keys, in any keyspace.
+    pub(crate) apply_seconds: Histogram,
+    /// The bytes written to the log.
+    pub(crate) log_bytes: Counter,
+    known_peers: Family<[(&'static str, Member); 2], Gauge>,
+    /// Connections to a peer port that were closed because too many were not identified.
+    pub(crate) handshakes_dropped: Counter,
     /// The duration of a checkpoint.
     pub(crate) checkpoint_seconds: Histogram,
     slow_applies: Counter,
@@ -150,6 +157,10 @@ impl Metrics {
         Metrics {
             wal_fsync_seconds: seconds(),
             commit_seconds: seconds(),
+            apply_seconds: seconds(),
+            log_bytes: Counter::default(),
+            known_peers: Family::default(),
+            handshakes_dropped: Counter::default(),
             checkpoint_seconds: seconds(),
             slow_applies: Counter::default(),
             late_heartbeats: Counter::default(),
@@ -178,6 +189,15 @@ impl Metrics {
     /// Counts the bytes that `peer` sends to this member.
     pub(crate) fn received_from(&self, peer: NodeId) -> Counter {
         self.received.get_or_create_owned(&From { From: Member(peer.0) })
+    }
+
+    /// Shows the members that this one knows. As in etcd, they include itself.
+    pub(crate) fn know_peers(&self, own: NodeId, peers: impl Iterator<Item = NodeId>) {
+        self.known_peers.clear();
+        for peer in peers.chain([own]) {
+            let labels = [("Local", Member(own.0)), ("Remote", Member(peer.0))];
+            self.known_peers.get_or_create(&labels).set(1);
+        }
     }
 
     /// Updates the metrics with the current status.
@@ -283,6 +303,11 @@ impl Metrics {
                 &self.commit_seconds,
             ),
             (
+                "etcd_server_apply_duration_seconds",
+                "Duration of a turn of the core thread in which it has applied changes of keys",
+                &self.apply_seconds,
+            ),
+            (
                 "quorate_checkpoint_duration_seconds",
                 "Duration of a checkpoint, which writes changes from memory to disk in the background",
                 &self.checkpoint_seconds,
@@ -309,6 +334,7 @@ impl Metrics {
                 "Requests of this member's clients that were not committed in time, or whose leader was lost",
                 &self.proposals_failed,
             ),
+            ("etcd_disk_wal_write_bytes", "Bytes written to the log", &self.log_bytes),
             ("etcd_mvcc_put", "Keys written by applied changes", &self.puts),
             ("etcd_mvcc_delete", "Keys deleted by applied changes", &self.deletions),
             ("etcd_mvcc_txn", "Applied revisions that changed several keys", &self.txns),
@@ -345,6 +371,11 @@ impl Metrics {
                 &self.sent.frames,
             ),
             ("quorate_peer_sent_bytes", "Bytes sent to peers, without snapshots", &self.sent.bytes),
+            (
+                "quorate_peer_handshakes_dropped",
+                "Connections to a peer port that were closed because of --peer-handshakes-max",
+                &self.handshakes_dropped,
+            ),
             ("etcd_network_snapshot_send_success", "Snapshots sent to peers", &self.snapshots_sent),
             (
                 "etcd_network_snapshot_receive_success",
@@ -354,6 +385,11 @@ impl Metrics {
         ] {
             registry.register(name, help, counter.clone());
         }
+        registry.register(
+            "etcd_network_known_peers",
+            "1 for each member of the cluster",
+            self.known_peers.clone(),
+        );
         registry.register(
             "etcd_network_peer_sent_bytes",
             "Bytes sent to this peer, without snapshots",

@@ -66,7 +66,7 @@ pub struct Config {
     pub keepalive_timeout: Duration,
     /// The minimum time between two PINGs of a client. If a client sends them more often, its connection is closed.
     pub keepalive_min_time: Duration,
-    /// The timeout for receiving the headers of a request.
+    /// The timeout for the first bytes of a connection, and for the rest of the headers of an HTTP/2 request.
     pub header_timeout: Duration,
     /// The cluster's election timeout. After three such periods without a leader, the server ends all streams that
     /// require a leader.
@@ -79,8 +79,10 @@ pub struct Config {
     pub drain_timeout: Duration,
     /// How many responses of a stream to queue between a worker thread and the client.
     pub stream_queue_len: usize,
-    /// A read of at least this many keys runs on a separate thread, so that it does not block the frontend thread.
+    /// A read that visits more than this many rows runs on a separate thread, so that it does not block the frontend thread.
     pub inline_range_keys: usize,
+    /// The limits of large reads and snapshots.
+    pub pools: crate::PoolLimits,
     /// The size of the chunks of a snapshot, in bytes.
     pub snapshot_chunk_bytes: usize,
     /// The directory for temporary snapshot files. It must not contain anything else: the server creates it if
@@ -134,6 +136,7 @@ impl Default for Config {
             drain_timeout: Duration::from_secs(5),
             stream_queue_len: 16,
             inline_range_keys: 256,
+            pools: crate::PoolLimits::default(),
             snapshot_chunk_bytes: 32 << 10,
             snapshot_dir: std::env::temp_dir().join("quorate-snapshots"),
             snapshot_reserve_bytes: 128 << 20,

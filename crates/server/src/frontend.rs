@@ -20,7 +20,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use net::{Remote, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::sync::{Notify, mpsc, watch};
@@ -39,6 +39,7 @@ use crate::grpc::metadata::{JSON_KEYSPACE, KEYSPACE};
 use crate::http as pages;
 use crate::keyspace::Keyspaces;
 use crate::metrics::Metrics;
+use crate::pool::Pools;
 use crate::select::{self, Selector};
 
 /// The maximum size of a read from a socket.
@@ -177,6 +178,7 @@ pub(crate) struct Shared {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) authenticator: Arc<Authenticator>,
     pub(crate) budget: Arc<Budget>,
+    pub(crate) pools: Arc<Pools>,
     pub(crate) drain: Drain,
 }
 
@@ -380,7 +382,8 @@ impl<B: Backend> Frontend<B> {
         client: Rc<Client>,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let mut builder = http1::Builder::new();
-        builder.timer(TokioTimer::new()).header_read_timeout(self.config.header_timeout);
+        // This timeout would also run between two requests, and simple clients do not connect again.
+        builder.header_read_timeout(None);
         builder.max_buf_size(HTTP1_BUFFER_BYTES);
         let _charge = client.account.charge(2 * HTTP1_BUFFER_BYTES);
         let frontend = Rc::clone(&self);

@@ -15,7 +15,7 @@ use std::time::Duration;
 use etcd::{DEFAULT_KEYSPACE, Error, Permissions};
 use mvcc::{Commit, Revision};
 use proto::etcdserverpb::ResponseHeader;
-use tokio::sync::{Notify, Semaphore, broadcast, oneshot};
+use tokio::sync::{Notify, broadcast, oneshot};
 use tokio::task::{AbortHandle, spawn_local};
 
 use crate::auth::Authenticator;
@@ -24,6 +24,7 @@ use crate::config::Config;
 use crate::frontend::{Drain, Shared};
 use crate::grpc::Status;
 use crate::metrics::Metrics;
+use crate::pool::{Party, Pools};
 use crate::read_index::ReadIndexBatch;
 use crate::watch::Watches;
 
@@ -39,9 +40,6 @@ const LEADERLESS_TICKS_MAX: u32 = 3;
 /// The number of election timeouts without a call after which a keyspace is closed.
 const UNUSED_TICKS_MAX: u32 = 5;
 
-/// The number of snapshots of a keyspace that a frontend thread sends at the same time. Further ones wait.
-const SNAPSHOTS_AT_ONCE: usize = 4;
-
 /// A keyspace, as one frontend thread uses it.
 pub(crate) struct Keyspace<B> {
     pub(crate) backend: B,
@@ -51,8 +49,7 @@ pub(crate) struct Keyspace<B> {
     pub(crate) permissions: RefCell<Permissions>,
     pub(crate) watches: Watches,
     pub(crate) read_index: ReadIndexBatch,
-    /// See [`SNAPSHOTS_AT_ONCE`].
-    pub(crate) snapshots: Arc<Semaphore>,
+    pub(crate) pools: Arc<Pools>,
     /// See [`Keyspace::changes`].
     changes: OnceCell<broadcast::Sender<Option<Arc<Commit>>>>,
     /// Starts the task that follows the commits. See [`Keyspace::follow`].
@@ -179,7 +176,7 @@ impl<B: Backend> Open<B> {
             permissions: RefCell::default(),
             watches: Watches::new(watch_config, revision, raft_status.term, slow),
             read_index: ReadIndexBatch::default(),
-            snapshots: Arc::new(Semaphore::new(SNAPSHOTS_AT_ONCE)),
+            pools: Arc::clone(&shared.pools),
             changes: OnceCell::new(),
             first_feed: Cell::new(Some(first_feed)),
             interruption: Notify::new(),
@@ -210,6 +207,11 @@ impl<B: Backend> Open<B> {
 impl<B: Backend> Keyspace<B> {
     pub(crate) fn is_default(&self) -> bool {
         self.backend.keyspace_name() == DEFAULT_KEYSPACE
+    }
+
+    /// As whom the clients of this keyspace take turns in pools.
+    pub(crate) fn party(&self) -> Party {
+        if self.is_default() { Party::Default } else { Party::Tenant(self.backend.keyspace_id()) }
     }
 
     /// Sets the fields of a response header that identify this member and its term.

@@ -18,13 +18,14 @@
 //! - `route` selects the service for a request. `grpc` implements the protocol, and `service` the services.
 //! - `auth` finds out who has sent a call, and `audit` records administrative calls.
 //! - `budget` limits the memory that clients hold.
+//! - `pool` shares the threads for long work between keyspaces.
 //! - `gateway` converts requests with JSON into gRPC calls.
 //! - `http` serves health checks, version and metrics over plain HTTP. `metrics` defines the metrics.
 //!
 //! # Architecture invariants
 //!
 //! - Frontend threads share nothing with each other except metrics, verified tokens and the memory budget.
-//! - Work that may take long (large reads, snapshots) runs on separate threads.
+//! - Work that may take long (large reads, snapshots) runs on separate threads, on which keyspaces take turns.
 //! - All memory that a client makes the server hold counts against one budget.
 //! - Every call checks the permissions of its caller, except health checks, `AuthStatus` and `Authenticate`.
 //! - Every call ends with a status. No message from a client can cause a panic.
@@ -48,6 +49,7 @@ mod keyspace;
 mod listen;
 mod member;
 mod metrics;
+mod pool;
 mod process;
 mod read_index;
 mod route;
@@ -67,5 +69,6 @@ pub use gateway::access::{ANY, Access};
 pub use listen::{ListenError, Sockets};
 pub use member::{API_VERSION, CLUSTER_VERSION};
 pub use metrics::FeatureGate;
+pub use pool::PoolLimits;
 pub use server::{Server, StartError};
 pub use version::{COMMIT, VERSION, version};

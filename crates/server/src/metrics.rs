@@ -30,6 +30,8 @@ const CLIENT_VERSIONS_MAX: usize = 64;
 
 const SLOW_REQUESTS: &str = "Calls that took longer than the limit for the log";
 const RATE_LIMITED: &str = "Calls that the rate limit of their keyspace has delayed or refused";
+const SLOW_READ_INDEXES: &str = "Requests for a read index that took more than 500 ms";
+const FAILED_READ_INDEXES: &str = "Requests for a read index that have failed";
 const STALE_READS_LOCAL: &str = "Reads with quorate-max-staleness that did not wait for the leader";
 const STALE_READS_WAITED: &str = "Reads with quorate-max-staleness that waited for the leader";
 
@@ -120,6 +122,8 @@ pub(crate) struct Metrics {
     pub(crate) sent_bytes: Counter,
     pub(crate) slow_requests: Counter,
     pub(crate) rate_limited_calls: Counter,
+    pub(crate) slow_read_indexes: Counter,
+    pub(crate) failed_read_indexes: Counter,
     pub(crate) stale_reads_local: Counter,
     pub(crate) stale_reads_waited: Counter,
     pub(crate) health_success: Counter,
@@ -185,6 +189,8 @@ impl Metrics {
             ),
             slow_requests: counter(r, "quorate_server_slow_requests", SLOW_REQUESTS),
             rate_limited_calls: counter(r, "quorate_server_rate_limited_calls", RATE_LIMITED),
+            slow_read_indexes: counter(r, "etcd_server_slow_read_indexes", SLOW_READ_INDEXES),
+            failed_read_indexes: counter(r, "etcd_server_read_indexes_failed", FAILED_READ_INDEXES),
             stale_reads_local: counter(r, "quorate_stale_reads_local", STALE_READS_LOCAL),
             stale_reads_waited: counter(r, "quorate_stale_reads_waited", STALE_READS_WAITED),
             health_success: counter(

@@ -36,6 +36,9 @@ use crate::backend::Backend;
 use crate::grpc::Status;
 use crate::keyspace::Keyspace;
 
+/// A ReadIndex request that takes longer is slow. etcd repeats it after this time.
+const SLOW: Duration = Duration::from_millis(500);
+
 /// The linearizable reads of a frontend that wait for the next ReadIndex request.
 #[derive(Default)]
 pub(crate) struct ReadIndexBatch {
@@ -99,9 +102,14 @@ async fn send_requests<B: Backend>(keyspace: Rc<Keyspace<B>>) {
         // The response may be delayed, and lacks the writes of this delay.
         let sent_at = keyspace.backend.now();
         let outcome = keyspace.backend.linearizable_view().await.map(drop);
+        if keyspace.backend.now().saturating_sub(sent_at) > SLOW {
+            keyspace.metrics.slow_read_indexes.inc();
+        }
         if outcome.is_ok() {
             let before = batch.confirmed_at.replace(Some(sent_at));
             assert!(before <= Some(sent_at), "the clock is monotonic");
+        } else {
+            keyspace.metrics.failed_read_indexes.inc();
         }
         for sender in waiting {
             // Sending fails if the read was canceled. This is not an error.

@@ -10,6 +10,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom, Write};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
@@ -49,6 +50,9 @@ pub(crate) enum ScratchError {
         /// The space that is needed, including the reserve.
         wanted_bytes: u64,
     },
+    /// The log and the state need the remaining file descriptors.
+    #[error("too many files are open for a snapshot: raise `ulimit -n` of the node")]
+    Descriptors,
     /// The client has disconnected.
     #[error("the client has disconnected")]
     Disconnected,
@@ -68,6 +72,9 @@ impl<'a> Scratch<'a> {
     pub(crate) fn file(self, bytes: u64) -> io::Result<ScratchFile<'a>> {
         self.check(bytes)?;
         let file = tempfile::tempfile_in(self.dir)?;
+        if u64::from(file.as_raw_fd().unsigned_abs()) >= node::scratch_descriptors_max() {
+            return Err(io::Error::other(ScratchError::Descriptors));
+        }
         Ok(ScratchFile { file, scratch: self, unchecked_bytes: 0 })
     }
 

@@ -17,6 +17,7 @@ use crate::config::Config;
 use crate::frontend::{Accepted, ClientSocket, Drain, Frontend, Load, Purpose, Shared};
 use crate::listen::{ListenError, Port, Sockets};
 use crate::metrics::Metrics;
+use crate::pool::Pools;
 use crate::scratch;
 
 /// The maximum number of connections that were assigned to a frontend but not yet taken over by it.
@@ -29,8 +30,8 @@ const ACCEPTED_LAST_MAX: usize = 1024;
 /// How long the acceptor waits after an error, for example when there are no free file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The maximum number of threads per frontend for large reads.
-const BLOCKING_THREADS_MAX: usize = 8;
+/// The threads of a frontend for the work of administrators, in addition to those that large reads may use.
+const ADMINISTRATION_THREADS: usize = 8;
 
 /// The time over which the server measures how fast a client reads.
 const READ_RATE_INTERVAL_S: u64 = 2;
@@ -100,12 +101,13 @@ impl Server {
         );
         backend.register_metrics(&mut registry);
         let budget = Budget::new(config.client_memory_bytes, &mut registry);
+        let pools = Arc::new(Pools::new(config.pools, config.frontend_threads, &mut registry));
         let metrics = Arc::new(Metrics::new(registry, config.extensive_metrics));
 
-        let (authenticator, config) =
-            (Arc::new(Authenticator::new(&config.auth)), Arc::new(config));
+        let authenticator = Arc::new(Authenticator::new(&config, pools.waiting_logins.clone()));
+        let config = Arc::new(config);
         let (drain, draining) = watch::channel(false);
-        let shared = Shared { config, tls, metrics, authenticator, budget, drain: draining };
+        let shared = Shared { config, tls, metrics, authenticator, budget, pools, drain: draining };
         let threads = Vec::new();
         let mut server =
             Server { client_addresses, http_addresses, metrics_addresses, drain, threads };
@@ -171,10 +173,11 @@ struct FrontendThread<B> {
 
 impl<B: Backend> FrontendThread<B> {
     fn start(self) -> std::io::Result<JoinHandle<()>> {
-        let runtime = || {
+        let reads_max = self.shared.config.pools.reads_max.get();
+        let runtime = move || {
             Builder::new_current_thread()
                 .enable_all()
-                .max_blocking_threads(BLOCKING_THREADS_MAX)
+                .max_blocking_threads(reads_max + ADMINISTRATION_THREADS)
                 // The allocator keeps the memory of a thread's last responses until the thread ends.
                 .thread_keep_alive(std::time::Duration::from_secs(1))
                 // With this runtime, only the threads for blocking work call this.

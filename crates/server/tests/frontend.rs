@@ -326,6 +326,65 @@ async fn snapshot_respects_the_reserve_and_leaves_no_file() {
     assert!(text.contains("not enough free space for a snapshot"), "{text}");
 }
 
+#[tokio::test]
+async fn an_unread_snapshot_loses_its_slot() {
+    let pools = server::PoolLimits { snapshot_stall_max: ELECTION_TIMEOUT, ..Default::default() };
+    let dir = tempfile::tempdir().unwrap();
+    let config = Config { pools, snapshot_dir: dir.path().into(), ..Config::default() };
+    let test = start_with(config).await;
+    for number in 0..12 {
+        put(&test.client, &format!("k{number}"), &"v".repeat(1 << 20)).await;
+    }
+    let unread = test.client.stream(maintenance::SNAPSHOT, &pb::SnapshotRequest {}).await;
+    let address = test.server.client_addresses()[0];
+    let stalled = async {
+        while !metrics(address).await.contains("quorate_stalled_snapshots_total 1") {
+            tokio::time::sleep(ELECTION_TIMEOUT).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), stalled).await.unwrap();
+    let (code, text) = unread.end().await.unwrap_err();
+    assert!(code == 4 && text.contains("--snapshot-stall-timeout"), "{text}");
+}
+
+async fn metrics(address: std::net::SocketAddr) -> String {
+    let (mut socket, mut page) = (TcpStream::connect(address).await.unwrap(), String::new());
+    socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
+    socket.read_to_string(&mut page).await.unwrap();
+    page
+}
+
+#[tokio::test]
+async fn slow_and_failed_read_indexes_are_counted() {
+    let test = start().await;
+    test.memory.set_read_delay(600);
+    test.client.unary::<pb::RangeResponse>(kv::RANGE, &all()).await.unwrap();
+    test.memory.set_leader(false);
+    test.client.unary::<pb::RangeResponse>(kv::RANGE, &all()).await.unwrap_err();
+    let page = metrics(test.server.client_addresses()[0]).await;
+    assert!(page.contains("etcd_server_slow_read_indexes_total 1\n"));
+    assert!(page.contains("etcd_server_read_indexes_failed_total 1\n"));
+}
+
+#[tokio::test]
+async fn an_idle_http1_connection_stays_open() {
+    let header_timeout = Duration::from_secs(1);
+    let test = start_with(Config { header_timeout, ..Config::default() }).await;
+    let address = test.server.client_addresses()[0];
+    let mut socket = TcpStream::connect(address).await.unwrap();
+    let mut response = vec![0; 1];
+    socket.write_all(b"GET /version HTTP/1.1\r\nHost: h\r\n\r\n").await.unwrap();
+    socket.read_exact(&mut response).await.unwrap();
+    // The end of a connection that sends nothing shows that the timeout is over.
+    for _ in 0..2 {
+        assert_eq!(TcpStream::connect(address).await.unwrap().read(&mut [0]).await.unwrap(), 0);
+    }
+    let last = b"GET /version HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n";
+    socket.write_all(last).await.unwrap();
+    socket.read_to_end(&mut response).await.unwrap();
+    assert_eq!(String::from_utf8_lossy(&response).matches("HTTP/1.1 200").count(), 2);
+}
+
 /// Sends a GET request over HTTP/1.1, and returns the first line of the response.
 fn status_line(address: std::net::SocketAddr, path: &str) -> String {
     use std::io::{Read as _, Write as _};

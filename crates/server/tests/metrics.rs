@@ -91,7 +91,14 @@ fn every_family_appears_once_and_the_names_are_those_of_etcd() {
         ..Config::default()
     };
     let server = Server::start(config, node.handle().clone()).unwrap();
+    let put = proto::etcdserverpb::PutRequest { key: "k".into(), ..Default::default() };
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    runtime.block_on(node.handle().execute(etcd::Request::Put(put))).unwrap();
     let page = get(server.client_addresses()[0], "/metrics");
+    let id = node.handle().member_id();
+    assert!(page.contains(&format!("known_peers{{Local=\"{id:x}\",Remote=\"{id:x}\"}} 1\n")));
+    assert!(page.contains("etcd_server_apply_duration_seconds_count 1\n"), "{page}");
+    assert!(!page.contains("etcd_disk_wal_write_bytes_total 0\n"));
     let families = parse(&page).unwrap_or_else(|error| panic!("{error}\n\n{page}"));
     for (name, kind) in [
         ("etcd_cluster_version", "gauge"),
@@ -99,6 +106,9 @@ fn every_family_appears_once_and_the_names_are_those_of_etcd() {
         ("etcd_debugging_mvcc_slow_watcher_total", "untyped"),
         ("etcd_disk_backend_commit_duration_seconds", "histogram"),
         ("etcd_disk_wal_fsync_duration_seconds", "histogram"),
+        ("etcd_disk_wal_write_bytes_total", "counter"),
+        ("etcd_network_known_peers", "gauge"),
+        ("etcd_server_apply_duration_seconds", "histogram"),
         ("etcd_mvcc_db_total_size_in_bytes", "gauge"),
         ("etcd_mvcc_db_total_size_in_use_in_bytes", "gauge"),
         ("etcd_mvcc_delete_total", "counter"),

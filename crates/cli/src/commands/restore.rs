@@ -76,6 +76,9 @@ pub(crate) struct RestoreArgs {
     /// --bump-revision
     #[arg(long)]
     mark_compacted: bool,
+    /// Highest cost of a password's hash to accept. Start the member with the same value
+    #[arg(long, value_name = "N", default_value_t = etcd::Limits::default().bcrypt_cost_max)]
+    bcrypt_cost_max: u32,
 }
 
 impl RestoreArgs {
@@ -96,6 +99,11 @@ impl RestoreArgs {
         }
         let config = StartConfig::new(&self.flags(), Defaults::Quorate)?;
         let backup = Backup::open(&self.file, self.skip_hash_check)?;
+        for user in backup.accounts()?.users {
+            let name = String::from_utf8_lossy(&user.name);
+            etcd::check_password_cost(&user.password, self.bcrypt_cost_max)
+                .map_err(|error| Exit::failed(format!("user {name}: {error}")))?;
+        }
         let revisions = backup.revisions(self.bump_revision)?;
         let mut report = Report::default();
         let identity = node::restore(&node_config(&config), revisions, |restore| {

@@ -21,6 +21,8 @@ pub(crate) struct Auth {
     jwt: Option<JwtFiles>,
     token_ttl: Duration,
     bcrypt_cost: u32,
+    pub(super) bcrypt_cost_max: u32,
+    token_cache_bytes: u64,
     trusts_common_names: bool,
 }
 
@@ -51,9 +53,23 @@ impl Auth {
                 .push(format!("--bcrypt-cost={bcrypt_cost} is ignored: it must be from 4 to 31"));
             bcrypt_cost = default.bcrypt_cost;
         }
+        let usual_max = etcd::Limits::default().bcrypt_cost_max;
+        let bcrypt_cost_max = flags.bcrypt_cost_max.unwrap_or(usual_max.max(bcrypt_cost));
+        if bcrypt_cost_max < bcrypt_cost {
+            return Err(format!("--bcrypt-cost-max must be at least --bcrypt-cost, {bcrypt_cost}"));
+        }
+        let token_cache_bytes =
+            flags.token_cache_bytes.map_or(default.token_cache_bytes, u64::from);
         let trusts_common_names = flags.client_cert_auth.unwrap_or(false);
         let token_ttl = token_ttl.unwrap_or(default.token_ttl);
-        Ok(Self { jwt, token_ttl, bcrypt_cost, trusts_common_names })
+        Ok(Self {
+            jwt,
+            token_ttl,
+            bcrypt_cost,
+            bcrypt_cost_max,
+            token_cache_bytes,
+            trusts_common_names,
+        })
     }
 
     /// Reads the keys.
@@ -65,7 +81,7 @@ impl Auth {
             bcrypt_cost: self.bcrypt_cost,
             bcrypt_threads,
             trusts_common_names: self.trusts_common_names,
-            ..AuthConfig::default()
+            token_cache_bytes: self.token_cache_bytes,
         })
     }
 }

@@ -75,10 +75,12 @@ flags! {
             /// Directory for snapshots while they are sent to clients; needs as much space as the data [default: in the
             /// data directory]
             snapshot_dir: "snapshot-dir" "QUORATE_SNAPSHOT_DIR" "DIR";
+            /// Time after which a snapshot ends if its client has read less than 256 KiB of it meanwhile [default: 30s]
+            snapshot_stall_timeout: "snapshot-stall-timeout" "QUORATE_SNAPSHOT_STALL_TIMEOUT" "TIME";
             /// URLs at which to serve clients [default: http://localhost:2379]
             listen_client_urls: "listen-client-urls" "ETCD_LISTEN_CLIENT_URLS" "URL,...";
             /// URLs at which clients reach this member [default: the value of --listen-client-urls, with this machine's
-            /// address instead of 0.0.0.0; with --initial-cluster, otherwise http://localhost:2380]
+            /// address instead of 0.0.0.0]
             advertise_client_urls: "advertise-client-urls" "ETCD_ADVERTISE_CLIENT_URLS" "URL,...";
             /// URLs at which to serve HTTP (health, metrics); the client URLs then serve only gRPC [default: the client
             /// URLs serve both]
@@ -86,7 +88,8 @@ flags! {
             /// URLs at which to serve other members [default: http://localhost:2380]
             listen_peer_urls: "listen-peer-urls" "ETCD_LISTEN_PEER_URLS" "URL,...";
             /// URLs at which other members reach this member [default: those of --listen-peer-urls, with this
-            /// machine's address instead of 0.0.0.0]
+            /// machine's address instead of 0.0.0.0. With --initial-cluster and another address to listen at:
+            /// http://localhost:2380]
             initial_advertise_peer_urls: "initial-advertise-peer-urls" "ETCD_INITIAL_ADVERTISE_PEER_URLS" "URL,...";
             /// Additional URLs for /metrics and /health
             listen_metrics_urls: "listen-metrics-urls" "ETCD_LISTEN_METRICS_URLS" "URL,...";
@@ -261,6 +264,18 @@ flags! {
             auth_token_ttl: "auth-token-ttl" "ETCD_AUTH_TOKEN_TTL" u64;
             /// Cost of the hashes of new passwords, from 4 to 31. Each step doubles the time of a login [default: 10]
             bcrypt_cost: "bcrypt-cost" "ETCD_BCRYPT_COST" u32;
+            /// Highest cost of a password's hash that this node stores, imports or checks. Use the same value on all nodes
+            /// [default: 14, or --bcrypt-cost if that is higher]
+            bcrypt_cost_max: "bcrypt-cost-max" "QUORATE_BCRYPT_COST_MAX" u32;
+            /// Memory for tokens that were verified, in bytes [default: 33554432]
+            token_cache_bytes: "token-cache-bytes" "QUORATE_TOKEN_CACHE_BYTES" u32;
+            /// Number of large reads that run at the same time; one keyspace gets at most half. Others wait [default: 128]
+            large_reads_max: "large-reads-max" "QUORATE_LARGE_READS_MAX" u16;
+            /// Number of snapshots that tenants receive at the same time; one keyspace gets at most half. Others wait, but
+            /// backups do not [default: 8]
+            client_snapshots_max: "client-snapshots-max" "QUORATE_CLIENT_SNAPSHOTS_MAX" u16;
+            /// Number of connections to the peer URLs that are not identified yet, at most 1/16 of `ulimit -n` [default: 256]
+            peer_handshakes_max: "peer-handshakes-max" "QUORATE_PEER_HANDSHAKES_MAX" u16;
             /// Maximum length of the name of a user or a role, in bytes, up to 32768 [default: 4096]
             max_name_bytes: "max-name-bytes" "QUORATE_MAX_NAME_BYTES" u16;
             /// Share of the time that checkpoints, compaction and snapshots together may take while clients are active, from 1

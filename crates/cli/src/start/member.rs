@@ -1,7 +1,7 @@
 //! Runs a member: its node, and the server for clients.
 
 use std::num::NonZeroUsize;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::pin::pin;
 use std::thread;
 use std::time::Duration;
@@ -41,6 +41,7 @@ pub(super) fn run(config: &StartConfig) -> Result<()> {
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
+    warn_about_open_directories(config);
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Exit::io)?;
     let signals = runtime.block_on(async { Signals::ignore() }).map_err(Exit::io)?;
@@ -141,6 +142,20 @@ async fn step_down(config: &StartConfig, handle: &Handle) {
     let transfer = tokio::time::timeout(2 * config.election_timeout, handle.step_down());
     if let Ok(Err(error)) = transfer.await {
         tracing::info!(%error, "no other member can take over the leadership");
+    }
+}
+
+/// Like etcd, a member does not change the mode of an existing directory, which the operator may have chosen.
+fn warn_about_open_directories(config: &StartConfig) {
+    for dir in std::iter::once(&config.data_dir).chain(&config.wal_dir) {
+        let mode = dir.metadata().map_or(0, |found| found.permissions().mode() & 0o777);
+        if mode & 0o077 != 0 {
+            tracing::warn!(
+                dir = %dir.display(),
+                mode = format_args!("{mode:o}"),
+                "other users have access to this directory of the member: run `chmod 700` on it"
+            );
+        }
     }
 }
 
@@ -264,6 +279,7 @@ fn limits(config: &StartConfig) -> etcd::Limits {
     let default = etcd::Limits::default();
     etcd::Limits {
         name_bytes_max: config.limits.name_bytes_max.unwrap_or(default.name_bytes_max),
+        bcrypt_cost_max: config.auth.bcrypt_cost_max,
         // The same as for a read.
         response_bytes_max: config.limits.memory.client_bytes / 8 * 3,
         max_txn_ops: config.limits.txn_ops_max,
@@ -298,6 +314,7 @@ pub(crate) fn node_config(config: &StartConfig) -> node::Config {
         join_token: config.node.token.clone(),
         dead_after: config.node.dead_after.unwrap_or(defaults.dead_after),
         move_bytes_per_s: config.node.move_bytes_per_s.unwrap_or(defaults.move_bytes_per_s),
+        peer_handshakes_max: config.node.handshakes_max.unwrap_or(defaults.peer_handshakes_max),
         force_new_cluster: config.force_new_cluster,
         heartbeat_interval: config.heartbeat_interval,
         election_timeout: config.election_timeout,
@@ -338,6 +355,7 @@ fn server_config(config: &StartConfig) -> Result<server::Config> {
         listen_keyspace_urls: config.listen_keyspace_urls.clone(),
         keyspace_domain: config.keyspace_domain.clone(),
         frontend_threads: threads,
+        pools: config.limits.pools,
         limits: limits(config),
         max_concurrent_streams: config.limits.concurrent_streams_max,
         keepalive_min_time: config.limits.ping_interval_min,

@@ -15,6 +15,7 @@ pub(crate) struct NodeSettings {
     pub(crate) locality: Vec<String>,
     pub(crate) dead_after: Option<Duration>,
     pub(crate) move_bytes_per_s: Option<u64>,
+    pub(crate) handshakes_max: Option<usize>,
 }
 
 fn parts(list: &Option<String>) -> impl Iterator<Item = &str> {
@@ -50,6 +51,7 @@ impl NodeSettings {
             locality,
             dead_after: dead_after.map_err(|problem| format!("--dead-after: {problem}"))?,
             move_bytes_per_s: flags.move_bytes_per_second,
+            handshakes_max: flags.peer_handshakes_max.map(usize::from),
         })
     }
 

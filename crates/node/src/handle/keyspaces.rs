@@ -21,6 +21,9 @@ use crate::runtime::{Event, LoadError, Reply, load};
 /// The longest time between two checks whether a new keyspace has a leader, or all its replicas.
 const POLL: Duration = Duration::from_millis(20);
 
+/// The number of election timeouts between two changes of a leader that the clients of a keyspace cause at one node.
+const LEADER_PAUSE_TIMEOUTS: u32 = 3;
+
 /// The data of a new keyspace.
 pub enum Content {
     /// None.
@@ -114,6 +117,28 @@ impl Handle {
         self.default_keyspace().execute_as(command).await.map(drop)
     }
 
+    /// Stores the node that should lead this keyspace, unless the list names it already. All nodes must write this change,
+    /// and no quota limits it. So the next one has to wait.
+    pub(super) async fn name_leader(&self, node: u64) -> Result<(), Error> {
+        let mut next_at = self.served.next_leader_at.lock().await;
+        let found = Keyspaces(&self.shared.default.view()).by_id(self.keyspace_id())?;
+        let placement = found.ok_or(Error::KeyspaceNotFound)?.placement;
+        if !placement.serving().any(|replica| replica.node == node) {
+            return Err(Error::BadLeaderTransferee);
+        }
+        if placement.leader == node {
+            return Ok(());
+        }
+        tokio::time::sleep_until(*next_at).await;
+        if self.range_status().leader != Some(self.shared.node) {
+            return Err(Error::NotLeader);
+        }
+        *next_at = tokio::time::Instant::now() + LEADER_PAUSE_TIMEOUTS * self.election_timeout();
+        let change = KeyspaceChange::new(KeyspaceAction::SetLeader, &self.name);
+        let change = KeyspaceChange { id: self.keyspace_id(), node, ..change };
+        self.change_keyspace(Caller::Member, change).await
+    }
+
     /// Creates an empty keyspace with the name and the settings of `change`. If this member has a replica, waits until it
     /// has a leader.
     ///
@@ -183,7 +208,9 @@ impl Handle {
                 self.load(range, content).await?;
             }
             change(KeyspaceAction::Advance).await?;
-            self.open(range, name).await?.set_access(access).await?;
+            let loaded = self.open(range, name).await?;
+            loaded.set_access(access).await?;
+            etcd::check_password_costs(&loaded.view(), self.limits().bcrypt_cost_max)?;
             change(KeyspaceAction::Advance).await?;
             self.wait_for_replicas(range).await?;
             Ok::<_, LoadError>(change(KeyspaceAction::Advance).await?)

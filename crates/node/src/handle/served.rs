@@ -8,6 +8,7 @@ use etcd::Error;
 use mvcc::{Commit, Reader, View};
 use store::{NodeId, RangeId};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::FEED_COMMITS_MAX;
 use super::rate::Rate;
@@ -26,6 +27,8 @@ pub(crate) struct Served {
     rate_limit: AtomicU32,
     /// How much of that limit the clients have used.
     pub(super) rate: Rate,
+    /// When a client may name another leader in the list of keyspaces.
+    pub(super) next_leader_at: tokio::sync::Mutex<Instant>,
     /// Why this member no longer serves the keyspace.
     end: OnceLock<Error>,
     /// The number of calls, and how many of them the core thread has counted.
@@ -45,6 +48,7 @@ impl Served {
             applied: AtomicU64::default(),
             rate_limit: AtomicU32::default(),
             rate: Rate::default(),
+            next_leader_at: Instant::now().into(),
             end: OnceLock::new(),
             calls: AtomicU64::default(),
             counted: AtomicU64::default(),

@@ -146,6 +146,9 @@ impl CoreThread {
         let output = self.core.flush(self.now())?;
         let (removed, measure) = (output.removed, output.measure);
         self.shared.pacer.set_percent(self.core.background_percent());
+        if !output.published.is_empty() {
+            self.shared.metrics.apply_seconds.observe((self.now() - began).as_secs_f64());
+        }
         self.carry_out(output);
         self.show_status(began);
         while let Some((out, view)) = self.core.next_snapshot(now)? {
@@ -215,6 +218,7 @@ impl CoreThread {
         }
         if let Some(peers) = output.peers.take() {
             self.transport.set_peers(&peers);
+            self.shared.metrics.know_peers(self.shared.node, peers.into_keys());
         }
         for frame in output.send.drain(..) {
             self.transport.send(frame);

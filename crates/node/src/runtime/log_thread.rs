@@ -1,6 +1,7 @@
 //! The threads that write and read the log.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
 use crossbeam_channel::{Receiver as FetchReceiver, Sender as FetchSender};
@@ -127,6 +128,7 @@ impl Writer {
         // Without new data the disk is not used, and the duration would distort the metric.
         let synced =
             if has_written { timed(&self.metrics.wal_fsync_seconds, sync) } else { sync() };
+        self.metrics.log_bytes.inner().store(self.log.stats().written_bytes, Ordering::Relaxed);
         let (frames, written) = synced.map_err(|error| error.to_string())?;
         for frame in frames {
             self.transport.send(frame);

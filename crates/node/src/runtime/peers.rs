@@ -52,6 +52,10 @@ impl Inbound for FromPeers {
         self.shared.metrics.received_from(peer)
     }
 
+    fn handshake_dropped(&self) {
+        self.shared.metrics.handshakes_dropped.inc();
+    }
+
     fn describe(&self) -> Option<Vec<DescribedMember>> {
         let view = self.shared.default.view();
         if view.applied().index < self.committed_at_start.0 {

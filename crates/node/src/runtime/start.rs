@@ -533,6 +533,7 @@ fn run(
     let transport =
         Transport::start(own, links, ports, from_peers, runtime.clone(), metrics.sent.clone())?;
     transport.set_peers(&known_peers);
+    metrics.know_peers(own.node, known_peers.into_keys());
 
     let log = log_threads((log, liveness), &mut threads, &transport, &inbox, metrics)?;
 

@@ -1,7 +1,7 @@
 //! The threads that run the tasks of the core.
 //!
 //! Reads, evaluations, entries and the state engine have separate threads. A range may have thousands of waiting reads,
-//! so the threads serve the ranges in turn. A range with much work delays others only by one task for each thread.
+//! so the threads serve the ranges in turn. One range never occupies all threads of a kind.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -63,7 +63,8 @@ impl Workers {
             | TaskKind::Free => &self.engine,
         };
         queue.turns.lock().unwrap_or_else(PoisonError::into_inner).push(task.range, task);
-        let _ = queue.tickets.send(());
+        // If the channel is full, every thread will look for tasks anyway.
+        let _ = queue.tickets.try_send(());
     }
 }
 
@@ -72,11 +73,16 @@ struct Turns<T> {
     waiting: BTreeMap<Option<RangeId>, VecDeque<T>>,
     /// The ranges that have waiting items. Each range occurs once.
     order: VecDeque<Option<RangeId>>,
+    /// The range of each item that was taken, but is not done.
+    running: Vec<Option<RangeId>>,
+    /// The number of such items that one range may have.
+    running_max: usize,
 }
 
 impl<T> Turns<T> {
-    fn new() -> Turns<T> {
-        Turns { waiting: BTreeMap::new(), order: VecDeque::new() }
+    fn new(threads: usize) -> Turns<T> {
+        let (waiting, order, running) = Default::default();
+        Turns { waiting, order, running, running_max: (threads - 1).max(1) }
     }
 
     fn push(&mut self, range: Option<RangeId>, item: T) {
@@ -88,7 +94,9 @@ impl<T> Turns<T> {
     }
 
     fn pop(&mut self) -> Option<T> {
-        let range = self.order.pop_front()?;
+        let running = |range| self.running.iter().filter(|other| *other == range).count();
+        let next = self.order.iter().position(|range| running(range) < self.running_max)?;
+        let range = self.order.remove(next)?;
         let queue = self.waiting.get_mut(&range)?;
         let item = queue.pop_front();
         if queue.is_empty() {
@@ -96,14 +104,20 @@ impl<T> Turns<T> {
         } else {
             self.order.push_back(range);
         }
+        self.running.push(range);
         item
+    }
+
+    fn done(&mut self, range: Option<RangeId>) {
+        let at = self.running.iter().position(|other| *other == range);
+        self.running.swap_remove(at.expect("the item was taken"));
     }
 }
 
 /// The sending end of the queue. The limit for pending requests also bounds its length.
 struct Queue {
     turns: Arc<Mutex<Turns<Task<Engine>>>>,
-    /// Contains one ticket for each waiting task.
+    /// Wakes a thread for each new task. A thread then works until no task may begin.
     tickets: Sender<()>,
 }
 
@@ -116,8 +130,8 @@ impl Queue {
         shared: &Shared,
         threads: &mut Vec<JoinHandle<()>>,
     ) -> io::Result<Queue> {
-        let (tickets, taken) = crossbeam_channel::unbounded();
-        let turns = Arc::new(Mutex::new(Turns::new()));
+        let (tickets, taken) = crossbeam_channel::bounded(count);
+        let turns = Arc::new(Mutex::new(Turns::<Task<Engine>>::new(count)));
         for _ in 0..count {
             let (inbox, taken) = (inbox.clone(), taken.clone());
             let (turns, metrics) = (Arc::clone(&turns), Arc::clone(&shared.metrics));
@@ -126,10 +140,15 @@ impl Queue {
                 if let Some(priority) = priority {
                     priority.apply();
                 }
+                let turns = || turns.lock().unwrap_or_else(PoisonError::into_inner);
+                let next = || if inbox.is_closed() { None } else { turns().pop() };
                 while taken.recv().is_ok() && !inbox.is_closed() {
-                    let task = turns.lock().unwrap_or_else(PoisonError::into_inner).pop();
-                    pacer.resume();
-                    run(task.expect("each ticket has a task"), &inbox, &metrics);
+                    while let Some(task) = next() {
+                        let range = task.range;
+                        pacer.resume();
+                        run(task, &inbox, &metrics);
+                        turns().done(range);
+                    }
                 }
             })?);
         }
@@ -158,7 +177,7 @@ mod tests {
 
     #[test]
     fn ranges_take_turns() {
-        let mut turns = Turns::new();
+        let mut turns = Turns::new(8);
         for item in 0..4 {
             turns.push(Some(RangeId(7)), (7, item));
         }
@@ -169,5 +188,17 @@ mod tests {
         let rest: Vec<_> = std::iter::from_fn(|| turns.pop()).collect();
         assert_eq!(rest, [(7, 1), (9, 0), (5, 0), (7, 2), (9, 1), (7, 3)]);
         assert!(turns.waiting.is_empty() && turns.order.is_empty());
+    }
+
+    #[test]
+    fn a_range_leaves_a_thread_for_the_others() {
+        let (mut turns, greedy) = (Turns::new(2), Some(RangeId(7)));
+        turns.push(greedy, 1);
+        turns.push(greedy, 2);
+        assert_eq!([turns.pop(), turns.pop()], [Some(1), None]);
+        turns.push(Some(RangeId(9)), 3);
+        assert_eq!([turns.pop(), turns.pop()], [Some(3), None]);
+        turns.done(greedy);
+        assert_eq!(turns.pop(), Some(2));
     }
 }

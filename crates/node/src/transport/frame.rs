@@ -43,6 +43,14 @@ pub(crate) async fn write(out: &mut (impl AsyncWrite + Unpin), payload: &[u8]) -
 /// # Errors
 /// Returns `InvalidData` if the length or the checksum is invalid. Then the connection cannot be used any more.
 pub(crate) async fn read(input: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Bytes>> {
+    read_at_most(input, PAYLOAD_BYTES_MAX).await
+}
+
+/// Like [`read`], with a lower limit for the payload.
+pub(crate) async fn read_at_most(
+    input: &mut (impl AsyncRead + Unpin),
+    bytes_max: usize,
+) -> io::Result<Option<Bytes>> {
     let mut header = [0; HEADER_BYTES];
     let first = input.read(&mut header).await?;
     if first == 0 {
@@ -52,7 +60,7 @@ pub(crate) async fn read(input: &mut (impl AsyncRead + Unpin)) -> io::Result<Opt
     let [a, b, c, d, e, f, g, h] = header;
     let length = u32::from_le_bytes([a, b, c, d]) as usize;
     let checksum = u32::from_le_bytes([e, f, g, h]);
-    if length > PAYLOAD_BYTES_MAX {
+    if length > bytes_max {
         return Err(invalid("frame length out of bounds"));
     }
     let mut payload = Vec::new();

@@ -121,6 +121,9 @@ pub(crate) enum HelloError {
 
 pub(crate) const MAGIC: &[u8; 8] = b"quorate1";
 
+/// The maximum size of a [`Hello`]. Its sender is not identified yet.
+const HELLO_BYTES_MAX: usize = 8 << 10;
+
 /// The longest reason for a refusal that is logged. An unknown process could send 256 MiB.
 const REFUSAL_CHARS_MAX: usize = 1000;
 
@@ -157,8 +160,8 @@ pub(crate) async fn accept(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<
             "not a Quorate peer (is a client using the peer port?)",
         ));
     }
-    let bytes =
-        frame::read(stream).await?.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?;
+    let bytes = frame::read_at_most(stream, HELLO_BYTES_MAX).await?;
+    let bytes = bytes.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?;
     Hello::decode(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
@@ -194,4 +197,16 @@ pub(crate) fn refusal(hello: &Hello, cluster_id: u64, node: NodeId) -> Option<St
         ));
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_long_hello_is_refused_before_it_arrives() {
+        let header = frame::header(&vec![0; HELLO_BYTES_MAX + 1]).unwrap();
+        let error = accept(&mut &[&MAGIC[..], &header].concat()[..]).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+    }
 }

@@ -9,14 +9,15 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use etcd::{Code, Error, NodeAction, NodeChange};
-use net::{Accepted, Listener, Stream, Url, certificate_of};
+use net::{Accepted, Listener, Remote, Stream, Url, certificate_of};
 use tokio::io::{AsyncWrite, WriteHalf};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::hello::{self, DescribedMember, Hello, Purpose, Welcome};
+use super::lobby::{Lobby, Place};
 use super::silence::SilenceLimit;
-use super::{Identity, Inbound, Links, SILENCE_MAX, frame};
+use super::{Identity, Inbound, Links, SILENCE_MAX, frame, may_serve_client};
 use crate::NodeId;
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,6 +33,7 @@ pub(super) struct Door {
     identity: Identity,
     links: Arc<Links>,
     inbound: Arc<dyn Inbound>,
+    lobby: Arc<Lobby>,
     /// The connected process of each peer. A second process with the same identity is refused.
     processes: Mutex<BTreeMap<NodeId, Process>>,
 }
@@ -45,16 +47,21 @@ struct Process {
 
 impl Door {
     pub(super) fn new(identity: Identity, links: Arc<Links>, inbound: Arc<dyn Inbound>) -> Door {
-        Door { identity, links, inbound, processes: Mutex::default() }
+        let lobby = Lobby::new(crate::descriptors::handshakes_max(links.handshakes_max));
+        Door { identity, links, inbound, lobby, processes: Mutex::default() }
     }
 
     pub(super) async fn listen(self: Arc<Self>, listener: Listener, tls: bool) {
         loop {
             match listener.accept().await {
                 Ok((socket, address)) => {
+                    let Some(place) = self.lobby.enter(address, Instant::now()).await else {
+                        self.dropped(address);
+                        continue;
+                    };
                     let door = Arc::clone(&self);
                     tokio::spawn(async move {
-                        if let Err(error) = door.serve(socket, tls).await {
+                        if let Err(error) = door.serve((socket, address), tls, place).await {
                             tracing::debug!(%address, %error, "peer connection ended");
                         }
                     });
@@ -68,7 +75,39 @@ impl Door {
         }
     }
 
-    async fn serve(&self, socket: Accepted, tls: bool) -> io::Result<()> {
+    fn dropped(&self, address: Remote) {
+        self.inbound.handshake_dropped();
+        tracing::warn!(
+            %address,
+            "closed a connection to a peer port, because too many are not identified yet: restrict \
+             access to this port, or raise --peer-handshakes-max and `ulimit -n`"
+        );
+    }
+
+    async fn serve(
+        &self,
+        (socket, address): (Accepted, Remote),
+        tls: bool,
+        mut place: Place,
+    ) -> io::Result<()> {
+        let identified = tokio::select! {
+            identified = self.identify(socket, tls) => identified?,
+            () = place.lost() => {
+                self.dropped(address);
+                None
+            }
+        };
+        drop(place);
+        let Some((hello, welcome, stream)) = identified else { return Ok(()) };
+        self.serve_member(hello, welcome, stream).await
+    }
+
+    /// Returns the connection if it is that of a member. Answers all others.
+    async fn identify(
+        &self,
+        socket: Accepted,
+        tls: bool,
+    ) -> io::Result<Option<(Hello, Welcome, Stream)>> {
         let greeted = timeout(HELLO_TIMEOUT, async {
             let socket = socket.open()?;
             let mut stream = match &self.links.acceptor {
@@ -85,26 +124,28 @@ impl Door {
         {
             tracing::warn!(peer = format_args!("{:x}", from.0), refusal, "refused a peer");
             welcome.refusal = refusal;
-            return hello::answer(&mut stream, &welcome).await;
-        }
-        if hello.purpose == Purpose::Describe as i32 {
+        } else if hello.purpose == Purpose::Describe as i32 {
             welcome.members = self.describe().await;
-            return hello::answer(&mut stream, &welcome).await;
-        }
-        if let Some(refusal) = self.wrong_certificate(&hello, &stream) {
+        } else if let Some(refusal) = self.wrong_certificate(&hello, &stream) {
             tracing::error!(peer = format_args!("{:x}", from.0), refusal, "refused a peer");
             welcome.refusal = refusal;
-            return hello::answer(&mut stream, &welcome).await;
-        }
-        if hello.purpose() == Purpose::Join {
+        } else if hello.purpose() == Purpose::Join {
             self.join(hello, &mut welcome).await;
-            return hello::answer(&mut stream, &welcome).await;
-        }
-        if self.inbound.was_removed(from) {
+        } else if self.inbound.was_removed(from) {
             welcome.removed = true;
-            return hello::answer(&mut stream, &welcome).await;
+        } else if self.is_essential(&hello) || may_serve_client(&stream) {
+            return Ok(Some((hello, welcome, stream)));
+        } else {
+            welcome.refusal = "too many files are open".to_owned();
         }
-        self.serve_member(hello, welcome, stream).await
+        timeout(HELLO_TIMEOUT, hello::answer(&mut stream, &welcome)).await??;
+        Ok(None)
+    }
+
+    /// Whether a known member needs the connection for itself. Only these may use the last descriptors.
+    fn is_essential(&self, hello: &Hello) -> bool {
+        self.links.addresses.listed(NodeId(hello.from)).is_some()
+            && hello.client.as_ref().is_none_or(|client| client.is_member)
     }
 
     /// Serves the connection of a member that may connect.

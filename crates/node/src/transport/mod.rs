@@ -9,6 +9,8 @@
 //! its queued frames to the core ([`Inbound::unreachable`]). Queues are bounded ([`OUTBOUND_FRAMES_MAX`],
 //! [`OUTBOUND_BYTES_MAX`]). If a queue is full, new frames are dropped.
 //!
+//! Connections whose peers are not identified yet are limited in number (`lobby`), time and size.
+//!
 //! With TLS, a member must present a certificate that is valid for one of its peer URLs ([`Links`]).
 //!
 //! *Caveat*: Without TLS, anyone who can reach a peer port can act as a member. Then peer ports must be in a private
@@ -18,13 +20,14 @@ mod addresses;
 pub(crate) mod frame;
 pub(crate) mod hello;
 mod inbound;
+mod lobby;
 mod outbound;
 mod ping;
 mod silence;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,12 +35,12 @@ use net::tls::{Acceptor, Connector, TlsError};
 use net::{Reserved, Stream, Url};
 use prometheus_client::metrics::counter::Counter;
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use self::addresses::Addresses;
-use crate::NodeId;
 use crate::core::{FrameOut, Lane};
 use crate::metrics::Sent;
+use crate::{NodeId, descriptors};
 
 /// The maximum number of frames in one queue of a peer.
 pub(crate) const OUTBOUND_FRAMES_MAX: usize = 4096;
@@ -77,6 +80,9 @@ pub(crate) trait Inbound: Send + Sync + 'static {
 
     /// The counter for the bytes of frames from `peer`.
     fn received_bytes(&self, peer: NodeId) -> Counter;
+
+    /// A connection was closed, because too many peers were not identified yet.
+    fn handshake_dropped(&self);
 
     /// The member list, for a new member. Returns `None` until this member has applied all entries that it knew to be
     /// committed when it started.
@@ -118,6 +124,10 @@ pub(crate) struct Links {
     /// The URLs at which this member accepts peers.
     own_urls: Vec<String>,
     addresses: Addresses,
+    /// See [`Config::peer_handshakes_max`](crate::Config).
+    handshakes_max: usize,
+    /// Limits the connections for clients that are being opened to each node.
+    dials: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
 }
 
 impl Links {
@@ -133,7 +143,15 @@ impl Links {
             checks_hosts: !config.peer_hosts_unchecked,
             own_urls: config.advertise_peer_urls.clone(),
             addresses: Addresses::default(),
+            handshakes_max: config.peer_handshakes_max,
+            dials: Mutex::default(),
         })
+    }
+
+    fn dials_to(&self, node: NodeId) -> Arc<Semaphore> {
+        let new = || Arc::new(Semaphore::new(descriptors::dials_max(self.handshakes_max)));
+        let mut dials = self.dials.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(dials.entry(node).or_insert_with(new))
     }
 }
 
@@ -283,13 +301,27 @@ pub(crate) async fn dial_frontend(
     to: NodeId,
     client: hello::ForwardedClient,
 ) -> io::Result<Stream> {
+    let (is_for_client, dials) = (!client.is_member, links.dials_to(to));
+    let _turn = if is_for_client { dials.acquire().await.ok() } else { None };
     let hello = identity.hello(to, hello::Purpose::Calls, links);
     let hello = hello::Hello { client: Some(client), ..hello };
     let dialed = outbound::dial_for_welcome(links, &links.addresses.of(to), &hello).await;
     match dialed.map_err(io::Error::other)? {
+        (stream, _) if is_for_client && !may_serve_client(&stream) => {
+            Err(io::Error::other("too many files are open"))
+        }
         (stream, welcome) if welcome.is_done => Ok(stream),
         _ => Err(io::Error::other("it does not serve clients yet, or runs the previous version")),
     }
+}
+
+/// Whether a connection that exists for a client leaves enough descriptors. Logs it if not.
+fn may_serve_client(stream: &Stream) -> bool {
+    let has_room = net::descriptor_of(stream) < descriptors::client_descriptors_max();
+    if !has_room {
+        tracing::warn!("refused a connection, because too many files are open: raise `ulimit -n`");
+    }
+    has_room
 }
 
 /// Reserves all addresses of `urls`. The sockets do not listen yet, so peers are refused until the member can answer

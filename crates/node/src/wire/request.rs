@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etcd::{Caller, Error, Identity, Proof, Publish, Request, Response};
 use prost::Message as _;
+use proto::wire::TxnResponse;
 
 use super::{Malformed, pb};
 
@@ -71,6 +72,9 @@ macro_rules! kinds {
 
         /// Decodes a response of the given type.
         pub(crate) fn decode_response(kind: u32, bytes: Bytes) -> Result<Response, Malformed> {
+            if kind == TXN {
+                return decode_txn_response(bytes).map(Response::Txn);
+            }
             Ok(match kind {
                 $($number => Response::$name(decode(bytes)?),)*
                 PUBLISH => Response::Stored,
@@ -80,6 +84,7 @@ macro_rules! kinds {
     };
 }
 
+const TXN: u32 = 4;
 const PUBLISH: u32 = 20;
 const SET_TOKEN_KEY: u32 = 36;
 const BEGIN_CHECK: u32 = 37;
@@ -127,6 +132,27 @@ kinds! {
 
 fn decode<M: prost::Message + Default>(bytes: Bytes) -> Result<M, Malformed> {
     M::decode(bytes).map_err(|_| Malformed("an invalid forwarded message"))
+}
+
+/// The decoder limits the depth of a message. The response to a transaction is one message deeper than the request,
+/// because it has headers. So the outermost level may have to be decoded separately.
+fn decode_txn_response(bytes: Bytes) -> Result<TxnResponse, Malformed> {
+    decode(bytes.clone()).or_else(|_| {
+        let TxnLevel { header, succeeded, responses } = decode(bytes)?;
+        let responses = responses.into_iter().map(decode).collect::<Result<_, _>>()?;
+        Ok(TxnResponse { header, succeeded, responses })
+    })
+}
+
+/// A [`TxnResponse`] whose operations are still encoded.
+#[derive(Clone, PartialEq, prost::Message)]
+struct TxnLevel {
+    #[prost(message, optional, tag = "1")]
+    header: Option<proto::etcdserverpb::ResponseHeader>,
+    #[prost(bool, tag = "2")]
+    succeeded: bool,
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    responses: Vec<Bytes>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -223,6 +249,28 @@ mod tests {
         let unknown =
             pb::RemoteError { code: 13, message: "etcdserver: no such thing yet".to_owned() };
         assert_eq!(decode_error(unknown), Error::Timeout, "the request may have been executed");
+    }
+
+    #[test]
+    fn the_response_to_the_deepest_transaction_can_be_decoded() {
+        use proto::wire::{PutResponse, Response as Answer, ResponseOp};
+        use put::request_op::Request as Op;
+        let header = Some(put::ResponseHeader { revision: 1, ..Default::default() });
+        let mut op = Op::RequestPut(put::PutRequest::default());
+        let mut answer = Answer::ResponsePut(PutResponse { header, prev_kv: None });
+        for depth in 0.. {
+            let success = vec![put::RequestOp { request: Some(op) }];
+            let request = put::TxnRequest { success, ..Default::default() };
+            let (kind, bytes) = encode_request(&Request::Txn(request.clone()));
+            if decode_request(kind, bytes).is_err() {
+                return assert_eq!(depth, 50);
+            }
+            let responses = vec![ResponseOp { response: Some(answer) }];
+            let response = TxnResponse { header, succeeded: true, responses };
+            let (kind, bytes) = encode_response(&Response::Txn(response.clone()));
+            assert!(decode_response(kind, bytes) == Ok(Response::Txn(response.clone())), "{depth}");
+            (op, answer) = (Op::RequestTxn(request), Answer::ResponseTxn(response));
+        }
     }
 
     #[test]

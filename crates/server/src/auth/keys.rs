@@ -96,6 +96,7 @@ impl Jwt {
             "test",
             1,
             1,
+            None,
         ) {
             Ok(token) if tokens::verify(&jwt, &token).is_none() => Err(JwtError::Mismatch),
             _ => Ok(jwt),

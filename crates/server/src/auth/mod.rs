@@ -14,7 +14,8 @@
 //!
 //! A simple token is signed with a key from the replicated state. So every member can verify it, also after a restart,
 //! and a login needs no log entry. It ends with the applied index of the member that has issued it. A member that has not
-//! applied this index first catches up, because it may not know the key or the user yet.
+//! applied this index first catches up, because it may not know the key or the user yet. The signed part
+//! repeats the index, so that a token has only one valid spelling.
 //!
 //! As in etcd, each use of a simple token extends its life on the member that receives it. A member that sees a token for
 //! the first time counts from the time at which it was issued. This is the only use of another member's clock.
@@ -33,13 +34,15 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use etcd::{Caller, Command, Error, Identity, Proof, Request};
+use prometheus_client::metrics::gauge::Gauge;
 use quick_cache::sync::Cache;
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 pub use keys::{Jwt, JwtError};
-pub(crate) use passwords::Passwords;
+pub(crate) use passwords::{Passwords, Sender};
 
 use crate::backend::Backend;
+use crate::config::Config;
 use crate::grpc::Status;
 use crate::keyspace::Keyspace;
 use crate::read_index::linearizable_view;
@@ -47,6 +50,10 @@ use tokens::{Audience, Claims};
 
 /// The size of the key for simple tokens: that of the hash in HS256 (RFC 7518 §3.2).
 const TOKEN_KEY_BYTES: usize = 32;
+
+/// The memory of a cached token in addition to its text and its user, and the usual sum of all three.
+const CACHE_ENTRY_BYTES: usize = 256;
+const USUAL_TOKEN_BYTES: u64 = 512;
 
 /// The check of a signature takes up to milliseconds, and anyone can send thousands of forged tokens. So a connection waits
 /// for this time after each, and the thread serves the others.
@@ -59,8 +66,8 @@ pub struct AuthConfig {
     pub jwt: Option<Arc<Jwt>>,
     /// A simple token expires if it is not used for this time. A JSON Web Token expires this long after it was issued.
     pub token_ttl: Duration,
-    /// The number of verified tokens to remember. A member verifies the others again.
-    pub tokens_cached_max: usize,
+    /// The memory for verified tokens. A member verifies the others again.
+    pub token_cache_bytes: u64,
     /// The cost of new password hashes, from 4 to 31. Each step doubles the time of a login.
     pub bcrypt_cost: u32,
     /// The number of passwords that are hashed at the same time.
@@ -74,7 +81,7 @@ impl Default for AuthConfig {
         Self {
             jwt: None,
             token_ttl: Duration::from_secs(300),
-            tokens_cached_max: 1 << 16,
+            token_cache_bytes: 32 << 20,
             bcrypt_cost: 10,
             bcrypt_threads: NonZeroUsize::MIN,
             trusts_common_names: false,
@@ -84,8 +91,18 @@ impl Default for AuthConfig {
 
 /// What all frontend threads share for authentication.
 pub(crate) struct Authenticator {
-    verified: Cache<Arc<[u8]>, Arc<Verified>>,
+    verified: Cache<Arc<[u8]>, Arc<Verified>, TokenBytes>,
     pub(crate) passwords: Passwords,
+}
+
+/// Weighs the tokens in the cache by their memory.
+#[derive(Clone)]
+struct TokenBytes;
+
+impl quick_cache::Weighter<Arc<[u8]>, Arc<Verified>> for TokenBytes {
+    fn weight(&self, token: &Arc<[u8]>, verified: &Arc<Verified>) -> u64 {
+        (token.len() + verified.identity.name.len() + CACHE_ENTRY_BYTES) as u64
+    }
 }
 
 /// What a connection needs to check its tokens.
@@ -107,9 +124,12 @@ struct Verified {
 }
 
 impl Authenticator {
-    pub(crate) fn new(config: &AuthConfig) -> Self {
-        let passwords = Passwords::new(config.bcrypt_cost, config.bcrypt_threads);
-        Self { verified: Cache::new(config.tokens_cached_max), passwords }
+    pub(crate) fn new(Config { auth, limits, .. }: &Config, waiting_logins: Gauge) -> Self {
+        let (cost, cost_max) = (auth.bcrypt_cost, limits.bcrypt_cost_max);
+        let passwords = Passwords::new(cost, cost_max, auth.bcrypt_threads, waiting_logins);
+        let count = u32::try_from(auth.token_cache_bytes / USUAL_TOKEN_BYTES).unwrap_or(u32::MAX);
+        let verified = Cache::with_weighter(count as usize, auth.token_cache_bytes, TokenBytes);
+        Self { verified, passwords }
     }
 }
 
@@ -217,15 +237,14 @@ async fn verify_simple<B: Backend>(
     keyspace: &Rc<Keyspace<B>>,
     token: &str,
 ) -> Result<Option<Claims>, Status> {
-    let parts = token.rsplit_once('.');
-    let Some((signed, Ok(index))) = parts.map(|(signed, index)| (signed, index.parse())) else {
-        return Ok(None);
-    };
+    let Some((signed, suffix)) = token.rsplit_once('.') else { return Ok(None) };
+    let Ok(index) = suffix.parse() else { return Ok(None) };
     if keyspace.backend.view().applied().index < index {
         linearizable_view(keyspace).await?;
     }
     let key = keyspace.permissions.borrow_mut().token_key(&keyspace.backend.view())?;
-    Ok(key.and_then(|key| tokens::verify(&Jwt::of_secret(&key), signed)))
+    let claims = key.and_then(|key| tokens::verify(&Jwt::of_secret(&key), signed));
+    Ok(claims.filter(|claims| claims.has_index(suffix)))
 }
 
 /// Issues a token for a user whose password was correct at this auth revision.
@@ -240,9 +259,10 @@ pub(crate) async fn issue<B: Backend>(
     let config = &keyspace.config.auth;
     let expires_s = unix_time_s().saturating_add(config.token_ttl.as_secs());
     if let Some(jwt) = &config.jwt {
-        return tokens::sign(jwt, audience(keyspace), &user, revision, expires_s);
+        return tokens::sign(jwt, audience(keyspace), &user, revision, expires_s, None);
     }
     let key = token_key(keyspace).await?;
+    let index = keyspace.backend.view().applied().index;
     // The current second may be nearly over.
     let signed = tokens::sign(
         &Jwt::of_secret(&key),
@@ -250,8 +270,9 @@ pub(crate) async fn issue<B: Backend>(
         &user,
         revision,
         expires_s.saturating_add(1),
+        Some(index),
     )?;
-    Ok(format!("{signed}.{}", keyspace.backend.view().applied().index))
+    Ok(format!("{signed}.{index}"))
 }
 
 /// Returns the key for simple tokens. The first login after authentication was enabled creates it.

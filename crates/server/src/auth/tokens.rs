@@ -22,6 +22,8 @@ pub(super) struct Claims {
     keyspace: Option<String>,
     /// Distinguishes the keyspace from a deleted one with the same name. Other issuers may leave it out.
     keyspace_id: Option<f64>,
+    /// The text after the last dot of a simple token.
+    quorate_index: Option<String>,
 }
 
 /// The keyspace for which a token is valid.
@@ -47,6 +49,11 @@ impl Claims {
             && self.keyspace_id.is_none_or(|id| whole(id) == keyspace.id)
     }
 
+    /// Whether a simple token was issued with this text at its end.
+    pub(super) fn has_index(&self, text: &str) -> bool {
+        self.quorate_index.as_deref() == Some(text)
+    }
+
     pub(super) fn has_begun(&self, now_s: u64) -> bool {
         self.nbf.is_none_or(|first| whole(first) <= now_s)
     }
@@ -57,13 +64,14 @@ impl Claims {
     }
 }
 
-/// Creates a token that is valid before the second `expires_s`.
+/// Creates a token that is valid before the second `expires_s`. A simple token has an `index`.
 pub(super) fn sign(
     jwt: &Jwt,
     keyspace: Audience<'_>,
     user: &str,
     revision: u64,
     expires_s: u64,
+    index: Option<u64>,
 ) -> Result<String, Status> {
     let mut claims = serde_json::json!({ "revision": revision, "exp": expires_s });
     if keyspace.name == DEFAULT_KEYSPACE {
@@ -71,6 +79,9 @@ pub(super) fn sign(
     } else {
         claims["keyspace_username"] = user.into();
         (claims["keyspace"], claims["keyspace_id"]) = (keyspace.name.into(), keyspace.id.into());
+    }
+    if let Some(index) = index {
+        claims["quorate_index"] = index.to_string().into();
     }
     match &jwt.0 {
         Keys::Common { method, private: Some(key), .. } => {

@@ -22,7 +22,7 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etcd::Error;
@@ -39,6 +39,8 @@ pub(crate) use driver::Driver;
 
 /// Larger parts of a response are sent without a copy.
 const COPIED_BYTES_MAX: usize = 4096;
+/// A client that holds a thread must take this much to count as reading.
+const PROGRESS_BYTES: usize = 256 << 10;
 /// The head of a gRPC response.
 const GRPC_HEAD: Fields = Fields::Static(&[("content-type", "application/grpc")]);
 /// Tells clients that a failed request has changed nothing. The error alone may not be enough: etcd returns "database
@@ -242,23 +244,37 @@ impl ResponseStream {
 
     /// Runs `work` on a new thread, and sends the messages that it produces. At most `queue_len` messages are queued
     /// between the threads. A thread of the pool would be missing for other calls while the client does not read.
+    ///
+    /// # Errors
+    /// If the messages wait for `stall_max` in total, before the client has taken another [`PROGRESS_BYTES`].
     pub(crate) async fn send_from_thread<T: Send + 'static>(
         &self,
         queue_len: usize,
+        stall_max: Duration,
         work: impl FnOnce(MessageSender) -> Result<T, Status> + Send + 'static,
-    ) -> Result<T, Status> {
+    ) -> Result<Result<T, Status>, Stalled> {
         let (sender, mut receiver) = mpsc::channel(queue_len);
         let (done, outcome) = tokio::sync::oneshot::channel();
         let thread = std::thread::Builder::new().name("send".to_owned());
-        thread
-            .spawn(move || drop(done.send(work(MessageSender(sender)))))
-            .map_err(|error| Status::internal(format!("cannot start a thread: {error}")))?;
-        while let Some(message) = receiver.recv().await {
-            self.send(message).await;
+        if let Err(error) = thread.spawn(move || drop(done.send(work(MessageSender(sender))))) {
+            return Ok(Err(Status::internal(format!("cannot start a thread: {error}"))));
         }
-        outcome.await.map_err(|_| Status::internal("a worker thread failed".to_owned()))?
+        let (mut patience, mut sent_bytes) = (stall_max, 0);
+        while let Some(message) = receiver.recv().await {
+            let began = Instant::now();
+            sent_bytes += message.len();
+            tokio::time::timeout(patience, self.send(message)).await.map_err(|_| Stalled)?;
+            patience = patience.saturating_sub(began.elapsed());
+            if sent_bytes >= PROGRESS_BYTES {
+                (patience, sent_bytes) = (stall_max, 0);
+            }
+        }
+        Ok(outcome.await.unwrap_or_else(|_| Err(Status::internal("a worker thread failed"))))
     }
 }
+
+/// The client does not read its messages.
+pub(crate) struct Stalled;
 
 /// Sends response messages from another thread.
 pub(crate) struct MessageSender(mpsc::Sender<Bytes>);

@@ -21,7 +21,7 @@ pub(crate) async fn authenticate<B: Backend>(
     context.audit(|| Some(serde_json::json!({ "user": crate::audit::short(&request.name) })));
     let keyspace = &context.keyspace;
     let login = etcd::login(&linearizable_view(keyspace).await?, &request.name)?;
-    let (passwords, from) = (&keyspace.authenticator.passwords, context.client().account.address());
+    let (passwords, from) = (&keyspace.authenticator.passwords, sender(&context));
     if !(passwords.verify(from, request.password, login.hash).await? && login.is_known) {
         return Err(Error::AuthFailed.into());
     }
@@ -76,10 +76,9 @@ pub(super) async fn hash<B: Backend>(
         linearizable_view(&context.keyspace).await?;
         context.require(Need::Root).await?;
     }
-    context
-        .keyspace
-        .authenticator
-        .passwords
-        .hash(context.client().account.address(), password)
-        .await
+    context.keyspace.authenticator.passwords.hash(sender(context), password).await
+}
+
+fn sender<B: Backend>(context: &Context<B>) -> auth::Sender {
+    (context.client().account.address(), context.keyspace.party())
 }

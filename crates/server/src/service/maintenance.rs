@@ -11,9 +11,10 @@ use serde_json::{Value, json};
 
 use super::{keyspaces, requests};
 use crate::backend::{Backend, MemberStatus};
-use crate::connection::{MessageSender, ResponseStream};
+use crate::connection::{MessageSender, ResponseStream, Stalled};
 use crate::grpc::{Status, encode};
 use crate::keyspace::Keyspace;
+use crate::pool::CancelOnDrop;
 use crate::route::Context;
 use crate::scratch::Scratch;
 use crate::{audit, snapshot};
@@ -208,9 +209,9 @@ pub(crate) async fn snapshot<B: Backend>(
         // A backup must not be older than its command.
         crate::read_index::linearizable_view(keyspace).await?;
     }
-    let permit = std::sync::Arc::clone(&keyspace.snapshots).acquire_owned().await;
+    let slot = keyspace.pools.snapshot(keyspace.party(), context.client().is_member).await;
     let status = status_of(keyspace).await?;
-    let view = keyspace.backend.view();
+    let (_cancel, view) = CancelOnDrop::new(&keyspace.backend.view());
     let header = keyspace.header(view.revision());
     let members = etcd::members(&view)?;
     let config = std::sync::Arc::clone(&keyspace.config);
@@ -218,7 +219,7 @@ pub(crate) async fn snapshot<B: Backend>(
     let (call, pacer) = (context.call, keyspace.backend.pacer());
     let limited = context.rate_limited().cloned();
     let work = move |sender: MessageSender| {
-        let _permit = permit;
+        let _slot = slot;
         let scratch = Scratch {
             dir: &config.snapshot_dir,
             reserve_bytes: config.snapshot_reserve_bytes,
@@ -247,7 +248,22 @@ pub(crate) async fn snapshot<B: Backend>(
         }
         Ok(())
     };
-    responses.send_from_thread(keyspace.config.stream_queue_len, work).await
+    let (queue_len, stall_max) =
+        (keyspace.config.stream_queue_len, keyspace.config.pools.snapshot_stall_max);
+    let sent = responses.send_from_thread(queue_len, stall_max, work).await;
+    sent.unwrap_or_else(|Stalled| Err(stalled(&context, stall_max)))
+}
+
+/// Reports a client that has lost the slot for its snapshot.
+fn stalled<B: Backend>(context: &Context<B>, after: std::time::Duration) -> Status {
+    let (keyspace, peer) = (context.keyspace.backend.keyspace_name(), context.client().peer);
+    context.keyspace.pools.stalled_snapshots.inc();
+    tracing::warn!(keyspace, %peer, "ended a snapshot, because its client does not read it");
+    let text = format!(
+        "quorate: the client has hardly read the snapshot for {after:?}: read it without pauses, or \
+         raise --snapshot-stall-timeout"
+    );
+    Status::new(etcd::Code::DeadlineExceeded, text)
 }
 
 #[cfg(test)]

@@ -14,11 +14,11 @@ use serde_json::json;
 
 use super::keyspaces::{self, administer, administer_locally};
 use super::peer::{self, REPORT_TIMEOUT, keep_top};
-use super::requests::run_blocking;
 use crate::audit;
 use crate::backend::Backend;
 use crate::call::Call;
 use crate::grpc::Status;
+use crate::pool::run_blocking;
 use crate::route::Context;
 
 /// The maximum length of the rankings.

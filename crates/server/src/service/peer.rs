@@ -12,13 +12,13 @@ use node::{Handle, NodeId, RangeId, RangeReport};
 use prost::Message;
 use proto::quoratepb as pb;
 
-use super::requests::run_blocking;
 use crate::backend::Backend;
 use crate::call::Call;
 use crate::forward::{Outgoing, Target};
 use crate::frontend::Frontend;
 use crate::grpc::Status;
 use crate::grpc::metadata::deadline_exceeded;
+use crate::pool::run_blocking;
 use crate::route::Context;
 
 /// The number of replicas that the core describes between two turns.

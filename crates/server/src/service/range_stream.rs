@@ -9,7 +9,6 @@ use std::sync::Arc;
 use etcd::{Need, RangeStream};
 use proto::etcdserverpb as pb;
 
-use super::requests::run_blocking;
 use crate::backend::Backend;
 use crate::budget::Meter;
 use crate::connection::ResponseStream;
@@ -35,13 +34,14 @@ pub(crate) async fn run<B: Backend>(
     let mut meter = Meter::default();
     loop {
         responses.writable().await;
-        let (view, account) = (keyspace.backend.view(), Arc::clone(&context.client().account));
+        let account = Arc::clone(&context.client().account);
         let mut next = stream.clone();
-        let read = move || {
+        let read = move |view: mvcc::View| {
             let part = next.next_within(&view, &mut |bytes| meter.keep(&account, bytes));
             (part, next, meter)
         };
-        let (part, next, used) = run_blocking(read).await?;
+        let view = || Ok(keyspace.backend.view());
+        let (part, next, used) = keyspace.pools.read(keyspace.party(), view, read).await?;
         if used.is_refused() {
             drop(part);
             meter = context.wait_for_memory(used).await?;

@@ -4,8 +4,8 @@
 //! and linearizable reads need only a ReadIndex request.
 //!
 //! Reading many keys takes long: a hundred thousand keys take tens of milliseconds, and encoding the response takes as
-//! long again. This must not block the other clients of the frontend thread. So the number of keys is estimated first,
-//! and large reads run on a separate thread.
+//! long again. This must not block the other clients of the frontend thread. So a read has a small allowance there.
+//! If it needs more, it begins again in the [pool](crate::pool).
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,18 +14,21 @@ use bytes::Bytes;
 use etcd::{Caller, Command, Error, Request, Response, Route};
 use mvcc::{KeySpan, Revision, View};
 use proto::etcdserverpb as pb;
-use proto::etcdserverpb::request_op::Request as Op;
 
 use crate::backend::Backend;
 use crate::budget::Meter;
 use crate::grpc::{Status, encode};
 use crate::keyspace::Keyspace;
+use crate::pool::Allowance;
 use crate::read_index::linearizable_view;
 use crate::route::Context;
 
 /// The frontend thread encodes lists up to this size itself. It frees the buffer later, and the allocator is slow to reuse
 /// memory that another thread has allocated.
 const ENCODE_HERE_BYTES_MAX: usize = 2 << 20;
+
+/// The rows for deriving a count from an earlier one: up to a thousand commits, and the previous version of each key.
+const KNOWN_COUNT_ROWS: usize = 2000;
 
 /// Executes a request with the permissions of the caller.
 pub(crate) async fn execute<B: Backend>(
@@ -81,15 +84,21 @@ async fn run<B: Backend, T: Send + 'static>(
     if account.is_closed() {
         return Err(Error::TooManyRequests.into());
     }
-    if !is_large(&view, &command.request, config.inline_range_keys) {
+    let is_one_key = matches!(&command.request, Request::Range(get) if get.range_end.is_empty());
+    let here = match is_one_key {
+        true => Some(view),
+        false => limited(view, &command.request, config.inline_range_keys),
+    };
+    if let Some(view) = here {
         let mut meter = Meter::default();
         let mut keep = |bytes| meter.keep(account, bytes);
-        let response = etcd::read_within(&view, &command.request, &config.limits, &mut keep)?;
-        if !meter.is_refused() {
-            return finish(with_header(keyspace, response), meter);
+        match etcd::read_within(&view, &command.request, &config.limits, &mut keep) {
+            Err(Error::Canceled) => {}
+            Ok(_) if meter.is_refused() => {}
+            response => return finish(with_header(keyspace, response?), meter),
         }
     }
-    Box::pin(read_large(context, view, Arc::new(command), finish, takes_long)).await
+    Box::pin(read_large(context, Arc::new(command), finish, takes_long)).await
 }
 
 /// The key by which operators recognize a request.
@@ -110,10 +119,10 @@ async fn screen<B: Backend>(keyspace: &Rc<Keyspace<B>>, command: &Command) -> Re
     Ok(keyspace.permissions.borrow_mut().screen(&view, command, &keyspace.config.limits)?)
 }
 
-/// Reads on a separate thread. If there is no memory for the response, waits for it and reads a newer view.
+/// Reads in the pool. If there is no memory for the response, waits for it and reads again. Each attempt reads the newest
+/// view, so that a waiting read pins none.
 async fn read_large<B: Backend, T: Send + 'static>(
     context: &Context<B>,
-    mut view: View,
     command: Arc<Command>,
     finish: Finish<T>,
     takes_long: fn(&Response) -> bool,
@@ -124,7 +133,7 @@ async fn read_large<B: Backend, T: Send + 'static>(
         let (config, account) =
             (Arc::clone(&keyspace.config), Arc::clone(&context.client().account));
         let (asked, own) = (Arc::clone(&command), keyspace.header(Revision(0)).unwrap_or_default());
-        let work = move || {
+        let work = move |view: View| {
             let mut keep = |bytes| meter.keep(&account, bytes);
             let mut response = etcd::read_within(&view, &asked.request, &config.limits, &mut keep)?;
             if let Some(header) = response.header_mut() {
@@ -136,13 +145,16 @@ async fn read_large<B: Backend, T: Send + 'static>(
                 response => Read::Complete(response, meter),
             })
         };
-        meter = match run_blocking(work).await?? {
+        let view = || {
+            let (view, limits) = (keyspace.backend.view(), &keyspace.config.limits);
+            keyspace.permissions.borrow_mut().authorize(&view, &command, limits)?;
+            Ok(view)
+        };
+        meter = match keyspace.pools.read(keyspace.party(), view, work).await?? {
             Read::Finished(result) => return Ok(result),
             Read::Complete(response, meter) => return finish(response, meter),
             Read::Refused(meter) => context.wait_for_memory(meter).await?,
         };
-        view = keyspace.backend.view();
-        keyspace.permissions.borrow_mut().authorize(&view, &command, &keyspace.config.limits)?;
     }
 }
 
@@ -175,15 +187,6 @@ fn route<B: Backend>(context: &Context<B>, request: &Request) -> Result<Route, S
     Ok(route)
 }
 
-/// Runs `work` on a separate thread that may block.
-pub(crate) async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Status> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|error| Status::internal(format!("a worker thread failed: {error}")))
-}
-
 /// Completes the header of a response.
 fn with_header<B: Backend>(keyspace: &Keyspace<B>, mut response: Response) -> Response {
     if let Some(header) = response.header_mut() {
@@ -192,56 +195,25 @@ fn with_header<B: Backend>(keyspace: &Keyspace<B>, mut response: Response) -> Re
     response
 }
 
-/// Whether a request has to read at least `keys_max` keys.
-fn is_large(view: &View, request: &Request, keys_max: usize) -> bool {
-    match request {
-        Request::Range(range) => keys_seen(view, range, keys_max) >= keys_max,
-        Request::Txn(txn) => txn_is_large(view, txn, keys_max),
-        Request::Hash(_) | Request::HashKv(_) => true,
-        _ => false,
-    }
-}
-
-/// Whether the reads of a transaction together have to read at least `keys_max` keys. Comparisons of whole ranges
-/// always count as large.
-fn txn_is_large(view: &View, txn: &pb::TxnRequest, keys_max: usize) -> bool {
-    let mut left = keys_max;
-    let mut inner = vec![txn];
-    while let Some(txn) = inner.pop() {
-        if txn.compare.iter().any(|compare| !compare.range_end.is_empty()) {
-            return true;
+/// The view for an attempt to read on the frontend thread. It interrupts a large read. `None` if the read is always large.
+fn limited(view: View, request: &Request, rows_max: usize) -> Option<View> {
+    let rows_max = match request {
+        Request::Hash(_) | Request::HashKv(_) => return None,
+        Request::Range(range) if has_known_count(&view, range, rows_max) => {
+            rows_max + KNOWN_COUNT_ROWS
         }
-        for op in txn.success.iter().chain(&txn.failure) {
-            match &op.request {
-                Some(Op::RequestRange(range)) => {
-                    left = left.saturating_sub(keys_seen(view, range, left));
-                }
-                Some(Op::RequestTxn(txn)) => inner.push(txn),
-                _ => {}
-            }
-        }
-        if left == 0 {
-            return true;
-        }
-    }
-    false
-}
-
-/// The number of keys that a read has to visit, but at most `keys_max`. API servers of Kubernetes read one key of many to
-/// learn the current revision, and must not wait for large lists. This visits few keys if their number is known.
-fn keys_seen(view: &View, range: &pb::RangeRequest, keys_max: usize) -> usize {
-    let span = match &range.range_end[..] {
-        [] => return 1,
-        [0] => KeySpan { start: range.key.clone(), end: None },
-        _ => KeySpan { start: range.key.clone(), end: Some(range.range_end.clone()) },
+        _ => rows_max,
     };
+    Some(view.monitored(Arc::new(Allowance::new(rows_max))))
+}
+
+/// Whether a read returns few keys of many, and their number follows from an earlier one. API servers of Kubernetes read
+/// one key to learn the current revision, and must not wait for large lists.
+fn has_known_count(view: &View, range: &pb::RangeRequest, keys_max: usize) -> bool {
+    let end = Some(range.range_end.clone()).filter(|end| end[..] != [0]);
     let at = if range.revision > 0 { Revision(range.revision) } else { view.revision() };
-    let read_max = etcd::keys_read_max(range);
-    if read_max < keys_max && view.counts_fast(&span, at) {
-        return read_max;
-    }
-    // An invalid request is rejected later, when it is executed.
-    view.scan(&span, at).map_or(0, |records| records.take(keys_max).count())
+    etcd::keys_read_max(range) < keys_max
+        && view.counts_fast(&KeySpan { start: range.key.clone(), end }, at)
 }
 
 macro_rules! encode_kinds {

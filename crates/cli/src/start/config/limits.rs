@@ -1,5 +1,6 @@
 //! The options that limit requests, memory and background work.
 
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use super::time_or_default;
@@ -26,6 +27,8 @@ pub(crate) struct Limits {
     pub(crate) read_bytes_per_s_min: u64,
     /// The maximum length of the name of a user or a role; `None` for the default.
     pub(crate) name_bytes_max: Option<usize>,
+    /// The limits of large reads and snapshots.
+    pub(crate) pools: server::PoolLimits,
     /// How a leader confirms its leadership before a linearizable read.
     pub(crate) reads: node::Reads,
     /// The database size from which the member rejects writes, in bytes.
@@ -79,6 +82,7 @@ pub(super) fn limits(flags: &Flags, warnings: &mut Vec<String>) -> Result<Limits
         read_bytes_per_s_min: flags.client_read_rate_min.unwrap_or(server.read_bytes_per_s_min),
         name_bytes_max: name_bytes_max(flags)?,
         background_percent: flags.background_percent,
+        pools: pools(flags)?,
         reads: reads(flags)?,
         quota_bytes: flags
             .quota_backend_bytes
@@ -140,6 +144,24 @@ fn name_bytes_max(flags: &Flags) -> Result<Option<usize>, String> {
         }
         bytes => Ok(bytes.map(usize::from)),
     }
+}
+
+fn pools(flags: &Flags) -> Result<server::PoolLimits, String> {
+    let default = server::PoolLimits::default();
+    let count = |flag: &str, given: Option<u16>, default: NonZeroUsize| {
+        NonZeroUsize::new(given.map_or(default.get(), usize::from))
+            .ok_or_else(|| format!("--{flag} must be greater than 0"))
+    };
+    let (snapshots, stall) = (flags.client_snapshots_max, flags.snapshot_stall_timeout.as_deref());
+    Ok(server::PoolLimits {
+        reads_max: count("large-reads-max", flags.large_reads_max, default.reads_max)?,
+        snapshots_max: count("client-snapshots-max", snapshots, default.snapshots_max)?,
+        snapshot_stall_max: time_or_default(
+            "snapshot-stall-timeout",
+            stall,
+            default.snapshot_stall_max,
+        )?,
+    })
 }
 
 fn reads(flags: &Flags) -> Result<node::Reads, String> {

@@ -189,6 +189,7 @@ impl Auth<'_, '_> {
         if user.has_password() {
             let hash = base64::prelude::BASE64_STANDARD.decode(hash);
             user.password = hash.map_err(|_| Error::NoPasswordUser)?.into();
+            super::check_password_cost(&user.password, self.limits.bcrypt_cost_max)?;
         }
         let revision = self.next_revision();
         // broken KeepsTokensOfOldPassword: let revision = 0;

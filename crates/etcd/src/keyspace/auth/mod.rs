@@ -6,6 +6,7 @@
 //!
 //! - `admin` evaluates the requests that read and change users and roles.
 //! - `permissions` decides whether a [`Caller`] may execute a request.
+//! - `cost` limits the work that a stored password causes.
 //! - `grants` finds out whether the permissions of a user cover some keys.
 //!
 //! The frontend verifies passwords, tokens and certificates, because this needs clocks and takes long. It passes the
@@ -18,6 +19,7 @@
 //! Sources: `server/auth` and `server/etcdserver/apply/auth.go` of etcd 3.7.3.
 
 mod admin;
+mod cost;
 mod grants;
 mod permissions;
 
@@ -29,6 +31,7 @@ use prost::Message;
 use proto::authpb;
 
 pub(crate) use admin::evaluate;
+pub use cost::{check_password_cost, check_password_costs};
 pub use permissions::{Need, Permissions};
 
 use crate::error::Error;

@@ -32,6 +32,12 @@ use crate::limits::Limits;
 use crate::meta::AuthRow;
 use crate::request::{Command, Request};
 
+/// A cache that has this size is emptied before it loads another user.
+const CACHE_BYTES_MAX: usize = 8 << 20;
+
+/// The memory of a cached user, role or permission, in addition to its names and keys.
+const ENTRY_BYTES: usize = 128;
+
 /// What a call needs that is not a request to the state machine.
 #[derive(Clone, Copy, Debug)]
 pub enum Need<'a> {
@@ -54,6 +60,8 @@ pub struct Permissions {
     row: Option<AuthRow>,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Arc<RoleSpans>>,
+    /// The approximate memory of `users` and `roles`.
+    bytes: usize,
 }
 
 #[derive(Debug)]
@@ -174,6 +182,11 @@ impl Permissions {
         if !self.users.contains_key(name)
             && let Some(row) = user(state, name)?
         {
+            if self.bytes > CACHE_BYTES_MAX {
+                (self.users, self.roles, self.bytes) = Default::default();
+            }
+            let names = row.roles.iter().map(String::as_str).chain([name]);
+            self.bytes += names.map(|name| name.len() + ENTRY_BYTES).sum::<usize>();
             let roles = row.roles.iter().map(|name| self.role(state, name));
             let grants = Grants::new(roles.collect::<Result<_, _>>()?);
             let (tokens_from, is_root) = (row.tokens_from, row.has_role(ROOT));
@@ -187,8 +200,9 @@ impl Permissions {
         if let Some(spans) = self.roles.get(name) {
             return Ok(Arc::clone(spans));
         }
-        let spans =
-            Arc::new(RoleSpans::new(&role(state, name)?.unwrap_or_default().key_permission));
+        let row = role(state, name)?.unwrap_or_default();
+        self.bytes += prost::Message::encoded_len(&row) + row.key_permission.len() * ENTRY_BYTES;
+        let spans = Arc::new(RoleSpans::new(&row.key_permission));
         self.roles.insert(name.to_owned(), Arc::clone(&spans));
         Ok(spans)
     }

@@ -1,0 +1,45 @@
+//! Limits the cost of password hashes. A hash contains its own cost, and with the highest one a login takes days.
+
+use mvcc::View;
+
+use super::decode;
+use crate::error::Error;
+use crate::kv::draft::Draft;
+use crate::meta::{self, UserRow};
+
+/// Checks a bcrypt hash, which has the form `$2a$COST$...`. Like etcd, this accepts a malformed one, which no password has.
+///
+/// # Errors
+/// [`Error::PasswordCostTooHigh`].
+pub fn check_password_cost(hash: &[u8], cost_max: u32) -> Result<(), Error> {
+    let cost = hash.split(|&byte| byte == b'$').filter(|part| !part.is_empty()).nth(1);
+    match cost.and_then(|cost| str::from_utf8(cost).ok()?.parse::<u32>().ok()) {
+        Some(cost) if cost > cost_max => Err(Error::PasswordCostTooHigh),
+        _ => Ok(()),
+    }
+}
+
+/// Checks the hashes of all users of a state that was imported.
+///
+/// # Errors
+/// [`Error::PasswordCostTooHigh`], or if the state cannot be read.
+pub fn check_password_costs(view: &View, cost_max: u32) -> Result<(), Error> {
+    Draft::new(view, None)
+        .meta_rows(meta::USERS)?
+        .try_for_each(|row| check_password_cost(&decode::<UserRow>(row?.1)?.password, cost_max))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_spelling_of_a_high_cost_is_refused() {
+        for hash in ["$2a$15$x", "$2y$31$x", "$2b$+31$x", "$2a$0031$x", "2a$$31$x"] {
+            assert!(check_password_cost(hash.as_bytes(), 14).is_err(), "{hash}");
+        }
+        for hash in ["$2a$14$x", "$2a$04$x", "", "$2a$x$31"] {
+            assert!(check_password_cost(hash.as_bytes(), 14).is_ok(), "{hash}");
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Limits the connections whose peers are not identified yet. Anyone who reaches a peer port can open them.
+//!
+//! If the lobby is full, the address with the most connections in it loses one. So a flood from one address never keeps
+//! out a member at another one. A connection that is younger than [`GRACE`] is not closed for one from the same address,
+//! or a busy member would interrupt its own handshakes.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use net::Remote;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+
+/// The time that a handshake needs between distant regions.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// See the module.
+pub(super) struct Lobby {
+    size: usize,
+    /// A connection that must leave keeps its permit until it has closed its socket.
+    sockets: Arc<Semaphore>,
+    guests: Mutex<Guests>,
+}
+
+#[derive(Default)]
+struct Guests {
+    by_arrival: BTreeMap<u64, Guest>,
+    next: u64,
+}
+
+struct Guest {
+    address: Option<IpAddr>,
+    since: Instant,
+    /// Dropping it tells the connection to leave.
+    _stays: oneshot::Sender<()>,
+}
+
+/// The place of one connection.
+pub(super) struct Place {
+    lobby: Arc<Lobby>,
+    number: u64,
+    stays: oneshot::Receiver<()>,
+    _socket: OwnedSemaphorePermit,
+}
+
+impl Lobby {
+    pub(super) fn new(size: usize) -> Arc<Self> {
+        assert!(size > 0, "peers must be able to connect");
+        let sockets = Arc::new(Semaphore::new(size));
+        Arc::new(Self { size, sockets, guests: Mutex::default() })
+    }
+
+    fn guests(&self) -> MutexGuard<'_, Guests> {
+        self.guests.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a place for a new connection, unless it must be closed. Waits only until another one has left.
+    pub(super) async fn enter(self: &Arc<Self>, from: Remote, now: Instant) -> Option<Place> {
+        let address = match from {
+            Remote::Tcp(address) => Some(address.ip()),
+            Remote::Unix => None,
+        };
+        let (sender, stays) = oneshot::channel();
+        let number = {
+            let mut guests = self.guests();
+            if guests.by_arrival.len() >= self.size {
+                let leaving = guests.must_leave_for(address, now)?;
+                guests.by_arrival.remove(&leaving);
+            }
+            guests.next += 1;
+            let number = guests.next;
+            guests.by_arrival.insert(number, Guest { address, since: now, _stays: sender });
+            number
+        };
+        let socket = Arc::clone(&self.sockets).acquire_owned().await.ok()?;
+        Some(Place { lobby: Arc::clone(self), number, stays, _socket: socket })
+    }
+}
+
+impl Guests {
+    /// The connection that makes room for one from `address`.
+    fn must_leave_for(&self, address: Option<IpAddr>, now: Instant) -> Option<u64> {
+        let mut counts = BTreeMap::new();
+        for guest in self.by_arrival.values() {
+            *counts.entry(guest.address).or_insert(0_usize) += 1;
+        }
+        let most = *counts.values().max()?;
+        let mut guests = self.by_arrival.iter();
+        let (&number, oldest) = guests.find(|(_, guest)| counts[&guest.address] == most)?;
+        let has_fewer = counts.get(&address).is_none_or(|&own| own < most);
+        (has_fewer || now >= oldest.since + GRACE).then_some(number)
+    }
+}
+
+impl Place {
+    /// Waits until the connection must make room for another one.
+    pub(super) async fn lost(&mut self) {
+        let _ = (&mut self.stays).await;
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.lobby.guests().by_arrival.remove(&self.number);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn host(number: u8) -> Remote {
+        Remote::Tcp(([10, 0, 0, number], 1).into())
+    }
+
+    async fn leave(mut place: Place) {
+        place.lost().await;
+    }
+
+    #[tokio::test]
+    async fn a_flood_displaces_only_its_own_connections() {
+        let (lobby, now) = (Lobby::new(3), Instant::now());
+        let mut member = lobby.enter(host(1), now).await.unwrap();
+        let first = lobby.enter(host(2), now).await.unwrap();
+        let second = lobby.enter(host(2), now).await.unwrap();
+        assert!(lobby.enter(host(2), now).await.is_none(), "the others need their time");
+        let (third, ()) = tokio::join!(lobby.enter(host(2), now + GRACE), leave(first));
+        let (other, ()) = tokio::join!(lobby.enter(host(3), now), leave(second));
+        assert!(third.is_some() && other.is_some());
+        assert_eq!(member.stays.try_recv(), Err(oneshot::error::TryRecvError::Empty));
+    }
+}
