@@ -257,7 +257,7 @@ impl Handle {
         reply: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Reply,
         input: impl FnOnce(Token) -> Input<Engine>,
     ) -> Result<T, Error> {
-        let Some(_permit) = self.shared.in_flight.acquire() else {
+        let Some(_permits) = self.shared.in_flight.acquire_shared(&self.served.in_flight) else {
             return Err(Error::TooManyRequests);
         };
         self.inbox.ask(reply, input).await.unwrap_or(Err(Error::Stopped))

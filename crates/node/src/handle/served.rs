@@ -13,6 +13,10 @@ use tokio::time::Instant;
 use super::FEED_COMMITS_MAX;
 use super::rate::Rate;
 use crate::core::RangeStatus;
+use crate::runtime::Limit;
+
+/// A keyspace can have this many pending requests even while others use up their share of the node.
+const IN_FLIGHT_MODEST: usize = 128;
 
 /// See the module.
 pub(crate) struct Served {
@@ -27,6 +31,8 @@ pub(crate) struct Served {
     rate_limit: AtomicU32,
     /// How much of that limit the clients have used.
     pub(super) rate: Rate,
+    /// The pending requests of this keyspace.
+    pub(super) in_flight: Arc<Limit>,
     /// When a client may name another leader in the list of keyspaces.
     pub(super) next_leader_at: tokio::sync::Mutex<Instant>,
     /// Why this member no longer serves the keyspace.
@@ -48,6 +54,7 @@ impl Served {
             applied: AtomicU64::default(),
             rate_limit: AtomicU32::default(),
             rate: Rate::default(),
+            in_flight: Limit::new(IN_FLIGHT_MODEST),
             next_leader_at: Instant::now().into(),
             end: OnceLock::new(),
             calls: AtomicU64::default(),

@@ -184,6 +184,15 @@ impl Limit {
         let permit = Permit { limit: Arc::clone(self) };
         (before < self.max).then_some(permit)
     }
+
+    /// Like [`Limit::acquire`], for one of several users, which gets a permit of `own`, too. The last quarter of the
+    /// permits is for users within their own limit, so that one user cannot take all.
+    pub(crate) fn acquire_shared(self: &Arc<Limit>, own: &Arc<Limit>) -> Option<[Permit; 2]> {
+        let is_modest = own.used.fetch_add(1, Ordering::Relaxed) < own.max;
+        let before = self.used.fetch_add(1, Ordering::Relaxed);
+        let permits = [self, own].map(|limit| Permit { limit: Arc::clone(limit) });
+        (before < if is_modest { self.max } else { self.max - self.max / 4 }).then_some(permits)
+    }
 }
 
 /// Permission for one request. See [`Limit`].
@@ -194,5 +203,20 @@ pub(crate) struct Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         self.limit.used.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_user_cannot_take_all_permits() {
+        let (all, greedy, modest) = (Limit::new(100), Limit::new(5), Limit::new(5));
+        let take = |own| std::iter::from_fn(|| all.acquire_shared(own)).collect::<Vec<_>>();
+        let taken = [take(&greedy), take(&modest)];
+        assert_eq!(taken.each_ref().map(Vec::len), [75, 5]);
+        drop(taken);
+        assert_eq!(take(&modest).len(), 75);
     }
 }

@@ -47,15 +47,16 @@ struct Process {
 
 impl Door {
     pub(super) fn new(identity: Identity, links: Arc<Links>, inbound: Arc<dyn Inbound>) -> Door {
-        let lobby = Lobby::new(crate::descriptors::handshakes_max(links.handshakes_max));
-        Door { identity, links, inbound, lobby, processes: Mutex::default() }
+        Door { identity, links, inbound, lobby: Arc::default(), processes: Mutex::default() }
     }
 
     pub(super) async fn listen(self: Arc<Self>, listener: Listener, tls: bool) {
         loop {
             match listener.accept().await {
                 Ok((socket, address)) => {
-                    let Some(place) = self.lobby.enter(address, Instant::now()).await else {
+                    // An operator can change the limit for open files at any time.
+                    let size = crate::descriptors::handshakes_max(self.links.handshakes_max);
+                    let Some(place) = self.lobby.enter(address, size, Instant::now()).await else {
                         self.dropped(address);
                         continue;
                     };

@@ -10,18 +10,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use net::Remote;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::oneshot;
 
 /// The time that a handshake needs between distant regions.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// See the module.
-pub(super) struct Lobby {
-    size: usize,
-    /// A connection that must leave keeps its permit until it has closed its socket.
-    sockets: Arc<Semaphore>,
-    guests: Mutex<Guests>,
-}
+#[derive(Default)]
+pub(super) struct Lobby(Mutex<Guests>);
 
 #[derive(Default)]
 struct Guests {
@@ -33,7 +29,9 @@ struct Guest {
     address: Option<IpAddr>,
     since: Instant,
     /// Dropping it tells the connection to leave.
-    _stays: oneshot::Sender<()>,
+    _stay: oneshot::Sender<()>,
+    /// Ends when the connection has closed its socket.
+    has_left: oneshot::Receiver<()>,
 }
 
 /// The place of one connection.
@@ -41,40 +39,43 @@ pub(super) struct Place {
     lobby: Arc<Lobby>,
     number: u64,
     stays: oneshot::Receiver<()>,
-    _socket: OwnedSemaphorePermit,
+    _present: oneshot::Sender<()>,
 }
 
 impl Lobby {
-    pub(super) fn new(size: usize) -> Arc<Self> {
-        assert!(size > 0, "peers must be able to connect");
-        let sockets = Arc::new(Semaphore::new(size));
-        Arc::new(Self { size, sockets, guests: Mutex::default() })
-    }
-
     fn guests(&self) -> MutexGuard<'_, Guests> {
-        self.guests.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a place for a new connection, unless it must be closed. Waits only until another one has left.
-    pub(super) async fn enter(self: &Arc<Self>, from: Remote, now: Instant) -> Option<Place> {
+    /// Returns one of `size` places for a new connection, unless it must be closed. Waits only until another one has left.
+    pub(super) async fn enter(
+        self: &Arc<Self>,
+        from: Remote,
+        size: usize,
+        now: Instant,
+    ) -> Option<Place> {
         let address = match from {
             Remote::Tcp(address) => Some(address.ip()),
             Remote::Unix => None,
         };
-        let (sender, stays) = oneshot::channel();
-        let number = {
+        let ((stay, stays), (present, has_left)) = (oneshot::channel(), oneshot::channel());
+        let (number, leaving) = {
             let mut guests = self.guests();
-            if guests.by_arrival.len() >= self.size {
-                let leaving = guests.must_leave_for(address, now)?;
-                guests.by_arrival.remove(&leaving);
+            let mut leaving = None;
+            if guests.by_arrival.len() >= size {
+                let number = guests.must_leave_for(address, now)?;
+                leaving = guests.by_arrival.remove(&number).map(|guest| guest.has_left);
             }
             guests.next += 1;
             let number = guests.next;
-            guests.by_arrival.insert(number, Guest { address, since: now, _stays: sender });
-            number
+            guests.by_arrival.insert(number, Guest { address, since: now, _stay: stay, has_left });
+            (number, leaving)
         };
-        let socket = Arc::clone(&self.sockets).acquire_owned().await.ok()?;
-        Some(Place { lobby: Arc::clone(self), number, stays, _socket: socket })
+        let place = Place { lobby: Arc::clone(self), number, stays, _present: present };
+        if let Some(has_left) = leaving {
+            let _ = has_left.await;
+        }
+        Some(place)
     }
 }
 
@@ -120,13 +121,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_flood_displaces_only_its_own_connections() {
-        let (lobby, now) = (Lobby::new(3), Instant::now());
-        let mut member = lobby.enter(host(1), now).await.unwrap();
-        let first = lobby.enter(host(2), now).await.unwrap();
-        let second = lobby.enter(host(2), now).await.unwrap();
-        assert!(lobby.enter(host(2), now).await.is_none(), "the others need their time");
-        let (third, ()) = tokio::join!(lobby.enter(host(2), now + GRACE), leave(first));
-        let (other, ()) = tokio::join!(lobby.enter(host(3), now), leave(second));
+        let (lobby, now) = (Arc::new(Lobby::default()), Instant::now());
+        let mut member = lobby.enter(host(1), 3, now).await.unwrap();
+        let first = lobby.enter(host(2), 3, now).await.unwrap();
+        let second = lobby.enter(host(2), 3, now).await.unwrap();
+        assert!(lobby.enter(host(2), 3, now).await.is_none(), "the others need their time");
+        let (third, ()) = tokio::join!(lobby.enter(host(2), 3, now + GRACE), leave(first));
+        let (other, ()) = tokio::join!(lobby.enter(host(3), 3, now), leave(second));
         assert!(third.is_some() && other.is_some());
         assert_eq!(member.stays.try_recv(), Err(oneshot::error::TryRecvError::Empty));
     }
