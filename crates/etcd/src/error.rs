@@ -286,12 +286,16 @@ errors! {
     KeyspaceWithoutQuorum: Unavailable, Later, NotApplied, "quorate: a keyspace lacks a quorum: start its nodes, run `quorate recover` if they are lost, or delete it if it is incomplete (see `quorate keyspace list`)";
     /// Clients have activated too many alarms.
     TooManyAlarms: ResourceExhausted, Never, NotApplied, "quorate: too many alarms are active: disarm them first";
+    /// See [`Limits::leases_max`](crate::Limits::leases_max).
+    TooManyLeases: ResourceExhausted, Later, NotApplied, "quorate: the keyspace has too many leases: revoke some, let keys share them, or raise --max-leases";
+    /// See [`Limits::accounts_bytes_max`](crate::Limits::accounts_bytes_max).
+    TooManyAccounts: ResourceExhausted, Never, NotApplied, "quorate: the keyspace has too many users, roles and permissions: delete some, or raise --max-user-bytes";
     /// Only a cluster administrator may make this call.
     ConcernsCluster: PermissionDenied, Never, NotApplied, "quorate: this call concerns the whole cluster: send it to the keyspace default";
     /// The response is too long to be forwarded from the leader. The request may have been applied.
     ResponseTooLong: ResourceExhausted, Never, Unknown, "quorate: the response is too long to be forwarded from the leader: send the request to the leader, or read fewer keys";
     /// See [`Limits::response_bytes_max`](crate::Limits::response_bytes_max).
-    WriteReturnsTooMuch: ResourceExhausted, Never, NotApplied, "quorate: this write would return too much: read fewer keys with it, or raise --client-memory-bytes";
+    WriteReturnsTooMuch: ResourceExhausted, Never, NotApplied, "quorate: this call would return too much: read fewer keys with it, or raise --client-memory-bytes";
     /// The call has waited too long for the [rate limit](crate::Keyspace::rate_limit).
     RateLimited: ResourceExhausted, Later, NotApplied, "quorate: the keyspace exceeds its rate limit: make fewer or smaller calls, or raise it with `quorate keyspace update --rate-limit`";
 }

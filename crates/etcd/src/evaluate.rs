@@ -1,32 +1,31 @@
 //! Evaluates requests on the leader. The result is a response, or a write batch with the response for the time when it
 //! is applied.
 //!
-//! The order of the checks is that of etcd, because a request with several faults must get the same error: quota,
-//! syntax, size, alarms, permissions, then the state. But only a caller with permission can exceed the quota.
+//! An [`Evaluation`] takes the same steps on the leader's thread and in a long-running operation: `admission`, then the
+//! execution. On the leader's thread it has a budget. If that is exhausted, the leader discards all its results, and the
+//! long-running operation begins with the first step again.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use mvcc::View;
 use mvcc::engine::Engine;
-use prost::Message;
+use mvcc::{LeaseId, Revision, View};
 use proto::etcdserverpb::AlarmType;
 
+use crate::admission::{self, Admitted, Class, Refusal, Usage};
 use crate::cluster::member::{self, ClusterFacts, MemberChange, Membership};
 use crate::error::Error;
 use crate::keyspace::auth::{self, Permissions};
-use crate::keyspace::{self, Executed, LeaseFacts, alarm, lease};
-use crate::kv::draft::{Draft, RowBudget};
+use crate::keyspace::{self, Checks, Executed, LeaseEvent, LeaseFacts, alarm, lease};
+use crate::kv::budget::Budget;
+use crate::kv::draft::Draft;
+use crate::kv::overlay::Overlay;
+use crate::kv::write_batch::WriteBatch;
 use crate::limits::Limits;
 use crate::long::Long;
 use crate::machine::{Config, Leading, Machine};
-use crate::read::Route;
 use crate::request::{Command, Part, Request, Response};
 use crate::{cluster, kv};
-
-/// The bytes that etcd's log adds to a request: the header with the ID of the request, and the tags. This is the
-/// maximum; etcd needs up to one byte less, depending on the ID.
-const ENTRY_OVERHEAD_BYTES: usize = 20;
 
 /// The result of an evaluation.
 #[derive(Clone, Debug, PartialEq)]
@@ -54,7 +53,7 @@ pub enum Evaluated {
         /// The response.
         outcome: Box<Result<Response, Error>>,
     },
-    /// The request needs more rows than [`Limits::rows_at_once`]. Nothing has changed;
+    /// The request needs more than [`Limits::rows_at_once`] or [`Limits::bytes_at_once`]. Nothing has changed;
     /// continue with [`Machine::begin_long`].
     Long(Long),
 }
@@ -91,210 +90,197 @@ impl<E: Engine> Machine<E> {
         let Some(leading) = self.leading.as_mut() else {
             return Evaluated::Refused(Error::NotLeader);
         };
-        let mut evaluator = Evaluator {
-            now,
-            received,
-            view: &view,
-            leading,
-            config: &self.config,
-            facts: &self.facts,
-            size_bytes: self.size_bytes,
-            row_budget: RowBudget::new(self.config.limits.rows_at_once),
+        let (request, limits) = (&command.request, &self.config.limits);
+        // A long-running operation cannot change members. Only the cluster's administrator can make such a request costly.
+        let budget = (!changes_cluster(request)).then(|| Budget::new(limits));
+        let listed = if matches!(request, Request::LeaseLeases(_)) {
+            leading.keyspace.lease_count()
+        } else {
+            0
         };
-        match evaluator.evaluate(&command) {
-            Ok(evaluated) => evaluated,
-            Err(error)
-                if evaluator.row_budget.is_exhausted()
-                    || may_be_short(&command.request, &error) =>
-            {
-                Evaluated::Long(Long::Request(Box::new(command)))
-            }
-            Err(error) => Evaluated::Read(Box::new(Err(error))),
+        if budget.as_ref().is_some_and(|budget| budget.spend_rows(listed).is_err()) {
+            return Evaluated::Long(Long::Request(Box::new(command)));
         }
+        let leases = leading.keyspace.facts(now, received, request);
+        let evaluation = Evaluation {
+            view: &view,
+            overlay: Some(&leading.overlay),
+            budget: budget.as_ref(),
+            term: leading.term,
+            revision: leading.next_revision(&view),
+            config: &self.config,
+            size_bytes: self.size_bytes,
+        };
+        let result =
+            evaluation.request(&command, &mut leading.keyspace.checks, &leases, &self.facts);
+        self.work_bytes += budget.as_ref().map_or(0, Budget::used_bytes);
+        if budget.is_some_and(|budget| budget.is_exhausted()) {
+            return Evaluated::Long(Long::Request(Box::new(command)));
+        }
+        leading.conclude(now, result, Overlay::push)
     }
 }
 
-/// Whether the write batch of a request is too large only because it names all deleted keys. A long-running operation
-/// can shorten it.
-fn may_be_short(request: &Request, error: &Error) -> bool {
-    let deletes =
-        matches!(request, Request::DeleteRange(_) | Request::Txn(_) | Request::LeaseRevoke(_));
-    deletes && *error == Error::RequestTooLarge
+fn changes_cluster(request: &Request) -> bool {
+    request.part() == Part::Cluster && matches!(Class::of(request), Class::Administration)
 }
 
 impl Permissions {
-    /// Checks a request for the leader against `view`, so that a follower need not forward one that is refused anyway.
+    /// Checks a request for the leader against `view`, so that a follower need not forward one that is refused anyway. If
+    /// that would take long, it leaves the decision to the leader.
     ///
     /// # Errors
     /// The error that a leader with this state would return, if it is about the syntax, the size or a permission.
     pub fn screen(&mut self, view: &View, command: &Command, limits: &Limits) -> Result<(), Error> {
-        let Err(refusal) = self.authorize(view, command, limits) else { return Ok(()) };
-        kv::check_syntax(&command.request, limits)?;
-        if Admission::of(&command.request).is_too_large(limits) {
-            return Err(Error::RequestTooLarge);
-        }
+        let budget = Budget::new(limits);
+        let permitted = self.authorize(view, command, limits);
+        let Some(refusal) = permitted.err().filter(|_| !budget.is_exhausted()) else {
+            return Ok(());
+        };
+        drop(budget);
+        admission::check_form(&command.request, limits)?;
         let alarms = keyspace::alarm::active(&Draft::new(view, None))?;
         if alarms.corrupt || alarms.no_space { Ok(()) } else { Err(refusal) }
     }
 }
 
-/// Whether etcd reports this refusal before limits and alarms, because it checks it before it proposes the request.
-fn precedes_alarms(request: &Request, refusal: &Error) -> bool {
-    matches!(
-        (request, refusal),
-        (_, Error::InvalidAuthToken)
-            | (Request::Compact(_), _)
-            | (Request::LeaseGrant(_) | Request::LeaseRevoke(_), Error::UserEmpty)
-    )
+/// What an evaluation reads. It changes nothing, so any thread can run it.
+pub(crate) struct Evaluation<'a> {
+    pub(crate) view: &'a View,
+    /// `None` in a long-running operation, like the budget.
+    pub(crate) overlay: Option<&'a Overlay>,
+    pub(crate) budget: Option<&'a Budget>,
+    pub(crate) term: u64,
+    /// The revision for a write.
+    pub(crate) revision: Revision,
+    pub(crate) config: &'a Config,
+    /// The size of the applied state.
+    pub(crate) size_bytes: u64,
 }
 
-/// The data that an evaluation needs.
-struct Evaluator<'a> {
-    now: Duration,
-    received: Duration,
-    view: &'a View,
-    leading: &'a mut Leading,
-    config: &'a Config,
-    facts: &'a ClusterFacts,
-    size_bytes: u64,
-    row_budget: RowBudget,
+/// The result of an evaluation, before the leader acts on it.
+pub(crate) struct Outcome {
+    response: Result<Response, Error>,
+    event: Option<LeaseEvent>,
+    /// `None` if the request only reads.
+    pub(crate) write_batch: Option<WriteBatch>,
+    change: Option<MemberChange>,
 }
 
-impl Evaluator<'_> {
-    /// An error depends on the state, so it must be sent like the response to a read.
-    fn evaluate(&mut self, command: &Command) -> Result<Evaluated, Error> {
-        let (request, limits) = (&command.request, &self.config.limits);
-        let growth_bytes = request.growth_bytes(limits);
-        let is_above = |quota| self.size_bytes + growth_bytes >= quota;
-        if growth_bytes > 0 && limits.quota_bytes.is_some_and(is_above) {
-            self.authorize(command)?;
-            return self.exceed_quota();
-        }
-        let admission = Admission::of(request);
-        if let Err(error) = kv::check_syntax(request, limits) {
-            return Ok(Evaluated::Refused(error));
-        }
-        let permitted = match self.authorize(command) {
-            Err(refusal) if precedes_alarms(request, &refusal) => return Err(refusal),
-            later => later,
+impl<'a> Evaluation<'a> {
+    /// Admits and executes a request. The error is never [`Refusal::OverQuota`].
+    pub(crate) fn request(
+        &self,
+        command: &Command,
+        checks: &mut Checks,
+        leases: &LeaseFacts,
+        cluster: &ClusterFacts,
+    ) -> Result<Outcome, Refusal> {
+        let mut draft = self.draft();
+        let usage = Usage {
+            size_bytes: self.size_bytes + self.overlay.map_or(0, Overlay::bytes) as u64,
+            proposals: self.overlay.map_or(0, Overlay::len),
         };
-        if let Err(error) = self.check_limits(admission) {
-            return Ok(Evaluated::Refused(error));
-        }
-        if let Admission::Write { .. } = admission {
-            let state = Draft::new(self.view, Some(&self.leading.overlay));
-            self.leading.keyspace.check_alarms(&state, growth_bytes > 0)?;
-        }
-        permitted?;
-        if matches!(admission, Admission::Administration) && request.part() == Part::Cluster {
-            return self.change_member(request);
-        }
-        let facts = self.leading.keyspace.facts(self.now, self.received, request);
-        let mut draft = self.leading.draft(self.view, limits).with_row_budget(&self.row_budget);
-        let (response, event) = execute(&mut draft, request, &facts, limits)?;
-        let outcome = Box::new(Ok(response));
-        if draft.is_clean() {
-            self.leading.keyspace.answered(self.now, event);
-            return Ok(Evaluated::Read(outcome));
-        }
-        let write_batch = draft.finish(self.leading.term)?;
-        Ok(Evaluated::Propose { write_batch: self.leading.propose(write_batch, event), outcome })
-    }
-
-    fn authorize(&mut self, command: &Command) -> Result<(), Error> {
-        let state = Draft::new(self.view, Some(&self.leading.overlay));
-        self.leading.keyspace.authorize(&state.with_row_budget(&self.row_budget), command)
-    }
-
-    /// Checks the number of proposals in flight and the size of the request.
-    fn check_limits(&self, admission: Admission) -> Result<(), Error> {
         let limits = &self.config.limits;
-        match admission {
-            Admission::Always => Ok(()),
-            _ if self.leading.overlay.len() >= limits.max_proposals_in_flight => {
-                Err(Error::TooManyRequests)
+        let result = Admitted::new(command, &draft, checks, usage, limits).and_then(|request| {
+            if changes_cluster(request.request()) {
+                return Ok(self.change_cluster(draft, request, cluster)?);
             }
-            _ if admission.is_too_large(limits) => Err(Error::RequestTooLarge),
-            _ => Ok(()),
+            let (response, event) = execute(&mut draft, request, leases, limits)?;
+            request.check_growth(&draft)?;
+            Ok(self.finish(draft, Ok(response), event)?)
+        });
+        match result {
+            Err(Refusal::OverQuota) => Ok(self.exceed_quota()?),
+            result => result,
         }
     }
 
-    /// Rejects a write that would exceed the quota. Returns a proposal that activates the alarm, unless it is active
-    /// already.
-    fn exceed_quota(&mut self) -> Result<Evaluated, Error> {
-        let mut draft = self.leading.draft(self.view, &self.config.limits);
+    /// Revokes an expired lease.
+    pub(crate) fn expiry(&self, id: LeaseId) -> Result<Outcome, Error> {
+        let mut draft = self.draft();
+        let event = keyspace::expire(&mut draft, id)?;
+        self.finish(draft, Ok(Response::Stored), Some(event))
+    }
+
+    fn draft(&self) -> Draft<'a> {
+        let draft = Draft::new(self.view, self.overlay).with_budget(self.budget);
+        draft.writing_at(self.revision, &self.config.limits)
+    }
+
+    fn finish(
+        &self,
+        draft: Draft<'_>,
+        response: Result<Response, Error>,
+        event: Option<LeaseEvent>,
+    ) -> Result<Outcome, Error> {
+        let write_batch = (!draft.is_clean()).then(|| draft.finish(self.term)).transpose()?;
+        Ok(Outcome { response, event, write_batch, change: None })
+    }
+
+    /// Rejects a write that would exceed the quota, and activates the alarm unless it is active already.
+    fn exceed_quota(&self) -> Result<Outcome, Error> {
+        let mut draft = self.draft();
         alarm::activate(&mut draft, self.config.member_id, AlarmType::Nospace as i32)?;
-        if draft.is_clean() {
-            return Err(Error::NoSpace);
-        }
-        let write_batch = draft.finish(self.leading.term)?;
-        let write_batch = self.leading.propose(write_batch, None);
-        Ok(Evaluated::Propose { write_batch, outcome: Box::new(Err(Error::NoSpace)) })
+        self.finish(draft, Err(Error::NoSpace), None)
     }
 
-    fn change_member(&mut self, request: &Request) -> Result<Evaluated, Error> {
+    fn change_cluster(
+        &self,
+        mut draft: Draft<'_>,
+        request: Admitted<'_>,
+        facts: &ClusterFacts,
+    ) -> Result<Outcome, Error> {
         let (leader, limits) = (self.config.member_id, &self.config.limits);
-        let mut draft = self.leading.draft(self.view, limits);
-        let membership =
-            Membership { leader, limits, facts: self.facts, rows: member::rows(&draft)? };
-        let (response, change) = cluster::change(&mut draft, request, &membership)?;
-        let write_batch = draft.finish(self.leading.term)?;
-        let write_batch = self.leading.propose(write_batch, None);
-        let outcome = Box::new(Ok(response));
-        Ok(match change {
+        let membership = Membership { leader, limits, facts, rows: member::rows(&draft)? };
+        let (response, change) = cluster::change(&mut draft, request.request(), &membership)?;
+        let write_batch = Some(draft.finish(self.term)?);
+        Ok(Outcome { response: Ok(response), event: None, write_batch, change })
+    }
+}
+
+impl Leading {
+    /// Acts on the result of an evaluation. `push` adds a write batch to the overlay, and returns its encoding.
+    pub(crate) fn conclude(
+        &mut self,
+        now: Duration,
+        result: Result<Outcome, Refusal>,
+        push: impl FnOnce(&mut Overlay, WriteBatch) -> Bytes,
+    ) -> Evaluated {
+        let Outcome { response, event, write_batch, change } = match result {
+            Ok(outcome) => outcome,
+            Err(Refusal::Invalid(error)) => return Evaluated::Refused(error),
+            Err(Refusal::InState(error)) => return Evaluated::Read(Box::new(Err(error))),
+            Err(Refusal::OverQuota) => unreachable!("the evaluation activates the alarm"),
+        };
+        let outcome = Box::new(response);
+        let Some(write_batch) = write_batch else {
+            self.keyspace.answered(now, event);
+            return Evaluated::Read(outcome);
+        };
+        assert_eq!(write_batch.term, self.term, "this leader has evaluated the request");
+        self.keyspace.proposed(&write_batch, event);
+        let write_batch = push(&mut self.overlay, write_batch);
+        match change {
             Some(change) => Evaluated::Membership { change, write_batch, outcome },
             None => Evaluated::Propose { write_batch, outcome },
-        })
+        }
     }
 }
 
-/// The checks that a request must pass before its evaluation.
-#[derive(Clone, Copy)]
-enum Admission {
-    /// A write of this encoded size. Limits and alarms apply.
-    Write { bytes: usize },
-    /// A change of members, users, roles or alarms. An operator needs it to end an alarm, so alarms do not apply.
-    Administration,
-    /// A read or a keep-alive.
-    Always,
-}
-
-impl Admission {
-    fn is_too_large(self, limits: &Limits) -> bool {
-        matches!(self, Self::Write { bytes } if bytes + ENTRY_OVERHEAD_BYTES > limits.max_request_bytes)
-    }
-
-    fn of(request: &Request) -> Self {
-        let bytes = match request {
-            _ if request.route() != Route::Leader => return Self::Always,
-            Request::Put(request) => request.encoded_len(),
-            Request::DeleteRange(request) => request.encoded_len(),
-            Request::Txn(request) => request.encoded_len(),
-            Request::Compact(request) => request.encoded_len(),
-            Request::LeaseGrant(request) => request.encoded_len(),
-            Request::LeaseRevoke(request) => request.encoded_len(),
-            Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_) => {
-                return Self::Always;
-            }
-            _ => return Self::Administration,
-        };
-        Self::Write { bytes }
-    }
-}
-
-/// Passes a valid request to its part of the state machine, on any thread. The request must not change a member.
+/// Passes a request to its part of the state machine, on any thread. The request must not change a member.
 pub(crate) fn execute(
     draft: &mut Draft<'_>,
-    request: &Request,
+    request: Admitted<'_>,
     facts: &LeaseFacts,
     limits: &Limits,
 ) -> Executed {
-    match request.part() {
+    let request = request.request();
+    draft.with_response_limit(limits.response_bytes_max, |draft| match request.part() {
         Part::Kv => {
             let records = draft.before();
             let lease_exists = |id| Ok(lease::find(&records, id)?.is_some());
-            let evaluate = |draft: &mut Draft<'_>| kv::evaluate(draft, request, &lease_exists);
-            Ok((draft.with_response_limit(limits.response_bytes_max, evaluate)?, None))
+            Ok((kv::evaluate(draft, request, &lease_exists)?, None))
         }
         Part::Keyspace => keyspace::evaluate(draft, request, facts, limits),
         Part::Auth => Ok((auth::evaluate(draft, request, limits)?, None)),
@@ -302,5 +288,5 @@ pub(crate) fn execute(
             assert!(matches!(request, Request::MemberList(_)), "the request changes no member");
             Ok((cluster::list(draft)?, None))
         }
-    }
+    })
 }

@@ -48,10 +48,9 @@ fn write_batches() -> Vec<WriteBatch> {
             Record::new(key, Revision(created), Revision(revision), version, b"value", lease);
         Change { key: record.key(), record: Some(record) }
     };
-    let commit =
-        |revision, changes| Some(Arc::new(Commit { revision: Revision(revision), changes }));
+    let commit = |revision, changes| Some(Arc::new(Commit::new(Revision(revision), changes)));
     let nothing = WriteBatch { term: TERM, commit: None, rows: Vec::new(), compact: None };
-    let ttl = LeaseRow { ttl_s: 60, revoking: false }.encode_to_vec().into();
+    let ttl = LeaseRow { ttl_s: 60 }.encode_to_vec().into();
     let member = MemberRow { name: "a".into(), ..Default::default() };
     vec![
         WriteBatch { rows: vec![(meta::lease(lease), Some(ttl))], ..nothing.clone() },
@@ -88,8 +87,8 @@ fn write_batches() -> Vec<WriteBatch> {
 pub fn write_batch(data: &[u8]) -> bool {
     let data = Bytes::copy_from_slice(data);
     let (empty, filled) = (machine(), machine_with_data());
-    let Ok(decoded) = WriteBatch::decode_for(&data, &filled.view()) else { return false };
-    let again = WriteBatch::decode_for(&decoded.encode(), &filled.view());
+    let Ok(decoded) = WriteBatch::decode(&data) else { return false };
+    let again = WriteBatch::decode(&decoded.encode());
     assert_eq!(again, Ok(decoded.clone()), "decoding reverses encoding");
     let is_first = decoded.commit.as_ref().is_some_and(|c| c.revision == Revision(2));
     let mut machine = if is_first { empty } else { filled };

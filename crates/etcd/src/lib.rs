@@ -31,6 +31,7 @@
 //! - [`Request::route`] returns which member can answer a request. [`read()`] answers those that do not need the
 //!   leader.
 //! - [`Command`]: a request with its [`Caller`]. [`Permissions`] checks what the caller may do.
+//! - `admission`: the checks that a request must pass before the leader executes it.
 //! - [`Long`]: requests and write batches that take so long that another thread must process them.
 //! - `meta`: the rows of the state that are not users' keys.
 //! - [`watch`]: sends events to watchers. [`restore`]: the rows of a state that is built from other data.
@@ -72,6 +73,7 @@
 //! Sources: `server/etcdserver` of etcd-io/etcd (3.5.1 and 3.7.3), and the responses of both versions to the same
 //! 100,000 random requests.
 
+mod admission;
 mod cluster;
 mod duration;
 mod error;

@@ -10,13 +10,20 @@ pub struct Limits {
     pub max_txn_ops: usize,
     /// The maximum size of a proposed request, as etcd would encode it in its log.
     pub max_request_bytes: usize,
-    /// The maximum size of a write batch. Requests that write more are rejected, and leases with more keys expire in
-    /// several parts. A request may delete more keys, because a long write batch does not name all of them. The log must accept entries of this size: the default is half of a segment, and a range can have two such
-    /// entries in flight.
+    /// The maximum size of a write batch. Requests that put more are rejected. A request may delete any number of keys: see
+    /// [`Limits::named_deletion_bytes`]. The log must accept entries of this size: the default is half of a segment, and a
+    /// range can have two such entries in flight.
     pub write_batch_bytes_max: usize,
-    /// The maximum number of rows that a request may visit, and of changes that an entry may contain, on a thread that
+    /// The maximum number of rows that a request may scan, and of changes that an entry may contain, on a thread that
     /// other requests wait for. Larger ones are processed on another thread ([`crate::Long`], [`crate::Machine::begin_apply`]).
     pub rows_at_once: usize,
+    /// The maximum number of bytes that a request may read on such a thread, from memory and from the disk.
+    pub bytes_at_once: usize,
+    /// The maximum number of leases in a keyspace. Its leader keeps all of them in memory, and reads them when it is elected.
+    pub leases_max: usize,
+    /// The maximum size of all users, roles and permissions of a keyspace. Each counts with its names and keys, and about
+    /// 32 bytes more.
+    pub accounts_bytes_max: u64,
     /// The minimum TTL of a lease. Shorter ones are increased.
     pub min_lease_ttl_s: i64,
     /// The maximum TTL of a lease. Longer ones are rejected.
@@ -60,6 +67,9 @@ impl Default for Limits {
             max_request_bytes: 3 << 19,
             write_batch_bytes_max: 16 << 20,
             rows_at_once: 256,
+            bytes_at_once: 8 << 20,
+            leases_max: 250_000,
+            accounts_bytes_max: 4 << 20,
             min_lease_ttl_s: 2,
             max_lease_ttl_s: 9_000_000_000,
             max_expiries_at_once: 500,
@@ -81,6 +91,12 @@ impl Default for Limits {
 }
 
 impl Limits {
+    /// The memory up to which a write batch names the keys that it deletes. Beyond that, it contains their spans.
+    #[must_use]
+    pub const fn named_deletion_bytes(&self) -> usize {
+        self.write_batch_bytes_max / 4
+    }
+
     /// The greatest valid value for [`Limits::max_request_bytes`]. The write batch of a request is a little longer than
     /// the request.
     #[must_use]

@@ -1,6 +1,6 @@
 //! Processes long-running requests and large write batches on another thread.
 //!
-//! A request may read a million keys, and a write batch may delete as many. The thread that drives a state machine also
+//! A request may read a million keys, and a write batch may name thousands. The thread that drives a state machine also
 //! drives other ones, which must not wait:
 //!
 //! ```text
@@ -21,20 +21,19 @@ use bytes::Bytes;
 use mvcc::engine::Engine;
 use mvcc::{Inserted, LeaseId};
 
-use crate::error::Error;
-use crate::evaluate::{Evaluated, execute};
-use crate::keyspace::auth::Permissions;
-use crate::keyspace::{self, LeaseEvent, LeaseFacts};
-use crate::kv::draft::Draft;
+use crate::admission::Refusal;
+use crate::cluster::member::ClusterFacts;
+use crate::evaluate::{Evaluated, Evaluation, Outcome};
+use crate::keyspace::{Checks, LeaseFacts};
 use crate::kv::write_batch::{self, MalformedWriteBatch, WriteBatch};
-use crate::limits::Limits;
 use crate::machine::{Applied, Machine, batch_of};
-use crate::request::{Command, Response};
+use crate::request::Command;
 
-/// An operation that visits more rows than [`Limits::rows_at_once`]. It has not changed anything yet.
+/// An operation that needs more than [`Limits::rows_at_once`](crate::Limits::rows_at_once) or
+/// [`Limits::bytes_at_once`](crate::Limits::bytes_at_once). It has not changed anything yet.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Long {
-    /// A request. Its syntax is valid, and no alarm forbids it. Its permissions may not have been checked.
+    /// A request. It has passed no check: the operation admits it like any other evaluation.
     Request(Box<Command>),
     /// The revocation of an expired lease.
     End(LeaseId),
@@ -44,14 +43,9 @@ pub enum Long {
 pub struct LongDone {
     long: Long,
     term: u64,
-    what: Result<Outcome, Error>,
-}
-
-struct Outcome {
-    response: Response,
-    event: Option<LeaseEvent>,
-    /// The write batch and its encoding, unless the operation only reads.
-    proposal: Option<(WriteBatch, Bytes)>,
+    result: Result<Outcome, Refusal>,
+    /// The encoding of the write batch, if there is one.
+    encoded: Bytes,
 }
 
 /// A write batch that was inserted into the memtable, with the term of its entry and what it has changed.
@@ -68,7 +62,7 @@ impl LongDone {
 impl<E: Engine> Machine<E> {
     /// Starts a long-running operation. Call the returned function on any thread; its time depends on the number of rows.
     /// The caller must not evaluate anything else until [`Machine::end_long`] and, if that returns a proposal, until the
-    /// proposal is applied.
+    /// proposal is applied. The quota is checked against the last [observed size](Machine::observe_size).
     ///
     /// # Panics
     /// If this member is not the leader, or if proposals are in flight.
@@ -83,12 +77,22 @@ impl<E: Engine> Machine<E> {
             Long::Request(command) => leading.keyspace.facts(now, now, &command.request),
             Long::End(_) => LeaseFacts::default(),
         };
-        let (view, limits) = (self.state.view(), self.config.limits.clone());
+        let (view, config, size_bytes) = (self.state.view(), self.config.clone(), self.size_bytes);
         let (term, revision) = (leading.term, leading.next_revision(&view));
         move || {
-            let draft = Draft::new(&view, None).writing_at(revision);
-            let what = long.evaluate(draft, term, &facts, &limits);
-            LongDone { long, term, what }
+            let (view, config, overlay, budget) = (&view, &config, None, None);
+            let evaluation =
+                Evaluation { view, overlay, budget, term, revision, config, size_bytes };
+            let result = match &long {
+                Long::End(id) => evaluation.expiry(*id).map_err(Refusal::from),
+                Long::Request(command) => {
+                    let cluster = ClusterFacts::default();
+                    evaluation.request(command, &mut Checks::default(), &facts, &cluster)
+                }
+            };
+            let write_batch = result.as_ref().ok().and_then(|outcome| outcome.write_batch.as_ref());
+            let encoded = write_batch.map(WriteBatch::encode).unwrap_or_default();
+            LongDone { long, term, result, encoded }
         }
     }
 
@@ -102,21 +106,13 @@ impl<E: Engine> Machine<E> {
         else {
             return Evaluated::Long(done.long);
         };
-        if let (Long::End(id), Err(_)) = (&done.long, &done.what) {
+        if let (Long::End(id), Err(_)) = (&done.long, &done.result) {
             leading.keyspace.postpone(now, *id);
         }
-        match done.what {
-            Err(error) => Evaluated::Read(Box::new(Err(error))),
-            Ok(Outcome { response, event, proposal: None }) => {
-                leading.keyspace.answered(now, event);
-                Evaluated::Read(Box::new(Ok(response)))
-            }
-            Ok(Outcome { response, event, proposal: Some((write_batch, encoded)) }) => {
-                leading.keyspace.proposed(&write_batch, event);
-                leading.overlay.push_alone(write_batch, encoded.clone());
-                Evaluated::Propose { write_batch: encoded, outcome: Box::new(Ok(response)) }
-            }
-        }
+        leading.conclude(now, done.result, |overlay, write_batch| {
+            overlay.push_alone(write_batch, done.encoded.clone());
+            done.encoded
+        })
     }
 
     /// Whether a write batch is so large that it must be applied on another thread.
@@ -139,7 +135,8 @@ impl<E: Engine> Machine<E> {
     ) -> impl FnOnce() -> InsertionDone + Send + use<E> {
         let (inserter, decoded) = (self.state.inserter(), self.take_decoded(term, &write_batch));
         move || {
-            let batch = batch_of((index, term), &write_batch, decoded, row, inserter.view());
+            let batch =
+                batch_of((index, term), &write_batch, decoded, row, inserter.view().revision());
             InsertionDone(batch.map(|(batch, applied)| (inserter.insert(batch), term, applied)))
         }
     }
@@ -164,33 +161,5 @@ impl<E: Engine> Machine<E> {
             self.leader_applied(now, term, &applied);
         }
         Ok(Some(applied))
-    }
-}
-
-impl Long {
-    fn evaluate(
-        &self,
-        mut draft: Draft<'_>,
-        term: u64,
-        facts: &LeaseFacts,
-        limits: &Limits,
-    ) -> Result<Outcome, Error> {
-        let (response, event) = match self {
-            Long::End(id) => (Response::Stored, Some(keyspace::expire(&mut draft, *id, limits)?)),
-            Long::Request(command) => {
-                Permissions::default().authorize_in(&draft, command)?;
-                execute(&mut draft, &command.request, facts, limits)?
-            }
-        };
-        if draft.is_clean() {
-            return Ok(Outcome { response, event, proposal: None });
-        }
-        let (view, bytes_max) = (draft.view(), limits.write_batch_bytes_max);
-        let write_batch = draft.finish(term)?;
-        let encoded = match write_batch.bytes_max() > bytes_max {
-            true => write_batch.encode_short(view, bytes_max)?,
-            false => write_batch.encode(),
-        };
-        Ok(Outcome { response, event, proposal: Some((write_batch, encoded)) })
     }
 }

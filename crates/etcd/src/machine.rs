@@ -28,14 +28,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mvcc::engine::Engine;
-use mvcc::{AppliedMark, Batch, Commit, LeaseId, Revision, State, View};
+use mvcc::{AppliedMark, Batch, Commit, Revision, State, View};
 
 use crate::cluster::check::{self, Check};
 use crate::cluster::keyspaces;
 use crate::cluster::member::{self, ClusterFacts, FoundingMember};
 use crate::error::Error;
-use crate::keyspace::{self, LeaseEvent};
-use crate::kv::draft::{Draft, RowBudget};
+use crate::evaluate::{Evaluated, Evaluation};
+use crate::keyspace;
+use crate::kv::budget::Budget;
+use crate::kv::draft::Draft;
 use crate::kv::overlay::Overlay;
 use crate::kv::write_batch::{MalformedWriteBatch, WriteBatch};
 use crate::limits::Limits;
@@ -86,21 +88,21 @@ impl Applied {
     }
 }
 
-/// Converts a log entry to a batch for the state `view`. `row` is part of the batch, even if the write
+/// Converts a log entry to a batch for a state at the revision `newest`. `row` is part of the batch, even if the write
 /// batch has no effect. The write batch may be empty. `decoded` is its content, if the caller knows it.
 pub(crate) fn batch_of(
     (index, term): (u64, u64),
     write_batch: &Bytes,
     decoded: Option<WriteBatch>,
     row: Option<(Bytes, Option<Bytes>)>,
-    view: &View,
+    newest: Revision,
 ) -> Result<(Batch, Applied), MalformedWriteBatch> {
     let nothing =
         |row: Option<_>| Batch { index, term, meta: row.into_iter().collect(), ..Batch::default() };
     if write_batch.is_empty() {
         return Ok((nothing(row), Applied::default()));
     }
-    let decode = || WriteBatch::decode_for(write_batch, view);
+    let decode = || WriteBatch::decode(write_batch);
     debug_assert!(
         decoded.is_none() || decoded == decode().ok(),
         "followers apply the same changes"
@@ -111,7 +113,7 @@ pub(crate) fn batch_of(
         let applied = Applied { stale: true, evaluated: true, ..Applied::default() };
         return Ok((nothing(row), applied));
     }
-    write_batch.check(view.revision())?;
+    write_batch.check(newest)?;
     let mut batch = write_batch.into_batch(index, term);
     batch.meta.extend(row);
     let applied = Applied {
@@ -141,6 +143,7 @@ pub struct Machine<E: Engine> {
     pub(crate) config: Config,
     pub(crate) facts: ClusterFacts,
     pub(crate) size_bytes: u64,
+    pub(crate) work_bytes: u64,
     pub(crate) leading: Option<Leading>,
 }
 
@@ -155,7 +158,14 @@ impl<E: Engine> Machine<E> {
     /// Creates a state machine for `state`. It starts as a follower.
     #[must_use]
     pub fn open(state: State<E>, config: Config) -> Self {
-        Self { state, config, facts: ClusterFacts::default(), size_bytes: 0, leading: None }
+        Self {
+            state,
+            config,
+            facts: ClusterFacts::default(),
+            size_bytes: 0,
+            work_bytes: 0,
+            leading: None,
+        }
     }
 
     /// The write batch of the first entry of a new cluster. It contains the initial members, and all members must apply
@@ -232,6 +242,17 @@ impl<E: Engine> Machine<E> {
         self.leading.as_ref().map_or(0, |leading| leading.overlay.len())
     }
 
+    /// The size of their write batches. The quota counts it in addition to the [size of the state](Machine::observe_size).
+    #[must_use]
+    pub fn in_flight_bytes(&self) -> u64 {
+        self.leading.as_ref().map_or(0, |leading| leading.overlay.bytes() as u64)
+    }
+
+    /// The work of all evaluations on this thread since the last call, as a number of bytes that they have read.
+    pub fn take_work_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.work_bytes)
+    }
+
     /// Updates the information about the other members. The next membership change is checked against it.
     pub fn observe_cluster(&mut self, facts: ClusterFacts) {
         self.facts = facts;
@@ -248,7 +269,7 @@ impl<E: Engine> Machine<E> {
     }
 
     /// Makes this member the leader of `term`. It must have applied an entry of that term. Each lease gets its whole
-    /// TTL again, plus the extension. If the revocation of a lease has begun, it continues immediately.
+    /// TTL again, plus the extension.
     ///
     /// # Errors
     /// If the leases cannot be read. The member remains a follower then.
@@ -319,7 +340,7 @@ impl<E: Engine> Machine<E> {
     ) -> Result<Applied, MalformedWriteBatch> {
         let decoded = self.take_decoded(term, write_batch);
         let (batch, applied) =
-            batch_of((index, term), write_batch, decoded, row, &self.state.view())?;
+            batch_of((index, term), write_batch, decoded, row, self.state.revision())?;
         self.state.apply_unpublished(batch);
         if applied.is_proposal() {
             self.leader_applied(now, term, &applied);
@@ -360,11 +381,11 @@ impl<E: Engine> Machine<E> {
         leading.keyspace.next_deadline()
     }
 
-    /// Returns write batches that revoke expired leases. A lease with many keys needs several.
+    /// Returns write batches that revoke expired leases.
     ///
     /// One call revokes at most [`Limits::max_expiries_at_once`] leases, and stops earlier when its write batches reach
-    /// [`Limits::write_batch_bytes_max`] or when it has visited [`Limits::rows_at_once`] rows. Call it again while
-    /// [`Machine::next_deadline`] has passed. A lease that needs more rows is returned as a long-running operation.
+    /// [`Limits::write_batch_bytes_max`] or when it has used the budget of a request. Call it again while
+    /// [`Machine::next_deadline`] has passed. A lease that needs more is returned as a long-running operation.
     ///
     /// # Errors
     /// If the first lease cannot be read. An error for a later lease is returned by the next call.
@@ -374,26 +395,37 @@ impl<E: Engine> Machine<E> {
         let view = self.state.view();
         let Some(leading) = &mut self.leading else { return Ok(expired) };
         let mut bytes = 0;
-        let row_budget = RowBudget::new(limits.rows_at_once);
+        let budget = Budget::new(limits);
         while expired.write_batches.len() < limits.max_expiries_at_once
             && bytes < limits.write_batch_bytes_max
             && leading.overlay.len() < limits.max_proposals_in_flight
             && let Some(id) = leading.keyspace.next_expired(now)
         {
-            match leading.expire(&view, id, limits, &row_budget) {
-                Ok(write_batch) => {
-                    bytes += write_batch.len();
-                    expired.write_batches.push(write_batch);
-                }
-                Err(_) if row_budget.is_exhausted() => {
+            let evaluation = Evaluation {
+                view: &view,
+                overlay: Some(&leading.overlay),
+                budget: Some(&budget),
+                term: leading.term,
+                revision: leading.next_revision(&view),
+                config: &self.config,
+                size_bytes: self.size_bytes,
+            };
+            match evaluation.expiry(id) {
+                _ if budget.is_exhausted() => {
                     expired.long = expired.write_batches.is_empty().then_some(Long::End(id));
                     break;
                 }
-                // Either the lease was revoked while its grant was in flight, and the revocation was not applied yet.
-                // Or it has a key that does not fit into a write batch, because the state comes from another system.
-                Err(Error::LeaseNotFound | Error::RequestTooLarge) => {
-                    leading.keyspace.postpone(now, id)
+                Ok(outcome) => {
+                    let Evaluated::Propose { write_batch, .. } =
+                        leading.conclude(now, Ok(outcome), Overlay::push)
+                    else {
+                        unreachable!("a revocation removes the row of its lease")
+                    };
+                    bytes += write_batch.len();
+                    expired.write_batches.push(write_batch);
                 }
+                // The lease was revoked while its grant was in flight, and the revocation was not applied yet.
+                Err(Error::LeaseNotFound) => leading.keyspace.postpone(now, id),
                 Err(error) if expired.write_batches.is_empty() => return Err(error),
                 Err(_) => break,
             }
@@ -425,31 +457,15 @@ impl Leading {
         self.overlay.revision().unwrap_or_else(|| view.revision()).next()
     }
 
-    /// A draft for the next proposal.
+    /// A draft for a proposal of the leader itself.
     pub(crate) fn draft<'a>(&'a self, view: &'a View, limits: &Limits) -> Draft<'a> {
-        let mut draft = Draft::new(view, Some(&self.overlay)).writing_at(self.next_revision(view));
-        draft.limit_bytes(limits.write_batch_bytes_max);
-        draft
+        Draft::new(view, Some(&self.overlay)).writing_at(self.next_revision(view), limits)
     }
 
-    /// Adds a proposal to those in flight, and returns the payload of its log entry.
-    pub(crate) fn propose(&mut self, write_batch: WriteBatch, event: Option<LeaseEvent>) -> Bytes {
-        assert_eq!(write_batch.term, self.term, "this leader has evaluated the request");
-        self.keyspace.proposed(&write_batch, event);
+    /// Adds a proposal of the leader itself to those in flight, and returns the payload of its log entry.
+    pub(crate) fn propose(&mut self, write_batch: WriteBatch) -> Bytes {
+        assert_eq!(write_batch.term, self.term, "this leader has built the write batch");
+        self.keyspace.proposed(&write_batch, None);
         self.overlay.push(write_batch)
-    }
-
-    /// Proposes the revocation of an expired lease, or of as many of its keys as fit.
-    fn expire(
-        &mut self,
-        view: &View,
-        id: LeaseId,
-        limits: &Limits,
-        row_budget: &RowBudget,
-    ) -> Result<Bytes, Error> {
-        let mut draft = self.draft(view, limits).with_row_budget(row_budget);
-        let event = keyspace::expire(&mut draft, id, limits)?;
-        let write_batch = draft.finish(self.term)?;
-        Ok(self.propose(write_batch, Some(event)))
     }
 }

@@ -3,7 +3,7 @@
 //! | key | value |
 //! |---|---|
 //! | `alarm/` kind member | empty; the alarm is active if the row exists |
-//! | `attached/` lease key | empty; the key is attached to the lease |
+//! | `attached/` lease key | empty; see [`mvcc::attached`] |
 //! | `auth/role/` name | an `authpb.Role` |
 //! | `auth/state` | an [`AuthRow`]; absent before the first change of a user or a role |
 //! | `auth/user/` name | a [`UserRow`] |
@@ -27,7 +27,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use mvcc::LeaseId;
 
 pub(crate) const ALARMS: &[u8] = b"alarm/";
-pub(crate) const ATTACHED: &[u8] = b"attached/";
+pub(crate) const ATTACHED: &[u8] = mvcc::attached::PREFIX;
 pub(crate) const AUTH: &[u8] = b"auth/state";
 pub(crate) const ROLES: &[u8] = b"auth/role/";
 pub(crate) const USERS: &[u8] = b"auth/user/";
@@ -48,9 +48,6 @@ pub(crate) struct LeaseRow {
     /// The TTL in seconds; at least 1.
     #[prost(int64, tag = "1")]
     pub(crate) ttl_s: i64,
-    /// Whether the revocation has begun, but was not completed yet.
-    #[prost(bool, tag = "2")]
-    pub(crate) revoking: bool,
 }
 
 /// A member, as it is stored. The rows of removed members remain, so that their IDs are not used again.
@@ -95,6 +92,9 @@ pub(crate) struct AuthRow {
     /// The secret that signs simple tokens; empty before the first login.
     #[prost(bytes = "bytes", tag = "4")]
     pub(crate) token_key: Bytes,
+    /// The size of all users and roles; absent until the first change after an import.
+    #[prost(uint64, optional, tag = "5")]
+    pub(crate) bytes: Option<u64>,
 }
 
 /// A user, as it is stored: an `authpb.User` with one more field.
@@ -140,7 +140,7 @@ pub(crate) fn lease_of(key: &[u8]) -> Option<LeaseId> {
 }
 
 pub(crate) fn attached(id: LeaseId, user_key: &[u8]) -> Bytes {
-    key(ATTACHED, &[&ordered(id), user_key])
+    mvcc::attached::row(id, user_key)
 }
 
 /// The prefix of the rows for all keys that are attached to a lease.

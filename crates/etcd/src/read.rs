@@ -5,11 +5,12 @@ use std::cell::RefCell;
 use mvcc::View;
 use proto::etcdserverpb as pb;
 
+use crate::admission::Admitted;
 use crate::error::Error;
 use crate::evaluate::execute;
 use crate::keyspace::LeaseFacts;
 use crate::kv::draft::Draft;
-use crate::kv::{self, txn};
+use crate::kv::txn;
 use crate::limits::Limits;
 use crate::request::{Request, Response};
 
@@ -69,10 +70,7 @@ pub fn read_within(
     limits: &Limits,
     keep: &mut dyn FnMut(usize) -> bool,
 ) -> Result<Response, Error> {
-    if request.route() == Route::Leader {
-        return Err(Error::NotLeader);
-    }
-    kv::check_syntax(request, limits)?;
+    let request = Admitted::read(request, limits)?;
     let keep = RefCell::new(keep);
     let keep = |bytes| keep.borrow_mut()(bytes);
     let mut draft = Draft::new(view, None).keeping(&keep);

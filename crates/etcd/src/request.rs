@@ -258,6 +258,32 @@ impl Request {
             _ => 0,
         }
     }
+
+    /// An upper bound for what the quota counts. It includes the values that puts keep with `ignore_value`.
+    #[must_use]
+    pub fn growth_bytes_max(&self, limits: &Limits) -> u64 {
+        let keeps_values = match self {
+            Request::Put(put) => put.ignore_value,
+            Request::Txn(txn) => quota::keeps_values(txn),
+            _ => false,
+        };
+        let kept_bytes = if keeps_values { limits.write_batch_bytes_max as u64 } else { 0 };
+        self.growth_bytes(limits).saturating_add(kept_bytes)
+    }
+
+    /// Whether the request can write much more than its own size, although it adds nothing to the quota.
+    #[must_use]
+    pub fn deletes(&self) -> bool {
+        matches!(
+            self,
+            Request::DeleteRange(_)
+                | Request::Txn(_)
+                | Request::LeaseRevoke(_)
+                | Request::UserRevokeRole(_)
+                | Request::RoleRevokePermission(_)
+                | Request::RoleDelete(_)
+        )
+    }
 }
 
 /// The name and the client URLs of a member. Each member sends them when it starts.

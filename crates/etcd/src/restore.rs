@@ -31,7 +31,7 @@ pub fn member_row(founder: &FoundingMember) -> Row {
 /// The row of a lease with a TTL of `ttl_s` seconds, or 1 if that is lower.
 #[must_use]
 pub fn lease_row(id: LeaseId, ttl_s: i64) -> Row {
-    (meta::lease(id), LeaseRow { ttl_s: ttl_s.max(1), revoking: false }.encode_to_vec().into())
+    (meta::lease(id), LeaseRow { ttl_s: ttl_s.max(1) }.encode_to_vec().into())
 }
 
 /// The row for a live key that is attached to a lease. The lease must exist.

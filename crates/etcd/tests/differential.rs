@@ -16,7 +16,14 @@ fn run(seeds: std::ops::Range<u64>, profile: &Profile) -> Counts {
     for seed in seeds {
         // In some seeds, almost all requests are long-running ones.
         let rows_at_once = if seed % 3 == 0 { 2 } else { Limits::default().rows_at_once };
-        let mut cluster = Cluster::with(Limits { rows_at_once, ..Limits::default() });
+        let mut limits = Limits { rows_at_once, ..Limits::default() };
+        // In others, most deletions do not name their keys, or a request may hardly read anything.
+        match seed % 5 {
+            0 | 1 => limits.write_batch_bytes_max = 1200,
+            2 => limits.bytes_at_once = 3000,
+            _ => {}
+        }
+        let mut cluster = Cluster::with(limits);
         cluster.run(seed, 250, profile);
         total.long += cluster.counts.long;
         total.answered += cluster.counts.answered;

@@ -334,7 +334,7 @@ fn random_leases_expire_exactly_at_their_deadlines() {
     (0..300).for_each(support::leases::run);
 }
 
-/// So small that the revocation of a lease with [`LARGE`] keys needs several write batches.
+/// So small that a write batch cannot name [`LARGE`] keys.
 const SMALL_BYTES: usize = 1000;
 /// The number of keys of a large lease.
 const LARGE: usize = 50;
@@ -355,117 +355,44 @@ fn leader_with_large_lease() -> Leader {
     leader
 }
 
-/// Revokes expired leases, and returns the deleted keys of each part.
-fn parts(leader: &mut Leader) -> Vec<Vec<Bytes>> {
-    let mut parts = Vec::new();
-    while leader.machine.next_deadline().is_some_and(|deadline| deadline <= leader.now) {
-        let due = leader.machine.expire(leader.now).unwrap().write_batches;
-        assert_eq!(due.len(), 1, "the next part waits for the previous one");
-        assert!(leader.machine.expire(leader.now).unwrap().write_batches.is_empty());
-        for write_batch in due {
-            assert!(write_batch.len() <= SMALL_BYTES, "{}", write_batch.len());
-            let before = leader.revision();
-            let commit = leader.apply(write_batch).commit.unwrap();
-            assert_eq!(commit.revision.0, before + 1);
-            assert!(commit.changes.iter().all(|change| change.record.is_none()));
-            parts.push(commit.changes.iter().map(|change| change.key.clone()).collect());
+#[test]
+fn a_lease_with_too_many_keys_for_one_entry_expires_at_one_revision() {
+    for by_keep_alive in [false, true] {
+        let mut leader = leader_with_large_lease();
+        let revision = mvcc::Revision(leader.revision() + 1);
+        match by_keep_alive {
+            true => assert_eq!(leader.keep_alive(1), 0),
+            false => assert_eq!(leader.expire(), 1),
         }
+        assert!(leader.log.iter().all(|entry| entry.len() <= SMALL_BYTES));
+        let view = leader.machine.view();
+        let parts = view.events(revision..=revision).unwrap().map(Result::unwrap);
+        let deleted: Vec<_> =
+            parts.flat_map(|part| part.changes.clone()).map(|one| one.key).collect();
+        let expected: Vec<_> = (0..LARGE).map(|key| format!("key {key:03}")).collect();
+        assert_eq!(deleted, expected, "each key once, in key order");
+        assert_eq!(keys(&leader.range(span("a", "\0")).unwrap()), ["other"]);
+        assert_eq!((view.revision(), leader.machine.next_deadline()), (revision, None));
+        assert_eq!(leader.grant(1, 10).unwrap().id, 1);
+        assert!(attached(&mut leader, 1).is_empty(), "the new lease has no keys");
     }
-    parts
-}
-
-fn large_keys() -> Vec<String> {
-    (0..LARGE).map(|key| format!("key {key:03}")).collect()
 }
 
 #[test]
-fn a_lease_with_too_many_keys_for_one_entry_expires_in_parts() {
-    let mut leader = leader_with_large_lease();
-    let parts = parts(&mut leader);
-    assert!(parts.len() > 2 && parts.iter().all(|part| !part.is_empty()), "{}", parts.len());
-    assert_eq!(parts.concat(), large_keys(), "each key once, in key order");
-    assert_eq!(keys(&leader.range(span("a", "\0")).unwrap()), ["other"]);
-    assert_eq!(leader.machine.next_deadline(), None);
-    assert_eq!(leader.grant(1, 10).unwrap().id, 1);
-}
-
-#[test]
-fn requests_do_not_see_a_partly_revoked_lease() {
-    let mut leader = leader_with_large_lease();
-    let first = leader.machine.expire(leader.now).unwrap().write_batches.remove(0);
-    for applied in [false, true] {
-        if applied {
-            leader.apply(first.clone());
-        }
-        assert_eq!(leader.put(leased("key 049", 1)), Err(Error::LeaseNotFound));
-        assert_eq!(leader.revoke(1), Err(Error::LeaseNotFound));
-        assert_eq!(leader.keep_alive(1), 0);
-        assert_eq!(leader.time_to_live(1).ttl, -1);
-        assert!(leader.leases().is_empty());
-        assert_eq!(leader.grant(1, 10), Err(Error::LeaseExist), "keys are still attached to it");
-    }
-    // A key that is put now is no longer attached to the lease.
-    leader.put(put("key 049", "plain")).unwrap();
-    parts(&mut leader);
-    assert_eq!(keys(&leader.range(span("a", "\0")).unwrap()), ["key 049", "other"]);
-}
-
-#[test]
-fn a_late_keep_alive_revokes_a_large_lease_in_parts() {
-    let mut leader = leader_with_large_lease();
-    assert_eq!(leader.keep_alive(1), 0);
-    let left = attached(&mut leader, 1);
-    assert!(left.is_empty(), "the keys of a revoked lease are not returned: {left:?}");
-    let deleted = LARGE - parts(&mut leader).concat().len();
-    assert!(deleted > 0 && deleted < LARGE, "the keep-alive has deleted {deleted} keys");
-    assert_eq!(keys(&leader.range(span("a", "\0")).unwrap()), ["other"]);
-}
-
-#[test]
-fn a_new_leader_continues_a_partial_revocation() {
-    let mut old = leader_with_large_lease();
-    let mut deleted = Vec::new();
-    for _ in 0..2 {
-        let part = old.machine.expire(old.now).unwrap().write_batches.remove(0);
-        let commit = old.apply(part).commit.unwrap();
-        deleted.extend(commit.changes.iter().map(|change| change.key.clone()));
-    }
-    // The proposal in flight is lost with the leadership.
-    assert_eq!(old.machine.expire(old.now).unwrap().write_batches.len(), 1);
-    let mut new = Leader::with(small());
-    new.machine.follow();
-    for write_batch in old.log {
-        new.apply(write_batch);
-    }
-    new.index += 1;
-    new.term = 2;
-    new.now = 500 * SECOND;
-    new.machine.skip(new.index, new.term);
-    assert_eq!(new.machine.next_deadline(), None, "a follower revokes no lease");
-    new.machine.lead(new.now, new.term).unwrap();
-    assert_eq!(new.machine.next_deadline(), Some(new.now));
-    assert!(new.leases().is_empty());
-    deleted.extend(parts(&mut new).concat());
-    assert_eq!(deleted, large_keys(), "each key once, although the leader has changed");
-    assert_eq!(new.machine.next_deadline(), None);
-}
-
-#[test]
-fn a_rejected_part_is_proposed_again() {
-    let mut leader = leader_with_large_lease();
-    let first = leader.machine.expire(leader.now).unwrap().write_batches;
-    leader.machine.retract(1);
-    assert_eq!(leader.leases(), [1]);
-    assert_eq!(attached(&mut leader, 1).len(), LARGE);
-    leader.now = leader.machine.next_deadline().unwrap();
-    assert_eq!(leader.machine.expire(leader.now).unwrap().write_batches, first);
-    leader.apply(first[0].clone());
-    assert_eq!(leader.machine.expire(leader.now).unwrap().write_batches.len(), 1);
-    leader.machine.retract(1);
-    assert!(leader.leases().is_empty(), "its revocation has begun");
-    leader.now = leader.machine.next_deadline().unwrap();
-    parts(&mut leader);
-    assert_eq!(keys(&leader.range(span("a", "\0")).unwrap()), ["other"]);
+fn the_number_of_leases_is_limited() {
+    let mut leader = Leader::with(Limits { leases_max: 2, ..Limits::default() });
+    leader.grant(1, 10).unwrap();
+    let grant = |id| etcd::Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 10, id });
+    let etcd::Evaluated::Propose { write_batch, .. } =
+        leader.machine.evaluate(leader.now, grant(2))
+    else {
+        panic!("the second lease is granted")
+    };
+    assert_eq!(leader.grant(3, 10), Err(Error::TooManyLeases), "a grant in flight counts");
+    leader.apply(write_batch);
+    assert_eq!(leader.grant(3, 10), Err(Error::TooManyLeases));
+    leader.revoke(1).unwrap();
+    assert_eq!(leader.grant(3, 10).unwrap().id, 3);
 }
 
 #[test]
@@ -481,19 +408,17 @@ fn a_client_revokes_a_large_lease_at_one_revision() {
 
 #[test]
 fn one_call_returns_write_batches_of_limited_size() {
-    let mut leader = Leader::with(small());
-    for id in 1..=20 {
+    let mut leader = Leader::with(Limits { write_batch_bytes_max: 2 * SMALL_BYTES, ..small() });
+    for id in 1..=200 {
         leader.grant(id, 10).unwrap();
-        for key in 0..5 {
-            leader.put(leased(&format!("{id} {key}"), id)).unwrap();
-        }
+        leader.put(leased(&id.to_string(), id)).unwrap();
     }
     leader.now = 10 * SECOND;
     let mut calls = 0;
     loop {
         let due = leader.machine.expire(leader.now).unwrap().write_batches;
         let bytes: usize = due.iter().map(Bytes::len).sum();
-        assert!(bytes < 2 * SMALL_BYTES, "{bytes}");
+        assert!(bytes < 3 * SMALL_BYTES, "{bytes}");
         if due.is_empty() {
             break;
         }
@@ -590,9 +515,8 @@ fn a_lost_long_running_revocation_is_proposed_again() {
     assert_eq!((leader.expire(), leader.machine.state().live_keys()), (1, 0));
 }
 
-/// If a key does not fit into a write batch, the leader does not try again immediately.
 #[test]
-fn a_failed_long_running_revocation_is_retried_later() {
+fn a_lease_expires_even_if_its_key_does_not_fit_into_a_write_batch() {
     let limits = Limits { rows_at_once: 0, write_batch_bytes_max: 200, ..Limits::default() };
     let mut leader = Leader::with(Limits { write_batch_bytes_max: 2_000, ..limits.clone() });
     leader.grant(1, 10).unwrap();
@@ -605,15 +529,5 @@ fn a_failed_long_running_revocation_is_retried_later() {
     leader.machine = etcd::Machine::open(mvcc::State::open(engine).unwrap(), config);
     leader.machine.lead(leader.now, leader.term).unwrap();
     leader.now = 20 * SECOND;
-    let Some(long) = leader.machine.expire(leader.now).unwrap().long else {
-        panic!("it is not long-running")
-    };
-    let done = leader.machine.begin_long(leader.now, long)();
-    let answer = leader.machine.end_long(leader.now, done);
-    let refused = etcd::Evaluated::Read(Box::new(Err(Error::RequestTooLarge)));
-    assert_eq!(answer, refused);
-    assert!(
-        leader.machine.next_deadline() > Some(leader.now),
-        "the leader must not try again immediately"
-    );
+    assert_eq!((leader.expire(), leader.machine.state().live_keys()), (1, 0));
 }

@@ -464,19 +464,74 @@ fn a_write_batch_can_use_the_whole_limit() {
     }
     let bytes = leader.log.last().unwrap().len();
     assert!((950..=1000).contains(&bytes), "{bytes} bytes of a value of {longest}");
-    let mut leader = leader_with_low_limit(200);
-    let mut deleted = 0;
-    for key in 0..200 {
-        match leader.delete(del("key 000", &format!("key {key:03}"))) {
-            Ok(response) => deleted = deleted.max(response.deleted),
-            Err(error) => assert_eq!(error, Error::RequestTooLarge),
+}
+
+#[test]
+fn every_path_has_the_same_checks_and_limits() {
+    support::limits::a_long_check_of_permissions_skips_no_other_check();
+    support::limits::kept_values_count_for_the_quota();
+    support::limits::comparisons_of_large_values_are_long_running();
+}
+
+#[test]
+fn the_quota_counts_proposals_in_flight() {
+    let mut leader = Leader::with(Limits { quota_bytes: Some(15_000), ..Limits::default() });
+    let request = || Request::Put(put("k", &"v".repeat(10_000)));
+    let outcomes = [(); 2].map(|()| match leader.machine.evaluate(leader.now, request()) {
+        Evaluated::Propose { outcome, .. } => outcome.err(),
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(outcomes, [None, Some(Error::NoSpace)]);
+}
+
+#[test]
+fn the_size_of_users_and_roles_is_limited() {
+    let mut leader = Leader::with(Limits { accounts_bytes_max: 110, ..Limits::default() });
+    let add = |name: &str| Request::RoleAdd(pb::AuthRoleAddRequest { name: name.into() });
+    let grant = |role: &str| {
+        Request::UserGrantRole(pb::AuthUserGrantRoleRequest { user: "u".into(), role: role.into() })
+    };
+    let user = Request::UserAdd(pb::AuthUserAddRequest { name: "u".into(), ..Default::default() });
+    leader.request(user).unwrap();
+    // Each cycle frees exactly what it has added.
+    for _ in 0..5 {
+        for request in [add("a"), grant("a"), grant("a")] {
+            leader.request(request).unwrap();
         }
-        for key in 0..deleted {
-            leader.put(put(&format!("key {key:03}"), "v")).unwrap();
-        }
+        assert_eq!(leader.request(add("b")), Err(Error::TooManyAccounts));
+        assert_eq!(leader.request(grant("root")), Err(Error::TooManyAccounts));
+        leader
+            .request(Request::RoleDelete(pb::AuthRoleDeleteRequest { role: "a".into() }))
+            .unwrap();
     }
-    let longest = leader.log.iter().map(bytes::Bytes::len).max().unwrap();
-    assert!((950..=1000).contains(&longest), "{longest} bytes of {deleted} deletions");
+}
+
+/// A transaction sees its own span deletions, and its events have the order of its operations.
+#[test]
+fn span_deletions_give_the_same_results_as_named_ones() {
+    let run = |write_batch_bytes_max| {
+        let mut leader = Leader::with(Limits { write_batch_bytes_max, ..Limits::default() });
+        leader.grant(1, 100).unwrap();
+        for key in 10..70 {
+            leader.put(pb::PutRequest { lease: key % 2, ..put(&format!("k{key}"), "v") }).unwrap();
+        }
+        let ops = vec![
+            del_op("k30", "k45"),
+            put_op("a", "between"),
+            del_op("k12", ""),
+            op(Op::RequestRange(span("k", "l"))),
+            del_op("k20", "\0"),
+            op(Op::RequestPut(pb::PutRequest { lease: 1, ..put("k51", "again") })),
+            op(Op::RequestRange(pb::RangeRequest { count_only: true, ..span("k", "l") })),
+            get_op("k52"),
+        ];
+        let response = leader.txn(then(ops)).unwrap();
+        let is_short = leader.log.last().unwrap().len() < 300;
+        (is_short, (response, leader.time_to_live(1).keys, leader.machine.view().hash().unwrap()))
+    };
+    let (named, spans) = (run(usize::MAX), run(2_000));
+    assert_eq!((named.0, spans.0), (false, true));
+    assert_eq!(named.1, spans.1);
 }
 
 #[test]

@@ -7,7 +7,7 @@ mod support;
 use broken::Search;
 use etcd::Limits;
 use support::cluster::{Cluster, Profile};
-use support::{leases, users};
+use support::{leases, limits, users};
 
 #[test]
 fn every_variant_is_caught() {
@@ -25,6 +25,8 @@ fn every_variant_is_caught() {
         ("KeepsRevokedPermissions", users::a_revocation_in_flight_counts as fn()),
         ("KeepsTokensOfOldPassword", users::a_new_password_ends_simple_tokens),
         ("TrustsInnerTransactions", users::inner_transactions_need_permissions),
+        ("EstimatesKeptValuesAsEmpty", limits::kept_values_count_for_the_quota),
+        ("CountsOnlyRows", limits::comparisons_of_large_values_are_long_running),
     ] {
         search.variant(name, None, [0], |_| {
             check();

@@ -52,7 +52,7 @@ fn batches(keys: &[Bytes], first: i64, version: i64) -> Vec<Batch> {
         let record = Record::new(key, Revision(2), revision, version, &VALUE, None);
         // Like the layer above, which passes a slice of the encoding as the key.
         let changes = vec![Change { key: record.key(), record: Some(record) }];
-        let commit = Some(Arc::new(Commit { revision, changes }));
+        let commit = Some(Arc::new(Commit::new(revision, changes)));
         Batch { index: revision.0.unsigned_abs(), term: 1, commit, ..Batch::default() }
     };
     keys.iter().zip(first..).map(batch).collect()

@@ -9,6 +9,8 @@
 //! the removal of its tombstone. Rows of `Events` are removed if all their commits are below the compacted revision.
 //! The commit at the compacted revision stays, because a watch may start there.
 //!
+//! A step may end within a large commit. The mark then says how many of its changes are done.
+//!
 //! A step only considers compactions that are part of the engine's [`Mark`]. After a crash, the state starts with the
 //! compacted revision of that mark and must be able to serve it.
 
@@ -19,46 +21,50 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use crate::engine::{Engine, EngineError, Table, Write};
-use crate::events::next_on_disk;
+use crate::events::{EventPosition, next_on_disk};
 use crate::job::Job;
-use crate::layout::{self, Mark};
+use crate::layout::{self, EventKey, Mark};
 use crate::types::Revision;
 
 impl<E: Engine> Job<E> {
     /// Returns the write of one step, and the mark after it.
     pub(crate) fn collect(&self) -> Result<(Vec<Write>, Mark), EngineError> {
-        let (keys, collected) = self.walk()?;
+        let (keys, next) = self.walk()?;
+        let (collected, collected_changes) = (next.revision().previous(), next.offset());
         let mut batch = Vec::new();
         for (key, changed) in &keys {
             self.versions_behind(key, changed, &mut batch)?;
             self.engine.pause();
         }
         self.events_behind(collected, &mut batch)?;
-        let mark = Mark { collected, ..self.disk.mark };
+        let mark = Mark { collected, collected_changes, ..self.disk.mark };
         batch.push(Write::Put(Table::Meta, layout::MARK.into(), mark.encode()));
         Ok((batch, mark))
     }
 
-    /// Returns the keys that the next commits changed, each with its last change, and the last revision that was read.
-    fn walk(&self) -> Result<(BTreeMap<Bytes, LastChange>, Revision), EngineError> {
+    /// Returns the keys that the next commits changed, each with its last change, and the position after them.
+    fn walk(&self) -> Result<(BTreeMap<Bytes, LastChange>, EventPosition), EngineError> {
         let mark = &self.disk.mark;
-        let mut keys = BTreeMap::new();
-        let mut changes = 0;
-        let mut row = VecDeque::new();
-        let mut next = mark.collected.next();
-        while changes < self.limits.collect_changes {
-            let commit = next_on_disk(&self.disk, &mut row, next)?;
-            let Some(commit) = commit.filter(|commit| commit.revision <= mark.compacted) else {
-                return Ok((keys, mark.compacted));
+        let (mut keys, mut row) = (BTreeMap::new(), VecDeque::new());
+        let (mut changes, mut bytes) = (0, 0);
+        let mut next = EventPosition::new(mark.collected.next(), mark.collected_changes);
+        while changes < self.limits.collect_changes && bytes < self.limits.collect_bytes {
+            let part = next_on_disk(&self.disk, &mut row, &next)?;
+            let Some(part) = part.filter(|part| part.revision <= mark.compacted) else {
+                return Ok((keys, mark.compacted.next().into()));
             };
-            let revision = commit.revision;
-            changes += commit.changes.len();
-            for change in commit.changes {
-                keys.insert(change.key, LastChange { revision, deleted: change.deleted });
+            next = EventPosition::after(&part);
+            let (revision, count) = (part.revision, part.changes.len());
+            changes += count;
+            for (at, EventKey { key, deleted }) in part.changes.into_iter().enumerate() {
+                bytes += key.len();
+                let may_continue = part.continues && at + 1 == count;
+                if self.disk.span.contains(&key) {
+                    keys.insert(key, LastChange { revision, deleted, may_continue });
+                }
             }
-            next = revision.next();
         }
-        Ok((keys, next.previous()))
+        Ok((keys, next))
     }
 
     #[cfg_attr(feature = "broken", broken::variants)]
@@ -68,7 +74,12 @@ impl<E: Engine> Job<E> {
         last: &LastChange,
         batch: &mut Vec<Write>,
     ) -> Result<(), EngineError> {
-        let newest = if last.deleted { last.revision } else { last.revision.previous() };
+        // The next change of the commit may create the key again. Its version then has the place of the tombstone.
+        let row =
+            || self.disk.snapshot.get(Table::Versions, &layout::version_row(key, last.revision));
+        let is_created = last.may_continue && row()?.is_some_and(|value| !value.is_empty());
+        let newest =
+            if last.deleted && !is_created { last.revision } else { last.revision.previous() };
         // broken CollectsReadableVersion: let newest = last.revision;
         let (start, end) = (layout::version_row(key, newest), layout::versions_end(key));
         self.disk.snapshot.scan_keys(Table::Versions, &start, Some(&end), &mut |row| {
@@ -83,7 +94,7 @@ impl<E: Engine> Job<E> {
         batch: &mut Vec<Write>,
     ) -> Result<(), EngineError> {
         let keep_from = collected.next().min(self.disk.mark.compacted);
-        let end = layout::events_row(keep_from);
+        let end = layout::events_row(keep_from, 0);
         self.disk.snapshot.scan_keys(Table::Events, &[], Some(&end), &mut |row| {
             batch.push(Write::Delete(Table::Events, Bytes::copy_from_slice(row)));
             ControlFlow::Continue(())
@@ -94,4 +105,6 @@ impl<E: Engine> Job<E> {
 struct LastChange {
     revision: Revision,
     deleted: bool,
+    /// Whether it is the last change of a part, and its commit has more.
+    may_continue: bool,
 }

@@ -1,6 +1,7 @@
 //! The interface to the storage engine: a few ordered tables, atomic batches and snapshots.
 
 pub mod conformance;
+mod limit;
 pub mod mem;
 pub mod partition;
 
@@ -10,6 +11,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use crate::types::KeySpan;
+pub use limit::ReadLimit;
 use partition::{number_of, shifted};
 
 /// The tables of the engine. The keys of each table are ordered bytewise.
@@ -19,7 +21,7 @@ pub enum Table {
     Latest,
     /// (key, revision) -> a superseded version or a tombstone.
     Versions,
-    /// revision -> the keys that it changed. A row contains several revisions.
+    /// revision -> the keys that it changed. A row contains several revisions, or a part of one.
     Events,
     /// Everything except users' keys: applied index, leases, members, alarms.
     Meta,
@@ -157,7 +159,7 @@ pub enum Merging {
     SaveSpace,
 }
 
-/// Why the engine failed. Only [`EngineError::Full`] may be retried; the store stops after any other error.
+/// Why the engine failed. Only `Full` and `ReadLimit` may be retried; the store stops after any other error.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
     /// The file system reported an error.
@@ -169,6 +171,9 @@ pub enum EngineError {
         /// The free space in the file system.
         free_bytes: u64,
     },
+    /// The thread has exceeded its [`ReadLimit`]. The read may be repeated without one.
+    #[error("the read exceeds its limit of bytes")]
+    ReadLimit,
     /// The data differs from what was written.
     #[error("state engine corrupted: {0}")]
     Corrupted(String),

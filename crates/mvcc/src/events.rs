@@ -1,14 +1,17 @@
 //! Reads the history: which keys each revision changed.
 //!
 //! The engine's rows only contain keys; the values are looked up in the other tables. The memtables contain the newer
-//! commits completely, and their values are returned without copying.
+//! commits, and their values are returned without copying.
+//!
+//! One revision can delete more keys than fit into memory. So a reader receives it in [parts](Part).
 
 use std::collections::VecDeque;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Deref};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::deletion::{Deletion, Place};
 use crate::disk::Disk;
 use crate::engine::{EngineError, Table};
 use crate::error::ReadError;
@@ -16,121 +19,233 @@ use crate::layout::{self, EventCommit};
 use crate::types::{Change, Commit, Revision};
 use crate::view::Levels;
 
+/// A part that is not in memory already ends when its changes have this size. Tests split most commits.
+const PART_BYTES: usize = if cfg!(test) { 2 * size_of::<Change>() } else { 1 << 20 };
+
+/// Consecutive changes of one revision. Most revisions have one part.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Part {
+    /// The revision and the changes. It is never [large](Commit::is_large).
+    pub commit: Arc<Commit>,
+    /// Whether the next part belongs to this revision, too.
+    pub continues: bool,
+}
+
+impl Deref for Part {
+    type Target = Commit;
+
+    fn deref(&self) -> &Commit {
+        &self.commit
+    }
+}
+
+/// The place between two parts of the history. It is valid in every view of this state that can read its revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EventPosition {
+    revision: Revision,
+    /// The number of changes of this revision in earlier parts.
+    offset: u64,
+    /// The same for a commit with span deletions, which would otherwise have to count its keys again.
+    place: Option<Place>,
+}
+
+impl EventPosition {
+    pub(crate) fn new(revision: Revision, offset: u64) -> Self {
+        Self { revision, offset, place: None }
+    }
+
+    /// The position after `part`.
+    pub(crate) fn after(part: &EventCommit) -> Self {
+        if part.continues {
+            Self::new(part.revision, part.end())
+        } else {
+            part.revision.next().into()
+        }
+    }
+
+    /// The revision of the next part is at least this one.
+    #[must_use]
+    pub fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// The number of changes of this revision that are before the position.
+    #[must_use]
+    pub fn offset(&self) -> u64 {
+        self.offset
+    }
+}
+
+impl From<Revision> for EventPosition {
+    /// The position before the first change of a revision.
+    fn from(revision: Revision) -> Self {
+        Self::new(revision, 0)
+    }
+}
+
 /// The commits of a range of revisions, in order. See [`View::events`](crate::View::events).
 ///
 /// The iterator ends after an error.
 pub struct Events<'a> {
     levels: &'a Levels,
-    next: Revision,
+    next: EventPosition,
     to: Revision,
-    /// Commits that are left from the last row that was read from the engine.
+    /// What is left from the last row that was read from the engine.
     row: VecDeque<EventCommit>,
 }
 
 impl<'a> Events<'a> {
-    pub(crate) fn new(levels: &'a Levels, from: Revision, to: Revision) -> Self {
-        Self { levels, next: from, to, row: VecDeque::new() }
+    pub(crate) fn new(levels: &'a Levels, from: impl Into<EventPosition>, to: Revision) -> Self {
+        Self { levels, next: from.into(), to, row: VecDeque::new() }
     }
 
-    fn step(&mut self) -> Result<Option<Step>, EngineError> {
-        if self.next > self.to {
-            return Ok(None);
-        }
-        let found = match next_on_disk(&self.levels.disk, &mut self.row, self.next)? {
-            Some(commit) => Some(Step::Disk(commit)),
-            None => self.next_in_memtables().map(Step::Memtable),
-        };
-        let found = found.filter(|step| step.revision() <= self.to);
-        self.next = found.as_ref().map_or(self.to, Step::revision).next();
-        Ok(found)
+    /// The position of the next part, for [`View::events_from`](crate::View::events_from).
+    #[must_use]
+    pub fn position(&self) -> &EventPosition {
+        &self.next
     }
 
-    fn next_in_memtables(&self) -> Option<Arc<Commit>> {
-        let oldest_first = [self.levels.frozen.as_ref(), Some(&self.levels.active)];
-        oldest_first.into_iter().flatten().find_map(|memtable| memtable.commit_from(self.next))
-    }
-
-    /// The next commit without the values.
+    /// The next part without the values.
     ///
     /// # Errors
     /// Those of the engine.
     pub fn next_keys(&mut self) -> Result<Option<EventCommit>, EngineError> {
-        Ok(self.step()?.map(|step| match step {
-            Step::Disk(commit) => commit,
-            Step::Memtable(commit) => EventCommit::of(&commit),
-        }))
+        let offset = self.next.offset;
+        let Some(mut part) = self.next_on_disk()? else {
+            return Ok(self.next_in_memtables()?.map(|Part { commit, continues }| {
+                let changes = commit.changes.iter().cloned().map(Into::into).collect();
+                EventCommit { revision: commit.revision, offset, continues, changes }
+            }));
+        };
+        self.next = EventPosition::after(&part);
+        part.changes.retain(|change| self.levels.disk.span.contains(&change.key));
+        Ok(Some(part))
     }
-}
 
-/// A commit, depending on where it was found.
-enum Step {
-    /// Without values: they are in other tables.
-    Disk(EventCommit),
-    Memtable(Arc<Commit>),
-}
-
-impl Step {
-    fn revision(&self) -> Revision {
-        match self {
-            Self::Disk(commit) => commit.revision,
-            Self::Memtable(commit) => commit.revision,
+    fn next_part(&mut self) -> Result<Option<Part>, EngineError> {
+        let Some(mut part) = self.next_on_disk()? else { return self.next_in_memtables() };
+        let (disk, revision) = (&self.levels.disk, part.revision);
+        let (mut changes, mut bytes, mut taken) = (Vec::new(), 0, 0);
+        while let Some(change) = part.changes.get(taken).filter(|_| bytes < PART_BYTES) {
+            taken += 1;
+            if disk.span.contains(&change.key) {
+                let record = (!change.deleted).then(|| disk.version_of(&change.key, revision));
+                let change = Change { key: change.key.clone(), record: record.transpose()? };
+                bytes += memory_bytes(&change);
+                changes.push(change);
+            }
         }
+        if taken < part.changes.len() {
+            self.row.push_front(part.split_off(taken));
+        }
+        self.next = EventPosition::after(&part);
+        let commit = Arc::new(Commit::new(revision, changes));
+        Ok(Some(Part { commit, continues: part.continues }))
     }
+
+    /// Does not move the position past the result.
+    fn next_on_disk(&mut self) -> Result<Option<EventCommit>, EngineError> {
+        if self.next.revision > self.to {
+            return Ok(None);
+        }
+        let part = next_on_disk(&self.levels.disk, &mut self.row, &self.next)?;
+        if part.as_ref().is_some_and(|part| part.revision > self.to) {
+            self.next = self.to.next().into();
+        }
+        Ok(part.filter(|part| part.revision <= self.to))
+    }
+
+    fn next_in_memtables(&mut self) -> Result<Option<Part>, EngineError> {
+        if self.next.revision > self.to {
+            return Ok(None);
+        }
+        let (levels, from) = (self.levels, self.next.revision);
+        let found = levels.oldest_first().find_map(|memtable| memtable.commit_from(from));
+        let Some(commit) = found.filter(|commit| commit.revision <= self.to) else {
+            self.next = self.to.next().into();
+            return Ok(None);
+        };
+        let revision = commit.revision;
+        if commit.is_large() {
+            let deletion = levels.deletions().find(|other| other.commit.revision == revision);
+            return self.unfold(deletion.expect("the memtable has the spans")).map(Some);
+        }
+        let skipped = usize::try_from(self.next.offset).unwrap_or(usize::MAX);
+        let rest = || Commit::new(revision, commit.changes.iter().skip(skipped).cloned().collect());
+        let commit = if skipped > 0 { Arc::new(rest()) } else { commit };
+        self.next = revision.next().into();
+        Ok(Some(Part { commit, continues: false }))
+    }
+
+    fn unfold(&mut self, deletion: &Deletion) -> Result<Part, EngineError> {
+        let EventPosition { offset, place, .. } = self.next.clone();
+        let mut skipped = if place.is_some() { 0 } else { offset };
+        let (mut changes, mut bytes) = (Vec::new(), 0);
+        let place = deletion.unfold(self.levels, place.unwrap_or_default(), &mut |change| {
+            if skipped == 0 {
+                bytes += memory_bytes(&change);
+                changes.push(change);
+            }
+            skipped = skipped.saturating_sub(1);
+            bytes < PART_BYTES
+        })?;
+        let (revision, continues) = (deletion.commit.revision, place.is_some());
+        self.next = match continues {
+            true => EventPosition { revision, offset: offset + changes.len() as u64, place },
+            false => revision.next().into(),
+        };
+        Ok(Part { commit: Arc::new(Commit::new(revision, changes)), continues })
+    }
+}
+
+fn memory_bytes(change: &Change) -> usize {
+    let content = change.record.as_ref().map_or(&change.key, |record| &record.encoded);
+    size_of::<Change>() + content.len()
 }
 
 impl Iterator for Events<'_> {
-    type Item = Result<Arc<Commit>, ReadError>;
+    type Item = Result<Part, ReadError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let commit = self.step().and_then(|step| match step {
-            None => Ok(None),
-            Some(Step::Memtable(commit)) => Ok(Some(commit)),
-            Some(Step::Disk(commit)) => {
-                with_values(&self.levels.disk, commit).map(|commit| Some(Arc::new(commit)))
-            }
-        });
-        if commit.is_err() {
-            self.next = self.to.next();
+        let part = self.next_part();
+        if part.is_err() {
+            self.next = self.to.next().into();
         }
-        commit.map_err(ReadError::from).transpose()
+        part.map_err(ReadError::from).transpose()
     }
 }
 
-/// The first commit at or after `from` in the engine. `row` holds the rest of the last row that was read.
+/// The first part at or after `from` in the engine. `row` holds the rest of the last row that was read. The part may
+/// contain keys of other states, if it is from before a split.
 pub(crate) fn next_on_disk(
     disk: &Disk,
     row: &mut VecDeque<EventCommit>,
-    mut from: Revision,
+    from: &EventPosition,
 ) -> Result<Option<EventCommit>, EngineError> {
-    if from > disk.mark.revision {
-        return Ok(None);
-    }
-    while row.is_empty() && from <= disk.mark.revision {
+    let mut from = EventPosition::new(from.revision, from.offset);
+    while row.is_empty() && from.revision <= disk.mark.revision {
         let mut found = None;
-        let start = layout::events_row(from);
+        // A row that ends at the offset has no change after it. With the offset 0, it has a commit without changes.
+        let start = layout::events_row(from.revision, from.offset + u64::from(from.offset > 0));
         disk.snapshot.scan(Table::Events, &start, None, &mut |key, value| {
             found = Some(layout::read_events(key, &Bytes::copy_from_slice(value)));
             ControlFlow::Break(())
         })?;
-        let Some(commits) = found.transpose()? else { break };
-        for mut commit in commits {
-            let is_wanted = (from..=disk.mark.revision).contains(&commit.revision);
-            from = from.max(commit.revision.next());
-            let count = commit.changes.len();
-            commit.changes.retain(|change| disk.span.contains(&change.key));
-            let is_of_other_range = commit.changes.is_empty() && count > 0;
-            row.extend((is_wanted && !is_of_other_range).then_some(commit));
+        let Some(parts) = found.transpose()? else { break };
+        let first = from.revision;
+        for mut part in parts.into_iter().filter(|part| part.revision >= first) {
+            let skipped = from.offset.checked_sub(part.offset).and_then(|n| n.try_into().ok());
+            let part = match skipped.filter(|&skipped| skipped <= part.changes.len()) {
+                Some(0) if from.offset == 0 => part,
+                Some(skipped) if part.revision == from.revision => part.split_off(skipped),
+                _ => return Err(EngineError::Corrupted("a row of events is missing".to_owned())),
+            };
+            from = EventPosition::after(&part);
+            let is_whole = part.offset == 0 && !part.continues && !part.changes.is_empty();
+            let is_foreign =
+                is_whole && !part.changes.iter().any(|change| disk.span.contains(&change.key));
+            row.extend((part.revision <= disk.mark.revision && !is_foreign).then_some(part));
         }
     }
     Ok(row.pop_front())
-}
-
-fn with_values(disk: &Disk, commit: EventCommit) -> Result<Commit, EngineError> {
-    let EventCommit { revision, changes } = commit;
-    let changes = changes.into_iter().map(|change| {
-        let deleted = change.deleted;
-        let record = if deleted { None } else { Some(disk.version_of(&change.key, revision)?) };
-        Ok(Change { key: change.key, record })
-    });
-    Ok(Commit { revision, changes: changes.collect::<Result<_, EngineError>>()? })
 }

@@ -134,22 +134,20 @@ impl Export<'_> {
                 None => {
                     let (from, to) = (self.view.compacted(), self.view.revision());
                     let events = Events::new(self.view.levels(), from, to);
-                    self.stage = Stage::Events(events, EventsWriter::default());
+                    self.stage = Stage::Events(events, EventsWriter::new(EVENTS_ROW_BYTES));
                 }
             },
             Stage::Events(events, writer) => {
-                let commit = events.next_keys()?;
-                let over = commit.is_none();
-                if let Some(commit) = &commit {
-                    writer.push_keys(commit);
+                let part = events.next_keys()?;
+                match &part {
+                    Some(part) => writer.push_part(part),
+                    None => writer.finish(),
                 }
-                let full = writer.len() >= EVENTS_ROW_BYTES;
-                let row = if full || over { writer.take() } else { None };
-                if over {
-                    self.stage = Stage::Meta(self.view.meta_rows(&KeySpan::all())?);
-                }
-                if let Some((key, value)) = row {
+                for (key, value) in writer.take() {
                     self.row(Kind::Events, &key, &value);
+                }
+                if part.is_none() {
+                    self.stage = Stage::Meta(self.view.meta_rows(&KeySpan::all())?);
                 }
             }
             Stage::Meta(rows) => match rows.next_row()? {
@@ -173,6 +171,7 @@ impl Export<'_> {
             revision: self.view.revision(),
             compacted: self.view.compacted(),
             collected: self.view.compacted(),
+            collected_changes: 0,
             live_keys: self.view.live_keys(),
         }
     }

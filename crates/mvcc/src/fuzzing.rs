@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes};
 
 use crate::engine::mem::MemEngine;
 use crate::export::CHUNK_HEAD_BYTES;
-use crate::layout::{self, EventCommit, EventKey, EventsWriter, Mark};
+use crate::layout::{self, EventsWriter, Mark};
 use crate::state::AppliedMark;
 use crate::types::{Change, Commit, LeaseId, Record, Revision};
 use crate::{Batch, Import, ImportError, Limits, State, View};
@@ -46,11 +46,14 @@ fn version_row(row: &[u8]) -> bool {
 
 fn events_row(key: &[u8], value: &Bytes) -> bool {
     let Ok(commits) = layout::read_events(key, value) else { return false };
-    let mut writer = EventsWriter::default();
-    for commit in &commits {
-        writer.push_keys(commit);
+    // A writer cannot begin or end within a commit.
+    if commits.iter().any(|commit| commit.offset > 0 || commit.continues) {
+        return true;
     }
-    let (again, encoded) = writer.take().expect("every row has a commit");
+    let mut writer = EventsWriter::new(usize::MAX);
+    commits.iter().for_each(|commit| writer.push_part(commit));
+    writer.finish();
+    let (again, encoded) = writer.take().remove(0);
     assert_eq!((&again[..], &encoded), (key, value), "a row of events has one encoding");
     true
 }
@@ -70,18 +73,18 @@ pub fn state_row_samples() -> Vec<Vec<u8>> {
     };
     let record = Record::new(b"a", Revision(5), Revision(7), 3, b"value", Some(LeaseId(-1)));
     let bare = Record::new(b"key", Revision(2), Revision(2), 1, b"", None);
-    let mut writer = EventsWriter::default();
+    let mut writer = EventsWriter::new(1000);
     for revision in [5, 6, 400] {
-        let change = |key: &'static [u8], deleted| EventKey { key: key.into(), deleted };
-        let changes = vec![change(b"a", true), change(b"", false), change(b"longer", false)];
-        writer.push_keys(&EventCommit { revision: Revision(revision), changes });
+        writer.push(Revision(revision), [(&b"a"[..], true), (b"", false), (b"longer", false)]);
     }
-    let (events_key, events) = writer.take().expect("commits were pushed");
+    writer.finish();
+    let (events_key, events) = writer.take().remove(0);
     let mark = Mark {
         applied: AppliedMark { index: 9, term: 3 },
         revision: Revision(7),
         compacted: Revision(5),
         collected: Revision(4),
+        collected_changes: 1,
         live_keys: 2,
     };
     vec![
@@ -148,7 +151,7 @@ fn sample_views() -> Vec<View> {
         let created = if version == 1 { revision } else { Revision(2) };
         let record = Record::new(key, created, revision, version, b"value", None);
         let change = Change { key: record.key(), record: Some(record) };
-        let commit = Some(Arc::new(Commit { revision, changes: vec![change] }));
+        let commit = Some(Arc::new(Commit::new(revision, vec![change])));
         let index = state.applied().index + 1;
         let meta = vec![(Bytes::from_static(b"row"), Some(Bytes::copy_from_slice(key)))];
         state.apply(Batch { index, term: 1, commit, meta, ..Batch::default() });
@@ -156,7 +159,7 @@ fn sample_views() -> Vec<View> {
     views.push(state.view());
     let revision = state.revision().next();
     let change = Change { key: Bytes::from_static(b"c"), record: None };
-    let commit = Some(Arc::new(Commit { revision, changes: vec![change] }));
+    let commit = Some(Arc::new(Commit::new(revision, vec![change])));
     let index = state.applied().index + 1;
     let compact = Some(Revision(3));
     state.apply(Batch { index, term: 2, commit, compact, ..Batch::default() });

@@ -74,7 +74,9 @@ impl View {
         self.hash_history(self.compacted(), self.revision(), &mut hasher, pause)?;
         let mut events = Events::new(self.levels(), self.compacted(), self.revision());
         while let Some(commit) = events.next_keys()? {
-            hasher.number(commit.revision.0.cast_unsigned());
+            if commit.offset == 0 {
+                hasher.number(commit.revision.0.cast_unsigned());
+            }
             for change in &commit.changes {
                 hasher.bytes(&change.key);
                 hasher.number(u64::from(change.deleted));

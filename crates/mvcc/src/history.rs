@@ -7,6 +7,7 @@
 use bytes::Bytes;
 
 use crate::chain::Versions;
+use crate::deletion::Deletions;
 use crate::disk::{Cursor, Found};
 use crate::engine::EngineError;
 use crate::error::ReadError;
@@ -64,6 +65,9 @@ pub(crate) struct History<'a> {
     compacted: Revision,
     /// The last version that `step` returned.
     last: Option<(Bytes, Revision)>,
+    deletions: Deletions<'a>,
+    /// A version that follows the tombstone of its span deletion.
+    deleted: Option<Found>,
 }
 
 impl<'a> History<'a> {
@@ -75,11 +79,20 @@ impl<'a> History<'a> {
         let memtables = levels.memtables().map(|memtable| memtable.versions.versions(stamp(at)));
         let mut sources: Vec<_> = memtables.map(Source::Memtable).collect();
         sources.extend(levels.disk.history(at)?.into_iter().map(Source::Disk));
-        Ok(Self { sources, compacted, last: None })
+        Ok(Self {
+            sources,
+            compacted,
+            last: None,
+            deletions: Deletions::at(levels, at),
+            deleted: None,
+        })
     }
 
     /// The next version of any level, readable or not.
     fn step(&mut self) -> Result<Option<Found>, EngineError> {
+        if self.deleted.is_some() {
+            return Ok(self.deleted.take());
+        }
         let Some(source) = self.first().map(|index| &mut self.sources[index]) else {
             return Ok(None);
         };
@@ -88,7 +101,15 @@ impl<'a> History<'a> {
         let key = record.as_ref().map_or_else(|| Bytes::copy_from_slice(key), Record::key);
         let found = Found { key, revision, record };
         source.advance()?;
-        Ok(Some(found))
+        let end = found.record.as_ref().and_then(|record| self.deletions.end_of(record));
+        let is_replaced_by =
+            |end| self.last.as_ref().is_some_and(|(key, newer)| *newer <= end && *key == found.key);
+        let Some(revision) = end.filter(|&end| !is_replaced_by(end)) else {
+            return Ok(Some(found));
+        };
+        let key = found.key.clone();
+        self.deleted = Some(found);
+        Ok(Some(Found { key, revision, record: None }))
     }
 
     /// The index of the source with the next version.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes, BytesMut};
 
 use crate::engine::{Engine, EngineError, Replace, Table, Write};
+use crate::events::EventPosition;
 use crate::export::{CHUNK_HEAD_BYTES, Kind, chunk_sum};
 use crate::layout::{self, Mark};
 use crate::record::{RecordError, get_varint};
@@ -56,6 +57,8 @@ pub struct Import<E: Engine> {
     /// The beginning of an incomplete row.
     partial: BytesMut,
     mark: Option<Mark>,
+    /// Where the last row of events has ended.
+    events: EventPosition,
     rows: u64,
     over: bool,
     /// For each table, the rows that were not written yet, and the last row that was received.
@@ -75,6 +78,7 @@ impl<E: Engine> Import<E> {
             ordinal: 0,
             partial: BytesMut::new(),
             mark: None,
+            events: Revision(0).into(),
             rows: 0,
             over: false,
             tables: Default::default(),
@@ -113,9 +117,11 @@ impl<E: Engine> Import<E> {
     /// # Errors
     /// If chunks are missing, or if the engine fails.
     pub fn finish(mut self) -> Result<State<E>, ImportError> {
-        let Some(mark) = self.mark.filter(|_| self.over && self.partial.is_empty()) else {
+        let is_whole = self.over && self.partial.is_empty() && self.events.offset() == 0;
+        let Some(mark) = self.mark.filter(|_| is_whole) else {
             return Err(ImportError::CutShort);
         };
+        let mark = Mark { collected_changes: 0, ..mark };
         self.flush(last_rows(&mark))?;
         Ok(State::open_with(self.engine, self.limits)?)
     }
@@ -160,7 +166,7 @@ impl<E: Engine> Import<E> {
         let (table, row) = match kind {
             Kind::Latest => (Table::Latest, latest_row(key, &value, newest)?),
             Kind::Versions => (Table::Versions, version_row(key, &value, newest)?),
-            Kind::Events => (Table::Events, events_row(key, &value, newest)?),
+            Kind::Events => (Table::Events, events_row(key, &value, newest, &mut self.events)?),
             Kind::Meta => (Table::Meta, layout::meta_row(&key)),
             Kind::Mark | Kind::End => {
                 self.over = value[..] == self.rows.to_be_bytes() && key.is_empty();
@@ -218,10 +224,23 @@ fn check_record(
     Err(ImportError::Malformed("version under another key or revision"))
 }
 
-fn events_row(row: Bytes, value: &Bytes, newest: Revision) -> Result<Bytes, ImportError> {
-    let commits = layout::read_events(&row, value)?;
-    if commits.last().is_none_or(|commit| commit.revision > newest) {
-        return Err(ImportError::Malformed("events of a future revision"));
+/// `next` is the position after the previous row, and then after this one.
+fn events_row(
+    row: Bytes,
+    value: &Bytes,
+    newest: Revision,
+    next: &mut EventPosition,
+) -> Result<Bytes, ImportError> {
+    for part in layout::read_events(&row, value)? {
+        if part.revision > newest {
+            return Err(ImportError::Malformed("events of a future revision"));
+        }
+        let follows =
+            part.revision == next.revision() || part.revision > next.revision() && part.offset == 0;
+        if !follows || part.offset != next.offset() {
+            return Err(ImportError::Malformed("events are missing or out of order"));
+        }
+        *next = EventPosition::after(&part);
     }
     Ok(row)
 }

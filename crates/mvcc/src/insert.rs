@@ -57,7 +57,7 @@ pub(crate) fn insert(now: &Published, batch: Batch) -> Published {
     if let Some(commit) = &batch.commit {
         assert!(commit.revision > revision, "revisions always increase");
         revision = commit.revision;
-        let grown = now.levels.active.insert(commit);
+        let grown = now.levels.active.insert(commit, sequence);
         live_keys = live_keys.saturating_add_signed(grown);
     }
     for (key, value) in batch.meta {

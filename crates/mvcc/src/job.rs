@@ -11,7 +11,7 @@ use crate::engine::{Engine, EngineError, Replace, Sink, Snapshot, Table, Write};
 use crate::layout::Mark;
 use crate::memtable::Memtable;
 use crate::state::{AppliedMark, Limits, Ticket};
-use crate::view::Reader;
+use crate::view::{Levels, Reader};
 
 /// A [checkpoint](crate::State::freeze), a step of [garbage collection](crate::State::collect), a
 /// [reload](crate::State::reload), or a [move](crate::State::move_to).
@@ -117,10 +117,15 @@ impl<E: Engine> Job<E> {
         self.done(Box::new(self.engine.snapshot()?), last.mark)
     }
 
+    /// The state that a checkpoint writes.
+    fn levels(&self, frozen: &Arc<Memtable>) -> Levels {
+        Levels { active: Arc::clone(frozen), frozen: None, disk: Arc::clone(&self.disk) }
+    }
+
     fn all_but_last_write(&self) -> Result<LastWrite<'_, E>, EngineError> {
         let (mut keys, mark) = match &self.kind {
             Kind::Checkpoint(frozen) => {
-                self.write_parts(frozen).map(|()| (Vec::new(), self.mark))?
+                self.write_parts(&self.levels(frozen)).map(|()| (Vec::new(), self.mark))?
             }
             Kind::Collect => self.collect()?,
             Kind::Move(_, extent) => (vec![extent.clone()], self.mark),
@@ -152,8 +157,8 @@ impl<E: Engine> LastWrite<'_, E> {
         if let Kind::Checkpoint(frozen) = &self.job.kind
             && self.job.is_one_write()
         {
-            let left = self.job.write_keys(frozen, bytes::Bytes::new(), sink)?;
-            assert!(left.is_none(), "all versions fit, because the whole memtable does");
+            let left = self.job.write_keys(&self.job.levels(frozen), bytes::Bytes::new(), sink)?;
+            assert!(left.is_none(), "a single write has no limit");
         }
         Write::all(&self.keys, sink)
     }
@@ -161,7 +166,7 @@ impl<E: Engine> LastWrite<'_, E> {
     /// Writes the rows of `Events` and `Meta`.
     fn rest(&self, sink: &mut dyn Sink) -> Result<(), EngineError> {
         match &self.job.kind {
-            Kind::Checkpoint(frozen) => self.job.write_rest(frozen, sink),
+            Kind::Checkpoint(frozen) => self.job.write_rest(&self.job.levels(frozen), sink),
             _ => Write::all(&self.rest, sink),
         }
     }

@@ -4,16 +4,21 @@
 //! |---|---|---|
 //! | `Latest` | the key | the encoded record |
 //! | `Versions` | escaped key, `00 00`, complement of the revision (8 bytes, big endian) | the encoded record, or nothing for a tombstone |
-//! | `Events` | last revision of the row (8 bytes, big endian) | see below |
+//! | `Events` | the last revision of the row, and the number of its changes up to the end of the row (8 bytes each, big endian) | see below |
 //! | `Meta` | `01`, the caller's key | the caller's value |
 //! | `Meta` | `00`, a name | data of this crate: see [`MARK`], [`PENDING`], [`IMPORTING`], [`EXTENT`] |
 //!
 //! Escaping replaces each `00` byte of a key by `00 ff`, so that `00 00` marks the end, and escaped keys have the same
 //! order as the keys. The complement sorts the newest version of a key first.
 //!
-//! A row of `Events` is a list of commits in ascending order. A commit consists of the difference between its revision
-//! and the previous one (for the first commit: its revision), the number of changes, and the changes. A change consists
-//! of a number and the key. The number is twice the length of the key, plus 1 for a deletion. All numbers are varints.
+//! A row of `Events` has consecutive changes. It ends when it has a certain size, even within a commit. It consists of
+//! varints and keys:
+//!
+//! 1. Twice the number of changes of its first commit in earlier rows, plus 1 if its last commit continues.
+//! 2. The revision of its first commit.
+//! 3. For each change, twice the length of the key plus 1 for a put or 2 for a deletion, and the key.
+//! 4. Between two commits, 0 and the difference of their revisions.
+//!
 //! The values of the changes are in `Latest` or `Versions`, under the key and the revision.
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -21,7 +26,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::engine::{EngineError, Snapshot, Table, Write};
 use crate::record::{get_varint, put_len, put_varint};
 use crate::state::AppliedMark;
-use crate::types::{Commit, KeySpan, Revision};
+use crate::types::{KeySpan, Revision};
 
 /// The row with the state's [`Mark`].
 pub(crate) const MARK: &[u8] = b"\0mark";
@@ -36,7 +41,7 @@ const EXTENT: &[u8] = b"\0extent";
 /// The first byte of the callers' keys in `Meta`.
 const CALLERS: u8 = 1;
 /// The version of this format.
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 
 fn corrupted(what: &str) -> EngineError {
     EngineError::Corrupted(what.to_owned())
@@ -131,9 +136,9 @@ pub(crate) fn split_version_row(row: &[u8]) -> Result<(&[u8], Revision), EngineE
     Ok((escaped, Revision(revision)))
 }
 
-/// The row of `Events` that ends with the revision `last`. A search for a revision starts there, too.
-pub(crate) fn events_row(last: Revision) -> Bytes {
-    Bytes::copy_from_slice(&last.0.to_be_bytes())
+/// The row of `Events` that ends after this number of changes of the revision `last`.
+pub(crate) fn events_row(last: Revision, changes: u64) -> Bytes {
+    [last.0.to_be_bytes(), changes.to_be_bytes()].concat().into()
 }
 
 /// Decodes a revision from 8 bytes.
@@ -145,48 +150,77 @@ pub(crate) fn read_revision(bytes: &[u8]) -> Result<Revision, EngineError> {
 }
 
 /// Encodes commits into rows of `Events`.
-#[derive(Default)]
 pub(crate) struct EventsWriter {
+    row_bytes: usize,
+    /// The current row without its first number, and the changes of its first commit in earlier rows.
     value: BytesMut,
-    last: Option<Revision>,
+    offset: u64,
+    /// The last revision, and the number of its changes so far.
+    last: Revision,
+    changes: u64,
+    complete: Vec<(Bytes, Bytes)>,
 }
 
 impl EventsWriter {
-    pub(crate) fn push(&mut self, commit: &Commit) {
-        let changes =
-            commit.changes.iter().map(|change| (&change.key[..], change.record.is_none()));
-        self.push_changes(commit.revision, changes);
+    /// A row ends with the change at which it reaches `row_bytes`.
+    pub(crate) fn new(row_bytes: usize) -> Self {
+        let (value, complete) = Default::default();
+        Self { row_bytes, value, offset: 0, last: Revision(0), changes: 0, complete }
     }
 
-    pub(crate) fn push_keys(&mut self, commit: &EventCommit) {
-        let changes = commit.changes.iter().map(|change| (&change.key[..], change.deleted));
-        self.push_changes(commit.revision, changes);
-    }
-
-    pub(crate) fn push_changes<'a>(
+    /// Adds keys, and whether each was deleted. With the revision of the last call, they continue its commit.
+    pub(crate) fn push<'a>(
         &mut self,
         revision: Revision,
-        changes: impl ExactSizeIterator<Item = (&'a [u8], bool)>,
+        changes: impl IntoIterator<Item = (&'a [u8], bool)>,
     ) {
-        let before = self.last.map_or(0, |last| last.0);
-        assert!(revision.0 > before, "commits are in ascending order");
-        put_varint(&mut self.value, (revision.0 - before).cast_unsigned());
-        put_len(&mut self.value, changes.len());
-        for (key, deleted) in changes {
-            put_len(&mut self.value, key.len() * 2 + usize::from(deleted));
-            self.value.put_slice(key);
+        assert!(revision >= self.last && revision.0 > 0, "commits are in ascending order");
+        if revision > self.last {
+            if self.value.len() >= self.row_bytes {
+                self.end_row(false);
+            }
+            let mut step = revision.0;
+            if !self.value.is_empty() {
+                self.value.put_u8(0);
+                step -= self.last.0;
+            }
+            put_varint(&mut self.value, step.cast_unsigned());
+            (self.last, self.changes) = (revision, 0);
         }
-        self.last = Some(revision);
+        for (key, deleted) in changes {
+            if self.value.len() >= self.row_bytes && self.changes > 0 {
+                self.end_row(true);
+                put_varint(&mut self.value, revision.0.cast_unsigned());
+            }
+            put_len(&mut self.value, key.len() * 2 + 1 + usize::from(deleted));
+            self.value.put_slice(key);
+            self.changes += 1;
+        }
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.value.len()
+    pub(crate) fn push_part(&mut self, part: &EventCommit) {
+        self.push(part.revision, part.changes.iter().map(|one| (&one.key[..], one.deleted)));
     }
 
-    /// Returns the current row, if it has a commit, and starts the next one.
-    pub(crate) fn take(&mut self) -> Option<(Bytes, Bytes)> {
-        let last = self.last.take()?;
-        Some((events_row(last), self.value.split().freeze()))
+    /// Completes the last row, after the last commit.
+    pub(crate) fn finish(&mut self) {
+        if !self.value.is_empty() {
+            self.end_row(false);
+        }
+    }
+
+    /// Removes the complete rows.
+    pub(crate) fn take(&mut self) -> Vec<(Bytes, Bytes)> {
+        std::mem::take(&mut self.complete)
+    }
+
+    fn end_row(&mut self, continues: bool) {
+        let mut row = BytesMut::with_capacity(10 + self.value.len());
+        put_varint(&mut row, self.offset * 2 + u64::from(continues));
+        row.put_slice(&self.value);
+        self.value.clear();
+        self.offset = if continues { self.changes } else { 0 };
+        self.complete.push((events_row(self.last, self.changes), row.freeze()));
     }
 }
 
@@ -199,54 +233,68 @@ pub struct EventKey {
     pub deleted: bool,
 }
 
-/// A commit without values, as it is stored in `Events`.
+/// A commit without values, or a part of one, as it is stored in `Events`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventCommit {
     /// The revision.
     pub revision: Revision,
+    /// The number of changes of this revision in earlier parts.
+    pub offset: u64,
+    /// Whether the next part belongs to this revision, too.
+    pub continues: bool,
     /// The changes, in the order of the transaction.
     pub changes: Vec<EventKey>,
 }
 
 impl EventCommit {
-    pub(crate) fn of(commit: &Commit) -> Self {
-        let changes = commit.changes.iter();
-        let changes = changes
-            .map(|change| EventKey { key: change.key.clone(), deleted: change.record.is_none() });
-        Self { revision: commit.revision, changes: changes.collect() }
+    /// The offset after its last change.
+    pub(crate) fn end(&self) -> u64 {
+        self.offset + self.changes.len() as u64
+    }
+
+    /// Keeps the first `count` changes, and returns the others as the next part.
+    pub(crate) fn split_off(&mut self, count: usize) -> Self {
+        let changes = self.changes.split_off(count);
+        let continues = std::mem::replace(&mut self.continues, true);
+        Self { revision: self.revision, offset: self.end(), continues, changes }
     }
 }
 
-/// Decodes a row of `Events`.
+/// Decodes a row of `Events`. The result is not empty, and only its first and its last part may be incomplete.
 pub(crate) fn read_events(key: &[u8], value: &Bytes) -> Result<Vec<EventCommit>, EngineError> {
-    let mut commits = Vec::new();
-    let mut revision = 0_u64;
-    let mut at = 0;
+    let out_of_order = || corrupted("row of events is out of order");
+    let next_part = |at: &mut usize, before: Revision, offset| {
+        let step = get_varint(value, at)?;
+        let revision = before.0.checked_add_unsigned(step).filter(|_| step > 0).map(Revision);
+        let revision = revision.ok_or_else(out_of_order)?;
+        Ok::<_, EngineError>(EventCommit {
+            revision,
+            offset,
+            continues: false,
+            changes: Vec::new(),
+        })
+    };
+    let (mut parts, mut at) = (Vec::new(), 0);
+    let first = get_varint(value, &mut at)?;
+    let mut part = next_part(&mut at, Revision(0), first / 2)?;
     while at < value.len() {
-        let step = get_varint(value, &mut at)?;
-        revision =
-            revision.checked_add(step).ok_or_else(|| corrupted("a revision is too large"))?;
-        let number = get_varint(value, &mut at)?;
-        let mut changes = Vec::new();
-        for _ in 0..number {
-            let word = get_varint(value, &mut at)?;
-            let len = usize::try_from(word / 2).unwrap_or(usize::MAX);
-            let end = at.checked_add(len).filter(|&end| end <= value.len());
-            let end = end.ok_or_else(|| corrupted("row of events is cut off"))?;
-            changes.push(EventKey { key: value.slice(at..end), deleted: word % 2 == 1 });
-            at = end;
-        }
-        commits.push(EventCommit { revision: Revision(revision.cast_signed()), changes });
+        let Some(word) = get_varint(value, &mut at)?.checked_sub(1) else {
+            let next = next_part(&mut at, part.revision, 0)?;
+            parts.push(std::mem::replace(&mut part, next));
+            continue;
+        };
+        let len = usize::try_from(word / 2).unwrap_or(usize::MAX);
+        let end = at.checked_add(len).filter(|&end| end <= value.len());
+        let end = end.ok_or_else(|| corrupted("row of events is cut off"))?;
+        part.changes.push(EventKey { key: value.slice(at..end), deleted: word % 2 == 1 });
+        at = end;
     }
-    // The first revision must be above 0, because `EventsWriter` does not accept 0 when the row is exported.
-    let mut before = Revision(0);
-    let ascending = commits
-        .iter()
-        .all(|commit| std::mem::replace(&mut before, commit.revision) < commit.revision);
-    if !ascending || commits.last().map(|commit| commit.revision) != Some(read_revision(key)?) {
-        return Err(corrupted("row of events is out of order"));
-    }
-    Ok(commits)
+    part.continues = first % 2 == 1;
+    let is_last = key == events_row(part.revision, part.end());
+    parts.push(part);
+    let is_empty_piece =
+        |part: &EventCommit| part.changes.is_empty() && (part.continues || part.offset > 0);
+    if is_last && !parts.iter().any(is_empty_piece) { Ok(parts) } else { Err(out_of_order()) }
 }
 
 /// The keys that belong to a state. The row contains the keyspace and the length of the start (varints), the start, and
@@ -290,6 +338,8 @@ pub(crate) struct Mark {
     pub(crate) compacted: Revision,
     /// The obsolete versions of all commits up to this revision were removed.
     pub(crate) collected: Revision,
+    /// The same for this number of changes of the next revision.
+    pub(crate) collected_changes: u64,
     /// The number of live keys at `revision`.
     pub(crate) live_keys: u64,
 }
@@ -301,18 +351,20 @@ impl Mark {
         revision: Revision::FIRST,
         compacted: Revision(0),
         collected: Revision(0),
+        collected_changes: 0,
         live_keys: 0,
     };
 
     pub(crate) fn encode(&self) -> Bytes {
         self.check().expect("an applied state has a valid mark");
-        let mut row = BytesMut::with_capacity(1 + 6 * 8);
+        let mut row = BytesMut::with_capacity(1 + 7 * 8);
         row.put_u8(FORMAT);
         row.put_u64(self.applied.index);
         row.put_u64(self.applied.term);
         for revision in [self.revision, self.compacted, self.collected] {
             row.put_i64(revision.0);
         }
+        row.put_u64(self.collected_changes);
         row.put_u64(self.live_keys);
         row.freeze()
     }
@@ -324,7 +376,8 @@ impl Mark {
         let (words, []) = rest.as_chunks::<8>() else {
             return Err(corrupted("the mark has an unknown length"));
         };
-        let &[index, term, revision, compacted, collected, live_keys] = words else {
+        let &[index, term, revision, compacted, collected, collected_changes, live_keys] = words
+        else {
             return Err(corrupted("the mark has an unknown length"));
         };
         let mark = Self {
@@ -335,6 +388,7 @@ impl Mark {
             revision: Revision(i64::from_be_bytes(revision)),
             compacted: Revision(i64::from_be_bytes(compacted)),
             collected: Revision(i64::from_be_bytes(collected)),
+            collected_changes: u64::from_be_bytes(collected_changes),
             live_keys: u64::from_be_bytes(live_keys),
         };
         mark.check()?;
@@ -353,7 +407,6 @@ impl Mark {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Change;
 
     #[test]
     fn versions_sort_by_key_and_newest_first() {
@@ -382,31 +435,39 @@ mod tests {
         }
     }
 
-    fn row() -> (Bytes, Bytes) {
-        let mut writer = EventsWriter::default();
+    fn rows(row_bytes: usize) -> Vec<(Bytes, Bytes)> {
+        let mut writer = EventsWriter::new(row_bytes);
         for revision in [5, 6, 400] {
-            let change = |key: &str| Change { key: Bytes::from(key.to_owned()), record: None };
-            let changes = vec![change("a"), change(""), change(&"long".repeat(50))];
-            writer.push(&Commit { revision: Revision(revision), changes });
+            writer.push(Revision(revision), [(&b"a"[..], true), (b"", false)]);
+            writer.push(Revision(revision), [(&[7; 200][..], true)]);
         }
-        assert!(writer.len() > 0);
-        let row = writer.take().unwrap();
-        assert!(writer.take().is_none());
-        row
+        writer.finish();
+        writer.take()
+    }
+
+    #[test]
+    fn a_row_of_events_ends_within_a_commit() {
+        let parts = rows(1).into_iter().flat_map(|(key, value)| read_events(&key, &value).unwrap());
+        let parts: Vec<_> = parts.map(|part| (part.offset, part.continues)).collect();
+        assert_eq!(parts, [(0, true), (1, true), (2, false)].repeat(3));
+        assert!(rows(1).is_sorted());
     }
 
     #[test]
     fn events_survive_encoding_and_damage_is_detected() {
-        let (key, value) = row();
+        let [(key, value)] = rows(1000).try_into().unwrap();
         let commits = read_events(&key, &value).unwrap();
         assert_eq!(commits.iter().map(|c| c.revision.0).collect::<Vec<_>>(), [5, 6, 400]);
         assert!(commits.iter().all(|c| c.changes.len() == 3 && c.changes[0].deleted));
         for end in 0..value.len() {
             assert!(read_events(&key, &value.slice(..end)).is_err(), "{end}");
         }
-        assert!(read_events(&events_row(Revision(401)), &value).is_err());
+        assert!(read_events(&events_row(Revision(401), 3), &value).is_err());
         let zero = Bytes::from_static(&[0, 0]);
-        assert!(read_events(&events_row(Revision(0)), &zero).is_err(), "no commit has revision 0");
+        assert!(
+            read_events(&events_row(Revision(0), 0), &zero).is_err(),
+            "no commit has revision 0"
+        );
     }
 
     #[test]
@@ -416,6 +477,7 @@ mod tests {
             revision: Revision(7),
             compacted: Revision(5),
             collected: Revision(4),
+            collected_changes: 1,
             live_keys: 2,
         };
         let row = mark.encode();

@@ -33,7 +33,7 @@
 //! let (key, revision) = (b"name", Revision(2));
 //! let record = Record::new(key, revision, revision, 1, b"value", None);
 //! let changes = vec![Change { key: record.key(), record: Some(record) }];
-//! let commit = Some(Arc::new(Commit { revision, changes }));
+//! let commit = Some(Arc::new(Commit::new(revision, changes)));
 //! state.apply(Batch { index: 1, term: 1, commit, ..Batch::default() });
 //!
 //! let view = reader.view();
@@ -53,6 +53,7 @@
 //!
 //! - [`types`](Record), `record`, `span`: revisions, records and spans of keys
 //! - `arena`, `chain`, `index`, `memtable`, `insert`: the data in memory
+//! - `deletion`, [`attached`]: deletions of more keys than fit into memory
 //! - `engine`: the interface to the storage engine, an implementation in memory, and a conformance suite
 //! - `layout`, `disk`: the format of the engine's rows, and reading them
 //! - `scan`, `events`, `meta`, `history`: merge the levels for `view`
@@ -70,10 +71,12 @@
 //! - Clients can read the compacted revision itself, but nothing below it.
 
 mod arena;
+pub mod attached;
 mod chain;
 mod checkpoint;
 mod collect;
 mod counts;
+mod deletion;
 mod disk;
 pub mod engine;
 mod error;
@@ -105,7 +108,7 @@ mod types;
 mod view;
 
 pub use error::ReadError;
-pub use events::Events;
+pub use events::{EventPosition, Events, Part};
 pub use export::{CHUNK_BYTES_MAX, Export};
 pub use hash::KvHash;
 pub use import::{Import, ImportError, clear};
@@ -117,6 +120,7 @@ pub use meta::MetaScan;
 pub use monitor::{Cancellation, Monitor};
 pub use record::RecordError;
 pub use scan::Scan;
+pub use span::SpanSet;
 pub use state::{AppliedMark, Batch, Limits, OpenError, Retired, State};
-pub use types::{Change, Commit, KeySpan, LeaseId, Record, Revision};
+pub use types::{Change, Commit, KeySpan, LeaseId, Record, Revision, SpanDeletions};
 pub use view::{Page, Reader, View};

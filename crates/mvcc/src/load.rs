@@ -6,7 +6,7 @@
 //! are left out. So the result is the same, byte for byte, whether or not the other system had already removed them.
 //!
 //! If a crash interrupts the load, the engine cannot be opened as a state (see [`crate::import`]). The load holds at
-//! most one write ([`Limits::import_write_bytes`]) and one revision in memory.
+//! most one write ([`Limits::import_write_bytes`]) in memory.
 //!
 //! The load checks the encoding of all versions and both orders. It does not notice a missing version; reading it later
 //! returns [`EngineError::Corrupted`](crate::engine::EngineError).
@@ -17,7 +17,7 @@ use bytes::{Bytes, BytesMut};
 
 use crate::engine::{Engine, Table, Write};
 use crate::import::{self, ImportError};
-use crate::layout::{self, EventCommit, EventKey, EventsWriter, Mark};
+use crate::layout::{self, EventsWriter, Mark};
 use crate::state::{AppliedMark, Limits, State};
 use crate::types::{Record, Revision};
 
@@ -67,7 +67,7 @@ impl<E: Engine> Load<E> {
             limits,
             revision,
             compacted,
-            events: EventsWriter::default(),
+            events: EventsWriter::new(limits.events_row_bytes),
             last_commit: Revision(0),
             last_place: Bytes::new(),
             key: None,
@@ -79,7 +79,7 @@ impl<E: Engine> Load<E> {
     }
 
     /// Adds a revision with the keys that it changed, and whether each was deleted, in the order of the changes.
-    /// Revisions must be in ascending order. Those below the compacted revision are ignored.
+    /// Revisions must be in ascending order, and a large one may be added in several calls. Those below the compacted revision are ignored.
     ///
     /// # Errors
     /// Those of the engine; [`ImportError::Malformed`] for a revision that is out of order or in the future.
@@ -88,19 +88,15 @@ impl<E: Engine> Load<E> {
         revision: Revision,
         changes: Vec<(Bytes, bool)>,
     ) -> Result<(), ImportError> {
-        if revision <= self.last_commit || revision > self.revision {
+        if revision < self.last_commit.max(Revision::FIRST) || revision > self.revision {
             return Err(ImportError::Malformed("revisions out of order"));
         }
         self.last_commit = revision;
         if revision < self.compacted {
             return Ok(());
         }
-        let changes = changes.into_iter().map(|(key, deleted)| EventKey { key, deleted });
-        self.events.push_keys(&EventCommit { revision, changes: changes.collect() });
-        if self.events.len() >= self.limits.events_row_bytes {
-            self.end_events_row()?;
-        }
-        Ok(())
+        self.events.push(revision, changes.iter().map(|(key, deleted)| (&key[..], *deleted)));
+        self.put_events()
     }
 
     /// Adds the next version with its [`version_place`] and its encoded record, or `None` for a tombstone. Returns the
@@ -161,24 +157,24 @@ impl<E: Engine> Load<E> {
     /// # Errors
     /// Those of the engine.
     pub fn finish(mut self, applied: AppliedMark) -> Result<State<E>, ImportError> {
-        self.end_events_row()?;
+        self.events.finish();
+        self.put_events()?;
         self.flush()?;
         let mark = Mark {
             applied,
             revision: self.revision,
             compacted: self.compacted,
             collected: self.compacted,
+            collected_changes: 0,
             live_keys: self.live_keys,
         };
         self.engine.write(&import::last_rows(&mark))?;
         Ok(State::open_with(self.engine, self.limits)?)
     }
 
-    fn end_events_row(&mut self) -> Result<(), ImportError> {
-        match self.events.take() {
-            Some((row, value)) => self.put(Table::Events, row, value),
-            None => Ok(()),
-        }
+    fn put_events(&mut self) -> Result<(), ImportError> {
+        let rows = self.events.take();
+        rows.into_iter().try_for_each(|(row, value)| self.put(Table::Events, row, value))
     }
 
     fn put(&mut self, table: Table, row: Bytes, value: Bytes) -> Result<(), ImportError> {
@@ -248,7 +244,7 @@ mod tests {
         }
         let mut load = begin();
         load.commit(Revision(4), vec![]).unwrap();
-        assert!(load.commit(Revision(4), vec![]).is_err());
+        assert!(load.commit(Revision(3), vec![]).is_err());
         assert!(load.commit(Revision(10), vec![]).is_err());
     }
 

@@ -5,13 +5,13 @@
 //! afterwards. See [`crate::chain`] for why this needs no lock.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 
 use crate::arena::{Arena, Id};
 use crate::chain::{ChainMap, Version};
-use crate::layout::EventsWriter;
+use crate::deletion::Deletion;
 use crate::record;
 use crate::types::{Change, Commit, Record, Revision};
 
@@ -49,11 +49,19 @@ enum Stored {
     Other(Arc<Commit>),
 }
 
+/// A commit as a checkpoint reads it: of a single put, it needs only the key.
+pub(crate) enum Listed<'a> {
+    Put(Revision, &'a [u8]),
+    Other(&'a Commit),
+}
+
 /// The memtable. See the module.
 pub(crate) struct Memtable {
     pub(crate) versions: ChainMap<Slot>,
     pub(crate) meta: ChainMap<Option<Bytes>>,
     commits: Arena<Stored>,
+    /// Few memtables have any.
+    deletions: OnceLock<Box<Arena<Deletion>>>,
     /// The free part of the last chunk. Only the writer uses it.
     chunk: Mutex<BytesMut>,
     bytes: AtomicUsize,
@@ -72,6 +80,7 @@ impl Memtable {
             versions: ChainMap::new(root_bits),
             meta: ChainMap::new(root_bits.min(META_ROOT_BITS)),
             commits: Arena::new(),
+            deletions: OnceLock::new(),
             chunk: Mutex::default(),
             bytes: AtomicUsize::new(0),
         }
@@ -87,8 +96,8 @@ impl Memtable {
         }
     }
 
-    /// Inserts a commit, and returns the change in the number of live keys.
-    pub(crate) fn insert(&self, commit: &Arc<Commit>) -> i64 {
+    /// Inserts the commit of the batch with the number `sequence`, and returns the change in the number of live keys.
+    pub(crate) fn insert(&self, commit: &Arc<Commit>, sequence: u64) -> i64 {
         let stamp = stamp(commit.revision);
         let mut grown = 0;
         for record in commit.changes.iter().filter_map(|change| change.record.as_ref()) {
@@ -99,7 +108,7 @@ impl Memtable {
             grown += i64::from(record.version == 1);
         }
         let (stored, bytes) = match &commit.changes[..] {
-            [Change { record: Some(record), .. }] => {
+            [Change { record: Some(record), .. }] if !commit.is_large() => {
                 let encoded = self.keep(&record.encoded);
                 let key = encoded.slice_ref(record::key_of(&encoded));
                 let (id, added) = self.versions.insert(&key, stamp, Some(encoded));
@@ -116,6 +125,12 @@ impl Memtable {
                         grown -= i64::from(slot.is_none());
                         bytes += self.versions.insert(key, stamp, slot).1;
                     }
+                }
+                if let Some(deletion) = Deletion::of(commit, sequence) {
+                    bytes += deletion.bytes();
+                    grown =
+                        grown.saturating_sub_unsigned(commit.change_count() - changes.len() as u64);
+                    self.deletions.get_or_init(|| Box::new(Arena::new())).push(deletion);
                 }
                 (Stored::Other(Arc::clone(commit)), bytes)
             }
@@ -158,32 +173,27 @@ impl Memtable {
             Stored::Put(id) => {
                 let record = record_of(&self.versions.all[*id].value).expect("a put has a record");
                 let (revision, key) = (record.mod_revision, record.key());
-                Arc::new(Commit { revision, changes: vec![Change { key, record: Some(record) }] })
+                Arc::new(Commit::new(revision, vec![Change { key, record: Some(record) }]))
             }
             Stored::Other(commit) => Arc::clone(commit),
         })
     }
 
-    /// All commits as rows of `Events`, each of about this size.
-    pub(crate) fn events_rows(&self, row_bytes: usize) -> impl Iterator<Item = (Bytes, Bytes)> {
-        let (mut commits, mut row) = (self.commits_from(Revision(0)), EventsWriter::default());
-        std::iter::from_fn(move || {
-            for stored in &mut commits {
-                match stored {
-                    Stored::Put(id) => {
-                        let version = &self.versions.all[*id];
-                        let changes =
-                            version.value.iter().map(|encoded| (record::key_of(encoded), false));
-                        row.push_changes(version.revision(), changes);
-                    }
-                    Stored::Other(commit) => row.push(commit),
-                }
-                if row.len() >= row_bytes {
-                    break;
-                }
+    /// All commits in order.
+    pub(crate) fn commits(&self) -> impl Iterator<Item = Listed<'_>> {
+        self.commits_from(Revision(0)).map(|stored| match stored {
+            Stored::Put(id) => {
+                let version = &self.versions.all[*id];
+                let encoded = version.value.as_ref().expect("a put has a record");
+                Listed::Put(version.revision(), record::key_of(encoded))
             }
-            row.take()
+            Stored::Other(commit) => Listed::Other(commit),
         })
+    }
+
+    /// The span deletions, the oldest first.
+    pub(crate) fn deletions(&self) -> impl Iterator<Item = &Deletion> {
+        self.deletions.get().into_iter().flat_map(|all| all.skip_while(|_| false))
     }
 
     /// The approximate memory that the memtable uses.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::chain::Newest;
+use crate::deletion::Deletions;
 use crate::disk::Disk;
 use crate::engine::{EngineError, Table};
 use crate::error::ReadError;
@@ -25,6 +26,7 @@ const AHEAD_BYTES: usize = 256 * 1024;
 pub struct MetaScan<'a> {
     memtables: Vec<Newest<'a, Option<Bytes>>>,
     rows: Rows,
+    deletions: Deletions<'a>,
     /// The number of rows that the scan may still visit.
     left: usize,
     monitor: Option<&'a dyn Monitor>,
@@ -41,7 +43,24 @@ impl<'a> MetaScan<'a> {
         let memtables =
             memtables.map(|memtable| Newest::new(&memtable.meta, span, sequence, false));
         let rows = Rows::new(&levels.disk, span)?;
-        Ok(Self { memtables: memtables.collect(), rows, left: usize::MAX, monitor })
+        let deletions = Deletions::up_to_batch(levels, sequence);
+        Ok(Self { memtables: memtables.collect(), rows, deletions, left: usize::MAX, monitor })
+    }
+
+    /// What a checkpoint must write in `span`: the rows of the memtables, and `None` for each row that they remove.
+    pub(crate) fn changes(
+        levels: &'a Levels,
+        span: &KeySpan,
+        mut visit: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), EngineError>,
+    ) -> Result<(), EngineError> {
+        let mut scan = Self::new(levels, span, u64::MAX, None)?;
+        while let Some((key, value)) = scan.step()? {
+            let is_new = levels.memtables().any(|all| all.meta.get(&key, u64::MAX).is_some());
+            if is_new || value.is_none() {
+                visit(&key, value.as_deref())?;
+            }
+        }
+        Ok(())
     }
 
     /// Limits the scan to `rows` more rows, including removed ones. If there are more, the scan returns
@@ -68,14 +87,17 @@ impl<'a> MetaScan<'a> {
             }
             (_, Some((key, value))) => (key.clone(), Some(value.clone())),
         };
+        let mut written = 0;
         for memtable in &mut self.memtables {
             if memtable.head().is_some_and(|(other, _)| *other == key) {
+                written = memtable.chain().take(1).fold(written, |max, one| max.max(one.stamp));
                 memtable.advance();
             }
         }
         if self.rows.ahead.last().is_some_and(|(other, _)| *other == key) {
             self.rows.advance()?;
         }
+        let value = value.filter(|_| !self.deletions.removes(&key, written));
         Ok(Some((key, value)))
     }
 

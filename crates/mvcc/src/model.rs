@@ -43,6 +43,7 @@ fn every_variant_is_caught() {
         ("StoresAppliedIndexBeforeData", Some(12)),
         ("OpensPartialSnapshot", Some(19)),
         ("CollectsReadableVersion", None),
+        ("DeletesLaterVersions", None),
     ] {
         search.variant(name, mistake, 0..100, |seed| {
             run(seed);

@@ -3,7 +3,10 @@
 //! Each level provides the newest visible version of each of its keys. Newer levels only contain newer revisions. So if
 //! several levels have the same key, the scan takes the version of the newest level and skips the others.
 
+use bytes::Bytes;
+
 use crate::chain::Newest;
+use crate::deletion::Deletions;
 use crate::disk::Cursor;
 use crate::engine::EngineError;
 use crate::error::ReadError;
@@ -52,13 +55,14 @@ impl Source<'_> {
 /// Merges the cursors of several levels. The result includes tombstones.
 pub(crate) struct Merge<'a> {
     sources: Vec<Source<'a>>,
+    deletions: Deletions<'a>,
     back: bool,
 }
 
 impl<'a> Merge<'a> {
     /// `sources` must be sorted newest first, and all must have the direction `back`.
-    pub(crate) fn new(sources: Vec<Source<'a>>, back: bool) -> Self {
-        Self { sources, back }
+    pub(crate) fn new(sources: Vec<Source<'a>>, deletions: Deletions<'a>, back: bool) -> Self {
+        Self { sources, deletions, back }
     }
 
     /// The source with the next key. If several have it, the newest of them.
@@ -77,7 +81,23 @@ impl<'a> Merge<'a> {
     /// The next key and whether it is live.
     pub(crate) fn head(&self) -> Option<(&[u8], bool)> {
         let leader = &self.sources[self.leader()?];
-        leader.key().map(|key| (key, leader.is_live()))
+        let is_live = match self.deletions.is_empty() {
+            true => leader.is_live(),
+            false => self.deletions.keep(leader.record()).is_some(),
+        };
+        leader.key().map(|key| (key, is_live))
+    }
+
+    /// Returns a copy of the next live key, and moves past it.
+    pub(crate) fn next_live_key(&mut self) -> Result<Option<Bytes>, EngineError> {
+        while let Some((key, is_live)) = self.head() {
+            let key = is_live.then(|| Bytes::copy_from_slice(key));
+            self.advance()?;
+            if key.is_some() {
+                return Ok(key);
+            }
+        }
+        Ok(None)
     }
 
     /// Moves to the next key in all sources.
@@ -144,7 +164,7 @@ impl Iterator for Scan<'_> {
                 self.merge.sources.clear();
                 return Some(Err(error.into()));
             }
-            if let Some(record) = record {
+            if let Some(record) = self.merge.deletions.keep(record) {
                 return Some(Ok(record));
             }
         }

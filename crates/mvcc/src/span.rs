@@ -1,4 +1,7 @@
-//! Methods of revisions and spans of keys.
+//! Methods of revisions and spans of keys, and sets of spans.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use bytes::Bytes;
 
@@ -72,6 +75,59 @@ impl KeySpan {
 
     pub(crate) fn is_before_end(&self, key: &[u8]) -> bool {
         self.end.as_ref().is_none_or(|end| key < end)
+    }
+
+    /// The part from `start` on. It may be empty.
+    pub(crate) fn from(&self, start: &Bytes) -> Self {
+        Self { start: start.max(&self.start).clone(), end: self.end.clone() }
+    }
+}
+
+/// A union of spans. An insertion and a lookup take logarithmic time.
+#[derive(Clone, Debug, Default)]
+pub struct SpanSet {
+    /// The start and the end of each span. They are not empty, and do not touch each other.
+    spans: BTreeMap<Bytes, Option<Bytes>>,
+}
+
+impl SpanSet {
+    /// Adds a span. Returns the parts of it that were not in the set, in key order.
+    pub fn insert(&mut self, span: &KeySpan) -> Vec<KeySpan> {
+        let mut added = Vec::new();
+        if span.is_empty() {
+            return added;
+        }
+        let reaches = |end: &Option<Bytes>, key: &Bytes| end.as_ref().is_none_or(|end| end >= key);
+        let before = self.last_up_to(&span.start).filter(|(_, end)| reaches(end, &span.start));
+        let first = before.map_or(&span.start, |(start, _)| start).clone();
+        let (mut from, mut last) = (Some(span.start.clone()), span.end.clone());
+        while let Some((start, _)) = self.spans.range::<Bytes, _>(&first..).next()
+            && reaches(&span.end, start)
+            && let Some((start, end)) = self.spans.remove_entry(&start.clone())
+        {
+            added.extend(from.map(|from| KeySpan::new(from, start)));
+            last = last.zip(end.clone()).map(|(one, other)| one.max(other));
+            from = end;
+        }
+        added.extend(from.map(|start| KeySpan { start, end: span.end.clone() }));
+        added.retain(|span| !span.is_empty());
+        self.spans.insert(first, last);
+        added
+    }
+
+    /// Whether one of the spans contains `key`.
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.last_up_to(key).is_some_and(|(_, end)| end.as_ref().is_none_or(|end| key < end))
+    }
+
+    /// The union as spans that do not touch each other, in key order.
+    pub fn spans(&self) -> impl Iterator<Item = KeySpan> {
+        self.spans.iter().map(|(start, end)| KeySpan { start: start.clone(), end: end.clone() })
+    }
+
+    fn last_up_to(&self, key: &[u8]) -> Option<(&Bytes, &Option<Bytes>)> {
+        self.spans.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()
     }
 }
 

@@ -46,9 +46,11 @@ pub struct Limits {
     pub events_row_bytes: usize,
     /// The approximate number of changes that one step of [`State::collect`] reads.
     pub collect_changes: usize,
+    /// The approximate size of the keys that one step of [`State::collect`] reads.
+    pub collect_bytes: usize,
     /// The approximate size of one write of an import.
     pub import_write_bytes: usize,
-    /// The longest row that an import accepts. A row contains a key and its value, or the keys of one commit.
+    /// The longest row that an import accepts. A row contains a key and its value, or some keys of events.
     pub import_row_bytes: usize,
     /// The initial number of slots in the index of a memtable, as a power of 2, at most 24. The index grows with its
     /// keys, and begins with more slots after a memtable with many keys. Each initial slot takes 4 bytes.
@@ -61,6 +63,7 @@ impl Default for Limits {
             checkpoint_write_bytes: 64 * 1024 * 1024,
             events_row_bytes: 64 * 1024,
             collect_changes: 8 * 1024,
+            collect_bytes: 4 * 1024 * 1024,
             import_write_bytes: 8 * 1024 * 1024,
             import_row_bytes: 64 * 1024 * 1024,
             memtable_root_bits: 14,
@@ -202,6 +205,13 @@ impl<E: Engine> State<E> {
         self.now.levels.frozen.as_ref().map_or(0, |frozen| frozen.bytes())
     }
 
+    /// Whether the running checkpoint writes span deletions. It may then add much more to the engine than
+    /// [`State::frozen_bytes`].
+    #[must_use]
+    pub fn is_writing_span_deletions(&self) -> bool {
+        self.now.levels.frozen.as_ref().is_some_and(|frozen| frozen.deletions().next().is_some())
+    }
+
     /// The uncompressed size of the state's rows in the engine, in bytes.
     ///
     /// # Errors
@@ -299,8 +309,8 @@ impl<E: Engine> State<E> {
             applied: now.applied,
             revision: now.revision,
             compacted: now.compacted,
-            collected: disk.mark.collected,
             live_keys: now.live_keys,
+            ..disk.mark
         };
         let frozen = Arc::clone(&now.levels.active);
         let levels = Levels {

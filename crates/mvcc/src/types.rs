@@ -55,4 +55,39 @@ pub struct Commit {
     /// The changes, in the order of the transaction's operations. A key occurs only once, with two exceptions: it may
     /// be deleted twice, and its deletion may be followed directly by a new version.
     pub changes: Vec<Change>,
+    /// Further deletions, whose keys are too many to name.
+    pub span_deletions: Option<Box<SpanDeletions>>,
+}
+
+impl Commit {
+    /// A commit that names all its keys.
+    #[must_use]
+    pub fn new(revision: Revision, changes: Vec<Change>) -> Self {
+        Self { revision, changes, span_deletions: None }
+    }
+
+    /// Whether `changes` is incomplete. [`View::events`](crate::View::events) returns all changes, in parts.
+    #[must_use]
+    pub fn is_large(&self) -> bool {
+        self.span_deletions.is_some()
+    }
+
+    /// The number of changes, including those that are not named.
+    #[must_use]
+    pub fn change_count(&self) -> u64 {
+        self.changes.len() as u64 + self.span_deletions.as_ref().map_or(0, |spans| spans.keys)
+    }
+}
+
+/// Deletes all keys in some spans that are live before the commit, except those that the commit names.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SpanDeletions {
+    /// The spans in the order of the operations, each with the number of named changes before it. They may overlap.
+    pub spans: Vec<(usize, KeySpan)>,
+    /// Deletes only the keys of this lease. The state finds them in the [index of leases](crate::attached).
+    pub lease: Option<LeaseId>,
+    /// The number of deleted keys. It must be exact.
+    pub keys: u64,
+    /// The approximate memory that it would take to name them.
+    pub bytes: u64,
 }

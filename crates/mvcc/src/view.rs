@@ -15,10 +15,11 @@ use bytes::Bytes;
 
 use crate::chain::Newest;
 use crate::counts::Counts;
+use crate::deletion::{Deletion, Deletions};
 use crate::disk::Disk;
 use crate::engine::{EngineError, Table};
 use crate::error::ReadError;
-use crate::events::Events;
+use crate::events::{EventPosition, Events};
 use crate::layout::meta_row;
 use crate::memtable::{Memtable, record_of, stamp};
 use crate::meta::MetaScan;
@@ -44,6 +45,32 @@ impl Levels {
     /// The memtables, newest first.
     pub(crate) fn memtables(&self) -> impl Iterator<Item = &Memtable> {
         std::iter::once(&*self.active).chain(self.frozen.as_deref())
+    }
+
+    pub(crate) fn oldest_first(&self) -> impl Iterator<Item = &Memtable> {
+        self.frozen.as_deref().into_iter().chain([&*self.active])
+    }
+
+    /// All span deletions, the oldest first. They may be newer than a view.
+    pub(crate) fn deletions(&self) -> impl Iterator<Item = &Deletion> {
+        self.oldest_first().flat_map(Memtable::deletions)
+    }
+
+    pub(crate) fn merge(
+        &self,
+        span: &KeySpan,
+        at: Revision,
+        back: bool,
+    ) -> Result<Merge<'_>, EngineError> {
+        let mut sources = self.memtable_sources(span, at, back);
+        sources.extend(self.disk.cursors(span, at, back)?.into_iter().map(Source::Disk));
+        Ok(Merge::new(sources, Deletions::at(self, at), back))
+    }
+
+    fn memtable_sources(&self, span: &KeySpan, at: Revision, back: bool) -> Vec<Source<'_>> {
+        let newest =
+            self.memtables().map(|memtable| Newest::new(&memtable.versions, span, stamp(at), back));
+        newest.map(Source::Memtable).collect()
     }
 }
 
@@ -162,12 +189,13 @@ impl View {
     }
 
     fn find(&self, key: &[u8], at: Revision) -> Result<Option<Record>, EngineError> {
-        for memtable in self.published.levels.memtables() {
-            if let Some(found) = memtable.versions.get(key, stamp(at)) {
-                return Ok(record_of(&found.value));
-            }
-        }
-        self.published.levels.disk.get(key, at)
+        let levels = self.levels();
+        let found = levels.memtables().find_map(|memtable| memtable.versions.get(key, stamp(at)));
+        let record = match found {
+            Some(found) => record_of(&found.value),
+            None => levels.disk.get(key, at)?,
+        };
+        Ok(Deletions::at(levels, at).keep(record))
     }
 
     /// The records of `span` that are live at `at`, in key order.
@@ -261,7 +289,7 @@ impl View {
         while let Some(commit) = commits.next_keys()? {
             changes += commit.changes.len();
             self.visit(commit.changes.iter().map(|change| change.key.len()).sum())?;
-            if changes > CHANGES_SINCE_COUNT_MAX {
+            if changes > CHANGES_SINCE_COUNT_MAX || commit.continues {
                 return Ok(None);
             }
             // A commit can change a key twice. Only the last change counts.
@@ -281,7 +309,7 @@ impl View {
 
     fn count_anew(&self, span: &KeySpan, at: Revision) -> Result<u64, ReadError> {
         let levels = &self.published.levels;
-        if levels.disk.latest_suffices(at) {
+        if levels.disk.latest_suffices(at) && Deletions::at(levels, at).is_empty() {
             return self.count_latest(span, at);
         }
         let mut merge = self.merge(span, at, false)?;
@@ -294,14 +322,22 @@ impl View {
         Ok(count)
     }
 
-    /// The commits of a range of revisions, in order. The range may start at [`View::compacted`], and may end after the
+    /// The commits of a range of revisions, in order and in parts. The range may start at [`View::compacted`], and may end after the
     /// newest revision.
     ///
     /// # Errors
     /// [`ReadError::Compacted`] if the range starts below [`View::compacted`]; errors of the engine.
     pub fn events(&self, range: RangeInclusive<Revision>) -> Result<Events<'_>, ReadError> {
         let (from, to) = range.into_inner();
-        if from < self.compacted() {
+        self.events_from(from.into(), to)
+    }
+
+    /// Like [`View::events`], from the [position](Events::position) at which an earlier reader has stopped.
+    ///
+    /// # Errors
+    /// See [`View::events`].
+    pub fn events_from(&self, from: EventPosition, to: Revision) -> Result<Events<'_>, ReadError> {
+        if from.revision() < self.compacted() {
             return Err(ReadError::Compacted { compacted: self.compacted() });
         }
         Ok(Events::new(&self.published.levels, from, to.min(self.revision())))
@@ -322,13 +358,14 @@ impl View {
     /// # Errors
     /// Those of the engine.
     pub fn meta_get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
-        let sequence = self.published.sequence;
-        for memtable in self.published.levels.memtables() {
-            if let Some(found) = memtable.meta.get(key, sequence) {
-                return Ok(found.value.clone());
-            }
-        }
-        Ok(self.published.levels.disk.snapshot.get(Table::Meta, &meta_row(key))?)
+        let (levels, sequence) = (self.levels(), self.published.sequence);
+        let found = levels.memtables().find_map(|memtable| memtable.meta.get(key, sequence));
+        let written = found.map_or(0, |found| found.stamp);
+        Ok(match found {
+            _ if Deletions::up_to_batch(levels, sequence).removes(key, written) => None,
+            Some(found) => found.value.clone(),
+            None => levels.disk.snapshot.get(Table::Meta, &meta_row(key))?,
+        })
     }
 
     /// The meta keys that start with `prefix`, and their values, in key order.
@@ -377,23 +414,14 @@ impl View {
     fn merge(&self, span: &KeySpan, at: Revision, back: bool) -> Result<Merge<'_>, ReadError> {
         self.check(at)?;
         self.visit(0)?;
-        let mut sources = self.memtable_sources(span, at, back);
-        let cursors = self.published.levels.disk.cursors(span, at, back)?;
-        sources.extend(cursors.into_iter().map(Source::Disk));
-        Ok(Merge::new(sources, back))
-    }
-
-    fn memtable_sources(&self, span: &KeySpan, at: Revision, back: bool) -> Vec<Source<'_>> {
-        let memtables = self.published.levels.memtables();
-        let newest =
-            memtables.map(|memtable| Newest::new(&memtable.versions, span, stamp(at), back));
-        newest.map(Source::Memtable).collect()
+        Ok(self.levels().merge(span, at, back)?)
     }
 
     /// Counts the rows of `Latest` without copying them, and corrects the count by the keys in the memtables.
     fn count_latest(&self, span: &KeySpan, at: Revision) -> Result<u64, ReadError> {
         self.visit(0)?;
-        let mut memtables = Merge::new(self.memtable_sources(span, at, false), false);
+        let sources = self.levels().memtable_sources(span, at, false);
+        let mut memtables = Merge::new(sources, Deletions::default(), false);
         let mut count = 0;
         let mut failed = None;
         if !span.is_empty() {

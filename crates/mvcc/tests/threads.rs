@@ -20,7 +20,7 @@ fn next(state: &State<MemEngine>) -> Batch {
     let revision = state.revision().next();
     let value = revision.0.to_be_bytes();
     let changes = (0..KEYS).map(|key| put(&[key], 2, revision.0, revision.0 - 1, &value));
-    let commit = Some(Arc::new(Commit { revision, changes: changes.collect() }));
+    let commit = Some(Arc::new(Commit::new(revision, changes.collect())));
     let meta = vec![(Bytes::from("revision"), Some(Bytes::copy_from_slice(&value)))];
     let compact = (revision.0 % 50 == 0).then_some(Revision(revision.0 - 20));
     Batch { index: state.applied().index + 1, term: 1, commit, meta, compact }

@@ -225,8 +225,8 @@ impl Metrics {
         for commit in commits {
             let written = commit.changes.iter().filter(|change| change.record.is_some()).count();
             puts += written as u64;
-            deletions += (commit.changes.len() - written) as u64;
-            txns += u64::from(commit.changes.len() > 1);
+            deletions += commit.change_count() - written as u64;
+            txns += u64::from(commit.change_count() > 1);
         }
         self.puts.inc_by(puts);
         self.deletions.inc_by(deletions);

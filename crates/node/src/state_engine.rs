@@ -239,7 +239,7 @@ mod tests {
         let revision = state.revision().next();
         let record = Some(Record::new(&KEY, revision, revision, 1, value, None));
         let changes = vec![Change { key: KEY, record }];
-        let commit = Some(Arc::new(Commit { revision, changes }));
+        let commit = Some(Arc::new(Commit::new(revision, changes)));
         state.apply(Batch { index, term: 1, commit, ..Batch::default() });
         state.freeze().unwrap().run().unwrap();
     }

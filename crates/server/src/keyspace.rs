@@ -284,7 +284,10 @@ impl<B: Backend> Keyspace<B> {
 
     fn announce(&self, commit: Option<Arc<Commit>>) {
         // Sending fails if no request waits. This is not an error.
-        let _ = self.changes.get().map(|changes| changes.send(commit));
+        let _ = self
+            .changes
+            .get()
+            .map(|changes| changes.send(commit.filter(|commit| !commit.is_large())));
     }
 
     /// Lets this thread receive all commits from now on, until it closes the keyspace. Only streams and waiting requests need

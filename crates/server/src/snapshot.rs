@@ -160,12 +160,17 @@ fn write_versions(
         put(&Version { revision: RevisionKey { main, sub, tombstone: false }, encoded })?;
     }
     let mut commits = view.events(view.compacted().max(Revision(1))..=view.revision())?;
+    let mut written = BTreeMap::new();
     while let Some(commit) = commits.next_keys().map_err(ReadError::from)? {
-        let (main, mut written) = (commit.revision.0, BTreeMap::new());
+        let main = commit.revision.0;
+        if commit.offset == 0 {
+            written.clear();
+        }
         while let Some(record) = next_before(commit.revision.next())? {
             written.insert(record.key(), record.encoded);
         }
-        for (sub, EventKey { key, deleted }) in (0..).zip(commit.changes) {
+        for (sub, EventKey { key, deleted }) in (commit.offset.cast_signed()..).zip(commit.changes)
+        {
             let encoded = match deleted {
                 true => prost::Message::encode_to_vec(&proto::mvccpb::KeyValue {
                     key,

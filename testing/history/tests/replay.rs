@@ -184,9 +184,8 @@ fn an_unknown_revocation_explains_the_early_end() {
     assert!(report.breaks(Rule::LeaseEarly), "{report}");
 }
 
-/// If the size of log entries is limited, a lease with many keys ends in several commits. Otherwise it ends in one.
 #[test]
-fn a_lease_ends_in_parts_only_if_allowed() {
+fn a_lease_ends_in_one_commit() {
     let mut history = lease_granted_again(2_100);
     let put = |key: &str, value: &str| {
         let change = Change::Put {
@@ -222,18 +221,9 @@ fn a_lease_ends_in_parts_only_if_allowed() {
     let put = history.operations.last_mut().unwrap();
     put.call = Call::Txn(txn);
     put.outcome = Outcome::Unknown;
-    let in_parts = Settings { lease_ends_in_parts: true, ..Settings::default() };
     history.commits = ends("a", "b");
-    let report = check(&history, &in_parts);
-    assert!(report.is_clean(), "{report}");
-    assert_eq!((report.seen.lease_ends, report.seen.lease_parts), (2, 1));
     let report = check(&history, &Settings::default());
     assert!(report.breaks(Rule::CommitUnexplained), "{report}");
-    history.commits = ends("b", "a");
-    assert!(
-        check(&history, &in_parts).breaks(Rule::CommitUnexplained),
-        "the keys are out of order"
-    );
 }
 
 /// A history can be serialized and read again.

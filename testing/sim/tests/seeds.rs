@@ -36,8 +36,7 @@ fn seeds_are_clean_and_contain_all_events() {
     assert!(missing.is_empty(), "these events have not occurred: {missing:?}");
 }
 
-/// With short entries, leases with many keys expire in parts, even if the leader changes. A request deletes any number of
-/// keys, and all members delete the same.
+/// Even with short entries, a request or an expired lease deletes any number of keys, and all members delete the same.
 #[test]
 fn entries_need_not_name_all_deleted_keys() {
     let mut tally = Tally::default();
@@ -56,9 +55,9 @@ fn entries_need_not_name_all_deleted_keys() {
         }
         tally.merge(&outcome.tally);
     }
-    let parts = tally.of("judged: part of a lease revocation");
+    let leases = tally.of("lease with more keys than an entry can name");
     let large = tally.of("deletion of more keys than an entry can name");
-    assert!(parts > 10 && large > 10, "{parts} parts, {large} large deletions");
+    assert!(leases > 10 && large > 10, "{leases} leases, {large} large deletions");
 }
 
 /// If clocks stand still during pauses, a leader with a range lease can return stale data. If a quorum confirms the

@@ -285,6 +285,11 @@ flags! {
             move_bytes_per_second: "move-bytes-per-second" "QUORATE_MOVE_BYTES_PER_SECOND" u64;
             /// Maximum number of keyspaces, without default [default: 100000]
             max_keyspaces: "max-keyspaces" "QUORATE_MAX_KEYSPACES" u64;
+            /// Maximum number of leases in each keyspace [default: 250000]
+            max_leases: "max-leases" "QUORATE_MAX_LEASES" u64;
+            /// Maximum size of the users, roles and permissions of each keyspace. Each counts with its names and keys, and 32
+            /// bytes more [default: 4194304]
+            max_user_bytes: "max-user-bytes" "QUORATE_MAX_USER_BYTES" u64;
         }
         switches {
             /// Reject membership changes that would lose the quorum [default: true]

@@ -285,6 +285,8 @@ fn limits(config: &StartConfig) -> etcd::Limits {
         max_txn_ops: config.limits.txn_ops_max,
         max_learners: config.limits.learners_max,
         keyspaces_max: config.limits.keyspaces_max,
+        leases_max: config.limits.leases_max,
+        accounts_bytes_max: config.limits.accounts_bytes_max,
         max_request_bytes: config.limits.request_bytes_max,
         quota_bytes: config.limits.quota_bytes,
         strict_reconfig_check: config.strict_reconfig_check,

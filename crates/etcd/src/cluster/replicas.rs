@@ -64,7 +64,7 @@ impl<E: Engine> Machine<E> {
         let (view, limits) = (self.state.view(), &self.config.limits);
         let leading = self.leading.as_mut().ok_or(Error::NotLeader)?;
         let state = Draft::new(&view, Some(&leading.overlay));
-        leading.keyspace.authorize(&state, command)?;
+        leading.keyspace.checks.authorize(&state, command)?;
         let (leader, rows) = (self.config.member_id, member::rows(&state)?);
         let mut members = Membership { leader, limits, facts: &self.facts, rows };
         let Some(row) = members.rows.get(&id).filter(|row| !row.removed).cloned() else {
@@ -94,7 +94,7 @@ impl<E: Engine> Machine<E> {
         let mut draft = leading.draft(&view, limits);
         member::set(&mut draft, id, &MemberRow { leaving: true, ..row });
         let write_batch = draft.finish(leading.term)?;
-        Ok(Removal::Begins(leading.propose(write_batch, None)))
+        Ok(Removal::Begins(leading.propose(write_batch)))
     }
 
     /// Returns the write batch for a change of this range's replicas, which the caller must propose. The change is based
@@ -114,7 +114,7 @@ impl<E: Engine> Machine<E> {
         }
         draft.set(Bytes::from_static(meta::GENERATION), Some(generation.encode_to_vec().into()));
         let write_batch = draft.finish(leading.term)?;
-        Ok(Some(leading.propose(write_batch, None)))
+        Ok(Some(leading.propose(write_batch)))
     }
 
     /// A write batch for the recovery of the system range: it removes the `lost` members, and makes this one a voter.

@@ -7,7 +7,7 @@ use mvcc::LeaseId;
 
 use super::alarm::{self, Alarms};
 use super::auth::Permissions;
-use super::lease::{self, Revocation};
+use super::lease;
 use crate::error::Error;
 use crate::kv::draft::Draft;
 use crate::kv::write_batch::WriteBatch;
@@ -69,6 +69,8 @@ pub(crate) struct LeaseFacts {
     pub(super) left: Option<Duration>,
     /// The leases in the order of their deadlines, if the request lists them.
     pub(super) by_deadline: Vec<LeaseId>,
+    /// The number of leases, including those whose grant is in flight.
+    pub(super) leases: usize,
     /// A random number for the ID of a new lease.
     pub(super) id_seed: u64,
 }
@@ -80,8 +82,8 @@ pub(crate) enum LeaseEvent {
     Granted { id: LeaseId, ttl_s: i64 },
     /// The time of the lease starts again now. This needs no proposal.
     Renewed { id: LeaseId, ttl_s: i64 },
-    /// The deadline is removed now. A partial revocation continues when the proposal is applied.
-    Revoked(LeaseId, Revocation),
+    /// The deadline is removed now.
+    Revoked(LeaseId),
 }
 
 /// See the module.
@@ -96,10 +98,39 @@ pub(crate) struct Leader {
     seed: u64,
     /// The number of grants that this leader has evaluated.
     grants: u64,
+    /// The number of grants in flight.
+    granting: usize,
+    pub(crate) checks: Checks,
+}
+
+/// Caches what the admission of a request needs from the state.
+#[derive(Default)]
+pub(crate) struct Checks {
     /// The active alarms, including proposals in flight; `None` if they must be read from the state.
     alarms: Option<Alarms>,
     /// The users and roles, including proposals in flight. Idle ranges have none.
     permissions: Option<Box<Permissions>>,
+}
+
+impl Checks {
+    /// Rejects a write if an active alarm forbids it.
+    pub(crate) fn check_alarms(&mut self, state: &Draft<'_>, grows: bool) -> Result<(), Error> {
+        let alarms = self.alarms.map_or_else(|| alarm::active(state), Ok)?;
+        self.alarms = Some(alarms);
+        if alarms.corrupt {
+            return Err(Error::Corrupt);
+        }
+        if alarms.no_space && grows { Err(Error::NoSpace) } else { Ok(()) }
+    }
+
+    /// Rejects a request if its caller has no permission for it.
+    pub(crate) fn authorize(&mut self, state: &Draft<'_>, command: &Command) -> Result<(), Error> {
+        self.permissions.get_or_insert_default().authorize_in(state, command)
+    }
+}
+
+fn is_grant(event: Option<LeaseEvent>) -> bool {
+    matches!(event, Some(LeaseEvent::Granted { .. }))
 }
 
 impl Leader {
@@ -115,7 +146,7 @@ impl Leader {
         for (id, row) in lease::all(state)? {
             let ttl = lease::ttl(row.ttl_s) + limits.lease_extension;
             // broken ExpiresLeasesOnLeaderChange: let ttl = Duration::ZERO;
-            deadlines.set(id, if row.revoking { now } else { now + ttl });
+            deadlines.set(id, now + ttl);
         }
         Ok(Self {
             deadlines,
@@ -124,9 +155,14 @@ impl Leader {
             not_before: Duration::ZERO,
             seed: lease::mix(seed),
             grants: 0,
-            alarms: None,
-            permissions: None,
+            granting: 0,
+            checks: Checks::default(),
         })
+    }
+
+    /// The number of leases, including those whose grant is in flight.
+    pub(crate) fn lease_count(&self) -> usize {
+        self.deadlines.by_lease.len() + self.granting
     }
 
     /// The facts for a request that has waited since `received`.
@@ -148,26 +184,12 @@ impl Leader {
             Request::LeaseLeases(_) => facts.by_deadline = self.deadlines.in_order().collect(),
             Request::LeaseGrant(_) => {
                 self.grants += 1;
+                facts.leases = self.lease_count();
                 facts.id_seed = lease::mix(self.seed ^ self.grants);
             }
             _ => {}
         }
         facts
-    }
-
-    /// Rejects a write if an active alarm forbids it.
-    pub(crate) fn check_alarms(&mut self, state: &Draft<'_>, grows: bool) -> Result<(), Error> {
-        let alarms = self.alarms.map_or_else(|| alarm::active(state), Ok)?;
-        self.alarms = Some(alarms);
-        if alarms.corrupt {
-            return Err(Error::Corrupt);
-        }
-        if alarms.no_space && grows { Err(Error::NoSpace) } else { Ok(()) }
-    }
-
-    /// Rejects a request if its caller has no permission for it.
-    pub(crate) fn authorize(&mut self, state: &Draft<'_>, command: &Command) -> Result<(), Error> {
-        self.permissions.get_or_insert_default().authorize_in(state, command)
     }
 
     /// A request was evaluated, and needs no proposal.
@@ -186,41 +208,43 @@ impl Leader {
         let changes_users = write_batch.auth_row().is_some();
         // broken KeepsRevokedPermissions: let changes_users = false;
         if changes_users {
-            self.permissions = None;
+            self.checks.permissions = None;
         }
         if write_batch.commit.is_none()
             && write_batch.rows.iter().any(|(key, _)| key.starts_with(meta::ALARMS))
         {
-            self.alarms = None;
+            self.checks.alarms = None;
         }
         let removed = match event {
-            Some(LeaseEvent::Revoked(id, _)) => self.deadlines.remove(id),
+            Some(LeaseEvent::Revoked(id)) => self.deadlines.remove(id),
             _ => None,
         };
+        self.granting += usize::from(is_grant(event));
         self.in_flight.push_back((event, removed));
     }
 
     /// Raft has rejected the newest proposal.
     pub(crate) fn retract(&mut self) {
         let last = self.in_flight.pop_back().expect("there are enough proposals in flight");
-        if let (Some(LeaseEvent::Revoked(id, _)), Some(deadline)) = last {
+        self.granting -= usize::from(is_grant(last.0));
+        if let (Some(LeaseEvent::Revoked(id)), Some(deadline)) = last {
             self.deadlines.set(id, deadline);
             self.not_before = self.last_expiry + REPROPOSE_AFTER;
         }
-        (self.alarms, self.permissions) = (None, None);
+        self.checks = Checks::default();
     }
 
     /// The oldest proposal was applied.
     pub(crate) fn applied(&mut self, now: Duration) {
         let (event, _) = self.in_flight.pop_front().expect("this leader proposed the entry");
         self.not_before = Duration::ZERO;
+        self.granting -= usize::from(is_grant(event));
         match event {
             Some(LeaseEvent::Granted { id, ttl_s }) => {
                 self.deadlines.set(id, now + lease::ttl(ttl_s))
             }
             // The lease has a deadline again if its grant was applied after the revocation was evaluated.
-            Some(LeaseEvent::Revoked(id, Revocation::Complete)) => drop(self.deadlines.remove(id)),
-            Some(LeaseEvent::Revoked(id, Revocation::Partial)) => self.deadlines.set(id, now),
+            Some(LeaseEvent::Revoked(id)) => drop(self.deadlines.remove(id)),
             Some(LeaseEvent::Renewed { .. }) => unreachable!("a renewal writes nothing"),
             None => {}
         }

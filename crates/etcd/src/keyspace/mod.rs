@@ -14,7 +14,7 @@ use bytes::Bytes;
 use mvcc::{LeaseId, Revision};
 use proto::etcdserverpb as pb;
 
-pub(crate) use leader::{Leader, LeaseEvent, LeaseFacts};
+pub(crate) use leader::{Checks, Leader, LeaseEvent, LeaseFacts};
 
 use crate::error::Error;
 use crate::kv::draft::Draft;
@@ -22,7 +22,6 @@ use crate::kv::txn::lease_id;
 use crate::limits::Limits;
 use crate::meta;
 use crate::request::{Request, Response, header};
-use lease::Revocation;
 
 /// A response, and how the request changes the deadline of a lease.
 pub(crate) type Executed = Result<(Response, Option<LeaseEvent>), Error>;
@@ -38,7 +37,7 @@ pub(crate) fn evaluate(
         Request::LeaseGrant(request) => return grant(draft, request, facts, limits),
         Request::LeaseRevoke(request) => return revoke(draft, request.id),
         Request::LeaseKeepAlive(request) => {
-            return keep_alive(draft, LeaseId(request.id), facts, limits);
+            return keep_alive(draft, LeaseId(request.id), facts);
         }
         Request::LeaseTimeToLive(request) => lease::time_to_live(draft, *request, facts.left)?,
         Request::LeaseLeases(_) => lease::list(draft, facts.by_deadline.iter().copied())?,
@@ -73,36 +72,30 @@ fn grant(
     limits: &Limits,
 ) -> Executed {
     let id = lease_id(request.id).map_or_else(|| lease::free_id(draft, facts.id_seed), Ok)?;
-    let ttl_s = lease::grant(draft, request, id, limits)?;
+    let ttl_s = lease::grant(draft, request, id, facts.leases, limits)?;
     let header = header(draft.base());
     let response = pb::LeaseGrantResponse { header, id: id.0, ttl: ttl_s, error: String::new() };
     Ok((Response::LeaseGrant(response), Some(LeaseEvent::Granted { id, ttl_s })))
 }
 
-/// Revokes a lease completely, because the response confirms that all its keys are deleted.
 fn revoke(draft: &mut Draft<'_>, id: i64) -> Executed {
     let id = lease_id(id).ok_or(Error::LeaseNotFound)?;
-    lease::revoke(draft, id)?;
+    let event = expire(draft, id)?;
     let response = pb::LeaseRevokeResponse { header: header(draft.revision()) };
-    Ok((Response::LeaseRevoke(response), Some(LeaseEvent::Revoked(id, Revocation::Complete))))
+    Ok((Response::LeaseRevoke(response), Some(event)))
 }
 
-fn keep_alive(draft: &mut Draft<'_>, id: LeaseId, facts: &LeaseFacts, limits: &Limits) -> Executed {
+fn keep_alive(draft: &mut Draft<'_>, id: LeaseId, facts: &LeaseFacts) -> Executed {
     let header = header(draft.base());
     let (ttl, event) = match lease::find(draft, id)? {
         None => (0, None),
-        Some(_) if facts.is_expired => (0, Some(expire(draft, id, limits)?)),
+        Some(_) if facts.is_expired => (0, Some(expire(draft, id)?)),
         Some(row) => (row.ttl_s, Some(LeaseEvent::Renewed { id, ttl_s: row.ttl_s })),
     };
     Ok((Response::LeaseKeepAlive(pb::LeaseKeepAliveResponse { header, id: id.0, ttl }), event))
 }
 
-/// Revokes an expired lease, or as many of its keys as fit into a write batch.
-pub(crate) fn expire(
-    draft: &mut Draft<'_>,
-    id: LeaseId,
-    limits: &Limits,
-) -> Result<LeaseEvent, Error> {
-    draft.limit_bytes(limits.write_batch_bytes_max);
-    Ok(LeaseEvent::Revoked(id, lease::revoke_within_limit(draft, id)?))
+/// Deletes a lease and its keys.
+pub(crate) fn expire(draft: &mut Draft<'_>, id: LeaseId) -> Result<LeaseEvent, Error> {
+    lease::revoke(draft, id).map(|()| LeaseEvent::Revoked(id))
 }

@@ -18,6 +18,15 @@ pub(crate) fn txn(request: &pb::TxnRequest) -> u64 {
     branch(&request.success).max(branch(&request.failure))
 }
 
+/// Whether a put of the transaction keeps its value, whose size the formula does not include.
+pub(crate) fn keeps_values(request: &pb::TxnRequest) -> bool {
+    request.success.iter().chain(&request.failure).any(|op| match &op.request {
+        Some(Op::RequestPut(request)) => request.ignore_value,
+        Some(Op::RequestTxn(request)) => keeps_values(request),
+        _ => false,
+    })
+}
+
 fn branch(ops: &[pb::RequestOp]) -> u64 {
     let cost = |op: &pb::RequestOp| match &op.request {
         Some(Op::RequestPut(request)) => put(request),

@@ -21,11 +21,14 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mvcc::{Change, Commit, KeySpan, LeaseId, ReadError, Record, Revision, View};
+use mvcc::{Change, Commit, KeySpan, LeaseId, ReadError, Record, Revision, SpanSet, View};
 
 use crate::error::Error;
+use crate::kv::budget::{Budget, SEARCH_BYTES, spend_bytes};
+use crate::kv::delete::Deleted;
 use crate::kv::overlay::Overlay;
-use crate::kv::write_batch::{NUMBERS_BYTES, WriteBatch, change_bytes, row_bytes};
+use crate::kv::write_batch::{NUMBERS_BYTES, WriteBatch, change_bytes, row_bytes, span_bytes};
+use crate::limits::Limits;
 use crate::meta;
 
 /// The version of a key that this request has written.
@@ -49,52 +52,21 @@ pub(crate) struct Draft<'a> {
     own: BTreeMap<Bytes, Own>,
     /// The changed keys, in the order of the changes. A key that was changed twice occurs twice.
     order: Vec<Bytes>,
+    pub(super) deleted: Deleted,
+    /// The memory up to which deletions name their keys.
+    pub(super) named_deletion_bytes: usize,
+    /// The size of the values that puts have kept.
+    pub(crate) kept_bytes: usize,
     rows: BTreeMap<Bytes, Option<Bytes>>,
     /// An upper bound for the size of the write batch so far. Each write counts, even if a later one replaces it.
     bytes: usize,
     bytes_max: usize,
     /// The last record that was read at the view's revision. An update compares a key, and then writes it.
     last_read: RefCell<Option<Record>>,
-    row_budget: Option<&'a RowBudget>,
+    budget: Option<&'a Budget>,
     keep: Option<&'a dyn Fn(usize) -> bool>,
     /// Without `keep`: how much more the response may contain; `None` after a refusal.
     response_bytes_left: Cell<Option<usize>>,
-}
-
-/// Limits the number of rows that a request may visit on a thread that other requests wait for. Once the budget is
-/// exhausted, the results of the draft are invalid.
-#[derive(Debug)]
-pub(crate) struct RowBudget {
-    left: Cell<usize>,
-    exhausted: Cell<bool>,
-}
-
-impl RowBudget {
-    pub(crate) fn new(rows: usize) -> Self {
-        Self { left: Cell::new(rows), exhausted: Cell::new(false) }
-    }
-
-    /// Whether the request needed more rows than it was allowed to visit.
-    pub(crate) fn is_exhausted(&self) -> bool {
-        self.exhausted.get()
-    }
-
-    fn spend(&self, rows: usize) -> Result<(), Error> {
-        match self.left.get().checked_sub(rows) {
-            Some(left) => {
-                self.left.set(left);
-                Ok(())
-            }
-            None => Err(self.exhaust()),
-        }
-    }
-
-    /// Returns an error to stop the evaluation. Clients never receive it.
-    fn exhaust(&self) -> Error {
-        self.left.set(0);
-        self.exhausted.set(true);
-        Error::RequestTooLarge
-    }
 }
 
 impl From<ReadError> for Error {
@@ -125,19 +97,22 @@ impl<'a> Draft<'a> {
             compacted,
             own: BTreeMap::new(),
             order: Vec::new(),
+            deleted: Deleted::default(),
+            named_deletion_bytes: usize::MAX,
+            kept_bytes: 0,
             rows: BTreeMap::new(),
             bytes: NUMBERS_BYTES,
             bytes_max: usize::MAX,
             last_read: RefCell::default(),
-            row_budget: None,
+            budget: None,
             keep: None,
             response_bytes_left: Cell::new(Some(usize::MAX)),
         }
     }
 
-    /// Limits the number of rows that the draft may visit.
-    pub(crate) fn with_row_budget(self, row_budget: &'a RowBudget) -> Self {
-        Self { row_budget: Some(row_budget), ..self }
+    /// Limits the work of the draft, if there is a budget.
+    pub(crate) fn with_budget(self, budget: Option<&'a Budget>) -> Self {
+        Self { budget, ..self }
     }
 
     /// Asks `keep` before a read keeps a record in memory: see [`read_within`](crate::read_within).
@@ -146,7 +121,12 @@ impl<'a> Draft<'a> {
     }
 
     pub(crate) fn may_keep(&self, record: &Record) -> bool {
-        let (bytes, left) = (record.encoded.len(), &self.response_bytes_left);
+        self.may_return(record.encoded.len())
+    }
+
+    /// Whether the response may contain one more item of this size.
+    pub(crate) fn may_return(&self, bytes: usize) -> bool {
+        let left = &self.response_bytes_left;
         if let Some(keep) = self.keep {
             return keep(bytes);
         }
@@ -165,10 +145,15 @@ impl<'a> Draft<'a> {
         self.response_bytes_left.get().map(|_| response).ok_or(Error::WriteReturnsTooMuch)
     }
 
-    /// Allows changes of keys, which receive this revision.
-    pub(crate) fn writing_at(self, revision: Revision) -> Self {
+    /// Allows changes of keys, which receive this revision, up to the limits for a write batch.
+    pub(crate) fn writing_at(self, revision: Revision, limits: &Limits) -> Self {
         assert!(revision > self.base, "a write follows all earlier ones");
-        Self { write_revision: Some(revision), ..self }
+        Self {
+            write_revision: Some(revision),
+            bytes_max: limits.write_batch_bytes_max,
+            named_deletion_bytes: limits.named_deletion_bytes(),
+            ..self
+        }
     }
 
     fn write_revision(&self) -> Revision {
@@ -180,14 +165,9 @@ impl<'a> Draft<'a> {
         Draft::new(self.view, self.overlay)
     }
 
-    /// Limits the size of the write batch.
-    pub(crate) fn limit_bytes(&mut self, bytes_max: usize) {
-        self.bytes_max = bytes_max;
-    }
-
-    /// The number of bytes that the write batch may still grow.
-    pub(crate) fn bytes_left(&self) -> Result<usize, Error> {
-        self.bytes_max.checked_sub(self.bytes).ok_or(Error::RequestTooLarge)
+    /// Fails if the write batch has become too large.
+    pub(crate) fn check_size(&self) -> Result<(), Error> {
+        if self.bytes > self.bytes_max { Err(Error::RequestTooLarge) } else { Ok(()) }
     }
 
     /// The applied state.
@@ -202,7 +182,27 @@ impl<'a> Draft<'a> {
 
     /// The revision that the request sees: the assigned one after its first write.
     pub(crate) fn revision(&self) -> Revision {
-        if self.order.is_empty() { self.base } else { self.write_revision() }
+        if self.changes_keys() { self.write_revision() } else { self.base }
+    }
+
+    fn changes_keys(&self) -> bool {
+        !self.order.is_empty() || !self.deleted.unnamed.spans.is_empty()
+    }
+
+    /// Whether the request has put this key, or deleted it by its name.
+    pub(super) fn has_written(&self, key: &[u8]) -> bool {
+        self.own.contains_key(key)
+    }
+
+    /// Ends an evaluation that does not run alone, so that a long-running operation repeats it.
+    pub(super) fn must_run_alone(&self) -> Result<(), Error> {
+        assert!(self.budget.is_some() || self.overlay.is_none(), "a short write has a budget");
+        self.budget.map_or(Ok(()), |budget| Err(budget.exhaust()))
+    }
+
+    /// The spans that the request has deleted, if a read at `at` sees them.
+    fn deleted_at(&self, at: Revision) -> Option<&SpanSet> {
+        (at > self.base && !self.deleted.unnamed.spans.is_empty()).then_some(&self.deleted.spans)
     }
 
     /// The oldest revision that can be read; 0 before any compaction.
@@ -219,12 +219,21 @@ impl<'a> Draft<'a> {
     }
 
     /// The version of `key` at `at`, which must not be compacted.
-    #[cfg_attr(feature = "broken", broken::variants)]
     pub(crate) fn get(&self, key: &[u8], at: Revision) -> Result<Option<Record>, Error> {
+        let record = self.find(key, at)?;
+        spend_bytes(SEARCH_BYTES + record.as_ref().map_or(0, |record| record.encoded.len()))?;
+        Ok(record)
+    }
+
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn find(&self, key: &[u8], at: Revision) -> Result<Option<Record>, Error> {
         if at > self.base
             && let Some(own) = self.own.get(key)
         {
             return Ok(own.record.clone());
+        }
+        if self.deleted_at(at).is_some_and(|spans| spans.contains(key)) {
+            return Ok(None);
         }
         let in_flight = self.overlay.and_then(|overlay| overlay.get(key, at));
         // broken IgnoresProposalsInFlight: let in_flight = None;
@@ -248,21 +257,22 @@ impl<'a> Draft<'a> {
 
     /// The records of `span` at `at`, in key order.
     pub(crate) fn scan(&self, span: &KeySpan, at: Revision) -> Result<Scan<'_>, Error> {
+        spend_bytes(SEARCH_BYTES)?;
         let mut lower = self.view.scan(span, at.min(self.view.revision()))?;
-        if let Some(row_budget) = self.row_budget {
+        if let Some(budget) = self.budget {
             // The number of rows that a read in the past must skip is not known in advance.
             if at < self.view.revision() {
-                return Err(row_budget.exhaust());
+                return Err(budget.exhaust());
             }
-            lower.look_at(row_budget.left.get());
+            lower.look_at(budget.rows_left.get());
         }
         let upper = self.upper(span, at).peekable();
-        Ok(Scan { lower, ahead: None, upper, row_budget: self.row_budget })
+        Ok(Scan { lower, ahead: None, upper, deleted: self.deleted_at(at), budget: self.budget })
     }
 
     /// The number of keys in `span` at `at`.
     pub(crate) fn count(&self, span: &KeySpan, at: Revision) -> Result<i64, Error> {
-        if self.row_budget.is_some() {
+        if self.budget.is_some() || self.deleted_at(at).is_some() {
             return self.scan(span, at)?.try_fold(0, |count, record| record.map(|_| count + 1));
         }
         let applied = at.min(self.view.revision());
@@ -279,7 +289,7 @@ impl<'a> Draft<'a> {
 
     /// Caches the number of keys in `span` at `at`, unless there are writes above the applied state.
     pub(crate) fn remember_count(&self, span: KeySpan, at: Revision, count: u64) {
-        if self.overlay.is_none() && self.own.is_empty() {
+        if self.overlay.is_none() && !self.changes_keys() {
             self.view.remember_count(span, at, count);
         }
     }
@@ -306,6 +316,11 @@ impl<'a> Draft<'a> {
 
     /// The value of a meta key.
     pub(crate) fn meta_get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        let value = self.meta_find(key)?;
+        spend_bytes(SEARCH_BYTES + value.as_ref().map_or(0, Bytes::len)).map(|()| value)
+    }
+
+    fn meta_find(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         if let Some(own) = self.rows.get(key) {
             return Ok(own.clone());
         }
@@ -333,7 +348,8 @@ impl<'a> Draft<'a> {
         &self,
         span: KeySpan,
     ) -> Result<impl Iterator<Item = Result<(Bytes, Bytes), Error>>, Error> {
-        let lower = Rows { rows: self.view.meta_span(&span)?, row_budget: self.row_budget };
+        spend_bytes(SEARCH_BYTES)?;
+        let lower = Rows { rows: self.view.meta_span(&span)?, budget: self.budget };
         let mut lower = lower.peekable();
         let end = span.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let own = self.rows.range::<[u8], _>((Bound::Included(&span.start[..]), end));
@@ -350,10 +366,17 @@ impl<'a> Draft<'a> {
                     (None, Some(_)) => {}
                     _ => return lower.next(),
                 }
+                if let Some(Err(error)) = self.budget.map(|budget| budget.spend_rows(1)) {
+                    return Some(Err(error));
+                }
                 if let Some((key, Some(value))) = upper.next() {
                     return Some(Ok((key.clone(), value.clone())));
                 }
             }
+        })
+        .map(|row| {
+            let (key, value) = row?;
+            spend_bytes(key.len() + value.len()).map(|()| (key, value))
         }))
     }
 
@@ -364,26 +387,41 @@ impl<'a> Draft<'a> {
         previous: Option<&Record>,
         value: &[u8],
         lease: Option<LeaseId>,
-    ) {
+    ) -> Result<(), Error> {
         let revision = self.write_revision();
         let create_revision = previous.map_or(revision, |previous| previous.create_revision);
         let version = previous.map_or(0, |previous| previous.version) + 1;
         let record = Record::new(key, create_revision, revision, version, value, lease);
         self.attach(key, previous.and_then(|previous| previous.lease), lease);
         // The memtable keeps the key. That of the request would keep the whole buffer of its connection in memory.
-        self.change(record.key(), previous.is_some(), Some(record));
-    }
-
-    /// The number of bytes that [`Draft::delete`] adds to the write batch.
-    pub(crate) fn deletion_bytes(key: &[u8], lease: Option<LeaseId>) -> usize {
-        let detached = lease.map_or(0, |lease| row_bytes(&meta::attached(lease, key), None));
-        change_bytes(key.len()) + detached
+        let name = record.key();
+        // The commit names the deletion of a key that it creates again, so the span deletion no longer counts it.
+        let was_in_span = self.deleted_at(revision).is_some_and(|spans| spans.contains(key))
+            && !self.has_written(key)
+            && self.view.get(key, self.base)?.is_some();
+        if was_in_span {
+            self.deleted.unnamed.keys -= 1;
+            self.bytes += change_bytes(key.len());
+        }
+        self.change(name, previous.is_some() || was_in_span, Some(record));
+        self.check_size()
     }
 
     /// Deletes a key that exists, and is attached to `lease`.
     pub(crate) fn delete(&mut self, key: Bytes, lease: Option<LeaseId>) {
         self.attach(&key, lease, None);
         self.change(key, true, None);
+    }
+
+    /// Deletes the keys of a span that the request has not written. `bytes` is the memory that their names would need.
+    pub(super) fn delete_span(&mut self, span: KeySpan, keys: u64, bytes: u64) {
+        assert!(self.overlay.is_none(), "all replicas find these keys in their applied state");
+        let Deleted { unnamed, spans, .. } = &mut self.deleted;
+        self.bytes += span_bytes(&span);
+        spans.insert(&span);
+        unnamed.spans.push((self.order.len(), span));
+        unnamed.keys += keys;
+        unnamed.bytes += bytes;
     }
 
     fn change(&mut self, key: Bytes, existed: bool, record: Option<Record>) {
@@ -420,7 +458,7 @@ impl<'a> Draft<'a> {
 
     /// Whether the request has written nothing.
     pub(crate) fn is_clean(&self) -> bool {
-        self.order.is_empty() && self.rows.is_empty() && self.compact.is_none()
+        !self.changes_keys() && self.rows.is_empty() && self.compact.is_none()
     }
 
     /// Returns the write batch for an entry of `term`. It contains each key at the position of its last change.
@@ -428,10 +466,17 @@ impl<'a> Draft<'a> {
     /// # Errors
     /// [`Error::RequestTooLarge`] if the write batch exceeds its limit.
     pub(crate) fn finish(mut self, term: u64) -> Result<WriteBatch, Error> {
-        self.bytes_left()?;
-        let revision = (!self.order.is_empty()).then(|| self.write_revision());
+        self.check_size()?;
+        let revision = self.changes_keys().then(|| self.write_revision());
         let mut changes = Vec::with_capacity(self.order.len());
-        for key in self.order.into_iter().rev() {
+        let mut unnamed = self.deleted.unnamed;
+        // For each span from the last to the first, the number of changes after it.
+        let mut after = Vec::new();
+        let mut spans = unnamed.spans.iter().rev().peekable();
+        for (place, key) in self.order.into_iter().enumerate().rev() {
+            while spans.next_if(|(before, _)| *before > place).is_some() {
+                after.push(changes.len());
+            }
             let Some(Own { existed, record }) = self.own.remove(&key) else { continue };
             let is_created = record.as_ref().is_some_and(|new| new.version == 1);
             let deletion =
@@ -442,7 +487,12 @@ impl<'a> Draft<'a> {
             changes.extend(deletion);
         }
         changes.reverse();
-        let commit = revision.map(|revision| Arc::new(Commit { revision, changes }));
+        for (index, (place, _)) in unnamed.spans.iter_mut().rev().enumerate() {
+            *place = after.get(index).map_or(0, |after| changes.len() - after);
+        }
+        let span_deletions = (!unnamed.spans.is_empty()).then(|| Box::new(unnamed));
+        let commit =
+            revision.map(|revision| Arc::new(Commit { revision, changes, span_deletions }));
         let rows = self.rows.into_iter().collect();
         let write_batch = WriteBatch { term, commit, rows, compact: self.compact };
         assert!(write_batch.bytes_max() <= self.bytes, "the draft has counted every write");
@@ -483,21 +533,21 @@ where
 /// The meta rows of the view, within the budget.
 struct Rows<'a> {
     rows: mvcc::MetaScan<'a>,
-    row_budget: Option<&'a RowBudget>,
+    budget: Option<&'a Budget>,
 }
 
 impl Iterator for Rows<'_> {
     type Item = Result<(Bytes, Bytes), Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let Some(row_budget) = self.row_budget else {
+        let Some(budget) = self.budget else {
             return self.rows.next().map(|row| row.map_err(Error::from));
         };
-        self.rows.look_at(row_budget.left.get());
+        self.rows.look_at(budget.rows_left.get());
         let row = self.rows.next();
-        row_budget.left.set(self.rows.left());
+        budget.rows_left.set(self.rows.left());
         if matches!(row, Some(Err(ReadError::TooLong))) {
-            return Some(Err(row_budget.exhaust()));
+            return Some(Err(budget.exhaust()));
         }
         row.map(|row| row.map_err(Error::from))
     }
@@ -509,18 +559,27 @@ pub(crate) struct Scan<'a> {
     /// A record that was read from the view but not returned yet.
     ahead: Option<Record>,
     upper: Peekable<Box<dyn Iterator<Item = Item<'a>> + 'a>>,
-    row_budget: Option<&'a RowBudget>,
+    deleted: Option<&'a SpanSet>,
+    budget: Option<&'a Budget>,
 }
 
 impl Scan<'_> {
     /// The next record of the view, within the budget.
     fn next_lower(&mut self) -> Result<Option<Record>, Error> {
-        let Some(row_budget) = self.row_budget else { return Ok(self.lower.next().transpose()?) };
-        self.lower.look_at(row_budget.left.get());
+        let Some(budget) = self.budget else {
+            let is_deleted =
+                |record: &Record| self.deleted.is_some_and(|spans| spans.contains(&record.key()));
+            return Ok(self
+                .lower
+                .find(|found| !found.as_ref().is_ok_and(is_deleted))
+                .transpose()?);
+        };
+        self.lower.look_at(budget.rows_left.get());
         let record = self.lower.next().transpose();
-        row_budget.left.set(self.lower.left());
+        budget.rows_left.set(self.lower.left());
         match record {
-            Err(ReadError::TooLong) => Err(row_budget.exhaust()),
+            Err(ReadError::TooLong) => Err(budget.exhaust()),
+            Ok(Some(record)) => spend_bytes(record.encoded.len()).map(|()| Some(record)),
             record => Ok(record?),
         }
     }
@@ -544,11 +603,11 @@ impl Iterator for Scan<'_> {
                 Some(lower) if lower.key() > *upper => self.ahead = Some(lower),
                 _ => {}
             }
-            if let Some(Err(error)) = self.row_budget.map(|row_budget| row_budget.spend(1)) {
+            if let Some(Err(error)) = self.budget.map(|budget| budget.spend_rows(1)) {
                 return Some(Err(error));
             }
             if let Some((_, Some(record))) = self.upper.next() {
-                return Some(Ok(record.clone()));
+                return Some(spend_bytes(record.encoded.len()).map(|()| record.clone()));
             }
         }
     }

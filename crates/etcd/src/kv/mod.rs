@@ -5,14 +5,16 @@
 //!
 //! - `check`: the syntax of requests
 //! - `draft`: the state as one request sees it, including the proposals in flight (`overlay`)
-//! - `range`, `stream`, `txn`: the operations
-//! - `write_batch`, `spans`: the content of a log entry
+//! - `range`, `stream`, `txn`, `delete`: the operations
+//! - `budget`: how much of them may run on a shared thread
+//! - `write_batch`: the content of a log entry
 
+pub(crate) mod budget;
 mod check;
+pub(crate) mod delete;
 pub(crate) mod draft;
 pub(crate) mod overlay;
 pub(crate) mod range;
-mod spans;
 pub(crate) mod stream;
 pub(crate) mod txn;
 pub(crate) mod write_batch;
@@ -92,7 +94,8 @@ mod tests {
         let put = Request::Put(pb::PutRequest { key: "k".into(), lease: 7, ..Default::default() });
         for (index, revision) in [(1, 40), (2, 900)] {
             let view = state.view();
-            let mut draft = Draft::new(&view, None).writing_at(Revision(revision));
+            let mut draft =
+                Draft::new(&view, None).writing_at(Revision(revision), &Limits::default());
             assert_eq!(evaluate(&mut draft, &put, &|_| Ok(false)), Err(Error::LeaseNotFound));
             let mut response = evaluate(&mut draft, &put, &|id| Ok(id == LeaseId(7))).unwrap();
             assert_eq!(response.header_mut().unwrap().revision, revision);

@@ -23,6 +23,7 @@ struct Pending {
     write_batch: WriteBatch,
     /// The payload of its log entry.
     encoded: Bytes,
+    bytes: usize,
     /// Whether its keys are in the maps of the overlay.
     is_indexed: bool,
     /// The newest revision and the newest compacted revision of all proposals up to this one.
@@ -40,6 +41,8 @@ struct Version {
 #[derive(Debug, Default)]
 pub(crate) struct Overlay {
     pending: VecDeque<Pending>,
+    /// The size of their payloads.
+    bytes: usize,
     /// For each key, its versions in flight, oldest first. No list is empty.
     keys: BTreeMap<Bytes, VecDeque<Version>>,
     /// For each meta key, its values in flight, oldest first. No list is empty.
@@ -49,6 +52,11 @@ pub(crate) struct Overlay {
 impl Overlay {
     pub(crate) fn len(&self) -> usize {
         self.pending.len()
+    }
+
+    /// The size of the proposals in the log.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// The newest revision that was proposed since the overlay was last empty.
@@ -128,7 +136,16 @@ impl Overlay {
         assert!(own.is_none() || self.revision() < own, "revisions increase");
         let (revision, compacted) =
             (own.or(self.revision()), write_batch.compact.or(self.compacted()));
-        self.pending.push_back(Pending { write_batch, encoded, is_indexed, revision, compacted });
+        let bytes = encoded.len();
+        self.bytes += bytes;
+        self.pending.push_back(Pending {
+            write_batch,
+            encoded,
+            bytes,
+            is_indexed,
+            revision,
+            compacted,
+        });
     }
 
     /// The write batch of the oldest proposal, if this is its payload. So the leader does not decode its own entries.
@@ -138,7 +155,7 @@ impl Overlay {
         let pending = self.pending.front_mut().filter(|pending| is_same(&pending.encoded))?;
         pending.encoded = Bytes::new();
         let own = &mut pending.write_batch;
-        // A proposal that runs alone may have a million rows, and the overlay does not need them.
+        // A proposal that runs alone may have many rows, and the overlay does not need them.
         let rows =
             if pending.is_indexed { own.rows.clone() } else { std::mem::take(&mut own.rows) };
         Some(WriteBatch { rows, commit: own.commit.clone(), ..*own })
@@ -146,8 +163,9 @@ impl Overlay {
 
     /// Removes the oldest proposal, because it was applied with this revision.
     pub(crate) fn applied(&mut self, revision: Option<Revision>) {
-        let Pending { write_batch, is_indexed, .. } =
+        let Pending { write_batch, is_indexed, bytes, .. } =
             self.pending.pop_front().expect("this leader proposed the entry");
+        self.bytes -= bytes;
         assert_eq!(
             write_batch.revision(),
             revision,
@@ -161,8 +179,9 @@ impl Overlay {
 
     /// Removes the newest proposal, because Raft has rejected it.
     pub(crate) fn retract(&mut self) {
-        let Pending { write_batch, is_indexed, .. } =
+        let Pending { write_batch, is_indexed, bytes, .. } =
             self.pending.pop_back().expect("there are enough proposals in flight");
+        self.bytes -= bytes;
         if is_indexed {
             remove(&mut self.keys, changed_keys(&write_batch), VecDeque::pop_back);
             remove(&mut self.meta, changed_rows(&write_batch), VecDeque::pop_back);

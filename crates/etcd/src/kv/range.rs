@@ -39,30 +39,11 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// Calls `visit` with the current record of each key, in key order, for a deletion.
-    ///
-    /// # Errors
-    /// [`Error::RequestTooLarge`] as soon as there are more keys than the write batch can contain.
-    pub(crate) fn each_to_delete(
-        &self,
-        draft: &Draft<'_>,
-        mut visit: impl FnMut(Record),
-    ) -> Result<(), Error> {
-        let at = draft.revision();
-        let span = match self {
-            Self::One(key) => {
-                return draft.get(key, at).map(|found| found.into_iter().for_each(visit));
-            }
-            Self::Span(span) => span,
-        };
-        let mut bytes_left = draft.bytes_left()?;
-        for record in draft.scan(span, at)? {
-            let record = record?;
-            let bytes = Draft::deletion_bytes(&record.key(), record.lease);
-            bytes_left = bytes_left.checked_sub(bytes).ok_or(Error::RequestTooLarge)?;
-            visit(record);
+    pub(crate) fn span(&self) -> KeySpan {
+        match self {
+            Self::One(key) => KeySpan::one(key),
+            Self::Span(span) => span.clone(),
         }
-        Ok(())
     }
 
     fn count(&self, draft: &Draft<'_>, at: Revision) -> Result<i64, Error> {

@@ -22,9 +22,9 @@ use proto::wire::Response as Answer;
 use proto::{etcdserverpb as pb, wire};
 
 use crate::error::Error;
-use crate::kv::LeaseExists;
 use crate::kv::draft::Draft;
 use crate::kv::range::{self, Target};
+use crate::kv::{LeaseExists, delete};
 use crate::request::{header, header_without_revision};
 
 /// Converts the lease ID of a request.
@@ -64,8 +64,8 @@ pub(crate) fn put(
         Some(previous) => previous.lease,
         None => lease_id(request.lease),
     };
-    draft.put(&request.key, kept, &value, lease);
-    draft.bytes_left()?;
+    draft.kept_bytes += value.len() - request.value.len();
+    draft.put(&request.key, kept, &value, lease)?;
     let prev_kv =
         previous.filter(|old| request.prev_kv && draft.may_keep(old)).map(|old| old.encoded);
     Ok(wire::PutResponse { header: header(draft.revision()), prev_kv })
@@ -77,16 +77,11 @@ pub(crate) fn delete_range(
     request: &pb::DeleteRangeRequest,
 ) -> Result<wire::DeleteRangeResponse, Error> {
     let target = Target::new(&request.key, &request.range_end);
-    let (mut keys, mut prev_kvs) = (Vec::new(), Vec::new());
-    target.each_to_delete(draft, |record| {
-        // A slice would keep the deleted value in memory.
-        keys.push((bytes::Bytes::copy_from_slice(&record.key()), record.lease));
+    let mut prev_kvs = Vec::new();
+    let deleted = delete::keys(draft, &target, |draft, record| {
         prev_kvs.extend((request.prev_kv && draft.may_keep(&record)).then_some(record.encoded));
     })?;
-    let deleted = i64::try_from(keys.len()).expect("fewer keys than bytes of memory");
-    for (key, lease) in keys {
-        draft.delete(key, lease);
-    }
+    let deleted = deleted.cast_signed();
     Ok(wire::DeleteRangeResponse { header: header(draft.revision()), deleted, prev_kvs })
 }
 

@@ -7,25 +7,24 @@
 //! ```text
 //! 1 term       the term in which the leader evaluated the request; must be that of the log entry
 //! 2 revision   the revision of the commit; absent if no key changes
-//! 3 changes    in order: 1 the encoded version, or 2 the deleted key; with 3 all existing keys up to this one, with 4
-//!              only those of a lease
-//! 4 rows       of the meta table: 1 key, 2 value; no value removes the row, with 3 all existing rows up to this one
+//! 3 changes    in order: 1 the encoded version, or 2 the deleted key
+//! 4 rows       of the meta table: 1 key, 2 value; no value removes the row
 //! 5 compact    the new compacted revision
 //! 6 format     see below
+//! 7 spans      deletions that do not name their keys: 1 the spans, 2 a lease, 3 the number of keys, 4 their size
 //! ```
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mvcc::{Batch, Change, Commit, Record, Revision, View};
+use mvcc::{Batch, Change, Commit, KeySpan, LeaseId, Record, Revision, SpanDeletions};
 use prost::Message;
 use prost::encoding::{
     DecodeContext, WireType, decode_key, encode_key, encode_varint, int64, skip_field, uint32,
     uint64,
 };
 
-use crate::error::Error;
-use crate::kv::spans;
+use crate::kv::range::Target;
 use crate::meta::{self, AuthRow};
 
 /// Why a write batch cannot be applied. It is damaged, or another program has proposed it. The member must stop, and a
@@ -56,9 +55,6 @@ pub enum MalformedWriteBatch {
         /// The revision in the write batch.
         found: Revision,
     },
-    /// The state cannot be read to find the deleted keys.
-    #[error("write batch: {0}")]
-    State(String),
     /// The compaction is at a future revision.
     #[error("write batch: compaction at {found}, but the newest revision is {newest}")]
     Compaction {
@@ -75,12 +71,6 @@ pub(crate) struct ChangeMessage {
     pub(crate) version: Bytes,
     #[prost(bytes = "bytes", tag = "2")]
     pub(crate) deleted: Bytes,
-    /// The last of several deleted keys; see `spans`.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub(crate) last: Bytes,
-    /// With `last`: only the keys of this lease are deleted.
-    #[prost(int64, optional, tag = "4")]
-    pub(crate) lease: Option<i64>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -89,9 +79,30 @@ pub(crate) struct RowMessage {
     pub(crate) key: Bytes,
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub(crate) value: Option<Bytes>,
-    /// The last of several removed rows; see `spans`.
+}
+
+/// A span in the form of a request, so that a single key is not repeated.
+#[derive(Clone, PartialEq, Message)]
+struct SpanMessage {
+    /// The number of changes before it.
+    #[prost(uint32, tag = "1")]
+    place: u32,
+    #[prost(bytes = "bytes", tag = "2")]
+    key: Bytes,
     #[prost(bytes = "bytes", tag = "3")]
-    pub(crate) last: Bytes,
+    range_end: Bytes,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct SpanDeletionsMessage {
+    #[prost(message, repeated, tag = "1")]
+    spans: Vec<SpanMessage>,
+    #[prost(int64, optional, tag = "2")]
+    lease: Option<i64>,
+    #[prost(uint64, tag = "3")]
+    keys: u64,
+    #[prost(uint64, tag = "4")]
+    bytes: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -109,20 +120,20 @@ pub(crate) struct WriteBatchMessage {
     /// The format that a member must support to apply the write batch; see [`FORMAT`].
     #[prost(uint32, tag = "6")]
     format: u32,
+    #[prost(message, optional, tag = "7")]
+    spans: Option<SpanDeletionsMessage>,
 }
 
 /// The newest format. If you add something that members must not ignore, increase it, and store the new format in the
 /// write batches that use the addition. Older members then stop at such an entry instead of applying only a part of it.
 const FORMAT: u32 = AUTHENTICATED;
 
-/// The format of write batches that name only the first and the last of many deleted keys.
-const SHORT: u32 = 1;
-
 /// The format of write batches after which authentication is enabled. Older members would serve anonymous clients.
 const AUTHENTICATED: u32 = 2;
 
 /// The tag of the format, which is absent if it is 0.
 const FORMAT_TAG: u32 = 6;
+const SPANS_TAG: u32 = 7;
 
 /// The maximum size of a write batch without its changes and rows: three numbers.
 pub(crate) const NUMBERS_BYTES: usize = 3 * 11;
@@ -130,6 +141,21 @@ pub(crate) const NUMBERS_BYTES: usize = 3 * 11;
 /// The size of a change. `bytes` is the length of the version or of the deleted key.
 pub(crate) fn change_bytes(bytes: usize) -> usize {
     field_bytes(field_bytes(bytes))
+}
+
+/// The maximum size of a span deletion, with the numbers that all of them share.
+pub(crate) fn span_bytes(span: &KeySpan) -> usize {
+    let end_bytes = range_end_of(span).len();
+    field_bytes(3 * 11 + field_bytes(6 + field_bytes(span.start.len()) + field_bytes(end_bytes)))
+}
+
+/// The reverse of [`Target::new`].
+fn range_end_of(span: &KeySpan) -> Bytes {
+    match &span.end {
+        Some(end) if end.strip_suffix(&[0]) == Some(&span.start) => Bytes::new(),
+        Some(end) => end.clone(),
+        None => Bytes::from_static(&[0]),
+    }
 }
 
 /// The maximum size of a row.
@@ -142,14 +168,14 @@ fn field_bytes(bytes: usize) -> usize {
     1 + prost::length_delimiter_len(bytes) + bytes
 }
 
-/// Whether an encoded write batch contains more than `changes` changes and rows, or may do so because it does not name
-/// all deleted keys. Stops counting there. The result is arbitrary if the bytes are malformed.
+/// Whether an encoded write batch contains more than `changes` changes and rows, or span deletions.
+/// Stops counting there. The result is arbitrary if the bytes are malformed.
 pub(crate) fn is_longer(write_batch: &Bytes, changes: usize) -> bool {
     let mut rest = &write_batch[..];
     let mut found = 0;
     while !rest.is_empty() && found <= changes {
         let Ok((tag, wire)) = decode_key(&mut rest) else { return false };
-        if tag == FORMAT_TAG {
+        if tag == SPANS_TAG {
             return true;
         }
         found += usize::from(wire == WireType::LengthDelimited);
@@ -175,6 +201,10 @@ impl WriteBatch {
         self.commit.as_ref().map_or(&[], |commit| &commit.changes)
     }
 
+    fn span_deletions(&self) -> Option<&SpanDeletions> {
+        self.commit.as_ref()?.span_deletions.as_deref()
+    }
+
     /// The revision of the commit.
     pub(crate) fn revision(&self) -> Option<Revision> {
         self.commit.as_ref().map(|commit| commit.revision)
@@ -190,7 +220,9 @@ impl WriteBatch {
     pub(crate) fn bytes_max(&self) -> usize {
         let changes = self.changes().iter().map(|change| change_bytes(field_of(change).1.len()));
         let rows = self.rows.iter().map(|(key, value)| row_bytes(key, value.as_deref()));
-        NUMBERS_BYTES + changes.chain(rows).sum::<usize>()
+        let spans = self.span_deletions().into_iter().flat_map(|deletions| &deletions.spans);
+        NUMBERS_BYTES
+            + changes.chain(rows).chain(spans.map(|(_, span)| span_bytes(span))).sum::<usize>()
     }
 
     /// Returns the encoding of a [`WriteBatchMessage`], without building the message.
@@ -217,60 +249,35 @@ impl WriteBatch {
         {
             uint32::encode(FORMAT_TAG, &AUTHENTICATED, &mut out);
         }
+        if let Some(deletions) = self.span_deletions() {
+            prost::encoding::message::encode(
+                SPANS_TAG,
+                &SpanDeletionsMessage::from(deletions),
+                &mut out,
+            );
+        }
         assert!(out.len() <= bytes_max, "the size of a write batch was calculated correctly");
         out.into()
     }
 
-    /// Encodes a write batch that deletes many keys without naming all of them. It can only be applied to the state
-    /// `view`.
-    ///
-    /// # Errors
-    /// [`Error::RequestTooLarge`] if the result is longer than `bytes_max`, or an error of the state.
-    pub(crate) fn encode_short(&self, view: &View, bytes_max: usize) -> Result<Bytes, Error> {
-        let mut message = self.to_message();
-        spans::shorten(&mut message, view, bytes_max)?;
-        message.format = SHORT;
-        let bytes = Bytes::from(message.encode_to_vec());
-        if bytes.len() > bytes_max { Err(Error::RequestTooLarge) } else { Ok(bytes) }
-    }
-
-    fn to_message(&self) -> WriteBatchMessage {
-        let revision = self.commit.as_ref().map(|commit| commit.revision.0);
-        let changes = self.changes().iter().cloned();
-        let rows = self.rows.iter().cloned();
-        WriteBatchMessage {
-            term: self.term,
-            revision,
-            changes: changes.map(ChangeMessage::from).collect(),
-            rows: rows.map(|(key, value)| RowMessage { key, value, last: Bytes::new() }).collect(),
-            compact: self.compact.map(|revision| revision.0),
-            format: 0,
-        }
-    }
-
-    /// Decodes a write batch that will be applied to the state `view`. Its keys and versions share the buffer.
-    pub(crate) fn decode_for(bytes: &Bytes, view: &View) -> Result<Self, MalformedWriteBatch> {
-        let mut message = WriteBatchMessage::decode(bytes.clone())
+    /// Decodes a write batch. Its keys and versions share the buffer.
+    pub(crate) fn decode(bytes: &Bytes) -> Result<Self, MalformedWriteBatch> {
+        let message = WriteBatchMessage::decode(bytes.clone())
             .map_err(|error| MalformedWriteBatch::Encoding(error.to_string()))?;
         if message.format > FORMAT {
             return Err(MalformedWriteBatch::Newer { found: message.format, known: FORMAT });
-        }
-        if message.format == SHORT {
-            let expanded = spans::expand(&mut message, view);
-            expanded.map_err(|error| MalformedWriteBatch::State(error.to_string()))?;
-        }
-        if message.rows.iter().any(|row| !row.last.is_empty()) {
-            return Err(MalformedWriteBatch::Change);
         }
         let mut changes = Vec::with_capacity(message.changes.len());
         for change in message.changes {
             changes.push(Change::try_from(change)?);
         }
+        let mut spans = message.spans.map(|spans| Box::new(spans.into()));
         let commit = message.revision.map(|revision| Commit {
             revision: Revision(revision),
             changes: std::mem::take(&mut changes),
+            span_deletions: spans.take(),
         });
-        if !changes.is_empty() {
+        if !changes.is_empty() || spans.is_some() {
             return Err(MalformedWriteBatch::Change);
         }
         Ok(Self {
@@ -323,11 +330,29 @@ fn put_message(out: &mut Vec<u8>, tag: u32, fields: &[(u32, &Bytes)]) {
     }
 }
 
-impl From<Change> for ChangeMessage {
-    fn from(change: Change) -> Self {
-        match change.record {
-            Some(record) => Self { version: record.encoded, ..Self::default() },
-            None => Self { deleted: change.key, ..Self::default() },
+impl From<&SpanDeletions> for SpanDeletionsMessage {
+    fn from(deletions: &SpanDeletions) -> Self {
+        let span = |(place, span): &(usize, KeySpan)| SpanMessage {
+            place: u32::try_from(*place).expect("a write batch has far fewer changes"),
+            key: span.start.clone(),
+            range_end: range_end_of(span),
+        };
+        let SpanDeletions { spans, lease, keys, bytes } = deletions;
+        let (spans, lease) = (spans.iter().map(span).collect(), lease.map(|lease| lease.0));
+        Self { spans, lease, keys: *keys, bytes: *bytes }
+    }
+}
+
+impl From<SpanDeletionsMessage> for SpanDeletions {
+    fn from(SpanDeletionsMessage { spans, lease, keys, bytes }: SpanDeletionsMessage) -> Self {
+        let span = |span: SpanMessage| {
+            (span.place as usize, Target::new(&span.key, &span.range_end).span())
+        };
+        Self {
+            spans: spans.into_iter().map(span).collect(),
+            lease: lease.map(LeaseId),
+            keys,
+            bytes,
         }
     }
 }
@@ -336,9 +361,6 @@ impl TryFrom<ChangeMessage> for Change {
     type Error = MalformedWriteBatch;
 
     fn try_from(change: ChangeMessage) -> Result<Self, MalformedWriteBatch> {
-        if !change.last.is_empty() || change.lease.is_some() {
-            return Err(MalformedWriteBatch::Change);
-        }
         match (change.version.is_empty(), change.deleted.is_empty()) {
             (false, true) => {
                 let record =
@@ -353,16 +375,7 @@ impl TryFrom<ChangeMessage> for Change {
 
 #[cfg(test)]
 mod tests {
-    use mvcc::engine::mem::MemEngine;
-    use mvcc::{LeaseId, State};
-
     use super::*;
-
-    impl WriteBatch {
-        fn decode(bytes: &Bytes) -> Result<Self, MalformedWriteBatch> {
-            Self::decode_for(bytes, &State::open(Arc::new(MemEngine::new())).unwrap().view())
-        }
-    }
 
     fn write_batch() -> WriteBatch {
         let record = Record::new(b"a", Revision(5), Revision(7), 3, b"value", Some(LeaseId(-1)));
@@ -370,9 +383,13 @@ mod tests {
             Change { key: Bytes::from_static(b"a"), record: Some(record) },
             Change { key: Bytes::from_static(b"b"), record: None },
         ];
+        let spans = [KeySpan::one(b"c"), KeySpan::prefix(b"d"), KeySpan::all()];
+        let spans = spans.into_iter().enumerate().collect();
+        let deletions = SpanDeletions { spans, lease: Some(LeaseId(-1)), keys: 3, bytes: 400 };
+        let span_deletions = Some(Box::new(deletions));
         WriteBatch {
             term: 9,
-            commit: Some(Arc::new(Commit { revision: Revision(7), changes })),
+            commit: Some(Arc::new(Commit { revision: Revision(7), changes, span_deletions })),
             rows: vec![
                 (Bytes::from_static(b"x"), None),
                 (Bytes::from_static(b"y"), Some(Bytes::new())),
@@ -384,14 +401,13 @@ mod tests {
     #[test]
     fn decoding_reverses_encoding() {
         let write_batch = write_batch();
-        assert_eq!(write_batch.encode(), write_batch.to_message().encode_to_vec());
+        let message = WriteBatchMessage::decode(write_batch.encode()).unwrap();
+        assert_eq!(write_batch.encode(), message.encode_to_vec());
         assert_eq!(WriteBatch::decode(&write_batch.encode()).unwrap(), write_batch);
         let nothing = WriteBatch { term: 0, commit: None, rows: vec![], compact: None };
         assert_eq!(WriteBatch::decode(&nothing.encode()).unwrap(), nothing);
-        let empty = WriteBatch {
-            commit: Some(Arc::new(Commit { revision: Revision(2), changes: vec![] })),
-            ..nothing
-        };
+        let empty =
+            WriteBatch { commit: Some(Arc::new(Commit::new(Revision(2), vec![]))), ..nothing };
         assert_eq!(WriteBatch::decode(&empty.encode()).unwrap(), empty);
     }
 

@@ -132,6 +132,9 @@ impl Hub {
                 });
                 outcome?;
             }
+            if commit.continues {
+                continue;
+            }
             window.commits += 1;
             if window.commits == commits_max || bytes >= limits.window_bytes_max {
                 window.end = commit.revision.next();

@@ -7,7 +7,7 @@ use super::hub::{Hub, TopicKey, WatcherState};
 
 impl Hub {
     /// Sends a commit to the synced watchers. Commits must be published in the order of their revisions. A commit that
-    /// was published before is ignored. If commits are missing, all watchers fall behind and read them from a view
+    /// was published before is ignored. If commits are missing or large, all watchers fall behind and read them from a view
     /// later. `view` must contain the commit; previous versions are read from it.
     ///
     /// # Errors
@@ -16,7 +16,7 @@ impl Hub {
         if commit.revision <= self.revision {
             return Ok(());
         }
-        if commit.revision > self.revision.next() {
+        if commit.revision > self.revision.next() || commit.is_large() {
             self.jump(commit.revision);
             return Ok(());
         }

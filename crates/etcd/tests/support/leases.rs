@@ -23,11 +23,10 @@ struct ExpectedLease {
 const KEYS: u64 = 5;
 const SMALL_BYTES: usize = 220;
 
-/// Runs one seed. In every second seed, a revocation needs several write batches.
+/// Runs one seed. In every second seed, a write batch cannot name the keys of a lease.
 pub fn run(seed: u64) {
     let mut random = Random(seed);
-    let in_parts = seed % 2 == 1;
-    let write_batch_bytes_max = if in_parts { SMALL_BYTES } else { usize::MAX };
+    let write_batch_bytes_max = if seed % 2 == 1 { SMALL_BYTES } else { usize::MAX };
     // Without an extension, the model can predict the deadlines after a change of the leader.
     let limits =
         Limits { lease_extension: Duration::ZERO, write_batch_bytes_max, ..Limits::default() };
@@ -74,14 +73,7 @@ pub fn run(seed: u64) {
                 leader.now += Duration::from_millis(1) * passed;
             }
         }
-        while leader.expire() > 0 {
-            if in_parts && random.one_in(10) {
-                // Leases whose revocation has begun are no longer listed. The others get a new deadline.
-                let listed = leader.leases_in_order();
-                leases.retain(|id, _| listed.contains(id));
-                next_leader(&mut leader, &mut leases);
-            }
-        }
+        while leader.expire() > 0 {}
         leases.retain(|_, lease| lease.until > leader.now);
         let alive: Vec<i64> = leases.keys().copied().collect();
         assert_eq!(

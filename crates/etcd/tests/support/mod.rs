@@ -4,6 +4,7 @@
 
 pub mod cluster;
 pub mod leases;
+pub mod limits;
 pub mod model;
 pub mod random;
 pub mod users;

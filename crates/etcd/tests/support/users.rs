@@ -15,13 +15,13 @@ fn by_member(request: Request) -> Command {
 }
 
 /// A request with a simple token of `alice` that was issued at this auth revision.
-fn by_alice(issued: u64, request: Request) -> Command {
+pub fn by_alice(issued: u64, request: Request) -> Command {
     let identity = Identity { name: "alice".into(), proof: Proof::SimpleToken(issued) };
     Command { caller: Caller::User(Arc::new(identity)), request }
 }
 
 /// Returns a leader on which `alice` may use the key `a`, and the auth revision.
-fn with_alice() -> (Leader, u64) {
+pub fn with_alice() -> (Leader, u64) {
     let add = |name: &str| pb::AuthUserAddRequest { name: name.into(), ..Default::default() };
     let grant = |user: &str| pb::AuthUserGrantRoleRequest { user: user.into(), role: user.into() };
     let perm_type = permission::Type::Readwrite.into();

@@ -357,7 +357,7 @@ mod tests {
         let (index, revision) = (state.applied().index + 1, state.revision().next());
         let record = Record::new(key.as_bytes(), revision, revision, 1, b"value", None);
         let changes = vec![Change { key: record.key(), record: Some(record) }];
-        let commit = Some(Arc::new(Commit { revision, changes }));
+        let commit = Some(Arc::new(Commit::new(revision, changes)));
         state.apply(Batch { index, term: 1, commit, ..Batch::default() });
     }
 

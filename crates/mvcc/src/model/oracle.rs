@@ -6,17 +6,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::types::{Change, Commit, KeySpan, LeaseId, Record, Revision};
-use crate::{AppliedMark, Batch};
+use crate::{AppliedMark, Batch, SpanDeletions, attached};
 
 /// The applied entries. A prefix of them is the model of an earlier state.
 #[derive(Clone, Default)]
 pub(super) struct Oracle {
+    /// The entries as if they named all keys, and as the state receives them.
     pub(super) log: Vec<Batch>,
+    pub(super) short: Vec<Batch>,
 }
 
 impl Oracle {
     pub(super) fn prefix(&self, len: usize) -> Self {
-        Self { log: self.log[..len].to_vec() }
+        Self { log: self.log[..len].to_vec(), short: Vec::new() }
     }
 
     fn commits(&self) -> impl DoubleEndedIterator<Item = &Arc<Commit>> {
@@ -80,9 +82,13 @@ impl Oracle {
         let mut changes = Vec::new();
         for (key, value) in puts {
             let old = live.get(key);
+            // Sometimes the transaction has deleted the key before.
+            let is_recreated = old.is_some() && value.len() % 5 == 0;
+            changes.extend(is_recreated.then(|| Change { key: key.clone(), record: None }));
+            let old = old.filter(|_| !is_recreated);
             let create = old.map_or(revision, |old| old.create_revision);
             let version = old.map_or(1, |old| old.version + 1);
-            let lease = (value.len() % 3 == 1).then_some(LeaseId(7));
+            let lease = [None, Some(LeaseId(7)), Some(LeaseId(-1))][value.len() % 3];
             let record = Record::new(key, create, revision, version, value, lease);
             changes.push(Change { key: key.clone(), record: Some(record) });
         }
@@ -91,6 +97,36 @@ impl Oracle {
                 changes.push(Change { key: key.clone(), record: None });
             }
         }
-        Commit { revision, changes }
+        Commit::new(revision, changes)
+    }
+
+    /// Returns `commit` with all changes that its span deletions cause, and counts them in `deletions`.
+    pub(super) fn unfold(&self, commit: &Commit, deletions: &mut SpanDeletions) -> Commit {
+        let mut live = self.live(self.revision());
+        live.retain(|key, record| {
+            deletions.lease.is_none_or(|lease| record.lease == Some(lease))
+                && commit.changes.iter().all(|change| change.key != key)
+        });
+        let mut changes = Vec::new();
+        for place in 0..=commit.changes.len() {
+            for (_, span) in deletions.spans.iter().filter(|(before, _)| *before == place) {
+                let deleted = live.extract_if(.., |key, _| span.contains(key));
+                changes.extend(deleted.map(|(key, _)| Change { key, record: None }));
+            }
+            changes.extend(commit.changes.get(place).cloned());
+        }
+        deletions.keys = (changes.len() - commit.changes.len()) as u64;
+        Commit::new(commit.revision, changes)
+    }
+
+    /// The changes of the index of leases that belong to `commit`.
+    pub(super) fn attached(&self, commit: &Commit) -> Vec<(Bytes, Option<Bytes>)> {
+        let (live, mut rows) = (self.live(self.revision()), BTreeMap::new());
+        for Change { key, record } in &commit.changes {
+            let row = |record: Option<&Record>| Some(attached::row(record?.lease?, key));
+            rows.extend(row(live.get(key)).map(|row| (row, None)));
+            rows.extend(row(record.as_ref()).map(|row| (row, Some(Bytes::new()))));
+        }
+        rows.into_iter().collect()
     }
 }

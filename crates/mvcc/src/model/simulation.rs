@@ -10,8 +10,8 @@ use crate::engine::mem::MemEngine;
 use crate::engine::{Engine, Table, Write};
 use crate::job::Done;
 use crate::{
-    Batch, CHUNK_BYTES_MAX, Import, ImportError, Inserted, KeySpan, Limits, OpenError, ReadError,
-    Record, Revision, State, View,
+    Batch, CHUNK_BYTES_MAX, Commit, Import, ImportError, Inserted, KeySpan, LeaseId, Limits,
+    OpenError, ReadError, Record, Revision, SpanDeletions, State, View, attached,
 };
 
 /// SplitMix64, the source of all random decisions.
@@ -53,10 +53,11 @@ pub(super) struct Coverage {
     imports_damaged: u64,
     loads_interrupted: u64,
     two_step_inserts: u64,
+    keys_in_span_deletions: u64,
 }
 
 impl Coverage {
-    fn counts(&self) -> [u64; 14] {
+    fn counts(&self) -> [u64; 15] {
         [
             self.commits,
             self.compactions,
@@ -72,6 +73,7 @@ impl Coverage {
             self.imports_damaged,
             self.loads_interrupted,
             self.two_step_inserts,
+            self.keys_in_span_deletions,
         ]
     }
 
@@ -90,6 +92,7 @@ impl Coverage {
         self.imports_damaged += other.imports_damaged;
         self.loads_interrupted += other.loads_interrupted;
         self.two_step_inserts += other.two_step_inserts;
+        self.keys_in_span_deletions += other.keys_in_span_deletions;
     }
 
     pub(super) fn assert_complete(&self) {
@@ -108,7 +111,7 @@ pub(super) struct Simulation {
     limits: Limits,
     engine: Arc<MemEngine>,
     state: State<MemEngine>,
-    /// Applies the same entries, but never writes a checkpoint.
+    /// Applies the same entries, but never writes a checkpoint. It has no span deletions.
     reference: State<MemEngine>,
     oracle: Oracle,
     /// The number of entries that the state has applied. After a crash, it is lower than the length of the log.
@@ -131,6 +134,7 @@ impl Simulation {
             checkpoint_write_bytes: [1, 400, 2000, 1 << 30][random.below(4)],
             events_row_bytes: [1, 20, 100][random.below(3)],
             collect_changes: 1 + random.below(6),
+            collect_bytes: 8,
             import_write_bytes: [1, 300, 1 << 20][random.below(3)],
             import_row_bytes: 1 << 16,
             memtable_root_bits: 3,
@@ -226,16 +230,37 @@ impl Simulation {
             let times = 1 + self.random.below(2);
             deletes.extend(std::iter::repeat_n(key, times));
         }
-        let commit = self.oracle_now().commit(&puts, &deletes);
-        if !commit.changes.is_empty() {
-            batch.commit = Some(Arc::new(commit));
-            self.coverage.commits += 1;
-        }
         for _ in 0..self.random.below(3) {
             let value = Bytes::from(batch.index.to_string());
             batch.meta.push((self.key(), (self.random.below(3) > 0).then_some(value)));
         }
-        self.append(batch);
+        let oracle = self.oracle_now();
+        let mut commit = oracle.commit(&puts, &deletes);
+        let mut deletions = self.span_deletions(commit.changes.len());
+        let unfolded = oracle.unfold(&commit, &mut deletions);
+        self.coverage.keys_in_span_deletions += deletions.keys;
+        commit.span_deletions = (!deletions.spans.is_empty()).then(|| Box::new(deletions));
+        let with = |commit: Commit| {
+            let meta = [batch.meta.clone(), oracle.attached(&commit)].concat();
+            let commit = (commit.change_count() > 0).then(|| Arc::new(commit));
+            Batch { meta, commit, ..batch.clone() }
+        };
+        self.coverage.commits += 1;
+        self.append(with(unfolded), with(commit));
+    }
+
+    /// Usually returns no spans.
+    fn span_deletions(&mut self, changes: usize) -> SpanDeletions {
+        let lease = [None, None, Some(LeaseId(7)), Some(LeaseId(-1))][self.random.below(4)];
+        let mut spans = Vec::new();
+        for _ in 0..self.random.below(12).saturating_sub(8) {
+            let (start, end) = (self.key(), self.key());
+            let end = (self.random.below(3) > 0).then_some(end);
+            // Neighbours may be the deletion and the creation of one key, so the span is before or after all changes.
+            spans.push((changes * self.random.below(2), KeySpan { start, end }));
+        }
+        spans.sort_by_key(|(place, _)| *place);
+        SpanDeletions { spans, lease, keys: 0, bytes: 100 }
     }
 
     fn compact(&mut self) {
@@ -243,7 +268,7 @@ impl Simulation {
         let mut batch = self.next_batch();
         batch.compact = Some(self.random.between(low, high));
         self.coverage.compactions += 1;
-        self.append(batch);
+        self.append(batch.clone(), batch);
     }
 
     fn next_batch(&mut self) -> Batch {
@@ -255,17 +280,18 @@ impl Simulation {
 
     /// Adds a new entry to the log and applies it. If the state has not applied the whole log yet, replays an entry
     /// instead.
-    fn append(&mut self, batch: Batch) {
+    fn append(&mut self, batch: Batch, short: Batch) {
         if self.applied < self.oracle.log.len() {
             return self.replay();
         }
         self.oracle.log.push(batch.clone());
-        self.reference.apply(batch.clone());
-        self.apply_entry(batch);
+        self.oracle.short.push(short.clone());
+        self.reference.apply(batch);
+        self.apply_entry(short);
     }
 
     fn replay(&mut self) {
-        self.apply_entry(self.oracle.log[self.applied].clone());
+        self.apply_entry(self.oracle.short[self.applied].clone());
         if self.random.below(4) == 0 {
             self.check();
         }
@@ -570,8 +596,26 @@ fn check_events(view: &View, oracle: &Oracle, from: Revision, to: Revision) {
         assert!(matches!(view.events(from..=to), Err(ReadError::Compacted { .. })));
         return;
     }
-    let events = view.events(from..=to).unwrap();
-    let events: Vec<_> = events.map(|commit| (*commit.unwrap()).clone()).collect();
+    let (mut events, mut continues): (Vec<Commit>, _) = (Vec::new(), false);
+    let mut parts = view.events(from..=to).unwrap();
+    while let Some(part) = parts.next().transpose().unwrap() {
+        match events.last_mut().filter(|_| continues) {
+            Some(last) => last.changes.extend_from_slice(&part.changes),
+            None => events.push(Commit::clone(&part)),
+        }
+        continues = part.continues;
+        // Another reader continues. It may have the position from a view in which the commit was on another level.
+        let position = parts.position().clone();
+        match (from.0 + to.0) % 3 {
+            0 => parts = view.events_from(position, to).unwrap(),
+            1 => {
+                let position = crate::EventPosition::new(position.revision(), position.offset());
+                parts = view.events_from(position, to).unwrap();
+            }
+            _ => {}
+        }
+    }
+    assert!(!continues);
     assert_eq!(events, oracle.events(from, to), "{from} to {to}");
 }
 
@@ -579,6 +623,8 @@ fn check_meta(view: &View, oracle: &Oracle) {
     let meta = oracle.meta();
     for key in KEYS {
         assert_eq!(view.meta_get(key).unwrap().as_ref(), meta.get(key));
+        let row = attached::row(LeaseId(7), key);
+        assert_eq!(view.meta_get(&row).unwrap().as_ref(), meta.get(&row));
     }
     for prefix in [&b""[..], b"a", b"a\0", b"\xff"] {
         let found: Vec<_> = view.meta_scan(prefix).unwrap().map(Result::unwrap).collect();

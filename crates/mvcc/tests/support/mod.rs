@@ -17,7 +17,7 @@ pub(crate) fn put(key: &[u8], create: i64, revision: i64, version: i64, value: &
 /// Applies the changes at the next revision and the next index.
 pub(crate) fn apply<E: Engine>(state: &mut State<E>, changes: Vec<Change>) {
     let revision = state.revision().next();
-    let commit = Some(Arc::new(Commit { revision, changes }));
+    let commit = Some(Arc::new(Commit::new(revision, changes)));
     state.apply(Batch { index: state.applied().index + 1, term: 1, commit, ..Batch::default() });
 }
 

@@ -160,10 +160,11 @@ impl<E: Engine> Group<E> {
     pub(super) fn next_deadline(&self) -> Option<Duration> {
         let alone = self.busy.as_ref().is_some_and(long::Busy::awaits_the_end_of_flights)
             && self.machine.in_flight() == 0;
-        if alone || self.applying.goes_on() || !self.routes.queued.is_empty() {
+        let is_queued = !self.routes.queued.is_empty() && !self.share.holds_too_much();
+        if alone || self.applying.goes_on() || is_queued {
             return Some(Duration::ZERO);
         }
-        let expires = self.may_propose();
+        let expires = self.may_propose() && !self.routes.expiry_waits;
         let busy = self.busy.as_ref().and_then(long::Busy::deadline);
         let machine = if expires { self.machine.next_deadline() } else { None };
         [machine, busy, self.routes.next_deadline(), self.reads.next_deadline()]

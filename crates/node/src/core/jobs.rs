@@ -396,7 +396,7 @@ impl<E: Engine> Core<E> {
             // The keyspace may have been deleted meanwhile.
             let Some(mut turn) = self.turn(range) else { continue };
             let state = turn.group.machine.state_mut();
-            turn.group.row_bytes.add(state.frozen_bytes());
+            turn.group.row_bytes.add(state);
             retired.push(state.finish(done));
             turn.cut(now)?;
         }

@@ -1,6 +1,6 @@
 //! Long-running work on worker threads, so that only its own range waits for it.
 //!
-//! A request may read a million keys, and its entry may delete as many. A member has one core thread for all ranges,
+//! A request may read a million keys, and its entry may name thousands. A member has one core thread for all ranges,
 //! and must send heartbeats in time. So the core returns such requests and entries as a [`Task`](super::Task).
 //!
 //! - **Evaluation.** The range stops evaluating other requests. When none of its proposals is in flight, the worker
@@ -132,7 +132,15 @@ impl<E: Engine> Turn<'_, E> {
         let alone = self.group.machine.in_flight() == 0;
         match self.group.busy.as_ref().filter(|_| alone).map(|busy| &busy.stage) {
             Some(Stage::Waits(long)) => {
-                let work = self.group.machine.begin_long(now, long.clone());
+                let long = long.clone();
+                if let Long::Request(command) = &long
+                    && let Err(error) = self.check_space(&command.request)
+                {
+                    let origin = self.group.busy.as_ref().map_or(Origin::None, Busy::origin);
+                    self.answer(origin, Err(error));
+                    return self.is_free(now);
+                }
+                let work = self.group.machine.begin_long(now, long);
                 let id = self.shared.id();
                 self.spawn(TaskKind::Evaluate, Origin::None, work, move |turn, now, done| {
                     turn.long_evaluated(now, id, done)

@@ -10,6 +10,7 @@ use raft::{LogIndex, ReadReady, Term};
 use store::NodeId;
 
 use super::group::Turn;
+use super::share::Held;
 use super::{Fatal, Origin, TaskKind, Token};
 use crate::wire::pb;
 
@@ -30,7 +31,7 @@ enum Read {
     /// A response that is sent when `index` has been applied.
     Answer {
         origin: Origin,
-        answer: Box<Result<Response, Error>>,
+        answer: Held,
         index: LogIndex,
         /// The current term if this member computed the response from proposals in flight, of which `index` is the
         /// last. If it loses its leadership, these proposals may be lost, and the response must not be sent.
@@ -205,7 +206,7 @@ impl<E: Engine> Turn<'_, E> {
     ) {
         assert!(self.group.serving, "only a leader that serves has evaluated requests");
         let index = self.raft().last().index;
-        let answer = Box::new(answer);
+        let answer = self.group.share.hold(Box::new(answer));
         self.group.reads.gathered.push(Read::Answer {
             origin,
             answer,
@@ -263,10 +264,11 @@ impl<E: Engine> Turn<'_, E> {
     ) {
         let is_applied = index.0 <= self.group.machine.applied().index;
         let is_removed = self.group.is_removed || self.shared.removed_until.is_some();
-        if is_applied || self.shared.space.log_refuses() || is_removed {
+        let is_late = self.shared.space.log_refuses() || self.group.share.holds_too_much();
+        if is_applied || is_late || is_removed {
             return self.answer(origin, answer);
         }
-        let answer = Box::new(answer);
+        let answer = self.group.share.hold(Box::new(answer));
         let read = Read::Answer { origin, answer, index, speculative: None };
         let deadline = now + self.shared.config.request_timeout;
         self.group.reads.confirm(index, Confirmed { deadline, read });
@@ -277,7 +279,7 @@ impl<E: Engine> Turn<'_, E> {
         let is_known = |c: &Confirmed| matches!(c.read, Read::Answer { speculative: None, .. });
         for read in self.group.reads.extract(is_known) {
             if let Read::Answer { origin, answer, .. } = read {
-                self.answer(origin, *answer);
+                self.answer(origin, answer.release());
             }
         }
     }
@@ -427,7 +429,7 @@ impl<E: Engine> Turn<'_, E> {
                 match read {
                     Read::Point { origin, .. } => self.point(origin, self.check_membership(origin)),
                     Read::Scan { origin, command, .. } => self.start_scan(origin, command),
-                    Read::Answer { origin, answer, .. } => self.answer(origin, *answer),
+                    Read::Answer { origin, answer, .. } => self.answer(origin, answer.release()),
                 }
             }
         }

@@ -12,6 +12,7 @@ use store::{NodeId, RangeId};
 
 use super::group::{Shared, Turn};
 use super::reads::is_scan;
+use super::share::Held;
 use super::{Fatal, Origin, Waiting};
 use crate::transport::{OUTBOUND_BYTES_MAX, frame};
 use crate::wire::{self, pb};
@@ -22,11 +23,8 @@ pub(super) struct InFlight {
     term: Term,
     deadline: Duration,
     /// `None` if no client waits, or after the request has timed out.
-    pub(super) waiting: Option<(Origin, Outcome)>,
+    pub(super) waiting: Option<(Origin, Held)>,
 }
-
-/// The response that evaluation has returned for a proposal.
-pub(super) type Outcome = Box<Result<Response, Error>>;
 
 /// A request that was forwarded to a leader. If that member answers that it is not the leader, it has not executed the
 /// request, and this member forwards it again.
@@ -79,6 +77,8 @@ pub(super) struct Routes {
     pub(super) queued: Waiting<(Origin, Command)>,
     /// When to continue a membership change that waits in `unrouted` although this member leads.
     pub(super) change_at: Option<Duration>,
+    /// Whether expired leases wait for a checkpoint (`throttle`).
+    pub(super) expiry_waits: bool,
     /// Requests to remove this member while it is the leader. The next leader executes them.
     pub(super) leaving: Waiting<(Origin, Command)>,
 }
@@ -176,7 +176,8 @@ impl Routes {
         let forwarded = self.forwarded.first_key_value().map(|(_, f)| f.deadline);
         let unsent = self.unsent.front().map(|&(deadline, _)| deadline);
         let unrouted = self.unrouted.front().map(|&(deadline, _)| deadline);
-        [in_flight, forwarded, unsent, unrouted, self.change_at].into_iter().flatten().min()
+        let queued = self.queued.front().map(|&(deadline, _)| deadline);
+        [in_flight, forwarded, unsent, unrouted, queued, self.change_at].into_iter().flatten().min()
     }
 }
 
@@ -246,6 +247,9 @@ impl<E: Engine> Turn<'_, E> {
             && !self.is_paused(now, &command.request)
             && !(changes_members(&command.request) && self.change_waits(now))
         {
+            if !self.may_evaluate() {
+                return wait_in(&mut self.group.routes.queued, deadline, (origin, command));
+            }
             return self.evaluate(now, origin, command, deadline);
         }
         match (origin, self.group.leader) {
@@ -300,10 +304,22 @@ impl<E: Engine> Turn<'_, E> {
     /// Whether the request must wait because the memtables are too large (`throttle.rs`), or because the range has used its
     /// share (`share.rs`). With full disks, it is refused instead.
     fn is_paused(&mut self, now: Duration, request: &Request) -> bool {
-        self.group.growth_bytes(request) > 0
-            && !self.is_short_of_space()
+        if self.group.growth_bytes(request) == 0 {
+            return request.deletes() && self.holds_back_deletions();
+        }
+        !self.is_short_of_space()
             && (self.shared.throttle.holds_back(now, self.group.range, self.group.memtable_bytes)
                 || self.holds_back_write(now))
+    }
+
+    /// Whether deletions must wait for a checkpoint. With full disks they do not, because it may depend on them.
+    fn holds_back_deletions(&mut self) -> bool {
+        self.shared.throttle.is_far_above_limit()
+            && !self.is_short_of_space()
+            && self
+                .shared
+                .throttle
+                .holds_back_deletions(self.group.range, self.group.memtable_bytes)
     }
 
     /// Whether a membership change must wait, because an earlier one is not applied yet, or a range lease under an
@@ -377,6 +393,7 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Continues all requests that waited for a leader.
     pub(super) fn route_waiting(&mut self, now: Duration) {
+        self.group.routes.expiry_waits = false;
         let waiting = std::mem::take(&mut self.group.routes.unrouted);
         self.route(now, waiting);
         self.pass_on(now);
@@ -396,7 +413,7 @@ impl<E: Engine> Turn<'_, E> {
     fn evaluate(&mut self, now: Duration, origin: Origin, command: Command, deadline: Duration) {
         assert!(self.group.serving, "the state contains all committed entries of earlier leaders");
         assert!(self.group.transfers.is_empty(), "the log does not grow during a transfer");
-        if let Err(error) = self.check_space(self.group.growth_bytes(&command.request)) {
+        if let Err(error) = self.check_space(&command.request) {
             return self.answer(origin, Err(error));
         }
         if is_scan(&command.request) {
@@ -414,7 +431,9 @@ impl<E: Engine> Turn<'_, E> {
             }
         }
         let asked = deadline.saturating_sub(self.shared.config.request_timeout);
-        match self.group.machine.evaluate_received(now, asked, command) {
+        let evaluated = self.group.machine.evaluate_received(now, asked, command);
+        self.count_work();
+        match evaluated {
             Evaluated::Refused(error) => self.answer(origin, Err(error)),
             Evaluated::Read(result) => self.answer_when_confirmed(origin, *result),
             Evaluated::Propose { write_batch, outcome } => {
@@ -430,11 +449,11 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     /// Refuses a request that adds data if disks are full. Otherwise prepares the check of the quota.
-    fn check_space(&mut self, growth_bytes: u64) -> Result<(), Error> {
-        match growth_bytes {
+    pub(super) fn check_space(&mut self, request: &Request) -> Result<(), Error> {
+        match self.group.growth_bytes(request) {
             0 => Ok(()),
             _ if self.is_short_of_space() => Err(Error::NoSpace),
-            _ => self.group.observe_size(growth_bytes),
+            _ => self.group.observe_size(request),
         }
     }
 
@@ -447,8 +466,9 @@ impl<E: Engine> Turn<'_, E> {
         &mut self,
         now: Duration,
         payloads: Vec<Payload>,
-        mut waiting: Option<(Origin, Outcome)>,
+        waiting: Option<(Origin, Box<Result<Response, Error>>)>,
     ) {
+        let mut waiting = waiting.map(|(origin, answer)| (origin, self.group.share.hold(answer)));
         let count = payloads.len();
         assert!(self.group.serving, "only a leader that serves has evaluated requests");
         assert!(count <= self.group.machine.in_flight(), "the state machine knows every proposal");
@@ -523,7 +543,8 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Revokes expired leases.
     pub(super) fn expire_leases(&mut self, now: Duration) -> Result<(), Fatal> {
-        if !self.group.may_propose() {
+        self.group.routes.expiry_waits = self.group.may_propose() && self.holds_back_deletions();
+        if !self.group.may_propose() || self.group.routes.expiry_waits {
             return Ok(());
         }
         let expired =
@@ -556,7 +577,7 @@ impl<E: Engine> Turn<'_, E> {
             let proposal = self.group.routes.in_flight.pop_front().expect("it is not empty");
             let Some((origin, outcome)) = proposal.waiting else { continue };
             let answer = if proposal.index == index && proposal.term == term {
-                *outcome
+                outcome.release()
             } else if proposal.index == index {
                 // Another leader has replaced the entry, so the request had no effect.
                 Err(Error::LeaderChanged)

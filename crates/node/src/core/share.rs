@@ -5,24 +5,37 @@
 //! turn. The others wait for the next turn, which begins immediately. A range that is alone has no limit, because large
 //! turns are more efficient.
 //!
+//! A request can be much more work than its size shows. So a range also stops for this turn when its evaluations have read
+//! as many bytes as one request may ([`etcd::Limits::bytes_at_once`]), even if it is alone. Heartbeats leave in time.
+//!
+//! A response can be much larger than its request, too, and waits in the core until it is confirmed. While a range holds
+//! [`HELD_BYTES_MAX`] of them, it evaluates nothing.
+//!
 //! All ranges also share the log and the connections to peers, where a small entry waits behind all earlier ones. So while
 //! several ranges have clients, each leader also limits the size of its proposals in flight
 //! ([`CoreConfig::bytes_at_once`](super::CoreConfig)). Further writes wait, in their order, until entries are applied.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use etcd::Command;
+use etcd::{Command, Error, Response};
 use mvcc::engine::Engine;
 use store::RangeId;
 
 use super::Origin;
 use super::group::Turn;
+use crate::wire;
 
 /// A range has clients for this time after a request.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
 
 /// A write counts as one more request for each of these numbers of bytes.
 const BYTES_PER_REQUEST: u64 = 4 << 10;
+
+/// See the module. Shorter responses than the second size do not count, because the number of requests is limited.
+const HELD_BYTES_MAX: usize = 16 << 20;
+const HELD_BYTES_MIN: usize = 1 << 10;
 
 /// The last range that has received a request, and until when it and any other one have clients.
 #[derive(Default)]
@@ -46,7 +59,50 @@ impl Contention {
 pub(super) struct Share {
     turn: u64,
     used: u64,
+    work_bytes: u64,
     has_waiting_writes: bool,
+    /// The size of the responses that wait. Most ranges never have a long one.
+    held_bytes: Option<Arc<AtomicUsize>>,
+}
+
+impl Share {
+    /// Counts a response until it is released or dropped.
+    pub(super) fn hold(&mut self, answer: Box<Result<Response, Error>>) -> Held {
+        let bytes = (*answer).as_ref().map_or(0, wire::request::response_len);
+        let charge = (bytes >= HELD_BYTES_MIN).then(|| {
+            let total = Arc::clone(self.held_bytes.get_or_insert_default());
+            total.fetch_add(bytes, Relaxed);
+            Charge { total, bytes }
+        });
+        Held { answer, _charge: charge }
+    }
+
+    pub(super) fn holds_too_much(&self) -> bool {
+        self.held_bytes.as_ref().is_some_and(|bytes| bytes.load(Relaxed) >= HELD_BYTES_MAX)
+    }
+}
+
+/// A response that cannot be sent yet.
+pub(super) struct Held {
+    answer: Box<Result<Response, Error>>,
+    _charge: Option<Charge>,
+}
+
+impl Held {
+    pub(super) fn release(self) -> Result<Response, Error> {
+        *self.answer
+    }
+}
+
+struct Charge {
+    total: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Relaxed);
+    }
 }
 
 impl<E: Engine> Turn<'_, E> {
@@ -62,6 +118,11 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Processes the requests that did not fit into earlier turns.
     pub(super) fn admit_queued(&mut self, now: Duration) {
+        while self.group.routes.queued.front().is_some_and(|(deadline, _)| *deadline <= now)
+            && let Some((_, (origin, _))) = self.group.routes.queued.pop_front()
+        {
+            self.answer(origin, Err(Error::Timeout));
+        }
         while self.has_share(now)
             && let Some((deadline, (origin, command))) = self.group.routes.queued.pop_front()
         {
@@ -89,12 +150,25 @@ impl<E: Engine> Turn<'_, E> {
             && self.raft().proposed_bytes() >= self.shared.config.bytes_at_once
     }
 
-    fn has_share(&mut self, now: Duration) -> bool {
-        if self.group.share.turn != self.shared.turn {
-            (self.group.share.turn, self.group.share.used) = (self.shared.turn, 0);
+    /// Whether the range may evaluate another request in this turn.
+    pub(super) fn may_evaluate(&mut self) -> bool {
+        let share = &mut self.group.share;
+        if share.turn != self.shared.turn {
+            (share.turn, share.used, share.work_bytes) = (self.shared.turn, 0, 0);
         }
-        now >= self.shared.contention.others_until
-            || self.group.share.used < self.shared.config.requests_at_once
+        share.work_bytes <= self.group.machine.config().limits.bytes_at_once as u64
+            && !share.holds_too_much()
+    }
+
+    /// Counts the last evaluation for this turn.
+    pub(super) fn count_work(&mut self) {
+        self.group.share.work_bytes += self.group.machine.take_work_bytes();
+    }
+
+    fn has_share(&mut self, now: Duration) -> bool {
+        self.may_evaluate()
+            && (now >= self.shared.contention.others_until
+                || self.group.share.used < self.shared.config.requests_at_once)
     }
 
     fn admit(&mut self, now: Duration, deadline: Duration, origin: Origin, command: Command) {

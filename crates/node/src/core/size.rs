@@ -5,6 +5,7 @@
 //! when an operator asks.
 
 use etcd::{Error, Request};
+use mvcc::State;
 use mvcc::engine::Engine;
 
 use super::ENGINE_BYTES_A_BYTE;
@@ -20,11 +21,14 @@ pub(super) enum RowBytes {
 }
 
 impl RowBytes {
-    /// The range reads from a new snapshot of the engine, to which it has written a memtable of this size.
-    pub(super) fn add(&mut self, memtable_bytes: usize) {
-        if let Self::AtMost(bytes) | Self::Exactly(bytes) = *self {
-            *self = Self::AtMost(bytes + ENGINE_BYTES_A_BYTE * memtable_bytes as u64);
-        }
+    /// The range reads from a new snapshot of the engine, to which it has written the frozen memtable of `state`.
+    pub(super) fn add<E: Engine>(&mut self, state: &State<E>) {
+        *self = match *self {
+            Self::AtMost(bytes) | Self::Exactly(bytes) if !state.is_writing_span_deletions() => {
+                Self::AtMost(bytes + ENGINE_BYTES_A_BYTE * state.frozen_bytes() as u64)
+            }
+            _ => Self::Unknown,
+        };
     }
 }
 
@@ -45,12 +49,17 @@ impl<E: Engine> Group<E> {
         Ok(rows + state.memtable_bytes() as u64)
     }
 
-    /// Tells the state machine its size, precisely enough to decide on a request that adds `growth_bytes`.
-    pub(super) fn observe_size(&mut self, growth_bytes: u64) -> Result<(), Error> {
-        let Some(quota_bytes) = self.machine.config().limits.quota_bytes else { return Ok(()) };
+    /// Tells the state machine its size, precisely enough to decide on this request.
+    pub(super) fn observe_size(&mut self, request: &Request) -> Result<(), Error> {
+        let limits = &self.machine.config().limits;
+        let Some(quota_bytes) = limits.quota_bytes else { return Ok(()) };
+        let growth_bytes =
+            request.growth_bytes_max(limits).saturating_add(self.machine.in_flight_bytes());
         let memtable_bytes = self.machine.state().memtable_bytes() as u64;
         let bytes = match self.row_bytes {
-            RowBytes::AtMost(rows) if rows + memtable_bytes + growth_bytes < quota_bytes => {
+            RowBytes::AtMost(rows)
+                if rows + memtable_bytes < quota_bytes.saturating_sub(growth_bytes) =>
+            {
                 rows + memtable_bytes
             }
             _ => self.size_bytes()?,

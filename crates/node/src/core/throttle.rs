@@ -4,15 +4,15 @@
 //! |---|---|
 //! | above half of the limit | As leader, it pauses requests that add data: the less space is left, the longer. |
 //! | at the limit | These requests wait until a checkpoint has ended. If they time out, it transfers its leaderships. |
-//! | a quarter of the limit more | As follower, it ignores new entries. The leader sends them again. `space` has an exception. |
+//! | a quarter of the limit more | As leader, it pauses deletions and the expiry of leases, unless disks are full. As follower, it ignores new entries. The leader sends them again. `space` has an exception. |
 //!
-//! Reads, keep-alives and deletions are never paused, and committed entries are always applied. So a follower with slow
+//! Reads, keep-alives and compactions are never paused, and committed entries are always applied. So a follower with slow
 //! checkpoints is an ordinary slow follower: the others commit without it, and it cannot win an election while it lags.
 //!
 //! Below the limit, a range does not pause if its memtable has less than half of the average size. So a flood of writes
 //! to one keyspace does not slow down the others.
 //!
-//! One large deletion can exceed any limit. So the last step counts from the size with which the limit was reached.
+//! One entry can exceed a low limit by far. So the last step counts from the size with which the limit was reached.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -48,6 +48,15 @@ impl Throttle {
     pub(super) fn holds_back(&mut self, now: Duration, range: RangeId, own_bytes: usize) -> bool {
         let is_paused =
             now < self.until && (self.at_limit.is_some() || own_bytes >= self.small_bytes);
+        if is_paused {
+            self.waiting.insert(range);
+        }
+        is_paused
+    }
+
+    /// Whether a range must wait before it deletes keys. Deletions need memory, too, and a short request can cause many.
+    pub(super) fn holds_back_deletions(&mut self, range: RangeId, own_bytes: usize) -> bool {
+        let is_paused = self.is_far_above_limit() && own_bytes >= self.small_bytes;
         if is_paused {
             self.waiting.insert(range);
         }

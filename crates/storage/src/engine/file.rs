@@ -4,13 +4,16 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use env::DiskFile;
-use mvcc::engine::EngineError;
+use mvcc::engine::{EngineError, ReadLimit};
 
 use super::block::{self, Address, Entry, Node, Sizes};
 use super::{Result, lock};
 
 /// The typical size of a decoded block, from which the cache estimates their number.
 const TYPICAL_BLOCK_BYTES: usize = 16 << 10;
+
+/// For a [`ReadLimit`], a block from the cache counts with this fraction of its size.
+const CACHED_SPEEDUP: usize = 16;
 
 /// A file with fewer cached blocks removes them one by one when it is closed. Other files search the whole cache.
 const LISTED_BLOCKS: usize = 64;
@@ -21,16 +24,21 @@ enum Block {
     Values(Bytes),
 }
 
+impl Block {
+    fn memory_bytes(&self) -> usize {
+        match self {
+            Block::Keys(node) => node.memory_bytes(),
+            Block::Values(values) => values.len(),
+        }
+    }
+}
+
 #[derive(Clone)]
 struct ByMemory;
 
 impl quick_cache::Weighter<(u64, usize), Block> for ByMemory {
     fn weight(&self, _: &(u64, usize), block: &Block) -> u64 {
-        let content = match block {
-            Block::Keys(node) => node.memory_bytes(),
-            Block::Values(values) => values.len(),
-        };
-        (content + size_of::<Node>()) as u64
+        (block.memory_bytes() + size_of::<Node>()) as u64
     }
 }
 
@@ -106,6 +114,7 @@ impl SortedFile {
         decode: fn(Vec<u8>) -> Option<Block>,
     ) -> Result<Block> {
         if let Some(block) = self.shared.cache.get(&(self.number, at.offset)) {
+            ReadLimit::count(block.memory_bytes() / CACHED_SPEEDUP)?;
             return Ok(block);
         }
         let mut bytes = vec![0; at.len.min(self.disk_bytes())];
@@ -122,6 +131,7 @@ impl SortedFile {
                 cached.push(at.offset);
             }
         }
+        ReadLimit::count(block.memory_bytes())?;
         Ok(block)
     }
 

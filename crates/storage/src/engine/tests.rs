@@ -312,7 +312,7 @@ fn put(state: &mut Range, keys: std::ops::Range<u64>, compact: Option<Revision>)
             old.map_or((revision, 1), |old| (old.create_revision, old.version + 1));
         Change { record: Some(Record::new(&key, created, revision, version, b"value", None)), key }
     };
-    let commit = Some(Arc::new(Commit { revision, changes: keys.map(change).collect() }));
+    let commit = Some(Arc::new(Commit::new(revision, keys.map(change).collect())));
     state.apply(Batch { index, term: 1, commit, compact, ..Batch::default() });
     while let Some(job) = state.freeze().or_else(|| state.collect()) {
         drop(state.finish(job.run().unwrap()));
@@ -377,7 +377,7 @@ fn a_deletion_fits_on_a_full_disk_when_it_is_compacted() {
     let mut random = SplitMix64::new(8);
     let value: Vec<u8> = (0..20_000).flat_map(|_| random.next_u64().to_le_bytes()).collect();
     let commit = |revision, record| {
-        Some(Arc::new(Commit { revision, changes: vec![Change { key: "k".into(), record }] }))
+        Some(Arc::new(Commit::new(revision, vec![Change { key: "k".into(), record }])))
     };
     let record = Record::new(b"k", Revision(2), Revision(2), 1, &value, None);
     state.apply(Batch {

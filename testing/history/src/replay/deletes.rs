@@ -35,10 +35,7 @@ pub(super) fn explain(
                 ledger.took_effect[index] = Some(commit.revision);
                 Some(Owner::Operation(index))
             }
-            (None, Some(lease)) => {
-                ledger.lease_parts += u64::from(deletion.part);
-                Some(Owner::LeaseEnd(lease))
-            }
+            (None, Some(lease)) => Some(Owner::LeaseEnd(lease)),
             (None, None) => {
                 let violation = Violation::new(Rule::CommitUnexplained, commit.to_string());
                 case.add_violation(violation.at(commit.revision), &deletion.candidates);
@@ -122,7 +119,6 @@ mod tests {
             position: 0,
             candidates: candidates.to_vec(),
             lease: None,
-            part: false,
         };
         candidates.iter().map(deletion).collect()
     }

@@ -20,10 +20,8 @@ pub(super) struct Deletion {
     pub(super) position: usize,
     /// Operations with unknown outcomes that would have had exactly these effects.
     pub(super) candidates: Vec<usize>,
-    /// The lease to which exactly these keys were attached. If leases can end in several commits: its first keys.
+    /// The lease to which exactly these keys were attached.
     pub(super) lease: Option<LeaseId>,
-    /// Whether further keys were attached to the lease.
-    pub(super) part: bool,
 }
 
 /// The causes of all commits, and indexes to find them.
@@ -43,8 +41,6 @@ pub(super) struct Ledger<'a> {
     /// Operations with unknown outcomes that cannot be identified by a value.
     pub(super) without_value: WithoutValue<'a>,
     pub(super) deletions: Vec<Deletion>,
-    /// The number of commits that are part of the end of a lease, but not the last part.
-    pub(super) lease_parts: u64,
 }
 
 impl<'a> Ledger<'a> {
@@ -59,7 +55,6 @@ impl<'a> Ledger<'a> {
             revokes: BTreeMap::new(),
             without_value: WithoutValue::default(),
             deletions: Vec::new(),
-            lease_parts: 0,
         };
         ledger.values(case);
         for index in 0..case.history.operations.len() {

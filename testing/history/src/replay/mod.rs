@@ -61,8 +61,6 @@ pub struct Settings {
     /// The maximum drift between the clock that ends leases and the clock of the recorder, in parts per million. Only
     /// durations are compared, so a constant difference does not matter.
     pub lease_drift_ppm: u32,
-    /// Whether a lease with many keys may end in several commits, in key order. In etcd, it always ends in one.
-    pub lease_ends_in_parts: bool,
     /// Whether the header of a watch's events guarantees that there are no further events up to its revision, like
     /// that of a progress message. In etcd, this is not true while a watch catches up over many revisions.
     pub event_headers_claim: bool,
@@ -74,7 +72,6 @@ impl Default for Settings {
             violations_max: 20,
             txn_events: TxnEvents::Each,
             lease_drift_ppm: 1_000,
-            lease_ends_in_parts: false,
             event_headers_claim: true,
         }
     }
@@ -97,8 +94,6 @@ pub struct Seen {
     pub answers: u64,
     /// Commits with which a lease expired.
     pub lease_ends: u64,
-    /// Of these, the commits that were not the last one of their lease.
-    pub lease_parts: u64,
     /// Events that watches received.
     pub watch_events: u64,
     /// The number of times that a watch resumed.
@@ -253,7 +248,6 @@ impl<'a> Case<'a> {
                 (Outcome::Unknown, None) => seen.unknown_unseen += 1,
             }
         }
-        seen.lease_parts = ledger.lease_parts;
         seen.lease_ends = ledger
             .owners
             .iter()

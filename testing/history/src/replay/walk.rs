@@ -333,12 +333,7 @@ fn unclaimed_delete(
         .collect();
     candidates.sort_unstable();
     candidates.dedup();
-    let mut part = false;
-    let lease = attached.filter(|lease| {
-        let mut keys = state.attached(*lease);
-        let in_order = commit.events.iter().all(|event| keys.next() == Some(&event.key));
-        part = keys.next().is_some();
-        in_order && (!part || case.settings.lease_ends_in_parts)
-    });
-    ledger.deletions.push(Deletion { position, candidates, lease, part });
+    let deleted = || commit.events.iter().map(|event| &event.key);
+    let lease = attached.filter(|lease| state.attached(*lease).eq(deleted()));
+    ledger.deletions.push(Deletion { position, candidates, lease });
 }

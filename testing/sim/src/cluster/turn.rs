@@ -1,5 +1,6 @@
 //! Passes events to the cores, and executes their output.
 
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -289,6 +290,29 @@ impl Cluster {
         }
     }
 
+    /// Reads the keys that a commit does not name from the member that has applied it. Returns `None` if a snapshot or a
+    /// compaction has removed them in the same turn.
+    fn with_all_keys(
+        &mut self,
+        id: NodeId,
+        commit: &Arc<mvcc::Commit>,
+    ) -> Result<Option<Arc<mvcc::Commit>>, Finding> {
+        let Some(deletions) = &commit.span_deletions else { return Ok(Some(Arc::clone(commit))) };
+        if deletions.lease.is_some() {
+            self.tally.count("lease with more keys than an entry can name");
+        }
+        let Some(view) = self.process(id).map(|process| process.core.machine().view()) else {
+            return Ok(None);
+        };
+        let Ok(parts) = view.events(commit.revision..=commit.revision) else { return Ok(None) };
+        let mut changes = Vec::new();
+        for part in parts {
+            let part = part.map_err(|error| ("a state can be read", error.to_string()))?;
+            changes.extend_from_slice(&part.changes);
+        }
+        Ok(Some(Arc::new(mvcc::Commit::new(commit.revision, changes))))
+    }
+
     fn execute_output(&mut self, id: NodeId, output: Output<Engine>) -> Result<(), Finding> {
         if output.replaced.contains(&RangeId::FIRST) {
             self.tally.count("snapshot installed");
@@ -297,7 +321,9 @@ impl Cluster {
         for (_, commit) in
             output.published.into_iter().filter(|&(range, _)| range == RangeId::FIRST)
         {
-            self.rules.published(id, &commit, self.now)?;
+            if let Some(named) = self.with_all_keys(id, &commit)? {
+                self.rules.published(id, &named, self.now)?;
+            }
             self.notify_frontend(id, Some(commit));
         }
         self.compare_state(id, false)?;

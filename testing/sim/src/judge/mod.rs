@@ -34,7 +34,6 @@ pub(crate) fn check(history: &History, plan: &Plan, tally: &mut Tally) -> Result
     let settings = replay::Settings {
         txn_events: TxnEvents::Outcome,
         lease_drift_ppm: lease_drift_ppm(plan),
-        lease_ends_in_parts: plan.profile.write_batch_bytes_max.is_some(),
         ..replay::Settings::default()
     };
     let report = replay::check(history, &settings);
@@ -47,7 +46,6 @@ pub(crate) fn check(history: &History, plan: &Plan, tally: &mut Tally) -> Result
     tally.add("judged: unknown outcome, applied", seen.unknown_applied);
     tally.add("judged: unknown outcome, not applied", seen.unknown_unseen);
     tally.add("judged: lease expired", seen.lease_ends);
-    tally.add("judged: part of a lease revocation", seen.lease_parts);
     tally.add("judged: watch event", seen.watch_events);
     tally.add("judged: watch resumed", seen.watch_resumed);
     tally.add("judged: watch progress", seen.watch_progress);

@@ -19,6 +19,9 @@ pub(crate) struct Limits {
     /// The number of log entries that are kept for slow followers after a snapshot.
     pub(crate) snapshot_catchup_entries: u64,
     pub(crate) keyspaces_max: u64,
+    /// The limits of each keyspace for its leases, and for its users and roles.
+    pub(crate) leases_max: usize,
+    pub(crate) accounts_bytes_max: u64,
     /// The sizes of caches and memtables.
     pub(crate) memory: node::Memory,
     /// How long a large read may wait for memory.
@@ -70,9 +73,14 @@ pub(super) fn limits(flags: &Flags, warnings: &mut Vec<String>) -> Result<Limits
         usize::try_from(above_zero(flag, value)?).map_err(|_| format!("--{flag} is too large"))
     };
     let server = server::Config::default();
+    let etcd = &server.limits;
     Ok(Limits {
         snapshot_catchup_entries: catchup_entries(flags)?,
-        keyspaces_max: flags.max_keyspaces.unwrap_or(etcd::Limits::default().keyspaces_max),
+        keyspaces_max: flags.max_keyspaces.unwrap_or(etcd.keyspaces_max),
+        leases_max: size("max-leases", flags.max_leases.unwrap_or(etcd.leases_max as u64))?,
+        accounts_bytes_max: accounts_bytes(
+            flags.max_user_bytes.unwrap_or(etcd.accounts_bytes_max),
+        )?,
         memory: memory(flags)?,
         memory_wait_max: time_or_default(
             "client-memory-wait",
@@ -118,6 +126,16 @@ pub(super) fn limits(flags: &Flags, warnings: &mut Vec<String>) -> Result<Limits
             .map(|changes| size("compaction-batch-limit", changes))
             .transpose()?,
     })
+}
+
+/// The deletion of a role rewrites all its users in one log entry.
+fn accounts_bytes(bytes: u64) -> Result<u64, String> {
+    let bytes_max = etcd::Limits::default().write_batch_bytes_max as u64 / 2;
+    if (1..=bytes_max).contains(&bytes) {
+        Ok(bytes)
+    } else {
+        Err(format!("--max-user-bytes must be between 1 and {bytes_max}"))
+    }
 }
 
 fn request_bytes(flags: &Flags, warnings: &mut Vec<String>) -> Result<u64, String> {

@@ -24,7 +24,7 @@ pub(crate) fn evaluate(
 ) -> Result<Response, Error> {
     let before = auth_row(draft)?;
     let header = header(draft.base());
-    let mut auth = Auth { draft, row: before.clone(), limits };
+    let mut auth = Auth { draft, row: before.clone(), limits, growth_bytes: 0 };
     macro_rules! empty {
         ($kind:ident($message:ident), $change:expr) => {
             $change.map(|()| Response::$kind(pb::$message { header }))?
@@ -62,6 +62,7 @@ pub(crate) fn evaluate(
         }
         read => auth.read(read)?,
     };
+    auth.count_growth()?;
     let Auth { draft, row, .. } = auth;
     assert!(row != before || draft.is_clean(), "caches of permissions notice every change");
     if row != before {
@@ -75,6 +76,8 @@ struct Auth<'a, 'd> {
     draft: &'a mut Draft<'d>,
     row: AuthRow,
     limits: &'a Limits,
+    /// By how much the request has changed the size of all users and roles.
+    growth_bytes: i64,
 }
 
 impl Auth<'_, '_> {
@@ -120,11 +123,44 @@ impl Auth<'_, '_> {
         role(self.draft, name)?.ok_or(Error::RoleNotFound)
     }
 
+    /// Adds the growth to the size of all users and roles. Only a request that adds something can exceed their limit.
+    fn count_growth(&mut self) -> Result<(), Error> {
+        if self.growth_bytes == 0 {
+            return Ok(());
+        }
+        let bytes = match self.row.bytes {
+            Some(before) => before.saturating_add_signed(self.growth_bytes),
+            None => {
+                let users = all::<UserRow>(self.draft, meta::USERS)?;
+                let roles = all::<Role>(self.draft, meta::ROLES)?;
+                let sizes = users.iter().map(user_bytes).chain(roles.iter().map(role_bytes));
+                sizes.sum::<i64>().cast_unsigned()
+            }
+        };
+        if self.growth_bytes > 0 && bytes > self.limits.accounts_bytes_max {
+            return Err(Error::TooManyAccounts);
+        }
+        self.row.bytes = Some(bytes);
+        Ok(())
+    }
+
+    /// Reads a user that the request replaces or deletes.
+    fn take_user(&mut self, name: &str) -> Result<UserRow, Error> {
+        self.user(name).inspect(|user| self.growth_bytes -= user_bytes(user))
+    }
+
+    /// Reads a role that the request replaces or deletes.
+    fn take_role(&mut self, name: &str) -> Result<Role, Error> {
+        self.role(name).inspect(|role| self.growth_bytes -= role_bytes(role))
+    }
+
     fn put_user(&mut self, user: &UserRow) {
+        self.growth_bytes += user_bytes(user);
         self.draft.set(meta::user(&user.name), Some(user.encode_to_vec().into()));
     }
 
     fn put_role(&mut self, role: &Role) {
+        self.growth_bytes += role_bytes(role);
         self.draft.set(meta::role(&role.name), Some(role.encode_to_vec().into()));
     }
 
@@ -154,7 +190,12 @@ impl Auth<'_, '_> {
     fn disable(&mut self) {
         if self.row.enabled {
             let revision = self.next_revision();
-            self.row = AuthRow { revision, tokens_from: revision, ..AuthRow::default() };
+            self.row = AuthRow {
+                revision,
+                tokens_from: revision,
+                bytes: self.row.bytes,
+                ..AuthRow::default()
+            };
         }
     }
 
@@ -180,7 +221,8 @@ impl Auth<'_, '_> {
     }
 
     fn set_password(&mut self, request: &pb::AuthUserChangePasswordRequest) -> Result<(), Error> {
-        self.put_with_password(self.user(&request.name)?, &request.hashed_password)
+        let user = self.take_user(&request.name)?;
+        self.put_with_password(user, &request.hashed_password)
     }
 
     /// `hash` is encoded in base64. The user's earlier simple tokens become invalid.
@@ -202,7 +244,7 @@ impl Auth<'_, '_> {
         if self.row.enabled && name == ROOT {
             return Err(Error::InvalidAuthMgmt);
         }
-        let user = self.user(name)?;
+        let user = self.take_user(name)?;
         self.draft.set(meta::user(&user.name), None);
         self.next_revision();
         Ok(())
@@ -215,6 +257,7 @@ impl Auth<'_, '_> {
             self.role(&request.role)?;
         }
         if let Err(at) = user.roles.binary_search(&request.role) {
+            self.growth_bytes -= user_bytes(&user);
             user.roles.insert(at, request.role.clone());
             self.put_user(&user);
             self.next_revision();
@@ -236,6 +279,7 @@ impl Auth<'_, '_> {
     }
 
     fn put_without_role(&mut self, mut user: UserRow, name: &str) {
+        self.growth_bytes -= user_bytes(&user);
         user.roles.retain(|role| role != name);
         self.put_user(&user);
     }
@@ -254,7 +298,7 @@ impl Auth<'_, '_> {
         if self.row.enabled && name == ROOT {
             return Err(Error::InvalidAuthMgmt);
         }
-        let role = self.role(name)?;
+        let role = self.take_role(name)?;
         self.draft.set(meta::role(&role.name), None);
         for user in all::<UserRow>(self.draft, meta::USERS)? {
             if user.has_role(name) {
@@ -273,7 +317,7 @@ impl Auth<'_, '_> {
         if new.key.is_empty() || !has_keys {
             return Err(Error::InvalidAuthMgmt);
         }
-        let mut role = self.role(&request.name)?;
+        let mut role = self.take_role(&request.name)?;
         let all = &mut role.key_permission;
         let first = all.partition_point(|old| old.key < new.key);
         match all.get_mut(first) {
@@ -286,7 +330,7 @@ impl Auth<'_, '_> {
     }
 
     fn revoke(&mut self, request: &pb::AuthRoleRevokePermissionRequest) -> Result<(), Error> {
-        let mut role = self.role(&request.role)?;
+        let mut role = self.take_role(&request.role)?;
         let before = role.key_permission.len();
         role.key_permission
             .retain(|old| old.key != request.key || old.range_end != request.range_end);
@@ -297,6 +341,21 @@ impl Auth<'_, '_> {
         self.next_revision();
         Ok(())
     }
+}
+
+/// What a user counts for [`Limits::accounts_bytes_max`]. A new password of the same kind does not change it.
+fn user_bytes(user: &UserRow) -> i64 {
+    let roles = user.roles.iter().map(String::len);
+    items_bytes(roles.chain([user.name.len() + user.password.len()]))
+}
+
+fn role_bytes(role: &Role) -> i64 {
+    let permissions = role.key_permission.iter().map(|one| one.key.len() + one.range_end.len());
+    items_bytes(permissions.chain([role.name.len()]))
+}
+
+fn items_bytes(sizes: impl Iterator<Item = usize>) -> i64 {
+    sizes.map(|bytes| bytes as i64 + 32).sum()
 }
 
 /// The permission that clients see for the role `root`.

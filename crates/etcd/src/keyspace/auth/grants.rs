@@ -44,10 +44,7 @@ impl RoleSpans {
 }
 
 fn span_of(permission: &Permission) -> KeySpan {
-    match Target::new(&permission.key, &permission.range_end) {
-        Target::One(key) => KeySpan::one(key),
-        Target::Span(span) => span,
-    }
+    Target::new(&permission.key, &permission.range_end).span()
 }
 
 fn merged(mut spans: Vec<KeySpan>) -> Vec<KeySpan> {

@@ -39,7 +39,7 @@ impl Case {
                 Record::new(key.as_bytes(), revision, revision, 1, &vec![b'v'; bytes], None);
             Change { key: Bytes::from_static(key.as_bytes()), record: Some(record) }
         };
-        let commit = Arc::new(Commit { revision, changes: keys.iter().map(change).collect() });
+        let commit = Arc::new(Commit::new(revision, keys.iter().map(change).collect()));
         let index = u64::try_from(revision.0).expect("positive");
         let batch = Batch { index, term: 1, commit: Some(Arc::clone(&commit)), ..Batch::default() };
         self.state.apply(batch);

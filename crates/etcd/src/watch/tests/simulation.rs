@@ -171,7 +171,7 @@ impl Simulation {
         let key_of =
             |at: &HistoryEvent| at.event.kv.as_ref().expect("the event has a key").key.to_vec();
         let changes = events.iter().map(|at| changes[&key_of(at)].clone()).collect();
-        let commit = Arc::new(Commit { revision, changes });
+        let commit = Arc::new(Commit::new(revision, changes));
         self.apply(Batch { commit: Some(Arc::clone(&commit)), ..Batch::default() });
         self.history.push(events);
         self.commits.push(commit);

@@ -126,43 +126,41 @@ fn a_lease_with_more_keys_than_an_entry_holds_expires_despite_a_new_leader() {
     cluster.pass(1950);
     assert_eq!(cluster.keys(1), 24);
     cluster.now += Duration::from_millis(50);
-    let mut left = vec![24];
-    let mut leader = 1;
-    while *left.last().unwrap() > 0 {
-        if left.len() == 3 {
-            leader = 2;
-            cluster.frames.clear();
-            cluster.elect(2, &[2, 3]);
-        }
-        cluster.step(leader, Input::Tick);
-        let longest = cluster.written(leader);
-        assert!(longest <= etcd::Limits::default().write_batch_bytes_max, "{longest}");
-        cluster.deliver_all(if leader == 1 { &NODES } else { &[2, 3] });
-        left.push(cluster.keys(leader));
-        assert!(left.len() < 100, "{left:?}");
+    // The first leader proposes the revocation, which is lost with its leadership.
+    cluster.handle(1, Input::Tick);
+    assert!(cluster.run_work(1));
+    cluster.frames.clear();
+    cluster.elect(2, &[2, 3]);
+    for _ in 0..100 {
+        cluster.now += Duration::from_millis(50);
+        cluster.handle(2, Input::Tick);
+        cluster.deliver_all(&[2, 3]);
+        cluster.run_work(2);
+        cluster.run_work(3);
+        assert!([0, 24].contains(&cluster.keys(2)), "all keys are deleted at one revision");
     }
-    left.dedup();
-    assert!(left.len() > 3, "not revoked in several parts: {left:?}");
-    assert_eq!(leader, 2, "{left:?}");
     assert_eq!(cluster.keys(3), 0);
     assert_eq!(etcd::leases(&cluster.cores[&3].machine().view()), Ok(vec![]));
 }
 
-/// A follower forwards a deletion whose write batch has almost the maximum size.
+/// A follower forwards a transaction whose write batch has almost the maximum size.
 #[test]
 fn a_forwarded_request_can_cause_an_entry_of_the_maximum_size() {
     let limits = etcd::Limits { max_request_bytes: 15 << 20, ..etcd::Limits::default() };
     let write_batch_bytes_max = limits.write_batch_bytes_max;
     let mut cluster = Cluster::with_limits(&limits, Options::default().entry_bytes_max());
     cluster.elect(1, &NODES);
-    for (token, bytes) in [(0, 14 << 20), (1, (2 << 20) - 70)] {
-        let key = Bytes::from(vec![b'a' + u8::try_from(token).unwrap(); bytes]);
-        let put = Request::Put(ep::PutRequest { key, ..Default::default() });
-        cluster.handle(2, Input::Client(RangeId::FIRST, Token(token), put.into()));
-        cluster.deliver_all(&NODES);
-        assert!(is_put(cluster.replies.get(&token)), "{:?}", cluster.replies.get(&token));
-    }
-    cluster.handle(2, Input::Client(RangeId::FIRST, Token(2), delete_all().into()));
+    let put = |key: &'static str, bytes| {
+        let (value, ignore_value) = (vec![0; bytes].into(), bytes == 0);
+        ep::PutRequest { key: key.into(), value, ignore_value, ..Default::default() }
+    };
+    let first = Request::Put(put("a", (2 << 20) - 90));
+    cluster.handle(2, Input::Client(RangeId::FIRST, Token(1), first.into()));
+    cluster.deliver_all(&NODES);
+    let op = |put| ep::RequestOp { request: Some(ep::request_op::Request::RequestPut(put)) };
+    let success = vec![op(put("a", 0)), op(put("b", 14 << 20))];
+    let txn = Request::Txn(ep::TxnRequest { success, ..Default::default() });
+    cluster.handle(2, Input::Client(RangeId::FIRST, Token(2), txn.into()));
     let forwards = cluster.take_frames(2, 1);
     for frame in forwards {
         cluster.step(1, Input::Frame(NodeId(2), frame));
@@ -170,8 +168,8 @@ fn a_forwarded_request_can_cause_an_entry_of_the_maximum_size() {
     let longest = cluster.written(1);
     assert!((write_batch_bytes_max - 50..=write_batch_bytes_max).contains(&longest), "{longest}");
     cluster.deliver_all(&NODES);
-    assert!(matches!(cluster.replies.get(&2), Some(Ok(Response::DeleteRange(_)))));
-    assert!(NODES.iter().all(|&node| cluster.keys(node) == 0));
+    assert!(matches!(cluster.replies.get(&2), Some(Ok(Response::Txn(_)))));
+    assert!(NODES.iter().all(|&node| cluster.keys(node) == 2));
 }
 
 #[test]

@@ -65,6 +65,80 @@ fn writes_slow_down_and_then_wait_for_a_checkpoint() {
 }
 
 #[test]
+fn deletions_wait_far_above_the_limit() {
+    let mut cluster = Cluster::new();
+    cluster.elect(1, &NODES);
+    let key = |token: u64| Bytes::from(format!("{token:05000}"));
+    let request = |cluster: &mut Cluster, token, request: Request| {
+        cluster.handle(1, Input::Client(RangeId::FIRST, Token(token), request.into()));
+        cluster.deliver_all(&NODES);
+    };
+    for token in 0..PUTS {
+        request(
+            &mut cluster,
+            token,
+            Request::Put(ep::PutRequest { key: key(token), ..Default::default() }),
+        );
+    }
+    let core = cluster.cores.get_mut(&1).unwrap();
+    let bytes_max = core.memtable_bytes();
+    core.shared.config.checkpoints.memtable_bytes_max = bytes_max;
+    core.shared.config.checkpoints.bytes_max = bytes_max / 4;
+    cluster.replies.clear();
+    for token in 0..PUTS {
+        let delete = ep::DeleteRangeRequest { key: key(token), ..Default::default() };
+        request(&mut cluster, token, Request::DeleteRange(delete));
+    }
+    assert!(cluster.cores[&1].memtable_bytes() < bytes_max * 13 / 10);
+    assert!((1..PUTS / 2).contains(&(cluster.replies.len() as u64)), "{}", cluster.replies.len());
+    cluster.run_jobs(1);
+    wait(&mut cluster, 90);
+    assert!((0..PUTS).all(|token| cluster.replies[&token].is_ok()));
+}
+
+/// Sends 100 writes that each read a large value. Returns how many of them the leader evaluates in the first turn, and
+/// how many before a follower has answered.
+fn evaluated_at_once(returns_value: bool) -> (usize, usize) {
+    let mut cluster = Cluster::new();
+    cluster.elect(1, &NODES);
+    let put = |value: Vec<u8>| ep::PutRequest {
+        key: "k".into(),
+        value: value.into(),
+        ..Default::default()
+    };
+    let input =
+        |token, request: Request| Input::Client(RangeId::FIRST, Token(token), request.into());
+    cluster.handle(1, input(PUTS, Request::Put(put(vec![0; 1 << 20]))));
+    cluster.deliver_all(&NODES);
+    let read =
+        ep::RangeRequest { key: "k".into(), count_only: !returns_value, ..Default::default() };
+    let write = ep::PutRequest { key: "other".into(), ..Default::default() };
+    let success =
+        [ep::request_op::Request::RequestRange(read), ep::request_op::Request::RequestPut(write)];
+    let success = success.map(|op| ep::RequestOp { request: Some(op) }).into();
+    let txn = ep::TxnRequest { success, ..Default::default() };
+    for token in 0..100 {
+        cluster.step(1, input(token, Request::Txn(txn.clone())));
+    }
+    let in_flight = |cluster: &Cluster| cluster.cores[&1].groups[RangeId::FIRST].routes.in_flight();
+    let first = in_flight(&cluster);
+    (0..100).for_each(|_| cluster.handle(1, Input::Tick));
+    assert!(cluster.cores[&1].next_deadline() > Some(cluster.now), "the core spins while it waits");
+    let unanswered = in_flight(&cluster);
+    for _ in 0..100 {
+        cluster.deliver_all(&NODES);
+        cluster.handle(1, Input::Tick);
+    }
+    assert!((0..100).all(|token| cluster.replies[&token].is_ok()));
+    (first, unanswered)
+}
+
+#[test]
+fn a_range_limits_its_work_in_a_turn_and_its_waiting_responses() {
+    assert_eq!((evaluated_at_once(false), evaluated_at_once(true)), ((8, 100), (8, 16)));
+}
+
+#[test]
 fn a_leader_whose_checkpoint_hangs_transfers_its_leadership() {
     let (mut cluster, _) = overloaded(1);
     assert!(cluster.cores[&1].status().serving);
