@@ -10,6 +10,7 @@
 //! - [`rpc`]: gRPC calls with arbitrary bytes, so that tests can also send malformed messages.
 //! - [`differential`]: compares the responses to random requests.
 //! - [`blackbox`]: injects faults into networks, disks, processes and clocks, and checks what clients observe.
+//! - [`hostile`]: a tenant that tries to stop the nodes and the other tenants.
 //! - [`failover`]: measures how long clients wait for a new leader.
 //! - [`browser`], [`lab_page`]: control a real browser, to test and measure the page of the lab.
 //! - [`shell`], [`tenants`]: the commands of an operator, and a writer and a watcher in each of many keyspaces.
@@ -27,6 +28,7 @@ pub mod ctl;
 pub mod differential;
 pub mod disk;
 pub mod failover;
+pub mod hostile;
 pub mod lab_page;
 pub mod ports;
 pub mod random;

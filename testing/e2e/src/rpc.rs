@@ -3,6 +3,7 @@
 //! Tests also send malformed messages, and check the codes and texts of errors. Therefore this client is not
 //! generated, and it never repeats a request.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -55,10 +56,28 @@ pub struct Client {
 impl Client {
     /// Creates a client. Calls open a connection if there is none.
     pub fn new(endpoint: &str) -> Result<Self> {
-        let endpoint = Endpoint::from_shared(format!("http://{endpoint}"))?
-            .connect_timeout(Duration::from_secs(2))
-            .timeout(Duration::from_secs(RESPONSE_SECONDS_MAX));
+        let endpoint = Self::endpoint(endpoint)?.connect_timeout(Duration::from_secs(2));
         Ok(Self { channel: endpoint.connect_lazy(), token: None, keyspace: None })
+    }
+
+    /// Like [`Client::new`], for a URL with `https`.
+    pub fn with_tls(url: &str, tls: Arc<net::tls::Connector>) -> Result<Self> {
+        let endpoint = Self::endpoint(url.trim_start_matches("https://"))?;
+        let url: net::Url = url.parse()?;
+        let connect = tower::service_fn(move |_| {
+            let (tls, url) = (Arc::clone(&tls), url.clone());
+            async move { tls.connect(&url).await.map(hyper_util::rt::TokioIo::new) }
+        });
+        Ok(Self {
+            channel: endpoint.connect_with_connector_lazy(connect),
+            token: None,
+            keyspace: None,
+        })
+    }
+
+    fn endpoint(address: &str) -> Result<Endpoint> {
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
+        Ok(endpoint.timeout(Duration::from_secs(RESPONSE_SECONDS_MAX)))
     }
 
     /// Returns a client on the same connection that sends this token with each call.

@@ -88,10 +88,11 @@ impl Settings {
     fn command(&self) -> Command {
         // If this process is killed, the kernel also kills the server.
         let mut command = Command::new("setpriv");
-        command
-            .args(["--pdeathsig", "KILL", "--"])
-            .arg(&self.program.path)
-            .args(self.program.subcommand);
+        command.args(["--pdeathsig", "KILL", "--"]);
+        if let Some(bytes) = self.program.data_bytes_max {
+            command.args(["prlimit", &format!("--data={bytes}"), "--core=0", "--"]);
+        }
+        command.arg(&self.program.path).args(self.program.subcommand);
         let client = self.client_url();
         let state = if self.existing { "existing" } else { "new" };
         for (flag, value) in [

@@ -14,6 +14,8 @@ pub struct Program {
     pub subcommand: Option<&'static str>,
     /// Flags that only this program accepts.
     pub extra: Vec<String>,
+    /// The memory above which the kernel refuses its allocations.
+    pub data_bytes_max: Option<u64>,
 }
 
 impl Program {
@@ -129,7 +131,12 @@ pub fn clients() -> Result<PathBuf> {
 
 /// Returns a real etcd.
 pub fn etcd(version: Version) -> Result<Program> {
-    Ok(Program { path: etcd_tool(version, "etcd")?, subcommand: None, extra: quiet(version) })
+    Ok(Program {
+        path: etcd_tool(version, "etcd")?,
+        subcommand: None,
+        data_bytes_max: None,
+        extra: quiet(version),
+    })
 }
 
 /// Returns the etcd whose behaviour is the reference. It does not sync its files, which makes the tests faster.
@@ -154,7 +161,12 @@ pub fn subject() -> Result<Program> {
     ensure!(path.is_file(), "QUORATE_BIN: {} is not a file", path.display());
     let is_etcd = path.file_name().is_some_and(|name| name == "etcd");
     let extra = if is_etcd { quiet(version_of(&path)?) } else { Vec::new() };
-    Ok(Program { path, subcommand: if is_etcd { None } else { Some("start") }, extra })
+    Ok(Program {
+        path,
+        subcommand: if is_etcd { None } else { Some("start") },
+        extra,
+        data_bytes_max: None,
+    })
 }
 
 /// Returns the server under test for a test of behaviour that etcd does not have. Fails if `QUORATE_BIN` is a real

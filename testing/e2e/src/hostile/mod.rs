@@ -1,0 +1,215 @@
+//! A hostile tenant on nodes with a hard limit for their memory, with TLS and users.
+//!
+//! Each round creates a keyspace and executes a [`Plan`]: data, watches and calls, whose counts and sizes are extreme and
+//! multiply each other. The tenant's own calls may fail in any way. A round fails unless:
+//!
+//! 1. no node stops;
+//! 2. each call of a second tenant and of the administrator succeeds within [`CALL_TIMEOUT`] (`bystanders`);
+//! 3. the keyspace stays within its quota;
+//! 4. all nodes start again after they were killed, and then serve the hostile tenant's keyspace.
+//!
+//! The tenant connects only to nodes with a replica.
+
+mod bystanders;
+mod plan;
+mod requests;
+mod tenant;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use net::tls::Connector;
+use proto::{etcdserverpb as pb, method};
+use tokio::runtime::Runtime;
+
+use crate::certificates::Files;
+use crate::cluster::Cluster;
+use crate::rpc::Client;
+use crate::server::wait_for;
+use crate::shell::{self, TIMEOUT};
+use crate::tools::{Program, quorate};
+use bystanders::Bystanders;
+pub use plan::{Action, Call, Data, Leases, Plan, Watches};
+use tenant::Tenant;
+
+/// The time for each call of a second tenant and of the administrator, with all its attempts.
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What a node is told about its memory, and what the kernel allows.
+const MEMORY_BYTES: u64 = 1 << 30;
+const DATA_BYTES_MAX: u64 = MEMORY_BYTES + MEMORY_BYTES / 4;
+
+const QUOTA_BYTES: i64 = 2 << 30;
+const PASSWORD: &str = "secret";
+
+/// Opens connections to the nodes.
+#[derive(Clone)]
+struct Nodes {
+    urls: Vec<String>,
+    tls: Arc<Connector>,
+}
+
+impl Nodes {
+    /// A new connection to a node, without a token.
+    fn connect(&self, node: usize, keyspace: &str) -> Result<Client> {
+        let url = &self.urls[node % self.urls.len()];
+        Ok(Client::with_tls(url, Arc::clone(&self.tls))?.with_keyspace(keyspace))
+    }
+
+    /// A token, from the first node that issues one.
+    async fn login(&self, keyspace: &str, user: &str) -> Result<String> {
+        let attempt =
+            async |node| Ok(self.connect(node, keyspace)?.authenticate(user, PASSWORD).await?);
+        repeat(TIMEOUT, attempt).await.with_context(|| format!("a login to {keyspace}"))
+    }
+}
+
+/// Calls `attempt` with 0, 1, 2 and so on until it succeeds.
+async fn repeat<T, F: Future<Output = Result<T>>>(
+    timeout: Duration,
+    attempt: impl Fn(usize) -> F,
+) -> Result<T> {
+    let end = tokio::time::Instant::now() + timeout;
+    let mut error = anyhow::anyhow!("no response");
+    for number in 0.. {
+        match tokio::time::timeout_at(end, attempt(number)).await {
+            Ok(Ok(result)) => return Ok(result),
+            Ok(Err(last)) => error = last,
+            Err(_) => break,
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        if tokio::time::Instant::now() >= end {
+            break;
+        }
+    }
+    Err(error.context(format!("no success within {} s", timeout.as_secs())))
+}
+
+/// Three nodes, an administrator and a second tenant. See the module.
+pub struct Testbed {
+    runtime: Runtime,
+    cluster: Cluster,
+    files: Files,
+    nodes: Nodes,
+    rounds: usize,
+}
+
+impl Testbed {
+    /// Starts the nodes, enables authentication, and creates the keyspace of the second tenant.
+    pub fn start() -> Result<Self> {
+        let files = Files::new()?;
+        let flags = files.flags(&format!(
+            "--memory-bytes={MEMORY_BYTES} --bcrypt-cost=4 --cert-file=@server.crt --key-file=@server.key \
+             --peer-cert-file=@server.crt --peer-key-file=@server.key --peer-trusted-ca-file=@ca.crt"
+        ));
+        let program = quorate()?.with(&flags.iter().map(String::as_str).collect::<Vec<_>>());
+        let program = Program { data_bytes_max: Some(DATA_BYTES_MAX), ..program };
+        let cluster = Cluster::spawn_with(&program, 3, |settings| settings.tls = true)?;
+        let urls = cluster.servers.iter().map(|server| server.settings.client_url()).collect();
+        let nodes = Nodes { urls, tls: Arc::new(Connector::new(&files.client(None))?) };
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+        let testbed = Self { runtime, cluster, files, nodes, rounds: 0 };
+        let add = format!("user add root:{PASSWORD}");
+        for line in [&add, "user grant-role root root", "auth enable"] {
+            testbed.administer(line, false)?;
+        }
+        testbed.create(bystanders::KEYSPACE)?;
+        testbed.runtime.block_on(bystanders::prepare(&testbed.nodes))?;
+        Ok(testbed)
+    }
+
+    /// Runs a command of the administrator until it succeeds.
+    fn administer(&self, line: &str, has_users: bool) -> Result<()> {
+        let user = if has_users { format!(" --user=root:{PASSWORD}") } else { String::new() };
+        let line = format!("{line} --cacert={}{user}", self.files.path("ca.crt").display());
+        let run = || shell::run(&self.nodes.urls.join(","), &line).map(drop);
+        wait_for(&line, TIMEOUT, || run().ok()).or_else(|_| run())
+    }
+
+    fn create(&self, name: &str) -> Result<()> {
+        let line =
+            format!("keyspace create {name} --quota={QUOTA_BYTES} --root-password={PASSWORD}");
+        self.administer(&line, true)
+    }
+
+    /// Executes one round, and prints its figures.
+    pub fn run(&mut self, plan: &Plan) -> Result<()> {
+        self.rounds += 1;
+        let (name, began) = (format!("hostile-{}", self.rounds), Instant::now());
+        self.create(&name)?;
+        let bystanders = self.runtime.block_on(Bystanders::start(&self.nodes))?;
+        let attacked = self.attack(&name, plan);
+        let served = self.runtime.block_on(bystanders.finish());
+        self.cluster.check_alive()?;
+        let (served, outcomes) = (served?, attacked?);
+        let peak_mib = self.peak_mib()?;
+        let restarted = self.restart(&name);
+        self.cluster.check_alive().and(restarted).context("after a restart")?;
+        let peak_mib = peak_mib.max(self.peak_mib()?);
+        let seconds = began.elapsed().as_secs();
+        println!(
+            "{seconds} s, up to {peak_mib} MiB in a node; others: {served}; the tenant: {outcomes}"
+        );
+        self.administer(&format!("keyspace delete {name} --yes"), true)
+    }
+
+    /// Returns how the tenant's calls have ended.
+    fn attack(&self, name: &str, plan: &Plan) -> Result<String> {
+        let tenant = self.runtime.block_on(Tenant::new(&self.nodes, name, plan.data))?;
+        let mut quota_bytes = QUOTA_BYTES;
+        if plan.is_near_quota {
+            quota_bytes = self.size_bytes(name)? + 20_000;
+            self.administer(&format!("keyspace update {name} --quota={quota_bytes}"), true)?;
+        }
+        let outcomes = self.runtime.block_on(tenant.attack(plan))?;
+        // A deletion needs space for its history until it is compacted.
+        if !plan.actions.iter().any(|action| action.call.deletes()) {
+            let size_bytes = self.size_bytes(name)?;
+            let bytes_max = quota_bytes + quota_bytes / 4 + (4 << 20);
+            ensure!(size_bytes <= bytes_max, "{size_bytes} bytes in a quota of {quota_bytes}");
+        }
+        Ok(outcomes)
+    }
+
+    /// The largest size that a replica reports.
+    fn size_bytes(&self, name: &str) -> Result<i64> {
+        self.runtime.block_on(async {
+            let token = self.nodes.login(name, "root").await?;
+            let mut largest = 0;
+            for node in 0..self.nodes.urls.len() {
+                let client = self.nodes.connect(node, name)?.with_token(Some(&token));
+                // A linearizable read waits until the replica has applied all writes.
+                let size = async |_| {
+                    client.call::<_, ()>(method::kv::RANGE, &requests::get("none")).await?;
+                    let status: pb::StatusResponse =
+                        client.call(method::maintenance::STATUS, &()).await?;
+                    Ok(status.db_size_in_use)
+                };
+                largest =
+                    largest.max(repeat(TIMEOUT, size).await.context("the size of the keyspace")?);
+            }
+            Ok(largest)
+        })
+    }
+
+    /// Kills all nodes, starts them, and waits until each has applied the whole log of the keyspace.
+    fn restart(&mut self, name: &str) -> Result<()> {
+        self.cluster.servers.iter_mut().try_for_each(|server| server.kill())?;
+        self.cluster.servers.iter_mut().try_for_each(|server| server.restart())?;
+        self.size_bytes(name).map(drop)
+    }
+
+    /// The most memory that a node has used since its start.
+    fn peak_mib(&self) -> Result<u64> {
+        let mut peak_kib = 0;
+        for pid in self.cluster.servers.iter().filter_map(|server| server.pid()) {
+            let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+            let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+            let kib = line.and_then(|line| line.trim_end_matches("kB").trim().parse().ok());
+            peak_kib = peak_kib.max(kib.context("a node has ended")?);
+        }
+        Ok(peak_kib >> 10)
+    }
+}

@@ -1,0 +1,219 @@
+//! What the hostile tenant does in one round. All numbers come from short lists of extremes, so that they often coincide.
+
+use std::time::Duration;
+
+use crate::random::Rng;
+
+/// Almost the largest request.
+pub(super) const LARGE_BYTES: usize = 1_400_000;
+
+/// More keys would only take longer to write.
+const KEYS_MAX: usize = 300_000;
+
+/// One round.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// The keys that the tenant writes first.
+    pub data: Data,
+    /// Whether the administrator then lowers the quota, so that only 20 kB are left.
+    pub is_near_quota: bool,
+    /// The watches that the tenant creates next.
+    pub watches: Watches,
+    /// What it does then, in this order.
+    pub actions: Vec<Action>,
+}
+
+/// The keys of the tenant. It also has one large value, and one key with a lease.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Data {
+    /// The number of keys.
+    pub keys: usize,
+    /// The length of each key; at least 16 is used.
+    pub key_bytes: usize,
+    /// The length of each value.
+    pub value_bytes: usize,
+    /// Whether keys and values are filled with zeros, which compress well and need escaping. Otherwise they are random.
+    pub has_zeros: bool,
+    /// The leases of the keys.
+    pub leases: Leases,
+}
+
+/// How keys are attached to leases.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Leases {
+    /// They have none.
+    #[default]
+    None,
+    /// All have the same.
+    One,
+    /// Neighbours have different ones, out of some hundreds.
+    Many,
+}
+
+/// Watches of all keys, on each node.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Watches {
+    /// Their number on each node.
+    pub count: usize,
+    /// The number of streams for them on each node, at least 1.
+    pub streams: usize,
+    /// Whether each has another `range_end`.
+    pub are_distinct: bool,
+    /// Whether they ask for previous values.
+    pub prev_kv: bool,
+    /// Whether they accept fragments.
+    pub fragment: bool,
+    /// Whether they begin at the first revision.
+    pub from_start: bool,
+    /// Whether the tenant reads their events.
+    pub are_read: bool,
+}
+
+/// Equal calls that the tenant sends at once, to all nodes.
+#[derive(Clone, Copy, Debug)]
+pub struct Action {
+    /// The kind of the calls.
+    pub call: Call,
+    /// Their number.
+    pub calls: usize,
+    /// The number of operations in each transaction, or of items that a call creates.
+    pub operations: usize,
+    /// Whether operations are spread over inner transactions. Otherwise too many make the request invalid.
+    pub is_nested: bool,
+    /// Whether the caller is root. Otherwise it is a user that may read and write all keys.
+    pub is_root: bool,
+    /// After this time, the tenant disconnects.
+    pub patience: Duration,
+}
+
+/// What a call does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Call {
+    /// Deletes all keys.
+    DeleteAll {
+        /// Whether it returns their values.
+        prev_kv: bool,
+    },
+    /// Deletes its share of the keys.
+    DeleteSome,
+    /// Revokes a lease.
+    Revoke,
+    /// Puts two values of 700 kB.
+    PutLarge,
+    /// Puts a key with a lease 300 times, and rewrites the large value with `ignore_value` in each operation.
+    KeepLarge,
+    /// Rewrites as many keys with `ignore_value` as it has operations.
+    KeepValues,
+    /// Compares all keys in each operation.
+    Compare {
+        /// Whether it also puts a key.
+        writes: bool,
+    },
+    /// Reads all keys in each operation, sorted by value or not.
+    List {
+        /// Whether it also puts a key.
+        writes: bool,
+    },
+    /// Reads the large value in each operation, and puts a key.
+    ReadLarge,
+    /// Streams all keys, and does not read the response.
+    Stream,
+    /// Grants leases, lists all leases, and lists the keys of one.
+    Leases,
+    /// Adds roles with permissions, grants them to the user, and lets it read.
+    Roles,
+    /// Adds a user whose hash has the highest cost, and logs in.
+    Logins,
+    /// Opens a stream of keep-alives, and does not read it.
+    KeepAlives,
+    /// Waits for one lock.
+    Locks,
+    /// Requests a snapshot, and does not read it.
+    Snapshot,
+    /// Hashes all keys.
+    Hash,
+    /// Compacts the whole history.
+    Compact,
+}
+
+impl Call {
+    pub(super) fn deletes(self) -> bool {
+        matches!(self, Self::DeleteAll { .. } | Self::DeleteSome | Self::Revoke)
+    }
+}
+
+impl Action {
+    /// One call of root with one operation.
+    #[must_use]
+    pub fn once(call: Call) -> Self {
+        let patience = Duration::from_secs(60);
+        Self { call, calls: 1, operations: 1, is_nested: false, is_root: true, patience }
+    }
+
+    fn draw(rng: &mut Rng) -> Self {
+        let flag = rng.one_in(2);
+        let call = rng.choose(&[
+            Call::DeleteAll { prev_kv: false },
+            Call::DeleteAll { prev_kv: flag },
+            Call::DeleteSome,
+            Call::Revoke,
+            Call::PutLarge,
+            Call::PutLarge,
+            Call::KeepLarge,
+            Call::KeepLarge,
+            Call::KeepValues,
+            Call::Compare { writes: flag },
+            Call::List { writes: flag },
+            Call::ReadLarge,
+            Call::Stream,
+            Call::Leases,
+            Call::Roles,
+            Call::Logins,
+            Call::KeepAlives,
+            Call::Locks,
+            Call::Snapshot,
+            Call::Hash,
+            Call::Compact,
+        ]);
+        Self {
+            call,
+            calls: rng.choose(&[1, 16, 300, 3_000]),
+            operations: rng.choose(&[1, 4, 120, 3_000]),
+            is_nested: rng.one_in(2),
+            is_root: rng.one_in(2),
+            patience: Duration::from_secs(rng.choose(&[1, 10])),
+        }
+    }
+}
+
+impl Plan {
+    /// The plan of a seed, whose keys and values have at most `data_bytes` together.
+    #[must_use]
+    pub fn draw(seed: u64, data_bytes: usize) -> Self {
+        let rng = &mut Rng::new(seed, 0);
+        let (key_bytes, value_bytes) = rng.choose(&[
+            (LARGE_BYTES, 0),
+            (LARGE_BYTES, 0),
+            (16, LARGE_BYTES),
+            (30_000, 30_000),
+            (100, 0),
+            (16, 1_000),
+        ]);
+        let keys = (data_bytes / (key_bytes + value_bytes)).min(KEYS_MAX) / rng.choose(&[1, 1, 50]);
+        let leases = rng.choose(&[Leases::None, Leases::None, Leases::One, Leases::Many]);
+        let data = Data { keys, key_bytes, value_bytes, has_zeros: rng.one_in(2), leases };
+        let watches = Watches {
+            count: rng.choose(&[0, 0, 10, 1_500, 1_500, 20_000]),
+            streams: rng.choose(&[1, 1, 1_500]),
+            are_distinct: !rng.one_in(4),
+            prev_kv: rng.one_in(2),
+            fragment: rng.one_in(3),
+            from_start: rng.one_in(4),
+            are_read: rng.one_in(2),
+        };
+        let mut actions: Vec<_> = (0..4).map(|_| Action::draw(rng)).collect();
+        // The other calls need the keys.
+        actions.sort_by_key(|action| (action.call == Call::Compact, action.call.deletes()));
+        Self { data, is_near_quota: rng.one_in(3), watches, actions }
+    }
+}

@@ -1,0 +1,270 @@
+//! The clients of the hostile tenant.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use base64::Engine as _;
+use bytes::Bytes;
+use prost::Message;
+use proto::etcdserverpb::request_op::Request as Op;
+use proto::{authpb, etcdserverpb as pb, method};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use super::plan::{Action, Call, Data, LARGE_BYTES, Plan, Watches};
+use super::requests::{self, END, FIRST, LEASE};
+use super::{Nodes, PASSWORD, repeat};
+use crate::rpc::{Client, RpcError};
+use crate::shell::TIMEOUT;
+
+const USER: &str = "user";
+
+/// The number of transactions that write the data at the same time.
+const WRITERS: usize = 4;
+
+/// The time for which the tenant waits for its watches, or keeps a stream open without reading it.
+const STREAM_TIME: Duration = Duration::from_secs(5);
+
+/// The length up to which the texts of errors are counted separately.
+const ERROR_CHARS: usize = 50;
+
+/// A keyspace with its data, and the tokens of its users.
+pub(super) struct Tenant {
+    nodes: Nodes,
+    name: String,
+    data: Data,
+    root: String,
+    user: String,
+}
+
+impl Tenant {
+    /// Creates the user, and writes the data.
+    pub(super) async fn new(nodes: &Nodes, name: &str, data: Data) -> Result<Self> {
+        let root = nodes.login(name, "root").await?;
+        let mut tenant =
+            Self { nodes: nodes.clone(), name: name.into(), data, root, user: String::new() };
+        let clients = tenant.connect(true)?;
+        // An attempt with an unknown outcome may have created it already.
+        let must = async |method, request: Vec<u8>| {
+            let request = Bytes::from(request);
+            let attempt = async |node: usize| match clients[node % clients.len()]
+                .raw(method, request.clone())
+                .await
+            {
+                Err(error) if !error.message.contains("already exists") => Err(error.into()),
+                _ => Ok(()),
+            };
+            repeat(TIMEOUT, attempt).await.context(method)
+        };
+        let add = pb::AuthUserAddRequest {
+            name: USER.into(),
+            password: PASSWORD.into(),
+            ..Default::default()
+        };
+        must(method::auth::USER_ADD, add.encode_to_vec()).await?;
+        for (method, request) in role(USER, &[("\x01".into(), END.into())]) {
+            must(method, request).await?;
+        }
+        for id in LEASE..=LEASE + data.lease_count() {
+            must(method::lease::GRANT, pb::LeaseGrantRequest { ttl: 3_600, id }.encode_to_vec())
+                .await?;
+        }
+        let large = requests::put(requests::LARGE_KEY, requests::filler(LARGE_BYTES, false, 0));
+        for put in
+            [large, pb::PutRequest { lease: LEASE, ..requests::put(requests::LEASED_KEY, "") }]
+        {
+            must(method::kv::PUT, put.encode_to_vec()).await?;
+        }
+        tenant.user = nodes.login(name, USER).await?;
+        write(clients, data).await.context("the tenant cannot write its data")?;
+        Ok(tenant)
+    }
+
+    /// Opens a connection to each node.
+    fn connect(&self, is_root: bool) -> Result<Vec<Client>> {
+        let token = Some(if is_root { &self.root[..] } else { &self.user });
+        let connect = |node| Ok(self.nodes.connect(node, &self.name)?.with_token(token));
+        (0..self.nodes.urls.len()).map(connect).collect()
+    }
+
+    /// Creates the watches, and executes the actions. Returns how often each outcome has occurred.
+    pub(super) async fn attack(&self, plan: &Plan) -> Result<String> {
+        let (mut streams, (created, mut all_created)) = (JoinSet::new(), mpsc::channel(1));
+        for client in self.connect(false)? {
+            for stream in 0..plan.watches.streams.max(1).min(plan.watches.count) {
+                streams.spawn(watch(client.clone(), plan.watches, stream, created.clone()));
+            }
+        }
+        drop(created);
+        let _late = tokio::time::timeout(4 * STREAM_TIME, all_created.recv()).await;
+        let mut outcomes = BTreeMap::<String, usize>::new();
+        for action in &plan.actions {
+            let (mut calls, clients) = (JoinSet::new(), self.connect(action.is_root)?);
+            let roots = Arc::new(self.connect(true)?);
+            let mut last = None;
+            for number in 0..action.calls {
+                // Equal requests share their memory.
+                if last.is_none() || matches!(action.call, Call::DeleteSome | Call::Revoke) {
+                    last = Some(requests::unary(action, &self.data, number));
+                }
+                let (client, roots) = (clients[number % clients.len()].clone(), Arc::clone(&roots));
+                let (action, unary) = (*action, last.clone().flatten());
+                calls.spawn(async move {
+                    match unary {
+                        Some((method, request)) => client.raw(method, request).await.map(drop),
+                        None => {
+                            several(&client, &roots[number % roots.len()], action, number).await
+                        }
+                    }
+                });
+            }
+            let end = tokio::time::Instant::now() + action.patience;
+            while let Ok(Some(outcome)) = tokio::time::timeout_at(end, calls.join_next()).await {
+                let text = outcome?.map_or_else(|error| error.message, |()| "OK".into());
+                *outcomes.entry(text.chars().take(ERROR_CHARS).collect()).or_default() += 1;
+            }
+            *outcomes.entry("abandoned".into()).or_default() += calls.len();
+        }
+        Ok(format!("{outcomes:?}"))
+    }
+}
+
+async fn write(clients: Vec<Client>, data: Data) -> Result<()> {
+    let per_txn = (LARGE_BYTES / (data.key_bytes + data.value_bytes).max(1)).clamp(1, 128);
+    let mut writers = JoinSet::new();
+    for writer in 0..WRITERS {
+        let clients = clients.clone();
+        writers.spawn(async move {
+            for first in (writer * per_txn..data.keys).step_by(WRITERS * per_txn) {
+                let puts =
+                    (first..data.keys).take(per_txn).map(|number| Op::RequestPut(data.put(number)));
+                let request = Bytes::from(requests::txn(puts).encode_to_vec());
+                let attempt = |node: usize| {
+                    let (client, request) =
+                        (clients[(writer + node) % clients.len()].clone(), request.clone());
+                    async move { Ok(client.raw(method::kv::TXN, request).await?) }
+                };
+                repeat(TIMEOUT, attempt).await?;
+            }
+            Ok(())
+        });
+    }
+    writers.join_all().await.into_iter().collect()
+}
+
+/// The calls that add a role with these spans, and grant it to the user.
+fn role(name: &str, spans: &[(String, String)]) -> Vec<(&'static str, Vec<u8>)> {
+    let mut calls = vec![(
+        method::auth::ROLE_ADD,
+        pb::AuthRoleAddRequest { name: name.into() }.encode_to_vec(),
+    )];
+    for (key, end) in spans.iter().cloned() {
+        let perm_type = authpb::permission::Type::Readwrite.into();
+        let perm = Some(authpb::Permission { perm_type, key: key.into(), range_end: end.into() });
+        let request = pb::AuthRoleGrantPermissionRequest { name: name.into(), perm };
+        calls.push((method::auth::ROLE_GRANT_PERMISSION, request.encode_to_vec()));
+    }
+    let grant = pb::AuthUserGrantRoleRequest { user: USER.into(), role: name.into() };
+    calls.push((method::auth::USER_GRANT_ROLE, grant.encode_to_vec()));
+    calls
+}
+
+/// Runs one stream of watches until it is dropped. Drops `created` when the server has answered all of its requests.
+async fn watch(
+    client: Client,
+    watches: Watches,
+    stream: usize,
+    created: mpsc::Sender<()>,
+) -> Result<()> {
+    let numbers: Vec<_> = (stream..watches.count).step_by(watches.streams.max(1)).collect();
+    let (sender, receiver) = mpsc::channel(numbers.len());
+    for number in &numbers {
+        let create = pb::WatchCreateRequest {
+            key: FIRST.into(),
+            range_end: format!("y{}", if watches.are_distinct { *number } else { 0 }).into(),
+            start_revision: i64::from(watches.from_start),
+            prev_kv: watches.prev_kv,
+            fragment: watches.fragment,
+            ..Default::default()
+        };
+        let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+        sender.send(pb::WatchRequest { request_union }.encode_to_vec().into()).await?;
+    }
+    let mut responses = client.stream(method::watch::WATCH, receiver).await?;
+    for _ in numbers {
+        responses.message().await?;
+    }
+    drop(created);
+    while watches.are_read && responses.message().await?.is_some() {}
+    std::future::pending().await
+}
+
+/// Executes call `number` of an action that needs several requests or a stream.
+async fn several(
+    client: &Client,
+    root: &Client,
+    action: Action,
+    number: usize,
+) -> Result<(), RpcError> {
+    let send = async |client: &Client, method, request: Vec<u8>| {
+        client.raw(method, request.into()).await.map(drop)
+    };
+    let _unread = match action.call {
+        Call::Stream => client.server_stream(method::kv::RANGE_STREAM, &requests::list()).await?,
+        Call::Snapshot => root.server_stream(method::maintenance::SNAPSHOT, &()).await?,
+        Call::KeepAlives => {
+            let (sender, receiver) = mpsc::channel(action.operations);
+            let request = Bytes::from(pb::LeaseKeepAliveRequest { id: LEASE + 1 }.encode_to_vec());
+            while sender.try_send(request.clone()).is_ok() {}
+            client.stream(method::lease::KEEP_ALIVE, receiver).await?
+        }
+        Call::Leases => {
+            for _ in 0..action.operations {
+                let grant = pb::LeaseGrantRequest { ttl: [2, 3_600][number % 2], id: 0 };
+                send(client, method::lease::GRANT, grant.encode_to_vec()).await?;
+            }
+            send(client, method::lease::LEASES, Vec::new()).await?;
+            let keys = pb::LeaseTimeToLiveRequest { id: LEASE + 1, keys: true };
+            return send(client, method::lease::TIME_TO_LIVE, keys.encode_to_vec()).await;
+        }
+        Call::Roles => {
+            let padding = "-".repeat(if action.is_nested { 100_000 } else { 0 });
+            let key = |n: usize| format!("{FIRST}{:09}{padding}", n * action.calls + number);
+            for n in 0..action.operations.div_ceil(100) {
+                let spans: Vec<_> = (n * 100..action.operations)
+                    .take(if action.is_nested { 1 } else { 100 })
+                    .map(|n| (key(n), key(n + 1)))
+                    .collect();
+                for (method, request) in role(&format!("role {number} {n}"), &spans) {
+                    send(root, method, request).await?;
+                }
+            }
+            let count = pb::RangeRequest { count_only: true, ..requests::list() };
+            return send(client, method::kv::RANGE, count.encode_to_vec()).await;
+        }
+        Call::Logins => {
+            let hash = format!("$2a${}${}", if action.is_nested { 31 } else { 12 }, ".".repeat(53));
+            let hashed_password = base64::prelude::BASE64_STANDARD.encode(hash);
+            let name = format!("costly {number}");
+            let add = pb::AuthUserAddRequest {
+                name: name.clone(),
+                hashed_password,
+                ..Default::default()
+            };
+            send(root, method::auth::USER_ADD, add.encode_to_vec()).await?;
+            return client.authenticate(&name, PASSWORD).await.map(drop);
+        }
+        Call::Compact => {
+            let found: pb::RangeResponse =
+                root.call(method::kv::RANGE, &requests::get("none")).await?;
+            let revision = found.header.map_or(0, |header| header.revision);
+            let compact = pb::CompactionRequest { revision, physical: true };
+            return send(root, method::kv::COMPACT, compact.encode_to_vec()).await;
+        }
+        _ => unreachable!("it is one unary call"),
+    };
+    tokio::time::sleep(STREAM_TIME).await;
+    Ok(())
+}

@@ -1,0 +1,90 @@
+//! A hostile tenant cannot stop a node or another tenant. See [`e2e::hostile`].
+
+use anyhow::{Context, Result};
+use e2e::hostile::{Action, Call, Data, Leases, Plan, Testbed, Watches};
+use e2e::shell::check;
+
+fn run(plans: impl IntoIterator<Item = (String, Plan)>) -> Result<()> {
+    let mut testbed = Testbed::start()?;
+    plans.into_iter().try_for_each(|(name, plan)| {
+        println!("{name}: {plan:?}");
+        testbed.run(&plan).with_context(|| format!("{name}: {plan:#?}"))
+    })
+}
+
+fn example(data: Data, actions: &[Action]) -> Plan {
+    Plan { data, is_near_quota: false, watches: Watches::default(), actions: actions.to_vec() }
+}
+
+fn setting(name: &str, default: u64) -> Result<u64> {
+    std::env::var(name).map_or(Ok(default), |text| text.parse().context(name.to_owned()))
+}
+
+fn seeds(rounds: u64, data_mib: u64) -> Result<impl Iterator<Item = (String, Plan)>> {
+    let first = setting("QUORATE_SEED", 1)?;
+    let data_bytes = usize::try_from(setting("QUORATE_DATA_MIB", data_mib)? << 20)?;
+    let seeds = first..first + setting("QUORATE_ROUNDS", rounds)?;
+    Ok(seeds.map(move |seed| (format!("seed {seed}"), Plan::draw(seed, data_bytes))))
+}
+
+const LONG_KEYS: Data = Data {
+    keys: 150,
+    key_bytes: 1_400_000,
+    value_bytes: 0,
+    has_zeros: false,
+    leases: Leases::None,
+};
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn long_keys_are_deleted_in_one_call() {
+    let plan = example(LONG_KEYS, &[Action::once(Call::DeleteAll { prev_kv: false })]);
+    check(run([("long keys".into(), plan)]));
+}
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn many_watches_receive_large_values() {
+    let watches =
+        Watches { count: 1_500, are_distinct: true, are_read: true, ..Watches::default() };
+    let plan = Plan { watches, ..example(Data::default(), &[Action::once(Call::PutLarge)]) };
+    check(run([("many watches".into(), plan)]));
+}
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_long_check_of_permissions_skips_no_other_check() {
+    let keep = Action { is_root: false, ..Action::once(Call::KeepLarge) };
+    let actions =
+        [Action { calls: 16, is_nested: true, ..keep }, Action { operations: 3_000, ..keep }];
+    let plan = Plan { is_near_quota: true, ..example(Data::default(), &actions) };
+    check(run([("kept values".into(), plan)]));
+}
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_few_random_plans() {
+    check(seeds(2, 20).and_then(run));
+}
+
+/// Runs `QUORATE_ROUNDS` seeds (default: 30) from `QUORATE_SEED` on, with `QUORATE_DATA_MIB` of keys and values (default: 250).
+#[test]
+#[ignore = "takes half an hour: cargo xtask night"]
+fn at_night_many_random_plans() {
+    check(seeds(30, 250).and_then(run));
+}
+
+/// More than a node has memory.
+#[test]
+#[ignore = "takes minutes: cargo xtask night"]
+fn at_night_a_whole_quota_is_deleted() {
+    let zeros = Data { keys: 450, has_zeros: true, leases: Leases::One, ..LONG_KEYS };
+    let short = Data { keys: 3_000_000, key_bytes: 100, leases: Leases::Many, ..LONG_KEYS };
+    let all = Call::DeleteAll { prev_kv: false };
+    let plans = [(Data { keys: 700, ..LONG_KEYS }, all), (zeros, Call::Revoke), (short, all)];
+    check(run(plans.map(|(data, call)| {
+        let watches = Watches { count: 2, fragment: true, are_read: true, ..Watches::default() };
+        let actions = [Action::once(call), Action::once(Call::Hash), Action::once(Call::Compact)];
+        (format!("{} keys", data.keys), Plan { watches, ..example(data, &actions) })
+    })));
+}
