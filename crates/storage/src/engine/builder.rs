@@ -3,12 +3,12 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use env::DiskFile;
 use mvcc::engine::{Merging, Table};
 use zstd::bulk::Compressor;
 
 use super::block::{self, Address, Node, Sizes};
+use super::bound::Bound;
 use super::file::{Shared, SortedFile};
 use super::run::Slice;
 use super::{EngineOptions, Result};
@@ -45,7 +45,8 @@ pub(super) struct Builder<'a> {
     piece: Vec<u8>,
     offset: usize,
     synced_bytes: usize,
-    first: Option<Bytes>,
+    first: Option<Bound>,
+    key_bytes_max: usize,
     pub sizes: Sizes,
 }
 
@@ -78,6 +79,7 @@ impl<'a> Builder<'a> {
             offset: 0,
             synced_bytes: 0,
             first: None,
+            key_bytes_max: 0,
             sizes: Sizes::default(),
         }
     }
@@ -95,7 +97,8 @@ impl<'a> Builder<'a> {
         } else if self.piece.len() - self.block_start >= self.value_block_bytes {
             self.end_values()?;
         }
-        self.first.get_or_insert_with(|| Bytes::copy_from_slice(key));
+        self.first.get_or_insert_with(|| Bound::of(key));
+        self.key_bytes_max = self.key_bytes_max.max(key.len());
         let value_at = value.map(|_| self.piece.len() - self.block_start);
         self.nodes[0].push_row(key, value_at, sizes);
         self.piece.extend_from_slice(value.unwrap_or_default());
@@ -106,7 +109,7 @@ impl<'a> Builder<'a> {
     /// Makes the content of the file durable. It must have at least one row.
     pub(super) fn finish(mut self, shared: &Arc<Shared>) -> Result<Slice> {
         let leaf = &self.nodes[0];
-        let last = Bytes::copy_from_slice(leaf.key(leaf.entries.len() - 1));
+        let last = Bound::of(leaf.key(leaf.entries.len() - 1));
         let mut height = 0;
         while height + 1 < self.nodes.len() {
             self.end_node(height)?;
@@ -115,12 +118,13 @@ impl<'a> Builder<'a> {
         let root = self.write_node(height)?;
         self.write_piece()?;
         self.sync()?;
-        let Builder { number, file, sizes, first, .. } = self;
+        let Builder { number, file, sizes, first, key_bytes_max, .. } = self;
         let (stored_bytes, shared) = (sizes.stored, Arc::clone(shared));
         let file = Arc::new(SortedFile {
             number,
             root,
             stored_bytes,
+            key_bytes_max,
             file: file.into(),
             shared,
             cached: Default::default(),

@@ -6,7 +6,7 @@ use mvcc::engine::partition::shifted;
 use super::Result;
 use super::block::Sizes;
 use super::file::{Caching, FileCursor};
-use super::run::{Run, Slice};
+use super::run::{Run, Side, Slice};
 
 /// The rows with `start <= key < end`, and how to read them.
 #[derive(Clone, Copy)]
@@ -52,7 +52,8 @@ impl<'a> RunCursor<'a> {
 
     /// Returns false at the end of the slices.
     fn advance(&mut self, query: &Query<'_>) -> Result<bool> {
-        if self.key() == if query.back { &self.slice.first } else { &self.slice.last } {
+        let end = if query.back { Side::First } else { Side::Last };
+        if self.slice.is_at(end, &self.row, self.key()) {
             let next = RunCursor::open(self.rest, query)?;
             return Ok(next.map(|next| *self = next).is_some());
         }
@@ -74,7 +75,7 @@ impl<'a> Cursor<'a> {
     pub(super) fn open(runs: &'a [Run], query: Query<'a>) -> Result<Self> {
         let mut cursor = Cursor { query, runs: Vec::with_capacity(runs.len()), order: Vec::new() };
         for run in runs {
-            let slices = run.overlapping(query.start, query.end);
+            let slices = run.overlapping(query.start, query.end)?;
             if let Some(opened) = RunCursor::open(slices, &query)? {
                 cursor.runs.push(opened);
                 cursor.enqueue(cursor.runs.len() - 1);

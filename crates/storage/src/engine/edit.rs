@@ -72,7 +72,10 @@ impl<'a> Edit<'a> {
         let Some(first) = slices.first().map(|slice| &slice.first) else { return };
         let runs = &mut self.tables[table as usize];
         match runs.last_mut() {
-            Some(run) if run.id >= self.first_run && run.overlapping(first, None).is_empty() => {
+            Some(run)
+                if run.id >= self.first_run
+                    && run.slices.last().is_none_or(|last| last.last < *first) =>
+            {
                 run.slices.extend(slices)
             }
             _ => {
@@ -138,7 +141,8 @@ impl<'a> Edit<'a> {
         let mut next = None;
         if let Some(first) = cursor.key().map(Bytes::copy_from_slice) {
             // The new file must not overlap one that is kept.
-            let stop = kept.iter().map(|slice| &slice.first).filter(|key| **key > first).min();
+            let stop =
+                kept.iter().map(|slice| &slice.first.prefix).filter(|key| **key > first).min();
             let output = self.rewrite(table, &mut cursor, stop, has_older)?;
             next = cursor.key().map(Bytes::copy_from_slice);
             let end = next.as_deref().or(end.as_deref());
@@ -258,18 +262,21 @@ pub(super) fn value_bytes(tables: &Tables, fill: Fill<'_>) -> Result<usize> {
     fill(&mut counter).map(|()| counter.1)
 }
 
-/// Removes the files from `inputs` that a merge would only copy: large ones that overlap no other input. So rows that
+/// Removes the files from `inputs` that a merge would only copy: large ones with short bounds that overlap no other input. So rows that
 /// arrive in the order of their keys, like those of a snapshot, are rarely written again.
 fn take_unchanged(inputs: &mut [Run], bytes_min: usize, has_older: bool) -> Vec<Slice> {
     let mut kept = Vec::new();
     for index in 0..inputs.len() {
         let mut slices = std::mem::take(&mut inputs[index].slices);
         kept.extend(slices.extract_if(.., |slice| {
-            let end = after(&slice.last);
+            let Some((first, last)) = slice.first.whole().zip(slice.last.whole()) else {
+                return false;
+            };
+            let end = after(last);
             slice.is_whole_file()
                 && slice.sizes.stored >= bytes_min
                 && (has_older || slice.sizes.obsolete == 0)
-                && inputs.iter().all(|run| run.overlapping(&slice.first, Some(&end)).is_empty())
+                && inputs.iter().all(|run| run.near(first, Some(&end)).is_empty())
         }));
         inputs[index].slices = slices;
     }

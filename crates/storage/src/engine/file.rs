@@ -15,6 +15,9 @@ const TYPICAL_BLOCK_BYTES: usize = 16 << 10;
 /// For a [`ReadLimit`], a block from the cache counts with this fraction of its size.
 const CACHED_SPEEDUP: usize = 16;
 
+/// A cursor does not hold an inner node that is larger than this, but reads it again.
+const HELD_NODE_BYTES_MAX: usize = if cfg!(test) { 800 } else { 64 << 10 };
+
 /// A file with fewer cached blocks removes them one by one when it is closed. Other files search the whole cache.
 const LISTED_BLOCKS: usize = 64;
 
@@ -74,6 +77,8 @@ pub(super) struct SortedFile {
     pub root: Address,
     /// The uncompressed size of all rows.
     pub stored_bytes: usize,
+    /// The length of the longest key.
+    pub key_bytes_max: usize,
     pub file: Arc<dyn DiskFile>,
     pub shared: Arc<Shared>,
     /// The offsets of the first [`LISTED_BLOCKS`] that were added to the cache.
@@ -151,45 +156,55 @@ impl SortedFile {
 
     /// The row with this key. The cursor cannot advance beyond its leaf.
     pub(super) fn find(&self, key: &[u8]) -> Result<Option<FileCursor<'_>>> {
-        let mut node = self.node(self.root, Caching::Fill)?;
+        let mut at = self.root;
         loop {
+            let node = self.node(at, Caching::Fill)?;
             let index = node.search(key);
             if index == node.entries.len() || !node.may_contain(index, key) {
                 return Ok(None);
             }
             if node.height == 0 {
                 let is_found = node.key(index) == key;
-                return Ok(is_found.then(|| self.cursor(node, index, Caching::Fill)));
+                return Ok(is_found.then(|| self.cursor(node, at, index, Caching::Fill)));
             }
-            node = self.node(node.entries[index].block, Caching::Fill)?;
+            at = node.entries[index].block;
         }
     }
 
     /// The first row at or after `key`, which must not be after the last row of the file.
     pub(super) fn seek(&self, key: &[u8], caching: Caching) -> Result<FileCursor<'_>> {
+        self.descend(caching, |node| node.search(key))
+    }
+
+    /// The row that contains this byte, counted over the sizes of all rows.
+    pub(super) fn seek_byte(&self, mut byte: usize, caching: Caching) -> Result<FileCursor<'_>> {
+        self.descend(caching, |node| {
+            let mut skip =
+                |entry: &&Entry| byte.checked_sub(entry.sizes.stored).map(|rest| byte = rest);
+            node.entries.iter().take_while(|entry| skip(entry).is_some()).count()
+        })
+    }
+
+    /// Goes from the root to a row. `choose` returns the index of an entry in each node.
+    fn descend(
+        &self,
+        caching: Caching,
+        mut choose: impl FnMut(&Node) -> usize,
+    ) -> Result<FileCursor<'_>> {
         let root = self.node(self.root, caching)?;
-        let index = root.search(key);
-        let mut cursor = self.cursor(root, index, caching);
-        cursor.descend(|node| node.search(key))?;
-        Ok(cursor)
+        let index = choose(&root);
+        let mut cursor = self.cursor(root, self.root, index, caching);
+        cursor.descend(choose).map(|()| cursor)
     }
 
-    /// The key of the row that contains this byte, counted over the sizes of all rows.
-    pub(super) fn key_at(&self, mut byte: usize) -> Result<Vec<u8>> {
-        let mut node = self.node(self.root, Caching::Bypass)?;
-        loop {
-            let index = (0..node.entries.len()).find(|&index| node.sizes(index + 1).stored > byte);
-            let index = index.ok_or_else(|| self.damaged(self.root))?;
-            if node.height == 0 {
-                return Ok(node.key(index).to_vec());
-            }
-            byte -= node.sizes(index).stored;
-            node = self.node(node.entries[index].block, Caching::Bypass)?;
-        }
-    }
-
-    fn cursor(&self, node: Arc<Node>, index: usize, caching: Caching) -> FileCursor<'_> {
-        FileCursor { file: self, caching, parents: Vec::new(), node, index, values: None }
+    fn cursor(
+        &self,
+        node: Arc<Node>,
+        at: Address,
+        index: usize,
+        caching: Caching,
+    ) -> FileCursor<'_> {
+        FileCursor { file: self, caching, parents: Vec::new(), node, at, index, values: None }
     }
 }
 
@@ -197,10 +212,24 @@ impl SortedFile {
 pub(super) struct FileCursor<'a> {
     file: &'a SortedFile,
     pub caching: Caching,
-    parents: Vec<(Arc<Node>, usize)>,
+    parents: Vec<Parent>,
     node: Arc<Node>,
+    at: Address,
     index: usize,
     values: Option<(Address, Bytes)>,
+}
+
+/// An inner node above a cursor.
+struct Parent {
+    node: Held,
+    at: Address,
+    index: usize,
+}
+
+enum Held {
+    Node(Arc<Node>),
+    /// The sizes of its entries before the index.
+    Sizes(Sizes),
 }
 
 impl FileCursor<'_> {
@@ -243,29 +272,40 @@ impl FileCursor<'_> {
 
     /// The sizes of all rows before this one.
     pub(super) fn sizes_before(&self) -> Sizes {
-        let others: Sizes = self.parents.iter().map(|(node, index)| node.sizes(*index)).sum();
+        let before = |parent: &Parent| match &parent.node {
+            Held::Node(node) => node.sizes(parent.index),
+            Held::Sizes(sizes) => *sizes,
+        };
+        let others: Sizes = self.parents.iter().map(before).sum();
         others + self.node.sizes(self.index)
     }
 
     /// Moves to the next row, or to the previous one. That row must exist.
     pub(super) fn advance(&mut self, back: bool) -> Result<()> {
         while self.index == if back { 0 } else { self.node.entries.len() - 1 } {
-            let parent = self.parents.pop();
-            (self.node, self.index) = parent.ok_or_else(|| self.file.damaged(self.file.root))?;
+            let parent = self.parents.pop().ok_or_else(|| self.file.damaged(self.file.root))?;
+            self.node = match parent.node {
+                Held::Node(node) => node,
+                Held::Sizes(_) => self.file.node(parent.at, self.caching)?,
+            };
+            (self.at, self.index) = (parent.at, parent.index);
         }
         self.index = if back { self.index - 1 } else { self.index + 1 };
         self.descend(|node| if back { node.entries.len() - 1 } else { 0 })
     }
 
-    fn descend(&mut self, choose: impl Fn(&Node) -> usize) -> Result<()> {
+    fn descend(&mut self, mut choose: impl FnMut(&Node) -> usize) -> Result<()> {
         loop {
             let entry = self.node.entries.get(self.index);
             let entry = entry.ok_or_else(|| self.file.damaged(self.file.root))?;
             if self.node.height == 0 {
                 return Ok(());
             }
-            let child = self.file.node(entry.block, self.caching)?;
-            self.parents.push((std::mem::replace(&mut self.node, child), self.index));
+            let (at, index) = (std::mem::replace(&mut self.at, entry.block), self.index);
+            let node = std::mem::replace(&mut self.node, self.file.node(self.at, self.caching)?);
+            let is_large = node.data.len() > HELD_NODE_BYTES_MAX;
+            let node = if is_large { Held::Sizes(node.sizes(index)) } else { Held::Node(node) };
+            self.parents.push(Parent { node, at, index });
             self.index = choose(&self.node);
         }
     }

@@ -7,16 +7,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use env::DiskFile;
 use mvcc::engine::EngineError;
-use mvcc::engine::partition::shifted;
 use prost::Message;
 
 use super::Result;
 use super::block::{self, Address, Sizes};
+use super::bound::Bound;
 use super::file::{self, Shared, SortedFile};
 use super::run::{self, Run, Slice, Tables};
-
-/// Longer keys are not stored, because each change rewrites the manifest. The next start reads them from their files.
-const KEY_BYTES_MAX: usize = 256;
 
 #[derive(Message)]
 struct Manifest {
@@ -38,6 +35,8 @@ struct StoredFile {
     root_len: u64,
     #[prost(uint64, tag = "4")]
     stored: u64,
+    #[prost(uint64, tag = "5")]
+    key_bytes_max: u64,
 }
 
 #[derive(Message)]
@@ -52,10 +51,10 @@ struct StoredRun {
 struct StoredSlice {
     #[prost(uint64, tag = "1")]
     file: u64,
-    #[prost(bytes = "bytes", optional, tag = "2")]
-    first: Option<Bytes>,
-    #[prost(bytes = "bytes", optional, tag = "3")]
-    last: Option<Bytes>,
+    #[prost(bytes = "bytes", tag = "2")]
+    first: Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    last: Bytes,
     #[prost(uint64, tag = "4")]
     shift: u64,
     #[prost(uint64, tag = "5")]
@@ -64,6 +63,10 @@ struct StoredSlice {
     obsolete: u64,
     #[prost(uint64, tag = "7")]
     skipped: u64,
+    #[prost(bool, tag = "8")]
+    is_first_cut: bool,
+    #[prost(bool, tag = "9")]
+    is_last_cut: bool,
 }
 
 pub(super) fn encode(tables: &Tables, next_file: u64) -> Vec<u8> {
@@ -72,12 +75,14 @@ pub(super) fn encode(tables: &Tables, next_file: u64) -> Vec<u8> {
         root_offset: file.root.offset as u64,
         root_len: file.root.len as u64,
         stored: file.stored_bytes as u64,
+        key_bytes_max: file.key_bytes_max as u64,
     };
-    let short = |key: &Bytes| (key.len() <= KEY_BYTES_MAX).then(|| key.clone());
     let slice = |slice: &Slice| StoredSlice {
         file: slice.file.number,
-        first: short(&slice.first),
-        last: short(&slice.last),
+        first: slice.first.prefix.clone(),
+        last: slice.last.prefix.clone(),
+        is_first_cut: slice.first.is_cut,
+        is_last_cut: slice.last.is_cut,
         skipped: slice.skipped_bytes as u64,
         shift: slice.shift,
         stored: slice.sizes.stored as u64,
@@ -118,7 +123,7 @@ pub(super) fn read(
     let bytes = block::open(bytes, 0, 0).ok_or_else(damaged)?;
     let manifest = Manifest::decode(&bytes[..]).map_err(|_| damaged())?;
     let mut files = BTreeMap::new();
-    for StoredFile { number, root_offset, root_len, stored } in manifest.files {
+    for StoredFile { number, root_offset, root_len, stored, key_bytes_max } in manifest.files {
         let name = file::name(number);
         let file =
             open(&name)?.ok_or_else(|| EngineError::Corrupted(format!("{name} is missing")))?;
@@ -133,20 +138,22 @@ pub(super) fn read(
                 number,
                 root,
                 stored_bytes,
+                key_bytes_max: size(key_bytes_max)?,
                 file: file.into(),
                 shared,
                 cached: Default::default(),
             }),
         );
     }
-    let slice = |StoredSlice { file, first, last, shift, stored, obsolete, skipped }| {
-        let file = Arc::clone(files.get(&file).ok_or_else(damaged)?);
-        let sizes = Sizes { stored: size(stored)?, obsolete: size(obsolete)? };
-        let skipped_bytes = size(skipped)?;
-        let read = |byte| file.key_at(byte).map(|key| shifted(&key, shift).into_owned().into());
-        let first = first.map_or_else(|| read(skipped_bytes), Ok)?;
-        let last = last.map_or_else(|| read(skipped_bytes + sizes.stored.saturating_sub(1)), Ok)?;
-        Ok(Slice { file, first, last, shift, sizes, skipped_bytes })
+    let slice = |slice: StoredSlice| {
+        Ok(Slice {
+            file: Arc::clone(files.get(&slice.file).ok_or_else(damaged)?),
+            first: Bound { prefix: slice.first, is_cut: slice.is_first_cut },
+            last: Bound { prefix: slice.last, is_cut: slice.is_last_cut },
+            shift: slice.shift,
+            sizes: Sizes { stored: size(slice.stored)?, obsolete: size(slice.obsolete)? },
+            skipped_bytes: size(slice.skipped)?,
+        })
     };
     let mut tables = Tables::default();
     for (id, StoredRun { table, slices }) in (0..).zip(manifest.runs) {

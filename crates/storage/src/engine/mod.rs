@@ -43,6 +43,7 @@
 //! - Size-tiered merging: Jagadish et al., "Incremental Organization for Data Recording and Warehousing" (VLDB 1997)
 
 mod block;
+mod bound;
 mod builder;
 mod cursor;
 mod edit;

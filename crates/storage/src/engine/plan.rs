@@ -25,8 +25,9 @@ use super::snapshot::Version;
 /// A merge of similar runs combines at least this many, and its result is this many times as large as the oldest one.
 /// History is rarely read, so it has more runs while there are many writes. Fewer runs need less space, because the versions
 /// of a key are then compressed together.
-fn fan_in(table: Table, merging: Merging) -> usize {
+fn fan_in(table: Table, usage: &Usage, merging: Merging) -> usize {
     match (table, merging) {
+        _ if usage.has_long_keys() => 2,
         (_, Merging::Balanced) => 2,
         (Table::Latest, _) => 6,
         _ => 12,
@@ -38,6 +39,10 @@ const RUNS_MAX: usize = 32;
 
 /// Merges of history may be postponed until a table has this many runs.
 const POSTPONED_RUNS_MAX: usize = RUNS_MAX * 3 / 4;
+
+/// A cursor holds a few keys of each run. If the longest keys of all runs have this size together, the table has fewer runs.
+/// At four times the size, merges have fallen behind.
+const LONG_KEYS_BYTES: usize = 8 << 20;
 
 /// A table may have this many partial slices, and one more for each of its files.
 const FRAGMENTS_MAX: usize = 512;
@@ -54,6 +59,8 @@ pub(super) struct Usage {
     /// The disk space that a merge needs before it can delete files: one file of each run.
     pub merge_bytes: usize,
     runs: usize,
+    /// The sum of the longest key of each run.
+    key_bytes: usize,
     is_fragmented: bool,
 }
 
@@ -63,6 +70,7 @@ impl Usage {
         let live_bytes = runs.iter().map(Run::sizes).sum::<Sizes>().live();
         let stored_bytes: usize = files.values().map(|file| file.stored_bytes).sum();
         let largest = |run: &Run| run.slices.iter().map(|slice| slice.file.disk_bytes()).max();
+        let longest_key = |run: &Run| run.slices.iter().map(|slice| slice.file.key_bytes_max).max();
         let fragments =
             runs.iter().flat_map(|run| &run.slices).filter(|slice| !slice.is_whole_file());
         Usage {
@@ -71,6 +79,7 @@ impl Usage {
             garbage_bytes: stored_bytes.saturating_sub(live_bytes),
             merge_bytes: runs.iter().filter_map(largest).sum(),
             runs: runs.len(),
+            key_bytes: runs.iter().filter_map(longest_key).sum(),
             is_fragmented: fragments.count() > files.len() + FRAGMENTS_MAX,
         }
     }
@@ -83,7 +92,12 @@ impl Usage {
     /// The number of steps by which merges have fallen behind.
     pub(super) fn overdue_steps(&self, options: &EngineOptions) -> usize {
         let garbage = self.garbage_bytes / self.live_bytes.max(options.file_bytes_max);
-        self.runs.saturating_sub(RUNS_MAX) + garbage.min(RUNS_MAX)
+        let keys = (self.key_bytes / LONG_KEYS_BYTES).saturating_sub(3);
+        self.runs.saturating_sub(RUNS_MAX) + garbage.min(RUNS_MAX) + keys
+    }
+
+    fn has_long_keys(&self) -> bool {
+        self.key_bytes >= LONG_KEYS_BYTES
     }
 
     fn needs_full_merge(&self, merging: Merging, options: &EngineOptions) -> bool {
@@ -129,14 +143,14 @@ impl Merge {
         merging == Merging::Postpone
             && matches!(self.table, Table::Versions | Table::Events)
             && usage.runs < POSTPONED_RUNS_MAX
+            && !usage.has_long_keys()
             && !removes_tombstones
             && !usage.needs_full_merge(merging, options)
     }
 
     pub(super) fn remaining_bytes(&self, version: &Version) -> usize {
         let (runs, KeySpan { start, end }) = (&version.tables[self.table as usize], &self.span);
-        let slices =
-            runs[self.inputs(runs)].iter().flat_map(|run| run.overlapping(start, end.as_deref()));
+        let slices = runs[self.inputs(runs)].iter().flat_map(|run| run.near(start, end.as_deref()));
         slices.map(|slice| slice.sizes.stored).sum()
     }
 }
@@ -159,9 +173,9 @@ pub(super) fn next(
     // Tiny runs count as equal, because the cost of their merge does not depend on their size.
     let size = |run: &Run| run.sizes().stored.max(options.file_bytes_min / 16);
     let sizes: Vec<usize> = free.iter().map(size).collect();
-    let is_outgrown =
-        |&at: &usize| sizes[at..].iter().sum::<usize>() >= fan_in(table, merging) * sizes[at];
-    let oldest = (0..free.len().saturating_sub(fan_in(table, merging) - 1)).find(is_outgrown)?;
+    let fan_in = fan_in(table, &version.usage[table as usize], merging);
+    let is_outgrown = |&at: &usize| sizes[at..].iter().sum::<usize>() >= fan_in * sizes[at];
+    let oldest = (0..free.len().saturating_sub(fan_in - 1)).find(is_outgrown)?;
     Merge::of(table, &free[oldest..], KeySpan::all())
         .filter(|merge| !merge.waits(version, merging, options))
 }

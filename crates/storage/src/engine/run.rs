@@ -1,6 +1,7 @@
 //! Slices and runs: which rows of which files belong to a table.
 
 use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -9,6 +10,7 @@ use mvcc::engine::partition::shifted;
 
 use super::Result;
 use super::block::Sizes;
+use super::bound::Bound;
 use super::file::{Caching, FileCursor, SortedFile};
 
 /// Consecutive rows of a file, at least one.
@@ -16,13 +18,27 @@ use super::file::{Caching, FileCursor, SortedFile};
 pub(super) struct Slice {
     pub file: Arc<SortedFile>,
     /// The keys of the first and the last row, as readers see them.
-    pub first: Bytes,
-    pub last: Bytes,
+    pub first: Bound,
+    pub last: Bound,
     /// Readers see this added to the partition number of each key. Unless it is 0, all rows are in one partition.
     pub shift: u64,
     pub sizes: Sizes,
     /// The size of the rows of the file before this slice.
     pub skipped_bytes: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Side {
+    First,
+    Last,
+}
+
+/// Like [`slice::partition_point`], with a test that can fail.
+fn partition_point(slices: &[Slice], test: impl Fn(&Slice) -> Result<bool>) -> Result<usize> {
+    let mut failed = Ok(());
+    let point = slices
+        .partition_point(|slice| test(slice).map_err(|error| failed = Err(error)) == Ok(true));
+    failed.map(|()| point)
 }
 
 impl Slice {
@@ -34,9 +50,55 @@ impl Slice {
         shifted(key, self.shift.wrapping_neg())
     }
 
+    fn bound(&self, side: Side) -> &Bound {
+        if side == Side::First { &self.first } else { &self.last }
+    }
+
+    /// The first or the last row.
+    fn row(&self, side: Side, caching: Caching) -> Result<FileCursor<'_>> {
+        match (self.bound(side).whole(), side) {
+            (Some(key), _) => self.file.seek(&self.key_in_file(key), caching),
+            (None, Side::First) => self.file.seek_byte(self.skipped_bytes, caching),
+            (None, Side::Last) => self
+                .file
+                .seek_byte(self.skipped_bytes + self.sizes.stored.saturating_sub(1), caching),
+        }
+    }
+
+    /// Whether the cursor is at the first or the last row. `key` is its key as readers see it.
+    pub(super) fn is_at(&self, side: Side, row: &FileCursor<'_>, key: &[u8]) -> bool {
+        let before = || row.sizes_before().stored;
+        match (self.bound(side).compare(key), side) {
+            (Some(order), _) => order.is_eq(),
+            (None, Side::First) => before() == self.skipped_bytes,
+            (None, Side::Last) => {
+                before() + row.entry().sizes.stored == self.skipped_bytes + self.sizes.stored
+            }
+        }
+    }
+
+    /// Compares the first or the last key with `key`. Reads the file only if both are long and begin alike.
+    fn compare(&self, side: Side, key: &[u8]) -> Result<Ordering> {
+        match self.bound(side).compare(key) {
+            Some(order) => Ok(order),
+            None => Ok((*shifted(self.row(side, Caching::Fill)?.key(), self.shift)).cmp(key)),
+        }
+    }
+
+    fn begins_before(&self, end: Option<&[u8]>) -> Result<bool> {
+        end.map_or(Ok(true), |end| self.compare(Side::First, end).map(Ordering::is_lt))
+    }
+
+    fn ends_before(&self, end: Option<&[u8]>) -> Result<bool> {
+        end.map_or(Ok(true), |end| self.compare(Side::Last, end).map(Ordering::is_lt))
+    }
+
     /// The first row at or after `start`, which must not be after the last row.
     pub(super) fn first_from(&self, start: &[u8], caching: Caching) -> Result<FileCursor<'_>> {
-        self.file.seek(&self.key_in_file(start.max(&self.first)), caching)
+        match self.begins_before(Some(start))? {
+            true => self.file.seek(&self.key_in_file(start), caching),
+            false => self.row(Side::First, caching),
+        }
     }
 
     /// The last row before `end`, which must be after the first row.
@@ -45,25 +107,25 @@ impl Slice {
         end: Option<&[u8]>,
         caching: Caching,
     ) -> Result<FileCursor<'_>> {
-        let Some(end) = end.filter(|end| *end <= self.last) else {
-            return self.first_from(&self.last, caching);
-        };
-        let mut cursor = self.first_from(end, caching)?;
+        if self.ends_before(end)? {
+            return self.row(Side::Last, caching);
+        }
+        let mut cursor = self.first_from(end.expect("every key is before no end"), caching)?;
         cursor.advance(true)?;
         Ok(cursor)
     }
 
     /// The rows with `start <= key < end`, if there are any. Reads the file only if a bound is inside the slice.
     fn cut(&self, start: &[u8], end: Option<&[u8]>) -> Result<Option<Slice>> {
-        if self.last < start || end.is_some_and(|end| end <= self.first) {
+        if self.ends_before(Some(start))? || !self.begins_before(end)? {
             return Ok(None);
         }
-        if start <= self.first && end.is_none_or(|end| self.last < end) {
+        if !self.begins_before(Some(start))? && self.ends_before(end)? {
             return Ok(Some(self.clone()));
         }
         let first = self.first_from(start, Caching::Fill)?;
         let last = self.last_before(end, Caching::Fill)?;
-        let key = |cursor: &FileCursor<'_>| shifted(cursor.key(), self.shift).into_owned().into();
+        let key = |cursor: &FileCursor<'_>| Bound::of(cursor.key()).shifted_by(self.shift);
         Ok((first.key() <= last.key()).then(|| Slice {
             skipped_bytes: first.sizes_before().stored,
             first: key(&first),
@@ -75,9 +137,8 @@ impl Slice {
 
     /// The same rows in another partition.
     pub(super) fn shifted_by(self, shift: u64) -> Slice {
-        let key = |key: &[u8]| shifted(key, shift).into_owned().into();
-        let shift = self.shift.wrapping_add(shift);
-        Slice { first: key(&self.first), last: key(&self.last), shift, ..self }
+        let (first, last) = (self.first.shifted_by(shift), self.last.shifted_by(shift));
+        Slice { first, last, shift: self.shift.wrapping_add(shift), ..self }
     }
 }
 
@@ -95,14 +156,30 @@ impl Run {
     }
 
     /// The slices that may have rows with `start <= key < end`.
-    pub(super) fn overlapping(&self, start: &[u8], end: Option<&[u8]>) -> &[Slice] {
-        let rest = &self.slices[self.slices.partition_point(|slice| slice.last < start)..];
-        &rest[..end.map_or(rest.len(), |end| rest.partition_point(|slice| slice.first < end))]
+    pub(super) fn overlapping(&self, start: &[u8], end: Option<&[u8]>) -> Result<&[Slice]> {
+        let rest =
+            &self.slices[partition_point(&self.slices, |one| one.ends_before(Some(start)))?..];
+        let count = if end.is_some() {
+            partition_point(rest, |one| one.begins_before(end))?
+        } else {
+            rest.len()
+        };
+        Ok(&rest[..count])
+    }
+
+    /// Like [`Run::overlapping`], without reading files. The result may have more slices.
+    pub(super) fn near(&self, start: &[u8], end: Option<&[u8]>) -> &[Slice] {
+        let is_before = |slice: &Slice| slice.last.compare(start).is_some_and(Ordering::is_lt);
+        let rest = &self.slices[self.slices.partition_point(is_before)..];
+        let may_begin = |slice: &Slice| {
+            end.is_none_or(|end| slice.first.compare(end).is_none_or(Ordering::is_lt))
+        };
+        &rest[..rest.partition_point(may_begin)]
     }
 
     /// The rows with `start <= key < end`.
     pub(super) fn cut(&self, start: &[u8], end: Option<&[u8]>) -> Result<Vec<Slice>> {
-        let slices = self.overlapping(start, end).iter();
+        let slices = self.overlapping(start, end)?.iter();
         slices.filter_map(|slice| slice.cut(start, end).transpose()).collect()
     }
 
@@ -128,7 +205,7 @@ impl Run {
     }
 
     pub(super) fn is_sorted(&self) -> bool {
-        self.slices.is_sorted_by(|a, b| a.last < b.first)
+        self.slices.is_sorted_by(|a, b| a.last < b.first || a.last.is_cut && a.last == b.first)
     }
 }
 
@@ -149,10 +226,10 @@ impl<'a> Finder<'a> {
     /// The newest row with this key. It may be a tombstone.
     fn find(&mut self, key: &[u8]) -> Result<Option<&mut FileCursor<'a>>> {
         for (run, last) in self.runs.iter().zip(&mut self.last).rev() {
-            let Some(slice) = run.overlapping(key, None).first().filter(|slice| slice.first <= key)
-            else {
+            let Some(slice) = run.overlapping(key, None)?.first() else { continue };
+            if slice.compare(Side::First, key)?.is_gt() {
                 continue;
-            };
+            }
             let key = slice.key_in_file(key);
             if !last
                 .as_mut()

@@ -39,10 +39,14 @@ fn the_engine_conforms() {
     conformance::run(|| open(&SimDisk::new(1)).unwrap(), |engine| open(&engine.disk).unwrap());
 }
 
-/// Some keys are too long for the manifest.
+/// Some keys are too long for a bound, and the first bytes of some of these are equal.
 fn key(partition: u64, number: u64) -> Bytes {
-    let padding = vec![0; if number % 13 == 1 { 300 } else { 0 }];
-    [&partition.to_be_bytes()[..], format!("{number:05}").as_bytes(), &padding].concat().into()
+    let text = match number {
+        120..160 => format!("00120{number:0300}"),
+        _ if number % 13 == 1 => format!("{number:05}{}", "\0".repeat(300)),
+        _ => format!("{number:05}"),
+    };
+    [&partition.to_be_bytes()[..], text.as_bytes()].concat().into()
 }
 
 fn rows(snapshot: &impl Snapshot, table: Table, span: &KeySpan, back: bool) -> Result<Rows> {
@@ -265,6 +269,36 @@ fn a_writer_that_never_merges_cannot_pile_up_runs() {
         assert!(engine.current().0.tables[0].len() < 48);
     }
     assert!(engine.disk_bytes() < engine.size_bytes().unwrap().0 * 3 / 4, "values are compressed");
+}
+
+#[test]
+fn a_table_with_long_keys_has_few_runs_and_short_bounds() {
+    let engine =
+        LsmEngine::open(SimDisk::new(1), Path::new(DIR), EngineOptions::default()).unwrap();
+    for number in 0..20 {
+        let key = [vec![0; 1 << 20], vec![number]].concat();
+        engine.write(&[Write::Put(Table::Versions, key.into(), Bytes::new())]).unwrap();
+        settle(&engine, Merging::Postpone);
+        assert!(engine.current().0.tables[Table::Versions as usize].len() < 8);
+    }
+    let manifest = super::manifest::encode(&engine.current().0.tables, 0);
+    assert!(manifest.len() < 10_000, "{}", manifest.len());
+}
+
+/// A read returns nothing, but it has to skip all tombstones.
+#[test]
+fn a_read_limit_counts_what_a_scan_skips() {
+    let engine = open(&SimDisk::new(1)).unwrap();
+    let keys = || (0..1000).map(|number| key(0, number));
+    engine
+        .write(&Vec::from_iter(keys().map(|key| Write::Put(Table::Latest, key, "v".into()))))
+        .unwrap();
+    engine.write(&Vec::from_iter(keys().map(|key| Write::Delete(Table::Latest, key)))).unwrap();
+    let scan = || rows(&engine.snapshot().unwrap(), Table::Latest, &KeySpan::all(), false);
+    let limit = mvcc::engine::ReadLimit::new(10_000);
+    assert!(matches!(scan(), Err(EngineError::ReadLimit)));
+    drop(limit);
+    assert_eq!((scan().unwrap(), engine.damage()), (vec![], None));
 }
 
 #[test]
