@@ -1,9 +1,8 @@
 //! The keys that a user may read and write.
 //!
-//! Each role has two sorted lists of spans, which all its users share. So a check of one key is a binary search in some
-//! roles of the user. Several permissions together may cover a span, even if they belong to different roles.
+//! A user has two sorted lists of spans: the union of its roles. So a check is one binary search, however many roles and
+//! permissions together cover a span. Users with a single role share its lists.
 
-use std::cell::Cell;
 use std::sync::Arc;
 
 use mvcc::KeySpan;
@@ -62,36 +61,38 @@ fn merged(mut spans: Vec<KeySpan>) -> Vec<KeySpan> {
 
 /// The permissions of all roles of a user.
 #[derive(Debug)]
-pub(super) struct Grants {
-    roles: Vec<Arc<RoleSpans>>,
-    /// The role that has allowed the last key. A search begins there, because most clients keep using the same keys.
-    last_used: Cell<usize>,
-}
+pub(super) struct Grants(Arc<RoleSpans>);
 
 impl Grants {
     pub(super) fn new(roles: Vec<Arc<RoleSpans>>) -> Self {
-        Self { roles, last_used: Cell::new(0) }
+        let union = |list: fn(&RoleSpans) -> &[KeySpan]| {
+            merged(roles.iter().flat_map(|role| list(role)).cloned().collect())
+        };
+        Self(match &roles[..] {
+            [role] => Arc::clone(role),
+            _ => Arc::new(RoleSpans {
+                read: union(|role| &role.read),
+                write: union(|role| &role.write),
+            }),
+        })
+    }
+
+    /// The memory that it does not share with a role.
+    pub(super) fn own_bytes(&self) -> usize {
+        let spans = self.0.read.capacity() + self.0.write.capacity();
+        if Arc::strong_count(&self.0) == 1 { spans * size_of::<KeySpan>() } else { 0 }
     }
 
     /// A span that contains `key`, and in which the user has this access to all keys.
     pub(super) fn span_with(&self, access: Access, key: &[u8]) -> Option<&KeySpan> {
-        let first = self.last_used.get();
-        (first..self.roles.len()).chain(0..first).find_map(|index| {
-            self.roles[index].span_with(access, key).inspect(|_| self.last_used.set(index))
-        })
+        self.0.span_with(access, key)
     }
 
     /// Whether the user has this access to all keys that a request names. If the request's span is empty, its first key
     /// counts. etcd may also refuse such a span if it ends before this key.
     pub(super) fn cover(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
-        let mut from = key;
-        while let Some(span) = self.span_with(access, from) {
-            match &span.end {
-                Some(end) if range_end == [0] || end[..] < *range_end => from = end,
-                _ => return true,
-            }
-        }
-        false
+        let reaches = |end: &[u8]| range_end != [0] && *range_end <= *end;
+        self.span_with(access, key).is_some_and(|span| span.end.as_deref().is_none_or(reaches))
     }
 }
 

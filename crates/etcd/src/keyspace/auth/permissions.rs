@@ -189,6 +189,7 @@ impl Permissions {
             self.bytes += names.map(|name| name.len() + ENTRY_BYTES).sum::<usize>();
             let roles = row.roles.iter().map(|name| self.role(state, name));
             let grants = Grants::new(roles.collect::<Result<_, _>>()?);
+            self.bytes += grants.own_bytes();
             let (tokens_from, is_root) = (row.tokens_from, row.has_role(ROOT));
             let user = User { tokens_from, is_root, roles: row.roles, grants };
             self.users.insert(name.to_owned(), user);
