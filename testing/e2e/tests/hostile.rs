@@ -13,7 +13,13 @@ fn run(plans: impl IntoIterator<Item = (String, Plan)>) -> Result<()> {
 }
 
 fn example(data: Data, actions: &[Action]) -> Plan {
-    Plan { data, is_near_quota: false, watches: Watches::default(), actions: actions.to_vec() }
+    Plan {
+        data,
+        is_near_quota: false,
+        watches: Watches::default(),
+        actions: actions.to_vec(),
+        is_killed_early: false,
+    }
 }
 
 fn setting(name: &str, default: u64) -> Result<u64> {

@@ -40,6 +40,7 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const MEMORY_BYTES: u64 = 1 << 30;
 const DATA_BYTES_MAX: u64 = MEMORY_BYTES + MEMORY_BYTES / 4;
 
+const QUIET_TIME: Duration = Duration::from_secs(3);
 const QUOTA_BYTES: i64 = 2 << 30;
 const PASSWORD: &str = "secret";
 
@@ -141,6 +142,9 @@ impl Testbed {
         self.create(&name)?;
         let bystanders = self.runtime.block_on(Bystanders::start(&self.nodes))?;
         let attacked = self.attack(&name, plan);
+        if !plan.is_killed_early {
+            self.wait_for_background_work();
+        }
         let served = self.runtime.block_on(bystanders.finish());
         self.cluster.check_alive()?;
         let (served, outcomes) = (served?, attacked?);
@@ -156,7 +160,7 @@ impl Testbed {
     }
 
     /// Returns how the tenant's calls have ended.
-    fn attack(&self, name: &str, plan: &Plan) -> Result<String> {
+    fn attack(&mut self, name: &str, plan: &Plan) -> Result<String> {
         let tenant = self.runtime.block_on(Tenant::new(&self.nodes, name, plan.data))?;
         let mut quota_bytes = QUOTA_BYTES;
         if plan.is_near_quota {
@@ -164,6 +168,7 @@ impl Testbed {
             self.administer(&format!("keyspace update {name} --quota={quota_bytes}"), true)?;
         }
         let outcomes = self.runtime.block_on(tenant.attack(plan))?;
+        self.cluster.check_alive()?;
         // A deletion needs space for its history until it is compacted.
         if !plan.actions.iter().any(|action| action.call.deletes()) {
             let size_bytes = self.size_bytes(name)?;
@@ -198,7 +203,27 @@ impl Testbed {
     fn restart(&mut self, name: &str) -> Result<()> {
         self.cluster.servers.iter_mut().try_for_each(|server| server.kill())?;
         self.cluster.servers.iter_mut().try_for_each(|server| server.restart())?;
-        self.size_bytes(name).map(drop)
+        self.size_bytes(name).map(|_| self.wait_for_background_work())
+    }
+
+    /// Waits until the files of the states have not changed for some time, because a checkpoint or a merge can need more
+    /// memory than the request that has caused it.
+    fn wait_for_background_work(&self) {
+        let files = || -> Vec<_> {
+            let states =
+                self.cluster.servers.iter().map(|server| server.settings.data_dir.join("tables"));
+            let files = states.flat_map(std::fs::read_dir).flatten().flatten();
+            let sizes = files.filter_map(|file| Some((file.path(), file.metadata().ok()?.len())));
+            sizes.filter(|(path, _)| path.extension().is_some_and(|kind| kind == "rows")).collect()
+        };
+        let mut last = (files(), Instant::now());
+        let _goes_on = wait_for("the end of background work", TIMEOUT, || {
+            let now = files();
+            if now != last.0 {
+                last = (now, Instant::now());
+            }
+            (last.1.elapsed() >= QUIET_TIME).then_some(())
+        });
     }
 
     /// The most memory that a node has used since its start.

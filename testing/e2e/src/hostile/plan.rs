@@ -21,6 +21,8 @@ pub struct Plan {
     pub watches: Watches,
     /// What it does then, in this order.
     pub actions: Vec<Action>,
+    /// Whether the nodes are killed before their background work has ended.
+    pub is_killed_early: bool,
 }
 
 /// The keys of the tenant. It also has one large value, and one key with a lease.
@@ -214,6 +216,12 @@ impl Plan {
         let mut actions: Vec<_> = (0..4).map(|_| Action::draw(rng)).collect();
         // The other calls need the keys.
         actions.sort_by_key(|action| (action.call == Call::Compact, action.call.deletes()));
-        Self { data, is_near_quota: rng.one_in(3), watches, actions }
+        Self {
+            data,
+            is_near_quota: rng.one_in(3),
+            watches,
+            actions,
+            is_killed_early: rng.one_in(3),
+        }
     }
 }
