@@ -12,14 +12,19 @@
 //! and the leader evaluates nothing else until its write batch is applied. Only requests to this state machine wait.
 //! Its keys are not added to the overlay, because no other request reads the overlay meanwhile.
 //!
+//! An evaluation ends with the leadership. If only its client no longer waits, it may still read the state twice. So a
+//! deletion of any size completes, but a request that reads the same keys thousands of times does not.
+//!
 //! A large write batch is inserted into memory while readers continue, and then published in one step
 //! ([`mvcc::Inserter`]). No other entry is applied meanwhile.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
 use mvcc::engine::Engine;
-use mvcc::{Inserted, LeaseId};
+use mvcc::{Inserted, LeaseId, Monitor};
 
 use crate::admission::Refusal;
 use crate::cluster::member::ClusterFacts;
@@ -37,6 +42,27 @@ pub enum Long {
     Request(Box<Command>),
     /// The revocation of an expired lease.
     End(LeaseId),
+}
+
+/// How much an evaluation has read, and how much it may.
+struct Allowance {
+    read_bytes: AtomicU64,
+    bytes_max: AtomicU64,
+}
+
+impl Monitor for Allowance {
+    fn visit(&self, bytes: usize) -> bool {
+        self.read_bytes.fetch_add(bytes as u64, Relaxed) < self.bytes_max.load(Relaxed)
+    }
+}
+
+/// The leader's hold on its latest evaluation. Dropping it ends the evaluation.
+pub(crate) struct Running(Arc<Allowance>);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.bytes_max.store(0, Relaxed);
+    }
 }
 
 /// The result of the evaluation.
@@ -77,7 +103,10 @@ impl<E: Engine> Machine<E> {
             Long::Request(command) => leading.keyspace.facts(now, now, &command.request),
             Long::End(_) => LeaseFacts::default(),
         };
-        let (view, config, size_bytes) = (self.state.view(), self.config.clone(), self.size_bytes);
+        let allowance = Arc::new(Allowance { read_bytes: 0.into(), bytes_max: u64::MAX.into() });
+        leading.long = Some(Running(Arc::clone(&allowance)));
+        let view = self.state.view().monitored(allowance);
+        let (config, size_bytes) = (self.config.clone(), self.size_bytes);
         let (term, revision) = (leading.term, leading.next_revision(&view));
         move || {
             let (view, config, overlay, budget) = (&view, &config, None, None);
@@ -93,6 +122,16 @@ impl<E: Engine> Machine<E> {
             let write_batch = result.as_ref().ok().and_then(|outcome| outcome.write_batch.as_ref());
             let encoded = write_batch.map(WriteBatch::encode).unwrap_or_default();
             LongDone { long, term, result, encoded }
+        }
+    }
+
+    /// The client of the long-running operation no longer waits. The operation fails when it has read twice `state_bytes`,
+    /// which is the size of the state's rows and memtables.
+    pub fn abandon_long(&mut self, state_bytes: u64) {
+        if let Some(Running(allowance)) =
+            self.leading.as_ref().and_then(|leading| leading.long.as_ref())
+        {
+            allowance.bytes_max.store(state_bytes.saturating_mul(2), Relaxed);
         }
     }
 

@@ -41,7 +41,7 @@ use crate::kv::draft::Draft;
 use crate::kv::overlay::Overlay;
 use crate::kv::write_batch::{MalformedWriteBatch, WriteBatch};
 use crate::limits::Limits;
-use crate::long::Long;
+use crate::long::{Long, Running};
 use crate::meta::{self, MemberRow};
 use crate::restore;
 
@@ -152,6 +152,7 @@ pub(crate) struct Leading {
     pub(crate) term: u64,
     pub(crate) overlay: Overlay,
     pub(crate) keyspace: keyspace::Leader,
+    pub(crate) long: Option<Running>,
 }
 
 impl<E: Engine> Machine<E> {
@@ -281,7 +282,7 @@ impl<E: Engine> Machine<E> {
         let view = self.state.view();
         let (state, seed) = (Draft::new(&view, None), self.config.seed ^ term);
         let keyspace = keyspace::Leader::new(now, &state, seed, &self.config.limits)?;
-        self.leading = Some(Leading { term, overlay: Overlay::default(), keyspace });
+        self.leading = Some(Leading { term, overlay: Overlay::default(), keyspace, long: None });
         Ok(())
     }
 

@@ -474,6 +474,27 @@ fn every_path_has_the_same_checks_and_limits() {
 }
 
 #[test]
+fn an_abandoned_request_reads_the_state_at_most_twice() {
+    let mut leader = Leader::with(Limits { rows_at_once: 10, ..Limits::default() });
+    for key in 0..100 {
+        leader.put(put(&format!("k{key}"), &"v".repeat(1_000))).unwrap();
+    }
+    let mut abandoned = |ops| {
+        let request = Request::Txn(then(ops));
+        let Evaluated::Long(long) = leader.machine.evaluate(leader.now, request) else {
+            panic!("it is short")
+        };
+        let work = leader.machine.begin_long(leader.now, long);
+        leader.machine.abandon_long(leader.machine.state().memtable_bytes() as u64);
+        leader.machine.end_long(leader.now, work())
+    };
+    let lists =
+        abandoned([vec![op(Op::RequestRange(span("k", "l"))); 4], vec![put_op("a", "")]].concat());
+    assert_eq!(lists, Evaluated::Read(Box::new(Err(Error::Canceled))));
+    assert!(matches!(abandoned(vec![del_op("k", "l")]), Evaluated::Propose { .. }));
+}
+
+#[test]
 fn the_quota_counts_proposals_in_flight() {
     let mut leader = Leader::with(Limits { quota_bytes: Some(15_000), ..Limits::default() });
     let request = || Request::Put(put("k", &"v".repeat(10_000)));

@@ -170,8 +170,8 @@ impl<E: Engine> Turn<'_, E> {
         }
     }
 
-    /// Answers a long request that has reached its deadline. If its evaluation has begun, it still takes effect, as in
-    /// etcd. Otherwise the timeout would limit the size of deletions.
+    /// Answers a long request that has reached its deadline. If its evaluation has begun, it may still take effect, as in
+    /// etcd. Otherwise the timeout would limit the size of deletions. See [`etcd::Machine::abandon_long`].
     pub(super) fn long_timeout(&mut self, now: Duration) {
         let Some(busy) = &mut self.group.busy else { return };
         if busy.deadline.is_none_or(|deadline| deadline > now) {
@@ -182,8 +182,10 @@ impl<E: Engine> Turn<'_, E> {
         let waits = matches!(busy.stage, Stage::Waits(_));
         self.answer(origin, Err(Error::Timeout));
         if waits {
-            self.is_free(now);
+            return self.is_free(now);
         }
+        let state_bytes = self.group.size_bytes().unwrap_or_default();
+        self.group.machine.abandon_long(state_bytes);
     }
 
     fn long_evaluated(&mut self, now: Duration, id: u64, done: LongDone) -> Result<(), Fatal> {
