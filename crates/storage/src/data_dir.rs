@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! quorate data directory
-//! format 4
+//! format 5
 //! cluster 00c0ffee00c0ffee
 //! member 0000000000000001
 //! checksum 5d1f9a77
@@ -21,14 +21,8 @@ use std::path::{Path, PathBuf};
 
 use env::{Disk, DiskFile};
 
-/// The format of the directory that this program writes. It refuses directories with a later format.
-///
-/// In format 1, the state was stored in several databases of redb, and in format 2 in one. Format 4 may contain
-/// keyspaces, which an earlier version would ignore.
-pub const FORMAT: u32 = 4;
-
-/// The format of the previous version. A directory keeps it until the operator finalizes the upgrade.
-pub const FORMAT_PREVIOUS: u32 = 3;
+/// The format of the directory that this program reads and writes.
+pub const FORMAT: u32 = 5;
 
 /// The name of the file that is locked while the directory is in use.
 pub const LOCK: &str = "lock";
@@ -79,8 +73,12 @@ pub enum DataDirError {
         /// The owner that the caller expected.
         expected: Identity,
     },
-    /// A later version of this program wrote the directory.
-    #[error("the data directory {} has format {found}, this program reads up to {FORMAT}", .path.display())]
+    /// Another version of this program wrote the directory.
+    #[error(
+        "the data directory {} has format {found}, but this program reads format {FORMAT}: start the version that wrote \
+         it, save snapshots with `quorate keyspace backup`, and restore them with this version",
+        .path.display()
+    )]
     Format {
         /// The directory.
         path: PathBuf,
@@ -241,7 +239,7 @@ fn read_owner<D: Disk>(disk: &D, dir: &Path) -> Result<Option<(Identity, u32)>, 
         other => other.map_err(io)?,
     };
     decode(&bytes).map(Some).map_err(|wrong| match wrong {
-        Wrong::Newer(found) => DataDirError::Format { path: dir.to_path_buf(), found },
+        Wrong::Format(found) => DataDirError::Format { path: dir.to_path_buf(), found },
         Wrong::Damaged(what) => DataDirError::Corrupted { path: path.clone(), what },
     })
 }
@@ -255,7 +253,7 @@ fn read<D: Disk>(disk: &D, path: &Path) -> io::Result<Vec<u8>> {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Wrong {
-    Newer(u32),
+    Format(u32),
     Damaged(&'static str),
 }
 
@@ -282,8 +280,8 @@ fn decode(bytes: &[u8]) -> Result<(Identity, u32), Wrong> {
     };
     let format = field("format", 10, "it has no format")?;
     let format = u32::try_from(format).map_err(|_| Wrong::Damaged("it has no format"))?;
-    if format > FORMAT {
-        return Err(Wrong::Newer(format));
+    if format != FORMAT {
+        return Err(Wrong::Format(format));
     }
     let identity = Identity {
         cluster_id: field("cluster", 16, "it has no cluster")?,
@@ -359,9 +357,10 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_refused() {
+    fn another_format_is_refused() {
         let text = format!("{TITLE}\nformat 7\nsomething new\n");
         let text = format!("{text}checksum {:08x}\n", crc32c::crc32c(text.as_bytes()));
-        assert_eq!(decode(text.as_bytes()), Err(Wrong::Newer(7)));
+        assert_eq!(decode(text.as_bytes()), Err(Wrong::Format(7)));
+        assert_eq!(decode(encode(OURS, 4).as_bytes()), Err(Wrong::Format(4)));
     }
 }

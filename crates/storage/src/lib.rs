@@ -3,7 +3,6 @@
 //! - [`log`] is the write-ahead log. All Raft groups of the node share it.
 //! - [`engine`] is the state engine: the storage trait of `mvcc`, implemented with sorted files.
 //! - [`data_dir`] locks the directory that contains both, and stores which member owns it.
-//! - [`legacy`] reads the state of older versions.
 //! - A [`Pacer`] slows down the background work of the log and the engine.
 
 pub mod data_dir;
@@ -11,7 +10,6 @@ pub mod engine;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
-pub mod legacy;
 pub mod log;
 mod pacer;
 

@@ -1,14 +1,13 @@
-//! Measures what many keyspaces and moving replicas cost, and tests an upgrade. Use a binary of the profile `dist`.
+//! Measures what many keyspaces and moving replicas cost. Use a binary of the profile `dist`.
 
-use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
 use e2e::server::Server;
-use e2e::shell::{add_node, check, command, json, of_serving_nodes, output, refused, run, settled};
-use e2e::tools::{Program, oracle, quorate};
+use e2e::shell::{add_node, check, command, json, of_serving_nodes, run, settled};
+use e2e::tools::{oracle, quorate};
 
 /// The p99 of 1,000 puts per second, in microseconds.
 fn p99_of_puts(endpoints: &str) -> Result<f64> {
@@ -121,65 +120,5 @@ fn control_planes_share_a_cluster() {
             println!("{count} keyspaces: {cores:.3} cores, {mib:.0} MiB");
         }
         Ok(())
-    })());
-}
-
-/// Restarts one member after the other with another binary. Each must then write, and have all earlier writes.
-fn roll(
-    cluster: &mut Cluster,
-    members: std::ops::Range<usize>,
-    program: &Program,
-    writes: &mut u32,
-) -> Result<()> {
-    for server in &mut cluster.servers[members] {
-        server.terminate()?;
-        server.settings.program = program.clone();
-        server.restart()?;
-        server.wait_ready()?;
-        *writes += 1;
-        let found = json(run(
-            &server.settings.endpoint(),
-            &format!("put k{writes} v; get k --prefix -w json"),
-        ))?;
-        ensure!(found["count"] == *writes, "{found}");
-    }
-    Ok(())
-}
-
-/// The binary in `QUORATE_PREVIOUS`. Without this variable, builds the last commit with the previous storage format.
-fn previous_version() -> Result<Program> {
-    const COMMIT: &str = "ddaf01d";
-    if let Some(path) = std::env::var_os("QUORATE_PREVIOUS") {
-        return Ok(Program { path: path.into(), ..quorate()? });
-    }
-    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(COMMIT);
-    std::fs::create_dir_all(&directory)?;
-    let script = format!(
-        r#"git -C ../.. archive {COMMIT} | tar -xC "$0" && cd "$0" && cargo build --locked -p quorate --target-dir target"#
-    );
-    output(Command::new("sh").args(["-c", &script]).arg(&directory))?;
-    Ok(Program { path: directory.join("target/debug/quorate"), ..quorate()? })
-}
-
-#[test]
-#[ignore = "builds the previous version: cargo xtask e2e scale"]
-fn the_previous_version_can_return_until_the_upgrade_is_final() {
-    check((|| {
-        let (old, new) = (previous_version()?, quorate()?);
-        let (mut cluster, mut writes) = (Cluster::start(&old, 3)?, 0);
-        let first = cluster.servers[0].settings.endpoint();
-        roll(&mut cluster, 0..2, &new, &mut writes)?;
-        refused(run(&first, "upgrade finalize"), "m3")?;
-        roll(&mut cluster, 2..3, &new, &mut writes)?;
-        refused(run(&first, "keyspace create a"), "upgrade finalize")?;
-        roll(&mut cluster, 0..3, &old, &mut writes)?;
-        roll(&mut cluster, 0..3, &new, &mut writes)?;
-        run(&first, "upgrade finalize; keyspace create a; put k v --keyspace a")?;
-        refused(
-            roll(&mut cluster, 0..1, &old, &mut writes)
-                .map(|()| String::new())
-                .map_err(|error| anyhow::anyhow!("{error:#}")),
-            "format",
-        )
     })());
 }

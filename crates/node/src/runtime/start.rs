@@ -225,9 +225,7 @@ fn found(
     };
     let holds_data =
         |dir: &Path| fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
-    if !mark.exists()
-        && (holds_data(&log) || state_engine::directories(data).iter().any(|dir| holds_data(dir)))
-    {
+    if !mark.exists() && (holds_data(&log) || holds_data(&data.engine_dir())) {
         return Err(StartError::Damaged(format!(
             "{} contains data, but its file `identity` is missing. Restore the file, or \
              move the directory away and let the member join again",
