@@ -49,6 +49,13 @@ pub(crate) fn run() -> Result<()> {
             count.add(e2e::run(selected, &[], environment, END_TO_END.len())?);
             Ok(())
         })?;
+        // It saturates the machine, so it runs alone.
+        steps.run("a hostile tenant", || {
+            let selected = runner::select(&built.tests, &["hostile"])?;
+            let briefly = ["--skip", "at_night"].map(str::to_owned);
+            count.add(e2e::run(selected, &briefly, e2e::programs(&built)?, 1)?);
+            Ok(())
+        })?;
     }
     summary(&steps, count);
     Ok(())

@@ -42,8 +42,8 @@ const LONG_KEYS: Data = Data {
 };
 
 #[test]
-#[ignore = "needs the server's binary: cargo xtask e2e"]
-fn long_keys_are_deleted_in_one_call() {
+#[ignore = "takes minutes: cargo xtask night"]
+fn at_night_long_keys_are_deleted_in_one_call() {
     let plan = example(LONG_KEYS, &[Action::once(Call::DeleteAll { prev_kv: false })]);
     check(run([("long keys".into(), plan)]));
 }

@@ -206,20 +206,20 @@ impl Testbed {
         self.size_bytes(name).map(|_| self.wait_for_background_work())
     }
 
-    /// Waits until the files of the states have not changed for some time, because a checkpoint or a merge can need more
+    /// Waits until the files of the states have hardly changed for some time, because a checkpoint or a merge can need more
     /// memory than the request that has caused it.
     fn wait_for_background_work(&self) {
-        let files = || -> Vec<_> {
+        let bytes = || -> u64 {
             let states =
                 self.cluster.servers.iter().map(|server| server.settings.data_dir.join("tables"));
             let files = states.flat_map(std::fs::read_dir).flatten().flatten();
-            let sizes = files.filter_map(|file| Some((file.path(), file.metadata().ok()?.len())));
-            sizes.filter(|(path, _)| path.extension().is_some_and(|kind| kind == "rows")).collect()
+            files.filter_map(|file| Some(file.metadata().ok()?.len())).sum()
         };
-        let mut last = (files(), Instant::now());
-        let _goes_on = wait_for("the end of background work", TIMEOUT, || {
-            let now = files();
-            if now != last.0 {
+        let mut last = (bytes(), Instant::now());
+        let _goes_on = wait_for("the end of background work", TIMEOUT / 2, || {
+            let now = bytes();
+            // The other clients keep writing a little.
+            if now.abs_diff(last.0) > 1 << 20 {
                 last = (now, Instant::now());
             }
             (last.1.elapsed() >= QUIET_TIME).then_some(())
