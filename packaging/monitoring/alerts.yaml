@@ -102,3 +102,16 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its open files. It refuses new clients at 75 %."
           runbook: operations.md#open-files
+      - alert: QuorateCertificateExpires
+        expr: quorate_certificate_expiry_timestamp_seconds{job="quorate"} - time() < 14 * 24 * 3600
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate in {{ $labels.file }} on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
+          runbook: runbooks.md#a-certificate-expires
+      - alert: QuorateClientCertificateExpires
+        expr: increase(quorate_certificate_expiring_client_connections_total{job="quorate"}[1d]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of a client of {{ $labels.instance }} expires soon. The log of this member names it."
+          runbook: runbooks.md#a-certificate-expires

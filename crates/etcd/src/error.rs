@@ -261,6 +261,10 @@ errors! {
     KeyspaceNotFound: NotFound, Never, NotApplied, "quorate: the keyspace does not exist";
     /// Another keyspace has this name.
     KeyspaceExists: FailedPrecondition, Never, NotApplied, "quorate: the keyspace exists already";
+    /// A deleted keyspace had this name.
+    KeyspaceNameUsed: FailedPrecondition, Never, NotApplied, "quorate: the keyspace has the name of a deleted one, whose certificates and ports would give access to it: choose another name, or revoke them and use --reuse-name";
+    /// The connection is older than a keyspace that has the name of a deleted one.
+    ConnectionOutdated: Unavailable, Later, NotApplied, "quorate: this connection is older than the keyspace, which has the name of a deleted one: connect again";
     /// A copy or an import has not ended yet, or was interrupted.
     KeyspaceNotReady: FailedPrecondition, Later, NotApplied, "quorate: the keyspace is incomplete: wait for the end of its copy or import, or delete it";
     /// See [`check_keyspace_name`](crate::check_keyspace_name).

@@ -13,6 +13,7 @@
 //! | `keyspace/counts` | how many keyspaces were created, and how many exist |
 //! | `keyspace/id/` id | a [`Keyspace`](crate::Keyspace) |
 //! | `keyspace/name/` name | the id of the keyspace, as a protobuf `UInt64Value` |
+//! | `keyspace/used/` 2 bytes | 256 bytes of a Bloom filter with the names of deleted keyspaces |
 //! | `lease/` lease | a [`LeaseRow`] |
 //! | `member/` member | a [`MemberRow`] |
 //! | `replicas` | a `UInt64Value`: see [`Machine::change_replicas`](crate::Machine::change_replicas) |
@@ -37,6 +38,7 @@ pub(crate) const KEYSPACE_LIST: &[u8] = b"keyspace/";
 pub(crate) const KEYSPACE_COUNTS: &[u8] = b"keyspace/counts";
 pub(crate) const KEYSPACES: &[u8] = b"keyspace/id/";
 pub(crate) const KEYSPACE_NAMES: &[u8] = b"keyspace/name/";
+const USED_NAMES: &[u8] = b"keyspace/used/";
 pub(crate) const GENERATION: &[u8] = b"replicas";
 pub(crate) const JOIN_TOKENS: &[u8] = b"join/";
 pub(crate) const LEASES: &[u8] = b"lease/";
@@ -179,6 +181,10 @@ pub(crate) fn keyspace_of(key: &[u8]) -> Option<u64> {
 
 pub(crate) fn keyspace_name(name: &str) -> Bytes {
     key(KEYSPACE_NAMES, &[name.as_bytes()])
+}
+
+pub(crate) fn used_names(row: u16) -> Bytes {
+    key(USED_NAMES, &[&row.to_be_bytes()])
 }
 
 pub(crate) fn alarm(kind: i32, member: u64) -> Bytes {

@@ -395,6 +395,33 @@ fn a_failed_creation_deletes_only_an_incomplete_keyspace() {
 }
 
 #[test]
+fn only_a_keyspace_that_was_ready_uses_up_its_name() {
+    use KeyspaceAction::{Abort, Begin, Create, Delete};
+    let leader = &mut cluster(&[1], Limits::default());
+    let reuse = |leader: &mut Leader, action| {
+        let change =
+            KeyspaceChange { node: 1, reuse_name: true, ..KeyspaceChange::new(action, "a") };
+        leader.request(Request::Keyspace(change.into())).map(drop)
+    };
+    for action in [Begin, Abort, Begin, Delete, Create, Delete] {
+        change(leader, action, "a").unwrap();
+    }
+    for action in [Begin, Create] {
+        assert_eq!(change(leader, action, "a"), Err(Error::KeyspaceNameUsed));
+        reuse(leader, action).unwrap();
+        change(leader, Delete, "a").unwrap();
+    }
+    let names = |prefix| (0..2000).map(move |number| format!("{prefix}{number}"));
+    for name in names("used") {
+        change(leader, Create, &name).unwrap();
+        change(leader, Delete, &name).unwrap();
+    }
+    let view = leader.machine.view();
+    assert!(names("used").all(|name| Keyspaces(&view).was_used(&name).unwrap()));
+    assert!(!names("new").any(|name| Keyspaces(&view).was_used(&name).unwrap()));
+}
+
+#[test]
 fn a_removal_does_not_begin_unless_all_keyspaces_can_follow() {
     let mut leader =
         cluster(&[1, 2, 3], Limits { strict_reconfig_check: false, ..Limits::default() });

@@ -75,5 +75,5 @@ pub fn server_name_of(stream: &Stream) -> Option<&str> {
 pub fn certificate_of(stream: &Stream) -> Option<Certificate> {
     let Either::Right(stream) = stream else { return None };
     let chain = stream.get_ref().1.peer_certificates()?;
-    Some(Certificate::new(chain.first()?.clone().into_owned()))
+    Certificate::parse(chain.first()?).ok()
 }

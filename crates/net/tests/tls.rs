@@ -11,6 +11,7 @@ use net::tls::{
     Acceptor, Allowed, Authority, Connector, Expected, Identity, Issued, Purpose, Settings,
 };
 use net::{Stream, Url, certificate_of};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::HandshakeKind;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -149,6 +150,66 @@ async fn servers_accept_only_allowed_clients() {
     let url = serve(&server).await;
     assert!(connect(&url, &alice).await.is_err(), "another host");
     assert!(connect(&url, &bob).await.is_ok());
+}
+
+/// A certificate with this name and a new key. Without an issuer, it signs itself.
+fn custom(
+    name: &str,
+    issuer: Option<&Issuer<'_, KeyPair>>,
+    change: impl FnOnce(&mut CertificateParams),
+) -> (Issued, Issuer<'static, KeyPair>) {
+    let (mut params, key) =
+        (CertificateParams::new(["127.0.0.1".to_owned()]).unwrap(), KeyPair::generate().unwrap());
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    change(&mut params);
+    let signed =
+        issuer.map_or_else(|| params.self_signed(&key), |issuer| params.signed_by(&key, issuer));
+    (
+        Issued { certificate: signed.unwrap().pem(), key: key.serialize_pem() },
+        Issuer::new(params, key),
+    )
+}
+
+#[tokio::test]
+async fn the_restrictions_of_a_trusted_certificate_apply_in_both_directions() {
+    let files = Files::new();
+    let changes: [(fn(&mut CertificateParams), _); 3] = [
+        (|_| {}, None),
+        (|params| params.is_ca = IsCa::ExplicitNoCa, Some("lacks CA:TRUE")),
+        (|params| params.not_after = rcgen::date_time_ymd(2020, 1, 1), Some("has expired")),
+    ];
+    for (change, reason) in changes {
+        let (trusted, issuer) = custom("trusted", None, change);
+        let trusted_ca_file = Some(files.write("trusted", &trusted).cert_file);
+        let (root, _) = custom("root", Some(&issuer), |params| params.is_ca = IsCa::NoCa);
+        let identity = Some(files.write("root", &root));
+
+        let url =
+            serve(&Settings { trusted_ca_file: trusted_ca_file.clone(), ..files.server() }).await;
+        let as_client =
+            connect(&url, &Settings { identity: identity.clone(), ..files.client() }).await;
+        assert_eq!(as_client.ok().as_deref(), reason.is_none().then_some("root"));
+
+        let url = serve(&Settings { identity, ..Settings::default() }).await;
+        match connect(&url, &Settings { trusted_ca_file, ..Settings::default() }).await {
+            Ok(_) => assert_eq!(reason, None),
+            Err(error) => assert!(error.to_string().contains(reason.unwrap()), "{error}"),
+        }
+    }
+}
+
+/// Each of these certificates could have issued each other one, so there are 20! paths.
+#[tokio::test]
+async fn the_search_for_a_path_is_limited() {
+    let files = Files::new();
+    let (mut chain, _) = custom("loop", None, |_| {});
+    (0..20).for_each(|_| chain.certificate += &custom("loop", None, |_| {}).0.certificate);
+    let url =
+        serve(&Settings { identity: Some(files.write("loop", &chain)), ..Settings::default() })
+            .await;
+    let error = connect(&url, &files.client()).await.unwrap_err();
+    assert!(error.to_string().contains("possible issuers"), "{error}");
 }
 
 /// A resumed session would not check the client's certificate, which may have expired.

@@ -32,7 +32,7 @@ async fn open(node: &Node, name: &str) -> Handle {
 }
 
 fn settings(name: &str) -> KeyspaceChange {
-    KeyspaceChange::new(KeyspaceAction::Create, name)
+    KeyspaceChange { reuse_name: true, ..KeyspaceChange::new(KeyspaceAction::Create, name) }
 }
 
 async fn create(node: &Node, name: &str) {

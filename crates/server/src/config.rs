@@ -46,6 +46,8 @@ pub struct Config {
     pub read_bytes_per_s_min: u64,
     /// The certificates for all URLs that use TLS.
     pub tls: Option<net::tls::Settings>,
+    /// The log warns about certificates that expire within this time, also about those for peers.
+    pub cert_expiry_warning: Duration,
     /// Whether to serve the API as JSON, too.
     pub json_gateway: bool,
     /// The hosts and origins that may use plain HTTP.
@@ -110,6 +112,7 @@ impl Default for Config {
             listen_http_urls: Vec::new(),
             listen_keyspace_urls: Vec::new(),
             keyspace_domain: None,
+            cert_expiry_warning: Duration::from_secs(30 * 24 * 60 * 60),
             listen_metrics_urls: Vec::new(),
             metrics_on_client_urls: true,
             public_version: false,

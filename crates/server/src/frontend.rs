@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use crate::auth::{Authenticator, ConnectionTokens};
 use crate::backend::Backend;
 use crate::budget::{Account, Budget};
+use crate::certificates::Certificates;
 use crate::config::Config;
 use crate::connection::{ConnectionState, Driver};
 use crate::forward::Tunnels;
@@ -40,6 +41,7 @@ use crate::http as pages;
 use crate::keyspace::Keyspaces;
 use crate::metrics::Metrics;
 use crate::pool::Pools;
+use crate::reuse::Age;
 use crate::select::{self, Selector};
 
 /// The maximum size of a read from a socket.
@@ -107,6 +109,7 @@ pub(crate) struct Client {
     pub(crate) certificate: Option<Arc<Identity>>,
     pub(crate) tokens: ConnectionTokens,
     pub(crate) selector: Selector,
+    pub(crate) age: Rc<Age>,
     pub(crate) account: Arc<Account>,
     /// Executes the JSON requests of this connection.
     pub(crate) gateway: gateway::Client,
@@ -127,6 +130,7 @@ impl Client {
             certificate: None,
             tokens,
             selector,
+            age: Rc::default(),
             account,
             gateway,
             tunnels,
@@ -137,15 +141,16 @@ impl Client {
     /// The same client on another connection within this process. Its certificate names no user there.
     pub(crate) fn forwarded(&self, purpose: Purpose) -> Self {
         let new = Self::new(self.peer, purpose, self.tls, Arc::clone(&self.account));
-        Self { selector: self.selector.clone(), ..new }
+        Self { selector: self.selector.clone(), age: Rc::clone(&self.age), ..new }
     }
 
     /// Takes over what the handshake of TLS has established.
-    fn learn(&mut self, io: &Stream, config: &Config) {
+    fn learn(&mut self, io: &Stream, config: &Config, certificates: &Certificates) {
         let of_host = |host| select::of_host(host, config.keyspace_domain.as_deref());
         let Selector { fixed, allowed } = &mut self.selector;
         *fixed = fixed.take().or_else(|| Some(of_host(net::server_name_of(io)?)?.into()));
         let Some(certificate) = net::certificate_of(io) else { return };
+        certificates.presented(&certificate);
         *allowed = certificate.keyspaces().into();
         if config.auth.trusts_common_names {
             let name = certificate.common_name();
@@ -175,6 +180,7 @@ pub(crate) struct ClientSocket {
 pub(crate) struct Shared {
     pub(crate) config: Arc<Config>,
     pub(crate) tls: Option<Arc<net::tls::Acceptor>>,
+    pub(crate) certificates: Arc<Certificates>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) authenticator: Arc<Authenticator>,
     pub(crate) budget: Arc<Budget>,
@@ -200,6 +206,7 @@ pub(crate) struct Frontend<B> {
     pub(crate) busy_connections: tokio::sync::Mutex<()>,
     http2: Arc<http2::Config>,
     tls: Option<Arc<net::tls::Acceptor>>,
+    certificates: Arc<Certificates>,
     began: Instant,
     drain: Drain,
     /// The open HTTP/2 connections.
@@ -216,7 +223,7 @@ pub(crate) struct Frontend<B> {
 impl<B: Backend> Frontend<B> {
     pub(crate) fn new(backend: B, shared: Shared, load: Load, seed: u64) -> Rc<Frontend<B>> {
         let keyspaces = Keyspaces::new(backend, shared.clone(), seed);
-        let Shared { config, tls, metrics, budget, drain, .. } = shared;
+        let Shared { config, tls, certificates, metrics, budget, drain, .. } = shared;
         let http2 = Arc::new(config.http2());
         Rc::new(Frontend {
             keyspaces,
@@ -227,6 +234,7 @@ impl<B: Backend> Frontend<B> {
             busy_connections: Default::default(),
             http2,
             tls,
+            certificates,
             began: Instant::now(),
             drain,
             open_connections: RefCell::default(),
@@ -243,6 +251,7 @@ impl<B: Backend> Frontend<B> {
         let frontend = Rc::clone(&self);
         tokio::task::spawn_local(async move { frontend.keyspaces.maintain().await });
         tokio::task::spawn_local(Rc::clone(&self).turn_clients_away());
+        tokio::task::spawn_local(Rc::clone(&self).end_outdated_connections());
         loop {
             tokio::select! {
                 accepted = incoming.recv() => match accepted {
@@ -318,7 +327,8 @@ impl<B: Backend> Frontend<B> {
         let client = match &accepted {
             &Accepted::Client(ClientSocket { peer, purpose, tls, ref keyspace, .. }) => {
                 let selector = Selector { fixed: keyspace.clone(), ..Selector::default() };
-                Client { selector, ..Client::new(peer, purpose, tls, self.budget.open(peer)) }
+                let age = Rc::new(Age::now(&self.keyspaces.default().backend.view()));
+                Client { selector, age, ..Client::new(peer, purpose, tls, self.budget.open(peer)) }
             }
             Accepted::Peer(forwarded) => Client::of_peer(&self.budget, forwarded.1.clone()),
         };
@@ -367,7 +377,7 @@ impl<B: Backend> Frontend<B> {
         if input.is_empty() {
             return Ok(());
         }
-        client.learn(&io, &self.config);
+        client.learn(&io, &self.config, &self.certificates);
         let client = Rc::new(client);
         let part = input.len().min(http2::PREFACE.len());
         if input[..part] != http2::PREFACE[..part] {
@@ -391,7 +401,12 @@ impl<B: Backend> Frontend<B> {
             let (frontend, client) = (Rc::clone(&frontend), Rc::clone(&client));
             let (head, body) = request.into_parts();
             async move {
-                let response = pages::serve(&frontend, &client, head, Http1Body(body)).await;
+                let mut response = pages::serve(&frontend, &client, head, Http1Body(body)).await;
+                if client.age.must_end() {
+                    response
+                        .headers_mut()
+                        .insert(http::header::CONNECTION, HeaderValue::from_static("close"));
+                }
                 Ok::<_, Infallible>(response.map(|body| match body {
                     pages::Body::Whole(bytes) => pages::Body::Whole(client.account.hold(bytes)),
                     lines => lines,
@@ -436,6 +451,22 @@ impl<B: Backend> Frontend<B> {
         let outcome = tokio::task::unconstrained(driver.run()).await;
         drop(registered);
         linger(outcome?).await
+    }
+
+    /// Closes idle connections that are [too old](crate::reuse) for their keyspace. Others end with their next call.
+    async fn end_outdated_connections(self: Rc<Self>) {
+        let mut checked = 0;
+        loop {
+            tokio::time::sleep(self.config.election_timeout).await;
+            let cluster = self.keyspaces.default().backend.view();
+            let next = Age::now(&cluster).next_keyspace_id;
+            if std::mem::replace(&mut checked, next) != next {
+                let connections = self.open_connections.borrow();
+                let all = connections.values();
+                all.filter(|one| one.client.age.is_outdated(&one.client.selector, &cluster))
+                    .for_each(|one| one.drain());
+            }
+        }
     }
 
     /// Closes the connections of gRPC clients while they should use other members. Health checks and metrics over

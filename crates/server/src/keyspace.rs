@@ -43,6 +43,8 @@ const UNUSED_TICKS_MAX: u32 = 5;
 /// A keyspace, as one frontend thread uses it.
 pub(crate) struct Keyspace<B> {
     pub(crate) backend: B,
+    /// Whether a deleted keyspace had its name: see [`crate::reuse`].
+    pub(crate) reuses_name: bool,
     pub(crate) config: Arc<Config>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) authenticator: Arc<Authenticator>,
@@ -83,7 +85,7 @@ pub(crate) struct Keyspaces<B> {
 impl<B: Backend> Keyspaces<B> {
     pub(crate) fn new(default: B, shared: Shared, seed: u64) -> Self {
         Self {
-            default: Open::new(default, &shared, seed),
+            default: Open::new(default, false, &shared, seed),
             others: RefCell::default(),
             shared,
             seed,
@@ -114,9 +116,10 @@ impl<B: Backend> Keyspaces<B> {
         }
         let backend = self.default().backend.keyspace(name).await;
         let backend = backend.map_err(|error| with_name(error, name))?;
+        let reuses_name = etcd::Keyspaces(&self.default().backend.view()).was_used(name)?;
         // Another call may have opened it meanwhile.
         Ok(self.get(name).unwrap_or_else(|| {
-            let open = Open::new(backend, &self.shared, self.seed);
+            let open = Open::new(backend, reuses_name, &self.shared, self.seed);
             let keyspace = Rc::clone(&open.keyspace);
             if let Some(deleted) = self.others.borrow_mut().insert(name.to_owned(), open) {
                 deleted.keyspace.interruption.notify_waiters();
@@ -146,6 +149,7 @@ pub(crate) fn with_name(error: Error, name: &str) -> Status {
         error,
         Error::KeyspaceNotFound
             | Error::KeyspaceExists
+            | Error::KeyspaceNameUsed
             | Error::KeyspaceNotReady
             | Error::RateLimited
     );
@@ -158,7 +162,7 @@ pub(crate) fn with_name(error: Error, name: &str) -> Status {
 }
 
 impl<B: Backend> Open<B> {
-    fn new(backend: B, shared: &Shared, seed: u64) -> Self {
+    fn new(backend: B, reuses_name: bool, shared: &Shared, seed: u64) -> Self {
         let raft_status = backend.raft_status();
         let watch_config = etcd::watch::Config {
             cluster_id: raft_status.cluster_id,
@@ -170,6 +174,7 @@ impl<B: Backend> Open<B> {
         let (first_feed, feed) = oneshot::channel();
         let keyspace = Rc::new(Keyspace {
             backend,
+            reuses_name,
             config: Arc::clone(&shared.config),
             metrics: Arc::clone(&shared.metrics),
             authenticator: Arc::clone(&shared.authenticator),

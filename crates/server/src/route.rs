@@ -192,6 +192,9 @@ async fn serve_plain<B: Backend>(
     let responding = async {
         let response =
             pages::serve(frontend, &connection.client, head, ReceivedBody(received)).await;
+        if connection.client.age.must_end() {
+            connection.drain();
+        }
         let (head, body) = response.into_parts();
         match body {
             Body::Whole(bytes) => {
@@ -243,6 +246,10 @@ impl<B: Backend> Context<B> {
             Err(status) => {
                 self.finish(Some(&status));
                 self.connection.fail(self.stream, &status);
+                if status.code == Code::Unavailable && status == Error::ConnectionOutdated.into() {
+                    self.client().age.end();
+                    self.connection.drain();
+                }
             }
         }
     }
@@ -258,6 +265,9 @@ impl<B: Backend> Context<B> {
         frontend
             .metrics
             .client(self.call, version.and_then(|version| str::from_utf8(version).ok()));
+        if self.keyspace.reuses_name && !self.client().is_member {
+            self.client().age.check(self.keyspace.backend.keyspace_id())?;
+        }
         let raft_status = self.keyspace.backend.raft_status();
         let is_learner = raft_status.is_learner && self.keyspace.is_default();
         if is_learner && !self.call.is_for_learners() && !self.client().is_member {

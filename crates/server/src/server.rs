@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, watch};
 use crate::auth::Authenticator;
 use crate::backend::Backend;
 use crate::budget::Budget;
+use crate::certificates::Certificates;
 use crate::config::Config;
 use crate::frontend::{Accepted, ClientSocket, Drain, Frontend, Load, Purpose, Shared};
 use crate::listen::{ListenError, Port, Sockets};
@@ -102,12 +103,22 @@ impl Server {
         backend.register_metrics(&mut registry);
         let budget = Budget::new(config.client_memory_bytes, &mut registry);
         let pools = Arc::new(Pools::new(config.pools, config.frontend_threads, &mut registry));
+        let certificates = Certificates::new(config.cert_expiry_warning, &mut registry);
         let metrics = Arc::new(Metrics::new(registry, config.extensive_metrics));
 
         let authenticator = Arc::new(Authenticator::new(&config, pools.waiting_logins.clone()));
         let config = Arc::new(config);
         let (drain, draining) = watch::channel(false);
-        let shared = Shared { config, tls, metrics, authenticator, budget, pools, drain: draining };
+        let shared = Shared {
+            config,
+            tls,
+            certificates,
+            metrics,
+            authenticator,
+            budget,
+            pools,
+            drain: draining,
+        };
         let threads = Vec::new();
         let mut server =
             Server { client_addresses, http_addresses, metrics_addresses, drain, threads };
@@ -121,7 +132,10 @@ impl Server {
             server.threads.push(frontend.start()?);
         }
         let forwarded = backend.member().map(node::Handle::forwarded);
-        server.threads.push(Acceptor { ports: reserved, forwarded, frontends, shared }.start()?);
+        let member = backend.member().cloned();
+        server
+            .threads
+            .push(Acceptor { ports: reserved, forwarded, member, frontends, shared }.start()?);
         Ok(server)
     }
 
@@ -221,6 +235,7 @@ where
 struct Acceptor {
     ports: Vec<Port>,
     forwarded: Option<mpsc::Receiver<node::Forwarded>>,
+    member: Option<node::Handle>,
     frontends: Vec<(mpsc::Sender<Accepted>, Load)>,
     shared: Shared,
 }
@@ -230,8 +245,11 @@ impl Acceptor {
         let runtime =
             || Builder::new_current_thread().enable_all().build_local(LocalOptions::default());
         in_thread("acceptor".to_owned(), runtime, move || async move {
-            let Acceptor { ports, forwarded, frontends, shared } = self;
+            let Acceptor { ports, forwarded, member, frontends, shared } = self;
             let drain = shared.drain.clone();
+            tokio::task::spawn_local(
+                Arc::clone(&shared.certificates).follow(shared.tls.clone(), member),
+            );
             tokio::task::spawn_local(close_slow_readers(shared));
             if let Some(forwarded) = forwarded {
                 tokio::task::spawn_local(accept_forwarded(forwarded, frontends.clone()));

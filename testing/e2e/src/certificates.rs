@@ -45,6 +45,11 @@ impl Files {
         self.write(name, &self.ca.issue(name, &hosts, Purpose::Member, DAY)?)
     }
 
+    /// Issues the certificate of a client that may use only this keyspace.
+    pub fn issue_for_keyspace(&self, name: &str, keyspace: &str) -> Result<()> {
+        self.write(name, &self.ca.issue_for_keyspaces(name, &[keyspace.to_owned()], DAY)?)
+    }
+
     fn write(&self, name: &str, issued: &Issued) -> Result<()> {
         std::fs::write(self.path(&format!("{name}.crt")), &issued.certificate)?;
         std::fs::write(self.path(&format!("{name}.key")), &issued.key)?;

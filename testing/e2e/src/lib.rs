@@ -9,6 +9,7 @@
 //! - [`ctl`], [`transcript`]: run etcdctl, and compare its output.
 //! - [`rpc`]: gRPC calls with arbitrary bytes, so that tests can also send malformed messages.
 //! - [`differential`]: compares the responses to random requests.
+//! - [`chains`]: unusual certificates, to compare which ones a server or a client accepts.
 //! - [`blackbox`]: injects faults into networks, disks, processes and clocks, and checks what clients observe.
 //! - [`hostile`]: a tenant that tries to stop the nodes and the other tenants.
 //! - [`failover`]: measures how long clients wait for a new leader.
@@ -23,6 +24,7 @@
 pub mod blackbox;
 pub mod browser;
 pub mod certificates;
+pub mod chains;
 pub mod cluster;
 pub mod ctl;
 pub mod differential;

@@ -256,7 +256,8 @@ fn metrics_in(text: &str) -> impl Iterator<Item = &str> {
 }
 
 fn own_rules_and_dashboard() -> Result<()> {
-    let mut cluster = start(quorate()?)?;
+    // The metric for the expiry needs a certificate.
+    let mut cluster = start(quorate()?.with(&["--peer-auto-tls"]))?;
     let prometheus = Prometheus::start(&cluster)?;
     let has_data = |query: &str| {
         wait_for(query, SETTLE_MAX, || {

@@ -91,7 +91,7 @@ fn users_and_their_tokens_belong_to_one_keyspace() {
             }
             let token = Client::new(a)?.authenticate("root", "secret").await?;
             run(main, "keyspace delete a --yes --user root:secret")?;
-            run(main, "keyspace copy b a --user root:secret")?;
+            run(main, "keyspace copy b a --reuse-name --user root:secret")?;
             let client = Client::new(a)?.with_token(Some(&token));
             let listed = client.call::<_, ()>(proto::method::auth::USER_LIST, &()).await;
             ensure!(listed.is_err(), "the token of a deleted keyspace is valid");
@@ -225,10 +225,49 @@ fn watches_leases_and_locks_stay_in_their_keyspace_until_it_is_deleted() {
         run(&cluster.endpoints(), "keyspace delete a --yes")?;
         wait_for("the end of the watch", TIMEOUT, || watch.try_wait().ok().flatten())?;
         refused(Ok(String::from_utf8(watch.wait_with_output()?.stderr)?), "keyspace a")?;
-        run(&cluster.endpoints(), "keyspace create a")?;
+        run(&cluster.endpoints(), "keyspace create a --reuse-name")?;
         assert_eq!(json(run(&a, "get k -w json"))?["header"]["revision"], 1);
         Ok(())
     })());
+}
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_name_returns_only_on_request_and_not_for_old_connections() {
+    check(block_on(async {
+        let cluster = Cluster::start(&quorate()?, 2)?;
+        let (main, file) = (cluster.servers[0].settings.endpoint(), cluster.file("b.db"));
+        run(&main, &format!("keyspace create a b; snapshot save {} --keyspace b", file.display()))?;
+        let put = async |client: &Client, keyspace| {
+            let put = pb::PutRequest { key: "k".into(), ..Default::default() };
+            let client = client.with_keyspace(keyspace);
+            Ok(client.call::<_, ()>(proto::method::kv::PUT, &put).await.map(|()| String::new())?)
+        };
+        for line in ["create a", "copy b a", &format!("restore a {}", file.display())] {
+            let mut clients = Vec::new();
+            for server in &cluster.servers {
+                clients.push(Client::new(&server.settings.endpoint())?);
+                put(&clients[clients.len() - 1], "b").await?;
+            }
+            run(&main, "keyspace delete a --yes")?;
+            refused(
+                run(&main, &format!("keyspace {line}")),
+                "keyspace a has the name of a deleted",
+            )?;
+            // One of the two nodes forwards the calls.
+            run(&main, &format!("keyspace {line} --reuse-name --replicas 1"))?;
+            for client in &clients {
+                // After this write, the node knows the new keyspace.
+                put(client, "default").await?;
+                refused(put(client, "a").await, "this connection is older")?;
+                let deadline = std::time::Instant::now() + TIMEOUT;
+                while let Err(error) = put(client, "a").await {
+                    ensure!(std::time::Instant::now() < deadline, "no new connection: {error}");
+                }
+            }
+        }
+        Ok(())
+    }));
 }
 
 #[test]

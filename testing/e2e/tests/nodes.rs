@@ -42,6 +42,7 @@ fn restore(backup: &Path, endpoints: &str) -> Result<String> {
         script
             .arg(backup.join("restore.sh"))
             .args(["--endpoints", endpoints])
+            .env("REUSE_NAMES", "1")
             .env("QUORATE", quorate()?.path),
     )
 }

@@ -1,5 +1,10 @@
 //! TLS: which clients and members a server accepts, compared with a real etcd.
 
+#[path = "tls/chains.rs"]
+mod chains;
+#[path = "tls/tenants.rs"]
+mod tenants;
+
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;

@@ -91,6 +91,15 @@ pub const TARGETS: &[Target] = &[
         bytes_max: 1_000,
     },
     Target {
+        name: "certificate",
+        reads: "a certificate of a client, a server or an authority",
+        check: net::tls::fuzzing::certificate,
+        samples: net::tls::fuzzing::certificate_samples,
+        has_checksums: false,
+        memory: DECODED,
+        bytes_max: 2_000,
+    },
+    Target {
         name: "peer_stream",
         reads: "frames between members, with checksums",
         check: node::fuzzing::peer_stream,

@@ -96,7 +96,7 @@ fn script_for(keyspaces: &[pb::Keyspace]) -> String {
         // Writing to a string cannot fail.
         let _ = write!(
             script,
-            r#"exists {name} || "$quorate" "$@" keyspace restore {name} "$dir/{name}.db" --anonymous"#
+            r#"exists {name} || "$quorate" "$@" keyspace restore {name} "$dir/{name}.db" ${{REUSE_NAMES:+--reuse-name}} --anonymous"#
         );
         for (option, value) in
             options.iter().filter(|(_, value)| !["", "0"].contains(&value.as_str()))

@@ -94,7 +94,7 @@ pub(crate) enum KeyspaceCommand {
         #[command(flatten)]
         settings: Settings,
     },
-    /// Delete keyspaces with all their data
+    /// Delete keyspaces with all their data. Using their names again needs --reuse-name
     Delete {
         /// The names of the keyspaces
         #[arg(required = true, value_name = "NAME")]
@@ -120,6 +120,10 @@ pub(crate) struct Settings {
     /// Allow a keyspace without authentication, although default has it. Anyone who can connect can use it
     #[arg(long, conflicts_with = "root_password")]
     anonymous: bool,
+    /// Allow the name of a deleted keyspace. Its certificates and ports give access to the new one, so revoke them first
+    /// if the owner changes. Its clients must connect again
+    #[arg(long)]
+    reuse_name: bool,
     #[command(flatten)]
     rules: RuleArgs,
 }
@@ -181,6 +185,7 @@ impl Settings {
             anonymous,
             rules,
             rate_limit: self.rate_limit.unwrap_or(0),
+            reuse_name: self.reuse_name,
         })
     }
 }

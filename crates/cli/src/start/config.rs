@@ -124,6 +124,8 @@ pub(crate) struct StartConfig {
     pub(crate) listen_metrics_urls: Vec<Url>,
     pub(crate) listen_keyspace_urls: Vec<(String, Url)>,
     pub(crate) keyspace_domain: Option<String>,
+    /// How long before the expiry of a certificate the log begins to warn.
+    pub(crate) cert_expiry_warning: Duration,
     /// All initial members with their peer URLs, including this one.
     pub(crate) initial_cluster: BTreeMap<String, Vec<Url>>,
     /// Why `--initial-cluster` is invalid, if it is. Only matters if the member has no data.
@@ -200,6 +202,7 @@ impl StartConfig {
         let peer_tls = Security::for_peers(flags)?;
         warnings.extend(client_tls.unused("cert-file", &listen_client_urls));
         warnings.extend(peer_tls.unused("peer-cert-file", &listen_peer_urls));
+        warnings.extend(super::tls::ignored_suites(flags));
         let gates = FeatureGates::parse(flags.feature_gates.as_deref().unwrap_or_default())?;
         warnings.extend(gates.warning());
         Ok(Self {
@@ -219,6 +222,7 @@ impl StartConfig {
             listen_metrics_urls: optional_urls("listen-metrics-urls", &flags.listen_metrics_urls)?,
             listen_keyspace_urls: keyspace_urls(flags)?,
             keyspace_domain: keyspace_domain(flags)?,
+            cert_expiry_warning: super::tls::expiry_warning(flags)?,
             initial_cluster: initial_cluster.unwrap_or_default(),
             invalid_cluster,
             node,

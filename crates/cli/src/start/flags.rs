@@ -217,6 +217,8 @@ flags! {
             peer_cert_allowed_cn: "peer-cert-allowed-cn" "ETCD_PEER_CERT_ALLOWED_CN" "NAME,...";
             /// Accept only members whose certificate is valid for one of these hosts
             peer_cert_allowed_hostname: "peer-cert-allowed-hostname" "ETCD_PEER_CERT_ALLOWED_HOSTNAME" "HOST,...";
+            /// Time before the expiry of a certificate from which the log warns about it every day [default: 720h]
+            cert_expiry_warning: "cert-expiry-warning" "QUORATE_CERT_EXPIRY_WARNING" "TIME";
             /// Cipher suites for TLS 1.2 [default: all secure ones]
             cipher_suites: "cipher-suites" "ETCD_CIPHER_SUITES" "NAME,...";
             /// Lowest accepted version of TLS [default: TLS1.2]

@@ -356,6 +356,7 @@ fn server_config(config: &StartConfig) -> Result<server::Config> {
         listen_metrics_urls: config.listen_metrics_urls.clone(),
         listen_keyspace_urls: config.listen_keyspace_urls.clone(),
         keyspace_domain: config.keyspace_domain.clone(),
+        cert_expiry_warning: config.cert_expiry_warning,
         frontend_threads: threads,
         pools: config.limits.pools,
         limits: limits(config),

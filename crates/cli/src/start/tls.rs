@@ -127,10 +127,7 @@ impl Group<'_> {
             },
             expected: Expected::UrlHost,
             versions: versions(flags)?,
-            cipher_suites: CipherSuites::by_names(
-                names(&flags.cipher_suites).iter().map(String::as_str),
-            )
-            .map_err(|error| format!("--cipher-suites: {error}"))?,
+            cipher_suites: cipher_suites(flags)?,
             identity,
         };
         let Allowed { common_names, host_names } = &settings.allowed;
@@ -179,6 +176,25 @@ fn identity_of(
         (Some(cert_file), Some(key_file)) => Ok(Some(Identity { cert_file, key_file })),
         _ => Err(format!("--{cert_flag} and --{key_flag} must be used together")),
     }
+}
+
+fn cipher_suites(flags: &Flags) -> std::result::Result<CipherSuites, String> {
+    CipherSuites::by_names(names(&flags.cipher_suites).iter().map(String::as_str))
+        .map_err(|error| format!("--cipher-suites: {error}"))
+}
+
+/// A warning if `--cipher-suites` contains some that are not supported.
+pub(super) fn ignored_suites(flags: &Flags) -> Option<String> {
+    Some(format!("--cipher-suites: {}", cipher_suites(flags).ok()?.warning()?))
+}
+
+pub(super) fn expiry_warning(flags: &Flags) -> std::result::Result<Duration, String> {
+    let default = server::Config::default().cert_expiry_warning;
+    super::config::time_or_default(
+        "cert-expiry-warning",
+        flags.cert_expiry_warning.as_deref(),
+        default,
+    )
 }
 
 fn versions(flags: &Flags) -> std::result::Result<Versions, String> {

@@ -5,7 +5,7 @@
 //! so it is not in the list.
 //!
 //! INVARIANT: An id is never used again. So a keyspace that has the name of a deleted one receives none of its data,
-//! messages or tokens.
+//! messages or tokens. But certificates and ports refer to names, so a name is used again only on request.
 
 use bytes::Bytes;
 use mvcc::{KeySpan, View};
@@ -13,6 +13,7 @@ use placement::{Placement, ReplicaState, Rules};
 use prost::Message;
 
 use super::member::Membership;
+use super::used_names;
 use crate::error::Error;
 use crate::kv::draft::Draft;
 use crate::meta;
@@ -89,6 +90,9 @@ pub struct KeyspaceChange {
     /// The new rate limit, if it changes.
     #[prost(uint32, optional, tag = "7")]
     pub rate_limit: Option<u32>,
+    /// Whether a new keyspace may have the name of a deleted one.
+    #[prost(bool, tag = "8")]
+    pub reuse_name: bool,
 }
 
 /// The kinds of changes.
@@ -158,6 +162,11 @@ impl Keyspaces<'_> {
     /// Whether a keyspace had this id, and was deleted.
     pub fn was_deleted(self, id: u64) -> Result<bool, Error> {
         Ok((FIRST_ID..self.next_id()?).contains(&id) && self.by_id(id)?.is_none())
+    }
+
+    /// Whether a keyspace had this name, was ready, and was deleted. Rarely this is also true for another name.
+    pub fn was_used(self, name: &str) -> Result<bool, Error> {
+        used_names::contains(&Draft::new(self.0, None), name)
     }
 
     /// The id that the next keyspace will have.
@@ -277,6 +286,10 @@ pub(super) fn change(
         }
         (KeyspaceAction::Abort, Some(keyspace)) if keyspace.phase() == KeyspacePhase::Ready => {}
         (KeyspaceAction::Delete | KeyspaceAction::Abort, Some(keyspace)) => {
+            // No client has used an incomplete keyspace, so an interrupted load can be repeated.
+            if keyspace.phase() == KeyspacePhase::Ready {
+                used_names::add(draft, &keyspace.name)?;
+            }
             let counts = counts(draft)?;
             store_counts(draft, Counts { existing: counts.existing - 1, ..counts });
             draft.set(meta::keyspace(keyspace.id), None);
@@ -291,6 +304,9 @@ fn create(
     change: &KeyspaceChange,
     members: &Membership<'_>,
 ) -> Result<(), Error> {
+    if !change.reuse_name && used_names::contains(draft, &change.name)? {
+        return Err(Error::KeyspaceNameUsed);
+    }
     let Counts { created, existing } = counts(draft)?;
     if existing >= members.limits.keyspaces_max {
         return Err(Error::TooManyKeyspaces);

@@ -7,6 +7,7 @@ pub(crate) mod member;
 pub(crate) mod moves;
 pub(crate) mod nodes;
 pub(crate) mod replicas;
+mod used_names;
 
 use proto::etcdserverpb as pb;
 

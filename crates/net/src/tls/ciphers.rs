@@ -52,7 +52,10 @@ impl FromStr for Version {
 /// The accepted cipher suites for TLS 1.2. An empty list accepts all secure ones. Like in etcd, those of TLS 1.3 cannot
 /// be restricted.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct CipherSuites(Vec<CipherSuite>);
+pub struct CipherSuites {
+    accepted: Vec<CipherSuite>,
+    ignored: Vec<&'static str>,
+}
 
 /// Go's names, and ours.
 const SUITES: [(&str, CipherSuite); 6] = [
@@ -76,17 +79,40 @@ const SUITES: [(&str, CipherSuite); 6] = [
     ),
 ];
 
-/// Suites of TLS 1.3. etcd accepts their names, which have no effect.
-const TLS_13: [&str; 3] =
-    ["TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"];
+/// Suites of TLS 1.3. They are always accepted, so a list with only these accepts no suite of TLS 1.2.
+const TLS_13: [(&str, CipherSuite); 3] = [
+    ("TLS_AES_128_GCM_SHA256", CipherSuite::TLS13_AES_128_GCM_SHA256),
+    ("TLS_AES_256_GCM_SHA384", CipherSuite::TLS13_AES_256_GCM_SHA384),
+    ("TLS_CHACHA20_POLY1305_SHA256", CipherSuite::TLS13_CHACHA20_POLY1305_SHA256),
+];
+
+/// The other suites that etcd knows. They have no forward secrecy, or use CBC or RC4, and rustls does not implement them.
+const WEAK: [&str; 16] = [
+    "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
+    "TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA",
+    "TLS_ECDHE_ECDSA_WITH_RC4_128_SHA",
+    "TLS_ECDHE_RSA_WITH_3DES_EDE_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256",
+    "TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_RC4_128_SHA",
+    "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
+    "TLS_RSA_WITH_AES_128_CBC_SHA",
+    "TLS_RSA_WITH_AES_128_CBC_SHA256",
+    "TLS_RSA_WITH_AES_128_GCM_SHA256",
+    "TLS_RSA_WITH_AES_256_CBC_SHA",
+    "TLS_RSA_WITH_AES_256_GCM_SHA384",
+    "TLS_RSA_WITH_RC4_128_SHA",
+];
 
 impl CipherSuites {
-    /// Finds cipher suites by their names.
+    /// Finds cipher suites by their names. Weak ones are [ignored](CipherSuites::warning).
     ///
     /// # Errors
-    /// Returns a message with the first name that is unknown or insecure.
+    /// Returns a message if a name is unknown, or if all suites are weak.
     pub fn by_names<'a>(names: impl IntoIterator<Item = &'a str>) -> Result<Self, String> {
-        let mut suites = Vec::new();
+        let mut suites = Self::default();
         for name in names {
             // etcd accepts the names of these two also without their end.
             let has_name = |full: &str| {
@@ -95,29 +121,66 @@ impl CipherSuites {
                         .strip_suffix("_SHA256")
                         .is_some_and(|short| short == name && short.ends_with("POLY1305"))
             };
-            match SUITES.iter().find(|(full, _)| has_name(full)) {
-                Some((_, suite)) => suites.push(*suite),
-                None if TLS_13.contains(&name) => {}
-                None => {
-                    let known: Vec<&str> = SUITES.iter().map(|(name, _)| *name).collect();
-                    return Err(format!(
-                        "the cipher suite {name:?} is unknown or insecure. Use some of these: {}",
-                        known.join(", ")
-                    ));
-                }
+            if let Some((_, suite)) = SUITES.iter().chain(&TLS_13).find(|(full, _)| has_name(full))
+            {
+                suites.accepted.push(*suite);
+            } else if let Some(weak) = WEAK.into_iter().find(|weak| *weak == name) {
+                suites.ignored.push(weak);
+            } else {
+                return Err(format!("the cipher suite {name:?} is unknown. {}", advice()));
             }
         }
-        Ok(Self(suites))
+        if suites.accepted.is_empty() && !suites.ignored.is_empty() {
+            return Err(format!(
+                "all these cipher suites are weak, and not supported. {}",
+                advice()
+            ));
+        }
+        Ok(suites)
+    }
+
+    /// What the operator should know, if the list contains suites that we do not support.
+    #[must_use]
+    pub fn warning(&self) -> Option<String> {
+        (!self.ignored.is_empty()).then(|| {
+            format!(
+                "ignoring {}, which Quorate does not support because of known weaknesses. Clients need TLS 1.3 or \
+                 another suite of the list. Remove these names",
+                self.ignored.join(", ")
+            )
+        })
     }
 
     pub(super) fn allows(&self, suite: CipherSuite) -> bool {
         let is_of_12 = SUITES.iter().any(|(_, of_12)| *of_12 == suite);
-        self.0.is_empty() || !is_of_12 || self.0.contains(&suite)
+        self.accepted.is_empty() || !is_of_12 || self.accepted.contains(&suite)
     }
+}
+
+fn advice() -> String {
+    format!("Use some of these: {}", SUITES.map(|(name, _)| name).join(", "))
 }
 
 impl fmt::Debug for CipherSuites {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(&self.0).finish()
+        f.debug_list().entries(&self.accepted).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_ignored_suite_never_widens_the_list() {
+        let allowed =
+            |suites: &CipherSuites| SUITES.iter().filter(|(_, one)| suites.allows(*one)).count();
+        let mixed = CipherSuites::by_names([WEAK[0], SUITES[0].0]).unwrap();
+        assert_eq!(allowed(&mixed), 1);
+        assert!(mixed.warning().unwrap().contains(WEAK[0]));
+        assert_eq!(allowed(&CipherSuites::by_names([WEAK[0], TLS_13[0].0]).unwrap()), 0);
+        assert_eq!(allowed(&CipherSuites::by_names([]).unwrap()), SUITES.len());
+        assert!(CipherSuites::by_names([WEAK[0]]).is_err());
+        assert!(CipherSuites::by_names([SUITES[0].0, "TLS_MISSPELLED"]).is_err());
     }
 }

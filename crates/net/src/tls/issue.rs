@@ -7,8 +7,6 @@ use rcgen::{
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
     RevokedCertParams, SerialNumber,
 };
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 
 use super::Certificate;
 
@@ -54,7 +52,7 @@ impl Authority {
     /// If the name contains invalid characters.
     pub fn create(name: &str, valid_for: Duration) -> Result<(Self, Issued), IssueError> {
         let params = authority(name, valid_for)?;
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let certificate = params.self_signed(&key)?;
         let issued = Issued { certificate: certificate.pem(), key: key.serialize_pem() };
         Ok((Self(Issuer::new(params, key)), issued))
@@ -66,10 +64,9 @@ impl Authority {
     /// If the key is invalid, or if the authority was created by another program.
     pub fn read(files: &Issued) -> Result<Self, IssueError> {
         let key = KeyPair::from_pem(&files.key)?;
-        let certificate = CertificateDer::from_pem_slice(files.certificate.as_bytes())
-            .map_err(|_| IssueError::OtherAuthority)?;
-        let name = Certificate::new(certificate).only_common_name();
-        let params = authority(&name.ok_or(IssueError::OtherAuthority)?, Duration::ZERO)?;
+        let certificate = parse(&files.certificate).ok_or(IssueError::OtherAuthority)?;
+        let name = certificate.only_common_name().ok_or(IssueError::OtherAuthority)?;
+        let params = authority(name, Duration::ZERO)?;
         Ok(Self(Issuer::new(params, key)))
     }
 
@@ -107,14 +104,14 @@ impl Authority {
         let mut params = params(common_name, &[], valid_for)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if !keyspaces.is_empty() {
-            let unit = format!("{}{}", super::certificate::KEYSPACES_PREFIX, keyspaces.join(","));
+            let unit = format!("{}{}", super::x509::KEYSPACES_PREFIX, keyspaces.join(","));
             params.distinguished_name.push(rcgen::DnType::OrganizationalUnitName, unit);
         }
         self.sign(&params)
     }
 
     fn sign(&self, params: &rcgen::CertificateParams) -> Result<Issued, IssueError> {
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let certificate = params.signed_by(&key, &self.0)?;
         Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
     }
@@ -125,12 +122,9 @@ impl Authority {
     /// If a certificate is no valid PEM.
     pub fn revoke(&self, certificates: &[String]) -> Result<Vec<u8>, IssueError> {
         let revoked = certificates.iter().map(|pem| {
-            let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).ok();
-            let serial = certificate.and_then(|der| Certificate::new(der).serial_number());
-            let serial =
-                serial.ok_or(IssueError::Invalid(rcgen::Error::CouldNotParseCertificate))?;
+            let certificate = parse(pem).ok_or(rcgen::Error::CouldNotParseCertificate)?;
             Ok(RevokedCertParams {
-                serial_number: SerialNumber::from(serial),
+                serial_number: SerialNumber::from(certificate.serial_number().to_vec()),
                 revocation_time: SystemTime::now().into(),
                 reason_code: None,
                 invalidity_date: None,
@@ -156,8 +150,17 @@ pub fn self_signed(hosts: &[String], valid_for: Duration) -> Result<Issued, Issu
     let mut params = params("quorate", hosts, valid_for)?;
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let key = KeyPair::generate()?;
+    let key = new_key()?;
     Ok(Issued { certificate: params.self_signed(&key)?.pem(), key: key.serialize_pem() })
+}
+
+/// P-256 is secure enough, and a handshake with it takes a fifth of the time of one with P-384.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
+fn parse(pem: &str) -> Option<Certificate> {
+    Certificate::parse(pem::parse(pem).ok()?.contents()).ok()
 }
 
 fn authority(name: &str, valid_for: Duration) -> Result<CertificateParams, IssueError> {

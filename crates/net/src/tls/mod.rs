@@ -4,31 +4,36 @@
 //! files are invalid, for example because a certificate does not belong to its key yet, the previous ones stay in use,
 //! and a warning is logged.
 
-mod certificate;
 mod ciphers;
+mod expiry;
+mod files;
 mod issue;
 mod reload;
 mod verify;
+mod x509;
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::ServerName;
+use rustls::server::NoServerSessionStorage;
+use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 use tokio_util::either::Either;
 
 use crate::stream::{self, Socket, Stream};
 use crate::url::Url;
 use reload::Reloaded;
-use verify::{OtherEnd, ServerCheck};
+use verify::{Verifier, explained};
 
-pub use certificate::Certificate;
 pub use ciphers::{CipherSuites, Version, Versions};
+pub use expiry::{Expiry, ExpiryWarnings};
 pub use issue::{Authority, IssueError, Issued, Purpose, self_signed};
+pub use x509::Certificate;
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub use x509::fuzzing;
 
 /// A certificate chain and its private key, in PEM files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,12 +102,12 @@ pub enum TlsError {
     /// A server has no certificate.
     #[error("a TLS server needs a certificate and its key")]
     NoIdentity,
-    /// The certificate does not fit its key, or the settings contradict each other.
+    /// The settings contradict each other.
     #[error("{0}")]
     Rustls(#[from] rustls::Error),
-    /// The trusted authorities cannot be used.
-    #[error("the trusted authorities cannot be used: {0}")]
-    Authorities(String),
+    /// There is no trust file, and nothing to replace it.
+    #[error("the operating system trusts no authority: name a file with trusted authorities")]
+    NoAuthorities,
 }
 
 impl TlsError {
@@ -111,15 +116,21 @@ impl TlsError {
     }
 }
 
+/// A configuration of rustls, and when the certificates in it expire.
+struct Loaded<T> {
+    config: Arc<T>,
+    expiries: Vec<Expiry>,
+}
+
 /// Accepts TLS connections.
 #[derive(Debug)]
-pub struct Acceptor(Reloaded<ServerConfig>);
+pub struct Acceptor(Reloaded<Loaded<ServerConfig>>);
 
 /// Opens connections, with TLS if the URL requires it.
 #[derive(Debug)]
 pub struct Connector {
     /// `None` refuses URLs that require TLS.
-    config: Option<Reloaded<ClientConfig>>,
+    config: Option<Reloaded<Loaded<ClientConfig>>>,
     expected: Expected,
 }
 
@@ -138,8 +149,14 @@ impl Acceptor {
     /// # Errors
     /// If the client does not speak TLS, or if its certificate is not accepted.
     pub async fn accept(&self, socket: Socket) -> io::Result<Stream> {
-        let stream = tokio_rustls::TlsAcceptor::from(self.0.get()).accept(socket).await?;
-        Ok(Either::Right(Box::new(stream.into())))
+        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::clone(&self.0.get().config));
+        Ok(Either::Right(Box::new(explained(acceptor.accept(socket)).await?.into())))
+    }
+
+    /// When the certificates expire that the next connection would use.
+    #[must_use]
+    pub fn expiries(&self) -> Vec<Expiry> {
+        self.0.get().expiries.clone()
     }
 }
 
@@ -168,7 +185,7 @@ impl Connector {
     pub async fn connect(&self, url: &Url) -> io::Result<Stream> {
         let config = match (url.tls, &self.config) {
             (false, _) => return Ok(Either::Left(stream::dial(url).await?)),
-            (true, Some(config)) => config.get(),
+            (true, Some(config)) => Arc::clone(&config.get().config),
             (true, None) => {
                 let reason = format!("{url}: no certificates are configured for TLS");
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
@@ -183,7 +200,13 @@ impl Connector {
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         let socket = stream::dial(url).await?;
         let stream = tokio_rustls::TlsConnector::from(config).connect(name, socket);
-        Ok(Either::Right(Box::new(stream.await?.into())))
+        Ok(Either::Right(Box::new(explained(stream).await?.into())))
+    }
+
+    /// When the certificates expire that the next connection would use.
+    #[must_use]
+    pub fn expiries(&self) -> Vec<Expiry> {
+        self.config.as_ref().map(|config| config.get().expiries.clone()).unwrap_or_default()
     }
 }
 
@@ -198,9 +221,8 @@ impl Settings {
         files
     }
 
-    #[expect(deprecated, reason = "ring has no post-quantum algorithms, see decision 0014")]
     fn provider(&self) -> Arc<CryptoProvider> {
-        let mut provider = ring::default_provider();
+        let mut provider = ring_provider();
         provider.cipher_suites.retain(|suite| self.cipher_suites.allows(suite.suite()));
         Arc::new(provider)
     }
@@ -209,93 +231,62 @@ impl Settings {
         self.versions.supported()
     }
 
-    fn authorities(&self) -> Result<Arc<RootCertStore>, TlsError> {
-        let mut store = RootCertStore::empty();
-        match &self.trusted_ca_file {
-            Some(file) => {
-                for certificate in certificates(file)? {
-                    store.add(certificate).map_err(|error| TlsError::file(file, error))?;
-                }
-            }
-            None => {
-                store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            }
-        }
-        Ok(Arc::new(store))
+    fn verifier(&self, expiries: &mut Vec<Expiry>) -> Result<Arc<Verifier>, TlsError> {
+        let file = self.trusted_ca_file.as_deref();
+        let trusted = files::trusted(file)?;
+        expiries.extend(file.and_then(|file| Expiry::first(file, &trusted.0)));
+        Verifier::new(trusted, self.crl_file.as_deref(), self.allowed.clone()).map(Arc::new)
     }
 
-    fn other_end(&self) -> Result<OtherEnd, TlsError> {
-        OtherEnd::new(self.crl_file.as_deref(), self.allowed.clone())
-    }
-
-    fn server(&self) -> Result<ServerConfig, TlsError> {
-        let (chain, key) = self.identity.as_ref().ok_or(TlsError::NoIdentity)?.read()?;
-        let provider = self.provider();
-        let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
+    fn server(&self) -> Result<Loaded<ServerConfig>, TlsError> {
+        let (identity, provider) =
+            (self.identity.as_ref().ok_or(TlsError::NoIdentity)?, self.provider());
+        let (presented, chain) = identity.read(&provider)?;
+        let mut expiries = Vec::from_iter(Expiry::first(&identity.cert_file, &chain));
+        let builder = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&self.versions())?;
         let checks_clients = self.client_cert_auth || self.trusted_ca_file.is_some();
-        let builder = if checks_clients {
-            let authorities = self.authorities()?;
-            let inner = WebPkiClientVerifier::builder_with_provider(authorities, provider)
-                .build()
-                .map_err(|error| TlsError::Authorities(error.to_string()))?;
-            let verifier = verify::ClientCheck { inner, rules: self.other_end()? };
-            builder.with_client_cert_verifier(Arc::new(verifier))
-        } else {
-            builder.with_no_client_auth()
+        let builder = match checks_clients {
+            true => builder.with_client_cert_verifier(self.verifier(&mut expiries)?),
+            false => builder.with_no_client_auth(),
         };
-        let mut config = builder.with_single_cert(chain, key)?;
+        let mut config = builder.with_cert_resolver(Arc::new(presented));
         config.alpn_protocols = ALPN.map(<[u8]>::to_vec).into();
         if checks_clients {
             // A resumed session does not check the certificate again, which may have expired since.
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
         }
-        Ok(config)
+        Ok(Loaded { config: Arc::new(config), expiries })
     }
 
-    fn client(&self) -> Result<ClientConfig, TlsError> {
-        let provider = self.provider();
+    fn client(&self) -> Result<Loaded<ClientConfig>, TlsError> {
+        let (provider, mut expiries) = (self.provider(), Vec::new());
         let verifier = match self.expected {
-            Expected::Anything => ServerCheck::accept_all(Arc::clone(&provider)),
-            _ => ServerCheck::new(self.authorities()?, Arc::clone(&provider), self.other_end()?)?,
+            Expected::Anything => Arc::new(Verifier::accept_all()),
+            _ => self.verifier(&mut expiries)?,
         };
-        let builder = ClientConfig::builder_with_provider(provider)
+        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&self.versions())?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(verifier));
+            .with_custom_certificate_verifier(verifier);
         let mut config = match self.client_identity.as_ref().or(self.identity.as_ref()) {
             Some(identity) => {
-                let (chain, key) = identity.read()?;
-                builder.with_client_auth_cert(chain, key)?
+                let (presented, chain) = identity.read(&provider)?;
+                expiries.extend(Expiry::first(&identity.cert_file, &chain));
+                builder.with_client_cert_resolver(Arc::new(presented))
             }
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols = vec![ALPN[0].to_vec()];
-        Ok(config)
+        Ok(Loaded { config: Arc::new(config), expiries })
     }
 }
 
 /// What a server can speak inside TLS. HTTP/2 comes first, because gRPC needs it.
 const ALPN: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-impl Identity {
-    fn read(&self) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
-        let key = PrivateKeyDer::from_pem_file(&self.key_file)
-            .map_err(|error| TlsError::file(&self.key_file, error))?;
-        Ok((certificates(&self.cert_file)?, key))
-    }
-}
-
-/// Reads all certificates of a PEM file. There must be at least one.
-fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let wrong = |error| TlsError::file(file, error);
-    let found: Vec<_> = CertificateDer::pem_file_iter(file)
-        .map_err(wrong)?
-        .collect::<Result<_, _>>()
-        .map_err(wrong)?;
-    if found.is_empty() {
-        return Err(TlsError::file(file, "it contains no certificate in PEM format"));
-    }
-    Ok(found)
+#[expect(deprecated, reason = "ring has no post-quantum algorithms, see decision 0014")]
+fn ring_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
 }

@@ -1,68 +1,101 @@
-//! Checks of the certificate at the other end of a connection.
-//!
-//! rustls checks the chain up to a trusted authority, and the name of a server. [`OtherEnd`] adds etcd's rules.
+//! Checks the other end of a connection for rustls: its chain, etcd's additional rules, and its signature of the handshake.
 
+use std::cell::Cell;
+use std::io;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::Once;
+use std::time::{Duration, SystemTime};
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
-    SignatureScheme,
-};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use webpki::{CertRevocationList, OwnedCertRevocationList};
 
-use super::{Allowed, Certificate, TlsError};
+use super::x509::{Certificate, Reason, Refusal, Trusted, Usage, algorithms};
+use super::{Allowed, TlsError};
 
-/// The rules for certificates, in addition to the check of their authority.
-#[derive(Debug, Default)]
-pub(super) struct OtherEnd {
+tokio::task_local! {
+    /// Why the current handshake has failed. An error of rustls can either select an alert or carry a text, and we need both.
+    static REFUSAL: Cell<Option<Refusal>>;
+}
+
+/// Runs a handshake. If we refuse the certificate of the other end, the error explains why.
+pub(super) async fn explained<T>(handshake: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let explain = |error| match REFUSAL.with(Cell::take) {
+        Some(refusal) => io::Error::new(io::ErrorKind::InvalidData, refusal),
+        None => error,
+    };
+    REFUSAL.scope(Cell::new(None), async { handshake.await.map_err(explain) }).await
+}
+
+fn refused(refusal: Refusal) -> Error {
+    let alert = refusal.alert();
+    let _ = REFUSAL.try_with(|current| current.set(Some(refusal)));
+    alert.into()
+}
+
+/// Checks the certificates of clients or of servers.
+#[derive(Debug)]
+pub(super) struct Verifier {
+    /// `None` accepts every certificate.
+    rules: Option<Rules>,
+    subjects: Vec<DistinguishedName>,
+}
+
+#[derive(Debug)]
+struct Rules {
+    trusted: Trusted,
     /// The lists of revoked certificates.
     revoked: Vec<CertRevocationList<'static>>,
     allowed: Allowed,
+    warned_of_authority: Once,
 }
 
-impl OtherEnd {
-    pub(super) fn new(crl_file: Option<&Path>, allowed: Allowed) -> Result<Self, TlsError> {
+impl Verifier {
+    pub(super) fn new(
+        trusted: Trusted,
+        crl_file: Option<&Path>,
+        allowed: Allowed,
+    ) -> Result<Self, TlsError> {
         let revoked = crl_file.map(read_lists).transpose()?.unwrap_or_default();
-        Ok(Self { revoked, allowed })
+        let subjects = trusted.subjects().map(|subject| subject.to_vec().into()).collect();
+        let rules = Rules { trusted, revoked, allowed, warned_of_authority: Once::new() };
+        Ok(Self { rules: Some(rules), subjects })
     }
 
+    pub(super) fn accept_all() -> Self {
+        Self { rules: None, subjects: Vec::new() }
+    }
+}
+
+impl Rules {
+    /// Returns the certificate of the other end.
     fn check(
         &self,
-        end_entity: &CertificateDer<'_>,
+        own: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-    ) -> Result<(), Error> {
-        let of = |der: &CertificateDer<'_>| Certificate::new(der.clone().into_owned());
-        let certificate = of(end_entity);
-        if !self.revoked.is_empty() {
-            let chain = std::iter::once(certificate.clone()).chain(intermediates.iter().map(of));
-            for certificate in chain {
-                let serial = certificate.serial_number().ok_or(CertificateError::BadEncoding)?;
-                // Like etcd, ignore who has issued the list.
-                let is_revoked = |list: &CertRevocationList<'_>| {
-                    list.find_serial(&serial).is_ok_and(|found| found.is_some())
-                };
-                if self.revoked.iter().any(is_revoked) {
-                    return Err(CertificateError::Revoked.into());
-                }
-            }
+        usage: Usage,
+        now: UnixTime,
+    ) -> Result<Certificate, Refusal> {
+        let own = Certificate::parse(own)?;
+        let intermediates = intermediates.iter().map(|one| Certificate::parse(one));
+        let intermediates = intermediates.collect::<Result<Vec<_>, _>>()?;
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(now.as_secs());
+        self.trusted.verify(&own, &intermediates, usage, now)?;
+        // Like etcd, ignore who has issued the list.
+        let is_revoked = |one: &&Certificate| {
+            let mut found = self.revoked.iter().map(|list| list.find_serial(one.serial_number()));
+            found.any(|found| !matches!(found, Ok(None)))
+        };
+        if let Some(revoked) = [&own].into_iter().chain(&intermediates).find(is_revoked) {
+            return Err(revoked.refuse(Reason::Revoked));
         }
         let Allowed { common_names, host_names } = &self.allowed;
-        let is_allowed = (common_names.is_empty()
-            || common_names.contains(&certificate.common_name()))
-            && (host_names.is_empty()
-                || host_names.iter().any(|host| certificate.is_valid_for(host)));
-        if is_allowed {
-            Ok(())
-        } else {
-            Err(CertificateError::ApplicationVerificationFailure.into())
-        }
+        let is_allowed = (common_names.is_empty() || common_names.contains(&own.common_name()))
+            && (host_names.is_empty() || host_names.iter().any(|host| own.is_valid_for(host)));
+        if is_allowed { Ok(own) } else { Err(own.refuse(Reason::NotAllowed)) }
     }
 }
 
@@ -86,91 +119,101 @@ fn read_lists(file: &Path) -> Result<Vec<CertRevocationList<'static>>, TlsError>
     lists.iter().map(parse).collect()
 }
 
-/// Checks the certificates of clients.
-#[derive(Debug)]
-pub(super) struct ClientCheck {
-    pub(super) inner: Arc<dyn ClientCertVerifier>,
-    pub(super) rules: OtherEnd,
+/// Checks that the other end has the key of its certificate.
+fn verify_handshake(
+    message: &[u8],
+    certificate: &CertificateDer<'_>,
+    signed: &DigitallySignedStruct,
+    is_tls13: bool,
+) -> Result<HandshakeSignatureValid, Error> {
+    let certificate = Certificate::parse(certificate).map_err(refused)?;
+    let (key, algorithms) = (certificate.key(), algorithms());
+    if is_tls13 {
+        let key = key.encoded[..].into();
+        return rustls::crypto::verify_tls13_signature_with_raw_key(
+            message,
+            &key,
+            signed,
+            &algorithms,
+        );
+    }
+    // In TLS 1.2, a scheme does not determine the curve.
+    let of_scheme = algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+    match key.has_signed(
+        of_scheme.flat_map(|(_, all)| all.iter().copied()),
+        message,
+        signed.signature(),
+    ) {
+        Some(true) => Ok(HandshakeSignatureValid::assertion()),
+        _ => Err(CertificateError::BadSignature.into()),
+    }
 }
 
-impl ClientCertVerifier for ClientCheck {
+impl ClientCertVerifier for Verifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.inner.root_hint_subjects()
+        &self.subjects
     }
 
     fn verify_client_cert(
         &self,
-        end_entity: &CertificateDer<'_>,
+        own: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
-        self.rules.check(end_entity, intermediates)?;
-        Ok(verified)
+        let rules = self.rules.as_ref().ok_or(CertificateError::UnknownIssuer)?;
+        let certificate = rules.check(own, intermediates, Usage::Client, now).map_err(refused)?;
+        if certificate.is_authority() {
+            rules.warned_of_authority.call_once(|| {
+                tracing::warn!(
+                    %certificate,
+                    "a client presents the certificate of an authority, so it can issue one for any user, such as \
+                     root. Give it a certificate with CA:FALSE"
+                );
+            });
+        }
+        Ok(ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
+        signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, certificate, signature)
+        verify_handshake(message, certificate, signed, false)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
+        signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, certificate, signature)
+        verify_handshake(message, certificate, signed, true)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
+        algorithms().supported_schemes()
     }
 }
 
-/// Checks the certificates of servers.
-#[derive(Debug)]
-pub(super) struct ServerCheck {
-    /// `None` accepts every certificate.
-    inner: Option<Arc<WebPkiServerVerifier>>,
-    provider: Arc<CryptoProvider>,
-    rules: OtherEnd,
-}
-
-impl ServerCheck {
-    pub(super) fn new(
-        authorities: Arc<RootCertStore>,
-        provider: Arc<CryptoProvider>,
-        rules: OtherEnd,
-    ) -> Result<Self, TlsError> {
-        let builder =
-            WebPkiServerVerifier::builder_with_provider(authorities, Arc::clone(&provider));
-        let inner = builder.build().map_err(|error| TlsError::Authorities(error.to_string()))?;
-        Ok(Self { inner: Some(inner), provider, rules })
-    }
-
-    pub(super) fn accept_all(provider: Arc<CryptoProvider>) -> Self {
-        Self { inner: None, provider, rules: OtherEnd::default() }
-    }
-}
-
-impl ServerCertVerifier for ServerCheck {
+impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        end_entity: &CertificateDer<'_>,
+        own: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        ocsp: &[u8],
+        _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if let Some(inner) = &self.inner {
-            inner.verify_server_cert(end_entity, intermediates, name, ocsp, now)?;
+        if let Some(rules) = &self.rules {
+            let certificate =
+                rules.check(own, intermediates, Usage::Server, now).map_err(refused)?;
+            let host = name.to_str();
+            if !certificate.is_valid_for(&host) {
+                return Err(refused(certificate.refuse(Reason::WrongHost(host.into_owned()))));
+            }
         }
-        self.rules.check(end_entity, intermediates)?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -178,23 +221,21 @@ impl ServerCertVerifier for ServerCheck {
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
+        signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, certificate, signature, algorithms)
+        verify_handshake(message, certificate, signed, false)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
+        signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)
+        verify_handshake(message, certificate, signed, true)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        algorithms().supported_schemes()
     }
 }

@@ -56,6 +56,12 @@ impl Handle {
         crate::transport::dial_frontend(links, *identity, NodeId(node), client).await
     }
 
+    /// When the certificates for connections with other members expire. Reads the files that have changed.
+    #[must_use]
+    pub fn peer_certificate_expiries(&self) -> Vec<net::tls::Expiry> {
+        self.shared.peers.0.expiries()
+    }
+
     /// Receives the connections that other nodes open with [`Handle::connect`]. This member refuses them before the call,
     /// and after the receiver is dropped.
     #[must_use]

@@ -72,6 +72,9 @@ pub struct ForwardedClient {
     /// Whether the node itself makes the calls. They have all permissions.
     #[prost(bool, tag = "4")]
     pub is_member: bool,
+    /// Keyspaces from this id on are newer than its connection.
+    #[prost(uint64, tag = "5")]
+    pub next_keyspace_id: u64,
 }
 
 /// The response to [`Hello`]. The connection is accepted if `refusal` is empty.

@@ -203,7 +203,15 @@ impl Door {
     /// Why the certificate of a connection does not belong to this member, if it does not. Otherwise each member, and
     /// everyone else with a certificate of the same authority, could act as any other member.
     fn wrong_certificate(&self, hello: &Hello, stream: &Stream) -> Option<String> {
-        let certificate = certificate_of(stream).filter(|_| self.links.checks_hosts)?;
+        let certificate = certificate_of(stream)?;
+        if !certificate.keyspaces().is_empty() {
+            return Some(format!(
+                "the certificate {certificate} is restricted to keyspaces, so it is not that of a member"
+            ));
+        }
+        if !self.links.checks_hosts {
+            return None;
+        }
         let from = NodeId(hello.from);
         // This member may not know a new member yet. A certificate without any host, like that of a client, fails here.
         let announced = || crate::core::parse_urls(&hello.peer_urls);
@@ -350,6 +358,12 @@ mod tests {
         };
         let refused = connect(&config("alice", &[], tls::Purpose::Client)).unwrap_err();
         assert!(refused.to_string().contains("the certificate is not valid"), "{refused}");
+        let tenant = config("tenant", &[], tls::Purpose::Client);
+        let restricted = authority.issue_for_keyspaces("tenant", &["a".to_owned()], DAY).unwrap();
+        file("tenant.crt", &restricted.certificate);
+        file("tenant.key", &restricted.key);
+        let refused = connect(&tenant).unwrap_err();
+        assert!(refused.to_string().contains("restricted to keyspaces"), "{refused}");
         connect(&member).expect("a new member may connect before it is known");
         node.stop();
     }

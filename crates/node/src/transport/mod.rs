@@ -153,6 +153,11 @@ impl Links {
         let mut dials = self.dials.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(dials.entry(node).or_insert_with(new))
     }
+
+    /// When the certificates for both directions expire.
+    pub(crate) fn expiries(&self) -> Vec<net::tls::Expiry> {
+        self.acceptor.iter().flat_map(Acceptor::expiries).chain(self.connector.expiries()).collect()
+    }
 }
 
 /// An address on which this member accepts peers.

@@ -97,6 +97,9 @@ pub struct KeyspaceCreateRequest {
     /// Its rate limit. 0: none.
     #[prost(uint32, tag = "7")]
     pub rate_limit: u32,
+    /// Allows the name of a deleted keyspace, whose certificates and ports then give access to this one.
+    #[prost(bool, tag = "8")]
+    pub reuse_name: bool,
 }
 /// Creates a keyspace with data from a snapshot. The only response comes when it is ready.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -21,6 +21,7 @@ use tokio::task::spawn_local;
 use crate::backend::Backend;
 use crate::budget::{Budget, Charge};
 use crate::frontend::{Client, Frontend, Purpose};
+use crate::reuse::Age;
 
 /// The flow-control windows of one call and of all calls. The frontend takes data out of them at once, and counts it.
 const WINDOW_BYTES: u32 = 1 << 20;
@@ -51,6 +52,7 @@ impl Client {
         Self {
             certificate,
             is_member,
+            age: Rc::new(Age::new(described.next_keyspace_id)),
             ..Self::new(peer, Purpose::Forwarded, described.tls, budget.open(peer))
         }
     }
@@ -61,7 +63,14 @@ impl Client {
             Remote::Unix => String::new(),
         };
         let user = self.certificate.as_ref().map(|identity| identity.name.clone());
-        ForwardedClient { address, tls: self.tls, user, is_member: self.is_member }
+        let next_keyspace_id = self.age.next_keyspace_id;
+        ForwardedClient {
+            address,
+            tls: self.tls,
+            user,
+            is_member: self.is_member,
+            next_keyspace_id,
+        }
     }
 }
 

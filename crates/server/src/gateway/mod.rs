@@ -25,6 +25,7 @@ use etcd::Code;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use percent_encoding::percent_decode;
+use proto::etcdserverpb::AuthStatusResponse;
 use proto::method::{auth, cluster, election, kv, lease, lock, maintenance, watch};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -32,6 +33,7 @@ use tokio::sync::mpsc;
 use crate::backend::Backend;
 use crate::call::{Call, Kind};
 use crate::connection::Unconsumed;
+use crate::forward::{Outgoing, Target};
 use crate::frontend::{self, Frontend};
 use crate::grpc::Status;
 use crate::grpc::frame::Source;
@@ -165,15 +167,35 @@ pub(crate) async fn serve<B: Backend>(
     body: impl Source + 'static,
 ) -> Response<Body> {
     let has_name = client.certificate.as_ref().is_some_and(|user| !user.name.is_empty());
-    if has_name
-        && let Ok(name) = frontend.select(client, headers)
-        && let Ok(keyspace) = frontend.keyspaces.open(&name).await
-        && keyspace.is_auth_enabled().unwrap_or(true)
-    {
-        return error_page(StatusCode::BAD_REQUEST, COMMON_NAME_REFUSED).map(Body::Whole);
+    if has_name {
+        match Box::pin(is_auth_enabled(frontend, client, headers)).await {
+            Ok(false) => {}
+            Ok(true) => {
+                return error_page(StatusCode::BAD_REQUEST, COMMON_NAME_REFUSED).map(Body::Whole);
+            }
+            Err(status) => return Failure::from(status).page().map(Body::Whole),
+        }
     }
     let answer = answer(frontend, client, is_post, path, headers, body).await;
     answer.unwrap_or_else(|failure| failure.page().map(Body::Whole))
+}
+
+/// Whether the keyspace of a request has authentication. A node without a replica asks another one.
+async fn is_auth_enabled<B: Backend>(
+    frontend: &Rc<Frontend<B>>,
+    client: &frontend::Client,
+    headers: &HeaderMap,
+) -> Result<bool, Status> {
+    let name = frontend.select(client, headers)?;
+    match frontend.keyspaces.open(&name).await {
+        Err(status) if status.is_no_replica() => {
+            let own = frontend.own_client();
+            let outgoing =
+                Outgoing::of_member(frontend, &own, Target::Keyspace(&name), Call::AuthStatus);
+            Ok(outgoing.ask::<AuthStatusResponse>(&()).await?.enabled)
+        }
+        opened => Ok(opened?.is_auth_enabled()?),
+    }
 }
 
 async fn answer<B: Backend>(

@@ -58,6 +58,7 @@ fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
         "rate_limit": request.rate_limit,
         "copy_of": copy_of,
         "anonymous": request.anonymous,
+        "reuse_name": request.reuse_name,
         "rules": audited(&request.rules),
     })
 }
@@ -86,6 +87,7 @@ fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceChange, Statu
         quota_bytes,
         rules,
         rate_limit: Some(request.rate_limit),
+        reuse_name: request.reuse_name,
         ..KeyspaceChange::new(KeyspaceAction::Create, &request.name)
     })
 }

@@ -107,7 +107,8 @@ impl Cluster {
     fn draw_request(&mut self, id: NodeId) -> Result<(RangeId, Request), Finding> {
         let name = format!("k{}", self.net.draw(self.plan.profile.ranges));
         let change = |action, rules| {
-            let change = KeyspaceChange { rules, ..KeyspaceChange::new(action, &name) };
+            let change =
+                KeyspaceChange { rules, reuse_name: true, ..KeyspaceChange::new(action, &name) };
             (RangeId::FIRST, Request::Keyspace(change.into()))
         };
         let view = self.core(id).expect("the member is running").machine().view();

@@ -7,7 +7,7 @@
 //! | a put with a lease; renewing or revoking a lease | write permission for all keys of the lease |
 //! | listing the keys of a lease; listing all leases | read permission for all keys of these leases |
 //! | a transaction | all this for both branches, including inner transactions |
-//! | granting a lease; listing members or alarms | any user |
+//! | granting a lease; listing members or alarms | any user; to change a lease, a certificate must name one that exists |
 //! | reading a user or a role | to be this user, or to have this role |
 //! | `AuthStatus` | nothing |
 //! | all others | the role `root` |
@@ -228,6 +228,11 @@ impl Rights<'_> {
                 self.txn(request)?;
                 if txn::is_read_only(request) { self.has_seen_all_changes() } else { Ok(()) }
             }
+            Request::LeaseGrant(_) | Request::LeaseRevoke(_) | Request::LeaseKeepAlive(_)
+                if self.is_stranger() =>
+            {
+                Err(Error::PermissionDenied)
+            }
             Request::LeaseRevoke(revoke) => self.lease(Access::Write, LeaseId(revoke.id)),
             Request::LeaseKeepAlive(renewal) => self.lease(Access::Write, LeaseId(renewal.id)),
             Request::LeaseTimeToLive(get) if get.keys => self.lease(Access::Read, LeaseId(get.id)),
@@ -252,6 +257,13 @@ impl Rights<'_> {
 
     fn identity(&self) -> Result<&Identity, Error> {
         self.identity.ok_or(Error::UserEmpty)
+    }
+
+    /// Whether the caller has a certificate that names no user. etcd lets it change leases, but here it may belong to
+    /// another tenant.
+    fn is_stranger(&self) -> bool {
+        self.user.is_none()
+            && self.identity.is_some_and(|one| matches!(one.proof, Proof::Certificate))
     }
 
     /// Like etcd, this accepts a JWT of an old auth revision.
