@@ -19,8 +19,17 @@ const LAB_PATHS: &[&str] =
 
 /// Tests of the crate `e2e` that every change must pass. They mostly wait, and none measures time, so they run in parallel.
 /// The others run at night.
-const END_TO_END: &[&str] =
-    &["etcdctl", "differential", "watch", "tls", "gateway", "keyspaces", "nodes", "pools"];
+const END_TO_END: &[&str] = &[
+    "etcdctl",
+    "differential",
+    "watch",
+    "tls",
+    "gateway",
+    "keyspaces",
+    "nodes",
+    "pools",
+    "backups",
+];
 
 /// Workspaces of their own, which only have to be formatted here.
 const OTHER_WORKSPACES: &[&str] =

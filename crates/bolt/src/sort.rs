@@ -2,8 +2,11 @@
 //!
 //! A snapshot contains versions in the order of their revisions, but the store contains the live keys in the order of
 //! the keys. The sorter collects pairs in memory up to a limit, and then writes them to a temporary file (a *run*) in
-//! ascending order. At the end, it merges all runs with one buffer per run. So each pair is written and read at most
-//! once, and no file is needed if all pairs fit into memory. Pairs with equal keys keep their order.
+//! ascending order. At the end, it merges all runs. No file is needed if all pairs fit into memory. Pairs with equal keys keep
+//! their order.
+//!
+//! A merge keeps a buffer and the next key of each run in memory, but only one value. If there are too many runs for that, or
+//! their keys are too long, the sorter merges some of them into a longer run first. This also limits the number of open files.
 //!
 //! A run is a sequence of `key size u32 | value size u32 | key | value`, with little-endian integers. There are no
 //! checksums, because only the process that wrote a run reads it.
@@ -26,20 +29,31 @@ pub trait Run: Read + Write + Seek {}
 
 impl<T: Read + Write + Seek> Run for T {}
 
+/// A complete run.
+#[derive(Debug)]
+struct Written<F> {
+    file: F,
+    /// The number of merges that have led to it.
+    level: u32,
+    /// The memory that it needs in a merge.
+    merge_bytes: usize,
+}
+
 /// Sorts pairs by their keys.
 #[derive(Debug)]
 pub struct Sorter<F, M> {
     budget_bytes: usize,
     make_run: M,
-    runs: Vec<F>,
+    /// The oldest first. Their levels never increase.
+    runs: Vec<Written<F>>,
     /// Offsets in `bytes` for each pair: the start of the key, the start of the value, and the end of the value.
     pairs: Vec<(usize, usize, usize)>,
     bytes: Vec<u8>,
 }
 
 impl<F: Run, M: FnMut() -> io::Result<F>> Sorter<F, M> {
-    /// Creates a sorter that uses about `budget_bytes` of memory (more only if a single pair is larger). `make_run`
-    /// creates an empty file for each run.
+    /// Creates a sorter that uses about `budget_bytes` of memory for its pairs, and as much for a merge (more only if single
+    /// pairs are larger). `make_run` creates an empty file for each run.
     pub fn new(budget_bytes: usize, make_run: M) -> Self {
         Self { budget_bytes, make_run, runs: Vec::new(), pairs: Vec::new(), bytes: Vec::new() }
     }
@@ -71,18 +85,33 @@ impl<F: Run, M: FnMut() -> io::Result<F>> Sorter<F, M> {
     /// Writes the pairs in memory to a new run.
     fn spill(&mut self) -> io::Result<()> {
         self.sort();
-        let mut run = BufWriter::with_capacity(RUN_BUFFER_BYTES, (self.make_run)()?);
-        for (start, middle, end) in &self.pairs {
-            let size = |from: usize, to: usize| {
-                u32::try_from(to - from).expect("checked in push").to_le_bytes()
-            };
-            run.write_all(&size(*start, *middle))?;
-            run.write_all(&size(*middle, *end))?;
-            run.write_all(&self.bytes[*start..*end])?;
-        }
-        self.runs.push(run.into_inner().map_err(io::IntoInnerError::into_error)?);
-        self.pairs.clear();
+        let bytes = &self.bytes;
+        let pairs = self.pairs.drain(..).map(|(a, b, c)| Ok((&bytes[a..b], &bytes[b..c])));
+        self.runs.push(write_run((self.make_run)()?, 0, pairs)?);
         self.bytes.clear();
+        // Merging only runs of one level writes each pair a logarithmic number of times.
+        while let Some(level) = self.runs.last().map(|run| run.level) {
+            let first = self.runs.partition_point(|run| run.level > level);
+            if self.can_merge(first) {
+                break;
+            }
+            self.merge(first)?;
+        }
+        Ok(())
+    }
+
+    /// Whether the memory suffices to merge the runs from `first` on.
+    fn can_merge(&self, first: usize) -> bool {
+        let runs = &self.runs[first..];
+        runs.len() <= 2
+            || runs.iter().map(|run| run.merge_bytes).sum::<usize>() <= self.budget_bytes
+    }
+
+    /// Replaces the runs from `first` on by one.
+    fn merge(&mut self, first: usize) -> io::Result<()> {
+        let level = self.runs[first].level + 1;
+        let pairs = Sorted::new(self.runs.split_off(first), Vec::new(), Vec::new())?;
+        self.runs.push(write_run((self.make_run)()?, level, pairs)?);
         Ok(())
     }
 
@@ -91,27 +120,37 @@ impl<F: Run, M: FnMut() -> io::Result<F>> Sorter<F, M> {
     /// # Errors
     /// I/O errors of the runs, also from the iterator.
     pub fn finish(mut self) -> io::Result<Sorted<F>> {
+        while let Some(first @ 1..) = (0..self.runs.len()).find(|&first| self.can_merge(first)) {
+            self.merge(first)?;
+        }
         self.sort();
-        let mut sorted = Sorted {
-            sources: Vec::new(),
-            heads: BinaryHeap::new(),
-            memory: self.pairs.into_iter(),
-            bytes: self.bytes,
-        };
-        for mut run in self.runs {
-            run.seek(SeekFrom::Start(0))?;
-            sorted.sources.push(BufReader::with_capacity(RUN_BUFFER_BYTES, run));
-        }
-        // The pairs in memory were added last. As the last source, they come after equal keys of the runs.
-        for source in 0..=sorted.sources.len() {
-            sorted.advance(source)?;
-        }
-        Ok(sorted)
+        Sorted::new(self.runs, self.pairs, self.bytes)
     }
 }
 
-/// The next pair of a source: key, source, value. Compared in this order.
-type Head = (Vec<u8>, usize, Vec<u8>);
+fn write_run<F: Run, B: AsRef<[u8]>>(
+    file: F,
+    level: u32,
+    pairs: impl Iterator<Item = io::Result<(B, B)>>,
+) -> io::Result<Written<F>> {
+    let (mut run, mut key_bytes_max) = (BufWriter::with_capacity(RUN_BUFFER_BYTES, file), 0);
+    for pair in pairs {
+        let (key, value) = pair?;
+        let (key, value) = (key.as_ref(), value.as_ref());
+        for part in [key, value] {
+            run.write_all(&u32::try_from(part.len()).expect("checked in push").to_le_bytes())?;
+        }
+        run.write_all(key)?;
+        run.write_all(value)?;
+        key_bytes_max = key_bytes_max.max(key.len());
+    }
+    let file = run.into_inner().map_err(io::IntoInnerError::into_error)?;
+    Ok(Written { file, level, merge_bytes: RUN_BUFFER_BYTES + key_bytes_max })
+}
+
+/// The next pair of a source: the key, the source, and the start and end of the value. Compared in this order. In a run, they
+/// count from the current position.
+type Head = (Vec<u8>, usize, usize, usize);
 
 /// Iterates over the pairs of a [`Sorter`] in ascending order.
 #[derive(Debug)]
@@ -124,48 +163,67 @@ pub struct Sorted<F> {
 }
 
 impl<F: Run> Sorted<F> {
-    /// Reads the next pair of a source.
-    fn advance(&mut self, source: usize) -> io::Result<()> {
-        let pair = match self.sources.get_mut(source) {
-            Some(run) => read_pair(run)?,
-            None => self.memory.next().map(|(start, middle, end)| {
-                (self.bytes[start..middle].to_vec(), self.bytes[middle..end].to_vec())
-            }),
-        };
-        if let Some((key, value)) = pair {
-            self.heads.push(Reverse((key, source, value)));
+    fn new(
+        runs: Vec<Written<F>>,
+        pairs: Vec<(usize, usize, usize)>,
+        bytes: Vec<u8>,
+    ) -> io::Result<Self> {
+        let memory = pairs.into_iter();
+        let mut sorted = Sorted { sources: Vec::new(), heads: BinaryHeap::new(), memory, bytes };
+        for Written { mut file, .. } in runs {
+            file.seek(SeekFrom::Start(0))?;
+            sorted.sources.push(BufReader::with_capacity(RUN_BUFFER_BYTES, file));
         }
+        // The pairs in memory were added last. As the last source, they come after equal keys of the runs.
+        for source in 0..=sorted.sources.len() {
+            sorted.advance(source)?;
+        }
+        Ok(sorted)
+    }
+
+    /// Reads the next key of a source.
+    fn advance(&mut self, source: usize) -> io::Result<()> {
+        let head = match self.sources.get_mut(source) {
+            Some(run) => read_key(run)?.map(|(key, value_bytes)| (key, source, 0, value_bytes)),
+            None => self.memory.next().map(|(a, b, c)| (self.bytes[a..b].to_vec(), source, b, c)),
+        };
+        self.heads.extend(head.map(Reverse));
         Ok(())
+    }
+
+    fn complete(&mut self, (key, source, start, end): Head) -> io::Result<Pair> {
+        let value = match self.sources.get_mut(source) {
+            Some(run) => read_bytes(run, end)?,
+            None => self.bytes[start..end].to_vec(),
+        };
+        self.advance(source)?;
+        Ok((key, value))
     }
 }
 
-fn read_pair(run: &mut impl Read) -> io::Result<Option<Pair>> {
-    let mut sizes = [0; 8];
-    match run.read_exact(&mut sizes) {
+/// Reads the next key, and the size of its value.
+fn read_key(run: &mut impl Read) -> io::Result<Option<(Vec<u8>, usize)>> {
+    let mut sizes = [[0; 4]; 2];
+    match run.read_exact(sizes.as_flattened_mut()) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         done => done?,
     }
-    let size = |at: usize| {
-        let mut word = [0; 4];
-        word.copy_from_slice(&sizes[at..at + 4]);
-        u32::from_le_bytes(word) as usize
-    };
-    let (mut key, mut value) = (vec![0; size(0)], vec![0; size(4)]);
-    run.read_exact(&mut key)?;
-    run.read_exact(&mut value)?;
-    Ok(Some((key, value)))
+    let [key_bytes, value_bytes] = sizes.map(|size| u32::from_le_bytes(size) as usize);
+    Ok(Some((read_bytes(run, key_bytes)?, value_bytes)))
+}
+
+fn read_bytes(run: &mut impl Read, len: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; len];
+    run.read_exact(&mut bytes)?;
+    Ok(bytes)
 }
 
 impl<F: Run> Iterator for Sorted<F> {
     type Item = io::Result<Pair>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let Reverse((key, source, value)) = self.heads.pop()?;
-        if let Err(error) = self.advance(source) {
-            self.heads.clear();
-            return Some(Err(error));
-        }
-        Some(Ok((key, value)))
+        let Reverse(head) = self.heads.pop()?;
+        Some(self.complete(head).inspect_err(|_| self.heads.clear()))
     }
 }
 
@@ -213,11 +271,29 @@ mod tests {
     }
 
     #[test]
+    fn a_merge_stays_within_the_budget_although_each_pair_fills_a_run() {
+        const BUDGET_BYTES: usize = 1 << 20;
+        for (key_bytes, value_bytes) in [(1, 600_000), (200_000, 400_000)] {
+            let mut sorter = Sorter::new(BUDGET_BYTES, || Ok(Cursor::new(Vec::new())));
+            for byte in (0..50).rev() {
+                sorter.push(&vec![byte; key_bytes], &vec![byte; value_bytes]).expect("in memory");
+            }
+            let sorted = sorter.finish().expect("in memory");
+            let keys: usize = sorted.heads.iter().map(|Reverse(head)| head.0.len()).sum();
+            assert!(keys + sorted.sources.len() * RUN_BUFFER_BYTES <= BUDGET_BYTES + key_bytes);
+            let expected = (0..50).map(|byte| (vec![byte; key_bytes], vec![byte; value_bytes]));
+            assert!(sorted.map(|pair| pair.expect("in memory")).eq(expected));
+        }
+    }
+
+    #[test]
     fn incomplete_pair_in_a_run_is_an_error() {
-        let mut bytes = vec![1, 0, 0, 0, 4, 0, 0, 0, b'k', 1, 2];
-        assert!(read_pair(&mut bytes.as_slice()).is_err());
-        bytes.extend([3, 4]);
-        let pair = read_pair(&mut bytes.as_slice()).expect("a complete pair");
-        assert_eq!(pair, Some((b"k".to_vec(), vec![1, 2, 3, 4])));
+        let first = |bytes: &[u8]| {
+            let run = Written { file: Cursor::new(bytes.to_vec()), level: 0, merge_bytes: 0 };
+            Sorted::new(vec![run], Vec::new(), Vec::new())?.next().transpose()
+        };
+        let bytes = [1, 0, 0, 0, 4, 0, 0, 0, b'k', 1, 2, 3, 4];
+        assert!(first(&bytes[..8]).is_err() && first(&bytes[..11]).is_err());
+        assert_eq!(first(&bytes).expect("complete"), Some((b"k".to_vec(), vec![1, 2, 3, 4])));
     }
 }

@@ -25,6 +25,8 @@ struct Everything {
     removed: Vec<u64>,
     alarms: Vec<Alarm>,
     auth: Auth,
+    users: Vec<Named>,
+    roles: Vec<Named>,
 }
 
 fn everything() -> Everything {
@@ -50,18 +52,17 @@ fn everything() -> Everything {
         members: vec![member(1, false), member(0xabc, true)],
         removed: vec![3, u64::MAX],
         alarms: vec![Alarm { member_id: 1, alarm: 1 }, Alarm { member_id: 9, alarm: 2 }],
-        auth: Auth {
-            enabled: true,
-            revision: 8,
-            users: vec![named("anna"), named("root")],
-            roles: vec![named("root")],
-        },
+        auth: Auth { enabled: true, revision: 8 },
+        users: vec![named("anna"), named("root")],
+        roles: vec![named("root")],
     }
 }
 
 fn write(all: &Everything) -> Result<Vec<u8>, WriteError> {
     let mut writer = SnapshotWriter::create(Cursor::new(Vec::new()))?;
     writer.auth(&all.auth)?;
+    writer.users(all.users.iter().cloned().map(Ok::<_, WriteError>))?;
+    writer.roles(all.roles.iter().cloned().map(Ok::<_, WriteError>))?;
     writer.versions(|put| all.versions.iter().try_for_each(put))?;
     writer.meta(&all.meta)?;
     writer.leases(all.leases.iter().copied())?;
@@ -88,6 +89,8 @@ fn written_snapshots_are_read_correctly() {
     assert_eq!(snapshot.members_removed().expect("valid"), all.removed);
     assert_eq!(snapshot.alarms().expect("valid"), all.alarms);
     assert_eq!(snapshot.auth().expect("valid"), all.auth);
+    assert!(snapshot.users().expect("there").map(|user| user.expect("valid")).eq(all.users));
+    assert!(snapshot.roles().expect("there").map(|role| role.expect("valid")).eq(all.roles));
     assert_eq!(snapshot.cluster_version().expect("valid").as_deref(), Some("3.6.0"));
     let status = snapshot.status().expect("valid");
     assert_eq!((status.revision, status.total_keys), (3, 1));
@@ -235,5 +238,6 @@ fn snapshot_of_etcd_is_read_correctly() {
     assert_eq!((members.len(), members[0].name.as_str()), (1, "m1"));
     assert_eq!(snapshot.cluster_version().expect("valid").as_deref(), Some("3.5.0"));
     let auth = snapshot.auth().expect("valid");
-    assert_eq!((auth.enabled, &auth.users[0].name[..]), (false, &b"root"[..]));
+    let user = snapshot.users().expect("there").next().expect("a user").expect("valid");
+    assert_eq!((auth.enabled, &user.name[..]), (false, &b"root"[..]));
 }

@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Command, Output};
 
-use bolt::etcd::{Auth, Chunks, Meta, RevisionKey, SnapshotWriter, Version};
+use bolt::etcd::{Alarm, Auth, Chunks, Lease, Meta, Named, RevisionKey, SnapshotWriter, Version};
 use mvcc::{Record, Revision};
 
 fn version(main: i64, key: &str, create: i64, number: i64) -> Version {
@@ -36,12 +36,15 @@ fn versions() -> Vec<Version> {
 
 /// Writes a snapshot file with its checksum.
 fn snapshot(path: &Path) {
+    snapshot_with(path, &versions(), |_| {});
+}
+
+fn snapshot_with(path: &Path, all: &[Version], more: impl FnOnce(&mut SnapshotWriter<File>)) {
     let database = path.with_extension("db");
     let file = File::options().read(true).write(true).create(true).truncate(true).open(&database);
     let mut writer = SnapshotWriter::create(file.unwrap()).unwrap();
-    let all = versions();
     writer.versions(|put| all.iter().try_for_each(put)).unwrap();
-    writer.auth(&Auth::default()).unwrap();
+    more(&mut writer);
     let meta = Meta { consistent_index: 50, scheduled_compact: Some(20), ..Meta::default() };
     writer.meta(&meta).unwrap();
     let (file, _) = writer.finish().unwrap();
@@ -141,4 +144,59 @@ fn invalid_options_are_rejected_first() {
         let error = error_of(dir, &format!("snapshot restore good --data-dir data {flags}"));
         assert!(error.contains(why), "{flags}: {error}");
     }
+}
+
+#[test]
+fn members_with_tls_are_restored_without_their_certificates() {
+    let dir = tempfile::tempdir().unwrap();
+    snapshot(&dir.path().join("good"));
+    let line = "snapshot restore good --name a --initial-advertise-peer-urls https://a:2380 \
+                --initial-cluster a=https://a:2380,b=https://b:2380";
+    let restored = quorate(dir.path(), line);
+    assert!(restored.status.success(), "{restored:?}");
+}
+
+/// The file has a valid checksum. Both commands refuse it, and `keyspace restore` needs no cluster for that.
+#[track_caller]
+fn assert_refused(all: &[Version], more: impl FnOnce(&mut SnapshotWriter<File>), why: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    snapshot_with(&dir.path().join("bad"), all, more);
+    for line in ["snapshot restore bad --data-dir data", "keyspace restore a bad --endpoints a:1"] {
+        let error = error_of(dir.path(), line);
+        assert!(error.contains(why) && !error.contains("panicked"), "{line}: {error}");
+    }
+}
+
+#[test]
+fn keys_that_a_leader_could_not_write_again_are_refused() {
+    assert_refused(
+        &[version(30, "k", 30, i64::MAX)],
+        |_| {},
+        "\"k\" at revision 30 has the version",
+    );
+    assert_refused(&[version(i64::MAX, "k", 30, 2)], |_| {}, "no room for writes");
+    assert_refused(&[version((1 << 62) + 1, "k", 30, 2)], |_| {}, "no room for writes");
+    assert_refused(&[deletion(30, 0, "")], |_| {}, "is empty");
+    let long = "k".repeat(mvcc::KEY_BYTES_MAX + 1);
+    assert_refused(&[deletion(30, 0, &long)], |_| {}, "has more than");
+    let misplaced = Version { revision: version(31, "k", 2, 1).revision, ..version(30, "k", 2, 1) };
+    assert_refused(&[misplaced], |_| {}, "another key or revision");
+}
+
+#[test]
+fn impossible_leases_users_and_alarms_are_refused() {
+    for (id, ttl_s, why) in [(7, i64::MAX, "time to live"), (0, 5, "id 0")] {
+        let lease = Lease { id, ttl_s, remaining_ttl_s: 0 };
+        assert_refused(&[], |writer| writer.leases([lease]).unwrap(), why);
+    }
+    let auth = Auth { enabled: true, revision: u64::MAX };
+    assert_refused(&[], |writer| writer.auth(&auth).unwrap(), "auth revision");
+    let root = proto::authpb::User { name: "root".into(), ..Default::default() };
+    let twice = ["other", "root"].map(|name| {
+        let encoded = prost::Message::encode_to_vec(&root).into();
+        Ok::<_, bolt::WriteError>(Named { name: name.into(), encoded })
+    });
+    assert_refused(&[], |writer| writer.users(twice).unwrap(), "\"other\" is malformed");
+    let alarms: Vec<_> = (0..2000).map(|member_id| Alarm { member_id, alarm: 1 }).collect();
+    assert_refused(&[], |writer| writer.alarms(&alarms).unwrap(), "alarms");
 }

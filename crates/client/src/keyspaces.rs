@@ -29,17 +29,15 @@ impl Client {
         self.call_within(Safety::Write, method::CREATE, request, limit).await
     }
 
-    /// Begins to create a keyspace from an exported state. `first` is its first chunk.
+    /// Begins to create a keyspace from an exported state. `first` has its settings and the first chunk.
     ///
     /// # Errors
     /// If no member accepts the call.
     pub async fn keyspace_import(
         &self,
-        create: pb::KeyspaceCreateRequest,
-        first: Bytes,
+        first: &pb::KeyspaceImportRequest,
     ) -> crate::Result<Import> {
-        let first = pb::KeyspaceImportRequest { create: Some(create), chunk: first };
-        let opened = self.open_stream(method::IMPORT, &first).await;
+        let opened = self.open_stream(method::IMPORT, first).await;
         let (requests, responses) = opened.map_err(|failure| call_error(failure, Safety::Write))?;
         Ok(Import { requests, responses })
     }
@@ -111,7 +109,7 @@ pub struct Import {
 impl Import {
     /// Sends the next chunk. Returns false if the call has ended: [`Import::finish`] then returns the reason.
     pub async fn send(&self, chunk: Bytes) -> bool {
-        self.requests.send(&pb::KeyspaceImportRequest { create: None, chunk }).await
+        self.requests.send(&pb::KeyspaceImportRequest { chunk, ..Default::default() }).await
     }
 
     /// Ends the state, and waits until the keyspace is ready.

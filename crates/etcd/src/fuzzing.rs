@@ -14,11 +14,13 @@ use proto::etcdserverpb as pb;
 
 use crate::kv::write_batch::WriteBatch;
 use crate::meta::{self, LeaseRow, MemberRow};
-use crate::{Config, Evaluated, Limits, Machine, Publish, Request};
+use crate::{Config, Evaluated, Expected, Limits, Machine, Origin, Publish, Request, restore};
 
 /// The term of all entries.
 const TERM: u64 = 1;
 const NOW: Duration = Duration::from_secs(1_000);
+/// Longer than any time to live.
+const LEASES_OVER: Duration = Duration::from_secs(1 << 40);
 
 fn machine() -> Machine<MemEngine> {
     let state = State::open(Arc::new(MemEngine::new())).expect("an empty engine opens");
@@ -114,7 +116,7 @@ fn read_everything(machine: &mut Machine<MemEngine>) {
     // A member can lead in the term of its last entry, unless this is the highest possible term.
     let term = machine.applied().term;
     if machine.lead(NOW, term).is_ok() {
-        let _may_fail = machine.expire(NOW + Duration::from_secs(1 << 40));
+        let _may_fail = machine.expire(NOW + LEASES_OVER);
     }
 }
 
@@ -129,6 +131,96 @@ pub fn write_batch_samples() -> Vec<Vec<u8>> {
 #[must_use]
 pub fn requests(data: &[u8]) -> bool {
     let mut machine = machine_with_data();
+    let all = execute(&mut machine, data);
+    check_snapshot(&machine);
+    all
+}
+
+/// Whatever requests have written, other replicas must accept the snapshot.
+fn check_snapshot(machine: &Machine<MemEngine>) {
+    let copy = mvcc::fuzzing::check_copy(&machine.view());
+    check(&copy, Origin::Cluster).expect("a snapshot of a replica is valid");
+}
+
+fn check(view: &mvcc::View, origin: Origin) -> Result<(), crate::StateError> {
+    crate::check_state(view, Expected { origin, is_system_range: true, own_row: b"row" }, &|| {})
+}
+
+/// Imports a state from its rows, as for a restore. If the state is accepted, a leader must be able to use it: for requests of
+/// all kinds, for writes to all its keys, to let all its leases expire, to compact it, and to send it to another replica.
+#[must_use]
+pub fn state_stream(data: &[u8]) -> bool {
+    let Some(state) = mvcc::fuzzing::state_stream(data) else { return false };
+    let view = state.view();
+    // The caller of the check limits the position in the log.
+    if check(&view, Origin::Outside).is_err() || (view.applied().index >> 62) > 0 {
+        return false;
+    }
+    let mut machine = Machine::open(state, Config { member_id: 7, limits: limits(), seed: 42 });
+    let mut writes = Vec::new();
+    for record in view.scan(&mvcc::KeySpan::all(), view.revision()).expect("readable") {
+        let key = record.expect("readable").key();
+        let put = pb::PutRequest { key, ignore_lease: true, prev_kv: true, ..Default::default() };
+        writes.push(Request::Put(put));
+    }
+    let all = pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: true };
+    let compact = pb::CompactionRequest { revision: view.revision().0, physical: true };
+    let mut run = |requests: Vec<Request>, now| {
+        machine.lead(NOW, view.applied().term).expect("all rows are valid");
+        requests.into_iter().for_each(|request| execute_one(&mut machine, now, request));
+        check_snapshot(&machine);
+    };
+    run(writes, NOW);
+    run(sample_requests().iter().filter_map(|(kind, bytes)| request(*kind, bytes)).collect(), NOW);
+    run(vec![Request::Compact(compact), Request::DeleteRange(all)], NOW + LEASES_OVER);
+    let state = machine.state_mut();
+    while let Some(job) = state.freeze().or_else(|| state.collect()) {
+        drop(state.finish(job.run().expect("memory can be written")));
+    }
+    check_snapshot(&machine);
+    true
+}
+
+/// States with keys, leases and users, whose numbers are small, as high as allowed, or too high.
+#[must_use]
+pub fn state_stream_samples() -> Vec<Vec<u8>> {
+    let (high, long) = (crate::IMPORTED_REVISION_MAX, Limits::default().max_lease_ttl_s);
+    let sample = |(revision, version, ttl_s, auth_revision): (i64, i64, i64, i64)| {
+        let (revision, lease) = (Revision(revision), LeaseId(7));
+        let record = Record::new(b"a", Revision(2), revision, version, b"value", Some(lease));
+        let changes = vec![Change { key: record.key(), record: Some(record) }];
+        let user = proto::authpb::User { name: "root".into(), ..Default::default() };
+        let rows = [
+            restore::lease_row(lease, ttl_s),
+            restore::attached_row(lease, b"a"),
+            restore::auth_row(false, auth_revision.cast_unsigned()),
+            restore::user_row(&user),
+        ];
+        let mut state = State::open(Arc::new(MemEngine::new())).expect("an empty engine opens");
+        let first = Record::new(b"a", Revision(2), Revision(2), 1, b"", None);
+        let first = vec![Change { key: first.key(), record: Some(first) }];
+        for (index, revision, changes) in [(1, Revision(2), first), (2, revision, changes)] {
+            let commit = Some(Arc::new(Commit::new(revision, changes)));
+            let meta = rows.clone().map(|(key, value)| (key, Some(value))).into();
+            state.apply(mvcc::Batch { index, term: TERM, commit, meta, compact: None });
+        }
+        mvcc::fuzzing::state_stream_of(&state.view())
+    };
+    let numbers = [
+        (3, 2, 60, 1),
+        (high, high, long, high),
+        (3, i64::MAX, 60, 1),
+        (i64::MAX - 1, 2, 60, 1),
+        (3, 2, i64::MAX, -1),
+    ];
+    let mut samples = mvcc::fuzzing::state_stream_samples();
+    samples.push(mvcc::fuzzing::state_stream_of(&machine_with_data().view()));
+    samples.extend(numbers.map(sample));
+    samples
+}
+
+/// Evaluates the requests in `data` as the leader. Returns whether all could be decoded.
+fn execute(machine: &mut Machine<MemEngine>, data: &[u8]) -> bool {
     let term = machine.applied().term;
     machine.lead(NOW, term).expect("all rows are valid");
     let mut rest = data;
@@ -142,32 +234,42 @@ pub fn requests(data: &[u8]) -> bool {
             continue;
         };
         now += Duration::from_secs(u64::from(*kind >> 5) * 20);
-        let evaluated = match machine.evaluate(now, request) {
-            Evaluated::Long(long) => {
-                let done = machine.begin_long(now, long)();
-                machine.end_long(now, done)
-            }
-            other => other,
-        };
-        let write_batch = match evaluated {
-            Evaluated::Propose { write_batch, .. } | Evaluated::Membership { write_batch, .. } => {
-                write_batch
-            }
-            Evaluated::Refused(_) | Evaluated::Read(_) | Evaluated::Long(_) => continue,
-        };
-        let index = machine.applied().index + 1;
-        let applied =
-            machine.apply(now, index, term, &write_batch).expect("a proposal can be applied");
-        assert!(!applied.stale);
-        let expired = machine.expire(now).expect("the rows of leases are valid");
-        for write_batch in expired.write_batches {
-            let index = machine.applied().index + 1;
-            machine.apply(now, index, term, &write_batch).expect("a proposal can be applied");
-        }
+        execute_one(machine, now, request);
     }
     machine.follow();
-    read_everything(&mut machine);
+    read_everything(machine);
     all
+}
+
+/// Evaluates and applies a request, and then revokes the expired leases.
+fn execute_one(machine: &mut Machine<MemEngine>, now: Duration, request: Request) {
+    let evaluated = machine.evaluate(now, request);
+    complete(machine, now, evaluated);
+    let expired = machine.expire(now).expect("the rows of leases are valid");
+    expired.write_batches.iter().for_each(|write_batch| apply(machine, now, write_batch));
+    if let Some(long) = expired.long {
+        complete(machine, now, Evaluated::Long(long));
+    }
+}
+
+fn complete(machine: &mut Machine<MemEngine>, now: Duration, evaluated: Evaluated) {
+    match evaluated {
+        Evaluated::Long(long) => {
+            let done = machine.begin_long(now, long)();
+            let evaluated = machine.end_long(now, done);
+            complete(machine, now, evaluated);
+        }
+        Evaluated::Propose { write_batch, .. } | Evaluated::Membership { write_batch, .. } => {
+            apply(machine, now, &write_batch);
+        }
+        Evaluated::Refused(_) | Evaluated::Read(_) => {}
+    }
+}
+
+fn apply(machine: &mut Machine<MemEngine>, now: Duration, write_batch: &Bytes) {
+    let mvcc::AppliedMark { index, term } = machine.applied();
+    let applied = machine.apply(now, index + 1, term, write_batch);
+    assert!(!applied.expect("a proposal can be applied").stale);
 }
 
 macro_rules! kinds {
@@ -224,9 +326,8 @@ kinds! {
     35 = RoleRevokePermission,
 }
 
-/// Requests for a few keys, two leases and a member.
-#[must_use]
-pub fn requests_samples() -> Vec<Vec<u8>> {
+/// The kinds and encodings of requests for a few keys, two leases and a member.
+fn sample_requests() -> Vec<(u8, Vec<u8>)> {
     let put = pb::PutRequest {
         key: "a".into(),
         value: "v".into(),
@@ -253,7 +354,7 @@ pub fn requests_samples() -> Vec<Vec<u8>> {
     let limited = pb::RangeRequest { limit: 1, revision: 3, ..range.clone() };
     let alarm = pb::AlarmRequest { action: 1, member_id: 7, alarm: 1 };
     let add = pb::MemberAddRequest { peer_urls: vec!["http://b:1".into()], is_learner: true };
-    let all = [
+    vec![
         (6, pb::LeaseGrantRequest { ttl: 5, id: 9 }.encode_to_vec()),
         (2, put.encode_to_vec()),
         (1, range.encode_to_vec()),
@@ -276,12 +377,17 @@ pub fn requests_samples() -> Vec<Vec<u8>> {
         (30, pb::AuthRoleAddRequest { name: "r".into() }.encode_to_vec()),
         (28, pb::AuthUserGrantRoleRequest { user: "u".into(), role: "r".into() }.encode_to_vec()),
         (33, pb::AuthRoleDeleteRequest { role: "r".into() }.encode_to_vec()),
-    ];
+    ]
+}
+
+/// Each of the sample requests, and all of them together.
+#[must_use]
+pub fn requests_samples() -> Vec<Vec<u8>> {
     let part = |(kind, bytes): &(u8, Vec<u8>)| {
         let length = u8::try_from(bytes.len()).expect("samples are short");
         [&[*kind, length], &bytes[..]].concat()
     };
-    let mut samples: Vec<Vec<u8>> = all.iter().map(part).collect();
+    let mut samples: Vec<Vec<u8>> = sample_requests().iter().map(part).collect();
     samples.push(samples.concat());
     samples
 }

@@ -33,6 +33,7 @@
 //! - [`Command`]: a request with its [`Caller`]. [`Permissions`] checks what the caller may do.
 //! - `admission`: the checks that a request must pass before the leader executes it.
 //! - [`Long`]: requests and write batches that take so long that another thread must process them.
+//! - [`check_state`]: checks a snapshot before a replica uses it.
 //! - `meta`: the rows of the state that are not users' keys.
 //! - [`watch`]: sends events to watchers. [`restore`]: the rows of a state that is built from other data.
 //!
@@ -81,6 +82,7 @@ mod evaluate;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod imported;
 mod keyspace;
 mod kv;
 mod limits;
@@ -107,9 +109,10 @@ pub use cluster::replicas::{Removal, known_generation};
 pub use duration::parse_duration;
 pub use error::{Code, Effect, Error, Retry};
 pub use evaluate::Evaluated;
+pub use imported::{Expected, IMPORTED_REVISION_MAX, Origin, StateError, check_state};
 pub use keyspace::auth::{
-    Accounts, Caller, Identity, Login, Need, Permissions, Proof, accounts, check_password_cost,
-    check_password_costs, login,
+    Caller, Identity, Login, Need, Permissions, Proof, check_password_cost, check_password_costs,
+    login, roles, users,
 };
 pub use keyspace::lease::leases;
 pub use kv::range::keys_read_max;

@@ -9,9 +9,10 @@
 use bytes::Bytes;
 use mvcc::{LeaseId, Revision};
 use prost::Message as _;
+use proto::authpb;
 
 use crate::cluster::member::FoundingMember;
-use crate::keyspace::auth::{Accounts, FIRST_REVISION};
+use crate::keyspace::auth::FIRST_REVISION;
 use crate::meta::{self, AuthRow, LeaseRow, MemberRow};
 
 /// A row of the meta table: key and value.
@@ -34,7 +35,8 @@ pub fn lease_row(id: LeaseId, ttl_s: i64) -> Row {
     (meta::lease(id), LeaseRow { ttl_s: ttl_s.max(1) }.encode_to_vec().into())
 }
 
-/// The row for a live key that is attached to a lease. The lease must exist.
+/// The row for a live key that is attached to a lease. In an old etcd, the lease may not exist. The key then
+/// remains, unless a client grants a lease with this id.
 #[must_use]
 pub fn attached_row(id: LeaseId, key: &[u8]) -> Row {
     (meta::attached(id, key), Bytes::new())
@@ -52,13 +54,21 @@ pub fn compacted_row(revision: Revision) -> Row {
     (Bytes::from_static(meta::COMPACTED), Bytes::copy_from_slice(&revision.0.to_be_bytes()))
 }
 
-/// The rows of all users and roles. They contain no key for simple tokens, so those of the old cluster are invalid.
+/// The row with the state of authentication. It contains no key for simple tokens, so those of the old cluster are invalid.
 #[must_use]
-pub fn account_rows(accounts: &Accounts) -> Vec<Row> {
-    let (enabled, revision) = (accounts.enabled, accounts.revision.max(FIRST_REVISION));
-    let state = AuthRow { enabled, revision, ..AuthRow::default() };
-    let users = accounts.users.iter().map(|user| (meta::user(&user.name), user.encode_to_vec()));
-    let roles = accounts.roles.iter().map(|role| (meta::role(&role.name), role.encode_to_vec()));
-    let all = roles.chain([(Bytes::from_static(meta::AUTH), state.encode_to_vec())]).chain(users);
-    all.map(|(key, value)| (key, value.into())).collect()
+pub fn auth_row(enabled: bool, revision: u64) -> Row {
+    let row = AuthRow { enabled, revision: revision.max(FIRST_REVISION), ..AuthRow::default() };
+    (Bytes::from_static(meta::AUTH), row.encode_to_vec().into())
+}
+
+/// The row of a user.
+#[must_use]
+pub fn user_row(user: &authpb::User) -> Row {
+    (meta::user(&user.name), user.encode_to_vec().into())
+}
+
+/// The row of a role.
+#[must_use]
+pub fn role_row(role: &authpb::Role) -> Row {
+    (meta::role(&role.name), role.encode_to_vec().into())
 }

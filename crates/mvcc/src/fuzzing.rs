@@ -100,18 +100,26 @@ pub fn state_row_samples() -> Vec<Vec<u8>> {
 const PIECE_BYTES: usize = 100;
 
 /// Imports a state. The input contains the rows, and this function adds valid chunk headers. If the import succeeds,
-/// the state must be readable, and exporting and importing it again must not change it.
+/// the state must pass [`check_copy`].
 #[must_use]
-pub fn state_stream(data: &[u8]) -> bool {
-    let (Ok(state), Some(_)) = (import(&chunks(data)), data.first()) else { return false };
-    let view = state.view();
+pub fn state_stream(data: &[u8]) -> Option<State<MemEngine>> {
+    import(&chunks(data)).ok().inspect(|state| drop(check_copy(&state.view())))
+}
+
+/// Checks that a state and all its events can be read, and that exporting and importing it does not change it. Returns the
+/// copy.
+#[must_use]
+pub fn check_copy(view: &View) -> View {
     let hash = view.hash().expect("an accepted state can be read");
-    let sent: Vec<Bytes> =
-        view.export().collect::<Result<_, _>>().expect("an accepted state can be exported");
-    let again = import(&sent).expect("an exported state can be imported").view();
+    for commit in view.events(view.compacted()..=view.revision()).expect("it is not compacted") {
+        commit.expect("each event has its version");
+    }
+    let keys = view.count(&crate::KeySpan::all(), view.revision()).expect("readable");
+    assert_eq!(keys, view.live_keys(), "the state knows the number of its keys");
+    let again = import(&exported(view)).expect("an exported state can be imported").view();
     assert_eq!(again.hash().expect("readable"), hash, "a copied state is equal to the original");
     assert_eq!(again.applied(), view.applied());
-    true
+    again
 }
 
 /// Imports a state. The input contains the complete chunks.
@@ -167,18 +175,20 @@ fn sample_views() -> Vec<View> {
     views
 }
 
-fn sent() -> Vec<Vec<Bytes>> {
-    let send = |view: &View| view.export().collect::<Result<_, _>>().expect("memory is readable");
-    sample_views().iter().map(send).collect()
+fn exported(view: &View) -> Vec<Bytes> {
+    view.export().collect::<Result<_, _>>().expect("an accepted state can be exported")
+}
+
+/// The input for [`state_stream`] that contains this state.
+#[must_use]
+pub fn state_stream_of(view: &View) -> Vec<u8> {
+    exported(view).iter().flat_map(|chunk| chunk[CHUNK_HEAD_BYTES..].to_vec()).collect()
 }
 
 /// The rows of an empty state, of a state with history, and of a compacted state.
 #[must_use]
 pub fn state_stream_samples() -> Vec<Vec<u8>> {
-    let rows = |chunks: Vec<Bytes>| {
-        chunks.iter().flat_map(|chunk| chunk[CHUNK_HEAD_BYTES..].to_vec()).collect()
-    };
-    sent().into_iter().map(rows).collect()
+    sample_views().iter().map(state_stream_of).collect()
 }
 
 /// The chunks of these states.

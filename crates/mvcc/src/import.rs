@@ -5,12 +5,14 @@
 //! them, the engine cannot be opened as a state ([`OpenError::ImportUnfinished`]). The import holds at most one write
 //! and one row in memory ([`Limits::import_write_bytes`], [`Limits::import_row_bytes`]).
 //!
-//! The import validates everything that it receives: checksums, the encoding of all rows, and the order of each table.
+//! The import validates everything that it receives: checksums, the encoding of all rows, the order of each table, and
+//! the rules of [`crate::audit`].
 
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
 
+use crate::audit::Audit;
 use crate::engine::{Engine, EngineError, Replace, Table, Write};
 use crate::events::EventPosition;
 use crate::export::{CHUNK_HEAD_BYTES, Kind, chunk_sum};
@@ -34,6 +36,9 @@ pub enum ImportError {
     /// A row is invalid.
     #[error("invalid snapshot: {0}")]
     Malformed(&'static str),
+    /// The rows are well-formed, but no writer could have created them, or could continue them.
+    #[error("invalid snapshot: {0}")]
+    Impossible(String),
     /// The state is incomplete.
     #[error("incomplete snapshot")]
     CutShort,
@@ -59,6 +64,7 @@ pub struct Import<E: Engine> {
     mark: Option<Mark>,
     /// Where the last row of events has ended.
     events: EventPosition,
+    audit: Audit,
     rows: u64,
     over: bool,
     /// For each table, the rows that were not written yet, and the last row that was received.
@@ -79,6 +85,7 @@ impl<E: Engine> Import<E> {
             partial: BytesMut::new(),
             mark: None,
             events: Revision(0).into(),
+            audit: Audit::new(Revision::FIRST, Revision(0)),
             rows: 0,
             over: false,
             tables: Default::default(),
@@ -122,6 +129,7 @@ impl<E: Engine> Import<E> {
             return Err(ImportError::CutShort);
         };
         let mark = Mark { collected_changes: 0, ..mark };
+        self.audit.finish(&mark)?;
         self.flush(last_rows(&mark))?;
         Ok(State::open_with(self.engine, self.limits)?)
     }
@@ -156,7 +164,8 @@ impl<E: Engine> Import<E> {
         }
         let newest = match (&self.mark, kind) {
             (None, Kind::Mark) => {
-                self.mark = Some(Mark::decode(&value)?);
+                let mark = self.mark.insert(Mark::decode(&value)?);
+                self.audit = Audit::new(mark.revision, mark.compacted);
                 self.rows += 1;
                 return Ok(());
             }
@@ -164,9 +173,11 @@ impl<E: Engine> Import<E> {
             _ => return Err(ImportError::Malformed("the mark is repeated or not the first row")),
         };
         let (table, row) = match kind {
-            Kind::Latest => (Table::Latest, latest_row(key, &value, newest)?),
-            Kind::Versions => (Table::Versions, version_row(key, &value, newest)?),
-            Kind::Events => (Table::Events, events_row(key, &value, newest, &mut self.events)?),
+            Kind::Latest => (Table::Latest, latest_row(key, &value, &mut self.audit)?),
+            Kind::Versions => (Table::Versions, version_row(key, &value, &mut self.audit)?),
+            Kind::Events => {
+                (Table::Events, events_row(key, &value, newest, &mut self.events, &mut self.audit)?)
+            }
             Kind::Meta => (Table::Meta, layout::meta_row(&key)),
             Kind::Mark | Kind::End => {
                 self.over = value[..] == self.rows.to_be_bytes() && key.is_empty();
@@ -196,30 +207,35 @@ impl<E: Engine> Import<E> {
     }
 }
 
-fn latest_row(key: Bytes, value: &Bytes, newest: Revision) -> Result<Bytes, ImportError> {
-    check_record(value, &key, |revision| revision <= newest)?;
-    Ok(key)
-}
-
-fn version_row(row: Bytes, value: &Bytes, newest: Revision) -> Result<Bytes, ImportError> {
-    let (key, revision) = layout::read_version_row(&row)?;
-    if revision > newest {
-        return Err(ImportError::Malformed("version of a future revision"));
-    }
-    if !value.is_empty() {
-        check_record(value, &key, |other| other == revision)?;
-    }
-    Ok(row)
-}
-
-fn check_record(
-    value: &Bytes,
-    key: &[u8],
-    revision: impl FnOnce(Revision) -> bool,
-) -> Result<(), ImportError> {
+fn latest_row(key: Bytes, value: &Bytes, audit: &mut Audit) -> Result<Bytes, ImportError> {
     let record = Record::decode(value.clone())?;
-    if record.key() == key && revision(record.mod_revision) {
-        return Ok(());
+    if record.key() != key {
+        return Err(ImportError::Malformed("version under another key"));
+    }
+    match audit.version(&key, record.mod_revision, Some(&record))? {
+        true => Ok(key),
+        false => Err(ImportError::Malformed("a superseded version is among the newest")),
+    }
+}
+
+fn version_row(row: Bytes, value: &Bytes, audit: &mut Audit) -> Result<Bytes, ImportError> {
+    let (key, revision) = layout::read_version_row(&row)?;
+    let record = (!value.is_empty()).then(|| checked(value.clone(), &key, revision)).transpose()?;
+    match audit.version(&key.freeze(), revision, record.as_ref())? {
+        true => Err(ImportError::Malformed("a newest version is among the superseded")),
+        false => Ok(row),
+    }
+}
+
+/// Decodes the record of a version of `key` at `revision`.
+pub(crate) fn checked(
+    encoded: Bytes,
+    key: &[u8],
+    revision: Revision,
+) -> Result<Record, ImportError> {
+    let record = Record::decode(encoded)?;
+    if record.key() == key && record.mod_revision == revision {
+        return Ok(record);
     }
     Err(ImportError::Malformed("version under another key or revision"))
 }
@@ -230,6 +246,7 @@ fn events_row(
     value: &Bytes,
     newest: Revision,
     next: &mut EventPosition,
+    audit: &mut Audit,
 ) -> Result<Bytes, ImportError> {
     for part in layout::read_events(&row, value)? {
         if part.revision > newest {
@@ -241,6 +258,9 @@ fn events_row(
             return Err(ImportError::Malformed("events are missing or out of order"));
         }
         *next = EventPosition::after(&part);
+        for change in &part.changes {
+            audit.event(&change.key, part.revision, change.deleted)?;
+        }
     }
     Ok(row)
 }

@@ -61,6 +61,7 @@
 //! - `hash`, `export`, `import`: compare states and copy them to other members
 //! - `relocate`: splits a state, and moves an imported one into its keyspace
 //! - `load`: builds a state from the data of another system
+//! - `audit`: checks that an imported or loaded state is possible
 //! - `model`: the main test
 //!
 //! # Caveats
@@ -72,6 +73,7 @@
 
 mod arena;
 pub mod attached;
+mod audit;
 mod chain;
 mod checkpoint;
 mod collect;
@@ -107,6 +109,7 @@ mod state;
 mod types;
 mod view;
 
+pub use audit::{KEY_BYTES_MAX, NUMBER_MAX, RECORD_BYTES_MAX, shown_key};
 pub use error::ReadError;
 pub use events::{EventPosition, Events, Part};
 pub use export::{CHUNK_BYTES_MAX, Export};

@@ -1,6 +1,6 @@
 //! Builds a state from the history of another system, for example an etcd database.
 //!
-//! The caller passes the history in two parts: first the keys that each revision changed, ordered by revision; then all
+//! The caller passes the history in two parts, in any order: the keys that each revision changed, ordered by revision; and all
 //! versions, ordered by [`version_place`], that is by key and newest first. The caller must sort the versions, because
 //! a history may not fit into memory. Versions that a compaction at the state's compacted revision makes unreachable
 //! are left out. So the result is the same, byte for byte, whether or not the other system had already removed them.
@@ -8,13 +8,13 @@
 //! If a crash interrupts the load, the engine cannot be opened as a state (see [`crate::import`]). The load holds at
 //! most one write ([`Limits::import_write_bytes`]) in memory.
 //!
-//! The load checks the encoding of all versions and both orders. It does not notice a missing version; reading it later
-//! returns [`EngineError::Corrupted`](crate::engine::EngineError).
+//! The load checks the encoding of all versions, both orders, and the rules of [`crate::audit`].
 
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
+use crate::audit::Audit;
 use crate::engine::{Engine, Table, Write};
 use crate::import::{self, ImportError};
 use crate::layout::{self, EventsWriter, Mark};
@@ -34,13 +34,12 @@ pub struct Load<E: Engine> {
     revision: Revision,
     compacted: Revision,
     events: EventsWriter,
-    /// The last revision passed to `commit`, and the place of the last version.
+    /// The last revision passed to `commit`.
     last_commit: Revision,
-    last_place: Bytes,
     /// The key of the last version, and whether it has a version at or below the compacted revision.
-    key: Option<BytesMut>,
+    key: Option<Bytes>,
     covered: bool,
-    live_keys: u64,
+    audit: Audit,
     /// For each table, the rows that were not written yet.
     tables: [Vec<Write>; 4],
     bytes: usize,
@@ -69,10 +68,9 @@ impl<E: Engine> Load<E> {
             compacted,
             events: EventsWriter::new(limits.events_row_bytes),
             last_commit: Revision(0),
-            last_place: Bytes::new(),
             key: None,
             covered: false,
-            live_keys: 0,
+            audit: Audit::new(revision, compacted),
             tables: Default::default(),
             bytes: 0,
         })
@@ -95,6 +93,9 @@ impl<E: Engine> Load<E> {
         if revision < self.compacted {
             return Ok(());
         }
+        for (key, deleted) in &changes {
+            self.audit.event(key, revision, *deleted)?;
+        }
         self.events.push(revision, changes.iter().map(|(key, deleted)| (&key[..], *deleted)));
         self.put_events()
     }
@@ -103,37 +104,29 @@ impl<E: Engine> Load<E> {
     /// record if it is the newest version of a live key.
     ///
     /// # Errors
-    /// Those of the engine; [`ImportError::Malformed`] for a version that is out of order or in the future, or whose
-    /// record does not match its place.
+    /// Those of the engine; [`ImportError::Malformed`] for a version that is out of order, or whose record does not match
+    /// its place; [`ImportError::Impossible`].
     pub fn version(
         &mut self,
         place: Bytes,
         encoded: Option<Bytes>,
     ) -> Result<Option<Record>, ImportError> {
-        if place <= self.last_place {
-            return Err(ImportError::Malformed("versions out of order or repeated"));
-        }
         let (key, revision) = layout::read_version_row(&place)?;
-        if revision > self.revision {
-            return Err(ImportError::Malformed("version of a future revision"));
-        }
-        self.last_place = place.clone();
-        let newest = self.key.as_ref() != Some(&key);
-        if newest {
-            self.key = Some(key.clone());
-            self.covered = false;
+        let key = key.freeze();
+        let record = encoded.map(|encoded| import::checked(encoded, &key, revision)).transpose()?;
+        let is_live = self.audit.version(&key, revision, record.as_ref())?;
+        if self.key.as_ref() != Some(&key) {
+            (self.key, self.covered) = (Some(key.clone()), false);
         }
         // Superseded at the compacted revision, or deleted by then.
-        let unreachable = self.covered || (revision <= self.compacted && encoded.is_none());
+        let unreachable = self.covered || (revision <= self.compacted && record.is_none());
         self.covered |= revision <= self.compacted;
-        let record = encoded.map(|encoded| checked(encoded, &key, revision)).transpose()?;
         if unreachable {
             return Ok(None);
         }
         match record {
-            Some(record) if newest => {
-                self.live_keys += 1;
-                self.put(Table::Latest, key.freeze(), record.encoded.clone())?;
+            Some(record) if is_live => {
+                self.put(Table::Latest, key, record.encoded.clone())?;
                 Ok(Some(record))
             }
             record => {
@@ -155,7 +148,7 @@ impl<E: Engine> Load<E> {
     /// Finishes the load and opens the state. `applied` is the last log entry that it contains.
     ///
     /// # Errors
-    /// Those of the engine.
+    /// Those of the engine; [`ImportError::Impossible`].
     pub fn finish(mut self, applied: AppliedMark) -> Result<State<E>, ImportError> {
         self.events.finish();
         self.put_events()?;
@@ -166,8 +159,9 @@ impl<E: Engine> Load<E> {
             compacted: self.compacted,
             collected: self.compacted,
             collected_changes: 0,
-            live_keys: self.live_keys,
+            live_keys: self.audit.live_keys(),
         };
+        self.audit.finish(&mark)?;
         self.engine.write(&import::last_rows(&mark))?;
         Ok(State::open_with(self.engine, self.limits)?)
     }
@@ -196,14 +190,6 @@ fn row_of(write: &Write) -> &Bytes {
     match write {
         Write::Put(_, row, _) | Write::Delete(_, row) => row,
     }
-}
-
-fn checked(encoded: Bytes, key: &[u8], revision: Revision) -> Result<Record, ImportError> {
-    let record = Record::decode(encoded)?;
-    if record.key() == key && record.mod_revision == revision {
-        return Ok(record);
-    }
-    Err(ImportError::Malformed("version under another key or revision"))
 }
 
 #[cfg(test)]

@@ -52,8 +52,8 @@ pub struct Change {
 pub struct Commit {
     /// The revision.
     pub revision: Revision,
-    /// The changes, in the order of the transaction's operations. A key occurs only once, with two exceptions: it may
-    /// be deleted twice, and its deletion may be followed directly by a new version.
+    /// The changes, in the order of the transaction's operations. A key occurs only once, except that its deletion may
+    /// be followed directly by another deletion or by a new version.
     pub changes: Vec<Change>,
     /// Further deletions, whose keys are too many to name.
     pub span_deletions: Option<Box<SpanDeletions>>,

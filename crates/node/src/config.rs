@@ -164,11 +164,15 @@ impl Config {
     /// # Errors
     /// Returns the first problem as a message for the operator.
     pub fn validate(&self) -> Result<(), String> {
-        for url in self.listen_peer_urls.iter().chain(&self.advertise_peer_urls) {
-            self.validate_peer_url(url)?;
-        }
-        for url in &self.join_urls {
-            self.validate_peer_url(url)?;
+        let own = self.listen_peer_urls.iter().chain(&self.advertise_peer_urls);
+        let founders =
+            self.initial_cluster.values().flatten().filter(|_| self.join_urls.is_empty());
+        for url in own.chain(&self.join_urls).chain(founders) {
+            if parse_url(url)?.tls && self.peer_tls.is_none() {
+                return Err(format!(
+                    "{url} needs certificates for TLS between members (--peer-cert-file, --peer-key-file)"
+                ));
+            }
         }
         if self.join_urls.is_empty() { self.validate_initial_cluster() } else { Ok(()) }
     }
@@ -227,24 +231,15 @@ impl Config {
         Ok(())
     }
 
-    fn validate_peer_url(&self, url: &str) -> Result<(), String> {
-        let parsed: net::Url = url.parse().map_err(|error| format!("{error}"))?;
-        if parsed.tls && self.peer_tls.is_none() {
-            return Err(format!(
-                "{url} needs certificates for TLS between members (--peer-cert-file, --peer-key-file)"
-            ));
-        }
-        Ok(())
-    }
-
-    fn validate_initial_cluster(&self) -> Result<(), String> {
+    /// Checks the list of the initial members. A restore needs nothing else, because it connects to none of them.
+    pub(crate) fn validate_initial_cluster(&self) -> Result<(), String> {
         let mut seen = BTreeMap::new();
         for (name, urls) in &self.initial_cluster {
             if urls.is_empty() {
                 return Err(format!("member {name} of --initial-cluster has no URL"));
             }
             for url in urls {
-                self.validate_peer_url(url)?;
+                parse_url(url)?;
                 if let Some(other) = seen.insert(url, name) {
                     return Err(format!(
                         "--initial-cluster gives {url} to both {other} and {name}"
@@ -274,4 +269,8 @@ impl Config {
         }
         Ok(())
     }
+}
+
+fn parse_url(url: &str) -> Result<net::Url, String> {
+    url.parse().map_err(|error| format!("{error}"))
 }

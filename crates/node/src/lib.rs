@@ -14,6 +14,7 @@ mod descriptors;
 #[doc(hidden)]
 pub mod fuzzing;
 mod handle;
+mod imported;
 mod memory;
 mod metrics;
 mod runtime;
@@ -28,6 +29,7 @@ pub use core::{RangeReport, RangeStatus, Reads};
 pub use descriptors::{client_descriptors_max, scratch_descriptors_max};
 pub use env::DiskFile;
 pub use handle::{Access, Content, FEED_COMMITS_MAX, Forwarded, ForwardedClient, Handle};
+pub use imported::check_imported;
 pub use memory::Memory;
 pub use runtime::{
     LoadError, Node, Outcome, Priority, Restore, RestoreError, RestoredRevisions, StartError,

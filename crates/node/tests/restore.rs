@@ -81,6 +81,13 @@ fn a_restored_member_serves_its_data() {
         assert_eq!(version(range(handle, "k", 0).await), None);
         assert_eq!(version(range(handle, "lost", 0).await), Some(1));
         assert_eq!(handle.view().revision(), Revision(6));
+        // A key whose lease was missing belongs to the next lease with this id.
+        handle
+            .execute(Request::LeaseGrant(pb::LeaseGrantRequest { id: 8, ttl: 500 }))
+            .await
+            .unwrap();
+        handle.execute(Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 8 })).await.unwrap();
+        assert_eq!(version(range(handle, "lost", 0).await), None);
     });
     node.stop();
 }
@@ -111,7 +118,7 @@ fn a_failed_restore_deletes_its_files() {
     config.log_dir = Some(dir.path().join("log"));
     let fails = |restore: &mut Restore| {
         history(restore)?;
-        restore.commit(Revision(5), vec![])
+        restore.commit(Revision(4), vec![])
     };
     assert!(matches!(restore(&config, AT, fails), Err(RestoreError::History(_))));
     assert!(!config.data_dir.exists());

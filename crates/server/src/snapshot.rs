@@ -74,7 +74,19 @@ pub(crate) fn chunks<'a>(
     if let Some(version) = &status.cluster_version {
         writer.cluster_version(version)?;
     }
-    writer.versions(|put| write_versions(view, sorted, put))?;
+    writer.versions(|put| {
+        let mut last = view.compacted().max(Revision::FIRST).0;
+        write_versions(view, sorted, &mut |version| {
+            last = last.max(version.revision.main);
+            put(version)
+        })?;
+        // The file has the revision of its last version. A transaction that deletes the key that it has created leaves none.
+        if last < view.revision().0 {
+            let revision = RevisionKey { main: view.revision().0, sub: 0, tombstone: false };
+            put(&Version { revision, encoded: Bytes::new() })?;
+        }
+        Ok::<_, SnapshotError>(())
+    })?;
     let mut leases = etcd::leases(view)?;
     // A client may choose a negative id. The file has them last.
     leases.sort_by_key(|(id, _)| id.0.cast_unsigned());
@@ -112,12 +124,14 @@ fn write_accounts(
     writer: &mut SnapshotWriter<BufWriter<ScratchFile<'_>>>,
     view: &View,
 ) -> Result<(), SnapshotError> {
-    let etcd::Accounts { enabled, revision, users, roles } = etcd::accounts(view)?;
-    let named =
-        |name: &Bytes, encoded: Vec<u8>| Named { name: name.clone(), encoded: encoded.into() };
-    let users = users.iter().map(|user| named(&user.name, user.encode_to_vec())).collect();
-    let roles = roles.iter().map(|role| named(&role.name, role.encode_to_vec())).collect();
-    Ok(writer.auth(&Auth { enabled, revision, users, roles })?)
+    let mut permissions = etcd::Permissions::default();
+    let (enabled, revision) = (permissions.is_enabled(view)?, permissions.revision(view)?);
+    writer.auth(&Auth { enabled, revision })?;
+    let named = |encoded: Vec<u8>, name: Bytes| Named { name, encoded: encoded.into() };
+    let users = etcd::users(view)?.map(|user| user.map(|u| named(u.encode_to_vec(), u.name)));
+    writer.users(users.map(|user| user.map_err(SnapshotError::from)))?;
+    let roles = etcd::roles(view)?.map(|role| role.map(|r| named(r.encode_to_vec(), r.name)));
+    writer.roles(roles.map(|role| role.map_err(SnapshotError::from)))
 }
 
 fn write_alarms(

@@ -50,7 +50,8 @@ impl Cluster {
         Self::spawn_as(program, members, change, |_| Ok(()))
     }
 
-    fn spawn_as(
+    /// Combines [`Cluster::spawn_with`] and [`Cluster::spawn_after`].
+    pub fn spawn_as(
         program: &Program,
         members: usize,
         mut change: impl FnMut(&mut Settings),

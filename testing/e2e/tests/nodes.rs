@@ -37,13 +37,7 @@ fn eventually(endpoints: &str, line: &str) -> Result<String> {
 }
 
 fn restore(backup: &Path, endpoints: &str) -> Result<String> {
-    let mut script = Command::new("sh");
-    output(
-        script
-            .arg(backup.join("restore.sh"))
-            .args(["--endpoints", endpoints])
-            .env("QUORATE", quorate()?.path),
-    )
+    run(endpoints, &format!("keyspace restore-all {}", backup.display()))
 }
 
 /// Whether the leaders of the serving nodes differ from their mean by at most 20 %, or by the rounding.

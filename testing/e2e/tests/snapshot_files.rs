@@ -357,11 +357,12 @@ fn snapshot_of_etcd_can_be_read() {
         assert!(snapshot.members_removed().expect("valid").is_empty());
         assert!(snapshot.cluster_version().expect("valid").is_some_and(|v| v.starts_with("3.")));
         assert_eq!(snapshot.alarms().expect("valid"), Vec::<Alarm>::new());
-        let auth = snapshot.auth().expect("valid");
-        assert_eq!((auth.enabled, auth.users.len(), auth.roles.len()), (false, 1, 1));
-        assert_eq!(
-            (&auth.users[0].name[..], &auth.roles[0].name[..]),
-            (&b"root"[..], &b"reader"[..])
+        assert!(!snapshot.auth().expect("valid").enabled);
+        assert!(
+            snapshot.users().expect("there").map(|user| user.expect("valid").name).eq(["root"])
+        );
+        assert!(
+            snapshot.roles().expect("there").map(|role| role.expect("valid").name).eq(["reader"])
         );
     }
 }

@@ -87,6 +87,8 @@ fn can_be_restored(snapshot: &Snapshot<Vec<u8>>) -> bool {
     all &= snapshot.meta().is_ok() && snapshot.members().is_ok() && snapshot.alarms().is_ok();
     all &= snapshot.members_removed().is_ok() && snapshot.cluster_version().is_ok();
     all &= snapshot.auth().is_ok();
+    all &= snapshot.users().is_ok_and(|mut users| users.all(|user| user.is_ok()));
+    all &= snapshot.roles().is_ok_and(|mut roles| roles.all(|role| role.is_ok()));
     if let Ok(revision) = snapshot.revision() {
         assert!(revision >= 1, "the first revision is 1");
     }

@@ -9,7 +9,7 @@
 //! - The result does not depend on how a stream is split.
 //! - The memory in use is limited by the length of the input, not by lengths that the input contains
 //!   ([`Target::memory`]).
-//! - Accepted data can be used. For example, an accepted state can be read, and an accepted log can be written and
+//! - Accepted data can be used. For example, a leader can write to an accepted state, and an accepted log can be written and
 //!   opened again.
 //!
 //! Each function is next to its decoder, in a module `fuzzing` that is only compiled with the feature of this name.
@@ -164,9 +164,9 @@ pub const TARGETS: &[Target] = &[
     },
     Target {
         name: "state_stream",
-        reads: "the state that a member sends to another one, with corrected checksums",
-        check: mvcc::fuzzing::state_stream,
-        samples: mvcc::fuzzing::state_stream_samples,
+        reads: "an imported state, with corrected checksums, which a leader then uses",
+        check: etcd::fuzzing::state_stream,
+        samples: etcd::fuzzing::state_stream_samples,
         has_checksums: false,
         memory: SERVED,
         bytes_max: 2_000,

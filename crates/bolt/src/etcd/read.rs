@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
+use sha2::{Digest as _, Sha256};
 
 use crate::read::{Entries, Entry, Limits, ReadAt, ReadError, Reader};
 
@@ -38,16 +39,12 @@ pub struct Named {
 }
 
 /// The stored configuration of authentication.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Auth {
     /// Whether authentication is enabled.
     pub enabled: bool,
     /// The revision of users and roles. 0 if authentication was never configured.
     pub revision: u64,
-    /// All users.
-    pub users: Vec<Named>,
-    /// All roles.
-    pub roles: Vec<Named>,
 }
 
 /// The values that `etcdutl snapshot status` prints.
@@ -197,14 +194,11 @@ impl<R: ReadAt> Snapshot<R> {
         self.collect("alarm", |key, _| Alarm::decode(key))
     }
 
-    /// Reads the configuration of authentication, with all users and roles.
+    /// Reads the configuration of authentication.
     ///
     /// # Errors
     /// [`SnapshotError`].
     pub fn auth(&self) -> Result<Auth, SnapshotError> {
-        let named = |name: &[u8], encoded: &Bytes| {
-            Some(Named { name: Bytes::copy_from_slice(name), encoded: encoded.clone() })
-        };
         let revision = match self.get("auth", "authRevision")? {
             None => 0,
             Some(value) => be_u64(&value).ok_or_else(|| malformed("auth", b"authRevision"))?,
@@ -212,9 +206,34 @@ impl<R: ReadAt> Snapshot<R> {
         Ok(Auth {
             enabled: self.get("auth", "authEnabled")?.is_some_and(|value| value[..] == [1]),
             revision,
-            users: self.collect("authUsers", named)?,
-            roles: self.collect("authRoles", named)?,
         })
+    }
+
+    /// Returns all users, in ascending order of their names.
+    ///
+    /// # Errors
+    /// [`SnapshotError`], also from the iterator.
+    pub fn users(
+        &self,
+    ) -> Result<impl Iterator<Item = Result<Named, SnapshotError>>, SnapshotError> {
+        self.named("authUsers")
+    }
+
+    /// Returns all roles, in ascending order of their names.
+    ///
+    /// # Errors
+    /// [`SnapshotError`], also from the iterator.
+    pub fn roles(
+        &self,
+    ) -> Result<impl Iterator<Item = Result<Named, SnapshotError>>, SnapshotError> {
+        self.named("authRoles")
+    }
+
+    fn named(
+        &self,
+        bucket: &'static str,
+    ) -> Result<impl Iterator<Item = Result<Named, SnapshotError>>, SnapshotError> {
+        Ok(self.pairs(bucket)?.map(|pair| pair.map(|(name, encoded)| Named { name, encoded })))
     }
 
     /// Computes what `etcdutl snapshot status` prints. Reads the whole database and checks every page.
@@ -245,16 +264,18 @@ impl<R: ReadAt> Snapshot<R> {
         })
     }
 
-    /// The number of keys that exist at the last revision.
+    /// The number of keys that exist at the last revision. Keeps only 16 bytes of a hash for each, because keys can be long.
     fn live_keys(&self) -> Result<u64, SnapshotError> {
-        let mut live: HashSet<Box<[u8]>> = HashSet::new();
+        let mut live = HashSet::new();
         for version in self.versions()? {
             let version = version?;
             let key = version.key().ok_or_else(|| malformed("key", &version.revision.encode()))?;
+            let mut hash = [0; 16];
+            hash.copy_from_slice(&Sha256::digest(key)[..16]);
             if version.revision.tombstone {
-                live.remove(key);
-            } else if !live.contains(key) {
-                live.insert(key.into());
+                live.remove(&hash);
+            } else {
+                live.insert(hash);
             }
         }
         Ok(live.len() as u64)

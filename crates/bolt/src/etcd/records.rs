@@ -177,7 +177,7 @@ impl Alarm {
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let [member_id, alarm] = ints(bytes)?;
-        Some(Self { member_id, alarm: i32::try_from(alarm).ok()? })
+        Some(Self { member_id, alarm: i32::try_from(alarm.cast_signed()).ok()? })
     }
 }
 

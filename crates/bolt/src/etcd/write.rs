@@ -6,7 +6,7 @@ use std::io::{Seek, Write};
 use crate::write::{BucketWriter, Summary, WriteError, Writer};
 
 use super::BUCKETS;
-use super::read::Auth;
+use super::read::{Auth, Named};
 use super::records::{Alarm, Lease, Member, RevisionKey, Version};
 
 /// The contents of the bucket `meta`.
@@ -154,7 +154,7 @@ impl<F: Write + Seek> SnapshotWriter<F> {
         self.bucket("alarm", |bucket| keys.iter().try_for_each(|alarm| bucket.put(alarm, b"")))
     }
 
-    /// Writes the buckets `auth`, `authUsers` and `authRoles`. Users and roles may be in any order.
+    /// Writes the bucket `auth`.
     ///
     /// # Errors
     /// [`WriteError`].
@@ -162,15 +162,45 @@ impl<F: Write + Seek> SnapshotWriter<F> {
         self.bucket("auth", |bucket| {
             bucket.put(b"authEnabled", &[auth.enabled.into()])?;
             bucket.put(b"authRevision", &auth.revision.to_be_bytes())
+        })
+    }
+
+    /// Writes the bucket `authUsers`. The users must be sorted by name.
+    ///
+    /// # Errors
+    /// [`WriteError`], or the first error of the iterator.
+    pub fn users<E: From<WriteError>>(
+        &mut self,
+        users: impl IntoIterator<Item = Result<Named, E>>,
+    ) -> Result<(), E> {
+        self.named("authUsers", users)
+    }
+
+    /// Writes the bucket `authRoles`. The roles must be sorted by name.
+    ///
+    /// # Errors
+    /// [`WriteError`], or the first error of the iterator.
+    pub fn roles<E: From<WriteError>>(
+        &mut self,
+        roles: impl IntoIterator<Item = Result<Named, E>>,
+    ) -> Result<(), E> {
+        self.named("authRoles", roles)
+    }
+
+    fn named<E: From<WriteError>>(
+        &mut self,
+        name: &'static str,
+        all: impl IntoIterator<Item = Result<Named, E>>,
+    ) -> Result<(), E> {
+        let mut outcome = Ok(());
+        self.bucket(name, |bucket| {
+            outcome = all.into_iter().try_for_each(|named| {
+                let Named { name, encoded } = named?;
+                Ok(bucket.put(&name, &encoded)?)
+            });
+            Ok(())
         })?;
-        for (name, all) in [("authUsers", &auth.users), ("authRoles", &auth.roles)] {
-            let mut all: Vec<_> = all.iter().collect();
-            all.sort_by(|a, b| a.name.cmp(&b.name));
-            self.bucket(name, |bucket| {
-                all.iter().try_for_each(|named| bucket.put(&named.name, &named.encoded))
-            })?;
-        }
-        Ok(())
+        outcome
     }
 
     /// Writes all other buckets as empty buckets, and completes the database. Returns the file, which was flushed but

@@ -8,6 +8,7 @@ use client::Client;
 use proto::quoratepb as pb;
 use tokio::task::JoinSet;
 
+use super::backup::restore_all::RestoreAllArgs;
 use super::{Cluster, backup, restore, waiting};
 use crate::exit::{Exit, Result};
 use crate::print::keyspace::{KeyspaceDetails, KeyspaceList};
@@ -65,7 +66,10 @@ pub(crate) enum KeyspaceCommand {
         #[command(flatten)]
         rules: RuleArgs,
     },
-    /// Save a snapshot of each keyspace, and a script that restores them
+    /// Save a snapshot and the settings of each keyspace
+    ///
+    /// If the command must leave out a keyspace, it saves the others, names it, and fails. `quorate keyspace restore-all`
+    /// restores the backup.
     Backup {
         /// A new or empty directory
         dir: PathBuf,
@@ -94,6 +98,7 @@ pub(crate) enum KeyspaceCommand {
         #[command(flatten)]
         settings: Settings,
     },
+    RestoreAll(RestoreAllArgs),
     /// Delete keyspaces with all their data
     Delete {
         /// The names of the keyspaces
@@ -200,6 +205,7 @@ impl KeyspaceCommand {
             }
             Self::Delete { names, yes } => return delete(client, names, yes).await,
             Self::Backup { dir } => return backup::run(client, &dir).await,
+            Self::RestoreAll(args) => return args.run(client).await,
             Self::Create { names, settings } => {
                 let request = settings.request(client, String::new(), None).await?;
                 let create = |name| {
@@ -312,7 +318,10 @@ fn is_confirmed(question: &str) -> Result<bool> {
 }
 
 /// A client that uses only nodes which pass the constraints, because the node that receives a snapshot stores it.
-async fn allowed_endpoints(client: &Client, request: &pb::KeyspaceCreateRequest) -> Result<Client> {
+pub(super) async fn allowed_endpoints(
+    client: &Client,
+    request: &pb::KeyspaceCreateRequest,
+) -> Result<Client> {
     let constraints = request.rules.clone().unwrap_or_default().constraints;
     if constraints.is_empty() {
         return Ok(client.clone());
@@ -347,13 +356,23 @@ async fn import(
     etcd::check_keyspace_name(&request.name).map_err(Exit::bad_args)?;
     let dir = tempfile::tempdir().map_err(Exit::io)?;
     let view = restore::temporarily(file, skip_hash_check, bump_revision, dir.path())?;
+    send(client, pb::KeyspaceImportRequest { create: Some(request), ..Default::default() }, &view)
+        .await
+}
+
+/// Imports a state. `first` is the first message without its chunk.
+pub(super) async fn send(
+    client: &Client,
+    mut first: pb::KeyspaceImportRequest,
+    view: &mvcc::View,
+) -> Result<pb::Keyspace> {
     let client = Client::new(client::Config {
         stream_queue_max: CHUNKS_QUEUE_LEN,
         ..client.config().clone()
     });
     let mut chunks = view.export().map(|chunk| chunk.map_err(Exit::io));
-    let import =
-        client.keyspace_import(request, chunks.next().transpose()?.unwrap_or_default()).await?;
+    first.chunk = chunks.next().transpose()?.unwrap_or_default();
+    let import = client.keyspace_import(&first).await?;
     let (mut sent, mut reported) = (0, Instant::now());
     for chunk in chunks {
         let chunk = chunk?;

@@ -1,42 +1,32 @@
 //! `snapshot restore`: creates the data directory of a member from a snapshot.
 //!
-//! A snapshot is an etcd database, which stores versions by revision. Quorate stores them by key. So this module reads
-//! the file once in order and writes the changes of each revision. It also passes the versions to an external sort,
-//! which returns them by key, newest first.
-//!
-//! Memory is limited to the buffer of the sort, the versions of one revision, and the ids of the leases. The disk needs
-//! three times the size of the file: for the file, the temporary data of the sort, and the restored state.
+//! A snapshot is an etcd database. [`history`] converts its versions, with a fixed amount of memory.
+//! The disk needs three times the size of the file: for the file, temporary data, and the restored state.
 //!
 //! As with etcdutl, the restored state contains all keys with their history, leases (each with its full time to live),
 //! users, roles and alarms. It does not contain the members and other data of the old cluster. The command line defines the new
 //! cluster.
-//!
-//! Quorate represents two cases differently than etcd:
-//!
-//! - If a transaction puts and deletes the same key, etcd stores two versions with the same revision. Quorate stores
-//!   only the deletion, or nothing if the key did not exist before.
-//! - After a restore with `--bump-revision`, etcd's database contains an empty version without a key at the new
-//!   revision. Quorate counts this revision, but stores no change.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod history;
+
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use bolt::etcd::{Auth, Digest, Named, Snapshot, VerifyError, Version};
-use bolt::sort::Sorter;
+use bolt::etcd::{Auth, Digest, Named, Snapshot, SnapshotError, VerifyError};
 use bytes::Bytes;
-use mvcc::{LeaseId, Record, Revision, version_place};
+use mvcc::{LeaseId, Revision};
 use node::{Restore, RestoredRevisions};
-use prost::Message as _;
+use proto::authpb;
 
 use crate::exit::{Exit, Result};
 use crate::print::{print_text, text};
 use crate::start::config::Defaults;
 use crate::start::{Flags, StartConfig, node_config};
 
-/// The size of the buffer in which versions are sorted.
-const SORT_BYTES: usize = 64 << 20;
+/// The highest revision after `--bump-revision`. The backups of the new cluster must stay below the limit for imports.
+const BUMPED_REVISION_MAX: i64 = etcd::IMPORTED_REVISION_MAX - (1 << 60);
 /// How often the command prints its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -99,7 +89,8 @@ impl RestoreArgs {
         }
         let config = StartConfig::new(&self.flags(), Defaults::Quorate)?;
         let backup = Backup::open(&self.file, self.skip_hash_check)?;
-        for user in backup.accounts()?.users {
+        for user in backup.snapshot.users().map_err(|e| backup.failed(&e))? {
+            let user = backup.account(user, |user: &authpb::User| &user.name)?;
             let name = String::from_utf8_lossy(&user.name);
             etcd::check_password_cost(&user.password, self.bcrypt_cost_max)
                 .map_err(|error| Exit::failed(format!("user {name}: {error}")))?;
@@ -107,7 +98,7 @@ impl RestoreArgs {
         let revisions = backup.revisions(self.bump_revision)?;
         let mut report = Report::default();
         let identity = node::restore(&node_config(&config), revisions, |restore| {
-            backup.fill(restore, &mut report)
+            backup.fill(restore, revisions, &mut report)
         })?;
         print_text(&format!(
             "Restored {} versions of keys up to revision {}, and {} leases, to {}\n\
@@ -147,8 +138,17 @@ pub(super) fn temporarily(
     dir: &Path,
 ) -> Result<mvcc::View> {
     let backup = Backup::open(file, skip_hash_check)?;
-    let fill = |restore: &mut Restore| backup.fill(restore, &mut Report::default());
-    node::restore_temporarily(dir, backup.revisions(bump_revision)?, fill)
+    let revisions = backup.revisions(bump_revision)?;
+    let fill = |restore: &mut Restore| backup.fill(restore, revisions, &mut Report::default());
+    node::restore_temporarily(dir, revisions, fill)
+}
+
+/// Verifies the checksum of a snapshot, and returns its revision.
+///
+/// # Errors
+/// If the snapshot is damaged, or cannot be read.
+pub(super) fn verified_revision(file: &Path) -> Result<i64> {
+    Ok(Backup::open(file, false)?.revisions(0)?.revision.0)
 }
 
 /// The number of restored objects.
@@ -205,169 +205,72 @@ impl Backup {
         let compacted = meta.finished_compact.max(meta.scheduled_compact).unwrap_or(0);
         let last = self.snapshot.revision().map_err(|e| self.failed(&e))?.max(compacted);
         let bumped = i64::try_from(bump).ok().and_then(|bump| last.checked_add(bump));
-        let revision = bumped.ok_or_else(|| Exit::bad_args("--bump-revision is too large"))?;
+        let revision = bumped.filter(|&bumped| bump == 0 || bumped <= BUMPED_REVISION_MAX);
+        let revision = revision.ok_or_else(|| {
+            Exit::bad_args(format!(
+                "--bump-revision is too large: the new revision can be at most {BUMPED_REVISION_MAX}"
+            ))
+        })?;
         let compacted = if bump > 0 { revision } else { compacted };
         Ok(RestoredRevisions { revision: Revision(revision), compacted: Revision(compacted) })
     }
 
-    fn accounts(&self) -> Result<etcd::Accounts> {
-        fn decode<M: prost::Message + Default>(
-            all: Vec<Named>,
-        ) -> std::result::Result<Vec<M>, String> {
-            let decode = |Named { name, encoded }| {
-                M::decode(encoded)
-                    .map_err(|error| format!("invalid user or role {name:?}: {error}"))
-            };
-            all.into_iter().map(decode).collect()
-        }
-        let Auth { enabled, revision, users, roles } =
-            self.snapshot.auth().map_err(|e| self.failed(&e))?;
-        let users = decode(users).map_err(|e| self.failed(&e))?;
-        let roles = decode(roles).map_err(|e| self.failed(&e))?;
-        Ok(etcd::Accounts { enabled, revision, users, roles })
-    }
-
-    fn fill(&self, restore: &mut Restore, report: &mut Report) -> Result<()> {
+    fn fill(
+        &self,
+        restore: &mut Restore,
+        revisions: RestoredRevisions,
+        report: &mut Report,
+    ) -> Result<()> {
         for lease in self.snapshot.leases().map_err(|e| self.failed(&e))? {
             let lease = lease.map_err(|e| self.failed(&e))?;
             restore.lease(LeaseId(lease.id), lease.ttl_s)?;
             report.leases += 1;
         }
-        for alarm in self.snapshot.alarms().map_err(|e| self.failed(&e))? {
-            restore.alarm(alarm.alarm, alarm.member_id)?;
+        // The file can contain one alarm in several encodings.
+        let alarms = self.snapshot.alarms().map_err(|e| self.failed(&e))?.into_iter();
+        let alarms = alarms.map(|alarm| etcd::restore::alarm_row(alarm.alarm, alarm.member_id));
+        alarms.collect::<BTreeSet<_>>().into_iter().try_for_each(|row| restore.row(row))?;
+        self.fill_accounts(restore)?;
+        let versions = self.snapshot.versions().map_err(|e| self.failed(&e))?;
+        let versions = versions.map(|version| version.map_err(|e| self.failed(&e)));
+        report.versions = history::convert(versions, self.bytes, revisions.compacted, restore)?;
+        Ok(())
+    }
+
+    fn fill_accounts(&self, restore: &mut Restore) -> Result<()> {
+        let Auth { enabled, revision } = self.snapshot.auth().map_err(|e| self.failed(&e))?;
+        restore.row(etcd::restore::auth_row(enabled, revision))?;
+        let (mut users, mut roles) = (0, 0);
+        for user in self.snapshot.users().map_err(|e| self.failed(&e))? {
+            let user = self.account(user, |user: &authpb::User| &user.name)?;
+            restore.row(etcd::restore::user_row(&user))?;
+            users += 1;
         }
-        let accounts = self.accounts()?;
-        restore.accounts(&accounts)?;
-        if !accounts.users.is_empty() {
-            let state = if accounts.enabled { "enabled" } else { "disabled" };
-            let (users, roles) = (accounts.users.len(), accounts.roles.len());
+        for role in self.snapshot.roles().map_err(|e| self.failed(&e))? {
+            let role = self.account(role, |role: &authpb::Role| &role.name)?;
+            restore.row(etcd::restore::role_row(&role))?;
+            roles += 1;
+        }
+        if users > 0 {
+            let state = if enabled { "enabled" } else { "disabled" };
             eprintln!(
                 "The snapshot has {users} users and {roles} roles. Authentication is {state}"
             );
         }
-        let scratch = restore.scratch_dir().to_owned();
-        let mut sorter = Sorter::new(SORT_BYTES, || tempfile::tempfile_in(&scratch));
-        let mut progress = Progress::new("read", self.bytes);
-        let mut sorted_bytes = 0;
-        let mut revision = PerRevision::default();
-        for version in self.snapshot.versions().map_err(|e| self.failed(&e))? {
-            let version = version.map_err(|e| self.failed(&e))?;
-            progress.add(version.encoded.len() as u64);
-            if version.revision.main != revision.main {
-                sorted_bytes += revision.take(restore, &mut sorter)?;
-                revision.main = version.revision.main;
-            }
-            revision.operation(&version).map_err(|e| self.failed(&e))?;
-        }
-        sorted_bytes += revision.take(restore, &mut sorter)?;
-        let mut progress = Progress::new("written", sorted_bytes);
-        for pair in sorter.finish().map_err(sort_error)? {
-            let (place, encoded) = pair.map_err(sort_error)?;
-            progress.add((place.len() + encoded.len()) as u64);
-            // A record is never empty, so an empty value marks a deletion.
-            let encoded = Some(encoded).filter(|encoded| !encoded.is_empty()).map(Bytes::from);
-            report.versions += 1;
-            restore.version(place.into(), encoded)?;
-        }
-        Ok(())
-    }
-}
-
-fn sort_error(error: std::io::Error) -> Exit {
-    Exit::io(format!("cannot sort the history in the data directory: {error}"))
-}
-
-/// A put or a deletion.
-#[derive(Debug, Clone, PartialEq)]
-struct Operation {
-    key: Bytes,
-    /// `None` for a deletion.
-    record: Option<Record>,
-    /// Whether this is the last operation on its key in this revision.
-    is_last: bool,
-}
-
-/// The operations of one revision, in order.
-#[derive(Debug, Default)]
-struct PerRevision {
-    main: i64,
-    operations: Vec<Operation>,
-}
-
-impl PerRevision {
-    fn operation(&mut self, version: &Version) -> std::result::Result<(), String> {
-        let bad = |error: &dyn std::fmt::Display| {
-            format!("revision {}: invalid version: {error}", version.revision.main)
-        };
-        let (key, record) = if version.revision.tombstone {
-            let gone = proto::mvccpb::KeyValue::decode(version.encoded.clone());
-            (gone.map_err(|error| bad(&error))?.key, None)
-        } else if version.encoded.is_empty() {
-            return Ok(());
-        } else {
-            let record = Record::decode(version.encoded.clone()).map_err(|error| bad(&error))?;
-            (record.key(), Some(record))
-        };
-        self.operations.push(Operation { key, record, is_last: true });
         Ok(())
     }
 
-    /// Writes the changes of this revision, and passes its versions to the sort. Returns the number of bytes passed.
-    /// Does nothing before the first revision.
-    fn take<M: FnMut() -> std::io::Result<File>>(
-        &mut self,
-        restore: &mut Restore,
-        sorter: &mut Sorter<File, M>,
-    ) -> Result<u64> {
-        if self.main == 0 {
-            return Ok(0);
-        }
-        let operations = without_replaced_operations(std::mem::take(&mut self.operations));
-        let revision = Revision(self.main);
-        let mut bytes = 0;
-        for operation in operations.iter().filter(|operation| operation.is_last) {
-            let place = version_place(&operation.key, revision);
-            let encoded = operation.record.as_ref().map_or(&[][..], |record| &record.encoded);
-            sorter.push(&place, encoded).map_err(sort_error)?;
-            bytes += (place.len() + encoded.len()) as u64;
-        }
-        let changes = operations.into_iter().map(|o| (o.key, o.record.is_none())).collect();
-        restore.commit(revision, changes)?;
-        Ok(bytes)
+    /// Decodes a user or a role.
+    fn account<M: prost::Message + Default>(
+        &self,
+        entry: std::result::Result<Named, SnapshotError>,
+        name_of: fn(&M) -> &Bytes,
+    ) -> Result<M> {
+        let Named { name, encoded } = entry.map_err(|e| self.failed(&e))?;
+        M::decode(encoded).ok().filter(|account| *name_of(account) == name).ok_or_else(|| {
+            self.failed(&format!("the user or role {} is malformed", mvcc::shown_key(&name)))
+        })
     }
-}
-
-/// Removes puts that a later operation of the same revision replaces, and deletions of keys that this revision has
-/// created. Marks the last operation on each key.
-fn without_replaced_operations(mut operations: Vec<Operation>) -> Vec<Operation> {
-    if operations.len() <= 1 {
-        return operations;
-    }
-    let mut last = BTreeMap::new();
-    for (at, operation) in operations.iter().enumerate() {
-        last.insert(operation.key.clone(), at);
-    }
-    let (mut deleted, mut created_and_deleted) = (BTreeSet::new(), BTreeSet::new());
-    let mut at = 0;
-    operations.retain_mut(|operation| {
-        operation.is_last = last.get(&operation.key) == Some(&at);
-        at += 1;
-        match &operation.record {
-            Some(record) if !operation.is_last => {
-                if record.version == 1 && !deleted.contains(&operation.key) {
-                    created_and_deleted.insert(operation.key.clone());
-                }
-                false
-            }
-            Some(_) => true,
-            None if created_and_deleted.remove(&operation.key) => false,
-            None => {
-                deleted.insert(operation.key.clone());
-                true
-            }
-        }
-    });
-    operations
 }
 
 /// Prints the progress to stderr.
@@ -391,46 +294,5 @@ impl Progress {
         self.next = Instant::now() + PROGRESS_INTERVAL;
         let percent = (u128::from(self.done) * 100 / u128::from(self.total)).min(100);
         eprintln!("{}: {percent} % of {}", self.what, text::size(self.total));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn put(key: &'static str, version: i64) -> Operation {
-        let record = Record::new(key.as_bytes(), Revision(3), Revision(7), version, b"v", None);
-        Operation { key: key.into(), record: Some(record), is_last: true }
-    }
-
-    fn delete(key: &'static str) -> Operation {
-        Operation { key: key.into(), record: None, is_last: true }
-    }
-
-    fn not_last(operation: Operation) -> Operation {
-        Operation { is_last: false, ..operation }
-    }
-
-    #[test]
-    fn only_the_last_operation_on_a_key_is_stored() {
-        let plain = vec![put("a", 1), put("b", 2), delete("c")];
-        assert_eq!(without_replaced_operations(plain.clone()), plain);
-        assert_eq!(without_replaced_operations(vec![]), []);
-        // Put, then deleted: only the deletion remains, or nothing if the key did not exist before.
-        assert_eq!(without_replaced_operations(vec![put("a", 2), delete("a")]), [delete("a")]);
-        assert_eq!(
-            without_replaced_operations(vec![put("a", 1), delete("a"), put("b", 1)]),
-            [put("b", 1)]
-        );
-        // Deleted, then put or deleted again: all operations are reported, but only the last is stored.
-        let again = vec![delete("a"), put("a", 1)];
-        assert_eq!(without_replaced_operations(again), [not_last(delete("a")), put("a", 1)]);
-        let twice = vec![delete("a"), delete("b"), delete("a")];
-        assert_eq!(
-            without_replaced_operations(twice),
-            [not_last(delete("a")), delete("b"), delete("a")]
-        );
-        let thrice = vec![delete("a"), put("a", 1), delete("a")];
-        assert_eq!(without_replaced_operations(thrice), [not_last(delete("a")), delete("a")]);
     }
 }

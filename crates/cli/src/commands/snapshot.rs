@@ -37,7 +37,7 @@ pub(crate) enum SnapshotCommand {
     ///
     /// The new cluster has the keys, history, leases and alarms of the snapshot, but new members. Run this command for
     /// each member, with the same file and its own --name and --initial-advertise-peer-urls. Then start the members
-    /// with the same options.
+    /// with the same options. With TLS, use https in the URLs; only `quorate start` needs the certificates.
     #[command(after_help = "\
 Examples:
   A cluster with one member:

@@ -200,6 +200,25 @@ fn counts(state: &Draft<'_>) -> Result<Counts, Error> {
     decode(state.meta_get(meta::KEYSPACE_COUNTS)?.unwrap_or_default())
 }
 
+/// Checks that the rows of an imported list agree with each other.
+pub(crate) fn check_list(view: &View) -> Result<(), Error> {
+    let state = Draft::new(view, None);
+    let (Counts { created, existing }, all) = (counts(&state)?, all(&state)?);
+    let has_room = |number: u64| number <= mvcc::NUMBER_MAX.cast_unsigned();
+    let names = state.meta_rows(meta::KEYSPACE_NAMES)?.count();
+    let mut is_valid = has_room(created) && existing == all.len() as u64 && names == all.len();
+    for keyspace in &all {
+        let Placement { generation, created: replicas, founders, .. } = keyspace.placement;
+        is_valid = is_valid
+            && (FIRST_ID..FIRST_ID + created).contains(&keyspace.id)
+            && by_name(&state, &keyspace.name)?.as_ref() == Some(keyspace)
+            && has_room(generation.max(replicas))
+            && founders <= placement::REPLICAS_MAX.into()
+            && keyspace.placement.replicas.iter().all(|replica| replica.id != 0);
+    }
+    if is_valid { Ok(()) } else { Err(Error::Storage("invalid list of keyspaces".to_owned())) }
+}
+
 /// Whether the list has any keyspace.
 pub(crate) fn exist(state: &Draft<'_>) -> Result<bool, Error> {
     Ok(counts(state)?.existing > 0)

@@ -228,7 +228,9 @@ impl Simulation {
         for _ in 0..self.random.below(3) {
             let key = self.key();
             let times = 1 + self.random.below(2);
-            deletes.extend(std::iter::repeat_n(key, times));
+            if !deletes.contains(&key) {
+                deletes.extend(std::iter::repeat_n(key, times));
+            }
         }
         for _ in 0..self.random.below(3) {
             let value = Bytes::from(batch.index.to_string());

@@ -78,8 +78,8 @@ use prost::Message as _;
 use raft::{AfterSync, FetchId, LogIndex, Membership, SnapshotOutcome, Stopped};
 use store::{NodeId, RangeId, RangeMap, RangePriority, RangeSet, Store, WriteId};
 
-pub(crate) use apply::membership_row;
 pub use apply::stored_membership;
+pub(crate) use apply::{MEMBERSHIP_ROW, membership_row};
 pub use checkpoints::CheckpointConfig;
 pub use config::{CoreConfig, Reads};
 pub use incoming::ImportTarget;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use etcd::{
     Caller, Command, Error, Keyspace, KeyspaceAction, KeyspaceChange, KeyspacePhase, Keyspaces,
-    Request,
+    Origin, Request,
 };
 use mvcc::View;
 use placement::{Disk, Duty, Node};
@@ -194,7 +194,7 @@ impl Handle {
         let (action, node) = (KeyspaceAction::Begin.into(), self.member_id());
         let keyspace = self.add_keyspace(caller, KeyspaceChange { action, node, ..change }).await?;
         let name = &keyspace.name;
-        if keyspace.phase() == KeyspacePhase::Ready {
+        if keyspace.phase() != KeyspacePhase::Loading || keyspace.placement.on(node).is_none() {
             // Another administrator has replaced it meanwhile.
             return Err(Error::KeyspaceExists.into());
         }
@@ -231,17 +231,16 @@ impl Handle {
             Access::Root(hash) => hash,
         };
         let execute = |request| self.execute_as(Command { caller: Caller::Member, request });
-        let mut add = pb::AuthUserAddRequest { name: "root".into(), ..Default::default() };
-        add.hashed_password.clone_from(&hashed_password);
-        if let Err(error) = execute(Request::UserAdd(add)).await {
-            if error != Error::UserAlreadyExist {
-                return Err(error);
-            }
-            let name = "root".into();
-            let change =
-                pb::AuthUserChangePasswordRequest { name, hashed_password, ..Default::default() };
-            execute(Request::UserChangePassword(change)).await?;
+        // etcd's calls cannot give a password to a user that was created without one, so a new user replaces it.
+        execute(Request::AuthDisable(pb::AuthDisableRequest {})).await?;
+        match execute(Request::UserDelete(pb::AuthUserDeleteRequest { name: "root".into() })).await
+        {
+            Ok(_) | Err(Error::UserNotFound) => {}
+            Err(error) => return Err(error),
         }
+        let name = "root".into();
+        let add = pb::AuthUserAddRequest { name, hashed_password, ..Default::default() };
+        execute(Request::UserAdd(add)).await?;
         let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
         execute(Request::UserGrantRole(grant)).await?;
         execute(Request::AuthEnable(pb::AuthEnableRequest {})).await.map(drop)
@@ -255,11 +254,11 @@ impl Handle {
             let target = target.blocking_recv().ok().flatten().ok_or(Error::KeyspaceNotFound)?;
             let loaded = match content {
                 Content::Empty => unreachable!("an empty keyspace has nothing to load"),
-                Content::Chunks(mut chunks) => load(target, &mut chunks, &*pacer),
+                Content::Chunks(mut chunks) => load(target, &mut chunks, Origin::Outside, &*pacer),
                 Content::Copy(view) => {
                     let failed = |error: mvcc::ReadError| Error::Storage(error.to_string());
                     let mut chunks = view.export().map(|chunk| chunk.map_err(failed));
-                    load(target, &mut chunks, &*pacer)
+                    load(target, &mut chunks, Origin::Cluster, &*pacer)
                 }
             };
             inbox.input(Input::LoadEnded(range));

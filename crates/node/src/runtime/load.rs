@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd::{Error, Machine};
+use etcd::{Error, Machine, Origin, StateError};
 use mvcc::ImportError;
 use mvcc::engine::EngineError;
 use raft::{Membership, ReplicaId};
@@ -43,11 +43,21 @@ impl From<ImportError> for LoadError {
     }
 }
 
+impl From<StateError> for LoadError {
+    fn from(error: StateError) -> Self {
+        match error {
+            StateError::Read(error) => Error::from(error).into(),
+            error => Self::Invalid(error.to_string()),
+        }
+    }
+}
+
 /// Writes an [exported](mvcc::View::export) state, and makes it the state of a range with a single replica. The state is
 /// durable when this function returns.
 pub(crate) fn load(
     target: ImportTarget<Engine>,
     chunks: &mut dyn Iterator<Item = Result<Bytes, Error>>,
+    origin: Origin,
     pacer: &dyn storage::Pacer,
 ) -> Result<(), LoadError> {
     let mut import = mvcc::Import::begin(target.partition, target.limits);
@@ -68,6 +78,7 @@ pub(crate) fn load(
     machine
         .apply_with(Duration::ZERO, index, term, &machine.detach(term)?, Some(row))
         .map_err(|error| LoadError::Invalid(error.to_string()))?;
+    crate::check_imported(&machine.view(), false, origin, &|| pacer.pause())?;
     let job = machine.state_mut().freeze().expect("the state has a new entry");
     job.in_one_write().run()?;
     Ok(())

@@ -22,7 +22,6 @@
 //! the new cluster without restoring its data, its log is shorter than the others, and it receives their state. With
 //! the same position it would be mistaken for an up-to-date member.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -81,6 +80,9 @@ pub enum RestoreError {
     /// The history is invalid or could not be written.
     #[error(transparent)]
     History(#[from] ImportError),
+    /// The leases, users or alarms are invalid.
+    #[error(transparent)]
+    State(#[from] etcd::StateError),
     /// An error of the log.
     #[error("the log cannot be created: {0}")]
     Log(String),
@@ -114,10 +116,9 @@ pub struct RestoredRevisions {
     pub compacted: Revision,
 }
 
-/// Writes a restored state. Leases must come first, then the changes of each revision, then the versions.
+/// Writes a restored state. Its parts may come in any order.
 pub struct Restore {
     load: Load<Partition<Engine>>,
-    leases: BTreeSet<LeaseId>,
     scratch: PathBuf,
 }
 
@@ -135,15 +136,19 @@ impl Restore {
         let limits = mvcc::Limits { import_write_bytes: WRITE_BYTES, ..mvcc::Limits::default() };
         let load =
             Load::begin(Arc::new(Partition::new(engine, partition)), limits, revision, compacted)?;
-        let mut restore = Restore { load, leases: BTreeSet::new(), scratch: scratch.to_owned() };
+        let mut restore = Restore { load, scratch: scratch.to_owned() };
         if compacted > Revision(0) {
             restore.row(etcd::restore::compacted_row(compacted))?;
         }
         Ok(restore)
     }
 
-    fn finish(self) -> Result<mvcc::State<Partition<Engine>>, RestoreError> {
-        Ok(self.load.finish(AppliedMark { index: POSITION.index.0, term: POSITION.term.0 })?)
+    /// Completes and checks the state.
+    fn finish(self, is_system_range: bool) -> Result<mvcc::View, RestoreError> {
+        let applied = AppliedMark { index: POSITION.index.0, term: POSITION.term.0 };
+        let view = self.load.finish(applied)?.view();
+        crate::check_imported(&view, is_system_range, etcd::Origin::Outside, &|| {})?;
+        Ok(view)
     }
 
     /// Writes a lease with its granted time to live in seconds.
@@ -151,24 +156,7 @@ impl Restore {
     /// # Errors
     /// Returns an error if the lease cannot be written.
     pub fn lease(&mut self, id: LeaseId, ttl_s: i64) -> Result<(), RestoreError> {
-        self.leases.insert(id);
         self.row(etcd::restore::lease_row(id, ttl_s))
-    }
-
-    /// Writes an active alarm of a member.
-    ///
-    /// # Errors
-    /// Returns an error if the alarm cannot be written.
-    pub fn alarm(&mut self, kind: i32, member: u64) -> Result<(), RestoreError> {
-        self.row(etcd::restore::alarm_row(kind, member))
-    }
-
-    /// Writes all users and roles.
-    ///
-    /// # Errors
-    /// Returns an error if they cannot be written.
-    pub fn accounts(&mut self, accounts: &etcd::Accounts) -> Result<(), RestoreError> {
-        etcd::restore::account_rows(accounts).into_iter().try_for_each(|row| self.row(row))
     }
 
     /// Writes the changes of one revision: see [`Load::commit`].
@@ -183,13 +171,13 @@ impl Restore {
         Ok(self.load.commit(revision, changes)?)
     }
 
-    /// Writes the next version: see [`Load::version`]. Attaches an existing key to its lease if the lease exists.
+    /// Writes the next version: see [`Load::version`]. Attaches an existing key to its lease.
     ///
     /// # Errors
     /// Returns the errors of [`Load::version`].
     pub fn version(&mut self, place: Bytes, encoded: Option<Bytes>) -> Result<(), RestoreError> {
         let Some(live) = self.load.version(place, encoded)? else { return Ok(()) };
-        match live.lease.filter(|lease| self.leases.contains(lease)) {
+        match live.lease {
             Some(lease) => self.row(etcd::restore::attached_row(lease, &live.key())),
             None => Ok(()),
         }
@@ -201,7 +189,11 @@ impl Restore {
         &self.scratch
     }
 
-    fn row(&mut self, (key, value): etcd::restore::Row) -> Result<(), RestoreError> {
+    /// Writes a row of an alarm, a user or a role, from [`etcd::restore`]. Each row may only be written once.
+    ///
+    /// # Errors
+    /// Returns an error if the row cannot be written.
+    pub fn row(&mut self, (key, value): etcd::restore::Row) -> Result<(), RestoreError> {
         Ok(self.load.meta(&key, value)?)
     }
 }
@@ -216,7 +208,7 @@ pub fn restore<X: From<RestoreError>>(
     revisions: RestoredRevisions,
     fill: impl FnOnce(&mut Restore) -> Result<(), X>,
 ) -> Result<Identity, X> {
-    config.validate().map_err(RestoreError::Config)?;
+    config.validate_initial_cluster().map_err(RestoreError::Config)?;
     let existed = is_free(&config.data_dir, "the data directory")?;
     if let Some(log_dir) = &config.log_dir {
         is_free(log_dir, "the directory of the log")?;
@@ -245,7 +237,7 @@ pub fn restore_temporarily<X: From<RestoreError>>(
 ) -> Result<mvcc::View, X> {
     let mut restore = Restore::begin(&dir.join("state"), dir, revisions)?;
     fill(&mut restore)?;
-    Ok(restore.finish()?.view())
+    Ok(restore.finish(false)?)
 }
 
 /// Checks that the directory is empty or does not exist. Returns whether it exists.
@@ -303,7 +295,7 @@ impl Building {
         config: &Config,
         data: &mut DataDir<RealDisk>,
     ) -> Result<Identity, RestoreError> {
-        drop(self.restore.finish()?);
+        drop(self.restore.finish(true)?);
         start::make_log(config, data, self.identity)?;
         data.claim(self.identity)?;
         fs::remove_file(&self.mark).map_err(io_error(&self.mark))?;

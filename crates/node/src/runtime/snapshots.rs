@@ -18,7 +18,7 @@ use net::Stream;
 use prost::Message as _;
 use raft::{Body, LogPosition, SnapshotOutcome};
 use storage::Pacer;
-use store::NodeId;
+use store::{NodeId, RangeId};
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -163,7 +163,8 @@ impl Receiving {
         let target = offer.blocking_recv().ok().flatten();
         let target =
             target.ok_or("this member receives other snapshots, or has no replica of the range")?;
-        let state = guard::caught(|| self.runtime.block_on(import(&mut socket, target, position)));
+        let state =
+            guard::caught(|| self.runtime.block_on(import(&mut socket, target, range, position)));
         let state =
             state.flatten().inspect_err(|_| self.inbox.input(Input::ImportFailed(range)))?;
         self.metrics.snapshots_received.inc();
@@ -181,6 +182,7 @@ fn text(error: impl std::fmt::Display) -> String {
 async fn import(
     socket: &mut Stream,
     target: ImportTarget<Engine>,
+    range: RangeId,
     position: LogPosition,
 ) -> Result<Box<mvcc::State<Partition<Engine>>>, String> {
     let mut import = mvcc::Import::begin(target.partition, target.limits);
@@ -196,6 +198,9 @@ async fn import(
     if LogPosition::new(applied.index, applied.term) != position {
         return Err(format!("the message has the position {position}, the state {applied:?}"));
     }
+    let is_system_range = range == RangeId::FIRST;
+    crate::check_imported(&state.view(), is_system_range, etcd::Origin::Cluster, &|| {})
+        .map_err(text)?;
     frame::write(socket, b"taken").await.map_err(text)?;
     socket.flush().await.map_err(text)?;
     Ok(Box::new(state))

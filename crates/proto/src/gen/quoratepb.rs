@@ -107,6 +107,9 @@ pub struct KeyspaceImportRequest {
     /// The next part of a state, in the format in which members send snapshots to each other. An empty part ends the state.
     #[prost(bytes = "bytes", tag = "2")]
     pub chunk: ::prost::bytes::Bytes,
+    /// Replaces a keyspace with this name that is not ready, and ends its copy or import. Only the first message has this field.
+    #[prost(bool, tag = "3")]
+    pub replace_incomplete: bool,
 }
 /// Names a keyspace.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

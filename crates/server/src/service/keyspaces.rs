@@ -156,6 +156,9 @@ pub(crate) async fn import<B: Backend>(
         return Err(Status::new(Code::FailedPrecondition, text));
     }
     let access = access(&context, &request).await?;
+    if first.replace_incomplete {
+        remove_incomplete(&member, caller.clone(), &request.name).await?;
+    }
     let (sender, mut chunks) = mpsc::channel::<Bytes>(CHUNKS_QUEUE_LEN);
     let receive = async {
         let (sender, mut chunk) = (sender, first.chunk);
@@ -175,6 +178,19 @@ pub(crate) async fn import<B: Backend>(
     let ((), created) = tokio::try_join!(receive, loading)?;
     responses.send(context.encode(&created)?).await;
     Ok(())
+}
+
+/// Deletes the keyspace with this name, unless it is ready by the time that the leader decides.
+async fn remove_incomplete(member: &Handle, caller: Caller, name: &str) -> Result<(), Status> {
+    let found = Keyspaces(&member.view()).by_name(name)?;
+    let Some(found) = found.filter(|found| found.phase() != KeyspacePhase::Ready) else {
+        return Ok(());
+    };
+    let abort = KeyspaceChange { id: found.id, ..KeyspaceChange::new(KeyspaceAction::Abort, name) };
+    match member.change_keyspace(caller, abort).await {
+        Ok(()) | Err(Error::KeyspaceNotFound) => Ok(()),
+        Err(error) => Err(with_name(error, name)),
+    }
 }
 
 /// Runs a copy or an import in a task of its own, so that it is completed or undone even if the client disconnects.

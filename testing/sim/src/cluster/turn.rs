@@ -583,6 +583,9 @@ impl Cluster {
             Ok(state) => state,
             Err(error) => return self.import_fails(to, out.range, &error),
         };
+        let is_system_range = out.range == RangeId::FIRST;
+        node::check_imported(&state.view(), is_system_range, etcd::Origin::Cluster, &|| {})
+            .map_err(|error| broken(error.to_string()))?;
         self.tally.count("snapshot received");
         self.trace.story(
             self.now,

@@ -107,28 +107,20 @@ pub fn login(view: &View, name: &str) -> Result<Login, Error> {
     }
 }
 
-/// All users and roles, as a snapshot of etcd contains them.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Accounts {
-    /// Whether authentication is enabled.
-    pub enabled: bool,
-    /// The auth revision.
-    pub revision: u64,
-    /// The users, sorted by name.
-    pub users: Vec<authpb::User>,
-    /// The roles, sorted by name.
-    pub roles: Vec<authpb::Role>,
-}
-
-/// Reads all users and roles. The result does not contain the key of the simple tokens.
+/// Reads the users as a snapshot of etcd contains them, one at a time, in the order of their names.
 ///
 /// # Errors
-/// If the state cannot be read.
-pub fn accounts(view: &View) -> Result<Accounts, Error> {
-    let state = Draft::new(view, None);
-    let AuthRow { enabled, revision, .. } = auth_row(&state)?;
-    let (users, roles) = (all(&state, meta::USERS)?, all(&state, meta::ROLES)?);
-    Ok(Accounts { enabled, revision, users, roles })
+/// If the state cannot be read. Also from the iterator.
+pub fn users(view: &View) -> Result<impl Iterator<Item = Result<authpb::User, Error>>, Error> {
+    Ok(view.meta_scan(meta::USERS)?.map(|row| decode(row?.1)))
+}
+
+/// Like [`users`], for the roles.
+///
+/// # Errors
+/// If the state cannot be read. Also from the iterator.
+pub fn roles(view: &View) -> Result<impl Iterator<Item = Result<authpb::Role, Error>>, Error> {
+    Ok(view.meta_scan(meta::ROLES)?.map(|row| decode(row?.1)))
 }
 
 fn decode<M: Message + Default>(row: Bytes) -> Result<M, Error> {

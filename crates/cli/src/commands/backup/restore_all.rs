@@ -1,0 +1,178 @@
+//! `quorate keyspace restore-all`: creates the keyspaces of a backup that a cluster lacks.
+//!
+//! The command keeps no record of its progress. It compares each keyspace with the backup, so it can be repeated after any
+//! failure:
+//!
+//! | in the cluster | action |
+//! |---|---|
+//! | absent | restores it |
+//! | incomplete | replaces it. No client has used it; the cluster refuses the replacement if it has become ready meanwhile |
+//! | ready, at the revision of the backup or later | keeps it |
+//! | ready, but at an earlier revision or without a replica that responds | keeps it, and counts it as missing |
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use client::Client;
+use etcd::DEFAULT_KEYSPACE;
+use proto::quoratepb as pb;
+
+use super::manifest::{Content, Entry, Manifest, snapshot_file};
+use super::{ATTEMPTS, is_not_found};
+use crate::commands::keyspace::{allowed_endpoints, send};
+use crate::commands::restore;
+use crate::exit::{Exit, Result};
+use crate::print::print_text;
+
+/// How often the command asks for a keyspace that has no leader.
+const POLL: Duration = Duration::from_millis(250);
+
+/// Restore all keyspaces of a backup that the cluster does not have
+///
+/// Each keyspace gets its data, users, quota, rate limit and rules. The command continues after an error, and succeeds only
+/// if the cluster has every keyspace of the backup in the end. You can repeat it: it replaces incomplete keyspaces, and never
+/// changes one that clients can use.
+#[derive(Debug, Clone, clap::Args)]
+#[command(after_help = "\
+The keyspace default begins with its cluster, so this command only checks it.
+
+Examples:
+  A new cluster from a backup:
+  quorate snapshot restore backup/default.db --data-dir new.data
+  quorate start --data-dir new.data
+  quorate keyspace restore-all backup
+
+  Into another cluster, and without a tenant that has left:
+  quorate keyspace restore-all backup --except default,team-a")]
+pub(crate) struct RestoreAllArgs {
+    /// The directory of `quorate keyspace backup`. The command needs about twice the size of its largest file in the
+    /// temporary directory (TMPDIR)
+    dir: PathBuf,
+    /// Keyspaces that the cluster need not have
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    except: Vec<String>,
+}
+
+/// Why the cluster has a keyspace now.
+enum Outcome {
+    Restored,
+    Existed,
+}
+
+impl RestoreAllArgs {
+    pub(crate) async fn run(self, client: &Client) -> Result<()> {
+        let mut entries = Manifest::read(&self.dir)?.keyspaces;
+        if let Some(name) = self.except.iter().find(|&n| entries.iter().all(|e| e.name != *n)) {
+            return Err(Exit::bad_args(format!("--except: the backup has no keyspace {name}")));
+        }
+        entries.retain(|entry| !self.except.contains(&entry.name));
+        // A wrong endpoint or user should fail once, not for each keyspace.
+        client.keyspace(DEFAULT_KEYSPACE).await?;
+        let (mut restored, mut existing, mut missing) = (0, 0, Vec::new());
+        for entry in &entries {
+            match self.ensure(client, entry).await {
+                Ok(Outcome::Restored) => {
+                    eprintln!("Restored {}", entry.name);
+                    restored += 1;
+                }
+                Ok(Outcome::Existed) => existing += 1,
+                Err(error) => {
+                    eprintln!("Missing {}: {error}", entry.name);
+                    missing.push(entry.name.as_str());
+                }
+            }
+        }
+        let summary = format!("Keyspaces restored: {restored}, already present: {existing}");
+        if missing.is_empty() {
+            return print_text(&format!("{summary}\n"));
+        }
+        eprintln!("{summary}, missing: {}", missing.len());
+        Err(Exit::failed(format!(
+            "the cluster lacks the data of {}. Remove the causes and repeat this command, or name these keyspaces in --except",
+            missing.join(",")
+        )))
+    }
+
+    async fn ensure(&self, client: &Client, entry: &Entry) -> Result<Outcome> {
+        if is_present(client, entry).await? {
+            return Ok(Outcome::Existed);
+        }
+        let revision = match &entry.content {
+            Content::Saved { revision } => *revision,
+            Content::LeftOut { reason } => {
+                return Err(Exit::failed(format!("the backup has left it out: {reason}")));
+            }
+        };
+        let scratch = tempfile::tempdir().map_err(Exit::io)?;
+        let view = convert(snapshot_file(&self.dir, &entry.name), revision, scratch.path()).await?;
+        let create = entry.request();
+        let mut attempts_left = ATTEMPTS;
+        loop {
+            attempts_left -= 1;
+            let first = pb::KeyspaceImportRequest {
+                create: Some(create.clone()),
+                replace_incomplete: true,
+                ..Default::default()
+            };
+            let sent =
+                async { send(&allowed_endpoints(client, &create).await?, first, &view).await };
+            match sent.await {
+                Ok(_) => return Ok(Outcome::Restored),
+                // Only the response may have been lost.
+                Err(_) if is_present(client, entry).await? => return Ok(Outcome::Restored),
+                Err(error) if attempts_left == 0 => return Err(error),
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+/// Converts a snapshot on another thread, so that the connections stay alive.
+async fn convert(file: PathBuf, revision: i64, scratch: &Path) -> Result<mvcc::View> {
+    let scratch = scratch.to_owned();
+    let convert = move || {
+        let view = restore::temporarily(&file, false, 0, &scratch)?;
+        if view.revision().0 == revision {
+            return Ok(view);
+        }
+        Err(Exit::failed(format!("{} is not the file that this backup has saved", file.display())))
+    };
+    tokio::task::spawn_blocking(convert).await.map_err(Exit::failed)?
+}
+
+/// Whether clients can use the keyspace.
+///
+/// # Errors
+/// If they can, but it does not have the data of the backup.
+async fn is_present(client: &Client, Entry { name, content, .. }: &Entry) -> Result<bool> {
+    let saved = match content {
+        Content::Saved { revision } => *revision,
+        Content::LeftOut { .. } => mvcc::Revision::FIRST.0,
+    };
+    let began = Instant::now();
+    let found = loop {
+        let keyspace = match client.keyspace(name).await {
+            Err(error) if is_not_found(&error) => return Ok(false),
+            found => found?,
+        };
+        if !keyspace.is_ready || keyspace.revision >= saved {
+            return Ok(keyspace.is_ready);
+        }
+        // Without a leader, the report may come from a replica that is behind.
+        let has_leader = keyspace.leader != 0;
+        if has_leader || began.elapsed() >= client.config().request_timeout {
+            break keyspace.revision;
+        }
+        tokio::time::sleep(POLL).await;
+    };
+    let problem = match found {
+        0 => "it exists, but none of its replicas responds".to_owned(),
+        _ => format!("it exists at revision {found}, but the backup has revision {saved}"),
+    };
+    Err(Exit::failed(match name == DEFAULT_KEYSPACE {
+        true => {
+            format!("{problem}. Create the cluster with `quorate snapshot restore` from {name}.db")
+        }
+        false => format!("{problem}. To replace it by the backup, delete it"),
+    }))
+}

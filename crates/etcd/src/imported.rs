@@ -1,0 +1,324 @@
+//! Checks the meta rows of a state that this replica has not built from its own log.
+//!
+//! The state machine trusts the rows that it has written: it computes with their numbers, and a row that it cannot decode
+//! stops the member. So a snapshot must pass [`check_state`] before a replica uses it. The crate `mvcc` checks the keys and
+//! their history while it imports them.
+//!
+//! INVARIANT: A state that has passed the check for any [`Origin`] passes the one for [`Origin::Cluster`] after any number of
+//! requests. Otherwise its replicas could not move. Therefore the limits for data from outside are lower.
+
+use bytes::Bytes;
+use mvcc::{KeySpan, LeaseId, ReadError, View, shown_key};
+use prost::Message;
+use proto::authpb;
+
+use crate::cluster::check::Check;
+use crate::cluster::keyspaces;
+use crate::limits::Limits;
+use crate::meta::{self, AuthRow, LeaseRow, MemberRow, UserRow};
+
+/// The highest revision or auth revision of data from outside. It leaves 2^61 writes until [`mvcc::NUMBER_MAX`].
+pub const IMPORTED_REVISION_MAX: i64 = 1 << 62;
+
+/// A name of a user or a role is a key in etcd's database, which has no longer ones.
+const NAME_BYTES_MAX: usize = 32 << 10;
+
+/// The leader reads all alarms after each change. Clients can activate a quarter of this number, and members add their own.
+const ALARMS_MAX: usize = 1024;
+
+/// The rows that only the system range has.
+const CLUSTER_ROWS: [&[u8]; 4] =
+    [meta::MEMBERS, meta::JOIN_TOKENS, meta::KEYSPACE_LIST, meta::CHECK];
+
+/// Where a state comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// A replica of this cluster. It may have a newer version, and rows that this one does not know.
+    Cluster,
+    /// A file or a client.
+    Outside,
+}
+
+/// What a state is meant to be.
+#[derive(Clone, Copy, Debug)]
+pub struct Expected<'a> {
+    /// Where it comes from.
+    pub origin: Origin,
+    /// Whether it is the state of the system range, which also has the records of the cluster.
+    pub is_system_range: bool,
+    /// The key of the row that the caller writes with [`Machine::apply_with`](crate::Machine::apply_with), and checks itself.
+    pub own_row: &'a [u8],
+}
+
+/// Why a state must not be used.
+#[derive(Debug, thiserror::Error)]
+pub enum StateError {
+    /// The state could not be read.
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// The state machine could not have written it.
+    #[error("invalid snapshot: {0}")]
+    Invalid(String),
+}
+
+fn require(condition: bool, problem: impl FnOnce() -> String) -> Result<(), StateError> {
+    if condition { Ok(()) } else { Err(StateError::Invalid(problem())) }
+}
+
+/// See the module. Calls `pause` after each row, so that the caller can limit the speed.
+///
+/// # Errors
+/// The first problem.
+pub fn check_state(
+    view: &View,
+    expected: Expected<'_>,
+    pause: &dyn Fn(),
+) -> Result<(), StateError> {
+    let mut checker = Checker { view, expected, auth_revision: 0, alarms: 0, attached: 0 };
+    checker.number("the revision", view.revision().0.cast_unsigned())?;
+    // Looking up millions of attached keys would take longer than the sender of a snapshot waits.
+    let KeySpan { start, end } = KeySpan::prefix(meta::ATTACHED);
+    let after = end.expect("the prefix is text");
+    let spans = match expected.origin {
+        Origin::Cluster => {
+            vec![KeySpan::new(Bytes::new(), start), KeySpan { start: after, end: None }]
+        }
+        Origin::Outside => vec![KeySpan::all()],
+    };
+    for span in spans {
+        for row in view.meta_span(&span)? {
+            let (key, value) = row?;
+            checker.row(&key, value)?;
+            pause();
+        }
+    }
+    if expected.origin == Origin::Outside {
+        let mut leased = 0;
+        for record in view.scan(&KeySpan::all(), view.revision())? {
+            leased += u64::from(record?.lease.is_some());
+            pause();
+        }
+        require(leased == checker.attached, || "a key is not attached to its lease".to_owned())?;
+    }
+    keyspaces::check_list(view).map_err(|error| StateError::Invalid(error.to_string()))
+}
+
+struct Checker<'a> {
+    view: &'a View,
+    expected: Expected<'a>,
+    /// Its row precedes those of the users.
+    auth_revision: u64,
+    alarms: usize,
+    attached: u64,
+}
+
+impl Checker<'_> {
+    fn row(&mut self, key: &Bytes, value: Bytes) -> Result<(), StateError> {
+        let is_of_cluster = CLUSTER_ROWS.iter().any(|prefix| key.starts_with(prefix));
+        require(self.expected.is_system_range || !is_of_cluster, || {
+            format!("the row {} belongs to a cluster, not to a keyspace", shown_key(key))
+        })?;
+        if key.starts_with(meta::ATTACHED) {
+            self.attached(key)
+        } else if key.starts_with(meta::LEASES) {
+            lease(meta::lease_of(key).ok_or_else(|| malformed(key))?, decode(key, value)?)
+        } else if key.starts_with(meta::ALARMS) {
+            self.alarms += 1;
+            meta::alarm_of(key).filter(|&(kind, _)| kind != 0).ok_or_else(|| malformed(key))?;
+            require(self.alarms <= ALARMS_MAX || self.expected.origin == Origin::Cluster, || {
+                format!("it has more than {ALARMS_MAX} alarms")
+            })
+        } else if key == meta::AUTH {
+            let AuthRow { revision, tokens_from, bytes, .. } = decode(key, value)?;
+            self.number("the size of users and roles", bytes.unwrap_or(0))?;
+            self.auth_revision = revision;
+            self.number("the auth revision", revision)?;
+            require(revision > 0 && tokens_from <= revision, || {
+                format!("the auth revision {revision} is too low")
+            })
+        } else if let Some(name) = key.strip_prefix(meta::USERS) {
+            let user: UserRow = decode(key, value)?;
+            require(user.tokens_from <= self.auth_revision, || {
+                format!("the user {} is newer than the auth revision", shown_key(name))
+            })?;
+            named("user", name, &user.name)
+        } else if let Some(name) = key.strip_prefix(meta::ROLES) {
+            named("role", name, &decode::<authpb::Role>(key, value)?.name)
+        } else if key.starts_with(meta::MEMBERS) {
+            meta::member_of(key).ok_or_else(|| malformed(key))?;
+            decode::<MemberRow>(key, value).map(drop)
+        } else if key == meta::CHECK {
+            self.number("the number of checks", decode::<Check>(key, value)?.number)
+        } else if key == meta::GENERATION {
+            self.number("the generation of the replicas", decode(key, value)?)
+        } else if key.starts_with(meta::JOIN_TOKENS) {
+            decode::<u64>(key, value).map(drop)
+        } else {
+            let is_known = key == meta::COMPACTED || key == self.expected.own_row;
+            require(is_known || self.expected.origin == Origin::Cluster, || {
+                format!("the row {} is unknown", shown_key(key))
+            })
+        }
+    }
+
+    /// Checks a number that requests increase.
+    fn number(&self, what: &str, number: u64) -> Result<(), StateError> {
+        let max = match self.expected.origin {
+            Origin::Cluster => mvcc::NUMBER_MAX,
+            Origin::Outside => IMPORTED_REVISION_MAX,
+        };
+        require(number <= max.cast_unsigned(), || {
+            format!("{what} is {number}, but more than {max} leaves no room for writes")
+        })
+    }
+
+    /// Like etcd, this accepts a key whose lease does not exist.
+    fn attached(&mut self, row: &[u8]) -> Result<(), StateError> {
+        let (id, key) = mvcc::attached::parse(row).ok_or_else(|| malformed(row))?;
+        let record = self.view.get(key, self.view.revision())?;
+        self.attached += 1;
+        require(record.is_some_and(|record| record.lease == Some(id)), || {
+            format!("the key {} and the lease {:x} do not belong together", shown_key(key), id.0)
+        })
+    }
+}
+
+fn lease(LeaseId(id): LeaseId, LeaseRow { ttl_s }: LeaseRow) -> Result<(), StateError> {
+    let max = Limits::default().max_lease_ttl_s;
+    require(id != 0, || "a lease has the id 0".to_owned())?;
+    require((1..=max).contains(&ttl_s), || {
+        format!("the lease {id:x} has a time to live of {ttl_s} s, not one from 1 to {max} s")
+    })
+}
+
+/// A change writes the row of the name that the record contains.
+fn named(what: &str, of_row: &[u8], of_record: &[u8]) -> Result<(), StateError> {
+    require(of_row == of_record && (1..=NAME_BYTES_MAX).contains(&of_row.len()), || {
+        format!("the {what} {} has an empty, too long or second name", shown_key(of_row))
+    })
+}
+
+fn malformed(key: &[u8]) -> StateError {
+    StateError::Invalid(format!("the row {} is malformed", shown_key(key)))
+}
+
+fn decode<M: Message + Default>(key: &[u8], value: Bytes) -> Result<M, StateError> {
+    M::decode(value).map_err(|_| malformed(key))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use mvcc::engine::mem::MemEngine;
+    use mvcc::{Batch, Change, Commit, Record, Revision, State};
+
+    use super::*;
+    use crate::restore::{self, Row};
+
+    const LEASE: LeaseId = LeaseId(7);
+
+    /// Checks a state in which the key `k` has [`LEASE`], and the key `free` has none.
+    fn check(origin: Origin, is_system_range: bool, revision: i64, rows: &[Row]) -> String {
+        let revision = Revision(revision);
+        let changes = [("free", None), ("k", Some(LEASE))].map(|(key, lease)| {
+            let record = Record::new(key.as_bytes(), revision, revision, 1, b"", lease);
+            Change { key: record.key(), record: Some(record) }
+        });
+        let commit = Some(Arc::new(Commit::new(revision, changes.into())));
+        let meta = rows.iter().cloned().map(|(key, value)| (key, Some(value))).collect();
+        let mut state = State::open(Arc::new(MemEngine::new())).unwrap();
+        state.apply(Batch { index: 1, term: 1, commit, meta, compact: None });
+        let expected = Expected { origin, is_system_range, own_row: b"own" };
+        check_state(&state.view(), expected, &|| {})
+            .err()
+            .map(|e| e.to_string())
+            .unwrap_or_default()
+    }
+
+    fn row(key: impl Into<Bytes>, value: &impl Message) -> Row {
+        (key.into(), value.encode_to_vec().into())
+    }
+
+    fn user(name: &'static str, tokens_from: u64) -> UserRow {
+        UserRow { name: name.into(), tokens_from, ..UserRow::default() }
+    }
+
+    #[test]
+    fn the_rows_of_a_restore_are_accepted() {
+        let rows = [
+            restore::lease_row(LEASE, Limits::default().max_lease_ttl_s),
+            restore::attached_row(LEASE, b"k"),
+            restore::alarm_row(-1, 0),
+            restore::compacted_row(Revision(2)),
+            restore::auth_row(true, IMPORTED_REVISION_MAX.cast_unsigned()),
+            row(meta::user(b"u"), &user("u", 5)),
+            row("own", &()),
+        ];
+        assert_eq!(check(Origin::Outside, false, IMPORTED_REVISION_MAX, &rows), "");
+        assert_eq!(
+            check(Origin::Outside, false, 2, &rows[1..]),
+            "",
+            "the lease of a key may be missing"
+        );
+    }
+
+    #[test]
+    fn rows_that_no_replica_writes_are_refused() {
+        let garbage = |key: &[u8]| (Bytes::copy_from_slice(key), Bytes::from_static(&[0xff]));
+        let long = Bytes::from(vec![b'r'; NAME_BYTES_MAX + 1]);
+        let late = AuthRow { revision: 3, tokens_from: 4, ..AuthRow::default() };
+        let listed = crate::Keyspace { id: 2, name: "a".into(), ..Default::default() };
+        for (row, reason) in [
+            (restore::lease_row(LEASE, i64::MAX), "time to live"),
+            (row(meta::lease(LEASE), &LeaseRow { ttl_s: -1 }), "time to live"),
+            (restore::lease_row(LeaseId(0), 5), "id 0"),
+            (row("lease/short", &()), "malformed"),
+            (garbage(&meta::lease(LEASE)), "malformed"),
+            (restore::alarm_row(0, 0), "malformed"),
+            (restore::auth_row(true, u64::MAX), "no room"),
+            (row(meta::AUTH, &late), "too low"),
+            (garbage(meta::AUTH), "malformed"),
+            (row(meta::user(b"u"), &user("u", 1)), "newer"),
+            (row(meta::user(b"u"), &user("root", 0)), "second name"),
+            (row(meta::user(b""), &user("", 0)), "empty"),
+            (restore::role_row(&authpb::Role { name: long, ..Default::default() }), "too long"),
+            (garbage(&meta::role(b"r")), "malformed"),
+            (garbage(&meta::member(1)), "malformed"),
+            (row(meta::CHECK, &Check { number: u64::MAX, ..Check::default() }), "no room"),
+            (row(meta::GENERATION, &u64::MAX), "no room"),
+            (row(meta::keyspace(2), &listed), "list of keyspaces"),
+        ] {
+            for origin in [Origin::Cluster, Origin::Outside] {
+                let error = check(origin, true, 2, std::slice::from_ref(&row));
+                let is_unknown = origin == Origin::Outside && error.contains("unknown");
+                assert!(error.contains(reason) || is_unknown, "{:?}: {error}", row.0);
+            }
+        }
+    }
+
+    #[test]
+    fn only_the_system_range_has_the_records_of_the_cluster() {
+        let rows = [row(meta::member(1), &MemberRow::default())];
+        assert_eq!(check(Origin::Cluster, true, 2, &rows), "");
+        assert!(check(Origin::Cluster, false, 2, &rows).contains("belongs to a cluster"));
+    }
+
+    #[test]
+    fn data_from_outside_has_stricter_rules() {
+        let lease = restore::lease_row(LEASE, 5);
+        for (revision, rows, reason) in [
+            (IMPORTED_REVISION_MAX + 1, vec![], "no room"),
+            (2, vec![row("later", &())], "unknown"),
+            (2, (0..=ALARMS_MAX as u64).map(|id| restore::alarm_row(1, id)).collect(), "alarms"),
+            (2, vec![lease.clone()], "not attached"),
+            (2, vec![lease.clone(), restore::attached_row(LEASE, b"free")], "belong together"),
+            (2, vec![lease, restore::attached_row(LEASE, b"absent")], "belong together"),
+            (2, vec![row("attached/short", &())], "malformed"),
+        ] {
+            let error = check(Origin::Outside, false, revision, &rows);
+            assert!(error.contains(reason), "{reason}: {error}");
+            assert_eq!(check(Origin::Cluster, false, revision, &rows), "");
+        }
+    }
+}

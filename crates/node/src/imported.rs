@@ -1,0 +1,20 @@
+//! Checks a state that a replica has not built from its own log: a snapshot of a peer, a copy, or a backup.
+
+use etcd::{Expected, Origin, StateError};
+
+use crate::core::{MEMBERSHIP_ROW, stored_membership};
+
+/// Checks the rows of the state machine ([`etcd::check_state`]) and the one of consensus. Calls `pause` after each row.
+///
+/// # Errors
+/// The first problem. No replica may use the state then.
+pub fn check_imported(
+    view: &mvcc::View,
+    is_system_range: bool,
+    origin: Origin,
+    pause: &dyn Fn(),
+) -> Result<(), StateError> {
+    etcd::check_state(view, Expected { origin, is_system_range, own_row: MEMBERSHIP_ROW }, pause)?;
+    let membership = stored_membership(view);
+    membership.map(drop).map_err(|error| StateError::Invalid(format!("its membership: {error}")))
+}
