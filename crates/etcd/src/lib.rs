@@ -87,6 +87,7 @@ mod limits;
 mod long;
 mod machine;
 mod meta;
+mod preview;
 mod read;
 mod request;
 pub mod restore;
@@ -111,7 +112,7 @@ pub use keyspace::auth::{
     Accounts, Caller, Identity, Login, Need, Permissions, Proof, accounts, check_password_cost,
     check_password_costs, login,
 };
-pub use keyspace::lease::leases;
+pub use keyspace::lease::{lease_ttl, leases};
 pub use kv::range::keys_read_max;
 pub use kv::stream::RangeStream;
 pub use kv::txn::{is_read_only, is_serializable};
@@ -119,5 +120,6 @@ pub use kv::write_batch::MalformedWriteBatch;
 pub use limits::Limits;
 pub use long::{InsertionDone, Long, LongDone};
 pub use machine::{Applied, Config, Expired, Machine};
+pub use preview::Reach;
 pub use read::{Route, read, read_within};
 pub use request::{Command, FEATURE_LEVEL, Publish, Request, Response};

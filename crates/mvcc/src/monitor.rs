@@ -1,5 +1,6 @@
 //! Lets the owner of a view end a long read, for example because its client has gone.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::error::ReadError;
@@ -38,5 +39,12 @@ pub(crate) fn visit(monitor: Option<&dyn Monitor>, bytes: usize) -> Result<(), R
     match monitor {
         Some(monitor) if !monitor.visit(bytes) => Err(ReadError::Interrupted),
         _ => Ok(()),
+    }
+}
+
+/// Each of two monitors can end a read.
+impl Monitor for (Arc<dyn Monitor>, Arc<dyn Monitor>) {
+    fn visit(&self, bytes: usize) -> bool {
+        self.0.visit(bytes) && self.1.visit(bytes)
     }
 }

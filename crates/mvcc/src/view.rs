@@ -140,10 +140,14 @@ impl View {
     }
 
     /// The same state. Its gets, scans, counts and hashes report each row to `monitor`, and fail with
-    /// [`ReadError::Interrupted`] when the monitor ends them.
+    /// [`ReadError::Interrupted`] when the monitor ends them. An earlier monitor remains.
     #[must_use]
     pub fn monitored(&self, monitor: Arc<dyn Monitor>) -> View {
         let (published, shared) = (Arc::clone(&self.published), Arc::clone(&self.shared));
+        let monitor = match self.monitor.clone() {
+            Some(earlier) => Arc::new((earlier, monitor)),
+            None => monitor,
+        };
         View { published, shared, monitor: Some(monitor) }
     }
 

@@ -20,6 +20,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 pub(crate) use calls::Calls;
 pub use keyspaces::{Access, Content};
 pub use nodes::{Forwarded, ForwardedClient};
+pub use rate::{Cost, Lane, ReadTurn};
 pub(crate) use served::Served;
 
 use crate::Engine;

@@ -28,6 +28,7 @@ pub use core::{RangeReport, RangeStatus, Reads};
 pub use descriptors::{client_descriptors_max, scratch_descriptors_max};
 pub use env::DiskFile;
 pub use handle::{Access, Content, FEED_COMMITS_MAX, Forwarded, ForwardedClient, Handle};
+pub use handle::{Cost, Lane, ReadTurn};
 pub use memory::Memory;
 pub use runtime::{
     LoadError, Node, Outcome, Priority, Restore, RestoreError, RestoredRevisions, StartError,

@@ -1,5 +1,6 @@
 //! The methods of the gRPC API and their properties.
 
+use node::Lane;
 use proto::method::{
     auth, cluster, election, health, keyspaces, kv, lease, lock, maintenance, nodes, peer, watch,
 };
@@ -161,20 +162,16 @@ impl Call {
         ) || [keyspaces::SERVICE, nodes::SERVICE, peer::SERVICE].contains(&self.names().0)
     }
 
-    /// Whether the rate limit of a keyspace applies to this method. Above the limit, monitoring must keep
-    /// working, and clients must be able to keep their leases and to release their locks.
-    pub(crate) fn has_rate_limit(self) -> bool {
-        !matches!(
-            self,
-            Call::Status
-                | Call::HealthCheck
-                | Call::HealthWatch
-                | Call::LeaseKeepAlive
-                | Call::LeaseRevoke
-                | Call::Unlock
-                | Call::Resign
-                | Call::Watch
-        )
+    /// The lane of the rate limit in which this call waits before it begins. Above the limit, monitoring must keep working, and
+    /// clients must be able to log in, to keep their leases and to release their locks. Streams wait for each request.
+    pub(crate) fn lane(self) -> Option<Lane> {
+        match self {
+            Call::Status | Call::HealthCheck | Call::HealthWatch => None,
+            Call::Watch | Call::LeaseKeepAlive => None,
+            Call::LeaseRevoke | Call::Unlock | Call::Resign => Some(Lane::Upkeep),
+            Call::Authenticate => Some(Lane::Logins),
+            _ => Some(Lane::Calls),
+        }
     }
 
     /// Whether this call may wait for other clients without a time limit.

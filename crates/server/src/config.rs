@@ -16,6 +16,9 @@ use crate::grpc::metadata::KNOWN_HEADERS;
 /// How much larger than `limits.max_request_bytes` a gRPC message may be, in bytes. This allows for the encoding.
 pub const OVERHEAD_BYTES: usize = 512 * 1024;
 
+/// The flow-control window with which a stream begins.
+const FIRST_WINDOW_BYTES: u32 = 64 << 10;
+
 /// The configuration of the frontend. If etcd has the same setting, the default is the same.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -40,7 +43,11 @@ pub struct Config {
     pub audit: Option<Arc<dyn AuditLog>>,
     /// The memory for all connections with their calls, watches, half-received requests and unread responses, in bytes.
     pub client_memory_bytes: usize,
-    /// How long a large read waits for memory before it fails.
+    /// The maximum number of watches of one keyspace.
+    pub keyspace_watches_max: usize,
+    /// The maximum number of streams of one keyspace, including calls that wait for a lock or an election.
+    pub keyspace_streams_max: usize,
+    /// How long a large request or response waits for memory before it fails.
     pub memory_wait_max: Duration,
     /// While reads wait for memory, the server closes connections that receive their large responses more slowly than this.
     pub read_bytes_per_s_min: u64,
@@ -56,8 +63,6 @@ pub struct Config {
     pub limits: etcd::Limits,
     /// The number of concurrent calls on a connection.
     pub max_concurrent_streams: u32,
-    /// The HTTP/2 flow-control window of each stream and of each connection.
-    pub http2_window_bytes: u32,
     /// How many bytes of responses to queue for a stream before the call must wait for the client.
     pub send_buffer_bytes: usize,
     /// The server sends a PING to a client from which it has received nothing for this time.
@@ -116,6 +121,8 @@ impl Default for Config {
             auth: AuthConfig::default(),
             audit: None,
             client_memory_bytes: 1 << 30,
+            keyspace_watches_max: 1_000_000,
+            keyspace_streams_max: 250_000,
             memory_wait_max: Duration::from_secs(30),
             read_bytes_per_s_min: 512 << 10,
             tls: None,
@@ -124,7 +131,6 @@ impl Default for Config {
             frontend_threads: NonZeroUsize::MIN,
             limits: etcd::Limits::default(),
             max_concurrent_streams: u32::MAX,
-            http2_window_bytes: 1 << 20,
             send_buffer_bytes: 1 << 20,
             keepalive_interval: Duration::from_secs(2 * 60 * 60),
             keepalive_timeout: Duration::from_secs(20),
@@ -162,8 +168,9 @@ impl Config {
     /// The configuration of HTTP/2 connections.
     pub(crate) fn http2(&self) -> http2::Config {
         http2::Config {
-            stream_window_bytes: self.http2_window_bytes,
-            connection_window_bytes: self.http2_window_bytes,
+            // A request that waits for memory must neither hold much, nor block the other streams of its connection.
+            stream_window_bytes: FIRST_WINDOW_BYTES,
+            connection_window_bytes: 1 << 30,
             streams_max: self.max_concurrent_streams,
             header_timeout: self.header_timeout,
             ping_interval_min: self.keepalive_min_time,

@@ -311,7 +311,8 @@ async fn keyspace_metrics<B: Backend>(
         return error_page(StatusCode::UNAUTHORIZED, &text);
     }
     let text = async {
-        crate::metrics::keyspaces::text(cluster.backend.member().ok_or(Error::NotCapable)?).await
+        let member = cluster.backend.member().ok_or(Error::NotCapable)?;
+        crate::metrics::keyspaces::text(member, cluster.tenant.budget()).await
     };
     match text.await {
         Ok(text) => page(OPEN_METRICS, text),

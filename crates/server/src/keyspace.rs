@@ -6,33 +6,29 @@
 //! INVARIANT: A call reaches views, watches, permissions and tokens only through its [`Keyspace`]. So no data crosses
 //! keyspaces.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use etcd::{DEFAULT_KEYSPACE, Error, Permissions};
-use mvcc::{Commit, Revision};
+use mvcc::Revision;
 use proto::etcdserverpb::ResponseHeader;
-use tokio::sync::{Notify, broadcast, oneshot};
+use tokio::sync::{Notify, oneshot};
 use tokio::task::{AbortHandle, spawn_local};
 
 use crate::auth::Authenticator;
 use crate::backend::{Backend, Feed};
+use crate::budget::Tenant;
 use crate::config::Config;
 use crate::frontend::{Drain, Shared};
 use crate::grpc::Status;
 use crate::metrics::Metrics;
 use crate::pool::{Party, Pools};
 use crate::read_index::ReadIndexBatch;
+use crate::renewals::Renewals;
 use crate::watch::Watches;
-
-/// How many commits a waiting lock or election request may lag behind. If it lags further, it reads the state again.
-const CHANGES_QUEUE_LEN: usize = 1024;
-
-/// After this many commits, the connections can send the events before their queues fill up.
-const COMMITS_AT_ONCE: usize = 128;
 
 /// The number of election timeouts without a leader after which streams that require a leader are ended.
 const LEADERLESS_TICKS_MAX: u32 = 3;
@@ -50,8 +46,8 @@ pub(crate) struct Keyspace<B> {
     pub(crate) watches: Watches,
     pub(crate) read_index: ReadIndexBatch,
     pub(crate) pools: Arc<Pools>,
-    /// See [`Keyspace::changes`].
-    changes: OnceCell<broadcast::Sender<Option<Arc<Commit>>>>,
+    pub(crate) tenant: Arc<Tenant>,
+    pub(crate) renewals: RefCell<Renewals>,
     /// Starts the task that follows the commits. See [`Keyspace::follow`].
     first_feed: Cell<Option<oneshot::Sender<Feed>>>,
     /// Notified when the keyspace is deleted or moves away, or has had no leader for too long.
@@ -167,6 +163,7 @@ impl<B: Backend> Open<B> {
             seed,
         };
         let (revision, slow) = (backend.view().revision(), shared.metrics.slow_watchers.clone());
+        let tenant = shared.budget.tenant(backend.keyspace_name());
         let (first_feed, feed) = oneshot::channel();
         let keyspace = Rc::new(Keyspace {
             backend,
@@ -174,10 +171,11 @@ impl<B: Backend> Open<B> {
             metrics: Arc::clone(&shared.metrics),
             authenticator: Arc::clone(&shared.authenticator),
             permissions: RefCell::default(),
-            watches: Watches::new(watch_config, revision, raft_status.term, slow),
+            watches: Watches::new(watch_config, revision, raft_status.term, slow, &tenant),
             read_index: ReadIndexBatch::default(),
             pools: Arc::clone(&shared.pools),
-            changes: OnceCell::new(),
+            tenant,
+            renewals: RefCell::default(),
             first_feed: Cell::new(Some(first_feed)),
             interruption: Notify::new(),
             leaderless_ticks: Cell::new(0),
@@ -234,13 +232,6 @@ impl<B: Backend> Keyspace<B> {
         self.permissions.borrow_mut().is_enabled(&self.backend.view())
     }
 
-    /// Subscribes to new commits, for a request that waits for a change of a key. `None` means that some commits may be
-    /// missing, and that the receiver must read the state again.
-    pub(crate) fn changes(&self) -> broadcast::Receiver<Option<Arc<Commit>>> {
-        self.follow();
-        self.changes.get_or_init(|| broadcast::Sender::new(CHANGES_QUEUE_LEN)).subscribe()
-    }
-
     /// Waits until the keyspace is deleted or moves away, or, if `require_leader` is set, until it has had no leader for too long.
     pub(crate) async fn interrupted(&self, require_leader: bool) -> Status {
         // The end of the feed is the first sign of a deletion or move.
@@ -282,14 +273,6 @@ impl<B: Backend> Keyspace<B> {
         }
     }
 
-    fn announce(&self, commit: Option<Arc<Commit>>) {
-        // Sending fails if no request waits. This is not an error.
-        let _ = self
-            .changes
-            .get()
-            .map(|changes| changes.send(commit.filter(|commit| !commit.is_large())));
-    }
-
     /// Lets this thread receive all commits from now on, until it closes the keyspace. Only streams and waiting requests need
     /// them, and each commit wakes the thread.
     pub(crate) fn follow(&self) {
@@ -302,22 +285,14 @@ impl<B: Backend> Keyspace<B> {
     fn subscribe(&self) -> Feed {
         let feed = self.backend.subscribe();
         Watches::skip_to_current(self);
-        self.announce(None);
         feed
     }
 
-    /// Passes the commits of the keyspace to watches and waiting requests.
+    /// Passes the commits of the keyspace to its watches.
     async fn follow_commits(self: Rc<Self>, first: oneshot::Receiver<Feed>, drain: Drain) {
         let Ok(mut feed) = first.await else { return };
-        let mut commits = Vec::new();
         loop {
-            while feed.recv_many(&mut commits, COMMITS_AT_ONCE).await > 0 {
-                Watches::publish(&self, &commits);
-                commits.drain(..).for_each(|commit| self.announce(Some(commit)));
-                if !feed.is_empty() {
-                    tokio::task::yield_now().await;
-                }
-            }
+            Watches::publish_all(&self, &mut feed).await;
             if self.backend.ended().is_some() {
                 return self.interruption.notify_waiters();
             }

@@ -17,8 +17,8 @@
 //! - `select` determines the keyspace of a call, and `keyspace` is what a frontend keeps for each.
 //! - `route` selects the service for a request. `grpc` implements the protocol, and `service` the services.
 //! - `auth` finds out who has sent a call, and `audit` records administrative calls.
-//! - `budget` limits the memory that clients hold.
 //! - `pool` shares the threads for long work between keyspaces.
+//! - `budget` limits the memory that clients hold. `admission` applies it and the limits of a keyspace to each call.
 //! - `gateway` converts requests with JSON into gRPC calls.
 //! - `http` serves health checks, version and metrics over plain HTTP. `metrics` defines the metrics.
 //!
@@ -30,6 +30,7 @@
 //! - Every call checks the permissions of its caller, except health checks, `AuthStatus` and `Authenticate`.
 //! - Every call ends with a status. No message from a client can cause a panic.
 
+mod admission;
 mod audit;
 mod auth;
 mod backend;
@@ -52,6 +53,7 @@ mod metrics;
 mod pool;
 mod process;
 mod read_index;
+mod renewals;
 mod route;
 mod scratch;
 mod select;

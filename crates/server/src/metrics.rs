@@ -29,6 +29,11 @@ use crate::grpc::status::code_name;
 const CLIENT_VERSIONS_MAX: usize = 64;
 
 const SLOW_REQUESTS: &str = "Calls that took longer than the limit for the log";
+const REFUSED_STREAMS: &str =
+    "Streams and waiting calls that were refused by --max-keyspace-streams";
+const REFUSED_WATCHES: &str = "Watches that were refused by --max-keyspace-watches";
+const OVERSIZED_WATCHES: &str =
+    "Watches that were cancelled because the events of one revision exceeded a response";
 const RATE_LIMITED: &str = "Calls that the rate limit of their keyspace has delayed or refused";
 const SLOW_READ_INDEXES: &str = "Requests for a read index that took more than 500 ms";
 const FAILED_READ_INDEXES: &str = "Requests for a read index that have failed";
@@ -124,6 +129,9 @@ pub(crate) struct Metrics {
     pub(crate) rate_limited_calls: Counter,
     pub(crate) slow_read_indexes: Counter,
     pub(crate) failed_read_indexes: Counter,
+    pub(crate) refused_streams: Counter,
+    pub(crate) refused_watches: Counter,
+    pub(crate) oversized_watches: Counter,
     pub(crate) stale_reads_local: Counter,
     pub(crate) stale_reads_waited: Counter,
     pub(crate) health_success: Counter,
@@ -188,6 +196,9 @@ impl Metrics {
                 "The total number of bytes sent to grpc clients",
             ),
             slow_requests: counter(r, "quorate_server_slow_requests", SLOW_REQUESTS),
+            refused_streams: counter(r, "quorate_server_refused_streams", REFUSED_STREAMS),
+            refused_watches: counter(r, "quorate_server_refused_watches", REFUSED_WATCHES),
+            oversized_watches: counter(r, "quorate_server_oversized_watches", OVERSIZED_WATCHES),
             rate_limited_calls: counter(r, "quorate_server_rate_limited_calls", RATE_LIMITED),
             slow_read_indexes: counter(r, "etcd_server_slow_read_indexes", SLOW_READ_INDEXES),
             failed_read_indexes: counter(r, "etcd_server_read_indexes_failed", FAILED_READ_INDEXES),

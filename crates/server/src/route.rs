@@ -15,10 +15,11 @@ use etcd::{Caller, Code, Error, Need, Request as EtcdRequest};
 use http::StatusCode;
 use http2::{Head, Method, StreamId};
 use mvcc::View;
-use node::Handle;
+use node::Cost;
 use prost::Message;
 use tokio::sync::mpsc;
 
+use crate::admission::Admitted;
 use crate::audit::AuditRecord;
 use crate::backend::Backend;
 use crate::budget::{Charge, Meter};
@@ -29,17 +30,17 @@ use crate::frontend::{Client, Frontend, Purpose};
 use crate::grpc::frame::Source;
 use crate::grpc::metadata::{self, deadline_exceeded, is_grpc};
 use crate::grpc::status::code_name;
-use crate::grpc::{Messages, Metadata, Status, decode, encode, operations};
+use crate::grpc::{Messages, Metadata, Status, decode, encode};
 use crate::http::{self as pages, Body};
-use crate::keyspace::{Keyspace, with_name};
+use crate::keyspace::Keyspace;
 use crate::read_index::{linearizable_view, wait_for_staleness};
 use crate::service::{
     auth, election, health, keyspaces, lease, lock, maintenance, members, nodes, peer,
     range_stream, recovery, requests, watch,
 };
 
-/// The longest wait for a rate limit. Clients of etcd usually give up after five seconds.
-const RATE_WAIT_MAX: Duration = Duration::from_secs(3);
+/// The flow-control window of a stream that loads a keyspace.
+const IMPORT_WINDOW_BYTES: usize = 1 << 20;
 
 /// A running gRPC call.
 pub(crate) struct Context<B: Backend> {
@@ -58,9 +59,10 @@ pub(crate) struct Context<B: Backend> {
     /// The memory of the token and of the only request message.
     charge: RefCell<Charge>,
     /// When the call has begun, or has passed the rate limit. That wait says nothing about the health of the member.
-    began: Cell<Instant>,
+    pub(crate) began: Cell<Instant>,
     /// The time after which the client gives up.
-    timeout: Option<Duration>,
+    pub(crate) timeout: Option<Duration>,
+    pub(crate) admitted: RefCell<Admitted>,
     require_leader: bool,
     /// Whether the status must include the version of Quorate.
     pub(crate) wants_version: bool,
@@ -146,6 +148,7 @@ fn begin<B: Backend>(
         stream,
         token,
         audit: RefCell::default(),
+        admitted: RefCell::default(),
         charge: RefCell::new(charge),
         began: Cell::new(Instant::now()),
         timeout: metadata.as_ref().ok().and_then(|metadata| metadata.timeout),
@@ -268,6 +271,12 @@ impl<B: Backend> Context<B> {
         }
         if (self.remote.is_some() || !self.keyspace.is_default()) && self.call.concerns_cluster() {
             return Err(Error::ConcernsCluster.into());
+        }
+        if self.call.may_wait() {
+            Box::pin(self.open_stream()).await?;
+        }
+        if self.call == Call::KeyspaceImport {
+            body.widen(IMPORT_WINDOW_BYTES);
         }
         let messages = Messages::new(body, metadata.encoding, frontend.config.message_bytes_max());
         if self.call.kind() != Kind::Unary {
@@ -439,52 +448,17 @@ impl<B: Backend> Context<B> {
 
     fn count_response(&self, bytes: usize) {
         self.frontend.metrics.sent(self.call, bytes);
-        self.rate_limited().inspect(|member| member.count_response(bytes));
+        self.charge_rate(|| Cost::of_bytes(bytes));
     }
 
-    /// The member, if a rate limit applies to this call.
-    pub(crate) fn rate_limited(&self) -> Option<&Handle> {
-        let member = self.keyspace.backend.member().filter(|member| member.rate_limit().is_some());
-        member.filter(|_| self.call.has_rate_limit() && !self.client().is_member)
+    /// Whether another node serves this call.
+    pub(crate) fn is_remote(&self) -> bool {
+        self.remote.is_some()
     }
 
-    /// Waits until the rate limit allows this call. Strangers do not count, or they could use up the limit of a tenant.
-    async fn wait_for_rate_limit(&self, member: &Handle, bytes: usize) -> Result<(), Status> {
-        if self.keyspace.is_auth_enabled()? && !matches!(self.caller().await, Ok(Caller::User(_))) {
-            return Ok(());
-        }
-        if member.try_admit(bytes) {
-            return Ok(());
-        }
-        self.frontend.metrics.rate_limited_calls.inc();
-        // The call must have time to run before its client gives up.
-        let wait = self.timeout.map_or(RATE_WAIT_MAX, |timeout| RATE_WAIT_MAX.min(timeout / 2));
-        self.began.set(Instant::now() + wait);
-        let admitted = tokio::time::timeout(wait, member.admit(bytes)).await;
-        self.began.set(Instant::now());
-        admitted.map_err(|_| with_name(Error::RateLimited, member.keyspace_name()))
-    }
-
-    /// Reads the message of a call that has exactly one. Decoding it is a separate step, so that the code that waits for a
-    /// message is compiled once, and not for each type.
-    async fn only(&self, mut messages: Messages) -> Result<Bytes, Status> {
-        let mut request = messages.only().await?;
-        if self.client().account.is_closed() {
-            return Err(Error::TooManyRequests.into());
-        }
-        self.frontend.metrics.received(self.call, request.len());
-        self.charge
-            .borrow_mut()
-            .set(request.len() + self.token.as_ref().map_or(0, |token| token.len()));
-        let limited = self.rate_limited();
-        if self.call.may_wait() || limited.is_some() {
-            // A message keeps the whole buffer of a read in memory.
-            request = Bytes::copy_from_slice(&request);
-        }
-        if let Some(member) = limited {
-            Box::pin(self.wait_for_rate_limit(member, request.len())).await?;
-        }
-        Ok(request)
+    /// Sets the memory of the request for which the call has no reservation.
+    pub(crate) fn charge_request(&self, bytes: usize) {
+        self.charge.borrow_mut().set(bytes + self.token.as_ref().map_or(0, |token| token.len()));
     }
 
     /// Reads the next message of a stream.
@@ -568,10 +542,6 @@ async fn state_request<B: Backend>(
     read: fn(Bytes) -> Result<EtcdRequest, Status>,
 ) -> Result<Bytes, Status> {
     let message = context.only(messages).await?;
-    let operations_max = context.frontend.config.operations_max();
-    if context.call == Call::Txn && operations::has_more_than(operations_max, &message) {
-        return Err(Error::TooManyOps.into());
-    }
     let copy = (!context.keyspace.is_default()).then(|| message.clone());
     let bytes = match (requests::execute_encoded(context, read(message)?).await, copy) {
         // The replica has moved meanwhile.

@@ -232,7 +232,7 @@ impl Acceptor {
         in_thread("acceptor".to_owned(), runtime, move || async move {
             let Acceptor { ports, forwarded, frontends, shared } = self;
             let drain = shared.drain.clone();
-            tokio::task::spawn_local(close_slow_readers(shared));
+            tokio::task::spawn_local(close_slow_clients(shared));
             if let Some(forwarded) = forwarded {
                 tokio::task::spawn_local(accept_forwarded(forwarded, frontends.clone()));
             }
@@ -246,11 +246,11 @@ impl Acceptor {
     }
 }
 
-/// Regularly closes the connections that hold memory for which large reads wait.
-async fn close_slow_readers(Shared { budget, config, .. }: Shared) {
+/// Regularly closes the connections that hold memory for which others wait.
+async fn close_slow_clients(Shared { budget, config, .. }: Shared) {
     loop {
         tokio::time::sleep(Duration::from_secs(READ_RATE_INTERVAL_S)).await;
-        budget.close_slow_readers(config.read_bytes_per_s_min.saturating_mul(READ_RATE_INTERVAL_S));
+        budget.close_slow_clients(config.read_bytes_per_s_min.saturating_mul(READ_RATE_INTERVAL_S));
     }
 }
 

@@ -4,34 +4,92 @@
 //! The function [`drive`] does everything else, like reading old events for watchers that lag behind, and sending
 //! progress notifications. It works in small steps, so that other tasks get their turn.
 //!
+//! A stream may buffer [`UNRESERVED_BYTES`] of messages, which are only charged to its connection. For more it needs a
+//! reservation. If it gets none at once, its task waits for one, and its watchers read the missed events afterwards.
+//!
 //! Caveat: old events are read on the frontend thread. If the disk is slow, this delays all clients of the thread.
 
 use std::cell::{Cell, RefCell, RefMut};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use etcd::watch::{Hub, Message, RequestError, StreamId};
+use etcd::watch::{Hub, Memory, Message, RequestError, StreamId, Usage};
 use mvcc::{Commit, ReadError, Revision};
+use node::{Cost, Lane};
 use prometheus_client::metrics::gauge::Gauge;
 use proto::etcdserverpb::WatchRequest;
 use tokio::sync::Notify;
 
-use crate::backend::Backend;
-use crate::budget::{Account, Charge};
+use crate::backend::{Backend, Feed};
+use crate::budget::{Account, Charge, Reservation, Tenant, Use};
 use crate::keyspace::Keyspace;
 
-/// Wakes the task of a stream. A signal stays set until the task has waited for it.
+/// See the module. Reservations grow in such steps, too.
+const UNRESERVED_BYTES: usize = 64 << 10;
+
+/// Events of at least this size are sent without copying them, and share their memory with other watchers. For smaller
+/// events, a copy is cheaper than an additional DATA frame.
+pub(crate) const SHARED_BYTES_MIN: usize = 4096;
+
+/// After this many commits, the connections can send the events before their queues fill up.
+const COMMITS_AT_ONCE: usize = 128;
+
+/// If more commits wait for the hub, they are dropped, and the watchers read them from a view.
+const BACKLOG_BYTES_MAX: usize = 8 << 20;
+
+/// The memory of a change in addition to its key and record.
+const CHANGE_BYTES: usize = 256;
+
+/// The work of the hub that takes as long as reading one row.
+const WORK_PER_ROW: usize = 16;
+
+/// The memory of a stream, and the signals that wake its task. A signal stays set until the task has waited for it.
 struct Signals {
-    /// The memory of the stream's watchers and messages.
+    account: Arc<Account>,
+    /// The memory of the stream's watchers, and of the messages that `reservation` does not cover.
     charge: RefCell<Charge>,
+    reservation: RefCell<Reservation>,
+    /// Whether the stream has waited for its reservation, and the hub has not used it yet.
+    is_granted: Cell<bool>,
     /// The hub has a message for the stream.
     message: Signal,
     /// The hub may accept another request of the stream.
     capacity: Signal,
+}
+
+impl Memory for Signals {
+    fn reserve(&self, bytes: usize) -> bool {
+        if bytes <= UNRESERVED_BYTES {
+            return true;
+        }
+        let mut reservation = self.reservation.borrow_mut();
+        let needed = bytes.min(self.account.reservation_bytes_max(Use::Responses));
+        let missing = needed.saturating_sub(reservation.bytes());
+        missing == 0 || reservation.try_grow(missing.next_multiple_of(UNRESERVED_BYTES))
+    }
+}
+
+impl Signals {
+    /// Returns the memory that the stream no longer needs, and charges for the rest.
+    fn update(&self, usage: Usage) {
+        let mut reservation = self.reservation.borrow_mut();
+        let bytes = usage.buffered_bytes + usage.promised_bytes;
+        if bytes > UNRESERVED_BYTES || !usage.is_behind || usage.wanted_bytes.is_some() {
+            self.is_granted.set(false);
+        }
+        if !self.is_granted.get() {
+            reservation.shrink_to(bytes.next_multiple_of(UNRESERVED_BYTES));
+        }
+        let reserved = reservation.bytes();
+        reservation.set_in_transit(reserved > 0 && usage.buffered_bytes > 0);
+        self.charge.borrow_mut().set(usage.watcher_bytes + bytes.saturating_sub(reserved));
+    }
 }
 
 #[derive(Default)]
@@ -76,6 +134,9 @@ pub(crate) struct Watches {
     /// The slow watchers of all frontends, and how many of them this one has added.
     slow: Gauge,
     added: Cell<i64>,
+    /// How many of the tenant's watches this frontend has added.
+    tenant: Arc<Tenant>,
+    watches: Cell<usize>,
     began: Instant,
 }
 
@@ -90,6 +151,7 @@ impl Watches {
         revision: Revision,
         term: u64,
         slow: Gauge,
+        tenant: &Arc<Tenant>,
     ) -> Watches {
         Watches {
             hub: RefCell::new(Hub::new(config, revision, term)),
@@ -99,6 +161,8 @@ impl Watches {
             wake: Notify::new(),
             slow,
             added: Cell::new(0),
+            tenant: Arc::clone(tenant),
+            watches: Cell::new(0),
             began: Instant::now(),
         }
     }
@@ -114,26 +178,62 @@ impl Watches {
     ) -> Stream<B> {
         keyspace.follow();
         let watches = &keyspace.watches;
-        let id = watches.hub.borrow_mut().open(watches.now());
         let signals = Rc::new(Signals {
+            account: Arc::clone(account),
             charge: RefCell::new(account.charge(0)),
+            reservation: RefCell::new(Reservation::empty(account, Use::Responses)),
+            is_granted: Cell::new(false),
             message: Signal::default(),
             capacity: Signal::default(),
         });
+        let memory = Rc::<Signals>::clone(&signals);
+        let id = watches.hub.borrow_mut().open_with(watches.now(), Some(memory));
         watches.signals.borrow_mut().insert(id, Rc::clone(&signals));
-        keyspace.metrics.watch_streams.inc();
         watches.wake.notify_one();
-        Stream { keyspace: Rc::clone(keyspace), id, signals, generation: watches.generation.get() }
+        Stream {
+            keyspace: Rc::clone(keyspace),
+            id,
+            signals,
+            generation: watches.generation.get(),
+            waiting: Cell::new(None),
+        }
     }
 
-    /// Passes commits to all watches.
-    pub(crate) fn publish<B: Backend>(keyspace: &Keyspace<B>, commits: &[Arc<Commit>]) {
+    /// Passes the commits of a feed to all watches, until it ends. It empties the feed in each turn, because the feed has
+    /// no limit in bytes.
+    pub(crate) async fn publish_all<B: Backend>(keyspace: &Keyspace<B>, feed: &mut Feed) {
+        let (mut received, mut backlog) = (Vec::new(), VecDeque::new());
+        while !backlog.is_empty() || feed.recv_many(&mut received, COMMITS_AT_ONCE).await > 0 {
+            backlog.extend(received.drain(..));
+            backlog.extend((0..feed.len()).map_while(|_| feed.try_recv().ok()));
+            Self::publish(keyspace, &mut backlog);
+            if backlog.iter().map(|commit| memory_of(commit)).sum::<usize>() > BACKLOG_BYTES_MAX {
+                backlog.clear();
+                Self::skip_to_current(keyspace);
+            }
+            if !backlog.is_empty() || !feed.is_empty() {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    /// Passes the oldest commits to all watches, for one step of work.
+    fn publish<B: Backend>(keyspace: &Keyspace<B>, commits: &mut VecDeque<Arc<Commit>>) {
         let view = keyspace.backend.view();
-        let newest = commits.last().map(|commit| commit.revision);
+        let newest = commits.back().map(|commit| commit.revision);
         assert!(newest <= Some(view.revision()), "a watcher can read what its event reports");
         let watches = &keyspace.watches;
-        let published =
-            commits.iter().try_for_each(|commit| watches.hub.borrow_mut().publish(commit, &view));
+        let (mut hub, mut work, mut published) = (watches.hub.borrow_mut(), 0, Ok(()));
+        for _ in 0..COMMITS_AT_ONCE {
+            let Some(commit) = commits.pop_front() else { break };
+            published = hub.publish(&commit, &view);
+            work += hub.take_work();
+            if published.is_err() || work >= hub.limits().step_work_max {
+                break;
+            }
+        }
+        drop(hub);
+        charge_work(keyspace, work);
         watches.notify(keyspace, published);
     }
 
@@ -168,22 +268,39 @@ impl Watches {
         let signals = self.signals.borrow();
         while let Some(stream) = hub.next_ready() {
             if let Some(signals) = signals.get(&stream) {
-                signals.charge.borrow_mut().set(hub.memory_bytes(stream));
+                signals.update(hub.usage(stream));
                 signals.message.set();
             }
         }
         if hub.is_behind() {
             self.wake.notify_one();
         }
-        self.count_slow(hub);
+        self.count(hub);
     }
 
-    fn count_slow(&self, hub: &Hub) {
+    fn count(&self, hub: &Hub) {
         let slow = i64::try_from(hub.counts().behind).unwrap_or(i64::MAX);
         let before = self.added.replace(slow);
         if slow != before {
             self.slow.inc_by(slow - before);
         }
+        let watches = hub.counts().watchers;
+        let before = self.watches.replace(watches);
+        if watches != before {
+            self.tenant.watches.fetch_add(watches.wrapping_sub(before), Relaxed);
+        }
+    }
+}
+
+fn memory_of(commit: &Commit) -> usize {
+    let record = |change: &mvcc::Change| change.record.as_ref().map_or(0, |one| one.encoded.len());
+    commit.changes.iter().map(|change| CHANGE_BYTES + change.key.len() + record(change)).sum()
+}
+
+/// Counts work of the hub against the rate limit. Events never wait for it, but the calls that cause them do.
+fn charge_work<B: Backend>(keyspace: &Keyspace<B>, work: usize) {
+    if let Some(member) = keyspace.backend.member() {
+        member.charge(Lane::Calls, Cost::of_rows(work / WORK_PER_ROW));
     }
 }
 
@@ -204,6 +321,7 @@ pub(crate) async fn drive<B: Backend>(keyspace: Rc<Keyspace<B>>) {
             let view = keyspace.backend.view();
             let commits = watches.config.limits.window_commits_max;
             let read = watches.hub.borrow_mut().catch_up(&view, commits);
+            charge_work(&keyspace, watches.hub.borrow_mut().take_work());
             let done = *read.as_ref().unwrap_or(&0);
             watches.notify(&keyspace, read);
             done
@@ -236,6 +354,8 @@ pub(crate) struct Stream<B: Backend> {
     id: StreamId,
     signals: Rc<Signals>,
     generation: u64,
+    /// Keeps the stream's place in the queue for memory while it sends messages without events.
+    waiting: Cell<Option<Pin<Box<dyn Future<Output = Reservation>>>>>,
 }
 
 impl<B: Backend> Stream<B> {
@@ -277,28 +397,67 @@ impl<B: Backend> Stream<B> {
         }
     }
 
-    /// Waits for the next message of the stream.
-    pub(crate) async fn next(&self) -> Result<Message, HubReset> {
+    /// Waits for the next message of the stream. A large one comes with the memory that was reserved for it.
+    pub(crate) async fn next(&self) -> Result<(Message, Option<Reservation>), HubReset> {
+        let (watches, signals) = (&self.keyspace.watches, &self.signals);
         loop {
             self.check()?;
-            let message = {
-                let mut hub = self.keyspace.watches.hub.borrow_mut();
+            let (message, usage) = {
+                let mut hub = watches.hub.borrow_mut();
                 let message = hub.take(self.id);
-                self.signals.charge.borrow_mut().set(hub.memory_bytes(self.id));
                 // Taking a message may allow the stream's watchers to continue reading old events.
-                if message.is_some() && hub.is_behind() {
-                    self.keyspace.watches.wake.notify_one();
+                if hub.is_behind() {
+                    watches.wake.notify_one();
                 }
-                message
+                (message, hub.usage(self.id))
             };
-            match message {
-                Some(message) => {
-                    self.signals.capacity.set();
-                    return Ok(message);
+            let bytes = message.as_ref().map_or(0, Message::events_len);
+            let is_reserved = bytes >= SHARED_BYTES_MIN
+                && !signals.is_granted.get()
+                && signals.reservation.borrow().bytes() > 0;
+            let own = is_reserved.then(|| signals.reservation.borrow_mut().split_off(bytes));
+            signals.update(usage);
+            match (message, usage.wanted_bytes) {
+                (Some(message), _) => {
+                    signals.capacity.set();
+                    return Ok((message, own));
                 }
-                None => self.signals.message.wait().await,
+                (None, Some(..=UNRESERVED_BYTES)) if usage.promised_bytes == 0 => {
+                    watches.hub.borrow_mut().resume(self.id);
+                }
+                (None, Some(bytes)) if usage.promised_bytes == 0 => {
+                    Box::pin(self.wait_for_memory(bytes)).await?;
+                }
+                (None, _) => signals.message.wait().await,
             }
         }
+    }
+
+    /// Waits for a reservation, or until the stream has a message without events, such as the answer to a request.
+    async fn wait_for_memory(&self, bytes: usize) -> Result<(), HubReset> {
+        let (watches, signals) = (&self.keyspace.watches, &self.signals);
+        let has_message = async {
+            while self.check().is_ok() && watches.hub.borrow().usage(self.id).buffered_bytes == 0 {
+                signals.message.wait().await;
+            }
+        };
+        let mut waiting = self.waiting.take().unwrap_or_else(|| {
+            let account = Arc::clone(&signals.account);
+            Box::pin(async move { account.reserve(Use::Responses, bytes + UNRESERVED_BYTES).await })
+        });
+        let granted = tokio::select! {
+            biased;
+            granted = &mut waiting => granted,
+            () = has_message => {
+                self.waiting.set(Some(waiting));
+                return Ok(());
+            }
+        };
+        self.check()?;
+        signals.reservation.replace(granted);
+        signals.is_granted.set(true);
+        watches.hub.borrow_mut().resume(self.id);
+        Ok(())
     }
 }
 
@@ -308,9 +467,8 @@ impl<B: Backend> Drop for Stream<B> {
         if self.check().is_ok() {
             let mut hub = watches.hub.borrow_mut();
             hub.close(self.id);
-            watches.count_slow(&hub);
+            watches.count(&hub);
             watches.signals.borrow_mut().remove(&self.id);
         }
-        self.keyspace.metrics.watch_streams.dec();
     }
 }

@@ -607,3 +607,68 @@ async fn only_reads_of_keys_may_be_stale() {
     let path = proto::method::cluster::LIST;
     assert_eq!(client.staleness(path, &members, "1h").await, Ok(None));
 }
+
+fn small_budget() -> Config {
+    Config { client_memory_bytes: 32 << 20, ..Config::default() }
+}
+
+fn watch_up_to(end: String) -> Bytes {
+    let create =
+        pb::WatchCreateRequest { key: "a".into(), range_end: end.into(), ..Default::default() };
+    framed(&pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
+}
+
+/// Together the events are three times the budget.
+#[tokio::test]
+async fn events_wait_for_memory() {
+    let test = start_with(small_budget()).await;
+    let mut readers = tokio::task::JoinSet::new();
+    for number in 0..100 {
+        let mut call = test.client.call(watch::WATCH, &[], watch_up_to(format!("z{number}"))).await;
+        assert!(call.next::<pb::WatchResponse>().await.unwrap().created);
+        readers.spawn(async move { revisions(&mut call, 2).await });
+    }
+    let value = "v".repeat(500_000);
+    put(&test.client, "b", &value).await;
+    put(&test.client, "c", &value).await;
+    assert_eq!(readers.join_all().await, vec![[2, 3]; 100]);
+}
+
+/// Together the requests are twice the budget.
+#[tokio::test]
+async fn large_writes_wait_for_memory() {
+    let test = start_with(small_budget()).await;
+    let request =
+        pb::PutRequest { key: "k".into(), value: vec![7; 1 << 20].into(), ..Default::default() };
+    let (request, mut calls) = (framed(&request), Vec::new());
+    for _ in 0..64 {
+        calls.push(test.client.raw::<pb::PutResponse>(kv::PUT, &[], request.clone()));
+    }
+    let mut calls: Vec<_> = calls.into_iter().map(Box::pin).collect();
+    std::future::poll_fn(|context| {
+        calls.retain_mut(|call| call.as_mut().poll(context).map(Result::unwrap).is_pending());
+        if calls.is_empty() { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_keyspace_has_a_limited_number_of_watches_and_streams() {
+    let limits = Config { keyspace_watches_max: 2, keyspace_streams_max: 3, ..Config::default() };
+    let test = start_with(limits).await;
+    let mut calls = Vec::new();
+    for number in 0..3 {
+        calls.push(watch_all(&test.client, &[], 0).await);
+        let response: pb::WatchResponse = calls[number].next().await.unwrap();
+        assert_eq!(response.cancel_reason.contains("--max-keyspace-watches"), number == 2);
+    }
+    let request = framed(&LockRequest { name: "l".into(), lease: 0 });
+    let lock = || test.client.raw::<LockResponse>(lock::LOCK, &[], request.clone());
+    let refusal = lock().await.unwrap_err();
+    assert!(refusal.0 == 8 && refusal.1.contains("--max-keyspace-streams"), "{refusal:?}");
+    calls.remove(0);
+    let is_free = async { while lock().await.is_err() {} };
+    tokio::time::timeout(Duration::from_secs(60), is_free).await.unwrap();
+    calls[1].send(watch_up_to("z".to_owned()));
+    assert!(!calls[1].next::<pb::WatchResponse>().await.unwrap().canceled);
+}

@@ -190,10 +190,10 @@ fn a_rate_limit_delays_only_the_users_of_its_own_keyspace() {
         wait_for("the limit", TIMEOUT, || {
             refused(etcdctl(&a, get), "exceeds its rate limit").ok()
         })?;
-        let before = delayed()?;
-        ensure!(before > 0);
         etcdctl(&a, "endpoint status --user root:secret")?;
         run(&main, "keyspace update a --rate-limit 100000")?;
+        let before = delayed()?;
+        ensure!(before > 0);
         etcdctl(&a, get)?;
         assert_eq!(delayed()?, before);
 
@@ -205,6 +205,52 @@ fn a_rate_limit_delays_only_the_users_of_its_own_keyspace() {
         run(&b, &format!("lease keep-alive --once {lease:x}; lease revoke {lease:x}"))?;
         Ok(())
     })());
+}
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_rate_limit_counts_rows_and_useless_calls_but_keeps_leases() {
+    use pb::request_op::Request as Op;
+    use proto::method::{kv, lease};
+    check(block_on(async {
+        let (cluster, endpoints) = with_listeners(&[])?;
+        let [a, b] = [Client::new(&endpoints[0])?, Client::new(&endpoints[1])?];
+        let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
+        for (client, first) in [&a, &b].into_iter().flat_map(|one| (0..40).map(move |n| (one, n))) {
+            let put =
+                |n| pb::PutRequest { key: format!("k{first}.{n}").into(), ..Default::default() };
+            let success = (0..128).map(|n| pb::RequestOp { request: Some(Op::RequestPut(put(n))) });
+            let txn = pb::TxnRequest { success: success.collect(), ..Default::default() };
+            client.call::<_, ()>(kv::TXN, &txn).await?;
+        }
+        a.call::<_, ()>(lease::GRANT, &grant).await?;
+        run(
+            &cluster.endpoints(),
+            "keyspace update a --rate-limit 2; keyspace update b --rate-limit 2",
+        )?;
+
+        // One small request uses the limit of ten seconds.
+        let (key, range_end) = ("k".into(), "l".into());
+        let list = pb::RangeRequest { key, range_end, min_mod_revision: 999, ..Default::default() };
+        let mut result = Ok(());
+        for _ in 0..20 {
+            result = result.and(a.call::<_, ()>(kv::RANGE, &list).await);
+            if result.is_err() {
+                break;
+            }
+        }
+        ensure!(result.is_err_and(|error| error.message.contains("exceeds its rate limit")));
+        run(&endpoints[0], "lease keep-alive --once 7; lease revoke 7")?;
+
+        let mut revocations = tokio::task::JoinSet::new();
+        for b in std::iter::repeat_n(b, 200) {
+            let unknown = pb::LeaseRevokeRequest { id: 7 };
+            revocations.spawn(async move { b.call::<_, ()>(lease::REVOKE, &unknown).await });
+        }
+        let errors = revocations.join_all().await.into_iter().filter_map(Result::err);
+        ensure!(errors.filter(|error| error.message.contains("rate limit")).count() > 0);
+        Ok(())
+    }));
 }
 
 #[test]

@@ -1,14 +1,17 @@
-//! Hostile clients must neither take more than `--client-memory-bytes` nor disturb a client at another address.
+//! Hostile clients must neither take more than `--client-memory-bytes` nor disturb a client at another address or in
+//! another keyspace.
 //!
 //! The attackers write HTTP/2 frames themselves, because a library would read the responses.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
 use e2e::rpc::{Client, block_on};
 use e2e::server::http_get;
+use e2e::shell::{output, run};
 use e2e::tools::quorate;
 use prost::Message;
 use proto::etcdserverpb as pb;
@@ -270,5 +273,208 @@ fn transactions_cannot_multiply_their_size() {
         let highest = status_mib(pid, "VmHWM:")?;
         ensure!(highest < OTHER_MIB, "the member has used {highest} MiB");
         Ok(())
+    });
+}
+
+/// A member for 1 GiB that the kernel stops at 1.25 GiB, with the keyspaces `hostile` and `modest`.
+fn with_hard_limit() -> Result<(Cluster, Client)> {
+    let cluster = Cluster::start(&quorate()?.with(&["--memory-bytes=1073741824"]), 1)?;
+    let pid = cluster.servers[0].pid().context("the member runs")?.to_string();
+    output(Command::new("prlimit").args(["--data=1342177280", "--pid", &pid]))?;
+    run(&cluster.endpoints(), "keyspace create hostile modest")?;
+    let client = Client::new(&cluster.endpoints())?.with_keyspace("hostile");
+    Ok((cluster, client))
+}
+
+/// Opens a stream with watches, and waits until they exist.
+async fn watches(
+    client: &Client,
+    all: impl IntoIterator<Item = pb::WatchCreateRequest>,
+) -> Result<tonic::Streaming<bytes::Bytes>> {
+    let all: Vec<_> = all.into_iter().collect();
+    let (count, (requests, receiver)) = (all.len(), tokio::sync::mpsc::channel(all.len()));
+    for create in all {
+        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        requests.send(request.encode_to_vec().into()).await?;
+    }
+    let mut responses = client.stream(watch::WATCH, receiver).await?;
+    for _ in 0..count {
+        ensure!(!next(&mut responses).await?.canceled);
+    }
+    Ok(responses)
+}
+
+async fn next(responses: &mut tonic::Streaming<bytes::Bytes>) -> Result<pb::WatchResponse> {
+    let message = tokio::time::timeout(TIMEOUT, responses.message()).await??;
+    Ok(pb::WatchResponse::decode(message.context("the stream has ended")?)?)
+}
+
+/// A span from `a` that no other number shares.
+fn own_span(number: usize) -> pb::WatchCreateRequest {
+    pb::WatchCreateRequest {
+        key: "a".into(),
+        range_end: format!("z{number}").into(),
+        ..Default::default()
+    }
+}
+
+fn puts(all: impl IntoIterator<Item = pb::PutRequest>) -> pb::TxnRequest {
+    let op = |put| pb::RequestOp { request: Some(Op::RequestPut(put)) };
+    pb::TxnRequest { success: all.into_iter().map(op).collect(), ..Default::default() }
+}
+
+fn ensure_peak_below(cluster: &Cluster, mib: u64) -> Result<()> {
+    let highest = status_mib(cluster.servers[0].pid().context("the member runs")?, "VmHWM:")?;
+    println!("the member has used {highest} MiB");
+    ensure!(highest < mib, "the member has used {highest} MiB");
+    Ok(())
+}
+
+/// The events have 2.1 GB, on one stream and on 1,500.
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn many_different_watches_receive_a_large_transaction() {
+    check(async {
+        for (streams, each) in [(1, 1500), (1500, 1)] {
+            let ((cluster, client), mut readers) = (with_hard_limit()?, JoinSet::new());
+            for stream in 0..streams {
+                let mut responses =
+                    watches(&client, (0..each).map(|n| own_span(stream + n))).await?;
+                readers.spawn(async move {
+                    for _ in 0..each {
+                        ensure!(next(&mut responses).await?.events.len() == 2);
+                    }
+                    Ok(())
+                });
+            }
+            client.call::<_, ()>(kv::TXN, &puts([put("b", 700_000), put("c", 700_000)])).await?;
+            readers.join_all().await.into_iter().collect::<Result<()>>()?;
+            ensure_peak_below(&cluster, 640)?;
+        }
+        Ok(())
+    });
+}
+
+/// One revision has 420 MB of previous values.
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_huge_revision_arrives_in_fragments_or_ends_its_watch() {
+    check(async {
+        let (cluster, client) = with_hard_limit()?;
+        for number in 0..300 {
+            client.call::<_, ()>(kv::PUT, &put(&format!("b{number}"), 1_400_000)).await?;
+        }
+        let whole = pb::WatchCreateRequest { prev_kv: true, ..own_span(0) };
+        let parts = pb::WatchCreateRequest { fragment: true, ..whole.clone() };
+        let (mut whole, mut parts) =
+            (watches(&client, [whole]).await?, watches(&client, [parts]).await?);
+        let all = pb::DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: false };
+        client.call::<_, ()>(kv::DELETE_RANGE, &all).await?;
+        let (mut events, mut continues) = (0, true);
+        while continues {
+            let response = next(&mut parts).await?;
+            events += response.events.iter().filter(|event| event.prev_kv.is_some()).count();
+            continues = response.fragment;
+        }
+        ensure!(events == 300, "{events} events");
+        let end = next(&mut whole).await?;
+        ensure!(end.canceled && end.cancel_reason.contains("fragment"), "{}", end.cancel_reason);
+        ensure_peak_below(&cluster, 1024)
+    });
+}
+
+/// Both tenants have one address, and the modest one has the largest connection.
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_tenant_never_closes_the_connection_of_a_smaller_one() {
+    check(async {
+        let cluster = start(32)?;
+        run(&cluster.endpoints(), "keyspace create hostile modest")?;
+        let connect = |name| Client::new(&cluster.endpoints()).map(|new| new.with_keyspace(name));
+        let modest = connect("modest")?;
+        let keys = (0..8000)
+            .map(|n| pb::WatchCreateRequest { key: format!("k{n}").into(), ..Default::default() });
+        let (mut responses, mut open) = (watches(&modest, keys).await?, Vec::new());
+        for _ in 0..50 {
+            open.push(watches(&connect("hostile")?, (0..1000).map(own_span)).await);
+        }
+        let port = cluster.servers[0].settings.client_port;
+        ensure!(metric(port, "quorate_client_memory_closed_connections_total")? > 0);
+        modest.call::<_, ()>(kv::PUT, &put("k7", 1)).await?;
+        ensure!(next(&mut responses).await?.events.len() == 1);
+        Ok(())
+    });
+}
+
+/// Each transaction has 128 changes for each of 20,000 topics, which exclude them by a filter.
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn watches_times_events_do_not_block_other_keyspaces() {
+    check(async {
+        let (cluster, client) = with_hard_limit()?;
+        let silent = |number| pb::WatchCreateRequest { filters: vec![0], ..own_span(number) };
+        let _responses = watches(&client, (0..20_000).map(silent)).await?;
+        let (txn, mut writers) = (puts((0..128).map(|n| put(&format!("b{n}"), 1))), JoinSet::new());
+        for _ in 0..500 {
+            let (client, txn) = (client.clone(), txn.clone());
+            writers.spawn(async move { client.call::<_, ()>(kv::TXN, &txn).await });
+        }
+        let modest = Client::new(&cluster.endpoints())?.with_keyspace("modest");
+        let (mut own, mut slowest) = (watches(&modest, [own_span(0)]).await?, Duration::ZERO);
+        for _ in 0..50 {
+            let began = Instant::now();
+            modest.call::<_, ()>(kv::PUT, &put("k", 1)).await?;
+            next(&mut own).await?;
+            slowest = slowest.max(began.elapsed());
+        }
+        println!("the slowest put and event have taken {slowest:.1?}");
+        ensure!(slowest < Duration::from_secs(10));
+        Ok(())
+    });
+}
+
+/// The observer does not read while the keyspace receives 1.4 GB.
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_paused_observer_keeps_no_commits_in_memory() {
+    check(async {
+        let (cluster, client) = with_hard_limit()?;
+        let paused = Client::new(&cluster.endpoints())?.with_keyspace("hostile");
+        let (requests, receiver) = tokio::sync::mpsc::channel(1);
+        let observe = proto::v3electionpb::LeaderRequest { name: "e".into() };
+        requests.send(observe.encode_to_vec().into()).await?;
+        drop(requests);
+        let _unread = paused.stream(proto::method::election::OBSERVE, receiver).await?;
+        for _ in 0..1000 {
+            client.call::<_, ()>(kv::PUT, &put("e/1", 1_400_000)).await?;
+        }
+        ensure_peak_below(&cluster, 1024)
+    });
+}
+
+/// Each small request returns 56 MB.
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn the_responses_of_writes_and_of_the_gateway_wait_for_memory() {
+    check(async {
+        let (cluster, client) = with_hard_limit()?;
+        for number in 0..40 {
+            client.call::<_, ()>(kv::PUT, &put(&format!("b{number}"), 1_400_000)).await?;
+        }
+        let list =
+            pb::RangeRequest { key: "b".into(), range_end: "c".into(), ..Default::default() };
+        let (mut txn, mut calls) = (puts([put("k", 1)]), JoinSet::new());
+        txn.success.push(pb::RequestOp { request: Some(Op::RequestRange(list)) });
+        for _ in 0..12 {
+            let (client, txn) = (client.clone(), txn.clone());
+            calls.spawn(async move { client.call::<_, ()>(kv::TXN, &txn).await });
+        }
+        calls.join_all().await.into_iter().collect::<Result<(), _>>()?;
+        let url = format!("{}/v3/kv/range", cluster.endpoints());
+        let (keyspace, body) =
+            ("quorate-keyspace: hostile", r#"{"key": "Yg==", "range_end": "Yw=="}"#);
+        let json = output(Command::new("curl").args(["-s", "-H", keyspace, "-d", body, &url]))?;
+        ensure!(json.ends_with(r#""count":"40"}"#) && json.len() > 70_000_000);
+        ensure_peak_below(&cluster, 640)
     });
 }

@@ -182,7 +182,7 @@ flags! {
             compact_hash_check_time: "compact-hash-check-time" "ETCD_COMPACT_HASH_CHECK_TIME" "TIME";
             /// File that receives a line of JSON for each login and each administrative call [default: none]
             audit_log: "audit-log" "QUORATE_AUDIT_LOG" "FILE";
-            /// Time that a large read may wait for memory: see --client-memory-bytes [default: 30s]
+            /// Time that a large request or response may wait for memory: see --client-memory-bytes [default: 30s]
             client_memory_wait: "client-memory-wait" "QUORATE_CLIENT_MEMORY_WAIT" "TIME";
             /// Kind of tokens that users receive: simple, or jwt,sign-method=RS256,priv-key=FILE[,pub-key=FILE][,ttl=5m].
             /// All members need the same setting [default: simple]
@@ -257,7 +257,12 @@ flags! {
             /// Memory for all client connections with their requests, watches and unread responses, in bytes, at least
             /// 16777216 (16 MiB). One response may have 3/8 of it [default: a quarter of --memory-bytes]
             client_memory_bytes: "client-memory-bytes" "QUORATE_CLIENT_MEMORY_BYTES" u64;
-            /// Bytes per second at which a client must read large responses while other reads wait for memory. Otherwise its
+            /// Maximum number of watches of one keyspace on this node [default: 1000000]
+            max_keyspace_watches: "max-keyspace-watches" "QUORATE_MAX_KEYSPACE_WATCHES" u64;
+            /// Maximum number of streams of one keyspace on this node, such as watch and keep-alive streams, including the calls
+            /// that wait for a lock or an election [default: 250000]
+            max_keyspace_streams: "max-keyspace-streams" "QUORATE_MAX_KEYSPACE_STREAMS" u64;
+            /// Bytes per second at which a client must move large messages while others wait for memory. Otherwise its
             /// connection is closed [default: 524288]
             client_read_rate_min: "client-read-rate-min" "QUORATE_CLIENT_READ_RATE_MIN" u64;
             /// Seconds after which an unused simple token expires [default: 300]

@@ -349,6 +349,8 @@ fn server_config(config: &StartConfig) -> Result<server::Config> {
         metrics_on_client_urls: config.metrics_on_client_urls,
         public_version: config.public_version,
         client_memory_bytes: config.limits.memory.client_bytes,
+        keyspace_watches_max: config.limits.keyspace_watches_max,
+        keyspace_streams_max: config.limits.keyspace_streams_max,
         memory_wait_max: config.limits.memory_wait_max,
         read_bytes_per_s_min: config.limits.read_bytes_per_s_min,
         listen_client_urls: config.listen_client_urls.clone(),
@@ -367,6 +369,7 @@ fn server_config(config: &StartConfig) -> Result<server::Config> {
         election_timeout: config.election_timeout,
         watch_limits: etcd::watch::Limits {
             progress_interval: config.progress_notify_interval,
+            message_bytes_max: limits(config).response_bytes_max.min(i32::MAX as usize / 2),
             ..etcd::watch::Limits::default()
         },
         extensive_metrics: config.extensive_metrics,

@@ -75,6 +75,14 @@ fn keys(draft: &Draft<'_>, id: LeaseId) -> Result<Vec<Bytes>, Error> {
     draft.meta_rows(&meta::attached_to(id))?.map(key).collect()
 }
 
+/// The granted time to live of a lease, if it exists in a view.
+///
+/// # Errors
+/// If the state cannot be read.
+pub fn lease_ttl(view: &View, id: LeaseId) -> Result<Option<Duration>, Error> {
+    Ok(find(&Draft::new(view, None), id)?.map(|row| ttl(row.ttl_s)))
+}
+
 /// The first key that is attached to a lease and not before `from`.
 pub(crate) fn first_key(
     draft: &Draft<'_>,

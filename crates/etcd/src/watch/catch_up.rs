@@ -1,32 +1,49 @@
 //! Watchers that are behind read the history, one window of commits at a time.
+//!
+//! A window contains whole revisions, so it can have any size. The hub reads it in steps of limited work, and up to twice:
+//!
+//! 1. The first pass finds the end of the window, and the size of the events of each topic. Usually they are small, so it
+//!    keeps and sends them.
+//! 2. Otherwise each stream reserves memory for its watchers, and the second pass collects only their events. The other
+//!    watchers stall. A watcher that accepts [fragments](super::fragments) needs memory for only one of them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use mvcc::{ReadError, Revision, View};
 
-use super::encode::Encoder;
+use super::fragments::{Fragment, Unfinished};
+use super::history::{History, Position, Stop};
 use super::hub::{Hub, TopicKey, WatcherKey};
-use super::index::Index;
 use super::message::Kind;
+use super::window::{Pass, Window};
+use super::work::Work;
 
-/// The events of a window, by topic.
-struct Window {
-    events: BTreeMap<TopicKey, BytesMut>,
-    /// The first revision after the window.
-    end: Revision,
-    commits: usize,
+/// The maximum number of watchers that read a window together. The rest of a cohort reads it later.
+const READERS_MAX: usize = 4096;
+
+/// For what the hub reads history.
+pub(super) enum Reading {
+    Window(Window),
+    Fragment(Fragment),
+}
+
+/// The read that the next step continues. Its watchers are behind at `from`, but in no cohort.
+pub(super) struct Current {
+    from: Revision,
+    history: History,
+    reading: Reading,
 }
 
 impl Hub {
     /// Whether any watcher must read history with [`Hub::catch_up`].
     #[must_use]
     pub fn is_behind(&self) -> bool {
-        !self.cohorts.is_empty()
+        !self.cohorts.is_empty() || self.current.is_some()
     }
 
-    /// Reads about `commits` commits of history for watchers that are behind. Returns the number of commits, but at
-    /// least 1 if any watcher has changed its state. Does nothing if the view is older than the hub.
+    /// Reads about `commits` commits of history for watchers that are behind, or less if this is more than a step of work.
+    /// Returns the number of commits, but at least 1 if it has done anything. Does nothing if the view is older than the hub.
     ///
     /// # Errors
     /// Those of the engine. Drop the hub then, because some watchers may have missed events.
@@ -34,123 +51,203 @@ impl Hub {
         if view.revision() < self.revision {
             return Ok(0);
         }
-        let mut read = 0;
-        while read < commits {
-            let from_cursor = self.cohorts.range(self.cursor..).next();
-            let Some((next, _)) = from_cursor.or_else(|| self.cohorts.first_key_value()) else {
-                break;
+        let (mut read, mut work) = (0, Work::new(self.config.limits.step_work_max));
+        while read < commits && self.is_behind() && !work.is_used_up() {
+            let current = self.current.take();
+            read += match current.or_else(|| self.next_cohort(view, commits - read, &mut work)) {
+                Some(current) => self.advance(current, view, &mut work)?.max(1),
+                None => 1,
             };
-            let next = *next;
-            read += self.advance_cohort(view, next, commits - read)?.max(1);
         }
+        self.work += work.done();
         Ok(read)
     }
 
-    /// Reads one window for the cohort at `next`.
-    #[cfg_attr(feature = "broken", broken::variants)]
-    fn advance_cohort(
-        &mut self,
-        view: &View,
-        next: Revision,
-        commits: usize,
-    ) -> Result<usize, ReadError> {
-        let cohort = self.cohorts.remove(&next).expect("it was just found");
-        assert!(!cohort.is_empty() && next <= self.revision, "a cohort is behind the hub");
-        if next < view.compacted() {
-            self.end_compacted(cohort, view.compacted());
-            return Ok(0);
+    /// Begins to read for the cohort whose turn it is. `None` if its watchers cannot receive events.
+    fn next_cohort(&mut self, view: &View, commits: usize, work: &mut Work) -> Option<Current> {
+        let from_cursor = self.cohorts.range(self.cursor..).next();
+        let from = *from_cursor.or_else(|| self.cohorts.first_key_value())?.0;
+        assert!(from <= self.revision, "a cohort is behind the hub");
+        self.cursor = from.next();
+        let cohort: Vec<_> = self.cohorts[&from].iter().copied().take(READERS_MAX).collect();
+        work.add(cohort.len() * Work::MESSAGE);
+        if from < view.compacted() {
+            self.end_compacted(cohort, from, view.compacted());
+            return None;
         }
         let mut members: BTreeMap<TopicKey, Vec<WatcherKey>> = BTreeMap::new();
+        let mut unfinished = None;
         for key in cohort {
             let watcher = &self.watchers[key];
-            if self.is_full(&self.streams[watcher.stream]) {
-                self.unschedule(key);
-                self.stall(key, next);
-            } else {
-                members.entry(watcher.topic).or_default().push(key);
+            match &self.streams[watcher.stream].unfinished {
+                _ if !self.takes_events(key) => self.stall(key, from),
+                Some(own) => unfinished = Some(Unfinished::clone(own)),
+                None => members.entry(watcher.topic).or_default().push(key),
             }
         }
+        // The other watchers leave the cohort first, so a long response does not delay them.
         if members.is_empty() {
+            let unfinished = unfinished?;
+            self.leave_cohort(unfinished.watcher, from);
+            let (history, reading) = self.read_fragment(unfinished);
+            return Some(Current { from, history, reading });
+        }
+        let mut window = Window::first(&self.config.limits, commits, self.config.seed);
+        for (topic, watchers) in members {
+            watchers.iter().for_each(|key| self.leave_cohort(*key, from));
+            work.add(Work::READ);
+            window.add(&self.topics[topic], watchers, 0);
+        }
+        // The window ends before the next cohort, and the two cohorts merge.
+        let other = self.cohorts.range(from.next()..).next();
+        let end = other.map_or(self.revision.next(), |(other, _)| *other);
+        let end = self.barrier.filter(|barrier| *barrier > from).map_or(end, |at| at.min(end));
+        let history = History::new(Position::first_of(from), end);
+        Some(Current { from, history, reading: Reading::Window(window) })
+    }
+
+    /// Continues a read. Returns the number of commits if it has ended.
+    fn advance(
+        &mut self,
+        mut current: Current,
+        view: &View,
+        work: &mut Work,
+    ) -> Result<usize, ReadError> {
+        let Current { from, history, reading } = &mut current;
+        if *from < view.compacted() {
+            let watchers = match current.reading {
+                Reading::Window(all) => all.shares.into_iter().flat_map(|s| s.watchers).collect(),
+                Reading::Fragment(fragment) => vec![fragment.watcher],
+            };
+            self.end_compacted(watchers, current.from, view.compacted());
             return Ok(0);
         }
-        let window = self.read(view, next, commits, members.keys().copied())?;
-        assert!(window.end > next, "a window contains at least one revision");
-        let Window { mut events, end, commits } = window;
-        for (topic, watchers) in members {
-            let events = events.remove(&topic).map_or(Bytes::new(), BytesMut::freeze);
-            let revision = end.previous();
-            // broken SendsNewestRevisionDuringCatchUp: let revision = self.revision;
-            for key in watchers {
-                self.unschedule(key);
-                if events.is_empty() || self.send_events(key, revision, &events) {
-                    self.schedule(key, end);
+        let stop = match reading {
+            Reading::Window(window) => history.step(view, work, window)?,
+            Reading::Fragment(fragment) => history.step(view, work, fragment)?,
+        };
+        if stop == Stop::Pause {
+            self.current = Some(current);
+            return Ok(0);
+        }
+        let Current { from, history, reading } = current;
+        match reading {
+            Reading::Fragment(fragment) => self.send_fragment(fragment, from, &history, stop),
+            Reading::Window(window) => {
+                let (end, commits) = (history.next.revision(), window.commits);
+                assert!(end > from, "a window contains at least one revision");
+                // The watchers will belong to the cohort at `end`. It reads again after all others had their turn.
+                self.cursor = end.next();
+                match window.pass {
+                    Pass::Measure => self.reserve_for(window, from, end),
+                    Pass::Keep | Pass::Fill => self.send_window(window, from, end),
+                }
+                return Ok(commits);
+            }
+        }
+        Ok(0)
+    }
+
+    /// Begins the second pass, for the watchers whose streams can reserve memory for their events.
+    fn reserve_for(&mut self, measured: Window, from: Revision, end: Revision) {
+        let limits = self.config.limits;
+        let mut window = Window::second(&limits, self.config.seed);
+        for share in measured.shares {
+            let (mut admitted, bytes) = (Vec::new(), share.bytes);
+            for key in share.watchers {
+                let Some(watcher) = self.watchers.get(key) else { continue };
+                let stream = watcher.stream;
+                if bytes == 0 {
+                    self.reschedule(key, end);
+                } else if !self.takes_events(key) {
+                    self.stall(key, from);
+                } else if watcher.fragment && bytes > limits.stream_bytes_max {
+                    if self.streams[stream].promised_bytes == 0 {
+                        let next = Position::first_of(from);
+                        self.streams[stream].unfinished =
+                            Some(Box::new(Unfinished { watcher: key, next, end }));
+                    }
+                    self.reschedule(key, from);
+                } else if bytes > limits.message_bytes_max {
+                    self.refuse_window(key, from, end);
+                } else if self.admit(key, bytes) {
+                    self.streams[stream].promised_bytes += bytes;
+                    admitted.push(key);
+                    self.promises.push(stream);
                 } else {
-                    self.stall(key, next);
+                    self.stall(key, from);
+                }
+            }
+            if let Some(first) = admitted.first() {
+                window.add(&self.topics[self.watchers[*first].topic], admitted, bytes);
+            }
+        }
+        if !window.shares.is_empty() {
+            let history = History::new(Position::first_of(from), end);
+            self.current = Some(Current { from, history, reading: Reading::Window(window) });
+        }
+    }
+
+    /// Ends a watch whose events do not fit into one message. Only the last revision of a window can be that large.
+    fn refuse_window(&mut self, key: WatcherKey, from: Revision, end: Revision) {
+        if from < end.previous() {
+            // The watcher first receives the earlier revisions.
+            self.barrier = Some(end.previous());
+            return self.reschedule(key, from);
+        }
+        let bytes_max = self.config.limits.message_bytes_max;
+        self.end_watch(key, Kind::TooLarge { revision: from, bytes_max });
+    }
+
+    /// Sends the events that a pass has kept.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn send_window(&mut self, window: Window, from: Revision, end: Revision) {
+        self.forget_promises();
+        let revision = end.previous();
+        // broken SendsNewestRevisionDuringCatchUp: let revision = self.revision;
+        for mut share in window.shares {
+            let events = share.take_events();
+            for key in share.watchers {
+                if self.watchers.get(key).is_none() {
+                    continue;
+                }
+                if events.is_empty() {
+                    self.reschedule(key, end);
+                } else if window.pass == Pass::Fill || self.admit(key, events.len()) {
+                    self.send_events(key, revision, &events, false);
+                    self.reschedule(key, end);
+                } else {
+                    self.stall(key, from);
                 }
             }
         }
-        // The watchers now belong to the cohort at `end`. It reads its next window after all others had their turn.
-        self.cursor = end.next();
-        Ok(commits)
     }
 
-    fn read(
-        &self,
-        view: &View,
-        next: Revision,
-        commits: usize,
-        topics: impl Iterator<Item = TopicKey>,
-    ) -> Result<Window, ReadError> {
-        let limits = &self.config.limits;
-        let mut index = Index::new(self.config.seed);
-        for key in topics {
-            index.insert(&self.topics[key].keys, key);
-        }
-        // The window ends before the next cohort, and the two cohorts merge.
-        let end = match self.cohorts.range(next..).next() {
-            Some((other, _)) => *other,
-            None => self.revision.next(),
-        };
-        let mut window = Window { events: BTreeMap::new(), end, commits: 0 };
-        let commits_max = limits.window_commits_max.min(commits).max(1);
-        let mut bytes = 0;
-        for commit in view.events(next..=end.previous())? {
-            let commit = commit?;
-            let mut encoder = Encoder::new(&commit, view);
-            for (at, change) in commit.changes.iter().enumerate() {
-                bytes += change.key.len();
-                bytes += change.record.as_ref().map_or(0, |record| record.encoded.len());
-                let mut outcome = Ok(());
-                index.containing(&change.key, |key: TopicKey| {
-                    let filter = self.topics[key].filter;
-                    if outcome.is_ok() && filter.matches(change) {
-                        outcome = encoder.event(at, filter).map(|event| {
-                            bytes += event.len();
-                            window.events.entry(key).or_default().extend_from_slice(&event);
-                        });
-                    }
-                });
-                outcome?;
-            }
-            if commit.continues {
-                continue;
-            }
-            window.commits += 1;
-            if window.commits == commits_max || bytes >= limits.window_bytes_max {
-                window.end = commit.revision.next();
-                break;
+    fn forget_promises(&mut self) {
+        while let Some(key) = self.promises.pop() {
+            if let Some(stream) = self.streams.get_mut(key) {
+                stream.promised_bytes = 0;
+                // The stream must return its memory and wake its watchers, even if it receives no message.
+                self.announce(key);
             }
         }
-        Ok(window)
     }
 
-    fn end_compacted(&mut self, cohort: BTreeSet<WatcherKey>, compacted: Revision) {
-        for key in cohort {
-            let (stream, id) = (self.watchers[key].stream, self.watchers[key].id);
-            self.remove(key);
-            let kind = Kind::Compacted { compacted };
-            // The header contains no revision, like in etcd, because the client cannot resume.
-            self.send(stream, self.message(Revision(0), id, kind, Bytes::new()));
+    fn end_compacted(&mut self, watchers: Vec<WatcherKey>, from: Revision, compacted: Revision) {
+        self.forget_promises();
+        for key in watchers {
+            let Some(watcher) = self.watchers.get(key) else { continue };
+            match &self.streams[watcher.stream].unfinished {
+                Some(other) if other.watcher != key => self.stall(key, from),
+                _ => self.end_watch(key, Kind::Compacted { compacted }),
+            }
         }
+    }
+
+    fn end_watch(&mut self, key: WatcherKey, kind: Kind) {
+        let (stream, id) = (self.watchers[key].stream, self.watchers[key].id);
+        self.remove(key);
+        // The header contains no revision, like in etcd, because the client cannot resume.
+        self.send(stream, self.message(Revision(0), id, kind, Bytes::new()));
     }
 }

@@ -11,6 +11,8 @@ use proto::mvccpb::KeyValue;
 use proto::mvccpb::event::EventType;
 use proto::wire::Event;
 
+use super::work::Work;
+
 /// Field 11, a message.
 const TAG_EVENTS: u8 = 0x5a;
 
@@ -29,18 +31,47 @@ impl EventFilter {
     }
 }
 
-/// Encodes the events of one commit, each at most once with and once without the previous version.
+/// The event of one change. It is encoded at most once with and once without the previous version.
+#[derive(Clone, Default)]
+pub(super) struct Encoded {
+    plain: Option<Bytes>,
+    with_previous: Option<Bytes>,
+}
+
+impl Encoded {
+    pub(super) fn event(
+        &mut self,
+        view: &View,
+        change: &Change,
+        revision: Revision,
+        filter: EventFilter,
+        work: &mut Work,
+    ) -> Result<&Bytes, ReadError> {
+        let slot = self.slot(change, filter);
+        if let Some(event) = slot {
+            return Ok(event);
+        }
+        let mut previous = None;
+        if needs_previous(change, filter) {
+            work.add(Work::READ);
+            previous = view.previous(&change.key, revision)?.map(|record| record.encoded);
+        }
+        let event = encode(change, revision, previous);
+        work.copy(event.len());
+        Ok(slot.insert(event))
+    }
+
+    fn slot(&mut self, change: &Change, filter: EventFilter) -> &mut Option<Bytes> {
+        if needs_previous(change, filter) { &mut self.with_previous } else { &mut self.plain }
+    }
+}
+
+/// Encodes the events of one commit.
 pub(super) struct Encoder<'a> {
     commit: &'a Commit,
     view: &'a View,
     /// Empty until the first event, because many commits have no watcher.
-    done: Vec<Done>,
-}
-
-#[derive(Clone, Default)]
-struct Done {
-    plain: Option<Bytes>,
-    with_previous: Option<Bytes>,
+    done: Vec<Encoded>,
 }
 
 impl<'a> Encoder<'a> {
@@ -48,41 +79,43 @@ impl<'a> Encoder<'a> {
         Self { commit, view, done: Vec::new() }
     }
 
-    /// Encodes the event of one change.
-    pub(super) fn event(&mut self, at: usize, filter: EventFilter) -> Result<Bytes, ReadError> {
-        let change = &self.commit.changes[at];
-        self.done.resize_with(self.commit.changes.len(), Done::default);
-        let done = &mut self.done[at];
-        if !filter.previous || is_creation(change) {
-            let plain =
-                done.plain.get_or_insert_with(|| encode(change, self.commit.revision, None));
-            return Ok(plain.clone());
-        }
-        if let Some(event) = &done.with_previous {
-            return Ok(event.clone());
-        }
-        let previous = self.view.previous(&change.key, self.commit.revision)?;
-        let previous = previous.map(|record| record.encoded);
-        let event = encode(change, self.commit.revision, previous);
-        done.with_previous = Some(event.clone());
-        Ok(event)
-    }
-
-    /// Encodes the events of several changes. A single event shares its bytes with all other watchers that receive it.
-    pub(super) fn events(
+    /// Encodes the events of some changes, and returns their size. `None` if this is too much work.
+    pub(super) fn measure(
         &mut self,
         which: &[usize],
         filter: EventFilter,
-    ) -> Result<Bytes, ReadError> {
-        if let [only] = which {
-            return self.event(*only, filter);
+        work: &mut Work,
+    ) -> Result<Option<usize>, ReadError> {
+        let Commit { revision, changes, .. } = self.commit;
+        self.done.resize_with(changes.len(), Encoded::default);
+        let mut bytes = 0;
+        for &at in which {
+            if work.is_used_up() {
+                return Ok(None);
+            }
+            let event = self.done[at].event(self.view, &changes[at], *revision, filter, work)?;
+            bytes += event.len();
+            // This is the work of `join`.
+            work.copy(if which.len() > 1 { event.len() } else { 0 });
         }
-        let mut all = BytesMut::new();
-        for at in which {
-            all.extend_from_slice(&self.event(*at, filter)?);
-        }
-        Ok(all.freeze())
+        Ok(Some(bytes))
     }
+
+    /// Joins events that were measured. A single event shares its bytes with all other watchers that receive it.
+    pub(super) fn join(&mut self, which: &[usize], filter: EventFilter) -> Bytes {
+        let mut event = |at: &usize| {
+            let slot = self.done[*at].slot(&self.commit.changes[*at], filter);
+            slot.clone().expect("the event was measured")
+        };
+        match which {
+            [only] => event(only),
+            _ => which.iter().map(event).collect::<Vec<_>>().concat().into(),
+        }
+    }
+}
+
+fn needs_previous(change: &Change, filter: EventFilter) -> bool {
+    filter.previous && !is_creation(change)
 }
 
 /// A new key has no previous version.

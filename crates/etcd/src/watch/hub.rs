@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,12 +13,13 @@ use proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest};
 
 use crate::error::Error;
 
+use super::catch_up::Current;
 use super::encode::EventFilter;
 use super::index::{Index, Keys};
 use super::interval::mix;
 use super::message::{Kind, Message, NO_WATCH};
 use super::slab::{Key, Slab};
-use super::stream::{Stream, StreamId};
+use super::stream::{Memory, Stream, StreamId, Usage};
 use super::{Config, Limits};
 
 /// The text of etcd for a span that contains no keys.
@@ -69,7 +71,7 @@ pub(super) struct Watcher {
     pub(super) start: Revision,
     pub(super) fragment: bool,
     /// Its approximate memory.
-    bytes: usize,
+    pub(super) bytes: usize,
     /// Whether to send a progress notification at the next deadline of the stream; `None` if the client did not request
     /// them.
     pub(super) progress_due: Option<bool>,
@@ -93,7 +95,7 @@ pub(super) struct Topic {
     pub(super) filter: EventFilter,
     pub(super) synced: Vec<WatcherKey>,
     /// The number of all watchers, including those that are behind.
-    watchers: usize,
+    pub(super) watchers: usize,
 }
 
 /// The watch streams of one thread. See the [module](super).
@@ -109,9 +111,16 @@ pub struct Hub {
     pub(super) cohorts: BTreeMap<Revision, BTreeSet<WatcherKey>>,
     /// The next cohort to read is the first one at or after this revision.
     pub(super) cursor: Revision,
+    pub(super) current: Option<Current>,
+    /// The streams that have reserved memory for `current`.
+    pub(super) promises: Vec<StreamKey>,
+    /// A revision that is too large for some watcher. Windows end before it.
+    pub(super) barrier: Option<Revision>,
+    /// See [`Hub::take_work`].
+    pub(super) work: usize,
     pub(super) deadlines: BTreeSet<(Duration, StreamKey)>,
     /// The number of watchers that are not synced.
-    behind: usize,
+    pub(super) behind: usize,
     ready: VecDeque<StreamKey>,
     opened: u64,
 }
@@ -131,6 +140,10 @@ impl Hub {
             index: Index::new(config.seed),
             cohorts: BTreeMap::new(),
             cursor: Revision(0),
+            current: None,
+            promises: Vec::new(),
+            barrier: None,
+            work: 0,
             deadlines: BTreeSet::new(),
             behind: 0,
             ready: VecDeque::new(),
@@ -166,15 +179,25 @@ impl Hub {
         }
     }
 
-    /// Opens a stream.
+    /// The work since the last call, in the unit of [`Limits::step_work_max`].
+    pub fn take_work(&mut self) -> usize {
+        std::mem::take(&mut self.work)
+    }
+
+    /// Opens a stream whose messages may use any amount of memory.
     pub fn open(&mut self, now: Duration) -> StreamId {
+        self.open_with(now, None)
+    }
+
+    /// Opens a stream that reserves the memory for its messages.
+    pub fn open_with(&mut self, now: Duration, memory: Option<Rc<dyn Memory>>) -> StreamId {
         self.opened += 1;
         let interval = self.config.limits.progress_interval;
         let jitter = (interval / 10).as_nanos().max(1);
         let jitter = u128::from(mix(self.config.seed ^ mix(self.opened))) % jitter;
         let jitter = Duration::from_nanos(u64::try_from(jitter).unwrap_or(0));
         let every = (interval + jitter).max(Duration::from_millis(1));
-        let key = self.streams.insert(Stream::new(now, every));
+        let key = self.streams.insert(Stream::new(now, every, memory));
         self.deadlines.insert((now + every, key));
         key.into()
     }
@@ -192,10 +215,18 @@ impl Hub {
         self.streams.remove(key);
     }
 
-    /// The approximate memory of a stream's watchers and buffered messages, in bytes. Shared events count in full.
+    /// The memory of a stream.
     #[must_use]
-    pub fn memory_bytes(&self, stream: StreamId) -> usize {
-        self.streams.get(stream.into()).map_or(0, |stream| stream.watcher_bytes + stream.bytes())
+    pub fn usage(&self, stream: StreamId) -> Usage {
+        self.streams.get(stream.into()).map(Stream::usage).unwrap_or_default()
+    }
+
+    /// Lets a stream receive events again, because it has the memory that it [wanted](Usage::wanted_bytes).
+    pub fn resume(&mut self, stream: StreamId) {
+        if let Some(found) = self.streams.get_mut(stream.into()) {
+            found.wanted_bytes = None;
+            self.wake_stalled(stream.into());
+        }
     }
 
     /// Whether the stream accepts a request now.
@@ -366,15 +397,13 @@ impl Hub {
         }
     }
 
-    /// The next stream that has new messages.
+    /// The next stream that has new messages, or whose [`Usage`] has changed.
     pub fn next_ready(&mut self) -> Option<StreamId> {
         loop {
             let key = self.ready.pop_front()?;
             if let Some(stream) = self.streams.get_mut(key) {
                 stream.announced = false;
-                if !stream.is_empty() {
-                    return Some(key.into());
-                }
+                return Some(key.into());
             }
         }
     }
@@ -382,18 +411,8 @@ impl Hub {
     /// Takes the next message of a stream; `None` if there is none, or if the stream is closed.
     pub fn take(&mut self, stream: StreamId) -> Option<Message> {
         let key = StreamKey::from(stream);
-        let stream = self.streams.get_mut(key)?;
-        let message = stream.pop();
-        let has_space = stream.bytes() <= self.config.limits.stream_bytes_max / 2;
-        if has_space && !stream.stalled.is_empty() {
-            for watcher in std::mem::take(&mut stream.stalled) {
-                let WatcherState::Stalled { next } = self.watchers[watcher].state else {
-                    panic!("only stalled watchers are in the list");
-                };
-                self.watchers[watcher].state = WatcherState::Behind { next };
-                self.cohorts.entry(next).or_default().insert(watcher);
-            }
-        }
+        let message = self.streams.get_mut(key)?.pop();
+        self.wake_stalled(key);
         message
     }
 
@@ -409,7 +428,7 @@ impl Hub {
     }
 
     pub(super) fn is_full(&self, stream: &Stream) -> bool {
-        stream.bytes() >= self.config.limits.stream_bytes_max
+        stream.bytes() >= self.config.limits.stream_bytes_max || stream.unfinished.is_some()
     }
 
     pub(super) fn message(
@@ -426,30 +445,32 @@ impl Hub {
     }
 
     pub(super) fn send(&mut self, stream: StreamKey, message: Message) {
+        self.streams[stream].push(message);
+        self.announce(stream);
+    }
+
+    pub(super) fn announce(&mut self, stream: StreamKey) {
         let to = &mut self.streams[stream];
-        to.push(message);
         if !to.announced {
             to.announced = true;
             self.ready.push_back(stream);
         }
     }
 
-    /// Sends events to a watcher. `revision` is the last revision that they cover. Returns `false` and sends nothing if
-    /// the stream is full.
+    /// Sends events to a watcher that was [admitted](Hub::admit). `revision` is the last revision that they cover. If the
+    /// response `continues`, they are one fragment of it.
     pub(super) fn send_events(
         &mut self,
         key: WatcherKey,
         revision: Revision,
         events: &Bytes,
-    ) -> bool {
+        continues: bool,
+    ) {
         let watcher = &self.watchers[key];
         let stream = watcher.stream;
-        if self.is_full(&self.streams[stream]) {
-            return false;
-        }
-        let kind = Kind::Events { fragment: false };
+        let kind = Kind::Events { fragment: continues };
         let message = self.message(revision, watcher.id, kind, events.clone());
-        if watcher.fragment {
+        if watcher.fragment && !continues {
             for fragment in message.fragments(self.config.limits.fragment_bytes) {
                 self.send(stream, fragment);
             }
@@ -459,7 +480,6 @@ impl Hub {
         if let Some(due) = &mut self.watchers[key].progress_due {
             *due = false;
         }
-        true
     }
 
     /// The last revision of which the watcher has received all events.
@@ -482,85 +502,5 @@ impl Hub {
         });
         self.topics[key].watchers += 1;
         key
-    }
-
-    /// Adds a watcher to the list for its next revision: it is synced if the hub has not published that revision yet,
-    /// otherwise behind.
-    #[cfg_attr(feature = "broken", broken::variants)]
-    pub(super) fn schedule(&mut self, key: WatcherKey, next: Revision) {
-        let watcher = &mut self.watchers[key];
-        let is_synced = next > self.revision;
-        // broken SyncsWatcherBeforeLastCommit: let is_synced = next >= self.revision;
-        if is_synced {
-            let synced = &mut self.topics[watcher.topic].synced;
-            watcher.state = WatcherState::Synced { slot: synced.len(), from: next };
-            synced.push(key);
-        } else {
-            watcher.state = WatcherState::Behind { next };
-            self.streams[watcher.stream].behind += 1;
-            self.behind += 1;
-            self.cohorts.entry(next).or_default().insert(key);
-        }
-    }
-
-    /// Marks a watcher as behind because its stream is full.
-    pub(super) fn stall(&mut self, key: WatcherKey, next: Revision) {
-        let watcher = &mut self.watchers[key];
-        watcher.state = WatcherState::Stalled { next };
-        let stream = &mut self.streams[watcher.stream];
-        stream.behind += 1;
-        self.behind += 1;
-        stream.stalled.insert(key);
-    }
-
-    /// Removes a watcher from its current list.
-    pub(super) fn unschedule(&mut self, key: WatcherKey) {
-        let watcher = &self.watchers[key];
-        match watcher.state {
-            WatcherState::Synced { slot, .. } => {
-                let synced = &mut self.topics[watcher.topic].synced;
-                assert!(synced.swap_remove(slot) == key, "a watcher stores its slot");
-                if let Some(moved) = synced.get(slot).copied()
-                    && let WatcherState::Synced { slot: moved_slot, .. } =
-                        &mut self.watchers[moved].state
-                {
-                    *moved_slot = slot;
-                }
-            }
-            WatcherState::Behind { next } => {
-                self.streams[watcher.stream].behind -= 1;
-                self.behind -= 1;
-                // A cohort that is reading a window is not in the map.
-                if let Some(cohort) = self.cohorts.get_mut(&next) {
-                    cohort.remove(&key);
-                    if cohort.is_empty() {
-                        self.cohorts.remove(&next);
-                    }
-                }
-            }
-            WatcherState::Stalled { .. } => {
-                let stream = &mut self.streams[watcher.stream];
-                stream.behind -= 1;
-                self.behind -= 1;
-                stream.stalled.remove(&key);
-            }
-        }
-    }
-
-    /// Removes a watcher without a message.
-    pub(super) fn remove(&mut self, key: WatcherKey) {
-        self.unschedule(key);
-        let watcher = self.watchers.remove(key).expect("the watcher exists");
-        let stream = &mut self.streams[watcher.stream];
-        stream.watchers.remove(&watcher.id);
-        stream.watcher_bytes -= watcher.bytes;
-        stream.notify.remove(&key);
-        stream.future.remove(&(watcher.start, key));
-        let topic = &mut self.topics[watcher.topic];
-        topic.watchers -= 1;
-        if topic.watchers == 0 {
-            let topic = self.topics.remove(watcher.topic).expect("the watcher exists");
-            self.index.remove(&topic.keys, watcher.topic);
-        }
     }
 }

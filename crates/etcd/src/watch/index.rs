@@ -28,6 +28,13 @@ impl Keys {
             end => Some(Self::Span(KeySpan { start: key, end: Some(Bytes::copy_from_slice(end)) })),
         }
     }
+
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        match self {
+            Self::One(one) => one == key,
+            Self::Span(span) => span.contains(key),
+        }
+    }
 }
 
 /// A map from [`Keys`] to values. One entry may have several values.

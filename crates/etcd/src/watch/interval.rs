@@ -138,6 +138,9 @@ impl<V> IntervalMap<V> {
         self.root = root;
         let removed = removed?;
         self.free.push(removed);
+        // A free node must not keep its keys, which can be long.
+        self.nodes[removed].span = KeySpan { start: Bytes::new(), end: None };
+        self.nodes[removed].end_max = None;
         self.nodes[removed].value.take()
     }
 

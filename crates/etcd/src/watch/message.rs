@@ -30,6 +30,14 @@ pub enum Kind {
         /// The oldest revision that is available.
         compacted: Revision,
     },
+    /// The watch was cancelled because its events of one revision do not fit into a message. To a client this looks like a
+    /// compaction, so it reads the keys again instead of repeating the watch.
+    TooLarge {
+        /// The watch has received all events before this revision.
+        revision: Revision,
+        /// The maximum size of a message.
+        bytes_max: usize,
+    },
     /// Events of the watch.
     Events {
         /// Whether the rest of the events follows in another message.
@@ -61,6 +69,12 @@ impl Message {
         &self.kind
     }
 
+    /// The size of its encoded events.
+    #[must_use]
+    pub fn events_len(&self) -> usize {
+        self.events.len()
+    }
+
     fn head(&self) -> WatchResponse {
         let mut head = WatchResponse {
             header: Some(self.header),
@@ -76,6 +90,15 @@ impl Message {
             Kind::Canceled => head.canceled = true,
             Kind::Compacted { compacted } => {
                 (head.canceled, head.compact_revision) = (true, compacted.0);
+            }
+            Kind::TooLarge { revision, bytes_max } => {
+                (head.canceled, head.compact_revision) = (true, revision.next().0);
+                head.cancel_reason = format!(
+                    "quorate: the events of revision {} exceed the {} MiB of one response: watch with the option \
+                     fragment, or raise --client-memory-bytes",
+                    revision.0,
+                    bytes_max >> 20
+                );
             }
             Kind::Events { fragment } => head.fragment = *fragment,
             Kind::Progress => {}

@@ -24,6 +24,15 @@
 //! They are *stalled* until the client has received half of the buffer. So a slow client needs no more memory than its
 //! buffer, and does not delay other clients.
 //!
+//! # Memory and time
+//!
+//! A client chooses the number of watchers and the size of a revision, so their product has no useful limit. The hub
+//! therefore asks the [`Memory`] of a stream before it builds a message for it. After a refusal, the watchers of the stream
+//! stall, too. Without a reservation the hub holds only the events of one step or one small window.
+//!
+//! Each call does about [`Limits::step_work_max`] of work, plus a few operations for each watcher. If a new commit needs
+//! more, its watchers fall behind, and read it in as many steps as necessary.
+//!
 //! # Shared events
 //!
 //! Watchers with the same keys and the same filter share a *topic*. The hub finds the topics of a commit by an index
@@ -43,6 +52,7 @@
 //! # Other differences from etcd 3.5 to 3.7
 //!
 //! - When a compaction cancels a watch, its ID becomes free, and the stream answers progress requests again.
+//! - A watch without `fragment` is cancelled at a revision whose events exceed [`Limits::message_bytes_max`].
 //! - A stream has at most [`Limits::watchers_per_stream_max`] watchers.
 //!
 //! Sources: `server/etcdserver/api/v3rpc/watch.go`, `server/storage/mvcc/watchable_store.go`, `watcher.go` and
@@ -52,25 +62,31 @@
 //!
 //! - The previous version of a key (`prev_kv`) is read when the event is sent. For a watcher that is behind, it may
 //!   have been compacted meanwhile. Then the event does not contain it, like in etcd.
-//! - The events of one revision are always sent in one step. So a buffer can exceed its limit by one message.
+//! - A buffer can exceed its limit by one message.
+//! - The hub reads one window at a time, so a huge revision delays the other watchers of its keyspace that are behind.
 
 mod catch_up;
 mod encode;
+mod fragments;
+mod history;
 mod hub;
 mod index;
 mod interval;
 mod message;
 mod publish;
+mod schedule;
 mod slab;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod window;
+mod work;
 
 use std::time::Duration;
 
 pub use hub::{Counts, Hub, RequestError};
 pub use message::{Kind, Message};
-pub use stream::StreamId;
+pub use stream::{Memory, StreamId, Usage};
 
 /// The limits of a hub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,6 +101,10 @@ pub struct Limits {
     /// A window ends with the commit at which it reaches this size. Both the data that was read and the events for all
     /// topics count.
     pub window_bytes_max: usize,
+    /// The maximum size of the events in one message. It must be much larger than a window.
+    pub message_bytes_max: usize,
+    /// The work after which [`Hub::publish`] and [`Hub::catch_up`] return. A unit takes about 50 ns, or copies 128 bytes.
+    pub step_work_max: usize,
     /// If a watcher accepts fragments, a message of this size is split.
     pub fragment_bytes: usize,
     /// The time between progress notifications while there are no events. Each stream adds a different delay of up to a
@@ -99,6 +119,8 @@ impl Default for Limits {
             watchers_per_stream_max: 1 << 20,
             window_commits_max: 1000,
             window_bytes_max: 1 << 20,
+            message_bytes_max: 1 << 30,
+            step_work_max: 50_000,
             fragment_bytes: 2 << 20,
             progress_interval: Duration::from_secs(600),
         }

@@ -4,11 +4,12 @@ use mvcc::{Commit, ReadError, Revision, View};
 
 use super::encode::Encoder;
 use super::hub::{Hub, TopicKey, WatcherState};
+use super::work::Work;
 
 impl Hub {
     /// Sends a commit to the synced watchers. Commits must be published in the order of their revisions. A commit that
-    /// was published before is ignored. If commits are missing or large, all watchers fall behind and read them from a view
-    /// later. `view` must contain the commit; previous versions are read from it.
+    /// was published before is ignored. If commits are missing, or if this one is large or needs more than a step of work,
+    /// watchers fall behind and read them from a view later. `view` must contain the commit; previous versions are read from it.
     ///
     /// # Errors
     /// Those of the engine. Drop the hub then, because some watchers may have missed events.
@@ -16,37 +17,58 @@ impl Hub {
         if commit.revision <= self.revision {
             return Ok(());
         }
-        if commit.revision > self.revision.next() || commit.is_large() {
+        let mut work = Work::new(self.config.limits.step_work_max);
+        let is_next = commit.revision == self.revision.next() && !commit.is_large();
+        let Some(topics) = is_next.then(|| self.matching_topics(commit, &mut work)).flatten()
+        else {
+            self.work += work.done();
             self.jump(commit.revision);
             return Ok(());
-        }
+        };
+        self.revision = commit.revision;
         let mut encoder = Encoder::new(commit, view);
-        for (topic, changes) in self.matching_topics(commit) {
+        for (topic, changes) in topics {
             let filter = self.topics[topic].filter;
-            let events = encoder.events(&changes, filter)?;
+            let bytes = encoder.measure(&changes, filter, &mut work)?;
+            let mut events = None;
             let mut slot = 0;
-            // A watcher whose stream is full is removed from the list, and the last one moves to its slot.
+            // A watcher that falls behind is removed from the list, and the last one moves to its slot.
             while let Some(watcher) = self.topics[topic].synced.get(slot).copied() {
                 let WatcherState::Synced { from, .. } = self.watchers[watcher].state else {
                     panic!("only synced watchers are in the list");
                 };
-                if from > commit.revision || self.send_events(watcher, commit.revision, &events) {
-                    slot += 1;
-                } else {
-                    self.unschedule(watcher);
-                    self.stall(watcher, commit.revision);
+                self.work += Work::MESSAGE;
+                match bytes {
+                    _ if from > commit.revision => slot += 1,
+                    Some(bytes) if self.admit(watcher, bytes) => {
+                        let events = events.get_or_insert_with(|| encoder.join(&changes, filter));
+                        self.send_events(watcher, commit.revision, events, false);
+                        slot += 1;
+                    }
+                    Some(_) => self.stall(watcher, commit.revision),
+                    None => self.reschedule(watcher, commit.revision),
                 }
             }
         }
-        self.revision = commit.revision;
+        self.work += work.done();
         Ok(())
     }
 
-    /// The topics with synced watchers that want events of the commit, with the positions of these changes.
-    fn matching_topics(&self, commit: &Commit) -> Vec<(TopicKey, Vec<usize>)> {
+    /// The topics with synced watchers that want events of the commit, with the positions of these changes. `None` if
+    /// finding them is too much work.
+    fn matching_topics(
+        &self,
+        commit: &Commit,
+        work: &mut Work,
+    ) -> Option<Vec<(TopicKey, Vec<usize>)>> {
         let mut pairs = Vec::new();
         for (at, change) in commit.changes.iter().enumerate() {
+            if work.is_used_up() {
+                return None;
+            }
+            work.compare(&change.key);
             self.index.containing(&change.key, |key| {
+                work.compare(&change.key);
                 let topic = &self.topics[key];
                 if topic.filter.matches(change) && !topic.synced.is_empty() {
                     pairs.push((key, at));
@@ -61,7 +83,7 @@ impl Hub {
                 _ => topics.push((topic, vec![at])),
             }
         }
-        topics
+        Some(topics)
     }
 
     /// Moves the hub to `revision` without the commits in between, for example after the state was replaced by a
@@ -73,13 +95,16 @@ impl Hub {
         }
         let missed = self.revision.next();
         self.revision = revision;
+        if self.counts().behind == self.watchers.len() {
+            return;
+        }
         let watchers: Vec<_> = self.watchers.iter().map(|(key, _)| key).collect();
+        self.work += watchers.len() * Work::MESSAGE;
         for key in watchers {
             if let WatcherState::Synced { from, .. } = self.watchers[key].state
                 && from <= revision
             {
-                self.unschedule(key);
-                self.schedule(key, from.max(missed));
+                self.reschedule(key, from.max(missed));
             }
         }
     }

@@ -1,16 +1,43 @@
 //! A watch stream: its watchers and its buffered messages.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
 use std::time::Duration;
 
 use mvcc::Revision;
 
+use super::fragments::Unfinished;
 use super::hub::{StreamKey, WatcherKey};
 use super::message::Message;
 use super::slab::Key;
 
 /// The approximate memory of a buffered message in addition to its events.
 const MESSAGE_OVERHEAD: usize = 96;
+
+/// An empty buffer keeps space for this many messages.
+const IDLE_QUEUE_LEN: usize = 32;
+
+/// The memory for the messages of one stream. The hub asks for it before it builds a message with events.
+pub trait Memory {
+    /// Tries to make sure that the stream may hold this many bytes in total. After a refusal, the stream receives no events
+    /// until [`Hub::resume`](super::Hub::resume).
+    fn reserve(&self, bytes: usize) -> bool;
+}
+
+/// What a stream holds and needs, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// The approximate memory of its watchers.
+    pub watcher_bytes: usize,
+    /// Its buffered messages. Shared events count in full.
+    pub buffered_bytes: usize,
+    /// The messages that the hub is building for it.
+    pub promised_bytes: usize,
+    /// The size of the message for which its [`Memory`] was refused.
+    pub wanted_bytes: Option<usize>,
+    /// Whether it has watchers that are not synced.
+    pub is_behind: bool,
+}
 
 /// The ID of a stream of a [`Hub`](super::Hub). It is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -35,6 +62,13 @@ pub(super) struct Stream {
     next_id: i64,
     queue: VecDeque<Message>,
     bytes: usize,
+    /// `None` if there is no limit.
+    memory: Option<Rc<dyn Memory>>,
+    /// See [`Usage`].
+    pub(super) promised_bytes: usize,
+    pub(super) wanted_bytes: Option<usize>,
+    /// The response whose fragments the stream is receiving.
+    pub(super) unfinished: Option<Box<Unfinished>>,
     /// Whether the stream is in the hub's list of streams with new messages.
     pub(super) announced: bool,
     /// Watchers that are behind and wait for free space in the buffer.
@@ -50,13 +84,21 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    pub(super) fn new(now: Duration, progress_every: Duration) -> Self {
+    pub(super) fn new(
+        now: Duration,
+        progress_every: Duration,
+        memory: Option<Rc<dyn Memory>>,
+    ) -> Self {
         Self {
             watchers: BTreeMap::new(),
             watcher_bytes: 0,
             next_id: 0,
             queue: VecDeque::new(),
             bytes: 0,
+            memory,
+            promised_bytes: 0,
+            wanted_bytes: None,
+            unfinished: None,
             announced: false,
             stalled: BTreeSet::new(),
             behind: 0,
@@ -76,6 +118,25 @@ impl Stream {
         self.next_id - 1
     }
 
+    /// Reserves memory for one more message with events of this size.
+    pub(super) fn reserve(&mut self, events_bytes: usize) -> bool {
+        let bytes = events_bytes + MESSAGE_OVERHEAD;
+        let total = self.bytes + self.promised_bytes + bytes;
+        let is_reserved = self.memory.as_ref().is_none_or(|memory| memory.reserve(total));
+        self.wanted_bytes = (!is_reserved).then_some(bytes);
+        is_reserved
+    }
+
+    pub(super) fn usage(&self) -> Usage {
+        Usage {
+            watcher_bytes: self.watcher_bytes,
+            buffered_bytes: self.bytes,
+            promised_bytes: self.promised_bytes,
+            wanted_bytes: self.wanted_bytes,
+            is_behind: self.behind > 0,
+        }
+    }
+
     pub(super) fn push(&mut self, message: Message) {
         self.bytes += cost(&message);
         self.queue.push_back(message);
@@ -84,11 +145,10 @@ impl Stream {
     pub(super) fn pop(&mut self) -> Option<Message> {
         let message = self.queue.pop_front()?;
         self.bytes -= cost(&message);
+        if self.queue.is_empty() {
+            self.queue.shrink_to(IDLE_QUEUE_LEN);
+        }
         Some(message)
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.queue.is_empty()
     }
 
     /// The approximate size of the buffered messages.

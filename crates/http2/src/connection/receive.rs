@@ -174,7 +174,7 @@ impl Connection {
             return Err(protocol_error("DATA on an idle stream"));
         }
         // If the server has reset the stream, the client may have sent the data before it received the reset. The
-        // window of the connection limits how much that can be.
+        // flow-control windows limit how much that can be.
         if self.streams.ended(id) != Some(true) {
             self.count_no_op(now)?;
             frame::rst_stream(self.output.tail(), id, Code::STREAM_CLOSED);

@@ -152,6 +152,17 @@ impl Connection {
         self.release_connection(bytes);
     }
 
+    /// Enlarges the flow-control window of one stream for the rest of its life. The sum must stay below 2 GiB.
+    pub fn widen(&mut self, stream: StreamId, more: u32) {
+        if let Some((_, open)) = self.streams.get(stream)
+            && !open.remote_ended
+            && more > 0
+        {
+            open.recv_window += i64::from(more);
+            frame::window_update(self.output.tail(), stream.0, more);
+        }
+    }
+
     /// The number of bytes that were received on an open stream and not released.
     #[cfg(test)]
     pub(crate) fn unreleased(&mut self, stream: StreamId) -> Option<u32> {

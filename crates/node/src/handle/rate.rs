@@ -3,8 +3,11 @@
 //! A call above the limit waits in a queue instead of failing, because most clients would repeat it at once, and so cause more
 //! load. It takes its tokens only when it begins. So a call that gives up costs nothing, and waiting calls notice both large
 //! responses and a new limit.
+//!
+//! The [`Cost`] of a call is known only afterwards, so a bucket can be in debt. Each [`Lane`] has a bucket with the whole limit,
+//! so that the debt of ordinary calls does not delay those that keep leases and release locks.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::Handle;
@@ -18,15 +21,63 @@ const STEP: Duration = Duration::from_millis(20);
 /// Large messages delay later calls by at most this time, so that one list cannot block its keyspace for minutes.
 const DEBT_MAX: Duration = Duration::from_secs(10);
 
-/// A request or response counts as one more call for each of these numbers of bytes.
-const BYTES_PER_CALL: usize = 4 << 10;
+/// Work, in calls.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Cost(f64);
+
+impl Cost {
+    /// No work.
+    pub const NONE: Self = Self(0.0);
+    /// A small call.
+    pub const CALL: Self = Self(1.0);
+
+    /// The cost of sending, receiving or reading bytes: one call for each 4 KiB. Less is part of the call.
+    #[must_use]
+    pub fn of_bytes(bytes: usize) -> Self {
+        Self((bytes / (4 << 10)) as f64)
+    }
+
+    /// The cost of reading, comparing or writing rows: one call for 64.
+    #[must_use]
+    pub fn of_rows(rows: usize) -> Self {
+        Self(rows as f64 / 64.0)
+    }
+}
+
+impl std::ops::Add for Cost {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self(self.0 + other.0)
+    }
+}
+
+/// The calls that wait for each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lane {
+    /// All others. The rows and bytes of all lanes count here.
+    Calls,
+    /// Keep-alives, revocations and releases of locks. Only those count that were not needed.
+    Upkeep,
+    /// Logins. Only those count that have succeeded.
+    Logins,
+}
+
+/// The right to run a large read, until it is dropped.
+pub type ReadTurn = tokio::sync::OwnedMutexGuard<()>;
 
 /// See the module.
 #[derive(Default)]
 pub(super) struct Rate {
+    lanes: [Queue; 3],
+    reading: Arc<tokio::sync::Mutex<()>>,
+}
+
+#[derive(Default)]
+struct Queue {
     bucket: Mutex<Bucket>,
     /// The first waiting call holds this lock, and the others receive it in the order of their arrival.
-    queue: tokio::sync::Mutex<()>,
+    first: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
@@ -40,22 +91,23 @@ struct Bucket {
 
 impl Bucket {
     /// Counts a call if the limit allows it now.
-    fn admit(&mut self, now: Duration, limit: u32, bytes: usize) -> bool {
-        self.count(now, limit, 0);
-        let is_allowed = self.used + 1.0 <= f64::from(limit) * BURST.as_secs_f64();
+    fn admit(&mut self, now: Duration, limit: u32, cost: Cost) -> bool {
+        self.count(now, limit, Cost::NONE);
+        let is_allowed = self.used + cost.0.min(1.0) <= f64::from(limit) * BURST.as_secs_f64();
         if is_allowed {
-            self.count(now, limit, 1 + bytes / BYTES_PER_CALL);
+            self.count(now, limit, cost);
         }
         is_allowed
     }
 
-    fn count(&mut self, now: Duration, limit: u32, calls: usize) {
+    fn count(&mut self, now: Duration, limit: u32, cost: Cost) {
         // Calls that a higher limit has allowed must not block the keyspace for longer than they would have before.
         if limit < self.limit {
             self.used *= f64::from(limit) / f64::from(self.limit);
         }
         let calls_in = |time: Duration| f64::from(limit) * time.as_secs_f64();
-        let used = (self.used - calls_in(now.saturating_sub(self.at))).max(0.0) + calls as f64;
+        let used = (self.used - calls_in(now.saturating_sub(self.at))).max(0.0);
+        let used = (used + cost.0).max(0.0);
         *self = Self { used: used.min(calls_in(BURST + DEBT_MAX)), at: self.at.max(now), limit };
     }
 }
@@ -67,33 +119,54 @@ impl Handle {
         Some(self.served.rate_limit()).filter(|&limit| limit > 0)
     }
 
-    /// Counts a call whose request has this size against the [rate limit](Handle::rate_limit), if it need not wait.
+    /// Counts a call against the [rate limit](Handle::rate_limit), if it need not wait.
     #[must_use]
-    pub fn try_admit(&self, request_bytes: usize) -> bool {
-        self.served.rate.queue.try_lock().is_ok_and(|_first| self.admit_first(request_bytes))
+    pub fn try_admit(&self, lane: Lane, cost: Cost) -> bool {
+        self.lane(lane).first.try_lock().is_ok_and(|_first| self.admit_first(lane, cost))
     }
 
-    /// Waits until the rate limit allows such a call, and counts it. If the future is dropped, the call does not count.
-    pub async fn admit(&self, request_bytes: usize) {
-        let _first = self.served.rate.queue.lock().await;
-        while !self.admit_first(request_bytes) {
+    /// Waits until the rate limit allows a call, and counts it. If the future is dropped, the call does not count.
+    pub async fn admit(&self, lane: Lane, cost: Cost) {
+        let _first = self.lane(lane).first.lock().await;
+        while !self.admit_first(lane, cost) {
             tokio::time::sleep(STEP).await;
         }
     }
 
-    /// Counts a response of this size against the rate limit. A large one delays later calls.
-    pub fn count_response(&self, bytes: usize) {
-        if let Some(limit) = self.rate_limit().filter(|_| bytes >= BYTES_PER_CALL) {
-            self.bucket().count(self.now(), limit, bytes / BYTES_PER_CALL);
+    /// Counts work that is done against the rate limit. It delays later calls.
+    pub fn charge(&self, lane: Lane, cost: Cost) {
+        if let Some(limit) = self.rate_limit().filter(|_| cost != Cost::NONE) {
+            self.bucket(lane).count(self.now(), limit, cost);
         }
     }
 
-    fn admit_first(&self, bytes: usize) -> bool {
-        self.rate_limit().is_none_or(|limit| self.bucket().admit(self.now(), limit, bytes))
+    /// A call of [`Lane::Upkeep`] was needed, so it does not count.
+    pub fn refund_upkeep(&self) {
+        self.charge(Lane::Upkeep, Cost(-1.0));
     }
 
-    fn bucket(&self) -> MutexGuard<'_, Bucket> {
-        self.served.rate.bucket.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Waits until no other large read of the keyspace has the turn.
+    pub async fn turn_to_read(&self) -> ReadTurn {
+        Arc::clone(&self.served.rate.reading).lock_owned().await
+    }
+
+    /// Waits until the limit has made up for the work so far. It does not queue behind calls that have not begun.
+    pub async fn without_debt(&self) {
+        while !self.admit_first(Lane::Calls, Cost::NONE) {
+            tokio::time::sleep(STEP).await;
+        }
+    }
+
+    fn admit_first(&self, lane: Lane, cost: Cost) -> bool {
+        self.rate_limit().is_none_or(|limit| self.bucket(lane).admit(self.now(), limit, cost))
+    }
+
+    fn lane(&self, lane: Lane) -> &Queue {
+        &self.served.rate.lanes[lane as usize]
+    }
+
+    fn bucket(&self, lane: Lane) -> MutexGuard<'_, Bucket> {
+        self.lane(lane).bucket.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -103,7 +176,9 @@ mod tests {
 
     /// How many of a thousand small calls may begin at this second.
     fn admitted(bucket: &mut Bucket, second: f64, limit: u32) -> usize {
-        (0..1000).filter(|_| bucket.admit(Duration::from_secs_f64(second), limit, 10)).count()
+        (0..1000)
+            .filter(|_| bucket.admit(Duration::from_secs_f64(second), limit, Cost::CALL))
+            .count()
     }
 
     #[test]
@@ -116,9 +191,9 @@ mod tests {
     #[test]
     fn large_messages_delay_later_calls_for_a_limited_time() {
         let mut bucket = Bucket::default();
-        assert!(bucket.admit(Duration::ZERO, 100, 299 * BYTES_PER_CALL));
+        assert!(bucket.admit(Duration::ZERO, 100, Cost(300.0)));
         assert_eq!([2.0, 2.5].map(|second| admitted(&mut bucket, second, 100)), [0, 50]);
-        bucket.count(Duration::from_secs(3), 100, (1 << 30) / BYTES_PER_CALL);
+        bucket.count(Duration::from_secs(3), 100, Cost::of_bytes(1 << 30));
         assert_eq!([13.0, 13.5].map(|second| admitted(&mut bucket, second, 100)), [0, 50]);
     }
 
@@ -132,7 +207,7 @@ mod tests {
     #[test]
     fn a_higher_limit_has_an_effect_at_once() {
         let mut bucket = Bucket::default();
-        bucket.count(Duration::ZERO, 10, 1_000_000);
+        bucket.count(Duration::ZERO, 10, Cost(1e6));
         assert_eq!(admitted(&mut bucket, 0.0, 500), 390);
     }
 }

@@ -3,12 +3,15 @@
 //! Each connection has an [`Account`]. Its buffers, calls, watches, half-received requests and unread responses each hold
 //! a [`Charge`] on it. Two rules keep the sum within the limit:
 //!
-//! 1. **Large reads wait** (`large`). Their responses together get three quarters of the limit. While a read waits, the
-//!    server closes the connections that hold such responses and hardly read them.
+//! 1. **Large messages wait** for a [`Reservation`] before they are allocated (`pool`). Responses and events together get three
+//!    quarters of the limit, and requests an eighth. `queue` decides which one is next, and `large` measures reads.
 //! 2. **The largest user loses a connection.** Everything else is small, and never waits. If the sum exceeds the limit,
-//!    the server takes the IP address that holds the most, and closes its largest connection, until there is space. So
-//!    a client that holds less than an equal share is never affected, however many connections others open. (*Longest
-//!    queue drop*: Suter, Lakshman, Stiliadis and Choudhury, INFOCOM 1998, §3.)
+//!    the server takes the keyspace that holds the most, there the IP address that holds the most, and closes its largest
+//!    connection, until there is space. So a keyspace that holds less than an equal share is never affected, however many
+//!    connections others open. (*Longest queue drop*: Suter, Lakshman, Stiliadis and Choudhury, INFOCOM 1998, §3.)
+//!
+//! A connection counts for the first keyspace of whose [`Tenant`] it has made a call. Until then it is a *stranger*, and all
+//! strangers count as one keyspace. So a client cannot make another keyspace look large.
 //!
 //! INVARIANT: `used` is the sum of the charges on all accounts that are not closed. A closed account no longer counts,
 //! because its thread is about to free its memory.
@@ -16,12 +19,14 @@
 //! # Caveats
 //!
 //! - Charges are estimates. An event counts for each stream that has to send it, although the streams share its memory.
-//! - A response that the leader builds, for a write that also reads many keys, counts only when it is complete.
+//! - The size of a write's response is estimated from the state of this member, which lacks the writes in flight.
 //! - The buffers of sockets in the kernel do not count.
 
 mod large;
+mod pool;
+mod queue;
+mod tenant;
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
@@ -35,6 +40,9 @@ use prometheus_client::registry::Registry;
 use tokio::task::AbortHandle;
 
 pub(crate) use large::Meter;
+use pool::Pool;
+pub(crate) use pool::{Reservation, Use};
+pub(crate) use tenant::{StreamSlot, Tenant, TenantUsage};
 
 /// The bit of [`Account::bytes`] that marks a closed account.
 const CLOSED: u64 = 1 << 63;
@@ -48,18 +56,30 @@ const MESSAGE_BYTES: usize = 160;
 /// The connections of one IP address count as one client. All unix sockets count as one, too.
 pub(crate) type Address = Option<IpAddr>;
 
+/// For whom memory counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Owner {
+    /// The id of the tenant, or [`STRANGERS`].
+    tenant: u64,
+    address: Address,
+}
+
+const STRANGERS: u64 = 0;
+
 /// See the module.
 pub(crate) struct Budget {
     limit_bytes: i64,
     used: Gauge<i64, AtomicI64>,
     accounts: Mutex<Accounts>,
-    large: large::Queue,
+    /// By [`Use`].
+    pools: [Pool; 2],
     closed: Counter,
 }
 
 #[derive(Default)]
 struct Accounts {
     by_id: BTreeMap<u64, Weak<Account>>,
+    tenants: BTreeMap<String, Weak<Tenant>>,
     next_id: u64,
 }
 
@@ -72,7 +92,8 @@ pub(crate) struct Account {
     bytes: AtomicU64,
     /// The task that serves the connection.
     task: OnceLock<AbortHandle>,
-    reading: large::Reading,
+    tenant: OnceLock<Arc<Tenant>>,
+    holdings: pool::Holdings,
 }
 
 /// Memory that counts for an account until this value is dropped.
@@ -105,7 +126,7 @@ impl Budget {
             limit_bytes: signed(limit_bytes),
             used: Gauge::default(),
             accounts: Mutex::default(),
-            large: large::Queue::new(limit_bytes / 4 * 3),
+            pools: [Pool::new(limit_bytes / 4 * 3), Pool::new(limit_bytes / 8)],
             closed: Counter::default(),
         };
         let limit: Gauge = Gauge::default();
@@ -116,12 +137,11 @@ impl Budget {
         registry.register("quorate_client_memory_bytes", help, budget.used.clone());
         let help = "Connections that were closed because the memory for clients was used up";
         registry.register("quorate_client_memory_closed_connections", help, budget.closed.clone());
-        let help = "Large reads that wait for memory";
-        registry.register(
-            "quorate_client_memory_waiting_reads",
-            help,
-            budget.large.waiting.clone(),
-        );
+        let [responses, requests] = budget.pools.each_ref().map(|pool| pool.waiting.clone());
+        let help = "Large responses and watch streams that wait for memory";
+        registry.register("quorate_client_memory_waiting_reads", help, responses);
+        let help = "Large requests that wait for memory";
+        registry.register("quorate_client_memory_waiting_requests", help, requests);
         Arc::new(budget)
     }
 
@@ -135,7 +155,8 @@ impl Budget {
             peer,
             bytes: AtomicU64::new(0),
             task: OnceLock::new(),
-            reading: large::Reading::default(),
+            tenant: OnceLock::new(),
+            holdings: pool::Holdings::default(),
         });
         accounts.by_id.insert(account.id, Arc::downgrade(&account));
         account
@@ -145,27 +166,42 @@ impl Budget {
         lock(&self.accounts).by_id.values().filter_map(Weak::upgrade).collect()
     }
 
-    /// Closes connections by rule 2. It frees a sixteenth of the limit in addition, because it visits all accounts.
+    /// Reservations end here, and rule 2 frees memory down to here, because it visits all accounts.
+    fn comfortable_bytes(&self) -> i64 {
+        self.limit_bytes - self.limit_bytes / 16
+    }
+
+    /// Closes connections by rule 2.
     fn make_space(&self) {
-        let mut by_address: BTreeMap<Address, Vec<(u64, Arc<Account>)>> = BTreeMap::new();
-        for account in self.all_accounts() {
-            let bytes = account.bytes.load(Relaxed);
-            if bytes & CLOSED == 0 {
-                by_address.entry(account.address()).or_default().push((bytes, account));
-            }
+        let accounts = self.all_accounts();
+        let newest = accounts.last().map_or(0, |account| account.id);
+        let mut tenants = BTreeMap::<u64, BTreeMap<Address, Vec<_>>>::new();
+        for account in accounts.iter().filter(|account| !account.is_closed()) {
+            let Owner { tenant, address } = account.owner();
+            let bytes = account.open_bytes();
+            // Every client is a stranger for a moment, so old strangers go first. Of other equal connections, the newest does.
+            let age = if tenant == STRANGERS { newest - account.id + 1 } else { 1 };
+            let of_address = tenants.entry(tenant).or_default().entry(address).or_default();
+            of_address.push((bytes.saturating_mul(age), account.id, bytes));
         }
-        let mut largest = BinaryHeap::new();
-        for (address, accounts) in &mut by_address {
-            // Of equal connections, the newest one is closed first.
-            accounts.sort_by_key(|(bytes, _)| *bytes);
-            largest.push((accounts.iter().map(|(bytes, _)| bytes).sum::<u64>(), Reverse(*address)));
-        }
-        while self.used.get() > self.limit_bytes - self.limit_bytes / 16
-            && let Some((total, Reverse(address))) = largest.pop()
+        let with_total = |mut connections: Vec<(u64, u64, u64)>| {
+            connections.sort_unstable();
+            (connections.iter().map(|(.., bytes)| bytes).sum::<u64>(), connections)
+        };
+        let mut tenants: Vec<BinaryHeap<_>> =
+            tenants.into_values().map(|all| all.into_values().map(with_total).collect()).collect();
+        let totals = tenants.iter().map(|all| all.iter().map(|(bytes, _)| bytes).sum::<u64>());
+        let mut largest: BinaryHeap<(u64, usize)> = totals.zip(0..).collect();
+        while self.used.get() > self.comfortable_bytes()
+            && let Some((total, tenant)) = largest.pop()
         {
-            if let Some((bytes, account)) = by_address.get_mut(&address).and_then(Vec::pop) {
-                account.close("its address holds the most memory");
-                largest.push((total - bytes, Reverse(address)));
+            if let Some((of_address, mut connections)) = tenants[tenant].pop()
+                && let Some((_, id, bytes)) = connections.pop()
+            {
+                let at = accounts.partition_point(|account| account.id < id);
+                accounts[at].close("its keyspace and its address hold the most memory");
+                tenants[tenant].push((of_address - bytes, connections));
+                largest.push((total - bytes, tenant));
             }
         }
     }
@@ -203,6 +239,25 @@ impl Account {
         }
     }
 
+    /// The tenant for whom the connection counts, unless it is a stranger.
+    pub(crate) fn tenant(&self) -> Option<&Arc<Tenant>> {
+        self.tenant.get()
+    }
+
+    /// The client has made a call of this tenant. Only the first one counts.
+    pub(crate) fn belongs_to(&self, tenant: &Arc<Tenant>) {
+        self.tenant.get_or_init(|| Arc::clone(tenant));
+    }
+
+    fn owner(&self) -> Owner {
+        Owner { tenant: self.tenant().map_or(STRANGERS, |one| one.id), address: self.address() }
+    }
+
+    /// What counts for the budget.
+    fn open_bytes(&self) -> u64 {
+        Some(self.bytes.load(Relaxed)).filter(|bytes| bytes & CLOSED == 0).unwrap_or(0)
+    }
+
     fn change(&self, from: usize, to: usize) {
         let more = signed(to) - signed(from);
         if more == 0 || self.bytes.fetch_add(more.cast_unsigned(), Relaxed) & CLOSED != 0 {
@@ -223,6 +278,7 @@ impl Account {
         self.budget.closed.inc();
         tracing::warn!(
             peer = %self.peer,
+            keyspace = self.tenant().map(|tenant| &*tenant.name),
             bytes,
             reason,
             "closed a connection, because the memory for clients is used up: see --client-memory-bytes"
@@ -241,6 +297,11 @@ impl Drop for Account {
 }
 
 impl Charge {
+    /// See [`Account::is_closed`].
+    pub(crate) fn is_closed(&self) -> bool {
+        self.account.is_closed()
+    }
+
     /// Changes the amount, which is rounded down a little.
     pub(crate) fn set(&mut self, bytes: usize) {
         let bytes = bytes - bytes % CHARGE_STEP_BYTES;
@@ -266,6 +327,30 @@ mod tests {
 
     pub(super) fn host(number: u8) -> Remote {
         Remote::Tcp(([10, 0, 0, number], 1).into())
+    }
+
+    pub(super) fn client(budget: &Arc<Budget>, keyspace: &str, number: u8) -> Arc<Account> {
+        let account = budget.open(host(number));
+        account.belongs_to(&budget.tenant(keyspace));
+        account
+    }
+
+    #[test]
+    fn a_keyspace_displaces_no_other_one_from_the_same_or_from_many_addresses() {
+        for addresses in [1, 200] {
+            let budget = budget(64 * MIB);
+            let modest = client(&budget, "modest", 0).charge(20 * MIB);
+            let greedy = |number: u8| client(&budget, "greedy", number % addresses).charge(MIB);
+            let _all: Vec<_> = (0..200).map(greedy).collect();
+            assert!(!modest.account.is_closed() && budget.closed.get() > 150);
+        }
+    }
+
+    #[test]
+    fn old_strangers_are_closed_before_a_new_one() {
+        let budget = budget(64 * MIB);
+        let _idle: Vec<_> = (0..63).map(|_| budget.open(host(1)).charge(MIB)).collect();
+        assert!(!budget.open(host(1)).charge(4 * MIB).account.is_closed());
     }
 
     #[test]

@@ -21,12 +21,14 @@ const SHARED_BYTES_MIN: usize = 4096;
 /// The received bytes of a body that are not yet part of a complete message.
 pub(crate) struct Unconsumed {
     bytes: usize,
+    /// How many of them a reservation covers.
+    reserved_bytes: usize,
     charge: Charge,
 }
 
 impl Unconsumed {
     pub(crate) fn new(account: &Arc<Account>) -> Self {
-        Self { bytes: 0, charge: account.charge(0) }
+        Self { bytes: 0, reserved_bytes: 0, charge: account.charge(0) }
     }
 
     pub(crate) fn add(&mut self, bytes: usize) {
@@ -40,7 +42,7 @@ impl Unconsumed {
     /// A growing buffer is up to twice as large as its content.
     fn set(&mut self, bytes: usize) {
         self.bytes = bytes;
-        self.charge.set(2 * bytes);
+        self.charge.set(2 * bytes.saturating_sub(self.reserved_bytes));
     }
 }
 
@@ -91,6 +93,26 @@ impl StreamingBody {
     }
 }
 
+impl RequestBody {
+    /// The call has reserved memory for a message of this size, so the client may send all of it at once.
+    pub(crate) fn expect(&self, bytes: usize) {
+        if let RequestBody::Streaming(body) = self {
+            let unconsumed = &mut body.parts.borrow_mut().unconsumed;
+            unconsumed.reserved_bytes = bytes;
+            unconsumed.add(0);
+            self.widen(bytes);
+        }
+    }
+
+    /// Allows the client to send this many bytes more before the call reads them.
+    pub(crate) fn widen(&self, bytes: usize) {
+        if let RequestBody::Streaming(body) = self {
+            let more = u32::try_from(bytes.min(1 << 30)).expect("it is limited");
+            body.connection.http2.borrow_mut().widen(body.stream, more);
+        }
+    }
+}
+
 impl Source for RequestBody {
     async fn chunk(&mut self) -> Option<Result<Bytes, Status>> {
         match self {
@@ -116,6 +138,13 @@ impl Source for RequestBody {
     fn consumed(&mut self, bytes: usize) {
         if let RequestBody::Streaming(body) = self {
             body.parts.borrow_mut().unconsumed.remove(bytes);
+        }
+    }
+
+    fn reserved_bytes(&self) -> usize {
+        match self {
+            RequestBody::Complete(_) => 0,
+            RequestBody::Streaming(body) => body.parts.borrow().unconsumed.reserved_bytes,
         }
     }
 

@@ -183,6 +183,7 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
             Poll::Ready(Ok(())) => {
                 self.input.extend_from_slice(buffer.filled());
                 self.has_frames = true;
+                self.connection.client.account.moved(buffer.filled().len());
                 Ok(Poll::Ready(buffer.filled().len()))
             }
         }
@@ -333,7 +334,7 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
                 Poll::Ready(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
                 Poll::Ready(Ok(bytes)) => {
                     http2.wrote(bytes);
-                    self.connection.client.account.sent(bytes);
+                    self.connection.client.account.moved(bytes);
                     self.is_unflushed = true;
                 }
                 Poll::Ready(Err(error)) => return Err(error),

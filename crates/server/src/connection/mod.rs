@@ -29,9 +29,9 @@ use etcd::Error;
 use http2::{Connection, Fields, StreamId};
 use tokio::sync::mpsc;
 
-use crate::frontend::Client;
+use crate::frontend::{Client, Purpose};
 use crate::grpc::Status;
-use crate::grpc::metadata::{JSON_STALENESS, STALENESS, staleness_value};
+use crate::grpc::metadata::{JSON_STALENESS, KEYSPACE, STALENESS, staleness_value};
 use crate::grpc::status::code_bytes;
 
 pub(crate) use body::{RequestBody, StreamingBody, Unconsumed};
@@ -106,9 +106,21 @@ impl ConnectionState {
     /// Sends the response of a call with a single message, and its staleness if it is a stale read.
     pub(crate) fn respond(&self, stream: StreamId, message: Bytes, staleness: Option<Duration>) {
         let mut http2 = self.http2.borrow_mut();
-        http2.send_head(stream, 200, &GRPC_HEAD, false);
+        self.send_grpc_head(&mut http2, stream);
         self.send_data(&mut http2, stream, message);
         http2.send_trailers(stream, success(staleness));
+    }
+
+    /// Begins a response. A node that forwards calls cannot check their credentials, so it is told the tenant.
+    fn send_grpc_head(&self, http2: &mut Connection, stream: StreamId) {
+        match self.client.account.tenant().filter(|_| self.client.purpose == Purpose::Forwarded) {
+            None => http2.send_head(stream, 200, &GRPC_HEAD, false),
+            Some(tenant) => {
+                let grpc = ("content-type", Bytes::from_static(b"application/grpc"));
+                let fields = Fields::Dynamic(vec![grpc, (KEYSPACE, tenant.name.clone().into())]);
+                http2.send_head(stream, 200, &fields, false);
+            }
+        }
     }
 
     /// Ends a call that has sent nothing yet with an error.
@@ -183,7 +195,7 @@ pub(crate) struct ResponseStream {
 impl ResponseStream {
     /// Begins the response.
     pub(crate) fn open(connection: &Rc<ConnectionState>, stream: StreamId) -> ResponseStream {
-        connection.http2.borrow_mut().send_head(stream, 200, &GRPC_HEAD, false);
+        connection.send_grpc_head(&mut connection.http2.borrow_mut(), stream);
         ResponseStream { connection: Rc::clone(connection), stream }
     }
 

@@ -180,6 +180,11 @@ impl<'a, B: Backend> Outgoing<'a, B> {
             Err(error) if self.may_repeat(&error) => return Ok(Err(error.to_string())),
             Err(error) => return Err(lost(error)),
         };
+        if self.client.account.tenant().is_none()
+            && let Some(Ok(name)) = head.headers.get(KEYSPACE).map(HeaderValue::to_str)
+        {
+            self.client.account.belongs_to(&self.frontend.budget.tenant(name));
+        }
         match failure(&head.headers) {
             Some(status) if status.is_no_replica() => Ok(Err(status.message.into_owned())),
             Some(status) => Err(status),

@@ -13,6 +13,7 @@ use super::Failure;
 use http::uri::Authority;
 
 use crate::backend::Backend;
+use crate::budget::Charge;
 use crate::call::{Call, Kind};
 use crate::frontend::{self, Frontend, Purpose};
 use crate::grpc::frame::{Encoding, PREFIX_BYTES, Source};
@@ -44,6 +45,8 @@ pub(super) struct Responses {
     /// The status, if the response consists only of headers.
     early: Option<HeaderMap>,
     messages: Messages<Received>,
+    /// The memory of the message that is being received.
+    charge: Charge,
     /// The staleness of a stale read, after its last message.
     pub(super) staleness: Option<http::HeaderValue>,
 }
@@ -116,11 +119,17 @@ impl Client {
         request.headers_mut().extend(metadata);
         let (response, sending) =
             connection.send_request(request, false).map_err(Failure::unavailable)?;
+        let charge = client.account.charge(0);
         let responses = async {
             let (head, body) = response.await.map_err(Failure::unavailable)?.into_parts();
             let is_early = head.headers.contains_key("grpc-status");
             let messages = Messages::new(Received(body), Encoding::Identity, u32::MAX as usize);
-            Ok(Responses { early: is_early.then_some(head.headers), messages, staleness: None })
+            Ok(Responses {
+                early: is_early.then_some(head.headers),
+                messages,
+                charge,
+                staleness: None,
+            })
         };
         Ok((Requests(sending), responses))
     }
@@ -156,7 +165,13 @@ impl Requests {
 impl Responses {
     /// Returns the next message, or `None` after a successful call.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
-        if let Some(message) = self.messages.next_bytes().await.map_err(Failure::from)? {
+        self.charge.set(self.messages.next_size().await?.unwrap_or(0));
+        if self.charge.is_closed() {
+            return Err(Status::from(etcd::Error::TooManyRequests).into());
+        }
+        let message = self.messages.next_bytes().await?;
+        self.charge.set(0);
+        if let Some(message) = message {
             return Ok(Some(message));
         }
         let trailers = match self.early.take() {
@@ -179,6 +194,10 @@ impl Source for Received {
             Ok(part)
         });
         Some(part.map_err(|error| Status::internal(error.to_string())))
+    }
+
+    fn reserved_bytes(&self) -> usize {
+        usize::MAX
     }
 
     fn is_ended(&self) -> bool {

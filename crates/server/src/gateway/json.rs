@@ -2,17 +2,17 @@
 //! etcd's choices: responses have the field names of the `.proto` files and contain no fields with default values, and
 //! unknown fields of requests are ignored.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
-use prost_reflect::{
-    DescriptorPool, DeserializeOptions, DynamicMessage, Kind, MessageDescriptor, SerializeOptions,
-};
+use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, Kind, MessageDescriptor};
 use serde_json::Value;
 
-use super::Failure;
+use super::{Failure, large};
+use crate::budget::Account;
 use crate::call::Call;
+use crate::grpc::Status;
 use crate::grpc::frame::Source;
 
 static TYPES: LazyLock<DescriptorPool> = LazyLock::new(|| {
@@ -43,13 +43,24 @@ impl Types {
         message.map(|message| message.encode_to_vec().into()).map_err(Failure::invalid)
     }
 
-    /// Appends a response as JSON. The fields keep the order of their declaration.
-    pub(super) fn decode(&self, response: Bytes, json: &mut Vec<u8>) -> Result<(), Failure> {
-        let message =
-            DynamicMessage::decode(self.response.clone(), response).map_err(Failure::internal)?;
-        let options = SerializeOptions::new().use_proto_field_name(true);
-        let mut serializer = serde_json::Serializer::new(json);
-        message.serialize_with_options(&mut serializer, &options).map_err(Failure::internal)
+    /// Converts a response to JSON, between two texts. The fields keep the order of their declaration.
+    pub(super) fn decode(
+        &self,
+        response: Bytes,
+        [before, after]: [&str; 2],
+        mut json: Vec<u8>,
+    ) -> Result<Bytes, Failure> {
+        json.extend(before.as_bytes());
+        large::write(&self.response, response, &mut json).map_err(Failure::internal)?;
+        json.extend(after.as_bytes());
+        Ok(json.into())
+    }
+
+    /// The size of a response as JSON.
+    pub(super) fn size(&self, response: Bytes) -> Result<usize, Failure> {
+        let mut size = large::Size::default();
+        large::write(&self.response, response, &mut size).map_err(Failure::internal)?;
+        Ok(size.0)
     }
 }
 
@@ -78,10 +89,15 @@ pub(super) struct Values<S> {
     buffer: BytesMut,
     object: ObjectEnd,
     bytes_max: usize,
+    account: Arc<Account>,
 }
 
-/// The maximum number of values in an object. Each needs up to 700 bytes when it is parsed.
+/// The maximum number of values in an object.
 const VALUES_MAX: usize = 1 << 15;
+
+/// The memory that parsing needs for each value, and for each byte of the text.
+const VALUE_BYTES: usize = 700;
+const TEXT_FACTOR: usize = 3;
 
 /// Finds the end of a JSON object that arrives in parts. It examines each byte only once, so a client cannot cause much
 /// work by sending many small parts.
@@ -124,8 +140,8 @@ impl ObjectEnd {
 
 impl<S: Source> Values<S> {
     /// An object may have at most `bytes_max` bytes.
-    pub(super) fn new(body: S, bytes_max: usize) -> Values<S> {
-        Values { body, buffer: BytesMut::new(), object: ObjectEnd::default(), bytes_max }
+    pub(super) fn new(body: S, bytes_max: usize, account: Arc<Account>) -> Values<S> {
+        Values { body, buffer: BytesMut::new(), object: ObjectEnd::default(), bytes_max, account }
     }
 
     /// Returns the next object, or `None` at the end.
@@ -141,6 +157,11 @@ impl<S: Source> Values<S> {
                 )));
             }
             if let Some(end) = end {
+                // The caller converts the object at once, so the budget must only have space for it now.
+                drop(self.account.charge(self.object.values * VALUE_BYTES + end * TEXT_FACTOR));
+                if self.account.is_closed() {
+                    return Err(Status::from(etcd::Error::TooManyRequests).into());
+                }
                 self.object = ObjectEnd::default();
                 let text = self.buffer.split_to(end);
                 self.body.consumed(end);
@@ -163,7 +184,6 @@ mod tests {
     use std::collections::VecDeque;
 
     use super::*;
-    use crate::grpc::Status;
 
     struct Parts(VecDeque<&'static str>);
 
@@ -180,12 +200,14 @@ mod tests {
     #[tokio::test]
     async fn values_may_be_split_anywhere() {
         let parts = Parts([r#"{"a": {"b":"}\"#, r#"""#, r#"}"}"#, "} \n{", "}", "  "].into());
-        let mut values = Values::new(parts, 100);
+        let budget = crate::budget::Budget::new(1 << 20, &mut Default::default());
+        let account = || budget.open(net::Remote::Unix);
+        let mut values = Values::new(parts, 100, account());
         assert_eq!(values.next().await.unwrap().unwrap().to_string(), r#"{"a":{"b":"}\"}"}}"#);
         assert_eq!(values.next().await.unwrap().unwrap().to_string(), "{}");
         assert!(values.next().await.unwrap().is_none());
         for bad in ["{\"a\":", "x", "{\"a\":\"0123456789\"}"] {
-            assert!(Values::new(Parts([bad].into()), 10).next().await.is_err(), "{bad}");
+            assert!(Values::new(Parts([bad].into()), 10, account()).next().await.is_err(), "{bad}");
         }
     }
 
@@ -199,8 +221,7 @@ mod tests {
         assert!(put.encode(serde_json::json!({ "key": "!" })).is_err());
         let header = proto::etcdserverpb::ResponseHeader { revision: 7, ..Default::default() };
         let response = proto::etcdserverpb::PutResponse { header: Some(header), prev_kv: None };
-        let mut json = Vec::new();
-        put.decode(response.encode_to_vec().into(), &mut json).unwrap();
-        assert_eq!(json, br#"{"header":{"revision":"7"}}"#);
+        let json = put.decode(response.encode_to_vec().into(), ["", ""], Vec::new()).unwrap();
+        assert_eq!(json, r#"{"header":{"revision":"7"}}"#);
     }
 }

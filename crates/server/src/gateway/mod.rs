@@ -4,7 +4,7 @@
 //! process, and converts the responses. So both APIs have the same checks, errors and metrics. etcd does the same with
 //! the library grpc-gateway. Paths, status codes and the form of responses are those of etcd 3.7.
 //!
-//! - `json`: converts messages
+//! - `json` and `large`: convert messages
 //! - `client`: makes the gRPC calls
 //! - `access`: refuses foreign hosts, and allows web pages of other origins (CORS)
 //!
@@ -15,6 +15,7 @@
 pub(crate) mod access;
 mod client;
 mod json;
+mod large;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use crate::backend::Backend;
+use crate::budget::Meter;
 use crate::call::{Call, Kind};
 use crate::connection::Unconsumed;
 use crate::frontend::{self, Frontend};
@@ -37,6 +39,7 @@ use crate::grpc::Status;
 use crate::grpc::frame::Source;
 use crate::grpc::metadata::{JSON_STALENESS, KEYSPACE, parse_timeout};
 use crate::http::{Body, error_page};
+use crate::pool::Party;
 use json::{Types, Values};
 
 pub(crate) use client::Client;
@@ -196,7 +199,8 @@ async fn answer<B: Backend>(
     }
     let bytes_max = JSON_FACTOR * frontend.config.message_bytes_max();
     let account = Arc::clone(&client.account);
-    let mut values = Values::new(Charged(body, Unconsumed::new(&account)), bytes_max);
+    let mut values =
+        Values::new(Charged(body, Unconsumed::new(&account)), bytes_max, Arc::clone(&account));
     let metadata = metadata(headers)?;
     if call.kind() == Kind::Unary {
         let request = types.encode(values.next().await?.unwrap_or_else(|| json!({})))?;
@@ -208,8 +212,7 @@ async fn answer<B: Backend>(
         let response = responses.next().await?.unwrap_or_default();
         // The status follows the message.
         responses.next().await?;
-        let mut json = Vec::new();
-        types.decode(response, &mut json)?;
+        let json = to_json(frontend, client, &types, response, ["", ""]).await?;
         let mut page = page(StatusCode::OK, json);
         let name = HeaderName::from_static(JSON_STALENESS);
         page.headers_mut().extend(responses.staleness.map(|value| (name, value)));
@@ -236,6 +239,32 @@ async fn answer<B: Backend>(
             Ok(page(StatusCode::OK, Bytes::new()).map(|_| Body::Lines(lines)))
         }
     }
+}
+
+/// Converts a response, and puts it between two texts. For a large one, another thread first finds the size, and converts it
+/// when there is memory.
+async fn to_json<B: Backend>(
+    frontend: &Frontend<B>,
+    client: &frontend::Client,
+    types: &Types,
+    response: Bytes,
+    around: [&'static str; 2],
+) -> Result<Bytes, Failure> {
+    if response.len() <= large::WHOLE_BYTES_MAX {
+        return types.decode(response, around, Vec::new());
+    }
+    let (account, timeout) = (&client.account, frontend.config.memory_wait_max);
+    let response = account.hold(response);
+    let (measured, message, types) = (types.clone(), response.clone(), types.clone());
+    // The keyspace of the call may have no replica here, so the connection decides whose turn it is.
+    let open = account.tenant().and_then(|tenant| frontend.keyspaces.get(&tenant.name));
+    let party = open.map_or(Party::Tenant(u64::MAX), |keyspace| keyspace.party());
+    let pools = &frontend.keyspaces.default().pools;
+    let bytes = pools.run(party, move || measured.size(message)).await?? + around.concat().len();
+    let meter = Meter::reserved(account, bytes, timeout).await?;
+    let convert =
+        move || Ok(meter.hold(types.decode(response, around, Vec::with_capacity(bytes))?));
+    pools.run(party, convert).await?
 }
 
 /// Runs a streaming call until it ends.
@@ -267,10 +296,8 @@ async fn stream<B: Backend>(
     let receiving = async {
         let mut responses = responses.await?;
         while let Some(response) = responses.next().await? {
-            let mut line = br#"{"result":"#.to_vec();
-            types.decode(response, &mut line)?;
-            line.extend(b"}\n");
-            if lines.send(Ok(client.account.hold(line.into()))).await.is_err() {
+            let line = to_json(frontend, client, types, response, [r#"{"result":"#, "}\n"]).await?;
+            if lines.send(Ok(client.account.hold(line))).await.is_err() {
                 break;
             }
         }

@@ -45,6 +45,10 @@ pub(crate) trait Source {
     fn is_ended(&self) -> bool;
     /// The reader no longer holds this many of the bytes that it has received.
     fn consumed(&mut self, _bytes: usize) {}
+    /// The size of a message for which the reader has reserved memory.
+    fn reserved_bytes(&self) -> usize {
+        0
+    }
 }
 
 impl<S: Source> Messages<S> {
@@ -56,6 +60,13 @@ impl<S: Source> Messages<S> {
     /// The source of the messages.
     pub(crate) fn body_mut(&mut self) -> &mut S {
         &mut self.body
+    }
+
+    /// Waits for the prefix of the next message, and returns its size on the wire. `None` if reading it will fail, or at the end.
+    pub(crate) async fn next_size(&mut self) -> Result<Option<usize>, Status> {
+        self.fill(PREFIX_BYTES).await?;
+        let Some(&[_, a, b, c, d]) = self.chunk.first_chunk() else { return Ok(None) };
+        Ok(Some(u32::from_be_bytes([a, b, c, d]) as usize).filter(|size| *size <= self.bytes_max))
     }
 
     /// Returns the next message without decoding it, or `None` at the end.
@@ -129,9 +140,10 @@ impl<S: Source> Messages<S> {
         if self.chunk.len() >= length || self.ended {
             return Ok(self.chunk.len() >= length);
         }
-        // The message consists of several frames. Allocate memory only for received data, because `length` may be
-        // wrong.
+        // The message consists of several frames. Allocate memory only for received data or a reservation, because
+        // `length` may be wrong.
         let mut buffer = BytesMut::from(self.chunk.split_off(0));
+        buffer.reserve(length.min(self.body.reserved_bytes()).saturating_sub(buffer.len()));
         while buffer.len() < length {
             match self.body.chunk().await {
                 Some(chunk) => buffer.extend_from_slice(&chunk?),

@@ -6,11 +6,9 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 const BRANCHES: [u32; 2] = [2, 3];
 const INNER_TXN: u32 = 4;
 
-/// Whether an encoded `TxnRequest` has more than `max` operations and comparisons, including those of inner transactions.
-pub(crate) fn has_more_than(max: usize, request: &[u8]) -> bool {
-    if request.len() / 2 <= max {
-        return false;
-    }
+/// The number of operations and comparisons in an encoded `TxnRequest`, including those of inner transactions. `None` if there
+/// are more than `max`.
+pub(crate) fn count(request: &[u8], max: usize) -> Option<usize> {
     let (mut count, mut transactions) = (0, vec![request]);
     while let Some(txn) = transactions.pop() {
         for (field, content) in nested_messages(txn) {
@@ -21,11 +19,11 @@ pub(crate) fn has_more_than(max: usize, request: &[u8]) -> bool {
             }
             count += (transactions.len() - before).max(1);
             if count > max {
-                return true;
+                return None;
             }
         }
     }
-    false
+    Some(count)
 }
 
 /// The fields of a message that have a length, up to the first malformed one.
@@ -54,7 +52,7 @@ mod tests {
         let inner = TxnRequest { compare, success: vec![RequestOp::default(); 4], failure: vec![] };
         let failure = vec![RequestOp { request: Some(Request::RequestTxn(inner)) }; 2];
         let request = TxnRequest { failure, ..TxnRequest::default() }.encode_to_vec();
-        assert!(super::has_more_than(15, &request));
-        assert!(!super::has_more_than(16, &request));
+        assert_eq!(super::count(&request, 15), None);
+        assert_eq!(super::count(&request, 16), Some(16));
     }
 }

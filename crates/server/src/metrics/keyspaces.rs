@@ -8,6 +8,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
+use crate::budget::{Budget, TenantUsage};
 use crate::service::peer;
 
 type Labels = [(&'static str, String); 1];
@@ -19,12 +20,13 @@ struct Row {
     rate_limit: u32,
     is_leader: bool,
     report: RangeReport,
+    usage: TenantUsage,
 }
 
 /// The name of each gauge, its description, and how to compute it.
 type Definition = (&'static str, &'static str, fn(&Row) -> u64);
 
-const GAUGES: [Definition; 8] = [
+const GAUGES: [Definition; 11] = [
     ("size_bytes", "The size that counts for the quota", |row| row.report.size_bytes),
     ("quota_bytes", "The quota, or 0", |row| row.quota_bytes),
     ("rate_limit", "The calls per second that this replica may serve, or 0", |row| {
@@ -37,10 +39,13 @@ const GAUGES: [Definition; 8] = [
     ("lag_entries", "On the leader, the committed entries that the slowest replica lacks", |row| {
         row.report.lags.iter().map(|&(_, lag)| lag).max().unwrap_or(0)
     }),
+    ("watches", "The watches on this node", |row| row.usage.watches as u64),
+    ("streams", "The streams and waiting calls on this node", |row| row.usage.streams as u64),
+    ("client_memory_bytes", "The memory of its connections on this node", |row| row.usage.bytes),
 ];
 
 /// The metrics of all keyspaces that have a replica on this node.
-pub(crate) async fn text(member: &Handle) -> Result<String, Error> {
+pub(crate) async fn text(member: &Handle, budget: &Budget) -> Result<String, Error> {
     let own = member.member_id();
     let mut keyspaces = Keyspaces(&member.view()).all()?;
     keyspaces.retain(|keyspace| keyspace.placement.on(own).is_some());
@@ -52,9 +57,11 @@ pub(crate) async fn text(member: &Handle) -> Result<String, Error> {
         ..Default::default()
     });
     let ranges: Vec<RangeId> = keyspaces.iter().map(|keyspace| RangeId(keyspace.id)).collect();
+    let usage = budget.usage_by_keyspace();
     let row = |(keyspace, (_, report)): (etcd::Keyspace, (RangeId, RangeReport))| {
         let is_leader = report.leader.is_some_and(|leader| leader.0 == own);
         Row {
+            usage: usage.get(&keyspace.name).copied().unwrap_or_default(),
             labels: [("keyspace", keyspace.name)],
             quota_bytes: keyspace.quota_bytes,
             rate_limit: keyspace.rate_limit,

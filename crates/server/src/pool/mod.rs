@@ -118,6 +118,20 @@ impl Pools {
         .await
     }
 
+    /// Runs `work` on another thread, when `party` has its turn. It cannot be ended, so its input must be limited.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        party: Party,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let slot = self.reads.acquire(party).await;
+        run_blocking(move || {
+            let _slot = slot;
+            work()
+        })
+        .await
+    }
+
     /// Waits until a snapshot may begin. Only administrators get one of `default`, or ask through a node.
     pub(crate) async fn snapshot(&self, party: Party, is_for_node: bool) -> Slot {
         let is_backup = is_for_node || party == Party::Default;

@@ -5,6 +5,7 @@
 use std::rc::Rc;
 
 use etcd::{Error, Need, Request, Response};
+use node::{Cost, Lane};
 use proto::etcdserverpb as pb;
 
 use super::requests;
@@ -26,6 +27,8 @@ pub(crate) async fn authenticate<B: Backend>(
         return Err(Error::AuthFailed.into());
     }
     context.audit_user(&request.name);
+    context.client().account.belongs_to(&keyspace.tenant);
+    context.rate_limit().inspect(|member| member.charge(Lane::Logins, Cost::CALL));
     // If the password has changed meanwhile, the auth revision in the token shows it.
     let token = auth::issue(keyspace, request.name, login.revision).await?;
     Ok(pb::AuthenticateResponse {

@@ -4,18 +4,20 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use etcd::{Code, Error};
-use mvcc::{Change, KeySpan};
+use etcd::Code;
+use mvcc::{Record, Revision};
+use prost::Message as _;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request as Op;
+use proto::etcdserverpb::watch_create_request::FilterType;
+use proto::mvccpb::event::EventType;
 use proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, ProclaimRequest, ProclaimResponse,
     ResignRequest, ResignResponse,
 };
 use proto::wire;
-use tokio::sync::broadcast::error::RecvError;
 
-use super::session::{self, op};
+use super::session::{self, Watch, op};
 use crate::backend::Backend;
 use crate::connection::ResponseStream;
 use crate::grpc::Status;
@@ -113,67 +115,57 @@ pub(crate) async fn leader<B: Backend>(
 }
 
 /// Sends the leader with its value, and sends it again whenever one of them changes. If the client reads slowly, it may
-/// miss intermediate changes, but never the last one.
+/// miss a leader, but never the last one.
 pub(crate) async fn observe<B: Backend>(
     context: Rc<Context<B>>,
     responses: Rc<ResponseStream>,
     request: LeaderRequest,
 ) -> Result<(), Status> {
-    let keyspace = &context.keyspace;
-    let prefix = Bytes::from([&request.name[..], b"/"].concat());
-    let span = KeySpan::prefix(&prefix);
-    let mut sent: Option<Bytes> = None;
+    let mut sent = None;
     loop {
-        let mut changes = keyspace.changes();
+        responses.writable().await;
         let found = session::range(&context, session::oldest(&request.name)).await?;
-        let seen = session::revision_of(found.header);
-        let mut leader = None;
-        if let Some(kv) = found.kvs.into_iter().next() {
-            let record = mvcc::Record::decode(kv.clone()).map_err(|error| {
-                Status::internal(format!("invalid record in the store: {error}"))
-            })?;
-            leader = Some(record.key());
-            if sent.as_ref() != Some(&kv) {
-                sent = Some(kv.clone());
-                let response = wire::LeaderResponse { header: found.header, kv: Some(kv) };
-                responses.send(context.encode(&response)?).await;
+        let Some(kv) = found.kvs.into_iter().next() else {
+            let (key, range_end) = session::span(&request.name);
+            let filters = vec![FilterType::Nodelete.into()];
+            let candidate =
+                pb::WatchCreateRequest { key, range_end, filters, ..Default::default() };
+            Watch::after(&context, found.header, candidate)?.changed().await?;
+            continue;
+        };
+        let leader =
+            pb::WatchCreateRequest { key: session::key_of(kv.clone())?, ..Default::default() };
+        let watch = Watch::after(&context, found.header, leader)?;
+        announce(&context, &responses, &mut sent, found.header, kv)?;
+        'leader: loop {
+            responses.writable().await;
+            let events = watch.next().await?;
+            if events.is_empty() {
+                break;
             }
-        }
-        // Wait for a change that may affect the leader.
-        loop {
-            match changes.recv().await {
-                Ok(Some(commit)) if commit.revision <= seen => {}
-                Ok(Some(commit)) => {
-                    if let Some(kv) = new_leader_value(&commit.changes, leader.as_ref()) {
-                        sent = Some(kv.clone());
-                        let response = wire::LeaderResponse {
-                            header: keyspace.header(commit.revision),
-                            kv: Some(kv),
-                        };
-                        responses.send(context.encode(&response)?).await;
-                    } else if may_change_leader(&commit.changes, leader.as_ref(), &span) {
-                        break;
-                    }
-                }
-                Ok(None) | Err(RecvError::Lagged(_)) => break,
-                Err(RecvError::Closed) => return Err(Error::Stopped.into()),
+            for event in events {
+                let is_put = event.r#type() == EventType::Put;
+                let Some(kv) = event.kv.filter(|_| is_put) else { break 'leader };
+                let header = context.keyspace.header(Revision(kv.mod_revision));
+                announce(&context, &responses, &mut sent, header, kv.encode_to_vec().into())?;
             }
         }
     }
 }
 
-/// The new value of the leader, if the changes contain one.
-fn new_leader_value(changes: &[Change], leader: Option<&Bytes>) -> Option<Bytes> {
-    let leader = leader?;
-    let change = changes.iter().find(|change| change.key == *leader)?;
-    change.record.as_ref().map(|record| record.encoded.clone())
-}
-
-/// Whether the changes may result in a new leader: the leader's key was deleted, or there was no leader and a candidate
-/// may have arrived.
-fn may_change_leader(changes: &[Change], leader: Option<&Bytes>, span: &KeySpan) -> bool {
-    match leader {
-        Some(leader) => changes.iter().any(|change| change.key == *leader),
-        None => changes.iter().any(|change| span.contains(&change.key)),
+/// Sends a version of the leader's key, unless it was the last one sent. `sent` has the revisions of that one.
+fn announce<B: Backend>(
+    context: &Context<B>,
+    responses: &ResponseStream,
+    sent: &mut Option<(Revision, Revision)>,
+    header: Option<pb::ResponseHeader>,
+    kv: Bytes,
+) -> Result<(), Status> {
+    let record = Record::decode(kv.clone())
+        .map_err(|error| Status::internal(format!("invalid record in the store: {error}")))?;
+    let version = (record.create_revision, record.mod_revision);
+    if sent.replace(version) != Some(version) {
+        responses.put(context.encode(&wire::LeaderResponse { header, kv: Some(kv) })?, None);
     }
+    Ok(())
 }

@@ -239,7 +239,9 @@ pub(crate) async fn snapshot<B: Backend>(
                 version: snapshot::STORAGE_VERSION.to_owned(),
             })?;
             metrics.sent(call, bytes.len());
-            limited.iter().for_each(|member| member.count_response(bytes.len()));
+            limited.iter().for_each(|member| {
+                member.charge(node::Lane::Calls, node::Cost::of_bytes(bytes.len()))
+            });
             pacer.pause();
             if sender.send(bytes).is_err() {
                 return Ok(());

@@ -2,6 +2,7 @@
 //! of locks and elections. The other modules implement one service or method each.
 
 pub(crate) mod auth;
+mod cost;
 pub(crate) mod election;
 pub(crate) mod health;
 pub(crate) mod keyspaces;

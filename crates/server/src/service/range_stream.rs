@@ -40,7 +40,7 @@ pub(crate) async fn run<B: Backend>(
             let part = next.next_within(&view, &mut |bytes| meter.keep(&account, bytes));
             (part, next, meter)
         };
-        let view = || Ok(keyspace.backend.view());
+        let view = || Ok(super::cost::metered(&context, keyspace.backend.view()));
         let (part, next, used) = keyspace.pools.read(keyspace.party(), view, read).await?;
         if used.is_refused() {
             drop(part);
@@ -56,5 +56,8 @@ pub(crate) async fn run<B: Backend>(
         drop(part);
         responses.send(used.hold(bytes)).await;
         (stream, meter) = (next, Meter::default());
+        if let Some(member) = context.rate_limited() {
+            member.without_debt().await;
+        }
     }
 }

@@ -15,6 +15,7 @@ use etcd::{Caller, Command, Error, Request, Response, Route};
 use mvcc::{KeySpan, Revision, View};
 use proto::etcdserverpb as pb;
 
+use super::cost;
 use crate::backend::Backend;
 use crate::budget::Meter;
 use crate::grpc::{Status, encode};
@@ -71,11 +72,16 @@ async fn run<B: Backend, T: Send + 'static>(
             if command.caller == Caller::Anonymous && keyspace.is_auth_enabled()? {
                 Box::pin(screen(keyspace, &command)).await?;
             }
+            let meter = match cost::needs_preview(context, &command.request) {
+                true => Box::pin(cost::preview(context, &command.request)).await?,
+                false => Meter::default(),
+            };
             let response = keyspace.backend.execute(command).await?;
+            cost::refund_release(context, &response);
             if context.client().account.is_closed() {
                 return Err(Error::Canceled.into());
             }
-            return finish(with_header(keyspace, response), Meter::default());
+            return finish(with_header(keyspace, response), meter);
         }
         Route::Here | Route::ReadIndex => context.view(route == Route::ReadIndex).await?,
     };
@@ -84,6 +90,7 @@ async fn run<B: Backend, T: Send + 'static>(
     if account.is_closed() {
         return Err(Error::TooManyRequests.into());
     }
+    let view = cost::metered(context, view);
     let is_one_key = matches!(&command.request, Request::Range(get) if get.range_end.is_empty());
     let here = match is_one_key {
         true => Some(view),
@@ -128,7 +135,7 @@ async fn read_large<B: Backend, T: Send + 'static>(
     takes_long: fn(&Response) -> bool,
 ) -> Result<T, Status> {
     let keyspace = &context.keyspace;
-    let mut meter = Meter::default();
+    let (_turn, mut meter) = (context.turn_to_read().await?, Meter::default());
     loop {
         let (config, account) =
             (Arc::clone(&keyspace.config), Arc::clone(&context.client().account));
@@ -148,7 +155,7 @@ async fn read_large<B: Backend, T: Send + 'static>(
         let view = || {
             let (view, limits) = (keyspace.backend.view(), &keyspace.config.limits);
             keyspace.permissions.borrow_mut().authorize(&view, &command, limits)?;
-            Ok(view)
+            Ok(cost::metered(context, view))
         };
         meter = match keyspace.pools.read(keyspace.party(), view, work).await?? {
             Read::Finished(result) => return Ok(result),

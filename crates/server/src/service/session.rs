@@ -7,25 +7,28 @@
 //! The client libraries of etcd implement locks in the same way. Because the server uses the same keys and the same
 //! order, both kinds of clients can share a queue.
 //!
-//! A waiting request does not poll. The commits that the frontend receives wake it.
+//! A waiting request does not poll. It has a [`Watch`] in the hub of its frontend.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etcd::{Caller, Code, Command, Error, Request, Response};
-use mvcc::{KeySpan, Record, Revision};
+use mvcc::{KeySpan, Record};
+use prost::Message as _;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use proto::etcdserverpb::request_op::Request as Op;
+use proto::etcdserverpb::watch_create_request::FilterType;
+use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::wire;
-use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::oneshot;
 
 use super::requests::{self, wrong_response_type};
 use crate::backend::Backend;
 use crate::grpc::Status;
 use crate::route::Context;
+use crate::watch::{Stream, Watches};
 
 /// The position of a client in a queue.
 pub(crate) struct QueueEntry {
@@ -53,7 +56,7 @@ pub(crate) async fn lease<B: Backend>(context: &Context<B>, requested: i64) -> R
 }
 
 /// The prefix of a queue's keys, and the end of this key range.
-fn span(name: &[u8]) -> (Bytes, Bytes) {
+pub(crate) fn span(name: &[u8]) -> (Bytes, Bytes) {
     let prefix = Bytes::from([name, b"/"].concat());
     let end = KeySpan::prefix(&prefix).end.unwrap_or(Bytes::from_static(b"\0"));
     (prefix, end)
@@ -125,28 +128,56 @@ pub(crate) async fn wait_for_turn<B: Backend>(
         ..oldest(name)
     };
     loop {
-        // Subscribe before reading the queue, so that no change in between is missed.
-        let mut changes = context.keyspace.changes();
-        let Some(last) = range(context, before.clone()).await?.kvs.into_iter().next() else {
-            return Ok(());
+        let found = range(context, before.clone()).await?;
+        let Some(last) = found.kvs.into_iter().next() else { return Ok(()) };
+        let deletion = pb::WatchCreateRequest {
+            key: key_of(last)?,
+            filters: vec![FilterType::Noput.into()],
+            ..Default::default()
         };
-        let last = Record::decode(last)
-            .map_err(|error| Status::internal(format!("invalid record in the store: {error}")))?;
-        let key = last.key();
+        Watch::after(context, found.header, deletion)?.changed().await?;
+    }
+}
+
+/// The key of an encoded record. It is a copy, so that it does not keep the value in memory.
+pub(crate) fn key_of(kv: Bytes) -> Result<Bytes, Status> {
+    let record = Record::decode(kv)
+        .map_err(|error| Status::internal(format!("invalid record in the store: {error}")))?;
+    Ok(Bytes::copy_from_slice(&record.key()))
+}
+
+/// A watch that a call uses itself.
+pub(crate) struct Watch<B: Backend>(Stream<B>);
+
+impl<B: Backend> Watch<B> {
+    /// Watches the changes after the response with this header.
+    pub(crate) fn after(
+        context: &Context<B>,
+        header: Option<pb::ResponseHeader>,
+        request: pb::WatchCreateRequest,
+    ) -> Result<Self, Status> {
+        let start_revision = header.map_or(0, |header| header.revision) + 1;
+        let create =
+            RequestUnion::CreateRequest(pb::WatchCreateRequest { start_revision, ..request });
+        let stream = Watches::open(&context.keyspace, &context.client().account);
+        stream.request(Ok(pb::WatchRequest { request_union: Some(create) }))?;
+        Ok(Self(stream))
+    }
+
+    /// Waits until there are events, or the watch has ended, for example by a compaction.
+    pub(crate) async fn changed(&self) -> Result<etcd::watch::Message, Status> {
         loop {
-            match changes.recv().await {
-                Ok(Some(commit)) => {
-                    let is_deletion =
-                        |change: &mvcc::Change| change.key == key && change.record.is_none();
-                    if commit.changes.iter().any(is_deletion) {
-                        break;
-                    }
-                }
-                // Some commits were missed. Read the queue again.
-                Ok(None) | Err(RecvError::Lagged(_)) => break,
-                Err(RecvError::Closed) => return Err(Error::Stopped.into()),
+            let (message, _) = self.0.next().await?;
+            if *message.kind() != etcd::watch::Kind::Created {
+                return Ok(message);
             }
         }
+    }
+
+    /// Waits for the next events. Returns none if the watch has ended.
+    pub(crate) async fn next(&self) -> Result<Vec<proto::mvccpb::Event>, Status> {
+        let response = pb::WatchResponse::decode(self.changed().await?.into_parts().1);
+        Ok(response.map_err(|error| Status::internal(error.to_string()))?.events)
     }
 }
 
@@ -283,9 +314,4 @@ pub(crate) async fn delete<B: Backend>(
         Response::DeleteRange(response) => Ok(response.header),
         _ => Err(wrong_response_type()),
     }
-}
-
-/// The revision of a response. A client that waits for a change must look at all later commits.
-pub(crate) fn revision_of(header: Option<pb::ResponseHeader>) -> Revision {
-    Revision(header.map_or(0, |header| header.revision))
 }

@@ -4,24 +4,23 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use etcd::watch::{Kind, Message};
 use etcd::{Code, Error, Need};
+use node::Lane;
 use proto::etcdserverpb::WatchRequest;
 use proto::etcdserverpb::watch_request::RequestUnion;
 
 use crate::backend::Backend;
+use crate::budget::{Charge, Reservation};
 use crate::connection::ResponseStream;
 use crate::grpc::status::code_name;
 use crate::grpc::{Messages, Status};
 use crate::metrics::Metrics;
 use crate::route::Context;
-use crate::watch::{HubReset, Stream, Watches};
-
-/// Events of at least this size are sent without copying them, and share their memory with other watchers. For smaller
-/// events, a copy is cheaper than an additional DATA frame.
-const SHARED_BYTES_MIN: usize = 4096;
+use crate::watch::{HubReset, SHARED_BYTES_MIN, Stream, Watches};
 
 /// The size of the prefix of each message.
 const PREFIX_BYTES: usize = 5;
@@ -52,16 +51,51 @@ async fn receive<B: Backend>(
 ) -> Result<(), Status> {
     loop {
         match context.next::<WatchRequest>(&mut messages).await? {
-            Some(request) => {
-                let refusal = Box::pin(refusal(context, &request)).await?;
+            Some(mut request) => {
+                let (_charge, refusal) = Box::pin(admit(context, &mut request)).await?;
                 // Events may have filled the stream since the last request.
                 stream.accepts().await?;
+                let refusal = refusal.or_else(|| above_limit(context, &request));
                 stream.request(refusal.map_or(Ok(request), Err))?;
             }
             // The client sends no more requests, but still receives events.
             None => std::future::pending().await,
         }
     }
+}
+
+/// Charges for a request, waits for the rate limit, and checks the permissions.
+async fn admit<B: Backend>(
+    context: &Context<B>,
+    request: &mut WatchRequest,
+) -> Result<(Charge, Option<String>), Status> {
+    let bytes = prost::Message::encoded_len(request);
+    if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
+        // A client can repeat a filter a million times, and each needs four bytes.
+        create.filters = (0..2).filter(|known| create.filters.contains(known)).collect();
+        // The keys would keep the whole message in memory.
+        create.key = Bytes::copy_from_slice(&create.key);
+        create.range_end = Bytes::copy_from_slice(&create.range_end);
+    }
+    let mut charge = context.client().account.charge(0);
+    charge.set(bytes);
+    if !matches!(request.request_union, Some(RequestUnion::CancelRequest(_))) {
+        context.wait_on_stream(Lane::Calls, bytes).await;
+    }
+    Ok((charge, refusal(context, request).await?))
+}
+
+/// Returns the reason if the request creates a watch, and the keyspace has too many.
+fn above_limit<B: Backend>(context: &Context<B>, request: &WatchRequest) -> Option<String> {
+    let (tenant, max) = (&context.keyspace.tenant, context.frontend.config.keyspace_watches_max);
+    let creates = matches!(request.request_union, Some(RequestUnion::CreateRequest(_)));
+    (creates && tenant.watches.load(Relaxed) >= max).then(|| {
+        context.frontend.metrics.refused_watches.inc();
+        format!(
+            "quorate: keyspace {} has {max} watches on this node: cancel some, or raise --max-keyspace-watches",
+            tenant.name
+        )
+    })
 }
 
 /// Returns the reason if the request creates a watch, and the caller may not read its keys. As in etcd, a watch continues
@@ -87,7 +121,7 @@ async fn refusal<B: Backend>(
     }
 }
 
-/// The number of watchers of one stream. Updates the metric for all watchers.
+/// The number of watchers of one stream. Updates the metrics for all watchers and streams.
 struct Watchers<'a> {
     metrics: &'a Metrics,
     count: Cell<i64>,
@@ -103,6 +137,7 @@ impl Watchers<'_> {
 impl Drop for Watchers<'_> {
     fn drop(&mut self) {
         self.metrics.watchers.dec_by(self.count.get());
+        self.metrics.watch_streams.dec();
     }
 }
 
@@ -112,13 +147,18 @@ async fn send<B: Backend>(
     responses: &ResponseStream,
 ) -> Result<(), Status> {
     let watchers = Watchers { metrics: &context.keyspace.metrics, count: Cell::new(0) };
+    watchers.metrics.watch_streams.inc();
     loop {
         // A message counts against the memory budget while it is in the hub or in the connection.
         responses.writable().await;
-        let message = stream.next().await?;
+        let (message, reservation) = stream.next().await?;
         match message.kind() {
             Kind::Created => watchers.add(1),
             Kind::Canceled | Kind::Compacted { .. } => watchers.add(-1),
+            Kind::TooLarge { .. } => {
+                watchers.add(-1);
+                watchers.metrics.oversized_watches.inc();
+            }
             Kind::Refused { .. } | Kind::Events { .. } | Kind::Progress => {}
         }
         let length = message.encoded_len();
@@ -136,13 +176,17 @@ async fn send<B: Backend>(
         {
             continue;
         }
-        let (first, second) = pieces(message, prefix);
+        let (first, second) = pieces(message, prefix, reservation);
         responses.put(first, second);
     }
 }
 
 /// Encodes a message with its prefix, in one or two parts.
-fn pieces(message: Message, prefix: u32) -> (Bytes, Option<Bytes>) {
+fn pieces(
+    message: Message,
+    prefix: u32,
+    reservation: Option<Reservation>,
+) -> (Bytes, Option<Bytes>) {
     let (head, events) = message.into_parts();
     let is_shared = events.len() >= SHARED_BYTES_MIN;
     let tail = if is_shared { 0 } else { events.len() };
@@ -151,6 +195,10 @@ fn pieces(message: Message, prefix: u32) -> (Bytes, Option<Bytes>) {
     first.put_u32(prefix);
     first.put_slice(&head);
     if is_shared {
+        let events = match reservation {
+            Some(reservation) => reservation.hold(events),
+            None => events,
+        };
         return (first.freeze(), Some(events));
     }
     first.put_slice(&events);

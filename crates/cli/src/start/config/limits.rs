@@ -22,6 +22,9 @@ pub(crate) struct Limits {
     /// The limits of each keyspace for its leases, and for its users and roles.
     pub(crate) leases_max: usize,
     pub(crate) accounts_bytes_max: u64,
+    /// The maximum numbers of watches and of streams that one keyspace has on this node.
+    pub(crate) keyspace_watches_max: usize,
+    pub(crate) keyspace_streams_max: usize,
     /// The sizes of caches and memtables.
     pub(crate) memory: node::Memory,
     /// How long a large read may wait for memory.
@@ -81,6 +84,12 @@ pub(super) fn limits(flags: &Flags, warnings: &mut Vec<String>) -> Result<Limits
         accounts_bytes_max: accounts_bytes(
             flags.max_user_bytes.unwrap_or(etcd.accounts_bytes_max),
         )?,
+        keyspace_watches_max: flags
+            .max_keyspace_watches
+            .map_or(Ok(server.keyspace_watches_max), |max| size("max-keyspace-watches", max))?,
+        keyspace_streams_max: flags
+            .max_keyspace_streams
+            .map_or(Ok(server.keyspace_streams_max), |max| size("max-keyspace-streams", max))?,
         memory: memory(flags)?,
         memory_wait_max: time_or_default(
             "client-memory-wait",

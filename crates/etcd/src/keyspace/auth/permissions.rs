@@ -113,6 +113,16 @@ impl Permissions {
         }
     }
 
+    /// Whether the caller is a user that exists in `view`, or needs no user.
+    ///
+    /// # Errors
+    /// [`Error::InvalidAuthToken`], or an error of the state.
+    pub fn knows(&mut self, view: &View, caller: &Caller) -> Result<bool, Error> {
+        self.follow(view)?;
+        let state = Draft::new(view, None);
+        Ok(self.rights(&state, caller)?.is_none_or(|rights| rights.user.is_some()))
+    }
+
     /// Checks that a request may be [read](crate::read()) from `view`.
     ///
     /// # Errors

@@ -1,5 +1,7 @@
 //! Tests of single cases: shared events, limits, and fairness between streams.
 
+use std::cell::Cell;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +11,7 @@ use mvcc::{Batch, Change, Commit, Record, Revision, State, View};
 use prost::Message as _;
 use proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 
-use super::super::{Config, Hub, Kind, Limits, RequestError, StreamId};
+use super::super::{Config, Hub, Kind, Limits, Memory, RequestError, StreamId};
 
 struct Case {
     state: State<MemEngine>,
@@ -368,4 +370,90 @@ fn catching_up_needs_a_view_as_new_as_the_hub() {
     assert!(case.hub.is_behind());
     case.catch_up(100);
     assert_eq!(case.received(stream), [2]);
+}
+
+/// A span from `a` that no other number shares.
+fn own_span(number: usize) -> WatchCreateRequest {
+    WatchCreateRequest { range_end: format!("z{number}").into(), ..one("a") }
+}
+
+/// Memory for a number of messages.
+struct Tickets(Cell<usize>);
+
+impl Memory for Tickets {
+    fn reserve(&self, _: usize) -> bool {
+        self.0.replace(self.0.get().saturating_sub(1)) > 0
+    }
+}
+
+#[test]
+fn events_are_built_only_for_streams_that_have_reserved_memory() {
+    let mut case = Case::new(Limits::default());
+    let tickets = Rc::new(Tickets(Cell::new(0)));
+    let mut waiting = Vec::new();
+    for number in 0..300 {
+        waiting.push(case.hub.open_with(Duration::ZERO, Some(Rc::<Tickets>::clone(&tickets))));
+        case.watch_with(waiting[number], own_span(number));
+    }
+    let commit = case.put_all(&["a", "b"], 700_000);
+    case.publish(&commit);
+    while !waiting.is_empty() {
+        tickets.0.set(100);
+        waiting.iter().for_each(|stream| case.hub.resume(*stream));
+        while case.catch_up(1000) > 0 {}
+        let before = waiting.len();
+        waiting.retain(|stream| case.received(*stream) != [2, 2]);
+        assert_eq!(before - waiting.len(), 100);
+    }
+    let copied_bytes = case.hub.take_work() * 128;
+    assert!(copied_bytes < 330 * 1_400_000, "{copied_bytes} bytes were copied");
+}
+
+#[test]
+fn watchers_times_changes_are_split_into_steps() {
+    let mut case = Case::new(Limits { step_work_max: 1000, ..Limits::default() });
+    let stream = case.open();
+    (0..100).for_each(|number| case.watch_with(stream, own_span(number)));
+    let keys: Vec<&str> = (0..500).map(|number| &*format!("b{number}").leak()).collect();
+    let commit = case.put_all(&keys, 1);
+    case.publish(&commit);
+    let (mut events, mut steps) = (0, 0);
+    while case.hub.counts().behind > 0 {
+        assert!(case.hub.take_work() < 4000);
+        steps += case.catch_up(1000).min(1);
+        events += case.received(stream).len();
+    }
+    assert_eq!(events, 100 * 500);
+    assert!(steps >= 40, "{steps}");
+}
+
+#[test]
+fn a_huge_revision_is_sent_in_fragments_or_ends_the_watch() {
+    let mut case = Case::new(Limits {
+        stream_bytes_max: 4000,
+        window_bytes_max: 1000,
+        fragment_bytes: 2000,
+        message_bytes_max: 10_000,
+        ..Limits::default()
+    });
+    case.put_and_publish("a", 1);
+    let keys: Vec<&str> = (0..100).map(|number| &*format!("b{number}").leak()).collect();
+    let commit = case.put_all(&keys, 500);
+    case.publish(&commit);
+    let [parts, whole, few] = [(); 3].map(|()| case.open());
+    let all = WatchCreateRequest { start_revision: 2, ..own_span(0) };
+    case.watch_with(parts, WatchCreateRequest { fragment: true, ..all.clone() });
+    case.watch_with(whole, all);
+    case.watch(few, "b7", 2);
+    let mut events = 0;
+    while case.hub.counts().behind > 0 {
+        while case.catch_up(1000) > 0 {}
+        assert!(case.hub.usage(parts).buffered_bytes < 7000);
+        events += case.received(parts).len();
+    }
+    assert_eq!((events, case.received(few)), (101, vec![3]));
+    assert_eq!(case.take(whole).expect("the revision before").events.len(), 1);
+    let end = case.take(whole).expect("the watch is cancelled");
+    assert!(end.canceled && end.cancel_reason.contains("revision 3 exceed"), "{end:?}");
+    assert_eq!(end.compact_revision, 4);
 }

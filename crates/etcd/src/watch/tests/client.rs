@@ -111,6 +111,11 @@ impl Client {
         let message = WatchResponse::decode(bytes).expect("a message is a WatchResponse");
         let header = message.header.expect("every message has a header");
         assert_eq!((header.cluster_id, header.member_id, header.raft_term), (1, 2, 3));
+        let unfinished = self.watches.iter().find(|(_, watch)| !watch.parts.is_empty());
+        assert!(
+            unfinished.is_none_or(|(id, _)| *id == message.watch_id && !message.created),
+            "another message between two fragments"
+        );
         match (message.created, message.canceled) {
             (true, true) => self.rejected(&message),
             (true, false) => self.created(&message, header.revision, history),
@@ -168,13 +173,13 @@ impl Client {
         history: &History<'_>,
     ) -> &'static str {
         let watch = self.watches.remove(&message.watch_id).expect("a cancelled watch existed");
-        assert!(watch.parts.is_empty(), "cancelled between two fragments");
         if message.compact_revision > 0 {
             assert!(watch.received + 1 < message.compact_revision, "its next revision exists");
             assert!(message.compact_revision <= history.compacted);
             assert_eq!(revision, 0);
             return "compacted";
         }
+        assert!(watch.parts.is_empty(), "cancelled between two fragments");
         assert!(
             self.canceling.remove(&message.watch_id),
             "the client has not cancelled this watch"

@@ -1,6 +1,8 @@
 //! A simulation of a state, its hub and some clients. All decisions depend on the seed.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +14,7 @@ use proto::etcdserverpb::WatchCreateRequest;
 use proto::mvccpb::{Event, KeyValue};
 
 use super::super::interval::mix;
-use super::super::{Config, Hub, Limits, RequestError};
+use super::super::{Config, Hub, Limits, Memory, RequestError};
 use super::client::{Client, History, HistoryEvent, WatchOptions};
 
 const LIMITS: Limits = Limits {
@@ -20,6 +22,8 @@ const LIMITS: Limits = Limits {
     watchers_per_stream_max: 100,
     window_commits_max: 4,
     window_bytes_max: 400,
+    message_bytes_max: 1 << 20,
+    step_work_max: 1000,
     fragment_bytes: 160,
     progress_interval: Duration::from_secs(10),
 };
@@ -35,7 +39,18 @@ pub(super) struct Simulation {
     commits: Vec<Arc<Commit>>,
     live: BTreeMap<Vec<u8>, Record>,
     clients: Vec<Client>,
+    memory: Rc<Scarce>,
     coverage: Coverage,
+}
+
+/// Memory that is sometimes used up.
+#[derive(Default)]
+struct Scarce(Cell<bool>);
+
+impl Memory for Scarce {
+    fn reserve(&self, _: usize) -> bool {
+        !self.0.get()
+    }
 }
 
 /// Counts the events of a run.
@@ -72,6 +87,8 @@ impl Coverage {
             "stream full",
             "fell behind",
             "jump",
+            "waited for memory",
+            "read in fragments",
             "resumed",
         ] {
             let times = self.counts.get(what).copied().unwrap_or(0);
@@ -83,7 +100,11 @@ impl Coverage {
 impl Simulation {
     pub(super) fn new(seed: u64) -> Self {
         let state = State::open(Arc::new(MemEngine::new())).expect("an empty engine opens");
-        let config = Config { cluster_id: 1, member_id: 2, limits: LIMITS, seed };
+        // With these, steps end within revisions, and responses exceed the buffer of a stream.
+        let tiny =
+            Limits { stream_bytes_max: 200, window_bytes_max: 100, step_work_max: 4, ..LIMITS };
+        let limits = if seed % 3 == 2 { tiny } else { LIMITS };
+        let config = Config { cluster_id: 1, member_id: 2, limits, seed };
         Self {
             random: mix(seed),
             hub: Hub::new(config, state.revision(), 3),
@@ -94,6 +115,7 @@ impl Simulation {
             commits: Vec::new(),
             live: BTreeMap::new(),
             clients: Vec::new(),
+            memory: Rc::default(),
             coverage: Coverage::default(),
         }
     }
@@ -121,6 +143,8 @@ impl Simulation {
 
     fn step(&mut self) {
         self.now += Duration::from_millis(self.random % 500);
+        let is_scarce = self.chance(5);
+        self.memory.0.set(is_scarce);
         match self.below(100) {
             0..=29 => self.commit(),
             30..=54 => self.publish(),
@@ -207,7 +231,12 @@ impl Simulation {
 
     fn catch_up(&mut self) {
         let commits = usize::try_from(self.below(12)).expect("small");
-        self.hub.catch_up(&self.state.view(), commits).expect("memory does not fail");
+        for _ in 0..if self.hub.limits().step_work_max < 100 { 10 } else { 1 } {
+            self.hub.catch_up(&self.state.view(), commits).expect("memory does not fail");
+        }
+        if self.hub.streams.iter().any(|(_, stream)| stream.unfinished.is_some()) {
+            self.coverage.count("read in fragments");
+        }
     }
 
     fn read(&mut self) {
@@ -228,6 +257,10 @@ impl Simulation {
     fn take(&mut self, client: usize) -> bool {
         let compacted = self.state.compacted().0;
         let client = &mut self.clients[client];
+        if self.hub.usage(client.stream).wanted_bytes.is_some() {
+            self.coverage.count("waited for memory");
+            self.hub.resume(client.stream);
+        }
         let Some(message) = self.hub.take(client.stream) else { return false };
         let bytes = message.to_bytes();
         assert_eq!(bytes.len(), message.encoded_len());
@@ -343,7 +376,7 @@ impl Simulation {
 
     fn open(&mut self) {
         if self.clients.len() < 5 {
-            let stream = self.hub.open(self.now);
+            let stream = self.hub.open_with(self.now, Some(Rc::<Scarce>::clone(&self.memory)));
             self.clients.push(Client::new(stream));
         }
     }
@@ -360,13 +393,14 @@ impl Simulation {
 
     /// Publishes and delivers all events. Then every watch must have received everything.
     fn deliver_everything(&mut self) {
+        self.memory.0.set(false);
         while let Some(commit) = self.commit_at(self.hub.revision().0 + 1) {
             self.hub.publish(&commit, &self.state.view()).expect("memory does not fail");
         }
-        for _ in 0..10_000 {
+        for _ in 0..1_000_000 {
             let read = self.hub.catch_up(&self.state.view(), 3).expect("memory does not fail");
             let took = (0..self.clients.len()).filter(|client| self.take(*client)).count();
-            if read + took == 0 {
+            if read + took == 0 && !self.hub.is_behind() {
                 break;
             }
         }
