@@ -89,6 +89,7 @@ mod limits;
 mod long;
 mod machine;
 mod meta;
+mod preview;
 mod read;
 mod request;
 pub mod restore;
@@ -114,7 +115,7 @@ pub use keyspace::auth::{
     Caller, Identity, Login, Need, Permissions, Proof, check_password_cost, check_password_costs,
     login, roles, users,
 };
-pub use keyspace::lease::leases;
+pub use keyspace::lease::{lease_ttl, leases};
 pub use kv::range::keys_read_max;
 pub use kv::stream::RangeStream;
 pub use kv::txn::{is_read_only, is_serializable};
@@ -122,5 +123,6 @@ pub use kv::write_batch::MalformedWriteBatch;
 pub use limits::Limits;
 pub use long::{InsertionDone, Long, LongDone};
 pub use machine::{Applied, Config, Expired, Machine};
+pub use preview::Reach;
 pub use read::{Route, read, read_within};
 pub use request::{Command, FEATURE_LEVEL, Publish, Request, Response};

@@ -178,7 +178,7 @@ fn a_restore_can_be_repeated_after_the_loading_node_was_killed() {
         secure.run("keyspace backup @backup; keyspace delete a --yes")?;
 
         let first = secure.cluster.servers[0].settings.client_url();
-        let line = format!("keyspace restore-all @backup --endpoints {first}");
+        let line = format!("keyspace restore-all @backup --reuse-names --endpoints {first}");
         let mut restore = secure.command(&line)?.stdout(Stdio::null()).spawn()?;
         let is_incomplete = |list: &String| list.contains("incomplete");
         let began = wait_for("the load", TIMEOUT, || {
@@ -192,7 +192,7 @@ fn a_restore_can_be_repeated_after_the_loading_node_was_killed() {
         secure.eventually("put k v")?;
         refused(secure.run("keyspace backup @partial"), "Left out a: it is incomplete")?;
         refused(secure.run("keyspace restore-all @partial"), "the backup has left it out")?;
-        let restored = secure.run("keyspace restore-all @backup")?;
+        let restored = secure.run("keyspace restore-all @backup --reuse-names")?;
         ensure!(restored.starts_with("Keyspaces restored: 1,"), "{restored}");
         assert_eq!(json(secure.run("get 19 --keyspace a -w json"))?["header"]["revision"], 21);
         Ok(())
