@@ -31,6 +31,9 @@ const END_TO_END: &[&str] = &[
     "backups",
 ];
 
+/// There are eight blocks of ports.
+const END_TO_END_AT_ONCE: usize = 6;
+
 /// Workspaces of their own, which only have to be formatted here.
 const OTHER_WORKSPACES: &[&str] =
     &["testing/fuzz/libfuzzer/Cargo.toml", "docs/decisions/0001-engines/Cargo.toml"];
@@ -55,7 +58,7 @@ pub(crate) fn run() -> Result<()> {
             let mut environment = e2e::programs(&built)?;
             // `.ci/install night` installs the older versions.
             environment.push(("QUORATE_ETCDCTL", "3.7".into()));
-            count.add(e2e::run(selected, &[], environment, END_TO_END.len())?);
+            count.add(e2e::run(selected, &[], environment, END_TO_END_AT_ONCE)?);
             Ok(())
         })?;
         // It saturates the machine, so it runs alone.
