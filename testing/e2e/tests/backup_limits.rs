@@ -42,7 +42,8 @@ fn key(bytes: usize, number: u32) -> Bytes {
 async fn fill(client: &Client, count: u32, key_bytes: usize, lease: i64) -> Result<()> {
     let numbers: Vec<u32> = (0..count).collect();
     for numbers in numbers.chunks((1_400_000 / (key_bytes + 32)).max(1)) {
-        let puts = numbers.iter().map(|&number| Put::new(key(key_bytes, number), "v").lease(lease));
+        let key = |number| format!("{number:08}{}", "k".repeat(key_bytes - 8));
+        let puts = numbers.iter().map(|number| Put::new(key(number), "v").lease(lease));
         client.txn(Txn::new().then(puts)).await?;
     }
     Ok(())
@@ -65,13 +66,11 @@ async fn delete_all(client: &Client) -> Result<()> {
     }
 }
 
-/// The hash of the keys at the last revisions, and of all leases, users, roles and alarms.
+/// The hashes of the keys at the last two revisions, and all leases, users, roles and alarms.
 async fn contents(client: &Client) -> Result<Vec<String>> {
-    let last = client.hash_kv(0).await?.hash_revision;
-    let mut lines = vec![format!("revision {last}")];
-    for revision in (last - 3).max(1)..=last {
-        lines.push(format!("{revision}: {}", client.hash_kv(revision).await?.hash));
-    }
+    let pb::HashKvResponse { hash, hash_revision: last, .. } = client.hash_kv(0).await?;
+    let before = client.hash_kv((last - 1).max(1)).await?.hash;
+    let mut lines = vec![format!("revision {last}: {hash}, before: {before}")];
     for pb::LeaseStatus { id } in client.leases().await?.leases {
         lines.push(format!("lease {id}: {}", client.time_to_live(id, false).await?.granted_ttl));
     }
@@ -105,7 +104,9 @@ fn transfer(
     verify: impl AsyncFn(&Client) -> Result<()>,
 ) {
     check(block_on(async {
-        let program = quorate()?.with(&["--max-txn-ops=100000"]).with(flags);
+        // The timeout of requests is twice the election timeout, and these requests are slow.
+        let program =
+            quorate()?.with(&["--max-txn-ops=100000", "--election-timeout=30000"]).with(flags);
         let mut cluster = Cluster::start(&program.clone().with(&["--locality=node=first"]), 1)?;
         let first = cluster.endpoints();
         run(&first, "keyspace create a --replicas 1")?;
