@@ -28,6 +28,8 @@ use crate::grpc::status::code_name;
 /// send any text.
 const CLIENT_VERSIONS_MAX: usize = 64;
 
+const HEALTH_SUCCESS: &str = "The total number of successful health checks";
+const HEALTH_FAILURES: &str = "The total number of failed health checks";
 const SLOW_REQUESTS: &str = "Calls that took longer than the limit for the log";
 const REFUSED_STREAMS: &str =
     "Streams and waiting calls that were refused by --max-keyspace-streams";
@@ -204,16 +206,8 @@ impl Metrics {
             failed_read_indexes: counter(r, "etcd_server_read_indexes_failed", FAILED_READ_INDEXES),
             stale_reads_local: counter(r, "quorate_stale_reads_local", STALE_READS_LOCAL),
             stale_reads_waited: counter(r, "quorate_stale_reads_waited", STALE_READS_WAITED),
-            health_success: counter(
-                r,
-                "etcd_server_health_success",
-                "The total number of successful health checks",
-            ),
-            health_failures: counter(
-                r,
-                "etcd_server_health_failures",
-                "The total number of failed health checks",
-            ),
+            health_success: counter(r, "etcd_server_health_success", HEALTH_SUCCESS),
+            health_failures: counter(r, "etcd_server_health_failures", HEALTH_FAILURES),
             checks: register(
                 r,
                 "etcd_server_healthcheck",
