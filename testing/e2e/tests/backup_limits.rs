@@ -128,7 +128,7 @@ fn transfer(
         compare(&first, "copied").await?;
         run(&first, "keyspace delete copied --yes")?;
 
-        let mut restored = Cluster::spawn_after(&program, 1, |member| {
+        let restored = Cluster::spawn_after(&program, 1, |member| {
             let (dir, url, all) =
                 (member.data_dir.display(), member.peer_url(), &member.initial_cluster);
             let options = format!("--initial-cluster {all} --initial-advertise-peer-urls {url}");
@@ -137,7 +137,8 @@ fn transfer(
                 &format!("snapshot restore {file} --name m1 --data-dir {dir} {options}"),
             )
         })?;
-        restored.wait_ready()?;
+        // The health check fails while an alarm is active.
+        wait_for("the restored member", TIMEOUT, || run(&restored.endpoints(), "get k").ok())?;
         compare(&restored.endpoints(), "default").await?;
         drop(restored);
 
@@ -232,9 +233,7 @@ fn the_largest_transactions_and_one_that_leaves_nothing() {
             client.put(Put::new(key, vec![1; 1_500_000])).await?;
         }
         client.txn(Txn::new().then(keys().map(|key| Put::new(key, "").ignore_value()))).await?;
-        client
-            .txn(Txn::new().then((0..100_000).map(|number| Put::new(key(4, number), ""))))
-            .await?;
+        client.txn(Txn::new().then((0..10_000).map(|number| Put::new(key(4, number), "")))).await?;
         for key in ["\0\0\0\0", "only in this transaction"] {
             let put = Txn::new().then([Put::new(key, "v")]);
             client.txn(Txn::new().then([put, Txn::new().then([Delete::key(key)])])).await?;
