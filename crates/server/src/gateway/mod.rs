@@ -174,6 +174,7 @@ pub(crate) async fn serve<B: Backend>(
         match Box::pin(is_auth_enabled(frontend, client, headers)).await {
             Ok(false) => {}
             Ok(true) => {
+                discard(body).await;
                 return error_page(StatusCode::BAD_REQUEST, COMMON_NAME_REFUSED).map(Body::Whole);
             }
             Err(status) => return Failure::from(status).page().map(Body::Whole),
@@ -181,6 +182,17 @@ pub(crate) async fn serve<B: Backend>(
     }
     let answer = answer(frontend, client, is_post, path, headers, body).await;
     answer.unwrap_or_else(|failure| failure.page().map(Body::Whole))
+}
+
+/// Receives a short body before a refusal. Otherwise the stream is reset, and curl may not show the reason.
+async fn discard(mut body: impl Source) {
+    let mut left: usize = 16 << 10;
+    while left > 0
+        && let Some(Ok(part)) = body.chunk().await
+    {
+        left = left.saturating_sub(part.len());
+        body.consumed(part.len());
+    }
 }
 
 /// Whether the keyspace of a request has authentication. A node without a replica asks another one.
