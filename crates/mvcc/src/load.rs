@@ -213,9 +213,9 @@ mod tests {
     #[test]
     fn input_out_of_order_is_rejected() {
         let place = |key: &[u8], revision| version_place(key, Revision(revision));
-        let mut load = begin();
-        load.version(place(b"b", 5), record(b"b", 5)).unwrap();
         for (key, revision) in [(&b"a"[..], 4), (b"b", 6), (b"b", 5)] {
+            let mut load = begin();
+            load.version(place(b"b", 5), record(b"b", 5)).unwrap();
             assert!(load.version(place(key, revision), record(key, revision)).is_err());
         }
         for (at, encoded) in [

@@ -210,7 +210,7 @@ fn three_nodes_serve_requests_and_survive_the_loss_of_the_leader() {
     }
 }
 
-/// A lease whose keys exceed the size limit of an entry expires in parts. The member continues.
+/// A lease whose keys exceed the size limit of an entry expires at one revision. The member continues.
 #[test]
 fn a_member_survives_changes_that_exceed_the_size_of_an_entry() {
     let dir = tempfile::tempdir().unwrap();
@@ -228,7 +228,7 @@ fn a_member_survives_changes_that_exceed_the_size_of_an_entry() {
             handle.execute(alive).await.unwrap();
         }
     });
-    // The revocation of the lease begins now. The member may complete it after its restart.
+    // The member may have to apply the revocation again after its restart.
     let count = |node: &Node| node.handle().view().live_keys();
     let began = Instant::now();
     while count(&node) == 14 {
@@ -242,11 +242,7 @@ fn a_member_survives_changes_that_exceed_the_size_of_an_entry() {
         assert!(began.elapsed() < 2 * PATIENCE, "{} keys remain", count(&node));
         std::thread::yield_now();
     }
-    assert_eq!(
-        run(put(node.handle(), "k", "v")),
-        19,
-        "the revocation did not take three revisions"
-    );
+    assert_eq!(run(put(node.handle(), "k", "v")), 17, "the revocation did not take one revision");
     node.stop();
 }
 

@@ -128,15 +128,13 @@ fn a_lease_with_more_keys_than_an_entry_holds_expires_despite_a_new_leader() {
     cluster.now += Duration::from_millis(50);
     // The first leader proposes the revocation, which is lost with its leadership.
     cluster.handle(1, Input::Tick);
-    assert!(cluster.run_work(1));
+    assert_eq!(cluster.cores[&1].machine().in_flight(), 1);
     cluster.frames.clear();
     cluster.elect(2, &[2, 3]);
     for _ in 0..100 {
         cluster.now += Duration::from_millis(50);
         cluster.handle(2, Input::Tick);
         cluster.deliver_all(&[2, 3]);
-        cluster.run_work(2);
-        cluster.run_work(3);
         assert!([0, 24].contains(&cluster.keys(2)), "all keys are deleted at one revision");
     }
     assert_eq!(cluster.keys(3), 0);
