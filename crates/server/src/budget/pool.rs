@@ -245,9 +245,7 @@ impl Reservation {
     pub(crate) fn try_grow(&mut self, more: usize) -> bool {
         let Account { budget, .. } = &*self.charge.account;
         let mut queue = lock(&budget.pool(self.purpose).queue);
-        let is_first = queue.next().is_none_or(|(next, waiting)| {
-            queue.holds_less((self.owner, more), (next, waiting.bytes))
-        });
+        let is_first = queue.is_first(self.owner, more);
         let fits = budget.fits((self.purpose, &queue), self.owner, more, 0);
         if !is_first || !fits || self.charge.account.is_closed() {
             return false;

@@ -2,6 +2,9 @@
 //!
 //! The next one is that of the keyspace that holds the least *with* this reservation, and within the keyspace that of the
 //! address that then holds the least (*max-min fairness*). The reservations of one address keep their order.
+//!
+//! A client with many reservations that are a little smaller would then always be first. So if a keyspace or an address holds
+//! nothing, its reservation counts for less by all that others have received since its last turn.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,11 +20,14 @@ pub(super) struct Waiting<T> {
 
 struct Client<T> {
     reserved_bytes: usize,
+    /// [`Queue::granted_bytes`] after its last turn, or when it has arrived.
+    served_at: usize,
     waiting: VecDeque<Waiting<T>>,
 }
 
 struct Keyspace<T> {
     reserved_bytes: usize,
+    served_at: usize,
     waiting: usize,
     clients: BTreeMap<Address, Client<T>>,
 }
@@ -32,11 +38,19 @@ pub(super) struct Queue<T> {
     pub(super) waiting: usize,
     keyspaces: BTreeMap<u64, Keyspace<T>>,
     last_number: u64,
+    /// The sum of all reservations so far. It wraps around.
+    granted_bytes: usize,
 }
 
 impl<T> Queue<T> {
     pub(super) fn new() -> Self {
-        Self { reserved_bytes: 0, waiting: 0, keyspaces: BTreeMap::new(), last_number: 0 }
+        Self {
+            reserved_bytes: 0,
+            waiting: 0,
+            keyspaces: BTreeMap::new(),
+            last_number: 0,
+            granted_bytes: 0,
+        }
     }
 
     /// What the keyspace of an owner holds, and what its address holds there.
@@ -54,12 +68,18 @@ impl<T> Queue<T> {
 
     /// Changes the entry of an owner, and keeps the sums correct.
     fn change<R>(&mut self, owner: Owner, change: impl FnOnce(&mut Client<T>) -> R) -> R {
-        let empty = || Keyspace { reserved_bytes: 0, waiting: 0, clients: BTreeMap::new() };
+        let served_at = self.granted_bytes;
+        let empty =
+            || Keyspace { reserved_bytes: 0, served_at, waiting: 0, clients: BTreeMap::new() };
         let keyspace = self.keyspaces.entry(owner.tenant).or_insert_with(empty);
-        let empty = || Client { reserved_bytes: 0, waiting: VecDeque::new() };
+        let empty = || Client { reserved_bytes: 0, served_at, waiting: VecDeque::new() };
         let client = keyspace.clients.entry(owner.address).or_insert_with(empty);
         let (bytes, waiting) = (client.reserved_bytes, client.waiting.len());
         let result = change(client);
+        if client.reserved_bytes > bytes {
+            self.granted_bytes = served_at.wrapping_add(client.reserved_bytes - bytes);
+            (keyspace.served_at, client.served_at) = (self.granted_bytes, self.granted_bytes);
+        }
         keyspace.reserved_bytes = keyspace.reserved_bytes + client.reserved_bytes - bytes;
         keyspace.waiting = keyspace.waiting + client.waiting.len() - waiting;
         self.reserved_bytes = self.reserved_bytes + client.reserved_bytes - bytes;
@@ -97,6 +117,27 @@ impl<T> Queue<T> {
         })
     }
 
+    /// The reservation with the lowest rank is next: see the module.
+    fn rank(&self, reserved_bytes: usize, served_at: usize, bytes: usize) -> usize {
+        match reserved_bytes {
+            0 => bytes.saturating_sub(self.granted_bytes.wrapping_sub(served_at)),
+            _ => reserved_bytes + bytes,
+        }
+    }
+
+    /// Whether `owner` may take `bytes` more without taking the turn of a reservation that waits.
+    pub(super) fn is_first(&self, owner: Owner, bytes: usize) -> bool {
+        let Some((next, waiting)) = self.next() else { return true };
+        let (own, keyspace) = (self.held(owner), &self.keyspaces[&next.tenant]);
+        if owner.tenant != next.tenant {
+            return own.0 + bytes
+                < self.rank(keyspace.reserved_bytes, keyspace.served_at, waiting.bytes);
+        }
+        let client = &keyspace.clients[&next.address];
+        owner != next
+            && own.1 + bytes < self.rank(client.reserved_bytes, client.served_at, waiting.bytes)
+    }
+
     /// The reservation that must be granted next.
     pub(super) fn next(&self) -> Option<(Owner, &Waiting<T>)> {
         if self.waiting == 0 {
@@ -106,11 +147,16 @@ impl<T> Queue<T> {
         let firsts = keyspaces.filter_map(|(&tenant, keyspace)| {
             let firsts = keyspace.clients.iter().filter_map(|(&address, client)| {
                 let first = client.waiting.front()?;
-                Some((client.reserved_bytes + first.bytes, Owner { tenant, address }, first))
+                let rank = self.rank(client.reserved_bytes, client.served_at, first.bytes);
+                Some((rank, Owner { tenant, address }, first))
             });
             let (_, owner, first) =
                 firsts.min_by_key(|(bytes, _, first)| (*bytes, first.number))?;
-            Some((keyspace.reserved_bytes + first.bytes, owner, first))
+            Some((
+                self.rank(keyspace.reserved_bytes, keyspace.served_at, first.bytes),
+                owner,
+                first,
+            ))
         });
         let (_, owner, first) = firsts.min_by_key(|(bytes, _, first)| (*bytes, first.number))?;
         Some((owner, first))
@@ -134,6 +180,23 @@ impl<T> Queue<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn many_smaller_reservations_of_another_owner_do_not_starve_one() {
+        let owner = |tenant, host| Owner { tenant, address: Some([10, 0, 0, host].into()) };
+        for modest in [owner(1, 2), owner(2, 1)] {
+            let (mut queue, greedy) = (Queue::new(), owner(1, 1));
+            for _ in 0..100 {
+                queue.push(greedy, 99, ());
+            }
+            queue.push(modest, 100, ());
+            queue.remove(greedy, 1).unwrap();
+            queue.reserve(greedy, 99);
+            queue.release(greedy, 99);
+            assert_eq!(queue.next().unwrap().0, modest);
+            assert!(!queue.is_first(greedy, 2));
+        }
+    }
 
     #[test]
     fn keyspaces_come_before_addresses() {
