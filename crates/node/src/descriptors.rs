@@ -4,7 +4,7 @@
 //!
 //! | what | share |
 //! |---|---|
-//! | connections of clients, also those between nodes for forwarded calls | while 3/4 are not in use |
+//! | connections of clients, also those between nodes for forwarded calls | 11/16; then each new one displaces others, and at 3/4 it is refused |
 //! | temporary files of snapshots | while 13/16 are not in use |
 //! | connections of unidentified peers | 1/16 |
 //! | connections for forwarded calls that are being opened | 1/64 for each node |
@@ -31,6 +31,12 @@ fn share(parts: u64) -> u64 {
 /// `wanted`, but at least 1 and at most the share.
 fn within_share(wanted: usize, parts: u64) -> usize {
     usize::try_from(share(parts)).unwrap_or(usize::MAX).min(wanted).max(1)
+}
+
+/// The number of other connections that a server must close after it has accepted one with this descriptor.
+#[must_use]
+pub fn connections_to_displace(descriptor: u64) -> usize {
+    if descriptor < share(44) { 0 } else { within_share(usize::MAX, 4) }
 }
 
 /// The number of open files from which a server must refuse clients.

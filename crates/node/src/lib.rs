@@ -26,7 +26,7 @@ mod wire;
 
 pub use config::{Config, InitialState};
 pub use core::{RangeReport, RangeStatus, Reads};
-pub use descriptors::{client_descriptors_max, scratch_descriptors_max};
+pub use descriptors::{client_descriptors_max, connections_to_displace, scratch_descriptors_max};
 pub use env::DiskFile;
 pub use handle::{Access, Content, FEED_COMMITS_MAX, Forwarded, ForwardedClient, Handle};
 pub use handle::{Cost, Lane, ReadTurn};

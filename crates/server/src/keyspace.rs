@@ -212,7 +212,7 @@ impl<B: Backend> Keyspace<B> {
         self.backend.keyspace_name() == DEFAULT_KEYSPACE
     }
 
-    /// As whom the clients of this keyspace take turns in pools.
+    /// The party that the clients of this keyspace belong to in pools.
     pub(crate) fn party(&self) -> Party {
         if self.is_default() { Party::Default } else { Party::Tenant(self.backend.keyspace_id()) }
     }

@@ -250,6 +250,7 @@ impl Acceptor {
             tokio::task::spawn_local(
                 Arc::clone(&shared.certificates).follow(shared.tls.clone(), member),
             );
+            let frontends = Frontends { all: frontends, budget: Arc::clone(&shared.budget) };
             tokio::task::spawn_local(close_slow_clients(shared));
             if let Some(forwarded) = forwarded {
                 tokio::task::spawn_local(accept_forwarded(forwarded, frontends.clone()));
@@ -274,7 +275,7 @@ async fn close_slow_clients(Shared { budget, config, .. }: Shared) {
 
 /// Accepts connections until the server has to stop. Clients that have connected before may have sent a request
 /// already, so their connections are accepted as well: they must be informed that the request is not processed.
-async fn accept(port: Port, frontends: Vec<(mpsc::Sender<Accepted>, Load)>, mut drain: Drain) {
+async fn accept(port: Port, frontends: Frontends, mut drain: Drain) {
     let Port { reserved, purpose, tls, keyspace } = port;
     let listener = match reserved.open() {
         Ok(listener) => listener,
@@ -293,18 +294,10 @@ async fn accept(port: Port, frontends: Vec<(mpsc::Sender<Accepted>, Load)>, mut 
             _ = drain.wait_for(|drain| *drain) => return,
         };
         match accepted {
-            Ok((socket, _)) if socket.descriptor() >= node::client_descriptors_max() => {
-                tracing::warn!(
-                    "refused a connection, because too many files are open: raise `ulimit -n`"
-                );
-            }
             Ok((socket, peer)) => {
-                let keyspace = keyspace.clone();
-                assign(
-                    &frontends,
-                    Accepted::Client(ClientSocket { socket, peer, purpose, tls, keyspace }),
-                )
-                .await;
+                let (descriptor, keyspace) = (socket.descriptor(), keyspace.clone());
+                let socket = ClientSocket { socket, peer, purpose, tls, keyspace };
+                frontends.assign(descriptor, Accepted::Client(socket)).await;
             }
             Err(error) => {
                 tracing::warn!(%error, "accepting a connection failed");
@@ -315,26 +308,42 @@ async fn accept(port: Port, frontends: Vec<(mpsc::Sender<Accepted>, Load)>, mut 
 }
 
 /// Accepts the connections of other nodes.
-async fn accept_forwarded(
-    mut forwarded: mpsc::Receiver<node::Forwarded>,
-    frontends: Vec<(mpsc::Sender<Accepted>, Load)>,
-) {
+async fn accept_forwarded(mut forwarded: mpsc::Receiver<node::Forwarded>, frontends: Frontends) {
     while let Some(connection) = forwarded.recv().await {
-        assign(&frontends, Accepted::Peer(Box::new(connection))).await;
+        let descriptor = net::descriptor_of(&connection.0);
+        frontends.assign(descriptor, Accepted::Peer(Box::new(connection))).await;
     }
 }
 
-/// Assigns a connection to the frontend with the fewest connections. If several have equally many, the first one gets
-/// it.
-async fn assign(frontends: &[(mpsc::Sender<Accepted>, Load)], accepted: Accepted) {
-    let Some((frontend, load)) =
-        frontends.iter().min_by_key(|(_, load)| load.load(Ordering::Relaxed))
-    else {
-        return;
-    };
-    load.fetch_add(1, Ordering::Relaxed);
-    if frontend.send(accepted).await.is_err() {
-        // The frontend has stopped, because the server is stopping.
-        load.fetch_sub(1, Ordering::Relaxed);
+/// The frontend threads, as the acceptor sees them.
+#[derive(Clone)]
+struct Frontends {
+    all: Vec<(mpsc::Sender<Accepted>, Load)>,
+    budget: Arc<Budget>,
+}
+
+impl Frontends {
+    /// Assigns a connection to the frontend with the fewest connections. If several have equally many, the first one gets
+    /// it. If descriptors are running out, it displaces other connections.
+    async fn assign(&self, descriptor: u64, accepted: Accepted) {
+        if let count @ 1.. = node::connections_to_displace(descriptor) {
+            self.budget.free_descriptors(count);
+        }
+        if matches!(accepted, Accepted::Client(_)) && descriptor >= node::client_descriptors_max() {
+            tracing::warn!(
+                "refused a connection, because too many files are open: raise `ulimit -n`"
+            );
+            return;
+        }
+        let Some((frontend, load)) =
+            self.all.iter().min_by_key(|(_, load)| load.load(Ordering::Relaxed))
+        else {
+            return;
+        };
+        load.fetch_add(1, Ordering::Relaxed);
+        if frontend.send(accepted).await.is_err() {
+            // The frontend has stopped, because the server is stopping.
+            load.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 }

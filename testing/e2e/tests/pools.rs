@@ -200,6 +200,34 @@ fn idle_connections_to_the_peer_port_leave_enough_descriptors() {
     })());
 }
 
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+#[cfg(target_os = "linux")]
+fn idle_clients_lock_out_neither_other_tenants_nor_the_administrator() {
+    check(block_on(async {
+        let mut cluster = two_tenants(&[])?;
+        let (server, endpoint) = (&cluster.servers[0], cluster.endpoints());
+        limit_descriptors(server, 256)?;
+        let other = Client::new(&endpoint)?.with_keyspace("b");
+        let snapshot = pb::SnapshotRequest {};
+        fill(&other, 12, 12_000).await?;
+        let mut unread = other.server_stream(method::maintenance::SNAPSHOT, &snapshot).await?;
+        let (mut tenants, mut strangers) = (Vec::new(), Vec::new());
+        for _ in 0..400 {
+            tenants.push(Client::new(&endpoint)?.with_keyspace("a"));
+            list(&tenants[tenants.len() - 1]).await?;
+        }
+        run(&endpoint, "put k v; put k v --keyspace b")?;
+        for _ in 0..400 {
+            strangers.push(TcpStream::connect(("127.0.0.1", server.settings.client_port))?);
+        }
+        run(&endpoint, "put k v; put k v --keyspace b; defrag")?;
+        while unread.message().await?.is_some() {}
+        ensure!(metric(server, &["quorate_displaced_connections_total"]) > 0.0);
+        cluster.check_alive()
+    }));
+}
+
 /// Three nodes with a replica of the keyspace `a`, and the index of the fourth one.
 fn four_nodes() -> Result<(Cluster, usize)> {
     let mut cluster = Cluster::start(&quorate()?, 3)?;

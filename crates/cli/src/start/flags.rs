@@ -274,6 +274,17 @@ flags! {
             /// Highest cost of a password's hash that this node stores, imports or checks. Use the same value on all nodes
             /// [default: 14, or --bcrypt-cost if that is higher]
             bcrypt_cost_max: "bcrypt-cost-max" "QUORATE_BCRYPT_COST_MAX" u32;
+            /// Number of passwords of one keyspace that are hashed at the same time. Other keyspaces together get one more
+            /// thread, and so does default [default: half of the cores]
+            bcrypt_threads: "bcrypt-threads" "QUORATE_BCRYPT_THREADS" u16;
+            /// Number of writes and linearizable reads that may wait on this node. The last quarter is for keyspaces with
+            /// few of them [default: 65536]
+            max_pending_requests: "max-pending-requests" "QUORATE_MAX_PENDING_REQUESTS" u64;
+            /// Number of rows that a write may read on the thread that all keyspaces share. A larger write runs on another
+            /// thread, and the other writes of its keyspace wait for it [default: 256]
+            short_write_rows: "short-write-rows" "QUORATE_SHORT_WRITE_ROWS" u64;
+            /// The same limit in bytes [default: 8388608]
+            short_write_bytes: "short-write-bytes" "QUORATE_SHORT_WRITE_BYTES" u64;
             /// Memory for tokens that were verified, in bytes [default: 33554432]
             token_cache_bytes: "token-cache-bytes" "QUORATE_TOKEN_CACHE_BYTES" u32;
             /// Number of large reads that run at the same time; one keyspace gets at most half. Others wait [default: 128]

@@ -283,6 +283,8 @@ fn limits(config: &StartConfig) -> etcd::Limits {
         // The same as for a read.
         response_bytes_max: config.limits.memory.client_bytes / 8 * 3,
         max_txn_ops: config.limits.txn_ops_max,
+        rows_at_once: config.limits.short_write_rows,
+        bytes_at_once: config.limits.short_write_bytes,
         max_learners: config.limits.learners_max,
         keyspaces_max: config.limits.keyspaces_max,
         leases_max: config.limits.leases_max,
@@ -312,6 +314,8 @@ pub(crate) fn node_config(config: &StartConfig) -> node::Config {
         },
         memory: config.limits.memory,
         reads: config.limits.reads,
+        requests_in_flight_max: (config.limits.pending_requests_max)
+            .unwrap_or(defaults.requests_in_flight_max),
         join_urls: texts(&config.node.join_urls),
         join_token: config.node.token.clone(),
         dead_after: config.node.dead_after.unwrap_or(defaults.dead_after),
@@ -345,7 +349,7 @@ fn server_config(config: &StartConfig) -> Result<server::Config> {
         .then(|| client_tls(config));
     Ok(server::Config {
         tls: tls.transpose()?.flatten(),
-        auth: config.auth.load(threads)?,
+        auth: config.auth.load(config.limits.bcrypt_threads.unwrap_or(threads))?,
         metrics_on_client_urls: config.metrics_on_client_urls,
         public_version: config.public_version,
         client_memory_bytes: config.limits.memory.client_bytes,

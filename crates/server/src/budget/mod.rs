@@ -6,9 +6,9 @@
 //! 1. **Large messages wait** for a [`Reservation`] before they are allocated (`pool`). Responses and events together get three
 //!    quarters of the limit, and requests an eighth. `queue` decides which one is next, and `large` measures reads.
 //! 2. **The largest user loses a connection.** Everything else is small, and never waits. If the sum exceeds the limit,
-//!    the server takes the keyspace that holds the most, there the IP address that holds the most, and closes its largest
-//!    connection, until there is space. So a keyspace that holds less than an equal share is never affected, however many
-//!    connections others open. (*Longest queue drop*: Suter, Lakshman, Stiliadis and Choudhury, INFOCOM 1998, §3.)
+//!    the server closes connections of the keyspace that holds the most (`largest`), until there is space.
+//!
+//! Rule 2 also applies when the node runs out of file descriptors. Each connection then counts as one.
 //!
 //! A connection counts for the first keyspace of whose [`Tenant`] it has made a call. Until then it is a *stranger*, and all
 //! strangers count as one keyspace. So a client cannot make another keyspace look large.
@@ -23,11 +23,12 @@
 //! - The buffers of sockets in the kernel do not count.
 
 mod large;
+mod largest;
 mod pool;
 mod queue;
 mod tenant;
 
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -40,6 +41,7 @@ use prometheus_client::registry::Registry;
 use tokio::task::AbortHandle;
 
 pub(crate) use large::Meter;
+use largest::{Holder, Largest};
 use pool::Pool;
 pub(crate) use pool::{Reservation, Use};
 pub(crate) use tenant::{StreamSlot, Tenant, TenantUsage};
@@ -56,7 +58,7 @@ const MESSAGE_BYTES: usize = 160;
 /// The connections of one IP address count as one client. All unix sockets count as one, too.
 pub(crate) type Address = Option<IpAddr>;
 
-/// For whom memory counts.
+/// The keyspace and the address that a connection counts for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Owner {
     /// The id of the tenant, or [`STRANGERS`].
@@ -74,6 +76,7 @@ pub(crate) struct Budget {
     /// By [`Use`].
     pools: [Pool; 2],
     closed: Counter,
+    displaced: Counter,
 }
 
 #[derive(Default)]
@@ -128,6 +131,7 @@ impl Budget {
             accounts: Mutex::default(),
             pools: [Pool::new(limit_bytes / 4 * 3), Pool::new(limit_bytes / 8)],
             closed: Counter::default(),
+            displaced: Counter::default(),
         };
         let limit: Gauge = Gauge::default();
         limit.set(budget.limit_bytes);
@@ -137,6 +141,8 @@ impl Budget {
         registry.register("quorate_client_memory_bytes", help, budget.used.clone());
         let help = "Connections that were closed because the memory for clients was used up";
         registry.register("quorate_client_memory_closed_connections", help, budget.closed.clone());
+        let help = "Connections that were closed because too many files were open";
+        registry.register("quorate_displaced_connections", help, budget.displaced.clone());
         let [responses, requests] = budget.pools.each_ref().map(|pool| pool.waiting.clone());
         let help = "Large responses and watch streams that wait for memory";
         registry.register("quorate_client_memory_waiting_reads", help, responses);
@@ -171,38 +177,46 @@ impl Budget {
         self.limit_bytes - self.limit_bytes / 16
     }
 
-    /// Closes connections by rule 2.
+    /// Closes connections by rule 2, until enough memory is free.
     fn make_space(&self) {
         let accounts = self.all_accounts();
         let newest = accounts.last().map_or(0, |account| account.id);
-        let mut tenants = BTreeMap::<u64, BTreeMap<Address, Vec<_>>>::new();
-        for account in accounts.iter().filter(|account| !account.is_closed()) {
-            let Owner { tenant, address } = account.owner();
-            let bytes = account.open_bytes();
+        let open = accounts.iter().enumerate().filter(|(_, account)| !account.is_closed());
+        let holders = open.map(|(index, account)| {
+            let (owner, amount) = (account.owner(), account.open_bytes());
             // Every client is a stranger for a moment, so old strangers go first. Of other equal connections, the newest does.
-            let age = if tenant == STRANGERS { newest - account.id + 1 } else { 1 };
-            let of_address = tenants.entry(tenant).or_default().entry(address).or_default();
-            of_address.push((bytes.saturating_mul(age), account.id, bytes));
+            let age = if owner.tenant == STRANGERS { newest - account.id + 1 } else { 1 };
+            (owner, Holder { rank: amount.saturating_mul(age), index, amount })
+        });
+        let largest: Largest = holders.collect();
+        for index in largest.take_while(|_| self.used.get() > self.comfortable_bytes()) {
+            accounts[index].close_for_memory("its keyspace and its address hold the most memory");
         }
-        let with_total = |mut connections: Vec<(u64, u64, u64)>| {
-            connections.sort_unstable();
-            (connections.iter().map(|(.., bytes)| bytes).sum::<u64>(), connections)
-        };
-        let mut tenants: Vec<BinaryHeap<_>> =
-            tenants.into_values().map(|all| all.into_values().map(with_total).collect()).collect();
-        let totals = tenants.iter().map(|all| all.iter().map(|(bytes, _)| bytes).sum::<u64>());
-        let mut largest: BinaryHeap<(u64, usize)> = totals.zip(0..).collect();
-        while self.used.get() > self.comfortable_bytes()
-            && let Some((total, tenant)) = largest.pop()
-        {
-            if let Some((of_address, mut connections)) = tenants[tenant].pop()
-                && let Some((_, id, bytes)) = connections.pop()
-            {
-                let at = accounts.partition_point(|account| account.id < id);
-                accounts[at].close("its keyspace and its address hold the most memory");
-                tenants[tenant].push((of_address - bytes, connections));
-                largest.push((total - bytes, tenant));
-            }
+    }
+
+    /// Closes `count` connections by rule 2, the oldest of an owner first. Those that are being closed already count.
+    pub(crate) fn free_descriptors(&self, count: usize) {
+        let mut accounts = self.all_accounts();
+        accounts.retain(|account| account.task.get().is_some_and(|task| !task.is_finished()));
+        let all = accounts.len();
+        accounts.retain(|account| !account.is_closed());
+        let count = count.saturating_sub(all - accounts.len());
+        let holders = accounts.iter().enumerate().map(|(index, account)| {
+            (account.owner(), Holder { rank: u64::MAX - account.id, index, amount: 1 })
+        });
+        let largest = holders.collect::<Largest>().take(count);
+        let closed: Vec<_> = largest.map(|index| &accounts[index]).collect();
+        for account in &closed {
+            self.displaced.inc_by(account.close().is_some().into());
+        }
+        if let Some(first) = closed.first() {
+            tracing::warn!(
+                connections = closed.len(),
+                peer = %first.peer,
+                keyspace = first.tenant().map(|tenant| &*tenant.name),
+                "closed connections of the keyspace that has the most, because too many files are open: \
+                 raise `ulimit -n`"
+            );
         }
     }
 }
@@ -239,7 +253,7 @@ impl Account {
         }
     }
 
-    /// The tenant for whom the connection counts, unless it is a stranger.
+    /// The tenant that the connection counts for, unless it is a stranger.
     pub(crate) fn tenant(&self) -> Option<&Arc<Tenant>> {
         self.tenant.get()
     }
@@ -269,12 +283,16 @@ impl Account {
         }
     }
 
-    fn close(&self, reason: &'static str) {
-        let bytes = self.bytes.fetch_or(CLOSED, Relaxed);
-        if bytes & CLOSED != 0 {
-            return;
-        }
+    /// Ends the connection. Returns the bytes that it held, unless it was closed before.
+    fn close(&self) -> Option<u64> {
+        let bytes = Some(self.bytes.fetch_or(CLOSED, Relaxed)).filter(|all| all & CLOSED == 0)?;
         self.budget.used.dec_by(signed(bytes));
+        self.task.get().inspect(|task| task.abort());
+        Some(bytes)
+    }
+
+    fn close_for_memory(&self, reason: &'static str) {
+        let Some(bytes) = self.close() else { return };
         self.budget.closed.inc();
         tracing::warn!(
             peer = %self.peer,
@@ -283,9 +301,6 @@ impl Account {
             reason,
             "closed a connection, because the memory for clients is used up: see --client-memory-bytes"
         );
-        if let Some(task) = self.task.get() {
-            task.abort();
-        }
     }
 }
 
@@ -344,6 +359,22 @@ mod tests {
             let _all: Vec<_> = (0..200).map(greedy).collect();
             assert!(!modest.account.is_closed() && budget.closed.get() > 150);
         }
+    }
+
+    #[tokio::test]
+    async fn the_keyspace_with_the_most_connections_loses_its_oldest_ones() {
+        let budget = budget(64 * MIB);
+        let connect = |keyspace| {
+            let account = client(&budget, keyspace, 0);
+            account.served_by(tokio::spawn(std::future::pending::<()>()).abort_handle());
+            account
+        };
+        let all = ["modest", "modest", "greedy", "greedy", "greedy", "greedy"].map(connect);
+        let _large = all[0].charge(20 * MIB);
+        // The first two connections have not ended before the second call.
+        budget.free_descriptors(2);
+        budget.free_descriptors(2);
+        assert_eq!(all.map(|one| one.is_closed()), [false, false, true, true, false, false]);
     }
 
     #[test]

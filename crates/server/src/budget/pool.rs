@@ -165,9 +165,12 @@ impl Budget {
             let holds_little = queue.held(owner).0 < pool.limit_bytes / SPARED_FRACTION;
             let is_overdue = blocked.1 >= PATIENCE_CHECKS && missing > 0;
             if *is_slow && (owner.tenant == next.tenant || !holds_little) {
-                account.close("it is too slow to send or receive large messages, and others wait");
+                account.close_for_memory(
+                    "it is too slow to send or receive large messages, and others wait",
+                );
             } else if is_overdue && queue.holds_less((next, bytes), (owner, 0)) {
-                account.close("it has held more than its share for long, and others wait");
+                account
+                    .close_for_memory("it has held more than its share for long, and others wait");
             } else {
                 continue;
             }

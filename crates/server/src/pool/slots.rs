@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use crate::budget::lock;
 
-/// For whom a slot is used.
+/// The clients that take turns together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Party {
     /// The clients of the keyspace `default`.

@@ -25,6 +25,13 @@ pub(crate) struct Limits {
     /// The maximum numbers of watches and of streams that one keyspace has on this node.
     pub(crate) keyspace_watches_max: usize,
     pub(crate) keyspace_streams_max: usize,
+    /// The number of passwords of one keyspace that are hashed at the same time; `None` for the default.
+    pub(crate) bcrypt_threads: Option<NonZeroUsize>,
+    /// The number of requests that may wait for the core; `None` for the default.
+    pub(crate) pending_requests_max: Option<usize>,
+    /// The rows and bytes that a write may read on the core thread.
+    pub(crate) short_write_rows: usize,
+    pub(crate) short_write_bytes: usize,
     /// The sizes of caches and memtables.
     pub(crate) memory: node::Memory,
     /// How long a large read may wait for memory.
@@ -90,6 +97,21 @@ pub(super) fn limits(flags: &Flags, warnings: &mut Vec<String>) -> Result<Limits
         keyspace_streams_max: flags
             .max_keyspace_streams
             .map_or(Ok(server.keyspace_streams_max), |max| size("max-keyspace-streams", max))?,
+        bcrypt_threads: flags
+            .bcrypt_threads
+            .map(|threads| size("bcrypt-threads", threads.into()))
+            .transpose()?
+            .and_then(NonZeroUsize::new),
+        pending_requests_max: flags
+            .max_pending_requests
+            .map(|max| size("max-pending-requests", max))
+            .transpose()?,
+        short_write_rows: flags
+            .short_write_rows
+            .map_or(Ok(etcd.rows_at_once), |rows| size("short-write-rows", rows))?,
+        short_write_bytes: flags
+            .short_write_bytes
+            .map_or(Ok(etcd.bytes_at_once), |bytes| size("short-write-bytes", bytes))?,
         memory: memory(flags)?,
         memory_wait_max: time_or_default(
             "client-memory-wait",
