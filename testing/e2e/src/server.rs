@@ -90,7 +90,8 @@ impl Settings {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "--"]);
         if let Some(bytes) = self.program.data_bytes_max {
-            command.args(["prlimit", &format!("--data={bytes}"), "--core=0", "--"]);
+            let data = format!("--data={bytes}");
+            command.args(["prlimit", &data, "--nofile=1024", "--core=0", "--"]);
         }
         command.arg(&self.program.path).args(self.program.subcommand);
         let client = self.client_url();

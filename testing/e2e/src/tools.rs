@@ -14,7 +14,7 @@ pub struct Program {
     pub subcommand: Option<&'static str>,
     /// Flags that only this program accepts.
     pub extra: Vec<String>,
-    /// The memory above which the kernel refuses its allocations.
+    /// The memory above which the kernel refuses its allocations. It can then open only 1,024 files, too.
     pub data_bytes_max: Option<u64>,
 }
 

@@ -68,6 +68,13 @@ fn a_long_check_of_permissions_skips_no_other_check() {
 }
 
 #[test]
+#[ignore = "opens 3,000 connections with TLS: cargo xtask night"]
+fn at_night_more_connections_than_descriptors() {
+    let connect = Action { calls: 3_000, ..Action::once(Call::Connect) };
+    check(run([("connections".into(), example(Data::default(), &[connect]))]));
+}
+
+#[test]
 #[ignore = "needs the server's binary: cargo xtask e2e"]
 fn a_few_random_plans() {
     check(seeds(2, 20).and_then(run));

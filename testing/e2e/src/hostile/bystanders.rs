@@ -24,6 +24,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug)]
 enum Call {
+    /// A put on a new connection.
     Put,
     List,
     /// A write that reads many keys.
@@ -68,7 +69,7 @@ impl Bystanders {
             for node in 0..nodes.urls.len() {
                 let client = nodes.connect(node, keyspace)?.with_token(Some(&token));
                 let (must_stop, attempts) = (Arc::clone(&all.must_stop), Arc::clone(&all.attempts));
-                let calls = calls.to_vec();
+                let (calls, nodes, token) = (calls.to_vec(), nodes.clone(), token.clone());
                 all.clients.spawn(async move {
                     let mut result = (0, Duration::ZERO, String::new());
                     // The last cycle begins after the attack, and finds work that has outlived its clients.
@@ -80,6 +81,10 @@ impl Bystanders {
                                 format!("{call:?} in {keyspace} at node {}", node + 1),
                                 Instant::now(),
                             );
+                            let client = match call {
+                                Put => nodes.connect(node, keyspace)?.with_token(Some(&token)),
+                                _ => client.clone(),
+                            };
                             let attempt = |_| {
                                 attempts.fetch_add(1, SeqCst);
                                 execute(&client, call)

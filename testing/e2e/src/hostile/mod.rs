@@ -1,4 +1,4 @@
-//! A hostile tenant on nodes with a hard limit for their memory, with TLS and users.
+//! A hostile tenant on nodes with hard limits for memory and open files, with TLS and users.
 //!
 //! Each round creates a keyspace and executes a [`Plan`]: data, watches and calls, whose counts and sizes are extreme and
 //! multiply each other. The tenant's own calls may fail in any way. A round fails unless:

@@ -136,6 +136,8 @@ pub enum Call {
     Hash,
     /// Compacts the whole history.
     Compact,
+    /// Opens a connection of its own, reads a key, and stays idle.
+    Connect,
 }
 
 impl Call {
@@ -176,6 +178,7 @@ impl Action {
             Call::Snapshot,
             Call::Hash,
             Call::Compact,
+            Call::Connect,
         ]);
         Self {
             call,

@@ -84,9 +84,12 @@ impl Tenant {
 
     /// Opens a connection to each node.
     fn connect(&self, is_root: bool) -> Result<Vec<Client>> {
+        (0..self.nodes.urls.len()).map(|node| self.connect_to(node, is_root)).collect()
+    }
+
+    fn connect_to(&self, node: usize, is_root: bool) -> Result<Client> {
         let token = Some(if is_root { &self.root[..] } else { &self.user });
-        let connect = |node| Ok(self.nodes.connect(node, &self.name)?.with_token(token));
-        (0..self.nodes.urls.len()).map(connect).collect()
+        Ok(self.nodes.connect(node, &self.name)?.with_token(token))
     }
 
     /// Creates the watches, and executes the actions. Returns how often each outcome has occurred.
@@ -109,7 +112,11 @@ impl Tenant {
                 if last.is_none() || matches!(action.call, Call::DeleteSome | Call::Revoke) {
                     last = Some(requests::unary(action, &self.data, number));
                 }
-                let (client, roots) = (clients[number % clients.len()].clone(), Arc::clone(&roots));
+                let client = match action.call {
+                    Call::Connect => self.connect_to(0, action.is_root)?,
+                    _ => clients[number % clients.len()].clone(),
+                };
+                let roots = Arc::clone(&roots);
                 let (action, unary) = (*action, last.clone().flatten());
                 calls.spawn(async move {
                     match unary {
@@ -255,6 +262,10 @@ async fn several(
             };
             send(root, method::auth::USER_ADD, add.encode_to_vec()).await?;
             return client.authenticate(&name, PASSWORD).await.map(drop);
+        }
+        Call::Connect => {
+            send(client, method::kv::RANGE, requests::get("none").encode_to_vec()).await?;
+            return std::future::pending().await;
         }
         Call::Compact => {
             let found: pb::RangeResponse =
