@@ -97,7 +97,10 @@ fn at_night_a_whole_quota_is_deleted() {
     let plans = [(Data { keys: 700, ..LONG_KEYS }, all), (zeros, Call::Revoke), (short, all)];
     check(run(plans.map(|(data, call)| {
         let watches = Watches { count: 2, fragment: true, are_read: true, ..Watches::default() };
-        let actions = [Action::once(call), Action::once(Call::Hash), Action::once(Call::Compact)];
+        // The puts fill the memtables while the checkpoint of the deletion runs.
+        let flood = Action { calls: 300, ..Action::once(Call::PutLarge) };
+        let [first, hash, compact] = [call, Call::Hash, Call::Compact].map(Action::once);
+        let actions = [first, flood, flood, hash, compact];
         (format!("{} keys", data.keys), Plan { watches, ..example(data, &actions) })
     })));
 }

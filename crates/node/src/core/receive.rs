@@ -55,8 +55,7 @@ impl<E: Engine> Core<E> {
                         "dropped a snapshot without its data"
                     );
                 }
-                Ok(envelope)
-                    if has_entries(&envelope) && self.shared.ignores_entries(envelope.range) => {}
+                Ok(envelope) if has_entries(&envelope) && self.ignores_entries(envelope.range) => {}
                 Ok(envelope) => self.receive(now, from, envelope)?,
                 Err(error) => self.not_understood(from, &error),
             }

@@ -314,7 +314,7 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Whether deletions must wait for a checkpoint. With full disks they do not, because it may depend on them.
     fn holds_back_deletions(&mut self) -> bool {
-        self.shared.throttle.is_far_above_limit()
+        self.shared.throttle.is_far_above_limit(self.group.memtable_bytes)
             && !self.is_short_of_space()
             && self
                 .shared

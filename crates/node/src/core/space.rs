@@ -139,9 +139,9 @@ impl<E: Engine> Shared<E> {
             .then_some("checkpoints do not keep up")
     }
 
-    /// Whether this member ignores the entries that the leader of a range sends, until a checkpoint has ended.
-    pub(super) fn ignores_entries(&self, range: RangeId) -> bool {
-        self.throttle.is_far_above_limit() && !self.lacks_quorum(range)
+    /// Whether this member would ignore the entries of a range if its memtable were large.
+    fn ignores_some_entries(&self, range: RangeId) -> bool {
+        self.throttle.is_far_above_limit(usize::MAX) && !self.lacks_quorum(range)
     }
 
     /// Whether the voters with free space do not form a quorum.
@@ -192,13 +192,21 @@ impl<E: Engine> Core<E> {
         own.into_iter().chain(peers.iter().copied().filter(is_member)).collect()
     }
 
+    /// Whether this member ignores the entries that the leader of a range sends, until a checkpoint has ended.
+    pub(super) fn ignores_entries(&self, range: RangeId) -> bool {
+        // A sleeping range has no memtable.
+        let own_bytes = || self.groups.get(range).map_or(0, |group| group.memtable_bytes);
+        self.shared.ignores_some_entries(range)
+            && self.shared.throttle.is_far_above_limit(own_bytes())
+    }
+
     /// Whether clients should use other members, because this one cannot follow its leader.
     pub(super) fn turns_clients_away(&self) -> bool {
         let is_led =
             self.system_group().leader.is_some_and(|leader| leader != self.shared.config.node);
         let Space { log_refuses, state_refuses, .. } = self.shared.space;
         let waits_for_state =
-            state_refuses && self.shared.ignores_entries(self.shared.config.system_range);
+            state_refuses && self.shared.ignores_some_entries(self.shared.config.system_range);
         is_led && (log_refuses || waits_for_state)
     }
 

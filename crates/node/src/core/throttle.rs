@@ -12,6 +12,10 @@
 //! Below the limit, a range does not pause if its memtable has less than half of the average size. So a flood of writes
 //! to one keyspace does not slow down the others.
 //!
+//! One keyspace can reach the limit alone, and can make a checkpoint last for minutes with a large deletion. So *light* ranges,
+//! which have less than an eighth of the limit, continue with a reserve: their writes wait an eighth of the limit after the
+//! last step, and followers ignore their entries a quarter after it.
+//!
 //! One entry can exceed a low limit by far. So the last step counts from the size with which the limit was reached.
 
 use std::collections::BTreeSet;
@@ -33,6 +37,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 pub(super) struct Throttle {
     /// The size of the memtables after the last turn.
     bytes: usize,
+    /// A range with a smaller memtable is light.
+    light_bytes: usize,
     /// Below the limit, a range with a smaller memtable does not pause.
     small_bytes: usize,
     /// The end of the current pause. [`Duration::MAX`] at the limit.
@@ -46,8 +52,10 @@ pub(super) struct Throttle {
 impl Throttle {
     /// Whether a range must wait before it evaluates a request that adds data. If so, the core continues with it after the pause.
     pub(super) fn holds_back(&mut self, now: Duration, range: RangeId, own_bytes: usize) -> bool {
-        let is_paused =
-            now < self.until && (self.at_limit.is_some() || own_bytes >= self.small_bytes);
+        let is_paused = match self.at_limit {
+            Some((_, far)) => own_bytes >= self.light_bytes || self.bytes >= far + self.light_bytes,
+            None => now < self.until && own_bytes >= self.small_bytes,
+        };
         if is_paused {
             self.waiting.insert(range);
         }
@@ -56,16 +64,17 @@ impl Throttle {
 
     /// Whether a range must wait before it deletes keys. Deletions need memory, too, and a short request can cause many.
     pub(super) fn holds_back_deletions(&mut self, range: RangeId, own_bytes: usize) -> bool {
-        let is_paused = self.is_far_above_limit() && own_bytes >= self.small_bytes;
+        let is_paused = self.is_far_above_limit(own_bytes) && own_bytes >= self.small_bytes;
         if is_paused {
             self.waiting.insert(range);
         }
         is_paused
     }
 
-    /// Whether the memtables are so large that a follower should ignore new entries.
-    pub(super) fn is_far_above_limit(&self) -> bool {
-        self.at_limit.is_some_and(|(_, bytes)| self.bytes >= bytes)
+    /// Whether the memtables are so large that a follower should ignore new entries of a range with `own_bytes`.
+    pub(super) fn is_far_above_limit(&self, own_bytes: usize) -> bool {
+        let reserve = if own_bytes < self.light_bytes { 2 * self.light_bytes } else { 0 };
+        self.at_limit.is_some_and(|(_, far)| self.bytes >= far + reserve)
     }
 
     /// Whether the memtables have been at their limit for at least this time.
@@ -80,6 +89,7 @@ impl Throttle {
     /// Decides on a pause, after a turn that has ended with memtables of this size.
     fn observe(&mut self, now: Duration, bytes: usize, bytes_max: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
+        self.light_bytes = bytes_max / 8;
         let reached = || self.at_limit.unwrap_or((now, bytes + bytes_max / 4));
         self.at_limit = (bytes >= bytes_max).then(reached);
         if bytes >= bytes_max {

@@ -175,7 +175,7 @@ fn with_full_memtables(nodes: &[u64]) -> Cluster {
     cluster
         .handle(1, Input::Client(RangeId::FIRST, Token(100), Request::DeleteRange(delete).into()));
     cluster.deliver_all(&NODES);
-    assert!(nodes.iter().all(|node| cluster.cores[node].shared.throttle.is_far_above_limit()));
+    assert!(nodes.iter().all(|node| cluster.cores[node].shared.throttle.is_far_above_limit(0)));
     let compact = ep::CompactionRequest { revision: 42, ..Default::default() };
     cluster.handle(1, Input::Client(RangeId::FIRST, Token(101), Request::Compact(compact).into()));
     cluster.deliver_all(&NODES);

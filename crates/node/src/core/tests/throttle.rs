@@ -65,6 +65,36 @@ fn writes_slow_down_and_then_wait_for_a_checkpoint() {
 }
 
 #[test]
+fn one_range_that_fills_the_memtables_does_not_stop_a_light_one() {
+    // On the follower 2, the limit is so low that it ignores the entries of the large range.
+    let mut cluster = Cluster::with_ranges();
+    for (node, bytes_max) in [(1, BYTES_MAX), (2, BYTES_MAX / 2)] {
+        let config = &mut cluster.cores.get_mut(&node).unwrap().shared.config;
+        (config.checkpoints.bytes_max, config.checkpoints.memtable_bytes_max) =
+            (bytes_max / 4, bytes_max);
+    }
+    cluster.elect(1, &NODES);
+    let mut put = |range, token: u64| {
+        let (key, value) = (token.to_string().into(), vec![0; 2_000].into());
+        let put = Request::Put(ep::PutRequest { key, value, ..Default::default() });
+        cluster.handle(1, Input::Client(RangeId(range), Token(token), put.into()));
+        cluster.deliver_all(&NODES);
+        for _ in 0..20 {
+            if !cluster.replies.contains_key(&token) {
+                wait(&mut cluster, 30);
+            }
+        }
+        is_put(cluster.replies.get(&token))
+    };
+    let large = (0..PUTS).take_while(|&token| put(2, token)).count();
+    assert!((BYTES_MAX / 3_000..BYTES_MAX / 2_000).contains(&large), "{large}");
+    let light = (PUTS..2 * PUTS).take_while(|&token| put(1, token)).count();
+    assert!((2..=BYTES_MAX / 8 / 2_000).contains(&light), "{light}");
+    let applied = |node| cluster.cores[&node].groups[RangeId::FIRST].memtable_bytes;
+    assert!(applied(2) >= 2 * 2_000, "the follower has ignored the light range");
+}
+
+#[test]
 fn deletions_wait_far_above_the_limit() {
     let mut cluster = Cluster::new();
     cluster.elect(1, &NODES);
