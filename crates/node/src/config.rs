@@ -73,7 +73,8 @@ pub struct Config {
     pub pre_vote: bool,
     /// How long a request may wait for a leader and for its entry to be applied.
     pub request_timeout: Duration,
-    /// The maximum number of pending requests. Further ones fail with "too many requests".
+    /// The maximum number of pending requests. Further ones fail with "too many requests". A large one counts several
+    /// times, so that all together have at most half of [`Memory::client_bytes`].
     pub requests_in_flight_max: usize,
     /// The maximum number of these requests that wait in one keyspace other than `default`.
     pub range_requests_max: usize,

@@ -28,9 +28,13 @@ use crate::core::{Input, MemberStatus, RangeStatus, Token};
 use crate::metrics::Metrics;
 use crate::runtime::{Inbox, Limit, Reply};
 use crate::transport::{Identity, Links};
+use crate::wire::request::encoded_len;
 
 /// The maximum number of commits that wait for one subscriber. The feed of a slower subscriber ends.
 pub const FEED_COMMITS_MAX: usize = 8192;
+
+/// The memory of a decoded operation, in addition to its keys and values.
+const OPERATION_BYTES: usize = size_of::<proto::etcdserverpb::RequestOp>();
 
 /// The state that all threads of a node share.
 pub(crate) struct Shared {
@@ -49,6 +53,8 @@ pub(crate) struct Shared {
     /// The state to hash for the latest corruption check, and the signal that there is one.
     pub(crate) check: (Mutex<Option<View>>, Notify),
     pub(crate) in_flight: Arc<Limit>,
+    /// A pending request counts once more for each of these numbers of bytes.
+    pub(crate) request_unit_bytes: usize,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) nodes: ArcSwap<Vec<placement::Node>>,
     /// What a frontend needs to connect to another one, and where such connections arrive.
@@ -131,7 +137,10 @@ impl Handle {
     /// # Errors
     /// Returns the same errors as [`Handle::execute`].
     pub async fn execute_as(&self, command: Command) -> Result<Response, Error> {
-        self.ask(Reply::Response, |token| Input::Client(self.served.range, token, command)).await
+        let request = &command.request;
+        let bytes = encoded_len(request) + request.reach().operations * OPERATION_BYTES;
+        let input = |token| Input::Client(self.served.range, token, command);
+        self.ask_counting(1 + bytes / self.shared.request_unit_bytes, Reply::Response, input).await
     }
 
     /// Returns a view that contains every write that any member acknowledged before the call.
@@ -258,10 +267,18 @@ impl Handle {
         reply: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Reply,
         input: impl FnOnce(Token) -> Input<Engine>,
     ) -> Result<T, Error> {
-        let Some(_permits) = self.shared.in_flight.acquire_shared(&self.served.in_flight) else {
-            return Err(Error::TooManyRequests);
-        };
-        self.inbox.ask(reply, input).await.unwrap_or(Err(Error::Stopped))
+        self.ask_counting(1, reply, input).await
+    }
+
+    async fn ask_counting<T>(
+        &self,
+        count: usize,
+        reply: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Reply,
+        input: impl FnOnce(Token) -> Input<Engine>,
+    ) -> Result<T, Error> {
+        let permits = self.shared.in_flight.acquire_shared(&self.served.in_flight, count);
+        let permits = permits.ok_or(Error::TooManyRequests)?;
+        self.inbox.ask_with(Some(permits), reply, input).await.unwrap_or(Err(Error::Stopped))
     }
 }
 

@@ -85,7 +85,7 @@ impl<B: Backend> Context<B> {
             messages.body_mut().expect(bytes);
             self.set_receiving(true);
         }
-        let mut request = messages.only().await?;
+        let request = messages.only().await?;
         self.set_receiving(false);
         self.frontend.metrics.received(self.call, request.len());
         let bytes = request.len() + self.decoded_bytes(&request)?;
@@ -97,12 +97,7 @@ impl<B: Backend> Context<B> {
         if account.is_closed() {
             return Err(Error::TooManyRequests.into());
         }
-        let lane = self.call.lane().zip(self.rate_limit());
-        if self.call.may_wait() || lane.is_some() {
-            // A message keeps the whole buffer of a read in memory.
-            request = Bytes::copy_from_slice(&request);
-        }
-        if let Some((lane, member)) = lane {
+        if let Some((lane, member)) = self.call.lane().zip(self.rate_limit()) {
             Box::pin(self.wait_for_rate_limit(member, lane, request.len())).await?;
         }
         if self.call.may_wait() {

@@ -493,9 +493,11 @@ impl<B: Backend> Context<B> {
         F: Future<Output = Result<(), Status>>,
     {
         let responses = Rc::new(ResponseStream::open(&self.connection, self.stream));
+        // Without the box, each idle watch would need as much memory as the largest handler.
+        let running = Box::pin(handler(Rc::clone(self), Rc::clone(&responses)));
         let outcome = tokio::select! {
             biased;
-            outcome = handler(Rc::clone(self), Rc::clone(&responses)) => outcome,
+            outcome = running => outcome,
             status = self.connection.interrupted() => Err(status),
             status = self.keyspace.interrupted(self.require_leader) => Err(status),
         };
@@ -661,7 +663,7 @@ async fn dispatch_stream<B: Backend>(
     messages: Messages,
 ) -> Result<Finished, Status> {
     if let Some(keyspace) = &cx.remote {
-        return cx.forward_stream(keyspace, messages).await;
+        return Box::pin(cx.forward_stream(keyspace, messages)).await;
     }
     match cx.call {
         Call::RangeStream => {

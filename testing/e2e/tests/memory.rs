@@ -3,6 +3,9 @@
 //!
 //! The attackers write HTTP/2 frames themselves, because a library would read the responses.
 
+#[path = "memory/retained.rs"]
+mod retained;
+
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Command;
 use std::time::{Duration, Instant};

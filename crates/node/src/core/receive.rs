@@ -109,7 +109,9 @@ impl<E: Engine> Core<E> {
         }
         let last = self.shared.last_forwards.entry(from).or_default();
         *last = forward.id.max(*last);
-        match wire::request::decode_request(forward.kind, forward.request) {
+        // A request that waits must not keep its whole frame in memory.
+        let encoded = bytes::Bytes::copy_from_slice(&forward.request);
+        match wire::request::decode_request(forward.kind, encoded) {
             Ok(request) => {
                 let caller = wire::request::decode_caller(forward.caller);
                 self.request(now, range, origin, Command { caller, request })?;

@@ -16,7 +16,7 @@ use super::log_thread::{LogCommand, LogThreads};
 use super::queue::{Nothing, Receiver};
 use super::snapshots::Snapshots;
 use super::workers::Workers;
-use super::{Event, Inbox, Reply, guard};
+use super::{Asked, Event, Inbox, Reply, guard};
 use crate::Engine;
 use crate::core::{
     Core, DiskSpace, ENGINE_BYTES_A_BYTE, Fatal, FullDisk, Input, MemberStatus, Output,
@@ -48,7 +48,7 @@ pub(super) struct CoreThread {
     pub(super) workers: Workers,
     pub(super) snapshots: Snapshots,
     /// The recipients of the answers that the core has not given yet.
-    pub(super) waiting: BTreeMap<Token, Reply>,
+    pub(super) waiting: BTreeMap<Token, Asked>,
     /// The ranges that frontends use.
     pub(super) served: HashMap<RangeId, Arc<Served>>,
     /// Since when committed entries wait to be applied.
@@ -228,12 +228,14 @@ impl CoreThread {
         self.publish(&mut output);
         // If a client has disconnected, its response is dropped.
         for (token, answer) in output.replies {
-            if let Some(Reply::Response(reply)) = self.waiting.remove(&token) {
+            if let Some(Reply::Response(reply)) =
+                self.waiting.remove(&token).map(|asked| asked.reply)
+            {
                 let _ = reply.send(answer);
             }
         }
         for (token, answer) in output.ready {
-            match self.waiting.remove(&token) {
+            match self.waiting.remove(&token).map(|asked| asked.reply) {
                 Some(Reply::Ready(reply)) => drop(reply.send(answer)),
                 Some(Reply::Open(range, reply)) => {
                     drop(reply.send(answer.and_then(|()| self.open(range))))
@@ -242,7 +244,8 @@ impl CoreThread {
             }
         }
         for (token, answer) in output.imports {
-            if let Some(Reply::Import(reply)) = self.waiting.remove(&token) {
+            if let Some(Reply::Import(reply)) = self.waiting.remove(&token).map(|asked| asked.reply)
+            {
                 let _ = reply.send(answer);
             }
         }

@@ -69,10 +69,17 @@ pub(crate) enum Reply {
     Import(oneshot::Sender<Option<ImportTarget<Engine>>>),
 }
 
+/// A request that the core has not answered yet.
+pub(crate) struct Asked {
+    pub(crate) reply: Reply,
+    /// A request counts as long as the core holds it, even if its client has gone.
+    _permits: Option<[Permit; 2]>,
+}
+
 /// An event for the core thread.
 pub(crate) enum Event {
     /// An input for the core, and the recipient of the answer with this token.
-    Input(Input<Engine>, Option<(Token, Reply)>),
+    Input(Input<Engine>, Option<(Token, Asked)>),
     /// A frame of a peer, and its time of arrival.
     Frame(NodeId, Bytes, Duration),
     /// A request for reports on replicas.
@@ -134,9 +141,20 @@ impl Inbox {
         reply: impl FnOnce(oneshot::Sender<T>) -> Reply,
         input: impl FnOnce(Token) -> Input<Engine>,
     ) -> oneshot::Receiver<T> {
+        self.ask_with(None, reply, input)
+    }
+
+    /// Like [`Inbox::ask`]. The permits are released with the answer.
+    pub(crate) fn ask_with<T>(
+        &self,
+        permits: Option<[Permit; 2]>,
+        reply: impl FnOnce(oneshot::Sender<T>) -> Reply,
+        input: impl FnOnce(Token) -> Input<Engine>,
+    ) -> oneshot::Receiver<T> {
         let token = Token(self.next_token.fetch_add(1, Ordering::Relaxed));
         let (sender, answer) = oneshot::channel();
-        self.send(Event::Input(input(token), Some((token, reply(sender)))));
+        let asked = Asked { reply: reply(sender), _permits: permits };
+        self.send(Event::Input(input(token), Some((token, asked))));
         answer
     }
 
@@ -181,16 +199,20 @@ impl Limit {
     /// Returns a permit, which counts until it is dropped, or `None` if the limit is reached.
     pub(crate) fn acquire(self: &Arc<Limit>) -> Option<Permit> {
         let before = self.used.fetch_add(1, Ordering::Relaxed);
-        let permit = Permit { limit: Arc::clone(self) };
+        let permit = Permit { limit: Arc::clone(self), count: 1 };
         (before < self.max).then_some(permit)
     }
 
-    /// Like [`Limit::acquire`], for one of several users, which gets a permit of `own`, too. The last quarter of the
-    /// permits is for users within their own limit, so that one user cannot take all.
-    pub(crate) fn acquire_shared(self: &Arc<Limit>, own: &Arc<Limit>) -> Option<[Permit; 2]> {
-        let is_modest = own.used.fetch_add(1, Ordering::Relaxed) < own.max;
-        let before = self.used.fetch_add(1, Ordering::Relaxed);
-        let permits = [self, own].map(|limit| Permit { limit: Arc::clone(limit) });
+    /// Like [`Limit::acquire`], for a request that counts `count` times. It belongs to one of several users, which gets a
+    /// permit of `own`, too. The last quarter of the limit is for users within their own one, so that one user cannot take all.
+    pub(crate) fn acquire_shared(
+        self: &Arc<Limit>,
+        own: &Arc<Limit>,
+        count: usize,
+    ) -> Option<[Permit; 2]> {
+        let is_modest = own.used.fetch_add(count, Ordering::Relaxed) < own.max;
+        let before = self.used.fetch_add(count, Ordering::Relaxed);
+        let permits = [self, own].map(|limit| Permit { limit: Arc::clone(limit), count });
         (before < if is_modest { self.max } else { self.max - self.max / 4 }).then_some(permits)
     }
 }
@@ -198,11 +220,12 @@ impl Limit {
 /// Permission for one request. See [`Limit`].
 pub(crate) struct Permit {
     limit: Arc<Limit>,
+    count: usize,
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.limit.used.fetch_sub(1, Ordering::Relaxed);
+        self.limit.used.fetch_sub(self.count, Ordering::Relaxed);
     }
 }
 
@@ -213,7 +236,7 @@ mod tests {
     #[test]
     fn one_user_cannot_take_all_permits() {
         let (all, greedy, modest) = (Limit::new(100), Limit::new(5), Limit::new(5));
-        let take = |own| std::iter::from_fn(|| all.acquire_shared(own)).collect::<Vec<_>>();
+        let take = |own| std::iter::from_fn(|| all.acquire_shared(own, 1)).collect::<Vec<_>>();
         let taken = [take(&greedy), take(&modest)];
         assert_eq!(taken.each_ref().map(Vec::len), [75, 5]);
         drop(taken);

@@ -482,6 +482,8 @@ fn shared(
         full_disks: ArcSwap::default(),
         check: Default::default(),
         in_flight: Limit::new(config.requests_in_flight_max),
+        request_unit_bytes: (config.memory.client_bytes / 2 / config.requests_in_flight_max.max(1))
+            .max(1),
         metrics: Arc::clone(metrics),
         nodes: ArcSwap::default(),
         peers: (links, identity),

@@ -15,9 +15,6 @@ use crate::budget::{Account, Charge};
 use crate::grpc::Status;
 use crate::grpc::frame::Source;
 
-/// A smaller part is copied, because it would keep the whole buffer of a read in memory.
-const SHARED_BYTES_MIN: usize = 4096;
-
 /// The received bytes of a body that are not yet part of a complete message.
 pub(crate) struct Unconsumed {
     bytes: usize,
@@ -86,8 +83,9 @@ impl StreamingBody {
         let mut parts = self.parts.borrow_mut();
         if !part.is_empty() {
             parts.unconsumed.add(part.len() + size_of::<Bytes>());
-            let is_small = part.len() < SHARED_BYTES_MIN;
-            parts.waiting.push_back(if is_small { Bytes::copy_from_slice(&part) } else { part });
+            // A part keeps the whole buffer of a read in memory. A call with a reservation takes it at once.
+            let is_expected = parts.unconsumed.bytes <= parts.unconsumed.reserved_bytes;
+            parts.waiting.push_back(if is_expected { part } else { Bytes::copy_from_slice(&part) });
         }
         parts.ended |= end;
     }

@@ -251,7 +251,8 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
         };
         let Some((_, head)) = self.waiting.remove(at) else { return };
         if end {
-            self.start(stream, &head, RequestBody::Complete(Some(bytes)));
+            // A call that waits must not keep the whole buffer of the read.
+            self.start(stream, &head, RequestBody::Complete(Some(Bytes::copy_from_slice(&bytes))));
         } else {
             let body = StreamingBody::new(&self.connection, stream);
             body.push(bytes, false);

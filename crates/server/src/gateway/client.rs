@@ -1,6 +1,7 @@
 //! A gRPC client that calls this server within the process.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use h2::client::SendRequest;
@@ -13,7 +14,7 @@ use super::Failure;
 use http::uri::Authority;
 
 use crate::backend::Backend;
-use crate::budget::Charge;
+use crate::budget::{Account, Charge};
 use crate::call::{Call, Kind};
 use crate::frontend::{self, Frontend, Purpose};
 use crate::grpc::frame::{Encoding, PREFIX_BYTES, Source};
@@ -38,7 +39,7 @@ const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 pub(crate) struct Client(Mutex<Option<SendRequest<Bytes>>>);
 
 /// Sends the messages of a call.
-pub(super) struct Requests(SendStream<Bytes>);
+pub(super) struct Requests(SendStream<Bytes>, Arc<Account>);
 
 /// Receives the messages of a call.
 pub(super) struct Responses {
@@ -131,7 +132,7 @@ impl Client {
                 staleness: None,
             })
         };
-        Ok((Requests(sending), responses))
+        Ok((Requests(sending, Arc::clone(&client.account)), responses))
     }
 }
 
@@ -148,13 +149,13 @@ impl Requests {
         }
     }
 
-    pub(super) fn send(&mut self, message: &Bytes) -> Result<(), Failure> {
+    pub(super) fn send(&mut self, message: Bytes) -> Result<(), Failure> {
         let length = u32::try_from(message.len()).map_err(Failure::internal)?;
         let mut prefix = BytesMut::with_capacity(PREFIX_BYTES + message.len());
         prefix.put_u8(0);
         prefix.put_u32(length);
-        prefix.extend_from_slice(message);
-        self.0.send_data(prefix.freeze(), false).map_err(Failure::unavailable)
+        prefix.extend_from_slice(&message);
+        self.0.send_data(self.1.hold(prefix.freeze()), false).map_err(Failure::unavailable)
     }
 
     pub(super) fn end(&mut self) -> Result<(), Failure> {

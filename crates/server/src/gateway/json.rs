@@ -165,8 +165,9 @@ impl<S: Source> Values<S> {
                 self.object = ObjectEnd::default();
                 let text = self.buffer.split_to(end);
                 self.body.consumed(end);
-                if self.buffer.is_empty() {
-                    self.buffer = BytesMut::new();
+                // A short rest must not keep the buffer of a large object.
+                if self.buffer.len() <= end {
+                    self.buffer = BytesMut::from(&self.buffer[..]);
                 }
                 return serde_json::from_slice(&text).map(Some).map_err(Failure::invalid);
             }

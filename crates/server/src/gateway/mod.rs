@@ -238,9 +238,9 @@ async fn answer<B: Backend>(
     let metadata = metadata(headers)?;
     if call.kind() == Kind::Unary {
         let request = types.encode(values.next().await?.unwrap_or_else(|| json!({})))?;
+        let request = account.hold(request);
         let (mut requests, responses) = Client::call(frontend, client, call, metadata).await?;
-        let _charge = account.charge(2 * request.len());
-        requests.send(&request)?;
+        requests.send(request)?;
         requests.end()?;
         let mut responses = responses.await?;
         let response = responses.next().await?.unwrap_or_default();
@@ -315,13 +315,13 @@ async fn stream<B: Backend>(
     let sending = async {
         if call.kind() == Kind::BothStream {
             while let Some(value) = values.next().await? {
-                let request = types.encode(value)?;
+                let request = client.account.hold(types.encode(value)?);
                 requests.ready().await;
-                requests.send(&request)?;
+                requests.send(request)?;
             }
         } else {
             let request = values.next().await?.unwrap_or_else(|| json!({}));
-            requests.send(&types.encode(request)?)?;
+            requests.send(types.encode(request)?)?;
         }
         requests.end()?;
         // The responses decide when the call ends.

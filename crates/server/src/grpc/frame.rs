@@ -2,8 +2,9 @@
 //!
 //! A message consists of a byte that indicates compression, its length (four bytes, big-endian), and its content.
 //! Messages and HTTP/2 DATA frames are independent of each other, but nearly always a frame contains exactly one
-//! message. Then no data is copied: the message, and the fields that prost decodes from it, refer to the buffer of the
-//! frame.
+//! message. The fields that prost decodes refer to the buffer of their message.
+//!
+//! INVARIANT: What a call keeps is not much smaller than the buffer that it refers to, because the budget counts only the former.
 
 use std::io::Read as _;
 
@@ -16,6 +17,9 @@ use crate::connection::RequestBody;
 
 /// The size of the prefix of each message.
 pub(crate) const PREFIX_BYTES: usize = 5;
+
+/// A decoded message may refer to a buffer with this many bytes more than twice its size.
+const WASTED_BYTES_MAX: usize = 512;
 
 /// The maximum size of a response message in grpc-go.
 const SEND_BYTES_MAX: usize = i32::MAX as usize;
@@ -98,9 +102,8 @@ impl<S: Source> Messages<S> {
         }
         let message = self.chunk.split_to(length);
         self.body.consumed(PREFIX_BYTES + length);
-        if self.chunk.is_empty() {
-            // An idle stream must not keep the buffer of its last message.
-            self.chunk = Bytes::new();
+        if self.chunk.len() <= length {
+            self.chunk = Bytes::copy_from_slice(&self.chunk);
         }
         if compressed { self.decompress(&message).map(Some) } else { Ok(Some(message)) }
     }
@@ -142,7 +145,7 @@ impl<S: Source> Messages<S> {
         }
         // The message consists of several frames. Allocate memory only for received data or a reservation, because
         // `length` may be wrong.
-        let mut buffer = BytesMut::from(self.chunk.split_off(0));
+        let mut buffer = BytesMut::from(&std::mem::take(&mut self.chunk)[..]);
         buffer.reserve(length.min(self.body.reserved_bytes()).saturating_sub(buffer.len()));
         while buffer.len() < length {
             match self.body.chunk().await {
@@ -179,7 +182,7 @@ impl<S: Source> Messages<S> {
                 ),
             ));
         }
-        Ok(plain.into())
+        Ok(plain.into_boxed_slice().into())
     }
 
     fn too_large(&self, length: usize) -> Status {
@@ -195,8 +198,14 @@ impl<S: Source> Messages<S> {
 /// # Errors
 /// If the message is malformed.
 pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
-    M::decode(message)
-        .map_err(|error| Status::internal(format!("grpc: error unmarshalling request: {error}")))
+    let invalid = |error| Status::internal(format!("grpc: error unmarshalling request: {error}"));
+    let bytes = message.len();
+    let decoded = M::decode(message).map_err(invalid)?;
+    // Most of the message may consist of unknown or repeated fields.
+    if bytes > WASTED_BYTES_MAX && 2 * decoded.encoded_len() + WASTED_BYTES_MAX < bytes {
+        return M::decode(Bytes::from(decoded.encode_to_vec())).map_err(invalid);
+    }
+    Ok(decoded)
 }
 
 /// Encodes a message with its prefix.

@@ -36,7 +36,7 @@ pub(crate) async fn campaign<B: Backend>(
     let leader =
         LeaderKey { name: request.name.clone(), key: entry.key, rev: entry.revision, lease };
     // A candidate that was already in the queue may have a new value.
-    let new_value = (entry.value != request.value).then_some(request.value);
+    let new_value = entry.has_other_value.then_some(request.value);
     if new_value.is_none() && entry.is_first {
         return Ok(CampaignResponse { header: entry.header, leader: Some(leader) });
     }

@@ -35,8 +35,8 @@ pub(crate) struct QueueEntry {
     pub(crate) key: Bytes,
     /// The revision at which the key was created.
     pub(crate) revision: i64,
-    /// The value of the key.
-    pub(crate) value: Bytes,
+    /// Whether the key existed with another value. The entry does not keep that value, because it may wait for long.
+    pub(crate) has_other_value: bool,
     /// The header of the response that contained the entry.
     pub(crate) header: Option<pb::ResponseHeader>,
     /// Whether the entry is the first in the queue.
@@ -105,15 +105,15 @@ pub(crate) async fn enqueue<B: Backend>(
         Record::decode(kv)
             .map_err(|error| Status::internal(format!("invalid record in the store: {error}")))
     };
-    let (revision, value) = if response.succeeded {
-        (header.map_or(0, |header| header.revision), value)
+    let (revision, has_other_value) = if response.succeeded {
+        (header.map_or(0, |header| header.revision), false)
     } else {
         let existing = decode(existing.ok_or_else(wrong_response_type)?)?;
-        (existing.create_revision.0, existing.value())
+        (existing.create_revision.0, existing.value() != value)
     };
     let first = first.map(decode).transpose()?;
     let is_first = first.is_none_or(|first| first.create_revision.0 == revision);
-    Ok(QueueEntry { key, revision, value, header, is_first })
+    Ok(QueueEntry { key, revision, has_other_value, header, is_first })
 }
 
 /// Waits until the queue `name` has no entry that is older than `revision`.
