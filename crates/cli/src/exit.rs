@@ -100,7 +100,19 @@ const NO_SPACE_ADVICE: &str = ". The write was refused, because a disk is full o
 
 /// Formats an error of the client, and what the user can do about it.
 fn with_advice(error: &client::Error) -> String {
+    let mentions = |text: &str, parts: &[&str]| parts.iter().any(|part| text.contains(part));
     let advice = match error {
+        client::Error::Unavailable { last: Failure::NotSent(text), .. }
+            if text.contains("the login") =>
+        {
+            ". A client certificate with the common name root needs no login"
+        }
+        // With TLS 1.3, the handshake of a client ends before the server checks its certificate.
+        client::Error::Unavailable {
+            last: Failure::NotSent(text) | Failure::Lost(text), ..
+        } if mentions(text, &["fatal alert", "connection closed", "roken pipe"]) => {
+            ". The member has closed the connection. If it has refused your certificate, its log has the reason"
+        }
         client::Error::Unavailable { last: Failure::NotSent(_), .. } => {
             ". Check that a member runs at this address, or pass another address with --endpoints"
         }

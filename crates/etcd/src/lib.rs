@@ -112,8 +112,8 @@ pub use error::{Code, Effect, Error, Retry};
 pub use evaluate::Evaluated;
 pub use imported::{Expected, IMPORTED_REVISION_MAX, Origin, StateError, check_state};
 pub use keyspace::auth::{
-    Caller, Identity, Login, Need, Permissions, Proof, check_password_cost, check_password_costs,
-    login, roles, users,
+    Caller, Identity, Login, Need, Permissions, Proof, check_password_cost, login, roles,
+    user_with_costly_password, users,
 };
 pub use keyspace::lease::{lease_ttl, leases};
 pub use kv::range::keys_read_max;

@@ -11,7 +11,7 @@ use etcd::{Request, Response};
 use mvcc::{LeaseId, Record, Revision, version_place};
 use node::{Config, Handle, Node, Restore, RestoreError, RestoredRevisions, restore};
 use proto::etcdserverpb as pb;
-use support::{applied, configs, run, serves};
+use support::{configs, run, serves};
 
 const AT: RestoredRevisions = RestoredRevisions { revision: Revision(5), compacted: Revision(2) };
 
@@ -136,28 +136,18 @@ fn a_failed_restore_deletes_its_files() {
     Node::start(&config).unwrap().stop();
 }
 
-/// One of three members is started without its restored data. It receives the state from the others.
+/// A member of the old cluster has the ids of the flags, like one that was not restored.
 #[test]
-fn a_member_without_restored_data_catches_up() {
+fn only_members_with_the_same_backup_form_a_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    let configs = configs(dir.path(), 3);
-    for config in &configs[..2] {
-        restore(config, AT, history).unwrap();
+    let configs = configs(dir.path(), 4);
+    let later = RestoredRevisions { revision: Revision(6), ..AT };
+    for (config, revisions) in configs.iter().zip([AT, AT, later]) {
+        restore(config, revisions, history).unwrap();
     }
     let nodes: Vec<Node> = configs.iter().map(|config| Node::start(config).unwrap()).collect();
-    run(async {
-        serves(nodes[2].handle()).await;
-        let put = pb::PutRequest { key: "new".into(), value: "1".into(), ..Default::default() };
-        nodes[0].handle().execute(Request::Put(put)).await.unwrap();
-    });
-    let hash = |node: &Node| {
-        let view = node.handle().view();
-        (view.revision(), view.hash().unwrap())
-    };
-    for node in &nodes {
-        run(applied(node.handle(), || hash(node) == hash(&nodes[0])));
-    }
-    assert_eq!(hash(&nodes[2]).0, Revision(6));
+    let ids: Vec<u64> = nodes.iter().map(|node| node.handle().cluster_id()).collect();
+    assert!(ids[0] == ids[1] && ids[1] != ids[2] && !ids[..3].contains(&ids[3]), "{ids:?}");
     for node in &nodes {
         node.stop();
     }

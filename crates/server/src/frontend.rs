@@ -93,13 +93,6 @@ const TURNED_AWAY: [u8; 17] = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0
 /// How often a frontend checks whether its clients should use other members. The member measures its disks equally often.
 const TURN_AWAY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Logs why a client cannot use TLS, unless it has closed the connection, like a port scan.
-fn report(peer: Remote, error: &std::io::Error) {
-    if error.kind() == std::io::ErrorKind::InvalidData {
-        tracing::warn!(%peer, %error, "rejected connection on client endpoint");
-    }
-}
-
 /// How a client is connected.
 pub(crate) struct Client {
     pub(crate) peer: Remote,
@@ -359,7 +352,12 @@ impl<B: Backend> Frontend<B> {
             let socket = socket.open()?;
             let mut io = match &self.tls {
                 Some(acceptor) if client.tls => {
-                    acceptor.accept(socket).await.inspect_err(|error| report(client.peer, error))?
+                    acceptor.accept(socket).await.inspect_err(|error| {
+                        if acceptor.is_worth_logging(client.peer, error) {
+                            let peer = client.peer;
+                            tracing::warn!(%peer, %error, "rejected connection on client endpoint");
+                        }
+                    })?
                 }
                 _ => Stream::Left(socket),
             };

@@ -141,10 +141,8 @@ fn a_backup_restores_all_keyspaces_that_it_can_and_names_the_others() {
         assert_eq!(new.run("get k --keyspace c")?, "k\nc");
         std::fs::rename(files.path("a.db"), files.path("backup/a.db"))?;
         new.run("put k later --keyspace c")?;
-        refused(
-            new.run("keyspace restore-all @backup"),
-            "exists at revision 1, but the backup has",
-        )?;
+        new.run("put other 1 --keyspace b")?;
+        refused(new.run("keyspace restore-all @backup"), "another keyspace has this name")?;
         let again = new.run("keyspace restore-all @backup --except b")?;
         assert_eq!(again, "Keyspaces restored: 0, already present: 3");
         assert_eq!(new.run("get k --keyspace c")?, "k\nlater");

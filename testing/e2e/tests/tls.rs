@@ -189,7 +189,7 @@ fn a_member_cannot_present_the_certificate_of_another_host() {
     wait_for("writes", SOON, || put(&files, &url(0), client).ok()?.then_some(()))
         .expect("a leader");
     wait_for("the refusal", SOON, || {
-        let refused = cluster.servers[0].log_with("the certificate is not valid for the peer URLs");
+        let refused = cluster.servers[0].log_with("is not valid for the peer URLs");
         (!refused.is_empty()).then_some(())
     })
     .expect("m1 refuses m3");

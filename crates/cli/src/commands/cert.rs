@@ -1,8 +1,9 @@
 //! `cert`: creates certificates for TLS.
 
-use std::fs;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
+use std::{fs, io};
 
 use net::tls::{Authority, Issued, Purpose};
 
@@ -15,7 +16,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Create certificates, so that clients and members can use TLS
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
-Existing files are never replaced. Keep ca.key in a safe place: anyone who has it can create certificates for your cluster.
+Existing certificates are never replaced. Keep ca.key in a safe place: anyone who has it can create certificates for your cluster.
 
 Example for a cluster of three, whose clients need certificates, too:
   quorate cert ca
@@ -57,6 +58,17 @@ enum What {
         /// Restrict the certificate to these keyspaces. Otherwise it is valid in all of them, including default
         #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
         only_keyspaces: Vec<String>,
+        /// Name no user in the certificate. The client must then log in with a password. Clients of the JSON gateway need this
+        #[arg(long)]
+        no_common_name: bool,
+    },
+    /// Revoke certificates: writes revoked.crl, for --client-crl-file and --peer-crl-file of all nodes
+    ///
+    /// The list also contains all certificates that were revoked before. The command keeps them in revoked.pem.
+    Revoke {
+        /// The files of the certificates, such as certs/alice.crt
+        #[arg(required = true)]
+        files: Vec<PathBuf>,
     },
 }
 
@@ -75,29 +87,74 @@ impl CertArgs {
                 ("ca", created.map_err(Exit::failed)?.1)
             }
             What::Node { name, hosts } => {
-                let authority = self.authority()?;
+                let authority = self.issuer(valid_for(365))?;
                 let issued = authority.issue(name, hosts, Purpose::Member, valid_for(365));
                 (name.as_str(), issued.map_err(Exit::bad_args)?)
             }
-            What::Client { name, only_keyspaces } => {
+            What::Revoke { files } => return self.revoke(files),
+            What::Client { name, only_keyspaces, no_common_name } => {
                 let mut names = only_keyspaces.iter();
                 names
                     .try_for_each(|name| etcd::check_keyspace_name(name))
                     .map_err(Exit::bad_args)?;
-                let authority = self.authority()?;
-                let issued = authority.issue_for_keyspaces(name, only_keyspaces, valid_for(365));
+                let authority = self.issuer(valid_for(365))?;
+                let user = if *no_common_name { "" } else { name };
+                let issued = authority.issue_for_keyspaces(user, only_keyspaces, valid_for(365));
                 (name.as_str(), issued.map_err(Exit::bad_args)?)
             }
         };
         let [certificate, key] = files(&self.dir, name)?;
         if certificate.exists() {
             let path = certificate.display();
-            return Err(Exit::io(format!("{path} exists: delete it, or select another --dir")));
+            return Err(Exit::io(format!(
+                "{path} exists: move it and its key away, or select another --dir"
+            )));
         }
         create_secret(&key, &issued.key)?;
         fs::write(&certificate, issued.certificate)
             .map_err(|error| Exit::io(format!("{}: {error}", certificate.display())))?;
         print_text(&format!("created {} and {}\n", certificate.display(), key.display()))
+    }
+
+    /// The authority, for a certificate that should be valid for this time.
+    fn issuer(&self, valid_for: Duration) -> Result<Authority> {
+        let authority = self.authority()?;
+        let left = authority.not_after().duration_since(SystemTime::now()).unwrap_or_default();
+        if left < valid_for {
+            let days = left.as_secs() / DAY.as_secs();
+            eprintln!(
+                "Warning: the authority expires in {days} days, and this certificate with it"
+            );
+        }
+        Ok(authority)
+    }
+
+    fn revoke(&self, files: &[PathBuf]) -> Result<()> {
+        let (all_file, list_file) = (self.dir.join("revoked.pem"), self.dir.join("revoked.crl"));
+        let failed = |path: &Path, error| Exit::io(format!("{}: {error}", path.display()));
+        let mut all = match fs::read_to_string(&all_file) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
+            text => certificates(&text.map_err(|error| failed(&all_file, error))?).collect(),
+        };
+        for file in files {
+            let text = fs::read_to_string(file).map_err(|error| failed(file, error))?;
+            let none = || Exit::bad_args(format!("{} contains no certificate", file.display()));
+            all.insert(certificates(&text).next().ok_or_else(none)?);
+        }
+        let all = Vec::from_iter(all);
+        let list = self.authority()?.revoke(&all).map_err(Exit::bad_args)?;
+        // A node may read the list at any time.
+        for (path, content) in [(&all_file, all.concat().into_bytes()), (&list_file, list)] {
+            let new = path.with_extension("new");
+            fs::write(&new, content)
+                .and_then(|()| fs::rename(&new, path))
+                .map_err(|error| failed(path, error))?;
+        }
+        print_text(&format!(
+            "Certificates in {}: {}. Copy it to the --client-crl-file or --peer-crl-file of all nodes\n",
+            list_file.display(),
+            all.len()
+        ))
     }
 
     fn authority(&self) -> Result<Authority> {
@@ -113,6 +170,14 @@ impl CertArgs {
     }
 }
 
+/// The certificates in a PEM file, each in PEM.
+fn certificates(text: &str) -> impl Iterator<Item = String> {
+    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+    const END: &str = "-----END CERTIFICATE-----";
+    let bodies = text.split(BEGIN).skip(1).filter_map(|rest| rest.split_once(END));
+    bodies.map(|(body, _)| format!("{BEGIN}{body}{END}\n"))
+}
+
 fn files(dir: &Path, name: &str) -> Result<[PathBuf; 2]> {
     if name.is_empty() || name.contains(['/', '\0']) || name.starts_with('.') {
         return Err(Exit::bad_args(format!("{name:?} cannot be the name of a file")));
@@ -123,6 +188,22 @@ fn files(dir: &Path, name: &str) -> Result<[PathBuf; 2]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_revocation_keeps_the_earlier_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let run = |what| CertArgs { dir: dir.path().into(), days: None, what }.run();
+        let revoke = |name| run(What::Revoke { files: vec![dir.path().join(name)] });
+        run(What::Ca).unwrap();
+        for (name, no_common_name) in [("alice", false), ("bob", true)] {
+            run(What::Client { name: name.into(), only_keyspaces: vec![], no_common_name })
+                .unwrap();
+        }
+        ["alice.crt", "bob.crt", "alice.crt"].into_iter().try_for_each(revoke).unwrap();
+        assert!(revoke("alice.key").is_err());
+        let all = fs::read_to_string(dir.path().join("revoked.pem")).unwrap();
+        assert_eq!(certificates(&all).count(), 2);
+    }
 
     #[test]
     fn a_certificate_whose_key_was_moved_away_is_not_replaced() {

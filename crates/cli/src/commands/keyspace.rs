@@ -183,6 +183,7 @@ impl Settings {
         let (rules, copy_of) =
             (self.rules.apply(client, copy_of.as_deref()).await?, copy_of.unwrap_or_default());
         Ok(pb::KeyspaceCreateRequest {
+            origin: 0,
             name,
             quota_bytes,
             copy_of,

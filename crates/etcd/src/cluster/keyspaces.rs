@@ -51,6 +51,9 @@ pub struct Keyspace {
     /// The calls per second that each replica serves, or 0 if there is no limit.
     #[prost(uint32, tag = "7")]
     pub rate_limit: u32,
+    /// Identifies its history, also across clusters. It is random, unless the keyspace was restored from a backup.
+    #[prost(fixed64, tag = "8")]
+    pub origin: u64,
 }
 
 /// An empty keyspace without a password is ready at once. Others pass through all phases, from the last to the first.
@@ -93,6 +96,9 @@ pub struct KeyspaceChange {
     /// Whether a new keyspace may have the name of a deleted one.
     #[prost(bool, tag = "8")]
     pub reuse_name: bool,
+    /// See [`Keyspace::origin`].
+    #[prost(fixed64, tag = "9")]
+    pub origin: u64,
 }
 
 /// The kinds of changes.
@@ -347,10 +353,8 @@ fn create(
         (change.quota_bytes.unwrap_or(0), change.rate_limit.unwrap_or(0));
     store_counts(draft, Counts { created: created + 1, existing: existing + 1 });
     draft.set(meta::keyspace_name(&name), Some(id.encode_to_vec().into()));
-    store(
-        draft,
-        &Keyspace { id, name, quota_bytes, placement, phase: phase.into(), rules, rate_limit },
-    );
+    let (phase, origin) = (phase.into(), change.origin);
+    store(draft, &Keyspace { id, name, quota_bytes, placement, phase, rules, rate_limit, origin });
     Ok(())
 }
 

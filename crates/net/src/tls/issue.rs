@@ -43,7 +43,7 @@ pub struct Issued {
 }
 
 /// A certificate authority.
-pub struct Authority(Issuer<'static, KeyPair>);
+pub struct Authority(Issuer<'static, KeyPair>, SystemTime);
 
 impl Authority {
     /// Creates an authority with a new key.
@@ -55,7 +55,8 @@ impl Authority {
         let key = new_key()?;
         let certificate = params.self_signed(&key)?;
         let issued = Issued { certificate: certificate.pem(), key: key.serialize_pem() };
-        Ok((Self(Issuer::new(params, key)), issued))
+        let not_after = params.not_after.into();
+        Ok((Self(Issuer::new(params, key), not_after), issued))
     }
 
     /// Reads an authority that [`Authority::create`] has created.
@@ -67,7 +68,13 @@ impl Authority {
         let certificate = parse(&files.certificate).ok_or(IssueError::OtherAuthority)?;
         let name = certificate.only_common_name().ok_or(IssueError::OtherAuthority)?;
         let params = authority(name, Duration::ZERO)?;
-        Ok(Self(Issuer::new(params, key)))
+        Ok(Self(Issuer::new(params, key), certificate.not_after()))
+    }
+
+    /// The last moment at which the authority is valid, and with it the certificates that it has issued.
+    #[must_use]
+    pub fn not_after(&self) -> SystemTime {
+        self.1
     }
 
     /// Issues a certificate for these host names and IP addresses.
@@ -91,7 +98,8 @@ impl Authority {
         self.sign(&params)
     }
 
-    /// Issues the certificate of a client that may only use these keyspaces, or all of them if there is none.
+    /// Issues the certificate of a client that may only use these keyspaces, or all of them if there is none. The
+    /// common name may be empty.
     ///
     /// # Errors
     /// If a name contains invalid characters.
@@ -103,6 +111,10 @@ impl Authority {
     ) -> Result<Issued, IssueError> {
         let mut params = params(common_name, &[], valid_for)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        if common_name.is_empty() {
+            params.distinguished_name.remove(DnType::CommonName);
+            params.distinguished_name.push(DnType::OrganizationName, "client without a user");
+        }
         if !keyspaces.is_empty() {
             let unit = format!("{}{}", super::x509::KEYSPACES_PREFIX, keyspaces.join(","));
             params.distinguished_name.push(rcgen::DnType::OrganizationalUnitName, unit);

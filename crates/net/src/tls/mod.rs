@@ -9,12 +9,14 @@ mod expiry;
 mod files;
 mod issue;
 mod reload;
+mod repeats;
 mod verify;
 mod x509;
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Instant;
 
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::ServerName;
@@ -25,6 +27,7 @@ use tokio_util::either::Either;
 use crate::stream::{self, Socket, Stream};
 use crate::url::Url;
 use reload::Reloaded;
+use repeats::Repeats;
 use verify::{Verifier, explained};
 
 pub use ciphers::{CipherSuites, Version, Versions};
@@ -124,7 +127,7 @@ struct Loaded<T> {
 
 /// Accepts TLS connections.
 #[derive(Debug)]
-pub struct Acceptor(Reloaded<Loaded<ServerConfig>>);
+pub struct Acceptor(Reloaded<Loaded<ServerConfig>>, Repeats);
 
 /// Opens connections, with TLS if the URL requires it.
 #[derive(Debug)]
@@ -141,7 +144,7 @@ impl Acceptor {
     /// If a file is missing or invalid.
     pub fn new(settings: &Settings) -> Result<Self, TlsError> {
         let (files, settings) = (settings.files(), settings.clone());
-        Ok(Self(Reloaded::new(files, move || settings.server())?))
+        Ok(Self(Reloaded::new(files, move || settings.server())?, Repeats::default()))
     }
 
     /// Performs the handshake with a client. It does not end by itself if the client sends nothing.
@@ -151,6 +154,18 @@ impl Acceptor {
     pub async fn accept(&self, socket: Socket) -> io::Result<Stream> {
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::clone(&self.0.get().config));
         Ok(Either::Right(Box::new(explained(acceptor.accept(socket)).await?.into())))
+    }
+
+    /// Whether an error of [`Acceptor::accept`] belongs into the log. It does not if the client has closed the connection,
+    /// like a port scan, or if its address was refused for the same reason within a minute.
+    #[must_use]
+    pub fn is_worth_logging(&self, from: crate::Remote, error: &io::Error) -> bool {
+        let address = match from {
+            crate::Remote::Tcp(address) => Some(address.ip()),
+            crate::Remote::Unix => None,
+        };
+        error.kind() == io::ErrorKind::InvalidData
+            && self.1.is_new(format!("{address:?} {error}"), Instant::now())
     }
 
     /// When the certificates expire that the next connection would use.

@@ -210,7 +210,11 @@ impl Handle {
             change(KeyspaceAction::Advance).await?;
             let loaded = self.open(range, name).await?;
             loaded.set_access(access).await?;
-            etcd::check_password_costs(&loaded.view(), self.limits().bcrypt_cost_max)?;
+            let cost_max = self.limits().bcrypt_cost_max;
+            if let Some(user) = etcd::user_with_costly_password(&loaded.view(), cost_max)? {
+                let (user, error) = (mvcc::shown_key(&user), Error::PasswordCostTooHigh);
+                return Err(LoadError::Invalid(format!("user {user}: {error}")));
+            }
             change(KeyspaceAction::Advance).await?;
             self.wait_for_replicas(range).await?;
             Ok::<_, LoadError>(change(KeyspaceAction::Advance).await?)

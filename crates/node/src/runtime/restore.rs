@@ -1,7 +1,10 @@
 //! Creates a data directory from a backup, for a member of a new cluster with the history of the old one.
 //!
-//! The ids of the cluster and of the member depend only on the flags, as for a new cluster. Every member builds the
-//! same state from the same backup, and needs no other member for this. The caller reads the backup.
+//! Every member builds the same state from the same backup, and needs no other member for this. The caller reads the backup.
+//!
+//! The ids of the members depend only on the flags, as for a new cluster. The id of the cluster also depends on the restored
+//! revision. Operators usually keep their flags, and a member of the old cluster that still runs would otherwise become the
+//! leader and undo the restore. Members that were restored from different backups, or not at all, refuse each other, too.
 //!
 //! # Interrupted restores
 //!
@@ -15,12 +18,6 @@
 //!
 //! [`Node::start`](super::Node::start) and another restore refuse a directory that has a marker but no identity. A
 //! restore that fails, but is not interrupted, deletes its files.
-//!
-//! # Start of the log
-//!
-//! The log begins one entry later than that of a new, empty cluster ([`POSITION`]). If an operator starts one member of
-//! the new cluster without restoring its data, its log is shorter than the others, and it receives their state. With
-//! the same position it would be mistaken for an up-to-date member.
 
 use std::fs;
 use std::io;
@@ -45,7 +42,7 @@ use crate::state_engine::{self, StateEngineError};
 /// The marker file of a restore in progress.
 const RESTORING: &str = "restoring";
 
-/// The position of the restored state in the log.
+/// The position of the restored state in the log. A member that joins later has a shorter log, and receives the state.
 const POSITION: LogPosition = LogPosition {
     index: LogIndex(Restored::FOUNDED_AT.index.0 + 1),
     term: Restored::FOUNDED_AT.term,
@@ -277,7 +274,9 @@ impl Building {
         let mark = data.path().join(RESTORING);
         fs::File::create(&mark).and_then(|file| file.sync_all()).map_err(io_error(&mark))?;
         RealDisk.sync_dir(data.path()).map_err(io_error(data.path()))?;
-        let (members, identity) = start::founding_identity(config)?;
+        let (members, mut identity) = start::founding_identity(config)?;
+        let parts = [identity.cluster_id, revisions.revision.0.cast_unsigned()];
+        identity.cluster_id = etcd::cluster_id(&parts.into());
         let mut restore = Restore::begin(&data.engine_dir(), data.path(), revisions)?;
         for member in &members {
             restore.row(etcd::restore::member_row(member))?;

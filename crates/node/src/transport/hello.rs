@@ -189,7 +189,7 @@ pub(crate) fn refusal(hello: &Hello, cluster_id: u64, node: NodeId) -> Option<St
         return Some(format!(
             "the peer belongs to another cluster, {:x} instead of {cluster_id:x}: check --initial-cluster \
              and --initial-cluster-token, or remove a data directory that belongs \
-             to another cluster",
+             to another cluster. After a restore, all members need the data of the same snapshot",
             hello.cluster_id
         ));
     }

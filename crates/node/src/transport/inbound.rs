@@ -92,7 +92,7 @@ impl Door {
         mut place: Place,
     ) -> io::Result<()> {
         let identified = tokio::select! {
-            identified = self.identify(socket, tls) => identified?,
+            identified = self.identify((socket, address), tls) => identified?,
             () = place.lost() => {
                 self.dropped(address);
                 None
@@ -106,13 +106,17 @@ impl Door {
     /// Returns the connection if it is that of a member. Answers all others.
     async fn identify(
         &self,
-        socket: Accepted,
+        (socket, address): (Accepted, Remote),
         tls: bool,
     ) -> io::Result<Option<(Hello, Welcome, Stream)>> {
         let greeted = timeout(HELLO_TIMEOUT, async {
             let socket = socket.open()?;
             let mut stream = match &self.links.acceptor {
-                Some(acceptor) if tls => acceptor.accept(socket).await?,
+                Some(acceptor) if tls => acceptor.accept(socket).await.inspect_err(|error| {
+                    if acceptor.is_worth_logging(address, error) {
+                        tracing::warn!(%address, %error, "rejected connection on peer endpoint");
+                    }
+                })?,
                 _ => Stream::Left(socket),
             };
             let hello = hello::accept(&mut stream).await?;
@@ -121,8 +125,8 @@ impl Door {
         let (mut stream, hello) = greeted.await??;
         let from = NodeId(hello.from);
         let mut welcome = Welcome { cluster_id: self.identity.cluster_id, ..Default::default() };
-        if let Some(refusal) = hello::refusal(&hello, self.identity.cluster_id, self.identity.node)
-        {
+        let refusal = hello::refusal(&hello, self.identity.cluster_id, self.identity.node);
+        if let Some(refusal) = of_tenant(&stream).or(refusal) {
             tracing::warn!(peer = format_args!("{:x}", from.0), refusal, "refused a peer");
             welcome.refusal = refusal;
         } else if hello.purpose == Purpose::Describe as i32 {
@@ -204,11 +208,6 @@ impl Door {
     /// everyone else with a certificate of the same authority, could act as any other member.
     fn wrong_certificate(&self, hello: &Hello, stream: &Stream) -> Option<String> {
         let certificate = certificate_of(stream)?;
-        if !certificate.keyspaces().is_empty() {
-            return Some(format!(
-                "the certificate {certificate} is restricted to keyspaces, so it is not that of a member"
-            ));
-        }
         if !self.links.checks_hosts {
             return None;
         }
@@ -220,8 +219,8 @@ impl Door {
         (!is_valid).then(|| {
             let urls: Vec<String> = urls.iter().map(ToString::to_string).collect();
             format!(
-                "the certificate is not valid for the peer URLs of member {:x}, {}",
-                from.0,
+                "the certificate {certificate} is not valid for the peer URLs {}. Issue one for their host, for \
+                 example with `quorate cert node`",
                 urls.join(", ")
             )
         })
@@ -291,6 +290,14 @@ impl Door {
     }
 }
 
+/// The refusal for a connection with the certificate of a tenant. It may not even ask for the members.
+fn of_tenant(stream: &Stream) -> Option<String> {
+    let certificate = certificate_of(stream).filter(|one| !one.keyspaces().is_empty())?;
+    Some(format!(
+        "the certificate {certificate} is restricted to keyspaces, so it is not that of a member"
+    ))
+}
+
 /// Answers an empty frame, because the peer measures the round trip. If the peer does not read the answers, they may be
 /// lost.
 async fn answer_ping(out: &mut WriteHalf<Stream>) -> io::Result<()> {
@@ -357,7 +364,7 @@ mod tests {
                 .map(drop)
         };
         let refused = connect(&config("alice", &[], tls::Purpose::Client)).unwrap_err();
-        assert!(refused.to_string().contains("the certificate is not valid"), "{refused}");
+        assert!(refused.to_string().contains("is not valid for the peer URLs"), "{refused}");
         let tenant = config("tenant", &[], tls::Purpose::Client);
         let restricted = authority.issue_for_keyspaces("tenant", &["a".to_owned()], DAY).unwrap();
         file("tenant.crt", &restricted.certificate);

@@ -238,7 +238,8 @@ impl Connector {
     async fn run(mut self, mut frames: Queue) {
         let peer = self.id.0;
         let mut backoff = BACKOFF_MIN;
-        let mut complained = false;
+        // The reason for which the peer was unreachable at the last attempt.
+        let mut reason = None;
         loop {
             let urls = self.links.addresses.of(self.id);
             let dialed = tokio::select! {
@@ -250,7 +251,7 @@ impl Connector {
                 Ok(stream) => {
                     tracing::info!(peer = format_args!("{peer:x}"), "connected to peer");
                     backoff = BACKOFF_MIN;
-                    complained = false;
+                    reason = None;
                     if let Err(error) =
                         pump(stream, &mut frames, &self.sent, self.hello.wants_answers).await
                     {
@@ -260,7 +261,7 @@ impl Connector {
                 Err(HelloError::Removed) => self.inbound.removed(self.id),
                 Err(error) => {
                     self.sent.failures.inc();
-                    if !std::mem::replace(&mut complained, true) {
+                    if reason.replace(error.to_string()) != reason {
                         tracing::warn!(peer = format_args!("{peer:x}"), %error, "cannot reach peer");
                     }
                 }

@@ -56,6 +56,9 @@ pub struct Keyspace {
     /// The calls per second that each replica serves. Each 4 KiB of a request or response count as one more call. 0: no limit.
     #[prost(uint32, tag = "18")]
     pub rate_limit: u32,
+    /// Identifies its history, also across clusters. See KeyspaceCreateRequest.
+    #[prost(fixed64, tag = "19")]
+    pub origin: u64,
 }
 /// Where the replicas of a keyspace should be. A filter is "key=value" or "key!=value", and refers to the locality of a node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -100,6 +103,9 @@ pub struct KeyspaceCreateRequest {
     /// Allows the name of a deleted keyspace, whose certificates and ports then give access to this one.
     #[prost(bool, tag = "8")]
     pub reuse_name: bool,
+    /// A number by which a program recognizes the keyspace that it has restored. 0: a random one.
+    #[prost(fixed64, tag = "9")]
+    pub origin: u64,
 }
 /// Creates a keyspace with data from a snapshot. The only response comes when it is ready.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1,6 +1,7 @@
 //! quoratepb.Keyspaces: creates, lists, changes, saves and deletes keyspaces. All calls need a *cluster administrator*: a user of
 //! the keyspace `default` with the role `root`.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -88,6 +89,10 @@ fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceChange, Statu
         rules,
         rate_limit: Some(request.rate_limit),
         reuse_name: request.reuse_name,
+        origin: match request.origin {
+            0 => RandomState::new().hash_one(()),
+            given => given,
+        },
         ..KeyspaceChange::new(KeyspaceAction::Create, &request.name)
     })
 }
@@ -333,7 +338,8 @@ pub(super) async fn describe<B: Backend>(
 
 fn combine(keyspace: etcd::Keyspace, state: pb::Keyspace, nodes: &[Node]) -> pb::Keyspace {
     let is_ready = keyspace.phase() == KeyspacePhase::Ready;
-    let etcd::Keyspace { id, name, quota_bytes, placement, rules, rate_limit, .. } = keyspace;
+    let etcd::Keyspace { id, name, quota_bytes, placement, rules, rate_limit, origin, .. } =
+        keyspace;
     let problems = match name == DEFAULT_KEYSPACE {
         true => Vec::new(),
         false => placement::problems(&rules, &placement, state.leader, nodes),
@@ -345,6 +351,7 @@ fn combine(keyspace: etcd::Keyspace, state: pb::Keyspace, nodes: &[Node]) -> pb:
         name,
         quota_bytes,
         rate_limit,
+        origin,
         is_ready,
         rules: Some(pb::Rules { replicas, constraints, leader_preferences, survive }),
         problems: problems.iter().map(ToString::to_string).collect(),

@@ -28,6 +28,7 @@ pub(super) struct Entry {
     pub(super) name: String,
     #[serde(flatten)]
     pub(super) content: Content,
+    origin: u64,
     quota_bytes: u64,
     rate_limit: u32,
     replicas: u32,
@@ -53,18 +54,32 @@ pub(super) fn snapshot_file(dir: &Path, name: &str) -> PathBuf {
 
 impl Entry {
     pub(super) fn new(keyspace: pb::Keyspace, content: Content) -> Self {
-        let pb::Keyspace { name, quota_bytes, rate_limit, rules, .. } = keyspace;
+        let pb::Keyspace { name, quota_bytes, rate_limit, rules, origin, .. } = keyspace;
         let pb::Rules { replicas, constraints, leader_preferences, survive } =
             rules.unwrap_or_default();
         Self {
             name,
             content,
+            origin,
             quota_bytes,
             rate_limit,
             replicas,
             constraints,
             leader_preferences,
             survive,
+        }
+    }
+
+    /// Whether a keyspace is the one that was saved, or was restored from this backup.
+    pub(super) fn is_origin_of(&self, keyspace: &pb::Keyspace) -> bool {
+        [self.origin, self.restored_origin()].contains(&keyspace.origin)
+    }
+
+    /// A restore begins another history, so each backup has its own origin.
+    fn restored_origin(&self) -> u64 {
+        match self.content {
+            Content::Saved { revision } => self.origin.rotate_left(1) ^ revision.cast_unsigned(),
+            Content::LeftOut { .. } => self.origin,
         }
     }
 
@@ -82,6 +97,7 @@ impl Entry {
             rate_limit: self.rate_limit,
             rules: Some(rules),
             anonymous: true,
+            origin: self.restored_origin(),
             ..Default::default()
         }
     }

@@ -7,8 +7,8 @@
 //! |---|---|
 //! | absent | restores it |
 //! | incomplete | replaces it. No client has used it; the cluster refuses the replacement if it has become ready meanwhile |
-//! | ready, at the revision of the backup or later | keeps it |
-//! | ready, but at an earlier revision or without a replica that responds | keeps it, and counts it as missing |
+//! | ready, with the history of the backup | keeps it |
+//! | ready, but with another origin, at an earlier revision, or without a replica that responds | keeps it, and counts it as missing |
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -81,6 +81,10 @@ impl RestoreAllArgs {
                 }
                 Ok(Outcome::Existed) => existing += 1,
                 Err(error) => {
+                    // A cluster that does not respond may have all the others.
+                    client.keyspace(DEFAULT_KEYSPACE).await.inspect_err(|_| {
+                        eprintln!("Stopped at {}. Repeat this command later", entry.name);
+                    })?;
                     eprintln!("Missing {}: {error}", entry.name);
                     missing.push(entry.name.as_str());
                 }
@@ -124,6 +128,12 @@ impl RestoreAllArgs {
                 Ok(_) => return Ok(Outcome::Restored),
                 // Only the response may have been lost.
                 Err(_) if is_present(client, entry).await? => return Ok(Outcome::Restored),
+                Err(error) if error.to_string().contains("--reuse-name") => {
+                    return Err(Exit::failed(
+                        "a deleted keyspace had this name, and its certificates and ports would give access. If they \
+                         may, add --reuse-names",
+                    ));
+                }
                 Err(error) if attempts_left == 0 => return Err(error),
                 Err(_) => {}
             }
@@ -148,7 +158,8 @@ async fn convert(file: PathBuf, revision: i64, scratch: &Path) -> Result<mvcc::V
 ///
 /// # Errors
 /// If they can, but it does not have the data of the backup.
-async fn is_present(client: &Client, Entry { name, content, .. }: &Entry) -> Result<bool> {
+async fn is_present(client: &Client, entry: &Entry) -> Result<bool> {
+    let Entry { name, content, .. } = entry;
     let saved = match content {
         Content::Saved { revision } => *revision,
         Content::LeftOut { .. } => mvcc::Revision::FIRST.0,
@@ -159,6 +170,11 @@ async fn is_present(client: &Client, Entry { name, content, .. }: &Entry) -> Res
             Err(error) if is_not_found(&error) => return Ok(false),
             found => found?,
         };
+        if keyspace.is_ready && !entry.is_origin_of(&keyspace) {
+            return Err(Exit::failed(
+                "another keyspace has this name. To replace it by the backup, delete it and add --reuse-names",
+            ));
+        }
         if !keyspace.is_ready || keyspace.revision >= saved {
             return Ok(keyspace.is_ready);
         }
@@ -177,6 +193,6 @@ async fn is_present(client: &Client, Entry { name, content, .. }: &Entry) -> Res
         true => {
             format!("{problem}. Create the cluster with `quorate snapshot restore` from {name}.db")
         }
-        false => format!("{problem}. To replace it by the backup, delete it"),
+        false => format!("{problem}. To replace it by the backup, delete it and add --reuse-names"),
     }))
 }

@@ -76,42 +76,27 @@ pub(super) fn limits(flags: &Flags, warnings: &mut Vec<String>) -> Result<Limits
              bytes or seconds, not after a number of entries"
         ));
     }
-    let above_zero = |flag: &str, value: u64| {
-        if value == 0 { Err(format!("--{flag} must be greater than 0")) } else { Ok(value) }
-    };
-    let size = |flag: &str, value: u64| {
-        usize::try_from(above_zero(flag, value)?).map_err(|_| format!("--{flag} is too large"))
-    };
     let server = server::Config::default();
-    let etcd = &server.limits;
+    let (etcd, batch) =
+        (&server.limits, flags.compaction_batch_limit.filter(|&changes| changes > 0));
     Ok(Limits {
         snapshot_catchup_entries: catchup_entries(flags)?,
         keyspaces_max: flags.max_keyspaces.unwrap_or(etcd.keyspaces_max),
-        leases_max: size("max-leases", flags.max_leases.unwrap_or(etcd.leases_max as u64))?,
+        leases_max: size("max-leases", flags.max_leases)?.unwrap_or(etcd.leases_max),
         accounts_bytes_max: accounts_bytes(
             flags.max_user_bytes.unwrap_or(etcd.accounts_bytes_max),
         )?,
-        keyspace_watches_max: flags
-            .max_keyspace_watches
-            .map_or(Ok(server.keyspace_watches_max), |max| size("max-keyspace-watches", max))?,
-        keyspace_streams_max: flags
-            .max_keyspace_streams
-            .map_or(Ok(server.keyspace_streams_max), |max| size("max-keyspace-streams", max))?,
-        bcrypt_threads: flags
-            .bcrypt_threads
-            .map(|threads| size("bcrypt-threads", threads.into()))
-            .transpose()?
+        keyspace_watches_max: size("max-keyspace-watches", flags.max_keyspace_watches)?
+            .unwrap_or(server.keyspace_watches_max),
+        keyspace_streams_max: size("max-keyspace-streams", flags.max_keyspace_streams)?
+            .unwrap_or(server.keyspace_streams_max),
+        bcrypt_threads: size("bcrypt-threads", flags.bcrypt_threads.map(u64::from))?
             .and_then(NonZeroUsize::new),
-        pending_requests_max: flags
-            .max_pending_requests
-            .map(|max| size("max-pending-requests", max))
-            .transpose()?,
-        short_write_rows: flags
-            .short_write_rows
-            .map_or(Ok(etcd.rows_at_once), |rows| size("short-write-rows", rows))?,
-        short_write_bytes: flags
-            .short_write_bytes
-            .map_or(Ok(etcd.bytes_at_once), |bytes| size("short-write-bytes", bytes))?,
+        pending_requests_max: size("max-pending-requests", flags.max_pending_requests)?,
+        short_write_rows: size("short-write-rows", flags.short_write_rows)?
+            .unwrap_or(etcd.rows_at_once),
+        short_write_bytes: size("short-write-bytes", flags.short_write_bytes)?
+            .unwrap_or(etcd.bytes_at_once),
         memory: memory(flags)?,
         memory_wait_max: time_or_default(
             "client-memory-wait",
@@ -127,8 +112,8 @@ pub(super) fn limits(flags: &Flags, warnings: &mut Vec<String>) -> Result<Limits
             .quota_backend_bytes
             .and_then(|bytes| u64::try_from(bytes).ok())
             .filter(|bytes| *bytes > 0),
-        txn_ops_max: size("max-txn-ops", flags.max_txn_ops.unwrap_or(128))?,
-        request_bytes_max: size("max-request-bytes", request_bytes)?,
+        txn_ops_max: size("max-txn-ops", flags.max_txn_ops)?.unwrap_or(etcd.max_txn_ops),
+        request_bytes_max: size("max-request-bytes", Some(request_bytes))?.unwrap_or_default(),
         concurrent_streams_max: flags.max_concurrent_streams.unwrap_or(u32::MAX),
         ping_interval_min: time_or_default(
             "grpc-keepalive-min-time",
@@ -151,12 +136,16 @@ pub(super) fn limits(flags: &Flags, warnings: &mut Vec<String>) -> Result<Limits
             server.slow_request,
         )?,
         learners_max: flags.max_learners.unwrap_or(1) as usize,
-        compaction_batch: flags
-            .compaction_batch_limit
-            .filter(|&changes| changes > 0)
-            .map(|changes| size("compaction-batch-limit", changes))
-            .transpose()?,
+        compaction_batch: size("compaction-batch-limit", batch)?,
     })
+}
+
+/// Checks a number that must not be 0, if it is given.
+fn size(flag: &str, value: Option<u64>) -> Result<Option<usize>, String> {
+    match value.map(usize::try_from).transpose() {
+        Ok(Some(0)) => Err(format!("--{flag} must be greater than 0")),
+        result => result.map_err(|_| format!("--{flag} is too large")),
+    }
 }
 
 /// The deletion of a role rewrites all its users in one log entry.

@@ -1,5 +1,6 @@
 //! Limits the cost of password hashes. A hash contains its own cost, and with the highest one a login takes days.
 
+use bytes::Bytes;
 use mvcc::View;
 
 use super::decode;
@@ -19,14 +20,18 @@ pub fn check_password_cost(hash: &[u8], cost_max: u32) -> Result<(), Error> {
     }
 }
 
-/// Checks the hashes of all users of a state that was imported.
+/// The name of a user of an imported state whose hash has a higher cost, if there is one.
 ///
 /// # Errors
-/// [`Error::PasswordCostTooHigh`], or if the state cannot be read.
-pub fn check_password_costs(view: &View, cost_max: u32) -> Result<(), Error> {
-    Draft::new(view, None)
-        .meta_rows(meta::USERS)?
-        .try_for_each(|row| check_password_cost(&decode::<UserRow>(row?.1)?.password, cost_max))
+/// If the state cannot be read.
+pub fn user_with_costly_password(view: &View, cost_max: u32) -> Result<Option<Bytes>, Error> {
+    for row in Draft::new(view, None).meta_rows(meta::USERS)? {
+        let user: UserRow = decode(row?.1)?;
+        if check_password_cost(&user.password, cost_max).is_err() {
+            return Ok(Some(user.name));
+        }
+    }
+    Ok(None)
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ use prost::Message;
 use proto::authpb;
 
 pub(crate) use admin::evaluate;
-pub use cost::{check_password_cost, check_password_costs};
+pub use cost::{check_password_cost, user_with_costly_password};
 pub use permissions::{Need, Permissions};
 
 use crate::error::Error;

@@ -121,6 +121,7 @@ impl<'a> Search<'a> {
             check_signature(below[at - 1], issuer)?;
             check_itself(issuer, self.usage, self.now)
                 .and_then(|()| check_authority(issuer, below, at == path.len() - 1))
+                .and_then(|()| check_keyspaces(issuer, path[0]))
                 .map_err(|reason| Refusal {
                     certificate: format!(
                         "{} was issued under the certificate {issuer}, which",
@@ -177,18 +178,20 @@ fn check_itself(certificate: &Certificate, usage: Usage, now: SystemTime) -> Res
     }
 }
 
+/// Whether `issuer` may issue a certificate for the keyspaces of `own`. Otherwise a tenant whose own certificate has `CA:TRUE`
+/// could issue one for all keyspaces.
+fn check_keyspaces(issuer: &Certificate, own: &Certificate) -> Result<(), Reason> {
+    let (allowed, claimed) = (BTreeSet::from_iter(issuer.keyspaces()), own.keyspaces());
+    let is_within = !claimed.is_empty() && claimed.iter().all(|name| allowed.contains(name));
+    if allowed.is_empty() || is_within { Ok(()) } else { Err(Reason::OtherKeyspaces) }
+}
+
 /// Whether `issuer` may stand above these certificates.
 fn check_authority(
     issuer: &Certificate,
     below: &[&Certificate],
     is_trusted: bool,
 ) -> Result<(), Reason> {
-    // Otherwise a tenant whose own certificate has `CA:TRUE` could issue one for all keyspaces.
-    let (allowed, claimed) = (BTreeSet::from_iter(issuer.keyspaces()), below[0].keyspaces());
-    let is_within = !claimed.is_empty() && claimed.iter().all(|name| allowed.contains(name));
-    if !allowed.is_empty() && !is_within {
-        return Err(Reason::OtherKeyspaces);
-    }
     let Some(extensions) = &issuer.extensions else {
         // Version 1 cannot say whether it is an authority. Old authorities have signed themselves, and their clients have not.
         let is_root = is_trusted && issuer.subject == issuer.issuer;

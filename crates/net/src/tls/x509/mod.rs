@@ -139,9 +139,13 @@ impl Certificate {
     /// certificate is not restricted.
     #[must_use]
     pub fn keyspaces(&self) -> Vec<String> {
-        let lists =
-            self.subject.values(UNIT).filter_map(|unit| unit.strip_prefix(KEYSPACES_PREFIX));
-        lists.flat_map(|list| list.split(',')).map(|name| name.trim().to_owned()).collect()
+        // A likely slip must not leave the certificate valid everywhere.
+        let is_prefix = |label: &str| {
+            ["keyspace", "keyspaces"].iter().any(|one| label.trim().eq_ignore_ascii_case(one))
+        };
+        let units = self.subject.values(UNIT).filter_map(|unit| unit.split_once([':', '=']));
+        let lists = units.filter(|(label, _)| is_prefix(label));
+        lists.flat_map(|(_, list)| list.split(',')).map(|name| name.trim().to_owned()).collect()
     }
 
     /// Whether the certificate names this host name or IP address. The common name does not count.
