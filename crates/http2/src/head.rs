@@ -42,6 +42,15 @@ impl Head {
         self.known_headers.get(index)?.as_ref()
     }
 
+    /// The size of the method, the path and the headers, in bytes. A few compressed bytes can stand for many.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let method = if let Method::Other(name) = &self.method { name.len() } else { 0 };
+        let known = self.known_headers.iter().chain([&self.authority]).flatten().map(Bytes::len);
+        let others = self.other_headers.iter().map(|(name, value)| name.len() + value.len());
+        method + self.path.len() + known.chain(others).sum::<usize>()
+    }
+
     /// The first value of a header that is not in [`Config::known_headers`](crate::Config::known_headers).
     #[must_use]
     pub fn other_header(&self, name: &[u8]) -> Option<&Bytes> {

@@ -32,7 +32,7 @@ impl Output {
 
     /// The approximate memory of the buffers, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.pieces_len + self.tail.capacity()
+        self.pieces_len + self.pieces.capacity() * size_of::<Bytes>() + self.tail.capacity()
     }
 
     /// The current buffer, to append a frame.

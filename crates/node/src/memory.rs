@@ -25,6 +25,8 @@ pub struct Memory {
     pub log_cache_bytes: usize,
     /// The memory that the frontend may use for its clients.
     pub client_bytes: usize,
+    /// The memory that the process may use.
+    pub total_bytes: usize,
 }
 
 impl Memory {
@@ -42,7 +44,14 @@ impl Memory {
             memtable_bytes_max: bytes / 4,
             log_cache_bytes: MIB,
             client_bytes: bytes / 4,
+            total_bytes: bytes,
         }
+    }
+
+    /// The memory of the process from which it is about to run out. With little memory, the parts of a fixed size count, too.
+    #[must_use]
+    pub fn critical_bytes(&self) -> usize {
+        (self.total_bytes / 8 * 7).max(self.client_bytes.saturating_add(512 * MIB))
     }
 
     /// The sizes for the memory of this machine, or for the limit of the process's cgroup if that is lower. Assumes 2 GiB

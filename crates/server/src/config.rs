@@ -43,6 +43,8 @@ pub struct Config {
     pub audit: Option<Arc<dyn AuditLog>>,
     /// The memory for all connections with their calls, watches, half-received requests and unread responses, in bytes.
     pub client_memory_bytes: usize,
+    /// While the process has allocated more than this, the keyspace whose clients hold the most loses connections. Only on Linux.
+    pub process_bytes_max: u64,
     /// The maximum number of watches of one keyspace.
     pub keyspace_watches_max: usize,
     /// The maximum number of streams of one keyspace, including calls that wait for a lock or an election.
@@ -124,6 +126,7 @@ impl Default for Config {
             auth: AuthConfig::default(),
             audit: None,
             client_memory_bytes: 1 << 30,
+            process_bytes_max: u64::MAX,
             keyspace_watches_max: 1_000_000,
             keyspace_streams_max: 250_000,
             memory_wait_max: Duration::from_secs(30),

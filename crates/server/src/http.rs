@@ -63,7 +63,7 @@ impl Check {
     }
 
     /// Returns the problem if the check fails.
-    async fn run<B: Backend>(self, keyspace: &Keyspace<B>) -> Result<(), String> {
+    async fn run<B: Backend>(self, keyspace: &Rc<Keyspace<B>>) -> Result<(), String> {
         match self {
             Check::DataCorruption => {
                 let alarms = maintenance::alarms(keyspace).map_err(|error| error.to_string())?;
@@ -87,11 +87,11 @@ impl Check {
 }
 
 /// Reads a key. It does not need to exist.
-async fn read_one<B: Backend>(keyspace: &Keyspace<B>, serializable: bool) -> Result<(), Error> {
+async fn read_one<B: Backend>(keyspace: &Rc<Keyspace<B>>, serializable: bool) -> Result<(), Error> {
     let view = if serializable {
         keyspace.backend.view()
     } else {
-        keyspace.backend.linearizable_view().await?
+        crate::read_index::confirmed_view(keyspace).await?
     };
     let range = pb::RangeRequest { key: Bytes::from_static(b"health"), ..Default::default() };
     match etcd::read(&view, &EtcdRequest::Range(range), &keyspace.config.limits)? {
@@ -335,7 +335,7 @@ async fn require<B: Backend>(
 }
 
 /// `/health`: whether the member can serve requests.
-async fn health<B: Backend>(keyspace: &Keyspace<B>, query: &Query<'_>) -> Response<Bytes> {
+async fn health<B: Backend>(keyspace: &Rc<Keyspace<B>>, query: &Query<'_>) -> Response<Bytes> {
     let reason = match unhealthy(keyspace, query).await {
         None => {
             keyspace.metrics.health_success.inc();
@@ -350,7 +350,7 @@ async fn health<B: Backend>(keyspace: &Keyspace<B>, query: &Query<'_>) -> Respon
 }
 
 /// Returns the reason if the member is not healthy.
-async fn unhealthy<B: Backend>(keyspace: &Keyspace<B>, query: &Query<'_>) -> Option<String> {
+async fn unhealthy<B: Backend>(keyspace: &Rc<Keyspace<B>>, query: &Query<'_>) -> Option<String> {
     let alarms = match maintenance::alarms(keyspace) {
         Ok(alarms) => alarms,
         Err(error) => return Some(format!("RANGE ERROR:{error}")),
@@ -371,7 +371,7 @@ async fn unhealthy<B: Backend>(keyspace: &Keyspace<B>, query: &Query<'_>) -> Opt
 
 /// `/livez` and `/readyz`. The path can also contain the name of a single check.
 async fn probe_page<B: Backend>(
-    keyspace: &Keyspace<B>,
+    keyspace: &Rc<Keyspace<B>>,
     kind: &'static str,
     checks: &[Check],
     name: Option<&str>,
@@ -411,7 +411,7 @@ async fn probe_page<B: Backend>(
     response
 }
 
-fn version<B: Backend>(keyspace: &Keyspace<B>) -> Response<Bytes> {
+fn version<B: Backend>(keyspace: &Rc<Keyspace<B>>) -> Response<Bytes> {
     let status = keyspace.backend.status();
     let text = |version: Option<String>, none: &str| version.unwrap_or_else(|| none.to_owned());
     let versions = serde_json::json!({
@@ -424,7 +424,7 @@ fn version<B: Backend>(keyspace: &Keyspace<B>) -> Response<Bytes> {
     page(JSON, versions.to_string())
 }
 
-fn metrics<B: Backend>(keyspace: &Keyspace<B>) -> Response<Bytes> {
+fn metrics<B: Backend>(keyspace: &Rc<Keyspace<B>>) -> Response<Bytes> {
     let view = keyspace.backend.view();
     let check = etcd::Check::of(&view).unwrap_or_default();
     let alarms = maintenance::alarms(keyspace).unwrap_or_default();
@@ -442,7 +442,7 @@ fn metrics<B: Backend>(keyspace: &Keyspace<B>) -> Response<Bytes> {
 }
 
 /// `/debug/vars`: a part of the variables that etcd, like other Go programs, publishes there.
-fn variables<B: Backend>(keyspace: &Keyspace<B>) -> Response<Bytes> {
+fn variables<B: Backend>(keyspace: &Rc<Keyspace<B>>) -> Response<Bytes> {
     let (raft_status, status) = (keyspace.backend.raft_status(), keyspace.backend.status());
     let leads = raft_status.leader == Some(raft_status.member_id);
     let arguments: Vec<String> = std::env::args().collect();

@@ -37,10 +37,18 @@ fn cpu_and_memory() -> Option<(f64, u64)> {
     // The second field is the name of the program in parentheses, which may itself contain spaces and parentheses.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_ascii_whitespace().collect();
     let ticks: u32 = fields.get(11)?.parse::<u32>().ok()? + fields.get(12)?.parse::<u32>().ok()?;
+    Some((f64::from(ticks) / 100.0, status_bytes("VmRSS:")?))
+}
+
+/// The resident memory that the process has allocated, without the pages of files.
+pub(crate) fn allocated_bytes() -> u64 {
+    status_bytes("RssAnon:").unwrap_or(0)
+}
+
+fn status_bytes(name: &str) -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find(|line| line.starts_with("VmRSS:"))?;
-    let kib: u64 = line.split_ascii_whitespace().nth(1)?.parse().ok()?;
-    Some((f64::from(ticks) / 100.0, kib * 1024))
+    let line = status.lines().find(|line| line.starts_with(name))?;
+    Some(line.split_ascii_whitespace().nth(1)?.parse::<u64>().ok()? * 1024)
 }
 
 #[cfg(all(test, target_os = "linux"))]

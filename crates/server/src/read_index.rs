@@ -53,6 +53,11 @@ pub(crate) struct ReadIndexBatch {
 pub(crate) async fn linearizable_view<B: Backend>(
     keyspace: &Rc<Keyspace<B>>,
 ) -> Result<View, Status> {
+    Ok(confirmed_view(keyspace).await?)
+}
+
+/// Like [`linearizable_view`], with the error of the member.
+pub(crate) async fn confirmed_view<B: Backend>(keyspace: &Rc<Keyspace<B>>) -> Result<View, Error> {
     join_batch(keyspace).await.unwrap_or(Err(Error::Stopped))?;
     Ok(keyspace.backend.view())
 }

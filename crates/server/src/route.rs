@@ -56,7 +56,7 @@ pub(crate) struct Context<B: Backend> {
     token: Option<Box<[u8]>>,
     /// The record for the audit log, if the call is administrative.
     audit: RefCell<Option<Box<AuditRecord>>>,
-    /// The memory of the token and of the only request message.
+    /// The memory of the only request message.
     charge: RefCell<Charge>,
     /// When the call has begun, or has passed the rate limit. That wait says nothing about the health of the member.
     pub(crate) began: Cell<Instant>,
@@ -127,8 +127,7 @@ fn begin<B: Backend>(
     let domain = frontend.config.keyspace_domain.as_deref().filter(|_| !is_forwarded);
     let selected = client.selector.select(domain, authority, metadata::keyspace(head));
     let metadata = selected.as_ref().map_err(Status::clone).and_then(|_| Metadata::read(head));
-    let (token, mut charge) = (metadata::token(head), client.account.charge(0));
-    charge.set(token.as_ref().map_or(0, |token| token.len()));
+    let (token, charge) = (metadata::token(head), client.account.charge(0));
     let staleness_max = metadata.as_ref().ok().and_then(|metadata| metadata.staleness_max);
     let by_address = match is_forwarded {
         true => authority != Some(forward::NO_ADDRESS.as_bytes()),
@@ -185,6 +184,7 @@ async fn serve_plain<B: Backend>(
     let reading = async move {
         while let Some(part) = body.chunk().await {
             body.consumed(part.as_ref().map_or(0, Bytes::len));
+            let part = part.map(|part| connection.client.account.hold(part));
             if parts.send(part).await.is_err() {
                 break;
             }
@@ -426,8 +426,10 @@ impl<B: Backend> Context<B> {
         if let Some(status) = failed
             && matches!(status.code, Code::Internal | Code::DataLoss)
         {
+            // The message may repeat what the client has sent.
+            let error: String = status.message.chars().take(1000).collect();
             let (path, peer) = (self.call.path(), self.peer());
-            tracing::warn!(path, %peer, code = ?status.code, error = %status.message, "call failed");
+            tracing::warn!(path, %peer, code = ?status.code, error, "call failed");
         }
         // Only the node with the replica knows whether a call has waited for a rate limit.
         let may_wait = self.call.may_wait() || self.remote.is_some();
@@ -468,7 +470,7 @@ impl<B: Backend> Context<B> {
 
     /// Sets the memory of the request for which the call has no reservation.
     pub(crate) fn charge_request(&self, bytes: usize) {
-        self.charge.borrow_mut().set(bytes + self.token.as_ref().map_or(0, |token| token.len()));
+        self.charge.borrow_mut().set(bytes);
     }
 
     /// Reads the next message of a stream.

@@ -37,6 +37,9 @@ const ADMINISTRATION_THREADS: usize = 8;
 /// The time over which the server measures how fast a client reads.
 const READ_RATE_INTERVAL_S: u64 = 2;
 
+/// How often the server looks at the real memory of its process.
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Why the server could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -251,6 +254,7 @@ impl Acceptor {
                 Arc::clone(&shared.certificates).follow(shared.tls.clone(), member),
             );
             let frontends = Frontends { all: frontends, budget: Arc::clone(&shared.budget) };
+            tokio::task::spawn_local(guard_memory(shared.clone()));
             tokio::task::spawn_local(close_slow_clients(shared));
             if let Some(forwarded) = forwarded {
                 tokio::task::spawn_local(accept_forwarded(forwarded, frontends.clone()));
@@ -262,6 +266,16 @@ impl Acceptor {
                 let _ = task.await;
             }
         })
+    }
+}
+
+/// Regularly compares the real memory of the process with its limit, in case clients hold more than the budget counts.
+async fn guard_memory(Shared { budget, config, .. }: Shared) {
+    loop {
+        tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
+        if budget.is_in_use() && crate::process::allocated_bytes() > config.process_bytes_max {
+            budget.halve_largest();
+        }
     }
 }
 

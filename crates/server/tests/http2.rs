@@ -206,3 +206,22 @@ async fn canceled_calls_end() {
         tokio::task::yield_now().await;
     }
 }
+
+#[tokio::test]
+#[cfg(target_os = "linux")]
+async fn a_process_with_too_much_memory_closes_connections_within_its_budget() {
+    let config = Config {
+        listen_client_urls: vec!["http://127.0.0.1:0".parse().unwrap()],
+        client_memory_bytes: 16 << 20,
+        process_bytes_max: 0,
+        header_timeout: 100 * PATIENCE,
+        ..Config::default()
+    };
+    let server = Server::start(config, Memory::new()).unwrap();
+    let mut sockets = Vec::new();
+    for _ in 0..20 {
+        sockets.push(TcpStream::connect(server.client_addresses()[0]).await.unwrap());
+    }
+    let read = tokio::time::timeout(10 * PATIENCE, sockets[0].read(&mut [0])).await.unwrap();
+    assert_eq!(read.unwrap_or(0), 0);
+}

@@ -87,14 +87,14 @@ fn at_night_many_random_plans() {
     check(seeds(30, 250).and_then(run));
 }
 
-/// More than a node has memory.
+/// A key counts three times for the quota, and more often with zeros or a lease.
 #[test]
 #[ignore = "takes minutes: cargo xtask night"]
 fn at_night_a_whole_quota_is_deleted() {
-    let zeros = Data { keys: 450, has_zeros: true, leases: Leases::One, ..LONG_KEYS };
+    let zeros = Data { keys: 200, has_zeros: true, leases: Leases::One, ..LONG_KEYS };
     let short = Data { keys: 3_000_000, key_bytes: 100, leases: Leases::Many, ..LONG_KEYS };
     let all = Call::DeleteAll { prev_kv: false };
-    let plans = [(Data { keys: 700, ..LONG_KEYS }, all), (zeros, Call::Revoke), (short, all)];
+    let plans = [(Data { keys: 450, ..LONG_KEYS }, all), (zeros, Call::Revoke), (short, all)];
     check(run(plans.map(|(data, call)| {
         let watches = Watches { count: 2, fragment: true, are_read: true, ..Watches::default() };
         // The puts fill the memtables while the checkpoint of the deletion runs.

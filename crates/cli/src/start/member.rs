@@ -353,6 +353,7 @@ fn server_config(config: &StartConfig) -> Result<server::Config> {
         metrics_on_client_urls: config.metrics_on_client_urls,
         public_version: config.public_version,
         client_memory_bytes: config.limits.memory.client_bytes,
+        process_bytes_max: config.limits.memory.critical_bytes() as u64,
         keyspace_watches_max: config.limits.keyspace_watches_max,
         keyspace_streams_max: config.limits.keyspace_streams_max,
         memory_wait_max: config.limits.memory_wait_max,

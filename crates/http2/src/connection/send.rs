@@ -6,7 +6,7 @@
 
 use bytes::{Buf as _, Bytes};
 
-use super::streams::{End, Stream};
+use super::streams::{End, QUEUE_LEN_KEPT, Stream};
 use super::{Connection, Phase, StreamId};
 use crate::error::Code;
 use crate::frame;
@@ -305,6 +305,8 @@ impl Connection {
             }
             (kind, flags) = (frame::CONTINUATION, 0);
         }
+        block.clear();
+        block.shrink_to(1024);
         self.scratch = block;
         self.pings.note_sent();
     }
@@ -341,5 +343,8 @@ fn next_part(stream: &mut Stream, frame_bytes_max: usize, connection_window: i64
         first.split_to(max)
     };
     stream.queued_bytes -= part.len();
+    if stream.queue.capacity() > 4 * stream.queue.len().max(QUEUE_LEN_KEPT) {
+        stream.queue.shrink_to(2 * stream.queue.len());
+    }
     part
 }

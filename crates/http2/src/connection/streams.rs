@@ -14,6 +14,9 @@ use super::{Fields, StreamId, Tag};
 /// protocol violation.
 const CLOSED_LEN: usize = 1024;
 
+/// The number of entries for which an empty queue keeps memory. Nothing counts that memory.
+pub(super) const QUEUE_LEN_KEPT: usize = 4;
+
 /// A stream, from the head of its request until it is removed.
 #[derive(Debug, Default)]
 pub(super) struct Stream {
@@ -115,6 +118,7 @@ impl Streams {
         let removed = Removed { unreleased: stream.unreleased, queued_bytes: stream.queued_bytes };
         let mut queue = std::mem::take(&mut stream.queue);
         queue.clear();
+        queue.shrink_to(QUEUE_LEN_KEPT);
         *stream = Stream { queue, is_scheduled, ..Stream::default() };
         if !is_scheduled {
             self.free.push(slot);

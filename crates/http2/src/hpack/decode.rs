@@ -59,6 +59,9 @@ impl Field<'_> {
     }
 }
 
+/// The size of the buffer that an idle connection keeps.
+const SCRATCH_BYTES_KEPT: usize = 1024;
+
 /// Decodes the header blocks of one connection. The caller must pass all blocks, in their order.
 #[derive(Debug)]
 pub(crate) struct Decoder {
@@ -181,7 +184,10 @@ impl Decoder {
         }
         self.scratch.clear();
         huffman::decode(text, &mut self.scratch).map_err(|huffman::Malformed| Malformed)?;
-        Ok(Bytes::copy_from_slice(&self.scratch))
+        let decoded = Bytes::copy_from_slice(&self.scratch);
+        self.scratch.clear();
+        self.scratch.shrink_to(SCRATCH_BYTES_KEPT);
+        Ok(decoded)
     }
 }
 

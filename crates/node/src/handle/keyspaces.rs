@@ -301,9 +301,10 @@ impl Handle {
     /// # Errors
     /// If the member has stopped, or cannot read a state.
     pub async fn describe(&self, ranges: Vec<RangeId>) -> Result<Vec<RangeReport>, Error> {
-        let _permit = self.shared.in_flight.acquire().ok_or(Error::TooManyRequests)?;
+        let permits = self.shared.in_flight.acquire_shared(&self.served.in_flight, 1);
+        let permits = permits.ok_or(Error::TooManyRequests)?;
         let (sender, reports) = oneshot::channel();
-        self.inbox.send(Event::Describe(ranges, sender));
+        self.inbox.send(Event::Describe(ranges, sender, permits));
         reports.await.unwrap_or(Err(Error::Stopped))
     }
 }

@@ -185,7 +185,7 @@ impl CoreThread {
                 self.inbox.took(bytes.len());
                 Input::Frame(from, bytes)
             }
-            Event::Describe(ranges, reply) => {
+            Event::Describe(ranges, reply, _permits) => {
                 let _ = reply.send(ranges.into_iter().map(|range| self.describe(range)).collect());
                 return Ok(None);
             }

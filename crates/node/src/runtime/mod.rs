@@ -83,7 +83,7 @@ pub(crate) enum Event {
     /// A frame of a peer, and its time of arrival.
     Frame(NodeId, Bytes, Duration),
     /// A request for reports on replicas.
-    Describe(Vec<RangeId>, oneshot::Sender<Result<Vec<RangeReport>, Error>>),
+    Describe(Vec<RangeId>, oneshot::Sender<Result<Vec<RangeReport>, Error>>, [Permit; 2]),
     /// A request for the ranges that this member leads.
     RangesLed(oneshot::Sender<Vec<RangeId>>),
     Fatal(String),

@@ -18,7 +18,9 @@
 //!
 //! # Caveats
 //!
-//! - Charges are estimates. An event counts for each stream that has to send it, although the streams share its memory.
+//! - Charges are estimates, and a client may find memory that nothing counts. So rule 2 also applies while the whole process
+//!   has too much memory ([`Budget::halve_largest`]).
+//! - An event counts for each stream that has to send it, although the streams share its memory.
 //! - The size of a write's response is estimated from the state of this member, which lacks the writes in flight.
 //! - The buffers of sockets in the kernel do not count.
 
@@ -51,6 +53,9 @@ const CLOSED: u64 = 1 << 63;
 
 /// [`Charge::set`] ignores differences below this, so that most calls write to no shared memory.
 const CHARGE_STEP_BYTES: usize = 1024;
+
+/// A keyspace with less than this fraction of the budget loses no connection while the budget has space.
+const INNOCENT_FRACTION: i64 = 128;
 
 /// The memory of a queued message in addition to its content.
 const MESSAGE_BYTES: usize = 160;
@@ -177,8 +182,8 @@ impl Budget {
         self.limit_bytes - self.limit_bytes / 16
     }
 
-    /// Closes connections by rule 2, until enough memory is free.
-    fn make_space(&self) {
+    /// The open connections, in the order in which rule 2 closes them for memory.
+    fn largest_first(&self) -> impl Iterator<Item = Arc<Account>> {
         let accounts = self.all_accounts();
         let newest = accounts.last().map_or(0, |account| account.id);
         let open = accounts.iter().enumerate().filter(|(_, account)| !account.is_closed());
@@ -188,9 +193,36 @@ impl Budget {
             let age = if owner.tenant == STRANGERS { newest - account.id + 1 } else { 1 };
             (owner, Holder { rank: amount.saturating_mul(age), index, amount })
         });
-        let largest: Largest = holders.collect();
-        for index in largest.take_while(|_| self.used.get() > self.comfortable_bytes()) {
-            accounts[index].close_for_memory("its keyspace and its address hold the most memory");
+        holders.collect::<Largest>().map(move |index| Arc::clone(&accounts[index]))
+    }
+
+    /// Closes connections by rule 2, until enough memory is free.
+    fn make_space(&self) {
+        let is_full = |_: &Arc<Account>| self.used.get() > self.comfortable_bytes();
+        for account in self.largest_first().take_while(is_full) {
+            account.close_for_memory("its keyspace and its address hold the most memory");
+        }
+    }
+
+    /// Whether clients hold so much that they can be the reason for a lack of memory.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.used.get() > self.limit_bytes / INNOCENT_FRACTION
+    }
+
+    /// Closes connections of the largest keyspace until it holds half as much, unless it holds little.
+    pub(crate) fn halve_largest(&self) {
+        let mut all = self.largest_first().peekable();
+        let Some(tenant) = all.peek().map(|first| first.owner().tenant) else { return };
+        let own: Vec<_> = all.filter(|account| account.owner().tenant == tenant).collect();
+        let bytes: i64 = own.iter().map(|account| signed(account.open_bytes())).sum();
+        let mut left = if bytes > self.limit_bytes / INNOCENT_FRACTION { bytes / 2 } else { 0 };
+        for account in own {
+            if left > 0 {
+                left -= signed(account.open_bytes());
+                account.close_for_memory(
+                    "the node has almost all of --memory-bytes, and this keyspace holds the most",
+                );
+            }
         }
     }
 
@@ -375,6 +407,18 @@ mod tests {
         budget.free_descriptors(2);
         budget.free_descriptors(2);
         assert_eq!(all.map(|one| one.is_closed()), [false, false, true, true, false, false]);
+    }
+
+    #[test]
+    fn only_a_large_keyspace_is_halved() {
+        let budget = budget(128 * MIB);
+        let modest = client(&budget, "modest", 0).charge(MIB);
+        let greedy = [(); 8].map(|()| client(&budget, "greedy", 0).charge(MIB));
+        let open = [(); 5].map(|()| {
+            budget.halve_largest();
+            greedy.iter().filter(|charge| !charge.is_closed()).count()
+        });
+        assert_eq!((open, modest.is_closed()), ([4, 2, 1, 1, 1], false));
     }
 
     #[test]

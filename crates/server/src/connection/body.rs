@@ -119,6 +119,11 @@ impl Source for RequestBody {
             RequestBody::Streaming(body) => {
                 let part = poll_fn(|_| {
                     let mut parts = body.parts.borrow_mut();
+                    // The charge covers only the entries that are in use.
+                    let len = parts.waiting.len();
+                    if parts.waiting.capacity() > 4 * len.max(4) {
+                        parts.waiting.shrink_to(2 * len);
+                    }
                     match parts.waiting.pop_front() {
                         Some(part) => Poll::Ready(Some(part)),
                         None if parts.ended => Poll::Ready(None),

@@ -71,6 +71,8 @@ impl Wake for SlotWaker {
 struct Slot {
     call: Option<Running>,
     stream: Option<StreamId>,
+    /// The size of the call's headers, of which it may keep copies.
+    head_bytes: usize,
     slot_waker: Arc<SlotWaker>,
     waker: Waker,
 }
@@ -80,6 +82,8 @@ struct Slot {
 pub(super) struct Calls {
     slots: Vec<Slot>,
     free: Vec<u32>,
+    /// The sum over the slots.
+    head_bytes: usize,
     shared: Arc<Shared>,
     /// An empty list, to reuse its memory.
     spare: Vec<u32>,
@@ -88,21 +92,24 @@ pub(super) struct Calls {
 impl Calls {
     /// The approximate memory of the calls and their slots, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
-        self.slots.len() * SLOT_BYTES + (self.slots.len() - self.free.len()) * CALL_BYTES
+        let running = self.slots.len() - self.free.len();
+        self.slots.len() * SLOT_BYTES + running * CALL_BYTES + self.head_bytes
     }
 
-    /// Reserves a slot for a call on `stream`.
-    pub(super) fn reserve(&mut self, stream: StreamId) -> Tag {
+    /// Reserves a slot for a call on `stream`, whose headers have this size.
+    pub(super) fn reserve(&mut self, stream: StreamId, head_bytes: usize) -> Tag {
         let slot = self.free.pop().unwrap_or_else(|| {
             let slot = u32::try_from(self.slots.len()).unwrap_or(u32::MAX);
             let shared = Arc::clone(&self.shared);
             let slot_waker =
                 Arc::new(SlotWaker { shared, slot, is_queued: AtomicBool::new(false) });
             let waker = Waker::from(Arc::clone(&slot_waker));
-            self.slots.push(Slot { call: None, stream: None, slot_waker, waker });
+            self.slots.push(Slot { call: None, stream: None, head_bytes: 0, slot_waker, waker });
             slot
         });
         self.slots[slot as usize].stream = Some(stream);
+        self.slots[slot as usize].head_bytes = head_bytes;
+        self.head_bytes += head_bytes;
         Tag(slot)
     }
 
@@ -116,6 +123,7 @@ impl Calls {
         );
         if call.as_mut().poll(&mut Context::from_waker(&slot.waker)).is_ready() {
             slot.stream = None;
+            self.head_bytes -= slot.head_bytes;
             self.free.push(tag.0);
             return true;
         }
@@ -128,6 +136,7 @@ impl Calls {
         let slot = &mut self.slots[tag.0 as usize];
         slot.stream = None;
         if slot.call.take().is_some() {
+            self.head_bytes -= slot.head_bytes;
             self.free.push(tag.0);
         }
     }
@@ -174,6 +183,7 @@ impl Calls {
             let Some(call) = &mut slot.call else { continue };
             if call.as_mut().poll(&mut Context::from_waker(&slot.waker)).is_ready() {
                 slot.call = None;
+                self.head_bytes -= slot.head_bytes;
                 self.free.push(number);
                 if let Some(stream) = slot.stream.take() {
                     done(stream, Tag(number));
@@ -211,7 +221,7 @@ mod tests {
         let polled = Rc::new(Cell::new(0));
         let mut tags = Vec::new();
         for number in 0..5 {
-            let tag = calls.reserve(StreamId(2 * number + 1));
+            let tag = calls.reserve(StreamId(2 * number + 1), 100);
             let (polled, mut left) = (Rc::clone(&polled), 2);
             let call = poll_fn(move |_| {
                 polled.set(polled.get() + 1);
@@ -234,8 +244,9 @@ mod tests {
         assert_eq!((polled.get(), done), (7, vec![StreamId(3), StreamId(5)]));
         assert!(!calls.has_woken(&connection));
         // Slots are reused.
-        let again = calls.reserve(StreamId(101));
+        let again = calls.reserve(StreamId(101), 7);
         assert!(tags[1..4].contains(&again));
         assert!(calls.start(again, Box::pin(async {})));
+        assert_eq!(calls.head_bytes, 200);
     }
 }

@@ -270,7 +270,7 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
 
     /// Starts a call.
     fn start(&mut self, stream: StreamId, head: &Head, body: RequestBody) {
-        let tag = self.calls.reserve(stream);
+        let tag = self.calls.reserve(stream, head.bytes());
         if let RequestBody::Streaming(body) = &body {
             let slot = tag.0 as usize;
             if self.bodies.len() <= slot {

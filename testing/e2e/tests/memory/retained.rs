@@ -144,3 +144,30 @@ fn a_waiting_lock_does_not_keep_the_value_of_its_key() {
         ensure_peak_below(&cluster, PEAK_MIB + 100)
     });
 }
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn idle_streams_keep_neither_long_headers_nor_long_queues() {
+    check(async {
+        let (cluster, _) = with_hard_limit()?;
+        let port = cluster.servers[0].settings.client_port;
+        let request = [prefix(4_200), padded(&(), 4_196)].concat();
+        let in_single_bytes = |stream| {
+            let parts = request.iter().flat_map(|byte| frame(DATA, 0, stream, &[*byte]));
+            [headers(stream, watch::WATCH), parts.collect()].concat()
+        };
+        // A literal with the name `client-api-version`, and a value of 127 + 112 + 116 * 128 bytes (RFC 7541 §5.1).
+        let field =
+            [&[0, 18][..], b"client-api-version", &[127, 240, 116], &[b'3'; 15_087]].concat();
+        let with_long_header = |stream| {
+            let block = [&headers(stream, watch::WATCH)[9..], &field].concat();
+            frame(HEADERS, END_HEADERS, stream, &block)
+        };
+        let streams = |count| (1..).step_by(2).take(count);
+        let bytes: Vec<u8> = streams(4_000).flat_map(in_single_bytes).collect();
+        let _queues = attack(port, 1, &bytes, true).await?;
+        let bytes: Vec<u8> = streams(1_000).flat_map(with_long_header).collect();
+        let _headers = attack(port, 30, &bytes, true).await?;
+        ensure_peak_below(&cluster, PEAK_MIB)
+    });
+}

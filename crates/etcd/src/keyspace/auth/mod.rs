@@ -97,11 +97,13 @@ pub fn login(view: &View, name: &str) -> Result<Login, Error> {
     if !enabled {
         return Err(Error::AuthNotEnabled);
     }
+    // A login may wait for long, so it must not keep the row of its user. A hash has 60 bytes, and a longer one is malformed.
+    let copy = |hash: Bytes| Bytes::copy_from_slice(&hash[..hash.len().min(128)]);
     match user(&state, name)? {
         Some(user) if !user.has_password() => Err(Error::NoPasswordUser),
-        Some(user) => Ok(Login { hash: user.password, is_known: true, revision }),
+        Some(user) => Ok(Login { hash: copy(user.password), is_known: true, revision }),
         None => {
-            let hash = user(&state, ROOT)?.map(|root| root.password).unwrap_or_default();
+            let hash = user(&state, ROOT)?.map(|root| copy(root.password)).unwrap_or_default();
             Ok(Login { hash, is_known: false, revision })
         }
     }
