@@ -149,9 +149,6 @@ pub(crate) fn write_founding_rows<E: Engine>(
 /// The position at which the log of a deleted keyspace begins. No other log ever reaches it.
 pub(crate) const TOMBSTONE: LogPosition = LogPosition::new(1 << 61, 1 << 61);
 
-/// Earlier versions described the ranges of `--experimental-ranges` in this partition.
-const EXPERIMENTAL_PARTITION: u64 = 0;
-
 /// What a member finds on its disks for the range of a keyspace.
 #[derive(Clone, Debug)]
 pub enum Recovered {
@@ -174,12 +171,6 @@ pub fn recover_keyspaces<D: Disk, E: Engine>(
     limits: mvcc::Limits,
 ) -> Result<BTreeMap<RangeId, Recovered>, BootError> {
     let partitions = partitions_held(engine)?;
-    if partitions.contains(&EXPERIMENTAL_PARTITION) {
-        return Err(damaged(
-            "it was created with --experimental-ranges, which keyspaces have replaced. Save a snapshot with the \
-             previous version, and restore it",
-        ));
-    }
     let held: BTreeSet<RangeId> = partitions.into_iter().map(range_of).collect();
     let mut ranges: BTreeSet<RangeId> = groups.keys().map(|&group| group.into()).collect();
     ranges.extend(held.iter().filter(|&&range| range != RangeId::FIRST));

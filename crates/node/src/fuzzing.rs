@@ -110,8 +110,8 @@ pub fn peer_frame_samples() -> Vec<Vec<u8>> {
                 ..Default::default()
             },
         ],
-        read_indexes: vec![pb::ReadIndex { id: 1, term: Some(2), range: Some(2) }],
-        read_index_replies: vec![pb::ReadIndexReply { id: 1, index: Some(7), range: Some(2) }],
+        read_indexes: vec![pb::ReadIndex { id: 1, term: Some(2), range: 2 }],
+        read_index_replies: vec![pb::ReadIndexReply { id: 1, index: Some(7), range: 2 }],
         liveness: samples::between_stores().into_iter().map(liveness::encode).collect(),
         ..Default::default()
     };
@@ -123,8 +123,8 @@ pub fn peer_frame_samples() -> Vec<Vec<u8>> {
     }
     for (id, asked) in (1..).zip(samples::requests()) {
         let (kind, request) = request::encode_request(&asked);
-        let range = (id % 2 == 0).then_some(2);
-        let caller = range.and(request::encode_caller(&etcd::Caller::Member));
+        let range = 2 - id % 2;
+        let caller = request::encode_caller(&etcd::Caller::Member).filter(|_| range == 2);
         let forward = pb::Forward { id, kind, request, range, process: 0, caller };
         all.forwards.push(forward.clone());
         frames.push(pb::Frame { forwards: vec![forward], ..Default::default() });

@@ -1,9 +1,8 @@
-//! Translates frames into those of an older and a newer version, for the simulator.
+//! Translates frames into those of a future version, for the simulator.
 //!
 //! During an upgrade, a cluster has members of two versions. The protocol between members supports this: field numbers
-//! are never reused, new fields are optional, and a member ignores each message that it does not support. The functions
-//! of this module make this testable. They return what a member of the previous version would send or understand, and
-//! what a member of a future version might send.
+//! are never reused, new fields are optional, and a member ignores each message that it does not support. This module makes
+//! that testable. It returns what a member of a future version might send.
 //!
 //! # Caveats
 //!
@@ -13,45 +12,6 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-
-use crate::wire::pb;
-
-/// Returns the frame as a member of the previous version would send or understand it. It has no liveness messages, no
-/// messages about support for leaders, and no commit index in heartbeat responses.
-///
-/// # Panics
-/// Panics if the bytes are not a frame.
-#[must_use]
-pub fn older(frame: Bytes) -> Bytes {
-    let mut frame = pb::Frame::decode(frame).expect("a frame of this version");
-    frame.liveness.clear();
-    (frame.closing, frame.process, frame.disk_full) = (None, 0, None);
-    frame.checkpoint_progress = None;
-    (frame.declines_leadership, frame.disk_percent, frame.loads) = (false, 0, Vec::new());
-    frame.forwards.iter_mut().for_each(|forward| forward.process = 0);
-    frame.read_indexes.iter_mut().for_each(|point| (point.term, point.range) = (None, None));
-    frame.read_index_replies.iter_mut().for_each(|reply| reply.range = None);
-    let of_requests = frame.forwards.iter_mut().map(|forward| &mut forward.range);
-    for range in of_requests.chain(frame.forward_replies.iter_mut().map(|reply| &mut reply.range)) {
-        range.take_if(|range| *range == store::RangeId::FIRST.0);
-    }
-    frame.messages.retain_mut(|message| match &mut message.body {
-        Some(
-            pb::Body::Fortify(_)
-            | pb::Body::Fortified(_)
-            | pb::Body::Counted(_)
-            | pb::Body::Release(_)
-            | pb::Body::Released(_),
-        )
-        | None => false,
-        Some(pb::Body::HeartbeatResponse(response)) => {
-            response.commit = 0;
-            true
-        }
-        Some(_) => true,
-    });
-    frame.encode_to_vec().into()
-}
 
 /// Returns the frame as a member of a future version might send it: with additional fields, and with one additional
 /// message of an unknown type between replicas and one between stores.
@@ -131,7 +91,7 @@ fn add_unknown(part: &mut Bytes) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire;
+    use crate::wire::{self, pb};
 
     fn frame() -> pb::Frame {
         pb::Frame {
@@ -162,15 +122,5 @@ mod tests {
             return;
         }
         panic!("no entries among the samples");
-    }
-
-    #[test]
-    fn an_older_version_receives_fewer_messages() {
-        let ours = frame();
-        let read = pb::Frame::decode(older(ours.encode_to_vec().into())).unwrap();
-        assert!(read.liveness.is_empty());
-        assert!(!read.messages.is_empty() && read.messages.len() < ours.messages.len());
-        assert_eq!(read.read_indexes, ours.read_indexes);
-        assert_eq!(older(read.encode_to_vec().into()), read.encode_to_vec(), "translated twice");
     }
 }

@@ -31,7 +31,7 @@
 //! # Caveats
 //!
 //! - Only one member at a time is permanently lost, because of corruption or with its disk. Another one replaces it.
-//! - Members of other versions run this version, but with translated messages (`node::versions`).
+//! - Members of a future version run this version, but with translated messages (`node::versions`).
 //! - Messages that are hours late only arrive at the end of a simulation, after an idle period.
 //!
 //! Sources: the simulators of FoundationDB and TigerBeetle; Groce et al., "Swarm Testing" (ISSTA 2012); Zeller and

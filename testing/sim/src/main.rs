@@ -168,7 +168,7 @@ fn report(batch: &Batch, results: &Results) -> bool {
     if is_clean && !missing.is_empty() {
         println!("these events have not occurred: {}", missing.join(", "));
     }
-    // Keyspaces exclude some events, such as those of the previous version.
+    // Keyspaces exclude some events, such as those of clusters without the liveness of stores.
     let required = if batch.always_moves {
         Vec::new()
     } else {

@@ -113,9 +113,6 @@ pub struct Profile {
 /// The version of a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Version {
-    /// The previous version. Its stores have no liveness, its leaders have no leases, and followers do not report their
-    /// commit index.
-    Older,
     /// The version of this repository.
     #[default]
     Ours,
@@ -127,8 +124,6 @@ pub(crate) enum Version {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Versions {
-    /// Founding members that start with the previous version.
-    pub older: u64,
     /// Founding members that start with a future version.
     pub later: u64,
     /// The number of upgrades.
@@ -140,33 +135,14 @@ impl Versions {
     fn draw(seed: u64) -> Self {
         let rng = &mut SplitMix64::new(seed ^ 0x7e45_1045);
         match rng.below(4) {
-            0 => Self {
-                older: rng.below(128),
-                later: rng.below(128) & rng.below(128),
-                upgrades: one_of(rng, &[0, 2, 6]),
-            },
+            0 => Self { later: rng.below(128), upgrades: one_of(rng, &[0, 2, 6]) },
             _ => Self::default(),
         }
     }
 
     /// The initial version of a founding member.
     pub(crate) fn of_founder(self, place: u64) -> Version {
-        let has = |mask: u64| place < 64 && mask >> place & 1 == 1;
-        match (has(self.older), has(self.later)) {
-            (true, _) => Version::Older,
-            (false, true) => Version::Later,
-            (false, false) => Version::Ours,
-        }
-    }
-}
-
-impl Version {
-    /// The version after an upgrade.
-    pub(crate) fn next(self) -> Self {
-        match self {
-            Self::Older => Self::Ours,
-            Self::Ours | Self::Later => Self::Later,
-        }
+        if place < 64 && self.later >> place & 1 == 1 { Version::Later } else { Version::Ours }
     }
 }
 
@@ -503,23 +479,18 @@ impl Profile {
         profile
     }
 
-    /// Lets clients use this number of keyspaces. All versions that know keyspaces have the liveness of stores, by which
+    /// Lets clients use this number of keyspaces. They need the liveness of stores, by which
     /// the leader of a keyspace learns that it can reach a new member. The shortest entries could not contain placements.
     pub fn with_keyspaces(&mut self, count: u64) {
         self.write_batch_bytes_max = None;
-        (self.ranges, self.versions.older) = (count, 0);
+        self.ranges = count;
         if self.support == Support::Timers {
             self.support = Support::Fortified;
         }
     }
 
-    /// How a member of this version supports leaders.
-    pub(crate) fn support_of(&self, version: Version) -> Support {
-        if version == Version::Older { Support::Timers } else { self.support }
-    }
-
     /// The store settings of a member.
-    pub(crate) fn store(&self, version: Version) -> store::Config {
+    pub(crate) fn store(&self) -> store::Config {
         let support_duration = self.election() * 7 / 10;
         // Two clocks that drift by d in opposite directions differ by 2 d / (1 + d). Add one percent.
         let per_million = u32::try_from(2 * self.drift_ppm + 10_000).unwrap_or(u32::MAX);
@@ -529,7 +500,7 @@ impl Profile {
             drift_margin: support_duration * per_million / 1_000_000,
             ..store::liveness::Config::default()
         };
-        let liveness = (self.support_of(version) != Support::Timers).then_some(liveness);
+        let liveness = (self.support != Support::Timers).then_some(liveness);
         store::Config { liveness, ..store::Config::default() }
     }
 

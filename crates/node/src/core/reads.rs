@@ -297,7 +297,7 @@ impl<E: Engine> Turn<'_, E> {
             Some(leader) if leader != self.shared.config.node => {
                 self.group.reads.asked.insert(ctx, leader);
                 self.waits_for(leader);
-                let (term, range) = (Some(self.raft().term().0), Some(self.group.range.0));
+                let (term, range) = (Some(self.raft().term().0), self.group.range.0);
                 let point = pb::ReadIndex { id: ctx, term, range };
                 let bytes = point.encoded_len();
                 self.shared.frames.first(leader, bytes).read_indexes.push(point);
@@ -482,7 +482,7 @@ impl<E: Engine> Turn<'_, E> {
             Origin::Local(token) => self.shared.output.ready.push((token, result)),
             Origin::Peer(node, id) => {
                 let index = result.is_ok().then(|| self.group.machine.applied().index);
-                let reply = pb::ReadIndexReply { id, index, range: Some(self.group.range.0) };
+                let reply = pb::ReadIndexReply { id, index, range: self.group.range.0 };
                 let bytes = reply.encoded_len();
                 self.shared.frames.first(node, bytes).read_index_replies.push(reply);
             }

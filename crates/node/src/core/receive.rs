@@ -64,17 +64,17 @@ impl<E: Engine> Core<E> {
             self.forwarded(now, from, forward)?;
         }
         for reply in frame.forward_replies {
-            if let Some(mut turn) = self.turn_for_request(now, RangeId(reply.range()))? {
+            if let Some(mut turn) = self.turn_for_request(now, RangeId(reply.range))? {
                 turn.forward_answered(now, from, reply);
             }
         }
         for point in frame.read_indexes {
-            if let Some(mut turn) = self.turn_for_new(now, RangeId(point.range()))? {
+            if let Some(mut turn) = self.turn_for_new(now, RangeId(point.range))? {
                 turn.read_index_of_peer(now, from, point);
             }
         }
         for reply in frame.read_index_replies {
-            if let Some(mut turn) = self.turn_for_request(now, RangeId(reply.range()))? {
+            if let Some(mut turn) = self.turn_for_request(now, RangeId(reply.range))? {
                 turn.read_index_answered(now, from, reply);
             }
         }
@@ -100,7 +100,7 @@ impl<E: Engine> Core<E> {
         from: NodeId,
         forward: pb::Forward,
     ) -> Result<(), Fatal> {
-        let (range, origin) = (RangeId(forward.range()), Origin::Peer(from, forward.id));
+        let (range, origin) = (RangeId(forward.range), Origin::Peer(from, forward.id));
         if ![0, self.shared.config.process].contains(&forward.process) {
             // INVARIANT: A process executes no request that was forwarded to an earlier one. The last message of the
             // earlier process may have reported that it was not received, so the peer may have repeated it.

@@ -31,7 +31,7 @@ pub(super) struct InFlight {
 pub(super) struct Forwarded {
     pub(super) origin: Origin,
     leader: NodeId,
-    /// The leader's process, or 0 if its version does not send a number.
+    /// The leader's process, or 0 if this member has not received its number.
     process: u32,
     at: Duration,
     deadline: Duration,
@@ -282,7 +282,7 @@ impl<E: Engine> Turn<'_, E> {
                     bytes: encoded.len(),
                 };
                 self.group.routes.forward(id, forwarded);
-                let range = Some(self.group.range.0);
+                let range = self.group.range.0;
                 let forward = pb::Forward { id, kind, request: encoded, range, process, caller };
                 self.waits_for(leader);
                 let bytes = forward.encoded_len();
@@ -718,7 +718,7 @@ impl<E: Engine> Shared<E> {
                     }
                     Err(error) => (0, None, Some(wire::request::encode_error(&error))),
                 };
-                let range = Some(range.0);
+                let range = range.0;
                 let reply = pb::ForwardReply { id, kind, response, error, applied, range };
                 let bytes = reply.encoded_len();
                 self.frames.bulk(node, bytes).forward_replies.push(reply);

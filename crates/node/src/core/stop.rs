@@ -113,7 +113,7 @@ impl<E: Engine> Core<E> {
         self.shared.unreachable.insert(peer);
         let mut ranges: BTreeMap<_, Vec<u64>> = BTreeMap::new();
         for forward in forwards {
-            ranges.entry(RangeId(forward.range())).or_default().push(forward.id);
+            ranges.entry(RangeId(forward.range)).or_default().push(forward.id);
         }
         for (range, ids) in ranges {
             self.touched.insert(range);

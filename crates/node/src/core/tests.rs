@@ -459,14 +459,14 @@ fn responses_without_a_request_are_ignored() {
         crate::wire::request::encode_response(&Response::Put(proto::wire::PutResponse::default()));
     let answer = |put: u64, read: u64| {
         let reply = pb::ForwardReply {
-            range: None,
+            range: RangeId::FIRST.0,
             id: put,
             kind,
             response: Some(bytes.clone()),
             error: None,
             applied: 1,
         };
-        let point = pb::ReadIndexReply { id: read, index: Some(1), range: None };
+        let point = pb::ReadIndexReply { id: read, index: Some(1), range: RangeId::FIRST.0 };
         let frame = pb::Frame {
             forward_replies: vec![reply],
             read_index_replies: vec![point],

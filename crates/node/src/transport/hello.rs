@@ -43,7 +43,7 @@ pub(crate) struct Hello {
     /// A random number that a process chooses when it starts. It distinguishes two processes with the same identity.
     #[prost(fixed64, tag = "6")]
     pub(crate) instance: u64,
-    /// Asks the peer to answer each empty frame with one byte. Older versions never answer.
+    /// Asks the peer to answer each empty frame with one byte.
     #[prost(bool, tag = "7")]
     pub(crate) wants_answers: bool,
     /// The URLs at which the calling member accepts peers, in case the member list has others.
@@ -90,7 +90,7 @@ pub(crate) struct Welcome {
     #[prost(bool, tag = "4")]
     pub(crate) removed: bool,
     /// The peer has done what [`Purpose::Join`] or [`Purpose::Calls`] asks for. If this is false without a refusal, it is
-    /// not ready, or has an older version.
+    /// not ready.
     #[prost(bool, tag = "5")]
     pub(crate) is_done: bool,
 }

@@ -316,7 +316,7 @@ pub(crate) async fn dial_frontend(
             Err(io::Error::other("too many files are open"))
         }
         (stream, welcome) if welcome.is_done => Ok(stream),
-        _ => Err(io::Error::other("it does not serve clients yet, or runs the previous version")),
+        _ => Err(io::Error::other("it does not serve clients yet")),
     }
 }
 

@@ -4,8 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::KEEPALIVE_INTERVAL;
 
-/// The empty frames on one connection. Measures one of them at a time, so a peer that does not answer, because it has an
-/// older version, costs nothing.
+/// The empty frames on one connection. Measures one of them at a time, so a peer that does not answer costs nothing.
 #[derive(Debug, Default)]
 pub(super) struct Pings {
     sent: u64,

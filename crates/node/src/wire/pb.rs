@@ -22,7 +22,7 @@ pub(crate) struct Frame {
     /// The last message of a member that stops as planned.
     #[prost(message, optional, tag = "7")]
     pub(crate) closing: Option<Closing>,
-    /// The number of the sending process. No earlier process of this member has used it. 0 from older versions.
+    /// The number of the sending process. No earlier process of this member has used it.
     #[prost(uint32, tag = "8")]
     pub(crate) process: u32,
     /// Whether the sender's disk is full. Absent if this frame does not report it.
@@ -94,9 +94,8 @@ pub(crate) struct Forward {
     pub(crate) kind: u32,
     #[prost(bytes = "bytes", tag = "3")]
     pub(crate) request: Bytes,
-    /// The range. Older versions leave it out for the first range.
-    #[prost(uint64, optional, default = "1", tag = "4")]
-    pub(crate) range: Option<u64>,
+    #[prost(uint64, tag = "4")]
+    pub(crate) range: u64,
     /// The process that may execute the request. 0 if the sender does not know its number.
     #[prost(uint32, tag = "5")]
     pub(crate) process: u32,
@@ -142,9 +141,8 @@ pub(crate) struct ForwardReply {
     /// client's next serializable read includes its own write.
     #[prost(uint64, tag = "5")]
     pub(crate) applied: u64,
-    /// The range. Older versions leave it out for the first range.
-    #[prost(uint64, optional, default = "1", tag = "6")]
-    pub(crate) range: Option<u64>,
+    #[prost(uint64, tag = "6")]
+    pub(crate) range: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -163,9 +161,8 @@ pub(crate) struct ReadIndex {
     /// The current term of the sender.
     #[prost(uint64, optional, tag = "2")]
     pub(crate) term: Option<u64>,
-    /// The range. Older versions ignore it and answer for the first range, which does not know the id.
-    #[prost(uint64, optional, default = "1", tag = "3")]
-    pub(crate) range: Option<u64>,
+    #[prost(uint64, tag = "3")]
+    pub(crate) range: u64,
 }
 
 /// The read index. Absent if the receiver is not the leader or could not confirm its leadership.
@@ -175,9 +172,8 @@ pub(crate) struct ReadIndexReply {
     pub(crate) id: u64,
     #[prost(uint64, optional, tag = "2")]
     pub(crate) index: Option<u64>,
-    /// The range. Older versions leave it out for the first range.
-    #[prost(uint64, optional, default = "1", tag = "3")]
-    pub(crate) range: Option<u64>,
+    #[prost(uint64, tag = "3")]
+    pub(crate) range: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

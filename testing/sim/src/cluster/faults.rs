@@ -332,7 +332,7 @@ impl Cluster {
             return;
         }
         self.stop(at, false, None, for_us, "member upgraded");
-        self.hosts.entry(id).and_modify(|host| host.version = host.version.next());
+        self.hosts.entry(id).and_modify(|host| host.version = crate::profile::Version::Later);
     }
 
     /// Loses the disk of a member permanently. Only a minority may be affected, because otherwise data would be lost.

@@ -470,7 +470,7 @@ impl Host {
         };
         CoreConfig {
             apply_at_once: profile.workers.apply_at_once,
-            reads: match profile.support_of(self.version) {
+            reads: match profile.support {
                 Support::Leased => node::Reads::Lease,
                 Support::Timers | Support::Fortified => node::Reads::Quorum,
             },
@@ -530,7 +530,7 @@ impl Host {
             election_timeout: profile.election(),
             heartbeat_interval: Duration::from_micros(profile.heartbeat_us),
             append_bytes_max: profile.append_bytes_max,
-            fortify: profile.support_of(self.version) != Support::Timers,
+            fortify: profile.support != Support::Timers,
             uncommitted_bytes_max: profile.uncommitted_bytes_max,
             ..raft::Config::new(replica, seed)
         };
@@ -540,7 +540,7 @@ impl Host {
         let raft = Raft::new(local, raft_config, restored).map_err(|error| error.to_string())?;
         let revision = state.revision();
         let frontend = Frontend::new(&profile.frontend, self.id, seed, revision);
-        let store = Store::open(local, self.id, profile.store(self.version), record)?;
+        let store = Store::open(local, self.id, profile.store(), record)?;
         let core = Core::new(local, config, store, Arc::clone(&self.engine), raft, keyspaces);
         let mut core = core.map_err(|error| error.to_string())?;
         core.begin(local).map_err(|error| error.to_string())?;

@@ -40,18 +40,14 @@ impl Cluster {
             return Ok(());
         }
         let FrameInFlight { number, from, to, frame } = sent;
-        let version = host.filter(|host| host.is_up()).map(|host| host.version);
-        self.record_arrival(number, version.is_some());
-        if let Some(version) = version {
+        let is_up = host.is_some_and(|host| host.is_up());
+        self.record_arrival(number, is_up);
+        if is_up {
             let bytes = frame.len();
             self.trace
                 .detail(self.now, format_args!("n{:x} to n{:x}: {bytes} bytes", from.0, to.0));
             self.trace.mix(&[from.0, to.0]);
             self.trace.mix_bytes(&frame);
-            let frame = match version {
-                Version::Older => node::versions::older(frame),
-                Version::Ours | Version::Later => frame,
-            };
             self.step(to, Input::Frame(from, frame))?;
         }
         Ok(())
@@ -227,16 +223,10 @@ impl Cluster {
         let version = self.hosts[&elected].version;
         for other in self.hosts.values().filter(|host| host.is_up()).map(|host| host.version) {
             match (version, other) {
-                (Version::Older, Version::Ours | Version::Later) => {
-                    self.tally.count("the previous version leads a newer one");
-                }
-                (Version::Ours, Version::Older) => {
-                    self.tally.count("this version leads the previous one")
-                }
                 (Version::Ours, Version::Later) => {
                     self.tally.count("this version leads a future one")
                 }
-                (Version::Later, Version::Older | Version::Ours) => {
+                (Version::Later, Version::Ours) => {
                     self.tally.count("a future version leads an older one");
                 }
                 _ => {}
@@ -388,7 +378,6 @@ impl Cluster {
         let version = self.hosts[&from].version;
         for FrameOut { to, bytes: frame, .. } in frames {
             let frame = match version {
-                Version::Older => node::versions::older(frame),
                 Version::Ours => frame,
                 Version::Later => node::versions::later(frame),
             };

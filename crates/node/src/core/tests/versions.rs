@@ -1,24 +1,18 @@
 //! A cluster with members of several versions.
 
 use super::*;
-use crate::versions::{later, older};
-
-/// A member of the previous version.
-const OLDER: u64 = 3;
+use crate::versions::later;
 
 /// A member of a future version.
 const LATER: u64 = 1;
 
 impl Cluster {
-    /// Delivers all frames, translated into the version of the sender and the receiver.
+    /// Delivers all frames, translated into the version of the sender.
     fn deliver_translated(&mut self) {
         while !self.frames.is_empty() {
             for (from, to, mut frame) in std::mem::take(&mut self.frames) {
                 if from == LATER {
                     frame = later(frame);
-                }
-                if [from, to].contains(&OLDER) {
-                    frame = older(frame);
                 }
                 self.handle(to, Input::Frame(NodeId(from), frame));
             }
@@ -40,7 +34,7 @@ impl Cluster {
 
 /// Writes and linearizable reads work on every member, and with every member as the leader.
 #[test]
-fn members_of_three_versions_form_a_cluster() {
+fn members_of_two_versions_form_a_cluster() {
     let mut cluster = Cluster::new();
     for (leader, token) in NODES.into_iter().zip([10, 20, 30]) {
         cluster.elect_among_versions(leader);
