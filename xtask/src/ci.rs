@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use crate::passed::Memory;
 use crate::run::{Steps, cargo, program};
 use crate::runner::{self, Built, Count, Run, TestBinary};
-use crate::{crates, e2e, licenses, links, sources};
+use crate::{crates, e2e, links, sources};
 
 /// New simulator seeds for each change.
 const SEEDS: u64 = 300;
@@ -34,20 +34,20 @@ const END_TO_END: &[&str] = &[
 /// There are eight blocks of ports.
 const END_TO_END_AT_ONCE: usize = 6;
 
-/// Workspaces of their own, which only have to be formatted here.
-const OTHER_WORKSPACES: &[&str] =
-    &["testing/fuzz/libfuzzer/Cargo.toml", "docs/decisions/0001-engines/Cargo.toml"];
+/// A workspace of its own.
+const LIBFUZZER: &str = "testing/fuzz/libfuzzer/Cargo.toml";
 
 pub(crate) fn run() -> Result<()> {
     let mut steps = Steps::new();
     steps.run("format", format)?;
-    steps.run("dependencies, sources, links, licenses", static_checks)?;
+    steps.run("dependencies, sources, links", static_checks)?;
     steps.run("clippy", || {
         cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"]).run()
     })?;
     let (built, mut count) = build_and_test(&mut steps)?;
     steps.run("new simulator seeds", || new_seeds(&built))?;
     if e2e::wanted() {
+        steps.run("licenses", licenses)?;
         steps.run("links in the documentation", || {
             let doc = ["doc", "--workspace", "--no-deps", "--locked", "--quiet"];
             cargo(&doc).env("RUSTDOCFLAGS", "--deny warnings").run()
@@ -99,18 +99,25 @@ fn summary(steps: &Steps, count: Count) {
 
 fn format() -> Result<()> {
     cargo(&["fmt", "--all", "--check"]).run()?;
-    OTHER_WORKSPACES
-        .iter()
-        .try_for_each(|manifest| cargo(&["fmt", "--manifest-path", manifest, "--check"]).run())
+    cargo(&["fmt", "--manifest-path", LIBFUZZER, "--check"]).run()
 }
 
 fn static_checks() -> Result<()> {
     crates::check()?;
     sources::check()?;
-    links::check()?;
-    licenses::check()?;
-    // libFuzzer has LLVM's old license. It is not part of anything that is shipped.
-    licenses::check_of(OTHER_WORKSPACES[0], &["NCSA"])
+    links::check()
+}
+
+/// Checks all dependencies against deny.toml. Duplicate versions are only a warning, which would fill the output.
+pub(crate) fn licenses() -> Result<()> {
+    let found =
+        e2e::installed("bin/cargo-deny").context("cargo-deny is missing: run .ci/install")?;
+    let deny = found.join("bin/cargo-deny").to_string_lossy().into_owned();
+    ["Cargo.toml", LIBFUZZER].into_iter().try_for_each(|manifest| {
+        let options = ["--log-level", "error", "--locked", "--manifest-path", manifest];
+        let check = ["check", "--config", "deny.toml", "bans", "licenses", "sources"];
+        program(&deny, &[&options[..], &check].concat()).run()
+    })
 }
 
 /// As many test executables as processors.

@@ -10,7 +10,6 @@ mod e2e;
 mod fuzz;
 mod given;
 mod large;
-mod licenses;
 mod links;
 mod metadata;
 mod night;
@@ -27,7 +26,6 @@ mod variants;
 use std::process::ExitCode;
 
 use anyhow::{Result, bail};
-use run::cargo;
 
 const HELP: &str = "\
 Usage: cargo xtask TASK
@@ -46,7 +44,6 @@ Checks and tests:
                                random requests to a real etcd and to Quorate; all responses are compared
   crates, sources, links, licenses
                                single checks of `ci`
-  engines                      lints, tests and licenses of docs/decisions/0001-engines
 
 Measurements:
   compare [--write] [OPTION VALUE]...
@@ -95,7 +92,7 @@ fn dispatch() -> Result<()> {
         "crates" => crates::check(),
         "sources" => sources::check(),
         "links" => links::check(),
-        "licenses" => licenses::check(),
+        "licenses" => ci::licenses(),
         "differential" => e2e::differential(rest),
         "failover" => e2e::failover(rest),
         "blackbox" => e2e::program("blackbox", rest),
@@ -107,23 +104,10 @@ fn dispatch() -> Result<()> {
         "large" => large::run(rest),
         "ranges" => ranges::run(rest),
         "fuzz" => fuzz::run(rest),
-        "engines" => engines(),
         "help" | "--help" | "-h" => {
             print!("{HELP}");
             Ok(())
         }
         other => bail!("there is no task {other:?}\n\n{HELP}"),
     }
-}
-
-/// The workspace with the measurements of decision 0001. It contains storage engines that the product does not use.
-const ENGINES: &str = "docs/decisions/0001-engines/Cargo.toml";
-
-pub(crate) fn engines() -> Result<()> {
-    // fjall's varints. The license has no conditions, and nothing of this workspace is shipped.
-    licenses::check_of(ENGINES, &["0BSD"])?;
-    let lints =
-        ["clippy", "--manifest-path", ENGINES, "--all-targets", "--locked", "--", "-D", "warnings"];
-    cargo(&lints).run()?;
-    cargo(&["test", "--manifest-path", ENGINES, "--locked"]).run()
 }

@@ -19,13 +19,6 @@ pub(crate) struct Dependency {
     pub(crate) directory: Option<String>,
 }
 
-/// A package that comes from a registry, with the license expression of its manifest.
-pub(crate) struct Foreign {
-    pub(crate) name: String,
-    pub(crate) version: String,
-    pub(crate) license: Option<String>,
-}
-
 fn text(value: &Value, key: &str) -> Result<String> {
     value[key].as_str().map(str::to_owned).with_context(|| format!("cargo metadata: no {key}"))
 }
@@ -55,25 +48,6 @@ pub(crate) fn workspace() -> Result<Vec<Package>> {
         }
         let directory = directory_of(&text(package, "manifest_path")?);
         packages.push(Package { directory, dependencies });
-    }
-    Ok(packages)
-}
-
-/// Every package from a registry in the lock file next to a manifest.
-pub(crate) fn foreign(manifest: &str) -> Result<Vec<Foreign>> {
-    let args = ["metadata", "--format-version", "1", "--locked", "--manifest-path", manifest];
-    let json = cargo(&args).output()?;
-    let metadata: Value = serde_json::from_str(&json)?;
-    let mut packages = Vec::new();
-    for package in array(&metadata, "packages")? {
-        if package["source"].is_null() {
-            continue;
-        }
-        packages.push(Foreign {
-            name: text(package, "name")?,
-            version: text(package, "version")?,
-            license: package["license"].as_str().map(str::to_owned),
-        });
     }
     Ok(packages)
 }

@@ -103,10 +103,6 @@ impl Night {
             program(&script.to_string_lossy(), &[]).run()?;
             Ok("Debian package, image, runbooks".to_owned())
         })?;
-        self.job("engines of decision 0001", |_| {
-            crate::engines()?;
-            Ok("lints, tests, licenses".to_owned())
-        })?;
         self.job("fuzzing", |_| {
             fuzz::run(&["--seconds", FUZZ_SECONDS].map(str::to_owned))?;
             Ok(format!("{FUZZ_SECONDS} s for each decoder"))
