@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. They expect a job named `quorate` with one target for each member. The links in `runbook` are
-# relative to the documentation: docs/ in the repository, /usr/share/doc/quorate/ in the Debian package.
+# relative to the documentation: docs/guides/ in the repository, /usr/share/doc/quorate/ in the Debian package.
 groups:
   - name: quorate
     rules:

@@ -12,11 +12,11 @@
 //!
 //! # The committed results
 //!
-//! With `--write`, the task stores the results of all rounds in [`results::FILE`], and replaces the tables in README.md
-//! and docs/comparison.md. These tables follow from the file alone, and `cargo xtask sources` checks that they do. So a
+//! With `--write`, the task stores the results of all rounds in [`results::FILE`], and replaces the chart of README.md
+//! and the tables of [`PAGE`]. These follow from the file alone, and `cargo xtask sources` checks that they do. So a
 //! table that was edited by hand, or is older than the file, is an error.
 //!
-//! If other programs used much CPU time in most rounds, README.md only says that the measurement must be repeated.
+//! If other programs used much CPU time in most rounds, the summary only says that the measurement must be repeated.
 //!
 //! # Caveats
 //!
@@ -29,6 +29,7 @@
 //!   waits for one response. Only the workloads with a fixed rate compare latencies under the same load.
 
 pub(crate) mod auth;
+mod chart;
 mod cluster;
 pub(crate) mod footprint;
 mod machine;
@@ -53,7 +54,7 @@ Usage: cargo xtask compare [--write] [OPTION VALUE]... | --render
 Measures etcd and Quorate in turns, and prints a table with the ratios. With the default options this takes about
 10 minutes on two cores, after the build. Stop all other programs that use the CPU or the disk.
 
-  --write            also store the results, and replace the tables in README.md and docs/comparison.md
+  --write            also store the results, and replace the chart and the tables in docs/measurements
   --render           do not measure, but write these tables again from the stored results
 
   --ours PATH        the binary to measure [default: $QUORATE_BIN, or quorate, built now with the profile dist]
@@ -70,6 +71,12 @@ Measures etcd and Quorate in turns, and prints a table with the ratios. With the
 
 A binary named quorate is started as `quorate start`, any other without a subcommand. Both receive etcd's flags.
 ";
+
+const PAGE: &str = "docs/measurements/comparison.md";
+/// README.md shows it.
+const CHART: &str = "docs/measurements/comparison.svg";
+/// What `cargo xtask e2e scale control` has printed, in the format of [`results::FILE`].
+const CONTROL_PLANES: &str = "docs/measurements/control-planes.tsv";
 
 /// The lowest number of rounds whose results may be stored.
 const STORED_ROUNDS_MIN: usize = 5;
@@ -88,7 +95,7 @@ enum Pace {
 /// A workload, and the arguments of `quorate bench` that create it.
 struct Workload {
     name: &'static str,
-    /// The name in README.md.
+    /// The name in the chart and in the summary.
     title: &'static str,
     pace: Pace,
     load: &'static str,
@@ -300,37 +307,37 @@ fn measure(
     Ok(())
 }
 
-/// The generated parts of the pages: the page, the name of the part, and its text.
-fn parts() -> Result<[(&'static str, &'static str, String); 2]> {
-    let path = run::root().join(results::FILE);
-    let (summary, all) = if path.exists() {
-        let text = std::fs::read_to_string(&path).context(results::FILE)?;
-        let results = Results::parse(&text).context(results::FILE)?;
-        let rounds = "[comparison.tsv](comparison.tsv) contains the values of all rounds.";
-        (results.summary(), format!("{}\n{rounds}\n", results.all_figures()))
-    } else {
-        let none = "This version has not been measured yet.\n".to_owned();
-        (none.clone(), none)
-    };
-    Ok([("README.md", "performance", summary), ("docs/comparison.md", "results", all)])
+fn stored(file: &str) -> Result<Results> {
+    let text = std::fs::read_to_string(run::root().join(file)).with_context(|| file.to_owned())?;
+    Results::parse(&text).with_context(|| file.to_owned())
+}
+
+/// The generated parts of [`PAGE`] with their names, and the chart.
+fn parts() -> Result<([(&'static str, String); 2], String)> {
+    let results = stored(results::FILE)?;
+    let rounds = "[comparison.tsv](comparison.tsv) contains the values of all rounds.";
+    let all = format!("{}\n{rounds}\n", results.all_figures());
+    let chart = results.chart(&stored(CONTROL_PLANES)?);
+    Ok(([("summary", results.summary()), ("results", all)], chart))
 }
 
 fn write_pages() -> Result<()> {
-    parts()?.iter().try_for_each(|(page, name, text)| page::replace(page, name, text))
+    let (parts, chart) = parts()?;
+    parts.iter().try_for_each(|(name, text)| page::replace(PAGE, name, text))?;
+    std::fs::write(run::root().join(CHART), chart).context(CHART)
 }
 
-/// Checks that the pages contain the stored results.
+/// Checks that the page and the chart show the stored results.
 ///
 /// # Errors
-/// If a part of a page differs from the text that `--render` writes.
+/// If one of them differs from what `--render` writes.
 pub(crate) fn check() -> Result<()> {
-    for (page, name, text) in parts()? {
-        ensure!(
-            page::part(page, name)? == text,
-            "{page}: the part {name:?} differs from {}: run `cargo xtask compare --render`",
-            results::FILE
-        );
+    let (parts, chart) = parts()?;
+    let advice = format!("differs from {}: run `cargo xtask compare --render`", results::FILE);
+    for (name, text) in parts {
+        ensure!(page::part(PAGE, name)? == text, "{PAGE}: the part {name:?} {advice}");
     }
+    ensure!(std::fs::read_to_string(run::root().join(CHART))? == chart, "{CHART} {advice}");
     Ok(())
 }
 

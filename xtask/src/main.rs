@@ -35,7 +35,7 @@ Checks and tests:
   ci                           what every change must pass: checks, tests, new simulator seeds
   night [--minutes N]          everything else; continues where it stopped (--help)
   e2e [NAME...]                tests that need a real etcd, a browser or root: by file and test name
-  variants [--write]           whether our checkers catch known mistakes (--write: docs/verification.md)
+  variants [--write]           whether our checkers catch known mistakes (--write: docs/internals/verification.md)
   fuzz [TARGET...] [--seconds N] [--keep]
                                every decoder under libFuzzer (--help)
   blackbox [--seed S] [--minutes M] [--members 3..5] [--keyspace yes] | blackbox regions | blackbox judge FILE...

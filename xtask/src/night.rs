@@ -2,7 +2,7 @@
 //!
 //! Each job notes that it has passed for the present version of the code, and is skipped from then on. So a run continues
 //! where an earlier one stopped. When all jobs have passed, the rest of the time goes to new seeds for the simulators. The
-//! table in docs/verification.md keeps the latest result of each job.
+//! table in docs/internals/verification.md keeps the latest result of each job.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -28,7 +28,7 @@ A job that has passed is not repeated until the code changes, so several short r
 first: results are recorded by commit. The end-to-end tests need root and other software: see .ci/install.
 ";
 
-const PAGE: &str = "docs/verification.md";
+const PAGE: &str = "docs/internals/verification.md";
 /// Seeds in one batch, and how many to reach for one version of the code.
 const CORE_SEEDS: (u64, u64) = (5_000, 100_000);
 const CLUSTER_SEEDS: (u64, u64) = (500, 10_000);

@@ -3,7 +3,7 @@
 //! - A file has at most [`LINES_MAX`] lines. About 500 is the goal.
 //! - The crates below `node` are deterministic: their code uses no clock, no thread, no randomness without a seed, and
 //!   does not iterate over hash maps. This does not apply to tests. Exceptions are listed here with a reason.
-//! - The results of `cargo xtask compare` in README.md and docs/comparison.md are not edited by hand.
+//! - The results of `cargo xtask compare` in README.md and docs/measurements/comparison.md are not edited by hand.
 //!
 //! The scan works on tokens, not on types. It finds slips, not intent.
 

@@ -3,7 +3,7 @@
 //! The crate `broken` explains how a comment describes a mistake. Each crate with such comments has a test named
 //! [`TEST`], which searches for a seed that reveals each of its variants. This task runs all of them and prints one table.
 //! It fails if a checker misses a variant, if no test searches for a described variant, and if a known mistake of
-//! docs/verification.md has no variant.
+//! docs/internals/verification.md has no variant.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -16,12 +16,12 @@ use crate::{ci, page};
 
 const TEST: &str = "every_variant_is_caught";
 const COMMENT: &str = "// broken ";
-const PAGE: &str = "docs/verification.md";
+const PAGE: &str = "docs/internals/verification.md";
 
 /// The length at which the page cuts off a finding, in characters.
 const PAGE_CHARS_MAX: usize = 90;
 
-/// The known mistakes of docs/verification.md that a variant must stand for.
+/// The known mistakes of docs/internals/verification.md that a variant must stand for.
 const MISTAKES: std::ops::RangeInclusive<u8> = 1..=19;
 
 /// A broken variant, and what became of it.
@@ -59,7 +59,7 @@ impl Row {
     }
 }
 
-/// Runs all searches. With `write`, the table in docs/verification.md is replaced. Returns the number of variants.
+/// Runs all searches. With `write`, the table in docs/internals/verification.md is replaced. Returns the number of variants.
 pub(crate) fn run(built: &Built, write: bool) -> Result<usize> {
     let arguments = ["--nocapture", "--test-threads=1", TEST].map(str::to_owned).to_vec();
     let run = Run { arguments, parallel: ci::parallel(), ..Run::default() };

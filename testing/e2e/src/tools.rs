@@ -120,7 +120,7 @@ pub fn etcd_tool(version: Version, name: &str) -> Result<PathBuf> {
             .context("etcd 3.7 is missing: run .ci/install, or set QUORATE_ETCD_37_DIR")?,
     };
     let path = directory.join(name);
-    ensure!(path.is_file(), "{} is missing: see docs/testing.md", path.display());
+    ensure!(path.is_file(), "{} is missing: see docs/internals/testing.md", path.display());
     Ok(path)
 }
 

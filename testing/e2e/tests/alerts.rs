@@ -140,7 +140,7 @@ impl Prometheus {
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()
-            .context("setpriv and prometheus: see docs/testing.md")?;
+            .context("setpriv and prometheus: see docs/internals/testing.md")?;
         let prometheus = Self { child, url: format!("http://{address}") };
         wait_for("Prometheus answers", SETTLE_MAX, || prometheus.query("up").ok())?;
         Ok(prometheus)
@@ -151,7 +151,7 @@ impl Prometheus {
         let output = Command::new("promtool")
             .args(["query", "instant", "--format=json", &self.url, expression])
             .output()
-            .context("promtool: see docs/testing.md")?;
+            .context("promtool: see docs/internals/testing.md")?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let found: Vec<Value> = serde_json::from_slice(&output.stdout)?;
         let labels = |series: Value| serde_json::from_value(series["metric"].clone());

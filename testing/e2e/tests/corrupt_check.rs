@@ -70,7 +70,7 @@ fn corrupt(directory: &Path, is_valid: bool) -> Result<usize> {
     Ok(found)
 }
 
-/// The checksum of the first block in a file of the state (`docs/storage-format.md`).
+/// The checksum of the first block in a file of the state (`docs/reference/storage-format.md`).
 fn checksum(file: u64, content: &[u8]) -> [u8; 8] {
     xxhash_rust::xxh3::xxh3_64_with_seed(content, file.rotate_left(32)).to_le_bytes()
 }

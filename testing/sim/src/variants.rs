@@ -12,7 +12,7 @@ use crate::profile::Support;
 pub struct Variant {
     /// The name in the comment that describes the mistake.
     pub name: &'static str,
-    /// The number of the known mistake in `docs/verification.md`.
+    /// The number of the known mistake in `docs/internals/verification.md`.
     pub mistake: Option<u8>,
     /// Changes the settings of a run so that the mistake can have an effect.
     prepare: fn(&mut Plan),

@@ -79,7 +79,7 @@ fn only_range_leases_need_clocks_that_continue_during_pauses() {
     assert!((1..=60).any(|seed| violation(seed, Support::Leased).is_some()));
 }
 
-/// These plans have once violated a rule. docs/known-bugs.md describes the bug under the name of each file.
+/// These plans have once violated a rule. docs/reference/known-bugs.md describes the bug under the name of each file.
 #[test]
 fn stored_plans_are_clean() {
     let kept = Path::new(env!("CARGO_MANIFEST_DIR")).join("kept");

@@ -5,11 +5,12 @@ use std::fmt::Write as _;
 
 use anyhow::{Context, Result, ensure};
 
+use super::chart::{self, Panel, Row};
 use super::{Pace, WORKLOADS, Workload};
 
 /// The stored results. Each line has fields separated by tabs: `about`, a name and a text, or a workload, a figure, a
 /// system and the values of all rounds.
-pub(super) const FILE: &str = "docs/comparison.tsv";
+pub(super) const FILE: &str = "docs/measurements/comparison.tsv";
 
 pub(super) const THEIRS: &str = "etcd";
 pub(super) const OURS: &str = "Quorate";
@@ -125,7 +126,7 @@ impl Results {
         })
     }
 
-    /// The part of README.md.
+    /// The summary in the page of the comparison.
     pub(super) fn summary(&self) -> String {
         if self.is_disturbed() {
             return "Other programs disturbed the last measurement. It must be repeated.\n"
@@ -160,6 +161,31 @@ impl Results {
         out
     }
 
+    /// The chart of README.md. It leaves out the workloads that the load generator has limited.
+    pub(super) fn chart(&self, control_planes: &Self) -> String {
+        let throughput = |workload: &Workload| {
+            let text = self.ratio(workload.name, THROUGHPUT)?;
+            let ratio = Spread::of_ratios(self.both(workload.name, THROUGHPUT)?).median;
+            let bars = [(1.0, "1x".to_owned()), (ratio, format!("{}x", number(ratio)))];
+            (workload.pace != Pace::Fixed && !text.starts_with("at least") && !self.is_disturbed())
+                .then_some(Row { name: workload.title, bars })
+        };
+        let memory = control_planes.both("control-planes", MEMORY).map(|both| Row {
+            name: "10 clusters, or 10 keyspaces in one",
+            bars: both.map(|all| Spread::of(all).median).map(|mib| (mib, format!("{mib:.0} MiB"))),
+        });
+        chart::draw(&[
+            Panel {
+                title: "Throughput of three members (more is better)",
+                rows: WORKLOADS.iter().filter_map(throughput).collect(),
+            },
+            Panel {
+                title: "Memory for ten Kubernetes control planes (less is better)",
+                rows: Vec::from_iter(memory),
+            },
+        ])
+    }
+
     /// A description of the run, and a table with the values of all rounds.
     pub(super) fn all_rounds(&self) -> String {
         let mut out = String::new();
@@ -183,7 +209,7 @@ impl Results {
         out
     }
 
-    /// The part of docs/comparison.md: a description of the run, and all figures.
+    /// The part of docs/measurements/comparison.md: a description of the run, and all figures.
     pub(super) fn all_figures(&self) -> String {
         let mut out = String::new();
         for (name, text) in &self.about {

@@ -18,7 +18,7 @@ NOSPACE: the database has reached its quota, and the cluster rejects writes. Run
 defrag, then alarm disarm. Or the disk of this member is full; this alarm ends by itself.
 CORRUPT: the data of this member differs from that of a majority, and it has stopped. Run repair
 there. If the alarm names no member, no majority has the same data, and the cluster rejects all
-writes. docs/runbooks.md explains what to do.")]
+writes. docs/guides/runbooks.md explains what to do.")]
 pub(crate) enum AlarmCommand {
     /// List the active alarms
     List,

@@ -132,7 +132,7 @@ impl Checker {
             if check.is_unclear && !known.is_unclear {
                 tracing::error!(
                     hashes = self.hashes(&check),
-                    "found data inconsistency, and no majority has the same data: the cluster refuses writes. See docs/runbooks.md"
+                    "found data inconsistency, and no majority has the same data: the cluster refuses writes. See docs/guides/runbooks.md"
                 );
             }
             known = check;
@@ -177,7 +177,7 @@ impl Checker {
         if check.is_unclear {
             return Err(Exit::failed(format!(
                 "found data inconsistency with peers, and no majority has the same data. The hashes are {}. See \
-                 docs/runbooks.md",
+                 docs/guides/runbooks.md",
                 self.hashes(check)
             )));
         }

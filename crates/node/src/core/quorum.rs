@@ -147,13 +147,13 @@ impl QuorumReport {
                         seconds,
                         missing,
                         "no quorum: requests fail until more members run and can be reached; see \"Lost quorum\" in \
-                         docs/operations.md"
+                         docs/guides/operations.md"
                     ),
                     true => tracing::warn!(
                         seconds,
                         missing,
                         "no leader, although a quorum sends messages: check that these members can also be reached, \
-                         and that their disks work; see \"Lost quorum\" in docs/operations.md"
+                         and that their disks work; see \"Lost quorum\" in docs/guides/operations.md"
                     ),
                 }
             }

@@ -116,7 +116,7 @@ impl Plan {
         })
     }
 
-    /// Whether we may refuse it although etcd accepts it. `docs/compatibility.md` lists these cases.
+    /// Whether we may refuse it although etcd accepts it. `docs/reference/compatibility.md` lists these cases.
     #[must_use]
     pub fn may_be_refused(&self) -> bool {
         self.mutation.is_some() || self.features.iter().any(|(_, one)| one.kind == Kind::Stricter)

@@ -270,7 +270,7 @@ fn txn(rng: &mut Rng, depth: u32) -> pb::TxnRequest {
 
 /// Replaces deletions in an inner transaction by reads if an earlier inner transaction puts keys. etcd's check for overlaps
 /// does not compare these two. So it executes transactions that put a key and delete it, although it refuses all others of
-/// this kind, and watches receive both events (docs/compatibility.md).
+/// this kind, and watches receive both events (docs/reference/compatibility.md).
 fn without_unchecked_deletions(mut txn: pb::TxnRequest) -> pb::TxnRequest {
     for ops in [&mut txn.success, &mut txn.failure] {
         let mut has_put = false;

@@ -2,7 +2,7 @@
 //!
 //! An episode begins with a few users and roles, and with authentication enabled. The steps then change all of this.
 //!
-//! These cases are not generated (see docs/compatibility.md):
+//! These cases are not generated (see docs/reference/compatibility.md):
 //!
 //! - A transaction that names no key. etcd executes it without credentials.
 //! - A request within a few bytes of the size limit. etcd counts the name of the user as a part of it.
