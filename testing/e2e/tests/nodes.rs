@@ -273,13 +273,19 @@ fn recovery_and_a_backup_bring_back_all_keyspaces_after_most_nodes_are_lost() {
         let backup = cluster.file("backup");
         run(&main, &format!("keyspace backup {}", backup.display()))?;
         settled(&main, |top| of_serving_nodes(top, "lag_entries") == [0; 5])?;
+        wait_for("five voters", TIMEOUT, || {
+            let default = json(run(&main, "keyspace show default -w json")).ok()?;
+            (default["voters"].as_array()?.len() == 5).then_some(())
+        })?;
         for server in &mut cluster.servers[..3] {
             server.kill()?;
         }
+        // Each remaining node judges its own replicas, so both must have noticed the loss.
         let is_noticed = |top: &Value| of_serving_nodes(top, "leaders").len() == 2;
-        wait_for("the loss", TIMEOUT, || {
-            json(run(&main, "top --once -w json")).ok().filter(is_noticed)
-        })?;
+        for server in &cluster.servers[3..] {
+            let top = || json(run(&server.settings.endpoint(), "top --once -w json"));
+            wait_for("the loss", TIMEOUT, || top().ok().filter(is_noticed))?;
+        }
         let affected = eventually(&main, "recover")?;
         ensure!(affected.contains("default") && affected.contains("--lost m1,m2,m3"), "{affected}");
         refused(run(&main, "recover --lost m1,m2,m3,m4"), "m4")?;
