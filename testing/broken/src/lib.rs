@@ -30,7 +30,7 @@
 //! searched <harness> <variants>
 //! ```
 //!
-//! *Mistake* is the number of the known mistake in `docs/verification.md`, or `-`. *Seeds* counts the seeds that were
+//! *Mistake* is the number of the known mistake in `docs/internals/verification.md`, or `-`. *Seeds* counts the seeds that were
 //! tried. `cargo xtask variants` runs all harnesses and prints one table.
 //!
 //! # Caveats
@@ -107,7 +107,7 @@ impl Search {
 
     /// Runs `check` with the variant `name` active, for one seed after the other, until it finds a fault or panics.
     ///
-    /// `mistake` is the number of the known mistake in `docs/verification.md` that the variant stands for.
+    /// `mistake` is the number of the known mistake in `docs/internals/verification.md` that the variant stands for.
     ///
     /// # Panics
     /// If `check` also fails without the variant for the seed that revealed it: then the finding proves nothing.

@@ -1,6 +1,6 @@
 //! Regression tests: known mistakes of Raft implementations, and bugs of this one.
 //!
-//! The numbers in the names are those of the known mistakes in `docs/verification.md`. The test for number 4 is in
+//! The numbers in the names are those of the known mistakes in `docs/internals/verification.md`. The test for number 4 is in
 //! `quorum.rs`.
 
 use raft::{

@@ -1,7 +1,7 @@
 //! Blocks: the parts of a file that are read, verified and cached as a whole.
 //!
 //! A *value block* is a concatenation of values. A *key block* is a node of the file's search tree.
-//! `docs/storage-format.md` describes every byte.
+//! `docs/reference/storage-format.md` describes every byte.
 
 use std::cell::RefCell;
 use std::iter::Sum;

@@ -1,6 +1,6 @@
 //! Encodes and decodes the bytes of the log: segment headers, frames and records.
 //!
-//! `docs/storage-format.md` describes the same format in prose. A change here must also change that page and
+//! `docs/reference/storage-format.md` describes the same format in prose. A change here must also change that page and
 //! [`VERSION`].
 //!
 //! All integers are little-endian. A segment is a header of one sector, followed by *frames* without gaps. One

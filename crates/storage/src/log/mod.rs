@@ -13,7 +13,7 @@
 //! A frame contains *records*: entries, hard states, resets, and records that forget a group. A record of a hard
 //! state also has the position before the first entry that the group keeps. Each record has its own checksum, which
 //! covers its group, index, term and position. So a reader can verify a single record without reading the rest of the
-//! frame. `docs/storage-format.md` describes every byte.
+//! frame. `docs/reference/storage-format.md` describes every byte.
 //!
 //! # How recovery distinguishes a torn tail from corruption
 //!

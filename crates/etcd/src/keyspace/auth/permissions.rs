@@ -260,7 +260,7 @@ impl Rights<'_> {
             }
             // etcd reports invalid URLs first.
             Request::MemberAdd(add) => parse_urls(&add.peer_urls).and_then(|_| self.root()),
-            // No client can send `Publish`, and members of older versions send it without a caller.
+            // No client can send `Publish`.
             Request::AuthStatus(_) | Request::Publish(_) => Ok(()),
             _ => self.root(),
         }

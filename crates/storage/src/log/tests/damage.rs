@@ -241,7 +241,7 @@ fn a_forgotten_group_stays_forgotten() {
     drop(log);
 }
 
-/// The bytes of a small log are those of version 1 in `docs/storage-format.md`. If this checksum changes, so has the
+/// The bytes of a small log are those of version 1 in `docs/reference/storage-format.md`. If this checksum changes, so has the
 /// format, and then its version and that page have to change, too.
 #[test]
 fn the_format_is_pinned() {
