@@ -65,14 +65,14 @@ groups:
         expr: max(quorate_damaged_members{job="quorate"}) > 0
         labels: {severity: critical}
         annotations:
-          summary: "The data of a member differs from that of the majority. The log of each member names it."
+          summary: "The data of a replica differs from that of the majority. The log names its member."
           runbook: runbooks.md#a-member-is-damaged
       - alert: QuorateCorruptAlarm
         expr: max(quorate_corrupt_alarm{job="quorate"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The data of the members differs, and the cluster refuses writes."
+          summary: "The replicas of a keyspace differ, and it refuses writes."
           runbook: runbooks.md#the-correct-copy-is-unclear
       - alert: QuorateClientMemoryHigh
         expr: quorate_client_memory_bytes{job="quorate"} / quorate_client_memory_limit_bytes{job="quorate"} > 0.8

@@ -27,6 +27,8 @@ const END_TO_END: &[&str] = &[
     "gateway",
     "keyspaces",
     "nodes",
+    "catalog",
+    "corrupt_check",
     "pools",
     "backups",
 ];

@@ -66,7 +66,6 @@ Measures etcd and Quorate in turns, and prints a table with the ratios. With the
   --only A,B         names of the workloads to run [default: all]
   --server-core N    CPU core for all servers [default: 0]
   --load-core N      CPU core for the load generator [default: 1]
-  --port N           first of nine consecutive ports [default: 23790]
   --dir PATH         parent directory of the data, on the disk to measure [default: the build directory]
 
 A binary named quorate is started as `quorate start`, any other without a subcommand. Both receive etcd's flags.
@@ -152,7 +151,6 @@ const WORKLOADS: &[Workload] = &[
 ];
 
 /// The command line.
-#[derive(Clone)]
 struct Options {
     write: bool,
     ours: Option<PathBuf>,
@@ -163,7 +161,6 @@ struct Options {
     only: Vec<String>,
     server_core: usize,
     load_core: usize,
-    port: u16,
     dir: PathBuf,
 }
 
@@ -187,7 +184,6 @@ impl Options {
             only: given.take("--only").map_or_else(Vec::new, names),
             server_core: given.number("--server-core", 0)?,
             load_core: given.number("--load-core", 1)?,
-            port: given.number("--port", 23_790)?,
             dir: given.path("--dir", run::target_dir),
         };
         given.finish()?;

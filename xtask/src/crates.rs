@@ -2,19 +2,23 @@
 //!
 //! The tables in ARCHITECTURE.md are the rule. Their first column names a crate by its directory, the last one lists
 //! what it may depend on. The check fails if a manifest has another dependency, if a crate has no row, and if a row has
-//! no crate. Only `node` and higher layers may use tokio, only what speaks gRPC may use tonic.
+//! no crate. Only `node` and higher layers may use tokio, only what speaks gRPC may use tonic. `api` may not depend on
+//! a library for HTTP or gRPC, not even through other crates.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, bail};
 
 use crate::metadata::{Package, workspace};
-use crate::run::root;
+use crate::run::{cargo, root};
 
 /// Crates that may use an async runtime.
-const TOKIO: &[&str] = &["net", "node", "server", "page", "client", "bench", "cli", "e2e"];
+const TOKIO: &[&str] =
+    &["net", "node", "api", "server", "daemon", "page", "client", "bench", "cli", "e2e"];
 /// Crates that may use gRPC.
 const TONIC: &[&str] = &["server", "client", "bench", "cli", "e2e"];
+/// The families of packages that implement HTTP or gRPC.
+const PROTOCOLS: &[&str] = &["http", "hyper", "h2", "tonic", "quorate-http2"];
 /// The crate that compiles known mistakes into others, for their tests.
 const FOR_ALL: &str = "broken";
 
@@ -26,7 +30,10 @@ pub(crate) fn check() -> Result<()> {
     let page =
         std::fs::read_to_string(root().join("ARCHITECTURE.md")).context("ARCHITECTURE.md")?;
     let packages = workspace()?;
-    let faults = faults(&allowed(&page), &packages);
+    let mut faults = faults(&allowed(&page), &packages);
+    let protocols = protocols_of("quorate-api")?.into_iter();
+    faults
+        .extend(protocols.map(|name| format!("api may not depend on {name}, not even indirectly")));
     if !faults.is_empty() {
         bail!("{}", faults.join("\n"));
     }
@@ -82,6 +89,17 @@ fn faults(allowed: &Allowed<'_>, packages: &[Package]) -> Vec<String> {
     faults
 }
 
+/// The packages for HTTP or gRPC among the direct and indirect dependencies of a package, without those of its tests.
+fn protocols_of(package: &str) -> Result<BTreeSet<String>> {
+    let options = ["--edges=normal,build", "--all-features", "--prefix=none", "--locked"];
+    let tree = cargo(&[&["tree", "--package", package], &options[..]].concat());
+    // Otherwise the package would have the features that the whole workspace needs.
+    let tree = tree.env("CARGO_RESOLVER_FEATURE_UNIFICATION", "selected").output()?;
+    let names = tree.lines().filter_map(|line| line.split_whitespace().next());
+    let is_protocol = |name: &&str| PROTOCOLS.iter().any(|family| is_family(name, family));
+    Ok(names.filter(is_protocol).map(str::to_owned).collect())
+}
+
 /// `tokio`, `tokio-stream` and so on are the family of `tokio`.
 fn is_family(package: &str, runtime: &str) -> bool {
     package == runtime || package.strip_prefix(runtime).is_some_and(|rest| rest.starts_with('-'))
@@ -121,6 +139,15 @@ mod tests {
         assert_eq!(faults_with("common", "bytes", None), ["common has no row in ARCHITECTURE.md"]);
         let only_raft = [Package { directory: "raft".to_owned(), dependencies: Vec::new() }];
         assert_eq!(faults(&allowed(PAGE), &only_raft).len(), 1);
+    }
+
+    #[test]
+    fn indirect_dependencies_on_protocols_are_found() {
+        // `server` uses `http-body` only through other packages.
+        let found = protocols_of("quorate-server").unwrap();
+        for name in ["http", "http-body", "hyper", "h2", "quorate-http2"] {
+            assert!(found.contains(name), "{name}");
+        }
     }
 
     #[test]

@@ -11,13 +11,14 @@
 //! - A client measures the time to the first response by sending a request every few milliseconds.
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
+use launch::server::{Server, Settings};
 
 use crate::given::Given;
-use crate::process::rss_mib;
+use crate::process::{rss_mib, server};
 
 /// What `cargo xtask large --help` prints.
 const HELP: &str = "\
@@ -147,7 +148,7 @@ fn measure(name: &str, binary: &Path, options: &Options) -> Result<Figures> {
         let shape = ["--dist", "sequential", "--total", &total];
         fill_per_second =
             number(&member.load(options, &[&fill[..], &shape].concat())?, "/per_second")?;
-        filled_mib = rss_mib(member.child.id())?;
+        filled_mib = member.rss_mib()?;
         drop(member);
         std::fs::write(dir.join("filled"), "")?;
     }
@@ -156,7 +157,7 @@ fn measure(name: &str, binary: &Path, options: &Options) -> Result<Figures> {
     }
     let mut member = Member::start(binary, &dir, options)?;
     let first_response = member.first_response(options)?;
-    let started_mib = rss_mib(member.child.id())?;
+    let started_mib = member.rss_mib()?;
     eprintln!("  first response after {first_response:.2?}, {started_mib:.0} MiB");
     let (keys, page) = (options.list_keys.to_string(), options.page.to_string());
     let list =
@@ -175,7 +176,7 @@ fn measure(name: &str, binary: &Path, options: &Options) -> Result<Figures> {
         first_response,
         started_mib,
         lists,
-        listed_mib: rss_mib(member.child.id())?,
+        listed_mib: member.rss_mib()?,
     };
     drop(member);
     if !options.keep {
@@ -193,46 +194,27 @@ fn drop_page_cache() -> Result<()> {
 
 /// The process of a single-member cluster. Dropping it kills the process.
 struct Member {
-    child: Child,
+    server: Server,
     began: Instant,
-    log: PathBuf,
-    endpoint: String,
 }
 
 impl Member {
     fn start(binary: &Path, dir: &Path, options: &Options) -> Result<Self> {
-        let (client, peer) = (
-            format!("http://127.0.0.1:{}", options.port),
-            format!("http://127.0.0.1:{}", options.port + 1),
-        );
-        let log_path = dir.join("log.txt");
-        let log = std::fs::File::create(&log_path)?;
-        let mut command = Command::new(binary);
-        if binary.file_name().is_some_and(|name| name == "quorate") {
-            command.arg("start");
-        }
-        let data_dir = dir.join("data");
-        command
-            .arg("--data-dir")
-            .arg(&data_dir)
-            .args(["--name", "m0", "--listen-client-urls", &client])
-            .args(["--advertise-client-urls", &client, "--listen-peer-urls", &peer])
-            .args(["--initial-advertise-peer-urls", &peer])
-            .args(["--initial-cluster", &format!("m0={peer}"), "--log-level", "error"])
-            .args(["--quota-backend-bytes", &QUOTA_BYTES.to_string()])
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log);
-        let began = Instant::now();
-        let child = command.spawn().with_context(|| format!("{}", binary.display()))?;
-        Ok(Self { child, began, log: log_path, endpoint: client })
+        let program = server(binary).with(&["--quota-backend-bytes", &QUOTA_BYTES.to_string()]);
+        let mut settings = Settings::new(&program, dir.join("m1"), options.port, options.port + 1);
+        settings.initial_cluster = format!("m1={}", settings.peer_url());
+        Ok(Self { began: Instant::now(), server: Server::start(settings)? })
+    }
+
+    fn rss_mib(&self) -> Result<f64> {
+        rss_mib(self.server.pid().context("the member does not run")?)
     }
 
     /// Waits until a linearizable read succeeds. Returns the time since the start of the process.
     fn first_response(&mut self, options: &Options) -> Result<Duration> {
         loop {
             let get = Command::new(&options.ours)
-                .args(["get", "none", "--endpoints", &self.endpoint])
+                .args(["get", "none", "--endpoints", &self.server.settings.client_url()])
                 .args(["--dial-timeout", "1s", "--command-timeout", "1s"])
                 .stdout(Stdio::null())
                 .stderr(Stdio::null())
@@ -241,10 +223,7 @@ impl Member {
             if get.success() {
                 return Ok(self.began.elapsed());
             }
-            if let Some(status) = self.child.try_wait()? {
-                let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-                bail!("the member exited with {status}:\n{log}");
-            }
+            self.server.check_alive()?;
             ensure!(self.began.elapsed() < READY_TIMEOUT, "no response within {READY_TIMEOUT:?}");
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -256,7 +235,7 @@ impl Member {
         let key = KEY_BYTES.to_string();
         let shape = ["--key-space", &keys, "--value-size", &value, "--key-size", &key];
         let output = Command::new(&options.ours)
-            .args(["bench", "-w", "json", "--endpoints", &self.endpoint])
+            .args(["bench", "-w", "json", "--endpoints", &self.server.settings.client_url()])
             .args(args)
             .args(shape)
             .args(["--prefix", "large/", "--command-timeout", "60s"])
@@ -266,13 +245,6 @@ impl Member {
         ensure!(output.status.success(), "bench {args:?}: {stdout}");
         ensure!(number(&stdout, "/failures")? < 1.0, "bench {args:?}: {stdout}");
         Ok(stdout)
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        let _may_be_gone = self.child.kill();
-        let _reaped = self.child.wait();
     }
 }
 

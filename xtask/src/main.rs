@@ -1,7 +1,7 @@
 //! The project's tasks. `cargo xtask ci` is what every change must pass.
 //!
 //! Everything here checks, tests or measures; nothing is built that the product needs. A fresh clone compiles this
-//! crate first, so it has only two dependencies (anyhow, serde_json). `cargo xtask` lists the tasks.
+//! crate first, so it needs only two libraries (anyhow, serde_json). `cargo xtask` lists the tasks.
 
 mod ci;
 mod compare;

@@ -1,12 +1,19 @@
-//! CPU time and memory of a measured process, as Linux reports them in `/proc`.
+//! Measured processes, and their CPU time and memory as Linux reports them in `/proc`.
 
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use launch::server::Program;
 
 /// Clock ticks per second in `/proc/PID/stat`. Linux fixes this value for user space.
 const TICKS_HZ: f64 = 100.0;
+
+/// Returns the server at `path`. A file with another name than `quorate` is an etcd.
+pub(crate) fn server(path: &Path) -> Program {
+    let is_etcd = path.file_name().is_none_or(|name| name != "quorate");
+    Program::new(path, is_etcd).with(&["--log-level", "error"])
+}
 
 /// Returns a command that runs the program on one core only.
 pub(crate) fn pinned(core: usize, program: &Path) -> Command {

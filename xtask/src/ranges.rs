@@ -25,13 +25,12 @@ mod tenant;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
+use launch::server::{Program, Server, http_get};
 
 use crate::given::Given;
 use crate::process::{cpu_seconds, rss_mib};
@@ -49,7 +48,6 @@ Usage: cargo xtask ranges [OPTION VALUE]...
   --clients N        concurrent clients of the load [default: 256]
   --ours PATH        the binary to measure [default: quorate, built with the profile dist]
   --dir PATH         parent directory of the data [default: the system's temporary directory]
-  --port N           first of twenty consecutive ports [default: 24890]
   --out FILE         also write the table to this file
 ";
 
@@ -62,7 +60,6 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(20);
 /// Wait before an idle window, so that the work that follows an election is finished.
 const SETTLE: Duration = Duration::from_secs(5);
 
-#[derive(Clone)]
 struct Options {
     count: u64,
     idle: Duration,
@@ -73,7 +70,6 @@ struct Options {
     clients: u64,
     ours: PathBuf,
     dir: PathBuf,
-    port: u16,
     out: Option<PathBuf>,
 }
 
@@ -94,7 +90,6 @@ impl Options {
             clients: given.number("--clients", 256)?,
             ours: given.path("--ours", || crate::run::target_dir().join("dist/quorate")),
             dir: given.path("--dir", std::env::temp_dir),
-            port: given.number("--port", 24_890)?,
             out: given.take("--out").map(PathBuf::from),
         };
         given.finish()?;
@@ -170,46 +165,17 @@ struct Idle {
 /// The metrics of a member, by name. The name includes the labels.
 type Metrics = BTreeMap<String, f64>;
 
-/// The process of a member. Dropping it kills the process.
-struct Member {
-    child: Child,
-    log: PathBuf,
-    client: u16,
+fn metrics(member: &Server) -> Result<Metrics> {
+    let text = http_get(member.settings.client_port, "/metrics", Duration::from_secs(10))?;
+    let sample = |line: &str| {
+        let (name, value) = line.rsplit_once(' ')?;
+        Some((name.to_owned(), value.parse().ok()?))
+    };
+    Ok(text.lines().filter_map(sample).collect())
 }
 
-impl Member {
-    fn metrics(&self) -> Result<Metrics> {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.client))?;
-        stream.set_read_timeout(Some(Duration::from_secs(10)))?;
-        stream
-            .write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
-        let mut text = String::new();
-        stream.read_to_string(&mut text)?;
-        let sample = |line: &str| {
-            let (name, value) = line.rsplit_once(' ')?;
-            Some((name.to_owned(), value.parse().ok()?))
-        };
-        Ok(text.lines().filter_map(sample).collect())
-    }
-
-    /// Reads the metrics; `None` if the member does not serve requests yet.
-    ///
-    /// # Errors
-    /// If the process has exited.
-    fn try_metrics(&mut self) -> Result<Option<Metrics>> {
-        if let Some(status) = self.child.try_wait()? {
-            let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-            bail!("a member exited with {status}:\n{log}");
-        }
-        Ok(self.metrics().ok())
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        let _may_be_gone = self.child.kill();
-        let _reaped = self.child.wait();
-    }
+fn pid(member: &Server) -> Result<u32> {
+    member.pid().context("the member does not run")
 }
 
 fn metric(metrics: &Metrics, name: &str) -> Result<f64> {
@@ -220,29 +186,21 @@ fn metric(metrics: &Metrics, name: &str) -> Result<f64> {
 struct Cluster {
     /// The start of the processes, or the last time that a member was killed.
     began: Instant,
-    members: BTreeMap<usize, Member>,
-    dir: PathBuf,
+    members: launch::cluster::Cluster,
 }
 
 impl Cluster {
-    fn start(options: &Options, ranges: u64, env: &[(&str, &str)]) -> Result<Self> {
-        let dir =
-            options.dir.join(format!("quorate-ranges-{}-{}", std::process::id(), options.port));
-        if dir.exists() {
-            std::fs::remove_dir_all(&dir)?;
-        }
-        std::fs::create_dir_all(&dir)?;
-        let mut cluster = Self { began: Instant::now(), members: BTreeMap::new(), dir };
-        for number in 0..3 {
-            let member = start(options, &cluster.dir, number, env)?;
-            cluster.members.insert(number.into(), member);
-        }
+    /// `env` has variables for the members, as `NAME=VALUE`.
+    fn start(options: &Options, ranges: u64, env: &[&str]) -> Result<Self> {
+        let flags = ["--log-level", "warn", "--max-keyspaces", "1000000"];
+        let program = Program::new(&options.ours, false).with(&flags).under(&["env"]).under(env);
+        let members =
+            launch::cluster::Cluster::spawn_in(&options.dir, &program, 3, |_| {}, |_| Ok(()))?;
+        let mut cluster = Self { began: Instant::now(), members };
         cluster.wait_for_leaders(1)?;
         cluster.began = Instant::now();
         let names: Vec<String> = (1..=ranges).map(|nth| format!("bench-{nth}")).collect();
-        let ports = cluster.members.values().map(|member| member.client);
-        let endpoints = ports.map(|port| format!("http://127.0.0.1:{port}"));
-        let endpoints = endpoints.collect::<Vec<_>>().join(",");
+        let endpoints = cluster.members.endpoints();
         for names in names.chunks(NAMES_PER_COMMAND) {
             let mut create = Command::new(&options.ours);
             let output = create
@@ -254,13 +212,18 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// The members, without the killed one.
+    fn members(&self) -> impl Iterator<Item = &Server> {
+        self.members.servers.iter()
+    }
+
     /// Returns how many ranges each member leads: 0 for members that do not serve requests yet.
     fn ranges_led(&mut self) -> Result<BTreeMap<usize, u64>> {
+        self.members.check_alive()?;
         let mut led = BTreeMap::new();
-        for (&number, member) in &mut self.members {
-            let metrics = member.try_metrics()?;
-            let ranges =
-                metrics.map_or(Ok(0.0), |metrics| metric(&metrics, "quorate_ranges_led"))?;
+        for (number, member) in self.members().enumerate() {
+            let ranges = metrics(member)
+                .map_or(Ok(0.0), |metrics| metric(&metrics, "quorate_ranges_led"))?;
             #[expect(
                 clippy::cast_possible_truncation,
                 clippy::cast_sign_loss,
@@ -294,15 +257,15 @@ impl Cluster {
     /// Measures each member for `--idle-seconds` without requests.
     fn idle(&mut self, options: &Options) -> Result<Vec<Idle>> {
         std::thread::sleep(SETTLE);
-        let measure = |member: &Member| -> Result<(f64, Metrics)> {
-            Ok((cpu_seconds(member.child.id())?, member.metrics()?))
+        let measure = |member: &Server| -> Result<(f64, Metrics)> {
+            Ok((cpu_seconds(pid(member)?)?, metrics(member)?))
         };
-        let before: Vec<_> = self.members.values().map(measure).collect::<Result<_>>()?;
+        let before: Vec<_> = self.members().map(measure).collect::<Result<_>>()?;
         let began = Instant::now();
         std::thread::sleep(options.idle);
         let seconds = began.elapsed().as_secs_f64();
         let mut idle = Vec::new();
-        for (member, (cpu, metrics)) in self.members.values().zip(before) {
+        for (member, (cpu, metrics)) in self.members().zip(before) {
             // `measure` reads the CPU time before the metrics, because serving the metrics costs CPU time.
             let (cpu_after, after) = measure(member)?;
             let rate = |name: &str| {
@@ -312,7 +275,7 @@ impl Cluster {
                 cores: (cpu_after - cpu) / seconds,
                 bytes_per_second: rate("quorate_peer_sent_bytes_total")?,
                 frames_per_second: rate("quorate_peer_sent_frames_total")?,
-                rss_mib: rss_mib(member.child.id())?,
+                rss_mib: rss_mib(pid(member)?)?,
             });
         }
         Ok(idle)
@@ -323,9 +286,10 @@ impl Cluster {
         std::thread::sleep(SETTLE);
         let led = self.ranges_led()?;
         let (&victim, &lost) = led.iter().max_by_key(|(_, led)| **led).context("no member")?;
-        let before = self.sent()?;
+        let mut before = self.sent()?;
+        before.remove(victim);
         self.began = Instant::now();
-        drop(self.members.remove(&victim));
+        drop(self.members.servers.remove(victim));
         let (took, curve) = self.wait_for_leaders(options.count + 1)?;
         let after = self.sent()?;
         let base = options.count + 1 - lost;
@@ -342,7 +306,7 @@ impl Cluster {
             2,
         );
         let spent = |name: usize| -> f64 {
-            after.iter().map(|(member, after)| after[name] - before[member][name]).sum()
+            after.iter().zip(&before).map(|(after, before)| after[name] - before[name]).sum()
         };
         table.row(
             "frames and bytes sent to peers for each new leader",
@@ -355,12 +319,12 @@ impl Cluster {
     }
 
     /// Returns how many frames and bytes each running member has sent to its peers.
-    fn sent(&self) -> Result<BTreeMap<usize, [f64; 2]>> {
+    fn sent(&self) -> Result<Vec<[f64; 2]>> {
         let names = ["quorate_peer_sent_frames_total", "quorate_peer_sent_bytes_total"];
-        let mut sent = BTreeMap::new();
-        for (&number, member) in &self.members {
-            let metrics = member.metrics()?;
-            sent.insert(number, [metric(&metrics, names[0])?, metric(&metrics, names[1])?]);
+        let mut sent = Vec::new();
+        for member in self.members() {
+            let metrics = metrics(member)?;
+            sent.push([metric(&metrics, names[0])?, metric(&metrics, names[1])?]);
         }
         Ok(sent)
     }
@@ -375,10 +339,16 @@ impl Cluster {
 
     /// Runs `quorate bench put` with these options, and returns its report.
     fn puts(&self, load: &str, options: &Options, seconds: u64) -> Result<serde_json::Value> {
-        let url = |member: &Member| format!("http://127.0.0.1:{}", member.client);
-        let endpoints: Vec<String> = self.members.values().map(url).collect();
         let output = Command::new(&options.ours)
-            .args(["bench", "-w", "json", "--endpoints", &endpoints.join(","), "put", "--quiet"])
+            .args([
+                "bench",
+                "-w",
+                "json",
+                "--endpoints",
+                &self.members.endpoints(),
+                "put",
+                "--quiet",
+            ])
             .args(load.split(' '))
             .args(["--duration", &format!("{seconds}s"), "--warm-up", "0"])
             .stderr(Stdio::inherit())
@@ -392,10 +362,10 @@ impl Cluster {
     fn log_and_cpu_usage(&self) -> Result<(Vec<[f64; 2]>, f64)> {
         let names = ["etcd_disk_wal_fsync_duration_seconds_count", "quorate_log_entries_total"];
         let (mut logs, mut cpu) = (Vec::new(), 0.0);
-        for member in self.members.values() {
-            let metrics = member.metrics()?;
+        for member in self.members() {
+            let metrics = metrics(member)?;
             logs.push([metric(&metrics, names[0])?, metric(&metrics, names[1])?]);
-            cpu += cpu_seconds(member.child.id())?;
+            cpu += cpu_seconds(pid(member)?)?;
         }
         Ok((logs, cpu))
     }
@@ -426,52 +396,6 @@ impl Cluster {
         table.row("  CPU time of all members, us per put", &[cpu_us], 0);
         Ok(())
     }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        self.members.clear();
-        if let Err(error) = std::fs::remove_dir_all(&self.dir) {
-            eprintln!("{}: {error}", self.dir.display());
-        }
-    }
-}
-
-/// Starts the process of member `number`.
-fn start(options: &Options, dir: &Path, number: u16, env: &[(&str, &str)]) -> Result<Member> {
-    let url = |port: u16| format!("http://127.0.0.1:{port}");
-    let (client, peer) = (options.port + number, |number: u16| options.port + 3 + number);
-    let cluster: Vec<String> =
-        (0..3).map(|number| format!("m{number}={}", url(peer(number)))).collect();
-    let log_path = dir.join(format!("m{number}.log"));
-    let log = std::fs::File::create(&log_path)?;
-    let child = Command::new(&options.ours)
-        .envs(env.iter().copied())
-        .arg("start")
-        .arg("--data-dir")
-        .arg(dir.join(format!("m{number}")))
-        .args([
-            "--name",
-            &format!("m{number}"),
-            "--log-level",
-            "warn",
-            "--max-keyspaces",
-            "1000000",
-        ])
-        .args(["--listen-client-urls", &url(client), "--advertise-client-urls", &url(client)])
-        .args([
-            "--listen-peer-urls",
-            &url(peer(number)),
-            "--initial-advertise-peer-urls",
-            &url(peer(number)),
-        ])
-        .args(["--initial-cluster", &cluster.join(",")])
-        .stdin(Stdio::null())
-        .stdout(log.try_clone()?)
-        .stderr(log)
-        .spawn()
-        .with_context(|| format!("{}", options.ours.display()))?;
-    Ok(Member { child, log: log_path, client })
 }
 
 #[expect(clippy::cast_precision_loss, reason = "shown with a few digits")]

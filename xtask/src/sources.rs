@@ -22,7 +22,7 @@ const DETERMINISTIC: &[&str] = &[
     "crates/http2",
     "crates/raft",
     "crates/mvcc",
-    "crates/store",
+    "crates/multiraft",
     "crates/etcd",
     "crates/storage",
     "lab/protocols",

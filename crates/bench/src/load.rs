@@ -69,7 +69,7 @@ pub struct LoadConfig {
 }
 
 /// The state that all threads share.
-struct Shared {
+struct LoadRun {
     config: LoadConfig,
     data: Arc<Data>,
     /// The number of requests that have been started. It numbers the requests.
@@ -105,7 +105,7 @@ pub fn run(title: &str, config: LoadConfig) -> Result<Report, BenchError> {
     };
     let bar = bar(config.progress, length, title);
     let threads = config.threads.min(config.clients);
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(LoadRun {
         config,
         data,
         begun: AtomicU64::new(0),
@@ -161,7 +161,7 @@ fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 
 /// Runs the clients that belong to this thread.
 fn one_thread(
-    shared: &Arc<Shared>,
+    shared: &Arc<LoadRun>,
     thread: usize,
     threads: usize,
     start: Instant,
@@ -211,7 +211,7 @@ pub(crate) fn connection(config: &Config, index: usize) -> Client {
 
 /// Sends the requests of one client until the measurement ends.
 async fn one_user(
-    shared: Arc<Shared>,
+    shared: Arc<LoadRun>,
     mut user: User,
     index: usize,
     start: Instant,

@@ -53,7 +53,7 @@ pub struct WatchConfig {
 }
 
 /// The state that all tasks share. They run on one thread.
-struct Shared {
+struct WatchRun {
     epoch: Instant,
     /// When the measurement starts.
     start: Instant,
@@ -90,7 +90,7 @@ async fn measure(title: &str, config: &WatchConfig) -> Result<Report, BenchError
         streams.push(open(client, &config.key, watchers).await?);
     }
     let epoch = Instant::now();
-    let shared = Rc::new(Shared {
+    let shared = Rc::new(WatchRun {
         epoch,
         start: epoch + config.warm_up,
         tally: RefCell::default(),
@@ -157,7 +157,7 @@ fn stream_error(failure: client::error::Failure) -> BenchError {
 async fn read(
     _open: Requests<pb::WatchRequest>,
     mut responses: Responses<pb::WatchResponse>,
-    shared: Rc<Shared>,
+    shared: Rc<WatchRun>,
 ) {
     let warm_up = shared.start - shared.epoch;
     while let Ok(Some(response)) = responses.message().await {
@@ -177,7 +177,7 @@ async fn read(
 }
 
 /// Writes until the end of the measurement, and returns after the last response.
-async fn write_all(config: &WatchConfig, connections: &[Client], shared: &Rc<Shared>) {
+async fn write_all(config: &WatchConfig, connections: &[Client], shared: &Rc<WatchRun>) {
     let length = match config.until {
         Until::Requests(writes) => Some(writes),
         Until::Elapsed(_) => None,
@@ -221,7 +221,7 @@ async fn write_all(config: &WatchConfig, connections: &[Client], shared: &Rc<Sha
     bar.finish_and_clear();
 }
 
-async fn write_one(client: &Client, begin: Instant, config: &WatchConfig, shared: &Shared) {
+async fn write_one(client: &Client, begin: Instant, config: &WatchConfig, shared: &WatchRun) {
     let mut value = vec![0; config.value_bytes.max(8)];
     let moment = u64::try_from((begin - shared.epoch).as_nanos()).unwrap_or(u64::MAX);
     value[..8].copy_from_slice(&moment.to_be_bytes());

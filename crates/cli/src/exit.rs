@@ -125,6 +125,16 @@ fn with_advice(error: &client::Error) -> String {
     format!("{error}{advice}")
 }
 
+impl From<daemon::DaemonError> for Exit {
+    fn from(error: daemon::DaemonError) -> Self {
+        match error {
+            daemon::DaemonError::Failed(_) => Self::failed(error),
+            daemon::DaemonError::Io(_) => Self::io(error),
+            daemon::DaemonError::Damaged(_) => Self::damaged(error),
+        }
+    }
+}
+
 impl From<node::RestoreError> for Exit {
     fn from(error: node::RestoreError) -> Self {
         Self::failed(error)

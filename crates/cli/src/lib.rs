@@ -1,6 +1,6 @@
 //! The `quorate` binary as a library. `main.rs` only calls [`main`].
 //!
-//! - `start` runs a member. It accepts the options of `quorate start`, and those of etcd if the binary has the name
+//! - The crate `daemon` runs a node. It accepts the options of `quorate start`, and those of etcd if the binary has the name
 //!   `etcd`.
 //! - `commands` implements the commands of etcdctl with the same options, output formats and exit codes, and the lab.
 //! - `demo` runs a small cluster and shows its state in the terminal.
@@ -10,17 +10,16 @@
 mod commands;
 mod demo;
 mod exit;
-mod files;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod print;
-mod start;
 
 use std::process::ExitCode;
 use std::sync::OnceLock;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
+use daemon::{Defaults, Settings, ignore_variables, is_empty_variable};
 
 use commands::Global;
 use commands::auth::{AuthCommand, RoleCommand, UserCommand};
@@ -28,6 +27,8 @@ use commands::auth::{AuthCommand, RoleCommand, UserCommand};
 use commands::bench::BenchArgs;
 use commands::cert::CertArgs;
 use commands::endpoint::EndpointArgs;
+use commands::inspect::InspectArgs;
+use commands::job::JobCommand;
 use commands::keyspace::KeyspaceCommand;
 use commands::kv::{CompactArgs, DelArgs, GetArgs, PutArgs};
 #[cfg(feature = "lab")]
@@ -47,9 +48,6 @@ use commands::txn::TxnArgs;
 use commands::watch::WatchArgs;
 use demo::DemoArgs;
 use exit::{Exit, Result};
-use start::Settings;
-use start::config::Defaults;
-use start::settings::{ignore_variables, is_empty};
 
 /// A distributed, strictly serializable key-value store, compatible with etcd's v3 API
 #[derive(Debug, Parser)]
@@ -118,6 +116,8 @@ Example for a further node, with a token from `quorate node token`:
     Node(NodeCommand),
     #[command(subcommand)]
     Range(RangeCommand),
+    #[command(subcommand)]
+    Job(JobCommand),
     Top(TopArgs),
     #[command(subcommand)]
     Member(MemberCommand),
@@ -128,6 +128,7 @@ Example for a further node, with a token from `quorate node token`:
     MoveLeader(MoveLeaderArgs),
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
+    Inspect(InspectArgs),
     Repair(RepairArgs),
     Recover(RecoverArgs),
     #[command(subcommand)]
@@ -166,13 +167,14 @@ fn version() -> &'static str {
     TEXT.get_or_init(|| format!("{}\netcd API: {}", server::version(), server::API_VERSION))
 }
 
-/// Builds the command line. The help of `lab` hides the options that concern a cluster, because the lab needs none.
+/// Builds the command line. The help of `lab` and `inspect` hides the options that concern a cluster, because they need
+/// none.
 fn command_line() -> clap::Command {
     let command = Cli::command();
     let global: Vec<clap::Arg> =
         command.get_arguments().filter(|arg| arg.is_global_set()).cloned().collect();
-    command.mut_subcommand("lab", |lab| {
-        lab.args(global.into_iter().map(|arg| {
+    let without_cluster = |command: clap::Command| {
+        command.args(global.iter().cloned().map(|arg| {
             match arg.get_id().as_str() {
                 "write_out" => arg
                     .help("Output format: simple is text, json is for programs")
@@ -180,19 +182,20 @@ fn command_line() -> clap::Command {
                 _ => arg.hide(true),
             }
         }))
-    })
+    };
+    command.mut_subcommand("lab", without_cluster).mut_subcommand("inspect", without_cluster)
 }
 
 /// Runs the command line of this process and returns its exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    if std::env::args_os().next().is_some_and(|program| start::etcd::is_etcd(&program)) {
-        return match start::etcd::read(std::env::args_os()) {
-            Ok(request) => exit_code(request.and_then(run_etcd)),
+    if std::env::args_os().next().is_some_and(|program| daemon::as_etcd::is_etcd(&program)) {
+        return match daemon::as_etcd::read(std::env::args_os()) {
+            Ok(request) => exit_code(request.map_err(Exit::from).and_then(run_etcd)),
             Err(error) => print_usage(&error),
         };
     }
-    let parsed = ignore_variables(command_line(), is_empty).try_get_matches();
+    let parsed = ignore_variables(command_line(), is_empty_variable).try_get_matches();
     let cli = match parsed.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
         Ok(cli) => cli,
         Err(error) => return print_usage(&error),
@@ -200,10 +203,10 @@ pub fn main() -> ExitCode {
     exit_code(run(cli))
 }
 
-fn run_etcd(request: start::etcd::Request) -> Result<()> {
+fn run_etcd(request: daemon::as_etcd::Request) -> Result<()> {
     match request {
-        start::etcd::Request::Start(config) => start::run(&config),
-        start::etcd::Request::Print(text) => print::print_text(&text),
+        daemon::as_etcd::Request::Start(config) => Ok(daemon::run(&config)?),
+        daemon::as_etcd::Request::Print(text) => print::print_text(&text),
     }
 }
 
@@ -228,13 +231,14 @@ fn print_usage(error: &clap::Error) -> ExitCode {
 fn run(cli: Cli) -> Result<()> {
     let Cli { global, command } = cli;
     match command {
-        Command::Start(settings) => start::run(&settings.check(Defaults::Quorate)?),
+        Command::Start(settings) => Ok(daemon::run(&settings.check(Defaults::Quorate)?)?),
         #[cfg(feature = "bench")]
         Command::Bench(bench) => bench.run(&global),
         #[cfg(not(feature = "bench"))]
         Command::Bench(missing) => missing.run("bench"),
         #[cfg(not(feature = "lab"))]
         Command::Lab(missing) => missing.run("lab"),
+        Command::Inspect(inspect) => inspect.run(global.style()),
         Command::Repair(repair) => repair.run(&global),
         Command::Cert(cert) => cert.run(),
         Command::Version => print::print_text(&format!("quorate {}\n", version())),
@@ -272,6 +276,7 @@ async fn run_on_cluster(global: &Global, command: Command) -> Result<()> {
         Command::Lease(lease) => lease.run(cluster).await,
         Command::Compact(compact) => compact.run(cluster).await,
         Command::Keyspace(keyspace) => keyspace.run(&cluster).await,
+        Command::Job(job) => job.run(&cluster).await,
         Command::Node(node) => node.run(&cluster).await,
         Command::Range(range) => range.run(&cluster).await,
         Command::Top(top) => top.run(&cluster).await,
@@ -289,6 +294,7 @@ async fn run_on_cluster(global: &Global, command: Command) -> Result<()> {
         Command::Lock(lock) => lock.run(cluster).await,
         Command::Elect(elect) => elect.run(cluster).await,
         Command::Start(_)
+        | Command::Inspect(_)
         | Command::Repair(_)
         | Command::Demo(_)
         | Command::Lab(_)

@@ -57,6 +57,32 @@ impl Client {
         response.map(|pb::RecoverResponse { ranges }| ranges)
     }
 
+    /// Lists the running jobs, or those that the request asks for. This works without a quorum.
+    ///
+    /// # Errors
+    /// The errors of a read.
+    pub async fn jobs(&self, request: pb::JobListRequest) -> crate::Result<Vec<pb::Job>> {
+        let response = self.call(Safety::Read, method::JOB_LIST, &request).await;
+        response.map(|pb::JobListResponse { jobs }| jobs)
+    }
+
+    /// Ends a running job.
+    ///
+    /// # Errors
+    /// The errors of a write. Recoveries and repairs cannot be cancelled.
+    pub async fn job_cancel(&self, id: u64) -> crate::Result<()> {
+        let done = self.call(Safety::Write, method::JOB_CANCEL, &pb::JobCancelRequest { id }).await;
+        done.map(|pb::Done {}| ())
+    }
+
+    /// Begins to replace a member, and returns the job without waiting for its end.
+    ///
+    /// # Errors
+    /// The errors of a write.
+    pub async fn replace(&self, request: &pb::ReplaceRequest) -> crate::Result<pb::Job> {
+        self.call(Safety::Write, method::REPLACE, request).await
+    }
+
     /// Allows the features of this version. No node can return to the previous version afterwards.
     ///
     /// # Errors

@@ -28,17 +28,23 @@ pub enum Safety {
     Write,
 }
 
+/// The keyspace with the records and the administrators of a cluster.
+const CATALOG: &str = "system";
+
+/// How long a user whom the catalog has refused waits for a login to `default`.
+const SECOND_LOGIN_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// A handle to a cluster: cheap to clone, safe to share. The crate's documentation lists its guarantees.
 #[derive(Debug, Clone)]
 pub struct Client {
-    shared: Arc<Shared>,
+    pool: Arc<Pool>,
     keyspace: Option<HeaderValue>,
     token: Arc<Token>,
     staleness_max: Option<Duration>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct Pool {
     config: Config,
     slots: Vec<Slot>,
     /// The slot that receives the next request.
@@ -93,28 +99,28 @@ impl Client {
             .collect::<Vec<_>>();
         assert!(!slots.is_empty(), "Config::new rejects an empty list of endpoints");
         let find_leader_first = config.prefer == Prefer::Leader && slots.len() > 1;
-        let shared = Shared {
+        let pool = Pool {
             config,
             slots,
             preferred: AtomicUsize::new(0),
             find_leader_first: AtomicBool::new(find_leader_first),
             tokens: Mutex::default(),
         };
-        let keyspace = shared.config.keyspace.clone();
-        let (shared, token) = (Arc::new(shared), Arc::default());
-        let client = Self { shared, keyspace: None, token, staleness_max: None };
+        let keyspace = pool.config.keyspace.clone();
+        let (pool, token) = (Arc::new(pool), Arc::default());
+        let client = Self { pool, keyspace: None, token, staleness_max: None };
         keyspace.map_or_else(|| client.clone(), |name| client.in_keyspace(&name))
     }
 
     /// The configuration of this client.
     pub fn config(&self) -> &Config {
-        &self.shared.config
+        &self.pool.config
     }
 
     /// Creates a client for a single endpoint, with its own connection. Use it for requests that concern this member,
     /// such as [`Client::status`].
     pub fn only(&self, endpoint: &Endpoint) -> Self {
-        let mut config = self.shared.config.clone();
+        let mut config = self.pool.config.clone();
         config.endpoints = vec![endpoint.clone()];
         Self { keyspace: self.keyspace.clone(), ..Self::new(config) }
     }
@@ -125,8 +131,8 @@ impl Client {
         // The server explains which names are valid.
         let keyspace = HeaderValue::from_str(name).unwrap_or(HeaderValue::from_static("?"));
         let mut client = Self { keyspace: Some(keyspace), ..self.clone() };
-        if self.shared.config.user.is_some() {
-            let mut tokens = self.shared.tokens.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.pool.config.user.is_some() {
+            let mut tokens = self.pool.tokens.lock().unwrap_or_else(PoisonError::into_inner);
             client.token = Arc::clone(tokens.entry(name.to_owned()).or_default());
         }
         client
@@ -134,11 +140,11 @@ impl Client {
 
     /// The endpoint that would receive the next request.
     pub fn preferred(&self) -> &Endpoint {
-        &self.shared.slots[self.preferred_slot()].endpoint
+        &self.pool.slots[self.preferred_slot()].endpoint
     }
 
     fn preferred_slot(&self) -> usize {
-        self.shared.preferred.load(Ordering::Relaxed) % self.shared.slots.len()
+        self.pool.preferred.load(Ordering::Relaxed) % self.pool.slots.len()
     }
 
     /// Requests the status of all endpoints in parallel, and selects the leader for the next requests. If the leader
@@ -147,8 +153,8 @@ impl Client {
     /// # Errors
     /// [`Error::Unavailable`] if no endpoint responds within the connect timeout.
     pub async fn find_leader(&self) -> crate::Result<Endpoint> {
-        let (sender, mut results) = tokio::sync::mpsc::channel(self.shared.slots.len());
-        for slot in 0..self.shared.slots.len() {
+        let (sender, mut results) = tokio::sync::mpsc::channel(self.pool.slots.len());
+        for slot in 0..self.pool.slots.len() {
             let (client, sender) = (self.clone(), sender.clone());
             tokio::spawn(async move {
                 let role = client.role(slot).await;
@@ -173,12 +179,12 @@ impl Client {
         let Some((_, slot)) = best else {
             return Err(Error::Unavailable { attempts: 1, last });
         };
-        self.shared.preferred.store(slot, Ordering::Relaxed);
-        Ok(self.shared.slots[slot].endpoint.clone())
+        self.pool.preferred.store(slot, Ordering::Relaxed);
+        Ok(self.pool.slots[slot].endpoint.clone())
     }
 
     async fn role(&self, slot: usize) -> Result<Role, Failure> {
-        let timeout = self.shared.config.connect_timeout;
+        let timeout = self.pool.config.connect_timeout;
         let method = Method(proto::method::maintenance::STATUS);
         let request = frame(&pb::StatusRequest {});
         let status: pb::StatusResponse =
@@ -199,14 +205,12 @@ impl Client {
         request: Bytes,
         timeout: Duration,
     ) -> Result<Response, Failure> {
-        let config = &self.shared.config;
-        let connection = self.shared.slots[slot].connection(config).await?;
-        let token = tokio::time::timeout(
-            timeout,
-            self.token.get(config, self.keyspace.as_ref(), &connection),
-        )
-        .await
-        .map_err(|_| Failure::NotSent("no response to the login, which needs a quorum".into()))??;
+        let config = &self.pool.config;
+        let connection = self.pool.slots[slot].connection(config).await?;
+        let token =
+            tokio::time::timeout(timeout, self.token_for(method.0, &connection)).await.map_err(
+                |_| Failure::NotSent("no response to the login, which needs a quorum".into()),
+            )??;
         let options = CallOptions {
             timeout: Some(timeout),
             require_leader: config.require_leader,
@@ -218,7 +222,7 @@ impl Client {
             .await
             .unwrap_or(Err(Failure::TimedOut));
         if let Err(failure) = &result {
-            self.token.check(failure, token.as_ref()).await;
+            self.forget_rejected(failure, token.as_ref()).await;
         }
         result
     }
@@ -231,9 +235,9 @@ impl Client {
         outgoing: Outgoing,
         require_leader: bool,
     ) -> Result<Responses<R>, Failure> {
-        let config = &self.shared.config;
-        let connection = self.shared.slots[slot].connection(config).await?;
-        let token = self.token.get(config, self.keyspace.as_ref(), &connection).await?;
+        let config = &self.pool.config;
+        let connection = self.pool.slots[slot].connection(config).await?;
+        let token = self.token_for(path, &connection).await?;
         let options = CallOptions {
             require_leader,
             keyspace: self.keyspace.clone(),
@@ -249,7 +253,43 @@ impl Client {
 
     /// Must be called when a stream fails, because the server checks the token for each of its requests.
     pub(crate) async fn stream_failed(&self, failure: &Failure) {
-        self.token.check(failure, None).await;
+        self.forget_rejected(failure, None).await;
+    }
+
+    /// The token for a call. An administrator gets that for Quorate's own calls from the catalog, because they must work
+    /// while `default` is unavailable.
+    async fn token_for(
+        &self,
+        path: &str,
+        connection: &Connection,
+    ) -> Result<Option<HeaderValue>, Failure> {
+        let config = &self.pool.config;
+        if config.user.is_some() && path.starts_with("/quoratepb.") {
+            let catalog = self.in_keyspace(CATALOG);
+            match catalog.token.get(config, catalog.keyspace.as_ref(), connection).await {
+                // The catalog knows no other users. With their own tokens, they learn what they lack.
+                Err(refusal @ Failure::Status(_)) if self.keyspace.is_none() => {
+                    // If `default` does not respond, an administrator must still learn that the password is wrong.
+                    return match tokio::time::timeout(
+                        SECOND_LOGIN_TIMEOUT,
+                        self.token.get(config, None, connection),
+                    )
+                    .await
+                    {
+                        Ok(own) => own,
+                        Err(_) => Err(refusal),
+                    };
+                }
+                Err(Failure::Status(_)) => {}
+                outcome => return outcome,
+            }
+        }
+        self.token.get(config, self.keyspace.as_ref(), connection).await
+    }
+
+    async fn forget_rejected(&self, failure: &Failure, used: Option<&HeaderValue>) {
+        self.token.check(failure, used).await;
+        self.in_keyspace(CATALOG).token.check(failure, used).await;
     }
 
     /// Sends a unary request, and retries it if `safety` allows.
@@ -262,7 +302,7 @@ impl Client {
         path: &'static str,
         request: &Q,
     ) -> crate::Result<R> {
-        self.call_within(safety, path, request, self.shared.config.request_timeout).await
+        self.call_within(safety, path, request, self.pool.config.request_timeout).await
     }
 
     /// [`Client::call`] with a separate time limit, for requests that take long.
@@ -288,7 +328,7 @@ impl Client {
         staleness_max: Duration,
     ) -> crate::Result<Stale<R>> {
         let client = Self { staleness_max: Some(staleness_max), ..self.clone() };
-        let limit = self.shared.config.request_timeout;
+        let limit = self.pool.config.request_timeout;
         let Response { message, staleness } =
             client.call_encoded(Safety::Read, Method(path), frame(request), limit).await?;
         let response = decode(message).map_err(|failure| call_error(failure, Safety::Read))?;
@@ -313,9 +353,9 @@ impl Client {
         request: Bytes,
         limit: Duration,
     ) -> crate::Result<Response> {
-        let config = &self.shared.config;
+        let config = &self.pool.config;
         let deadline = Instant::now() + limit;
-        if self.shared.find_leader_first.swap(false, Ordering::Relaxed) {
+        if self.pool.find_leader_first.swap(false, Ordering::Relaxed) {
             // If the search fails, the client tries the endpoints in order.
             let _leader = self.find_leader().await;
         }
@@ -325,14 +365,14 @@ impl Client {
             attempts += 1;
             let left = deadline.saturating_duration_since(Instant::now());
             let timeout = match safety {
-                Safety::Read if self.shared.slots.len() > 1 => {
+                Safety::Read if self.pool.slots.len() > 1 => {
                     left.min(config.read_attempt_timeout.max(limit / 4))
                 }
                 _ => left,
             };
             let failure = match self.attempt(slot, method, request.clone(), timeout).await {
                 Ok(response) => {
-                    self.shared.preferred.store(slot, Ordering::Relaxed);
+                    self.pool.preferred.store(slot, Ordering::Relaxed);
                     return Ok(response);
                 }
                 Err(failure) => failure,
@@ -351,23 +391,23 @@ impl Client {
                 return Err(Error::Unavailable { attempts, last: failure });
             }
             tokio::time::sleep(wait).await;
-            slot = (slot + 1) % self.shared.slots.len();
+            slot = (slot + 1) % self.pool.slots.len();
         }
     }
 
     /// The pause before the next attempt: none until each endpoint has been tried once, then the backoff.
     fn wait_before(&self, attempts: u32) -> Duration {
-        let endpoints = u32::try_from(self.shared.slots.len()).unwrap_or(u32::MAX);
+        let endpoints = u32::try_from(self.pool.slots.len()).unwrap_or(u32::MAX);
         let rounds = attempts / endpoints;
-        if rounds == 0 { Duration::ZERO } else { self.shared.config.backoff(rounds) }
+        if rounds == 0 { Duration::ZERO } else { self.pool.config.backoff(rounds) }
     }
 
     /// After a failure, the next call starts with another endpoint, and searches for the leader if configured.
     fn avoid_failed_endpoint(&self, failure: &Failure) {
-        if classify(failure) != FailureClass::Final && self.shared.slots.len() > 1 {
-            self.shared.preferred.fetch_add(1, Ordering::Relaxed);
-            let leader = self.shared.config.prefer == Prefer::Leader;
-            self.shared.find_leader_first.store(leader, Ordering::Relaxed);
+        if classify(failure) != FailureClass::Final && self.pool.slots.len() > 1 {
+            self.pool.preferred.fetch_add(1, Ordering::Relaxed);
+            let leader = self.pool.config.prefer == Prefer::Leader;
+            self.pool.find_leader_first.store(leader, Ordering::Relaxed);
         }
     }
 
@@ -381,11 +421,11 @@ impl Client {
         path: &'static str,
         first: &Q,
     ) -> Result<(Requests<Q>, Responses<R>), Failure> {
-        let config = &self.shared.config;
+        let config = &self.pool.config;
         let start = self.preferred_slot();
         let mut last = Failure::NotSent("no endpoint responded".into());
-        for offset in 0..self.shared.slots.len() {
-            let slot = (start + offset) % self.shared.slots.len();
+        for offset in 0..self.pool.slots.len() {
+            let slot = (start + offset) % self.pool.slots.len();
             let opened = async {
                 let (requests, outgoing) = Outgoing::many(config.stream_queue_max);
                 requests.send(first).await;
@@ -398,7 +438,7 @@ impl Client {
             };
             match opened.await {
                 Ok(stream) => {
-                    self.shared.preferred.store(slot, Ordering::Relaxed);
+                    self.pool.preferred.store(slot, Ordering::Relaxed);
                     return Ok(stream);
                 }
                 Err(failure) => last = failure,
@@ -419,7 +459,7 @@ impl Client {
         let start = self.preferred_slot();
         let mut attempts = 0;
         loop {
-            let slot = (start + attempts as usize) % self.shared.slots.len();
+            let slot = (start + attempts as usize) % self.pool.slots.len();
             attempts += 1;
             let outgoing = Outgoing::one(frame(request));
             match self.start_stream(slot, path, outgoing, false).await {
@@ -432,7 +472,7 @@ impl Client {
                     if !temporary {
                         return Err(call_error(failure, Safety::Read));
                     }
-                    if attempts as usize >= self.shared.slots.len() {
+                    if attempts as usize >= self.pool.slots.len() {
                         return Err(Error::Unavailable { attempts, last: failure });
                     }
                 }

@@ -1,9 +1,10 @@
 //! Access to the machine for the deterministic crates.
 //!
 //! The crates below `node` do not open files themselves, so that tests can run them on a simulated disk. They use the
-//! trait [`Disk`], which has two implementations:
+//! trait [`Disk`], which has three implementations:
 //!
 //! - [`RealDisk`] is the file system of the operating system.
+//! - [`ReadOnlyDisk`] is that file system without any way to change it.
 //! - [`SimDisk`] keeps all files in memory. After a simulated crash, it has lost what a real disk may lose. It also
 //!   returns errors on request. A seed determines all of this.
 //!
@@ -13,5 +14,5 @@
 pub mod disk;
 mod seed;
 
-pub use disk::{Disk, DiskFile, Misread, RealDisk, SimDisk};
+pub use disk::{Disk, DiskFile, Misread, ReadOnlyDisk, RealDisk, SimDisk};
 pub use seed::SplitMix64;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use etcd::watch::{Config, Hub, Limits, StreamId};
+use etcd::watch::{Hub, Limits, StreamId, WatchConfig};
 use mvcc::engine::mem::MemEngine;
 use mvcc::{Batch, Change, Commit, Record, State};
 use proto::etcdserverpb::WatchCreateRequest;
@@ -92,7 +92,7 @@ struct Setup {
 fn build(case: &Case) -> Setup {
     let state = State::open(Arc::new(MemEngine::new())).expect("an empty engine opens");
     let config =
-        Config { cluster_id: 1 << 60, member_id: 1 << 61, limits: Limits::default(), seed: 1 };
+        WatchConfig { cluster_id: 1 << 60, member_id: 1 << 61, limits: Limits::default(), seed: 1 };
     let mut hub = Hub::new(config, state.revision(), 2);
     let streams: Vec<_> = (0..case.streams).map(|_| hub.open(Duration::ZERO)).collect();
     let mut setup = Setup { state, hub, streams };

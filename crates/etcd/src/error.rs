@@ -267,20 +267,36 @@ errors! {
     ConnectionOutdated: Unavailable, Later, NotApplied, "quorate: this connection is older than the keyspace, which has the name of a deleted one: connect again";
     /// A copy or an import has not ended yet, or was interrupted.
     KeyspaceNotReady: FailedPrecondition, Later, NotApplied, "quorate: the keyspace is incomplete: wait for the end of its copy or import, or delete it";
-    /// See [`check_keyspace_name`](crate::check_keyspace_name).
+    /// The name would be invalid in a host name.
     KeyspaceNameInvalid: InvalidArgument, Never, NotApplied, "quorate: the name of a keyspace must have 1 to 63 lowercase letters, digits and inner hyphens";
-    /// The keyspace `default` has no record that could change.
-    KeyspaceIsDefault: InvalidArgument, Never, NotApplied, "quorate: the keyspace default cannot be changed or deleted: it is on every node, has no rate limit, and --quota-backend-bytes sets its quota";
-    /// See [`Limits::keyspaces_max`](crate::Limits::keyspaces_max).
+    /// The keyspace `default` always exists.
+    KeyspaceIsDefault: InvalidArgument, Never, NotApplied, "quorate: the keyspace default cannot be deleted";
+    /// Only the cluster changes its catalog.
+    CatalogIsReadOnly: PermissionDenied, Never, NotApplied, "quorate: the keyspace system is the catalog of the cluster, which clients can only read and watch";
+    /// The cluster has the maximum number of keyspaces.
     TooManyKeyspaces: ResourceExhausted, Never, NotApplied, "quorate: too many keyspaces: see --max-keyspaces";
-    /// A member has not published the current [`FEATURE_LEVEL`](crate::FEATURE_LEVEL).
+    /// The cluster has the maximum number of running jobs.
+    TooManyJobs: ResourceExhausted, Later, NotApplied, "quorate: too many jobs are running: see `quorate job list`, and --max-jobs";
+    /// No job has this id, or the catalog no longer remembers it.
+    JobNotFound: NotFound, Never, NotApplied, "quorate: the job does not exist: see `quorate job list`";
+    /// Only a running job can be cancelled.
+    JobHasEnded: FailedPrecondition, Never, NotApplied, "quorate: the job has already ended";
+    /// A recovery or a repair must reach its end.
+    JobCannotBeCancelled: FailedPrecondition, Never, NotApplied, "quorate: a recovery or a repair cannot be cancelled, because keyspaces would remain without their replicas";
+    /// An administrator has cancelled the job, or has deleted its keyspace.
+    JobCancelled: FailedPrecondition, Never, NotApplied, "quorate: the job was cancelled";
+    /// The data of a restore came from a client, so no other node can continue.
+    LoadInterrupted: FailedPrecondition, Later, NotApplied, "quorate: the node that loaded the data has stopped, or its client has: repeat the command";
+    /// A node has not published the current feature level.
     UpgradeUnfinished: FailedPrecondition, Later, NotApplied, "quorate: the previous version cannot do this: upgrade all members, and run `quorate upgrade finalize`";
+    /// The request names an earlier generation of its range. The catalog has the current descriptor.
+    RangeChanged: Unavailable, Later, NotApplied, "quorate: the range has changed: try again";
     /// This node does not serve the keyspace, so its frontend forwards the call. Clients see this error if no node accepts
     /// the call, and at the end of a stream whose replica has moved.
     NoReplica: Unavailable, Later, NotApplied, "quorate: the keyspace has moved to other nodes, or they cannot be reached: try again";
     /// A new keyspace would violate its constraints.
     NoSuitableNode: FailedPrecondition, Never, NotApplied, "quorate: no node passes the constraints: see `quorate node list`";
-    /// See [`NodeAction::Join`](crate::NodeAction::Join).
+    /// A node has tried to join with this token.
     JoinTokenInvalid: Unauthenticated, Never, NotApplied, "quorate: the token is unknown or has expired: create one with `quorate node token`";
     /// Only a node that cannot be reached can be lost.
     NodeIsRunning: FailedPrecondition, Never, NotApplied, "quorate: the node is not lost, because it still responds";
@@ -300,7 +316,7 @@ errors! {
     ResponseTooLong: ResourceExhausted, Never, Unknown, "quorate: the response is too long to be forwarded from the leader: send the request to the leader, or read fewer keys";
     /// See [`Limits::response_bytes_max`](crate::Limits::response_bytes_max).
     WriteReturnsTooMuch: ResourceExhausted, Never, NotApplied, "quorate: this call would return too much: read fewer keys with it, or raise --client-memory-bytes";
-    /// The call has waited too long for the [rate limit](crate::Keyspace::rate_limit).
+    /// The call has waited too long for the rate limit of its keyspace.
     RateLimited: ResourceExhausted, Later, NotApplied, "quorate: the keyspace exceeds its rate limit: make fewer or smaller calls, or raise it with `quorate keyspace update --rate-limit`";
 }
 

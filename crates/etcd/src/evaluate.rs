@@ -12,11 +12,11 @@ use mvcc::engine::Engine;
 use mvcc::{LeaseId, Revision, View};
 use proto::etcdserverpb::AlarmType;
 
-use crate::admission::{self, Admitted, Class, Refusal, Usage};
-use crate::cluster::member::{self, ClusterFacts, MemberChange, Membership};
+use crate::admission::{self, Admitted, Refusal, Usage};
 use crate::error::Error;
 use crate::keyspace::auth::{self, Permissions};
 use crate::keyspace::{self, Checks, Executed, LeaseEvent, LeaseFacts, alarm, lease};
+use crate::kv;
 use crate::kv::budget::Budget;
 use crate::kv::draft::Draft;
 use crate::kv::overlay::Overlay;
@@ -25,7 +25,6 @@ use crate::limits::Limits;
 use crate::long::Long;
 use crate::machine::{Config, Leading, Machine};
 use crate::request::{Command, Part, Request, Response};
-use crate::{cluster, kv};
 
 /// The result of an evaluation.
 #[derive(Clone, Debug, PartialEq)]
@@ -44,15 +43,6 @@ pub enum Evaluated {
         /// The response.
         outcome: Box<Result<Response, Error>>,
     },
-    /// Like `Propose`, for a log entry that also changes the configuration of Raft.
-    Membership {
-        /// The change.
-        change: MemberChange,
-        /// The payload of the log entry, in addition to the change.
-        write_batch: Bytes,
-        /// The response.
-        outcome: Box<Result<Response, Error>>,
-    },
     /// The request needs more than [`Limits::rows_at_once`] or [`Limits::bytes_at_once`]. Nothing has changed;
     /// continue with [`Machine::begin_long`].
     Long(Long),
@@ -63,19 +53,6 @@ impl<E: Engine> Machine<E> {
     /// from then on.
     pub fn evaluate(&mut self, now: Duration, command: impl Into<Command>) -> Evaluated {
         self.evaluate_received(now, now, command.into())
-    }
-
-    /// Whether the applied state and the last [facts](Machine::observe_cluster) allow `command` to remove this
-    /// leader. It proposes nothing.
-    ///
-    /// # Errors
-    /// The error with which the removal would fail, for example because no quorum would remain.
-    pub fn check_own_removal(&self, command: &Command) -> Result<(), Error> {
-        let view = self.state.view();
-        Permissions::default().authorize(&view, command, &self.config.limits)?;
-        let rows = member::rows(&Draft::new(&view, None))?;
-        let (leader, limits) = (self.config.member_id, &self.config.limits);
-        Membership { leader, limits, facts: &self.facts, rows }.check_remove(leader)
     }
 
     /// Like [`Machine::evaluate`], for a request that has waited since `received`. A keep-alive is in time if it was
@@ -91,38 +68,34 @@ impl<E: Engine> Machine<E> {
             return Evaluated::Refused(Error::NotLeader);
         };
         let (request, limits) = (&command.request, &self.config.limits);
-        // A long-running operation cannot change members. Only the cluster's administrator can make such a request costly.
-        let budget = (!changes_cluster(request)).then(|| Budget::new(limits));
+        let budget = Budget::new(limits);
         let listed = if matches!(request, Request::LeaseLeases(_)) {
             leading.keyspace.lease_count()
         } else {
             0
         };
-        if budget.as_ref().is_some_and(|budget| budget.spend_rows(listed).is_err()) {
+        if budget.spend_rows(listed).is_err() {
             return Evaluated::Long(Long::Request(Box::new(command)));
         }
         let leases = leading.keyspace.facts(now, received, request);
         let evaluation = Evaluation {
             view: &view,
             overlay: Some(&leading.overlay),
-            budget: budget.as_ref(),
+            budget: Some(&budget),
             term: leading.term,
             revision: leading.next_revision(&view),
             config: &self.config,
             size_bytes: self.size_bytes,
         };
-        let result =
-            evaluation.request(&command, &mut leading.keyspace.checks, &leases, &self.facts);
-        self.work_bytes += budget.as_ref().map_or(0, Budget::used_bytes);
-        if budget.is_some_and(|budget| budget.is_exhausted()) {
+        let result = evaluation.request(&command, &mut leading.keyspace.checks, &leases);
+        self.work_bytes += budget.used_bytes();
+        let is_exhausted = budget.is_exhausted();
+        drop(budget);
+        if is_exhausted {
             return Evaluated::Long(Long::Request(Box::new(command)));
         }
         leading.conclude(now, result, Overlay::push)
     }
-}
-
-fn changes_cluster(request: &Request) -> bool {
-    request.part() == Part::Cluster && matches!(Class::of(request), Class::Administration)
 }
 
 impl Permissions {
@@ -164,7 +137,6 @@ pub(crate) struct Outcome {
     event: Option<LeaseEvent>,
     /// `None` if the request only reads.
     pub(crate) write_batch: Option<WriteBatch>,
-    change: Option<MemberChange>,
 }
 
 impl<'a> Evaluation<'a> {
@@ -174,7 +146,6 @@ impl<'a> Evaluation<'a> {
         command: &Command,
         checks: &mut Checks,
         leases: &LeaseFacts,
-        cluster: &ClusterFacts,
     ) -> Result<Outcome, Refusal> {
         let mut draft = self.draft();
         let usage = Usage {
@@ -183,9 +154,6 @@ impl<'a> Evaluation<'a> {
         };
         let limits = &self.config.limits;
         let result = Admitted::new(command, &draft, checks, usage, limits).and_then(|request| {
-            if changes_cluster(request.request()) {
-                return Ok(self.change_cluster(draft, request, cluster)?);
-            }
             let (response, event) = execute(&mut draft, request, leases, limits)?;
             request.check_growth(&draft)?;
             Ok(self.finish(draft, Ok(response), event)?)
@@ -215,7 +183,7 @@ impl<'a> Evaluation<'a> {
         event: Option<LeaseEvent>,
     ) -> Result<Outcome, Error> {
         let write_batch = (!draft.is_clean()).then(|| draft.finish(self.term)).transpose()?;
-        Ok(Outcome { response, event, write_batch, change: None })
+        Ok(Outcome { response, event, write_batch })
     }
 
     /// Rejects a write that would exceed the quota, and activates the alarm unless it is active already.
@@ -223,19 +191,6 @@ impl<'a> Evaluation<'a> {
         let mut draft = self.draft();
         alarm::activate(&mut draft, self.config.member_id, AlarmType::Nospace as i32)?;
         self.finish(draft, Err(Error::NoSpace), None)
-    }
-
-    fn change_cluster(
-        &self,
-        mut draft: Draft<'_>,
-        request: Admitted<'_>,
-        facts: &ClusterFacts,
-    ) -> Result<Outcome, Error> {
-        let (leader, limits) = (self.config.member_id, &self.config.limits);
-        let membership = Membership { leader, limits, facts, rows: member::rows(&draft)? };
-        let (response, change) = cluster::change(&mut draft, request.request(), &membership)?;
-        let write_batch = Some(draft.finish(self.term)?);
-        Ok(Outcome { response: Ok(response), event: None, write_batch, change })
     }
 }
 
@@ -247,7 +202,7 @@ impl Leading {
         result: Result<Outcome, Refusal>,
         push: impl FnOnce(&mut Overlay, WriteBatch) -> Bytes,
     ) -> Evaluated {
-        let Outcome { response, event, write_batch, change } = match result {
+        let Outcome { response, event, write_batch } = match result {
             Ok(outcome) => outcome,
             Err(Refusal::Invalid(error)) => return Evaluated::Refused(error),
             Err(Refusal::InState(error)) => return Evaluated::Read(Box::new(Err(error))),
@@ -260,15 +215,11 @@ impl Leading {
         };
         assert_eq!(write_batch.term, self.term, "this leader has evaluated the request");
         self.keyspace.proposed(&write_batch, event);
-        let write_batch = push(&mut self.overlay, write_batch);
-        match change {
-            Some(change) => Evaluated::Membership { change, write_batch, outcome },
-            None => Evaluated::Propose { write_batch, outcome },
-        }
+        Evaluated::Propose { write_batch: push(&mut self.overlay, write_batch), outcome }
     }
 }
 
-/// Passes a request to its part of the state machine, on any thread. The request must not change a member.
+/// Passes a request to its part of the state machine, on any thread.
 pub(crate) fn execute(
     draft: &mut Draft<'_>,
     request: Admitted<'_>,
@@ -284,9 +235,6 @@ pub(crate) fn execute(
         }
         Part::Keyspace => keyspace::evaluate(draft, request, facts, limits),
         Part::Auth => Ok((auth::evaluate(draft, request, limits)?, None)),
-        Part::Cluster => {
-            assert!(matches!(request, Request::MemberList(_)), "the request changes no member");
-            Ok((cluster::list(draft)?, None))
-        }
+        Part::Cluster => Err(Error::ConcernsCluster),
     })
 }

@@ -13,8 +13,8 @@ use prost::Message as _;
 use proto::etcdserverpb as pb;
 
 use crate::kv::write_batch::WriteBatch;
-use crate::meta::{self, LeaseRow, MemberRow};
-use crate::{Config, Evaluated, Expected, Limits, Machine, Origin, Publish, Request, restore};
+use crate::meta::{self, LeaseRow};
+use crate::{Config, Evaluated, Expected, Limits, Machine, Origin, Request, restore};
 
 /// The term of all entries.
 const TERM: u64 = 1;
@@ -53,7 +53,6 @@ fn write_batches() -> Vec<WriteBatch> {
     let commit = |revision, changes| Some(Arc::new(Commit::new(Revision(revision), changes)));
     let nothing = WriteBatch { term: TERM, commit: None, rows: Vec::new(), compact: None };
     let ttl = LeaseRow { ttl_s: 60 }.encode_to_vec().into();
-    let member = MemberRow { name: "a".into(), ..Default::default() };
     vec![
         WriteBatch { rows: vec![(meta::lease(lease), Some(ttl))], ..nothing.clone() },
         WriteBatch {
@@ -76,7 +75,7 @@ fn write_batches() -> Vec<WriteBatch> {
             ..nothing.clone()
         },
         WriteBatch {
-            rows: vec![(meta::member(7), Some(member.encode_to_vec().into()))],
+            rows: vec![(meta::alarm(1, 7), Some(Bytes::new()))],
             compact: Some(Revision(2)),
             ..nothing
         },
@@ -111,7 +110,7 @@ pub fn write_batch(data: &[u8]) -> bool {
 /// Reads the whole state. Unknown rows may cause errors, but no panics.
 fn read_everything(machine: &mut Machine<MemEngine>) {
     let view = machine.view();
-    let _may_fail = (machine.members(), crate::leases(&view));
+    let _may_fail = crate::leases(&view);
     view.hash().expect("what was applied can be read");
     // A member can lead in the term of its last entry, unless this is the highest possible term.
     let term = machine.applied().term;
@@ -143,7 +142,7 @@ fn check_snapshot(machine: &Machine<MemEngine>) {
 }
 
 fn check(view: &mvcc::View, origin: Origin) -> Result<(), crate::StateError> {
-    crate::check_state(view, Expected { origin, is_system_range: true, own_row: b"row" }, &|| {})
+    crate::check_state(view, Expected { origin, own_row: b"row" }, &|| {})
 }
 
 /// Imports a state from its rows, as for a restore. If the state is accepted, a leader must be able to use it: for requests of
@@ -259,7 +258,7 @@ fn complete(machine: &mut Machine<MemEngine>, now: Duration, evaluated: Evaluate
             let evaluated = machine.end_long(now, done);
             complete(machine, now, evaluated);
         }
-        Evaluated::Propose { write_batch, .. } | Evaluated::Membership { write_batch, .. } => {
+        Evaluated::Propose { write_batch, .. } => {
             apply(machine, now, &write_batch);
         }
         Evaluated::Refused(_) | Evaluated::Read(_) => {}
@@ -277,12 +276,7 @@ macro_rules! kinds {
         fn request(kind: u8, bytes: &[u8]) -> Option<Request> {
             Some(match kind & 0x3f {
                 $($number => Request::$name(prost::Message::decode(bytes).ok()?),)*
-                20 => Request::Publish(Publish {
-                    member_id: 7,
-                    name: String::from_utf8_lossy(bytes).into_owned(),
-                    client_urls: Vec::new(), feature_level: crate::FEATURE_LEVEL,
-locality: Vec::new(),
-                }),
+                20 => Request::BeginCheck(bytes.len() as u64),
                 _ => return None,
             })
         }

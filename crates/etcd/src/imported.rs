@@ -12,10 +12,9 @@ use mvcc::{KeySpan, LeaseId, ReadError, View, shown_key};
 use prost::Message;
 use proto::authpb;
 
-use crate::cluster::check::Check;
-use crate::cluster::keyspaces;
+use crate::keyspace::check::Check;
 use crate::limits::Limits;
-use crate::meta::{self, AuthRow, LeaseRow, MemberRow, UserRow};
+use crate::meta::{self, AuthRow, LeaseRow, UserRow};
 
 /// The highest revision or auth revision of data from outside. It leaves 2^61 writes until [`mvcc::NUMBER_MAX`].
 pub const IMPORTED_REVISION_MAX: i64 = 1 << 62;
@@ -25,10 +24,6 @@ const NAME_BYTES_MAX: usize = 32 << 10;
 
 /// The leader reads all alarms after each change. Clients can activate a quarter of this number, and members add their own.
 const ALARMS_MAX: usize = 1024;
-
-/// The rows that only the system range has.
-const CLUSTER_ROWS: [&[u8]; 4] =
-    [meta::MEMBERS, meta::JOIN_TOKENS, meta::KEYSPACE_LIST, meta::CHECK];
 
 /// Where a state comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,8 +39,6 @@ pub enum Origin {
 pub struct Expected<'a> {
     /// Where it comes from.
     pub origin: Origin,
-    /// Whether it is the state of the system range, which also has the records of the cluster.
-    pub is_system_range: bool,
     /// The key of the row that the caller writes with [`Machine::apply_with`](crate::Machine::apply_with), and checks itself.
     pub own_row: &'a [u8],
 }
@@ -65,7 +58,7 @@ fn require(condition: bool, problem: impl FnOnce() -> String) -> Result<(), Stat
     if condition { Ok(()) } else { Err(StateError::Invalid(problem())) }
 }
 
-/// See the module. Calls `pause` after each row, so that the caller can limit the speed.
+/// Checks that a received state is consistent. Calls `pause` after each row, so that the caller can limit the speed.
 ///
 /// # Errors
 /// The first problem.
@@ -100,7 +93,7 @@ pub fn check_state(
         }
         require(leased == checker.attached, || "a key is not attached to its lease".to_owned())?;
     }
-    keyspaces::check_list(view).map_err(|error| StateError::Invalid(error.to_string()))
+    Ok(())
 }
 
 struct Checker<'a> {
@@ -114,10 +107,6 @@ struct Checker<'a> {
 
 impl Checker<'_> {
     fn row(&mut self, key: &Bytes, value: Bytes) -> Result<(), StateError> {
-        let is_of_cluster = CLUSTER_ROWS.iter().any(|prefix| key.starts_with(prefix));
-        require(self.expected.is_system_range || !is_of_cluster, || {
-            format!("the row {} belongs to a cluster, not to a keyspace", shown_key(key))
-        })?;
         if key.starts_with(meta::ATTACHED) {
             self.attached(key)
         } else if key.starts_with(meta::LEASES) {
@@ -129,7 +118,9 @@ impl Checker<'_> {
                 format!("it has more than {ALARMS_MAX} alarms")
             })
         } else if key == meta::AUTH {
-            let AuthRow { revision, tokens_from, bytes, .. } = decode(key, value)?;
+            let AuthRow { revision, tokens_from, bytes, administrators_version, .. } =
+                decode(key, value)?;
+            self.number("the version of the administrators", administrators_version)?;
             self.number("the size of users and roles", bytes.unwrap_or(0))?;
             self.auth_revision = revision;
             self.number("the auth revision", revision)?;
@@ -144,15 +135,10 @@ impl Checker<'_> {
             named("user", name, &user.name)
         } else if let Some(name) = key.strip_prefix(meta::ROLES) {
             named("role", name, &decode::<authpb::Role>(key, value)?.name)
-        } else if key.starts_with(meta::MEMBERS) {
-            meta::member_of(key).ok_or_else(|| malformed(key))?;
-            decode::<MemberRow>(key, value).map(drop)
         } else if key == meta::CHECK {
             self.number("the number of checks", decode::<Check>(key, value)?.number)
         } else if key == meta::GENERATION {
             self.number("the generation of the replicas", decode(key, value)?)
-        } else if key.starts_with(meta::JOIN_TOKENS) {
-            decode::<u64>(key, value).map(drop)
         } else {
             let is_known = key == meta::COMPACTED || key == self.expected.own_row;
             require(is_known || self.expected.origin == Origin::Cluster, || {
@@ -219,7 +205,7 @@ mod tests {
     const LEASE: LeaseId = LeaseId(7);
 
     /// Checks a state in which the key `k` has [`LEASE`], and the key `free` has none.
-    fn check(origin: Origin, is_system_range: bool, revision: i64, rows: &[Row]) -> String {
+    fn check(origin: Origin, revision: i64, rows: &[Row]) -> String {
         let revision = Revision(revision);
         let changes = [("free", None), ("k", Some(LEASE))].map(|(key, lease)| {
             let record = Record::new(key.as_bytes(), revision, revision, 1, b"", lease);
@@ -229,7 +215,7 @@ mod tests {
         let meta = rows.iter().cloned().map(|(key, value)| (key, Some(value))).collect();
         let mut state = State::open(Arc::new(MemEngine::new())).unwrap();
         state.apply(Batch { index: 1, term: 1, commit, meta, compact: None });
-        let expected = Expected { origin, is_system_range, own_row: b"own" };
+        let expected = Expected { origin, own_row: b"own" };
         check_state(&state.view(), expected, &|| {})
             .err()
             .map(|e| e.to_string())
@@ -255,12 +241,8 @@ mod tests {
             row(meta::user(b"u"), &user("u", 5)),
             row("own", &()),
         ];
-        assert_eq!(check(Origin::Outside, false, IMPORTED_REVISION_MAX, &rows), "");
-        assert_eq!(
-            check(Origin::Outside, false, 2, &rows[1..]),
-            "",
-            "the lease of a key may be missing"
-        );
+        assert_eq!(check(Origin::Outside, IMPORTED_REVISION_MAX, &rows), "");
+        assert_eq!(check(Origin::Outside, 2, &rows[1..]), "", "the lease of a key may be missing");
     }
 
     #[test]
@@ -268,7 +250,6 @@ mod tests {
         let garbage = |key: &[u8]| (Bytes::copy_from_slice(key), Bytes::from_static(&[0xff]));
         let long = Bytes::from(vec![b'r'; NAME_BYTES_MAX + 1]);
         let late = AuthRow { revision: 3, tokens_from: 4, ..AuthRow::default() };
-        let listed = crate::Keyspace { id: 2, name: "a".into(), ..Default::default() };
         for (row, reason) in [
             (restore::lease_row(LEASE, i64::MAX), "time to live"),
             (row(meta::lease(LEASE), &LeaseRow { ttl_s: -1 }), "time to live"),
@@ -284,24 +265,15 @@ mod tests {
             (row(meta::user(b""), &user("", 0)), "empty"),
             (restore::role_row(&authpb::Role { name: long, ..Default::default() }), "too long"),
             (garbage(&meta::role(b"r")), "malformed"),
-            (garbage(&meta::member(1)), "malformed"),
             (row(meta::CHECK, &Check { number: u64::MAX, ..Check::default() }), "no room"),
             (row(meta::GENERATION, &u64::MAX), "no room"),
-            (row(meta::keyspace(2), &listed), "list of keyspaces"),
         ] {
             for origin in [Origin::Cluster, Origin::Outside] {
-                let error = check(origin, true, 2, std::slice::from_ref(&row));
+                let error = check(origin, 2, std::slice::from_ref(&row));
                 let is_unknown = origin == Origin::Outside && error.contains("unknown");
                 assert!(error.contains(reason) || is_unknown, "{:?}: {error}", row.0);
             }
         }
-    }
-
-    #[test]
-    fn only_the_system_range_has_the_records_of_the_cluster() {
-        let rows = [row(meta::member(1), &MemberRow::default())];
-        assert_eq!(check(Origin::Cluster, true, 2, &rows), "");
-        assert!(check(Origin::Cluster, false, 2, &rows).contains("belongs to a cluster"));
     }
 
     #[test]
@@ -316,9 +288,9 @@ mod tests {
             (2, vec![lease, restore::attached_row(LEASE, b"absent")], "belong together"),
             (2, vec![row("attached/short", &())], "malformed"),
         ] {
-            let error = check(Origin::Outside, false, revision, &rows);
+            let error = check(Origin::Outside, revision, &rows);
             assert!(error.contains(reason), "{reason}: {error}");
-            assert_eq!(check(Origin::Cluster, false, revision, &rows), "");
+            assert_eq!(check(Origin::Cluster, revision, &rows), "");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! The services KV, Lease, Watch, Auth and Cluster of etcd as one deterministic state machine.
+//! The services KV, Lease, Watch and Auth of etcd as one deterministic state machine.
 //!
-//! The leader evaluates a request and proposes a write batch. Every member applies the batch to its state, which yields
+//! The leader evaluates a request and proposes a write batch. Every replica applies the batch to its state, which yields
 //! a commit, and the watch hub sends the commit to clients. This crate does no I/O and uses no clocks, threads or
 //! network.
 //!
@@ -17,10 +17,9 @@
 //! | module | state | uses |
 //! |---|---|---|
 //! | `kv` | the keys of one range, and its proposals in flight | - |
-//! | `keyspace` | leases, users and roles, alarms, the quota and the compacted revision | `kv` |
-//! | `cluster` | the members, the comparison of their hashes, and the keyspaces with their placements | `kv` |
+//! | `keyspace` | leases, users and roles, alarms, the quota, the compacted revision and the corruption check | `kv` |
 //!
-//! [`Machine`] combines the three parts for a keyspace with one range. It also assigns the revisions: the parts receive
+//! [`Machine`] combines both parts for a keyspace with one range. It also assigns the revisions: the parts receive
 //! the revision of a write as an argument.
 //!
 //! # Other modules
@@ -33,6 +32,7 @@
 //! - [`Command`]: a request with its [`Caller`]. [`Permissions`] checks what the caller may do.
 //! - `admission`: the checks that a request must pass before the leader executes it.
 //! - [`Long`]: requests and write batches that take so long that another thread must process them.
+//! - [`Transaction`]: lets a function of the caller change keys. The catalog of a cluster uses it for the service Cluster.
 //! - [`check_state`]: checks a snapshot before a replica uses it.
 //! - `meta`: the rows of the state that are not users' keys.
 //! - [`watch`]: sends events to watchers. [`restore`]: the rows of a state that is built from other data.
@@ -75,7 +75,6 @@
 //! 100,000 random requests.
 
 mod admission;
-mod cluster;
 mod duration;
 mod error;
 mod evaluate;
@@ -91,30 +90,22 @@ mod machine;
 mod meta;
 mod preview;
 mod read;
+mod replicas;
 mod request;
 pub mod restore;
+mod transaction;
+mod urls;
 pub mod watch;
 
-pub use cluster::check::{Check, HashReport};
-pub use cluster::keyspaces::{
-    DEFAULT_KEYSPACE, Keyspace, KeyspaceAction, KeyspaceChange, KeyspacePhase, Keyspaces,
-    check_keyspace_name, keyspace_rows,
-};
-pub use cluster::member::{
-    ClusterFacts, FoundingMember, MemberChange, cluster_id, member_id, members, parse_urls,
-    was_removed,
-};
-pub use cluster::moves::{PlacementChange, PlacementChanges, PlacementStep};
-pub use cluster::nodes::{NodeAction, NodeChange, is_published, is_upgraded, nodes};
-pub use cluster::replicas::{Removal, known_generation};
 pub use duration::parse_duration;
 pub use error::{Code, Effect, Error, Retry};
 pub use evaluate::Evaluated;
 pub use imported::{Expected, IMPORTED_REVISION_MAX, Origin, StateError, check_state};
 pub use keyspace::auth::{
-    Caller, Identity, Login, Need, Permissions, Proof, check_password_cost, login, roles,
-    user_with_costly_password, users,
+    Administrators, Caller, Identity, Login, Need, Permissions, Proof, check_password_cost, login,
+    roles, user_with_costly_password, users,
 };
+pub use keyspace::check::{Check, HashReport};
 pub use keyspace::lease::{lease_ttl, leases};
 pub use kv::range::keys_read_max;
 pub use kv::stream::RangeStream;
@@ -125,4 +116,7 @@ pub use long::{InsertionDone, Long, LongDone};
 pub use machine::{Applied, Config, Expired, Machine};
 pub use preview::Reach;
 pub use read::{Route, read, read_within};
-pub use request::{Command, FEATURE_LEVEL, Publish, Request, Response};
+pub use replicas::{Detached, known_generation};
+pub use request::{Command, Request, Response};
+pub use transaction::{Transaction, transact_alone};
+pub use urls::parse_urls;

@@ -40,16 +40,6 @@ pub struct Limits {
     pub users_count_as_data: bool,
     /// The maximum number of proposals that were evaluated but not applied yet.
     pub max_proposals_in_flight: usize,
-    /// The maximum number of learners in the cluster.
-    pub max_learners: usize,
-    /// The maximum number of keyspaces, without `default`.
-    pub keyspaces_max: u64,
-    /// The part of the leader's log, in percent, that a learner must have before it can be promoted.
-    pub learner_ready_percent: u64,
-    /// Whether to reject membership changes that could cost the quorum.
-    pub strict_reconfig_check: bool,
-    /// A peer counts as connected after it has been connected for this time.
-    pub healthy_after: Duration,
     /// The maximum length of the name of a user or a role. Tokens contain the name, and must fit into a header.
     pub name_bytes_max: usize,
     /// The highest cost of the bcrypt hash of a password. Each step doubles the time of a login.
@@ -77,11 +67,6 @@ impl Default for Limits {
             quota_bytes: None,
             users_count_as_data: false,
             max_proposals_in_flight: 1 << 14,
-            max_learners: 1,
-            keyspaces_max: 100_000,
-            learner_ready_percent: 90,
-            strict_reconfig_check: true,
-            healthy_after: Duration::from_secs(5),
             name_bytes_max: 4096,
             bcrypt_cost_max: 14,
             response_bytes_max: 1 << 30,

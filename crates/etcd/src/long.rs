@@ -27,7 +27,6 @@ use mvcc::engine::Engine;
 use mvcc::{Inserted, LeaseId, Monitor};
 
 use crate::admission::Refusal;
-use crate::cluster::member::ClusterFacts;
 use crate::evaluate::{Evaluated, Evaluation, Outcome};
 use crate::keyspace::{Checks, LeaseFacts};
 use crate::kv::write_batch::{self, MalformedWriteBatch, WriteBatch};
@@ -115,8 +114,7 @@ impl<E: Engine> Machine<E> {
             let result = match &long {
                 Long::End(id) => evaluation.expiry(*id).map_err(Refusal::from),
                 Long::Request(command) => {
-                    let cluster = ClusterFacts::default();
-                    evaluation.request(command, &mut Checks::default(), &facts, &cluster)
+                    evaluation.request(command, &mut Checks::default(), &facts)
                 }
             };
             let write_batch = result.as_ref().ok().and_then(|outcome| outcome.write_batch.as_ref());

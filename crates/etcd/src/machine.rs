@@ -30,9 +30,6 @@ use bytes::Bytes;
 use mvcc::engine::Engine;
 use mvcc::{AppliedMark, Batch, Commit, Revision, State, View};
 
-use crate::cluster::check::{self, Check};
-use crate::cluster::keyspaces;
-use crate::cluster::member::{self, ClusterFacts, FoundingMember};
 use crate::error::Error;
 use crate::evaluate::{Evaluated, Evaluation};
 use crate::keyspace;
@@ -42,8 +39,7 @@ use crate::kv::overlay::Overlay;
 use crate::kv::write_batch::{MalformedWriteBatch, WriteBatch};
 use crate::limits::Limits;
 use crate::long::{Long, Running};
-use crate::meta::{self, MemberRow};
-use crate::restore;
+use crate::meta;
 
 /// The configuration of a state machine.
 #[derive(Clone, Debug)]
@@ -64,12 +60,8 @@ pub struct Applied {
     pub commit: Option<Arc<Commit>>,
     /// The new compacted revision.
     pub compacted: Option<Revision>,
-    /// Whether the entry changed the members of the cluster.
-    pub members_changed: bool,
-    /// The ids of the keyspaces that the entry has created, changed or deleted.
-    pub keyspaces_changed: Vec<u64>,
-    /// Whether the entry began a corruption [`Check`]. The member must hash its state before the next entry.
-    pub begins_check: bool,
+    /// Whether the entry has begun a corruption [`Check`](crate::Check), or has counted a hash for it.
+    pub changes_check: bool,
     /// Whether the entry had no effect because its write batch was evaluated in another term.
     pub stale: bool,
     /// Whether the entry contained a write batch.
@@ -119,9 +111,7 @@ pub(crate) fn batch_of(
     let applied = Applied {
         commit: batch.commit.clone(),
         compacted: batch.compact,
-        members_changed: batch.meta.iter().any(|(key, _)| key.starts_with(meta::MEMBERS)),
-        keyspaces_changed: batch.meta.iter().filter_map(|row| meta::keyspace_of(&row.0)).collect(),
-        begins_check: batch.commit.is_none() && batch.meta.iter().any(Check::is_begun_by),
+        changes_check: batch.commit.is_none() && batch.meta.iter().any(|row| row.0 == meta::CHECK),
         stale: false,
         evaluated: true,
     };
@@ -137,11 +127,10 @@ pub struct Expired {
     pub long: Option<Long>,
 }
 
-/// The state machine. See the module.
+/// The state machine.
 pub struct Machine<E: Engine> {
     pub(crate) state: State<E>,
     pub(crate) config: Config,
-    pub(crate) facts: ClusterFacts,
     pub(crate) size_bytes: u64,
     pub(crate) work_bytes: u64,
     pub(crate) leading: Option<Leading>,
@@ -159,52 +148,7 @@ impl<E: Engine> Machine<E> {
     /// Creates a state machine for `state`. It starts as a follower.
     #[must_use]
     pub fn open(state: State<E>, config: Config) -> Self {
-        Self {
-            state,
-            config,
-            facts: ClusterFacts::default(),
-            size_bytes: 0,
-            work_bytes: 0,
-            leading: None,
-        }
-    }
-
-    /// The write batch of the first entry of a new cluster. It contains the initial members, and all members must apply
-    /// it. `term` is the term of the entry.
-    #[must_use]
-    pub fn founding(term: u64, members: &[FoundingMember]) -> Bytes {
-        let rows = members.iter().map(restore::member_row).map(|(key, row)| (key, Some(row)));
-        WriteBatch { term, commit: None, rows: rows.collect(), compact: None }.encode()
-    }
-
-    /// A write batch that makes this member the only one: it becomes a voter, and all others are removed. Only this
-    /// member may apply it, as its last entry. `term` is the term of the entry.
-    ///
-    /// # Errors
-    /// [`Error::MemberNotFound`] if this member is not part of the cluster; or if the members cannot be read.
-    pub fn alone(&self, term: u64) -> Result<Bytes, Error> {
-        let view = self.state.view();
-        let mut draft = Draft::new(&view, None);
-        let mut rows = member::rows(&draft)?;
-        let own = rows.remove(&self.config.member_id).filter(|row| !row.removed);
-        let own = own.ok_or(Error::MemberNotFound)?;
-        member::set(
-            &mut draft,
-            self.config.member_id,
-            &MemberRow {
-                is_learner: false,
-                leaving: false,
-                draining: false,
-                is_managed: false,
-                ..own
-            },
-        );
-        for id in rows.into_keys() {
-            member::set(&mut draft, id, &MemberRow { removed: true, ..Default::default() });
-        }
-        check::forget(&mut draft)?;
-        keyspaces::keep_only(&mut draft, self.config.member_id)?;
-        Ok(draft.finish(term)?.encode())
+        Self { state, config, size_bytes: 0, work_bytes: 0, leading: None }
     }
 
     /// The multi-version state, for reads, checkpoints and snapshots.
@@ -252,11 +196,6 @@ impl<E: Engine> Machine<E> {
     /// The work of all evaluations on this thread since the last call, as a number of bytes that they have read.
     pub fn take_work_bytes(&mut self) -> u64 {
         std::mem::take(&mut self.work_bytes)
-    }
-
-    /// Updates the information about the other members. The next membership change is checked against it.
-    pub fn observe_cluster(&mut self, facts: ClusterFacts) {
-        self.facts = facts;
     }
 
     /// Updates the size of the state, for the quota.
@@ -441,14 +380,6 @@ impl<E: Engine> Machine<E> {
     pub fn has_leases(&self) -> Result<bool, Error> {
         let view = self.state.view();
         Ok(Draft::new(&view, None).meta_rows(meta::LEASES)?.next().transpose()?.is_some())
-    }
-
-    /// The members of the cluster in the order of their IDs.
-    ///
-    /// # Errors
-    /// If the state cannot be read.
-    pub fn members(&self) -> Result<Vec<proto::etcdserverpb::Member>, Error> {
-        member::list(&Draft::new(&self.state.view(), None))
     }
 }
 

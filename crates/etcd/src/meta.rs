@@ -9,13 +9,7 @@
 //! | `auth/user/` name | a [`UserRow`] |
 //! | `check` | the latest corruption [`Check`](crate::Check) |
 //! | `compacted` | 8 bytes: the compacted revision, as requested |
-//! | `join/` hash of a token | a `UInt64Value`: when the token expires, in seconds since 1970 |
-//! | `keyspace/counts` | how many keyspaces were created, and how many exist |
-//! | `keyspace/id/` id | a [`Keyspace`](crate::Keyspace) |
-//! | `keyspace/name/` name | the id of the keyspace, as a protobuf `UInt64Value` |
-//! | `keyspace/used/` 2 bytes | 256 bytes of a Bloom filter with the names of deleted keyspaces |
 //! | `lease/` lease | a [`LeaseRow`] |
-//! | `member/` member | a [`MemberRow`] |
 //! | `replicas` | a `UInt64Value`: see [`Machine::change_replicas`](crate::Machine::change_replicas) |
 //!
 //! Numbers in keys are big endian, so that the rows are sorted by number. Lease IDs are signed, so their sign bit is
@@ -34,15 +28,8 @@ pub(crate) const ROLES: &[u8] = b"auth/role/";
 pub(crate) const USERS: &[u8] = b"auth/user/";
 pub(crate) const CHECK: &[u8] = b"check";
 pub(crate) const COMPACTED: &[u8] = b"compacted";
-pub(crate) const KEYSPACE_LIST: &[u8] = b"keyspace/";
-pub(crate) const KEYSPACE_COUNTS: &[u8] = b"keyspace/counts";
-pub(crate) const KEYSPACES: &[u8] = b"keyspace/id/";
-pub(crate) const KEYSPACE_NAMES: &[u8] = b"keyspace/name/";
-const USED_NAMES: &[u8] = b"keyspace/used/";
 pub(crate) const GENERATION: &[u8] = b"replicas";
-pub(crate) const JOIN_TOKENS: &[u8] = b"join/";
 pub(crate) const LEASES: &[u8] = b"lease/";
-pub(crate) const MEMBERS: &[u8] = b"member/";
 
 /// A lease, as it is stored.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -50,34 +37,6 @@ pub(crate) struct LeaseRow {
     /// The TTL in seconds; at least 1.
     #[prost(int64, tag = "1")]
     pub(crate) ttl_s: i64,
-}
-
-/// A member, as it is stored. The rows of removed members remain, so that their IDs are not used again.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct MemberRow {
-    #[prost(string, tag = "1")]
-    pub(crate) name: String,
-    #[prost(string, repeated, tag = "2")]
-    pub(crate) peer_urls: Vec<String>,
-    #[prost(string, repeated, tag = "3")]
-    pub(crate) client_urls: Vec<String>,
-    #[prost(bool, tag = "4")]
-    pub(crate) is_learner: bool,
-    #[prost(bool, tag = "5")]
-    pub(crate) removed: bool,
-    /// Whether the removal has begun, but was not completed yet.
-    #[prost(bool, tag = "6")]
-    pub(crate) leaving: bool,
-    /// What the member has published. A leader that does not know this field drops it.
-    #[prost(uint32, tag = "7")]
-    pub(crate) feature_level: u32,
-    #[prost(string, repeated, tag = "8")]
-    pub(crate) locality: Vec<String>,
-    /// See [`placement::Node::is_managed`].
-    #[prost(bool, tag = "9")]
-    pub(crate) is_managed: bool,
-    #[prost(bool, tag = "10")]
-    pub(crate) draining: bool,
 }
 
 /// The state of authentication. It changes whenever a user or a role changes.
@@ -97,6 +56,12 @@ pub(crate) struct AuthRow {
     /// The size of all users and roles; absent until the first change after an import.
     #[prost(uint64, optional, tag = "5")]
     pub(crate) bytes: Option<u64>,
+    /// Increases with each change of the [`Administrators`](crate::Administrators).
+    #[prost(uint64, tag = "6")]
+    pub(crate) administrators_version: u64,
+    /// The users are the administrators of another keyspace.
+    #[prost(bool, tag = "7")]
+    pub(crate) is_copy: bool,
 }
 
 /// A user, as it is stored: an `authpb.User` with one more field.
@@ -163,30 +128,6 @@ pub(crate) fn role(name: &[u8]) -> Bytes {
     key(ROLES, &[name])
 }
 
-pub(crate) fn member(id: u64) -> Bytes {
-    key(MEMBERS, &[&id.to_be_bytes()])
-}
-
-pub(crate) fn member_of(key: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(key.strip_prefix(MEMBERS)?.try_into().ok()?))
-}
-
-pub(crate) fn keyspace(id: u64) -> Bytes {
-    key(KEYSPACES, &[&id.to_be_bytes()])
-}
-
-pub(crate) fn keyspace_of(key: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(key.strip_prefix(KEYSPACES)?.try_into().ok()?))
-}
-
-pub(crate) fn keyspace_name(name: &str) -> Bytes {
-    key(KEYSPACE_NAMES, &[name.as_bytes()])
-}
-
-pub(crate) fn used_names(row: u16) -> Bytes {
-    key(USED_NAMES, &[&row.to_be_bytes()])
-}
-
 pub(crate) fn alarm(kind: i32, member: u64) -> Bytes {
     key(ALARMS, &[&kind.to_be_bytes(), &member.to_be_bytes()])
 }
@@ -214,7 +155,6 @@ mod tests {
             assert!(row.starts_with(&attached_to(id)));
             assert_eq!(attached_key(&row), &b"k/\0"[..]);
         }
-        assert_eq!(member_of(&member(u64::MAX)), Some(u64::MAX));
         assert_eq!(alarm_of(&alarm(2, 7)), Some((2, 7)));
         assert_eq!(lease_of(b"lease/short"), None);
         assert_eq!(alarm_of(b"alarm/x"), None);

@@ -1,19 +1,16 @@
 //! The requests and responses of the state machine.
 //!
-//! There is a variant for each unary call of the API that reads or changes the replicated state. In addition, a member
-//! uses [`Publish`] to store its own name and URLs. Authenticate and the calls about a single member (Status,
+//! There is a variant for each unary call of the API that reads or changes the replicated state. In addition, nodes
+//! make some requests of their own. Authenticate and the calls about a single member (Status,
 //! Defragment, Snapshot, MoveLeader) belong to the layers above.
 
 use bytes::Bytes;
 use prost::Message as _;
 use proto::{etcdserverpb as pb, wire};
 
-use crate::cluster::check::HashReport;
-use crate::cluster::keyspaces::KeyspaceChange;
-use crate::cluster::moves::PlacementChanges;
-use crate::cluster::nodes::NodeChange;
 use crate::error::Error;
 use crate::keyspace::auth::Caller;
+use crate::keyspace::check::HashReport;
 use crate::keyspace::quota;
 use crate::limits::Limits;
 
@@ -106,18 +103,12 @@ pub enum Request {
     RoleRevokePermission(pb::AuthRoleRevokePermissionRequest),
     /// Stores a random key for signing simple tokens, unless there is one.
     SetTokenKey(Bytes),
-    /// Stores the name and the URLs of a member.
-    Publish(Publish),
-    /// Begins a corruption [`Check`](crate::Check).
-    BeginCheck,
-    /// Counts the hash of a member for that check.
+    /// Begins a corruption [`Check`](crate::Check) at this time, in seconds since 1970.
+    BeginCheck(u64),
+    /// Counts the hash of a replica for that check.
     ReportHash(HashReport),
-    /// Changes the list of keyspaces.
-    Keyspace(Box<KeyspaceChange>),
-    /// Changes a node.
-    Node(NodeChange),
-    /// Changes where replicas and leaders are.
-    Placement(PlacementChanges),
+    /// An encoded change of the cluster's catalog.
+    Catalog(Bytes),
 }
 
 /// A part of the state machine.
@@ -127,6 +118,7 @@ pub(crate) enum Part {
     Keyspace,
     /// The users and roles of the keyspace.
     Auth,
+    /// None: the catalog evaluates the request, in a [`Transaction`](crate::Transaction).
     Cluster,
 }
 
@@ -146,6 +138,8 @@ impl Request {
             | Request::LeaseKeepAlive(_)
             | Request::LeaseTimeToLive(_)
             | Request::LeaseLeases(_)
+            | Request::BeginCheck(_)
+            | Request::ReportHash(_)
             | Request::Alarm(_) => Part::Keyspace,
             Request::AuthStatus(_)
             | Request::AuthEnable(_)
@@ -169,12 +163,7 @@ impl Request {
             | Request::MemberUpdate(_)
             | Request::MemberList(_)
             | Request::MemberPromote(_)
-            | Request::Publish(_)
-            | Request::BeginCheck
-            | Request::ReportHash(_)
-            | Request::Node(_)
-            | Request::Placement(_)
-            | Request::Keyspace(_) => Part::Cluster,
+            | Request::Catalog(_) => Part::Cluster,
         }
     }
 
@@ -182,6 +171,12 @@ impl Request {
     #[must_use]
     pub fn concerns_cluster(&self) -> bool {
         self.part() == Part::Cluster
+    }
+
+    /// Whether the request reads or changes users, roles or the state of authentication.
+    #[must_use]
+    pub fn concerns_users(&self) -> bool {
+        self.part() == Part::Auth
     }
 
     /// Whether executing this request twice has the same effect as executing it once. A member sends such a request
@@ -202,9 +197,7 @@ impl Request {
             | Request::RoleGet(_)
             | Request::RoleList(_)
             | Request::SetTokenKey(_)
-            | Request::Publish(_)
-            | Request::BeginCheck
-            | Request::Placement(_)
+            | Request::BeginCheck(_)
             | Request::ReportHash(_) => true,
             Request::Put(_)
             | Request::DeleteRange(_)
@@ -227,8 +220,7 @@ impl Request {
             | Request::RoleDelete(_)
             | Request::RoleGrantPermission(_)
             | Request::RoleRevokePermission(_)
-            | Request::Keyspace(_)
-            | Request::Node(_)
+            | Request::Catalog(_)
             | Request::Alarm(_) => false,
         }
     }
@@ -285,25 +277,6 @@ impl Request {
         )
     }
 }
-
-/// The name and the client URLs of a member. Each member sends them when it starts.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Publish {
-    /// The ID of the member.
-    pub member_id: u64,
-    /// The name of the member; not empty.
-    pub name: String,
-    /// The URLs for clients.
-    pub client_urls: Vec<String>,
-    /// The [`FEATURE_LEVEL`] of the member's version, or a lower one while its upgrade can be taken back.
-    pub feature_level: u32,
-    /// See [`placement::Node::locality`].
-    pub locality: Vec<String>,
-}
-
-/// Increases with each feature that all members must know before a cluster uses it. Level 1 has keyspaces and
-/// managed nodes.
-pub const FEATURE_LEVEL: u32 = 1;
 
 /// The response to a request of the same kind.
 ///
@@ -379,13 +352,15 @@ pub enum Response {
     RoleGrantPermission(pb::AuthRoleGrantPermissionResponse),
     /// To [`Request::RoleRevokePermission`]
     RoleRevokePermission(pb::AuthRoleRevokePermissionResponse),
-    /// To [`Request::Keyspace`], [`Request::Node`], and to the requests that only members send
+    /// To [`Request::Catalog`], and to the requests that only nodes send
     Stored,
+    /// To a [`Request::Catalog`] that has created a record with this id
+    Created(u64),
 }
 
 impl Response {
     /// The header, so that the caller can add the cluster, the member and the term. It already contains the revision if
-    /// the call returns one. `None` for [`Response::Stored`], which is not sent to clients.
+    /// the call returns one. `None` for the responses that clients do not receive.
     pub fn header_mut(&mut self) -> Option<&mut pb::ResponseHeader> {
         let header = match self {
             Self::Range(response) => &mut response.header,
@@ -422,7 +397,7 @@ impl Response {
             Self::RoleDelete(response) => &mut response.header,
             Self::RoleGrantPermission(response) => &mut response.header,
             Self::RoleRevokePermission(response) => &mut response.header,
-            Self::Stored => return None,
+            Self::Stored | Self::Created(_) => return None,
         };
         Some(header.get_or_insert_default())
     }
@@ -431,9 +406,4 @@ impl Response {
 /// A header that only contains a revision.
 pub(crate) fn header(revision: mvcc::Revision) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision: revision.0, ..Default::default() })
-}
-
-/// An empty header. The responses about members contain no revision.
-pub(crate) fn header_without_revision() -> Option<pb::ResponseHeader> {
-    Some(pb::ResponseHeader::default())
 }

@@ -1,7 +1,6 @@
 //! The rows of a state that is built from other data, such as a snapshot of etcd.
 //!
-//! The restored state belongs to a new cluster. It contains the initial members of this cluster instead of the old
-//! ones, and its leases have their whole TTL again. The functions of this module return the rows, so that the caller
+//! The restored state belongs to a new cluster. Its leases have their whole TTL again. The functions of this module return the rows, so that the caller
 //! does not depend on their format.
 //!
 //! All members of the new cluster must build the same state, byte for byte.
@@ -11,23 +10,11 @@ use mvcc::{LeaseId, Revision};
 use prost::Message as _;
 use proto::authpb;
 
-use crate::cluster::member::FoundingMember;
 use crate::keyspace::auth::FIRST_REVISION;
-use crate::meta::{self, AuthRow, LeaseRow, MemberRow};
+use crate::meta::{self, AuthRow, LeaseRow};
 
 /// A row of the meta table: key and value.
 pub type Row = (Bytes, Bytes);
-
-/// The row of an initial member.
-#[must_use]
-pub fn member_row(founder: &FoundingMember) -> Row {
-    let row = MemberRow {
-        name: founder.name.clone(),
-        peer_urls: founder.peer_urls.clone(),
-        ..Default::default()
-    };
-    (meta::member(founder.id), row.encode_to_vec().into())
-}
 
 /// The row of a lease with a TTL of `ttl_s` seconds, or 1 if that is lower.
 #[must_use]

@@ -33,7 +33,7 @@ impl Link {
     }
 }
 
-/// See the module.
+/// Values that are only appended, and never move.
 pub(crate) struct Arena<T> {
     pages: boxcar::Vec<Box<[OnceLock<T>; PAGE_LEN]>>,
     last: Link,

@@ -50,7 +50,7 @@ struct Event {
     deleted: bool,
 }
 
-/// The audit of one state. See the module.
+/// The audit of one state.
 pub(crate) struct Audit {
     revision: Revision,
     compacted: Revision,

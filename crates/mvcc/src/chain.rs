@@ -29,7 +29,7 @@ pub(crate) struct Version<V> {
     jump: Option<Id>,
 }
 
-/// The map. See the module.
+/// The map.
 pub(crate) struct ChainMap<V> {
     index: Index,
     pub(crate) all: Arena<Version<V>>,

@@ -26,7 +26,7 @@ const AHEAD_BYTES: usize = 256 * 1024;
 /// The number of versions of one key that a cursor skips one by one before it seeks to the next row that it needs.
 const WALK_MAX: usize = 32;
 
-/// A snapshot of the engine with its mark. See the module.
+/// A snapshot of the engine with its mark.
 pub(crate) struct Disk {
     pub(crate) snapshot: Box<dyn Snapshot>,
     pub(crate) mark: Mark,

@@ -68,7 +68,7 @@ enum Stage<'a> {
     Over,
 }
 
-/// The chunks of a state, each at most [`CHUNK_BYTES_MAX`] long. See the module.
+/// The chunks of a state, each at most [`CHUNK_BYTES_MAX`] long.
 ///
 /// The iterator ends after an error. The receiver must then discard what it has received.
 pub struct Export<'a> {

@@ -53,7 +53,7 @@ impl From<RecordError> for ImportError {
     }
 }
 
-/// The import of one state. See the module.
+/// The import of one state.
 pub struct Import<E: Engine> {
     engine: Arc<E>,
     limits: Limits,

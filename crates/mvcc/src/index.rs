@@ -61,7 +61,7 @@ impl Node {
     }
 }
 
-/// See the module.
+/// The ordered keys of a memtable.
 pub(crate) struct Index {
     nodes: Arena<Node>,
     first: Tower,

@@ -27,7 +27,7 @@ pub fn version_place(key: &[u8], revision: Revision) -> Bytes {
     layout::version_row(key, revision)
 }
 
-/// A state that is being built. See the module.
+/// A state that is being built.
 pub struct Load<E: Engine> {
     engine: Arc<E>,
     limits: Limits,

@@ -55,7 +55,7 @@ pub(crate) enum Listed<'a> {
     Other(&'a Commit),
 }
 
-/// The memtable. See the module.
+/// The memtable.
 pub(crate) struct Memtable {
     pub(crate) versions: ChainMap<Slot>,
     pub(crate) meta: ChainMap<Option<Bytes>>,

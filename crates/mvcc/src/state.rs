@@ -11,7 +11,7 @@ use crate::job::{Done, Job, Kind};
 use crate::layout::{self, Mark};
 use crate::memtable::Memtable;
 use crate::types::{Commit, Revision};
-use crate::view::{Levels, Published, Reader, Shared, View};
+use crate::view::{Levels, Published, Reader, ReaderState, View};
 
 /// The last log entry that a state contains. Before the first entry, `index` and `term` are 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -86,7 +86,7 @@ pub enum OpenError {
 pub struct State<E: Engine> {
     pub(crate) engine: Arc<E>,
     limits: Limits,
-    shared: Arc<Shared>,
+    shared: Arc<ReaderState>,
     /// The state after the last batch, and whether readers on other threads see it.
     now: Arc<Published>,
     is_published: bool,
@@ -129,7 +129,7 @@ impl<E: Engine> State<E> {
             applied: mark.applied,
             live_keys: mark.live_keys,
         });
-        let shared = Arc::new(Shared::new(Arc::clone(&now)));
+        let shared = Arc::new(ReaderState::new(Arc::clone(&now)));
         Ok(Self { engine, limits, shared, now, is_published: true, job: None, inserting: None })
     }
 

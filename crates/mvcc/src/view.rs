@@ -88,23 +88,23 @@ pub(crate) struct Published {
 /// Creates views without a lock, on any thread.
 #[derive(Clone)]
 pub struct Reader {
-    shared: Arc<Shared>,
+    shared: Arc<ReaderState>,
 }
 
 /// The data that the writer shares with the readers.
-pub(crate) struct Shared {
+pub(crate) struct ReaderState {
     pub(crate) published: ArcSwap<Published>,
     counts: Counts,
 }
 
-impl Shared {
+impl ReaderState {
     pub(crate) fn new(published: Arc<Published>) -> Self {
         Self { published: ArcSwap::new(published), counts: Counts::default() }
     }
 }
 
 impl Reader {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+    pub(crate) fn new(shared: Arc<ReaderState>) -> Self {
         Self { shared }
     }
 
@@ -115,11 +115,11 @@ impl Reader {
     }
 }
 
-/// The state after one batch. See the module.
+/// The state after one batch.
 #[derive(Clone)]
 pub struct View {
     published: Arc<Published>,
-    shared: Arc<Shared>,
+    shared: Arc<ReaderState>,
     monitor: Option<Arc<dyn Monitor>>,
 }
 
@@ -135,7 +135,7 @@ pub struct Page {
 }
 
 impl View {
-    pub(crate) fn new(published: Arc<Published>, shared: Arc<Shared>) -> Self {
+    pub(crate) fn new(published: Arc<Published>, shared: Arc<ReaderState>) -> Self {
         Self { published, shared, monitor: None }
     }
 

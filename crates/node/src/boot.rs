@@ -7,8 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use catalog::{Catalog as _, FoundingMember, SYSTEM_RANGE};
 use env::Disk;
-use etcd::FoundingMember;
+use multiraft::RangeId;
+use multiraft::liveness::Record;
 use mvcc::OpenError;
 use mvcc::engine::partition::Partition;
 use mvcc::engine::{Engine, EngineError};
@@ -18,8 +20,6 @@ use raft::{
 };
 use storage::Log;
 use storage::log::{GroupWrite, RecoveredGroup};
-use store::RangeId;
-use store::liveness::Record;
 
 use crate::core::membership_row;
 pub use crate::core::stored_membership;
@@ -99,43 +99,42 @@ impl LivenessLog {
     }
 }
 
-/// The ids of the members' replicas in the system range.
+/// Writes the catalog of a new cluster into an engine that has none. It is durable when this function returns.
+/// `administrators` are those of a restored keyspace `default`.
 ///
 /// # Errors
-/// Returns [`BootError::Damaged`] if a member has the id 0.
-pub fn replicas(members: &[FoundingMember]) -> Result<Vec<ReplicaId>, BootError> {
-    let replica = |member: &FoundingMember| {
-        ReplicaId::new(member.id).ok_or_else(|| damaged("a member with id 0"))
-    };
-    members.iter().map(replica).collect()
-}
-
-/// Writes the initial state of the first range into an empty engine: the members, at index 1 and revision 1. The state is
-/// durable when this function returns.
-///
-/// # Errors
-/// Returns [`BootError::Damaged`] if the engine is not empty or fails, and [`BootError::DiskFull`].
+/// Returns [`BootError::Damaged`] if the engine fails or a member has the id 0, and [`BootError::DiskFull`].
 pub fn write_founding_state<E: Engine>(
     engine: &Arc<E>,
     members: &[FoundingMember],
+    administrators: Option<etcd::Administrators>,
 ) -> Result<(), BootError> {
-    write_founding_rows(engine, members, Vec::new())
+    write_founding_records(engine, members, |txn| {
+        catalog::found_cluster(txn, members, administrators)
+    })
 }
 
-/// The same with additional rows.
-pub(crate) fn write_founding_rows<E: Engine>(
+/// The same with the records that `found` writes.
+pub(crate) fn write_founding_records<E: Engine>(
     engine: &Arc<E>,
     members: &[FoundingMember],
-    rows: Vec<etcd::restore::Row>,
+    found: impl FnOnce(&mut etcd::Transaction<'_>) -> Result<(), etcd::Error>,
 ) -> Result<(), BootError> {
-    let [partition, _] = partitions_of(RangeId::FIRST);
-    let partition = Partition::new(Arc::clone(engine), partition);
-    let mut state = mvcc::State::open(Arc::new(partition)).map_err(damaged)?;
+    let voters: Option<Vec<_>> = members.iter().map(|member| ReplicaId::new(member.id)).collect();
+    let row = membership_row(&Membership::of_voters(
+        voters.ok_or_else(|| damaged("a member with id 0"))?,
+    ));
+    let state = open_range(engine, SYSTEM_RANGE, mvcc::Limits::default()).map_err(damaged)?;
     let LogPosition { index, term } = Restored::FOUNDED_AT;
-    let rows = members.iter().map(etcd::restore::member_row).chain(rows);
-    let mut meta: Vec<_> = rows.map(|(key, row)| (key, Some(row))).collect();
-    meta.push(membership_row(&Membership::of_voters(replicas(members)?)));
-    state.apply(mvcc::Batch { index: index.0, term: term.0, meta, ..mvcc::Batch::default() });
+    let write_batch = etcd::transact_alone(&state.view(), term.0, found).map_err(damaged)?;
+    let mut machine = etcd::Machine::open(
+        state,
+        etcd::Config { member_id: 0, limits: etcd::Limits::default(), seed: 0 },
+    );
+    machine
+        .apply_with(std::time::Duration::ZERO, index.0, term.0, &write_batch, Some(row))
+        .map_err(damaged)?;
+    let state = machine.state_mut();
     if let Some(job) = state.freeze() {
         let done = job.run().map_err(|error| match error {
             EngineError::Full { .. } => BootError::DiskFull(error.to_string()),
@@ -167,13 +166,13 @@ pub fn recover_keyspaces<D: Disk, E: Engine>(
     log: &mut Log<D>,
     mut groups: BTreeMap<GroupId, RecoveredGroup>,
     engine: &Arc<E>,
-    (system, node): (&mvcc::View, store::NodeId),
+    (system, node): (&mvcc::View, multiraft::NodeId),
     limits: mvcc::Limits,
 ) -> Result<BTreeMap<RangeId, Recovered>, BootError> {
     let partitions = partitions_held(engine)?;
     let held: BTreeSet<RangeId> = partitions.into_iter().map(range_of).collect();
     let mut ranges: BTreeSet<RangeId> = groups.keys().map(|&group| group.into()).collect();
-    ranges.extend(held.iter().filter(|&&range| range != RangeId::FIRST));
+    ranges.extend(held.iter().filter(|&&range| range != SYSTEM_RANGE));
     let mut recovered = BTreeMap::new();
     for range in ranges {
         let found = groups.remove(&range.group());
@@ -196,10 +195,13 @@ pub fn recover_keyspaces<D: Disk, E: Engine>(
 }
 
 /// Whether the keyspace was deleted, or its replica on this node has moved. Its data may be partly erased then.
-fn has_left(system: &mvcc::View, node: store::NodeId, range: RangeId) -> Result<bool, etcd::Error> {
-    let list = etcd::Keyspaces(system);
-    let Some(keyspace) = list.by_id(range.0)? else { return list.was_deleted(range.0) };
-    Ok(keyspace
+fn has_left(
+    system: &mvcc::View,
+    node: multiraft::NodeId,
+    range: RangeId,
+) -> Result<bool, etcd::Error> {
+    let Some(descriptor) = system.descriptor(range)? else { return system.was_deleted(range) };
+    Ok(descriptor
         .placement
         .on(node.0)
         .is_none_or(|own| own.state() == placement::ReplicaState::Removed))
@@ -455,7 +457,7 @@ mod tests {
         let (mut log, groups) = open(&disk);
         let system = open_range(&engine, RangeId::FIRST, limits).unwrap().view();
         let found =
-            recover_keyspaces(&mut log, groups, &engine, (&system, store::NodeId(1)), limits)
+            recover_keyspaces(&mut log, groups, &engine, (&system, multiraft::NodeId(1)), limits)
                 .unwrap();
         let founded = Recovered::Replica(Box::new(Restored::founding(Membership::default())));
         assert_eq!(format!("{:?}", found[&range]), format!("{founded:?}"));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::core::Reads;
+use crate::core::{AutoCompaction, CheckSchedule, Reads};
 use crate::memory::Memory;
 
 /// With a lower speed, the receiver of a replica would give up between two of its parts.
@@ -111,6 +111,12 @@ pub struct Config {
     pub background_percent: u32,
     /// Limits of the API.
     pub limits: etcd::Limits,
+    /// Limits of the cluster. Those of the node that leads the catalog apply.
+    pub catalog_limits: catalog::Limits,
+    /// Which history the leaders of keyspaces compact on their own.
+    pub auto_compaction: AutoCompaction,
+    /// When the leaders of ranges begin corruption checks.
+    pub checks: CheckSchedule,
 }
 
 impl Config {
@@ -157,6 +163,9 @@ impl Config {
             disk_reserve_bytes: 96 << 20,
             background_percent: 50,
             limits: etcd::Limits::default(),
+            catalog_limits: catalog::Limits::default(),
+            auto_compaction: AutoCompaction::Off,
+            checks: CheckSchedule::default(),
         }
     }
 

@@ -124,8 +124,8 @@ pub fn peer_frame_samples() -> Vec<Vec<u8>> {
     for (id, asked) in (1..).zip(samples::requests()) {
         let (kind, request) = request::encode_request(&asked);
         let range = 2 - id % 2;
-        let caller = request::encode_caller(&etcd::Caller::Member).filter(|_| range == 2);
-        let forward = pb::Forward { id, kind, request, range, process: 0, caller };
+        let caller = request::encode_caller(&etcd::Caller::Node).filter(|_| range == 2);
+        let forward = pb::Forward { id, kind, request, range, process: 0, caller, generation: 0 };
         all.forwards.push(forward.clone());
         frames.push(pb::Frame { forwards: vec![forward], ..Default::default() });
     }

@@ -1,24 +1,27 @@
 //! The interface between a member and its frontend.
 
 mod calls;
+mod cluster;
+mod jobs;
 mod keyspaces;
 mod nodes;
 mod rate;
 mod served;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use catalog::KeyspaceId;
 use etcd::{Caller, Command, Error, Request, Response, Route};
+use multiraft::NodeId;
 use mvcc::engine::Engine as _;
 use mvcc::{Commit, View};
 use prometheus_client::registry::Registry;
-use store::NodeId;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 
 pub(crate) use calls::Calls;
-pub use keyspaces::{Access, Content};
+pub use jobs::Access;
 pub use nodes::{Forwarded, ForwardedClient};
 pub use rate::{Cost, Lane, ReadTurn};
 pub(crate) use served::Served;
@@ -37,21 +40,21 @@ pub const FEED_COMMITS_MAX: usize = 8192;
 const OPERATION_BYTES: usize = size_of::<proto::etcdserverpb::RequestOp>();
 
 /// The state that all threads of a node share.
-pub(crate) struct Shared {
+pub(crate) struct NodeResources {
     pub(crate) cluster_id: u64,
     pub(crate) node: NodeId,
+    /// See [`CoreConfig::process`](crate::core::CoreConfig::process).
+    pub(crate) process: u32,
     pub(crate) limits: etcd::Limits,
     pub(crate) election_timeout: Duration,
     pub(crate) request_timeout: Duration,
-    /// The system range, which contains the keyspace `default`.
-    pub(crate) default: Arc<Served>,
+    /// The system range.
+    pub(crate) catalog: Arc<Served>,
     pub(crate) engine: Arc<Engine>,
     pub(crate) pacer: Arc<crate::runtime::pacer::SleepingPacer>,
     pub(crate) status: ArcSwap<MemberStatus>,
     /// The members with full disks.
     pub(crate) full_disks: ArcSwap<Vec<NodeId>>,
-    /// The state to hash for the latest corruption check, and the signal that there is one.
-    pub(crate) check: (Mutex<Option<View>>, Notify),
     pub(crate) in_flight: Arc<Limit>,
     /// A pending request counts once more for each of these numbers of bytes.
     pub(crate) request_unit_bytes: usize,
@@ -67,28 +70,21 @@ pub(crate) struct Shared {
     pub(crate) is_upgraded: std::sync::atomic::AtomicBool,
 }
 
-impl Shared {
-    /// Passes on the state to hash. It replaces that of an earlier check.
-    pub(crate) fn begin_check(&self, view: View) {
-        *self.check.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(view);
-        self.check.1.notify_one();
-    }
-}
-
 /// Access to a running member, and to one of its keyspaces. It is cheap to clone and works on any thread and any runtime.
 #[derive(Clone)]
 pub struct Handle {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<NodeResources>,
     pub(crate) inbox: Inbox,
     served: Arc<Served>,
     name: Arc<str>,
+    id: KeyspaceId,
 }
 
 impl Handle {
-    /// A handle for the keyspace `default`.
-    pub(crate) fn new(shared: Arc<Shared>, inbox: Inbox) -> Handle {
-        let (served, name) = (Arc::clone(&shared.default), etcd::DEFAULT_KEYSPACE.into());
-        Handle { shared, inbox, served, name }
+    /// A handle for the catalog.
+    pub(crate) fn new(shared: Arc<NodeResources>, inbox: Inbox) -> Handle {
+        let (served, name) = (Arc::clone(&shared.catalog), catalog::SYSTEM_KEYSPACE.into());
+        Handle { shared, inbox, served, name, id: KeyspaceId::SYSTEM }
     }
 
     /// The id of the cluster.
@@ -122,8 +118,8 @@ impl Handle {
     /// Returns the error of the request, or the reason why it could not be executed. [`Error::effect`] returns whether
     /// it may have had an effect.
     pub async fn execute(&self, request: Request) -> Result<Response, Error> {
-        match request.route() {
-            Route::Leader => self.execute_as(Command { caller: Caller::Member, request }).await,
+        match if request.concerns_cluster() { Route::Leader } else { request.route() } {
+            Route::Leader => self.execute_as(Command { caller: Caller::Node, request }).await,
             Route::ReadIndex => {
                 let view = self.read_index().await?;
                 etcd::read(&view, &request, &self.shared.limits)
@@ -137,9 +133,19 @@ impl Handle {
     /// # Errors
     /// Returns the same errors as [`Handle::execute`].
     pub async fn execute_as(&self, command: Command) -> Result<Response, Error> {
+        if command.request.concerns_cluster() {
+            return Box::pin(self.change_cluster(command)).await;
+        }
+        if self.id == KeyspaceId::DEFAULT && command.request.concerns_users() {
+            return Box::pin(self.change_administrators(command)).await;
+        }
+        self.submit(command).await
+    }
+
+    async fn submit(&self, command: Command) -> Result<Response, Error> {
         let request = &command.request;
         let bytes = encoded_len(request) + request.reach().operations * OPERATION_BYTES;
-        let input = |token| Input::Client(self.served.range, token, command);
+        let input = |token| Input::Client(self.served.reference(), token, command);
         self.ask_counting(1 + bytes / self.shared.request_unit_bytes, Reply::Response, input).await
     }
 
@@ -148,7 +154,7 @@ impl Handle {
     /// # Errors
     /// Returns an error if leadership could not be confirmed in time.
     pub async fn read_index(&self) -> Result<View, Error> {
-        self.ask(Reply::Ready, |token| Input::ReadIndex(self.served.range, token)).await?;
+        self.ask(Reply::Ready, |token| Input::ReadIndex(self.served.reference(), token)).await?;
         // The core thread no longer updates the view then.
         self.ended().map_or_else(|| Ok(self.view()), Err)
     }
@@ -205,27 +211,13 @@ impl Handle {
         self.served.subscribe()
     }
 
-    /// Waits until a corruption [`Check`](etcd::Check) begins, and returns the state to hash. Only one task may call this.
-    pub async fn next_check(&self) -> View {
-        let (view, signal) = &self.shared.check;
-        loop {
-            if let Some(view) = view.lock().unwrap_or_else(PoisonError::into_inner).take() {
-                return view;
-            }
-            signal.notified().await;
-        }
-    }
-
     /// Transfers the leadership to `to`. Only the leader can do this.
     ///
     /// # Errors
     /// Returns [`Error::NotLeader`], [`Error::BadLeaderTransferee`], or a timeout.
     pub async fn move_leader(&self, to: u64) -> Result<(), Error> {
-        let is_placed = self.served.range != self.shared.default.range;
-        if is_placed {
-            // Otherwise the new leader would transfer the leadership back.
-            self.name_leader(to).await?;
-        }
+        // Otherwise the new leader would transfer the leadership back.
+        let is_placed = self.name_leader(to).await?;
         let input = |token| Input::MoveLeader(self.served.range, token, NodeId(to));
         match self.ask(Reply::Response, input).await {
             Err(Error::NotLeader) if is_placed => Ok(()),

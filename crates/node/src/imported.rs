@@ -10,11 +10,10 @@ use crate::core::{MEMBERSHIP_ROW, stored_membership};
 /// The first problem. No replica may use the state then.
 pub fn check_imported(
     view: &mvcc::View,
-    is_system_range: bool,
     origin: Origin,
     pause: &dyn Fn(),
 ) -> Result<(), StateError> {
-    etcd::check_state(view, Expected { origin, is_system_range, own_row: MEMBERSHIP_ROW }, pause)?;
+    etcd::check_state(view, Expected { origin, own_row: MEMBERSHIP_ROW }, pause)?;
     let membership = stored_membership(view);
     membership.map(drop).map_err(|error| StateError::Invalid(format!("its membership: {error}")))
 }

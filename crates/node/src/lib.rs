@@ -3,8 +3,8 @@
 //! [`Node::start`] starts a member with a [`Config`]. Its frontend uses the [`Handle`]. [`restore`] creates a data
 //! directory from a backup.
 //!
-//! All decisions are made in [`core`], which is deterministic. The threads in `runtime` wait for disks, peers and
-//! clocks, and make no decisions.
+//! The deterministic [`core`] makes the decisions about replicas, requests and jobs. The threads in `runtime` wait for disks,
+//! peers and clocks. A [`Handle`] only submits requests, and waits for their results.
 
 pub mod boot;
 mod config;
@@ -25,20 +25,20 @@ pub mod versions;
 mod wire;
 
 pub use config::{Config, InitialState};
-pub use core::{RangeReport, RangeStatus, Reads};
+pub use core::{AutoCompaction, CheckSchedule, LoadError, RangeReport, RangeStatus, Reads};
 pub use descriptors::{client_descriptors_max, connections_to_displace, scratch_descriptors_max};
 pub use env::DiskFile;
-pub use handle::{Access, Content, FEED_COMMITS_MAX, Forwarded, ForwardedClient, Handle};
+pub use handle::{Access, FEED_COMMITS_MAX, Forwarded, ForwardedClient, Handle};
 pub use handle::{Cost, Lane, ReadTurn};
 pub use imported::check_imported;
 pub use memory::Memory;
+pub use multiraft::{NodeId, RangeId};
 pub use runtime::{
-    LoadError, Node, Outcome, Priority, Restore, RestoreError, RestoredRevisions, StartError,
-    Stopped, restore, restore_temporarily,
+    Node, Outcome, Priority, Restore, RestoreError, RestoredRevisions, StartError, Stopped,
+    restore, restore_temporarily,
 };
 pub use state_engine::StateEngineError;
 pub use storage::{Pacer, Unpaced, free_gradually};
-pub use store::{NodeId, RangeId};
 
 /// The free space of the file system that contains `dir`, in bytes.
 ///

@@ -70,6 +70,8 @@ struct Parts {
     disk_percent: u32,
     #[prost(bytes = "bytes", repeated, tag = "13")]
     loads: Vec<Bytes>,
+    #[prost(uint64, tag = "14")]
+    deleted_keyspaces: u64,
     #[prost(string, tag = "1000")]
     more: String,
 }

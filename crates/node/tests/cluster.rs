@@ -7,10 +7,11 @@ mod support;
 use std::time::Instant;
 
 use bytes::Bytes;
+use catalog::{NodeAction, NodeChange};
 use etcd::{Request, Response};
 use node::{Handle, Node, Outcome, Reads};
 use proto::etcdserverpb as pb;
-use support::{PATIENCE, configs, run};
+use support::{PATIENCE, configs, data, run};
 
 async fn put(handle: &Handle, key: &str, value: &str) -> i64 {
     let request = pb::PutRequest {
@@ -38,7 +39,7 @@ async fn get(handle: &Handle, key: &str) -> Option<String> {
 fn leader(nodes: &[Node]) -> usize {
     let start = Instant::now();
     while start.elapsed() < PATIENCE {
-        if let Some(n) = nodes.iter().position(|node| node.handle().status().serving) {
+        if let Some(n) = nodes.iter().position(|node| data(node).status().serving) {
             return n;
         }
         std::thread::yield_now();
@@ -56,7 +57,7 @@ fn requests_reach_the_leader_while_leadership_moves() {
     // A put ends when its own member has applied it. Before that, the member may have no connection to the leader, and
     // could not take over.
     for node in &nodes {
-        run(put(node.handle(), "k", "v"));
+        run(put(&data(node), "k", "v"));
     }
     for round in 0..30 {
         let from = leader(&nodes);
@@ -65,11 +66,11 @@ fn requests_reach_the_leader_while_leadership_moves() {
             let began = Instant::now();
             let puts: Vec<_> = (0..60)
                 .map(|number| {
-                    let handle = nodes[number % 3].handle().clone();
+                    let handle = data(&nodes[number % 3]);
                     tokio::spawn(async move { put(&handle, &format!("k{number}"), "v").await })
                 })
                 .collect();
-            nodes[from].handle().move_leader(to).await.unwrap();
+            data(&nodes[from]).move_leader(to).await.unwrap();
             for put in puts {
                 put.await.unwrap();
             }
@@ -89,11 +90,11 @@ fn a_restarted_follower_finds_its_leader() {
     configs.iter_mut().for_each(|config| config.reads = Reads::Lease);
     let mut nodes: Vec<Node> = configs.iter().map(|config| Node::start(config).unwrap()).collect();
     let first = leader(&nodes);
-    run(put(nodes[first].handle(), "k", "v"));
+    run(put(&data(&nodes[first]), "k", "v"));
     // When the leader reads with its lease, a quorum supports it, so one or both followers do.
     run(async {
-        while nodes[first].handle().status().confirmed_by_lease == 0 {
-            get(nodes[first].handle(), "k").await;
+        while data(&nodes[first]).status().confirmed_by_lease == 0 {
+            get(&data(&nodes[first]), "k").await;
         }
     });
     for follower in (0..3).filter(|&n| n != first) {
@@ -101,7 +102,7 @@ fn a_restarted_follower_finds_its_leader() {
         nodes.insert(follower, Node::start(&configs[follower]).unwrap());
         run(async {
             let began = Instant::now();
-            assert_eq!(get(nodes[follower].handle(), "k").await.as_deref(), Some("v"));
+            assert_eq!(get(&data(&nodes[follower]), "k").await.as_deref(), Some("v"));
             let took = began.elapsed();
             assert!(took < configs[0].request_timeout / 2, "{took:?}");
         });
@@ -132,7 +133,7 @@ fn a_member_without_its_log_is_refused_at_every_start() {
     let log_dir = Some(dir.path().join("log"));
     let config = node::Config { log_dir, ..configs(dir.path(), 1).remove(0) };
     let node = Node::start(&config).unwrap();
-    run(put(node.handle(), "k", "v"));
+    run(put(&data(&node), "k", "v"));
     node.stop();
     drop(node);
     let without = node::Config { log_dir: None, ..config.clone() };
@@ -141,7 +142,7 @@ fn a_member_without_its_log_is_refused_at_every_start() {
         assert!(error.contains("--wal-dir"), "{error}");
     }
     let node = Node::start(&config).unwrap();
-    assert_eq!(run(get(node.handle(), "k")).as_deref(), Some("v"));
+    assert_eq!(run(get(&data(&node), "k")).as_deref(), Some("v"));
     node.stop();
 }
 
@@ -151,7 +152,7 @@ fn a_restarted_node_has_all_data() {
     let config = configs(dir.path(), 1).remove(0);
     let node = Node::start(&config).unwrap();
     run(async {
-        let handle = node.handle();
+        let handle = &data(&node);
         assert_eq!(get(handle, "k").await, None);
         assert_eq!(put(handle, "k", "1").await, 2);
         assert_eq!(put(handle, "k", "2").await, 3);
@@ -172,9 +173,9 @@ fn a_restarted_node_has_all_data() {
     drop(node);
     let node = Node::start(&config).unwrap();
     run(async {
-        assert_eq!(get(node.handle(), "k").await.as_deref(), Some("3"));
-        assert_eq!(get(node.handle(), "p99").await.as_deref(), Some("x"));
-        assert_eq!(put(node.handle(), "k", "4").await, 105);
+        assert_eq!(get(&data(&node), "k").await.as_deref(), Some("3"));
+        assert_eq!(get(&data(&node), "p99").await.as_deref(), Some("x"));
+        assert_eq!(put(&data(&node), "k", "4").await, 105);
     });
     node.stop();
 }
@@ -187,22 +188,22 @@ fn three_nodes_serve_requests_and_survive_the_loss_of_the_leader() {
     let first = leader(&nodes);
     run(async {
         for (n, node) in nodes.iter().enumerate() {
-            put(node.handle(), "k", &n.to_string()).await;
+            put(&data(node), "k", &n.to_string()).await;
             for node in &nodes {
-                assert_eq!(get(node.handle(), "k").await, Some(n.to_string()));
+                assert_eq!(get(&data(node), "k").await, Some(n.to_string()));
             }
         }
     });
     nodes.remove(first).stop();
     leader(&nodes);
     run(async {
-        assert_eq!(get(nodes[0].handle(), "k").await.as_deref(), Some("2"));
-        put(nodes[1].handle(), "k", "after").await;
-        assert_eq!(get(nodes[0].handle(), "k").await.as_deref(), Some("after"));
+        assert_eq!(get(&data(&nodes[0]), "k").await.as_deref(), Some("2"));
+        put(&data(&nodes[1]), "k", "after").await;
+        assert_eq!(get(&data(&nodes[0]), "k").await.as_deref(), Some("after"));
     });
     let back = Node::start(&configs[first]).unwrap();
     run(async {
-        assert_eq!(get(back.handle(), "k").await.as_deref(), Some("after"));
+        assert_eq!(get(&data(&back), "k").await.as_deref(), Some("after"));
     });
     back.stop();
     for node in nodes {
@@ -216,7 +217,7 @@ fn a_member_survives_changes_that_exceed_the_size_of_an_entry() {
     let dir = tempfile::tempdir().unwrap();
     let config = &configs(dir.path(), 1)[0];
     let node = Node::start(config).unwrap();
-    let handle = node.handle().clone();
+    let handle = data(&node);
     run(async {
         let grant = Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 5, id: 7 });
         handle.execute(grant).await.unwrap();
@@ -229,7 +230,7 @@ fn a_member_survives_changes_that_exceed_the_size_of_an_entry() {
         }
     });
     // The member may have to apply the revocation again after its restart.
-    let count = |node: &Node| node.handle().view().live_keys();
+    let count = |node: &Node| data(node).view().live_keys();
     let began = Instant::now();
     while count(&node) == 14 {
         assert!(began.elapsed() < PATIENCE, "the lease does not expire");
@@ -242,7 +243,7 @@ fn a_member_survives_changes_that_exceed_the_size_of_an_entry() {
         assert!(began.elapsed() < 2 * PATIENCE, "{} keys remain", count(&node));
         std::thread::yield_now();
     }
-    assert_eq!(run(put(node.handle(), "k", "v")), 17, "the revocation did not take one revision");
+    assert_eq!(run(put(&data(&node), "k", "v")), 17, "the revocation did not take one revision");
     node.stop();
 }
 
@@ -273,14 +274,14 @@ fn requests_of_the_maximum_size_reach_every_member() {
     let mut nodes: Vec<Node> = configs.iter().map(|config| Node::start(config).unwrap()).collect();
     let first = leader(&nodes);
     let (asked, away) = ((first + 1) % 3, (first + 2) % 3);
-    let handle = nodes[asked].handle().clone();
+    let handle = data(&nodes[asked]);
     nodes.remove(away).stop();
     let long = |letter: &str| letter.repeat(bytes);
     for letter in ["x", "y", "z"] {
         run(put(&handle, "k", &long(letter)));
     }
     nodes.insert(away, Node::start(&configs[away]).unwrap());
-    let found = run(get(nodes[away].handle(), "k")).unwrap();
+    let found = run(get(&data(&nodes[away]), "k")).unwrap();
     assert!(found == long("z"), "{} bytes", found.len());
     nodes.iter().for_each(Node::stop);
 }
@@ -296,27 +297,27 @@ fn a_member_that_has_lost_its_data_is_refused() {
     let first = leader(&nodes);
     let (behind, wiped) = ((first + 1) % 3, (first + 2) % 3);
     run(async {
-        put(nodes[first].handle(), "k", "before").await;
+        put(&data(&nodes[first]), "k", "before").await;
         for (n, node) in nodes.iter().enumerate() {
-            let publish = etcd::Publish {
-                member_id: node.handle().member_id(),
+            let publish = catalog::Publish {
+                node: node.handle().member_id(),
                 name: format!("n{n}"),
                 client_urls: vec![format!("http://c{n}:1")],
-                feature_level: etcd::FEATURE_LEVEL,
+                feature_level: catalog::FEATURE_LEVEL,
                 locality: Vec::new(),
             };
-            nodes[first].handle().execute(Request::Publish(publish)).await.unwrap();
+            nodes[first].handle().execute(publish.into()).await.unwrap();
         }
-        // A member writes the commit index together with later entries. Write some, so that it is stored.
-        for _ in 0..5 {
-            put(nodes[first].handle(), "k", "before").await;
+        // A member writes the commit index of the catalog together with later entries. Write some, so that it is stored.
+        for action in [NodeAction::AddToken, NodeAction::RevokeTokens].repeat(3) {
+            nodes[first].handle().execute(NodeChange::new(action, 0).into()).await.unwrap();
             nodes[behind].handle().read_index().await.unwrap();
         }
-        assert_eq!(get(nodes[behind].handle(), "k").await.as_deref(), Some("before"));
+        assert_eq!(get(&data(&nodes[behind]), "k").await.as_deref(), Some("before"));
     });
     nodes[behind].stop();
     // This write is acknowledged because it is on two disks: that of the leader, and the one that will be lost.
-    run(put(nodes[first].handle(), "k", "acknowledged"));
+    run(put(&data(&nodes[first]), "k", "acknowledged"));
     nodes[first].stop();
     nodes[wiped].stop();
     drop(std::mem::take(&mut nodes));
@@ -338,7 +339,7 @@ fn a_removed_member_stops() {
     let dir = tempfile::tempdir().unwrap();
     let mut configs = configs(dir.path(), 4);
     // The check requires that the members have been connected for five seconds.
-    configs.iter_mut().for_each(|config| config.limits.strict_reconfig_check = false);
+    configs.iter_mut().for_each(|config| config.catalog_limits.strict_reconfig_check = false);
     let mut nodes: Vec<Node> = configs.iter().map(|config| Node::start(config).unwrap()).collect();
     for asks_removed_member in [true, false] {
         let leader = leader(&nodes);
@@ -371,7 +372,7 @@ fn a_replaced_state_does_not_count_towards_the_quota() {
     }
     let mut nodes: Vec<Node> = configs.iter().map(|config| Node::start(config).unwrap()).collect();
     let first = leader(&nodes);
-    let (leader, behind) = (nodes[first].handle().clone(), (first + 1) % 3);
+    let (leader, behind) = (data(&nodes[first]), (first + 1) % 3);
     // Each defragmentation begins with a checkpoint, which truncates the log.
     let write = |handle: &Handle, prefix: &str, value_bytes: usize| {
         for number in 0..20 {
@@ -379,11 +380,11 @@ fn a_replaced_state_does_not_count_towards_the_quota() {
         }
         run(handle.defragment()).unwrap();
     };
-    write(nodes[behind].handle(), "large", 100_000);
+    write(&data(&nodes[behind]), "large", 100_000);
     nodes.remove(behind).stop();
     write(&leader, "small", 1);
     let restarted = Node::start(&configs[behind]).unwrap();
-    let handle = restarted.handle();
+    let handle = &data(&restarted);
     run(support::serves(handle));
     let (_, engine_bytes) = handle.state_bytes().unwrap();
     assert!(engine_bytes > 3 << 20, "the member has not received a snapshot");
@@ -415,7 +416,7 @@ fn an_address_in_use_leaves_no_cluster_behind() {
     let nodes: Vec<Node> = configs.iter().map(|config| Node::start(config).unwrap()).collect();
     let clusters = nodes.iter().map(|node| node.handle().cluster_id());
     assert_eq!(clusters.collect::<std::collections::BTreeSet<_>>().len(), 1);
-    run(put(nodes[0].handle(), "k", "v"));
+    run(put(&data(&nodes[0]), "k", "v"));
     nodes.iter().for_each(Node::stop);
 }
 
@@ -425,7 +426,7 @@ fn a_member_with_data_starts_with_other_initial_settings() {
     let dir = tempfile::tempdir().unwrap();
     let config = configs(dir.path(), 1).remove(0);
     let node = Node::start(&config).unwrap();
-    run(put(node.handle(), "k", "v"));
+    run(put(&data(&node), "k", "v"));
     node.stop();
     drop(node);
     let other = node::Config {
@@ -434,6 +435,6 @@ fn a_member_with_data_starts_with_other_initial_settings() {
         ..config
     };
     let node = Node::start(&other).unwrap();
-    assert_eq!(run(get(node.handle(), "k")).as_deref(), Some("v"));
+    assert_eq!(run(get(&data(&node), "k")).as_deref(), Some("v"));
     node.stop();
 }

@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use catalog::Catalog;
 use etcd::{Request, Response};
 use node::{Config, Handle, InitialState, Node};
 use proto::etcdserverpb as pb;
-use support::{configs, free_url, run, serves};
+use support::{configs, data, free_url, run, serves};
 
 async fn put(handle: &Handle, key: &str) -> Result<Response, etcd::Error> {
     let key = key.to_owned().into();
@@ -20,11 +21,11 @@ async fn put(handle: &Handle, key: &str) -> Result<Response, etcd::Error> {
 
 fn members(node: &Node) -> Vec<u64> {
     let view = node.handle().view();
-    etcd::members(&view).unwrap().iter().map(|member| member.id).collect()
+    view.members().unwrap().iter().map(|member| member.id).collect()
 }
 
 fn has(node: &Node, key: &str) -> bool {
-    let view = node.handle().view();
+    let view = data(node).view();
     view.get(key.as_bytes(), view.revision()).unwrap().is_some()
 }
 
@@ -36,18 +37,18 @@ fn the_last_member_continues_alone() {
     let nodes: Vec<Node> = configs.iter().map(|config| Node::start(config).unwrap()).collect();
     let ids: Vec<u64> = nodes.iter().map(|node| node.handle().member_id()).collect();
     run(async {
-        serves(nodes[0].handle()).await;
-        put(nodes[0].handle(), "committed").await.unwrap();
+        serves(&data(&nodes[0])).await;
+        put(&data(&nodes[0]), "committed").await.unwrap();
     });
     // The leader remains, and receives another write that cannot be committed any more.
-    let leader = nodes[0].handle().status().leader.unwrap();
+    let leader = data(&nodes[0]).status().leader.unwrap();
     let kept = ids.iter().position(|id| *id == leader.0).unwrap();
     let lost: Vec<u64> = ids.iter().copied().filter(|id| *id != ids[kept]).collect();
     for (at, node) in nodes.iter().enumerate().filter(|(at, _)| *at != kept) {
         node.stop();
         std::fs::remove_dir_all(&configs[at].data_dir).unwrap();
     }
-    assert!(run(put(nodes[kept].handle(), "unknown")).is_err());
+    assert!(run(put(&data(&nodes[kept]), "unknown")).is_err());
     nodes[kept].stop();
     drop(nodes);
 
@@ -55,13 +56,13 @@ fn the_last_member_continues_alone() {
     // Start with the flag, again with the flag, and without it.
     for (round, config) in [&forced, &forced, &configs[kept]].into_iter().enumerate() {
         let node = Node::start(config).unwrap();
-        run(serves(node.handle()));
+        run(serves(&data(&node)));
         assert_eq!(members(&node), [ids[kept]], "round {round}");
         for id in &lost {
-            assert!(etcd::was_removed(&node.handle().view(), *id).unwrap());
+            assert!(node.handle().view().node_record(*id).unwrap().unwrap().is_removed);
         }
         assert!(has(&node, "committed") && has(&node, "unknown"), "round {round}");
-        run(put(node.handle(), &format!("round {round}"))).unwrap();
+        run(put(&data(&node), &format!("round {round}"))).unwrap();
         node.stop();
     }
     a_new_member_joins(dir.path(), &configs[kept], ids[kept]);
@@ -71,7 +72,7 @@ fn a_new_member_joins(dir: &Path, first: &Config, first_id: u64) {
     let node = Node::start(first).unwrap();
     let url = free_url();
     run(async {
-        serves(node.handle()).await;
+        serves(&data(&node)).await;
         let peer_urls = vec![url.clone()];
         let add = pb::MemberAddRequest { peer_urls, ..Default::default() };
         node.handle().execute(Request::MemberAdd(add)).await.unwrap();
@@ -88,8 +89,8 @@ fn a_new_member_joins(dir: &Path, first: &Config, first_id: u64) {
         ..Config { data_dir: dir.join("new"), ..first.clone() }
     };
     let joined = Node::start(&config).unwrap();
-    run(serves(joined.handle()));
-    run(put(joined.handle(), "together")).unwrap();
+    run(serves(&data(&joined)));
+    run(put(&data(&joined), "together")).unwrap();
     assert!(has(&joined, "unknown") && has(&joined, "round 2"));
     assert_eq!(members(&joined).len(), 2);
     assert!(members(&joined).contains(&first_id));

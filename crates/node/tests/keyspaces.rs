@@ -6,12 +6,16 @@ mod support;
 
 use std::time::Duration;
 
-use etcd::{Caller, Error, KeyspaceAction, KeyspaceChange, Request};
-use node::{Access, Config, Content, Handle, InitialState, LoadError, Node, RangeId};
+use catalog::{KeyspaceAction, KeyspaceChange};
+use etcd::{Caller, Error, Request};
+use node::{Access, Config, Handle, InitialState, LoadError, Node};
 use proto::etcdserverpb as pb;
 use support::{configs, free_url, run};
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+
+/// The ranges of the catalog and of `default` never sleep.
+const ALWAYS_AWAKE: usize = 2;
 
 /// Repeats a call until it succeeds. The tests allow duplicates.
 async fn surely<T>(call: impl AsyncFn() -> Result<T, Error>) -> T {
@@ -59,7 +63,7 @@ async fn get(node: &Node, name: &str) -> Option<String> {
 }
 
 async fn voters(node: &Node, name: &str) -> usize {
-    let range = RangeId(open(node, name).await.keyspace_id());
+    let range = open(node, name).await.range();
     node.handle().describe(vec![range]).await.unwrap()[0].voters.len()
 }
 
@@ -81,9 +85,9 @@ fn start(configs: &[Config]) -> Vec<Node> {
 
 /// Only a node that has published its name receives replicas.
 fn publish(node: &Node, config: &Config) {
-    let (member_id, name) = (node.handle().member_id(), config.name.clone());
-    let publish = etcd::Publish { member_id, name, ..Default::default() };
-    run(surely(async || node.handle().execute(Request::Publish(publish.clone())).await));
+    let (id, name) = (node.handle().member_id(), config.name.clone());
+    let description = catalog::Publish { node: id, name, ..Default::default() };
+    run(node.handle().publish(description)).unwrap();
 }
 
 fn stop(nodes: Vec<Node>) {
@@ -105,7 +109,9 @@ fn keyspaces_are_separate_and_survive_sleep_and_a_restart() {
         config.range_sleep_after = Duration::from_millis(50);
     }
     let nodes = start_with_keyspaces(&configs);
-    run(until(async || nodes.iter().all(|node| node.handle().status().ranges_awake == 1)));
+    run(until(async || {
+        nodes.iter().all(|node| node.handle().status().ranges_awake == ALWAYS_AWAKE)
+    }));
     nodes.iter().for_each(assert_contents);
     assert_eq!(run(get(&nodes[0], "default")), None);
     assert_eq!(run(nodes[0].handle().keyspace("e")).err(), Some(Error::KeyspaceNotFound));
@@ -140,22 +146,23 @@ fn a_copy_has_the_history_and_is_replicated_before_it_is_ready() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = start_with_keyspaces(&configs(dir.path(), 3));
     let copier = nodes.pop().unwrap();
-    let load = |name, content| {
-        run(copier.handle().load_keyspace(
-            Caller::Anonymous,
-            settings(name),
-            (content, Access::Unchanged),
-        ))
+    let (handle, original) = (copier.handle(), run(open(&copier, "a")));
+    let (source, id) = (run(original.read_index()).unwrap(), Some(original.keyspace_id()));
+    run(handle.load_keyspace(Caller::Anonymous, settings("copy"), id, Access::Unchanged)).unwrap();
+    let restore = |name, skipped| {
+        let chunks: Vec<_> =
+            source.export().skip(skipped).map(|chunk| Ok(chunk.unwrap())).collect();
+        let chunks = Box::new(chunks.into_iter());
+        run(handle.restore_keyspace(Caller::Anonymous, settings(name), chunks, Access::Unchanged))
     };
-    let source = run(async { open(&copier, "a").await.read_index().await }).unwrap();
-    load("copy", Content::Copy(source.clone())).unwrap();
-    let cut_off = source.export().skip(1).map(|chunk| Ok(chunk.unwrap())).collect::<Vec<_>>();
-    let failed = load("partial", Content::Chunks(Box::new(cut_off.into_iter())));
+    restore("restored", 0).unwrap();
+    let failed = restore("partial", 1);
     assert!(matches!(failed, Err(LoadError::Invalid(_))), "{failed:?}");
     assert_eq!(run(copier.handle().keyspace("partial")).err(), Some(Error::KeyspaceNotFound));
     copier.stop();
     run(put(&nodes[0], "copy", "changed"));
     assert_contents(&nodes[0]);
+    assert_eq!(run(get(&nodes[0], "restored")).as_deref(), Some("a"));
     let copy = run(open(&nodes[0], "copy")).view();
     assert_eq!(copy.get(b"k", source.revision()).unwrap().unwrap().value(), &b"a"[..]);
     stop(nodes);
@@ -166,7 +173,7 @@ fn a_copy_has_the_history_and_is_replicated_before_it_is_ready() {
 fn keyspaces_move_to_a_new_member_before_the_old_one_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let mut first = configs(dir.path(), 1).remove(0);
-    first.limits.strict_reconfig_check = false;
+    first.catalog_limits.strict_reconfig_check = false;
     let old = start_with_keyspaces(std::slice::from_ref(&first)).remove(0);
     let peer_urls = vec![free_url()];
     let add = pb::MemberAddRequest { peer_urls: peer_urls.clone(), is_learner: false };
@@ -228,7 +235,9 @@ fn a_member_receives_snapshots_after_an_outage() {
         run(put(&nodes[0], name, name));
     }
     // A range sleeps after its checkpoint, which truncates the log.
-    run(until(async || nodes.iter().all(|node| node.handle().status().ranges_awake == 1)));
+    run(until(async || {
+        nodes.iter().all(|node| node.handle().status().ranges_awake == ALWAYS_AWAKE)
+    }));
     nodes.push(Node::start(&configs[2]).unwrap());
     run(until(async || received(&nodes[2]) >= NAMES.len() as u64));
     nodes.remove(0).stop();

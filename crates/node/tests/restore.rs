@@ -11,7 +11,7 @@ use etcd::{Request, Response};
 use mvcc::{LeaseId, Record, Revision, version_place};
 use node::{Config, Handle, Node, Restore, RestoreError, RestoredRevisions, restore};
 use proto::etcdserverpb as pb;
-use support::{configs, run, serves};
+use support::{configs, data, run, serves};
 
 const AT: RestoredRevisions = RestoredRevisions { revision: Revision(5), compacted: Revision(2) };
 
@@ -56,7 +56,7 @@ fn a_restored_member_serves_its_data() {
     let config = configs(dir.path(), 1).remove(0);
     let identity = restore(&config, AT, history).unwrap();
     let node = Node::start(&config).unwrap();
-    let handle = node.handle();
+    let handle = &data(&node);
     assert_eq!(
         (handle.cluster_id(), handle.member_id()),
         (identity.cluster_id, identity.member_id)

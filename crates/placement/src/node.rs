@@ -17,8 +17,10 @@ pub struct Node {
     pub disk: Disk,
     /// Whether its replica of the system range votes.
     pub is_voter: bool,
-    /// Whether [`plan_voters`](crate::plan_voters) has chosen that role, and not a call of etcd's API.
-    pub is_managed: bool,
+    /// Whether it has joined with a token, and not by a call of etcd's API.
+    pub has_joined: bool,
+    /// Whether it is a learner in etcd's sense, which serves few calls.
+    pub is_learner: bool,
 }
 
 /// What a node may have.

@@ -81,11 +81,15 @@ pub fn plan(nodes: &[Node], ranges: &mut [Range]) -> Vec<usize> {
     for pass in passes {
         for (at, range) in ranges.iter_mut().enumerate() {
             if changed.len() < CHANGES_MAX
-                && let Some(placement) = pass(&planner, range)
+                && let Some(placement) = planner.without_removed_nodes(range).or_else(|| {
+                    (!range.rules.follows_members).then(|| pass(&planner, range)).flatten()
+                })
             {
                 planner.count(range, -1);
                 range.placement = placement;
-                range.placement.leader = planner.leader_of(range);
+                if !range.rules.follows_members {
+                    range.placement.leader = planner.leader_of(range);
+                }
                 planner.count(range, 1);
                 changed.push(at);
             }
@@ -175,7 +179,10 @@ impl<'a> Planner<'a> {
                 || self.usage(node.id).joining >= JOINING_MAX
         };
         let rate = |node| (Misfit::of(&range.rules, &exchange(&wanted, old, Some(node))), node);
-        let usable = |node: &&Node| node.is_up() && node.disk < Disk::Full && may(node);
+        let is_damaged =
+            |node: &Node| range.placement.on(node.id).is_some_and(|own| own.is_damaged);
+        let usable =
+            |node: &&Node| node.is_up() && node.disk < Disk::Full && !is_damaged(node) && may(node);
         let best = self.candidates(range).filter(usable).map(rate).min_by_key(|&(misfit, node)| {
             let lacks_data = state_on(node) != Some(ReplicaState::Leaving);
             (misfit, lacks_data, node.disk, self.usage(node.id).replicas, mixed(range.id, node.id))
@@ -208,16 +215,20 @@ impl<'a> Planner<'a> {
         (may_begin && !range.rules.allow(&node.locality)).then_some(Reason::Constraint)
     }
 
-    /// The first goal.
-    fn repair(&self, range: &Range) -> Option<Placement> {
-        let placement = &range.placement;
+    /// A removed node never reports that it has erased its replica.
+    fn without_removed_nodes(&self, Range { placement, .. }: &Range) -> Option<Placement> {
         let is_gone = |replica: &Replica| {
             replica.state() == ReplicaState::Removed && self.node(replica.node).is_none()
         };
-        if placement.replicas.iter().any(is_gone) {
+        placement.replicas.iter().any(is_gone).then(|| {
             let replicas = placement.replicas.iter().copied().filter(|one| !is_gone(one)).collect();
-            return Some(Placement { replicas, ..placement.clone() });
-        }
+            Placement { replicas, ..placement.clone() }
+        })
+    }
+
+    /// The first goal.
+    fn repair(&self, range: &Range) -> Option<Placement> {
+        let placement = &range.placement;
         let (count, target) = (placement.wanted().count(), range.rules.target());
         let replaced = placement.wanted().find_map(|old| self.replace(range, old, count));
         if replaced.is_some() || !self.has_quorum(range) {

@@ -13,6 +13,8 @@ pub enum Problem {
     Lost,
     /// The node with this name has a replica, but cannot be reached.
     NodeDown(String),
+    /// The replica on the node with this name has wrong data.
+    Damaged(String),
     /// The range has fewer replicas than its rules demand.
     TooFew {
         /// The number of replicas.
@@ -44,6 +46,7 @@ impl fmt::Display for Problem {
         match self {
             Self::Lost => write!(f, "all replicas are lost: delete the keyspace and restore it"),
             Self::NodeDown(node) => write!(f, "node {node} is down"),
+            Self::Damaged(node) => write!(f, "the replica on node {node} has wrong data"),
             Self::TooFew { has, needs, nodes } if nodes < needs => {
                 write!(f, "has {has} of {needs} replicas: only {nodes} nodes are suitable")
             }
@@ -77,6 +80,8 @@ pub fn problems(rules: &Rules, placement: &Placement, leader: u64, nodes: &[Node
         let name = || node.name.clone();
         let is_stuck = node.duty == Duty::Leaving && suitable.clone().next().is_none();
         problems.extend((!node.is_up()).then(|| Problem::NodeDown(name())));
+        let is_damaged = placement.on(node.id).is_some_and(|replica| replica.is_damaged);
+        problems.extend(is_damaged.then(|| Problem::Damaged(name())));
         problems.extend((!rules.allow(&node.locality)).then(|| Problem::Constraint(name())));
         problems.extend(is_stuck.then(|| Problem::NoSuccessor(name())));
     }

@@ -15,12 +15,12 @@
 
 use std::fmt;
 
-use crate::Node;
+use crate::{Duty, Node};
 
 /// The id of the first replica of a range. It differs from the ids of nodes in tests, so that a confusion has an effect.
 pub const FIRST_REPLICA_ID: u64 = 101;
 
-/// See the module.
+/// The nodes that have, get or lose a replica of a range.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Placement {
     /// Increases with each change. A change names the generation that it is based on, and has no effect on another one.
@@ -35,7 +35,7 @@ pub struct Placement {
     /// The number of replicas with which the range began. They have the first ids.
     #[prost(uint64, tag = "4")]
     pub founders: u64,
-    /// The node that should lead. Another one leads while this node cannot.
+    /// The node that should lead. Another one leads while this node cannot. With 0, the elected leader remains.
     #[prost(fixed64, tag = "5")]
     pub leader: u64,
     /// Why replicas join or leave.
@@ -55,9 +55,15 @@ pub struct Replica {
     /// How far its move has come.
     #[prost(enumeration = "ReplicaState", tag = "3")]
     pub state: i32,
+    /// Whether it should have no vote. Only a range that [follows the members](crate::Rules::follows_members) has learners.
+    #[prost(bool, tag = "4")]
+    pub is_learner: bool,
+    /// Whether its data differs from that of a majority. It serves no client, and leaves.
+    #[prost(bool, tag = "5")]
+    pub is_damaged: bool,
 }
 
-/// See the module.
+/// How far a replica has joined or left its range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 pub enum ReplicaState {
     /// The replica has the data, and should vote.
@@ -91,6 +97,10 @@ pub enum Reason {
     DiskSpace = 7,
     /// A node has more replicas than another one.
     Balance = 8,
+    /// A replica has wrong data.
+    Damage = 9,
+    /// A member was added or promoted.
+    Members = 10,
 }
 
 impl fmt::Display for Reason {
@@ -105,12 +115,14 @@ impl fmt::Display for Reason {
             Self::Locality => "better location",
             Self::DiskSpace => "disk space",
             Self::Balance => "balance",
+            Self::Damage => "damaged replica",
+            Self::Members => "members changed",
         })
     }
 }
 
 impl Replica {
-    /// Whether the replica should be a voter.
+    /// Whether the range should have this replica.
     #[must_use]
     pub fn is_wanted(&self) -> bool {
         matches!(self.state(), ReplicaState::Active | ReplicaState::Joining)
@@ -136,7 +148,7 @@ impl Placement {
         let id = FIRST_REPLICA_ID + self.created;
         // broken ReusesReplicaId: let id = self.replicas.last().map_or(id, |last| last.id + 1);
         self.created += 1;
-        self.replicas.push(Replica { id, node, state: state.into() });
+        self.replicas.push(Replica { id, node, state: state.into(), ..Replica::default() });
     }
 
     /// The ids of the replicas with which the range began.
@@ -156,7 +168,7 @@ impl Placement {
         self.replicas.iter().filter(move |replica| replica.state() == state)
     }
 
-    /// The replicas that should be voters.
+    /// The replicas that the range should have.
     pub fn wanted(&self) -> impl Iterator<Item = &Replica> + Clone {
         self.replicas.iter().filter(|replica| replica.is_wanted())
     }
@@ -166,19 +178,27 @@ impl Placement {
     pub fn serving(&self) -> impl Iterator<Item = &Replica> {
         let (active, leaving) = (self.with(ReplicaState::Active), self.with(ReplicaState::Leaving));
         let are_needed = active.clone().count() <= leaving.clone().count();
-        active.chain(leaving.filter(move |_| are_needed))
+        active.chain(leaving.filter(move |one| are_needed && !one.is_damaged))
     }
 
     /// Whether most replicas with data can be reached. This is an estimate, because the voters change during a move.
     /// Replicas on nodes that `nodes` lacks do not count: a recovery removes them. It may leave only joining ones.
     #[must_use]
     pub fn has_quorum(&self, nodes: &[Node]) -> bool {
-        let voters = self.with(ReplicaState::Active).chain(self.with(ReplicaState::Leaving));
+        let with_data = self.with(ReplicaState::Active).chain(self.with(ReplicaState::Leaving));
+        let voters = with_data.filter(|replica| !replica.is_learner);
         let node_of = |replica: &Replica| nodes.iter().find(|node| node.id == replica.node);
         let are_lost = voters.clone().all(|replica| node_of(replica).is_none());
         let own =
             voters.chain(self.with(ReplicaState::Joining).filter(|_| are_lost)).filter_map(node_of);
         2 * own.clone().filter(|node| node.is_up()).count() > own.count()
+    }
+
+    /// Whether all nodes with the data were removed. `nodes` lacks the removed nodes.
+    #[must_use]
+    pub fn is_lost(&self, nodes: &[Node]) -> bool {
+        let mut listed = self.replicas.iter().filter(|one| one.state() != ReplicaState::Removed);
+        !listed.any(|replica| nodes.iter().any(|node| node.id == replica.node))
     }
 
     /// Whether a replica joins or leaves.
@@ -194,6 +214,7 @@ impl Placement {
                 assert_eq!(old.state(), ReplicaState::Leaving, "the replica still has its data");
                 // The range may have removed it already, so it must not serve clients yet.
                 old.set_state(ReplicaState::Joining);
+                old.is_learner = false;
             }
             None => self.push(node, ReplicaState::Joining),
         }
@@ -212,12 +233,59 @@ impl Placement {
         self.created += LOST_CHANGES_MAX;
     }
 
-    /// Records that the members of the range are exactly the wanted replicas, and that all of them vote.
-    pub fn settle(&mut self) {
+    /// Records that the members of the range are exactly the wanted replicas. Those with the ids in `behind` lack data.
+    pub fn settle(&mut self, behind: &[u64]) {
         for replica in &mut self.replicas {
-            let is_wanted = replica.is_wanted();
-            replica.set_state(if is_wanted { ReplicaState::Active } else { ReplicaState::Removed });
+            replica.set_state(match replica.is_wanted() {
+                true if behind.contains(&replica.id) => ReplicaState::Joining,
+                true => ReplicaState::Active,
+                false => ReplicaState::Removed,
+            });
         }
-        self.set_reason(Reason::None);
+        self.set_reason(if self.is_moving() { Reason::Members } else { Reason::None });
+    }
+
+    /// Lets a replica with wrong data leave. Returns its node, unless that was known, or the range has no other replica.
+    pub fn mark_damaged(&mut self, id: u64) -> Option<u64> {
+        self.wanted().find(|other| other.id != id)?;
+        let is_it = |one: &&mut Replica| one.id == id && one.state() != ReplicaState::Removed;
+        let replica = self.replicas.iter_mut().find(is_it).filter(|one| !one.is_damaged)?;
+        replica.is_damaged = true;
+        replica.set_state(ReplicaState::Leaving);
+        let node = replica.node;
+        self.set_reason(Reason::Damage);
+        Some(node)
+    }
+
+    /// Gives each node that stays a replica with the role of its member, as etcd does. A new voter counts for the quorum
+    /// before its node has started.
+    pub fn follow_members(&mut self, nodes: &[Node]) {
+        let before = self.replicas.clone();
+        let staying = || nodes.iter().filter(|node| node.duty != Duty::Leaving);
+        for node in staying() {
+            if self.on(node.id).is_none() {
+                self.push(node.id, ReplicaState::Joining);
+            }
+        }
+        for replica in self.replicas.iter_mut().filter(|replica| replica.is_wanted()) {
+            match staying().find(|node| node.id == replica.node) {
+                None => replica.set_state(ReplicaState::Leaving),
+                Some(node) if node.is_learner == replica.is_learner => {}
+                Some(node) => {
+                    replica.is_learner = node.is_learner;
+                    replica.set_state(ReplicaState::Joining);
+                }
+            }
+        }
+        if self.replicas != before {
+            self.set_reason(Reason::Members);
+        }
+    }
+
+    /// Prepares a placement that has followed the members for ordinary rules, which know no learners.
+    pub fn stop_following(&mut self) {
+        for learner in self.replicas.iter_mut().filter(|one| one.is_learner && one.is_wanted()) {
+            learner.set_state(ReplicaState::Leaving);
+        }
     }
 }

@@ -28,6 +28,9 @@ pub struct Rules {
     /// such rule.
     #[prost(string, tag = "4")]
     pub survive: String,
+    /// Whether each member has a replica with its role, as in etcd. No other rule applies then.
+    #[prost(bool, tag = "5")]
+    pub follows_members: bool,
 }
 
 impl Rules {

@@ -1,5 +1,7 @@
 //! Runs plans against a model in which every move succeeds at once.
 
+use std::collections::BTreeSet;
+
 use super::*;
 
 fn texts(list: &str) -> Vec<String> {
@@ -47,7 +49,7 @@ impl Model {
                 return created(&self.ranges) - before;
             }
             for Range { placement, .. } in &mut self.ranges {
-                placement.settle();
+                placement.settle(&[]);
                 placement.replicas.retain(Replica::is_wanted);
             }
         }
@@ -128,7 +130,7 @@ fn a_recovered_range_continues_from_a_leaving_replica() {
     model.ranges[0].placement.add(4);
     while !plan(&model.nodes, &mut model.ranges).is_empty() {}
     let wanted = model.ranges[0].placement.wanted().map(|replica| replica.node);
-    assert_eq!(wanted.collect::<std::collections::BTreeSet<_>>(), [1, 4, 5].into());
+    assert_eq!(wanted.collect::<BTreeSet<_>>(), [1, 4, 5].into());
 }
 
 #[test]
@@ -146,7 +148,8 @@ fn changed_rules_move_replicas_and_leaders() {
         Model::new(world(), 60, &Rules { constraints: texts("region=eu"), ..Rules::default() });
     assert_eq!((1..=3).map(|id| model.replicas(id)).sum::<usize>(), 180);
     let (constraints, leader_preferences) = (texts("zone!=0"), texts("region=mars,region=us"));
-    let rules = Rules { replicas: 5, constraints, leader_preferences, survive: "region".into() };
+    let survive = "region".into();
+    let rules = Rules { replicas: 5, constraints, leader_preferences, survive, ..Rules::default() };
     model.ranges.iter_mut().for_each(|range| range.rules = rules.clone());
     assert!(model.problems().contains(&Problem::Constraint("n1".into())));
     model.rest();
@@ -191,26 +194,74 @@ fn busy_ranges_get_different_leaders() {
     model.assert_even(Model::leaders);
 }
 
+fn choose_voters(nodes: &mut [Node], leader: u64, tiers: &str) {
+    for _ in 0..20 {
+        let (id, votes) = match plan_voters(nodes, leader, &texts(tiers).into_iter().collect()) {
+            Some(VoterChange::Promote(id)) => (id, true),
+            Some(VoterChange::Demote(id)) => (id, false),
+            None => return,
+        };
+        nodes[usize::try_from(id).unwrap() - 1].is_voter = votes;
+    }
+    panic!("the changes do not end");
+}
+
+#[test]
+fn the_system_range_has_fewer_voters_if_only_that_survives_a_region() {
+    for (founders, leader) in [(1, 1), (3, 2), (5, 3), (5, 4)] {
+        let one = |(id, region)| Node {
+            is_voter: id <= founders,
+            has_joined: id > founders,
+            ..node(id, &format!("region={region}"))
+        };
+        let mut nodes: Vec<Node> = (1..).zip(["eu", "eu", "eu", "us", "ap"]).map(one).collect();
+        choose_voters(&mut nodes, leader, "region");
+        let voters = |part: &[Node]| part.iter().filter(|node| node.is_voter).count();
+        assert_eq!((voters(&nodes[..3]), voters(&nodes[3..])), (1, 2), "{founders} founders");
+    }
+}
+
+#[test]
+fn a_placement_follows_the_members_and_their_roles() {
+    let Model { mut nodes, mut ranges } = Model::plain(3, 1);
+    let placement = &mut ranges[0].placement;
+    let on = |all: &Placement, node| all.on(node).map(|one| (one.state(), one.is_learner));
+    nodes.push(node(4, ""));
+    for is_learner in [true, false] {
+        nodes[3].is_learner = is_learner;
+        placement.follow_members(&nodes);
+        assert_eq!(on(placement, 4), Some((ReplicaState::Joining, is_learner)));
+        placement.settle(&[]);
+        assert_eq!(on(placement, 4), Some((ReplicaState::Active, is_learner)));
+    }
+    placement.follow_members(&nodes[1..]);
+    assert_eq!(on(placement, 1), Some((ReplicaState::Leaving, false)));
+}
+
+#[test]
+fn a_damaged_replica_is_replaced_unless_it_is_the_only_one() {
+    assert_eq!(Model::plain(1, 1).ranges[0].placement.mark_damaged(FIRST_REPLICA_ID), None);
+    let mut model = Model::plain(3, 1);
+    let placement = &mut model.ranges[0].placement;
+    let id = placement.on(2).unwrap().id;
+    assert_eq!([placement.mark_damaged(id), placement.mark_damaged(id)], [Some(2), None]);
+    assert!(placement.serving().all(|replica| replica.id != id));
+    // In the model, only a change of the plan completes a move.
+    placement.settle(&[]);
+    placement.replicas.retain(Replica::is_wanted);
+    assert_eq!((model.rest(), model.replicas(2)), (1, 1));
+    assert_eq!(model.problems(), []);
+}
+
 #[test]
 fn the_system_range_has_five_voters_that_survive_a_region() {
     let mut nodes = world();
     nodes[..3].iter_mut().for_each(|node| node.is_voter = true);
-    assert_eq!(plan_voters(&nodes, 1), None, "etcd's operators choose the voters");
-    nodes[3..].iter_mut().for_each(|node| node.is_managed = true);
+    assert_eq!(plan_voters(&nodes[..3], 1, &BTreeSet::new()), None);
+    nodes[3..].iter_mut().for_each(|node| node.has_joined = true);
     for dead in [None, Some(3)] {
         dead.into_iter().for_each(|at: usize| nodes[at].health = Health::Dead);
-        for step in 0.. {
-            assert!(step < 20, "the changes end");
-            match plan_voters(&nodes, 1) {
-                Some(VoterChange::Promote(id)) => {
-                    nodes[usize::try_from(id).unwrap() - 1].is_voter = true
-                }
-                Some(VoterChange::Demote(id)) => {
-                    nodes[usize::try_from(id).unwrap() - 1].is_voter = false
-                }
-                None => break,
-            }
-        }
+        choose_voters(&mut nodes, 1, "");
         let voters =
             |region: &[Node]| region.iter().filter(|one| one.is_voter && one.is_up()).count();
         let mut counts: Vec<usize> = nodes.chunks(3).map(voters).collect();

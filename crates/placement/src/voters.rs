@@ -1,4 +1,9 @@
 //! Chooses the voters of the system range. All other nodes are its learners.
+//!
+//! INVARIANT: If the nodes permit it, the voters survive the loss of every tier that a keyspace must survive. Three voters
+//! in three regions do so, whereas five of which three share a region do not.
+
+use std::collections::BTreeSet;
 
 use crate::fit::{Misfit, exchange};
 use crate::{Duty, Health, Node, Rules};
@@ -12,25 +17,50 @@ pub enum VoterChange {
     Demote(u64),
 }
 
-/// The next change towards five voters in distant locations, or three in a cluster of three or four nodes. The `leader`
-/// remains a voter. A cluster without managed nodes never changes, because its operator chooses the voters, as in etcd.
-#[must_use]
-pub fn plan_voters(nodes: &[Node], leader: u64) -> Option<VoterChange> {
-    if !nodes.iter().any(|node| node.is_managed) {
-        return None;
+/// How well voters suit a goal of `target` voters. The first number is 0 if they survive the loss of each of `tiers`.
+fn misfit(voters: &[&Node], target: usize, tiers: &BTreeSet<String>) -> (usize, Misfit) {
+    let replicas = u32::try_from(target).unwrap_or(u32::MAX);
+    let rules = |tier: &String| Rules { replicas, survive: tier.clone(), ..Rules::default() };
+    let crowded = tiers.iter().map(|tier| Misfit::of(&rules(tier), voters).crowded).sum();
+    (crowded, Misfit::of(&Rules::default(), voters))
+}
+
+/// Whether some `target` of these nodes survive the loss of each of `tiers`.
+fn can_survive(mut left: Vec<&Node>, target: usize, tiers: &BTreeSet<String>) -> bool {
+    let mut chosen = Vec::new();
+    while chosen.len() < target {
+        let with = |at: &usize| misfit(&exchange(&chosen, None, Some(left[*at])), target, tiers);
+        let Some(best) = (0..left.len()).min_by_key(with) else { return false };
+        chosen.push(left.swap_remove(best));
     }
+    misfit(&chosen, target, tiers).0 == 0
+}
+
+/// The next change towards five voters in distant locations, or three in a cluster of three or four nodes. In a cluster
+/// that no node has joined with a token, all members except learners vote, as in etcd. There are fewer voters if only
+/// that survives the loss of each of `tiers`, which are keys like `region`. The `leader` remains a voter.
+#[must_use]
+pub fn plan_voters(nodes: &[Node], leader: u64, tiers: &BTreeSet<String>) -> Option<VoterChange> {
     let stays = |node: &&Node| matches!(node.duty, Duty::Serving | Duty::Draining);
     let alive = nodes.iter().filter(stays).filter(|node| node.health < Health::Dead);
-    let target = match alive.clone().count() {
+    let has_grown = nodes.iter().any(|node| node.has_joined);
+    let usual = match alive.clone().count() {
+        count if !has_grown => count,
         5.. => 5,
         count => count.min(3),
     };
+    let survives = |&count: &usize| can_survive(alive.clone().collect(), count, tiers);
+    let smaller = [usual, 5, 3].into_iter().filter(|&count| count <= usual);
+    let target = smaller.into_iter().find(survives).unwrap_or(usual);
     let voters: Vec<&Node> = alive.clone().filter(|node| node.is_voter).collect();
-    let misfit = |old, new| Misfit::of(&Rules::default(), &exchange(&voters, old, new));
+    let misfit = |old, new| misfit(&exchange(&voters, old, new), target, tiers);
     let learners = alive.filter(|node| !node.is_voter && node.health == Health::Steady);
     if voters.len() < target {
         let new = learners.min_by_key(|new| misfit(None, Some(new)))?;
         return Some(VoterChange::Promote(new.id));
+    }
+    if !has_grown && target == usual {
+        return None;
     }
     let is_dead = |node: &&Node| node.is_voter && node.health == Health::Dead;
     if let Some(dead) = nodes.iter().filter(stays).find(is_dead) {
@@ -41,7 +71,7 @@ pub fn plan_voters(nodes: &[Node], leader: u64) -> Option<VoterChange> {
     }
     let others = voters.iter().filter(|voter| voter.id != leader);
     if voters.len() > target {
-        let old = others.min_by_key(|old| (misfit(Some(old.id), None), !old.is_managed))?;
+        let old = others.min_by_key(|old| (misfit(Some(old.id), None), !old.has_joined))?;
         return Some(VoterChange::Demote(old.id));
     }
     // The next call demotes the voter that this learner replaces.

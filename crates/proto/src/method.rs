@@ -70,7 +70,8 @@ methods! {
     /// Nodes. Only Quorate has this service.
     nodes = "quoratepb.Nodes" {
         LIST = "NodeList", DRAIN = "NodeDrain", TOKEN = "NodeToken", RECOVER = "Recover",
-        UPGRADE_FINALIZE = "UpgradeFinalize",
+        UPGRADE_FINALIZE = "UpgradeFinalize", JOB_LIST = "JobList", JOB_CANCEL = "JobCancel",
+        REPLACE = "Replace",
     }
     /// The calls of one node of Quorate to another.
     peer = "quoratepb.Peer" {

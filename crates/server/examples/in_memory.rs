@@ -17,10 +17,10 @@ fn main() {
         .next()
         .and_then(|frontend_threads| frontend_threads.parse().ok())
         .unwrap_or(NonZeroUsize::MIN);
-    let config = server::Config {
+    let config = server::ServerConfig {
         listen_client_urls: vec![url.parse().expect("a URL")],
         frontend_threads,
-        ..server::Config::default()
+        ..server::ServerConfig::default()
     };
     match server::Server::start(config, support::Memory::new()) {
         Ok(server) => {

@@ -1,4 +1,4 @@
-//! Shows in metrics and in the log when certificates expire: those in the files of this member, and those of its clients.
+//! Shows in metrics and in the log when certificates expire: those in the files of this node, and those of its clients.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-/// How often the member looks at its files, so that the metric follows a replacement without a new connection.
+/// How often the node looks at its files, so that the metric follows a replacement without a new connection.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// See the module.
+/// The metrics and warnings about certificates that expire.
 pub(crate) struct Certificates {
     /// Separate from `of_clients`, so that many clients cannot suppress the warnings about files.
     of_files: ExpiryWarnings,
@@ -41,7 +41,7 @@ impl Certificates {
     }
 
     /// Checks the certificate of a new connection.
-    pub(crate) fn presented(&self, certificate: &Certificate) {
+    pub(crate) fn check_client(&self, certificate: &Certificate) {
         if self.of_clients.check(certificate, "a client", SystemTime::now()) {
             self.expiring_clients.inc();
         }
@@ -51,10 +51,10 @@ impl Certificates {
     pub(crate) async fn follow(
         self: Arc<Self>,
         clients: Option<Arc<Acceptor>>,
-        member: Option<Handle>,
+        node: Option<Handle>,
     ) {
         loop {
-            let of_peers = member.iter().flat_map(Handle::peer_certificate_expiries);
+            let of_peers = node.iter().flat_map(Handle::peer_certificate_expiries);
             self.report(clients.iter().flat_map(|tls| tls.expiries()).chain(of_peers));
             tokio::time::sleep(CHECK_INTERVAL).await;
         }

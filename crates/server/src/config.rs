@@ -1,27 +1,23 @@
-//! The configuration of the frontend.
+//! The listeners and protocols of the server.
 
 use std::num::NonZeroUsize;
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
+use api::ApiConfig;
 use net::{Host, Url};
 
-use crate::audit::AuditLog;
-use crate::auth::AuthConfig;
 use crate::connection::INDEXED_FIELDS;
 use crate::gateway::access::Access;
 use crate::grpc::metadata::KNOWN_HEADERS;
 
-/// How much larger than `limits.max_request_bytes` a gRPC message may be, in bytes. This allows for the encoding.
-pub const OVERHEAD_BYTES: usize = 512 * 1024;
-
 /// The flow-control window with which a stream begins.
 const FIRST_WINDOW_BYTES: u32 = 64 << 10;
 
-/// The configuration of the frontend. If etcd has the same setting, the default is the same.
+/// The listeners and protocols of the server. If etcd has the same setting, the default is the same.
 #[derive(Clone, Debug)]
-pub struct Config {
+pub struct ServerConfig {
+    /// The settings and limits that apply to all protocols.
+    pub api: ApiConfig,
     /// The URLs on which to serve clients, such as `http://host:port`.
     pub listen_client_urls: Vec<Url>,
     /// The URLs on which to serve only plain HTTP (health, version, metrics). If there are any, `listen_client_urls`
@@ -29,28 +25,14 @@ pub struct Config {
     pub listen_http_urls: Vec<Url>,
     /// Additional URLs for clients, each of which serves only the keyspace with this name.
     pub listen_keyspace_urls: Vec<(String, Url)>,
-    /// A host name directly below this domain selects the keyspace that its first label names.
-    pub keyspace_domain: Option<String>,
     /// Additional URLs that serve only metrics and health checks.
     pub listen_metrics_urls: Vec<Url>,
     /// Whether the URLs for clients serve metrics and health checks over plain HTTP, too.
     pub metrics_on_client_urls: bool,
     /// Whether `/version` needs no credentials even while authentication is enabled, as in etcd.
     pub public_version: bool,
-    /// The settings for tokens and passwords.
-    pub auth: AuthConfig,
-    /// Receives a record of each administrative call.
-    pub audit: Option<Arc<dyn AuditLog>>,
-    /// The memory for all connections with their calls, watches, half-received requests and unread responses, in bytes.
-    pub client_memory_bytes: usize,
     /// While the process has allocated more than this, the keyspace whose clients hold the most loses connections. Only on Linux.
     pub process_bytes_max: u64,
-    /// The maximum number of watches of one keyspace.
-    pub keyspace_watches_max: usize,
-    /// The maximum number of streams of one keyspace, including calls that wait for a lock or an election.
-    pub keyspace_streams_max: usize,
-    /// How long a large request or response waits for memory before it fails.
-    pub memory_wait_max: Duration,
     /// While reads wait for memory, the server closes connections that receive their large responses more slowly than this.
     pub read_bytes_per_s_min: u64,
     /// The certificates for all URLs that use TLS.
@@ -63,8 +45,6 @@ pub struct Config {
     pub access: Access,
     /// The number of frontend threads. Each serves a part of the connections.
     pub frontend_threads: NonZeroUsize,
-    /// The limits of the API. A gRPC message may be [`OVERHEAD_BYTES`] larger than the largest request.
-    pub limits: etcd::Limits,
     /// The number of concurrent calls on a connection.
     pub max_concurrent_streams: u32,
     /// How many bytes of responses to queue for a stream before the call must wait for the client.
@@ -77,100 +57,42 @@ pub struct Config {
     pub keepalive_min_time: Duration,
     /// The timeout for the first bytes of a connection, and for the rest of the headers of an HTTP/2 request.
     pub header_timeout: Duration,
-    /// The cluster's election timeout. After three such periods without a leader, the server ends all streams that
-    /// require a leader.
-    pub election_timeout: Duration,
-    /// The limits of watches, and the interval of progress notifications.
-    pub watch_limits: etcd::watch::Limits,
-    /// Calls that take longer than this are logged.
-    pub slow_request: Duration,
     /// How long to wait for running calls when the server stops.
     pub drain_timeout: Duration,
-    /// How many responses of a stream to queue between a worker thread and the client.
-    pub stream_queue_len: usize,
-    /// A read that visits more than this many rows runs on a separate thread, so that it does not block the frontend thread.
-    pub inline_range_keys: usize,
-    /// The limits of large reads and snapshots.
-    pub pools: crate::PoolLimits,
-    /// The size of the chunks of a snapshot, in bytes.
-    pub snapshot_chunk_bytes: usize,
-    /// The directory for temporary snapshot files. It must not contain anything else: the server creates it if
-    /// necessary, and deletes all files in it when it starts.
-    pub snapshot_dir: PathBuf,
-    /// How much disk space to keep free when writing a snapshot, in bytes. This must be more than the reserve below
-    /// which the member rejects writes. Otherwise a snapshot could use so much space that the member rejects writes.
-    pub snapshot_reserve_bytes: u64,
-    /// The time to live of the lease that the server creates for a lock or election request without a lease, in
-    /// seconds.
-    pub session_ttl_s: i64,
-    /// Whether to measure the duration of calls for each method (`--metrics extensive`).
-    pub extensive_metrics: bool,
-    /// The feature gates that the metrics report, and whether each is enabled.
-    pub feature_gates: Vec<(crate::FeatureGate, bool)>,
 }
 
-impl Default for Config {
-    fn default() -> Config {
-        Config {
+impl Default for ServerConfig {
+    fn default() -> ServerConfig {
+        ServerConfig {
+            api: ApiConfig::default(),
             listen_client_urls: vec![Url {
                 tls: false,
                 host: Host::Tcp { name: "localhost".to_owned(), port: 2379 },
             }],
             listen_http_urls: Vec::new(),
             listen_keyspace_urls: Vec::new(),
-            keyspace_domain: None,
             cert_expiry_warning: Duration::from_secs(30 * 24 * 60 * 60),
             listen_metrics_urls: Vec::new(),
             metrics_on_client_urls: true,
             public_version: false,
-            auth: AuthConfig::default(),
-            audit: None,
-            client_memory_bytes: 1 << 30,
             process_bytes_max: u64::MAX,
-            keyspace_watches_max: 1_000_000,
-            keyspace_streams_max: 250_000,
-            memory_wait_max: Duration::from_secs(30),
             read_bytes_per_s_min: 512 << 10,
             tls: None,
             json_gateway: true,
             access: Access::default(),
             frontend_threads: NonZeroUsize::MIN,
-            limits: etcd::Limits::default(),
             max_concurrent_streams: u32::MAX,
             send_buffer_bytes: 1 << 20,
             keepalive_interval: Duration::from_secs(2 * 60 * 60),
             keepalive_timeout: Duration::from_secs(20),
             keepalive_min_time: Duration::from_secs(5),
             header_timeout: Duration::from_secs(30),
-            election_timeout: Duration::from_secs(1),
-            watch_limits: etcd::watch::Limits::default(),
-            slow_request: Duration::from_millis(300),
             drain_timeout: Duration::from_secs(5),
-            stream_queue_len: 16,
-            inline_range_keys: 256,
-            pools: crate::PoolLimits::default(),
-            snapshot_chunk_bytes: 32 << 10,
-            snapshot_dir: std::env::temp_dir().join("quorate-snapshots"),
-            snapshot_reserve_bytes: 128 << 20,
-            session_ttl_s: 60,
-            extensive_metrics: false,
-            feature_gates: Vec::new(),
         }
     }
 }
 
-impl Config {
-    /// The maximum number of operations and comparisons in a transaction and all its inner ones.
-    pub(crate) fn operations_max(&self) -> usize {
-        self.limits.max_txn_ops.max(128).saturating_pow(2)
-    }
-
-    /// The maximum size of a gRPC message.
-    #[must_use]
-    pub fn message_bytes_max(&self) -> usize {
-        self.limits.max_request_bytes + OVERHEAD_BYTES
-    }
-
+impl ServerConfig {
     /// The configuration of HTTP/2 connections.
     pub(crate) fn http2(&self) -> http2::Config {
         http2::Config {

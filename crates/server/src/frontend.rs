@@ -1,20 +1,19 @@
-//! A frontend thread, with its connections, their calls and watches.
+//! A frontend thread, with its connections and their calls.
 //!
-//! Frontend threads share only what is in [`Shared`], so most calls need no lock. All tasks of a thread share its [`Frontend`]
-//! through an [`Rc`]. For each [keyspace](crate::keyspace), a frontend has its own watch hub and subscription to the commits.
+//! Frontend threads share only the [`ServerResources`]. All tasks of a thread share its [`Frontend`] through an [`Rc`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use api::{Api, ApiResources, Backend, Client, Drain, Failure, Peers};
 use bytes::{Bytes, BytesMut};
-use etcd::{Identity, Proof};
 use http::{HeaderMap, HeaderValue, Request};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
@@ -23,26 +22,16 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use net::{Remote, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
-use crate::auth::{Authenticator, ConnectionTokens};
-use crate::backend::Backend;
-use crate::budget::{Account, Budget};
 use crate::certificates::Certificates;
-use crate::config::Config;
+use crate::config::ServerConfig;
 use crate::connection::{ConnectionState, Driver};
 use crate::forward::Tunnels;
-use crate::gateway;
-use crate::grpc::Status;
 use crate::grpc::frame::Source;
 use crate::grpc::metadata::{JSON_KEYSPACE, KEYSPACE};
 use crate::http as pages;
-use crate::keyspace::Keyspaces;
-use crate::metrics::Metrics;
-use crate::pool::Pools;
-use crate::reuse::Age;
-use crate::select::{self, Selector};
 
 /// The maximum size of a read from a socket.
 const READ_BYTES: usize = 64 << 10;
@@ -73,84 +62,21 @@ const FAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 pub(crate) enum Purpose {
     /// gRPC and plain HTTP.
     Clients,
-    /// Only gRPC.
+    /// Only gRPC. Other nodes forward their calls on such connections, too.
     Grpc,
     /// Only plain HTTP, for clients.
     Http,
     /// Only health checks and metrics.
     Metrics,
-    /// The gRPC calls of the JSON gateway, within the process.
-    Gateway,
-    /// The gRPC calls that another node forwards or makes.
-    Forwarded,
 }
 
-/// The first frame on a connection that a client should open to another member: GOAWAY (RFC 9113, section 6.8), which says
+/// The first frame on a connection that a client should open to another node: GOAWAY (RFC 9113, section 6.8), which says
 /// that the server has processed no request. Clients in Go do not use a connection that begins like this, and wait before
 /// they try again. Those in Rust send a request too early, but learn that they can safely repeat it.
 const TURNED_AWAY: [u8; 17] = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// How often a frontend checks whether its clients should use other members. The member measures its disks equally often.
+/// How often a frontend checks whether its clients should use other nodes. The node measures its disks equally often.
 const TURN_AWAY_INTERVAL: Duration = Duration::from_millis(500);
-
-/// How a client is connected.
-pub(crate) struct Client {
-    pub(crate) peer: Remote,
-    pub(crate) purpose: Purpose,
-    pub(crate) tls: bool,
-    /// The user that its certificate names, if the server trusts these names.
-    pub(crate) certificate: Option<Arc<Identity>>,
-    pub(crate) tokens: ConnectionTokens,
-    pub(crate) selector: Selector,
-    pub(crate) age: Rc<Age>,
-    pub(crate) account: Arc<Account>,
-    /// Executes the JSON requests of this connection.
-    pub(crate) gateway: gateway::Client,
-    pub(crate) tunnels: Tunnels,
-    /// Whether this is a node, which has all permissions.
-    pub(crate) is_member: bool,
-}
-
-impl Client {
-    /// A client without a certificate.
-    pub(crate) fn new(peer: Remote, purpose: Purpose, tls: bool, account: Arc<Account>) -> Self {
-        let (tokens, gateway) = (ConnectionTokens::default(), gateway::Client::default());
-        let (selector, tunnels, is_member) = (Selector::default(), Tunnels::default(), false);
-        Self {
-            peer,
-            purpose,
-            tls,
-            certificate: None,
-            tokens,
-            selector,
-            age: Rc::default(),
-            account,
-            gateway,
-            tunnels,
-            is_member,
-        }
-    }
-
-    /// The same client on another connection within this process. Its certificate names no user there.
-    pub(crate) fn forwarded(&self, purpose: Purpose) -> Self {
-        let new = Self::new(self.peer, purpose, self.tls, Arc::clone(&self.account));
-        Self { selector: self.selector.clone(), age: Rc::clone(&self.age), ..new }
-    }
-
-    /// Takes over what the handshake of TLS has established.
-    fn learn(&mut self, io: &Stream, config: &Config, certificates: &Certificates) {
-        let of_host = |host| select::of_host(host, config.keyspace_domain.as_deref());
-        let Selector { fixed, allowed } = &mut self.selector;
-        *fixed = fixed.take().or_else(|| Some(of_host(net::server_name_of(io)?)?.into()));
-        let Some(certificate) = net::certificate_of(io) else { return };
-        certificates.presented(&certificate);
-        *allowed = certificate.keyspaces().into();
-        if config.auth.trusts_common_names {
-            let name = certificate.common_name();
-            self.certificate = Some(Arc::new(Identity { name, proof: Proof::Certificate }));
-        }
-    }
-}
 
 /// An accepted connection that was not yet taken over by a frontend.
 pub(crate) enum Accepted {
@@ -170,29 +96,20 @@ pub(crate) struct ClientSocket {
 
 /// What all frontend threads share.
 #[derive(Clone)]
-pub(crate) struct Shared {
-    pub(crate) config: Arc<Config>,
+pub(crate) struct ServerResources {
+    pub(crate) api: ApiResources,
+    pub(crate) config: Arc<ServerConfig>,
     pub(crate) tls: Option<Arc<net::tls::Acceptor>>,
     pub(crate) certificates: Arc<Certificates>,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) authenticator: Arc<Authenticator>,
-    pub(crate) budget: Arc<Budget>,
-    pub(crate) pools: Arc<Pools>,
-    pub(crate) drain: Drain,
 }
 
 /// The number of connections of a frontend. The acceptor uses it to balance the load.
 pub(crate) type Load = Arc<AtomicUsize>;
 
-/// Becomes true when the server has to stop.
-pub(crate) type Drain = watch::Receiver<bool>;
-
 /// The state that all tasks of a frontend thread share.
 pub(crate) struct Frontend<B> {
-    pub(crate) keyspaces: Keyspaces<B>,
-    pub(crate) config: Arc<Config>,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) budget: Arc<Budget>,
+    pub(crate) api: Rc<Api<B>>,
+    pub(crate) config: Arc<ServerConfig>,
     /// The buffer for all reads from sockets.
     pub(crate) read_buffer: RefCell<Vec<u8>>,
     /// The queue of the connections that have started many calls in their last turn.
@@ -209,20 +126,19 @@ pub(crate) struct Frontend<B> {
     connections: Cell<usize>,
     idle: Notify,
     load: Load,
-    /// See [`Frontend::own_client`].
-    own_client: RefCell<Option<Rc<Client>>>,
+    /// Notified when JSON streams must check whether they are [interrupted](Frontend::interrupted).
+    interruption: Notify,
 }
 
 impl<B: Backend> Frontend<B> {
-    pub(crate) fn new(backend: B, shared: Shared, load: Load, seed: u64) -> Rc<Frontend<B>> {
-        let keyspaces = Keyspaces::new(backend, shared.clone(), seed);
-        let Shared { config, tls, certificates, metrics, budget, drain, .. } = shared;
-        let http2 = Arc::new(config.http2());
-        Rc::new(Frontend {
-            keyspaces,
+    pub(crate) fn new(backend: B, resources: ServerResources, load: Load, seed: u64) -> Rc<Self> {
+        let ServerResources { api, config, tls, certificates } = resources;
+        let (http2, drain) = (Arc::new(config.http2()), api.drain.clone());
+        let new_peers =
+            |own: Weak<Self>| move || Box::new(Tunnels::new(own.clone())) as Box<dyn Peers>;
+        Rc::new_cyclic(|own| Frontend {
+            api: Api::start(backend, api, seed, Box::new(new_peers(own.clone()))),
             config,
-            metrics,
-            budget,
             read_buffer: RefCell::new(vec![0; READ_BYTES]),
             busy_connections: Default::default(),
             http2,
@@ -235,14 +151,12 @@ impl<B: Backend> Frontend<B> {
             connections: Cell::new(0),
             idle: Notify::new(),
             load,
-            own_client: RefCell::default(),
+            interruption: Notify::new(),
         })
     }
 
     /// Serves connections until the server has to stop. Then waits for running calls, but at most for `drain_timeout`.
     pub(crate) async fn run(self: Rc<Self>, mut incoming: mpsc::Receiver<Accepted>) {
-        let frontend = Rc::clone(&self);
-        tokio::task::spawn_local(async move { frontend.keyspaces.maintain().await });
         tokio::task::spawn_local(Rc::clone(&self).turn_clients_away());
         tokio::task::spawn_local(Rc::clone(&self).end_outdated_connections());
         loop {
@@ -293,46 +207,50 @@ impl<B: Backend> Frontend<B> {
     }
 
     /// The name of the keyspace of a request that is not a gRPC call.
-    pub(crate) fn select(&self, client: &Client, headers: &HeaderMap) -> Result<String, Status> {
+    pub(crate) fn select(&self, client: &Client, headers: &HeaderMap) -> Result<String, Failure> {
         let value = |name| headers.get(name).map(HeaderValue::as_bytes);
-        let (domain, named) = (self.config.keyspace_domain.as_deref(), value(KEYSPACE));
-        let selected =
-            client.selector.select(domain, value("host"), named.or(value(JSON_KEYSPACE)))?;
-        Ok(selected.name.into_owned())
+        self.api.select(client, value("host"), value(KEYSPACE).or(value(JSON_KEYSPACE)))
     }
 
-    /// This node, as a client of others.
-    pub(crate) fn own_client(&self) -> Rc<Client> {
-        let mut own = self.own_client.borrow_mut();
-        own.take_if(|own| own.account.is_closed());
-        let described = node::ForwardedClient { is_member: true, ..Default::default() };
-        Rc::clone(own.get_or_insert_with(|| Rc::new(Client::of_peer(&self.budget, described))))
+    /// Whether clients should use other nodes.
+    pub(crate) fn turns_clients_away(&self) -> bool {
+        self.api.keyspaces.catalog().backend.raft_status().turns_clients_away
     }
 
-    fn turns_clients_away(&self) -> bool {
-        self.keyspaces.default().backend.raft_status().turns_clients_away
+    /// Waits until the JSON calls of a client must end, for the same reasons for which HTTP/2 connections are drained.
+    pub(crate) async fn interrupted(&self, client: &Client) {
+        loop {
+            tokio::select! {
+                () = self.draining() => return,
+                () = self.interruption.notified() => {}
+            }
+            if self.turns_clients_away() || self.api.is_outdated(client) {
+                return;
+            }
+        }
     }
 
     fn open(self: &Rc<Self>, accepted: Accepted) {
         self.connections.set(self.connections.get() + 1);
-        self.metrics.connections.inc();
+        self.api.metrics.connections.inc();
         let (guard, frontend) = (ConnectionGuard(Rc::clone(self)), Rc::clone(self));
         let client = match &accepted {
-            &Accepted::Client(ClientSocket { peer, purpose, tls, ref keyspace, .. }) => {
-                let selector = Selector { fixed: keyspace.clone(), ..Selector::default() };
-                let age = Rc::new(Age::now(&self.keyspaces.default().backend.view()));
-                Client { selector, age, ..Client::new(peer, purpose, tls, self.budget.open(peer)) }
-            }
-            Accepted::Peer(forwarded) => Client::of_peer(&self.budget, forwarded.1.clone()),
+            Accepted::Client(new) => self.api.new_client(new.peer, new.tls, new.keyspace.clone()),
+            Accepted::Peer(forwarded) => self.api.forwarded_client(forwarded.1.clone()),
         };
         let (account, peer, tls) = (Arc::clone(&client.account), client.peer, client.tls);
         let task = tokio::task::spawn_local(async move {
             let _charge = client.account.charge(if tls { TLS_BYTES } else { 0 } + CONNECTION_BYTES);
             let served = match accepted {
-                Accepted::Client(accepted) => frontend.serve(accepted.socket, client).await,
+                Accepted::Client(accepted) => frontend.serve(accepted, client).await,
                 Accepted::Peer(forwarded) => {
-                    Box::pin(frontend.serve_http2(forwarded.0, BytesMut::new(), Rc::new(client)))
-                        .await
+                    Box::pin(frontend.serve_http2(
+                        forwarded.0,
+                        BytesMut::new(),
+                        Rc::new(client),
+                        Purpose::Grpc,
+                    ))
+                    .await
                 }
             };
             if let Err(error) = served {
@@ -345,7 +263,7 @@ impl<B: Backend> Frontend<B> {
 
     async fn serve(
         self: Rc<Self>,
-        socket: net::Accepted,
+        ClientSocket { socket, purpose, .. }: ClientSocket,
         mut client: Client,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let first = async {
@@ -375,19 +293,25 @@ impl<B: Backend> Frontend<B> {
         if input.is_empty() {
             return Ok(());
         }
-        client.learn(&io, &self.config, &self.certificates);
+        let certificate = net::certificate_of(&io);
+        certificate.iter().for_each(|certificate| self.certificates.check_client(certificate));
+        client.set_tls(net::server_name_of(&io), certificate.as_ref(), &self.config.api);
+        drop(certificate);
         let client = Rc::new(client);
         let part = input.len().min(http2::PREFACE.len());
         if input[..part] != http2::PREFACE[..part] {
-            return self.serve_http1(PrefixedSocket::new(io, input.freeze()), client).await;
+            return self
+                .serve_http1(PrefixedSocket::new(io, input.freeze()), client, purpose)
+                .await;
         }
-        self.serve_http2(io, input, client).await
+        self.serve_http2(io, input, client, purpose).await
     }
 
     async fn serve_http1(
         self: Rc<Self>,
         io: PrefixedSocket,
         client: Rc<Client>,
+        purpose: Purpose,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let mut builder = http1::Builder::new();
         // This timeout would also run between two requests, and simple clients do not connect again.
@@ -399,8 +323,9 @@ impl<B: Backend> Frontend<B> {
             let (frontend, client) = (Rc::clone(&frontend), Rc::clone(&client));
             let (head, body) = request.into_parts();
             async move {
-                let mut response = pages::serve(&frontend, &client, head, Http1Body(body)).await;
-                if client.age.must_end() {
+                let mut response =
+                    pages::serve(&frontend, &client, purpose, head, Http1Body(body)).await;
+                if client.must_reconnect() {
                     response
                         .headers_mut()
                         .insert(http::header::CONNECTION, HeaderValue::from_static("close"));
@@ -425,9 +350,10 @@ impl<B: Backend> Frontend<B> {
         io: impl AsyncRead + AsyncWrite + Unpin,
         input: BytesMut,
         client: Rc<Client>,
+        purpose: Purpose,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         // Monitoring must still work. Over HTTP/1 it does on all ports.
-        let is_client = client.purpose != Purpose::Metrics;
+        let is_client = purpose != Purpose::Metrics;
         if is_client && self.turns_clients_away() {
             let mut io = io;
             io.write_all(&TURNED_AWAY).await?;
@@ -435,6 +361,7 @@ impl<B: Backend> Frontend<B> {
         }
         let connection = ConnectionState::new(
             client,
+            purpose,
             http2::Connection::new(self.now(), Arc::clone(&self.http2)),
         );
         let number = self.next_connection_id.get();
@@ -445,34 +372,34 @@ impl<B: Backend> Frontend<B> {
         }
         let registered = Registered(&self.open_connections, number);
         let driver = Driver::new(Rc::clone(&self), io, connection, input);
-        // `Driver::poll` limits how long it runs, so tokio's cooperative budget is not needed.
+        // `Driver::poll` limits how long it runs, so tokio need not interrupt it.
         let outcome = tokio::task::unconstrained(driver.run()).await;
         drop(registered);
         linger(outcome?).await
     }
 
-    /// Closes idle connections that are [too old](crate::reuse) for their keyspace. Others end with their next call.
+    /// Closes idle connections that are [too old](Api::is_outdated) for their keyspace. Others end with their next call.
     async fn end_outdated_connections(self: Rc<Self>) {
         let mut checked = 0;
         loop {
-            tokio::time::sleep(self.config.election_timeout).await;
-            let cluster = self.keyspaces.default().backend.view();
-            let next = Age::now(&cluster).next_keyspace_id;
+            tokio::time::sleep(self.config.api.election_timeout).await;
+            let next = self.api.next_keyspace_id();
             if std::mem::replace(&mut checked, next) != next {
+                self.interruption.notify_waiters();
                 let connections = self.open_connections.borrow();
-                let all = connections.values();
-                all.filter(|one| one.client.age.is_outdated(&one.client.selector, &cluster))
-                    .for_each(|one| one.drain());
+                let outdated = connections.values().filter(|one| self.api.is_outdated(&one.client));
+                outdated.for_each(|one| one.drain());
             }
         }
     }
 
-    /// Closes the connections of gRPC clients while they should use other members. Health checks and metrics over
+    /// Closes the connections of gRPC clients while they should use other nodes. Health checks and metrics over
     /// HTTP/1 still work.
     async fn turn_clients_away(self: Rc<Self>) {
         loop {
             tokio::time::sleep(TURN_AWAY_INTERVAL).await;
             if self.turns_clients_away() {
+                self.interruption.notify_waiters();
                 for connection in self.open_connections.borrow().values() {
                     connection.drain();
                 }
@@ -497,7 +424,7 @@ impl<B> Drop for ConnectionGuard<B> {
     fn drop(&mut self) {
         let frontend = &self.0;
         frontend.connections.set(frontend.connections.get() - 1);
-        frontend.metrics.connections.dec();
+        frontend.api.metrics.connections.dec();
         frontend.load.fetch_sub(1, Ordering::Relaxed);
         if frontend.connections.get() == 0 {
             frontend.idle.notify_one();
@@ -532,11 +459,11 @@ async fn linger(
 struct Http1Body(Incoming);
 
 impl Source for Http1Body {
-    async fn chunk(&mut self) -> Option<Result<Bytes, Status>> {
+    async fn chunk(&mut self) -> Option<Result<Bytes, Failure>> {
         let frame = self.0.frame().await?;
         // Trailers have no meaning here.
         let data = frame.map(|frame| frame.into_data().unwrap_or_default());
-        Some(data.map_err(|error| Status::internal(error.to_string())))
+        Some(data.map_err(|error| Failure::internal(error.to_string())))
     }
 
     fn is_ended(&self) -> bool {

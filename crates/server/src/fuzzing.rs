@@ -8,13 +8,15 @@ use std::io::Write as _;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
+use api::Failure;
+use api::message::encode;
 use bytes::Bytes;
 use prost::Message as _;
 use proto::etcdserverpb as pb;
 
-use crate::grpc::frame::{Encoding, Messages, Source, encode};
+use crate::grpc::frame::{Encoding, Messages, Source};
 use crate::grpc::metadata::{KNOWN_HEADERS, Metadata};
-use crate::grpc::{Status, status};
+use crate::grpc::status;
 
 /// The maximum size of a message.
 const BYTES_MAX: usize = 2000;
@@ -22,7 +24,7 @@ const BYTES_MAX: usize = 2000;
 struct Chunks(VecDeque<Bytes>);
 
 impl Source for Chunks {
-    async fn chunk(&mut self) -> Option<Result<Bytes, Status>> {
+    async fn chunk(&mut self) -> Option<Result<Bytes, Failure>> {
         self.0.pop_front().map(Ok)
     }
 
@@ -40,7 +42,7 @@ fn ready<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Decodes all messages of a body that arrives in chunks of `piece` bytes.
-fn messages(body: &[u8], piece: usize, encoding: Encoding) -> Result<Vec<Bytes>, Status> {
+fn messages(body: &[u8], piece: usize, encoding: Encoding) -> Result<Vec<Bytes>, Failure> {
     let chunks = body.chunks(piece).map(Bytes::copy_from_slice).collect();
     let mut messages = Messages::new(Chunks(chunks), encoding, BYTES_MAX);
     let mut found = Vec::new();
@@ -106,12 +108,12 @@ pub fn call_headers(data: &[u8]) -> bool {
     for (header, line) in headers.iter_mut().zip(data.split(|byte| *byte == b'\n')) {
         *header = Some(Bytes::copy_from_slice(line)).filter(|line| !line.is_empty());
     }
-    match Metadata::from_headers(|index| headers[index].as_ref()) {
+    match Metadata::from_headers(|index| headers[index].as_deref()) {
         Ok(_) => true,
-        Err(status) => {
-            let text = status.message_header();
+        Err(failure) => {
+            let [(_, code), (_, text)] = status::fields(&failure);
             assert!(text.iter().all(|byte| (b' '..=b'~').contains(byte)), "{text:?}");
-            assert!(!status::code_bytes(status.code).is_empty());
+            assert!(!code.is_empty());
             false
         }
     }

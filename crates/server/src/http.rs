@@ -9,8 +9,9 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
+use api::{Backend, Call, Client, Failure, Keyspace, Outgoing, Target};
 use bytes::Bytes;
-use etcd::{Caller, Error, Need, Request as EtcdRequest, Response as EtcdResponse};
+use etcd::{Error, Need, Request as EtcdRequest, Response as EtcdResponse};
 use http::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE, HOST, ORIGIN};
 use http::request::Parts;
 use http::uri::PathAndQuery;
@@ -18,17 +19,10 @@ use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
 use hyper::body::{Frame, SizeHint};
 use proto::etcdserverpb as pb;
 
-use crate::backend::Backend;
-use crate::call::Call;
-use crate::forward::{Outgoing, Target};
-use crate::frontend::{Client, Frontend, Purpose};
+use crate::frontend::{Frontend, Purpose};
 use crate::gateway;
-use crate::grpc::Status;
 use crate::grpc::frame::Source;
-use crate::grpc::metadata::{self, KNOWN_HEADERS};
-use crate::keyspace::Keyspace;
-use crate::metrics::StateNumbers;
-use crate::service::maintenance;
+use crate::grpc::metadata::KNOWN_HEADERS;
 
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
@@ -66,7 +60,7 @@ impl Check {
     async fn run<B: Backend>(self, keyspace: &Rc<Keyspace<B>>) -> Result<(), String> {
         match self {
             Check::DataCorruption => {
-                let alarms = maintenance::alarms(keyspace).map_err(|error| error.to_string())?;
+                let alarms = api::alarms(keyspace).map_err(|error| error.to_string())?;
                 match alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt) {
                     true => Err("alarm activated: CORRUPT".to_owned()),
                     false => Ok(()),
@@ -88,11 +82,8 @@ impl Check {
 
 /// Reads a key. It does not need to exist.
 async fn read_one<B: Backend>(keyspace: &Rc<Keyspace<B>>, serializable: bool) -> Result<(), Error> {
-    let view = if serializable {
-        keyspace.backend.view()
-    } else {
-        crate::read_index::confirmed_view(keyspace).await?
-    };
+    let view =
+        if serializable { keyspace.backend.view() } else { api::confirmed_view(keyspace).await? };
     let range = pb::RangeRequest { key: Bytes::from_static(b"health"), ..Default::default() };
     match etcd::read(&view, &EtcdRequest::Range(range), &keyspace.config.limits)? {
         EtcdResponse::Range(_) => Ok(()),
@@ -154,27 +145,28 @@ pub(crate) fn head_of(head: &http2::Head) -> Result<Parts, http::Error> {
 /// Serves a request that is not a gRPC call.
 pub(crate) async fn serve<B: Backend>(
     frontend: &Rc<Frontend<B>>,
-    client: &Client,
+    client: &Rc<Client>,
+    purpose: Purpose,
     head: Parts,
     mut body: impl Source + 'static,
 ) -> Response<Body> {
     let target = head.uri.path_and_query().map_or("", PathAndQuery::as_str);
-    if client.purpose == Purpose::Grpc {
+    if purpose == Purpose::Grpc {
         let text = "only gRPC is served here: see --listen-client-http-urls";
         return error_page(StatusCode::NOT_FOUND, text).map(Body::Whole);
     }
     let access = &frontend.config.access;
     let header = |name| head.headers.get(name);
     let host = header(HOST).and_then(|host| host.to_str().ok());
-    if client.purpose != Purpose::Metrics
+    if purpose != Purpose::Metrics
         && !client.tls
         && let Some(refused) = access.refuse(host)
     {
         return refused.map(Body::Whole);
     }
     let is_json = frontend.config.json_gateway && gateway::is_json(target);
-    let mut response = if client.purpose == Purpose::Metrics {
-        page_or_error(frontend, client, &head, target).await.map(Body::Whole)
+    let mut response = if purpose == Purpose::Metrics {
+        page_or_error(frontend, client, purpose, &head, target).await.map(Body::Whole)
     } else if head.method == Method::OPTIONS {
         Response::new(Body::Whole(Bytes::new()))
     } else if is_json {
@@ -183,9 +175,9 @@ pub(crate) async fn serve<B: Backend>(
     } else {
         // Read the whole request first, because an error may occur at its end.
         while body.chunk().await.is_some() {}
-        page_or_error(frontend, client, &head, target).await.map(Body::Whole)
+        page_or_error(frontend, client, purpose, &head, target).await.map(Body::Whole)
     };
-    if client.purpose != Purpose::Metrics {
+    if purpose != Purpose::Metrics {
         access.allow(header(ORIGIN), response.headers_mut());
     }
     response
@@ -195,6 +187,7 @@ pub(crate) async fn serve<B: Backend>(
 async fn page_or_error<B: Backend>(
     frontend: &Rc<Frontend<B>>,
     client: &Client,
+    purpose: Purpose,
     head: &Parts,
     target: &str,
 ) -> Response<Bytes> {
@@ -212,7 +205,7 @@ async fn page_or_error<B: Backend>(
     if !known && probe.is_none() {
         return error_page(StatusCode::NOT_FOUND, "404 page not found");
     }
-    if client.purpose != Purpose::Metrics && !frontend.config.metrics_on_client_urls {
+    if purpose != Purpose::Metrics && !frontend.config.metrics_on_client_urls {
         return error_page(StatusCode::NOT_FOUND, "this page is served at --listen-metrics-urls");
     }
     if head.method != Method::GET {
@@ -220,22 +213,17 @@ async fn page_or_error<B: Backend>(
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
         return response;
     }
-    let selected = async {
-        let name = match client.purpose {
-            Purpose::Metrics => etcd::DEFAULT_KEYSPACE.to_owned(),
-            _ => frontend.select(client, &head.headers)?,
-        };
-        Ok((frontend.keyspaces.open(&name).await, name))
+    let name = match purpose {
+        Purpose::Metrics => Ok(catalog::DEFAULT_KEYSPACE.to_owned()),
+        _ => frontend.select(client, &head.headers),
     };
-    let selected = match selected.await {
-        Ok((Err(status), name)) if status.is_no_replica() => {
-            return Box::pin(remote_page(frontend, client, head, (&name, path))).await;
-        }
-        selected => selected.and_then(|(opened, _)| opened),
+    let opened = match name {
+        Ok(name) => keyspace_of_page(frontend, client, head, (&name, path)).await,
+        Err(failure) => Err(error_page(StatusCode::SERVICE_UNAVAILABLE, &failure.message)),
     };
-    let (query, keyspace) = match &selected {
-        Ok(keyspace) => (Query(query), keyspace),
-        Err(status) => return error_page(StatusCode::SERVICE_UNAVAILABLE, &status.message),
+    let (query, keyspace) = match opened {
+        Ok(ref keyspace) => (Query(query), keyspace),
+        Err(response) => return response,
     };
     match (probe, path) {
         (Some((kind, checks, name)), _) => probe_page(keyspace, kind, checks, name, &query).await,
@@ -243,21 +231,50 @@ async fn page_or_error<B: Backend>(
         (None, "/version") if frontend.config.public_version => version(keyspace),
         (None, "/version") => match require(keyspace, client, head, Need::User).await {
             Ok(()) => version(keyspace),
-            Err(status) => {
+            Err(failure) => {
                 let hint = "send a token, or start the member with --public-version";
-                error_page(StatusCode::UNAUTHORIZED, &format!("{}; {hint}", status.message))
+                error_page(StatusCode::UNAUTHORIZED, &format!("{}; {hint}", failure.message))
             }
         },
-        _ if !keyspace.is_default() => {
+        _ if !keyspace.is_reserved() => {
             error_page(StatusCode::FORBIDDEN, &etcd::Error::ConcernsCluster.to_string())
         }
         (None, "/debug/vars") => match require(keyspace, client, head, Need::Root).await {
             Ok(()) => variables(keyspace),
-            Err(status) => error_page(StatusCode::UNAUTHORIZED, &status.message),
+            Err(failure) => error_page(StatusCode::UNAUTHORIZED, &failure.message),
         },
-        (None, "/metrics/keyspaces") => Box::pin(keyspace_metrics(keyspace, client, head)).await,
-        (None, _) => metrics(keyspace),
+        (None, "/metrics/keyspaces") => {
+            Box::pin(keyspace_metrics(keyspace, client, purpose, head)).await
+        }
+        (None, _) => page(METRICS_TEXT, api::metrics::text(keyspace)),
     }
+}
+
+/// The keyspace that a page shows, or the response if this node cannot open it.
+///
+/// With `default`, a client also asks about the node itself. If that has no replica, the catalog stands in.
+async fn keyspace_of_page<B: Backend>(
+    frontend: &Rc<Frontend<B>>,
+    client: &Client,
+    head: &Parts,
+    (name, path): (&str, &str),
+) -> Result<Rc<Keyspace<B>>, Response<Bytes>> {
+    let failure = match frontend.api.keyspaces.open(name).await {
+        Ok(keyspace) => return Ok(keyspace),
+        Err(failure) => failure,
+    };
+    let is_about_node = name == catalog::DEFAULT_KEYSPACE && path != "/version";
+    let needs_read = path == "/health" || path.starts_with("/readyz");
+    if needs_read || !is_about_node {
+        let response = match failure.is_no_replica() {
+            true => Box::pin(remote_page(frontend, client, head, (name, path))).await,
+            false => error_page(StatusCode::SERVICE_UNAVAILABLE, &failure.message),
+        };
+        if !is_about_node || response.status() != StatusCode::OK {
+            return Err(response);
+        }
+    }
+    Ok(Rc::clone(frontend.api.keyspaces.catalog()))
 }
 
 /// A page of a keyspace that other nodes serve. It is healthy if one of them can read it.
@@ -267,22 +284,20 @@ async fn remote_page<B: Backend>(
     head: &Parts,
     (name, path): (&str, &str),
 ) -> Response<Bytes> {
-    let (own, target) = (frontend.own_client(), Target::Keyspace(name));
+    let (own, target) = (frontend.api.own_client(), Target::Keyspace(name));
     let read = async {
         let range = pb::RangeRequest { key: Bytes::from_static(b"health"), ..Default::default() };
-        let outgoing = Outgoing::of_member(frontend, &own, target, Call::Range);
-        outgoing.ask::<pb::RangeResponse>(&range).await.map(drop)
+        let outgoing = Outgoing::new(&own, target, Call::Range);
+        frontend.api.ask::<pb::RangeResponse>(&outgoing, &range).await.map(drop)
     };
     let (checked, page) = match path {
         "/version" if frontend.config.public_version => {
-            (Ok(()), version(frontend.keyspaces.default()))
+            (Ok(()), version(frontend.api.keyspaces.catalog()))
         }
         "/version" => {
-            let token = head.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
-            let headers = metadata::forwarded(token, (false, false), None, None);
-            let outgoing =
-                Outgoing { frontend, client, target, call: Call::Status, authority: None, headers };
-            (outgoing.unary(&[]).await.map(drop), version(frontend.keyspaces.default()))
+            let mut outgoing = Outgoing::new(client, target, Call::Status);
+            outgoing.options.token = token(head).map(Box::from);
+            (frontend.api.ask(&outgoing, &()).await, version(frontend.api.keyspaces.catalog()))
         }
         "/health" => (read.await, page(JSON, "{\"health\":\"true\",\"reason\":\"\"}")),
         _ if path.starts_with("/livez") => (Ok(()), page(TEXT, "ok\n")),
@@ -291,10 +306,10 @@ async fn remote_page<B: Backend>(
     };
     match checked {
         Ok(()) => page,
-        Err(status) if path == "/version" && status.code != etcd::Code::Unavailable => {
-            error_page(StatusCode::UNAUTHORIZED, &status.message)
+        Err(failure) if path == "/version" && failure.code != etcd::Code::Unavailable => {
+            error_page(StatusCode::UNAUTHORIZED, &failure.message)
         }
-        Err(status) => error_page(StatusCode::SERVICE_UNAVAILABLE, &status.message),
+        Err(failure) => error_page(StatusCode::SERVICE_UNAVAILABLE, &failure.message),
     }
 }
 
@@ -302,17 +317,18 @@ async fn remote_page<B: Backend>(
 async fn keyspace_metrics<B: Backend>(
     cluster: &Rc<Keyspace<B>>,
     client: &Client,
+    purpose: Purpose,
     head: &Parts,
 ) -> Response<Bytes> {
-    if client.purpose != Purpose::Metrics
-        && let Err(status) = require(cluster, client, head, Need::Root).await
+    if purpose != Purpose::Metrics
+        && let Err(failure) = require(cluster, client, head, Need::Root).await
     {
-        let text = format!("{}; send a token, or use --listen-metrics-urls", status.message);
+        let text = format!("{}; send a token, or use --listen-metrics-urls", failure.message);
         return error_page(StatusCode::UNAUTHORIZED, &text);
     }
     let text = async {
-        let member = cluster.backend.member().ok_or(Error::NotCapable)?;
-        crate::metrics::keyspaces::text(member, cluster.tenant.budget()).await
+        let node = cluster.backend.node().ok_or(Error::NotCapable)?;
+        api::metrics::keyspaces::text(node, client.account.budget()).await
     };
     match text.await {
         Ok(text) => page(OPEN_METRICS, text),
@@ -326,15 +342,16 @@ async fn require<B: Backend>(
     client: &Client,
     head: &Parts,
     need: Need<'_>,
-) -> Result<(), Status> {
-    let caller = match head.headers.get(AUTHORIZATION) {
-        Some(token) => crate::auth::identify(keyspace, &client.tokens, token.as_bytes()).await?,
-        None => client.certificate.clone().map_or(Caller::Anonymous, Caller::User),
-    };
+) -> Result<(), Failure> {
+    let caller = client.identify(keyspace, token(head)).await?;
     Ok(keyspace.permissions.borrow_mut().check(&keyspace.backend.view(), &caller, need)?)
 }
 
-/// `/health`: whether the member can serve requests.
+fn token(head: &Parts) -> Option<&[u8]> {
+    head.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes)
+}
+
+/// `/health`: whether the node can serve requests.
 async fn health<B: Backend>(keyspace: &Rc<Keyspace<B>>, query: &Query<'_>) -> Response<Bytes> {
     let reason = match unhealthy(keyspace, query).await {
         None => {
@@ -349,9 +366,9 @@ async fn health<B: Backend>(keyspace: &Rc<Keyspace<B>>, query: &Query<'_>) -> Re
     error_page(StatusCode::SERVICE_UNAVAILABLE, &text)
 }
 
-/// Returns the reason if the member is not healthy.
+/// Returns the reason if the node is not healthy.
 async fn unhealthy<B: Backend>(keyspace: &Rc<Keyspace<B>>, query: &Query<'_>) -> Option<String> {
-    let alarms = match maintenance::alarms(keyspace) {
+    let alarms = match api::alarms(keyspace) {
         Ok(alarms) => alarms,
         Err(error) => return Some(format!("RANGE ERROR:{error}")),
     };
@@ -390,7 +407,7 @@ async fn probe_page<B: Backend>(
     let (mut report, mut good) = (String::new(), true);
     for check in selected {
         let result = check.run(keyspace).await;
-        keyspace.metrics.checked(kind, check.name(), result.is_ok());
+        keyspace.metrics.count_check(kind, check.name(), result.is_ok());
         // Writing to a string cannot fail.
         let _ = match &result {
             Ok(()) => writeln!(report, "[+]{} ok", check.name()),
@@ -419,26 +436,9 @@ fn version<B: Backend>(keyspace: &Rc<Keyspace<B>>) -> Response<Bytes> {
         "etcdcluster": text(status.cluster_version, "not_decided"),
         "storage": text(status.storage_version, "unknown"),
         // Clients of etcd ignore this field.
-        "quorate": crate::version(),
+        "quorate": api::version(),
     });
     page(JSON, versions.to_string())
-}
-
-fn metrics<B: Backend>(keyspace: &Rc<Keyspace<B>>) -> Response<Bytes> {
-    let view = keyspace.backend.view();
-    let check = etcd::Check::of(&view).unwrap_or_default();
-    let alarms = maintenance::alarms(keyspace).unwrap_or_default();
-    let state = StateNumbers {
-        checks: check.number,
-        damaged_members: check.damaged.len() as u64,
-        has_corrupt_alarm: alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt),
-        revision: view.revision().0,
-        compacted: view.compacted().0,
-        keys: view.live_keys(),
-        auth_revision: keyspace.permissions.borrow_mut().revision(&view).unwrap_or(0),
-    };
-    let (raft_status, status) = (keyspace.backend.raft_status(), keyspace.backend.status());
-    page(METRICS_TEXT, keyspace.metrics.render(raft_status, &status, state))
 }
 
 /// `/debug/vars`: a part of the variables that etcd, like other Go programs, publishes there.
@@ -460,7 +460,7 @@ fn variables<B: Backend>(keyspace: &Rc<Keyspace<B>>) -> Response<Bytes> {
             "commit": status.committed,
             "applied": status.applied,
         },
-        "file_descriptor_limit": crate::process::usage().max_fds,
+        "file_descriptor_limit": api::process::usage().max_fds,
     });
     page("application/json; charset=utf-8", variables.to_string())
 }

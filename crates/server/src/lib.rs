@@ -1,41 +1,25 @@
-//! The frontend of a member: gRPC, JSON, health checks and metrics.
+//! The protocols in which a node serves clients: gRPC, JSON, health checks and metrics.
 //!
-//! The frontend decodes requests, applies limits, passes the requests to the member through the [`Backend`] trait, and
-//! encodes the responses. It makes no decisions about data.
+//! This crate accepts connections, finds the calls in them, and sends their responses. The crate `api` decides what a call
+//! means.
 //!
 //! ```text
 //! clients ---> acceptor ---> frontend 0   one thread with its own runtime:
-//!                      \---> frontend 1   connections -> calls -> services
-//!                                                                   |
-//!                    reads: from a View, on this thread       writes: Backend::execute
+//!                      \---> frontend 1   connections -> gRPC or JSON -> api::Api
 //! ```
 //!
-//! - [`Server`] starts and stops the threads, and opens the sockets.
-//! - [`Config`] contains the settings and limits.
-//! - [`Backend`] is the interface to the member.
+//! - [`Server`] starts and stops the threads, and opens the sockets. [`ServerConfig`] contains the settings and limits.
 //! - `frontend` is a frontend thread, and `connection` an HTTP/2 connection with its calls.
-//! - `select` determines the keyspace of a call, and `keyspace` is what a frontend keeps for each.
-//! - `route` selects the service for a request. `grpc` implements the protocol, and `service` the services.
-//! - `auth` finds out who has sent a call, and `audit` records administrative calls.
-//! - `pool` shares the threads for long work between keyspaces.
-//! - `budget` limits the memory that clients hold. `admission` applies it and the limits of a keyspace to each call.
-//! - `gateway` converts requests with JSON into gRPC calls.
-//! - `http` serves health checks, version and metrics over plain HTTP. `metrics` defines the metrics.
+//! - `request` passes a gRPC call to the API, and `grpc` implements the protocol.
+//! - `gateway` passes a call with JSON to the API.
+//! - `http` serves health checks, version and metrics over plain HTTP.
+//! - `forward` sends calls to other nodes for the API.
 //!
 //! # Architecture invariants
 //!
-//! - Frontend threads share nothing with each other except metrics, verified tokens and the memory budget.
-//! - Work that may take long (large reads, snapshots) runs on separate threads, on which keyspaces take turns.
-//! - All memory that a client makes the server hold counts against one budget.
-//! - Every call checks the permissions of its caller, except health checks, `AuthStatus` and `Authenticate`.
+//! - All memory that a client makes the server hold counts against the [budget](api::budget) of the API.
 //! - Every call ends with a status. No message from a client can cause a panic.
 
-mod admission;
-mod audit;
-mod auth;
-mod backend;
-mod budget;
-mod call;
 mod certificates;
 mod config;
 mod connection;
@@ -47,32 +31,15 @@ pub mod fuzzing;
 mod gateway;
 mod grpc;
 mod http;
-mod keyspace;
 mod listen;
-mod member;
-mod metrics;
-mod pool;
-mod process;
-mod read_index;
-mod renewals;
-mod reuse;
-mod route;
-mod scratch;
-mod select;
+mod request;
 mod server;
-mod service;
-mod snapshot;
-mod version;
-mod watch;
 
-pub use audit::{AuditLog, AuditRecord};
-pub use auth::{AuthConfig, Jwt, JwtError};
-pub use backend::{Backend, Feed, MemberStatus, RaftStatus};
-pub use config::{Config, OVERHEAD_BYTES};
+pub use api::{
+    API_VERSION, ApiConfig, AuditLog, AuditRecord, AuthConfig, Backend, COMMIT, FeatureGate, Jwt,
+    PoolLimits, VERSION, version,
+};
+pub use config::ServerConfig;
 pub use gateway::access::{ANY, Access};
 pub use listen::{ListenError, Sockets};
-pub use member::{API_VERSION, CLUSTER_VERSION};
-pub use metrics::FeatureGate;
-pub use pool::PoolLimits;
 pub use server::{Server, StartError};
-pub use version::{COMMIT, VERSION, version};

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use net::tls::{Acceptor, TlsError};
 use net::{Reserved, Url};
 
-use crate::config::Config;
+use crate::config::ServerConfig;
 use crate::frontend::Purpose;
 
 /// Why the server cannot listen on a URL.
@@ -60,7 +60,7 @@ impl Sockets {
     ///
     /// # Errors
     /// If an address or a certificate cannot be used.
-    pub fn bind(config: &Config) -> Result<Self, ListenError> {
+    pub fn bind(config: &ServerConfig) -> Result<Self, ListenError> {
         let clients = match config.listen_http_urls.is_empty() {
             true => Purpose::Clients,
             false => Purpose::Grpc,
@@ -110,8 +110,10 @@ mod tests {
     #[test]
     fn port_in_use_is_an_error() {
         let bind = |url: &str| {
-            let config =
-                Config { listen_client_urls: vec![url.parse().unwrap()], ..Config::default() };
+            let config = ServerConfig {
+                listen_client_urls: vec![url.parse().unwrap()],
+                ..ServerConfig::default()
+            };
             let sockets = Sockets::bind(&config)?;
             sockets.reserved[0].reserved.listen().unwrap();
             Ok::<_, ListenError>(sockets)

@@ -6,20 +6,16 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use api::budget::Budget;
+use api::{ApiResources, Backend, Drain};
 use prometheus_client::registry::Registry;
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::{mpsc, watch};
 
-use crate::auth::Authenticator;
-use crate::backend::Backend;
-use crate::budget::Budget;
 use crate::certificates::Certificates;
-use crate::config::Config;
-use crate::frontend::{Accepted, ClientSocket, Drain, Frontend, Load, Purpose, Shared};
+use crate::config::ServerConfig;
+use crate::frontend::{Accepted, ClientSocket, Frontend, Load, Purpose, ServerResources};
 use crate::listen::{ListenError, Port, Sockets};
-use crate::metrics::Metrics;
-use crate::pool::Pools;
-use crate::scratch;
 
 /// The maximum number of connections that were assigned to a frontend but not yet taken over by it.
 const ASSIGNED_LEN: usize = 128;
@@ -74,7 +70,7 @@ impl Server {
     ///
     /// # Errors
     /// If listening on a URL fails, or a thread cannot be started. Everything that was already started is stopped then.
-    pub fn start<B: Backend>(config: Config, backend: B) -> Result<Server, StartError> {
+    pub fn start<B: Backend>(config: ServerConfig, backend: B) -> Result<Server, StartError> {
         Self::serve(Sockets::bind(&config)?, config, backend)
     }
 
@@ -84,11 +80,12 @@ impl Server {
     /// See [`Server::start`].
     pub fn serve<B: Backend>(
         sockets: Sockets,
-        config: Config,
+        config: ServerConfig,
         backend: B,
     ) -> Result<Server, StartError> {
-        let path = config.snapshot_dir.clone();
-        scratch::clear(&path).map_err(|source| StartError::SnapshotDir { path, source })?;
+        let path = config.api.snapshot_dir.clone();
+        api::clear_snapshot_dir(&path)
+            .map_err(|source| StartError::SnapshotDir { path, source })?;
         let client_addresses = sockets.addresses(&[Purpose::Clients, Purpose::Grpc]);
         let http_addresses = sockets.addresses(&[Purpose::Http]);
         let metrics_addresses = sockets.addresses(&[Purpose::Metrics]);
@@ -97,49 +94,43 @@ impl Server {
         reserved.iter().try_for_each(|port| port.reserved.listen())?;
 
         let mut registry = Registry::default();
-        Metrics::describe(
-            &mut registry,
-            &backend.status(),
-            backend.raft_status(),
-            &config.feature_gates,
-        );
-        backend.register_metrics(&mut registry);
-        let budget = Budget::new(config.client_memory_bytes, &mut registry);
-        let pools = Arc::new(Pools::new(config.pools, config.frontend_threads, &mut registry));
         let certificates = Certificates::new(config.cert_expiry_warning, &mut registry);
-        let metrics = Arc::new(Metrics::new(registry, config.extensive_metrics));
-
-        let authenticator = Arc::new(Authenticator::new(&config, pools.waiting_logins.clone()));
-        let config = Arc::new(config);
-        let (drain, draining) = watch::channel(false);
-        let shared = Shared {
-            config,
-            tls,
-            certificates,
-            metrics,
-            authenticator,
-            budget,
-            pools,
-            drain: draining,
-        };
+        let ((drain, draining), threads) = (watch::channel(false), config.frontend_threads);
+        let api = ApiResources::new(config.api.clone(), &backend, threads, registry, draining);
+        let resources = ServerResources { api, config: Arc::new(config), tls, certificates };
         let threads = Vec::new();
         let mut server =
             Server { client_addresses, http_addresses, metrics_addresses, drain, threads };
         let mut frontends = Vec::new();
-        for number in 0..shared.config.frontend_threads.get() {
+        for number in 0..resources.config.frontend_threads.get() {
             let (sender, incoming) = mpsc::channel(ASSIGNED_LEN);
             let load = Load::default();
             frontends.push((sender, Arc::clone(&load)));
-            let (backend, shared) = (backend.clone(), shared.clone());
-            let frontend = FrontendThread { number, backend, shared, load, incoming };
+            let (backend, resources) = (backend.clone(), resources.clone());
+            let frontend = FrontendThread { number, backend, resources, load, incoming };
             server.threads.push(frontend.start()?);
         }
-        let forwarded = backend.member().map(node::Handle::forwarded);
-        let member = backend.member().cloned();
+        let forwarded = backend.node().map(node::Handle::forwarded);
+        let node = backend.node().cloned();
         server
             .threads
-            .push(Acceptor { ports: reserved, forwarded, member, frontends, shared }.start()?);
+            .push(Acceptor { ports: reserved, forwarded, node, frontends, resources }.start()?);
         Ok(server)
+    }
+
+    /// Starts the server of a node on sockets that were opened with the same settings.
+    ///
+    /// In contrast to [`Server::serve`], this function is not generic. So the server is compiled once, with this crate,
+    /// and not again with each change to its callers.
+    ///
+    /// # Errors
+    /// See [`Server::start`].
+    pub fn serve_node(
+        sockets: Sockets,
+        config: ServerConfig,
+        node: node::Handle,
+    ) -> Result<Server, StartError> {
+        Self::serve(sockets, config, node)
     }
 
     /// The addresses that serve clients, in the order of the URLs. If a URL has port 0, the address contains the actual
@@ -183,14 +174,14 @@ impl Drop for Server {
 struct FrontendThread<B> {
     number: usize,
     backend: B,
-    shared: Shared,
+    resources: ServerResources,
     load: Load,
     incoming: mpsc::Receiver<Accepted>,
 }
 
 impl<B: Backend> FrontendThread<B> {
     fn start(self) -> std::io::Result<JoinHandle<()>> {
-        let reads_max = self.shared.config.pools.reads_max.get();
+        let reads_max = self.resources.config.api.pools.reads_max.get();
         let runtime = move || {
             Builder::new_current_thread()
                 .enable_all()
@@ -202,8 +193,8 @@ impl<B: Backend> FrontendThread<B> {
                 .build_local(LocalOptions::default())
         };
         in_thread(format!("frontend-{}", self.number), runtime, move || async move {
-            let FrontendThread { number, backend, shared, load, incoming } = self;
-            Frontend::new(backend, shared, load, seed(number)).run(incoming).await;
+            let FrontendThread { number, backend, resources, load, incoming } = self;
+            Frontend::new(backend, resources, load, seed(number)).run(incoming).await;
         })
     }
 }
@@ -238,9 +229,9 @@ where
 struct Acceptor {
     ports: Vec<Port>,
     forwarded: Option<mpsc::Receiver<node::Forwarded>>,
-    member: Option<node::Handle>,
+    node: Option<node::Handle>,
     frontends: Vec<(mpsc::Sender<Accepted>, Load)>,
-    shared: Shared,
+    resources: ServerResources,
 }
 
 impl Acceptor {
@@ -248,14 +239,14 @@ impl Acceptor {
         let runtime =
             || Builder::new_current_thread().enable_all().build_local(LocalOptions::default());
         in_thread("acceptor".to_owned(), runtime, move || async move {
-            let Acceptor { ports, forwarded, member, frontends, shared } = self;
-            let drain = shared.drain.clone();
+            let Acceptor { ports, forwarded, node, frontends, resources } = self;
+            let drain = resources.api.drain.clone();
             tokio::task::spawn_local(
-                Arc::clone(&shared.certificates).follow(shared.tls.clone(), member),
+                Arc::clone(&resources.certificates).follow(resources.tls.clone(), node),
             );
-            let frontends = Frontends { all: frontends, budget: Arc::clone(&shared.budget) };
-            tokio::task::spawn_local(guard_memory(shared.clone()));
-            tokio::task::spawn_local(close_slow_clients(shared));
+            let frontends = Frontends { all: frontends, budget: Arc::clone(&resources.api.budget) };
+            tokio::task::spawn_local(guard_memory(resources.clone()));
+            tokio::task::spawn_local(close_slow_clients(resources));
             if let Some(forwarded) = forwarded {
                 tokio::task::spawn_local(accept_forwarded(forwarded, frontends.clone()));
             }
@@ -270,17 +261,19 @@ impl Acceptor {
 }
 
 /// Regularly compares the real memory of the process with its limit, in case clients hold more than the budget counts.
-async fn guard_memory(Shared { budget, config, .. }: Shared) {
+async fn guard_memory(ServerResources { api, config, .. }: ServerResources) {
+    let budget = api.budget;
     loop {
         tokio::time::sleep(MEMORY_CHECK_INTERVAL).await;
-        if budget.is_in_use() && crate::process::allocated_bytes() > config.process_bytes_max {
+        if budget.is_in_use() && api::process::allocated_bytes() > config.process_bytes_max {
             budget.halve_largest();
         }
     }
 }
 
 /// Regularly closes the connections that hold memory for which others wait.
-async fn close_slow_clients(Shared { budget, config, .. }: Shared) {
+async fn close_slow_clients(ServerResources { api, config, .. }: ServerResources) {
+    let budget = api.budget;
     loop {
         tokio::time::sleep(Duration::from_secs(READ_RATE_INTERVAL_S)).await;
         budget.close_slow_clients(config.read_bytes_per_s_min.saturating_mul(READ_RATE_INTERVAL_S));

@@ -13,7 +13,7 @@ use proto::etcdserverpb as pb;
 use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::method::{kv, lock, maintenance, watch};
 use proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use server::{Config, Server};
+use server::{ApiConfig, Server, ServerConfig};
 use sha2::Digest as _;
 use support::{CLUSTER, MEMBER, Memory};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -28,17 +28,18 @@ struct TestServer {
 }
 
 async fn start() -> TestServer {
-    start_with(Config::default()).await
+    start_with(ApiConfig::default()).await
 }
 
-async fn start_with(config: Config) -> TestServer {
+async fn start_with(api: ApiConfig) -> TestServer {
+    start_server(ServerConfig { api, ..ServerConfig::default() }).await
+}
+
+async fn start_server(mut config: ServerConfig) -> TestServer {
     let memory = Memory::new();
-    let config = Config {
-        listen_client_urls: vec!["http://127.0.0.1:0".parse().unwrap()],
-        election_timeout: ELECTION_TIMEOUT,
-        limits: etcd::Limits { stream_chunk_bytes: 4096, ..etcd::Limits::default() },
-        ..config
-    };
+    config.listen_client_urls = vec!["http://127.0.0.1:0".parse().unwrap()];
+    config.api.election_timeout = ELECTION_TIMEOUT;
+    config.api.limits.stream_chunk_bytes = 4096;
     let server = Server::start(config, memory.clone()).unwrap();
     let client = Client::connect(server.client_addresses()[0]).await;
     TestServer { server, memory, client }
@@ -310,7 +311,7 @@ async fn snapshot_respects_the_reserve_and_leaves_no_file() {
     let snapshot_dir = dir.path().join("snapshots");
     std::fs::create_dir(&snapshot_dir).unwrap();
     std::fs::write(snapshot_dir.join("left behind"), b"by a crash").unwrap();
-    let config = Config { snapshot_dir: snapshot_dir.clone(), ..Config::default() };
+    let config = ApiConfig { snapshot_dir: snapshot_dir.clone(), ..ApiConfig::default() };
     let normal = start_with(config.clone()).await;
     let files = || std::fs::read_dir(&snapshot_dir).unwrap().count();
     assert_eq!(files(), 0, "files of a crashed server must be deleted");
@@ -318,7 +319,7 @@ async fn snapshot_respects_the_reserve_and_leaves_no_file() {
     assert!(call.next::<pb::SnapshotResponse>().await.is_some());
     assert_eq!(files(), 0, "the temporary file must have no name");
 
-    let full = start_with(Config { snapshot_reserve_bytes: u64::MAX, ..config }).await;
+    let full = start_with(ApiConfig { snapshot_reserve_bytes: u64::MAX, ..config }).await;
     let mut call = full.client.stream(maintenance::SNAPSHOT, &pb::SnapshotRequest {}).await;
     assert!(call.next::<pb::SnapshotResponse>().await.is_none());
     let (code, text) = call.end().await.unwrap_err();
@@ -330,7 +331,7 @@ async fn snapshot_respects_the_reserve_and_leaves_no_file() {
 async fn an_unread_snapshot_loses_its_slot() {
     let pools = server::PoolLimits { snapshot_stall_max: ELECTION_TIMEOUT, ..Default::default() };
     let dir = tempfile::tempdir().unwrap();
-    let config = Config { pools, snapshot_dir: dir.path().into(), ..Config::default() };
+    let config = ApiConfig { pools, snapshot_dir: dir.path().into(), ..ApiConfig::default() };
     let test = start_with(config).await;
     for number in 0..12 {
         put(&test.client, &format!("k{number}"), &"v".repeat(1 << 20)).await;
@@ -369,7 +370,7 @@ async fn slow_and_failed_read_indexes_are_counted() {
 #[tokio::test]
 async fn an_idle_http1_connection_stays_open() {
     let header_timeout = Duration::from_secs(1);
-    let test = start_with(Config { header_timeout, ..Config::default() }).await;
+    let test = start_server(ServerConfig { header_timeout, ..ServerConfig::default() }).await;
     let address = test.server.client_addresses()[0];
     let mut socket = TcpStream::connect(address).await.unwrap();
     let mut response = vec![0; 1];
@@ -450,7 +451,7 @@ async fn plain_http_can_be_moved_to_a_separate_port() {
     let line = tokio::task::spawn_blocking(move || status_line(address, "/health")).await.unwrap();
     assert!(line.contains("200"), "{line}");
     let listen_http_urls = vec!["http://127.0.0.1:0".parse().unwrap()];
-    let apart = start_with(Config { listen_http_urls, ..Config::default() }).await;
+    let apart = start_server(ServerConfig { listen_http_urls, ..ServerConfig::default() }).await;
     put(&apart.client, "k", "v").await;
     let (grpc, http) = (apart.server.client_addresses()[0], apart.server.http_addresses()[0]);
     let lines = tokio::task::spawn_blocking(move || {
@@ -608,8 +609,8 @@ async fn only_reads_of_keys_may_be_stale() {
     assert_eq!(client.staleness(path, &members, "1h").await, Ok(None));
 }
 
-fn small_budget() -> Config {
-    Config { client_memory_bytes: 32 << 20, ..Config::default() }
+fn small_budget() -> ApiConfig {
+    ApiConfig { client_memory_bytes: 32 << 20, ..ApiConfig::default() }
 }
 
 fn watch_up_to(end: String) -> Bytes {
@@ -654,7 +655,8 @@ async fn large_writes_wait_for_memory() {
 
 #[tokio::test]
 async fn a_keyspace_has_a_limited_number_of_watches_and_streams() {
-    let limits = Config { keyspace_watches_max: 2, keyspace_streams_max: 3, ..Config::default() };
+    let limits =
+        ApiConfig { keyspace_watches_max: 2, keyspace_streams_max: 3, ..ApiConfig::default() };
     let test = start_with(limits).await;
     let mut calls = Vec::new();
     for number in 0..3 {
@@ -671,4 +673,42 @@ async fn a_keyspace_has_a_limited_number_of_watches_and_streams() {
     tokio::time::timeout(Duration::from_secs(60), is_free).await.unwrap();
     calls[1].send(watch_up_to("z".to_owned()));
     assert!(!calls[1].next::<pb::WatchResponse>().await.unwrap().canceled);
+}
+
+/// Sends a JSON call. With HTTP/1.0, the response has no chunks, and ends with the connection.
+async fn post(test: &TestServer, path: &str, body: &str) -> TcpStream {
+    let mut socket = TcpStream::connect(test.server.client_addresses()[0]).await.unwrap();
+    let head = format!("POST /v3/{path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n", body.len());
+    socket.write_all((head + body).as_bytes()).await.unwrap();
+    socket
+}
+
+async fn read_until(socket: &mut TcpStream, wanted: &str) -> String {
+    let mut text = Vec::new();
+    while !String::from_utf8_lossy(&text).contains(wanted) {
+        let read =
+            tokio::time::timeout(std::time::Duration::from_secs(10), socket.read_buf(&mut text))
+                .await;
+        assert!(read.unwrap().unwrap() > 0, "{:.300}", String::from_utf8_lossy(&text));
+    }
+    String::from_utf8(text).unwrap()
+}
+
+#[tokio::test]
+async fn json_calls_have_the_limits_of_the_api_and_end_with_the_server() {
+    let test = start_with(ApiConfig { keyspace_streams_max: 1, ..small_budget() }).await;
+    let create = r#"{"create_request":{"key":"aw=="}}"#;
+    let mut watch = post(&test, "watch", create).await;
+    read_until(&mut watch, r#""created":true"#).await;
+    read_until(&mut post(&test, "watch", create).await, "--max-keyspace-streams").await;
+    let put = |characters| format!(r#"{{"key":"aw==","value":"{}"}}"#, "A".repeat(characters));
+    read_until(&mut post(&test, "kv/put", &put(3 << 20)).await, "larger than max").await;
+    for _ in 0..2 {
+        read_until(&mut post(&test, "kv/put", &put(1 << 20)).await, "revision").await;
+        assert!(read_until(&mut watch, "}]}}\n").await.len() > 1 << 20);
+    }
+    let mut range = post(&test, "kv/range", r#"{"key":"aw=="}"#).await;
+    assert!(read_until(&mut range, r#""count":"1""#).await.len() > 1 << 20);
+    tokio::task::spawn_blocking(move || test.server.shutdown());
+    read_until(&mut watch, r#"{"error":{"code":14"#).await;
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use client::{Client, framed};
 use proto::etcdserverpb as pb;
 use proto::method::{kv, watch};
-use server::{Config, Server};
+use server::{Server, ServerConfig};
 use support::Memory;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -23,9 +23,9 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const PATIENCE: Duration = Duration::from_secs(10);
 
 fn server() -> (Server, SocketAddr) {
-    let config = Config {
+    let config = ServerConfig {
         listen_client_urls: vec!["http://127.0.0.1:0".parse().unwrap()],
-        ..Config::default()
+        ..ServerConfig::default()
     };
     let server = Server::start(config, Memory::new()).unwrap();
     let address = server.client_addresses()[0];
@@ -210,12 +210,12 @@ async fn canceled_calls_end() {
 #[tokio::test]
 #[cfg(target_os = "linux")]
 async fn a_process_with_too_much_memory_closes_connections_within_its_budget() {
-    let config = Config {
+    let config = ServerConfig {
         listen_client_urls: vec!["http://127.0.0.1:0".parse().unwrap()],
-        client_memory_bytes: 16 << 20,
+        api: server::ApiConfig { client_memory_bytes: 16 << 20, ..Default::default() },
         process_bytes_max: 0,
         header_timeout: 100 * PATIENCE,
-        ..Config::default()
+        ..ServerConfig::default()
     };
     let server = Server::start(config, Memory::new()).unwrap();
     let mut sockets = Vec::new();

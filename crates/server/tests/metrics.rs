@@ -8,7 +8,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use node::Node;
-use server::{Config, Server};
+use server::{Server, ServerConfig};
 
 /// The maximum time for a response.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -84,20 +84,25 @@ fn every_family_appears_once_and_the_names_are_those_of_etcd() {
     config.listen_peer_urls = vec![url.clone()];
     config.advertise_peer_urls = vec![url];
     let node = Node::start(&config).unwrap();
-    let config = Config {
+    let config = ServerConfig {
         listen_client_urls: vec!["http://127.0.0.1:0".parse().unwrap()],
-        extensive_metrics: true,
-        feature_gates: vec![(server::FeatureGate { name: "AllBeta", stage: "BETA" }, false)],
-        ..Config::default()
+        api: server::ApiConfig {
+            extensive_metrics: true,
+            feature_gates: vec![(server::FeatureGate { name: "AllBeta", stage: "BETA" }, false)],
+            ..Default::default()
+        },
+        ..ServerConfig::default()
     };
     let server = Server::start(config, node.handle().clone()).unwrap();
     let put = proto::etcdserverpb::PutRequest { key: "k".into(), ..Default::default() };
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    runtime.block_on(node.handle().execute(etcd::Request::Put(put))).unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let default = runtime.block_on(node.handle().keyspace(catalog::DEFAULT_KEYSPACE)).unwrap();
+    runtime.block_on(default.execute(etcd::Request::Put(put))).unwrap();
     let page = get(server.client_addresses()[0], "/metrics");
     let id = node.handle().member_id();
     assert!(page.contains(&format!("known_peers{{Local=\"{id:x}\",Remote=\"{id:x}\"}} 1\n")));
-    assert!(page.contains("etcd_server_apply_duration_seconds_count 1\n"), "{page}");
+    assert!(page.contains("etcd_debugging_mvcc_current_revision 2\n"), "{page}");
+    assert!(!page.contains("etcd_server_apply_duration_seconds_count 0\n"));
     assert!(!page.contains("etcd_disk_wal_write_bytes_total 0\n"));
     let families = parse(&page).unwrap_or_else(|error| panic!("{error}\n\n{page}"));
     for (name, kind) in [

@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! quorate data directory
-//! format 5
+//! format 6
 //! cluster 00c0ffee00c0ffee
 //! member 0000000000000001
 //! checksum 5d1f9a77
@@ -22,11 +22,13 @@ use std::path::{Path, PathBuf};
 use env::{Disk, DiskFile};
 
 /// The format of the directory that this program reads and writes.
-pub const FORMAT: u32 = 5;
+pub const FORMAT: u32 = 6;
 
 /// The name of the file that is locked while the directory is in use.
 pub const LOCK: &str = "lock";
-const IDENTITY: &str = "identity";
+pub(crate) const LOG: &str = "log";
+pub(crate) const ENGINE: &str = "tables";
+pub(crate) const IDENTITY: &str = "identity";
 const IDENTITY_NEW: &str = "identity.new";
 const TITLE: &str = "quorate data directory";
 
@@ -156,12 +158,12 @@ impl<D: Disk> DataDir<D> {
 
     /// The directory of the log.
     pub fn log_dir(&self) -> PathBuf {
-        self.path.join("log")
+        self.path.join(LOG)
     }
 
     /// The directory of the state engine.
     pub fn engine_dir(&self) -> PathBuf {
-        self.path.join("tables")
+        self.path.join(ENGINE)
     }
 }
 

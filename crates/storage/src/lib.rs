@@ -3,6 +3,7 @@
 //! - [`log`] is the write-ahead log. All Raft groups of the node share it.
 //! - [`engine`] is the state engine: the storage trait of `mvcc`, implemented with sorted files.
 //! - [`data_dir`] locks the directory that contains both, and stores which member owns it.
+//! - [`inspect`] reads such a directory without changing it, and verifies its checksums.
 //! - A [`Pacer`] slows down the background work of the log and the engine.
 
 pub mod data_dir;
@@ -10,6 +11,7 @@ pub mod engine;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+pub mod inspect;
 pub mod log;
 mod pacer;
 

@@ -47,14 +47,14 @@ const POLICY: &str = "default-src 'self'; style-src 'self' 'unsafe-inline'; img-
                       form-action 'none'; frame-ancestors 'none'";
 
 /// The state that all connections share.
-struct Shared {
+struct PageState {
     /// Limits the number of concurrent computations to the number of cores.
     computations: Arc<Semaphore>,
     host_names: HostNames,
     trace: Option<Trace>,
 }
 
-impl Shared {
+impl PageState {
     fn new(host_names: HostNames, trace: Option<Trace>) -> Arc<Self> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Arc::new(Self { computations: Arc::new(Semaphore::new(cores)), host_names, trace })
@@ -73,7 +73,7 @@ pub async fn serve(
     listener.set_nonblocking(true)?;
     let listener = TcpListener::from_std(listener)?;
     let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let shared = Shared::new(host_names, trace);
+    let shared = PageState::new(host_names, trace);
     loop {
         let Ok(permit) = Arc::clone(&connections).acquire_owned().await else { return Ok(()) };
         match listener.accept().await {
@@ -94,7 +94,7 @@ pub async fn serve(
     }
 }
 
-async fn connection(stream: TcpStream, shared: Arc<Shared>) -> Result<(), hyper::Error> {
+async fn connection(stream: TcpStream, shared: Arc<PageState>) -> Result<(), hyper::Error> {
     let _ = stream.set_nodelay(true);
     let service = service_fn(move |request| {
         let shared = Arc::clone(&shared);
@@ -105,7 +105,7 @@ async fn connection(stream: TcpStream, shared: Arc<Shared>) -> Result<(), hyper:
     builder.serve_connection(TokioIo::new(stream), service).await
 }
 
-async fn handle(request: Request<Incoming>, shared: &Shared) -> Response<Full<Bytes>> {
+async fn handle(request: Request<Incoming>, shared: &PageState) -> Response<Full<Bytes>> {
     let (head, body) = request.into_parts();
     let path = head.uri.path();
     let method = path.strip_prefix("/api/");
@@ -222,7 +222,7 @@ mod tests {
     }
 
     /// Sends a request and returns the connection.
-    async fn send(shared: &Arc<Shared>, request: &str) -> TcpStream {
+    async fn send(shared: &Arc<PageState>, request: &str) -> TcpStream {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (stream, _) = listener.accept().await.unwrap();
@@ -231,7 +231,7 @@ mod tests {
         client
     }
 
-    async fn response(shared: &Arc<Shared>, path: &str, headers: &str) -> String {
+    async fn response(shared: &Arc<PageState>, path: &str, headers: &str) -> String {
         let request = format!("GET {path} HTTP/1.1\r\n{headers}Connection: close\r\n\r\n");
         let mut text = String::new();
         send(shared, &request).await.read_to_string(&mut text).await.unwrap();
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn other_web_pages_have_no_access() {
-        let shared = Shared::new(HostNames::default(), None);
+        let shared = PageState::new(HostNames::default(), None);
         let status = |path: &'static str, headers: &'static str| {
             let text = block_on(response(&shared, path, headers));
             text.split(' ').nth(1).unwrap().to_owned()
@@ -291,7 +291,7 @@ mod tests {
     #[test]
     fn a_search_ends_when_its_client_disconnects() {
         block_on(async {
-            let shared = Shared::new(HostNames::default(), None);
+            let shared = PageState::new(HostNames::default(), None);
             let all = shared.computations.available_permits();
             let network = lab::script::Network::calm();
             let end = lab::script::End { events: 1_000_000, at_us: u64::MAX };

@@ -5,7 +5,7 @@
 //! the responses. Only values that may differ, such as IDs, times and addresses, are normalized first. To check the
 //! tests themselves, run them with a real etcd as the server under test.
 //!
-//! - [`server`], [`cluster`]: start, kill, pause and restart server processes.
+//! - [`server`], [`cluster`]: start, kill, pause and restart server processes; from the crate `launch`.
 //! - [`ctl`], [`transcript`]: run etcdctl, and compare its output.
 //! - [`rpc`]: gRPC calls with arbitrary bytes, so that tests can also send malformed messages.
 //! - [`differential`]: compares the responses to random requests.
@@ -25,18 +25,17 @@ pub mod blackbox;
 pub mod browser;
 pub mod certificates;
 pub mod chains;
-pub mod cluster;
 pub mod ctl;
 pub mod differential;
 pub mod disk;
 pub mod failover;
 pub mod hostile;
 pub mod lab_page;
-pub mod ports;
 pub mod random;
 pub mod rpc;
-pub mod server;
 pub mod shell;
 pub mod tenants;
 pub mod tools;
 pub mod transcript;
+
+pub use launch::{cluster, ports, server};

@@ -121,7 +121,7 @@ impl Tenant {
     }
 }
 
-/// See the module. Dropping it stops the clients.
+/// Clients that use many keyspaces. Dropping it stops the clients.
 pub struct Tenants {
     all: Vec<Arc<Tenant>>,
     writers: Vec<JoinHandle<()>>,

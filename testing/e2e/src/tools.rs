@@ -4,34 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-
-/// A server program, and how to start it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Program {
-    /// The executable.
-    pub path: PathBuf,
-    /// The subcommand that comes before etcd's flags: `start` for Quorate, none for etcd.
-    pub subcommand: Option<&'static str>,
-    /// Flags that only this program accepts.
-    pub extra: Vec<String>,
-    /// The memory above which the kernel refuses its allocations. It can then open only 1,024 files, too.
-    pub data_bytes_max: Option<u64>,
-}
-
-impl Program {
-    /// Adds flags.
-    #[must_use]
-    pub fn with(mut self, flags: &[&str]) -> Self {
-        self.extra.extend(flags.iter().map(|flag| (*flag).to_owned()));
-        self
-    }
-
-    /// Returns whether this program is a real etcd.
-    #[must_use]
-    pub fn is_etcd(&self) -> bool {
-        self.subcommand.is_none()
-    }
-}
+pub use launch::server::Program;
 
 /// The versions of etcd and its tools.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,12 +104,7 @@ pub fn clients() -> Result<PathBuf> {
 
 /// Returns a real etcd.
 pub fn etcd(version: Version) -> Result<Program> {
-    Ok(Program {
-        path: etcd_tool(version, "etcd")?,
-        subcommand: None,
-        data_bytes_max: None,
-        extra: quiet(version),
-    })
+    Ok(Program { extra: quiet(version), ..Program::new(etcd_tool(version, "etcd")?, true) })
 }
 
 /// Returns the etcd whose behaviour is the reference. It does not sync its files, which makes the tests faster.
@@ -161,12 +129,7 @@ pub fn subject() -> Result<Program> {
     ensure!(path.is_file(), "QUORATE_BIN: {} is not a file", path.display());
     let is_etcd = path.file_name().is_some_and(|name| name == "etcd");
     let extra = if is_etcd { quiet(version_of(&path)?) } else { Vec::new() };
-    Ok(Program {
-        path,
-        subcommand: if is_etcd { None } else { Some("start") },
-        extra,
-        data_bytes_max: None,
-    })
+    Ok(Program { extra, ..Program::new(path, is_etcd) })
 }
 
 /// Returns the server under test for a test of behaviour that etcd does not have. Fails if `QUORATE_BIN` is a real

@@ -2,19 +2,19 @@
 //! from that of the other members, even if these have compacted its revisions. So do the checks of a running cluster.
 
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
 use e2e::rpc::{Client, block_on};
 use e2e::server::wait_for;
+use e2e::shell::{check, json, run, settled};
 use e2e::tools::quorate;
 use prost::Message;
 use proto::etcdserverpb as pb;
 use proto::method;
 
-/// A value that is too short to be compressed.
+/// The value that the tests damage.
 const PATTERN: &[u8] = b"The quick brown fox";
 const EXIT_TIMEOUT: Duration = Duration::from_secs(40);
 const PUT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -39,6 +39,12 @@ async fn put(client: &Client, key: &str, value: &[u8]) -> Result<i64> {
             Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
         }
     }
+}
+
+/// Stores so many random bytes that the engine does not compress the first block, which then contains the pattern.
+async fn put_noise(client: &Client) -> Result<()> {
+    let word = |number: u64| xxhash_rust::xxh3::xxh3_64(&number.to_le_bytes()).to_le_bytes();
+    put(client, "noise", &(0..1000).flat_map(word).collect::<Vec<_>>()).await.map(drop)
 }
 
 /// Flips a bit in every copy of the pattern in a directory. Returns the number of copies. `is_valid`: corrects the
@@ -79,6 +85,7 @@ fn checksum(file: u64, content: &[u8]) -> [u8; 8] {
 async fn store_and_kill(cluster: &mut Cluster) -> Result<Client> {
     let client = |server: usize| Client::new(&cluster.servers[server].settings.endpoint());
     let (first, third) = (client(0)?, client(2)?);
+    put_noise(&first).await?;
     put(&first, "corrupt", PATTERN).await?;
     // After this linearizable read, the third member has applied the put.
     let read = pb::RangeRequest { key: "corrupt".into(), ..Default::default() };
@@ -125,10 +132,10 @@ fn a_member_with_a_damaged_disk_ends() {
 
 /// The third member writes its state to disk and is killed. The others write more, and compact all revisions that the
 /// third member has. A value of its state changes. After the restart, the member must catch up before it can
-/// compare its data with the others. Then it must end.
+/// compare its data with the others. Then it must get a new replica.
 #[test]
 #[ignore = "needs the server's binary: cargo xtask e2e"]
-fn a_corrupt_member_ends_after_it_has_caught_up() {
+fn a_corrupt_member_is_repaired_after_it_has_caught_up() {
     // The test changes files of the state, which have another format in a real etcd.
     let program = quorate().expect("the server under test").with(&["--initial-corrupt-check"]);
     let mut cluster = Cluster::start(&program, 3).expect("three members");
@@ -143,10 +150,7 @@ fn a_corrupt_member_ends_after_it_has_caught_up() {
         let state = cluster.servers[2].settings.data_dir.join("tables");
         ensure!(corrupt(&state, true)? > 0, "the files of the state do not contain the value");
         cluster.servers[2].restart()?;
-        let status = cluster.servers[2].wait_exit(EXIT_TIMEOUT)?;
-        let log = cluster.servers[2].log_end();
-        ensure!(!status.success() && log.contains("found data inconsistency"), "{status}:\n{log}");
-        Ok(())
+        third_is_repaired(&mut cluster, "default")
     });
     outcome.unwrap_or_else(|error| panic!("{error:#}\n{}", cluster.servers[2].log_end()));
 }
@@ -160,19 +164,62 @@ async fn with_wrong_data(flags: &[&str]) -> Result<(Cluster, Client)> {
     Ok((cluster, first))
 }
 
-/// Waits until the third member has ended, and the first one has named it.
-fn third_is_named(cluster: &mut Cluster) -> Result<()> {
-    let status = cluster.servers[2].wait_exit(EXIT_TIMEOUT)?;
-    ensure!(status.code() == Some(65), "{status}: {}", cluster.servers[2].log_end());
-    let named = || cluster.servers[0].log_with("this other member is damaged").pop();
+/// Waits until the log and a job have named the replica of the third member, and a correct one has replaced it.
+fn third_is_repaired(cluster: &mut Cluster, keyspace: &str) -> Result<()> {
+    let named = || cluster.servers[0].log_with("is damaged").pop();
     let line = wait_for("a message", EXIT_TIMEOUT, named)?;
-    ensure!(line.contains("(m3)\""), "{line}");
+    ensure!(line.contains("(m3)"), "{line}");
+    let first = cluster.servers[0].settings.endpoint();
+    let is_repair =
+        |job: &serde_json::Value| job["kind"] == "repair" && job["keyspace"] == keyspace;
+    let done = || {
+        let list = json(run(&first, "job list --all -w json")).ok()?;
+        list["jobs"]
+            .as_array()?
+            .iter()
+            .any(|job| is_repair(job) && job["state"] == "done")
+            .then_some(())
+    };
+    wait_for("the repair", EXIT_TIMEOUT, done)
+        .with_context(|| format!("{:?}", run(&first, "job list --all")))?;
+    settled(&first, |_| true)?;
+    // The new replica must have the correct value, and a vote.
+    cluster.servers[0].kill()?;
+    let third = cluster.servers[2].settings.endpoint();
+    let read = format!("--keyspace {keyspace} get corrupt --print-value-only");
+    let value = wait_for("a read", EXIT_TIMEOUT, || run(&third, &read).ok())?;
+    ensure!(value.as_bytes() == PATTERN, "{value}");
     Ok(())
 }
 
 #[test]
 #[ignore = "needs the server's binary: cargo xtask e2e"]
-fn a_compaction_reveals_a_member_that_differs_and_repair_restores_it() {
+fn a_replica_of_any_keyspace_is_named_and_repaired() {
+    check((|| {
+        let mut cluster = Cluster::start(&quorate()?.with(&["--corrupt-check-time=2s"]), 3)?;
+        let third = cluster.servers[2].settings.endpoint();
+        block_on(async { put_noise(&Client::new(&third)?).await })?;
+        run(&third, "keyspace create team")?;
+        let mut put = e2e::shell::command(&third, "--keyspace team put corrupt")?;
+        e2e::shell::output(put.arg(std::str::from_utf8(PATTERN)?))?;
+        run(&third, "defrag")?;
+        cluster.servers[2].kill()?;
+        let state = cluster.servers[2].settings.data_dir.join("tables");
+        ensure!(corrupt(&state, true)? > 0, "the files of the state do not contain the value");
+        cluster.servers[2].restart()?;
+        // A keyspace is only checked while it is used.
+        let named = || {
+            run(&cluster.endpoints(), "--keyspace team put other v").ok()?;
+            cluster.servers[0].log_with("is damaged").pop()
+        };
+        wait_for("a check", EXIT_TIMEOUT, named)?;
+        third_is_repaired(&mut cluster, "team")
+    })());
+}
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_compaction_reveals_a_member_that_differs_and_a_job_repairs_it() {
     let outcome = block_on(async {
         let (mut cluster, first) = with_wrong_data(&["--compact-hash-check-time=1s"]).await?;
         cluster.servers[2].restart()?;
@@ -180,29 +227,7 @@ fn a_compaction_reveals_a_member_that_differs_and_repair_restores_it() {
         let request =
             pb::CompactionRequest { revision: put(&first, "a", b"v").await?, physical: false };
         let _: pb::CompactionResponse = call(&first, method::kv::COMPACT, &request).await?;
-        third_is_named(&mut cluster)?;
-        put(&first, "b", b"v").await?;
-
-        let (third, others) =
-            (&cluster.servers[2].settings, cluster.servers[0].settings.endpoint());
-        let url = third.peer_url();
-        let line = format!(
-            "repair --name m3 --listen-peer-urls {url} --initial-advertise-peer-urls {url} --endpoints {others}"
-        );
-        let mut repair = Command::new(quorate()?.path);
-        let output =
-            repair.args(line.split(' ')).arg("--data-dir").arg(&third.data_dir).output()?;
-        ensure!(output.status.success(), "{output:?}");
-        cluster.servers[2].restart()?;
-        cluster.wait_ready()?;
-        // The repaired member must have the correct value, and a vote.
-        cluster.servers[0].kill()?;
-        let third = Client::new(&cluster.servers[2].settings.endpoint())?;
-        put(&third, "c", b"v").await?;
-        let read = pb::RangeRequest { key: "corrupt".into(), ..Default::default() };
-        let response: pb::RangeResponse = call(&third, method::kv::RANGE, &read).await?;
-        ensure!(response.kvs[0].value == PATTERN, "{response:?}");
-        Ok(())
+        third_is_repaired(&mut cluster, "default")
     });
     outcome.unwrap_or_else(|error| panic!("{error:#}"));
 }
@@ -224,8 +249,8 @@ fn writes_stop_while_the_correct_copy_is_unclear() {
         ensure!(alarms.alarms[0].alarm() == pb::AlarmType::Corrupt, "{alarms:?}");
 
         cluster.servers[1].restart()?;
-        third_is_named(&mut cluster)?;
-        put(&first, "a", b"v").await.map(drop)
+        put(&first, "a", b"v").await?;
+        third_is_repaired(&mut cluster, "default")
     });
     outcome.unwrap_or_else(|error| panic!("{error:#}"));
 }

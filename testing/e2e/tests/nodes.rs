@@ -273,10 +273,10 @@ fn recovery_and_a_backup_bring_back_all_keyspaces_after_most_nodes_are_lost() {
         let backup = cluster.file("backup");
         run(&main, &format!("keyspace backup {}", backup.display()))?;
         settled(&main, |top| of_serving_nodes(top, "lag_entries") == [0; 5])?;
-        wait_for("five voters", TIMEOUT, || {
-            let default = json(run(&main, "keyspace show default -w json")).ok()?;
-            (default["voters"].as_array()?.len() == 5).then_some(())
-        })?;
+        let all_vote = |top: &Value| {
+            top["nodes"].as_array().into_iter().flatten().all(|node| node["is_voter"] == true)
+        };
+        settled(&main, all_vote)?;
         for server in &mut cluster.servers[..3] {
             server.kill()?;
         }
@@ -287,20 +287,23 @@ fn recovery_and_a_backup_bring_back_all_keyspaces_after_most_nodes_are_lost() {
             wait_for("the loss", TIMEOUT, || top().ok().filter(is_noticed))?;
         }
         let affected = eventually(&main, "recover")?;
-        ensure!(affected.contains("default") && affected.contains("--lost m1,m2,m3"), "{affected}");
+        ensure!(affected.contains("system") && affected.contains("--lost m1,m2,m3"), "{affected}");
         refused(run(&main, "recover --lost m1,m2,m3,m4"), "m4")?;
         let outcome =
             run(&main, "recover --lost m1,m2,m3").unwrap_or_else(|error| error.to_string());
         ensure!(outcome.contains("Recovered keyspaces"), "{outcome}");
 
-        add_node(&mut cluster, "m6", &[])?;
-        for row in outcome.lines().filter(|row| row.contains("none is left")) {
+        let must_be_deleted =
+            |row: &&str| row.contains("none is left") && !row.starts_with("default");
+        for row in outcome.lines().filter(must_be_deleted) {
             run(
                 &main,
                 &format!("keyspace delete {} --yes", row.split(' ').next().unwrap_or_default()),
             )?;
         }
         restore(&backup, &main)?;
+        // A node is healthy only if `default` is available, which may have needed the backup.
+        add_node(&mut cluster, "m6", &[])?;
         for name in &names {
             assert_eq!(
                 eventually(&main, &format!("put k new --prev-kv --keyspace {name}"))?,
@@ -323,7 +326,9 @@ fn recovery_waits_for_all_remaining_nodes_and_uses_the_most_recent_replica() {
         let mut cluster = cluster_of(5, &[])?;
         let main = cluster.endpoints();
         let [outdated, recent] = [3, 4].map(|at| cluster.servers[at].settings.endpoint());
+        run(&main, "keyspace update default --replicas 5")?;
         run(&main, "keyspace create a --replicas 5; put k old --keyspace a")?;
+        settled(&main, |top| of_serving_nodes(top, "replicas") == [2; 5])?;
         settled(&main, |top| of_serving_nodes(top, "lag_entries") == [0; 5])?;
         cluster.servers[3].kill()?;
         eventually(&recent, "put k new --keyspace a")?;

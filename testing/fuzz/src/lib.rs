@@ -238,8 +238,8 @@ pub const TARGETS: &[Target] = &[
     Target {
         name: "etcd_command_line",
         reads: "etcd's flags",
-        check: cli::fuzzing::etcd_command_line,
-        samples: cli::fuzzing::etcd_command_line_samples,
+        check: daemon::fuzzing::etcd_command_line,
+        samples: daemon::fuzzing::etcd_command_line_samples,
         has_checksums: false,
         memory: SERVED,
         bytes_max: 1_000,
@@ -247,8 +247,8 @@ pub const TARGETS: &[Target] = &[
     Target {
         name: "etcd_config_file",
         reads: "etcd's configuration file",
-        check: cli::fuzzing::etcd_config_file,
-        samples: cli::fuzzing::etcd_config_file_samples,
+        check: daemon::fuzzing::etcd_config_file,
+        samples: daemon::fuzzing::etcd_config_file_samples,
         has_checksums: false,
         memory: SERVED,
         bytes_max: 1_000,
@@ -392,10 +392,10 @@ impl Target {
 
 /// The record of the support that a store has promised to others. Each record has only one encoding.
 fn liveness_record(data: &[u8]) -> bool {
-    let Ok(record) = store::liveness::Record::decode(data) else { return false };
+    let Ok(record) = multiraft::liveness::Record::decode(data) else { return false };
     let again = record.encode();
     assert_eq!(
-        store::liveness::Record::decode(&again),
+        multiraft::liveness::Record::decode(&again),
         Ok(record),
         "decoding returns the encoded record"
     );
@@ -404,11 +404,11 @@ fn liveness_record(data: &[u8]) -> bool {
 }
 
 fn liveness_record_samples() -> Vec<Vec<u8>> {
+    use multiraft::liveness::{Epoch, Record, Supported};
     use std::time::Duration;
-    use store::liveness::{Epoch, Record, Supported};
     let supported = |node: u64| {
         let promise = node.is_multiple_of(2).then(|| Duration::from_millis(node * 500 + 1));
-        (store::NodeId(node), Supported { epoch: Epoch(node + 1), promise })
+        (multiraft::NodeId(node), Supported { epoch: Epoch(node + 1), promise })
     };
     let record =
         |nodes| Record { asked: Epoch(3), supported: (1..=nodes).map(supported).collect() };

@@ -3,16 +3,19 @@
 //! The checks do not trust the members. They compare them with copies of what was written to their logs, count quorums
 //! themselves, and remember all entries and commits that any member has ever had.
 //!
+//! Each range has its own `Rules`. They identify replicas by their ids, because a node may have several in turn.
+//!
 //! - Raft, figure 3: at most one leader per term, log matching, leader completeness, state machine safety.
 //! - A committed entry is durable on a quorum, and a leader only commits entries of its own term by counting. Term and
 //!   vote never regress, not even after a restart. There is at most one uncommitted membership change.
 //! - What a member promises in a message is on its disk (`check/sent.rs`).
 //! - A reopened log contains everything that was durable. Of the later writes, it may contain the oldest ones, each
 //!   completely or not at all ([`cluster`](crate::cluster)).
-//! - All responses and watch events are consistent with a single strictly serializable store ([`judge`](crate::judge)).
-//! - All members apply the same changes at the same revision, have identical states at the same applied index, and skip
+//! - All responses and watch events of a keyspace are consistent with a single strictly serializable store
+//!   ([`judge`](crate::judge)).
+//! - All replicas apply the same changes at the same revision, have identical states at the same applied index, and skip
 //!   no revision.
-//! - After all faults are repaired, the cluster serves requests within a limit, and all members have the same state.
+//! - After all faults are repaired, the cluster serves requests within a limit, and all replicas have the same state.
 
 mod sent;
 
@@ -21,9 +24,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use multiraft::{NodeId, RangeId};
 use mvcc::Commit;
-use raft::{Entry, HardState, LogIndex, LogPosition, Membership, Payload, RoleKind, Term};
-use store::NodeId;
+use raft::{
+    Entry, HardState, LogIndex, LogPosition, Membership, Payload, Raft, ReplicaId, RoleKind, Term,
+};
 
 use crate::cluster::host::Host;
 
@@ -47,21 +52,50 @@ impl fmt::Display for Violation {
 /// The name of a violated rule and a description. The caller adds the time.
 pub(crate) type Finding = (&'static str, String);
 
-/// What all members have ever written, committed and applied.
+pub(crate) fn unreadable(error: impl fmt::Display) -> Finding {
+    ("states can be read", error.to_string())
+}
+
+/// Adds the place to a finding.
+pub(crate) fn in_range(node: NodeId, range: RangeId) -> impl Fn(Finding) -> Finding {
+    move |(rule, what)| (rule, format!("n{:x}, range {}: {what}", node.0, range.0))
+}
+
+/// A replica at its last check.
+struct Checked {
+    node: NodeId,
+    /// The process of that node.
+    incarnation: u64,
+    hard_state: HardState,
+    membership: Membership,
+    /// The index up to which its committed entries have been checked.
+    commit: u64,
+}
+
+/// What a replica has done since its last check.
+pub(crate) struct Progress {
+    pub(crate) has_voted: bool,
+    pub(crate) has_committed_as_leader: bool,
+    pub(crate) elected_in: Option<Term>,
+}
+
+/// What the replicas of one range have ever written, committed and applied.
 #[derive(Default)]
 pub(crate) struct Rules {
-    leaders: BTreeMap<Term, NodeId>,
+    /// Every replica that has ever run.
+    replicas: BTreeMap<ReplicaId, Checked>,
+    leaders: BTreeMap<Term, ReplicaId>,
     /// Every entry that was appended to any log: its payload, and the position of the entry before it.
     written: BTreeMap<LogPosition, (Payload, LogPosition)>,
     /// For each committed entry, its term and the term in which the first member had committed it.
     committed: BTreeMap<LogIndex, (Term, Term)>,
     /// The commit at each revision and the time at which the first member had applied it.
     pub(crate) commits: BTreeMap<i64, (Arc<Commit>, Duration)>,
-    pub(crate) elections: u64,
-    /// The last log position of each candidate, by member and term.
-    asked: BTreeMap<(NodeId, Term), LogPosition>,
+    revision_max: i64,
+    /// The last log position of each candidate, by replica and term.
+    asked: BTreeMap<(ReplicaId, Term), LogPosition>,
     /// The last log position of each voter when it has stored its vote, by voter, candidate and term.
-    voted_at: BTreeMap<(NodeId, NodeId, Term), LogPosition>,
+    voted_at: BTreeMap<(ReplicaId, ReplicaId, Term), LogPosition>,
     /// The positions of all membership changes in any log.
     changes: BTreeSet<LogPosition>,
     /// The hash of the state at each applied index, and the member that has reported it.
@@ -74,6 +108,21 @@ pub(crate) struct Rules {
 }
 
 impl Rules {
+    pub(crate) fn elections(&self) -> u64 {
+        self.leaders.len() as u64
+    }
+
+    /// The latest revision that any replica has applied.
+    pub(crate) fn revision(&self) -> i64 {
+        let known = self.commits.last_key_value().map(|(&revision, _)| revision);
+        known.unwrap_or(mvcc::Revision::FIRST.0).max(self.revision_max)
+    }
+
+    /// A node has applied this revision. Its commit may be compacted before it can be compared.
+    pub(crate) fn applied_revision(&mut self, revision: i64) {
+        self.revision_max = self.revision_max.max(revision);
+    }
+
     pub(crate) fn max_committed(&self) -> u64 {
         self.committed.last_key_value().map_or(0, |(index, _)| index.0)
     }
@@ -127,7 +176,7 @@ impl Rules {
     /// Members that have applied the same entries must have identical states.
     pub(crate) fn state(&mut self, id: NodeId, view: &mvcc::View) -> Result<(), Finding> {
         let applied = view.applied().index;
-        let hash = view.hash().map_err(|error| ("a state can be read", error.to_string()))?;
+        let hash = view.hash().map_err(unreadable)?;
         match self.hashes.insert(applied, (hash, id)) {
             Some((other, whose)) if other != hash => {
                 let what = format!("{} and {} differ at applied index {applied}", id.0, whose.0);
@@ -141,8 +190,7 @@ impl Rules {
     }
 
     /// There is at most one uncommitted membership change in each log.
-    fn one_change(&self, host: &Host) -> Result<(), Finding> {
-        let Some(raft) = host.raft() else { return Ok(()) };
+    fn one_change(&self, raft: &Raft) -> Result<(), Finding> {
         let beyond = LogPosition::new(raft.committed().0 + 1, 0);
         let open = self.changes.range(beyond..);
         let open: Vec<_> = open.filter(|at| raft.term_at(at.index) == Some(at.term)).collect();
@@ -150,8 +198,8 @@ impl Rules {
             return Ok(());
         }
         let what = format!(
-            "member {} has {open:?}, but has only committed up to {}",
-            host.id.0,
+            "replica {} has {open:?}, but has only committed up to {}",
+            raft.id(),
             raft.committed()
         );
         Err(("one membership change at a time", what))
@@ -168,68 +216,89 @@ impl Rules {
         Ok(())
     }
 
-    /// Checks a member after an event. Returns the index up to which its log has been checked, and its current term and
-    /// vote.
+    /// Checks a replica after an event on its node.
     pub(crate) fn after_event(
         &mut self,
         hosts: &BTreeMap<NodeId, Host>,
-        id: NodeId,
-        membership_before: &Membership,
-    ) -> Result<(u64, HardState), Finding> {
-        let host = &hosts[&id];
-        let before = host.hard_state_seen;
-        let Some(raft) = host.raft() else { return Ok((host.commit_checked, before)) };
+        (host, range): (&Host, RangeId),
+        raft: &Raft,
+    ) -> Result<Progress, Finding> {
+        let id = raft.id();
+        // A new process continues with what is durable. No other replica has received a promise that was not.
+        let started = |commit| Checked {
+            node: host.id,
+            incarnation: host.incarnation,
+            hard_state: host.mirror.current(range).hard_state,
+            membership: raft.membership().clone(),
+            commit,
+        };
+        let mut checked = match self.replicas.remove(&id) {
+            Some(checked) if checked.node != host.id => {
+                let what = format!("replica {id} has run on n{:x}", checked.node.0);
+                return Err(("the id of a replica is never used again", what));
+            }
+            Some(checked) if checked.incarnation == host.incarnation => checked,
+            earlier => started(earlier.map_or(0, |earlier| earlier.commit)),
+        };
+        let before = checked.hard_state;
         let (term, vote, commit) = (raft.term(), raft.vote(), raft.committed());
         let seen = HardState { term, vote, commit, leader_support: raft.leader_support() };
         let revoted = seen.term == before.term && before.vote.is_some() && seen.vote != before.vote;
         if seen.term < before.term || revoted {
-            return Err((
-                "term and vote never regress",
-                format!("member {}: {before:?}, then {seen:?}", id.0),
-            ));
+            let what = format!("replica {id}: {before:?}, then {seen:?}");
+            return Err(("term and vote never regress", what));
         }
-        if raft.role() == RoleKind::Leader {
-            self.leads(host, raft.term())?;
+        let leads = raft.role() == RoleKind::Leader;
+        let progress = Progress {
+            has_voted: vote.is_some() && vote != before.vote,
+            has_committed_as_leader: leads && commit.0 > checked.commit,
+            elected_in: (leads && self.leads(raft)?).then_some(term),
+        };
+        self.one_change(raft)?;
+        if let Some(at) = self.commits_are_stable(raft, checked.commit)? {
+            let nodes = self.replicas.iter().map(|(&id, other)| (id, other.node));
+            let holds = |(_, node): &(_, NodeId)| hosts[node].mirror.latest(range).holds(at);
+            let holders = nodes.chain([(id, host.id)]).filter(holds).map(|(id, _)| id).collect();
+            is_on_quorum(at, &holders, [&checked.membership, raft.membership()])?;
         }
-        self.one_change(host)?;
-        self.commits_are_durable(hosts, host, membership_before)?;
-        Ok((raft.committed().0.max(host.commit_checked), seen))
+        (checked.hard_state, checked.commit) = (seen, commit.0.max(checked.commit));
+        if checked.membership != *raft.membership() {
+            checked.membership = raft.membership().clone();
+        }
+        self.replicas.insert(id, checked);
+        Ok(progress)
     }
 
-    fn leads(&mut self, host: &Host, term: Term) -> Result<(), Finding> {
-        match self.leaders.get(&term) {
-            Some(&leader) if leader == host.id => return Ok(()),
+    /// Checks a leader. Returns whether it is new.
+    fn leads(&mut self, raft: &Raft) -> Result<bool, Finding> {
+        let (id, term) = (raft.id(), raft.term());
+        match self.leaders.insert(term, id) {
+            Some(leader) if leader == id => return Ok(false),
             Some(other) => {
-                let what = format!("members {} and {} lead term {term}", other.0, host.id.0);
+                let what = format!("replicas {other} and {id} lead term {term}");
                 return Err(("one leader per term", what));
             }
             None => {}
         }
-        self.leaders.insert(term, host.id);
-        self.elections += 1;
-        let Some(raft) = host.raft() else { return Ok(()) };
         for (&index, &(committed, seen_in)) in self.committed.range(raft.truncated().index..) {
             if seen_in < term && raft.term_at(index) != Some(committed) {
                 let what = format!(
-                    "member {} leads term {term} without {index}@{committed}, committed by term {seen_in}",
-                    host.id.0
+                    "replica {id} leads term {term} without {index}@{committed}, committed by term {seen_in}"
                 );
                 return Err(("leader completeness", what));
             }
         }
-        Ok(())
+        Ok(true)
     }
 
-    /// Committed entries never change, and are durable on a quorum.
-    fn commits_are_durable(
+    /// Committed entries never change. Returns the last one, if no replica has committed it before.
+    fn commits_are_stable(
         &mut self,
-        hosts: &BTreeMap<NodeId, Host>,
-        host: &Host,
-        membership_before: &Membership,
-    ) -> Result<(), Finding> {
-        let Some(raft) = host.raft() else { return Ok(()) };
-        let (commit, known) = (raft.committed(), self.max_committed());
-        for index in (host.commit_checked + 1).max(raft.truncated().index.0)..=commit.0 {
+        raft: &Raft,
+        checked: u64,
+    ) -> Result<Option<LogPosition>, Finding> {
+        let (id, commit, known) = (raft.id(), raft.committed(), self.max_committed());
+        for index in (checked + 1).max(raft.truncated().index.0)..=commit.0 {
             let index = LogIndex(index);
             let Some(term) = raft.term_at(index) else {
                 return Err((
@@ -239,37 +308,40 @@ impl Rules {
             };
             let (first, _) = *self.committed.entry(index).or_insert((term, raft.term()));
             if first != term {
-                let id = host.id.0;
-                let what = format!("entry {index} has term {first}, but {term} on member {id}");
+                let what = format!("entry {index} has term {first}, but {term} on replica {id}");
                 return Err(("committed entries never change", what));
             }
         }
-        let Some(term) = raft.term_at(commit) else { return Ok(()) };
+        let Some(term) = raft.term_at(commit) else { return Ok(None) };
         if commit.0 <= known || commit == raft.truncated().index {
-            return Ok(());
+            return Ok(None);
         }
         if raft.role() == RoleKind::Leader && term != raft.term() {
-            let what =
-                format!("member {} leads {} and commits {commit}@{term}", host.id.0, raft.term());
+            let what = format!("replica {id} leads {} and commits {commit}@{term}", raft.term());
             return Err(("leaders only count entries of their own term", what));
         }
-        let at = LogPosition { index: commit, term };
-        let holders: BTreeSet<u64> =
-            hosts.values().filter(|host| host.mirror.holds(at)).map(|host| host.id.0).collect();
-        let backed = |membership: &Membership| {
-            [&membership.voters, &membership.voters_outgoing].into_iter().all(|half| {
-                let held = half.iter().filter(|voter| holders.contains(&voter.get())).count();
-                half.is_empty() || held * 2 > half.len()
-            })
-        };
-        if backed(membership_before) || backed(raft.membership()) {
-            return Ok(());
-        }
-        let what = format!(
-            "member {} has committed {at}, which only {holders:?} of {} hold on disk",
-            host.id.0,
-            raft.membership()
-        );
-        Err(("durable quorum", what))
+        Ok(Some(LogPosition { index: commit, term }))
     }
+}
+
+/// A committed entry is durable on a quorum of the membership before or after the event.
+fn is_on_quorum(
+    at: LogPosition,
+    holders: &BTreeSet<ReplicaId>,
+    memberships @ [_, after]: [&Membership; 2],
+) -> Result<(), Finding> {
+    if memberships.iter().any(|membership| is_quorum(membership, |id| holders.contains(id))) {
+        return Ok(());
+    }
+    Err((
+        "durable quorum",
+        format!("{at} is committed, but only {holders:?} of {after} hold it on disk"),
+    ))
+}
+
+pub(crate) fn is_quorum(membership: &Membership, has: impl Fn(&ReplicaId) -> bool) -> bool {
+    let is_majority = |voters: &BTreeSet<ReplicaId>| {
+        voters.is_empty() || 2 * voters.iter().filter(|id| has(id)).count() > voters.len()
+    };
+    is_majority(&membership.voters) && is_majority(&membership.voters_outgoing)
 }

@@ -14,7 +14,7 @@
 //! - [`plan`]: the requests and faults of a simulation as data, which can be printed, reduced and run again.
 //! - [`cluster`]: runs the members and injects the faults.
 //! - [`check`]: the rules that must hold after every event.
-//! - [`judge`]: checks that all responses and watch events are consistent with a single store.
+//! - [`judge`]: checks that all responses and watch events of a keyspace are consistent with a single store.
 //! - [`shrink`]: reduces a plan to the events that are necessary to violate a rule.
 //! - [`batch`], [`claims`]: runs many seeds, and checks that all kinds of events have occurred in them.
 //! - [`trace`]: records a hash of all events, a story in words, and all events as data.

@@ -4,6 +4,8 @@
 //! example for delays, lost messages and the effects of a power failure. They are derived from the `seed` of the plan,
 //! separately for each pair of members and each disk. So removing an event has little effect on the others, which makes
 //! shrinking possible.
+//!
+//! Requests and watches do not name their keyspace. The run draws it, because keyspaces are created and deleted meanwhile.
 
 use env::SplitMix64;
 use serde::{Deserialize, Serialize};
@@ -121,6 +123,23 @@ pub enum ClientRequest {
     TimeToLive {
         lease: u64,
     },
+    Users {
+        change: UserChange,
+        user: u64,
+        role: u64,
+    },
+}
+
+/// A change of the users or roles of a keyspace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the requests of etcd's API")]
+pub enum UserChange {
+    AddUser,
+    DeleteUser,
+    AddRole,
+    DeleteRole,
+    GrantRole,
+    GrantPermission { key: u64 },
 }
 
 /// The parameters of a watch.
@@ -371,6 +390,14 @@ impl Plan {
             let fault = Fault::Stop { at: rng.below(profile.members), for_us: while_us(rng) };
             events.push(Planned { at_us, event: Event::Fault(fault) });
         }
+        let rng = &mut SplitMix64::new(seed ^ 0x05e4_5a07);
+        let changes_of_users = if rng.below(4) == 0 { profile.requests / 10 } else { 0 };
+        for _ in 0..changes_of_users {
+            let (at_us, at) = (rng.below(span_us), rng.below(profile.members + 2));
+            // A client of its own, so that the others send as many requests as without it.
+            let (client, request) = (profile.clients, ClientRequest::draw_users(rng));
+            events.push(Planned { at_us, event: Event::Request { client, at, request } });
+        }
         events.sort_by_key(|planned| planned.at_us);
         Self { seed, profile, events }
     }
@@ -398,6 +425,19 @@ impl WatchRequest {
 }
 
 impl ClientRequest {
+    /// Draws a change of users or roles. There are few names, so that most changes find their user and role.
+    pub(crate) fn draw_users(rng: &mut SplitMix64) -> Self {
+        let change = match rng.below(10) {
+            0 | 1 => UserChange::AddUser,
+            2 | 3 => UserChange::AddRole,
+            4 | 5 => UserChange::GrantRole,
+            6 | 7 => UserChange::GrantPermission { key: rng.below(5) },
+            8 => UserChange::DeleteUser,
+            _ => UserChange::DeleteRole,
+        };
+        Self::Users { change, user: rng.below(2), role: rng.below(2) }
+    }
+
     fn draw(rng: &mut SplitMix64, profile: &Profile) -> Self {
         let RequestWeights {
             put,

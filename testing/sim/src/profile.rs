@@ -419,6 +419,20 @@ impl FaultWeights {
 }
 
 impl Profile {
+    /// A quarter of the profiles compact on their own. The other settings select them.
+    pub(crate) fn auto_compaction(&self) -> node::AutoCompaction {
+        match (self.keys + self.members) % 4 {
+            0 => node::AutoCompaction::Periodic(Duration::from_secs(5)),
+            _ => node::AutoCompaction::Off,
+        }
+    }
+
+    /// Two thirds of the profiles with several keyspaces run corruption checks.
+    pub(crate) fn check_interval(&self) -> Option<Duration> {
+        (self.ranges > 0 && !(self.keys + self.members).is_multiple_of(3))
+            .then_some(Duration::from_secs(6))
+    }
+
     /// The fault profile of a seed.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
@@ -490,18 +504,18 @@ impl Profile {
     }
 
     /// The store settings of a member.
-    pub(crate) fn store(&self) -> store::Config {
+    pub(crate) fn store(&self) -> multiraft::Config {
         let support_duration = self.election() * 7 / 10;
         // Two clocks that drift by d in opposite directions differ by 2 d / (1 + d). Add one percent.
         let per_million = u32::try_from(2 * self.drift_ppm + 10_000).unwrap_or(u32::MAX);
-        let liveness = store::liveness::Config {
+        let liveness = multiraft::liveness::LivenessConfig {
             heartbeat_interval: Duration::from_micros(self.heartbeat_us),
             support_duration,
             drift_margin: support_duration * per_million / 1_000_000,
-            ..store::liveness::Config::default()
+            ..multiraft::liveness::LivenessConfig::default()
         };
         let liveness = (self.support != Support::Timers).then_some(liveness);
-        store::Config { liveness, ..store::Config::default() }
+        multiraft::Config { liveness, ..multiraft::Config::default() }
     }
 
     /// Raft's election timeout.

@@ -1,7 +1,8 @@
 //! Known mistakes in the members' code, which the simulator can activate to test its checks.
 //!
-//! The crate [`broken`] describes how they are compiled. This list contains those of `raft`, `storage`, `store`,
-//! `placement` and `node`. Some of them only cause damage in rare situations, so the tests of their own crates are more likely to
+//! The crate [`broken`] describes how they are compiled. This list contains those of `raft`, `storage`, `multiraft`,
+//! `placement`, `catalog` and `node`, and of the simulated frontends.
+//! Some of them only cause damage in rare situations, so the tests of their own crates are more likely to
 //! reveal them than the simulator.
 
 use crate::plan::{Event, Fault, Plan};
@@ -81,6 +82,11 @@ fn with_slow_checkpoints(Plan { profile, .. }: &mut Plan) {
     (profile.checkpoint_takes_us, profile.checkpoint_write_bytes) = (2_000_000, 10_000);
 }
 
+/// A missing checkpoint is noticed only after many turns.
+fn with_many_checkpoints(Plan { profile, .. }: &mut Plan) {
+    (profile.checkpoint_us, profile.requests) = (500_000, 4_000);
+}
+
 /// All variants that the simulator can activate.
 pub const VARIANTS: &[Variant] = &[
     // raft
@@ -119,7 +125,7 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "TrustsHangingDisk", mistake: None, prepare: with_leases },
     // node and placement
     Variant { name: "WritesCheckpointBeforeLog", mistake: None, prepare: |_| () },
-    Variant { name: "WaitsForReportOfLeader", mistake: None, prepare: |_| () },
+    Variant { name: "WaitsForReportOfLeader", mistake: None, prepare: with_many_checkpoints },
     Variant { name: "StaysFull", mistake: None, prepare: with_disk_reserve },
     Variant { name: "NeverReportsLogSpace", mistake: None, prepare: with_full_logs },
     Variant { name: "NeverRepeatsCheckpoint", mistake: None, prepare: with_full_states },
@@ -142,6 +148,13 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "TransfersToLaggingReplica", mistake: None, prepare: with_moves },
     Variant { name: "ReadsBeforeApplying", mistake: None, prepare: |_| () },
     Variant { name: "ResendsForwardedRequest", mistake: None, prepare: |_| () },
+    // catalog
+    Variant { name: "IgnoresNewMembers", mistake: None, prepare: |_| () },
+    Variant { name: "WaitsForDeadLoader", mistake: None, prepare: with_moves },
+    Variant { name: "RecoversFromAnyReplica", mistake: None, prepare: with_moves },
+    // the simulated frontends
+    Variant { name: "SkipsReadIndexOutsideDefault", mistake: None, prepare: with_keyspaces },
+    Variant { name: "WatchesMovedReplica", mistake: None, prepare: with_moves },
 ];
 
 /// The variant with this name.

@@ -80,6 +80,8 @@ fn traces_contain_new_leaders() {
         let events = traced(seed).events;
         for (place, TraceEvent { at_us, kind }) in events.iter().enumerate() {
             let TraceEventKind::StoryLine { words } = kind else { continue };
+            // Only the catalog's range is traced.
+            let Some(words) = words.strip_suffix(" of range 1") else { continue };
             let Some((leader, term)) = words.split_once(" leads term ") else { continue };
             let status = events[..place].iter().rev().find_map(|event| match &event.kind {
                 TraceEventKind::Consensus { member, raft } if member == leader => {

@@ -12,7 +12,7 @@ use broken::Search;
 use sim::{Detail, Plan, variants};
 
 /// A broken variant, and the seeds with which the simulator must reveal it.
-const VARIANTS: [(&str, RangeInclusive<u64>); 28] = [
+const VARIANTS: [(&str, RangeInclusive<u64>); 33] = [
     ("AcknowledgesBeforeSync", 1..=10),
     ("StoresTermWithoutVote", 1..=10),
     ("KeepsLeadingInHigherTerm", 1..=10),
@@ -41,6 +41,11 @@ const VARIANTS: [(&str, RangeInclusive<u64>); 28] = [
     ("ServesReplacedReplica", 1..=60),
     ("TransfersToLaggingReplica", 1..=60),
     ("PacesLateCheckpoints", 1..=60),
+    ("IgnoresNewMembers", 1..=60),
+    ("WaitsForDeadLoader", 1..=100),
+    ("RecoversFromAnyReplica", 1..=100),
+    ("SkipsReadIndexOutsideDefault", 1..=20),
+    ("WatchesMovedReplica", 1..=60),
 ];
 
 fn run(seed: u64, variant: &variants::Variant) -> Result<(), String> {
@@ -81,9 +86,10 @@ fn collect_names(directory: &Path, names: &mut BTreeSet<String>) {
 fn the_list_contains_all_variants_of_the_sources() {
     let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates");
     let mut names = BTreeSet::new();
-    for name in ["raft", "storage", "store", "placement", "node"] {
+    for name in ["raft", "storage", "multiraft", "placement", "catalog", "node"] {
         collect_names(&crates.join(name).join("src"), &mut names);
     }
+    collect_names(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut names);
     let listed = variants::VARIANTS.iter().map(|variant| variant.name.to_owned());
     assert_eq!(listed.collect::<BTreeSet<_>>(), names);
 }

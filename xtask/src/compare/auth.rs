@@ -25,7 +25,7 @@ with 11 roles. This takes about 15 minutes, most of them to create the users in 
   --seconds N        duration of each measurement [default: 4]
   --only A,B         names of the workloads [default: put-64,get-linearizable]
 
-The other options are the same as for `cargo xtask compare`. The second cluster uses the next nine ports.
+The other options are the same as for `cargo xtask compare`.
 ";
 
 const USERS: usize = 1_000;
@@ -51,11 +51,8 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     }
     let shape = Shape { members: 3, is_pinned: true, flags: &["--bcrypt-cost=4"] };
     let results = alternate(&options, |system, programs, options, results| {
-        let start = |port| {
-            let options = Options { port, ..options.clone() };
-            Cluster::start(&programs.servers[system], &programs.load, &options, &shape)
-        };
-        let mut clusters = [start(options.port)?, start(options.port + 3 * shape.members)?];
+        let start = || Cluster::start(&programs.servers[system], &programs.load, options, &shape);
+        let mut clusters = [start()?, start()?];
         eprintln!("  creating {USERS} users and roles");
         on_both(&clusters, |cluster| cluster.fill(SMALL).and_then(|()| add_users(cluster)))?;
         for workload in options.workloads().flat_map(|one| std::iter::repeat_n(one, pairs)) {

@@ -1,17 +1,18 @@
 //! The members of one system, and the load on them.
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
+use launch::server::{Server, Settings};
 
 use super::results::{LATENCY, LOAD, MEDIAN_LATENCY, MEMORY, SERVER, THROUGHPUT};
 use super::{Options, Workload};
-use crate::process::{cpu_seconds, pinned, rss_anon_mib};
+use crate::process::{self, cpu_seconds, pinned, rss_anon_mib};
 
-/// Longest time until a new cluster serves requests.
-const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The directory with the certificates, next to the data directories.
+const CERTIFICATES: &str = "certs";
 /// The members are idle if together they use less than this part of a core during one interval.
 const IDLE_CORES_MAX: f64 = 0.15;
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
@@ -22,30 +23,22 @@ const CONFLICTS_PER_UPDATE_MAX: f64 = 0.05;
 
 /// How a cluster is started.
 pub(super) struct Shape {
-    pub(super) members: u16,
+    pub(super) members: usize,
     /// Whether the servers share one core, and the load uses another. Otherwise all use the whole machine.
     pub(super) is_pinned: bool,
     /// Additional flags of the servers.
     pub(super) flags: &'static [&'static str],
 }
 
-fn on_core(core: Option<usize>, program: &Path) -> Command {
-    core.map_or_else(|| Command::new(program), |core| pinned(core, program))
-}
-
 /// The members of one system. Dropping it kills them and deletes their data.
 pub(super) struct Cluster {
-    members: Vec<Child>,
-    commands: Vec<Command>,
-    /// The process id of the member that was killed last.
-    killed: Option<u32>,
+    pub(super) members: launch::cluster::Cluster,
     /// The endpoints that receive the load, separated by commas.
     pub(super) endpoints: String,
     /// The endpoints of clients with TLS.
     tls_endpoints: String,
     /// The user of the load, as NAME:PASSWORD.
     pub(super) user: Option<String>,
-    pub(super) dir: PathBuf,
     load: PathBuf,
     load_core: Option<usize>,
 }
@@ -58,73 +51,40 @@ impl Cluster {
         options: &Options,
         shape: &Shape,
     ) -> Result<Self> {
-        let dir =
-            options.dir.join(format!("quorate-compare-{}-{}", std::process::id(), options.port));
-        if dir.exists() {
-            std::fs::remove_dir_all(&dir)?;
+        let mut program = process::server(server).with(shape.flags);
+        if shape.is_pinned {
+            program = program.under(&["taskset", "-c", &options.server_core.to_string()]);
         }
-        std::fs::create_dir_all(&dir)?;
-        let client = |member: u16| format!("http://127.0.0.1:{}", options.port + 2 * member);
-        let peer = |member: u16| format!("http://127.0.0.1:{}", options.port + 2 * member + 1);
-        let tls_client = |member: u16| {
-            format!("https://127.0.0.1:{}", options.port + 2 * shape.members + member)
+        let mut tls_ports =
+            (0..shape.members).map(|_| launch::ports::free()).collect::<Result<Vec<_>>>()?;
+        let tls_urls: Vec<_> =
+            tls_ports.iter().map(|port| format!("https://127.0.0.1:{port}")).collect();
+        let certs = |settings: &Settings| settings.data_dir.with_file_name(CERTIFICATES);
+        let add_tls = |settings: &mut Settings| {
+            settings.tls_port = tls_ports.pop();
+            for (flag, file) in [("--cert-file", "server.crt"), ("--key-file", "server.key")] {
+                let flag = format!("{flag}={}", certs(settings).join(file).display());
+                settings.program.extra.push(flag);
+            }
         };
-        let all =
-            |url: &dyn Fn(u16) -> String| (0..shape.members).map(url).collect::<Vec<_>>().join(",");
-        let initial = all(&|member| format!("m{member}={}", peer(member)));
-        let mut cluster = Self {
-            members: Vec::new(),
-            commands: Vec::new(),
-            killed: None,
-            endpoints: all(&client),
-            tls_endpoints: all(&tls_client),
+        let prepare = |settings: &Settings| create_certificates(load, &certs(settings));
+        let mut members = launch::cluster::Cluster::spawn_in(
+            &options.dir,
+            &program,
+            shape.members,
+            add_tls,
+            prepare,
+        )?;
+        members.wait_ready()?;
+        let urls: Vec<_> = members.servers.iter().map(|one| one.settings.client_url()).collect();
+        Ok(Self {
+            members,
+            endpoints: urls.join(","),
+            tls_endpoints: tls_urls.join(","),
             user: None,
-            dir,
             load: load.to_owned(),
             load_core: shape.is_pinned.then_some(options.load_core),
-        };
-        cluster.create_certificates()?;
-        for member in 0..shape.members {
-            let log = std::fs::File::create(cluster.dir.join(format!("m{member}.log")))?;
-            let mut command = on_core(shape.is_pinned.then_some(options.server_core), server);
-            if server.file_name().is_some_and(|name| name == "quorate") {
-                command.arg("start");
-            }
-            command
-                .args(["--name", &format!("m{member}")])
-                .arg("--data-dir")
-                .arg(cluster.dir.join(format!("m{member}")))
-                .args(["--listen-client-urls", &[client(member), tls_client(member)].join(",")])
-                .args(["--advertise-client-urls", &client(member)])
-                .args(["--listen-peer-urls", &peer(member)])
-                .args(["--initial-advertise-peer-urls", &peer(member)])
-                .args(["--initial-cluster", &initial])
-                .args(["--initial-cluster-state", "new", "--log-level", "error"])
-                .args(shape.flags)
-                .arg("--cert-file")
-                .arg(cluster.certificate("server.crt"))
-                .arg("--key-file")
-                .arg(cluster.certificate("server.key"))
-                .stdin(Stdio::null())
-                .stdout(log.try_clone()?)
-                .stderr(log);
-            let child = command.spawn().with_context(|| format!("{}", server.display()))?;
-            cluster.members.push(child);
-            cluster.commands.push(command);
-        }
-        cluster.wait_ready()?;
-        Ok(cluster)
-    }
-
-    pub(super) fn kill(&mut self, member: usize) -> Result<()> {
-        self.members[member].kill()?;
-        self.killed = Some(self.members[member].id());
-        Ok(self.members[member].wait().map(drop)?)
-    }
-
-    pub(super) fn restart(&mut self, member: usize) -> Result<()> {
-        self.members[member] = self.commands[member].spawn()?;
-        Ok(())
+        })
     }
 
     /// Runs a command of the client, and returns its output.
@@ -149,48 +109,6 @@ impl Cluster {
             .try_into()
             .ok()
             .with_context(|| format!("{report} lacks one of {pointers:?}"))
-    }
-
-    /// Creates an authority, and a certificate for all members.
-    fn create_certificates(&self) -> Result<()> {
-        for what in [&["ca"][..], &["node", "server", "127.0.0.1"]] {
-            let mut command = Command::new(&self.load);
-            command
-                .arg("cert")
-                .args(what)
-                .arg("--dir")
-                .arg(self.certificate(""))
-                .stdout(Stdio::null());
-            ensure!(command.status()?.success(), "quorate cert {} failed", what.join(" "));
-        }
-        Ok(())
-    }
-
-    fn certificate(&self, file: &str) -> PathBuf {
-        self.dir.join("certs").join(file)
-    }
-
-    /// Waits until every member serves linearizable reads.
-    fn wait_ready(&mut self) -> Result<()> {
-        let deadline = Instant::now() + READY_TIMEOUT;
-        loop {
-            let health = Command::new(&self.load)
-                .args(["endpoint", "health", "--endpoints", &self.endpoints])
-                .output()
-                .with_context(|| format!("{}", self.load.display()))?;
-            if health.status.success() {
-                return Ok(());
-            }
-            for (at, member) in self.members.iter_mut().enumerate() {
-                if let Some(status) = member.try_wait()? {
-                    let log = self.dir.join(format!("m{at}.log"));
-                    let log = std::fs::read_to_string(log).unwrap_or_default();
-                    bail!("member m{at} exited with {status}:\n{log}");
-                }
-            }
-            ensure!(Instant::now() < deadline, "the cluster is not ready after {READY_TIMEOUT:?}");
-            std::thread::sleep(Duration::from_millis(200));
-        }
     }
 
     /// Writes each key of the data once. The last argument is the number of keys.
@@ -231,14 +149,17 @@ impl Cluster {
 
     /// Runs `quorate bench` and returns its JSON report.
     pub(super) fn bench(&self, line: &str, tls: bool) -> Result<String> {
-        let mut command = on_core(self.load_core, &self.load);
+        let mut command = self
+            .load_core
+            .map_or_else(|| Command::new(&self.load), |core| pinned(core, &self.load));
         command
             .args(["bench", "-w", "json"])
             .args(line.split(' '))
             .args(self.user.iter().flat_map(|user| ["--user", user]))
             .args(["--quiet", "--endpoints"]);
         if tls {
-            command.arg(&self.tls_endpoints).arg("--cacert").arg(self.certificate("ca.crt"));
+            let authority = self.members.file(CERTIFICATES).join("ca.crt");
+            command.arg(&self.tls_endpoints).arg("--cacert").arg(authority);
         } else {
             command.arg(&self.endpoints);
         }
@@ -250,12 +171,7 @@ impl Cluster {
     }
 
     fn cpu_seconds(&self) -> Result<f64> {
-        self.members
-            .iter()
-            .map(Child::id)
-            .filter(|&id| Some(id) != self.killed)
-            .map(cpu_seconds)
-            .sum()
+        self.members.servers.iter().filter_map(Server::pid).map(cpu_seconds).sum()
     }
 
     /// Waits until the members have finished their background work, and returns their CPU time. Otherwise a checkpoint
@@ -274,18 +190,21 @@ impl Cluster {
 
     /// The memory of all members, without the pages of files.
     pub(super) fn memory_mib(&self) -> Result<f64> {
-        self.members.iter().map(|member| rss_anon_mib(member.id())).sum()
+        self.members.servers.iter().filter_map(Server::pid).map(rss_anon_mib).sum()
     }
 }
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for member in &mut self.members {
-            let _may_be_gone = member.kill();
-            let _reaped = member.wait();
-        }
-        let _left_behind_at_worst = std::fs::remove_dir_all(&self.dir);
+/// Creates an authority and a certificate for all members, unless they exist.
+fn create_certificates(quorate: &Path, dir: &Path) -> Result<()> {
+    if dir.exists() {
+        return Ok(());
     }
+    for what in [&["ca"][..], &["node", "server", "127.0.0.1"]] {
+        let mut command = Command::new(quorate);
+        command.arg("cert").args(what).arg("--dir").arg(dir).stdout(Stdio::null());
+        ensure!(command.status()?.success(), "quorate cert {} failed", what.join(" "));
+    }
+    Ok(())
 }
 
 /// Computes the figures of a workload from the report of `quorate bench -w json` and the servers' CPU time, which

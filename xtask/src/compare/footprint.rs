@@ -23,7 +23,7 @@ With the default options this needs about 10 GB of disk space.
   --updates N        number of updates [default: the number of objects]
   --rounds N         number of rounds; each measures both systems [default: 1]
 
---ours, --theirs, --load, --port and --dir are the same as for `cargo xtask compare`.
+--ours, --theirs, --load and --dir are the same as for `cargo xtask compare`.
 ";
 
 /// A member is at rest if the size of its files has not changed for this time. Checkpoints are more frequent.
@@ -85,7 +85,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
 }
 
 fn data_mib(cluster: &Cluster) -> Result<f64> {
-    Ok(disk_bytes(&cluster.dir.join("m0"))? as f64 / f64::from(1 << 20))
+    Ok(disk_bytes(&cluster.members.servers[0].settings.data_dir)? as f64 / f64::from(1 << 20))
 }
 
 fn data_mib_at_rest(cluster: &Cluster) -> Result<f64> {

@@ -25,7 +25,7 @@ this takes almost two hours. Stop all other programs that use the CPU or the dis
   --seconds N        lowest duration of the load, including the background work [default: 600]
   --revisions N      lowest number of revisions before the background work; 0 omits that work [default: 1000000]
 
---ours, --theirs, --load, --port and --dir are the same as for `cargo xtask compare`.
+--ours, --theirs, --load and --dir are the same as for `cargo xtask compare`.
 ";
 
 const PUTS: &str = "put --value-size 256 --key-space 100000 --no-fill --connections 6";
@@ -166,10 +166,10 @@ impl Run<'_> {
             self.cluster.cpu_seconds_when_idle()?;
         }
         if let Some(follower) = follower {
-            self.cluster.kill(follower)?;
+            self.cluster.members.servers[follower].kill()?;
             let latencies = self.puts(MISSED_SECONDS)?;
             self.worst = higher(self.worst, latencies);
-            self.cluster.restart(follower)?;
+            self.cluster.members.servers[follower].restart()?;
             self.during("catch-up", |cluster| {
                 let deadline = Instant::now() + WORK_TIMEOUT;
                 // A linearizable read succeeds when the follower has caught up.

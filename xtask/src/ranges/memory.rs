@@ -12,7 +12,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::{Cluster, Options, Table, to_f64};
+use super::{Cluster, Options, Table, pid, to_f64};
 use crate::process::rss_anon_mib;
 
 /// Most memory that an idle replica may use, as an average over all members.
@@ -23,7 +23,7 @@ const CHECKED_COUNT_MIN: u64 = 50_000;
 /// The small cluster has this many times fewer ranges than the large one.
 const SMALL_CLUSTER_DIVISOR: u64 = 10;
 /// Makes the members' allocator (mimalloc) return freed memory to the system immediately.
-const PURGE_IMMEDIATELY: [(&str, &str); 1] = [("MIMALLOC_PURGE_DELAY", "0")];
+const PURGE_IMMEDIATELY: [&str; 1] = ["MIMALLOC_PURGE_DELAY=0"];
 
 /// Memory of an idle replica in bytes, for each member.
 pub(super) struct ReplicaMemory(Vec<f64>);
@@ -83,7 +83,7 @@ fn idle_memory(cluster: &mut Cluster, ranges: u64, options: &Options) -> Result<
 
 /// Returns the anonymous memory of each member in MiB.
 fn memory(cluster: &Cluster) -> Result<Vec<f64>> {
-    cluster.members.values().map(|member| rss_anon_mib(member.child.id())).collect()
+    cluster.members().map(|member| rss_anon_mib(pid(member)?)).collect()
 }
 
 /// Returns the additional memory of each member in bytes, divided by the number of additional replicas.

@@ -40,7 +40,7 @@ fn post(port: u16, keyspace: &str, path: &str, body: &str) -> Result<()> {
 
 /// Creates keyspaces at one member after the other, and writes to each at the next member. Deletes them afterwards.
 pub(super) fn first_put(cluster: &Cluster, table: &mut Table) -> Result<()> {
-    let ports: Vec<u16> = cluster.members.values().map(|member| member.client).collect();
+    let ports: Vec<u16> = cluster.members().map(|member| member.settings.client_port).collect();
     let name = |nth| format!("new-{nth}");
     let request = |nth| format!(r#"{{"name": "{}"}}"#, name(nth));
     let mut times = Vec::new();
@@ -58,7 +58,7 @@ pub(super) fn first_put(cluster: &Cluster, table: &mut Table) -> Result<()> {
 
 /// Measures steady puts to one keyspace: alone, and while clients flood a neighbour or the keyspace itself.
 pub(super) fn next_to_flood(cluster: &Cluster, options: &Options, table: &mut Table) -> Result<()> {
-    let port = cluster.members[&0].client;
+    let port = cluster.members.servers[0].settings.client_port;
     let small = format!("--clients {}", options.clients);
     let mut measure =
         |what: &str, flood: Option<Flood<'_>>| steady_puts(cluster, options, table, what, flood);
@@ -76,8 +76,7 @@ pub(super) fn next_to_flood(cluster: &Cluster, options: &Options, table: &mut Ta
     post(port, "default", "keyspace/update", r#"{"name": "bench-1", "rate_limit": 0}"#)?;
     for (size, load) in [("small", &*small), ("large", LARGE)] {
         // The best isolation without a limit: this flood shares only the processors and the disk.
-        let other =
-            Cluster::start(&Options { port: options.port + 10, ..options.clone() }, 1, &[])?;
+        let other = Cluster::start(options, 1, &[])?;
         let what = format!("with {size} puts to another cluster on this machine");
         measure(&what, Some(Flood { cluster: &other, keyspace: "bench-1", load }))?;
         drop(other);

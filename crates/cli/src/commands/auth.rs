@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use client::{Client, Safety};
+use daemon::go_bool;
 use proto::authpb::{Permission, UserAddOptions, permission::Type};
 use proto::etcdserverpb as pb;
 use proto::method::auth as method;
@@ -13,7 +14,6 @@ use crate::exit::{Exit, Result};
 use crate::print::auth::Reply;
 use crate::print::json::{self, Object};
 use crate::print::print;
-use crate::start::flags::go_bool;
 
 const ROOT: &str = "root";
 

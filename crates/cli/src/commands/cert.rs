@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
+use daemon::create_secret;
 use net::tls::{Authority, Issued, Purpose};
 
 use crate::exit::{Exit, Result};
-use crate::files::create_secret;
 use crate::print::print_text;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -95,7 +95,7 @@ impl CertArgs {
             What::Client { name, only_keyspaces, no_common_name } => {
                 let mut names = only_keyspaces.iter();
                 names
-                    .try_for_each(|name| etcd::check_keyspace_name(name))
+                    .try_for_each(|name| catalog::check_keyspace_name(name))
                     .map_err(Exit::bad_args)?;
                 let authority = self.issuer(valid_for(365))?;
                 let user = if *no_common_name { "" } else { name };

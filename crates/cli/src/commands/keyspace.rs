@@ -9,7 +9,7 @@ use proto::quoratepb as pb;
 use tokio::task::JoinSet;
 
 use super::backup::restore_all::RestoreAllArgs;
-use super::{Cluster, backup, restore, waiting};
+use super::{Cluster, backup, job, restore};
 use crate::exit::{Exit, Result};
 use crate::print::keyspace::{KeyspaceDetails, KeyspaceList};
 use crate::print::{Format, print, print_text, text};
@@ -167,6 +167,7 @@ impl RuleArgs {
             constraints: self.constraint.as_ref().map_or(old.constraints, filters),
             leader_preferences: self.prefer_leader.as_ref().map_or(old.leader_preferences, filters),
             survive: self.survive.clone().unwrap_or(old.survive),
+            follows_members: false,
         }))
     }
 }
@@ -236,7 +237,8 @@ impl KeyspaceCommand {
             }
             Self::Copy { from, to, settings } => {
                 let request = settings.request(client, to, Some(from)).await?;
-                ("created", vec![waiting("copying", client.keyspace_create(&request)).await?])
+                let copy = client.keyspace_create(&request);
+                ("created", vec![job::with_progress(client, &request.name, copy).await?])
             }
             Self::Restore { name, file, skip_hash_check, bump_revision, settings } => {
                 let request = settings.request(client, name, None).await?;
@@ -272,7 +274,7 @@ where
     F: Future<Output = client::Result<T>> + Send + 'static,
 {
     for name in &names {
-        etcd::check_keyspace_name(name)
+        catalog::check_keyspace_name(name)
             .map_err(|error| Exit::bad_args(format!("{name:?}: {error}")))?;
     }
     let (count, mut names) = (names.len(), names.into_iter());
@@ -359,7 +361,7 @@ async fn import(
     skip_hash_check: bool,
     bump_revision: u64,
 ) -> Result<pb::Keyspace> {
-    etcd::check_keyspace_name(&request.name).map_err(Exit::bad_args)?;
+    catalog::check_keyspace_name(&request.name).map_err(Exit::bad_args)?;
     let dir = tempfile::tempdir().map_err(Exit::io)?;
     let view = restore::temporarily(file, skip_hash_check, bump_revision, dir.path())?;
     send(client, pb::KeyspaceImportRequest { create: Some(request), ..Default::default() }, &view)
@@ -391,7 +393,8 @@ pub(super) async fn send(
             reported = Instant::now();
         }
     }
-    Ok(waiting("replicating", import.finish()).await?)
+    let name = first.create.map(|create| create.name).unwrap_or_default();
+    Ok(job::with_progress(&client, &name, import.finish()).await?)
 }
 
 /// Parses a number of bytes with an optional decimal or binary unit.

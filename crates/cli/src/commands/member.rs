@@ -99,13 +99,12 @@ impl MemberCommand {
                 print(&MemberChange { id, done: "removed from", header, response }, *style)
             }
             Self::Replace { old, peer_urls, name, no_wait } => {
-                let id = replace(client, &old, peer_urls, name).await?;
+                let (id, job) = replace(client, &old, peer_urls, name, no_wait).await?;
                 if no_wait {
                     eprintln!("When it is running, run `quorate member promote {id:x}`");
                     return Ok(());
                 }
-                let waiting = || format!("Waiting until member {id:x} has started and caught up");
-                super::replace::promote(client, id, waiting).await?;
+                super::job::wait(client, job, |_| false).await?;
                 eprintln!("Member {id:x} has caught up and votes now");
                 Ok(())
             }
@@ -126,13 +125,14 @@ impl MemberCommand {
     }
 }
 
-/// Replaces a member by a learner, and returns its id. Only the settings for the learner go to stdout.
+/// Replaces a member by a learner, and returns the ids of the learner and of the job. Only the settings for the learner go to stdout.
 async fn replace(
     client: &client::Client,
     old: &str,
     peer_urls: Vec<String>,
     name: Option<String>,
-) -> Result<u64> {
+    stays_learner: bool,
+) -> Result<(u64, u64)> {
     let members = client.members(true).await?.members;
     let named = |member: &&pb::Member| member.name == old || format!("{:x}", member.id) == old;
     let [old] = members.iter().filter(named).collect::<Vec<_>>()[..] else {
@@ -151,13 +151,14 @@ async fn replace(
         return Err(Exit::bad_args(format!("another member has the name {name:?}")));
     }
     let urls = if peer_urls.is_empty() { &old.peer_urls } else { &peer_urls };
-    let added = super::replace::exchange(client, &members, Some(old.id), urls).await?;
+    let super::replace::Exchange { job, added } =
+        super::replace::exchange(client, &members, Some(old.id), urls, stays_learner).await?;
     let id = added.member.as_ref().map_or(0, |member| member.id);
     eprintln!(
         "Added member {id:x} as a learner. Start it with an empty data directory and these settings:"
     );
     print_text(&start_hint(&name, &added))?;
-    Ok(id)
+    Ok((id, job))
 }
 
 fn required_urls(peer_urls: Vec<String>) -> Result<Vec<String>> {

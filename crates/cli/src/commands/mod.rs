@@ -6,6 +6,8 @@ mod backup;
 pub(crate) mod bench;
 pub(crate) mod cert;
 pub(crate) mod endpoint;
+pub(crate) mod inspect;
+pub(crate) mod job;
 pub(crate) mod keyspace;
 pub(crate) mod kv;
 #[cfg(feature = "lab")]
@@ -33,11 +35,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::{Client, Config};
+use daemon::go_bool;
 use net::tls::{Connector, Expected, Identity, Settings};
 
 use crate::exit::{Exit, Result};
 use crate::print::{Format, Style, text};
-use crate::start::flags::go_bool;
 
 /// The options for the cluster's address and the output format. Users may write them before or after the command.
 #[derive(Debug, Clone, clap::Args)]
@@ -254,8 +256,12 @@ impl Global {
     /// # Errors
     /// If an endpoint is invalid.
     pub(crate) fn cluster(&self) -> Result<Cluster> {
-        let style = Style { format: self.write_out, hex: self.hex, value_only: false };
-        Ok(Cluster { client: Client::new(self.config()?), style })
+        Ok(Cluster { client: Client::new(self.config()?), style: self.style() })
+    }
+
+    /// The output style.
+    pub(crate) fn style(&self) -> Style {
+        Style { format: self.write_out, hex: self.hex, value_only: false }
     }
 }
 

@@ -60,7 +60,7 @@ impl RecoverArgs {
         }
         if gone > 0 && !request.dry_run {
             return Err(Exit::failed(format!(
-                "keyspaces without any replica: {gone}. Delete them, and restore them with `quorate keyspace restore-all --reuse-names`"
+                "keyspaces without any replica: {gone}. Delete them, except for default, and restore them with `quorate keyspace restore-all --reuse-names`"
             )));
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! `member replace` and `repair`: a new member takes the place of one that is dead or damaged.
 //!
 //! A member that has lost its data has also lost its votes and promises, so it cannot continue under its old id. Both
-//! commands therefore take these steps:
+//! commands therefore begin a job, in which the cluster takes these steps:
 //!
 //! 1. Remove the old member. This never reduces the number of failures that the cluster survives, because it is down anyway.
 //! 2. Add the new member as a learner, so that the quorum does not depend on it yet.
@@ -11,24 +11,17 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use ::node::{InitialState, Node, Stopped};
 use client::{Client, Endpoint};
+use daemon::{Defaults, Settings, StartConfig, full_node_config};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::MemberRemoveResponse;
 use proto::quoratepb as quorate;
 
-use super::{Global, node};
+use super::{Global, job, node};
 use crate::exit::{Exit, Result};
-use crate::print::{print_text, text};
-use crate::start::config::Defaults;
-use crate::start::{Settings, StartConfig, full_node_config};
-
-/// How long to repeat a change that the cluster refuses for now, for example because a member has only just connected.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(250);
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+use crate::print::print_text;
 
 /// Restore a damaged member from the other members
 #[derive(Debug, Clone, clap::Args)]
@@ -49,7 +42,13 @@ pub(crate) struct RepairArgs {
     settings: Box<Settings>,
 }
 
-/// Removes the member `old`, if any, and adds a learner with these URLs.
+/// A replacement whose new member was added.
+pub(super) struct Exchange {
+    pub(super) job: u64,
+    pub(super) added: pb::MemberAddResponse,
+}
+
+/// Begins the job that replaces the member `old`, if any, and waits until it has added a learner with these URLs.
 ///
 /// # Errors
 /// If the cluster cannot accept the learner, or a request fails.
@@ -58,7 +57,8 @@ pub(super) async fn exchange(
     members: &[pb::Member],
     old: Option<u64>,
     urls: &[String],
-) -> Result<pb::MemberAddResponse> {
+    stays_learner: bool,
+) -> Result<Exchange> {
     let urls = etcd::parse_urls(urls).map_err(Exit::bad_args)?;
     let mut others = members.iter().filter(|member| Some(member.id) != old);
     if let Some(other) = others.find(|other| other.peer_urls.iter().any(|url| urls.contains(url))) {
@@ -67,18 +67,26 @@ pub(super) async fn exchange(
     }
     if let Some(id) = old {
         check_stopped(client, members, id).await?;
-        let removed = patiently(async || remove(client, id).await).await;
-        removed.map_err(|error| Exit::failed(format!("cannot remove member {id:x}: {error}")))?;
+    }
+    let request = quorate::ReplaceRequest { old: old.unwrap_or(0), peer_urls: urls, stays_learner };
+    let job = match client.replace(&request).await {
+        Err(error) if is_unimplemented(&error) => {
+            return Err(Exit::failed(
+                "this cluster has no jobs. Use `member remove`, `member add --learner` and `member promote`",
+            ));
+        }
+        begun => begun?.id,
+    };
+    let new = job::wait(client, job, |job| job.node != 0).await?.node;
+    if let Some(id) = old {
         eprintln!("Removed member {id:x}");
     }
-    let added = patiently(async || client.member_add(urls.clone(), true).await).await;
-    added.map_err(|error| {
-        Exit::failed(format!(
-            "cannot add the new member: {}. The cluster continues without it. Repeat this command when the cause \
-             is fixed",
-            Exit::from(error)
-        ))
-    })
+    let pb::MemberListResponse { header, members } = client.members(true).await?;
+    let member = members.iter().find(|member| member.id == new).cloned();
+    if member.is_none() {
+        return Err(Exit::failed(format!("the new member {new:x} was removed")));
+    }
+    Ok(Exchange { job, added: pb::MemberAddResponse { header, member, members } })
 }
 
 /// Fails if the member responds. A mistake in a name must not remove a healthy member.
@@ -94,21 +102,6 @@ async fn check_stopped(client: &Client, members: &[pb::Member], id: u64) -> Resu
         }
     }
     Ok(())
-}
-
-/// Repeats a membership change while the cluster is not ready for it.
-async fn patiently<T, E: ToString>(
-    change: impl AsyncFn() -> std::result::Result<T, E>,
-) -> std::result::Result<T, E> {
-    let began = Instant::now();
-    loop {
-        match change().await {
-            Err(error) if is_early(&error) && began.elapsed() < CHANGE_TIMEOUT => {
-                tokio::time::sleep(POLL).await;
-            }
-            outcome => return outcome,
-        }
-    }
 }
 
 /// Removes a member. Moving its replicas away can take longer than a request may. Then the cluster completes the removal
@@ -131,41 +124,8 @@ pub(super) async fn remove(client: &Client, id: u64) -> Result<MemberRemoveRespo
     Ok(MemberRemoveResponse { header: list.header, members: list.members })
 }
 
-fn is_early(error: &impl ToString) -> bool {
-    use etcd::Error::{KeyspaceWithoutQuorum, LearnerNotReady, MemberNotEnoughStarted, Unhealthy};
-    let text = error.to_string();
-    [KeyspaceWithoutQuorum, LearnerNotReady, MemberNotEnoughStarted, Unhealthy]
-        .iter()
-        .any(|early| text.contains(&early.to_string()))
-}
-
-/// Waits until a learner has started and caught up, and promotes it.
-///
-/// # Errors
-/// If the member was removed meanwhile, or the user may not promote it.
-pub(super) async fn promote(client: &Client, id: u64, progress: impl Fn() -> String) -> Result<()> {
-    let mut reported = Instant::now();
-    loop {
-        let attempt = async {
-            let members = client.members(true).await?.members;
-            match members.iter().find(|member| member.id == id) {
-                Some(member) if !member.is_learner => Ok(true),
-                Some(member) if member.name.is_empty() => Ok(false),
-                _ => client.member_promote(id).await.map(|_| true),
-            }
-        };
-        match attempt.await {
-            Ok(true) => return wait_for_keyspaces(client).await,
-            Err(error @ client::Error::Rejected(_)) if !is_early(&error) => {
-                return Err(error.into());
-            }
-            Ok(false) | Err(_) => tokio::time::sleep(POLL).await,
-        }
-        if reported.elapsed() >= PROGRESS_INTERVAL {
-            eprintln!("{}", progress());
-            reported = Instant::now();
-        }
-    }
+fn is_unimplemented(error: &client::Error) -> bool {
+    error.status().is_some_and(|status| status.code == client::Code::Unimplemented)
 }
 
 /// Waits until all keyspaces have the replicas that a new voter makes possible. Before that, the loss of another member could
@@ -175,12 +135,8 @@ pub(super) async fn promote(client: &Client, id: u64, progress: impl Fn() -> Str
 /// If the cluster makes no progress.
 pub(super) async fn wait_for_keyspaces(client: &Client) -> Result<()> {
     match node::list(client).await {
-        // A cluster of etcd, or of an earlier version, has no keyspaces.
-        Err(error)
-            if error.status().is_some_and(|status| status.code == client::Code::Unimplemented) =>
-        {
-            Ok(())
-        }
+        // A cluster of etcd has no keyspaces.
+        Err(error) if is_unimplemented(&error) => Ok(()),
         _ => {
             node::wait_for(client, "Keyspaces that lack a replica", |cluster| {
                 cluster.under_replicated
@@ -213,8 +169,10 @@ impl RepairArgs {
         })?;
         let old = identify(&node_config, &stopped, &list)?;
         let urls = &node_config.advertise_peer_urls;
-        let added =
-            runtime.block_on(exchange(&client, &list.members, old.map(|old| old.id), urls))?;
+        // A learner that has a name was one before. One without a name is left from an interrupted repair.
+        let was_learner = old.is_some_and(|old| old.is_learner && !old.name.is_empty());
+        let begun = exchange(&client, &list.members, old.map(|old| old.id), urls, was_learner);
+        let Exchange { job, added } = runtime.block_on(begun)?;
         let id = added.member.map_or(0, |member| member.id);
         let kept = stopped.set_aside().map_err(Exit::failed)?;
 
@@ -227,9 +185,7 @@ impl RepairArgs {
             (InitialState::Existing, false);
         node_config.join_urls.clear();
         let node = Node::start(&node_config).map_err(Exit::failed)?;
-        // A learner that has a name was one before. One without a name is left from an interrupted repair.
-        let was_learner = old.is_some_and(|old| old.is_learner && !old.name.is_empty());
-        let copied = runtime.block_on(copy(&client, &node, &config, was_learner));
+        let copied = runtime.block_on(copy(&client, &node, &config, job));
         node.stop();
         copied?;
         let mut done =
@@ -293,39 +249,19 @@ fn identify<'a>(
     }
 }
 
-/// Waits until the node has the data of the cluster, and gives it the vote back.
-async fn copy(
-    client: &Client,
-    node: &Node,
-    config: &StartConfig,
-    stays_learner: bool,
-) -> Result<()> {
+/// Runs the node until it has the data of the cluster, and the job has ended.
+async fn copy(client: &Client, node: &Node, config: &StartConfig, job: u64) -> Result<()> {
     let handle = node.handle();
-    let progress = || {
-        let bytes = handle.state_bytes().map_or(0, |(bytes, _)| bytes);
-        format!("Receiving the data: {} so far", text::size(bytes))
+    let description = catalog::Publish {
+        node: handle.member_id(),
+        name: config.name.clone(),
+        client_urls: Vec::new(),
+        feature_level: handle.feature_level(),
+        locality: config.locality().to_vec(),
     };
-    let received = async {
-        let mut reported = Instant::now();
-        let name = etcd::Publish {
-            member_id: handle.member_id(),
-            name: config.name.clone(),
-            client_urls: Vec::new(),
-            feature_level: etcd::FEATURE_LEVEL,
-            locality: config.node.locality.clone(),
-        };
-        while handle.read_index().await.is_err() {
-            if reported.elapsed() >= PROGRESS_INTERVAL {
-                eprintln!("{}", progress());
-                reported = Instant::now();
-            }
-            tokio::time::sleep(POLL).await;
-        }
-        while handle.execute(etcd::Request::Publish(name.clone())).await.is_err() {
-            tokio::time::sleep(POLL).await;
-        }
-        if stays_learner { Ok(()) } else { promote(client, handle.member_id(), progress).await }
-    };
+    let published = async { handle.publish(description).await.map_err(Exit::failed) };
+    let received =
+        async { tokio::try_join!(published, job::wait(client, job, |_| false)).map(drop) };
     tokio::select! {
         outcome = received => outcome,
         ended = node.ended() => Err(Exit::failed(format!("the repair has failed: {ended:?}"))),

@@ -16,14 +16,13 @@ use std::time::{Duration, Instant};
 
 use bolt::etcd::{Auth, Digest, Named, Snapshot, SnapshotError, VerifyError};
 use bytes::Bytes;
+use daemon::{Defaults, Flags, StartConfig, node_config};
 use mvcc::{LeaseId, Revision};
 use node::{Restore, RestoredRevisions};
 use proto::authpb;
 
 use crate::exit::{Exit, Result};
 use crate::print::{print_text, text};
-use crate::start::config::Defaults;
-use crate::start::{Flags, StartConfig, node_config};
 
 /// The highest revision after `--bump-revision`. The backups of the new cluster must stay below the limit for imports.
 const BUMPED_REVISION_MAX: i64 = etcd::IMPORTED_REVISION_MAX - (1 << 60);

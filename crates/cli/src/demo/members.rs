@@ -8,11 +8,11 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use client::Endpoint;
+use daemon::PARENT_VARIABLE;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::exit::{Exit, Result};
-use crate::start::PARENT_VARIABLE;
 
 /// How long the demo waits for a member to shut down before it kills it.
 const GRACE: Duration = Duration::from_secs(3);

@@ -5,6 +5,8 @@
 
 pub(crate) mod auth;
 pub(crate) mod cluster;
+pub(crate) mod inspect;
+pub(crate) mod job;
 pub(crate) mod json;
 pub(crate) mod keyspace;
 pub(crate) mod kv;

@@ -47,7 +47,7 @@ fn names_of(nodes: &[Node], ids: &[u64]) -> String {
     names.join(",")
 }
 
-fn or_dash(text: String) -> String {
+pub(super) fn or_dash(text: String) -> String {
     if text.is_empty() { "-".to_owned() } else { text }
 }
 
@@ -111,7 +111,7 @@ pub(super) fn running_move(keyspace: &Keyspace, nodes: &[Node]) -> String {
 fn range_rows(keyspaces: &[Keyspace], nodes: &[Node]) -> Rows {
     let row = |keyspace: &Keyspace| {
         let cells = [
-            keyspace.id.to_string(),
+            keyspace.range.to_string(),
             keyspace.name.clone(),
             if keyspace.leader == 0 { String::new() } else { name_of(nodes, keyspace.leader) },
             names_of(nodes, &keyspace.voters),
@@ -126,7 +126,7 @@ fn range_rows(keyspaces: &[Keyspace], nodes: &[Node]) -> Rows {
     keyspaces.iter().map(row).collect()
 }
 
-fn write_all(objects: impl Iterator<Item = Object>, out: &mut String) {
+pub(super) fn write_all(objects: impl Iterator<Item = Object>, out: &mut String) {
     for object in objects {
         object.write_fields(out);
         out.push('\n');

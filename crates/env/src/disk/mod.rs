@@ -21,6 +21,7 @@
 //! Copy-on-write file systems (btrfs, ZFS) do not keep the guarantee of `allocate`. Some virtual disks do not keep that
 //! of `sync`. This module cannot detect either.
 
+mod read_only;
 mod real;
 mod sim;
 #[cfg(test)]
@@ -29,6 +30,7 @@ mod tests;
 use std::io;
 use std::path::Path;
 
+pub use read_only::ReadOnlyDisk;
 pub use real::RealDisk;
 pub use sim::{FaultCounts, Misread, SimDisk};
 

@@ -86,7 +86,7 @@ pub(crate) enum LeaseEvent {
     Revoked(LeaseId),
 }
 
-/// See the module.
+/// What only the leader of a keyspace keeps.
 pub(crate) struct Leader {
     deadlines: Deadlines,
     /// For each proposal in flight, its event and the deadline that it has removed.

@@ -1,4 +1,5 @@
-//! The records that a keyspace has in addition to its keys: leases, users and roles, alarms and the compacted revision.
+//! The records that a keyspace has in addition to its keys: leases, users and roles, alarms, the compacted revision and the
+//! corruption check.
 //!
 //! The records are rows of the meta table, so every replica has them. The deadlines of leases exist only on the leader
 //! ([`Leader`]). It passes them to an evaluation as [`LeaseFacts`], and the evaluation returns their changes as a
@@ -6,6 +7,7 @@
 
 pub(crate) mod alarm;
 pub(crate) mod auth;
+pub(crate) mod check;
 mod leader;
 pub(crate) mod lease;
 pub(crate) mod quota;
@@ -43,6 +45,8 @@ pub(crate) fn evaluate(
         Request::LeaseLeases(_) => lease::list(draft, facts.by_deadline.iter().copied())?,
         Request::Compact(request) => Response::Compact(compact(draft, request.revision)?),
         Request::Alarm(request) => Response::Alarm(alarm::evaluate(draft, *request)?),
+        Request::BeginCheck(now_s) => check::begin(draft, *now_s).map(|()| Response::Stored)?,
+        Request::ReportHash(report) => check::report(draft, report).map(|()| Response::Stored)?,
         _ => unreachable!("the request belongs to another part"),
     };
     Ok((response, None))

@@ -38,7 +38,7 @@ struct Own {
     record: Option<Record>,
 }
 
-/// See the module.
+/// A view together with the changes of the request that is being evaluated.
 pub(crate) struct Draft<'a> {
     view: &'a View,
     overlay: Option<&'a Overlay>,

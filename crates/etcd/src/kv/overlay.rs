@@ -37,7 +37,7 @@ struct Version {
     record: Option<Record>,
 }
 
-/// The proposals in flight. See the module.
+/// The proposals in flight.
 #[derive(Debug, Default)]
 pub(crate) struct Overlay {
     pending: VecDeque<Pending>,

@@ -26,7 +26,7 @@ use crate::kv::range::{self, Target};
 use crate::limits::Limits;
 use crate::request::header;
 
-/// A range that is sent in parts. See the module.
+/// A range that is sent in parts.
 #[derive(Clone, Debug)]
 pub struct RangeStream {
     request: pb::RangeRequest,

@@ -25,7 +25,7 @@ use crate::error::Error;
 use crate::kv::draft::Draft;
 use crate::kv::range::{self, Target};
 use crate::kv::{LeaseExists, delete};
-use crate::request::{header, header_without_revision};
+use crate::request::header;
 
 /// Converts the lease ID of a request.
 pub(crate) fn lease_id(id: i64) -> Option<LeaseId> {
@@ -179,7 +179,7 @@ impl<'r> Branch<'r> {
             };
             responses.push(wire::ResponseOp { response: Some(response) });
         }
-        let header = header_without_revision();
+        let header = Some(pb::ResponseHeader::default());
         Ok(wire::TxnResponse { header, succeeded: self.succeeded, responses })
     }
 }

@@ -212,8 +212,8 @@ impl WriteBatch {
 
     /// The new [`AuthRow`], if the write batch changes users or roles.
     pub(crate) fn auth_row(&self) -> Option<&Bytes> {
-        let rows = if self.commit.is_none() { &self.rows[..] } else { &[] };
-        rows.iter().find(|(key, _)| key == meta::AUTH)?.1.as_ref()
+        // A transaction of the catalog changes keys and users together.
+        self.rows.iter().find(|(key, _)| key == meta::AUTH)?.1.as_ref()
     }
 
     /// An upper bound for the length of [`WriteBatch::encode`].

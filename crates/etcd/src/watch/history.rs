@@ -52,7 +52,7 @@ pub(super) enum Stop {
     Pause,
 }
 
-/// See the module.
+/// Reads earlier commits for watchers that are behind.
 pub(super) struct History {
     pub(super) next: Position,
     /// The first revision that is not read.

@@ -20,7 +20,7 @@ use super::interval::mix;
 use super::message::{Kind, Message, NO_WATCH};
 use super::slab::{Key, Slab};
 use super::stream::{Memory, Stream, StreamId, Usage};
-use super::{Config, Limits};
+use super::{Limits, WatchConfig};
 
 /// The text of etcd for a span that contains no keys.
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -100,7 +100,7 @@ pub(super) struct Topic {
 
 /// The watch streams of one thread. See the [module](super).
 pub struct Hub {
-    pub(super) config: Config,
+    pub(super) config: WatchConfig,
     pub(super) term: u64,
     pub(super) revision: Revision,
     pub(super) streams: Slab<Stream>,
@@ -129,7 +129,7 @@ impl Hub {
     /// Creates a hub without streams. `revision` is the revision before the first commit that will be published. `term`
     /// is part of all headers.
     #[must_use]
-    pub fn new(config: Config, revision: Revision, term: u64) -> Self {
+    pub fn new(config: WatchConfig, revision: Revision, term: u64) -> Self {
         Self {
             config,
             term,
@@ -438,7 +438,7 @@ impl Hub {
         kind: Kind,
         events: Bytes,
     ) -> Message {
-        let Config { cluster_id, member_id, .. } = self.config;
+        let WatchConfig { cluster_id, member_id, .. } = self.config;
         let raft_term = self.term;
         let header = ResponseHeader { cluster_id, member_id, revision: revision.0, raft_term };
         Message { header, watch_id, kind, events }

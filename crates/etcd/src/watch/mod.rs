@@ -129,7 +129,7 @@ impl Default for Limits {
 
 /// The configuration of a hub.
 #[derive(Clone, Copy, Debug)]
-pub struct Config {
+pub struct WatchConfig {
     /// Part of every header.
     pub cluster_id: u64,
     /// Part of every header.

@@ -35,7 +35,7 @@ pub(super) enum Pass {
     Fill,
 }
 
-/// See the module.
+/// The most recent commits, in memory.
 pub(super) struct Window {
     index: Index<usize>,
     pub(super) shares: Vec<Share>,

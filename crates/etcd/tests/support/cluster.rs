@@ -116,7 +116,6 @@ impl Cluster {
                 self.is_alone = self.counts.long > long_before;
                 *outcome
             }
-            Evaluated::Membership { .. } => panic!("the test does not change members"),
         };
         self.counts.answered += usize::from(outcome.is_ok());
         self.counts.failed += usize::from(outcome.is_err());

@@ -87,8 +87,7 @@ impl Leader {
             }
             Evaluated::Refused(error) => Err(error),
             Evaluated::Read(outcome) => *outcome,
-            Evaluated::Propose { write_batch, outcome }
-            | Evaluated::Membership { write_batch, outcome, .. } => {
+            Evaluated::Propose { write_batch, outcome } => {
                 self.apply(write_batch);
                 *outcome
             }

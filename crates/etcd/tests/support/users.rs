@@ -11,7 +11,7 @@ use proto::etcdserverpb::request_op::Request as Op;
 use super::{Leader, op, put, put_op, then};
 
 fn by_member(request: Request) -> Command {
-    Command { caller: Caller::Member, request }
+    Command { caller: Caller::Node, request }
 }
 
 /// A request with a simple token of `alice` that was issued at this auth revision.

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use store::{NodeId, RangeId};
+use multiraft::NodeId;
 
-use super::{CheckpointConfig, RangeLimits};
+use super::{AutoCompaction, CheckSchedule, CheckpointConfig, RangeLimits};
 
 /// The settings of a core.
 #[derive(Clone, Debug)]
@@ -13,16 +13,22 @@ pub struct CoreConfig {
     pub node: NodeId,
     /// How long a request may wait for a leader and for its entry to be applied.
     pub request_timeout: Duration,
-    /// The range that stores the members and the keyspaces of the cluster. It has a high priority.
-    pub system_range: RangeId,
-    /// The settings of the state machines.
+    /// The limits of the cluster, which apply while this node leads the catalog.
+    pub catalog: catalog::Limits,
+    /// When the leader of a keyspace compacts its history.
+    pub auto_compaction: AutoCompaction,
+    /// When the leader of a range begins a corruption check.
+    pub checks: CheckSchedule,
+    /// The settings of the state machines. Their quota applies to `default`, unless the catalog has one.
     pub machine: etcd::Config,
-    /// The limits of each range with a high priority.
+    /// The limits of each range with a high priority: the system range, and that of `default`.
     pub high_priority: RangeLimits,
     /// The limits of each other range. They should be lower, because there may be many such ranges.
     pub normal_priority: RangeLimits,
     /// The settings for the replicas of keyspaces. The core replaces the id, and derives their seeds from the seed.
     pub replica: raft::Config,
+    /// The same for a keyspace with a high priority.
+    pub high_replica: raft::Config,
     /// The time after which the placement controller replaces all replicas of an unreachable node.
     pub dead_after: Duration,
     /// A range closes its state when it has not been used for this time, and its data is in the state engine.

@@ -19,102 +19,82 @@
 //! depends on proposals in flight, it also waits for them. A follower requests the read index from the leader and waits
 //! until it has applied that index.
 //!
-//! Work that takes long leaves the core as a [`Task`]: large reads and writes (`long`), and writes to the state engine
-//! (`jobs`). The core also decides which snapshots are sent (`outgoing`) and received (`incoming`), and how fast all this
-//! background work runs (`budget`).
+//! Work that takes long leaves the core as a [`Task`]. [`Core::flush`] lists the phases of a turn.
 //!
-//! All ranges use the same code (`ranges`), and share the core fairly (`share`). The system range lists the keyspaces,
-//! whose replicas the core creates and removes (`keyspaces`, `erase`). Its leader decides where they are (`controller`),
-//! and the leader of each range moves them there (`moves`).
+//! | folder | subject |
+//! |---|---|
+//! | `range` | one replica: routing, reads, applying, snapshots. All ranges use this code, and share the core fairly |
+//! | `disk` | checkpoints, budgets, free space, the queue of the log |
+//! | `cluster` | nodes, the life cycle of replicas, the placement controller, moves, recovery |
+//! | `jobs` | copies, restores, corruption checks, automatic compaction |
+//! | `peers` | frames, and the order of snapshots |
 //!
 //! The core never retries a write. If the outcome of a proposal is unknown, the client receives an error that says so.
 
-mod apply;
-mod budget;
-mod checkpoints;
+mod cluster;
 mod config;
-mod controller;
-mod erase;
-mod frames;
-mod group;
-mod incoming;
+mod disk;
+mod flush;
 mod jobs;
-mod keyspaces;
-mod log_queue;
-mod long;
-mod members;
-mod moves;
-mod nodes;
-mod outgoing;
 mod output;
-mod pins;
-mod quorum;
-mod ranges;
-mod reads;
-mod receive;
-mod recovery;
-mod replicas;
-mod route;
-mod share;
-mod size;
-mod snapshot;
-mod space;
-mod stop;
+mod peers;
+mod range;
 mod task;
 #[cfg(test)]
 mod tests;
-mod throttle;
-mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catalog::{Publish, RangeRef, SYSTEM_RANGE};
 use etcd::{Command, Error, Machine};
+use multiraft::{NodeId, RangeId, RangeMap, RangePriority, RangeSet, Store, WriteId};
 use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
 use prost::Message as _;
-use raft::{AfterSync, FetchId, LogIndex, Membership, SnapshotOutcome, Stopped};
-use store::{NodeId, RangeId, RangeMap, RangePriority, RangeSet, Store, WriteId};
+use raft::{FetchId, LogIndex, SnapshotOutcome, Stopped};
 
-pub use apply::stored_membership;
-pub(crate) use apply::{MEMBERSHIP_ROW, membership_row};
-pub use checkpoints::CheckpointConfig;
+pub(crate) use cluster::nodes::{parse_urls, peer_urls};
+pub use cluster::quorum::{MissingMember, QuorumReport};
 pub use config::{CoreConfig, Reads};
-pub use incoming::ImportTarget;
-pub use log_queue::{Appended, LogQueue};
-pub(crate) use members::{parse_urls, peer_urls};
+pub use disk::checkpoints::CheckpointConfig;
+pub use disk::log_queue::{Appended, LogQueue};
+pub use disk::space::{DiskSpace, ENGINE_BYTES_A_BYTE, FullDisk};
+pub use jobs::{AutoCompaction, CheckSchedule, LoadError, Loader};
 pub use output::{
     DurableWrite, FrameOut, Frames, Lane, LogChange, MemberStatus, Output, RangeReport,
     RangeStatus, SnapshotOut, Token,
 };
-pub use quorum::{MissingMember, QuorumReport};
-pub use ranges::RangeLimits;
-pub use receive::{asks, liveness_messages, messages};
-pub(crate) use replicas::founders;
-pub use snapshot::snapshot_message;
-pub use space::{DiskSpace, ENGINE_BYTES_A_BYTE, FullDisk};
+pub use peers::incoming::ImportTarget;
+pub use peers::inspect::{asks, liveness_messages, messages};
+pub use range::apply::stored_membership;
+pub(crate) use range::apply::{MEMBERSHIP_ROW, membership_row};
+pub(crate) use range::replicas::founders;
+pub use range::snapshot::snapshot_message;
+pub use range::table::RangeLimits;
 pub use task::{Task, TaskKind};
 
-use budget::Budget;
-use checkpoints::Checkpoints;
-use controller::Controller;
-use erase::Erasures;
-use frames::FramesOut;
-use group::{Group, Shared, Turn};
-use incoming::Incoming;
-use jobs::{Backlog, Held};
-use keyspaces::{Lifecycle, ListChanges};
-use moves::Moves;
-use nodes::Nodes;
-use outgoing::Outgoing;
-use pins::Pins;
-use quorum::QuorumWatch;
-use ranges::Ranges;
-use share::Contention;
-use space::Space;
-use throttle::Throttle;
+use cluster::controller::Controller;
+use cluster::erase::Erasures;
+use cluster::lifecycle::{CatalogChanges, Lifecycle};
+use cluster::moves::Moves;
+use cluster::nodes::Nodes;
+use cluster::quorum::QuorumWatch;
+use disk::backlog::{Backlog, Held};
+use disk::budget::Budget;
+use disk::checkpoints::Checkpoints;
+use disk::space::Space;
+use disk::throttle::Throttle;
+use jobs::Jobs;
+use peers::frames::FramesOut;
+use peers::incoming::Incoming;
+use peers::outgoing::Outgoing;
+use peers::pins::Pins;
+use range::share::Contention;
+use range::table::Ranges;
+use range::{Group, NodeState, Turn};
 
 use crate::boot::Recovered;
 use crate::wire::pb;
@@ -122,21 +102,23 @@ use crate::wire::pb;
 /// An event for the core.
 pub enum Input<E: Engine> {
     /// A request of a local client to a range.
-    Client(RangeId, Token, Command),
+    Client(RangeRef, Token, Command),
     /// A local client waits until it may read the newest state of a range.
-    ReadIndex(RangeId, Token),
+    ReadIndex(RangeRef, Token),
     /// A frontend wants to read the state of a range. The answer in [`Output::ready`] comes when the range is awake, and
     /// has a state. See [`Core::keep_open`].
     Open(RangeId, Token),
-    /// The driver wants to load the data of a new keyspace. The core answers in [`Output::imports`].
-    LoadBegins(RangeId, Token),
-    /// That load has ended, with or without success.
-    LoadEnded(RangeId),
+    /// The driver has the data for the restore with this job id. The core answers in [`Output::loaders`].
+    LoadBegins(u64, Token),
+    /// The [`Loader`] of this range has ended.
+    LoadEnded(RangeId, Result<(), LoadError>),
+    /// The core stores this description of its node in the catalog, and keeps it there.
+    Publish(Box<Publish>),
     /// A request to transfer the leadership of a range to another node.
     MoveLeader(RangeId, Token, NodeId),
-    /// These nodes are lost for ever. If the range needs them for a quorum, this member removes their replicas by force. The
-    /// answer is in [`Output::ready`].
-    Recover(RangeId, Token, Vec<NodeId>),
+    /// These nodes are lost for ever. If the system range needs them for a quorum, this node removes their replicas by force,
+    /// and the next leader begins a [recovery](catalog::Recovery). The answer is in [`Output::ready`].
+    Recover(Token, Vec<NodeId>),
     /// A frame from a peer.
     Frame(NodeId, Bytes),
     /// The connection to a peer was lost, or could not be opened. Frames that were sent before this time may be lost.
@@ -156,7 +138,7 @@ pub enum Input<E: Engine> {
     /// A peer wants to send a snapshot of a range. The core answers in [`Output::imports`].
     SnapshotOffered(RangeId, Token),
     /// A complete snapshot was received: its message, and the opened state.
-    SnapshotStaged(NodeId, store::Envelope, Box<mvcc::State<Partition<E>>>),
+    SnapshotStaged(NodeId, multiraft::Envelope, Box<mvcc::State<Partition<E>>>),
     /// A snapshot of this range was not received completely.
     ImportFailed(RangeId),
     /// The state engine had no space for a task, for this reason. The core returns the task again after a pause.
@@ -188,6 +170,12 @@ pub enum Fatal {
     /// The state cannot be read, or an entry of the log is invalid.
     #[error("the state machine stopped: {0}")]
     State(String),
+    /// A corruption check has found that this node's replica of the catalog has wrong data.
+    #[error(
+        "found data inconsistency with peers: the catalog on this node differs from that of a majority. Restore it from \
+         the others with `quorate repair`"
+    )]
+    Damaged,
 }
 
 /// The recipient of a response.
@@ -203,7 +191,7 @@ enum Origin {
 
 /// The core of a member. See the [module](self).
 pub struct Core<E: Engine> {
-    shared: Shared<E>,
+    shared: NodeState<E>,
     /// The engine that stores all ranges.
     engine: Arc<E>,
     /// All ranges that are awake.
@@ -213,6 +201,7 @@ pub struct Core<E: Engine> {
     erasures: Erasures,
     moves: Moves,
     controller: Controller,
+    jobs: Jobs,
     /// Whether [`Core::begin`] was called.
     has_begun: bool,
     backlog: Backlog,
@@ -258,11 +247,11 @@ impl<E: Engine> Core<E> {
             config.requests_at_once > 0 && config.bytes_at_once > 0,
             "every range makes progress"
         );
-        store.set_priority(config.system_range, RangePriority::High);
-        let nodes = replicas::of_members(system.membership());
-        store.add(config.system_range, system, nodes);
+        store.set_priority(SYSTEM_RANGE, RangePriority::High);
+        let nodes = range::replicas::of_members(system.membership());
+        store.add(SYSTEM_RANGE, system, nodes);
         let mut core = Core {
-            shared: Shared {
+            shared: NodeState {
                 next_id: (u64::from(config.process) << 32) + 1,
                 store,
                 config,
@@ -281,9 +270,10 @@ impl<E: Engine> Core<E> {
                 frames: FramesOut::default(),
                 output: Output::default(),
                 removed_until: None,
-                members_changed: BTreeSet::new(),
                 nodes: Nodes::default(),
-                list_changes: ListChanges { is_replaced: true, ..ListChanges::default() },
+                catalog_changes: CatalogChanges::ALL,
+                checks: jobs::Checks::default(),
+                users_changed: false,
                 contention: Contention::default(),
                 proposals_failed: 0,
                 confirmed_by_lease: 0,
@@ -296,6 +286,7 @@ impl<E: Engine> Core<E> {
             erasures: Erasures::default(),
             moves: Moves::default(),
             controller: Controller::default(),
+            jobs: Jobs::default(),
             has_begun: false,
             backlog: Backlog::default(),
             budget: Budget::default(),
@@ -314,9 +305,10 @@ impl<E: Engine> Core<E> {
         Ok(core)
     }
 
-    /// Begins to work on a range, if it is awake.
+    /// Begins to work on a range, if it is awake. This marks the range, so the next flush processes all consequences.
     fn turn(&mut self, range: RangeId) -> Option<Turn<'_, E>> {
         let group = self.groups.get_mut(range)?;
+        self.touched.insert(range);
         self.stepped.insert(range);
         Some(Turn { group, shared: &mut self.shared })
     }
@@ -330,7 +322,6 @@ impl<E: Engine> Core<E> {
         self.wake(now, range)?;
         self.budget.clients_active(now);
         self.shared.contention.request_arrives(now, range);
-        self.touched.insert(range);
         let Some(turn) = self.turn(range) else { return Ok(None) };
         turn.group.used_at = now;
         turn.group.requests += 1;
@@ -344,12 +335,48 @@ impl<E: Engine> Core<E> {
         range: RangeId,
     ) -> Result<Option<Turn<'_, E>>, Fatal> {
         // A client may already have seen the creation of the keyspace.
-        self.follow_keyspaces(now)?;
+        self.follow_catalog(now)?;
         if self.erasures.is_running(range) { Ok(None) } else { self.turn_for_request(now, range) }
     }
 
+    /// Admits a new request that names a generation of its range. A damaged replica serves no client of its node.
+    fn admit(
+        &mut self,
+        now: Duration,
+        range: RangeRef,
+        origin: Origin,
+    ) -> Result<Result<Turn<'_, E>, Error>, Fatal> {
+        self.follow_catalog(now)?;
+        self.wake(now, range.id)?;
+        let is_local = matches!(origin, Origin::Local(_));
+        let refusal =
+            match self.groups.get(range.id).filter(|_| !self.erasures.is_running(range.id)) {
+                None => self.absent(range.id, origin),
+                Some(group) if group.is_damaged && is_local => Error::NoReplica,
+                Some(group) if range.generation < group.generation => Error::RangeChanged,
+                Some(_) => {
+                    return Ok(self.turn_for_request(now, range.id)?.ok_or(Error::NoReplica));
+                }
+            };
+        Ok(Err(refusal))
+    }
+
+    /// The range that etcd's status and metrics describe: that of `default`, or without its replica the system range.
+    fn shown_group(&self) -> &Group<E> {
+        self.groups.get(self.shown_range()).unwrap_or_else(|| self.system_group())
+    }
+
+    /// The id of that range.
+    #[must_use]
+    pub fn shown_range(&self) -> RangeId {
+        self.lifecycle
+            .default_range
+            .filter(|&range| self.groups.contains(range))
+            .unwrap_or(SYSTEM_RANGE)
+    }
+
     fn system_group(&self) -> &Group<E> {
-        &self.groups[self.shared.config.system_range]
+        &self.groups[SYSTEM_RANGE]
     }
 
     /// The state machine of the system range.
@@ -358,32 +385,39 @@ impl<E: Engine> Core<E> {
         &self.system_group().machine
     }
 
+    /// See [`CoreConfig::process`].
+    #[must_use]
+    pub fn process(&self) -> u32 {
+        self.shared.config.process
+    }
+
     /// The replicas of this member.
     #[must_use]
     pub fn store(&self) -> &Store {
         &self.shared.store
     }
 
-    /// The status of this member. Leader, term and indexes are those of the system range.
+    /// The status of this node. Leader, term and indexes are those of [`Core::shown_range`].
     #[must_use]
     pub fn status(&self) -> MemberStatus {
-        let raft = self.raft();
-        let own = raft.id();
-        let system = self.system_group();
-        let is_managed =
-            self.shared.nodes.get(self.shared.config.node).is_some_and(|own| own.is_managed);
+        let shown = self.shown_group();
+        let raft = self.raft_of(shown.range);
         MemberStatus {
-            leader: system.leader,
-            term: system.term,
+            leader: shown.leader,
+            term: shown.term,
             committed: raft.committed(),
             last: raft.last().index,
-            applied: LogIndex(system.machine.applied().index),
-            is_learner: !raft.membership().is_voter(own) && !is_managed,
-            serving: system.serving,
+            applied: LogIndex(shown.machine.applied().index),
+            is_learner: self
+                .shared
+                .nodes
+                .get(self.shared.config.node)
+                .is_none_or(|own| own.is_learner),
+            serving: shown.serving,
             full_disk: self.full_disk(),
             turns_clients_away: self.turns_clients_away(),
-            leader_changes: system.leader_changes,
-            proposals_in_flight: system.routes.in_flight(),
+            leader_changes: shown.leader_changes,
+            proposals_in_flight: shown.routes.in_flight(),
             ranges_led: self.ranges.led.len(),
             ranges: self.shared.store.replica_count(),
             ranges_awake: self.groups.len(),
@@ -407,8 +441,7 @@ impl<E: Engine> Core<E> {
     /// Returns [`Fatal`] if a replica has stopped.
     pub fn begin(&mut self, now: Duration) -> Result<(), Fatal> {
         self.has_begun = true;
-        self.note_peers(now);
-        self.read_nodes(now)?;
+        self.follow_nodes(now)?;
         let own = self.raft().id();
         let membership = self.raft().membership();
         if membership.voters.iter().eq([&own]) && !membership.is_joint() {
@@ -427,7 +460,7 @@ impl<E: Engine> Core<E> {
 
     /// The replica of the system range. Its membership is that of the cluster.
     fn raft(&self) -> &raft::Raft {
-        self.raft_of(self.shared.config.system_range)
+        self.raft_of(SYSTEM_RANGE)
     }
 
     fn raft_of(&self, range: RangeId) -> &raft::Raft {
@@ -462,20 +495,23 @@ impl<E: Engine> Core<E> {
             Input::Client(range, token, request) => {
                 self.request(now, range, Origin::Local(token), request)?;
             }
-            Input::ReadIndex(range, token) => match self.turn_for_new(now, range)? {
-                Some(mut turn) => turn.read_index(now, Origin::Local(token)),
-                None => self.refuse_read(range, token),
-            },
+            Input::ReadIndex(range, token) => self.read_index(now, range, token)?,
             Input::Open(range, token) => {
+                self.follow_catalog(now)?;
                 let is_confirmed = !self.ranges.unconfirmed.contains(&range);
-                match self.turn_for_new(now, range)? {
-                    Some(mut turn) => turn.open(now, token, is_confirmed),
-                    None => self.refuse_read(range, token),
+                match self.admit(
+                    now,
+                    RangeRef { id: range, generation: u64::MAX },
+                    Origin::Local(token),
+                )? {
+                    Ok(mut turn) => turn.open(now, token, is_confirmed),
+                    Err(error) => self.shared.output.ready.push((token, Err(error))),
                 }
             }
-            Input::Recover(range, token, lost) => self.recover(now, range, token, &lost)?,
-            Input::LoadBegins(range, token) => self.load_begins(range, token)?,
-            Input::LoadEnded(range) => self.load_ended(range),
+            Input::Recover(token, lost) => self.recover_catalog(now, token, &lost)?,
+            Input::LoadBegins(job, token) => self.hand_out_loader(now, job, token)?,
+            Input::LoadEnded(range, result) => self.load_ended(range, result),
+            Input::Publish(publish) => self.publish(now, *publish)?,
             Input::MoveLeader(range, token, to) => match self.turn_for_new(now, range)? {
                 Some(mut turn) => turn.move_leader(now, token, to)?,
                 None => self.shared.output.replies.push((token, Err(Error::NotLeader))),
@@ -506,7 +542,13 @@ impl<E: Engine> Core<E> {
             Input::Removed => self.removed(now),
             Input::Persist(token) => self.persist(token),
             Input::WallTime(seconds) => self.shared.unix_time_s = seconds,
-            Input::DiskSpace(found) => self.measured(now, found)?,
+            Input::DiskSpace(found) => {
+                // This input arrives twice a second, so it also drives the work that is not urgent.
+                self.measured(now, found)?;
+                self.control_regularly(now)?;
+                self.run_jobs_regularly(now)?;
+                self.put_idle_ranges_to_sleep(now)?;
+            }
             Input::LogFull(refuses) => self.log_refuses(now, refuses)?,
             Input::StateBytes(bytes) => self.shared.checkpoints.state_bytes = bytes,
             Input::Tick => self.tick(now)?,
@@ -517,24 +559,35 @@ impl<E: Engine> Core<E> {
     fn request(
         &mut self,
         now: Duration,
-        range: RangeId,
+        range: RangeRef,
         origin: Origin,
         command: Command,
     ) -> Result<(), Fatal> {
-        let is_misdirected =
-            range != self.shared.config.system_range && command.request.concerns_cluster();
-        match self.turn_for_new(now, range)? {
-            Some(mut turn) if is_misdirected => turn.answer(origin, Err(Error::ConcernsCluster)),
-            Some(mut turn) if turn.is_crowded() => turn.answer(origin, Err(Error::TooManyRequests)),
-            Some(mut turn) => turn.request(now, origin, command),
-            None => self.shared.answer(range, 0, origin, Err(self.absent(range, origin))),
+        match self.admit(now, range, origin)? {
+            Ok(mut turn) if turn.is_crowded() => turn.answer(origin, Err(Error::TooManyRequests)),
+            Ok(mut turn) => turn.request(now, origin, command),
+            Err(error) => self.shared.answer(range.id, 0, origin, Err(error)),
         }
         Ok(())
     }
 
-    fn refuse_read(&mut self, range: RangeId, token: Token) {
-        let error = self.absent(range, Origin::Local(token));
-        self.shared.output.ready.push((token, Err(error)));
+    fn read_index(&mut self, now: Duration, range: RangeRef, token: Token) -> Result<(), Fatal> {
+        match self.admit(now, range, Origin::Local(token))? {
+            Ok(mut turn) => turn.read_index(now, Origin::Local(token)),
+            Err(error) => self.shared.output.ready.push((token, Err(error))),
+        }
+        Ok(())
+    }
+
+    /// Makes a request as the node itself, if the range is awake. The request may be lost, and its response is ignored.
+    fn ask(&mut self, now: Duration, range: RangeId, request: impl Into<etcd::Request>) {
+        if let Some(mut turn) = self.turn(range) {
+            turn.request(
+                now,
+                Origin::None,
+                Command { caller: etcd::Caller::Node, request: request.into() },
+            );
+        }
     }
 
     fn raft_input(
@@ -547,25 +600,6 @@ impl<E: Engine> Core<E> {
             Some(raft) => raft.step(now, input),
             None => Ok(()),
         }
-    }
-
-    fn unreachable(&mut self, now: Duration, node: NodeId, lost_at: Duration) -> Result<(), Fatal> {
-        // Report the loss only once. If the peer has sent nothing since the last report, no replica is sending entries
-        // to it, and thousands of ranges need not process this event again.
-        if self.shared.heard_since.remove(&node).is_some() {
-            self.shared.store.unreachable(now, node)?;
-        }
-        self.shared.unreachable.insert(node);
-        self.unpin_lost(now, node)?;
-        // Only ranges that have sent a request to this peer are affected.
-        let asked = self.shared.asked.remove(&node).unwrap_or_default();
-        for range in asked {
-            if let Some(mut turn) = self.turn(range) {
-                turn.peer_lost(now, node, lost_at);
-            }
-            self.touched.insert(range);
-        }
-        Ok(())
     }
 
     /// All ranges that have a [`Group`].
@@ -581,7 +615,6 @@ impl<E: Engine> Core<E> {
                 break;
             }
             self.deadlines.pop_first();
-            self.touched.insert(range);
             if let Some(mut turn) = self.turn(range) {
                 assert_eq!(
                     turn.group.deadline,
@@ -589,8 +622,8 @@ impl<E: Engine> Core<E> {
                     "the set has the current deadline of a group"
                 );
                 turn.group.deadline = None;
-                turn.go_on_applying(now)?;
-                turn.go_on(now);
+                turn.continue_applying(now)?;
+                turn.continue_long(now);
                 turn.admit_queued(now);
                 turn.expire_leases(now)?;
                 turn.routes_timeout(now);
@@ -600,189 +633,6 @@ impl<E: Engine> Core<E> {
         }
         Ok(())
     }
-
-    /// Continues until this member has nothing left to do without further input. Returns the output for the driver.
-    ///
-    /// # Errors
-    /// After [`Fatal`] the core must not be used any more.
-    pub fn flush(&mut self, now: Duration) -> Result<Output<E>, Fatal> {
-        self.advance(now)?;
-        self.follow_checkpoints(now);
-        self.follow_keyspaces(now)?;
-        self.control(now);
-        self.move_replicas(now)?;
-        if self.has_touched_ranges() || !self.lifecycle.log_changes.is_empty() {
-            self.advance(now)?;
-        }
-        self.unpin_stepped(now)?;
-        while let Some(range) = self.stepped.pop_first() {
-            if let Some(group) = self.groups.get_mut(range) {
-                let replica = self.shared.replica(range);
-                group.assert_invariants(replica);
-                note_deadline(&mut self.deadlines, group);
-                self.backlog.observe(group);
-                let unapplied = replica.raft().committed().0 - replica.raft().applied().0;
-                let is_behind = unapplied > self.shared.config.apply_at_once as u64;
-                let status = group.is_open.then(|| (range, group.status(replica)));
-                self.shared.output.statuses.extend(status);
-                self.shared.nodes.behind.set(range, is_behind);
-            }
-        }
-        self.watch_quorum(now);
-        self.schedule_imports(now);
-        self.schedule_jobs(now)?;
-        self.decide_budget(now);
-        self.throttle(now);
-        self.answer_persists();
-        self.shared.output.measure = self.measures(now);
-        self.shared.output.removed = self.ends_after_removal(now);
-        self.shared.turn += 1;
-        self.shared.checkpoints.progress = self.checkpoint_progress(now);
-        let frames = std::mem::take(&mut self.shared.frames);
-        self.shared.output.send.extend(frames.encode(self.shared.sender()));
-        Ok(std::mem::take(&mut self.shared.output))
-    }
-
-    /// Processes the output of the store until there is none. Each iteration can enable the next one. For example, a new
-    /// leader serves waiting requests, and an applied entry allows the next one to be returned.
-    fn advance(&mut self, now: Duration) -> Result<(), Fatal> {
-        loop {
-            while let Some(range) = self.touched.pop_first() {
-                if let Some(mut turn) = self.turn(range) {
-                    turn.hand_over_if_leaving(now)?;
-                    turn.begin_reads(now)?;
-                    turn.begin_transfer(now)?;
-                }
-            }
-            let output = self.shared.store.flush();
-            let idle = output == store::Output::default();
-            self.take(now, output)?;
-            self.follow_members(now)?;
-            self.follow_keyspaces(now)?;
-            if idle && !self.has_touched_ranges() {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Whether a group or a replica has had an input whose consequences [`Core::advance`] has not processed.
-    fn has_touched_ranges(&self) -> bool {
-        !self.touched.is_empty() || self.shared.store.has_touched_replicas()
-    }
-
-    fn take(&mut self, now: Duration, output: store::Output) -> Result<(), Fatal> {
-        if let Some(write) = output.write {
-            self.take_write(write)?;
-        }
-        self.shared.frames.liveness(output.support);
-        self.shared.frames.messages(output.messages);
-        let memberships = self.take_events(now, output.events)?;
-        for (range, entries) in output.committed {
-            if self.asleep(now, range, &entries)? {
-                continue;
-            }
-            let known = memberships.get(&range);
-            if let Some(mut turn) = self.turn(range) {
-                turn.apply(now, entries, known)?;
-                self.touched.insert(range);
-            }
-        }
-        for (range, ready) in output.reads {
-            if let Some(mut turn) = self.turn(range) {
-                turn.read_confirmed(now, ready);
-                let waits = turn.group.transfer_waits.is_some();
-                self.touched.extend(waits.then_some(range));
-            }
-        }
-        for (range, failed) in output.failed_reads {
-            self.touched.insert(range);
-            if let Some(mut turn) = self.turn(range) {
-                turn.read_failed(now, failed.ctx);
-            }
-        }
-        self.shared.output.fetch.extend(output.fetch);
-        for (range, send) in output.snapshots {
-            self.send_snapshot(range, send);
-        }
-        Ok(())
-    }
-
-    /// Processes events of all ranges. Returns the membership changes by range and index.
-    fn take_events(
-        &mut self,
-        now: Duration,
-        events: Vec<(RangeId, raft::Event)>,
-    ) -> Result<BTreeMap<RangeId, BTreeMap<LogIndex, Membership>>, Fatal> {
-        let mut memberships = BTreeMap::new();
-        let mut events = events.into_iter().peekable();
-        while let Some((range, event)) = events.next() {
-            let mut of_range = vec![event];
-            while let Some((_, event)) = events.next_if(|&(other, _)| other == range) {
-                of_range.push(event);
-            }
-            if self.ranges.observe(range, &of_range) && range != self.shared.config.system_range {
-                self.moves.unsettled.insert(range);
-            }
-            if of_range.iter().any(|event| matches!(event, raft::Event::Membership { .. })) {
-                self.wake(now, range)?;
-            }
-            self.touched.insert(range);
-            let changes = self.turn(range).map(|mut turn| turn.take_events(now, of_range));
-            if let Some(changes) = changes.filter(|changes| !changes.is_empty()) {
-                memberships.insert(range, changes);
-            }
-        }
-        Ok(memberships)
-    }
-
-    /// Adds a write to the output. One flush may return several writes, in the order of their ids.
-    fn take_write(&mut self, write: store::LogWrite) -> Result<(), Fatal> {
-        for group in &write.groups {
-            if let Some(snapshot) = &group.snapshot {
-                self.drop_held(group.range);
-                let mut turn = self.turn(group.range).ok_or_else(|| {
-                    let range = group.range.0;
-                    Fatal::State(format!("range {range} installs a snapshot, but is not awake"))
-                })?;
-                turn.install(snapshot)?;
-            }
-        }
-        let mut frames = AfterSync::new(FramesOut::default());
-        frames.add(write.support, FramesOut::liveness);
-        frames.add(write.then, FramesOut::messages);
-        let sender = self.shared.sender();
-        assert!(
-            self.shared.output.writes.last().is_none_or(|last| last.id < write.id),
-            "the driver receives writes in order"
-        );
-        if !self.lifecycle.log_changes.is_empty() {
-            self.erasures.unsynced = Some(write.id);
-        }
-        self.shared.output.writes.push(DurableWrite {
-            id: write.id,
-            changes: std::mem::take(&mut self.lifecycle.log_changes),
-            groups: write.groups,
-            liveness: write.liveness.map(Bytes::from),
-            then: frames.map(|frames| frames.encode(sender)),
-        });
-        Ok(())
-    }
-}
-
-/// Updates the deadline of a group in the set of all deadlines.
-fn note_deadline<E: Engine>(set: &mut BTreeSet<(Duration, RangeId)>, group: &mut Group<E>) {
-    let deadline = group.next_deadline();
-    if deadline == group.deadline {
-        return;
-    }
-    if let Some(old) = group.deadline.take() {
-        let was_set = set.remove(&(old, group.range));
-        assert!(was_set, "the set has the current deadline of a group");
-    }
-    if let Some(new) = deadline {
-        set.insert((new, group.range));
-    }
-    group.deadline = deadline;
 }
 
 /// A queue that is ordered by deadline.

@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etcd::{Error, Response};
+use multiraft::{GroupWrite, NodeId, RangeId, WriteId};
 use mvcc::engine::Engine;
 use raft::{AfterSync, FetchRequest, LogIndex, LogPosition, Term};
-use store::{GroupWrite, NodeId, RangeId, WriteId};
 
-use super::incoming::ImportTarget;
-use super::quorum::QuorumReport;
-use super::space::FullDisk;
 use super::task::Task;
+use crate::core::cluster::quorum::QuorumReport;
+use crate::core::disk::space::FullDisk;
+use crate::core::peers::incoming::ImportTarget;
 
-/// Identifies a request of a local client. The driver chooses the number.
+/// Identifies a request of a local client. The driver chooses the number, below 2^63.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
@@ -80,8 +80,10 @@ pub struct RangeStatus {
     pub committed: u64,
     /// The index of the last applied entry.
     pub applied: u64,
-    /// See [`etcd::Keyspace::rate_limit`].
+    /// See [`catalog::Keyspace::rate_limit`].
     pub rate_limit: u32,
+    /// See [`catalog::RangeDescriptor::generation`].
+    pub generation: u64,
 }
 
 /// What operators see of the replica of a range.
@@ -138,8 +140,8 @@ pub struct Output<E: Engine> {
     /// Results of linearizable reads: after `Ok` the client may read the current state or any later one. Also those of
     /// [`Input::Persist`](super::Input::Persist).
     pub ready: Vec<(Token, Result<(), Error>)>,
-    /// The states to hash for a corruption check.
-    pub checks: Vec<(RangeId, mvcc::View)>,
+    /// Answers to [`Input::LoadBegins`](super::Input::LoadBegins). `None` if the job no longer waits for data.
+    pub loaders: Vec<(Token, Option<super::Loader<E>>)>,
     /// The applied commits, in order, for watchers.
     pub published: Vec<(RangeId, Arc<mvcc::Commit>)>,
     /// Work for other threads.
@@ -179,7 +181,7 @@ impl<E: Engine> Default for Output<E> {
             send: Vec::new(),
             replies: Vec::new(),
             ready: Vec::new(),
-            checks: Vec::new(),
+            loaders: Vec::new(),
             published: Vec::new(),
             tasks: Vec::new(),
             fetch: Vec::new(),
@@ -234,7 +236,7 @@ pub struct MemberStatus {
     pub ranges_unsettled: usize,
     /// The number of local clients' requests that were not committed in time, or whose leader was lost.
     pub proposals_failed: u64,
-    /// The number of heartbeats that were sent late ([`store::Store::late_heartbeats`]).
+    /// The number of heartbeats that were sent late ([`multiraft::Store::late_heartbeats`]).
     pub late_heartbeats: u64,
     /// How often a range lease confirmed leadership for reads.
     pub confirmed_by_lease: u64,

@@ -6,12 +6,12 @@
 use std::fmt;
 use std::time::Duration;
 
+use multiraft::RangeId;
 use mvcc::engine::{Engine, EngineError};
 use raft::LogIndex;
-use store::RangeId;
 
-use super::group::Turn;
 use super::{Core, Fatal, Origin};
+use crate::core::range::Turn;
 
 /// What a task does. The driver uses this to choose a thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,12 +36,16 @@ pub enum TaskKind {
     Reload,
     /// Frees memory.
     Free,
+    /// Hashes a whole state, for a corruption check. One such task runs at a time.
+    Hash,
+    /// Writes the data of a new keyspace. Only a few such tasks run at a time.
+    Load,
 }
 
 /// What the core does when a task has run.
 pub(super) type Then<E> = Box<dyn FnOnce(&mut Core<E>, Duration) -> Result<(), Fatal> + Send>;
 
-type Work<E> = Box<dyn FnMut() -> Result<Then<E>, EngineError> + Send>;
+type Work<E> = Box<dyn FnMut(&dyn Fn()) -> Result<Then<E>, EngineError> + Send>;
 
 /// Work for another thread, and its result after [`Task::run`].
 pub struct Task<E: Engine> {
@@ -60,15 +64,32 @@ impl<E: Engine> Task<E> {
     /// A task of the whole member. The core repeats `work` while the disk is full.
     pub(super) fn new(
         kind: TaskKind,
-        work: impl FnMut() -> Result<Then<E>, EngineError> + Send + 'static,
+        mut work: impl FnMut() -> Result<Then<E>, EngineError> + Send + 'static,
     ) -> Self {
-        Task { kind, range: None, needs_in_log: Vec::new(), work: Some(Box::new(work)), then: None }
+        Task {
+            kind,
+            range: None,
+            needs_in_log: Vec::new(),
+            work: Some(Box::new(move |_| work())),
+            then: None,
+        }
     }
 
     /// A task that cannot fail.
     pub(super) fn once(kind: TaskKind, work: impl FnOnce() -> Then<E> + Send + 'static) -> Self {
+        Task::paced(kind, |_| work())
+    }
+
+    /// A task that cannot fail, and that calls its argument after each small piece of work.
+    pub(super) fn paced(
+        kind: TaskKind,
+        work: impl FnOnce(&dyn Fn()) -> Then<E> + Send + 'static,
+    ) -> Self {
         let mut work = Some(work);
-        Task::new(kind, move || Ok(work.take().expect("only a task that has failed runs again")()))
+        let work: Work<E> = Box::new(move |pause| {
+            Ok(work.take().expect("only a task that has failed runs again")(pause))
+        });
+        Task { kind, range: None, needs_in_log: Vec::new(), work: Some(work), then: None }
     }
 
     /// A task that drops a large value.
@@ -88,8 +109,19 @@ impl<E: Engine> Task<E> {
     /// # Panics
     /// If the task has already succeeded.
     pub fn run(&mut self) -> Result<(), EngineError> {
+        self.run_pausing(&|| {})
+    }
+
+    /// Like [`Task::run`]. Hashes and loads call `pause` often, so that the caller can limit their speed.
+    ///
+    /// # Errors
+    /// See [`Task::run`].
+    ///
+    /// # Panics
+    /// See [`Task::run`].
+    pub fn run_pausing(&mut self, pause: &dyn Fn()) -> Result<(), EngineError> {
         let work = self.work.as_mut().expect("only a task that has failed runs again");
-        self.then = Some(work()?);
+        self.then = Some(work(pause)?);
         // The work may own much memory, which the core thread must not have to free.
         self.work = None;
         Ok(())
@@ -123,7 +155,6 @@ impl<E: Engine> Turn<'_, E> {
         let task = Task::once(kind, move || {
             let result = work();
             Box::new(move |core: &mut Core<E>, now| {
-                core.touched.insert(range);
                 if let Some(mut turn) = core.turn(range).filter(|turn| turn.raft().id() == replica)
                 {
                     return then(&mut turn, now, result);

@@ -19,20 +19,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd::{Error, FoundingMember, Request, Response};
+use catalog::{FoundingMember, SYSTEM_RANGE};
+use etcd::{Error, Request, Response};
+use multiraft::{NodeId, RangeId, Store};
 use mvcc::engine::mem::MemEngine;
+use mvcc::engine::partition::Partition;
 use prost::Message as _;
 use proto::etcdserverpb as ep;
 use raft::{Membership, Raft, ReplicaId, Restored, Synced};
-use store::{NodeId, RangeId, Store};
 
 use super::{
-    CheckpointConfig, Core, CoreConfig, DiskSpace, FullDisk, ImportTarget, Input, QuorumReport,
-    RangeLimits, Reads, SnapshotOut, Task, TaskKind, Token, snapshot_message,
+    AutoCompaction, CheckSchedule, CheckpointConfig, Core, CoreConfig, DiskSpace, FullDisk,
+    ImportTarget, Input, QuorumReport, RangeLimits, Reads, SnapshotOut, Task, TaskKind, Token,
+    snapshot_message,
 };
 use crate::wire::pb;
 
 const NODES: [u64; 3] = [1, 2, 3];
+
+/// The range of the keyspace `default`.
+const DEFAULT: RangeId = catalog::FIRST_DEFAULT_RANGE;
 
 /// Reports that a member has this much free space.
 fn disk_with(free_bytes: u64) -> Input<MemEngine> {
@@ -46,7 +52,7 @@ const PROCESS: u32 = 70;
 /// The number of entries that an additional range keeps in its log.
 const RANGE_CATCHUP: u64 = 5;
 
-/// The number of entries that the first range keeps in its log.
+/// The number of entries that the range of `default` keeps in its log.
 const CATCHUP: u64 = 100;
 
 /// The free space that a member needs.
@@ -72,6 +78,8 @@ struct Cluster {
     imports: BTreeMap<u64, Option<ImportTarget<MemEngine>>>,
     /// Whether the test runs the work. Otherwise it runs immediately.
     delays_work: bool,
+    /// Whether the placement controller works. Otherwise its plans never end.
+    runs_plans: bool,
     /// The reports of the nodes about the quorum, with their times.
     reports: Vec<(u64, Duration, QuorumReport)>,
 }
@@ -84,7 +92,7 @@ fn run(mut task: Task<MemEngine>) -> Input<MemEngine> {
 
 /// The replica of a range on one of the [`NODES`].
 fn replica_in(range: RangeId, node: u64) -> ReplicaId {
-    replica(if range == RangeId::FIRST { node } else { placement::FIRST_REPLICA_ID + node - 1 })
+    replica(if range == SYSTEM_RANGE { node } else { placement::FIRST_REPLICA_ID + node - 1 })
 }
 
 fn replica(node: u64) -> ReplicaId {
@@ -112,17 +120,21 @@ fn core_on(store: Store, config: CoreConfig, raft: &raft::Config, ranges: u64) -
         peer_urls: vec![format!("http://n{id}:1")],
     });
     let engine = Arc::new(MemEngine::new());
-    let keyspace = |id| etcd::Keyspace {
-        id,
-        name: format!("k{id}"),
-        placement: placement::Placement { leader: 0, ..placement::Placement::founded(&NODES) },
-        ..etcd::Keyspace::default()
+    let found = |txn: &mut etcd::Transaction<'_>| {
+        catalog::found_cluster(txn, &members, None)?;
+        for number in 0..ranges {
+            let placement =
+                placement::Placement { leader: 0, ..placement::Placement::founded(&NODES) };
+            let mut keyspace = catalog::Keyspace::default();
+            keyspace.name = format!("k{number}");
+            catalog::found_keyspace(txn, keyspace, placement)?;
+        }
+        Ok(())
     };
-    let keyspaces: Vec<_> = (2..2 + ranges).map(keyspace).collect();
-    crate::boot::write_founding_rows(&engine, &members, etcd::keyspace_rows(&keyspaces)).unwrap();
+    crate::boot::write_founding_records(&engine, &members, found).unwrap();
     let restored = Restored::founding(Membership::of_voters(NODES.map(replica)));
     let system = Raft::new(Duration::ZERO, raft.clone(), restored).unwrap();
-    let config = CoreConfig { replica: raft.clone(), ..config };
+    let config = CoreConfig { replica: raft.clone(), high_replica: raft.clone(), ..config };
     Core::new(Duration::ZERO, config, store, engine, system, BTreeMap::new()).unwrap()
 }
 
@@ -131,7 +143,9 @@ fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
     CoreConfig {
         node: NodeId(node),
         request_timeout: Duration::from_secs(7),
-        system_range: RangeId::FIRST,
+        catalog: catalog::Limits::default(),
+        auto_compaction: AutoCompaction::Off,
+        checks: CheckSchedule::default(),
         machine: etcd::Config { member_id: node, limits, seed: 7 * node },
         high_priority: RangeLimits { catchup_entries: CATCHUP, requests_max: None, state },
         normal_priority: RangeLimits {
@@ -140,6 +154,7 @@ fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
             state,
         },
         replica: raft::Config::new(replica(node), 11 * node),
+        high_replica: raft::Config::new(replica(node), 11 * node),
         dead_after: Duration::from_secs(300),
         sleep_after: Duration::from_secs(1000),
         requests_at_once: u64::MAX,
@@ -157,6 +172,13 @@ fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
             memtable_bytes_max: usize::MAX,
             interval: Duration::from_secs(30),
         },
+    }
+}
+
+impl Core<MemEngine> {
+    /// The state machine of `default`.
+    fn data(&self) -> &etcd::Machine<Partition<MemEngine>> {
+        self.machine_of(DEFAULT).unwrap()
     }
 }
 
@@ -184,6 +206,7 @@ impl Cluster {
             jobs: BTreeMap::new(),
             imports: BTreeMap::new(),
             delays_work: false,
+            runs_plans: false,
             reports: Vec::new(),
         }
     }
@@ -223,6 +246,7 @@ impl Cluster {
             match task.kind {
                 TaskKind::Scan => self.scans.push((node, task)),
                 TaskKind::Evaluate | TaskKind::Apply => self.work.push((node, task)),
+                TaskKind::Plan if self.runs_plans => self.work.push((node, task)),
                 TaskKind::Plan | TaskKind::Free => {}
                 _ => assert!(self.jobs.insert(node, task).is_none(), "two tasks use the engine"),
             }
@@ -307,7 +331,7 @@ impl Cluster {
     fn put(&mut self, node: u64, token: u64, key: &str) {
         let put =
             ep::PutRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..Default::default() };
-        self.handle(node, Input::Client(RangeId::FIRST, Token(token), Request::Put(put).into()));
+        self.handle(node, Input::Client(DEFAULT.into(), Token(token), Request::Put(put).into()));
     }
 
     /// Removes and returns the frames from one node to another.
@@ -318,7 +342,7 @@ impl Cluster {
 }
 
 /// The numbers of the additional ranges.
-const RANGES: [u64; 3] = [2, 3, 4];
+const RANGES: [u64; 3] = [3, 4, 5];
 
 /// The maximum number of pending requests in one of them.
 const RANGE_REQUESTS_MAX: usize = 10;
@@ -340,7 +364,10 @@ impl Cluster {
 
     fn put_in_range(&mut self, node: u64, range: u64, token: u64) {
         let put = ep::PutRequest { key: Bytes::from_static(b"k"), ..Default::default() };
-        self.handle(node, Input::Client(RangeId(range), Token(token), Request::Put(put).into()));
+        self.handle(
+            node,
+            Input::Client(RangeId(range).into(), Token(token), Request::Put(put).into()),
+        );
     }
 
     /// Delivers all frames, but removes the messages of one range.
@@ -362,8 +389,8 @@ impl Cluster {
 fn a_blocked_range_does_not_delay_others() {
     let mut cluster = Cluster::with_ranges();
     cluster.elect(1, &NODES);
-    assert_eq!(cluster.cores[&1].status().ranges_led, 1 + RANGES.len());
-    assert_eq!(cluster.cores[&1].ranges_awake(), 1, "no other range has received a request");
+    assert_eq!(cluster.cores[&1].status().ranges_led, 2 + RANGES.len());
+    assert_eq!(cluster.cores[&1].ranges_awake(), 2, "no other range has received a request");
     let [blocked, others @ ..] = RANGES;
     let many = 2 * RANGE_REQUESTS_MAX as u64;
     for token in 0..many {
@@ -404,7 +431,7 @@ fn checkpoints_of_several_ranges_are_one_write() {
     assert_eq!(cluster.persist(1), [], "a checkpoint began without new data");
     let core = &cluster.cores[&1];
     assert_eq!(core.memtable_bytes(), 0);
-    for range in [1].into_iter().chain(RANGES) {
+    for range in [SYSTEM_RANGE.0, DEFAULT.0].into_iter().chain(RANGES) {
         let state = core.machine_of(RangeId(range)).unwrap().state();
         assert_eq!(state.durable(), state.applied());
     }
@@ -446,7 +473,7 @@ fn responses_without_a_request_are_ignored() {
     let mut cluster = Cluster::new();
     cluster.elect(1, &NODES);
     cluster.put(2, 1, "k");
-    cluster.handle(2, Input::ReadIndex(RangeId::FIRST, Token(2)));
+    cluster.handle(2, Input::ReadIndex(DEFAULT.into(), Token(2)));
     let asked: Vec<pb::Frame> = cluster
         .take_frames(2, 1)
         .into_iter()
@@ -459,14 +486,14 @@ fn responses_without_a_request_are_ignored() {
         crate::wire::request::encode_response(&Response::Put(proto::wire::PutResponse::default()));
     let answer = |put: u64, read: u64| {
         let reply = pb::ForwardReply {
-            range: RangeId::FIRST.0,
+            range: DEFAULT.0,
             id: put,
             kind,
             response: Some(bytes.clone()),
             error: None,
             applied: 1,
         };
-        let point = pb::ReadIndexReply { id: read, index: Some(1), range: RangeId::FIRST.0 };
+        let point = pb::ReadIndexReply { id: read, index: Some(1), range: DEFAULT.0 };
         let frame = pb::Frame {
             forward_replies: vec![reply],
             read_index_replies: vec![point],
@@ -493,7 +520,7 @@ fn a_read_on_a_former_leader_continues_on_the_next_one() {
     let mut cluster = Cluster::new();
     cluster.elect(1, &NODES);
     cluster.elect(2, &[2, 3]);
-    cluster.handle(1, Input::ReadIndex(RangeId::FIRST, Token(1)));
+    cluster.handle(1, Input::ReadIndex(DEFAULT.into(), Token(1)));
     assert!(cluster.cores[&1].status().serving && cluster.ready.is_empty());
     cluster.deliver_all(&NODES);
     assert_eq!(cluster.ready.get(&1), Some(&Ok(())));
@@ -505,7 +532,7 @@ fn a_read_on_a_former_leader_continues_on_the_next_one() {
 fn a_lost_request_for_a_read_index_is_repeated() {
     let mut cluster = Cluster::new();
     cluster.elect(1, &NODES);
-    cluster.handle(2, Input::ReadIndex(RangeId::FIRST, Token(1)));
+    cluster.handle(2, Input::ReadIndex(DEFAULT.into(), Token(1)));
     assert_eq!(cluster.take_frames(2, 1).len(), 1);
     cluster.handle(2, Input::Unreachable(NodeId(1), Duration::MAX));
     cluster.deliver_all(&NODES);
@@ -515,7 +542,7 @@ fn a_lost_request_for_a_read_index_is_repeated() {
     cluster.deliver_all(&NODES);
     assert_eq!(cluster.ready.get(&1), Some(&Ok(())));
     // Repeated requests do not extend the deadline.
-    cluster.handle(2, Input::ReadIndex(RangeId::FIRST, Token(2)));
+    cluster.handle(2, Input::ReadIndex(DEFAULT.into(), Token(2)));
     for _ in 0..13 {
         cluster.take_frames(2, 1);
         cluster.handle(2, Input::Unreachable(NodeId(1), Duration::MAX));
@@ -552,7 +579,7 @@ fn a_response_that_depends_on_lost_proposals_is_not_sent() {
     };
     cluster.put(1, 1, "dirty");
     cluster.frames.clear();
-    cluster.handle(1, Input::Client(RangeId::FIRST, Token(2), Request::Txn(txn).into()));
+    cluster.handle(1, Input::Client(DEFAULT.into(), Token(2), Request::Txn(txn).into()));
     // Node 2 receives the heartbeat that confirms leadership. Its response is not delivered yet.
     let question = cluster.take_frames(1, 2);
     assert!(!question.is_empty());

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use store::RangeId;
+use multiraft::RangeId;
 
 use super::Handle;
 

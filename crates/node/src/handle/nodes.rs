@@ -4,10 +4,11 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
+use catalog::Catalog as _;
 use env::RealDisk;
-use etcd::{Error, Keyspaces};
+use etcd::Error;
+use multiraft::{NodeId, RangeId};
 use placement::Node;
-use store::{NodeId, RangeId};
 use tokio::sync::{mpsc, oneshot};
 
 use super::Handle;
@@ -33,11 +34,15 @@ impl Handle {
     /// # Errors
     /// [`Error::KeyspaceNotFound`], or if the state cannot be read.
     pub fn route(&self, keyspace: &str, nearest: bool) -> Result<Vec<u64>, Error> {
-        let found = Keyspaces(&self.shared.default.view()).by_name(keyspace)?;
-        let placement = found.ok_or(Error::KeyspaceNotFound)?.placement;
+        let catalog = self.shared.catalog.view();
+        let found = catalog.keyspace_named(keyspace)?.ok_or(Error::KeyspaceNotFound)?;
+        let placement = catalog.first_range(&found)?.ok_or(Error::KeyspaceNotReady)?.placement;
         let nodes = self.shared.nodes.load();
         let node = |id| nodes.iter().find(|node| node.id == id);
-        let serving = placement.serving().filter_map(|replica| node(replica.node));
+        let serving = placement
+            .serving()
+            .filter(|one| !one.is_learner)
+            .filter_map(|replica| node(replica.node));
         let mut serving: Vec<&Node> = serving.filter(|node| node.is_up()).collect();
         serving.sort_by_key(|other| {
             let closeness = node(self.member_id()).map_or(0, |own| own.closeness(other));
@@ -87,20 +92,20 @@ impl Handle {
         (self.shared.engine.disk_bytes(), self.shared.engine.room_bytes().unwrap_or(0))
     }
 
-    /// Removes the replicas on `lost` and removed nodes from a range, if it needs them for a quorum. Acknowledged writes may
-    /// be lost: see [`raft::Raft::remove_by_force`].
+    /// Removes the replicas on `lost` and removed nodes from the system range, if it needs them for a quorum. Its next leader
+    /// then begins a [recovery](catalog::Recovery). Changes of the catalog may be lost: see [`raft::Raft::remove_by_force`].
     ///
     /// # Errors
-    /// [`Error::NodeIsRunning`], and [`Error::NoReplica`] if this member has no data of the range.
-    pub async fn recover(&self, range: RangeId, lost: Vec<NodeId>) -> Result<(), Error> {
-        self.ask(Reply::Ready, |token| Input::Recover(range, token, lost)).await
+    /// [`Error::NodeIsRunning`], and [`Error::NoReplica`] if this node has not received the catalog.
+    pub async fn recover_catalog(&self, lost: Vec<NodeId>) -> Result<(), Error> {
+        self.ask(Reply::Ready, |token| Input::Recover(token, lost)).await
     }
 
-    /// The [`etcd::FEATURE_LEVEL`] that this member may publish. It is lower while the previous version can still use the
+    /// The [`catalog::FEATURE_LEVEL`] that this member may publish. It is lower while the previous version can still use the
     /// data directory.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
-        etcd::FEATURE_LEVEL - u32::from(!self.shared.is_upgraded.load(Ordering::Relaxed))
+        catalog::FEATURE_LEVEL - u32::from(!self.shared.is_upgraded.load(Ordering::Relaxed))
     }
 
     /// Marks the data directory, so that the previous version refuses it from now on.

@@ -66,7 +66,7 @@ pub enum Lane {
 /// The right to run a large read, until it is dropped.
 pub type ReadTurn = tokio::sync::OwnedMutexGuard<()>;
 
-/// See the module.
+/// How much of its rate limit a keyspace has used on this node.
 #[derive(Default)]
 pub(super) struct Rate {
     lanes: [Queue; 3],

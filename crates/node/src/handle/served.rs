@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use arc_swap::ArcSwap;
 use etcd::Error;
+use multiraft::{NodeId, RangeId};
 use mvcc::{Commit, Reader, View};
-use store::{NodeId, RangeId};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -18,7 +18,7 @@ use crate::runtime::Limit;
 /// A keyspace can have this many pending requests even while others use up their share of the node.
 const IN_FLIGHT_MODEST: usize = 128;
 
-/// See the module.
+/// The view, the status and the feeds of a range that frontends use.
 pub(crate) struct Served {
     pub(crate) range: RangeId,
     reader: ArcSwap<Reader>,
@@ -29,6 +29,7 @@ pub(crate) struct Served {
     committed: AtomicU64,
     applied: AtomicU64,
     rate_limit: AtomicU32,
+    generation: AtomicU64,
     /// How much of that limit the clients have used.
     pub(super) rate: Rate,
     /// The pending requests of this keyspace.
@@ -53,6 +54,7 @@ impl Served {
             committed: AtomicU64::default(),
             applied: AtomicU64::default(),
             rate_limit: AtomicU32::default(),
+            generation: AtomicU64::default(),
             rate: Rate::default(),
             in_flight: Limit::new(IN_FLIGHT_MODEST),
             next_leader_at: Instant::now().into(),
@@ -76,7 +78,12 @@ impl Served {
             applied: read(&self.applied),
             committed: read(&self.committed),
             rate_limit: self.rate_limit(),
+            generation: read(&self.generation),
         }
+    }
+
+    pub(super) fn reference(&self) -> catalog::RangeRef {
+        catalog::RangeRef { id: self.range, generation: self.generation.load(Ordering::Relaxed) }
     }
 
     pub(super) fn rate_limit(&self) -> u32 {
@@ -89,6 +96,7 @@ impl Served {
         self.committed.store(status.committed, Ordering::Relaxed);
         self.applied.store(status.applied, Ordering::Relaxed);
         self.rate_limit.store(status.rate_limit, Ordering::Relaxed);
+        self.generation.store(status.generation, Ordering::Relaxed);
     }
 
     pub(crate) fn ended(&self) -> Option<Error> {

@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use env::{Disk as _, RealDisk};
 use etcd::Error;
+use multiraft::RangeId;
 use mvcc::engine::Engine as _;
-use store::RangeId;
 
 use super::clock::Clock;
 use super::log_thread::{LogCommand, LogThreads};
@@ -22,7 +22,7 @@ use crate::core::{
     Core, DiskSpace, ENGINE_BYTES_A_BYTE, Fatal, FullDisk, Input, MemberStatus, Output,
     RangeReport, Token,
 };
-use crate::handle::{Calls, Served, Shared};
+use crate::handle::{Calls, NodeResources, Served};
 use crate::metrics::signed;
 use crate::state_engine::WHAT_TO_DO;
 use crate::transport::Transport;
@@ -42,7 +42,7 @@ pub(super) struct CoreThread {
     pub(super) clock: Clock,
     pub(super) events: Receiver<Event>,
     pub(super) inbox: Inbox,
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<NodeResources>,
     pub(super) transport: Arc<Transport>,
     pub(super) log: LogThreads,
     pub(super) workers: Workers,
@@ -70,6 +70,8 @@ pub(super) enum Ended {
     Removed,
     /// An error that requires a restart.
     Fatal(String),
+    /// The catalog on this node has wrong data.
+    Damaged(String),
 }
 
 impl CoreThread {
@@ -80,7 +82,7 @@ impl CoreThread {
         thread::Builder::new().name("core".to_owned()).spawn(move || {
             let end = guard::caught(|| {
                 let end = self.run();
-                if !matches!(end, Ended::Fatal(_)) {
+                if matches!(end, Ended::Stopped | Ended::Removed) {
                     for frame in self.core.close() {
                         self.transport.send(frame);
                     }
@@ -107,6 +109,7 @@ impl CoreThread {
             match self.turn() {
                 Ok(None) => {}
                 Ok(Some(ended)) => return ended,
+                Err(fatal @ Fatal::Damaged) => return Ended::Damaged(fatal.to_string()),
                 Err(fatal) => return Ended::Fatal(fatal.to_string()),
             }
         }
@@ -249,6 +252,16 @@ impl CoreThread {
                 let _ = reply.send(answer);
             }
         }
+        for (token, loader) in output.loaders {
+            let reply = self.waiting.remove(&token).map(|asked| asked.reply);
+            let unused = match reply {
+                Some(Reply::Loader(reply)) => reply.send(loader).err().flatten(),
+                _ => loader,
+            };
+            unused.inspect(|one| {
+                self.inbox.input(Input::LoadEnded(one.range(), Err(Error::LoadInterrupted.into())))
+            });
+        }
         for task in output.tasks {
             self.workers.send(task);
         }
@@ -311,12 +324,11 @@ impl CoreThread {
         for (range, status) in &output.statuses {
             self.served.get(range).inspect(|served| served.set_status(*status));
         }
-        self.shared.metrics.applied(output.published.iter().map(|(_, commit)| &**commit));
+        let of_clients =
+            output.published.iter().filter(|(range, _)| *range != catalog::SYSTEM_RANGE);
+        self.shared.metrics.applied(of_clients.map(|(_, commit)| &**commit));
         for commits in output.published.chunk_by(|one, next| one.0 == next.0) {
             self.served.get(&commits[0].0).inspect(|served| served.publish(commits));
-        }
-        for (_, view) in output.checks.drain(..) {
-            self.shared.begin_check(view);
         }
     }
 
@@ -355,9 +367,11 @@ impl CoreThread {
         }
         // The metrics compare this size with the quota of the keyspace `default`. The engine also contains other keyspaces,
         // and snapshots that are being received.
-        let in_use = self.core.machine().state().row_bytes();
+        let state =
+            self.core.machine_of(self.core.shown_range()).expect("the range is awake").state();
+        let in_use = state.row_bytes();
         let in_use = in_use.map_err(|error| self.damaged(&error.to_string()))?;
-        let total = in_use + self.core.machine().state().memtable_bytes() as u64;
+        let total = in_use + state.memtable_bytes() as u64;
         let (_, all_ranges) =
             engine.size_bytes().map_err(|error| self.damaged(&error.to_string()))?;
         self.core.step(now, Input::StateBytes(all_ranges))?;
@@ -414,6 +428,10 @@ impl CoreThread {
         let size = &self.shared.metrics.size;
         let room = signed(free_bytes / ENGINE_BYTES_A_BYTE);
         let disk = size.total.get().saturating_add(room);
-        size.total_max.set(self.shared.limits.quota_bytes.map_or(disk, signed));
+        let quota_bytes = self
+            .core
+            .machine_of(self.core.shown_range())
+            .and_then(|own| own.config().limits.quota_bytes);
+        size.total_max.set(quota_bytes.map_or(disk, signed));
     }
 }

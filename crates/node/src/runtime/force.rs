@@ -21,13 +21,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catalog::{Catalog as _, KeyspacePhase, Placed, SYSTEM_RANGE};
 use env::RealDisk;
-use etcd::{KeyspacePhase, Keyspaces};
+use etcd::Detached;
+use multiraft::{NodeId, RangeId};
 use mvcc::engine::EngineError;
 use mvcc::engine::partition::Partition;
 use raft::{GroupId, LogIndex, LogPosition, Membership, Payload, ReplicaId, Restored, Term};
 use storage::Log;
-use store::{NodeId, RangeId};
 
 use super::start::StartError;
 use crate::Engine;
@@ -63,16 +64,22 @@ pub(super) fn alone(
         tracing::warn!("--force-new-cluster: this member already is the only one; remove the flag");
         return Ok(restored);
     }
-    let position = replay(log, RangeId::FIRST.group(), &restored, machine)?;
-    let members = machine.members().map_err(damaged)?;
+    let mut position = replay(log, SYSTEM_RANGE.group(), &restored, machine)?;
+    let detached = machine.detach(position.term.0, Detached::SameKeyspace).map_err(damaged)?;
+    machine.apply(Duration::ZERO, position.index.0, position.term.0, &detached).map_err(damaged)?;
+    position.index = position.index.next();
+    let members = machine.view().members().map_err(damaged)?;
     let others = members.iter().filter(|member| member.id != own.get());
     let removed: Vec<String> = others.map(|member| format!("{:x}", member.id)).collect();
-    let write_batch = machine.alone(position.term.0).map_err(|error| {
+    let write_batch = etcd::transact_alone(&machine.view(), position.term.0, |txn| {
+        catalog::continue_alone(txn, own.get())
+    });
+    let write_batch = write_batch.map_err(|error| {
         StartError::Config(format!(
             "--force-new-cluster: this member cannot continue alone: {error}"
         ))
     })?;
-    write(log, vec![remove_others(RangeId::FIRST, position, machine, &write_batch, own)?])?;
+    write(log, vec![remove_others(SYSTEM_RANGE, position, machine, &write_batch, own)?])?;
     tracing::warn!(
         ?removed,
         "--force-new-cluster: this member now is the only one of its cluster; remove the flag"
@@ -91,11 +98,13 @@ pub(super) fn keyspaces_alone(
     limits: mvcc::Limits,
 ) -> Result<(), StartError> {
     let node = NodeId(system.config().member_id);
-    for keyspaces in Keyspaces(&system.view()).all().map_err(damaged)?.chunks(KEYSPACES_AT_ONCE) {
+    for keyspaces in system.view().all_placed().map_err(damaged)?.chunks(KEYSPACES_AT_ONCE) {
         let mut unwritten = Vec::new();
-        for keyspace in keyspaces.iter().filter(|one| one.phase() != KeyspacePhase::Loading) {
-            let (range, founders) = (RangeId(keyspace.id), founders(&keyspace.placement));
-            let own = keyspace.placement.wanted().find(|own| own.node == node.0);
+        for Placed { keyspace, range } in
+            keyspaces.iter().filter(|one| one.keyspace.phase() != KeyspacePhase::Loading)
+        {
+            let own = range.placement.wanted().find(|own| own.node == node.0);
+            let (range, founders) = (range.id(), founders(&range.placement));
             let own = own.and_then(|own| ReplicaId::new(own.id));
             let restored = match recovered.get(&range) {
                 Some(Recovered::Replica(found)) => boot::with_founders((**found).clone(), founders),
@@ -121,7 +130,8 @@ pub(super) fn keyspaces_alone(
                 machine.skip(Restored::FOUNDED_AT.index.0, Restored::FOUNDED_AT.term.0);
             }
             let position = replay(log, range.group(), &restored, &mut machine)?;
-            let write_batch = machine.detach(position.term.0).map_err(damaged)?;
+            let write_batch =
+                machine.detach(position.term.0, Detached::SameKeyspace).map_err(damaged)?;
             unwritten.push(remove_others(range, position, &mut machine, &write_batch, own)?);
             let restored = boot::beginning_at(position, Membership::of_voters([own]));
             recovered.insert(range, Recovered::Replica(Box::new(restored)));

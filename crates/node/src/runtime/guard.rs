@@ -42,7 +42,7 @@ impl Priority {
 
 /// Returns the result of `work`, or the message of its panic. After a panic the caller must not use what `work` has
 /// borrowed.
-pub(super) fn caught<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+pub(crate) fn caught<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| words(&*panic))
 }
 

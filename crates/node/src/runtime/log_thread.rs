@@ -6,9 +6,9 @@ use std::thread::JoinHandle;
 
 use crossbeam_channel::{Receiver as FetchReceiver, Sender as FetchSender};
 use env::RealDisk;
+use multiraft::RangeId;
 use raft::{FetchRequest, LogPosition};
 use storage::log::{Log, LogReader, ReadError};
-use store::RangeId;
 
 use super::queue::{Nothing, Receiver, Sender};
 use super::{Event, Inbox, guard};

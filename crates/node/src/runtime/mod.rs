@@ -9,7 +9,7 @@
 //! | peers | a tokio runtime with the connections to and from peers; core and log write short frames themselves |
 //! | scan, evaluate and apply, several each | long-running reads, evaluations and applications |
 //! | snapshot, one for each snapshot | sends the state to a peer, or receives it |
-//! | load, one for each copy or import | writes the data of a new keyspace |
+//! | load and hash, one for each task | writes the data of a new keyspace, or hashes a state |
 //!
 //! The threads for tasks and snapshots have a lower [`Priority`], and so do the server's threads for large reads.
 //!
@@ -19,8 +19,7 @@
 mod clock;
 mod core_thread;
 mod force;
-mod guard;
-mod load;
+pub(crate) mod guard;
 mod log_thread;
 pub(crate) mod pacer;
 mod peers;
@@ -38,19 +37,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etcd::{Error, Request, Response};
+use multiraft::{NodeId, RangeId};
 use prost::Message as _;
-use store::{NodeId, RangeId};
 use tokio::sync::oneshot;
 
 pub use guard::Priority;
-pub use load::LoadError;
-pub(crate) use load::load;
 pub use restore::{Restore, RestoreError, RestoredRevisions, restore, restore_temporarily};
 pub use start::{Node, Outcome, StartError};
 pub use stopped::Stopped;
 
 use crate::Engine;
-use crate::core::{ImportTarget, Input, RangeReport, Token};
+use crate::core::{ImportTarget, Input, Loader, RangeReport, Token};
 use crate::handle::Served;
 use clock::Clock;
 use queue::{Receiver, Sender, queue};
@@ -67,6 +64,7 @@ pub(crate) enum Reply {
     Ready(oneshot::Sender<Result<(), Error>>),
     Open(RangeId, oneshot::Sender<Result<Arc<Served>, Error>>),
     Import(oneshot::Sender<Option<ImportTarget<Engine>>>),
+    Loader(oneshot::Sender<Option<Loader<Engine>>>),
 }
 
 /// A request that the core has not answered yet.
@@ -164,7 +162,7 @@ impl Inbox {
     }
 
     /// Whether the core has stopped.
-    fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.sender.is_closed()
     }
 

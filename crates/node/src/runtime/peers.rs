@@ -4,23 +4,24 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd::{Caller, Command, Error, NodeChange, Request, Response};
+use catalog::{Catalog as _, NodeChange, SYSTEM_RANGE};
+use etcd::{Caller, Command, Error, Response};
+use multiraft::NodeId;
 use prometheus_client::metrics::counter::Counter;
 use raft::LogIndex;
-use store::{NodeId, RangeId};
 use tokio::sync::{mpsc, oneshot};
 
 use super::snapshots::Receiving;
 use super::{Inbox, Reply};
 use crate::core::{Input, Lane};
-use crate::handle::Shared;
+use crate::handle::NodeResources;
 use crate::transport::Inbound;
 use crate::transport::hello::DescribedMember;
 
 /// Handles incoming data for the transport.
 pub(super) struct FromPeers {
     pub(super) inbox: Inbox,
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<NodeResources>,
     pub(super) receiving: Arc<Receiving>,
     /// The commit index when this member started. Until it has applied this entry, its member list may be obsolete.
     pub(super) committed_at_start: LogIndex,
@@ -57,11 +58,11 @@ impl Inbound for FromPeers {
     }
 
     fn describe(&self) -> Option<Vec<DescribedMember>> {
-        let view = self.shared.default.view();
+        let view = self.shared.catalog.view();
         if view.applied().index < self.committed_at_start.0 {
             return None;
         }
-        match etcd::members(&view) {
+        match view.members() {
             Ok(members) => {
                 let described = members.into_iter().map(|member| DescribedMember {
                     id: member.id,
@@ -80,8 +81,8 @@ impl Inbound for FromPeers {
     }
 
     fn was_removed(&self, node: NodeId) -> bool {
-        let view = self.shared.default.view();
-        etcd::was_removed(&view, node.0).unwrap_or(false)
+        let view = self.shared.catalog.view();
+        view.node_record(node.0).is_ok_and(|found| found.is_some_and(|node| node.is_removed))
     }
 
     fn snapshot(&self, from: NodeId, stream: net::Stream) {
@@ -89,8 +90,8 @@ impl Inbound for FromPeers {
     }
 
     fn join(&self, change: NodeChange) -> oneshot::Receiver<Result<Response, Error>> {
-        let command = Command { caller: Caller::Member, request: Request::Node(change) };
-        self.inbox.ask(Reply::Response, |token| Input::Client(RangeId::FIRST, token, command))
+        let command = Command { caller: Caller::Node, request: change.into() };
+        self.inbox.ask(Reply::Response, |token| Input::Client(SYSTEM_RANGE.into(), token, command))
     }
 
     fn frontend(&self) -> Option<mpsc::OwnedPermit<crate::Forwarded>> {

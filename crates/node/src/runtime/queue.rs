@@ -18,23 +18,23 @@ struct State<T> {
     sleeps: bool,
 }
 
-struct Shared<T> {
+struct Channel<T> {
     state: Mutex<State<T>>,
     wake: Condvar,
 }
 
-impl<T> Shared<T> {
+impl<T> Channel<T> {
     fn lock(&self) -> MutexGuard<'_, State<T>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The sending end.
-pub(crate) struct Sender<T>(Arc<Shared<T>>);
+pub(crate) struct Sender<T>(Arc<Channel<T>>);
 
 /// The receiving end.
 pub(crate) struct Receiver<T> {
-    shared: Arc<Shared<T>>,
+    shared: Arc<Channel<T>>,
     /// Items that were already taken from the shared queue.
     taken: VecDeque<T>,
 }
@@ -51,7 +51,7 @@ pub(crate) enum Nothing {
 /// Creates a queue.
 pub(crate) fn queue<T>() -> (Sender<T>, Receiver<T>) {
     let state = State { items: VecDeque::new(), senders: 1, is_received: true, sleeps: false };
-    let shared = Arc::new(Shared { state: Mutex::new(state), wake: Condvar::new() });
+    let shared = Arc::new(Channel { state: Mutex::new(state), wake: Condvar::new() });
     (Sender(Arc::clone(&shared)), Receiver { shared, taken: VecDeque::new() })
 }
 

@@ -28,15 +28,14 @@ use bytes::Bytes;
 use env::{Disk as _, RealDisk};
 use mvcc::engine::partition::Partition;
 use mvcc::{AppliedMark, ImportError, LeaseId, Load, Revision};
-use raft::{LogIndex, LogPosition, Membership, Restored};
+use raft::{LogIndex, LogPosition, Restored};
 use storage::{DataDir, DataDirError, EngineOptions, Identity};
-use store::RangeId;
 
 use super::start::{self, StartError};
 use crate::Engine;
 use crate::boot;
 use crate::config::Config;
-use crate::core::membership_row;
+use crate::core::{founders, membership_row};
 use crate::state_engine::{self, StateEngineError};
 
 /// The marker file of a restore in progress.
@@ -116,6 +115,7 @@ pub struct RestoredRevisions {
 /// Writes a restored state. Its parts may come in any order.
 pub struct Restore {
     load: Load<Partition<Engine>>,
+    engine: Arc<Engine>,
     scratch: PathBuf,
 }
 
@@ -128,12 +128,16 @@ impl Restore {
     ) -> Result<Self, RestoreError> {
         let options = EngineOptions { cache_bytes: CACHE_BYTES, ..EngineOptions::default() };
         let engine = state_engine::open_or_create(dir, options)?;
-        let [partition, _] = boot::partitions_of(RangeId::FIRST);
+        let [partition, _] = boot::partitions_of(catalog::FIRST_DEFAULT_RANGE);
         let RestoredRevisions { revision, compacted } = revisions;
         let limits = mvcc::Limits { import_write_bytes: WRITE_BYTES, ..mvcc::Limits::default() };
-        let load =
-            Load::begin(Arc::new(Partition::new(engine, partition)), limits, revision, compacted)?;
-        let mut restore = Restore { load, scratch: scratch.to_owned() };
+        let load = Load::begin(
+            Arc::new(Partition::new(Arc::clone(&engine), partition)),
+            limits,
+            revision,
+            compacted,
+        )?;
+        let mut restore = Restore { load, engine, scratch: scratch.to_owned() };
         if compacted > Revision(0) {
             restore.row(etcd::restore::compacted_row(compacted))?;
         }
@@ -141,10 +145,10 @@ impl Restore {
     }
 
     /// Completes and checks the state.
-    fn finish(self, is_system_range: bool) -> Result<mvcc::View, RestoreError> {
+    fn finish(self) -> Result<mvcc::View, RestoreError> {
         let applied = AppliedMark { index: POSITION.index.0, term: POSITION.term.0 };
         let view = self.load.finish(applied)?.view();
-        crate::check_imported(&view, is_system_range, etcd::Origin::Outside, &|| {})?;
+        crate::check_imported(&view, etcd::Origin::Outside, &|| {})?;
         Ok(view)
     }
 
@@ -234,7 +238,7 @@ pub fn restore_temporarily<X: From<RestoreError>>(
 ) -> Result<mvcc::View, X> {
     let mut restore = Restore::begin(&dir.join("state"), dir, revisions)?;
     fill(&mut restore)?;
-    Ok(restore.finish(false)?)
+    Ok(restore.finish()?)
 }
 
 /// Checks that the directory is empty or does not exist. Returns whether it exists.
@@ -261,6 +265,7 @@ struct Building {
     /// The file that marks the directory as incomplete.
     mark: PathBuf,
     identity: Identity,
+    members: Vec<catalog::FoundingMember>,
     restore: Restore,
 }
 
@@ -276,16 +281,14 @@ impl Building {
         RealDisk.sync_dir(data.path()).map_err(io_error(data.path()))?;
         let (members, mut identity) = start::founding_identity(config)?;
         let parts = [identity.cluster_id, revisions.revision.0.cast_unsigned()];
-        identity.cluster_id = etcd::cluster_id(&parts.into());
+        identity.cluster_id = catalog::cluster_id(&parts.into());
         let mut restore = Restore::begin(&data.engine_dir(), data.path(), revisions)?;
-        for member in &members {
-            restore.row(etcd::restore::member_row(member))?;
-        }
-        let voters = boot::replicas(&members).map_err(StartError::from)?;
-        if let (key, Some(value)) = membership_row(&Membership::of_voters(voters)) {
+        let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
+        if let (key, Some(value)) = membership_row(&founders(&placement::Placement::founded(&ids)))
+        {
             restore.row((key, value))?;
         }
-        Ok(Self { mark, identity, restore })
+        Ok(Self { mark, identity, members, restore })
     }
 
     /// Completes the state, and creates the log after it.
@@ -294,7 +297,13 @@ impl Building {
         config: &Config,
         data: &mut DataDir<RealDisk>,
     ) -> Result<Identity, RestoreError> {
-        drop(self.restore.finish(true)?);
+        let engine = Arc::clone(&self.restore.engine);
+        let administrators = etcd::Administrators::of(&self.restore.finish()?);
+        let administrators =
+            administrators.map_err(|error| etcd::StateError::Invalid(error.to_string()))?;
+        boot::write_founding_state(&engine, &self.members, Some(administrators))
+            .map_err(StartError::from)?;
+        drop(engine);
         start::make_log(config, data, self.identity)?;
         data.claim(self.identity)?;
         fs::remove_file(&self.mark).map_err(io_error(&self.mark))?;

@@ -5,7 +5,7 @@
 //! the connection. So a snapshot uses little memory and does not delay the readers of the log. The receiver writes into
 //! the staging partition of the range. It becomes the state when consensus accepts the snapshot.
 //!
-//! The core decides which snapshot is sent next (`core/outgoing.rs`), and which one is received (`core/incoming.rs`).
+//! The core decides which snapshot is sent next (`core/peers/outgoing.rs`), and which one is received (`core/peers/incoming.rs`).
 
 use std::io;
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use multiraft::{NodeId, RangeId};
 use mvcc::engine::partition::Partition;
 use net::Stream;
 use prost::Message as _;
 use raft::{Body, LogPosition, SnapshotOutcome};
 use storage::Pacer;
-use store::{NodeId, RangeId};
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -198,9 +198,10 @@ async fn import(
     if LogPosition::new(applied.index, applied.term) != position {
         return Err(format!("the message has the position {position}, the state {applied:?}"));
     }
-    let is_system_range = range == RangeId::FIRST;
-    crate::check_imported(&state.view(), is_system_range, etcd::Origin::Cluster, &|| {})
-        .map_err(text)?;
+    crate::check_imported(&state.view(), etcd::Origin::Cluster, &|| {}).map_err(text)?;
+    if range == catalog::SYSTEM_RANGE {
+        catalog::check_records(&state.view()).map_err(text)?;
+    }
     frame::write(socket, b"taken").await.map_err(text)?;
     socket.flush().await.map_err(text)?;
     Ok(Box::new(state))

@@ -12,14 +12,15 @@ use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
+use catalog::{Catalog as _, FoundingMember, SYSTEM_RANGE};
 use env::{Disk as _, RealDisk};
-use etcd::{FoundingMember, Machine};
+use etcd::Machine;
+use multiraft::{NodeId, Store};
 use mvcc::engine::partition::Partition;
 use net::Url;
 use raft::{Raft, ReplicaId};
 use storage::log::{Log, OpenError, Recovered};
 use storage::{DataDir, DataDirError, EngineOptions, Identity};
-use store::{NodeId, RangeId, Store};
 use tokio::sync::oneshot;
 
 use self::join::{ask_members, join, refuse_second_life};
@@ -38,7 +39,7 @@ use crate::Engine;
 use crate::boot::{self, BootError, LivenessLog};
 use crate::config::Config;
 use crate::core::{CheckpointConfig, Core, CoreConfig, MemberStatus, RangeStatus};
-use crate::handle::{Handle, Served, Shared};
+use crate::handle::{Handle, NodeResources, Served};
 use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::state_engine::{self, StateEngineError};
@@ -101,16 +102,23 @@ pub enum Outcome {
     Removed,
     /// An error, with its description.
     Failed(String),
+    /// A corruption check has found wrong data in the catalog of this node. With the message for the operator.
+    Damaged(String),
 }
 
 impl From<BootError> for StartError {
     fn from(error: BootError) -> StartError {
         match error {
-            BootError::Damaged(reason) => StartError::Damaged(reason),
+            BootError::Damaged(reason) => unreadable(reason),
             BootError::Log(reason) => StartError::Log(reason),
             BootError::DiskFull(reason) => StartError::DiskFull(reason),
         }
     }
+}
+
+/// The error for a state that cannot be read, with the remedy.
+fn unreadable(reason: impl std::fmt::Display) -> StartError {
+    StartError::Damaged(format!("{reason}. {}", crate::state_engine::WHAT_TO_DO))
 }
 
 impl Node {
@@ -128,7 +136,7 @@ impl Node {
         refuse_etcd(&data)?;
         let identity = match data.identity() {
             Some(identity) => identity,
-            None => found(config, &links, &mut data)?,
+            None => found_or_join(config, &links, &mut data)?,
         };
         let Memory { engine_cache_bytes, checkpoint_bytes, memtable_bytes_max, .. } = config.memory;
         tracing::info!(engine_cache_bytes, checkpoint_bytes, memtable_bytes_max, "memory");
@@ -136,7 +144,7 @@ impl Node {
         run(config, data, identity, (links, ports), parts)
     }
 
-    /// The interface for the frontend.
+    /// The interface for the frontend. It uses the catalog, and [opens](Handle::keyspace) the other keyspaces.
     #[must_use]
     pub fn handle(&self) -> &Handle {
         &self.handle
@@ -149,6 +157,7 @@ impl Node {
         match ended.await {
             Ok(Ended::Stopped) => Outcome::Stopped,
             Ok(Ended::Removed) => Outcome::Removed,
+            Ok(Ended::Damaged(reason)) => Outcome::Damaged(reason),
             Ok(Ended::Fatal(reason)) => Outcome::Failed(reason),
             Err(_) => Outcome::Failed("the core thread panicked".to_owned()),
         }
@@ -176,7 +185,7 @@ impl Handle {
     /// Returns the differences as messages for the operator.
     #[must_use]
     pub fn ignored_settings(&self, config: &Config) -> Vec<String> {
-        let members = etcd::members(&self.view()).unwrap_or_default();
+        let members = self.catalog().view().members().unwrap_or_default();
         let own = members.iter().find(|member| member.id == self.member_id());
         let urls = |urls: &[String]| urls.iter().cloned().collect::<BTreeSet<_>>();
         let mut differences = Vec::new();
@@ -207,7 +216,7 @@ const FOUNDING: &str = "founding";
 /// A marker file is created first, and the identity is written last, when log and state are complete. After an
 /// interruption the next start begins again. A directory with data, but without marker file and identity, is damaged
 /// and remains unchanged.
-fn found(
+fn found_or_join(
     config: &Config,
     links: &Links,
     data: &mut DataDir<RealDisk>,
@@ -245,7 +254,7 @@ fn found(
         true => {
             let (members, identity) = founding_identity(config)?;
             let engine = state_engine::open_or_create(&data.engine_dir(), engine_options(config))?;
-            boot::write_founding_state(&engine, &members)?;
+            boot::write_founding_state(&engine, &members, None)?;
             identity
         }
         false => {
@@ -301,7 +310,7 @@ pub(super) fn founding_identity(
     config: &Config,
 ) -> Result<(Vec<FoundingMember>, Identity), StartError> {
     let members = config.initial_cluster.iter().map(|(name, urls)| FoundingMember {
-        id: etcd::member_id(urls, &config.initial_cluster_token, None),
+        id: catalog::member_id(urls, &config.initial_cluster_token, None),
         name: name.clone(),
         peer_urls: urls.clone(),
     });
@@ -309,7 +318,7 @@ pub(super) fn founding_identity(
     let ids: BTreeSet<u64> = members.iter().map(|member| member.id).collect();
     let own = members.iter().find(|member| member.name == config.name);
     let own = own.ok_or_else(|| StartError::Config("not a member".to_owned()))?;
-    let cluster_id = etcd::cluster_id(&ids);
+    let cluster_id = catalog::cluster_id(&ids);
     let identity = Identity { cluster_id, member_id: own.id };
     Ok((members, identity))
 }
@@ -346,7 +355,7 @@ fn restore(
     let engine = state_engine::open(data, options)?.ok_or_else(|| {
         StartError::Damaged(format!("{} contains no state", data.path().display()))
     })?;
-    let state = boot::open_range(&engine, RangeId::FIRST, ranges::high_priority(config).state);
+    let state = boot::open_range(&engine, SYSTEM_RANGE, ranges::high_priority(config).state);
     let state = state.map_err(|error| match error {
         mvcc::OpenError::Engine(error) => state_engine::failed(&data.engine_dir(), error).into(),
         mvcc::OpenError::ImportUnfinished => StartError::Damaged(error.to_string()),
@@ -362,7 +371,7 @@ fn restore(
         tracing::info!("removed incomplete writes from the end of the log");
     }
     let (liveness, record) = LivenessLog::open(&log, &mut recovered.groups)?;
-    let group = RangeId::FIRST.group();
+    let group = SYSTEM_RANGE.group();
     let found = recovered.groups.remove(&group).unwrap_or_default();
     let mut restored = boot::reconcile(&mut log, group, found, &state)?;
     let (own, node) = (replica(identity.member_id)?, NodeId(identity.member_id));
@@ -391,14 +400,12 @@ fn restore(
         uncommitted_bytes_max: config.uncommitted_bytes_max,
         ..raft::Config::new(own, seed)
     };
-    let replica = ranges::replica(config, &raft_config);
-    let raft = Raft::new(Duration::ZERO, raft_config, restored)
-        .map_err(|error| StartError::Damaged(error.to_string()))?;
-    let core_config = core_config(config, machine_config, replica);
+    let core_config = core_config(config, machine_config, raft_config.clone());
+    let raft = Raft::new(Duration::ZERO, raft_config, restored).map_err(unreadable)?;
     let store = Store::open(Duration::ZERO, core_config.node, store_config(config), record)
         .map_err(|error| StartError::Config(error.to_owned()))?;
     let core = Core::new(Duration::ZERO, core_config, store, engine, raft, keyspaces)
-        .map_err(|error| StartError::Damaged(error.to_string()))?;
+        .map_err(unreadable)?;
     Ok(Parts { log, liveness, core, pacer })
 }
 
@@ -407,7 +414,9 @@ fn core_config(config: &Config, machine: etcd::Config, replica: raft::Config) ->
         node: NodeId(machine.member_id),
         dead_after: config.dead_after,
         request_timeout: config.request_timeout,
-        system_range: RangeId::FIRST,
+        catalog: config.catalog_limits,
+        auto_compaction: config.auto_compaction,
+        checks: config.checks,
         high_priority: ranges::high_priority(config),
         normal_priority: ranges::normal_priority(config),
         sleep_after: config.range_sleep_after,
@@ -422,7 +431,8 @@ fn core_config(config: &Config, machine: etcd::Config, replica: raft::Config) ->
         background_percent: config.background_percent,
         checkpoints: checkpoint_config(config),
         machine,
-        replica,
+        replica: ranges::replica(config, &replica),
+        high_replica: replica,
     }
 }
 
@@ -437,15 +447,15 @@ fn checkpoint_config(config: &Config) -> CheckpointConfig {
 
 /// The settings of the store. If a leader sends no more heartbeats, the support for it ends before the election
 /// timeout.
-fn store_config(config: &Config) -> store::Config {
+fn store_config(config: &Config) -> multiraft::Config {
     let support_duration = config.election_timeout * 7 / 10;
-    let liveness = store::liveness::Config {
+    let liveness = multiraft::liveness::LivenessConfig {
         heartbeat_interval: config.heartbeat_interval,
         support_duration,
         drift_margin: support_duration / 100,
-        ..store::liveness::Config::default()
+        ..multiraft::liveness::LivenessConfig::default()
     };
-    store::Config { liveness: Some(liveness), ..store::Config::default() }
+    multiraft::Config { liveness: Some(liveness), ..multiraft::Config::default() }
 }
 
 /// A seed for lease ids and election timeouts, which differs between members and between starts.
@@ -465,22 +475,23 @@ fn shared(
     config: &Config,
     (links, identity): (Arc<Links>, transport::Identity),
     is_upgraded: bool,
-    state: &mvcc::State<Partition<Engine>>,
+    core: &Core<Engine>,
     metrics: &Arc<Metrics>,
     pacer: &Arc<SleepingPacer>,
-) -> Shared {
-    Shared {
+) -> NodeResources {
+    let state = core.machine().state();
+    NodeResources {
+        process: core.process(),
         pacer: Arc::clone(pacer),
         cluster_id: identity.cluster_id,
         node: identity.node,
         limits: config.limits.clone(),
         election_timeout: config.election_timeout,
         request_timeout: config.request_timeout,
-        default: Served::new(RangeId::FIRST, state.reader(), RangeStatus::default()),
+        catalog: Served::new(SYSTEM_RANGE, state.reader(), RangeStatus::default()),
         engine: Arc::clone(state.engine().inner()),
         status: ArcSwap::from_pointee(MemberStatus::default()),
         full_disks: ArcSwap::default(),
-        check: Default::default(),
         in_flight: Limit::new(config.requests_in_flight_max),
         request_unit_bytes: (config.memory.client_bytes / 2 / config.requests_in_flight_max.max(1))
             .max(1),
@@ -510,19 +521,14 @@ fn run(
     let own = transport::Identity { cluster_id: identity.cluster_id, node, instance };
     let is_upgraded =
         storage::data_dir::format(&RealDisk, data.path())? == storage::data_dir::FORMAT;
-    let shared = Arc::new(shared(
-        config,
-        (Arc::clone(&links), own),
-        is_upgraded,
-        core.machine().state(),
-        &metrics,
-        &pacer,
-    ));
+    let shared =
+        Arc::new(shared(config, (Arc::clone(&links), own), is_upgraded, &core, &metrics, &pacer));
     let mut threads = Vec::new();
     let (runtime, peers_stop, peers_thread) = peer_runtime()?;
     threads.push(peers_thread);
     let receiving = Arc::new(Receiving::new(runtime.clone(), inbox.clone(), Arc::clone(&metrics)));
-    let committed_at_start = core.status().committed;
+    let committed_at_start =
+        core.store().replica(SYSTEM_RANGE).map(|own| own.raft().committed()).unwrap_or_default();
     let from_peers = Arc::new(FromPeers {
         inbox: inbox.clone(),
         shared: Arc::clone(&shared),
@@ -553,7 +559,7 @@ fn run(
             move_bytes_per_s: config.move_bytes_per_s,
         },
         waiting: BTreeMap::new(),
-        served: [(RangeId::FIRST, Arc::clone(&shared.default))].into(),
+        served: [(SYSTEM_RANGE, Arc::clone(&shared.catalog))].into(),
         unapplied_since: None,
         measured: false,
         log_dir: log_dir(config, &data),
@@ -617,7 +623,7 @@ fn known_peers(
     links: &Links,
     machine: &Machine<Partition<Engine>>,
 ) -> Result<BTreeMap<NodeId, Vec<Url>>, StartError> {
-    let members = machine.members().map_err(|error| StartError::Damaged(error.to_string()))?;
+    let members = machine.view().members().map_err(unreadable)?;
     if !members.is_empty() {
         return Ok(crate::core::peer_urls(members));
     }

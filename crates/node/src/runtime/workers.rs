@@ -9,15 +9,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use crossbeam_channel::Sender;
+use multiraft::RangeId;
 use mvcc::engine::EngineError;
 use storage::Pacer as _;
-use store::RangeId;
 
 use super::guard::Priority;
+use super::pacer::SleepingPacer;
 use super::{Event, Inbox, guard};
 use crate::Engine;
 use crate::core::{Input, Task, TaskKind};
-use crate::handle::Shared;
+use crate::handle::NodeResources;
 use crate::metrics::{Metrics, timed};
 
 /// The number of threads for each kind of a range's tasks: one for each processor core, within these bounds.
@@ -29,12 +30,14 @@ pub(super) struct Workers {
     evaluate: Queue,
     apply: Queue,
     engine: Queue,
+    inbox: Inbox,
+    pacer: Arc<SleepingPacer>,
 }
 
 impl Workers {
     pub(super) fn spawn(
         inbox: &Inbox,
-        shared: &Shared,
+        shared: &NodeResources,
         threads: &mut Vec<JoinHandle<()>>,
     ) -> io::Result<Workers> {
         let cores = thread::available_parallelism().map_or(1, usize::from);
@@ -47,12 +50,16 @@ impl Workers {
             apply: queue("apply", count, Some(Priority::Low))?,
             // The budget limits this thread. With a low priority, the memtables would grow while the processors are busy.
             engine: queue("checkpoint", 1, None)?,
+            inbox: inbox.clone(),
+            pacer: Arc::clone(&shared.pacer),
         })
     }
 
     pub(super) fn send(&self, task: Task<Engine>) {
         let queue = match task.kind {
             TaskKind::Scan | TaskKind::Plan => &self.scan,
+            TaskKind::Hash => return self.run_detached("hash", Priority::Lowest, task),
+            TaskKind::Load => return self.run_detached("load", Priority::Low, task),
             TaskKind::Evaluate => &self.evaluate,
             TaskKind::Apply => &self.apply,
             TaskKind::Checkpoint
@@ -65,6 +72,21 @@ impl Workers {
         queue.turns.lock().unwrap_or_else(PoisonError::into_inner).push(task.range, task);
         // If the channel is full, every thread will look for tasks anyway.
         let _ = queue.tickets.try_send(());
+    }
+
+    /// Runs a task that may take hours on a thread of its own. The node can end without waiting for it.
+    fn run_detached(&self, name: &'static str, priority: Priority, mut task: Task<Engine>) {
+        let (inbox, pacer) = (self.inbox.clone(), Arc::clone(&self.pacer));
+        let spawned = guard::spawn(name, inbox.clone(), move || {
+            priority.apply();
+            pacer.resume();
+            task.run_pausing(&|| pacer.pause())
+                .expect("these tasks return their errors to the core");
+            inbox.input(Input::TaskDone(task));
+        });
+        if let Err(error) = spawned {
+            self.inbox.send(Event::Fatal(format!("cannot start a thread: {error}")));
+        }
     }
 }
 
@@ -127,7 +149,7 @@ impl Queue {
         count: usize,
         priority: Option<Priority>,
         inbox: &Inbox,
-        shared: &Shared,
+        shared: &NodeResources,
         threads: &mut Vec<JoinHandle<()>>,
     ) -> io::Result<Queue> {
         let (tickets, taken) = crossbeam_channel::bounded(count);

@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use etcd::{Code, Error, NodeAction, NodeChange};
+use catalog::{NodeAction, NodeChange};
+use etcd::{Code, Error};
 use net::{Accepted, Listener, Remote, Stream, Url, certificate_of};
 use tokio::io::{AsyncWrite, WriteHalf};
 use tokio::sync::watch;

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 /// The time that a handshake needs between distant regions.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The incoming connections that have not completed their handshake.
 #[derive(Default)]
 pub(super) struct Lobby(Mutex<Guests>);
 

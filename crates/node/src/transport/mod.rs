@@ -97,7 +97,7 @@ pub(crate) trait Inbound: Send + Sync + 'static {
     /// Adds a node to the cluster.
     fn join(
         &self,
-        change: etcd::NodeChange,
+        change: catalog::NodeChange,
     ) -> oneshot::Receiver<Result<etcd::Response, etcd::Error>>;
 
     /// Reserves a place for a connection in the queue of the frontend. `None` if the frontend cannot take one.

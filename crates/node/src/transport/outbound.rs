@@ -50,21 +50,21 @@ pub(super) struct Peer {
 /// The queue and the task of a lane.
 struct Way {
     queue: mpsc::Sender<Bytes>,
-    shared: Arc<Shared>,
+    shared: Arc<LaneState>,
     sent: SentTo,
     task: JoinHandle<()>,
 }
 
 /// What the senders of a lane share with its task.
 #[derive(Default)]
-struct Shared {
+struct LaneState {
     /// The size of the frames in the queue.
     bytes: AtomicUsize,
     /// The connection, while the task waits. Senders hold this lock while they add to the queue.
     lent: Mutex<Option<Writer>>,
 }
 
-impl Shared {
+impl LaneState {
     fn lent(&self) -> MutexGuard<'_, Option<Writer>> {
         self.lent.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -133,7 +133,7 @@ impl Peer {
         let sent = sent.to(id);
         let way = |lane| {
             let (queue, frames) = mpsc::channel(OUTBOUND_FRAMES_MAX);
-            let shared = Arc::new(Shared::default());
+            let shared = Arc::new(LaneState::default());
             let frames = Queue { frames, shared: Arc::clone(&shared) };
             // Long frames would delay the answers on the other connection.
             let hello = Hello { wants_answers: lane == Lane::First, ..hello.clone() };
@@ -191,7 +191,7 @@ impl Way {
 /// The receiving end of a queue.
 struct Queue {
     frames: mpsc::Receiver<Bytes>,
-    shared: Arc<Shared>,
+    shared: Arc<LaneState>,
 }
 
 impl Queue {
@@ -379,7 +379,7 @@ mod tests {
         let (near, far) = UnixStream::pair().unwrap();
         near.writable().await.unwrap();
         let (queue, frames) = mpsc::channel(OUTBOUND_FRAMES_MAX);
-        let (shared, sent) = (Arc::new(Shared::default()), Sent::new().to(NodeId(2)));
+        let (shared, sent) = (Arc::new(LaneState::default()), Sent::new().to(NodeId(2)));
         let frames = Queue { frames, shared: Arc::clone(&shared) };
         let (_, out) = tokio::io::split(Stream::Left(net::Socket::Right(near)));
         frames.lend(Writer::new(out, sent.clone()));

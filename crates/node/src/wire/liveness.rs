@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use store::liveness::{Epoch, Message};
+use multiraft::liveness::{Epoch, Message};
 
 use super::{Malformed, pb};
 

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use multiraft::{Envelope, RangeId};
 use raft::{
     Body, Entry, Epoch, LogIndex, LogPosition, Membership, MembershipChange, MembershipStep,
     Message, Payload, ReplicaId, Session, SnapshotMeta, Term, Transition,
 };
-use store::{Envelope, RangeId};
 
 use super::{Malformed, pb};
 

@@ -40,6 +40,9 @@ pub(crate) struct Frame {
     /// The busiest ranges that the sender leads, for the placement controller.
     #[prost(message, repeated, tag = "13")]
     pub(crate) loads: Vec<Load>,
+    /// The number of keyspaces whose deletion the sender has applied. Every frame with support for leases reports it.
+    #[prost(uint64, tag = "14")]
+    pub(crate) deleted_keyspaces: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -102,6 +105,9 @@ pub(crate) struct Forward {
     /// Absent for a client without credentials.
     #[prost(message, optional, tag = "6")]
     pub(crate) caller: Option<Caller>,
+    /// The generation of the range that the sender knows.
+    #[prost(uint64, tag = "7")]
+    pub(crate) generation: u64,
 }
 
 /// Who has sent a request. The member that forwards it has verified the credentials.

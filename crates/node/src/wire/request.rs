@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd::{Caller, Error, Identity, Proof, Publish, Request, Response};
+use etcd::{Caller, Error, Identity, Proof, Request, Response};
 use prost::Message as _;
 use proto::wire::TxnResponse;
 
@@ -15,13 +15,10 @@ macro_rules! kinds {
         pub(crate) fn encode_request(request: &Request) -> (u32, Bytes) {
             match request {
                 $(Request::$name(message) => ($number, message.encode_to_vec().into()),)*
-                Request::Publish(publish) => (PUBLISH, PublishRow::from(publish).encode_to_vec().into()),
                 Request::SetTokenKey(key) => (SET_TOKEN_KEY, key.clone()),
-                Request::BeginCheck => (BEGIN_CHECK, Bytes::new()),
+                Request::BeginCheck(time) => (BEGIN_CHECK, time.encode_to_vec().into()),
                 Request::ReportHash(report) => (REPORT_HASH, report.encode_to_vec().into()),
-                Request::Keyspace(change) => (KEYSPACE, change.encode_to_vec().into()),
-                Request::Node(change) => (NODE, change.encode_to_vec().into()),
-                Request::Placement(changes) => (PLACEMENT, changes.encode_to_vec().into()),
+                Request::Catalog(change) => (CATALOG, change.clone()),
             }
         }
 
@@ -29,13 +26,10 @@ macro_rules! kinds {
         pub(crate) fn encoded_len(request: &Request) -> usize {
             match request {
                 $(Request::$name(message) => message.encoded_len(),)*
-                Request::Publish(publish) => PublishRow::from(publish).encoded_len(),
                 Request::SetTokenKey(key) => key.len(),
-                Request::BeginCheck => 0,
+                Request::BeginCheck(time) => time.encoded_len(),
                 Request::ReportHash(report) => report.encoded_len(),
-                Request::Keyspace(change) => change.encoded_len(),
-                Request::Node(change) => change.encoded_len(),
-                Request::Placement(changes) => changes.encoded_len(),
+                Request::Catalog(change) => change.len(),
             }
         }
 
@@ -43,13 +37,10 @@ macro_rules! kinds {
         pub(crate) fn decode_request(kind: u32, bytes: Bytes) -> Result<Request, Malformed> {
             Ok(match kind {
                 $($number => Request::$name(decode(bytes)?),)*
-                PUBLISH => Request::Publish(decode::<PublishRow>(bytes)?.into()),
                 SET_TOKEN_KEY => Request::SetTokenKey(bytes),
-                BEGIN_CHECK => Request::BeginCheck,
+                BEGIN_CHECK => Request::BeginCheck(decode(bytes)?),
                 REPORT_HASH => Request::ReportHash(decode(bytes)?),
-                KEYSPACE => Request::Keyspace(decode(bytes)?),
-                NODE => Request::Node(decode(bytes)?),
-                PLACEMENT => Request::Placement(decode(bytes)?),
+                CATALOG => Request::Catalog(bytes),
                 _ => return Err(Malformed("an unknown type of request")),
             })
         }
@@ -59,6 +50,7 @@ macro_rules! kinds {
             match response {
                 $(Response::$name(message) => message.encoded_len(),)*
                 Response::Stored => 0,
+                Response::Created(id) => id.encoded_len(),
             }
         }
 
@@ -66,7 +58,8 @@ macro_rules! kinds {
         pub(crate) fn encode_response(response: &Response) -> (u32, Bytes) {
             match response {
                 $(Response::$name(message) => ($number, message.encode_to_vec().into()),)*
-                Response::Stored => (PUBLISH, Bytes::new()),
+                Response::Stored => (STORED, Bytes::new()),
+                Response::Created(id) => (CATALOG, id.encode_to_vec().into()),
             }
         }
 
@@ -77,7 +70,8 @@ macro_rules! kinds {
             }
             Ok(match kind {
                 $($number => Response::$name(decode(bytes)?),)*
-                PUBLISH => Response::Stored,
+                STORED => Response::Stored,
+                CATALOG => Response::Created(decode(bytes)?),
                 _ => return Err(Malformed("an unknown type of response")),
             })
         }
@@ -85,13 +79,11 @@ macro_rules! kinds {
 }
 
 const TXN: u32 = 4;
-const PUBLISH: u32 = 20;
+const STORED: u32 = 20;
 const SET_TOKEN_KEY: u32 = 36;
 const BEGIN_CHECK: u32 = 37;
 const REPORT_HASH: u32 = 38;
-const KEYSPACE: u32 = 39;
-const NODE: u32 = 40;
-const PLACEMENT: u32 = 41;
+const CATALOG: u32 = 39;
 
 kinds! {
     1 = Range,
@@ -155,39 +147,11 @@ struct TxnLevel {
     responses: Vec<Bytes>,
 }
 
-#[derive(Clone, PartialEq, prost::Message)]
-struct PublishRow {
-    #[prost(fixed64, tag = "1")]
-    member_id: u64,
-    #[prost(string, tag = "2")]
-    name: String,
-    #[prost(string, repeated, tag = "3")]
-    client_urls: Vec<String>,
-    #[prost(uint32, tag = "4")]
-    feature_level: u32,
-    #[prost(string, repeated, tag = "5")]
-    locality: Vec<String>,
-}
-
-impl From<&Publish> for PublishRow {
-    fn from(publish: &Publish) -> PublishRow {
-        let Publish { member_id, name, client_urls, feature_level, locality } = publish.clone();
-        PublishRow { member_id, name, client_urls, feature_level, locality }
-    }
-}
-
-impl From<PublishRow> for Publish {
-    fn from(row: PublishRow) -> Publish {
-        let PublishRow { member_id, name, client_urls, feature_level, locality } = row;
-        Publish { member_id, name, client_urls, feature_level, locality }
-    }
-}
-
 /// Encodes who has sent a request; `None` for a client without credentials.
 pub(crate) fn encode_caller(caller: &Caller) -> Option<pb::Caller> {
     let (user, proof) = match caller {
         Caller::Anonymous => return None,
-        Caller::Member => (String::new(), pb::Proof::Member(pb::Nothing {})),
+        Caller::Node => (String::new(), pb::Proof::Member(pb::Nothing {})),
         Caller::User(identity) => {
             let proof = match identity.proof {
                 Proof::Certificate => pb::Proof::Certificate(pb::Nothing {}),
@@ -204,7 +168,7 @@ pub(crate) fn encode_caller(caller: &Caller) -> Option<pb::Caller> {
 pub(crate) fn decode_caller(caller: Option<pb::Caller>) -> Caller {
     let Some(pb::Caller { user, proof: Some(proof) }) = caller else { return Caller::Anonymous };
     let proof = match proof {
-        pb::Proof::Member(_) => return Caller::Member,
+        pb::Proof::Member(_) => return Caller::Node,
         pb::Proof::Certificate(_) => Proof::Certificate,
         pb::Proof::SimpleToken(revision) => Proof::SimpleToken(revision),
         pb::Proof::Jwt(revision) => Proof::Jwt(revision),
@@ -276,13 +240,7 @@ mod tests {
     #[test]
     fn encoded_requests_can_be_decoded() {
         let put = Request::Put(put::PutRequest { key: "k".into(), ..Default::default() });
-        let publish = Request::Publish(Publish {
-            member_id: 7,
-            name: "a".into(),
-            client_urls: vec!["http://a:1".into()],
-            feature_level: etcd::FEATURE_LEVEL,
-            locality: Vec::new(),
-        });
+        let publish = catalog::Publish { node: 7, name: "a".into(), ..Default::default() }.into();
         for request in [put, publish] {
             let (kind, bytes) = encode_request(&request);
             assert_eq!(decode_request(kind, bytes), Ok(request));

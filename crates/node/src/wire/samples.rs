@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd::{Publish, Request};
+use catalog::Publish;
+use etcd::Request;
+use multiraft::{Envelope, RangeId, liveness};
 use proto::etcdserverpb as api;
 use raft::{
     Body, Entry, Epoch, LogIndex, LogPosition, Membership, MembershipChange, MembershipStep,
     Message, Payload, ReplicaId, Session, SnapshotMeta, Term, Transition,
 };
-use store::{Envelope, RangeId, liveness};
 
 fn replica(id: u64) -> ReplicaId {
     ReplicaId::new(id).expect("samples have ids above 0")
@@ -103,10 +104,10 @@ pub(crate) fn requests() -> Vec<Request> {
         failure: vec![op(api::request_op::Request::RequestRange(range.clone()))],
     };
     let publish = Publish {
-        member_id: 7,
+        node: 7,
         name: "a".into(),
         client_urls: vec!["http://a:1".into()],
-        feature_level: etcd::FEATURE_LEVEL,
+        feature_level: catalog::FEATURE_LEVEL,
         locality: Vec::new(),
     };
     vec![
@@ -117,6 +118,6 @@ pub(crate) fn requests() -> Vec<Request> {
             peer_urls: vec!["http://b:2".into()],
             is_learner: true,
         }),
-        Request::Publish(publish),
+        publish.into(),
     ]
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use node::{Config, Handle};
+use node::{Config, Handle, Node};
 
 /// The maximum time that a test waits for anything.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
@@ -70,4 +70,18 @@ pub(crate) async fn applied(handle: &Handle, condition: impl Fn() -> bool) {
         }
         tokio::task::yield_now().await;
     }
+}
+
+/// The handle of the keyspace `default`. A thread waits for it, so that it can be called inside and outside of [`run`].
+pub(crate) fn data(node: &Node) -> Handle {
+    let catalog = node.handle().clone();
+    let find = async move {
+        loop {
+            match catalog.keyspace("default").await {
+                Ok(handle) => return handle,
+                Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,
+            }
+        }
+    };
+    std::thread::spawn(move || run(find)).join().unwrap()
 }

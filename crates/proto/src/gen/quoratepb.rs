@@ -5,7 +5,7 @@ pub struct Keyspace {
     /// 1 to 63 lowercase letters, digits and inner hyphens.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// No other keyspace of the cluster ever has this id. It is also the id of the range.
+    /// No other keyspace of the cluster ever has this id.
     #[prost(uint64, tag = "2")]
     pub id: u64,
     /// The size from which writes that add data are refused. 0: no quota.
@@ -59,6 +59,9 @@ pub struct Keyspace {
     /// Identifies its history, also across clusters. See KeyspaceCreateRequest.
     #[prost(fixed64, tag = "19")]
     pub origin: u64,
+    /// The id of its range.
+    #[prost(uint64, tag = "20")]
+    pub range: u64,
 }
 /// Where the replicas of a keyspace should be. A filter is "key=value" or "key!=value", and refers to the locality of a node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -75,6 +78,9 @@ pub struct Rules {
     /// The key of a tier, such as "zone", of which any one may fail. Empty: no such rule.
     #[prost(string, tag = "4")]
     pub survive: ::prost::alloc::string::String,
+    /// Whether each member has a replica with its role, as in etcd. Only responses have this field.
+    #[prost(bool, tag = "5")]
+    pub follows_members: bool,
 }
 /// Creates a keyspace. Clients can use it when the response comes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -309,7 +315,7 @@ pub struct RecoverRequest {
 /// The ranges that had no quorum.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecoverResponse {
-    /// The ranges, "default" first.
+    /// The ranges. That of the catalog is the first, and has the name "system".
     #[prost(message, repeated, tag = "1")]
     pub ranges: ::prost::alloc::vec::Vec<Recovery>,
 }
@@ -332,6 +338,77 @@ pub struct Recovery {
 /// Allows the features of this version. The previous version cannot use the data directories afterwards.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpgradeFinalizeRequest {}
+/// Lists jobs.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobListRequest {
+    /// Whether to include the jobs that have ended.
+    #[prost(bool, tag = "1")]
+    pub ended: bool,
+    /// Only this job, even if it has ended. 0: all.
+    #[prost(uint64, tag = "2")]
+    pub id: u64,
+}
+/// The jobs.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct JobListResponse {
+    /// The jobs, in the order of their ids.
+    #[prost(message, repeated, tag = "1")]
+    pub jobs: ::prost::alloc::vec::Vec<Job>,
+}
+/// A long operation. It continues if its caller goes away, except for a restore.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Job {
+    /// No other job of the cluster ever has this id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// What it does, such as "copy".
+    #[prost(string, tag = "2")]
+    pub kind: ::prost::alloc::string::String,
+    /// "running", "done", "failed" or "cancelled".
+    #[prost(string, tag = "3")]
+    pub state: ::prost::alloc::string::String,
+    /// The name of its keyspace. Empty if it has none.
+    #[prost(string, tag = "4")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// What it is doing, or why it has failed.
+    #[prost(string, tag = "5")]
+    pub status: ::prost::alloc::string::String,
+    /// How much of its work is done.
+    #[prost(uint64, tag = "6")]
+    pub done: u64,
+    /// The amount of all its work. 0: unknown.
+    #[prost(uint64, tag = "7")]
+    pub total: u64,
+    /// When it began, in seconds since 1970.
+    #[prost(uint64, tag = "8")]
+    pub began_s: u64,
+    /// When it ended, in seconds since 1970. 0: it is running.
+    #[prost(uint64, tag = "9")]
+    pub ended_s: u64,
+    /// The node that loads the data, the damaged node, or the new member of a replacement. 0: none.
+    #[prost(uint64, tag = "10")]
+    pub node: u64,
+}
+/// Ends a running job.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobCancelRequest {
+    /// The job.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+}
+/// Begins a job that replaces a member with a new one. The response comes at once.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplaceRequest {
+    /// The member to remove.
+    #[prost(uint64, tag = "1")]
+    pub old: u64,
+    /// The peer URLs of the new member.
+    #[prost(string, repeated, tag = "2")]
+    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the new member remains a learner.
+    #[prost(bool, tag = "3")]
+    pub stays_learner: bool,
+}
 /// Asks a node about its replicas.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerReplicasRequest {
@@ -384,13 +461,10 @@ pub struct PeerReportResponse {
     #[prost(message, repeated, tag = "6")]
     pub largest_keys: ::prost::alloc::vec::Vec<RankedKey>,
 }
-/// Lets a node remove lost replicas by force.
+/// Lets a node remove the lost replicas of the catalog by force.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerRecoverRequest {
-    /// The ranges in which it has the most recent replica.
-    #[prost(uint64, repeated, tag = "1")]
-    pub ranges: ::prost::alloc::vec::Vec<u64>,
     /// The lost nodes.
-    #[prost(uint64, repeated, tag = "2")]
+    #[prost(uint64, repeated, tag = "1")]
     pub lost: ::prost::alloc::vec::Vec<u64>,
 }

@@ -9,7 +9,7 @@
 //! # The idea
 //!
 //! All replicas of a node belong to one *store*. The stores exchange heartbeats once for all of their groups (the
-//! module `liveness` of the crate `store`). With each exchange, a store promises to *support* another store for a short
+//! module `liveness` of the crate `multiraft`). With each exchange, a store promises to *support* another store for a short
 //! time. Every such promise has an *epoch*. If a store withdraws its support, it never gives support in this epoch
 //! again.
 //!

@@ -19,7 +19,7 @@
 //!    consecutive memberships overlap. V is not L, because L would no longer lead term T after it voted in a later
 //!    term.
 //! 2. *V had promised to support L in term T, in an epoch e on which L relies now.* So V's store has not acted on a
-//!    withdrawal of e. The module `liveness` of the crate `store` ensures that.
+//!    withdrawal of e. The module `liveness` of the crate `multiraft` ensures that.
 //! 3. *V did not enter a later term before this promise.* Terms never decrease, so it could not have made the promise
 //!    in term T afterwards.
 //! 4. *V did not enter a later term after this promise, before E was elected.* There are only these possibilities:

@@ -1,4 +1,4 @@
-//! Random numbers from a seed. The tests of the crate `store` also use this file.
+//! Random numbers from a seed. The tests of the crate `multiraft` also use this file.
 
 /// The generator PCG-XSH-RR 64/32.
 #[derive(Clone, Debug)]

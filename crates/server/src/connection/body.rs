@@ -11,9 +11,9 @@ use bytes::Bytes;
 use http2::StreamId;
 
 use super::ConnectionState;
-use crate::budget::{Account, Charge};
-use crate::grpc::Status;
 use crate::grpc::frame::Source;
+use api::Failure;
+use api::budget::{Account, Charge};
 
 /// The received bytes of a body that are not yet part of a complete message.
 pub(crate) struct Unconsumed {
@@ -93,7 +93,7 @@ impl StreamingBody {
 
 impl RequestBody {
     /// The call has reserved memory for a message of this size, so the client may send all of it at once.
-    pub(crate) fn expect(&self, bytes: usize) {
+    pub(crate) fn set_reserved(&self, bytes: usize) {
         if let RequestBody::Streaming(body) = self {
             let unconsumed = &mut body.parts.borrow_mut().unconsumed;
             unconsumed.reserved_bytes = bytes;
@@ -112,7 +112,7 @@ impl RequestBody {
 }
 
 impl Source for RequestBody {
-    async fn chunk(&mut self) -> Option<Result<Bytes, Status>> {
+    async fn chunk(&mut self) -> Option<Result<Bytes, Failure>> {
         match self {
             RequestBody::Complete(bytes) => bytes.take().map(Ok),
             // No waker is needed: the task of the connection polls the call when a part arrives.

@@ -31,9 +31,9 @@ struct Woken {
 }
 
 #[derive(Default)]
-struct Shared(Mutex<Woken>);
+struct WokenList(Mutex<Woken>);
 
-impl Shared {
+impl WokenList {
     fn list(&self) -> MutexGuard<'_, Woken> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -41,7 +41,7 @@ impl Shared {
 
 /// Wakes the call in a slot.
 struct SlotWaker {
-    shared: Arc<Shared>,
+    woken: Arc<WokenList>,
     slot: u32,
     /// The slot is already in the list.
     is_queued: AtomicBool,
@@ -57,7 +57,7 @@ impl Wake for SlotWaker {
             return;
         }
         let connection = {
-            let mut list = self.shared.list();
+            let mut list = self.woken.list();
             list.slots.push(self.slot);
             // The first call takes the waker. `has_woken` stores it again.
             list.connection.take()
@@ -84,7 +84,7 @@ pub(super) struct Calls {
     free: Vec<u32>,
     /// The sum over the slots.
     head_bytes: usize,
-    shared: Arc<Shared>,
+    woken: Arc<WokenList>,
     /// An empty list, to reuse its memory.
     spare: Vec<u32>,
 }
@@ -100,9 +100,8 @@ impl Calls {
     pub(super) fn reserve(&mut self, stream: StreamId, head_bytes: usize) -> Tag {
         let slot = self.free.pop().unwrap_or_else(|| {
             let slot = u32::try_from(self.slots.len()).unwrap_or(u32::MAX);
-            let shared = Arc::clone(&self.shared);
-            let slot_waker =
-                Arc::new(SlotWaker { shared, slot, is_queued: AtomicBool::new(false) });
+            let woken = Arc::clone(&self.woken);
+            let slot_waker = Arc::new(SlotWaker { woken, slot, is_queued: AtomicBool::new(false) });
             let waker = Waker::from(Arc::clone(&slot_waker));
             self.slots.push(Slot { call: None, stream: None, head_bytes: 0, slot_waker, waker });
             slot
@@ -162,7 +161,7 @@ impl Calls {
 
     /// Whether a call was woken since the last round. If not, the next call that is woken will wake `connection`.
     pub(super) fn has_woken(&self, connection: &Waker) -> bool {
-        let mut list = self.shared.list();
+        let mut list = self.woken.list();
         if !list.slots.is_empty() {
             return true;
         }
@@ -175,7 +174,7 @@ impl Calls {
     /// Polls the calls that were woken. Calls `done` for those that have ended.
     pub(super) fn poll_woken(&mut self, mut done: impl FnMut(StreamId, Tag)) {
         let mut woken = std::mem::take(&mut self.spare);
-        std::mem::swap(&mut woken, &mut self.shared.list().slots);
+        std::mem::swap(&mut woken, &mut self.woken.list().slots);
         for number in woken.drain(..) {
             let slot = &mut self.slots[number as usize];
             // Reset this before the poll, so that an event during the poll wakes the call again.

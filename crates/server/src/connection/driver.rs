@@ -26,10 +26,10 @@ use tokio::time::Sleep;
 
 use super::calls::Calls;
 use super::{ConnectionState, RequestBody, StreamingBody};
-use crate::backend::Backend;
-use crate::budget::Charge;
 use crate::frontend::Frontend;
-use crate::route;
+use crate::request::{self, IncomingRequest};
+use api::Backend;
+use api::budget::Charge;
 
 /// The maximum number of rounds before other connections get their turn.
 const ROUNDS_MAX: u32 = 4;
@@ -183,7 +183,7 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
             Poll::Ready(Ok(())) => {
                 self.input.extend_from_slice(buffer.filled());
                 self.has_frames = true;
-                self.connection.client.account.moved(buffer.filled().len());
+                self.connection.client.account.count_transferred(buffer.filled().len());
                 Ok(Poll::Ready(buffer.filled().len()))
             }
         }
@@ -278,8 +278,8 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
             }
             self.bodies[slot] = Some(Rc::clone(body));
         }
-        let request = route::IncomingRequest { stream, head, body };
-        let call = route::serve(&self.frontend, &self.connection, request);
+        let request = IncomingRequest { stream, head, body };
+        let call = request::serve(&self.frontend, &self.connection, request);
         if self.calls.start(tag, call) {
             self.end_body(tag);
         } else {
@@ -335,7 +335,7 @@ impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
                 Poll::Ready(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
                 Poll::Ready(Ok(bytes)) => {
                     http2.wrote(bytes);
-                    self.connection.client.account.moved(bytes);
+                    self.connection.client.account.count_transferred(bytes);
                     self.is_unflushed = true;
                 }
                 Poll::Ready(Err(error)) => return Err(error),

@@ -7,7 +7,7 @@
 //!
 //! - [`ConnectionState`]: the state that the task shares with its calls
 //! - [`RequestBody`]: the body of a request
-//! - [`ResponseStream`]: the messages that a call sends
+//! - [`Http2Stream`]: the messages that a call sends
 //! - `calls`: the running calls
 //! - `driver`: the task
 //!
@@ -21,26 +21,22 @@ mod driver;
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::task::{Poll, Waker};
-use std::time::{Duration, Instant};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
+use api::{Client, Failure, ResponseStream};
 use bytes::Bytes;
-use etcd::Error;
 use http2::{Connection, Fields, StreamId};
-use tokio::sync::mpsc;
 
-use crate::frontend::{Client, Purpose};
-use crate::grpc::Status;
+use crate::frontend::Purpose;
 use crate::grpc::metadata::{JSON_STALENESS, KEYSPACE, STALENESS, staleness_value};
-use crate::grpc::status::code_bytes;
+use crate::grpc::status;
 
 pub(crate) use body::{RequestBody, StreamingBody, Unconsumed};
 pub(crate) use driver::Driver;
 
 /// Larger parts of a response are sent without a copy.
 const COPIED_BYTES_MAX: usize = 4096;
-/// A client that holds a thread must take this much to count as reading.
-const PROGRESS_BYTES: usize = 256 << 10;
 /// The head of a gRPC response.
 const GRPC_HEAD: Fields = Fields::Static(&[("content-type", "application/grpc")]);
 /// Tells clients that a failed request has changed nothing. The error alone may not be enough: etcd returns "database
@@ -55,6 +51,7 @@ pub(crate) const INDEXED_FIELDS: &[(&str, &str)] =
 /// The state that the task of a connection shares with its calls.
 pub(crate) struct ConnectionState {
     pub(crate) client: Rc<Client>,
+    pub(crate) purpose: Purpose,
     http2: RefCell<Connection>,
     /// The server has to stop.
     is_draining: Cell<bool>,
@@ -63,9 +60,14 @@ pub(crate) struct ConnectionState {
 }
 
 impl ConnectionState {
-    pub(crate) fn new(client: Rc<Client>, http2: Connection) -> Rc<ConnectionState> {
+    pub(crate) fn new(
+        client: Rc<Client>,
+        purpose: Purpose,
+        http2: Connection,
+    ) -> Rc<ConnectionState> {
         Rc::new(ConnectionState {
             client,
+            purpose,
             http2: RefCell::new(http2),
             is_draining: Cell::new(false),
             waker: RefCell::default(),
@@ -93,14 +95,8 @@ impl ConnectionState {
     }
 
     /// Waits until the server stops. Calls without a time limit must end then. The task of the connection polls all calls when this happens.
-    pub(crate) async fn interrupted(&self) -> Status {
-        poll_fn(|_| {
-            if self.is_draining.get() {
-                return Poll::Ready(Error::Stopped.into());
-            }
-            Poll::Pending
-        })
-        .await
+    pub(crate) fn interrupted(&self) -> impl Future<Output = ()> {
+        poll_fn(|_| if self.is_draining.get() { Poll::Ready(()) } else { Poll::Pending })
     }
 
     /// Sends the response of a call with a single message, and its staleness if it is a stale read.
@@ -113,7 +109,7 @@ impl ConnectionState {
 
     /// Begins a response. A node that forwards calls cannot check their credentials, so it is told the tenant.
     fn send_grpc_head(&self, http2: &mut Connection, stream: StreamId) {
-        match self.client.account.tenant().filter(|_| self.client.purpose == Purpose::Forwarded) {
+        match self.client.account.tenant().filter(|_| self.client.is_forwarded) {
             None => http2.send_head(stream, 200, &GRPC_HEAD, false),
             Some(tenant) => {
                 let grpc = ("content-type", Bytes::from_static(b"application/grpc"));
@@ -124,11 +120,18 @@ impl ConnectionState {
     }
 
     /// Ends a call that has sent nothing yet with an error.
-    pub(crate) fn fail(&self, stream: StreamId, status: &Status) {
+    pub(crate) fn fail(&self, stream: StreamId, failure: &Failure) {
         let mut fields = vec![("content-type", Bytes::from_static(b"application/grpc"))];
-        fields.extend(status_fields(status));
-        fields.extend(status.is_without_effect.then_some(WITHOUT_EFFECT));
+        fields.extend(status::fields(failure));
+        fields.extend(failure.is_without_effect.then_some(WITHOUT_EFFECT));
         self.http2.borrow_mut().send_head(stream, 200, &Fields::Dynamic(fields), true);
+    }
+
+    /// Ends a call whose stream of responses is open.
+    pub(crate) fn end_stream(&self, stream: StreamId, outcome: Result<Option<Duration>, &Failure>) {
+        let trailers =
+            outcome.map_or_else(|failure| Fields::Dynamic(status::fields(failure).into()), success);
+        self.http2.borrow_mut().send_trailers(stream, trailers);
     }
 
     /// Sends a part of a response. If it has to wait for the client, it counts against the memory budget.
@@ -182,21 +185,17 @@ fn success(staleness: Option<Duration>) -> Fields {
     Fields::Dynamic(vec![status, (STALENESS, staleness_value(staleness))])
 }
 
-fn status_fields(status: &Status) -> [(&'static str, Bytes); 2] {
-    [("grpc-status", code_bytes(status.code)), ("grpc-message", status.message_header())]
-}
-
 /// The response messages of a call.
-pub(crate) struct ResponseStream {
+pub(crate) struct Http2Stream {
     connection: Rc<ConnectionState>,
     stream: StreamId,
 }
 
-impl ResponseStream {
+impl Http2Stream {
     /// Begins the response.
-    pub(crate) fn open(connection: &Rc<ConnectionState>, stream: StreamId) -> ResponseStream {
+    pub(crate) fn open(connection: &Rc<ConnectionState>, stream: StreamId) -> Http2Stream {
         connection.send_grpc_head(&mut connection.http2.borrow_mut(), stream);
-        ResponseStream { connection: Rc::clone(connection), stream }
+        Http2Stream { connection: Rc::clone(connection), stream }
     }
 
     /// Begins the response to a plain HTTP request.
@@ -204,105 +203,35 @@ impl ResponseStream {
         connection: &Rc<ConnectionState>,
         stream: StreamId,
         head: &http::response::Parts,
-    ) -> ResponseStream {
+    ) -> Http2Stream {
         let fields = Fields::Dynamic(page_fields(&head.headers));
         connection.http2.borrow_mut().send_head(stream, head.status.as_u16(), &fields, false);
-        ResponseStream { connection: Rc::clone(connection), stream }
+        Http2Stream { connection: Rc::clone(connection), stream }
     }
 
-    /// Ends a response that began with [`ResponseStream::plain`].
+    /// Ends a response that began with [`Http2Stream::plain`].
     pub(crate) fn end_plain(&self) {
         self.connection.http2.borrow_mut().send_data(self.stream, Bytes::new(), true);
     }
+}
 
-    /// Waits until the client has received enough of the queued messages.
-    pub(crate) async fn writable(&self) {
-        // No waker is needed: the task of the connection polls the call when the stream becomes writable.
-        poll_fn(|_| match self.connection.http2.borrow_mut().poll_writable(self.stream) {
+impl ResponseStream for Http2Stream {
+    // No waker is needed: the task of the connection polls the call when the stream becomes writable.
+    fn poll_writable(&self, _: &mut Context<'_>) -> Poll<()> {
+        match self.connection.http2.borrow_mut().poll_writable(self.stream) {
             true => Poll::Ready(()),
             false => Poll::Pending,
-        })
-        .await;
+        }
     }
 
-    /// Sends a message, which must include its prefix. Waits first until the stream is writable.
-    pub(crate) async fn send(&self, message: Bytes) {
-        self.writable().await;
-        self.put(message, None);
-    }
-
-    /// Sends a message in one or two parts. Large parts are not copied.
-    pub(crate) fn put(&self, first: Bytes, second: Option<Bytes>) {
+    fn put(&self, first: Bytes, second: Option<Bytes>) {
         let mut http2 = self.connection.http2.borrow_mut();
         for part in std::iter::once(first).chain(second) {
             self.connection.send_data(&mut http2, self.stream, part);
         }
     }
 
-    /// Sends a message of `len` bytes by writing it directly into the output. Returns `None` if it cannot be sent
-    /// immediately.
-    pub(crate) fn write_through(&self, len: usize, write: impl FnOnce(&mut Vec<u8>)) -> Option<()> {
+    fn write_through(&self, len: usize, write: &dyn Fn(&mut Vec<u8>)) -> Option<()> {
         self.connection.http2.borrow_mut().write_through(self.stream, len, write)
-    }
-
-    /// Ends the response with a status.
-    pub(crate) fn end(&self, outcome: &Result<(), Status>, staleness: Option<Duration>) {
-        let trailers = match outcome {
-            Ok(()) => success(staleness),
-            Err(status) => Fields::Dynamic(status_fields(status).into()),
-        };
-        self.connection.http2.borrow_mut().send_trailers(self.stream, trailers);
-    }
-
-    /// Runs `work` on a new thread, and sends the messages that it produces. At most `queue_len` messages are queued
-    /// between the threads. A thread of the pool would be missing for other calls while the client does not read.
-    ///
-    /// # Errors
-    /// If the messages wait for `stall_max` in total, before the client has taken another [`PROGRESS_BYTES`].
-    pub(crate) async fn send_from_thread<T: Send + 'static>(
-        &self,
-        queue_len: usize,
-        stall_max: Duration,
-        work: impl FnOnce(MessageSender) -> Result<T, Status> + Send + 'static,
-    ) -> Result<Result<T, Status>, Stalled> {
-        let (sender, mut receiver) = mpsc::channel(queue_len);
-        let (done, outcome) = tokio::sync::oneshot::channel();
-        let thread = std::thread::Builder::new().name("send".to_owned());
-        if let Err(error) = thread.spawn(move || drop(done.send(work(MessageSender(sender))))) {
-            return Ok(Err(Status::internal(format!("cannot start a thread: {error}"))));
-        }
-        let (mut patience, mut sent_bytes) = (stall_max, 0);
-        while let Some(message) = receiver.recv().await {
-            let began = Instant::now();
-            sent_bytes += message.len();
-            tokio::time::timeout(patience, self.send(message)).await.map_err(|_| Stalled)?;
-            patience = patience.saturating_sub(began.elapsed());
-            if sent_bytes >= PROGRESS_BYTES {
-                (patience, sent_bytes) = (stall_max, 0);
-            }
-        }
-        Ok(outcome.await.unwrap_or_else(|_| Err(Status::internal("a worker thread failed"))))
-    }
-}
-
-/// The client does not read its messages.
-pub(crate) struct Stalled;
-
-/// Sends response messages from another thread.
-pub(crate) struct MessageSender(mpsc::Sender<Bytes>);
-
-/// The client has disconnected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Disconnected;
-
-impl MessageSender {
-    /// Whether the client has disconnected.
-    pub(crate) fn is_closed(&self) -> bool {
-        self.0.is_closed()
-    }
-
-    /// Sends a message. Blocks while the queue is full.
-    pub(crate) fn send(&self, message: Bytes) -> Result<(), Disconnected> {
-        self.0.blocking_send(message).map_err(|_| Disconnected)
     }
 }

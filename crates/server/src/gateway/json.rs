@@ -4,15 +4,14 @@
 
 use std::sync::{Arc, LazyLock};
 
+use api::budget::Account;
+use api::{Call, Failure};
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, Kind, MessageDescriptor};
 use serde_json::Value;
 
-use super::{Failure, large};
-use crate::budget::Account;
-use crate::call::Call;
-use crate::grpc::Status;
+use super::{invalid, large};
 use crate::grpc::frame::Source;
 
 static TYPES: LazyLock<DescriptorPool> = LazyLock::new(|| {
@@ -40,7 +39,7 @@ impl Types {
         let options = DeserializeOptions::new().deny_unknown_fields(false);
         let kind = self.request.clone();
         let message = DynamicMessage::deserialize_with_options(kind, value, &options);
-        message.map(|message| message.encode_to_vec().into()).map_err(Failure::invalid)
+        message.map(|message| message.encode_to_vec().into()).map_err(invalid)
     }
 
     /// Converts a response to JSON, between two texts. The fields keep the order of their declaration.
@@ -51,7 +50,8 @@ impl Types {
         mut json: Vec<u8>,
     ) -> Result<Bytes, Failure> {
         json.extend(before.as_bytes());
-        large::write(&self.response, response, &mut json).map_err(Failure::internal)?;
+        large::write(&self.response, response, &mut json)
+            .map_err(|error| Failure::internal(error.to_string()))?;
         json.extend(after.as_bytes());
         Ok(json.into())
     }
@@ -59,7 +59,8 @@ impl Types {
     /// The size of a response as JSON.
     pub(super) fn size(&self, response: Bytes) -> Result<usize, Failure> {
         let mut size = large::Size::default();
-        large::write(&self.response, response, &mut size).map_err(Failure::internal)?;
+        large::write(&self.response, response, &mut size)
+            .map_err(|error| Failure::internal(error.to_string()))?;
         Ok(size.0)
     }
 }
@@ -149,18 +150,17 @@ impl<S: Source> Values<S> {
         loop {
             let end = self.object.find(&self.buffer);
             if end.unwrap_or(self.buffer.len()) > self.bytes_max {
-                return Err(Failure::too_large(self.bytes_max));
+                let text = format!("a JSON object exceeds {} bytes", self.bytes_max);
+                return Err(Failure::new(etcd::Code::ResourceExhausted, text));
             }
             if self.object.values > VALUES_MAX {
-                return Err(Failure::invalid(format!(
-                    "an object has more than {VALUES_MAX} values"
-                )));
+                return Err(invalid(format!("an object has more than {VALUES_MAX} values")));
             }
             if let Some(end) = end {
                 // The caller converts the object at once, so the budget must only have space for it now.
                 drop(self.account.charge(self.object.values * VALUE_BYTES + end * TEXT_FACTOR));
                 if self.account.is_closed() {
-                    return Err(Status::from(etcd::Error::TooManyRequests).into());
+                    return Err(etcd::Error::TooManyRequests.into());
                 }
                 self.object = ObjectEnd::default();
                 let text = self.buffer.split_to(end);
@@ -169,12 +169,12 @@ impl<S: Source> Values<S> {
                 if self.buffer.len() <= end {
                     self.buffer = BytesMut::from(&self.buffer[..]);
                 }
-                return serde_json::from_slice(&text).map(Some).map_err(Failure::invalid);
+                return serde_json::from_slice(&text).map(Some).map_err(invalid);
             }
             match self.body.chunk().await {
-                Some(chunk) => self.buffer.extend_from_slice(&chunk.map_err(Failure::from)?),
+                Some(chunk) => self.buffer.extend_from_slice(&chunk?),
                 None if self.buffer.trim_ascii().is_empty() => return Ok(None),
-                None => return Err(Failure::invalid("unexpected EOF")),
+                None => return Err(invalid("unexpected EOF")),
             }
         }
     }
@@ -189,7 +189,7 @@ mod tests {
     struct Parts(VecDeque<&'static str>);
 
     impl Source for Parts {
-        async fn chunk(&mut self) -> Option<Result<Bytes, Status>> {
+        async fn chunk(&mut self) -> Option<Result<Bytes, Failure>> {
             self.0.pop_front().map(|part| Ok(Bytes::from_static(part.as_bytes())))
         }
 
@@ -201,7 +201,7 @@ mod tests {
     #[tokio::test]
     async fn values_may_be_split_anywhere() {
         let parts = Parts([r#"{"a": {"b":"}\"#, r#"""#, r#"}"}"#, "} \n{", "}", "  "].into());
-        let budget = crate::budget::Budget::new(1 << 20, &mut Default::default());
+        let budget = api::budget::Budget::new(1 << 20, &mut Default::default());
         let account = || budget.open(net::Remote::Unix);
         let mut values = Values::new(parts, 100, account());
         assert_eq!(values.next().await.unwrap().unwrap().to_string(), r#"{"a":{"b":"}\"}"}}"#);

@@ -1,11 +1,11 @@
 //! The JSON gateway: the gRPC API as JSON over HTTP, under `/v3/`.
 //!
-//! The gateway is a client of this server. It converts a request from JSON, makes a gRPC call on a connection within the
-//! process, and converts the responses. So both APIs have the same checks, errors and metrics. etcd does the same with
-//! the library grpc-gateway. Paths, status codes and the form of responses are those of etcd 3.7.
+//! The gateway converts a request from JSON, calls the API as gRPC does, and converts the responses. So both protocols have
+//! the same checks, limits, errors and metrics. Paths, status codes and the form of responses are those of etcd 3.7, which
+//! uses the library grpc-gateway.
 //!
 //! - `json` and `large`: convert messages
-//! - `client`: makes the gRPC calls
+//! - `call`: the requests and responses of a call, as the API needs them
 //! - `access`: refuses foreign hosts, and allows web pages of other origins (CORS)
 //!
 //! A call with a single response returns it as one JSON object. A stream returns one object per line: `{"result":...}`
@@ -13,7 +13,7 @@
 //! other in the body.
 
 pub(crate) mod access;
-mod client;
+mod call;
 mod json;
 mod large;
 
@@ -21,30 +21,23 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use api::{Backend, Call, CallHead, Client, Failure, Kind};
 use bytes::Bytes;
 use etcd::Code;
-use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::header::{CONTENT_TYPE, HOST};
+use http::uri::Authority;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
-use percent_encoding::percent_decode;
-use proto::etcdserverpb::AuthStatusResponse;
 use proto::method::{auth, cluster, election, kv, lease, lock, maintenance, watch};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use crate::backend::Backend;
-use crate::budget::Meter;
-use crate::call::{Call, Kind};
 use crate::connection::Unconsumed;
-use crate::forward::{Outgoing, Target};
-use crate::frontend::{self, Frontend};
-use crate::grpc::Status;
+use crate::frontend::Frontend;
 use crate::grpc::frame::Source;
-use crate::grpc::metadata::{JSON_STALENESS, KEYSPACE, parse_timeout};
+use crate::grpc::metadata::{self, JSON_STALENESS, KEYSPACE, KNOWN_HEADERS, parse_timeout};
 use crate::http::{Body, error_page};
-use crate::pool::Party;
+use call::{JsonRequests, JsonResponder, copy_out};
 use json::{Types, Values};
-
-pub(crate) use client::Client;
 
 const PREFIX: &str = "/v3/";
 /// Older clients use this prefix.
@@ -121,6 +114,9 @@ const COMMON_NAME_REFUSED: &str =
 /// How many responses of a stream are queued for the client.
 const QUEUE_LEN: usize = 4;
 
+/// The memory of a running call without its messages.
+const CALL_BYTES: usize = 16 << 10;
+
 /// In JSON, a request can be this much larger than as a protobuf message: `bytes` fields are encoded as base64, and
 /// there are names.
 const JSON_FACTOR: usize = 2;
@@ -135,7 +131,7 @@ pub(crate) struct Lines {
 struct Charged<S>(S, Unconsumed);
 
 impl<S: Source> Source for Charged<S> {
-    async fn chunk(&mut self) -> Option<Result<Bytes, Status>> {
+    async fn chunk(&mut self) -> Option<Result<Bytes, Failure>> {
         Some(self.0.chunk().await?.inspect(|part| self.1.add(part.len())))
     }
 
@@ -148,13 +144,6 @@ impl<S: Source> Source for Charged<S> {
     }
 }
 
-/// A failed call, as grpc-gateway reports it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Failure {
-    code: u16,
-    message: String,
-}
-
 /// Whether the gateway serves this path.
 pub(crate) fn is_json(path: &str) -> bool {
     path.starts_with(PREFIX) || path.starts_with(BETA_PREFIX)
@@ -163,7 +152,7 @@ pub(crate) fn is_json(path: &str) -> bool {
 /// Serves a request.
 pub(crate) async fn serve<B: Backend>(
     frontend: &Rc<Frontend<B>>,
-    client: &frontend::Client,
+    client: &Rc<Client>,
     is_post: bool,
     path: &str,
     headers: &HeaderMap,
@@ -171,17 +160,20 @@ pub(crate) async fn serve<B: Backend>(
 ) -> Response<Body> {
     let has_name = client.certificate.as_ref().is_some_and(|user| !user.name.is_empty());
     if has_name {
-        match Box::pin(is_auth_enabled(frontend, client, headers)).await {
+        let is_enabled =
+            async { frontend.api.is_auth_enabled(&frontend.select(client, headers)?).await };
+        match Box::pin(is_enabled).await {
             Ok(false) => {}
             Ok(true) => {
                 discard(body).await;
                 return error_page(StatusCode::BAD_REQUEST, COMMON_NAME_REFUSED).map(Body::Whole);
             }
-            Err(status) => return Failure::from(status).page().map(Body::Whole),
+            Err(failure) => return failure_page(&failure),
         }
     }
+    let client = if client.certificate.is_some() { client.without_certificate() } else { client };
     let answer = answer(frontend, client, is_post, path, headers, body).await;
-    answer.unwrap_or_else(|failure| failure.page().map(Body::Whole))
+    answer.unwrap_or_else(|failure| failure_page(&failure))
 }
 
 /// Receives a short body before a refusal. Otherwise the stream is reset, and curl may not show the reason.
@@ -195,27 +187,9 @@ async fn discard(mut body: impl Source) {
     }
 }
 
-/// Whether the keyspace of a request has authentication. A node without a replica asks another one.
-async fn is_auth_enabled<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
-    client: &frontend::Client,
-    headers: &HeaderMap,
-) -> Result<bool, Status> {
-    let name = frontend.select(client, headers)?;
-    match frontend.keyspaces.open(&name).await {
-        Err(status) if status.is_no_replica() => {
-            let own = frontend.own_client();
-            let outgoing =
-                Outgoing::of_member(frontend, &own, Target::Keyspace(&name), Call::AuthStatus);
-            Ok(outgoing.ask::<AuthStatusResponse>(&()).await?.enabled)
-        }
-        opened => Ok(opened?.is_auth_enabled()?),
-    }
-}
-
 async fn answer<B: Backend>(
     frontend: &Rc<Frontend<B>>,
-    client: &frontend::Client,
+    client: &Rc<Client>,
     is_post: bool,
     path: &str,
     headers: &HeaderMap,
@@ -231,32 +205,44 @@ async fn answer<B: Backend>(
     if !is_post {
         return Err(Failure::new(Code::Unimplemented, "Method Not Allowed"));
     }
-    let bytes_max = JSON_FACTOR * frontend.config.message_bytes_max();
-    let account = Arc::clone(&client.account);
-    let mut values =
-        Values::new(Charged(body, Unconsumed::new(&account)), bytes_max, Arc::clone(&account));
-    let metadata = metadata(headers)?;
+    check_timeout(headers)?;
+    let (account, bytes_max) = (&client.account, frontend.config.api.message_bytes_max());
+    let body = Charged(body, Unconsumed::new(account));
+    let values = Values::new(body, JSON_FACTOR * bytes_max, Arc::clone(account));
+    let mut requests = JsonRequests::new(values, types.clone(), bytes_max, account);
+    let charge = account.charge(CALL_BYTES);
+    let accepted = async {
+        if call.kind() != Kind::BothStream {
+            requests.receive_only().await?;
+        }
+        if frontend.turns_clients_away() {
+            return Err(Failure::new(
+                Code::Unavailable,
+                "quorate: this node falls behind: use another one",
+            ));
+        }
+        Ok(frontend.api.begin(client, head(call, headers)))
+    };
+    let pending = match accepted.await {
+        Err(failure) if call.kind() != Kind::Unary => return Ok(failure_line_page(&failure)),
+        accepted => accepted?,
+    };
+    let (responder, responses) = JsonResponder::new(frontend, client);
     if call.kind() == Kind::Unary {
-        let request = types.encode(values.next().await?.unwrap_or_else(|| json!({})))?;
-        let request = account.hold(request);
-        let (mut requests, responses) = Client::call(frontend, client, call, metadata).await?;
-        requests.send(request)?;
-        requests.end()?;
-        let mut responses = responses.await?;
-        let response = responses.next().await?.unwrap_or_default();
-        // The status follows the message.
-        responses.next().await?;
+        let reply = Box::pin(pending.run(requests, &responder)).await?;
+        let response = copy_out(account, reply.message.unwrap_or_default(), None)?;
         let json = to_json(frontend, client, &types, response, ["", ""]).await?;
         let mut page = page(StatusCode::OK, json);
-        let name = HeaderName::from_static(JSON_STALENESS);
-        page.headers_mut().extend(responses.staleness.map(|value| (name, value)));
+        let staleness = reply.staleness.map(metadata::staleness_value);
+        let staleness = staleness.and_then(|value| HeaderValue::from_maybe_shared(value).ok());
+        page.headers_mut()
+            .extend(staleness.map(|value| (HeaderName::from_static(JSON_STALENESS), value)));
         return Ok(page.map(Body::Whole));
     }
     let (lines, mut later) = mpsc::channel(QUEUE_LEN);
-    let frontend = Rc::clone(frontend);
-    let client = client.forwarded(client.purpose);
     tokio::task::spawn_local(async move {
-        let running = stream(&frontend, &client, call, metadata, &types, values, &lines);
+        let _charge = charge;
+        let running = responder.run_stream(pending, requests, responses, &types, &lines);
         // If the client disconnects, the call is cancelled.
         let outcome = tokio::select! {
             outcome = running => outcome,
@@ -267,7 +253,7 @@ async fn answer<B: Backend>(
         }
     });
     match later.recv().await {
-        Some(Err(failure)) => Ok(page(failure.http(), failure.line()).map(Body::Whole)),
+        Some(Err(failure)) => Ok(failure_line_page(&failure)),
         first => {
             let lines = Lines { first: first.and_then(Result::ok), later };
             Ok(page(StatusCode::OK, Bytes::new()).map(|_| Body::Lines(lines)))
@@ -275,96 +261,51 @@ async fn answer<B: Backend>(
     }
 }
 
-/// Converts a response, and puts it between two texts. For a large one, another thread first finds the size, and converts it
-/// when there is memory.
+/// Converts a response with its prefix, and puts it between two texts.
 async fn to_json<B: Backend>(
     frontend: &Frontend<B>,
-    client: &frontend::Client,
+    client: &Client,
     types: &Types,
     response: Bytes,
     around: [&'static str; 2],
 ) -> Result<Bytes, Failure> {
+    let response = response.slice(api::message::PREFIX_BYTES..);
     if response.len() <= large::WHOLE_BYTES_MAX {
         return types.decode(response, around, Vec::new());
     }
-    let (account, timeout) = (&client.account, frontend.config.memory_wait_max);
-    let response = account.hold(response);
     let (measured, message, types) = (types.clone(), response.clone(), types.clone());
-    // The keyspace of the call may have no replica here, so the connection decides whose turn it is.
-    let open = account.tenant().and_then(|tenant| frontend.keyspaces.get(&tenant.name));
-    let party = open.map_or(Party::Tenant(u64::MAX), |keyspace| keyspace.party());
-    let pools = &frontend.keyspaces.default().pools;
-    let bytes = pools.run(party, move || measured.size(message)).await?? + around.concat().len();
-    let meter = Meter::reserved(account, bytes, timeout).await?;
-    let convert =
-        move || Ok(meter.hold(types.decode(response, around, Vec::with_capacity(bytes))?));
-    pools.run(party, convert).await?
+    let measure = move || Ok(measured.size(message)? + around.concat().len());
+    let convert = move |bytes| types.decode(response, around, Vec::with_capacity(bytes));
+    frontend.api.convert_large(&client.account, measure, convert).await
 }
 
-/// Runs a streaming call until it ends.
-async fn stream<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
-    client: &frontend::Client,
-    call: Call,
-    metadata: HeaderMap,
-    types: &Types,
-    mut values: Values<impl Source>,
-    lines: &mpsc::Sender<Result<Bytes, Failure>>,
-) -> Result<(), Failure> {
-    let (mut requests, responses) = Client::call(frontend, client, call, metadata).await?;
-    let sending = async {
-        if call.kind() == Kind::BothStream {
-            while let Some(value) = values.next().await? {
-                let request = client.account.hold(types.encode(value)?);
-                requests.ready().await;
-                requests.send(request)?;
-            }
-        } else {
-            let request = values.next().await?.unwrap_or_else(|| json!({}));
-            requests.send(types.encode(request)?)?;
+/// A malformed timeout has another error than in gRPC.
+fn check_timeout(headers: &HeaderMap) -> Result<(), Failure> {
+    match headers.get("grpc-timeout").map(HeaderValue::as_bytes) {
+        Some(value) if !value.is_empty() && parse_timeout(value).is_none() => {
+            Err(invalid(format!("invalid grpc-timeout: {}", String::from_utf8_lossy(value))))
         }
-        requests.end()?;
-        // The responses decide when the call ends.
-        std::future::pending().await
-    };
-    let receiving = async {
-        let mut responses = responses.await?;
-        while let Some(response) = responses.next().await? {
-            let line = to_json(frontend, client, types, response, [r#"{"result":"#, "}\n"]).await?;
-            if lines.send(Ok(client.account.hold(line))).await.is_err() {
-                break;
-            }
-        }
-        Ok(())
-    };
-    tokio::select! {
-        outcome = receiving => outcome,
-        outcome = sending => outcome,
+        _ => Ok(()),
     }
 }
 
-/// The headers that the gateway forwards: the timeout, the authorization, and those with a prefix.
-///
-/// # Errors
-/// If the timeout is malformed.
-fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Failure> {
-    let mut metadata = HeaderMap::new();
-    for (name, value) in headers {
-        let name = match name.as_str() {
-            "grpc-timeout" if value.is_empty() => None,
-            "grpc-timeout" if parse_timeout(value.as_bytes()).is_none() => {
-                let text = String::from_utf8_lossy(value.as_bytes());
-                return Err(Failure::invalid(format!("invalid grpc-timeout: {text}")));
-            }
-            "grpc-timeout" | "host" | KEYSPACE => Some(name.clone()),
-            _ if name == AUTHORIZATION => Some(name.clone()),
-            name => name.strip_prefix("grpc-metadata-").and_then(|name| name.parse().ok()),
+/// Reads the headers of gRPC. They have a prefix, which is optional for the timeout, the authorization and the keyspace.
+fn head(call: Call, headers: &HeaderMap) -> CallHead<'_> {
+    let header = |index: usize| {
+        let name = KNOWN_HEADERS[index];
+        let plain = match name {
+            "grpc-timeout" => headers.get(name).filter(|value| !value.is_empty()),
+            "authorization" | KEYSPACE => headers.get(name),
+            _ => None,
         };
-        if let Some(name) = name {
-            metadata.append(name, value.clone());
-        }
-    }
-    Ok(metadata)
+        let has_name = |(other, _): &(&HeaderName, _)| {
+            other.as_str().strip_prefix("grpc-metadata-") == Some(name)
+        };
+        plain.or_else(|| Some(headers.iter().find(has_name)?.1)).map(HeaderValue::as_bytes)
+    };
+    let host = headers.get(HOST).map(HeaderValue::as_bytes);
+    let host = host.filter(|host| Authority::try_from(*host).is_ok()).unwrap_or(b"localhost");
+    metadata::read(call, Some(host), header).0
 }
 
 fn page(status: StatusCode, json: impl Into<Bytes>) -> Response<Bytes> {
@@ -391,75 +332,47 @@ impl Lines {
             return Poll::Ready(Some(first));
         }
         let next = ready!(self.later.poll_recv(context));
-        Poll::Ready(next.map(|next| next.unwrap_or_else(|failure| failure.line())))
+        Poll::Ready(next.map(|next| next.unwrap_or_else(|failure| failure_line(&failure))))
     }
 }
 
-impl Failure {
-    fn new(code: Code, message: impl ToString) -> Failure {
-        Failure { code: code as u16, message: message.to_string() }
-    }
-
-    fn invalid(message: impl ToString) -> Failure {
-        Self::new(Code::InvalidArgument, message)
-    }
-
-    fn internal(message: impl ToString) -> Failure {
-        Self::new(Code::Internal, message)
-    }
-
-    fn unavailable(message: impl ToString) -> Failure {
-        Self::new(Code::Unavailable, message)
-    }
-
-    fn too_large(bytes_max: usize) -> Failure {
-        Self::new(Code::ResourceExhausted, format!("a JSON object exceeds {bytes_max} bytes"))
-    }
-
-    /// The failure that the headers at the end of a gRPC response report, if they do.
-    fn from_trailers(trailers: &HeaderMap) -> Option<Failure> {
-        let code = trailers.get("grpc-status")?.to_str().ok()?.parse().ok()?;
-        let message = trailers.get("grpc-message").map_or(&b""[..], HeaderValue::as_bytes);
-        let message = percent_decode(message).decode_utf8_lossy().into_owned();
-        (code != 0).then_some(Failure { code, message })
-    }
-
-    fn json(&self) -> Value {
-        json!({ "code": self.code, "message": self.message })
-    }
-
-    /// The last line of a stream.
-    fn line(&self) -> Bytes {
-        format!("{}\n", json!({ "error": self.json() })).into()
-    }
-
-    fn page(&self) -> Response<Bytes> {
-        page(self.http(), self.json().to_string())
-    }
-
-    /// The HTTP status that grpc-gateway returns for the code.
-    fn http(&self) -> StatusCode {
-        let status = match self.code {
-            1 => 499,
-            3 | 9 | 11 => 400,
-            4 => 504,
-            5 => 404,
-            6 | 10 => 409,
-            7 => 403,
-            8 => 429,
-            12 => 501,
-            14 => 503,
-            16 => 401,
-            _ => 500,
-        };
-        StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
-    }
+fn invalid(message: impl ToString) -> Failure {
+    Failure::new(Code::InvalidArgument, message.to_string())
 }
 
-impl From<Status> for Failure {
-    fn from(status: Status) -> Failure {
-        Failure::new(status.code, status.message)
-    }
+fn failure_json(failure: &Failure) -> Value {
+    json!({ "code": failure.code as u8, "message": failure.message })
+}
+
+/// The last line of a stream.
+fn failure_line(failure: &Failure) -> Bytes {
+    format!("{}\n", json!({ "error": failure_json(failure) })).into()
+}
+
+fn failure_page(failure: &Failure) -> Response<Body> {
+    page(http_status(failure.code), failure_json(failure).to_string()).map(Body::Whole)
+}
+
+/// The response of a stream that fails before its first message.
+fn failure_line_page(failure: &Failure) -> Response<Body> {
+    page(http_status(failure.code), failure_line(failure)).map(Body::Whole)
+}
+
+/// The HTTP status that grpc-gateway returns for a code.
+fn http_status(code: Code) -> StatusCode {
+    let status = match code {
+        Code::Canceled => 499,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => 400,
+        Code::DeadlineExceeded => 504,
+        Code::NotFound => 404,
+        Code::PermissionDenied => 403,
+        Code::ResourceExhausted => 429,
+        Code::Unimplemented => 501,
+        Code::Unavailable => 503,
+        Code::Unauthenticated => 401,
+        Code::Unknown | Code::Internal | Code::DataLoss => 500,
+    };
+    StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
 }
 
 #[cfg(test)]

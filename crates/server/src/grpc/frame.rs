@@ -1,4 +1,4 @@
-//! Decodes the messages in request bodies, and encodes those in response bodies.
+//! Finds the messages in the body of a request.
 //!
 //! A message consists of a byte that indicates compression, its length (four bytes, big-endian), and its content.
 //! Messages and HTTP/2 DATA frames are independent of each other, but nearly always a frame contains exactly one
@@ -8,21 +8,12 @@
 
 use std::io::Read as _;
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use api::message::PREFIX_BYTES;
+use api::{Failure, Requests};
+use bytes::{Buf as _, Bytes, BytesMut};
 use etcd::Code;
-use prost::Message;
 
-use super::Status;
 use crate::connection::RequestBody;
-
-/// The size of the prefix of each message.
-pub(crate) const PREFIX_BYTES: usize = 5;
-
-/// A decoded message may refer to a buffer with this many bytes more than twice its size.
-const WASTED_BYTES_MAX: usize = 512;
-
-/// The maximum size of a response message in grpc-go.
-const SEND_BYTES_MAX: usize = i32::MAX as usize;
 
 /// The compression of a request's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +35,7 @@ pub(crate) struct Messages<S = RequestBody> {
 /// A source of a request's body.
 pub(crate) trait Source {
     /// Returns the next bytes, or `None` at the end.
-    fn chunk(&mut self) -> impl Future<Output = Option<Result<Bytes, Status>>>;
+    fn chunk(&mut self) -> impl Future<Output = Option<Result<Bytes, Failure>>>;
     /// Whether all bytes were returned.
     fn is_ended(&self) -> bool;
     /// The reader no longer holds this many of the bytes that it has received.
@@ -61,31 +52,26 @@ impl<S: Source> Messages<S> {
         Self { body, chunk: Bytes::new(), ended: false, encoding, bytes_max }
     }
 
-    /// The source of the messages.
-    pub(crate) fn body_mut(&mut self) -> &mut S {
-        &mut self.body
-    }
-
     /// Waits for the prefix of the next message, and returns its size on the wire. `None` if reading it will fail, or at the end.
-    pub(crate) async fn next_size(&mut self) -> Result<Option<usize>, Status> {
+    async fn peek_size(&mut self) -> Result<Option<usize>, Failure> {
         self.fill(PREFIX_BYTES).await?;
         let Some(&[_, a, b, c, d]) = self.chunk.first_chunk() else { return Ok(None) };
         Ok(Some(u32::from_be_bytes([a, b, c, d]) as usize).filter(|size| *size <= self.bytes_max))
     }
 
     /// Returns the next message without decoding it, or `None` at the end.
-    pub(crate) async fn next_bytes(&mut self) -> Result<Option<Bytes>, Status> {
+    pub(crate) async fn next_bytes(&mut self) -> Result<Option<Bytes>, Failure> {
         if !self.fill(PREFIX_BYTES).await? {
             if self.chunk.is_empty() {
                 return Ok(None);
             }
-            return Err(Status::internal("unexpected EOF"));
+            return Err(Failure::internal("unexpected EOF"));
         }
         let compressed = match self.chunk[0] {
             0 => false,
             1 => true,
             other => {
-                return Err(Status::internal(format!(
+                return Err(Failure::internal(format!(
                     "grpc: received unexpected payload format {other}"
                 )));
             }
@@ -94,11 +80,11 @@ impl<S: Source> Messages<S> {
             u32::from_be_bytes([self.chunk[1], self.chunk[2], self.chunk[3], self.chunk[4]])
                 as usize;
         if length > self.bytes_max {
-            return Err(self.too_large(length));
+            return Err(too_large(length, self.bytes_max));
         }
         self.chunk.advance(PREFIX_BYTES);
         if !self.fill(length).await? {
-            return Err(Status::internal("unexpected EOF"));
+            return Err(Failure::internal("unexpected EOF"));
         }
         let message = self.chunk.split_to(length);
         self.body.consumed(PREFIX_BYTES + length);
@@ -108,29 +94,21 @@ impl<S: Source> Messages<S> {
         if compressed { self.decompress(&message).map(Some) } else { Ok(Some(message)) }
     }
 
-    /// Returns the next message, or `None` at the end.
-    pub(crate) async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
-        match self.next_bytes().await? {
-            None => Ok(None),
-            Some(bytes) => decode(bytes).map(Some),
-        }
-    }
-
     /// Returns the encoded message of a call that has exactly one.
-    pub(crate) async fn only(&mut self) -> Result<Bytes, Status> {
+    async fn only_bytes(&mut self) -> Result<Bytes, Failure> {
         let none =
             "cardinality violation: received no request message from non-client-streaming RPC";
         let more = "cardinality violation: received multiple request messages for \
                     non-client-streaming RPC";
-        let message = self.next_bytes().await?.ok_or_else(|| Status::internal(none))?;
+        let message = self.next_bytes().await?.ok_or_else(|| Failure::internal(none))?;
         if !(self.chunk.is_empty() && self.body.is_ended()) && self.fill(1).await? {
-            return Err(Status::internal(more));
+            return Err(Failure::internal(more));
         }
         Ok(message)
     }
 
     /// Reads until `chunk` contains at least `length` bytes. Returns false if the body ends before.
-    async fn fill(&mut self, length: usize) -> Result<bool, Status> {
+    async fn fill(&mut self, length: usize) -> Result<bool, Failure> {
         if self.chunk.len() >= length {
             return Ok(true);
         }
@@ -160,9 +138,9 @@ impl<S: Source> Messages<S> {
         Ok(self.chunk.len() >= length)
     }
 
-    fn decompress(&self, message: &Bytes) -> Result<Bytes, Status> {
+    fn decompress(&self, message: &Bytes) -> Result<Bytes, Failure> {
         if self.encoding == Encoding::Identity {
-            return Err(Status::internal(
+            return Err(Failure::internal(
                 "grpc: compressed flag set with identity or empty encoding",
             ));
         }
@@ -171,10 +149,10 @@ impl<S: Source> Messages<S> {
             .take(self.bytes_max as u64 + 1)
             .read_to_end(&mut plain)
             .map_err(|error| {
-                Status::internal(format!("grpc: failed to decompress the message: {error}"))
+                Failure::internal(format!("grpc: failed to decompress the message: {error}"))
             })?;
         if plain.len() > self.bytes_max {
-            return Err(Status::new(
+            return Err(Failure::new(
                 Code::ResourceExhausted,
                 format!(
                     "grpc: received message after decompression larger than max {}",
@@ -184,51 +162,30 @@ impl<S: Source> Messages<S> {
         }
         Ok(plain.into_boxed_slice().into())
     }
-
-    fn too_large(&self, length: usize) -> Status {
-        Status::new(
-            Code::ResourceExhausted,
-            format!("grpc: received message larger than max ({length} vs. {})", self.bytes_max),
-        )
-    }
 }
 
-/// Decodes a message without its prefix.
-///
-/// # Errors
-/// If the message is malformed.
-pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
-    let invalid = |error| Status::internal(format!("grpc: error unmarshalling request: {error}"));
-    let bytes = message.len();
-    let decoded = M::decode(message).map_err(invalid)?;
-    // Most of the message may consist of unknown or repeated fields.
-    if bytes > WASTED_BYTES_MAX && 2 * decoded.encoded_len() + WASTED_BYTES_MAX < bytes {
-        return M::decode(Bytes::from(decoded.encode_to_vec())).map_err(invalid);
-    }
-    Ok(decoded)
+/// The error for a message above the limit.
+pub(crate) fn too_large(length: usize, bytes_max: usize) -> Failure {
+    let text = format!("grpc: received message larger than max ({length} vs. {bytes_max})");
+    Failure::new(Code::ResourceExhausted, text)
 }
 
-/// Encodes a message with its prefix.
-///
-/// # Errors
-/// If the message is larger than gRPC allows.
-pub(crate) fn encode(message: &impl Message) -> Result<Bytes, Status> {
-    let length = message.encoded_len();
-    let too_large = || {
-        Status::new(
-            Code::ResourceExhausted,
-            format!("trying to send message larger than max ({length} vs. {SEND_BYTES_MAX})"),
-        )
-    };
-    if length > SEND_BYTES_MAX {
-        return Err(too_large());
+impl Requests for Messages {
+    fn next_size(&mut self) -> impl Future<Output = Result<Option<usize>, Failure>> {
+        self.peek_size()
     }
-    let prefix = u32::try_from(length).map_err(|_| too_large())?;
-    let mut buffer = BytesMut::with_capacity(PREFIX_BYTES + length);
-    buffer.put_u8(0);
-    buffer.put_u32(prefix);
-    message.encode_raw(&mut buffer);
-    Ok(buffer.freeze())
+
+    fn next(&mut self) -> impl Future<Output = Result<Option<Bytes>, Failure>> {
+        self.next_bytes()
+    }
+
+    fn only(&mut self) -> impl Future<Output = Result<Bytes, Failure>> {
+        self.only_bytes()
+    }
+
+    fn set_reserved(&mut self, bytes: usize) {
+        self.body.set_reserved(bytes);
+    }
 }
 
 #[cfg(test)]
@@ -236,14 +193,22 @@ mod tests {
     use std::collections::VecDeque;
     use std::io::Write as _;
 
+    use api::message::{decode, encode};
+    use prost::Message;
     use proto::etcdserverpb::{PutRequest, WatchCancelRequest};
 
     use super::*;
 
+    impl Messages<Chunks> {
+        async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Failure> {
+            self.next_bytes().await?.map(decode).transpose()
+        }
+    }
+
     struct Chunks(VecDeque<Bytes>);
 
     impl Source for Chunks {
-        async fn chunk(&mut self) -> Option<Result<Bytes, Status>> {
+        async fn chunk(&mut self) -> Option<Result<Bytes, Failure>> {
             self.0.pop_front().map(Ok)
         }
 
@@ -287,7 +252,7 @@ mod tests {
         let bytes = encode(&put(30)).unwrap();
         for end in 1..bytes.len() {
             let error = run(messages(&bytes[..end], 7, Encoding::Identity).next_bytes());
-            assert_eq!(error, Err(Status::internal("unexpected EOF")), "cut at {end}");
+            assert_eq!(error, Err(Failure::internal("unexpected EOF")), "cut at {end}");
         }
     }
 
@@ -296,12 +261,12 @@ mod tests {
         let one = encode(&put(3)).unwrap();
         let two = [&one[..], &one[..]].concat();
         let mut good = messages(&one, 2, Encoding::Identity);
-        assert_eq!(run(good.only()).unwrap(), one[PREFIX_BYTES..]);
+        assert_eq!(run(good.only_bytes()).unwrap(), one[PREFIX_BYTES..]);
         for chunk in [1, one.len(), two.len()] {
-            let error = run(messages(&two, chunk, Encoding::Identity).only());
+            let error = run(messages(&two, chunk, Encoding::Identity).only_bytes());
             assert!(error.unwrap_err().message.contains("multiple request messages"));
         }
-        let error = run(messages(&[], 1, Encoding::Identity).only());
+        let error = run(messages(&[], 1, Encoding::Identity).only_bytes());
         assert!(error.unwrap_err().message.contains("no request message"));
     }
 

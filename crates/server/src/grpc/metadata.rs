@@ -2,29 +2,22 @@
 
 use std::time::Duration;
 
+use api::{Call, CallHead, CallOptions, Failure};
 use bytes::Bytes;
 use etcd::{Code, Error};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http2::Head;
 
-use super::Status;
 use super::frame::Encoding;
 
 /// The gRPC headers of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Metadata {
-    /// The timeout of the call, if any.
-    pub(crate) timeout: Option<Duration>,
+pub(crate) struct Metadata<'a> {
+    options: CallOptions,
     /// The compression of the request's messages.
-    pub(crate) encoding: Encoding,
-    /// The client wants an error if the member knows no leader.
-    pub(crate) require_leader: bool,
+    encoding: Encoding,
     /// The version of the client library, if the client sends it.
-    pub(crate) client_api_version: Option<Bytes>,
-    /// The client wants the version of Quorate in the status. Clients of etcd expect only the version of the API.
-    pub(crate) wants_version: bool,
-    /// A read may lack the writes of this time. Whole milliseconds, like the staleness in the response.
-    pub(crate) staleness_max: Option<Duration>,
+    client_version: Option<&'a str>,
 }
 
 /// The trailer with an upper bound for the staleness of a response, and the header in which the JSON gateway returns it.
@@ -40,8 +33,9 @@ pub(crate) fn staleness_value(staleness: Duration) -> Bytes {
     format!("{}ms", staleness.as_nanos().div_ceil(1_000_000)).into()
 }
 
-fn parse_staleness_max(value: &[u8]) -> Result<Duration, Status> {
-    let invalid = |why| Status::new(Code::InvalidArgument, format!("quorate-max-staleness: {why}"));
+fn parse_staleness_max(value: &[u8]) -> Result<Duration, Failure> {
+    let invalid =
+        |why| Failure::new(Code::InvalidArgument, format!("quorate-max-staleness: {why}"));
     let exact = etcd::parse_duration(&String::from_utf8_lossy(value)).map_err(invalid)?;
     Ok(Duration::from_millis(u64::try_from(exact.as_millis()).unwrap_or(u64::MAX)))
 }
@@ -73,23 +67,24 @@ const TOKEN: usize = 7;
 const AUTHORIZATION: usize = 8;
 const MAX_STALENESS: usize = 9;
 
-/// The token of a call. It is copied, because a call may last for days, and must not keep a whole buffer in memory.
-pub(crate) fn token(head: &Head) -> Option<Box<[u8]>> {
-    head.known_header(TOKEN).or(head.known_header(AUTHORIZATION)).map(|token| token[..].into())
+/// Reads the head of a call, and the compression of its messages. `header` has the values of the [`KNOWN_HEADERS`].
+pub(crate) fn read<'a>(
+    call: Call,
+    host: Option<&'a [u8]>,
+    header: impl Fn(usize) -> Option<&'a [u8]>,
+) -> (CallHead<'a>, Encoding) {
+    let (options, encoding, client_version) = match Metadata::from_headers(&header) {
+        Ok(Metadata { options, encoding, client_version }) => {
+            (Ok(options), encoding, client_version)
+        }
+        Err(failure) => (Err(failure), Encoding::Identity, None),
+    };
+    (CallHead { call, host, keyspace: header(KEYSPACE_NAME), client_version, options }, encoding)
 }
 
-/// The keyspace that the client names.
-pub(crate) fn keyspace(head: &Head) -> Option<&[u8]> {
-    head.known_header(KEYSPACE_NAME).map(Bytes::as_ref)
-}
-
-/// The headers with which another node serves a call like this one. `timeout` is the time that the call has left.
-pub(crate) fn forwarded(
-    token: Option<&[u8]>,
-    (require_leader, wants_version): (bool, bool),
-    staleness_max: Option<Duration>,
-    timeout: Option<Duration>,
-) -> HeaderMap {
+/// The headers with which another node serves a call with these options.
+pub(crate) fn forwarded(options: &CallOptions) -> HeaderMap {
+    let CallOptions { ref token, timeout, require_leader, wants_version, staleness_max } = *options;
     // The header has at most eight digits. The frontend of the client also enforces longer timeouts.
     let timeout_ms = timeout.map(|timeout| timeout.as_millis() + 1).filter(|&ms| ms < 100_000_000);
     let timeout = timeout_ms.map(|ms| format!("{ms}m"));
@@ -98,7 +93,7 @@ pub(crate) fn forwarded(
     let value =
         |bytes| HeaderValue::from_bytes(bytes).unwrap_or(HeaderValue::from_static("invalid"));
     let headers = [
-        (TOKEN, token),
+        (TOKEN, token.as_deref()),
         (TIMEOUT, timeout.as_deref().map(str::as_bytes)),
         (HAS_LEADER, require_leader.then_some(&b"true"[..])),
         (SHOW_VERSION, wants_version.then_some(b"true")),
@@ -113,24 +108,20 @@ pub(crate) fn is_grpc(head: &Head) -> bool {
     head.known_header(CONTENT_TYPE).is_some_and(|value| value.starts_with(b"application/grpc"))
 }
 
-impl Metadata {
+impl<'a> Metadata<'a> {
     /// Parses the headers.
     ///
     /// # Errors
     /// If the compression is not supported, the client version is not valid UTF-8, or the timeout or staleness
     /// is malformed.
-    pub(crate) fn read(head: &Head) -> Result<Metadata, Status> {
-        Self::from_headers(|index| head.known_header(index))
-    }
-
-    pub(crate) fn from_headers<'a>(
-        header: impl Fn(usize) -> Option<&'a Bytes>,
-    ) -> Result<Metadata, Status> {
-        let encoding = match header(ENCODING).map(Bytes::as_ref) {
+    pub(crate) fn from_headers(
+        header: impl Fn(usize) -> Option<&'a [u8]>,
+    ) -> Result<Self, Failure> {
+        let encoding = match header(ENCODING) {
             None | Some(b"identity") => Encoding::Identity,
             Some(b"gzip") => Encoding::Gzip,
             Some(other) => {
-                return Err(Status::unimplemented(format!(
+                return Err(Failure::unimplemented(format!(
                     "grpc: Decompressor is not installed for grpc-encoding \"{}\"",
                     String::from_utf8_lossy(other)
                 )));
@@ -139,35 +130,23 @@ impl Metadata {
         let timeout = match header(TIMEOUT) {
             None => None,
             Some(value) => Some(parse_timeout(value).ok_or_else(|| {
-                Status::internal(format!(
+                Failure::internal(format!(
                     "malformed grpc-timeout: {}",
                     String::from_utf8_lossy(value)
                 ))
             })?),
         };
-        let require_leader = header(HAS_LEADER).is_some_and(|value| value == "true");
-        let client_api_version = header(CLIENT_API_VERSION).cloned();
-        if client_api_version.as_ref().is_some_and(|version| std::str::from_utf8(version).is_err())
-        {
-            return Err(Error::InvalidClientApiVersion.into());
-        }
-        let wants_version = header(SHOW_VERSION).is_some();
-        let staleness_max =
-            header(MAX_STALENESS).map(|value| parse_staleness_max(value)).transpose()?;
-        Ok(Metadata {
-            staleness_max,
-            wants_version,
+        let client_version = header(CLIENT_API_VERSION).map(str::from_utf8).transpose();
+        let client_version = client_version.map_err(|_| Error::InvalidClientApiVersion)?;
+        let options = CallOptions {
+            token: header(TOKEN).or(header(AUTHORIZATION)).map(Box::from),
             timeout,
-            encoding,
-            require_leader,
-            client_api_version,
-        })
+            require_leader: header(HAS_LEADER) == Some(b"true"),
+            wants_version: header(SHOW_VERSION).is_some(),
+            staleness_max: header(MAX_STALENESS).map(parse_staleness_max).transpose()?,
+        };
+        Ok(Metadata { options, encoding, client_version })
     }
-}
-
-/// The status of a call that has exceeded its timeout.
-pub(crate) fn deadline_exceeded() -> Status {
-    Status::new(Code::DeadlineExceeded, "context deadline exceeded")
 }
 
 /// Parses a timeout: at most eight digits and a unit.
@@ -206,21 +185,21 @@ mod tests {
     fn headers_are_parsed_and_validated() {
         let mut headers = vec![None; KNOWN_HEADERS.len()];
         let read =
-            |headers: &[Option<Bytes>]| Metadata::from_headers(|index| headers[index].as_ref());
+            |headers: &[Option<&'static [u8]>]| Metadata::from_headers(|index| headers[index]);
         let plain = read(&headers).unwrap();
         assert_eq!(plain.encoding, Encoding::Identity);
-        assert!(!plain.require_leader);
-        headers[HAS_LEADER] = Some("true".into());
-        headers[ENCODING] = Some("gzip".into());
-        headers[CLIENT_API_VERSION] = Some("3.5.1".into());
+        assert!(!plain.options.require_leader);
+        headers[HAS_LEADER] = Some(b"true");
+        headers[ENCODING] = Some(b"gzip");
+        headers[CLIENT_API_VERSION] = Some(b"3.5.1");
         let given = read(&headers).unwrap();
         assert_eq!(given.encoding, Encoding::Gzip);
-        assert!(given.require_leader);
-        assert_eq!(given.client_api_version.as_deref(), Some(&b"3.5.1"[..]));
-        headers[CLIENT_API_VERSION] = Some(Bytes::from_static(b"\xff"));
+        assert!(given.options.require_leader);
+        assert_eq!(given.client_version, Some("3.5.1"));
+        headers[CLIENT_API_VERSION] = Some(b"\xff");
         assert_eq!(read(&headers), Err(Error::InvalidClientApiVersion.into()));
         headers[CLIENT_API_VERSION] = None;
-        headers[ENCODING] = Some("snappy".into());
+        headers[ENCODING] = Some(b"snappy");
         assert_eq!(read(&headers).unwrap_err().code, Code::Unimplemented);
     }
 

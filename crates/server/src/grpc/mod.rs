@@ -8,7 +8,7 @@
 //! status codes and messages. HTTP/2 itself is implemented in the crate `http2`, and `connection` connects it to the
 //! socket.
 //!
-//! - [`frame`]: decodes and encodes messages
+//! - [`frame`]: finds the messages of a request
 //! - [`status`]: status codes and error messages
 //! - [`metadata`]: the gRPC headers of requests
 //!
@@ -19,9 +19,4 @@
 
 pub(crate) mod frame;
 pub(crate) mod metadata;
-pub(crate) mod operations;
 pub(crate) mod status;
-
-pub(crate) use frame::{Messages, decode, encode};
-pub(crate) use metadata::Metadata;
-pub(crate) use status::Status;

@@ -1,14 +1,13 @@
 //! A member without a log: etcd's state machine with a state in memory. Requests are applied immediately.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use etcd::{ClusterFacts, Command, Error, Evaluated, FoundingMember, Machine, Response};
+use api::{Backend, BackendStatus, Feed, RaftStatus};
+use etcd::{Command, Error, Evaluated, Machine, Response};
 use mvcc::engine::mem::MemEngine;
 use mvcc::{Commit, Reader, State, View};
-use server::{Backend, Feed, MemberStatus, RaftStatus};
 use tokio::sync::mpsc;
 
 pub(crate) const CLUSTER: u64 = 0xc1;
@@ -23,7 +22,7 @@ struct Core {
     feeds: Vec<mpsc::Sender<Arc<Commit>>>,
 }
 
-struct Shared {
+struct MemoryState {
     core: Mutex<Core>,
     reader: Reader,
     began: Instant,
@@ -40,7 +39,7 @@ struct Shared {
 
 /// The member.
 #[derive(Clone)]
-pub(crate) struct Memory(Arc<Shared>);
+pub(crate) struct Memory(Arc<MemoryState>);
 
 impl Memory {
     /// Creates a cluster with one member. A thread expires its leases.
@@ -50,23 +49,9 @@ impl Memory {
         let limits = etcd::Limits { lease_extension: Duration::ZERO, ..Default::default() };
         let config = etcd::Config { member_id: MEMBER, limits, seed: 7 };
         let mut machine = Machine::open(state, config);
-        let founder = FoundingMember {
-            id: MEMBER,
-            name: "default".to_owned(),
-            peer_urls: vec!["http://localhost:2380".to_owned()],
-        };
-        let founding = Machine::<MemEngine>::founding(TERM, &[founder]);
-        machine.apply(Duration::ZERO, 1, TERM, &founding).expect("the first entry can be applied");
         machine.lead(Duration::ZERO, TERM).expect("no leases yet");
-        machine.observe_cluster(ClusterFacts {
-            conditions: Default::default(),
-            unix_time_s: 1_700_000_000,
-            connected_for: BTreeMap::new(),
-            matched: BTreeMap::new(),
-            last_index: 1,
-        });
-        let core = Core { machine, index: 1, feeds: Vec::new() };
-        let memory = Memory(Arc::new(Shared {
+        let core = Core { machine, index: 0, feeds: Vec::new() };
+        let memory = Memory(Arc::new(MemoryState {
             core: Mutex::new(core),
             reader,
             began: Instant::now(),
@@ -170,8 +155,7 @@ impl Backend for Memory {
             Evaluated::Long(_) => Err(Error::NotLeader),
             Evaluated::Refused(error) => Err(error),
             Evaluated::Read(outcome) => *outcome,
-            Evaluated::Propose { write_batch, outcome }
-            | Evaluated::Membership { write_batch, outcome, .. } => {
+            Evaluated::Propose { write_batch, outcome } => {
                 core.apply(now, &write_batch);
                 *outcome
             }
@@ -212,9 +196,9 @@ impl Backend for Memory {
         if self.0.is_disk_full.load(Ordering::Relaxed) { vec![MEMBER] } else { Vec::new() }
     }
 
-    fn status(&self) -> MemberStatus {
+    fn status(&self) -> BackendStatus {
         let applied = self.view().applied().index;
-        MemberStatus {
+        BackendStatus {
             version: "3.7.0".to_owned(),
             cluster_version: Some("3.7.0".to_owned()),
             storage_version: Some("3.7.0".to_owned()),

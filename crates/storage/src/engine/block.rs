@@ -5,12 +5,15 @@
 
 use std::cell::RefCell;
 use std::iter::Sum;
-use std::ops::{Add, Range, Sub};
+use std::ops::{Add, Range};
 
 use prost::{decode_length_delimiter, encode_length_delimiter};
 
 /// The size of a row in addition to its key and its value.
 const ROW_OVERHEAD_BYTES: usize = 8;
+
+/// An upper bound of all sizes on disk: 256 TiB. Sums of such sizes do not overflow.
+pub(super) const BYTES_END: u64 = 1 << 48;
 
 /// With these two, a Bloom filter accepts about 1 % of the keys that it does not contain.
 const FILTER_BITS_PER_KEY: usize = 10;
@@ -41,6 +44,12 @@ impl Sizes {
         Sizes { stored, obsolete: replaced + if value.is_none() { stored } else { 0 } }
     }
 
+    /// `None` if `other` is not a part of these sizes.
+    pub(super) fn checked_sub(self, other: Sizes) -> Option<Sizes> {
+        let stored = self.stored.checked_sub(other.stored)?;
+        Some(Sizes { stored, obsolete: self.obsolete.checked_sub(other.obsolete)? })
+    }
+
     pub(super) fn live(self) -> usize {
         self.stored.saturating_sub(self.obsolete)
     }
@@ -51,14 +60,6 @@ impl Add for Sizes {
 
     fn add(self, other: Sizes) -> Sizes {
         Sizes { stored: self.stored + other.stored, obsolete: self.obsolete + other.obsolete }
-    }
-}
-
-impl Sub for Sizes {
-    type Output = Sizes;
-
-    fn sub(self, other: Sizes) -> Sizes {
-        Sizes { stored: self.stored - other.stored, obsolete: self.obsolete - other.obsolete }
     }
 }
 
@@ -113,6 +114,7 @@ impl Node {
 
     /// The index of the first entry whose key is at least `key`. The node must have been decoded.
     pub(super) fn search(&self, key: &[u8]) -> usize {
+        assert_eq!(self.heads.len(), self.entries.len(), "only a decoded node is searched");
         let prefix = &self.data[..self.prefix_len];
         let Some(rest) = key.strip_prefix(prefix) else {
             return if key < prefix { 0 } else { self.entries.len() };
@@ -136,6 +138,7 @@ impl Node {
 
     /// Adds a row. The caller sets its block when that is written.
     pub(super) fn push_row(&mut self, key: &[u8], value_at: Option<usize>, sizes: Sizes) {
+        assert_eq!(self.height, 0, "only a leaf has rows");
         let key = self.push_key(key);
         let (block, value_at) = (Address::default(), value_at.map_or(0, |at| at + 1));
         self.entries.push(Entry { filter_end: key.end, key, block, value_at, sizes });
@@ -143,6 +146,10 @@ impl Node {
 
     pub(super) fn push_child(&mut self, child: &Node, block: Address) {
         let count = child.entries.len();
+        assert_eq!(self.height, child.height + 1, "all leaves have the same depth");
+        assert!(count > 0, "a child has entries");
+        let previous = self.entries.len().checked_sub(1).map(|last| self.key(last));
+        assert!(previous < Some(child.key(0)), "the children of a node do not overlap");
         let key = self.push_key(child.key(count - 1));
         if child.height == 0 {
             let len = (count * FILTER_BITS_PER_KEY).div_ceil(8);
@@ -168,9 +175,11 @@ impl Node {
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        assert!(!self.entries.is_empty(), "a node has entries");
         put_numbers(out, [self.height, self.entries.len(), self.data.len()]);
         let (mut previous, mut block) = (&[][..], Address::default());
         for entry in &self.entries {
+            assert!(entry.block.len > 0, "a block is written before the node that refers to it");
             let key = &self.data[entry.key.clone()];
             let shared = shared_len(key, previous);
             put_numbers(out, [shared, key.len() - shared, entry.filter_end - entry.key.end]);
@@ -184,7 +193,7 @@ impl Node {
         }
     }
 
-    /// Decodes a block whose checksum is correct.
+    /// Decodes a block whose checksum is correct. Returns `None` unless its keys are sorted and its sizes are possible.
     pub(super) fn decode(mut input: &[u8]) -> Option<Node> {
         let [height, count, data_len] = numbers(&mut input)?;
         let mut node = Node::new(height);
@@ -198,7 +207,13 @@ impl Node {
             if len > 0 {
                 block = Address { offset: numbers::<1>(&mut input)?[0], len };
             }
-            if shared > previous.len() || stored < shared + rest + ROW_OVERHEAD_BYTES {
+            // The shared prefix is the longest one, so the byte after it decides the order.
+            let is_sorted = own[..rest].first() > node.data[previous.clone()].get(shared);
+            if shared > previous.len()
+                || !(is_sorted || node.entries.is_empty())
+                || stored < shared + rest + ROW_OVERHEAD_BYTES
+                || (value_at | stored | obsolete) as u64 >= BYTES_END
+            {
                 return None;
             }
             let key = node.data.len()..node.data.len() + shared + rest;
@@ -285,5 +300,44 @@ pub(super) fn open(mut block: Vec<u8>, file: u64, offset: usize) -> Option<Vec<u
             Some(block)
         }
         len => DECOMPRESSOR.with_borrow_mut(|zstd| zstd.decompress(content, len)).ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn leaf(keys: &[&str]) -> Node {
+        let mut node = Node::new(0);
+        for key in keys.iter().map(|key| key.as_bytes()) {
+            node.push_row(key, Some(0), Sizes::of_row(key, Some(b""), 0));
+        }
+        node.entries.iter_mut().for_each(|row| row.block = Address { offset: 0, len: 12 });
+        node
+    }
+
+    fn is_valid(node: &Node) -> bool {
+        let mut bytes = Vec::new();
+        node.encode(&mut bytes);
+        Node::decode(&bytes).is_some()
+    }
+
+    #[test]
+    fn a_block_with_unsorted_keys_or_impossible_sizes_is_refused() {
+        let keys = ["", "a", "a\0", "aa", "ab", "b"];
+        for (first, second) in keys.iter().flat_map(|&first| keys.map(|second| (first, second))) {
+            assert_eq!(is_valid(&leaf(&[first, second])), first < second, "{first:?} {second:?}");
+        }
+        let mut huge = leaf(&["a"]);
+        huge.entries[0].sizes.stored = usize::MAX;
+        assert!(!is_valid(&huge));
+    }
+
+    #[test]
+    #[should_panic(expected = "the children of a node do not overlap")]
+    fn overlapping_children_panic() {
+        let mut parent = Node::new(1);
+        parent.push_child(&leaf(&["a", "c"]), Address::default());
+        parent.push_child(&leaf(&["b", "d"]), Address::default());
     }
 }

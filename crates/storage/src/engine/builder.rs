@@ -9,7 +9,7 @@ use zstd::bulk::Compressor;
 
 use super::block::{self, Address, Node, Sizes};
 use super::bound::Bound;
-use super::file::{Shared, SortedFile};
+use super::file::{FileResources, SortedFile};
 use super::run::Slice;
 use super::{EngineOptions, Result};
 
@@ -92,6 +92,11 @@ impl<'a> Builder<'a> {
         let leaf = &self.nodes[0];
         let previous = leaf.entries.len().checked_sub(1).map(|last| leaf.key(last));
         assert!(previous < Some(key), "rows are sorted, and no key occurs twice");
+        assert_eq!(
+            sizes.stored,
+            Sizes::of_row(key, value, 0).stored,
+            "readers find the value by it"
+        );
         if self.is_full(0) {
             self.end_node(0)?;
         } else if self.piece.len() - self.block_start >= self.value_block_bytes {
@@ -107,7 +112,7 @@ impl<'a> Builder<'a> {
     }
 
     /// Makes the content of the file durable. It must have at least one row.
-    pub(super) fn finish(mut self, shared: &Arc<Shared>) -> Result<Slice> {
+    pub(super) fn finish(mut self, shared: &Arc<FileResources>) -> Result<Slice> {
         let leaf = &self.nodes[0];
         let last = Bound::of(leaf.key(leaf.entries.len() - 1));
         let mut height = 0;
@@ -115,8 +120,11 @@ impl<'a> Builder<'a> {
             self.end_node(height)?;
             height += 1;
         }
+        let root = &self.nodes[height];
+        assert_eq!(root.sizes(root.entries.len()), self.sizes, "the root covers all rows");
         let root = self.write_node(height)?;
         self.write_piece()?;
+        assert_eq!(root.offset + root.len, self.offset, "the root is the last block");
         self.sync()?;
         let Builder { number, file, sizes, first, key_bytes_max, .. } = self;
         let (stored_bytes, shared) = (sizes.stored, Arc::clone(shared));
@@ -149,6 +157,7 @@ impl<'a> Builder<'a> {
         let expanded = self.compress()?;
         let block = self.seal(expanded)?;
         let rows = &mut self.nodes[0].entries;
+        assert!(self.placed < rows.len(), "a row refers to each value block");
         rows[self.placed..].iter_mut().for_each(|row| row.block = block);
         self.placed = rows.len();
         Ok(())
@@ -182,6 +191,7 @@ impl<'a> Builder<'a> {
             self.end_values()?;
             self.placed = 0;
         }
+        assert_eq!(self.block_start, self.piece.len(), "a key block contains no values");
         self.nodes[height].encode(&mut self.piece);
         self.seal(0)
     }
@@ -228,6 +238,7 @@ impl<'a> Builder<'a> {
 
     #[cfg_attr(feature = "broken", broken::variants)]
     fn sync(&mut self) -> Result<()> {
+        assert!(self.piece.is_empty(), "a sync covers all complete blocks");
         self.synced_bytes = self.offset;
         // broken SkipsSyncOfSortedFile: return Ok(());
         Ok(self.file.sync()?)

@@ -6,7 +6,7 @@ use mvcc::engine::partition::shifted;
 use super::Result;
 use super::block::Sizes;
 use super::file::{Caching, FileCursor};
-use super::run::{Run, Side, Slice};
+use super::run::{self, Run, Side, Slice};
 
 /// The rows with `start <= key < end`, and how to read them.
 #[derive(Clone, Copy)]
@@ -31,6 +31,11 @@ impl<'a> RunCursor<'a> {
     fn open(slices: &'a [Slice], query: &Query<'_>) -> Result<Option<Self>> {
         let next = if query.back { slices.split_last() } else { slices.split_first() };
         let Some((slice, rest)) = next else { return Ok(None) };
+        let is_in_order = match query.back {
+            true => rest.last().is_none_or(|before| before.precedes(slice)),
+            false => rest.first().is_none_or(|after| slice.precedes(after)),
+        };
+        assert!(is_in_order, "the slices of a run do not overlap");
         let row = match query.back {
             true => slice.last_before(query.end, query.caching)?,
             false => slice.first_from(query.start, query.caching)?,
@@ -73,6 +78,7 @@ pub(super) struct Cursor<'a> {
 
 impl<'a> Cursor<'a> {
     pub(super) fn open(runs: &'a [Run], query: Query<'a>) -> Result<Self> {
+        assert!(run::is_by_age(runs), "the row of a later run hides the others");
         let mut cursor = Cursor { query, runs: Vec::with_capacity(runs.len()), order: Vec::new() };
         for run in runs {
             let slices = run.overlapping(query.start, query.end)?;

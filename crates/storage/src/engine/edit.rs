@@ -11,7 +11,7 @@ use mvcc::engine::{Fill, Merging, Replace, Sink, Table};
 use super::block::Sizes;
 use super::builder::Builder;
 use super::cursor::{Cursor, Query};
-use super::file::{Caching, Shared};
+use super::file::{Caching, FileResources};
 use super::plan::{Merge, Usage};
 use super::run::{Finder, Run, Slice, Tables, after};
 use super::{EngineOptions, Result};
@@ -27,7 +27,7 @@ pub(super) struct Edit<'a> {
     pub tables: Tables,
     pub usage: &'a [Usage; 4],
     pub options: &'a EngineOptions,
-    pub shared: &'a Arc<Shared>,
+    pub shared: &'a Arc<FileResources>,
     /// The next number of a file, and the next id of a run.
     pub next_file: u64,
     pub next_run: u64,
@@ -70,7 +70,9 @@ impl<'a> Edit<'a> {
     /// Adds rows that hide all others. They join the newest run if this edit has created it, and they follow its rows.
     fn add_run(&mut self, table: Table, slices: Vec<Slice>) {
         let Some(first) = slices.first().map(|slice| &slice.first) else { return };
+        assert!(slices.is_sorted_by(Slice::precedes), "the keys of a write increase");
         let runs = &mut self.tables[table as usize];
+        assert!(runs.last().is_none_or(|run| run.id < self.next_run), "a new run is the newest");
         match runs.last_mut() {
             Some(run)
                 if run.id >= self.first_run
@@ -152,7 +154,9 @@ impl<'a> Edit<'a> {
         if let Some(oldest) = inputs.first_mut() {
             oldest.slices.extend(kept);
             oldest.slices.sort_by(|a, b| a.first.cmp(&b.first));
+            assert!(oldest.is_sorted(), "a kept file overlaps no other rows");
         }
+        assert_eq!(inputs.len(), places.len(), "a merge keeps the places of all runs");
         self.tables[table as usize].splice(places, inputs);
         Ok(next)
     }

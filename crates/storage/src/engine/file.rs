@@ -46,7 +46,7 @@ impl quick_cache::Weighter<(u64, usize), Block> for ByMemory {
 }
 
 /// What all files of an engine share.
-pub(super) struct Shared {
+pub(super) struct FileResources {
     /// Decoded blocks, by file and offset.
     cache: quick_cache::sync::Cache<(u64, usize), Block, ByMemory>,
     /// The first damage that a read has found.
@@ -55,11 +55,11 @@ pub(super) struct Shared {
     pub unused: Mutex<Vec<Arc<dyn DiskFile>>>,
 }
 
-impl Shared {
-    pub(super) fn new(cache_bytes: usize) -> Shared {
+impl FileResources {
+    pub(super) fn new(cache_bytes: usize) -> FileResources {
         let blocks = cache_bytes / TYPICAL_BLOCK_BYTES + 1;
         let cache = quick_cache::sync::Cache::with_weighter(blocks, cache_bytes as u64, ByMemory);
-        Shared { cache, damage: OnceLock::new(), unused: Mutex::default() }
+        FileResources { cache, damage: OnceLock::new(), unused: Mutex::default() }
     }
 }
 
@@ -80,7 +80,7 @@ pub(super) struct SortedFile {
     /// The length of the longest key.
     pub key_bytes_max: usize,
     pub file: Arc<dyn DiskFile>,
-    pub shared: Arc<Shared>,
+    pub shared: Arc<FileResources>,
     /// The offsets of the first [`LISTED_BLOCKS`] that were added to the cache.
     pub cached: Mutex<Vec<usize>>,
 }
@@ -105,7 +105,7 @@ impl SortedFile {
         self.root.offset + self.root.len
     }
 
-    fn damaged(&self, at: Address) -> EngineError {
+    pub(super) fn damaged(&self, at: Address) -> EngineError {
         let (offset, name) = (at.offset, name(self.number));
         let what = format!("the block at byte {offset} of {name} differs from what was written");
         let _ = self.shared.damage.set(what.clone());
@@ -147,6 +147,12 @@ impl SortedFile {
         }
     }
 
+    /// The child of a node with this height. Heights decrease, so a search ends.
+    fn child(&self, at: Address, height: usize, caching: Caching) -> Result<Arc<Node>> {
+        let child = self.node(at, caching)?;
+        if child.height == height - 1 { Ok(child) } else { Err(self.damaged(at)) }
+    }
+
     fn values(&self, at: Address, caching: Caching) -> Result<Bytes> {
         match self.block(at, caching, |bytes| Some(Block::Values(bytes.into())))? {
             Block::Values(values) => Ok(values),
@@ -156,9 +162,8 @@ impl SortedFile {
 
     /// The row with this key. The cursor cannot advance beyond its leaf.
     pub(super) fn find(&self, key: &[u8]) -> Result<Option<FileCursor<'_>>> {
-        let mut at = self.root;
+        let (mut at, mut node) = (self.root, self.node(self.root, Caching::Fill)?);
         loop {
-            let node = self.node(at, Caching::Fill)?;
             let index = node.search(key);
             if index == node.entries.len() || !node.may_contain(index, key) {
                 return Ok(None);
@@ -168,6 +173,7 @@ impl SortedFile {
                 return Ok(is_found.then(|| self.cursor(node, at, index, Caching::Fill)));
             }
             at = node.entries[index].block;
+            node = self.child(at, node.height, Caching::Fill)?;
         }
     }
 
@@ -235,6 +241,7 @@ enum Held {
 impl FileCursor<'_> {
     /// Moves to the first row at or after `key`, if the current leaf covers the key.
     pub(super) fn seek_in_leaf(&mut self, key: &[u8]) -> bool {
+        assert_eq!(self.node.height, 0, "a cursor rests in a leaf");
         let index = self.node.search(key);
         let is_covered = 0 < index && index < self.node.entries.len();
         self.index = if is_covered { index } else { self.index };
@@ -302,7 +309,8 @@ impl FileCursor<'_> {
                 return Ok(());
             }
             let (at, index) = (std::mem::replace(&mut self.at, entry.block), self.index);
-            let node = std::mem::replace(&mut self.node, self.file.node(self.at, self.caching)?);
+            let child = self.file.child(self.at, self.node.height, self.caching)?;
+            let node = std::mem::replace(&mut self.node, child);
             let is_large = node.data.len() > HELD_NODE_BYTES_MAX;
             let node = if is_large { Held::Sizes(node.sizes(index)) } else { Held::Node(node) };
             self.parents.push(Parent { node, at, index });

@@ -12,7 +12,7 @@ use prost::Message;
 use super::Result;
 use super::block::{self, Address, Sizes};
 use super::bound::Bound;
-use super::file::{self, Shared, SortedFile};
+use super::file::{self, FileResources, SortedFile};
 use super::run::{self, Run, Slice, Tables};
 
 #[derive(Message)]
@@ -26,13 +26,13 @@ struct Manifest {
 }
 
 #[derive(Message)]
-struct StoredFile {
+pub(super) struct StoredFile {
     #[prost(uint64, tag = "1")]
-    number: u64,
+    pub number: u64,
     #[prost(uint64, tag = "2")]
-    root_offset: u64,
+    pub root_offset: u64,
     #[prost(uint64, tag = "3")]
-    root_len: u64,
+    pub root_len: u64,
     #[prost(uint64, tag = "4")]
     stored: u64,
     #[prost(uint64, tag = "5")]
@@ -70,6 +70,7 @@ struct StoredSlice {
 }
 
 pub(super) fn encode(tables: &Tables, next_file: u64) -> Vec<u8> {
+    assert_eq!(run::violation(tables, next_file), None, "the next start accepts the manifest");
     let file = |file: &SortedFile| StoredFile {
         number: file.number,
         root_offset: file.root.offset as u64,
@@ -92,7 +93,6 @@ pub(super) fn encode(tables: &Tables, next_file: u64) -> Vec<u8> {
     let mut manifest = Manifest { next_file, files, runs: Vec::new() };
     for (table, runs) in (0..).zip(tables) {
         for run in runs {
-            assert!(run.is_sorted(), "the slices of a run do not overlap");
             manifest.runs.push(StoredRun { table, slices: run.slices.iter().map(slice).collect() });
         }
     }
@@ -106,7 +106,19 @@ fn damaged() -> EngineError {
 }
 
 fn size(bytes: u64) -> Result<usize> {
-    usize::try_from(bytes).map_err(|_| damaged())
+    usize::try_from(bytes).ok().filter(|_| bytes < block::BYTES_END).ok_or_else(damaged)
+}
+
+fn decode(manifest: &dyn DiskFile) -> Result<Manifest> {
+    let mut bytes = vec![0; size(manifest.len()?)?];
+    manifest.read_at(&mut bytes, 0)?;
+    let bytes = block::open(bytes, 0, 0).ok_or_else(damaged)?;
+    Manifest::decode(&bytes[..]).map_err(|_| damaged())
+}
+
+/// The files that a manifest lists.
+pub(super) fn files(manifest: &dyn DiskFile) -> Result<Vec<StoredFile>> {
+    Ok(decode(manifest)?.files)
 }
 
 /// Opens a file of the engine by its name. Returns `None` if it does not exist.
@@ -116,12 +128,9 @@ type Open<'a> = &'a dyn Fn(&str) -> io::Result<Option<Box<dyn DiskFile>>>;
 pub(super) fn read(
     manifest: &dyn DiskFile,
     open: Open<'_>,
-    shared: &Arc<Shared>,
+    shared: &Arc<FileResources>,
 ) -> Result<(Tables, u64)> {
-    let mut bytes = vec![0; size(manifest.len()?)?];
-    manifest.read_at(&mut bytes, 0)?;
-    let bytes = block::open(bytes, 0, 0).ok_or_else(damaged)?;
-    let manifest = Manifest::decode(&bytes[..]).map_err(|_| damaged())?;
+    let manifest = decode(manifest)?;
     let mut files = BTreeMap::new();
     for StoredFile { number, root_offset, root_len, stored, key_bytes_max } in manifest.files {
         let name = file::name(number);
@@ -158,7 +167,10 @@ pub(super) fn read(
     let mut tables = Tables::default();
     for (id, StoredRun { table, slices }) in (0..).zip(manifest.runs) {
         let run = Run { id, slices: slices.into_iter().map(slice).collect::<Result<_>>()? };
-        tables.get_mut(table as usize).filter(|_| run.is_sorted()).ok_or_else(damaged)?.push(run);
+        tables.get_mut(table as usize).ok_or_else(damaged)?.push(run);
     }
-    Ok((tables, manifest.next_file))
+    match run::violation(&tables, manifest.next_file) {
+        None => Ok((tables, manifest.next_file)),
+        Some(rule) => Err(EngineError::Corrupted(format!("the manifest violates a rule: {rule}"))),
+    }
 }

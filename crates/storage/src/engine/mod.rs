@@ -29,7 +29,8 @@
 //! # Damage
 //!
 //! Every block has a checksum, which is verified when the block is read from the disk. If it is wrong, the engine returns
-//! [`EngineError::Corrupted`], and [`LsmEngine::damage`] describes the damage.
+//! [`EngineError::Corrupted`], and [`LsmEngine::damage`] describes the damage. A block or a manifest with a correct checksum
+//! and impossible content causes the same error. Assertions only check what the engine has built or validated.
 //!
 //! # Caveats
 //!
@@ -48,6 +49,7 @@ mod builder;
 mod cursor;
 mod edit;
 mod file;
+pub(crate) mod inspect;
 mod manifest;
 mod plan;
 mod run;
@@ -66,7 +68,7 @@ use mvcc::engine::{Engine, EngineError, Fill, Merging, Replace, Table, Write};
 
 use crate::pacer::{Pacer, Unpaced};
 use edit::Edit;
-use file::Shared;
+use file::FileResources;
 use plan::{Merge, Usage};
 use run::Tables;
 pub use snapshot::LsmSnapshot;
@@ -121,13 +123,21 @@ pub struct LsmEngine<D: Disk> {
     disk: D,
     dir: PathBuf,
     options: EngineOptions,
-    shared: Arc<Shared>,
+    shared: Arc<FileResources>,
     current: Mutex<LsmSnapshot>,
     /// The merges that have begun. Only the writer changes them.
     merges: Mutex<Vec<Merge>>,
     /// Held while waiting for `writer`, so that a thread that writes in a loop cannot starve the others.
     queue: Mutex<()>,
     writer: Mutex<Writer>,
+}
+
+/// An engine that has not written yet.
+struct Loaded<D: Disk> {
+    engine: LsmEngine<D>,
+    /// The numbers of all sorted files in the directory.
+    found: Vec<u64>,
+    has_manifest: bool,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -151,14 +161,29 @@ impl<D: Disk> LsmEngine<D> {
     /// # Errors
     /// `Io` or `Full` if the file system returns an error; `Corrupted` if the manifest is damaged, or if a file is
     /// missing or too short.
+    ///
+    /// # Panics
+    /// If the options are invalid.
     pub fn open(disk: D, dir: &Path, options: EngineOptions) -> Result<Self> {
+        let file_bytes = 1..=options.file_bytes_max;
+        assert!(file_bytes.contains(&options.file_bytes_min), "a step of a merge makes progress");
         disk.create_dir_all(dir)?;
         // The last process may have ended directly after a rename. The old manifest must not return after this one has
         // deleted its files.
         disk.sync_dir(dir)?;
+        let Loaded { engine, found, has_manifest } = Self::load(disk, dir, options)?;
+        engine.delete_unused(found)?;
+        if !has_manifest {
+            engine.write(&[])?;
+        }
+        Ok(engine)
+    }
+
+    /// Reads the manifest and opens its files. Writes nothing.
+    fn load(disk: D, dir: &Path, options: EngineOptions) -> Result<Loaded<D>> {
         let number = |name: &String| name.strip_suffix(".rows")?.parse::<u64>().ok();
         let found: Vec<u64> = disk.list(dir)?.iter().filter_map(number).collect();
-        let shared = Arc::new(Shared::new(options.cache_bytes));
+        let shared = Arc::new(FileResources::new(options.cache_bytes));
         let open = |name: &str| if_found(disk.open(&dir.join(name)).map(boxed));
         let manifest = open(MANIFEST)?;
         let (tables, next_file) = match &manifest {
@@ -177,11 +202,7 @@ impl<D: Disk> LsmEngine<D> {
             queue: Mutex::default(),
             writer: Mutex::new(Writer { next_file, next_run, failed: None, refused: None }),
         };
-        engine.delete_unused(found)?;
-        if manifest.is_none() {
-            engine.write(&[])?;
-        }
-        Ok(engine)
+        Ok(Loaded { engine, found, has_manifest: manifest.is_some() })
     }
 
     /// The first damage that a read has found. The process should stop then: the damaged data cannot be read, and more
@@ -228,6 +249,7 @@ impl<D: Disk> LsmEngine<D> {
         writer: &mut Writer,
         work: impl FnOnce(&mut Edit<'_>) -> Result<T>,
     ) -> Result<T> {
+        assert!(writer.failed.is_none(), "no change follows a failed one");
         self.free_unused();
         let old = self.current().0;
         let mut edit = Edit {
@@ -248,6 +270,7 @@ impl<D: Disk> LsmEngine<D> {
         let complete = || match renamed {
             Ok(value) => {
                 self.disk.sync_dir(&self.dir)?;
+                assert!(Arc::ptr_eq(&self.current().0, &old), "only one writer changes the tables");
                 *lock(&self.current) = LsmSnapshot::new(edit.tables, Arc::clone(&old.deleted));
                 self.delete_unused(run::files(old.tables.iter().flatten()).into_keys().collect())?;
                 Ok(value)

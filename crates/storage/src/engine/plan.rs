@@ -127,6 +127,7 @@ impl Merge {
 
     /// The places of the inputs among the runs of the table.
     pub(super) fn inputs(&self, runs: &[Run]) -> Range<usize> {
+        assert!(run::is_by_age(runs), "the inputs of a merge are consecutive runs");
         runs.partition_point(|run| run.id < *self.run_ids.start())
             ..runs.partition_point(|run| run.id <= *self.run_ids.end())
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mvcc::engine::partition::shifted;
+use mvcc::engine::partition::{number_of, shifted};
 
 use super::Result;
 use super::block::Sizes;
@@ -44,6 +44,17 @@ fn partition_point(slices: &[Slice], test: impl Fn(&Slice) -> Result<bool>) -> R
 impl Slice {
     pub(super) fn is_whole_file(&self) -> bool {
         self.sizes.stored == self.file.stored_bytes
+    }
+
+    /// Whether the bounds are in order, and the rows fit into the file.
+    fn is_valid(&self) -> bool {
+        let end = self.skipped_bytes + self.sizes.stored;
+        self.first <= self.last && self.sizes.stored > 0 && end <= self.file.stored_bytes
+    }
+
+    /// Whether all rows are before those of `next`, as far as the bounds show.
+    pub(super) fn precedes(&self, next: &Slice) -> bool {
+        self.last < next.first || self.last.is_cut && self.last == next.first
     }
 
     fn key_in_file<'a>(&self, key: &'a [u8]) -> Cow<'a, [u8]> {
@@ -126,17 +137,28 @@ impl Slice {
         let first = self.first_from(start, Caching::Fill)?;
         let last = self.last_before(end, Caching::Fill)?;
         let key = |cursor: &FileCursor<'_>| Bound::of(cursor.key()).shifted_by(self.shift);
-        Ok((first.key() <= last.key()).then(|| Slice {
-            skipped_bytes: first.sizes_before().stored,
+        if first.key() > last.key() {
+            return Ok(None);
+        }
+        let before = first.sizes_before();
+        let sizes = (last.sizes_before() + last.entry().sizes).checked_sub(before);
+        let part = sizes.map(|sizes| Slice {
+            skipped_bytes: before.stored,
             first: key(&first),
             last: key(&last),
-            sizes: last.sizes_before() + last.entry().sizes - first.sizes_before(),
+            sizes,
             ..self.clone()
-        }))
+        });
+        // The keys and sizes come from the disk.
+        let is_part = |part: &Slice| self.first <= part.first && part.last <= self.last;
+        let part = part.filter(|part| part.is_valid() && is_part(part));
+        part.map(Some).ok_or_else(|| self.file.damaged(self.file.root))
     }
 
     /// The same rows in another partition.
     pub(super) fn shifted_by(self, shift: u64) -> Slice {
+        let partitions = [&self.first, &self.last].map(|bound| number_of(&bound.prefix));
+        assert_eq!(partitions[0], partitions[1], "a shifted slice lies in one partition");
         let (first, last) = (self.first.shifted_by(shift), self.last.shifted_by(shift));
         Slice { first, last, shift: self.shift.wrapping_add(shift), ..self }
     }
@@ -201,16 +223,37 @@ impl Run {
             slices.extend(self.cut(end, None)?);
         }
         self.slices = slices;
+        assert!(self.is_sorted(), "the new rows lie in the span that they replace");
         Ok(())
     }
 
     pub(super) fn is_sorted(&self) -> bool {
-        self.slices.is_sorted_by(|a, b| a.last < b.first || a.last.is_cut && a.last == b.first)
+        self.slices.is_sorted_by(Slice::precedes)
     }
 }
 
 /// The runs of each table, the oldest first. A row hides those with the same key in older runs.
 pub(super) type Tables = [Vec<Run>; 4];
+
+/// Returns the first invariant that the tables violate. The engine asserts them before it writes a manifest, and validates
+/// them after it has read one.
+pub(super) fn violation(tables: &Tables, next_file: u64) -> Option<&'static str> {
+    let runs = || tables.iter().flatten();
+    let slices = || runs().flat_map(|run| &run.slices);
+    let invariants = [
+        (tables.iter().all(|runs| is_by_age(runs)), "newer runs have higher ids"),
+        (runs().all(|run| !run.slices.is_empty()), "a run has slices"),
+        (runs().all(Run::is_sorted), "the slices of a run do not overlap"),
+        (slices().all(Slice::is_valid), "a slice is a part of its file"),
+        (slices().all(|slice| slice.file.number < next_file), "a new file gets an unused number"),
+    ];
+    invariants.into_iter().find_map(|(holds, invariant)| (!holds).then_some(invariant))
+}
+
+/// Whether the oldest run is first.
+pub(super) fn is_by_age(runs: &[Run]) -> bool {
+    runs.is_sorted_by(|older, newer| older.id < newer.id)
+}
 
 /// Finds rows by their keys. It keeps the last leaf of each run, so neighbouring keys are cheap.
 pub(super) struct Finder<'a> {

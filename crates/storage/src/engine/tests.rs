@@ -281,7 +281,7 @@ fn a_table_with_long_keys_has_few_runs_and_short_bounds() {
         settle(&engine, Merging::Postpone);
         assert!(engine.current().0.tables[Table::Versions as usize].len() < 8);
     }
-    let manifest = super::manifest::encode(&engine.current().0.tables, 0);
+    let manifest = super::manifest::encode(&engine.current().0.tables, u64::MAX);
     assert!(manifest.len() < 10_000, "{}", manifest.len());
 }
 

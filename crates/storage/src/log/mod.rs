@@ -70,6 +70,7 @@ mod format;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
 mod index;
+pub(crate) mod inspect;
 mod payload;
 mod reader;
 mod recover;
@@ -100,6 +101,9 @@ use unit::{Change, Unit};
 
 /// The maximum number of cleaning steps in one sync when the disk is full.
 const RELIEF_ROUNDS_MAX: u32 = 64;
+
+/// The size of the smallest segment.
+const SEGMENT_BYTES_MIN: u32 = 4096;
 
 /// The options of a log. Those marked *fixed* cannot change after the log was created.
 #[derive(Clone, Debug)]
@@ -222,7 +226,7 @@ pub struct LogStats {
 
 /// The state that the writer shares with the readers.
 #[derive(Debug)]
-struct Shared<F> {
+struct SharedLog<F> {
     log_id: u64,
     state: RwLock<SharedState<F>>,
 }
@@ -233,7 +237,7 @@ struct SharedState<F> {
     files: Files<F>,
 }
 
-impl<F> Shared<F> {
+impl<F> SharedLog<F> {
     // If the writer panicked under the lock, one of its assertions failed. The index was consistent before that, so
     // readers can still use it.
     fn write(&self) -> RwLockWriteGuard<'_, SharedState<F>> {
@@ -246,7 +250,7 @@ impl<F> Shared<F> {
 pub struct Log<D: Disk> {
     options: Options,
     segments: Segments<D>,
-    shared: Arc<Shared<D::File>>,
+    shared: Arc<SharedLog<D::File>>,
     /// The position of the next frame.
     tail: Position,
     /// The checksum of the last frame.
@@ -275,7 +279,10 @@ impl<D: Disk> Log<D> {
     /// # Panics
     /// If the options are invalid.
     pub fn open(disk: D, dir: &Path, options: Options) -> Result<(Self, Recovered), OpenError> {
-        assert!(options.segment_bytes >= 4096, "a segment holds at least a few records");
+        assert!(
+            options.segment_bytes >= SEGMENT_BYTES_MIN,
+            "a segment holds at least a few records"
+        );
         assert_eq!(options.segment_bytes % SEGMENT_HEADER_BYTES, 0, "whole sectors");
         assert!(options.headroom_bytes <= options.segment_bytes / 2, "headroom is prepared");
         recover::open(disk, dir, options)

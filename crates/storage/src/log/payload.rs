@@ -24,6 +24,16 @@ pub(super) fn kind(payload: &Payload) -> u8 {
     }
 }
 
+/// The name of the type with this number.
+pub(super) fn name(kind: u8) -> &'static str {
+    match kind {
+        EMPTY => "empty",
+        DATA => "data",
+        MEMBERSHIP => "membership",
+        _ => "unknown",
+    }
+}
+
 /// The number of bytes that [`encode`] appends.
 pub(super) fn encoded_bytes(payload: &Payload) -> usize {
     match payload {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use env::{Disk, DiskFile};
 use raft::{Entry, GroupId, LogIndex, Payload, Term};
 
-use super::Shared;
+use super::SharedLog;
 use super::error::ReadError;
 use super::format::{Record, RecordKind};
 use super::index::Place;
@@ -27,7 +27,7 @@ const ATTEMPTS_MAX: u32 = 16;
 /// position of the entry and reads again.
 #[derive(Debug)]
 pub struct LogReader<D: Disk> {
-    shared: Arc<Shared<D::File>>,
+    shared: Arc<SharedLog<D::File>>,
 }
 
 impl<D: Disk> Clone for LogReader<D> {
@@ -46,7 +46,7 @@ struct Stretch<F> {
 }
 
 impl<D: Disk> LogReader<D> {
-    pub(super) fn new(shared: Arc<Shared<D::File>>) -> Self {
+    pub(super) fn new(shared: Arc<SharedLog<D::File>>) -> Self {
         Self { shared }
     }
 

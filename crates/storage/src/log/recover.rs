@@ -28,7 +28,7 @@ use super::format::{
 use super::index::{Group, Index, Place};
 use super::segments::{PrepareError, SegmentFile, Segments};
 use super::unit::Unit;
-use super::{Log, LogStats, Options, Recovered, RecoveredGroup, Shared, SharedState};
+use super::{Log, LogStats, Options, Recovered, RecoveredGroup, SharedLog, SharedState};
 
 /// An upper bound of all epochs. A log that is opened every second needs 68 years to reach it.
 const EPOCH_END: u32 = 1 << 31;
@@ -40,26 +40,43 @@ pub(super) fn open<D: Disk>(
     options: Options,
 ) -> Result<(Log<D>, Recovered), OpenError> {
     disk.create_dir_all(dir).map_err(|source| io_error(dir, source))?;
-    let found = Found::scan(&disk, dir, &options)?;
+    let Contents { found, position, index, torn } = read(&disk, dir, &options)?;
+    let created = found.run.is_empty();
+    let log = resume(disk, dir, options, found, position, index)?;
+    let recovered = Recovered { groups: log.recovered_groups(), created, torn };
+    Ok((log, recovered))
+}
+
+/// What recovery has read.
+pub(super) struct Contents<F> {
+    found: Found<F>,
+    position: Resumption,
+    pub index: Index,
+    pub torn: bool,
+}
+
+/// Does the steps 1 to 3, which write nothing.
+pub(super) fn read<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    options: &Options,
+) -> Result<Contents<D::File>, OpenError> {
+    let found = Found::scan(disk, dir, options)?;
     if found.run.is_empty() && options.must_exist {
         return Err(OpenError::Missing { dir: dir.to_path_buf() });
     }
-    let mut replay = Replay::new(dir, &options);
+    let mut replay = Replay::new(dir, options);
     replay.follow(&found)?;
     replay.judge(&found)?;
-    let groups = replay.finish_groups()?;
-    replay.judge_first(&groups)?;
-    let created = found.run.is_empty();
-    let torn = replay.torn;
+    let index = replay.finish_groups()?;
+    replay.judge_first(&index)?;
     let position = Resumption {
         tail: replay.tail,
         previous_crc: replay.tail_crc,
         epoch: replay.next_epoch()?,
         first: replay.first,
     };
-    let log = resume(disk, dir, options, found, position, groups)?;
-    let recovered = Recovered { groups: log.recovered_groups(), created, torn };
-    Ok((log, recovered))
+    Ok(Contents { found, position, index, torn: replay.torn })
 }
 
 fn io_error(path: &Path, source: io::Error) -> OpenError {
@@ -114,7 +131,7 @@ impl<F: DiskFile> Found<F> {
 }
 
 /// Returns the number of the segment in `file`, or `None` if the creation of the file was interrupted.
-fn read_header<F: DiskFile>(
+pub(super) fn read_header<F: DiskFile>(
     path: &Path,
     file: &F,
     options: &Options,
@@ -520,7 +537,7 @@ fn resume<D: Disk>(
     let mut log = Log {
         options,
         segments,
-        shared: Arc::new(Shared { log_id, state: RwLock::new(state) }),
+        shared: Arc::new(SharedLog { log_id, state: RwLock::new(state) }),
         tail: at.tail,
         previous_crc: at.previous_crc,
         epoch: at.epoch,
@@ -574,17 +591,21 @@ impl<D: Disk> Log<D> {
     /// The current state of all groups.
     pub(super) fn recovered_groups(&self) -> BTreeMap<GroupId, RecoveredGroup> {
         let state = self.shared.state.read().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let groups = state.index.groups.iter().map(|(id, group)| {
-            let recovered = RecoveredGroup {
-                hard_state: group.hard_state,
-                truncated: group.truncated,
-                terms: group.terms.iter().copied().collect(),
-                last_index: group.last_index(),
-            };
-            (*id, recovered)
-        });
-        groups.collect()
+        recovered_groups(&state.index)
     }
+}
+
+pub(super) fn recovered_groups(index: &Index) -> BTreeMap<GroupId, RecoveredGroup> {
+    let groups = index.groups.iter().map(|(id, group)| {
+        let recovered = RecoveredGroup {
+            hard_state: group.hard_state,
+            truncated: group.truncated,
+            terms: group.terms.iter().copied().collect(),
+            last_index: group.last_index(),
+        };
+        (*id, recovered)
+    });
+    groups.collect()
 }
 
 const _: () =

@@ -249,7 +249,7 @@ impl Testbed {
         self.hold(3, 8).await?;
         let states: Vec<_> = victims.iter().map(|slot| self.members[*slot - 1].state()).collect();
         for slot in &victims {
-            self.member(*slot).resume()?;
+            self.member(*slot).server.resume()?;
         }
         let all_stopped = states.iter().all(|state| *state == Some('T'));
         ensure!(
@@ -322,7 +322,7 @@ impl Testbed {
         let usual = self.sync_mode;
         self.member(slot).set_sync_mode(usual)?;
         let status = exit.with_context(|| {
-            format!("after {failed} failed syncs\n{}", self.members[slot - 1].log_end())
+            format!("after {failed} failed syncs\n{}", self.members[slot - 1].server.log_end())
         })?;
         ensure!(!status.success(), "m{slot} exited with success although its syncs had failed");
         // The power loss discards what was written before the failed sync.

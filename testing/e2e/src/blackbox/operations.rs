@@ -108,7 +108,7 @@ impl Testbed {
             let _: pb::MemberPromoteResponse = self
                 .call_any("promote", Some(slot), method::cluster::PROMOTE, &request, &done)
                 .await
-                .with_context(|| self.members[slot - 1].log_end())?;
+                .with_context(|| self.members[slot - 1].server.log_end())?;
         }
         self.wait_serving(Instant::now() + RECOVERY).await?;
         let is_voter = in_slot(&self.list(None).await?).is_some_and(|member| !member.is_learner);

@@ -396,7 +396,10 @@ fn conclude(testbed: &mut Testbed, options: &Options, outcome: Result<()>) -> Re
         return Ok(());
     }
     for member in &testbed.members {
-        member.copy_log(&options.out.join(format!("{name}-m{}.log", member.slot)))?;
+        std::fs::copy(
+            &member.server.log,
+            options.out.join(format!("{name}-m{}.log", member.slot)),
+        )?;
     }
     println!("{}", testbed.logs());
     bail!("seed {}: {}", options.seed, failures.join("\n"))

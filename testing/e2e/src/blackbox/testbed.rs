@@ -271,7 +271,7 @@ impl Testbed {
                 let Err(error) = self.serves(slot).await else { break };
                 self.check_alive()?;
                 if Instant::now() >= end {
-                    let log = self.member(slot).log_end();
+                    let log = self.member(slot).server.log_end();
                     return Err(error.context(format!("m{slot} does not serve:\n{log}")));
                 }
                 sleep(POLL).await;
@@ -285,7 +285,7 @@ impl Testbed {
         for member in &mut self.members {
             let (slot, exited) = (member.slot, member.exited()?);
             if let Some(status) = exited {
-                bail!("m{slot} ended unexpectedly with {status}:\n{}", member.log_end());
+                bail!("m{slot} ended unexpectedly with {status}:\n{}", member.server.log_end());
             }
             ensure!(member.runs()?, "m{slot} does not run");
         }
@@ -368,7 +368,7 @@ impl Testbed {
     /// Returns the last lines of all members' logs.
     #[must_use]
     pub fn logs(&self) -> String {
-        let one = |member: &Member| format!("-- m{}\n{}\n", member.slot, member.log_end());
+        let one = |member: &Member| format!("-- m{}\n{}\n", member.slot, member.server.log_end());
         self.members.iter().map(one).collect()
     }
 }

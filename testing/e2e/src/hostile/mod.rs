@@ -28,7 +28,7 @@ use crate::cluster::Cluster;
 use crate::rpc::Client;
 use crate::server::wait_for;
 use crate::shell::{self, TIMEOUT};
-use crate::tools::{Program, quorate};
+use crate::tools::quorate;
 use bystanders::Bystanders;
 pub use plan::{Action, Call, Data, Leases, Plan, Watches};
 use tenant::Tenant;
@@ -87,7 +87,7 @@ async fn repeat<T, F: Future<Output = Result<T>>>(
     Err(error.context(format!("no success within {} s", timeout.as_secs())))
 }
 
-/// Three nodes, an administrator and a second tenant. See the module.
+/// Three nodes, an administrator and a second tenant.
 pub struct Testbed {
     runtime: Runtime,
     cluster: Cluster,
@@ -105,7 +105,8 @@ impl Testbed {
              --peer-cert-file=@server.crt --peer-key-file=@server.key --peer-trusted-ca-file=@ca.crt"
         ));
         let program = quorate()?.with(&flags.iter().map(String::as_str).collect::<Vec<_>>());
-        let program = Program { data_bytes_max: Some(DATA_BYTES_MAX), ..program };
+        let data = format!("--data={DATA_BYTES_MAX}");
+        let program = program.under(&["prlimit", &data, "--nofile=1024", "--core=0", "--"]);
         let cluster = Cluster::spawn_with(&program, 3, |settings| settings.tls = true)?;
         let urls = cluster.servers.iter().map(|server| server.settings.client_url()).collect();
         let nodes = Nodes { urls, tls: Arc::new(Connector::new(&files.client(None))?) };

@@ -12,52 +12,52 @@
 //! - A store that supports another one has stored the epoch and the duration. A store that requests support has stored
 //!   the epoch of its request, which no earlier process has used.
 
-use raft::{Body, Epoch, LogPosition, Message, Term};
-use store::NodeId;
-use store::liveness;
+use multiraft::NodeId;
+use multiraft::liveness;
+use raft::{Body, Epoch, LogPosition, Message, ReplicaId, Term};
 
 use super::{Finding, Rules};
 use crate::cluster::host::Host;
+use crate::cluster::mirror::Mirror;
 
 impl Rules {
-    /// Checks a consensus message when it is sent.
-    pub(crate) fn sent(&mut self, host: &Host, message: &Message) -> Result<(), Finding> {
-        let (id, term) = (host.id, message.term);
-        let to = NodeId(message.to.get());
-        let stored = host.mirror.hard_state;
+    /// Checks a consensus message when it is sent. `log` is the durable log of its sender.
+    pub(crate) fn sent(&mut self, log: &Mirror, message: &Message) -> Result<(), Finding> {
+        let Message { from: id, to, term, .. } = *message;
+        let stored = log.hard_state;
         match &message.body {
             Body::Vote { last, .. } => {
                 let asked = self.asked.entry((id, term)).or_insert(*last);
                 *asked = (*asked).max(*last);
-                let own = stored.vote.is_some_and(|vote| vote.get() == id.0);
+                let own = stored.vote.is_some_and(|vote| vote == id);
                 let stands = stored.term > term || (stored.term == term && own);
-                promised(stands, || format!("{} requests votes of term {term}", id.0), host)
+                promised(stands, || format!("{id} requests votes of term {term}"), log)
             }
             Body::VoteResponse { granted: true, .. } => {
-                let given = stored.vote.is_some_and(|vote| vote.get() == to.0);
+                let given = stored.vote.is_some_and(|vote| vote == to);
                 let stands = stored.term > term || (stored.term == term && given);
-                promised(stands, || format!("{} votes for {} in term {term}", id.0, to.0), host)?;
-                self.up_to_date(host, to, term)
+                promised(stands, || format!("{id} votes for {to} in term {term}"), log)?;
+                self.up_to_date(id, to, term)
             }
             Body::AppendAccepted { matched, .. } => {
-                let last = host.mirror.last();
+                let last = log.last();
                 let stands = stored.term > term || (stored.term == term && last.index >= *matched);
                 promised(
                     stands,
-                    || format!("{} acknowledges entries up to {matched} in term {term}", id.0),
-                    host,
+                    || format!("{id} acknowledges entries up to {matched} in term {term}"),
+                    log,
                 )
             }
             Body::Fortified { epoch } => {
                 // The replica may already have stored the end of its support before this message is sent.
-                let bound = host.mirror.bound.is_some_and(|(bound_in, leader_support)| {
+                let bound = log.bound.is_some_and(|(bound_in, leader_support)| {
                     bound_in == term
                         && leader_support.leader == message.to
                         && leader_support.epoch >= *epoch
                 });
                 let stands = stored.term > term || bound;
-                let what = || format!("{} supports {} in term {term} and {epoch:?}", id.0, to.0);
-                promised(stands, what, host)
+                let what = || format!("{id} supports {to} in term {term} and {epoch:?}");
+                promised(stands, what, log)
             }
             _ => Ok(()),
         }
@@ -96,29 +96,37 @@ impl Rules {
 
     /// Records the end of a member's log when it stores a vote. When the vote is sent, the log may already contain
     /// entries of the next leader.
-    pub(crate) fn stores_vote(&mut self, id: NodeId, to: NodeId, term: Term, last: LogPosition) {
-        self.voted_at.entry((id, to, term)).or_insert(last);
+    pub(crate) fn stores_vote(
+        &mut self,
+        node: NodeId,
+        to: ReplicaId,
+        term: Term,
+        last: LogPosition,
+    ) {
+        // The ids of a range increase, so the highest one on the node is its current replica.
+        if let Some((&id, _)) = self.replicas.iter().rfind(|(_, checked)| checked.node == node) {
+            self.voted_at.entry((id, to, term)).or_insert(last);
+        }
     }
 
-    fn up_to_date(&self, host: &Host, to: NodeId, term: Term) -> Result<(), Finding> {
-        let Some(&last) = self.voted_at.get(&(host.id, to, term)) else { return Ok(()) };
+    fn up_to_date(&self, id: ReplicaId, to: ReplicaId, term: Term) -> Result<(), Finding> {
+        let Some(&last) = self.voted_at.get(&(id, to, term)) else { return Ok(()) };
         let Some(&asked) = self.asked.get(&(to, term)) else { return Ok(()) };
         if (asked.term, asked.index) >= (last.term, last.index) {
             return Ok(());
         }
         let what = format!(
-            "the log of {} ends at {last}, but it votes for {}, whose log ends at {asked}",
-            host.id.0, to.0
+            "the log of {id} ends at {last}, but it votes for {to}, whose log ends at {asked}"
         );
         Err(("votes only for up-to-date logs", what))
     }
 }
 
-fn promised(stands: bool, what: impl FnOnce() -> String, host: &Host) -> Result<(), Finding> {
+fn promised(stands: bool, what: impl FnOnce() -> String, log: &Mirror) -> Result<(), Finding> {
     if stands {
         return Ok(());
     }
-    let (stored, last): (_, LogPosition) = (host.mirror.hard_state, host.mirror.last());
-    let what = format!("{}, but has stored {stored:?} and a log up to {last}", what());
+    let (stored, last): (_, LogPosition) = (log.hard_state, log.last());
+    let what = format!("replica {}, but has stored {stored:?} and a log up to {last}", what());
     Err(("promises are durable", what))
 }

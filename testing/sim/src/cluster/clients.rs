@@ -2,7 +2,7 @@
 //!
 //! Each client has at most one pending request, which it sends to one member. If this member crashes or does not
 //! respond in time, the client does not know the outcome. Each written value is unique and contains the number of its
-//! request.
+//! request. Each keyspace has its own history.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,24 +10,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use etcd::{Error, Request, Response, Route};
 use history::record::{ClientId, Incarnation, Operation};
+use multiraft::{NodeId, RangeId};
 use node::core::{Input, Token};
-use proto::etcdserverpb as pb;
-use store::{NodeId, RangeId};
+use proto::{authpb, etcdserverpb as pb};
 
+use super::catalog::{Catalog, Keyspace};
+use super::frontends::Opener;
 use super::{Action, Cluster};
 use crate::check::Finding;
 use crate::judge::record;
-use crate::plan::{ClientRequest, MemberIndex};
+use crate::plan::{ClientRequest, MemberIndex, UserChange};
 
 /// Clients that are not in the plan.
 const OPERATOR: u64 = u64::MAX;
 const PROBE: u64 = u64::MAX - 1;
-/// Combined with the member's id, the client that each member uses for its own requests.
-const PUBLISHERS: u64 = 0x5000_0000_0000_0000;
 
 /// A request and its outcome.
 pub(crate) struct Op {
     pub(crate) client: u64,
+    /// `None` if the request concerns the cluster.
+    keyspace: Option<Keyspace>,
     pub(crate) at: NodeId,
     /// The process that has received the request.
     incarnation: u64,
@@ -39,15 +41,28 @@ pub(crate) struct Op {
     reply: Option<Result<Response, Error>>,
 }
 
+impl Op {
+    fn range(&self) -> RangeId {
+        self.keyspace.map_or(Catalog::RANGE, |keyspace| keyspace.range)
+    }
+}
+
+/// The revisions that clients have seen in a keyspace.
+#[derive(Default)]
+struct Seen {
+    newest: i64,
+    /// The latest revision of each key.
+    keys: BTreeMap<u64, i64>,
+}
+
 /// All clients and their requests.
 #[derive(Default)]
 pub(crate) struct Clients {
     ops: Vec<Op>,
     busy: BTreeSet<u64>,
-    /// The latest revision that any client has seen.
-    newest: i64,
-    /// The latest revision of each key that clients have seen.
-    seen: BTreeMap<u64, i64>,
+    seen: BTreeMap<Keyspace, Seen>,
+    /// The operations that no client has sent to a keyspace: those of its source, and automatic compactions.
+    implied: BTreeMap<Keyspace, Vec<Operation>>,
 }
 
 impl Clients {
@@ -59,8 +74,17 @@ impl Clients {
         self.op(op).is_some_and(|op| matches!(op.outcome, Some((_, Some(Ok(_))))))
     }
 
-    /// The history of all requests that concern keys or leases.
-    pub(crate) fn operations(&self) -> Vec<Operation> {
+    pub(super) fn range_of(&self, op: u64) -> Option<RangeId> {
+        self.op(op).map(Op::range)
+    }
+
+    /// The keyspaces to which clients have sent requests.
+    pub(super) fn keyspaces(&self) -> impl Iterator<Item = Keyspace> {
+        self.seen.keys().copied()
+    }
+
+    /// The history of all requests that concern the keys or leases of a keyspace.
+    pub(crate) fn operations(&self, keyspace: Keyspace) -> Vec<Operation> {
         let number = |wide: u64| u32::try_from(wide & 0xffff_ffff).unwrap_or(u32::MAX);
         let operation = |op: &Op| {
             let call = record::call(&op.request)?;
@@ -76,12 +100,41 @@ impl Clients {
                 outcome: record::outcome(returned.and_then(|(_, reply)| reply)),
             })
         };
-        self.ops.iter().filter_map(operation).collect()
+        let own = self.ops.iter().filter(|op| op.keyspace == Some(keyspace)).filter_map(operation);
+        self.implied.get(&keyspace).into_iter().flatten().cloned().chain(own).collect()
+    }
+
+    /// Begins the history of a copy with the writes of its source. It may lack those that had not ended by `complete_until`.
+    pub(super) fn inherit(&mut self, copy: Keyspace, source: Keyspace, complete_until: Duration) {
+        let mut writes = self.operations(source);
+        writes.retain(|op| !matches!(op.call, history::record::Call::Get(_)));
+        for op in writes
+            .iter_mut()
+            .filter(|op| op.returned.is_none_or(|at| at >= record::time(complete_until)))
+        {
+            (op.returned, op.outcome) = (None, record::outcome(None));
+        }
+        self.implied.insert(copy, writes);
+    }
+
+    /// Permits a compaction that the leader of a keyspace has made on its own, at any time after `since`.
+    pub(super) fn imply_compaction(&mut self, keyspace: Keyspace, revision: i64, since: Duration) {
+        let call =
+            record::call(&Request::Compact(pb::CompactionRequest { revision, physical: false }));
+        self.implied.entry(keyspace).or_default().extend(call.map(|call| Operation {
+            client: ClientId(u32::MAX - 2),
+            node: history::record::NodeId(0),
+            incarnation: None,
+            invoked: record::time(since),
+            returned: None,
+            call,
+            outcome: record::outcome(None),
+        }));
     }
 
     /// The latest revision that any client has seen.
-    pub(super) fn newest(&self) -> i64 {
-        self.newest
+    pub(super) fn newest(&self, keyspace: Keyspace) -> i64 {
+        self.seen.get(&keyspace).map_or(0, |seen| seen.newest)
     }
 
     fn op(&self, op: u64) -> Option<&Op> {
@@ -124,8 +177,8 @@ fn compare(
 }
 
 /// Builds the request of a client. All written values contain `unique`.
-fn build_request(request: ClientRequest, clients: &Clients, unique: &str) -> Option<Request> {
-    let back = |back: i64| (clients.newest - back).max(1);
+fn build_request(request: ClientRequest, seen: &Seen, unique: &str) -> Option<Request> {
+    let back = |back: i64| (seen.newest - back).max(1);
     let value = |what: &str| Bytes::from(format!("{unique}{what}"));
     let get = |key: Bytes| pb::RangeRequest { key, ..Default::default() };
     Some(match request {
@@ -170,7 +223,7 @@ fn build_request(request: ClientRequest, clients: &Clients, unique: &str) -> Opt
             })
         }
         ClientRequest::Cas { .. } | ClientRequest::Txn { .. } => {
-            Request::Txn(txn(request, clients, unique)?)
+            Request::Txn(txn(request, seen, unique)?)
         }
         ClientRequest::Compact { back: ago } => {
             Request::Compact(pb::CompactionRequest { revision: back(ago), physical: false })
@@ -187,11 +240,34 @@ fn build_request(request: ClientRequest, clients: &Clients, unique: &str) -> Opt
         ClientRequest::TimeToLive { lease } => {
             Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: lease_id(lease), keys: true })
         }
+        ClientRequest::Users { change, user, role } => change_users(change, user, role),
     })
 }
 
+/// Builds a change of users or roles. Authentication stays disabled, so it affects no other request.
+fn change_users(change: UserChange, user: u64, role: u64) -> Request {
+    let (user, role) = (format!("u{user}"), format!("r{role}"));
+    match change {
+        UserChange::AddUser => Request::UserAdd(pb::AuthUserAddRequest {
+            name: user,
+            options: Some(authpb::UserAddOptions { no_password: true }),
+            ..Default::default()
+        }),
+        UserChange::DeleteUser => Request::UserDelete(pb::AuthUserDeleteRequest { name: user }),
+        UserChange::AddRole => Request::RoleAdd(pb::AuthRoleAddRequest { name: role }),
+        UserChange::DeleteRole => Request::RoleDelete(pb::AuthRoleDeleteRequest { role }),
+        UserChange::GrantRole => {
+            Request::UserGrantRole(pb::AuthUserGrantRoleRequest { user, role })
+        }
+        UserChange::GrantPermission { key: number } => {
+            let perm = Some(authpb::Permission { key: key(number), ..Default::default() });
+            Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: role, perm })
+        }
+    }
+}
+
 /// Builds a transaction. Returns `None` for other requests.
-fn txn(request: ClientRequest, clients: &Clients, unique: &str) -> Option<pb::TxnRequest> {
+fn txn(request: ClientRequest, seen: &Seen, unique: &str) -> Option<pb::TxnRequest> {
     let get = |key: Bytes| pb::RangeRequest { key, ..Default::default() };
     let put = |key: Bytes, what: &str| pb::PutRequest {
         key,
@@ -200,7 +276,7 @@ fn txn(request: ClientRequest, clients: &Clients, unique: &str) -> Option<pb::Tx
     };
     match request {
         ClientRequest::Cas { key: number, stale } => {
-            let seen = clients.seen.get(&number).copied().unwrap_or(0);
+            let seen = seen.keys.get(&number).copied().unwrap_or(0);
             let at = if stale { seen - 1 } else { seen };
             let target = pb::compare::TargetUnion::ModRevision(at);
             Some(pb::TxnRequest {
@@ -241,7 +317,10 @@ fn kind(request: &Request) -> &'static str {
         Request::MemberAdd(_) => "ok: member add",
         Request::MemberPromote(_) => "ok: member promote",
         Request::MemberRemove(_) => "ok: member remove",
-        Request::Publish(_) => "ok: publish",
+        Request::UserAdd(_) | Request::RoleAdd(_) => "ok: user or role add",
+        Request::UserDelete(_) | Request::RoleDelete(_) => "ok: user or role delete",
+        Request::UserGrantRole(_) => "ok: grant role",
+        Request::RoleGrantPermission(_) => "ok: grant permission",
         _ => "ok: other",
     }
 }
@@ -262,14 +341,25 @@ impl Cluster {
         request: ClientRequest,
     ) -> Result<(), Finding> {
         let at = self.member_at(at);
+        let keyspace = self.draw_keyspace(at)?;
+        self.call(client, (at, keyspace), request).map(drop)
+    }
+
+    /// A client sends a request to a keyspace, unless it still waits for a response. Returns the number of the request.
+    pub(super) fn call(
+        &mut self,
+        client: u64,
+        (at, keyspace): (NodeId, Keyspace),
+        request: ClientRequest,
+    ) -> Result<Option<u64>, Finding> {
         if self.clients.busy.contains(&client) || !self.hosts[&at].is_up() {
-            return Ok(());
+            return Ok(None);
         }
+        let at = self.forward(at, keyspace.range)?;
         let unique = format!("c{client}.{}", self.clients.ops.len());
-        match build_request(request, &self.clients, &unique) {
-            Some(request) => self.invoke(client, at, request).map(drop),
-            None => Ok(()),
-        }
+        let seen = self.clients.seen.entry(keyspace).or_default();
+        let request = build_request(request, seen, &unique);
+        request.map(|request| self.invoke(client, at, Some(keyspace), request)).transpose()
     }
 
     /// The operator of the cluster sends a request.
@@ -277,110 +367,106 @@ impl Cluster {
         if self.clients.busy.contains(&OPERATOR) || !self.hosts[&at].is_up() {
             return Ok(());
         }
-        self.invoke(OPERATOR, at, request).map(drop)
+        self.invoke(OPERATOR, at, None, request).map(drop)
     }
 
-    /// A new member publishes its name and client URLs, and repeats this until it succeeds. Members without a name
-    /// count as not started.
-    pub(super) fn publish_name(&mut self, id: NodeId) -> Result<(), Finding> {
-        let host = &self.hosts[&id];
-        if host.named || host.damaged || host.removed {
-            return Ok(());
-        }
-        let is_up = host.is_up();
-        self.post(self.now + Duration::from_millis(500), Action::PublishName(id));
-        let client = PUBLISHERS ^ id.0;
-        if !is_up || self.clients.busy.contains(&client) {
-            return Ok(());
-        }
-        let client_urls = vec![format!("http://c{:x}:1", id.0)];
-        let name = format!("m{:x}", id.0);
-        let publish = etcd::Publish {
-            member_id: id.0,
-            name,
-            client_urls,
-            feature_level: etcd::FEATURE_LEVEL,
-            locality: Vec::new(),
-        };
-        self.invoke(client, id, Request::Publish(publish)).map(drop)
-    }
-
-    /// Sends a write to a running member, to check whether the cluster serves requests.
-    pub(super) fn probe(&mut self) -> Option<u64> {
+    /// Sends a request to a running member, to check whether a keyspace is available.
+    pub(super) fn probe(
+        &mut self,
+        keyspace: Keyspace,
+        request: ClientRequest,
+    ) -> Result<Option<u64>, Finding> {
         let up: Vec<NodeId> =
             self.hosts.values().filter(|host| host.is_up()).map(|host| host.id).collect();
-        let at = usize::try_from(self.net.draw(up.len() as u64)).unwrap_or(0);
-        let at = *up.get(at)?;
+        let Some(&at) = up.get(self.pick(up.len())) else { return Ok(None) };
         self.clients.busy.remove(&PROBE);
-        let value = format!("probe.{}", self.clients.ops.len()).into();
-        let put = pb::PutRequest { key: key(0), value, ..Default::default() };
-        self.invoke(PROBE, at, Request::Put(put)).ok()
+        self.call(PROBE, (at, keyspace), request)
     }
 
-    /// Sends a request to a member, as a frontend does.
-    fn invoke(&mut self, client: u64, at: NodeId, request: Request) -> Result<u64, Finding> {
+    /// Sends a request to a member.
+    fn invoke(
+        &mut self,
+        client: u64,
+        at: NodeId,
+        keyspace: Option<Keyspace>,
+        request: Request,
+    ) -> Result<u64, Finding> {
         let number = self.clients.ops.len() as u64;
-        let line = format_args!("c{client:x} sends to n{:x}: {request:?} (#{number})", at.0);
-        self.trace.story(self.now, line);
-        let route = request.route();
-        self.clients.busy.insert(client);
-        self.clients.ops.push(Op {
+        let op = Op {
             client,
+            keyspace,
             at,
             incarnation: self.hosts[&at].incarnation,
-            request: request.clone(),
+            request,
             invoked: self.now,
             outcome: None,
             reply: None,
-        });
+        };
+        let (range, request) = (op.range(), &op.request);
+        let line = format_args!(
+            "c{client:x} sends to n{:x}, range {}: {request:?} (#{number})",
+            at.0, range.0
+        );
+        self.trace.story(self.now, line);
+        self.clients.busy.insert(client);
+        self.clients.ops.push(op);
         let timeout = Duration::from_micros(self.plan.profile.request_timeout_us) * 2;
         self.post(self.now + timeout, Action::ClientTimeout(number));
-        let Some(process) = self.process(at) else { return Ok(number) };
+        self.open(at, range, Opener::Request(number)).map(|()| number)
+    }
+
+    /// Executes a request whose range is open, as a frontend does.
+    #[broken::variants]
+    pub(super) fn execute_request(&mut self, number: u64) -> Result<(), Finding> {
+        let Some(op) = self.clients.op(number) else { return Ok(()) };
+        let (at, range, request) = (op.at, op.range(), op.request.clone());
+        let route = request.route();
+        // broken SkipsReadIndexOutsideDefault: let route = match route {
+        //     Route::ReadIndex if range != Catalog::DEFAULT.range => Route::Here,
+        //     other => other,
+        // };
         if route == Route::Here {
-            let view = process.core.machine().view();
-            let limits = process.core.machine().config().limits.clone();
-            self.respond(number, etcd::read(&view, &request, &limits));
-            return Ok(number);
+            self.read(number);
+            return Ok(());
         }
-        process.tokens += 1;
-        let token = Token(process.tokens);
+        let Some(process) = self.process(at) else { return Ok(()) };
+        let (token, range) = (process.next_token(), Catalog::of(&process.core).reference(range));
         process.waiting.insert(token, number);
         let input = match route {
-            Route::ReadIndex => Input::ReadIndex(RangeId::FIRST, token),
-            _ => Input::Client(RangeId::FIRST, token, request.into()),
+            Route::ReadIndex => Input::ReadIndex(range, token),
+            _ => Input::Client(range, token, request.into()),
         };
-        self.step(at, input).map(|()| number)
+        self.step(at, input)
     }
 
     /// Processes a response of a member.
-    pub(super) fn replied(
-        &mut self,
-        id: NodeId,
-        token: Token,
-        reply: Result<Response, Error>,
-    ) -> Result<(), Finding> {
-        let Some(process) = self.process(id) else { return Ok(()) };
-        if let Some(write) = process.range_writes.remove(&token) {
-            return self.wrote_to_range(write, reply);
-        }
-        if let Some(number) = process.waiting.remove(&token) {
+    pub(super) fn replied(&mut self, id: NodeId, token: Token, reply: Result<Response, Error>) {
+        if let Some(number) = self.process(id).and_then(|process| process.waiting.remove(&token)) {
             self.respond(number, reply);
         }
-        Ok(())
     }
 
     /// The member has confirmed a linearizable read, so its state may be read.
     pub(super) fn read_index(&mut self, id: NodeId, token: Token, point: Result<(), Error>) {
         let Some(process) = self.process(id) else { return };
         let Some(number) = process.waiting.remove(&token) else { return };
-        let view = process.core.machine().view();
-        let limits = process.core.machine().config().limits.clone();
+        match point {
+            Ok(()) => self.read(number),
+            Err(error) => self.respond(number, Err(error)),
+        }
+    }
+
+    /// Answers a request from the current state of its replica.
+    fn read(&mut self, number: u64) {
         let Some(op) = self.clients.op(number) else { return };
-        let reply = point.and_then(|()| etcd::read(&view, &op.request, &limits));
+        let machine = self.core(op.at).and_then(|core| core.machine_of(op.range()));
+        let reply = machine.map_or(Err(Error::NoReplica), |machine| {
+            etcd::read(&machine.view(), &op.request, &machine.config().limits)
+        });
         self.respond(number, reply);
     }
 
-    fn respond(&mut self, number: u64, reply: Result<Response, Error>) {
+    pub(super) fn respond(&mut self, number: u64, reply: Result<Response, Error>) {
         let takes = self.draw_us(self.plan.profile.delay_us.0);
         if let Some(op) = self.clients.op_mut(number) {
             op.reply = Some(reply);
@@ -392,7 +478,7 @@ impl Cluster {
         let now = self.now;
         let Some(op) = self.clients.op_mut(number) else { return };
         let Some(mut reply) = op.reply.take().filter(|_| op.outcome.is_none()) else { return };
-        let client = op.client;
+        let (client, keyspace) = (op.client, op.keyspace);
         let asked = op.request.clone();
         let took = now - op.invoked;
         self.trace
@@ -409,20 +495,18 @@ impl Cluster {
         {
             self.tally.count("deletion of more keys than an entry can name");
         }
-        if let Ok(response) = &mut reply {
-            let revision = response.header_mut().map_or(0, |header| header.revision);
-            self.clients.newest = self.clients.newest.max(revision);
+        let header = reply.as_mut().ok().and_then(Response::header_mut);
+        let revision = header.map_or(0, |header| header.revision);
+        if let Some(keyspace) = keyspace.filter(|_| reply.is_ok()) {
+            let seen = self.clients.seen.entry(keyspace).or_default();
+            seen.newest = seen.newest.max(revision);
             if let Request::Put(put) = &asked
                 && let Some(number) = number_of(&put.key)
             {
-                self.clients.seen.insert(number, revision);
+                seen.keys.insert(number, revision);
             }
         }
-        self.trace.mix(&[number, u64::from(reply.is_ok()), self.clients.newest.cast_unsigned()]);
-        if let (Request::Publish(publish), Ok(_)) = (&asked, &reply) {
-            let id = NodeId(publish.member_id);
-            self.hosts.entry(id).and_modify(|host| host.named = true);
-        }
+        self.trace.mix(&[number, u64::from(reply.is_ok()), revision.cast_unsigned()]);
         let added = match &reply {
             Ok(Response::MemberAdd(response)) => response.member.as_ref().map(|member| member.id),
             _ => None,

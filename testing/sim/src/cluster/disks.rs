@@ -1,24 +1,31 @@
 //! The log thread, the reader thread and the checkpoint thread of a member. Their work takes simulated time, and is
 //! interrupted when the process ends.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use multiraft::{NodeId, RangeId};
 use mvcc::engine::EngineError;
 use node::core::{Input, Task, TaskKind};
 use raft::FetchRequest;
 use storage::log::{GroupWrite, ReadError};
-use store::{NodeId, RangeId};
 
-use super::host::{Engine, Host, of_data};
+use super::catalog::Catalog;
+use super::host::{Engine, Host};
+use super::mirror::of_ranges;
 use super::{Action, Cluster, ProcessAction};
-use crate::check::{Finding, Rules};
+use crate::check::{Finding, Rules, in_range};
 
+/// The maximum duration of a load. It is long, so that faults hit it.
+pub(super) const LOAD_TAKES_US: u64 = 2_000_000;
 /// The maximum number of writes before a sync.
 const GROUP_MAX: usize = 64;
 /// The state engine must contain some new data after both of these numbers. Time alone does not count the pauses of a
 /// process, and a busy core is flushed thousands of times between two checkpoints.
 const UNWRITTEN_FLUSHES_MAX: u32 = 10_000;
 const UNWRITTEN_INTERVALS_MAX: u64 = 2;
+/// More time than this between two flushes is a jump.
+const JUMP: Duration = Duration::from_secs(600);
 
 impl Cluster {
     /// Appends the waiting writes and begins a sync.
@@ -73,9 +80,8 @@ impl Cluster {
             }
         };
         self.tally.count("sync");
-        host.mirror = host.shadow.clone();
+        host.units.drain(..).flatten().for_each(|write| host.mirror.apply(&write));
         host.record = host.shadow_record.clone();
-        host.units.clear();
         self.send(id, released)?;
         for write in written {
             self.step(id, Input::LogWritten(write))?;
@@ -105,7 +111,7 @@ impl Cluster {
         let entries = match process.reader.entries(range.group(), first, last, bytes_max) {
             Ok(entries) => entries,
             Err(ReadError::Truncated { .. }) => Vec::new(),
-            Err(ReadError::UnknownGroup(_)) if range != RangeId::FIRST => Vec::new(),
+            Err(ReadError::UnknownGroup(_)) if range != Catalog::RANGE => Vec::new(),
             Err(error) => {
                 let reason = error.to_string();
                 self.disk_failed(id, &reason);
@@ -127,7 +133,7 @@ impl Cluster {
             self.tally.count("full disk noticed");
         }
         let compares = self.net.draw(4) == 0;
-        self.compare_state(id, compares)
+        self.compare_states(id, compares)
     }
 
     /// Starts a task of the core.
@@ -142,13 +148,18 @@ impl Cluster {
             }
             TaskKind::Evaluate => self.tally.count("long evaluation"),
             TaskKind::Apply => self.tally.count("long application"),
-            TaskKind::Scan | TaskKind::Plan | TaskKind::Free => {}
+            TaskKind::Scan | TaskKind::Plan | TaskKind::Free | TaskKind::Hash | TaskKind::Load => {}
         }
         // The task runs immediately, but is reported later. So its effect on the memory is visible in the meantime.
         task.run().map_err(cannot_write)?;
         // After all faults have ended, tasks are fast, so that the member can catch up.
         let slowest = if self.healed { 1_000 } else { u64::MAX };
-        let takes = self.draw_us(self.plan.profile.workers.takes_us.min(slowest));
+        let usual = if task.kind == TaskKind::Load {
+            LOAD_TAKES_US
+        } else {
+            self.plan.profile.workers.takes_us
+        };
+        let takes = self.draw_us(usual.min(slowest));
         self.post_within(id, self.now + takes, ProcessAction::TaskDone(Box::new(task)));
         Ok(())
     }
@@ -190,14 +201,19 @@ impl Cluster {
             let what = format!("n{:x}: {percent} % with {bytes} bytes in memtables", id.0);
             return Err(("writes do not wait for paced checkpoints", what));
         }
-        let state = process.core.machine().state();
+        let shown = process.core.machine_of(process.core.shown_range());
+        let state = shown.expect("the range is awake").state();
         let written = state.durable();
         let (last, flushes, since) = process.last_written;
         let is_same = written == last && written != state.applied();
         // A checkpoint may wait for the log, whose disk can hang.
         let counted = flushes + u32::from(!process.syncing);
+        // When hours pass at once, the checkpoint becomes due only now.
+        let is_after_jump = now > process.flushed_at + JUMP;
+        let counted = if is_after_jump { counted.min(UNWRITTEN_FLUSHES_MAX / 2) } else { counted };
+        process.flushed_at = now;
         process.last_written = if is_same { (last, counted, since) } else { (written, 0, now) };
-        if flushes > UNWRITTEN_FLUSHES_MAX && now > since + patience {
+        if is_same && counted > UNWRITTEN_FLUSHES_MAX && now > since + patience {
             let what = format!("n{:x}: {:?} of {:?}", id.0, state.durable(), state.applied());
             return Err(("applied entries are written to the state engine", what));
         }
@@ -231,30 +247,38 @@ fn cannot_write(error: EngineError) -> Finding {
 }
 
 /// Appends what the queue of the log allows. Returns the error of the disk, if it has failed.
-fn append_all(host: &mut Host, rules: &mut Rules) -> Result<Option<String>, Finding> {
+fn append_all(
+    host: &mut Host,
+    rules: &mut BTreeMap<RangeId, Rules>,
+) -> Result<Option<String>, Finding> {
     for _ in 0..GROUP_MAX {
         let Some(process) = &mut host.process else { break };
         let Some(appended) = process.log_queue.append_next(&mut process.log) else { break };
-        let groups = of_data(appended.groups);
+        let groups = of_ranges(appended.groups);
         if let Err(error) = appended.result {
             // The write may have reached the disk completely despite the error.
             host.units.push_back(groups);
             return Ok(Some(error.to_string()));
         }
         if let Some(record) = appended.liveness {
-            host.shadow_record = store::liveness::Record::decode(&record)
+            host.shadow_record = multiraft::liveness::Record::decode(&record)
                 .map_err(|error| ("promises are durable", error.to_string()))?;
         }
-        groups.iter().try_for_each(|group| observe(host, rules, group))?;
+        for group in &groups {
+            let range = group.group.into();
+            observe(host, rules.entry(range).or_default(), group)
+                .map_err(in_range(host.id, range))?;
+        }
         host.units.push_back(groups);
     }
     Ok(None)
 }
 
-/// Checks a write of the first range, and adds it to the model of the log.
+/// Checks a write of a range, and adds it to the model of the log.
 fn observe(host: &mut Host, rules: &mut Rules, group: &GroupWrite) -> Result<(), Finding> {
     let first = group.entries.first().map(|entry| entry.index);
-    let last = host.shadow.last();
+    let log = host.shadow.current(group.group.into());
+    let last = log.last();
     let over = first.filter(|first| *first <= last.index && group.reset.is_none());
     rules.overwritten += over.map_or(0, |first| last.index.0 + 1 - first.0);
     rules.truncated += u64::from(group.truncate_to.is_some());
@@ -263,10 +287,10 @@ fn observe(host: &mut Host, rules: &mut Rules, group: &GroupWrite) -> Result<(),
         // A vote that is stored together with leader support was already recorded earlier.
         && stored.leader_support.is_none()
     {
-        rules.stores_vote(host.id, NodeId(vote.get()), stored.term, last);
+        rules.stores_vote(host.id, vote, stored.term, last);
     }
     if let Some(first) = first {
-        let before = group.reset.unwrap_or_else(|| host.shadow.before(first));
+        let before = group.reset.unwrap_or_else(|| log.before(first));
         rules.appended(host.id, before, &group.entries)?;
     }
     host.shadow.apply(group);

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use env::Misread;
 use etcd::Request;
-use node::core::{Input, Token};
+use multiraft::NodeId;
+use node::core::Input;
 use proto::etcdserverpb as pb;
-use store::NodeId;
 
+use super::catalog::Catalog;
+use super::frontends::Opener;
 use super::host::Host;
 use super::{Action, Cluster, ProcessAction};
 use crate::check::Finding;
@@ -42,7 +44,7 @@ impl Cluster {
                 self.tally.count("one-way partition");
                 self.net.block(self.member_at(from), self.member_at(to));
             }
-            Fault::IsolateLeader => self.isolate_leader(),
+            Fault::IsolateLeader => return self.isolate_leader(),
             Fault::Heal => {
                 self.tally.add("heal", u64::from(!self.net.is_whole()));
                 self.net.heal();
@@ -64,7 +66,7 @@ impl Cluster {
             Fault::CutWatches { at } => {
                 let id = self.member_at(at);
                 self.tally.count("watch connections lost");
-                self.disconnect_watches(id);
+                self.disconnect_watches(id, None);
             }
             Fault::Rot { at, byte, mask, for_us } => self.rot(at, byte, mask, for_us),
             Fault::ClockJump { at, wall_s, monotonic_us } => {
@@ -98,8 +100,7 @@ impl Cluster {
     /// Asks a member to write everything to its state engine, like `etcdctl defrag`.
     fn persist(&mut self, id: NodeId) -> Result<(), Finding> {
         let Some(process) = self.process(id) else { return Ok(()) };
-        process.tokens += 1;
-        let token = Token(process.tokens);
+        let token = process.next_token();
         self.step(id, Input::Persist(token))
     }
 
@@ -139,8 +140,7 @@ impl Cluster {
         let id = self.member_at(at);
         let by = self.now + 3 * us(self.plan.profile.election_us);
         let Some(process) = self.process(id) else { return Ok(()) };
-        process.tokens += 1;
-        let token = Token(process.tokens);
+        let token = process.next_token();
         self.tally.count("planned stop");
         self.moves.stopping.insert((id, self.hosts[&id].incarnation));
         self.step(id, Input::StepDown(token))?;
@@ -174,8 +174,13 @@ impl Cluster {
 
     /// Ends a process, which loses everything in its memory.
     pub(super) fn end_process(&mut self, id: NodeId) {
-        self.disconnect_watches(id);
-        self.hosts.entry(id).and_modify(|host| host.process = None);
+        self.disconnect_watches(id, None);
+        let process = self.hosts.get_mut(&id).and_then(|host| host.process.take());
+        for (_, opener) in process.into_iter().flat_map(|process| process.opening.into_values()) {
+            if let Opener::Watch(number) = opener {
+                self.connect_later(number);
+            }
+        }
         self.disconnect(id);
     }
 
@@ -212,7 +217,7 @@ impl Cluster {
         let Some(process) = &mut host.process else { return };
         while let Some(appended) = process.log_queue.append_next(&mut process.log) {
             // The write may have reached the disk completely despite an error.
-            let groups = super::host::of_data(appended.groups);
+            let groups = super::mirror::of_ranges(appended.groups);
             groups.iter().for_each(|group| host.shadow.apply(group));
             host.units.push_back(groups);
             if appended.result.is_err() {
@@ -237,7 +242,7 @@ impl Cluster {
         self.tally.count(what);
         self.trace.story(self.now, format_args!("FAULT n{:x}: {what}", id.0));
         match what {
-            "targeted: power failure after a vote" | "targeted: power failure after an append" => {
+            _ if what.starts_with("targeted: power failure") => {
                 let changes = self.net.draw(4);
                 self.crash(id, true, Some(changes));
                 let takes = us(1_000) + self.draw_us(300_000);
@@ -283,14 +288,18 @@ impl Cluster {
         }
     }
 
-    fn isolate_leader(&mut self) {
-        let Some(leader) = self.leader() else { return };
+    /// Isolates the leader of a keyspace that clients use.
+    fn isolate_leader(&mut self) -> Result<(), Finding> {
+        let Some(leader) = self.leader() else { return Ok(()) };
+        let keyspace = self.draw_keyspace(leader)?;
+        let leader = self.leader_of(keyspace.range).unwrap_or(leader);
         self.tally.count("leader isolated");
         let ids: Vec<NodeId> = self.hosts.keys().copied().collect();
         for other in ids {
             self.net.block(leader, other);
             self.net.block(other, leader);
         }
+        Ok(())
     }
 
     /// Corrupts a byte of a member's log while it is not running. Only a minority may be affected, because otherwise
@@ -366,12 +375,14 @@ impl Cluster {
 
     fn move_leader(&mut self, to: u64) -> Result<(), Finding> {
         let to = self.member_at(to);
-        let Some(leader) = self.leader() else { return Ok(()) };
+        let range =
+            if self.net.draw(4) == 0 { Catalog::RANGE } else { self.draw_keyspace(to)?.range };
+        let Some(leader) = self.leader_of(range) else { return Ok(()) };
         let Some(process) = self.process(leader) else { return Ok(()) };
-        process.tokens += 1;
-        let token = Token(process.tokens);
+        let token = process.next_token();
         self.tally.count("leadership transferred");
-        self.step(leader, Input::MoveLeader(store::RangeId::FIRST, token, to))?;
+        self.moves.stopping.insert((leader, self.hosts[&leader].incarnation));
+        self.step(leader, Input::MoveLeader(range, token, to))?;
         let one_in = self.plan.profile.targeted_faults.transfer_one_in;
         if one_in > 0 && self.targeted_faults_left > 0 && self.net.draw(one_in) == 0 {
             self.targeted_faults_left -= 1;

@@ -6,17 +6,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use env::{Disk as _, SimDisk};
+use multiraft::liveness::Record;
+use multiraft::{NodeId, RangeId, Store};
 use mvcc::engine::partition::Partition;
 use node::boot::{self, LivenessLog};
 use node::core::{
     CheckpointConfig, Core, CoreConfig, DiskSpace, ImportTarget, LogQueue, RangeLimits, Task, Token,
 };
-use raft::{HardState, LeaderSupport, LogIndex, LogPosition, Raft, ReplicaId, Term};
+use raft::{GroupId, Raft, ReplicaId};
 use storage::log::{GroupWrite, LogReader, OpenError, Options, Recovered, RecoveredGroup};
 use storage::{EngineOptions, Log, Unpaced};
-use store::liveness::Record;
-use store::{NodeId, RangeId, Store};
 
+use super::catalog::Catalog;
+use super::frontends::Opener;
+use super::mirror::Mirrors;
 use super::watchers::Frontend;
 use crate::profile::{Profile, Support, Version};
 
@@ -79,76 +82,7 @@ impl Clock {
     }
 }
 
-/// A simple model of a member's log, which the simulator updates with each write.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Mirror {
-    pub(crate) hard_state: HardState,
-    pub(crate) truncated: LogPosition,
-    /// The terms of all entries after `truncated`, by index.
-    pub(crate) terms: BTreeMap<u64, u64>,
-    /// The last support for a leader that was stored, and its term. The member may have withdrawn it since.
-    pub(crate) bound: Option<(Term, LeaderSupport)>,
-}
-
-impl Mirror {
-    /// Updates the model with a write.
-    pub(crate) fn apply(&mut self, write: &GroupWrite) {
-        if let Some(reset) = write.reset {
-            self.truncated = reset;
-            self.terms.clear();
-        }
-        if let Some(first) = write.entries.first() {
-            self.terms.split_off(&first.index.0);
-        }
-        self.terms.extend(write.entries.iter().map(|entry| (entry.index.0, entry.term.0)));
-        if let Some(hard_state) = write.hard_state {
-            self.hard_state = hard_state;
-            let bound =
-                hard_state.leader_support.map(|leader_support| (hard_state.term, leader_support));
-            self.bound = bound.or(self.bound);
-        }
-        if let Some(to) = write.truncate_to.filter(|to| to.index > self.truncated.index) {
-            self.terms = self.terms.split_off(&(to.index.0 + 1));
-            self.truncated = to;
-        }
-    }
-
-    /// The last entry.
-    pub(crate) fn last(&self) -> LogPosition {
-        self.before(LogIndex(u64::MAX))
-    }
-
-    /// Whether the log contains this entry, or has contained it before it was truncated.
-    pub(crate) fn holds(&self, at: LogPosition) -> bool {
-        at.index <= self.truncated.index || self.terms.get(&at.index.0) == Some(&at.term.0)
-    }
-
-    /// The position of the entry before `index`.
-    pub(crate) fn before(&self, index: LogIndex) -> LogPosition {
-        match self.terms.range(..index.0).next_back() {
-            Some((&index, &term)) => LogPosition::new(index, term),
-            None => self.truncated,
-        }
-    }
-
-    /// Whether a reopened log matches the model exactly.
-    fn is(&self, found: &RecoveredGroup) -> bool {
-        let last = self.terms.last_key_value().map_or(self.truncated.index.0, |(&index, _)| index);
-        let mut runs: Vec<(u64, u64)> = Vec::new();
-        for (&index, &term) in &self.terms {
-            if runs.last().is_none_or(|&(_, run)| run != term) {
-                runs.push((index, term));
-            }
-        }
-        let found_runs: Vec<_> =
-            found.terms.iter().map(|(index, term)| (index.0, term.0)).collect();
-        (found.hard_state, found.truncated, found.last_index.0)
-            == (self.hard_state, self.truncated, last)
-            && runs == found_runs
-    }
-}
-
-/// The state of the first range.
+/// The state of the catalog's range.
 type State = mvcc::State<Partition<Engine>>;
 
 /// A running process.
@@ -164,17 +98,28 @@ pub(crate) struct Process {
     pub(crate) job: Option<Task<Engine>>,
     /// The last entry in the state engine, and for how many flushes and since when newer ones have existed.
     pub(crate) last_written: (mvcc::AppliedMark, u32, Duration),
-    pub(crate) tokens: u64,
+    pub(crate) flushed_at: Duration,
+    tokens: u64,
     pub(crate) waiting: BTreeMap<Token, u64>,
     pub(crate) flush_at: Option<Duration>,
     pub(crate) tick_at: Option<Duration>,
+    /// The restores that wait for the id of their job, or for their loader, each with its data.
+    pub(crate) restores: BTreeMap<Token, mvcc::View>,
     /// The answers of the core to offers of snapshots.
     pub(crate) imports: BTreeMap<Token, Option<ImportTarget<Engine>>>,
-    /// Puts to keyspaces that were not answered yet.
-    pub(crate) range_writes: BTreeMap<Token, super::ranges::Write>,
-    pub(crate) frontend: Frontend,
-    /// The applied index at which the state was last compared with other members.
-    pub(crate) compared: u64,
+    /// The frontends of the open ranges.
+    pub(crate) frontends: BTreeMap<RangeId, Frontend>,
+    /// The requests to open a range that the core has not answered yet.
+    pub(crate) opening: BTreeMap<Token, (RangeId, Opener)>,
+    /// For each range, the applied index at which its state was last compared with other replicas.
+    pub(crate) compared: BTreeMap<RangeId, u64>,
+}
+
+impl Process {
+    pub(crate) fn next_token(&mut self) -> Token {
+        self.tokens += 1;
+        Token(self.tokens)
+    }
 }
 
 /// A machine and its process.
@@ -194,33 +139,24 @@ pub(crate) struct Host {
     /// Until when syncs are slow, and the additional time of each one in microseconds.
     pub(crate) slow_disk: (Duration, u64),
     /// The durable part of the log.
-    pub(crate) mirror: Mirror,
+    pub(crate) mirror: Mirrors,
     /// The whole log, including writes that may not be durable.
-    pub(crate) shadow: Mirror,
+    pub(crate) shadow: Mirrors,
     /// The liveness record that is durable, and the latest one.
     pub(crate) record: Record,
     pub(crate) shadow_record: Record,
     /// The highest epoch for which an earlier process has requested support.
-    pub(crate) asked_before: store::liveness::Epoch,
+    pub(crate) asked_before: multiraft::liveness::Epoch,
     /// Writes that may not be durable, starting with the oldest.
     pub(crate) units: VecDeque<Vec<GroupWrite>>,
     /// Whether the member is permanently lost, because its disk is lost or its log is corrupt.
     pub(crate) damaged: bool,
-    /// Whether the member has published its name.
-    pub(crate) named: bool,
     /// Whether another member has replaced this one.
     pub(crate) replaced: bool,
     /// Whether the member has stopped because it was removed.
     pub(crate) removed: bool,
-    /// The index up to which its committed entries have been checked.
-    pub(crate) commit_checked: u64,
-    pub(crate) hard_state_seen: HardState,
-}
-
-/// The writes of the first range. The others belong to the liveness record.
-pub(crate) fn of_data(mut groups: Vec<GroupWrite>) -> Vec<GroupWrite> {
-    groups.retain(|write| write.group == RangeId::FIRST.group());
-    groups
+    /// Whether the last start has failed while it made the logs consistent with the states.
+    is_half_started: bool,
 }
 
 /// A reason why a process does not start.
@@ -292,18 +228,16 @@ impl Host {
             incarnation: 0,
             paused_until: Duration::ZERO,
             slow_disk: (Duration::ZERO, 0),
-            mirror: Mirror::default(),
-            shadow: Mirror::default(),
+            mirror: Mirrors::default(),
+            shadow: Mirrors::default(),
             record: Record::default(),
             shadow_record: Record::default(),
-            asked_before: store::liveness::Epoch::default(),
+            asked_before: multiraft::liveness::Epoch::default(),
             units: VecDeque::new(),
             damaged: false,
             replaced: false,
-            named: false,
             removed: false,
-            commit_checked: 0,
-            hard_state_seen: HardState::default(),
+            is_half_started: false,
         }
     }
 
@@ -320,12 +254,35 @@ impl Host {
         }
     }
 
+    /// What the node publishes about itself.
+    pub(crate) fn description(&self) -> catalog::Publish {
+        let (node, feature_level) = (self.id.0, catalog::FEATURE_LEVEL);
+        let (name, client_urls) = (format!("n{node:x}"), vec![format!("http://c{node:x}:1")]);
+        catalog::Publish { node, name, client_urls, feature_level, locality: Vec::new() }
+    }
+
     pub(crate) fn is_up(&self) -> bool {
         self.process.is_some()
     }
 
+    /// The replica of the catalog's range. Its membership is that of the cluster.
     pub(crate) fn raft(&self) -> Option<&Raft> {
-        Some(self.process.as_ref()?.core.store().replica(RangeId::FIRST)?.raft())
+        self.raft_of(Catalog::RANGE)
+    }
+
+    pub(crate) fn raft_of(&self, range: RangeId) -> Option<&Raft> {
+        Some(self.process.as_ref()?.core.store().replica(range)?.raft())
+    }
+
+    /// The ranges of which the process has a replica.
+    pub(crate) fn ranges(&self) -> Vec<RangeId> {
+        let replicas = self.process.iter().flat_map(|process| process.core.store().replicas());
+        replicas.map(|(range, _)| range).collect()
+    }
+
+    /// When the range lease of this node ends according to its own clock, if it has one.
+    pub(crate) fn lease(&mut self, range: RangeId, now: Duration) -> Option<Duration> {
+        self.process.as_mut()?.core.lease(range, self.clock.monotonic(now))
     }
 
     fn options(&self, profile: &Profile) -> Options {
@@ -347,45 +304,48 @@ impl Host {
 
     /// Prepares the first start of a member, with the initial state of the cluster or, for an added member, without a
     /// state.
-    pub(crate) fn found(
+    pub(crate) fn format_disks(
         &mut self,
         profile: &Profile,
-        founders: Option<&[etcd::FoundingMember]>,
+        founders: Option<&[catalog::FoundingMember]>,
     ) -> Result<(), String> {
         self.state_disk = SimDisk::new(0);
         self.engine = open_engine(&self.state_disk)?;
         if let Some(founders) = founders {
-            boot::write_founding_state(&self.engine, founders)
+            boot::write_founding_state(&self.engine, founders, None)
                 .map_err(|error| error.to_string())?;
         }
         let (log, _) = self.open_log(profile).map_err(|error| error.to_string())?;
         log.close().map_err(|error| error.to_string())
     }
 
-    /// Opens the state of the first range.
+    /// Opens the state of the catalog's range.
     fn recover(&mut self, profile: &Profile, seed: u64) -> Result<State, String> {
         // A copy, because snapshots that the last process has sent may still be read.
         self.state_disk = self.state_disk.fork(seed);
         self.state_disk.crash();
         self.engine = open_engine(&self.state_disk)?;
-        boot::open_range(&self.engine, RangeId::FIRST, limits(profile))
+        boot::open_range(&self.engine, Catalog::RANGE, limits(profile))
             .map_err(|error| error.to_string())
     }
 
     /// Checks that a reopened log contains all durable writes. Of the later writes, it may contain the oldest ones,
     /// each completely or not at all.
-    fn check_recovered(&mut self, found: &RecoveredGroup) -> Result<(), String> {
+    fn check_recovered(&mut self, found: &BTreeMap<GroupId, RecoveredGroup>) -> Result<(), String> {
         let mut mirror = self.mirror.clone();
-        let mut survived = 0;
-        let mut last_match = mirror.is(found).then_some((mirror.clone(), 0));
-        for unit in &self.units {
-            unit.iter().for_each(|write| mirror.apply(write));
-            survived += 1;
-            if mirror.is(found) {
-                last_match = Some((mirror.clone(), survived));
+        if self.is_half_started {
+            for (&group, log) in found.iter().filter(|(_, log)| log.terms.is_empty()) {
+                mirror.restart(group.into(), log.truncated, log.hard_state);
             }
         }
-        let Some((mirror, _)) = last_match else {
+        let mut last_match = mirror.are(found).then(|| mirror.clone());
+        for unit in &self.units {
+            unit.iter().for_each(|write| mirror.apply(write));
+            if mirror.are(found) {
+                last_match = Some(mirror.clone());
+            }
+        }
+        let Some(mirror) = last_match else {
             return Err(format!(
                 "the log of {} has other contents than its durable and some later writes: {found:?}; durable were \
                  {:?}, and {} writes were under way",
@@ -413,12 +373,13 @@ impl Host {
         })?;
         let store = LivenessLog::open(&log, &mut recovered.groups)
             .map_err(|error| BootFailure::Damaged(error.to_string()))?;
-        let group = RangeId::FIRST.group();
-        let found = recovered.groups.remove(&group).unwrap_or_default();
         if recovered.created {
             return Err(BootFailure::Violation(format!("the log of {} is gone", self.id.0)));
         }
-        self.check_recovered(&found).map_err(BootFailure::Violation)?;
+        self.check_recovered(&recovered.groups).map_err(BootFailure::Violation)?;
+        self.is_half_started = true;
+        let group = Catalog::RANGE.group();
+        let found = recovered.groups.remove(&group).unwrap_or_default();
         let failure = |error| match error {
             boot::BootError::Log(reason) | boot::BootError::DiskFull(reason) => {
                 BootFailure::Disk(reason)
@@ -426,15 +387,7 @@ impl Host {
             boot::BootError::Damaged(reason) => BootFailure::Violation(reason),
         };
         let restored = boot::reconcile(&mut log, group, found, &state).map_err(failure)?;
-        if restored.truncated != self.mirror.truncated {
-            // The log was restarted after the state.
-            self.mirror = Mirror {
-                hard_state: restored.hard_state,
-                truncated: restored.truncated,
-                terms: BTreeMap::new(),
-                bound: self.mirror.bound,
-            };
-        }
+        self.mirror.restart(Catalog::RANGE, restored.truncated, restored.hard_state);
         let (groups, view) = (recovered.groups, state.view());
         let ranges = boot::recover_keyspaces(
             &mut log,
@@ -444,8 +397,12 @@ impl Host {
             limits(profile),
         );
         let ranges = ranges.map_err(failure)?;
-        // No other member has received a promise that was not durable.
-        self.hard_state_seen = self.mirror.hard_state;
+        for (&range, recovered) in &ranges {
+            if let boot::Recovered::Replica(restored) = recovered {
+                self.mirror.restart(range, restored.truncated, restored.hard_state);
+            }
+        }
+        self.is_half_started = false;
         self.shadow = self.mirror.clone();
         self.record = store.1.clone().unwrap_or_default();
         self.shadow_record = self.record.clone();
@@ -476,11 +433,21 @@ impl Host {
             },
             node: self.id,
             request_timeout: Duration::from_micros(profile.request_timeout_us),
-            system_range: RangeId::FIRST,
+            catalog: catalog::Limits {
+                healthy_after: profile.election(),
+                jobs_max: 8,
+                ..Default::default()
+            },
+            auto_compaction: profile.auto_compaction(),
+            checks: node::CheckSchedule {
+                interval: profile.check_interval(),
+                after_compaction: None,
+            },
             machine,
             high_priority: range,
             normal_priority: RangeLimits { requests_max: Some(100), ..range },
-            replica,
+            replica: raft::Config { caches_for_elections: false, ..replica.clone() },
+            high_replica: replica,
             dead_after: 15 * profile.election(),
             sleep_after: Duration::from_millis(200),
             requests_at_once: 2,
@@ -514,11 +481,7 @@ impl Host {
         keyspaces: BTreeMap<RangeId, boot::Recovered>,
     ) -> Result<Process, String> {
         let lease_extension = profile.election();
-        let limits = etcd::Limits {
-            lease_extension,
-            healthy_after: profile.election(),
-            ..etcd::Limits::default()
-        };
+        let limits = etcd::Limits { lease_extension, ..etcd::Limits::default() };
         let write_batch_bytes_max =
             profile.write_batch_bytes_max.unwrap_or(limits.write_batch_bytes_max);
         let rows_at_once = profile.workers.rows_at_once;
@@ -535,8 +498,7 @@ impl Host {
             ..raft::Config::new(replica, seed)
         };
         let local = self.clock.monotonic(now);
-        let of_keyspaces = raft::Config { caches_for_elections: false, ..raft_config.clone() };
-        let config = self.core_config(profile, machine, of_keyspaces);
+        let config = self.core_config(profile, machine, raft_config.clone());
         let raft = Raft::new(local, raft_config, restored).map_err(|error| error.to_string())?;
         let revision = state.revision();
         let frontend = Frontend::new(&profile.frontend, self.id, seed, revision);
@@ -553,14 +515,16 @@ impl Host {
             retry_at: None,
             job: None,
             last_written: (mvcc::AppliedMark::default(), 0, now),
+            flushed_at: now,
             tokens: 0,
             waiting: BTreeMap::new(),
             flush_at: None,
             tick_at: None,
+            restores: BTreeMap::new(),
             imports: BTreeMap::new(),
-            range_writes: BTreeMap::new(),
-            frontend,
-            compared: 0,
+            frontends: BTreeMap::from([(Catalog::RANGE, frontend)]),
+            opening: BTreeMap::new(),
+            compared: BTreeMap::new(),
         })
     }
 }

@@ -1,9 +1,14 @@
 //! A simulated cluster. It executes one action at a time.
 
+mod catalog;
 mod clients;
+mod disaster;
 mod disks;
 mod faults;
+mod frontends;
 pub(crate) mod host;
+mod jobs;
+pub(crate) mod mirror;
 mod moves;
 mod net;
 mod ranges;
@@ -12,21 +17,22 @@ mod repair;
 mod turn;
 pub(crate) mod watchers;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use ::catalog::FoundingMember;
 use bytes::Bytes;
-use etcd::FoundingMember;
 use history::record::{Commits, History};
+use multiraft::{NodeId, RangeId};
 use mvcc::View;
 use node::core::SnapshotOut;
 use raft::{FetchRequest, RoleKind, SnapshotOutcome};
-use store::{NodeId, RangeId};
 
+use self::catalog::{Catalog, Keyspace};
 use crate::Outcome;
 use crate::check::{Finding, Rules, Violation};
 use crate::judge;
-use crate::plan::{Event, Plan};
+use crate::plan::{ClientRequest, Event, Plan};
 use crate::profile::Version;
 use crate::tally::Tally;
 use crate::trace::{Detail, Trace};
@@ -45,6 +51,19 @@ const HOURS: Duration = Duration::from_secs(3 * 3_600);
 const TARGETED_FAULTS_MAX: u64 = 60;
 /// The maximum number of actions in one simulation. More indicate an infinite loop.
 const EVENTS_MAX: u64 = 3_000_000;
+
+/// The requests that check whether a keyspace is available. The second lets the judge see all of its final state.
+const PROBES: [ClientRequest; 2] = [
+    ClientRequest::Put { key: 0, lease: None, prev: false, bytes: 0 },
+    ClientRequest::List {
+        from: 0,
+        to: None,
+        limit: 0,
+        serializable: false,
+        count: false,
+        back: None,
+    },
+];
 
 /// A scheduled action.
 pub(crate) enum Action {
@@ -66,16 +85,14 @@ pub(crate) enum Action {
     ReceiveWatchMessage(usize, usize),
     /// The operator checks the cluster.
     OperatorStep,
-    /// A new member publishes its name.
-    PublishName(NodeId),
     /// Ends the isolation of a member.
     Rejoin(NodeId),
     /// A client stops waiting for a response.
     ClientTimeout(u64),
     /// Ends the lack of disk space.
     FreeDisk(NodeId),
-    /// A client creates or deletes a keyspace, or writes to it.
-    WriteToRange,
+    /// A client creates or deletes a keyspace, or uses it.
+    UseKeyspace,
 }
 
 /// An action within a process.
@@ -86,10 +103,11 @@ pub(crate) enum ProcessAction {
     LogBegins,
     LogEnds,
     JobEnds,
-    Frontend,
+    Frontend(RangeId),
     TargetedFault(&'static str),
     Fetched(RangeId, FetchRequest),
     TaskDone(Box<node::core::Task<host::Engine>>),
+    LoadEnded(RangeId, Result<(), node::LoadError>),
     SnapshotSent(SnapshotOut, SnapshotOutcome),
     Unreachable(NodeId),
     /// There is no connection to a member, so the transport returns a frame.
@@ -139,12 +157,15 @@ pub(crate) struct Cluster {
     late: Vec<FrameInFlight>,
     /// How many more faults may occur at critical moments.
     targeted_faults_left: u64,
-    rules: Rules,
+    rules: BTreeMap<RangeId, Rules>,
     trace: Trace,
     recorded: Recorded,
-    keyspaces: ranges::Observed,
+    awake: ranges::Awake,
     moves: moves::Observed,
+    jobs: jobs::Observed,
     tally: Tally,
+    /// Whether a majority was lost. A recovery breaks the rules of Raft.
+    is_after_disaster: bool,
     /// Whether all faults have ended.
     healed: bool,
     /// Whether a client has requested the removal of a member.
@@ -164,12 +185,14 @@ impl Cluster {
             repair: None,
             late: Vec::new(),
             targeted_faults_left: TARGETED_FAULTS_MAX,
-            rules: Rules::default(),
+            rules: BTreeMap::new(),
             trace: Trace::new(detail),
             recorded: Recorded::default(),
-            keyspaces: ranges::Observed::default(),
+            awake: ranges::Awake::new(),
             moves: moves::Observed::default(),
+            jobs: jobs::Observed::default(),
             tally: Tally::default(),
+            is_after_disaster: false,
             healed: false,
             removals: false,
             plan,
@@ -183,7 +206,7 @@ impl Cluster {
     }
 
     fn run_plan(&mut self) -> Result<(), Finding> {
-        self.found()?;
+        self.start_founders()?;
         for (at, planned) in self.plan.events.iter().enumerate() {
             let key = (Duration::from_micros(planned.at_us), self.next);
             self.next += 1;
@@ -199,19 +222,27 @@ impl Cluster {
             self.hours_later();
             self.converge()?;
         }
-        self.rules.no_gap()?;
-        judge::check(&self.history(), &self.plan, &mut self.tally)
+        let used: BTreeSet<_> = self.clients.keyspaces().chain(self.watchers.keyspaces()).collect();
+        used.into_iter().try_for_each(|keyspace| {
+            self.judge(keyspace).map_err(|(rule, what)| (rule, format!("{keyspace:?}: {what}")))
+        })?;
+        self.end_with_disaster()
     }
 
-    /// The history of all requests, watches and commits.
-    fn history(&self) -> History {
-        let commits = self.rules.commits.values();
+    /// Checks the history of all requests, watches and commits of a keyspace, even if it was deleted.
+    fn judge(&mut self, keyspace: Keyspace) -> Result<(), Finding> {
+        self.imply_compactions(keyspace);
+        let rules = self.rules.entry(keyspace.range).or_default();
+        rules.no_gap()?;
+        let commits = rules.commits.values();
         let commits = commits.map(|(commit, seen)| judge::record::commit(commit, *seen)).collect();
-        History {
-            operations: self.clients.operations(),
-            watches: self.watchers.records(),
+        let history = History {
+            operations: self.clients.operations(keyspace),
+            watches: self.watchers.records(keyspace),
             commits: Commits::of_fresh_store(commits),
-        }
+        };
+        self.tally.add("judged: created keyspace", u64::from(keyspace != Catalog::DEFAULT));
+        judge::check(&history, &self.plan, &mut self.tally)
     }
 
     /// Lets several hours pass, and then delivers very late messages.
@@ -236,11 +267,13 @@ impl Cluster {
         if let Some(violation) = &violation {
             self.trace.story(self.now, format_args!("BROKEN: {violation}"));
         }
-        self.tally.add("election", self.rules.elections);
-        self.tally.add("states compared", self.rules.states_compared);
-        self.tally.add("entry overwritten", self.rules.overwritten);
-        self.tally.add("log truncated", self.rules.truncated);
-        self.tally.add("revision", self.rules.commits.len() as u64);
+        for rules in self.rules.values() {
+            self.tally.add("election", rules.elections());
+            self.tally.add("states compared", rules.states_compared);
+            self.tally.add("entry overwritten", rules.overwritten);
+            self.tally.add("log truncated", rules.truncated);
+            self.tally.add("revision", rules.commits.len() as u64);
+        }
         for host in self.hosts.values() {
             let faults = host.disk.faults();
             self.tally.add("sectors lost", faults.sectors_lost);
@@ -260,7 +293,7 @@ impl Cluster {
     }
 
     /// Starts the founding members.
-    fn found(&mut self) -> Result<(), Finding> {
+    fn start_founders(&mut self) -> Result<(), Finding> {
         let ids = 1..=self.plan.profile.members;
         let founder = |id| FoundingMember {
             id,
@@ -271,7 +304,7 @@ impl Cluster {
         for founder in &founders {
             self.add_host(NodeId(founder.id), Some(&founders))?;
         }
-        self.post(self.now, Action::WriteToRange);
+        self.post(self.now, Action::UseKeyspace);
         Ok(())
     }
 
@@ -287,9 +320,7 @@ impl Cluster {
         };
         let seed = self.plan.seed ^ id.0.rotate_left(29);
         let mut host = Host::new(id, seed, Clock::new(ppm, wall_s), version);
-        host.found(profile, founders).map_err(|what| ("founding", what))?;
-        host.named = founders.is_some();
-        self.post(self.now, Action::PublishName(id));
+        host.format_disks(profile, founders).map_err(|what| ("founding", what))?;
         self.hosts.insert(id, host);
         self.restart(id)
     }
@@ -334,13 +365,12 @@ impl Cluster {
                 Event::Watch { at, request } => self.watch(at, request),
                 Event::Fault(fault) => self.inject(fault),
             },
-            Action::WriteToRange => self.write_to_range(),
+            Action::UseKeyspace => self.use_keyspace(),
             Action::ConnectWatch(number) => self.connect_watch(number),
             Action::ReceiveWatchMessage(number, connection) => {
                 self.receive_watch_message(number, connection)
             }
             Action::OperatorStep => self.operator_step(),
-            Action::PublishName(id) => self.publish_name(id),
             Action::Rejoin(id) => {
                 self.net.rejoin(id);
                 Ok(())
@@ -377,9 +407,9 @@ impl Cluster {
             Ok(()) => {
                 self.tally.count("start");
                 self.trace.story(self.now, format_args!("n{:x} starts", id.0));
-                self.checked(id)?;
+                self.check(id)?;
                 self.post_within(id, self.now, ProcessAction::Flush);
-                Ok(())
+                self.step(id, node::core::Input::Publish(Box::new(self.hosts[&id].description())))
             }
             Err(BootFailure::Disk(reason)) => {
                 self.trace.story(self.now, format_args!("n{:x} cannot start: {reason}", id.0));
@@ -409,11 +439,16 @@ impl Cluster {
         self.hosts[&id].disk.faults().bits_flipped > 0
     }
 
-    /// The leader of the highest term. A deposed leader that has not learned of its successor counts, too.
+    /// The leader of the catalog's range.
     pub(crate) fn leader(&self) -> Option<NodeId> {
-        let leads = |host: &&Host| host.raft().is_some_and(|raft| raft.role() == RoleKind::Leader);
-        let leaders = self.hosts.values().filter(leads);
-        leaders.max_by_key(|host| host.raft().map(raft::Raft::term)).map(|host| host.id)
+        self.leader_of(Catalog::RANGE)
+    }
+
+    /// The leader of the highest term. A deposed leader that has not learned of its successor counts, too.
+    fn leader_of(&self, range: RangeId) -> Option<NodeId> {
+        let replicas = self.hosts.values().filter_map(|host| Some((host.id, host.raft_of(range)?)));
+        let leaders = replicas.filter(|(_, raft)| raft.role() == RoleKind::Leader);
+        leaders.max_by_key(|(_, raft)| raft.term()).map(|(id, _)| id)
     }
 
     /// Ends all faults.
@@ -449,7 +484,7 @@ impl Cluster {
     fn converge(&mut self) -> Result<(), Finding> {
         let deadline = self.now + CONVERGE_WITHIN;
         let mut asked = None;
-        let mut left = 0;
+        let mut has_leases = false;
         // Comparing all keyspaces after each event would take longer than the whole run.
         let pause = Duration::from_millis(if self.plan.profile.ranges > 0 { 37 } else { 0 });
         let mut next_check = self.now;
@@ -458,24 +493,52 @@ impl Cluster {
             {
                 next_check = self.now + pause;
                 if self.clients.succeeded(op) {
-                    left = self.leases()?;
-                    if left == 0 && self.agree()? {
+                    has_leases = self.may_have_leases()?;
+                    if !has_leases && self.agree()? {
                         self.tally.count("converged");
-                        return self.finish_watches(deadline);
+                        return self.finish_keyspaces(deadline);
                     }
                 } else {
                     asked = None;
                 }
             }
             if asked.is_none() {
-                asked = self.probe();
+                // A recovery may have replaced its range.
+                let catalog = self.leader().and_then(|id| self.catalog(id));
+                let default =
+                    catalog.map(|one| one.by_name(::catalog::DEFAULT_KEYSPACE)).transpose()?;
+                asked = self.probe(default.flatten().unwrap_or(Catalog::DEFAULT), PROBES[0])?;
             }
             if self.now > deadline {
-                let rule = if left == 0 { "liveness" } else { "leases expire" };
+                let rule = if has_leases { "leases expire" } else { "liveness" };
                 return Err((rule, self.statuses()));
             }
             self.next_event()?;
         }
+    }
+
+    /// Checks that every keyspace serves requests and watches. Earlier requests would have woken its range, and hidden that it
+    /// sleeps with unfinished work.
+    fn finish_keyspaces(&mut self, deadline: Duration) -> Result<(), Finding> {
+        self.stop_removed();
+        let Some(catalog) = self.leader().and_then(|id| self.catalog(id)) else { return Ok(()) };
+        for keyspace in catalog.keyspaces()? {
+            for request in PROBES {
+                let mut asked = None;
+                while !asked.is_some_and(|op| self.clients.succeeded(op)) {
+                    if self.now > deadline {
+                        return Err(("liveness", format!("{keyspace:?}: {}", self.statuses())));
+                    }
+                    if asked.is_none_or(|op| self.clients.is_over(op)) {
+                        self.disarm_single_replica(keyspace.range)?;
+                        asked = self.probe(keyspace, request)?;
+                    }
+                    self.next_event()?;
+                }
+            }
+            self.finish_watches(keyspace, deadline)?;
+        }
+        Ok(())
     }
 
     fn statuses(&self) -> String {
@@ -486,14 +549,6 @@ impl Cluster {
         let all: Vec<String> = self.hosts.values().map(of).collect();
         let (all, keyspaces) = (all.join("; "), self.describe_keyspaces());
         format!("healed, and not recovered within {CONVERGE_WITHIN:?}: {all}{keyspaces}")
-    }
-
-    /// The number of leases according to the leader, or 1 if there is no leader.
-    fn leases(&mut self) -> Result<usize, Finding> {
-        let leader = self.leader().and_then(|leader| self.process(leader));
-        let Some(process) = leader else { return Ok(1) };
-        let leases = etcd::leases(&process.core.machine().view());
-        leases.map(|leases| leases.len()).map_err(|error| ("leases", error.to_string()))
     }
 
     /// Whether all members have applied the same entries. If so, their states must be identical.
@@ -519,25 +574,11 @@ impl Cluster {
             if process.core.full_disk().is_some_and(node::core::FullDisk::is_own) {
                 return Ok(false);
             }
-            states.push((host.id, process.core.machine().view()));
+            states.push((host.id, Catalog::of(&process.core).applied()));
         }
         let (first, rest) = states.split_first().ok_or(("liveness", "no members".to_owned()))?;
-        let applied = first.1.applied().index;
         let ids: Vec<NodeId> = states.iter().map(|(id, _)| *id).collect();
-        if rest.iter().any(|(_, view)| view.applied().index != applied)
-            || !self.have_keyspaces_converged(&ids)?
-        {
-            return Ok(false);
-        }
-        let hash = |view: &View| view.hash().map_err(|error| ("hash", error.to_string()));
-        let expected = hash(&first.1)?;
-        for (id, view) in rest {
-            let found = hash(view)?;
-            if found != expected {
-                let what = format!("n{:x} has {found:?}, n{:x} {expected:?}", id.0, first.0.0);
-                return Err(("identical states", what));
-            }
-        }
-        Ok(true)
+        Ok(rest.iter().all(|(_, applied)| *applied == first.1)
+            && self.have_ranges_converged(&ids)?)
     }
 }

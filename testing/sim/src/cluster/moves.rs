@@ -8,16 +8,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use etcd::{Error, KeyspaceAction, KeyspaceChange, Keyspaces, NodeAction, NodeChange, Request};
-use node::core::{Core, Input, Token};
+use catalog::{KeyspaceAction, KeyspaceChange, NodeAction, NodeChange};
+use etcd::{Error, Request};
+use multiraft::{NodeId, RangeId, Replica};
+use node::core::{Input, Token};
 use placement::{Placement, ReplicaState, Rules};
 use raft::{LogIndex, Membership, ReplicaId};
-use store::{NodeId, RangeId, Replica};
 
 use super::Cluster;
-use super::host::Engine;
-use super::ranges::{keyspace_replicas, unreadable};
-use crate::check::Finding;
+use super::catalog::Catalog;
+use super::ranges::placed_replicas;
+use crate::check::{Finding, in_range, is_quorum};
 use crate::plan::{Event, Fault};
 
 /// No node joins a cluster with this many machines.
@@ -46,17 +47,10 @@ pub(crate) struct Observed {
     ranges: BTreeMap<RangeId, Seen>,
     /// For each member: its process, and the applied index at which its list was last checked.
     lists: BTreeMap<NodeId, (u64, u64)>,
-    /// The processes that are stopping as planned. They give their leaderships to any replica.
+    /// The processes that are stopping as planned, or were asked for a transfer. They give their leaderships to any replica.
     pub(super) stopping: BTreeSet<(NodeId, u64)>,
     /// The requests that frontends have made when their process started: their replica, and that time.
     opens: BTreeMap<(NodeId, u64, Token), (RangeId, ReplicaId, Duration)>,
-}
-
-fn is_quorum(membership: &Membership, has: impl Fn(&ReplicaId) -> bool) -> bool {
-    let is_majority = |voters: &BTreeSet<ReplicaId>| {
-        voters.is_empty() || 2 * voters.iter().filter(|id| has(id)).count() > voters.len()
-    };
-    is_majority(&membership.voters) && is_majority(&membership.voters_outgoing)
 }
 
 /// Tries all ways to divide the replicas into two groups.
@@ -78,7 +72,7 @@ impl Seen {
             }
             self.erasable.extend((replica.state() == ReplicaState::Removed).then_some(id));
         }
-        let wanted = placement.wanted().count();
+        let wanted = placement.wanted().filter(|one| !one.is_learner).count();
         self.wanted_min = Some(self.wanted_min.map_or(wanted, |before| before.min(wanted)));
         self.check_erasable()
     }
@@ -132,20 +126,16 @@ impl Seen {
     }
 }
 
-fn in_range(node: NodeId, range: RangeId) -> impl Fn(Finding) -> Finding {
-    move |(rule, what)| (rule, format!("n{:x}, range {}: {what}", node.0, range.0))
-}
-
 impl Cluster {
     fn plan_has(&self, is_it: fn(&Fault) -> bool) -> bool {
         self.plan.events.iter().any(|one| matches!(&one.event, Event::Fault(fault) if is_it(fault)))
     }
 
-    fn loses_disks(&self) -> bool {
+    pub(super) fn loses_disks(&self) -> bool {
         self.plan_has(|fault| matches!(fault, Fault::Wipe { .. } | Fault::Rot { .. }))
     }
 
-    fn removes_nodes(&self) -> bool {
+    pub(super) fn removes_nodes(&self) -> bool {
         self.loses_disks() || self.plan_has(|fault| matches!(fault, Fault::Remove { .. }))
     }
 
@@ -159,7 +149,7 @@ impl Cluster {
         let leader_preferences = filter("=");
         let constraints: Vec<String> = filter("!=");
         let constraints = if self.removes_nodes() { Vec::new() } else { constraints };
-        Rules { replicas, constraints, leader_preferences, survive: String::new() }
+        Rules { replicas, constraints, leader_preferences, ..Rules::default() }
     }
 
     /// A request of the operator that may cause moves.
@@ -174,23 +164,22 @@ impl Cluster {
         };
         let may_join = !self.removes_nodes() && ids.len() < HOSTS_MAX;
         match self.net.draw(12) {
-            0 => Request::Keyspace(change(KeyspaceAction::SetLeader).into()),
-            1 if !self.removes_nodes() => Request::Node(NodeChange::new(NodeAction::Drain, node)),
-            2 => Request::Node(NodeChange::new(NodeAction::Resume, node)),
-            3 if may_join => Request::Node(with_token(NodeAction::AddToken)),
+            0 => change(KeyspaceAction::SetLeader).into(),
+            1 if !self.removes_nodes() => NodeChange::new(NodeAction::Drain, node).into(),
+            2 => NodeChange::new(NodeAction::Resume, node).into(),
+            3 if may_join => with_token(NodeAction::AddToken).into(),
             4 if may_join => {
                 let peer_urls = vec![format!("http://j{}:1", ids.len())];
-                Request::Node(NodeChange { peer_urls, ..with_token(NodeAction::Join) })
+                NodeChange { peer_urls, ..with_token(NodeAction::Join) }.into()
             }
-            5 | 6 if self.hosts[&NodeId(node)].named => Request::Publish(etcd::Publish {
-                member_id: node,
-                name: format!("n{node:x}"),
-                locality: vec![format!("zone={}", self.net.draw(3))],
-                ..etcd::Publish::default()
-            }),
-            _ => {
+            5 | 6 if self.hosts[&NodeId(node)].is_up() => {
+                let locality = vec![format!("zone={}", self.net.draw(3))];
+                catalog::Publish { locality, ..self.hosts[&NodeId(node)].description() }.into()
+            }
+            kind => {
+                let name = if kind == 7 { catalog::DEFAULT_KEYSPACE } else { keyspace };
                 let rules = Some(self.draw_rules());
-                Request::Keyspace(KeyspaceChange { rules, ..change(KeyspaceAction::Update) }.into())
+                KeyspaceChange { rules, ..KeyspaceChange::new(KeyspaceAction::Update, name) }.into()
             }
         }
     }
@@ -203,19 +192,22 @@ impl Cluster {
             return Ok(());
         };
         let (core, seen) = (&process.core, &mut self.moves);
-        let list = (host.incarnation, core.machine().applied().index);
+        let catalog = Catalog::of(core);
+        let list = (host.incarnation, catalog.applied());
         let before = seen.lists.insert(id, list);
+        let mut is_between_groups = false;
         if before != Some(list) {
-            for keyspace in Keyspaces(&core.machine().view()).all().map_err(unreadable)? {
-                let range = RangeId(keyspace.id);
+            for placed in catalog.placed_ranges()? {
+                is_between_groups |= placed.rules.follows_members && placed.placement.is_moving();
+                let range = RangeId(placed.id);
                 seen.ranges
                     .entry(range)
                     .or_default()
-                    .placement(&keyspace.placement)
+                    .placement(&placed.placement)
                     .map_err(in_range(id, range))?;
             }
         }
-        for (range, replica) in keyspace_replicas(core) {
+        for (range, replica) in placed_replicas(core) {
             let changed = seen.ranges.entry(range).or_default().replica(self.now, replica);
             self.tally
                 .add("voters of a keyspace changed", changed.map_err(in_range(id, range))?.into());
@@ -234,6 +226,13 @@ impl Cluster {
                 )));
             }
         }
+        if is_between_groups {
+            self.maybe_target(
+                8,
+                id,
+                "targeted: power failure between the two groups of a member change",
+            );
+        }
         if before.is_none_or(|(incarnation, _)| incarnation != list.0) {
             self.open_all(id)
         } else {
@@ -243,13 +242,25 @@ impl Cluster {
 
     /// Frontends ask for all keyspaces of a process that has just started.
     fn open_all(&mut self, id: NodeId) -> Result<(), Finding> {
-        let replicas = self.core(id).into_iter().flat_map(keyspace_replicas);
+        let placed = self
+            .catalog(id)
+            .map(|catalog| catalog.placed_ranges())
+            .transpose()?
+            .unwrap_or_default();
+        // As in etcd, a member serves its old data.
+        let may_move = |range: RangeId| {
+            !placed.iter().any(|one| one.id == range.0 && one.rules.follows_members)
+        };
+        let replicas = self
+            .core(id)
+            .into_iter()
+            .flat_map(placed_replicas)
+            .filter(|&(range, _)| may_move(range));
         for (range, replica) in
             replicas.map(|(range, own)| (range, own.raft().id())).collect::<Vec<_>>()
         {
             let Some(process) = self.process(id) else { break };
-            process.tokens += 1;
-            let token = Token(process.tokens);
+            let token = process.next_token();
             self.moves
                 .opens
                 .insert((id, self.hosts[&id].incarnation, token), (range, replica, self.now));
@@ -283,7 +294,7 @@ impl Cluster {
     pub(super) fn check_empty(&self, id: NodeId) -> Result<(), Finding> {
         let Some(core) = self.core(id) else { return Ok(()) };
         let is_voter = |range: &RangeId| self.moves.ranges[range].voters().any(|node| node == id);
-        let ranges = keyspace_replicas(core).map(|(range, _)| range);
+        let ranges = placed_replicas(core).map(|(range, _)| range);
         match ranges.filter(|&range| !self.was_deleted(range)).find(is_voter) {
             None => Ok(()),
             Some(range) => {
@@ -293,22 +304,24 @@ impl Cluster {
     }
 
     fn was_deleted(&self, range: RangeId) -> bool {
-        let knows = |core: &Core<Engine>| {
-            Keyspaces(&core.machine().view()).was_deleted(range.0) == Ok(true)
-        };
-        self.hosts.keys().filter_map(|&id| self.core(id)).any(knows)
+        self.hosts
+            .keys()
+            .filter_map(|&id| self.catalog(id))
+            .any(|catalog| catalog.was_deleted(range))
     }
 
     /// Whether all present and future keyspaces have three voters, as far as this member knows.
     pub(super) fn are_keyspaces_replicated(&self, id: NodeId) -> bool {
-        let Some(view) = self.core(id).map(|core| core.machine().view()) else { return false };
-        let nodes = etcd::nodes(&view).unwrap_or_default();
-        let is_safe = |keyspace: &etcd::Keyspace| {
-            let seen = self.moves.ranges.get(&RangeId(keyspace.id)).map(|seen| &seen.latest.1);
-            keyspace.placement.serving().count() >= 3
+        let Some(catalog) = self.catalog(id) else { return false };
+        let nodes = catalog.nodes().unwrap_or_default();
+        let is_safe = |range: &placement::Range| {
+            let seen = self.moves.ranges.get(&RangeId(range.id)).map(|seen| &seen.latest.1);
+            range.placement.serving().filter(|one| !one.is_learner).count() >= 3
+                && !(range.rules.follows_members && range.placement.is_moving())
                 && seen.is_some_and(|latest| latest.voters.len() >= 3)
         };
         nodes.iter().filter(|node| node.duty == placement::Duty::Serving).count() >= 3
-            && Keyspaces(&view).all().is_ok_and(|all| all.iter().all(is_safe))
+            && catalog.running_jobs().is_ok_and(|jobs| jobs.is_empty())
+            && catalog.placed_ranges().is_ok_and(|all| all.iter().all(is_safe))
     }
 }

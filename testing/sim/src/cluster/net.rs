@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use env::SplitMix64;
-use store::NodeId;
+use multiraft::NodeId;
 
 use crate::profile::Profile;
 

@@ -1,63 +1,48 @@
-//! The keyspaces of a simulated cluster, other than `default`.
+//! Creates and deletes keyspaces, and checks the replicas of their ranges.
 //!
-//! Clients create them, write to them and delete them, while faults occur and replicas move (`moves`). Afterwards, the moves
-//! must end, and all replicas must have the same data: every acknowledged write at its revision, no gaps, and nothing from
-//! another keyspace. Other nodes must have none of it. Reads and watches are only simulated in `default`, with the same code.
+//! The clients of the plan concentrate on few keyspaces. So further clients use all of them, with pauses in which ranges fall
+//! asleep. Meanwhile faults occur and replicas move (`moves`). Afterwards, the moves must end, all replicas of a range must
+//! have the same state, and other nodes must have none of it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use bytes::Bytes;
-use etcd::{Error, KeyspaceAction, KeyspaceChange, Keyspaces, Request, Response};
+use catalog::{KeyspaceAction, KeyspaceChange};
+use etcd::Request;
+use multiraft::{NodeId, RangeId, Replica};
+use mvcc::View;
 use mvcc::engine::partition::Partition;
-use mvcc::{Revision, View};
-use node::core::{Core, Input, Token};
+use node::core::{Core, Input};
 use placement::{Duty, ReplicaState};
-use proto::etcdserverpb as pb;
-use store::{NodeId, RangeId, Replica};
 
+use super::catalog::Catalog;
 use super::host::Engine;
 use super::{Action, Cluster};
-use crate::check::Finding;
+use crate::check::{Finding, Rules, unreadable};
+use crate::plan::ClientRequest;
 
 /// The average time between two requests.
-const WRITE_EVERY_US: u64 = 100_000;
+const REQUEST_EVERY_US: u64 = 100_000;
 
 /// One in this many requests is followed by a pause that is this many times as long, so that ranges fall asleep.
 const PAUSE_ONE_IN: u64 = 40;
 
-/// One in this many requests deletes its keyspace. Two grant a lease, and eight come from the operator.
+/// One in this many requests deletes its keyspace. Two grant a lease, eight come from the operator, eight change users, and
+/// twenty read.
 const DELETE_ONE_IN: u64 = 80;
 
-/// A put to a range.
-#[derive(Clone, Debug)]
-pub(crate) struct Write {
-    range: RangeId,
-    key: Bytes,
-    value: Bytes,
-}
+/// The clients that use all keyspaces: the first one, and their number.
+const CLIENTS: (u64, u64) = (0x100, 16);
 
-/// What the simulator has observed of all keyspaces.
-#[derive(Default)]
-pub(crate) struct Observed {
-    /// The puts that a client knows to be successful, by range and revision.
-    acknowledged: BTreeMap<(RangeId, Revision), Write>,
-    /// The ranges that were awake at the end of a member's last turn.
-    awake: BTreeSet<(NodeId, RangeId)>,
-}
+/// The ranges that were awake at the end of a member's last turn.
+pub(super) type Awake = BTreeSet<(NodeId, RangeId)>;
 
-impl Observed {
-    fn acknowledged(&self, range: RangeId) -> impl Iterator<Item = (Revision, &Write)> {
-        let all = (range, Revision(0))..=(range, Revision(i64::MAX));
-        self.acknowledged.range(all).map(|(&(_, revision), write)| (revision, write))
-    }
-}
-
-pub(super) fn keyspace_replicas(core: &Core<Engine>) -> impl Iterator<Item = (RangeId, &Replica)> {
-    core.store().replicas().filter(|&(range, _)| range != RangeId::FIRST)
+/// The replicas of the ranges that have a placement.
+pub(super) fn placed_replicas(core: &Core<Engine>) -> impl Iterator<Item = (RangeId, &Replica)> {
+    core.store().replicas().filter(|&(range, _)| range != Catalog::RANGE)
 }
 
 /// The state of a range, without waking it.
-fn view_of(core: &Core<Engine>, range: RangeId) -> Result<View, Finding> {
+pub(super) fn view_of(core: &Core<Engine>, range: RangeId) -> Result<View, Finding> {
     if let Some(machine) = core.machine_of(range) {
         return Ok(machine.view());
     }
@@ -67,65 +52,72 @@ fn view_of(core: &Core<Engine>, range: RangeId) -> Result<View, Finding> {
         .map_err(unreadable)
 }
 
-pub(super) fn unreadable(error: impl std::fmt::Display) -> Finding {
-    ("states can be read", error.to_string())
-}
-
 impl Cluster {
     pub(super) fn core(&self, id: NodeId) -> Option<&Core<Engine>> {
         Some(&self.hosts.get(&id)?.process.as_ref()?.core)
     }
 
+    /// The records of the cluster on a node, if it is running.
+    pub(super) fn catalog(&self, id: NodeId) -> Option<Catalog> {
+        self.core(id).map(Catalog::of)
+    }
+
+    /// The state of a range on a node, if it is awake.
+    pub(super) fn view(&self, id: NodeId, range: RangeId) -> Option<View> {
+        Some(self.core(id)?.machine_of(range)?.view())
+    }
+
     /// Sends a request for a random keyspace to a random member, and schedules the next one.
-    pub(super) fn write_to_range(&mut self) -> Result<(), Finding> {
+    pub(super) fn use_keyspace(&mut self) -> Result<(), Finding> {
         if self.healed || self.plan.profile.ranges == 0 {
             return Ok(());
         }
         let factor = if self.net.draw(PAUSE_ONE_IN) == 0 { PAUSE_ONE_IN } else { 1 };
-        let next = self.now + self.draw_us(2 * WRITE_EVERY_US * factor);
-        self.post(next, Action::WriteToRange);
+        let next = self.now + self.draw_us(2 * REQUEST_EVERY_US * factor);
+        self.post(next, Action::UseKeyspace);
         let is_ready =
             |id: &NodeId| self.hosts[id].is_up() && self.hosts[id].paused_until <= self.now;
         let ready: Vec<NodeId> = self.hosts.keys().copied().filter(is_ready).collect();
         let Some(&id) = ready.get(self.pick(ready.len())) else { return Ok(()) };
         self.start_added();
-        let (range, request) = self.draw_request(id)?;
-        // A frontend forwards the request if its node has no replica.
-        let has_replica = |id: &&NodeId| {
-            self.core(**id).is_some_and(|core| core.store().replica(range).is_some())
-        };
-        let id = *[id].iter().chain(&ready).find(has_replica).unwrap_or(&id);
-        let Some(process) = self.process(id) else { return Ok(()) };
-        process.tokens += 1;
-        let token = Token(process.tokens);
-        if let Request::Put(pb::PutRequest { key, value, .. }) = request.clone() {
-            process.range_writes.insert(token, Write { range, key, value });
-        }
-        self.step(id, Input::Client(range, token, request.into()))
+        let number = 1 + self.net.draw(self.plan.profile.ranges);
+        self.send_drawn_request(id, &self.keyspace_name(number))
     }
 
-    fn draw_request(&mut self, id: NodeId) -> Result<(RangeId, Request), Finding> {
-        let name = format!("k{}", self.net.draw(self.plan.profile.ranges));
-        let change = |action, rules| {
-            let change =
-                KeyspaceChange { rules, reuse_name: true, ..KeyspaceChange::new(action, &name) };
-            (RangeId::FIRST, Request::Keyspace(change.into()))
+    fn send_drawn_request(&mut self, id: NodeId, name: &str) -> Result<(), Finding> {
+        let change = |action, rules| KeyspaceChange {
+            rules,
+            reuse_name: true,
+            ..KeyspaceChange::new(action, name)
         };
-        let view = self.core(id).expect("the member is running").machine().view();
-        let Some(keyspace) = Keyspaces(&view).by_name(&name).map_err(unreadable)? else {
-            return Ok(change(KeyspaceAction::Create, Some(self.draw_rules())));
+        let Some(keyspace) = self.catalog(id).expect("the member is running").by_name(name)? else {
+            let rules = self.draw_rules();
+            return self.create_keyspace(id, change(KeyspaceAction::Create, Some(rules)));
         };
+        let key = self.net.draw(self.plan.profile.keys.min(5));
         let request = match self.net.draw(DELETE_ONE_IN) {
-            0 => return Ok(change(KeyspaceAction::Delete, None)),
-            3..=10 => return Ok((RangeId::FIRST, self.draw_change(&name))),
-            1 | 2 => Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 5, id: 0 }),
-            _ => Request::Put(pb::PutRequest {
-                key: format!("key {}", self.net.draw(5)).into(),
-                value: format!("{} {:x} ", keyspace.id, self.net.draw(u64::MAX)).repeat(4).into(),
-                ..Default::default()
-            }),
+            0 => return self.change_catalog(id, change(KeyspaceAction::Delete, None).into()),
+            39 | 40 => return self.report_wrong_hash(id, keyspace),
+            1 | 2 => ClientRequest::Grant { lease: key, ttl_s: 5 },
+            3..=10 => {
+                let request = self.draw_change(name);
+                return self.change_catalog(id, request);
+            }
+            11..=18 => {
+                ClientRequest::draw_users(&mut env::SplitMix64::new(self.net.draw(u64::MAX)))
+            }
+            19..=38 => ClientRequest::Get { key, serializable: false },
+            _ => ClientRequest::Put { key, lease: None, prev: false, bytes: 64 },
         };
-        Ok((RangeId(keyspace.id), request))
+        let client = CLIENTS.0 + self.net.draw(CLIENTS.1);
+        self.call(client, (id, keyspace), request).map(drop)
+    }
+
+    /// Sends a request of the operator, and ignores its response.
+    pub(super) fn change_catalog(&mut self, id: NodeId, request: Request) -> Result<(), Finding> {
+        let Some(process) = self.process(id) else { return Ok(()) };
+        let token = process.next_token();
+        self.step(id, Input::Client(Catalog::RANGE.into(), token, request.into()))
     }
 
     /// Checks the replicas of a member after a flush.
@@ -133,22 +125,21 @@ impl Cluster {
         let Some(process) = self.hosts.get(&id).and_then(|host| host.process.as_ref()) else {
             return Ok(());
         };
-        for (range, _) in keyspace_replicas(&process.core) {
-            let seen = &mut self.keyspaces;
+        for (range, _) in placed_replicas(&process.core) {
             if process.core.machine_of(range).is_some() {
-                seen.awake.insert((id, range));
-            } else if seen.awake.remove(&(id, range)) {
+                self.awake.insert((id, range));
+            } else if self.awake.remove(&(id, range)) {
                 self.tally.count("range fell asleep");
             }
         }
         self.check_routes(id)?;
-        if self.plan.profile.ranges > 0 { self.check_moves(id) } else { Ok(()) }
+        if self.is_after_disaster { Ok(()) } else { self.check_moves(id) }
     }
 
     /// Checks that a member does not confuse the ids of replicas and nodes. That would only cause timeouts.
     fn check_routes(&self, id: NodeId) -> Result<(), Finding> {
         let Some(core) = self.core(id) else { return Ok(()) };
-        for (range, own) in keyspace_replicas(core) {
+        for (range, own) in placed_replicas(core) {
             let is_it =
                 |(_, target): &(NodeId, &Replica)| Some(target.raft().id()) == own.raft().leader();
             let all = self
@@ -169,41 +160,17 @@ impl Cluster {
         usize::try_from(self.net.draw(count as u64)).unwrap_or(0)
     }
 
-    /// Records the response to a put.
-    pub(super) fn wrote_to_range(
-        &mut self,
-        write: Write,
-        reply: Result<Response, Error>,
-    ) -> Result<(), Finding> {
-        let Ok(mut response) = reply else { return Ok(()) };
-        self.tally.count("write to a keyspace");
-        let revision = Revision(response.header_mut().map_or(0, |header| header.revision));
-        match self.keyspaces.acknowledged.insert((write.range, revision), write) {
-            None => Ok(()),
-            Some(other) => {
-                Err(("each revision of a range has one write", format!("{revision}: {other:?}")))
-            }
-        }
-    }
-
-    /// Whether the keyspaces need no further work on these members, which have the same list. If so, checks their data.
-    pub(super) fn have_keyspaces_converged(&self, members: &[NodeId]) -> Result<bool, Finding> {
+    /// Whether the ranges need no further work on these members, which have the same catalog. If so, compares their states.
+    pub(super) fn have_ranges_converged(&self, members: &[NodeId]) -> Result<bool, Finding> {
         let cores: Vec<_> = members.iter().filter_map(|&id| self.core(id)).collect();
-        let system = cores[0].machine().view();
-        let nodes = etcd::nodes(&system).map_err(unreadable)?;
-        let keyspaces = Keyspaces(&system).all().map_err(unreadable)?;
-        let range_of = |etcd::Keyspace { id, rules, placement, .. }| placement::Range {
-            id,
-            rules,
-            placement,
-            load: 0,
-        };
-        let mut ranges: Vec<_> = keyspaces.into_iter().map(range_of).collect();
+        let catalog = Catalog::of(cores[0]);
+        let (nodes, mut ranges) = (catalog.nodes()?, catalog.placed_ranges()?);
         let leader = self.leader().map_or(0, |leader| leader.0);
         if nodes.iter().any(|node| node.duty == Duty::Leaving)
-            || placement::plan_voters(&nodes, leader).is_some()
+            || placement::plan_voters(&nodes, leader, &BTreeSet::new()).is_some()
+            || !catalog.running_jobs()?.is_empty()
             || !placement::plan(&nodes, &mut ranges).is_empty()
-            || !ranges.iter().all(|range| self.is_settled(range))
+            || !ranges.iter().all(|range| self.is_settled(range, &nodes))
         {
             return Ok(false);
         }
@@ -218,34 +185,62 @@ impl Cluster {
                 .into_iter()
                 .map(|number| number / 2);
             if !held
-                .chain(keyspace_replicas(core).map(|(range, _)| range.0))
-                .all(|id| id == RangeId::FIRST.0 || belongs(id))
+                .chain(placed_replicas(core).map(|(range, _)| range.0))
+                .all(|id| id == Catalog::RANGE.0 || belongs(id))
             {
                 return Ok(false);
             }
         }
+        self.check_identical(Catalog::RANGE, &cores)?;
         for placement::Range { id, placement, .. } in ranges {
-            let cores =
-                placement.replicas.iter().filter_map(|replica| self.core(NodeId(replica.node)));
-            let views =
-                cores.map(|core| view_of(core, RangeId(id))).collect::<Result<Vec<_>, _>>()?;
-            if !etcd::leases(&views[0]).map_err(unreadable)?.is_empty() {
-                return Ok(false);
+            let nodes = placement.replicas.iter().map(|replica| NodeId(replica.node));
+            let cores: Vec<_> = nodes.filter_map(|node| self.core(node)).collect();
+            // A commit is visible in the state before the flush that publishes it.
+            let published = self.rules.get(&RangeId(id)).map_or(i64::MAX, Rules::revision);
+            for core in &cores {
+                if view_of(core, RangeId(id))?.revision().0 > published && !self.is_after_disaster {
+                    return Ok(false);
+                }
             }
-            self.check_data(RangeId(id), &views)?;
+            self.check_identical(RangeId(id), &cores)?;
         }
         Ok(true)
     }
 
+    /// Whether a keyspace has leases according to its leader, or has no leader.
+    pub(super) fn may_have_leases(&self) -> Result<bool, Finding> {
+        let Some(catalog) = self.leader().and_then(|id| self.catalog(id)) else { return Ok(true) };
+        for keyspace in catalog.keyspaces()? {
+            let leader = self.leader_of(keyspace.range).and_then(|id| self.core(id));
+            let Some(core) = leader else { return Ok(true) };
+            if !etcd::leases(&view_of(core, keyspace.range)?).map_err(unreadable)?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Whether the replicas and the leader are where the placement wants them, and have applied the whole log.
-    fn is_settled(&self, placement::Range { id, placement, .. }: &placement::Range) -> bool {
+    fn is_settled(&self, range: &placement::Range, nodes: &[placement::Node]) -> bool {
+        let placement::Range { id, placement, rules, .. } = range;
         let raft = |node| Some(self.core(NodeId(node))?.store().replica(RangeId(*id))?.raft());
-        let Some(leader) = raft(placement.leader).filter(|raft| raft.is_leader()) else {
-            return false;
+        let elected = || self.leader_of(RangeId(*id)).map_or(0, |leader| leader.0);
+        let leader = raft(if rules.follows_members { elected() } else { placement.leader });
+        let Some(leader) = leader.filter(|raft| raft.is_leader()) else { return false };
+        let with_role = |is_learner| {
+            let replicas =
+                placement.replicas.iter().filter(move |one| one.is_learner == is_learner);
+            replicas.filter_map(|replica| raft::ReplicaId::new(replica.id))
         };
-        let voters =
-            placement.replicas.iter().filter_map(|replica| raft::ReplicaId::new(replica.id));
-        *leader.membership() == raft::Membership::of_voters(voters)
+        let wanted = raft::Membership {
+            learners: with_role(true).collect(),
+            ..raft::Membership::of_voters(with_role(false))
+        };
+        let has_its_role = |node: &placement::Node| {
+            placement.on(node.id).is_some_and(|own| own.is_learner == node.is_learner)
+        };
+        *leader.membership() == wanted
+            && (!rules.follows_members || nodes.iter().all(has_its_role))
             && placement.replicas.iter().all(|replica| {
                 let is_current =
                     raft(replica.node).is_some_and(|raft| raft.applied() == leader.last().index);
@@ -253,39 +248,24 @@ impl Cluster {
             })
     }
 
-    fn check_data(&self, range: RangeId, views: &[View]) -> Result<(), Finding> {
-        let first = &views[0];
-        // A replica that has never woken lacks even the row of its membership.
-        let hashes =
-            views.iter().filter(|view| view.applied().index > 0).map(|view| view.hash().ok());
-        let hashes: Vec<_> = hashes.collect();
-        if hashes.windows(2).any(|pair| pair[0] != pair[1])
-            || views.iter().any(|view| view.revision() != first.revision())
+    /// All replicas of a settled range have the same keys, leases and users, and every revision that was ever applied.
+    fn check_identical(&self, range: RangeId, cores: &[&Core<Engine>]) -> Result<(), Finding> {
+        let revision = self.rules.get(&range).map_or(0, Rules::revision);
+        let (mut states, mut hashes) = (Vec::new(), BTreeSet::new());
+        for core in cores {
+            let view = view_of(core, range)?;
+            let hash = view.hash().map_err(unreadable)?;
+            // A replica that has never woken lacks even the row of its membership.
+            hashes.extend((view.applied().index > 0).then_some(hash));
+            states.push((core.store().node(), view.applied(), view.revision().0, hash));
+        }
+        if hashes.len() > 1
+            || states.iter().any(|state| {
+                state.2 != revision && !self.is_after_disaster && range != Catalog::RANGE
+            })
         {
-            let state = |view: &View| (view.applied(), view.revision(), view.hash().ok());
-            let states: Vec<_> = views.iter().map(state).collect();
-            return Err(("identical states", format!("range {}: {states:?}", range.0)));
-        }
-        let mut revisions = BTreeSet::new();
-        for record in first.versions().map_err(unreadable)? {
-            let record = record.map_err(unreadable)?;
-            revisions.insert(record.mod_revision.0);
-            if !record.value().starts_with(format!("{} ", range.0).as_bytes()) {
-                return Err((
-                    "no data crosses keyspaces",
-                    format!("{record:?} in range {}", range.0),
-                ));
-            }
-        }
-        if !revisions.iter().copied().eq(2..=first.revision().0) {
-            return Err(("revisions have no gaps", format!("{revisions:?} in range {}", range.0)));
-        }
-        for (revision, write) in self.keyspaces.acknowledged(range) {
-            let found = first.get(&write.key, revision).ok().flatten();
-            if found.is_none_or(|found| found.value() != write.value) {
-                let what = format!("{write:?} at {revision}");
-                return Err(("acknowledged writes to ranges survive", what));
-            }
+            let what = format!("range {} at revision {revision}: {states:?}", range.0);
+            return Err(("identical states", what));
         }
         Ok(())
     }
@@ -298,13 +278,10 @@ impl Cluster {
                 let (role, applied, members) = (raft.role(), raft.applied(), raft.membership());
                 format!("; n{:x} range {}: {role:?}, applied {applied}, {members}", id.0, range.0)
             };
-            keyspace_replicas(core).map(of_replica).collect::<String>()
+            placed_replicas(core).map(of_replica).collect::<String>()
         };
         let cores = self.hosts.keys().filter_map(|&id| Some((id, self.core(id)?)));
-        let list = self
-            .leader()
-            .and_then(|id| self.core(id))
-            .map(|core| Keyspaces(&core.machine().view()).all());
+        let list = self.leader().and_then(|id| self.catalog(id)).map(|one| one.placed_ranges());
         format!("{}; {list:?}", cores.map(of_core).collect::<String>())
     }
 }

@@ -1,13 +1,16 @@
 //! Records all events as data, for traces. This never affects the simulation. It does nothing without
 //! [`Detail::Data`](crate::Detail::Data), and uses no random numbers.
+//!
+//! Caveat: A trace shows only the consensus of the catalog's range.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use multiraft::NodeId;
 use raft::{LogIndex, LogPosition, Raft};
-use store::NodeId;
 
 use super::Cluster;
+use super::catalog::Catalog;
 use super::host::Host;
 use super::net::{Fate, Link};
 use crate::trace::{ProcessStatus, RaftStatus, TraceEventKind};
@@ -134,7 +137,9 @@ fn durable(host: &Host, raft: &Raft) -> u64 {
     let indices = (raft.truncated().index.0..=raft.last().index.0).rev().map(LogIndex);
     let mut positions =
         indices.filter_map(|index| Some(LogPosition { index, term: raft.term_at(index)? }));
-    positions.find(|position| host.mirror.holds(*position)).map_or(0, |position| position.index.0)
+    positions
+        .find(|position| host.mirror.latest(Catalog::RANGE).holds(*position))
+        .map_or(0, |position| position.index.0)
 }
 
 fn status(host: &Host, now: Duration) -> ProcessStatus {

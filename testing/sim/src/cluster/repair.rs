@@ -9,9 +9,9 @@
 use std::time::Duration;
 
 use etcd::Request;
+use multiraft::NodeId;
 use proto::etcdserverpb as pb;
 use raft::RoleKind;
-use store::NodeId;
 
 use super::host::Host;
 use super::{Action, Cluster};
@@ -43,9 +43,7 @@ impl Cluster {
         self.repair.is_none()
             && !self.removals
             && all_there
-            && voters.iter().all(|voter| {
-                self.are_keyspaces_replicated(NodeId(voter.get())) || self.plan.profile.ranges == 0
-            })
+            && voters.iter().all(|voter| self.are_keyspaces_replicated(NodeId(voter.get())))
             && voters.len() >= 3
             && !leader.membership().is_joint()
             && voters.iter().any(|voter| voter.get() == id.0)
@@ -80,6 +78,20 @@ impl Cluster {
         let membership = raft.membership();
         let is_member = membership.members().iter().any(|member| member.get() == lost.0);
         let enough = membership.voters.len() >= wanted;
+        if is_member && self.plan.seed.is_multiple_of(2) && !self.has_learners() {
+            let peer_urls = vec![format!("http://r{:x}:1", lost.0)];
+            let replacement =
+                Some(catalog::Replacement { old: lost.0, peer_urls, ..Default::default() });
+            let change = catalog::JobChange {
+                replacement,
+                ..catalog::JobChange::new(catalog::JobAction::Replace, 0)
+            };
+            return self.operate(leader, change.into());
+        }
+        let jobs = self.catalog(leader).map(|catalog| catalog.running_jobs()).transpose()?;
+        if jobs.iter().flatten().any(|job| job.kind() == "replacement") {
+            return Ok(());
+        }
         if is_member {
             return self
                 .operate(leader, Request::MemberRemove(pb::MemberRemoveRequest { id: lost.0 }));
@@ -94,6 +106,13 @@ impl Cluster {
         self.trace.story(self.now, format_args!("n{:x} is replaced", lost.0));
         self.repair = None;
         Ok(())
+    }
+
+    fn has_learners(&self) -> bool {
+        self.hosts
+            .values()
+            .filter_map(Host::raft)
+            .any(|raft| !raft.membership().learners.is_empty())
     }
 
     /// Stops members that were removed but have not received this change. They would still serve stale reads.

@@ -1,20 +1,21 @@
 //! Passes events to the cores, and executes their output.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use multiraft::{NodeId, RangeId};
 use node::core::{
-    Fatal, FrameOut, Frames, ImportTarget, Input, Output, SnapshotOut, Token, snapshot_message,
+    Fatal, FrameOut, Frames, ImportTarget, Input, Output, SnapshotOut, snapshot_message,
 };
-use raft::{Membership, SnapshotOutcome};
-use store::{NodeId, RangeId};
+use raft::{SnapshotOutcome, Term};
 
-use super::host::Engine;
-use super::host::{Host, Process};
+use super::catalog::Catalog;
+use super::host::{Engine, Process};
 use super::{Action, Cluster, FrameInFlight, ProcessAction, SnapshotTransfer};
-use crate::check::{Finding, Rules};
-use crate::profile::Version;
+use crate::check::{Finding, Rules, in_range, unreadable};
+use crate::profile::{Support, Version};
 
 /// States are compared when the applied index is a multiple of this number.
 const COMPARED_EVERY: u64 = 8;
@@ -71,7 +72,7 @@ impl Cluster {
         self.trace.detail(self.now, format_args!("n{:x}: {what:?}", id.0));
         match what {
             ProcessAction::Tick => self.tick(id),
-            ProcessAction::Frontend => self.frontend_turn(id),
+            ProcessAction::Frontend(range) => self.frontend_turn(id, range),
             ProcessAction::TargetedFault(what) => {
                 self.inject_targeted_fault(id, what);
                 Ok(())
@@ -82,6 +83,9 @@ impl Cluster {
             ProcessAction::JobEnds => self.job_ends(id),
             ProcessAction::Fetched(range, fetch) => self.fetched(id, range, fetch),
             ProcessAction::TaskDone(task) => self.step(id, Input::TaskDone(*task)),
+            ProcessAction::LoadEnded(range, result) => {
+                self.step(id, Input::LoadEnded(range, result))
+            }
             ProcessAction::SnapshotSent(out, outcome) => {
                 self.step(id, Input::SnapshotSent(out, outcome))
             }
@@ -103,10 +107,9 @@ impl Cluster {
     /// then.
     pub(super) fn step(&mut self, id: NodeId, input: Input<Engine>) -> Result<(), Finding> {
         let local = self.local(id);
-        let membership = self.membership(id);
         let Some(process) = self.process(id) else { return Ok(()) };
         process.core.step(local, input).map_err(|error| fatal(id, &error))?;
-        self.check(id, &membership)?;
+        self.check(id)?;
         if self.hosts[&id].process.as_ref().is_some_and(|process| process.flush_at.is_none()) {
             let at = self.now + self.draw_us(self.plan.profile.batch_us);
             if let Some(process) = self.process(id) {
@@ -117,74 +120,63 @@ impl Cluster {
         Ok(())
     }
 
-    fn membership(&self, id: NodeId) -> Membership {
-        self.hosts[&id].raft().map(|raft| raft.membership().clone()).unwrap_or_default()
-    }
-
-    /// Checks the current state of a member.
-    pub(super) fn checked(&mut self, id: NodeId) -> Result<(), Finding> {
-        let membership = self.membership(id);
-        self.check(id, &membership)
-    }
-
-    fn check(&mut self, id: NodeId, before: &Membership) -> Result<(), Finding> {
+    /// Checks all replicas of a node.
+    pub(super) fn check(&mut self, id: NodeId) -> Result<(), Finding> {
         self.record_raft_status(id);
-        let elections = self.rules.elections;
-        let (commit, hard_state) = self.rules.after_event(&self.hosts, id, before)?;
-        let targeted = self.plan.profile.targeted_faults.clone();
+        if self.is_after_disaster {
+            return Ok(());
+        }
+        let mut ranges = self.hosts[&id].ranges().into_iter();
+        ranges.try_for_each(|range| self.check_replica(id, range).map_err(in_range(id, range)))
+    }
+
+    fn check_replica(&mut self, id: NodeId, range: RangeId) -> Result<(), Finding> {
         let host = &self.hosts[&id];
-        let leads = host.raft().is_some_and(|raft| raft.role() == raft::RoleKind::Leader);
-        let commits = commit > host.commit_checked && leads;
-        let votes = hard_state.vote != host.hard_state_seen.vote && hard_state.vote.is_some();
-        if votes {
+        let Some(raft) = host.raft_of(range) else { return Ok(()) };
+        let rules = self.rules.entry(range).or_default();
+        let progress = rules.after_event(&self.hosts, (host, range), raft)?;
+        let targeted = self.plan.profile.targeted_faults.clone();
+        if progress.has_voted {
             self.maybe_target(targeted.vote_one_in, id, "targeted: power failure after a vote");
         }
-        if commits {
-            self.maybe_target(
-                targeted.commit_one_in,
-                id,
-                "targeted: leader isolated after a commit",
-            );
+        if progress.has_committed_as_leader {
+            let what = "targeted: leader isolated after a commit";
+            self.maybe_target(targeted.commit_one_in, id, what);
         }
-        if self.rules.elections > elections {
-            self.maybe_target(
-                targeted.election_one_in,
-                id,
-                "targeted: leader isolated after its election",
-            );
-            self.check_no_other_lease_holder(id)?;
+        if let Some(term) = progress.elected_in {
+            let what = "targeted: leader isolated after its election";
+            self.maybe_target(targeted.election_one_in, id, what);
+            self.check_no_other_lease_holder(id, range, term)?;
             self.count_versions(id);
-            let line = format_args!("n{:x} leads term {}", id.0, hard_state.term);
+            let line = format_args!("n{:x} leads term {term} of range {}", id.0, range.0);
             self.trace.story(self.now, line);
         }
-        self.check_single_lease_holder(id)?;
-        if let Some(host) = self.hosts.get_mut(&id) {
-            (host.commit_checked, host.hard_state_seen) = (commit, hard_state);
-        }
-        Ok(())
+        self.check_single_lease_holder(id, range)
     }
 
     /// After an election, no leader of an earlier term may hold the range lease according to its own clock, even if it
     /// is paused or isolated.
-    fn check_no_other_lease_holder(&mut self, elected: NodeId) -> Result<(), Finding> {
+    fn check_no_other_lease_holder(
+        &mut self,
+        elected: NodeId,
+        range: RangeId,
+        term: Term,
+    ) -> Result<(), Finding> {
         // Leases are only valid if monotonic clocks do not jump. Otherwise they are not used.
-        if self.plan.profile.support != crate::profile::Support::Leased {
+        if self.plan.profile.support != Support::Leased {
             return Ok(());
         }
         self.tally.count("lease holders checked after an election");
-        let term = |host: &Host| host.raft().map(raft::Raft::term);
-        let elected_in = term(&self.hosts[&elected]);
         for (&id, host) in self.hosts.iter_mut().filter(|(id, _)| **id != elected) {
             // A suspended member may learn late that it has won an election of an earlier term.
-            if term(host) > elected_in {
+            if host.raft_of(range).is_none_or(|raft| raft.term() > term) {
                 continue;
             }
-            let local = host.clock.monotonic(self.now);
-            let Some(process) = &mut host.process else { continue };
-            if let Some(until) = process.core.lease(RangeId::FIRST, local) {
+            if let Some(until) = host.lease(range, self.now) {
+                let local = host.clock.monotonic(self.now);
                 let what = format!(
-                    "member {} was elected, and member {} holds the lease until {until:?}, at {local:?}",
-                    elected.0, id.0
+                    "elected in term {term}, but n{:x} holds the lease until {until:?}, at {local:?}",
+                    id.0
                 );
                 return Err(("one lease holder", what));
             }
@@ -192,27 +184,21 @@ impl Cluster {
         Ok(())
     }
 
-    /// If this member holds the range lease after an event, no other member may hold it. Asking a leader for its lease
+    /// If this node holds the range lease after an event, no other node may hold it. Asking a leader for its lease
     /// has the same effect as a read, because the leader remembers the result. So only half of the seeds do this.
-    fn check_single_lease_holder(&mut self, id: NodeId) -> Result<(), Finding> {
-        let asked = self.plan.profile.support == crate::profile::Support::Leased
-            && self.plan.seed.is_multiple_of(2);
-        let holds = |id: NodeId, host: &mut Host| {
-            let local = host.clock.monotonic(self.now);
-            let process = host.process.as_mut().filter(|_| asked);
-            process
-                .and_then(|process| process.core.lease(RangeId::FIRST, local))
-                .map(|until| (id, until))
-        };
-        let Some(held) = self.hosts.get_mut(&id).and_then(|host| holds(id, host)) else {
+    fn check_single_lease_holder(&mut self, id: NodeId, range: RangeId) -> Result<(), Finding> {
+        if self.plan.profile.support != Support::Leased || !self.plan.seed.is_multiple_of(2) {
+            return Ok(());
+        }
+        let Some(until) = self.hosts.get_mut(&id).and_then(|host| host.lease(range, self.now))
+        else {
             return Ok(());
         };
-        let others = self.hosts.iter_mut().filter(|(other, _)| **other != id);
-        let rival = others.into_iter().find_map(|(&other, host)| holds(other, host));
         self.tally.count("lease holders checked after an event");
-        match rival {
+        let mut others = self.hosts.values_mut().filter(|host| host.id != id);
+        match others.find_map(|host| Some((host.id, host.lease(range, self.now)?))) {
             Some(rival) => {
-                Err(("one lease holder", format!("both {held:?} and {rival:?} hold it")))
+                Err(("one lease holder", format!("both {:?} and {rival:?} hold it", (id, until))))
             }
             None => Ok(()),
         }
@@ -247,7 +233,6 @@ impl Cluster {
 
     pub(super) fn flush(&mut self, id: NodeId) -> Result<(), Finding> {
         let local = self.local(id);
-        let membership = self.membership(id);
         let Some(process) = self.process(id) else { return Ok(()) };
         process.flush_at = None;
         if process.core.next_deadline().is_some_and(|deadline| deadline <= local) {
@@ -262,7 +247,7 @@ impl Cluster {
         if after.confirmed_by_quorum > before.confirmed_by_quorum {
             self.tally.count("reads confirmed by quorum");
         }
-        self.check(id, &membership)?;
+        self.check(id)?;
         self.execute_output(id, output)?;
         self.wake(id);
         Ok(())
@@ -284,39 +269,47 @@ impl Cluster {
     /// compaction has removed them in the same turn.
     fn with_all_keys(
         &mut self,
-        id: NodeId,
+        (id, range): (NodeId, RangeId),
         commit: &Arc<mvcc::Commit>,
     ) -> Result<Option<Arc<mvcc::Commit>>, Finding> {
         let Some(deletions) = &commit.span_deletions else { return Ok(Some(Arc::clone(commit))) };
         if deletions.lease.is_some() {
             self.tally.count("lease with more keys than an entry can name");
         }
-        let Some(view) = self.process(id).map(|process| process.core.machine().view()) else {
+        let Some(view) = self.view(id, range) else {
             return Ok(None);
         };
         let Ok(parts) = view.events(commit.revision..=commit.revision) else { return Ok(None) };
         let mut changes = Vec::new();
         for part in parts {
-            let part = part.map_err(|error| ("a state can be read", error.to_string()))?;
+            let part = part.map_err(unreadable)?;
             changes.extend_from_slice(&part.changes);
         }
         Ok(Some(Arc::new(mvcc::Commit::new(commit.revision, changes))))
     }
 
     fn execute_output(&mut self, id: NodeId, output: Output<Engine>) -> Result<(), Finding> {
-        if output.replaced.contains(&RangeId::FIRST) {
+        self.check_jobs(id)?;
+        for range in output.replaced {
             self.tally.count("snapshot installed");
-            self.notify_frontend(id, None);
+            self.notify_frontend(id, range, None);
         }
-        for (_, commit) in
-            output.published.into_iter().filter(|&(range, _)| range == RangeId::FIRST)
-        {
-            if let Some(named) = self.with_all_keys(id, &commit)? {
-                self.rules.published(id, &named, self.now)?;
+        for (range, commit) in output.published {
+            if let Some(named) = self.with_all_keys((id, range), &commit)? {
+                let rules = self.rules.entry(range).or_default();
+                rules.published(id, &named, self.now).map_err(in_range(id, range))?;
             }
-            self.notify_frontend(id, Some(commit));
+            self.rules.entry(range).or_default().applied_revision(commit.revision.0);
+            self.notify_frontend(id, range, Some(commit));
         }
-        self.compare_state(id, false)?;
+        for range in output.moved {
+            self.close_moved(id, range);
+        }
+        for range in output.deleted {
+            self.tally.count("keyspace deleted");
+            self.close(id, range);
+        }
+        self.compare_states(id, false)?;
         let Some(process) = self.process(id) else { return Ok(()) };
         process.imports.extend(output.imports);
         output.writes.into_iter().for_each(|write| process.log_queue.write(write));
@@ -326,10 +319,15 @@ impl Cluster {
         }
         self.send(id, output.send)?;
         for (token, reply) in output.replies {
-            self.replied(id, token, reply)?;
+            self.restore_begun(id, token, &reply)?;
+            self.replied(id, token, reply);
+        }
+        for (token, loader) in output.loaders {
+            self.restore_data(id, token, loader);
         }
         for (token, point) in output.ready {
             self.check_opened(id, token, &point)?;
+            self.opened(id, token, &point)?;
             self.read_index(id, token, point);
         }
         for task in output.tasks {
@@ -343,7 +341,7 @@ impl Cluster {
             self.process(id).into_iter().for_each(|process| process.log_queue.shrink());
             self.post_within(id, self.now, ProcessAction::LogBegins);
         }
-        self.tally.add("keyspace deleted", output.deleted.len() as u64);
+        self.close_unused(id);
         self.check_replicas(id)?;
         self.check_checkpoints(id)?;
         self.send_snapshots(id)?;
@@ -360,17 +358,34 @@ impl Cluster {
         Ok(())
     }
 
-    /// Compares the state of a member with the states of others at the same applied index. This reads the whole state,
-    /// so it is only done at certain indices, and when `wanted`.
-    pub(super) fn compare_state(&mut self, id: NodeId, wanted: bool) -> Result<(), Finding> {
-        let Some(process) = self.process(id) else { return Ok(()) };
-        let applied = process.core.machine().applied().index;
-        if process.compared == applied || !(wanted || applied % COMPARED_EVERY == 0) {
-            return Ok(());
+    /// Compares the states of a node with those of other replicas at the same applied index. This reads whole states, so it
+    /// is only done at certain indices, and when `wanted`.
+    pub(super) fn compare_states(&mut self, id: NodeId, wanted: bool) -> Result<(), Finding> {
+        let process = self.hosts.get_mut(&id).and_then(|host| host.process.as_deref_mut());
+        let Some(Process { core, compared, .. }) = process else { return Ok(()) };
+        for (range, _) in core.store().replicas() {
+            let Some(machine) = core.machine_of(range) else { continue };
+            let (applied, compared) = (machine.applied().index, compared.entry(range).or_default());
+            if *compared != applied && (wanted || applied % COMPARED_EVERY == 0) {
+                *compared = applied;
+                let rules = self.rules.entry(range).or_default();
+                rules.state(id, &machine.view()).map_err(in_range(id, range))?;
+            }
         }
-        process.compared = applied;
-        let view = process.core.machine().view();
-        self.rules.state(id, &view)
+        Ok(())
+    }
+
+    /// Checks the consensus messages in a frame.
+    fn check_sent(&mut self, from: NodeId, frame: &[u8]) -> Result<(), Finding> {
+        let host = &self.hosts[&from];
+        let ranges: BTreeSet<RangeId> = host.mirror.ranges().chain(host.ranges()).collect();
+        for range in ranges.into_iter().filter(|_| !self.is_after_disaster) {
+            let (rules, log) = (self.rules.entry(range).or_default(), host.mirror.latest(range));
+            for message in node::core::messages(frame, range) {
+                rules.sent(log, &message).map_err(in_range(from, range))?;
+            }
+        }
+        Ok(())
     }
 
     /// Sends frames over the network.
@@ -381,12 +396,11 @@ impl Cluster {
                 Version::Ours => frame,
                 Version::Later => node::versions::later(frame),
             };
-            let (number, messages) =
-                (self.next_frame_number(), node::core::messages(&frame, RangeId::FIRST));
-            let mut each = messages.iter();
-            let broken =
-                each.find_map(|message| self.rules.sent(&self.hosts[&from], message).err());
-            if let Some(broken) = broken {
+            let number = self.next_frame_number();
+            let traced =
+                self.trace.wants_data().then(|| node::core::messages(&frame, Catalog::RANGE));
+            let messages = traced.unwrap_or_default();
+            if let Err(broken) = self.check_sent(from, &frame) {
                 self.record_messages(number, (from, to), &messages, None);
                 return Err(broken);
             }
@@ -501,8 +515,7 @@ impl Cluster {
                 process.imports.remove(&token).map_or(Poll::Pending, Poll::Ready)
             }
             None if connected => {
-                process.tokens += 1;
-                let token = Token(process.tokens);
+                let token = process.next_token();
                 transfer.offer = Some((host.incarnation, token));
                 self.step(transfer.to, Input::SnapshotOffered(transfer.out.range, token))?;
                 Poll::Pending
@@ -515,7 +528,7 @@ impl Cluster {
     fn check_pin(&mut self, from: NodeId, out: &SnapshotOut) -> Result<(), Finding> {
         let Some(process) = self.process(from) else { return Ok(()) };
         let pinned = process.core.pinned(out.range, out.send.to);
-        let raft = process.core.store().replica(out.range).map(store::Replica::raft);
+        let raft = process.core.store().replica(out.range).map(multiraft::Replica::raft);
         let (Some(position), Some(raft)) = (pinned, raft) else {
             self.tally.count("snapshot without a pin");
             return Ok(());
@@ -546,7 +559,7 @@ impl Cluster {
             self.step(to, Input::ImportFailed(out.range))?;
             return Ok(SnapshotOutcome::Failed);
         };
-        if out.range != RangeId::FIRST {
+        if out.range != Catalog::RANGE {
             self.tally.count("snapshot of a keyspace");
         }
         let mut import = mvcc::Import::begin(target.partition, target.limits);
@@ -572,8 +585,10 @@ impl Cluster {
             Ok(state) => state,
             Err(error) => return self.import_fails(to, out.range, &error),
         };
-        let is_system_range = out.range == RangeId::FIRST;
-        node::check_imported(&state.view(), is_system_range, etcd::Origin::Cluster, &|| {})
+        if out.range == Catalog::RANGE {
+            catalog::check_records(&state.view()).map_err(|error| broken(error.to_string()))?;
+        }
+        node::check_imported(&state.view(), etcd::Origin::Cluster, &|| {})
             .map_err(|error| broken(error.to_string()))?;
         self.tally.count("snapshot received");
         self.trace.story(

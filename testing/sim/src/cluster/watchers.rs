@@ -1,6 +1,6 @@
 //! Watches, and the frontends that serve them.
 //!
-//! The frontend of a member uses the watch hub in the same way as a real frontend thread. It processes commits some
+//! The frontend of an open range uses the watch hub in the same way as a real frontend thread. It processes commits some
 //! time after they were applied, with a view that may be newer. It reads the history for watches that are behind, one
 //! window at a time. If too many commits are waiting, the hub continues from the history.
 //!
@@ -16,14 +16,16 @@ use etcd::watch::{Hub, StreamId};
 use history::record::{
     Connection, Filters, Incarnation, Revision, Span, Watch, WatchContent, WatchMessage,
 };
+use multiraft::{NodeId, RangeId};
 use prost::Message as _;
 use proto::etcdserverpb as pb;
 use proto::wire;
-use store::NodeId;
 
+use super::catalog::Keyspace;
 use super::clients::{end, key};
+use super::frontends::Opener;
 use super::{Action, Cluster, ProcessAction};
-use crate::check::Finding;
+use crate::check::{Finding, Rules};
 use crate::judge::record;
 use crate::plan::{MemberIndex, WatchRequest};
 use crate::profile::FrontendProfile;
@@ -40,8 +42,10 @@ enum News {
     Missed,
 }
 
-/// The frontend of a member.
+/// The frontend of a range on one node.
 pub(crate) struct Frontend {
+    /// When the last request or watch has arrived.
+    pub(super) used_at: Duration,
     hub: Hub,
     news: VecDeque<News>,
     /// The time of its next turn.
@@ -64,13 +68,18 @@ impl Frontend {
             progress_interval: Duration::from_micros(frontend.progress_us.max(1)),
             ..etcd::watch::Limits::default()
         };
-        let config = etcd::watch::Config { cluster_id: 1, member_id: member.0, limits, seed };
+        let config = etcd::watch::WatchConfig { cluster_id: 1, member_id: member.0, limits, seed };
         Self {
+            used_at: Duration::ZERO,
             hub: Hub::new(config, revision, 0),
             news: VecDeque::new(),
             turn_at: None,
             streams: Vec::new(),
         }
+    }
+
+    pub(super) fn has_watches(&self) -> bool {
+        !self.streams.is_empty()
     }
 
     fn notify(&mut self, news: News) -> bool {
@@ -95,6 +104,7 @@ struct Line {
 
 /// A watch of a client.
 pub(crate) struct Watcher {
+    keyspace: Keyspace,
     request: WatchRequest,
     record: Watch,
     line: Option<Line>,
@@ -110,8 +120,13 @@ pub(crate) struct Watcher {
 pub(crate) struct Watchers(Vec<Watcher>);
 
 impl Watchers {
-    pub(crate) fn records(&self) -> Vec<Watch> {
-        self.0.iter().map(|watcher| watcher.record.clone()).collect()
+    pub(super) fn keyspaces(&self) -> impl Iterator<Item = Keyspace> {
+        self.0.iter().map(|watcher| watcher.keyspace)
+    }
+
+    pub(crate) fn records(&self, keyspace: Keyspace) -> Vec<Watch> {
+        let watchers = self.0.iter().filter(|watcher| watcher.keyspace == keyspace);
+        watchers.map(|watcher| watcher.record.clone()).collect()
     }
 }
 
@@ -124,8 +139,11 @@ impl Cluster {
     pub(super) fn watch(&mut self, at: MemberIndex, request: WatchRequest) -> Result<(), Finding> {
         let range_end = if request.single { bytes::Bytes::new() } else { end(request.to) };
         let number = self.watchers.0.len();
-        let next = request.back.map(|back| (self.clients.newest() - back).max(1));
+        let at = self.member_at(at);
+        let keyspace = self.draw_keyspace(at)?;
+        let next = request.back.map(|back| (self.clients.newest(keyspace) - back).max(1));
         self.watchers.0.push(Watcher {
+            keyspace,
             request,
             record: Watch {
                 client: history::record::ClientId(1_000 + small(number as u64)),
@@ -140,7 +158,6 @@ impl Cluster {
             reading: false,
             over: false,
         });
-        let at = self.member_at(at);
         self.connect(number, at)
     }
 
@@ -156,15 +173,29 @@ impl Cluster {
         if watcher.over || watcher.line.is_some() {
             return Ok(());
         }
-        if !self.hosts[&at].is_up() || self.hosts[&at].paused_until > self.now {
-            return self.connect_later(number);
+        let range = watcher.keyspace.range;
+        if self.catalog(at).is_some_and(|catalog| catalog.was_deleted(range)) {
+            self.tally.count("watch: keyspace deleted");
+            self.watchers.0[number].over = true;
+            return Ok(());
         }
-        let (request, start) = (watcher.request, watcher.next);
+        let at = self.forward(at, range)?;
+        if !self.hosts[&at].is_up() || self.hosts[&at].paused_until > self.now {
+            self.connect_later(number);
+            return Ok(());
+        }
+        self.open(at, range, Opener::Watch(number))
+    }
+
+    /// Connects a watch to a node on which its range is open.
+    pub(super) fn create_stream(&mut self, number: usize, at: NodeId) -> Result<(), Finding> {
+        let watcher = &self.watchers.0[number];
+        let (range, request, start) = (watcher.keyspace.range, watcher.request, watcher.next);
         let local = self.hosts[&at].clock.monotonic(self.now);
         let incarnation = self.hosts[&at].incarnation;
-        let Some(process) = self.process(at) else { return Ok(()) };
-        let stream = process.frontend.hub.open(local);
-        process.frontend.streams.push((stream, number));
+        let Some(frontend) = self.frontend(at, range) else { return Ok(()) };
+        let stream = frontend.hub.open(local);
+        frontend.streams.push((stream, number));
         let mut filters = Vec::new();
         filters.extend(request.no_put.then_some(0));
         filters.extend(request.no_delete.then_some(1));
@@ -178,11 +209,14 @@ impl Cluster {
             fragment: request.fragment,
             ..Default::default()
         };
-        let taken = process.frontend.hub.create(stream, &create);
+        let taken = frontend.hub.create(stream, &create);
         taken.map_err(|error| ("new watch streams accept requests", error.to_string()))?;
         let resumed = !self.watchers.0[number].record.connections.is_empty();
         self.tally.count(if resumed { "watch resumed" } else { "watch created" });
-        let line = format_args!("w{number} watches {:?} at n{:x} from {start:?}", request, at.0);
+        let line = format_args!(
+            "w{number} watches {request:?} at n{:x}, range {}, from {start:?}",
+            at.0, range.0
+        );
         self.trace.story(self.now, line);
         let watcher = &mut self.watchers.0[number];
         watcher.line = Some(Line { node: at, incarnation, stream });
@@ -193,45 +227,51 @@ impl Cluster {
             start: start.map(Revision),
             told: Vec::new(),
         });
-        self.frontend_turn(at)
+        self.frontend_turn(at, range)
     }
 
-    fn connect_later(&mut self, number: usize) -> Result<(), Finding> {
+    pub(super) fn connect_later(&mut self, number: usize) {
         let takes = Duration::from_micros(10_000) + self.draw_us(500_000);
         self.post(self.now + takes, Action::ConnectWatch(number));
-        Ok(())
     }
 
     /// Notifies the frontend of an applied commit, or of an installed snapshot.
-    pub(super) fn notify_frontend(&mut self, id: NodeId, commit: Option<Arc<mvcc::Commit>>) {
+    pub(super) fn notify_frontend(
+        &mut self,
+        id: NodeId,
+        range: RangeId,
+        commit: Option<Arc<mvcc::Commit>>,
+    ) {
         let lag = self.plan.profile.frontend.lag_us;
-        let Some(process) = self.process(id) else { return };
-        if process.frontend.notify(commit.map_or(News::Missed, News::Commit)) {
+        let Some(frontend) = self.frontend(id, range) else { return };
+        if frontend.notify(commit.map_or(News::Missed, News::Commit)) {
             self.tally.count("watch: commits missed");
         }
         let at = self.now + self.draw_us(lag);
-        self.wake_frontend(id, at);
+        self.wake_frontend(id, range, at);
     }
 
-    fn wake_frontend(&mut self, id: NodeId, at: Duration) {
-        let Some(process) = self.process(id) else { return };
-        if process.frontend.turn_at.is_none_or(|turn| at < turn) {
-            process.frontend.turn_at = Some(at);
-            self.post_within(id, at, ProcessAction::Frontend);
+    fn wake_frontend(&mut self, id: NodeId, range: RangeId, at: Duration) {
+        let Some(frontend) = self.frontend(id, range) else { return };
+        if frontend.turn_at.is_none_or(|turn| at < turn) {
+            frontend.turn_at = Some(at);
+            self.post_within(id, at, ProcessAction::Frontend(range));
         }
     }
 
     /// Executes a turn of a frontend.
-    pub(super) fn frontend_turn(&mut self, id: NodeId) -> Result<(), Finding> {
+    pub(super) fn frontend_turn(&mut self, id: NodeId, range: RangeId) -> Result<(), Finding> {
         let broken =
             |error: mvcc::ReadError| -> Finding { ("the watch hub can read", error.to_string()) };
         let Some(host) = self.hosts.get_mut(&id) else { return Ok(()) };
         let local = host.clock.monotonic(self.now);
+        let term = host.raft_of(range).map(raft::Raft::term);
         let Some(process) = &mut host.process else { return Ok(()) };
-        let view = process.core.machine().view();
-        let term = process.core.status().term;
-        let frontend = &mut process.frontend;
+        let Some(frontend) = process.frontends.get_mut(&range) else { return Ok(()) };
         frontend.turn_at = None;
+        // The core may have dropped the replica, and report this with its next flush.
+        let Some((machine, term)) = process.core.machine_of(range).zip(term) else { return Ok(()) };
+        let view = machine.view();
         frontend.hub.set_term(term.0);
         for news in frontend.news.drain(..) {
             match news {
@@ -255,10 +295,10 @@ impl Cluster {
         if read > 0 {
             self.tally.count("watch: history read");
             let at = self.now + Duration::from_micros(1) + self.draw_us(1_000);
-            self.wake_frontend(id, at);
+            self.wake_frontend(id, range, at);
         }
         if let Some(at) = deadline {
-            self.wake_frontend(id, at);
+            self.wake_frontend(id, range, at);
         }
         for number in ready {
             self.schedule_watch_message(number);
@@ -289,15 +329,16 @@ impl Cluster {
         }
         watcher.reading = false;
         let Some(line) = watcher.line else { return Ok(()) };
+        let range = watcher.keyspace.range;
         let paused_until = self.hosts[&line.node].paused_until;
         if paused_until > self.now {
             self.watchers.0[number].reading = true;
             self.post(paused_until, Action::ReceiveWatchMessage(number, connection));
             return Ok(());
         }
-        let Some(process) = self.process(line.node) else { return Ok(()) };
-        let Some(message) = process.frontend.hub.take(line.stream) else { return Ok(()) };
-        let behind = process.frontend.hub.is_behind();
+        let Some(frontend) = self.frontend(line.node, range) else { return Ok(()) };
+        let Some(message) = frontend.hub.take(line.stream) else { return Ok(()) };
+        let behind = frontend.hub.is_behind();
         let bytes = message.to_bytes();
         self.trace.mix(&[number as u64]);
         self.trace.mix_bytes(&bytes);
@@ -308,7 +349,7 @@ impl Cluster {
         };
         self.record_watch_message(number, header, said);
         if behind {
-            self.wake_frontend(line.node, self.now);
+            self.wake_frontend(line.node, range, self.now);
         }
         if self.watchers.0[number].line.is_some() {
             self.schedule_watch_message(number);
@@ -354,35 +395,44 @@ impl Cluster {
     fn disconnect_watch(&mut self, number: usize) {
         let Some(line) = self.watchers.0[number].line.take() else { return };
         let incarnation = self.hosts[&line.node].incarnation;
-        if let Some(process) = self.process(line.node).filter(|_| incarnation == line.incarnation) {
-            process.frontend.hub.close(line.stream);
-            process.frontend.streams.retain(|(stream, _)| *stream != line.stream);
+        let range = self.watchers.0[number].keyspace.range;
+        if let Some(frontend) =
+            self.frontend(line.node, range).filter(|_| incarnation == line.incarnation)
+        {
+            frontend.hub.close(line.stream);
+            frontend.streams.retain(|(stream, _)| *stream != line.stream);
         }
     }
 
-    /// All watches of a member lose their connections, and connect to other members.
-    pub(super) fn disconnect_watches(&mut self, id: NodeId) {
+    /// The watches of a member, in one range or in all, lose their connections and connect again. Returns their number.
+    pub(super) fn disconnect_watches(&mut self, id: NodeId, range: Option<RangeId>) -> u64 {
+        let mut count = 0;
         for number in 0..self.watchers.0.len() {
             let watcher = &mut self.watchers.0[number];
-            if watcher.line.is_some_and(|line| line.node == id) {
+            let is_in_range = range.is_none_or(|range| range == watcher.keyspace.range);
+            if is_in_range && watcher.line.is_some_and(|line| line.node == id) {
+                count += 1;
                 watcher.reading = false;
                 self.disconnect_watch(number);
                 let takes = self.draw_us(500_000);
                 self.post(self.now + takes, Action::ConnectWatch(number));
             }
         }
+        count
     }
 
-    /// Waits until all watches have received every event, after all faults have ended.
-    pub(super) fn finish_watches(&mut self, deadline: Duration) -> Result<(), Finding> {
-        self.stop_removed();
-        let Some(leader) = self.leader() else { return Ok(()) };
-        let Some(process) = self.process(leader) else { return Ok(()) };
-        let target = process.core.machine().view().revision().0;
+    /// Waits until all watches of a keyspace have received every event, after all faults have ended.
+    pub(super) fn finish_watches(
+        &mut self,
+        keyspace: Keyspace,
+        deadline: Duration,
+    ) -> Result<(), Finding> {
+        let target = self.rules.get(&keyspace.range).map_or(0, Rules::revision);
+        let runs = |watcher: &Watcher| watcher.keyspace == keyspace && !watcher.over;
         let mut request_at = self.now;
         loop {
             let waits =
-                |watcher: &Watcher| !watcher.over && watcher.next.is_none_or(|next| next <= target);
+                |watcher: &Watcher| runs(watcher) && watcher.next.is_none_or(|next| next <= target);
             let waiting: Vec<usize> = (0..self.watchers.0.len())
                 .filter(|&number| waits(&self.watchers.0[number]))
                 .collect();
@@ -390,7 +440,7 @@ impl Cluster {
                 break;
             }
             if self.now > deadline {
-                let what = format!("watches {waiting:?} have not received revision {target}");
+                let what = format!("watches {waiting:?} lack revision {target} of {keyspace:?}");
                 return Err(("watches receive all events", what));
             }
             if self.now >= request_at {
@@ -401,7 +451,7 @@ impl Cluster {
             }
             self.next_event()?;
         }
-        for watcher in self.watchers.0.iter_mut().filter(|watcher| !watcher.over) {
+        for watcher in self.watchers.0.iter_mut().filter(|watcher| runs(watcher)) {
             watcher.record.received_up_to = Some(Revision(target));
         }
         Ok(())
@@ -409,11 +459,12 @@ impl Cluster {
 
     fn request_progress(&mut self, number: usize) -> Result<(), Finding> {
         let Some(line) = self.watchers.0[number].line else { return Ok(()) };
-        let Some(process) = self.process(line.node) else { return Ok(()) };
-        if process.frontend.hub.accepts(line.stream) {
-            let asked = process.frontend.hub.progress(line.stream);
+        let range = self.watchers.0[number].keyspace.range;
+        let Some(frontend) = self.frontend(line.node, range) else { return Ok(()) };
+        if frontend.hub.accepts(line.stream) {
+            let asked = frontend.hub.progress(line.stream);
             asked.map_err(|error| ("watch streams accept requests", error.to_string()))?;
         }
-        self.frontend_turn(line.node)
+        self.frontend_turn(line.node, range)
     }
 }

@@ -14,7 +14,7 @@ const FILE: &str = "backup.json";
 /// The version of the file. It increases if older versions of Quorate would restore something else.
 const FORMAT: u32 = 1;
 
-/// See the module.
+/// The description of a backup and its keyspaces.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Manifest {
     format: u32,
@@ -55,7 +55,7 @@ pub(super) fn snapshot_file(dir: &Path, name: &str) -> PathBuf {
 impl Entry {
     pub(super) fn new(keyspace: pb::Keyspace, content: Content) -> Self {
         let pb::Keyspace { name, quota_bytes, rate_limit, rules, origin, .. } = keyspace;
-        let pb::Rules { replicas, constraints, leader_preferences, survive } =
+        let pb::Rules { replicas, constraints, leader_preferences, survive, .. } =
             rules.unwrap_or_default();
         Self {
             name,
@@ -90,6 +90,7 @@ impl Entry {
             constraints: self.constraints.clone(),
             leader_preferences: self.leader_preferences.clone(),
             survive: self.survive.clone(),
+            follows_members: false,
         };
         pb::KeyspaceCreateRequest {
             name: self.name.clone(),
@@ -139,7 +140,7 @@ impl Manifest {
         }
         // The names become paths.
         for Entry { name, .. } in &manifest.keyspaces {
-            etcd::check_keyspace_name(name)
+            catalog::check_keyspace_name(name)
                 .map_err(|error| failed(format!("{name:?}: {error}")))?;
         }
         Ok(manifest)

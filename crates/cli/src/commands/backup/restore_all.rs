@@ -5,7 +5,7 @@
 //!
 //! | in the cluster | action |
 //! |---|---|
-//! | absent | restores it |
+//! | absent, or `default` without any replica | restores it |
 //! | incomplete | replaces it. No client has used it; the cluster refuses the replacement if it has become ready meanwhile |
 //! | ready, with the history of the backup | keeps it |
 //! | ready, but with another origin, at an earlier revision, or without a replica that responds | keeps it, and counts it as missing |
@@ -13,8 +13,9 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use catalog::DEFAULT_KEYSPACE;
 use client::Client;
-use etcd::DEFAULT_KEYSPACE;
+use placement::Problem;
 use proto::quoratepb as pb;
 
 use super::manifest::{Content, Entry, Manifest, snapshot_file};
@@ -34,7 +35,7 @@ const POLL: Duration = Duration::from_millis(250);
 /// changes one that clients can use.
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
-The keyspace default begins with its cluster, so this command only checks it.
+The keyspace default begins with its cluster, so this command only restores it after all its replicas were lost.
 
 Examples:
   A new cluster from a backup:
@@ -170,6 +171,10 @@ async fn is_present(client: &Client, entry: &Entry) -> Result<bool> {
             Err(error) if is_not_found(&error) => return Ok(false),
             found => found?,
         };
+        // Nobody can delete it, so the cluster lets a restore replace it.
+        if name == DEFAULT_KEYSPACE && keyspace.problems.contains(&Problem::Lost.to_string()) {
+            return Ok(false);
+        }
         if keyspace.is_ready && !entry.is_origin_of(&keyspace) {
             return Err(Exit::failed(
                 "another keyspace has this name. To replace it by the backup, delete it and add --reuse-names",

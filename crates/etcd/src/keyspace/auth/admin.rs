@@ -62,13 +62,26 @@ pub(crate) fn evaluate(
         }
         read => auth.read(read)?,
     };
-    auth.count_growth()?;
-    let Auth { draft, row, .. } = auth;
-    assert!(row != before || draft.is_clean(), "caches of permissions notice every change");
-    if row != before {
-        draft.set(Bytes::from_static(meta::AUTH), Some(row.encode_to_vec().into()));
+    assert!(
+        auth.row != before || auth.draft.is_clean(),
+        "caches of permissions notice every change"
+    );
+    auth.store(&before).map(|()| response)
+}
+
+/// Enables authentication with a new user `root`. etcd's calls cannot give a password to a user that has none.
+pub(crate) fn set_root(draft: &mut Draft<'_>, hash: &str, limits: &Limits) -> Result<(), Error> {
+    let before = auth_row(draft)?;
+    let mut auth = Auth { draft, row: before.clone(), limits, growth_bytes: 0 };
+    auth.disable();
+    if user(auth.draft, ROOT)?.is_some() {
+        auth.delete_user(ROOT)?;
     }
-    Ok(response)
+    let (name, hashed_password) = (ROOT.to_owned(), hash.to_owned());
+    auth.add_user(&pb::AuthUserAddRequest { name, hashed_password, ..Default::default() })?;
+    auth.grant_role(&pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() })?;
+    auth.enable()?;
+    auth.store(&before)
 }
 
 /// The users and roles during one request.
@@ -81,6 +94,18 @@ struct Auth<'a, 'd> {
 }
 
 impl Auth<'_, '_> {
+    /// Writes the row if it has changed.
+    fn store(mut self, before: &AuthRow) -> Result<(), Error> {
+        self.count_growth()?;
+        let Self { draft, mut row, .. } = self;
+        let is_same = (row.enabled, &row.token_key) == (before.enabled, &before.token_key);
+        row.administrators_version += u64::from(!is_same);
+        if row != *before {
+            draft.set(Bytes::from_static(meta::AUTH), Some(row.encode_to_vec().into()));
+        }
+        Ok(())
+    }
+
     fn read(&self, request: &Request) -> Result<Response, Error> {
         let header = header(self.draft.base());
         Ok(match request {
@@ -146,7 +171,10 @@ impl Auth<'_, '_> {
 
     /// Reads a user that the request replaces or deletes.
     fn take_user(&mut self, name: &str) -> Result<UserRow, Error> {
-        self.user(name).inspect(|user| self.growth_bytes -= user_bytes(user))
+        let user = self.user(name)?;
+        self.growth_bytes -= user_bytes(&user);
+        self.row.administrators_version += u64::from(user.has_role(ROOT));
+        Ok(user)
     }
 
     /// Reads a role that the request replaces or deletes.
@@ -156,6 +184,7 @@ impl Auth<'_, '_> {
 
     fn put_user(&mut self, user: &UserRow) {
         self.growth_bytes += user_bytes(user);
+        self.row.administrators_version += u64::from(user.has_role(ROOT));
         self.draft.set(meta::user(&user.name), Some(user.encode_to_vec().into()));
     }
 
@@ -194,6 +223,7 @@ impl Auth<'_, '_> {
                 revision,
                 tokens_from: revision,
                 bytes: self.row.bytes,
+                administrators_version: self.row.administrators_version,
                 ..AuthRow::default()
             };
         }
@@ -280,6 +310,7 @@ impl Auth<'_, '_> {
 
     fn put_without_role(&mut self, mut user: UserRow, name: &str) {
         self.growth_bytes -= user_bytes(&user);
+        self.row.administrators_version += u64::from(user.has_role(ROOT));
         user.roles.retain(|role| role != name);
         self.put_user(&user);
     }

@@ -6,6 +6,7 @@
 //!
 //! - `admin` evaluates the requests that read and change users and roles.
 //! - `permissions` decides whether a [`Caller`] may execute a request.
+//! - `administrators` copies the users with the role `root` to another keyspace.
 //! - `cost` limits the work that a stored password causes.
 //! - `grants` finds out whether the permissions of a user cover some keys.
 //!
@@ -19,6 +20,7 @@
 //! Sources: `server/auth` and `server/etcdserver/apply/auth.go` of etcd 3.7.3.
 
 mod admin;
+mod administrators;
 mod cost;
 mod grants;
 mod permissions;
@@ -30,7 +32,9 @@ use mvcc::View;
 use prost::Message;
 use proto::authpb;
 
-pub(crate) use admin::evaluate;
+pub(crate) use admin::{evaluate, set_root};
+pub use administrators::Administrators;
+pub(crate) use administrators::replace_users;
 pub use cost::{check_password_cost, user_with_costly_password};
 pub use permissions::{Need, Permissions};
 
@@ -50,8 +54,8 @@ pub enum Caller {
     /// A client without credentials.
     #[default]
     Anonymous,
-    /// A member itself, for example for the automatic compaction. It may do everything.
-    Member,
+    /// A node itself, for example for the automatic compaction. It may do everything.
+    Node,
     /// A client whose credentials the frontend has verified.
     User(Arc<Identity>),
 }

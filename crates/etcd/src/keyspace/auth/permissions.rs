@@ -23,7 +23,6 @@ use proto::etcdserverpb::request_op::Request as Op;
 
 use super::grants::{Access, Grants, RoleSpans};
 use super::{Caller, Identity, Proof, ROOT, auth_row, role, user};
-use crate::cluster::member::parse_urls;
 use crate::error::Error;
 use crate::keyspace::lease;
 use crate::kv::draft::Draft;
@@ -31,6 +30,7 @@ use crate::kv::{self, txn};
 use crate::limits::Limits;
 use crate::meta::AuthRow;
 use crate::request::{Command, Request};
+use crate::urls::parse_urls;
 
 /// A cache that has this size is emptied before it loads another user.
 const CACHE_BYTES_MAX: usize = 8 << 20;
@@ -172,20 +172,21 @@ impl Permissions {
             Some(row) => row,
             None => self.row.insert(auth_row(state)?),
         };
-        let (revision, tokens_from) = (row.revision, row.tokens_from);
+        let (revision, tokens_from, is_copy) = (row.revision, row.tokens_from, row.is_copy);
         let identity = match caller {
             _ if !row.enabled => return Ok(None),
-            Caller::Member => return Ok(None),
+            Caller::Node => return Ok(None),
             Caller::Anonymous => None,
             Caller::User(identity) => Some(&**identity),
         };
         let user = identity.map(|identity| self.user(state, &identity.name)).transpose()?.flatten();
+        // A copy lacks the users who are no administrators. Their tokens are valid, and permit nothing.
         if let Some(&Identity { proof: Proof::SimpleToken(issued), .. }) = identity
-            && user.is_none_or(|user| issued < user.tokens_from.max(tokens_from))
+            && user.map_or(!is_copy, |user| issued < user.tokens_from.max(tokens_from))
         {
             return Err(Error::InvalidAuthToken);
         }
-        Ok(Some(Rights { state, revision, identity, user }))
+        Ok(Some(Rights { state, revision, identity, user, is_copy }))
     }
 
     fn user(&mut self, state: &Draft<'_>, name: &str) -> Result<Option<&User>, Error> {
@@ -226,6 +227,8 @@ struct Rights<'a> {
     revision: u64,
     identity: Option<&'a Identity>,
     user: Option<&'a User>,
+    /// The state knows only administrators.
+    is_copy: bool,
 }
 
 impl Rights<'_> {
@@ -260,8 +263,7 @@ impl Rights<'_> {
             }
             // etcd reports invalid URLs first.
             Request::MemberAdd(add) => parse_urls(&add.peer_urls).and_then(|_| self.root()),
-            // No client can send `Publish`.
-            Request::AuthStatus(_) | Request::Publish(_) => Ok(()),
+            Request::AuthStatus(_) => Ok(()),
             _ => self.root(),
         }
     }
@@ -281,9 +283,9 @@ impl Rights<'_> {
     fn root(&self) -> Result<(), Error> {
         match self.user {
             _ if self.identity()?.name.is_empty() => Err(Error::UserEmpty),
-            None => Err(Error::UserNotFound),
+            None if !self.is_copy => Err(Error::UserNotFound),
             Some(user) if user.is_root => Ok(()),
-            Some(_) => Err(Error::PermissionDenied),
+            _ => Err(Error::PermissionDenied),
         }
     }
 

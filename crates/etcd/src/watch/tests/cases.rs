@@ -11,7 +11,7 @@ use mvcc::{Batch, Change, Commit, Record, Revision, State, View};
 use prost::Message as _;
 use proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 
-use super::super::{Config, Hub, Kind, Limits, Memory, RequestError, StreamId};
+use super::super::{Hub, Kind, Limits, Memory, RequestError, StreamId, WatchConfig};
 
 struct Case {
     state: State<MemEngine>,
@@ -21,7 +21,7 @@ struct Case {
 impl Case {
     fn new(limits: Limits) -> Self {
         let state = State::open(Arc::new(MemEngine::new())).expect("an empty engine opens");
-        let config = Config { cluster_id: 1, member_id: 2, limits, seed: 5 };
+        let config = WatchConfig { cluster_id: 1, member_id: 2, limits, seed: 5 };
         Self { hub: Hub::new(config, state.revision(), 3), state }
     }
 

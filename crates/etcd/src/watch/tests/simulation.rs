@@ -14,7 +14,7 @@ use proto::etcdserverpb::WatchCreateRequest;
 use proto::mvccpb::{Event, KeyValue};
 
 use super::super::interval::mix;
-use super::super::{Config, Hub, Limits, Memory, RequestError};
+use super::super::{Hub, Limits, Memory, RequestError, WatchConfig};
 use super::client::{Client, History, HistoryEvent, WatchOptions};
 
 const LIMITS: Limits = Limits {
@@ -104,7 +104,7 @@ impl Simulation {
         let tiny =
             Limits { stream_bytes_max: 200, window_bytes_max: 100, step_work_max: 4, ..LIMITS };
         let limits = if seed % 3 == 2 { tiny } else { LIMITS };
-        let config = Config { cluster_id: 1, member_id: 2, limits, seed };
+        let config = WatchConfig { cluster_id: 1, member_id: 2, limits, seed };
         Self {
             random: mix(seed),
             hub: Hub::new(config, state.revision(), 3),

@@ -20,7 +20,7 @@ impl Cluster {
                 value: Bytes::from(vec![b'x'; VALUE_BYTES]),
                 ..Default::default()
             };
-            cluster.step(2, Input::Client(RangeId::FIRST, Token(token), Request::Put(put).into()));
+            cluster.step(2, Input::Client(DEFAULT.into(), Token(token), Request::Put(put).into()));
         }
         cluster.flush(2);
         cluster
@@ -71,7 +71,7 @@ fn requests_wait_until_the_leader_answers_late_ones() {
             let value = vec![b'x'; VALUE_BYTES].into();
             let put = ep::PutRequest { key: Bytes::from("later"), value, ..Default::default() };
             cluster
-                .handle(2, Input::Client(RangeId::FIRST, Token(later), Request::Put(put).into()));
+                .handle(2, Input::Client(DEFAULT.into(), Token(later), Request::Put(put).into()));
         }
         assert!(cluster.frames.iter().all(|(.., frame)| forwards(frame) == 0), "step {step}");
         cluster.deliver_all(&NODES);
@@ -131,7 +131,7 @@ fn a_lost_keep_alive_is_repeated() {
     let mut cluster = Cluster::new();
     cluster.elect(1, &NODES);
     let keep_alive = Request::LeaseKeepAlive(ep::LeaseKeepAliveRequest { id: 7 });
-    cluster.handle(2, Input::Client(RangeId::FIRST, Token(1), keep_alive.into()));
+    cluster.handle(2, Input::Client(DEFAULT.into(), Token(1), keep_alive.into()));
     cluster.frames.clear();
     cluster.handle(2, Input::Unreachable(NodeId(1), Duration::MAX));
     assert!(cluster.replies.is_empty());

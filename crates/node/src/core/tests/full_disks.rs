@@ -108,7 +108,7 @@ fn full_members_refuse_only_what_needs_space() {
     let delete = ep::DeleteRangeRequest { key: Bytes::from_static(b"k"), ..Default::default() };
     let op = ep::RequestOp { request: Some(Op::RequestDeleteRange(delete)) };
     let txn = ep::TxnRequest { success: vec![op], ..Default::default() };
-    cluster.handle(1, Input::Client(RangeId::FIRST, Token(9), Request::Txn(txn).into()));
+    cluster.handle(1, Input::Client(DEFAULT.into(), Token(9), Request::Txn(txn).into()));
     cluster.deliver_all(&NODES);
     assert!(matches!(cluster.replies.get(&9), Some(Ok(_))), "{:?}", cluster.replies.get(&9));
     for node in NODES {
@@ -173,11 +173,11 @@ fn with_full_memtables(nodes: &[u64]) -> Cluster {
     cluster.measure(1, u64::MAX);
     let delete = ep::DeleteRangeRequest { key: "k".into(), ..Default::default() };
     cluster
-        .handle(1, Input::Client(RangeId::FIRST, Token(100), Request::DeleteRange(delete).into()));
+        .handle(1, Input::Client(DEFAULT.into(), Token(100), Request::DeleteRange(delete).into()));
     cluster.deliver_all(&NODES);
     assert!(nodes.iter().all(|node| cluster.cores[node].shared.throttle.is_far_above_limit(0)));
     let compact = ep::CompactionRequest { revision: 42, ..Default::default() };
-    cluster.handle(1, Input::Client(RangeId::FIRST, Token(101), Request::Compact(compact).into()));
+    cluster.handle(1, Input::Client(DEFAULT.into(), Token(101), Request::Compact(compact).into()));
     cluster.deliver_all(&NODES);
     cluster
 }
@@ -186,7 +186,7 @@ fn with_full_memtables(nodes: &[u64]) -> Cluster {
 fn a_compaction_reaches_members_whose_checkpoints_wait_for_it() {
     let cluster = with_full_memtables(&NODES);
     for core in cluster.cores.values() {
-        assert_eq!(core.machine().state().compacted().0, 42);
+        assert_eq!(core.data().state().compacted().0, 42);
         assert!(!core.status().turns_clients_away);
     }
 }
@@ -194,7 +194,7 @@ fn a_compaction_reaches_members_whose_checkpoints_wait_for_it() {
 #[test]
 fn a_single_member_whose_checkpoint_does_not_fit_falls_behind_and_turns_clients_away() {
     let cluster = with_full_memtables(&[3]);
-    let compacted = NODES.map(|node| cluster.cores[&node].machine().state().compacted().0);
+    let compacted = NODES.map(|node| cluster.cores[&node].data().state().compacted().0);
     assert_eq!(compacted, [42, 42, 0]);
     assert!(cluster.cores[&3].status().turns_clients_away);
 }

@@ -40,14 +40,14 @@ fn with_liveness_and_ranges(ranges: u64) -> Cluster {
         };
         let config = config(node, etcd::Limits::default());
         let config = CoreConfig { reads: Reads::Lease, ..config };
-        let liveness = store::liveness::Config {
+        let liveness = multiraft::liveness::LivenessConfig {
             heartbeat_interval: Duration::from_millis(100),
             support_duration: Duration::from_millis(700),
             drift_margin: Duration::from_millis(7),
-            ..store::liveness::Config::default()
+            ..multiraft::liveness::LivenessConfig::default()
         };
-        let store = store::Config { liveness: Some(liveness), ..store::Config::default() };
-        let store = store::Store::open(Duration::ZERO, NodeId(node), store, None).unwrap();
+        let store = multiraft::Config { liveness: Some(liveness), ..multiraft::Config::default() };
+        let store = multiraft::Store::open(Duration::ZERO, NodeId(node), store, None).unwrap();
         (node, core_on(store, config, &raft, ranges))
     };
     Cluster { cores: NODES.map(core).into(), ..Cluster::new() }
@@ -100,7 +100,7 @@ impl Cluster {
 
     /// Whether every replica leads or supports a leader, in every range.
     fn all_support_a_leader(&self) -> bool {
-        let supports = |(_, replica): (RangeId, &store::Replica)| {
+        let supports = |(_, replica): (RangeId, &multiraft::Replica)| {
             replica.raft().is_leader() || replica.raft().leader_support().is_some()
         };
         self.cores.values().all(|core| core.store().replicas().all(supports))
@@ -165,12 +165,12 @@ fn check_that_another_leads(load_every: Option<u32>, peace: Duration) {
             let put = ep::PutRequest { key, value, ..Default::default() };
             cluster.step(
                 old,
-                Input::Client(RangeId::FIRST, Token(steps.into()), Request::Put(put).into()),
+                Input::Client(DEFAULT.into(), Token(steps.into()), Request::Put(put).into()),
             );
             cluster.flush_to_hung_disk(hung.as_mut().unwrap());
         }
         cluster.advance(&mut hung);
-        let raft = cluster.cores[&old].store().replica(RangeId::FIRST).unwrap().raft();
+        let raft = cluster.cores[&old].store().replica(DEFAULT).unwrap().raft();
         assert!(raft.recent_bytes() <= 2 * HELD_MAX, "{} bytes are in memory", raft.recent_bytes());
     }
     // The disk recovers, and the old leader must follow the new one.
@@ -208,12 +208,12 @@ fn another_member_leads_right_after_an_election() {
 fn its_idle_ranges_become_idle_on_other_members() {
     let mut cluster = with_liveness_and_ranges(IDLE_RANGES);
     cluster.begin();
-    let all = usize::try_from(IDLE_RANGES).unwrap();
+    let all = usize::try_from(IDLE_RANGES).unwrap() + 2;
     let led = |cluster: &Cluster, nodes: &[u64]| {
         nodes.iter().map(|&node| cluster.led(node)).sum::<usize>()
     };
     cluster.advance_until("some ranges have no leader", &mut None, |cluster| {
-        led(cluster, &NODES) > all
+        led(cluster, &NODES) >= all
     });
     let rest = cluster.now + Duration::from_secs(10);
     while cluster.now < rest {
@@ -222,7 +222,7 @@ fn its_idle_ranges_become_idle_on_other_members() {
     assert!(cluster.led(1) > 0 && cluster.messages_of_a_second(&mut None) == 0);
     let mut hung = Hung::disk_of(1);
     cluster.advance_until("some ranges have no new leader", &mut hung, |cluster| {
-        led(cluster, &[2, 3]) > all
+        led(cluster, &[2, 3]) >= all
     });
     let rest = cluster.now + Duration::from_secs(4);
     while cluster.now < rest {
@@ -251,13 +251,13 @@ fn a_checkpoint_waits_for_the_log() {
         cluster.elect(1, &NODES);
         let mut hung = Hung::disk_of(1);
         let put = ep::PutRequest { key: Bytes::from_static(b"k"), ..Default::default() };
-        cluster.step(1, Input::Client(RangeId::FIRST, Token(1), Request::Put(put).into()));
+        cluster.step(1, Input::Client(DEFAULT.into(), Token(1), Request::Put(put).into()));
         for _ in 0..100 {
             cluster.advance(&mut hung);
         }
         assert!(is_put(cluster.replies.get(&1)));
         let core = &cluster.cores[&1];
-        assert!(core.machine().applied().index > core.raft().durable().0);
+        assert!(core.data().applied().index > core.raft_of(DEFAULT).durable().0);
         cluster.step(1, Input::Persist(Token(2)));
         cluster.advance(&mut hung);
         assert!(cluster.jobs.is_empty(), "the log does not contain the entry");

@@ -34,7 +34,7 @@ impl Cluster {
             let token = u64::from(number);
             self.handle(
                 node,
-                Input::Client(RangeId::FIRST, Token(token), Request::Put(put).into()),
+                Input::Client(DEFAULT.into(), Token(token), Request::Put(put).into()),
             );
             self.deliver_all(&NODES);
             assert!(is_put(self.replies.get(&token)), "{:?}", self.replies.get(&token));
@@ -43,7 +43,7 @@ impl Cluster {
 
     fn grant(&mut self, node: u64, ttl: i64) {
         let grant = Request::LeaseGrant(ep::LeaseGrantRequest { ttl, id: 7 });
-        self.handle(node, Input::Client(RangeId::FIRST, Token(1000), grant.into()));
+        self.handle(node, Input::Client(DEFAULT.into(), Token(1000), grant.into()));
         self.deliver_all(&NODES);
         assert!(matches!(self.replies.get(&1000), Some(Ok(_))));
     }
@@ -98,7 +98,7 @@ impl Cluster {
     }
 
     fn keys(&self, node: u64) -> u64 {
-        self.cores[&node].machine().state().live_keys()
+        self.cores[&node].data().state().live_keys()
     }
 }
 
@@ -108,7 +108,7 @@ fn a_request_deletes_more_keys_than_an_entry_can_name() {
     let mut cluster = Cluster::new();
     cluster.elect(1, &NODES);
     cluster.put_large(1, 24, 0);
-    cluster.handle(1, Input::Client(RangeId::FIRST, Token(99), delete_all().into()));
+    cluster.handle(1, Input::Client(DEFAULT.into(), Token(99), delete_all().into()));
     cluster.pass(200);
     let Some(Ok(Response::DeleteRange(response))) = cluster.replies.get(&99) else {
         panic!("{:?}", cluster.replies.get(&99));
@@ -128,7 +128,7 @@ fn a_lease_with_more_keys_than_an_entry_holds_expires_despite_a_new_leader() {
     cluster.now += Duration::from_millis(50);
     // The first leader proposes the revocation, which is lost with its leadership.
     cluster.handle(1, Input::Tick);
-    assert_eq!(cluster.cores[&1].machine().in_flight(), 1);
+    assert_eq!(cluster.cores[&1].data().in_flight(), 1);
     cluster.frames.clear();
     cluster.elect(2, &[2, 3]);
     for _ in 0..100 {
@@ -138,7 +138,7 @@ fn a_lease_with_more_keys_than_an_entry_holds_expires_despite_a_new_leader() {
         assert!([0, 24].contains(&cluster.keys(2)), "all keys are deleted at one revision");
     }
     assert_eq!(cluster.keys(3), 0);
-    assert_eq!(etcd::leases(&cluster.cores[&3].machine().view()), Ok(vec![]));
+    assert_eq!(etcd::leases(&cluster.cores[&3].data().view()), Ok(vec![]));
 }
 
 /// A follower forwards a transaction whose write batch has almost the maximum size.
@@ -153,12 +153,12 @@ fn a_forwarded_request_can_cause_an_entry_of_the_maximum_size() {
         ep::PutRequest { key: key.into(), value, ignore_value, ..Default::default() }
     };
     let first = Request::Put(put("a", (2 << 20) - 90));
-    cluster.handle(2, Input::Client(RangeId::FIRST, Token(1), first.into()));
+    cluster.handle(2, Input::Client(DEFAULT.into(), Token(1), first.into()));
     cluster.deliver_all(&NODES);
     let op = |put| ep::RequestOp { request: Some(ep::request_op::Request::RequestPut(put)) };
     let success = vec![op(put("a", 0)), op(put("b", 14 << 20))];
     let txn = Request::Txn(ep::TxnRequest { success, ..Default::default() });
-    cluster.handle(2, Input::Client(RangeId::FIRST, Token(2), txn.into()));
+    cluster.handle(2, Input::Client(DEFAULT.into(), Token(2), txn.into()));
     let forwards = cluster.take_frames(2, 1);
     for frame in forwards {
         cluster.step(1, Input::Frame(NodeId(2), frame));
@@ -180,7 +180,7 @@ fn payloads_that_exceed_the_limit_of_the_log_are_not_proposed() {
         Request::Put(ep::PutRequest { key, value, lease: 7, ..Default::default() })
     };
     for (token, bytes) in [(0, 1), (1, 2000), (2, 1)] {
-        cluster.step(1, Input::Client(RangeId::FIRST, Token(token), put("k", bytes).into()));
+        cluster.step(1, Input::Client(DEFAULT.into(), Token(token), put("k", bytes).into()));
     }
     cluster.flush(1);
     cluster.deliver_all(&NODES);
@@ -190,14 +190,14 @@ fn payloads_that_exceed_the_limit_of_the_log_are_not_proposed() {
     for token in 3..30 {
         cluster.handle(
             1,
-            Input::Client(RangeId::FIRST, Token(token), put(&format!("{token:040}"), 1).into()),
+            Input::Client(DEFAULT.into(), Token(token), put(&format!("{token:040}"), 1).into()),
         );
         cluster.deliver_all(&NODES);
     }
     cluster.pass(11_000);
     assert_eq!(cluster.keys(1), 28);
     assert!(cluster.cores[&1].next_deadline().unwrap() > cluster.now);
-    cluster.handle(1, Input::Client(RangeId::FIRST, Token(40), put("other", 1).into()));
+    cluster.handle(1, Input::Client(DEFAULT.into(), Token(40), put("other", 1).into()));
     cluster.deliver_all(&NODES);
     assert!(is_put(cluster.replies.get(&40)));
 }
@@ -221,5 +221,5 @@ fn the_end_of_a_lease_waits_while_too_many_proposals_are_in_flight() {
     assert_eq!(cluster.cores[&1].next_deadline(), Some(cluster.now), "it does not continue");
     cluster.handle(1, Input::Tick);
     cluster.deliver_all(&NODES);
-    assert_eq!(etcd::leases(&cluster.cores[&2].machine().view()), Ok(vec![]));
+    assert_eq!(etcd::leases(&cluster.cores[&2].data().view()), Ok(vec![]));
 }

@@ -25,7 +25,7 @@ fn put_request(key: Bytes) -> Request {
 }
 
 fn ask(token: u64, request: Request) -> Input<MemEngine> {
-    Input::Client(RangeId::FIRST, Token(token), request.into())
+    Input::Client(DEFAULT.into(), Token(token), request.into())
 }
 
 fn deleted(reply: Option<&Result<Response, Error>>) -> i64 {
@@ -35,7 +35,7 @@ fn deleted(reply: Option<&Result<Response, Error>>) -> i64 {
 }
 
 impl Cluster {
-    /// A cluster in which node 1 leads and the first range contains some keys.
+    /// A cluster in which node 1 leads and the range of `default` contains some keys.
     fn with_keys() -> Cluster {
         let mut cluster = Cluster::with_rows_at_once(ROWS);
         cluster.elect(1, &NODES);
@@ -64,7 +64,7 @@ impl Cluster {
     }
 
     fn live_keys(&self, node: u64) -> u64 {
-        self.cores[&node].machine().state().live_keys()
+        self.cores[&node].data().state().live_keys()
     }
 }
 
@@ -74,7 +74,8 @@ impl Cluster {
 fn a_long_request_only_delays_its_own_range() {
     let mut cluster = Cluster::with_rows_at_once(ROWS).and_ranges();
     cluster.elect(1, &NODES);
-    let in_range = |token, request: Request| Input::Client(RANGE, Token(token), request.into());
+    let in_range =
+        |token, request: Request| Input::Client(RANGE.into(), Token(token), request.into());
     for number in 0..KEYS {
         cluster.handle(1, in_range(number, put_request(key(number))));
         cluster.deliver_all(&NODES);
@@ -176,21 +177,21 @@ fn a_snapshot_replaces_a_long_entry() {
     }
     cluster.frames.clear();
     let send = raft::SendSnapshot {
-        to: replica(3),
+        to: replica_in(DEFAULT, 3),
         term: cluster.cores[&1].status().term,
         session: raft::Session(raft::LogIndex(2)),
         at_least: raft::LogIndex(1),
     };
     let out = SnapshotOut {
-        range: RangeId::FIRST,
+        range: DEFAULT,
         node: NodeId(3),
         send,
-        from: replica(1),
+        from: replica_in(DEFAULT, 1),
         is_move: false,
     };
-    let view = cluster.cores[&1].machine().view();
+    let view = cluster.cores[&1].data().view();
     let (_, envelope) = snapshot_message(&out, &view).unwrap();
-    let target = cluster.offer(3, RangeId::FIRST).unwrap();
+    let target = cluster.offer(3, DEFAULT).unwrap();
     let state = range_snapshots::import(&view, target);
     cluster.handle(3, Input::SnapshotStaged(NodeId(1), envelope, state));
     assert_eq!(cluster.live_keys(3), 3);
@@ -300,8 +301,7 @@ fn a_lease_expires_under_the_next_leader() {
     cluster.handle(1, ask(50, Request::LeaseGrant(grant)));
     cluster.deliver_all(&NODES);
     cluster.elect(2, &NODES);
-    let leases =
-        |cluster: &Cluster| etcd::leases(&cluster.cores[&2].machine().view()).unwrap().len();
+    let leases = |cluster: &Cluster| etcd::leases(&cluster.cores[&2].data().view()).unwrap().len();
     assert_eq!(leases(&cluster), 1);
     for _ in 0..60 {
         cluster.now += Duration::from_millis(100);
@@ -315,7 +315,7 @@ fn a_lease_expires_under_the_next_leader() {
 #[test]
 fn many_entries_are_applied_in_several_turns() {
     let mut cluster = Cluster::with_rows_at_once(ROWS);
-    let limits = cluster.cores[&3].machine().config().limits.clone();
+    let limits = cluster.cores[&3].data().config().limits.clone();
     let raft = raft::Config { committed_bytes_max: 1, ..raft::Config::new(replica(3), 33) };
     cluster
         .cores
@@ -347,7 +347,7 @@ fn many_entries_are_applied_in_several_turns() {
 fn a_checkpoint_can_begin_between_long_entries() {
     use ep::request_op::Request as Op;
     let mut cluster = Cluster::with_rows_at_once(ROWS);
-    let limits = cluster.cores[&3].machine().config().limits.clone();
+    let limits = cluster.cores[&3].data().config().limits.clone();
     // Consensus returns the entries one by one, and the next one only after the last was applied, as with entries of 4
     // MiB.
     let raft = raft::Config {
@@ -378,7 +378,7 @@ fn a_checkpoint_can_begin_between_long_entries() {
         // The driver steps and flushes the core, and then checks whether a checkpoint may begin.
         let did = cluster.run_work(3);
         worked += u64::from(did);
-        moments += u64::from(did && !cluster.cores[&3].machine().state().is_inserting());
+        moments += u64::from(did && !cluster.cores[&3].data().state().is_inserting());
         if !did && cluster.cores[&3].next_deadline() != Some(Duration::ZERO) {
             break;
         }

@@ -35,7 +35,7 @@ impl Behind {
 
     /// Writes more entries than are kept, and a checkpoint. Node 2 does not receive them.
     fn writes(&mut self) {
-        let kept = if self.range == RangeId::FIRST { CATCHUP } else { RANGE_CATCHUP };
+        let kept = if self.range == DEFAULT { CATCHUP } else { RANGE_CATCHUP };
         for _ in 0..kept + MANY {
             self.put();
             self.deliver_without_node_2();
@@ -75,7 +75,7 @@ impl Behind {
 
     /// Whether the log is truncated as if there was no snapshot.
     fn is_truncated(&self) -> bool {
-        let kept = if self.range == RangeId::FIRST { CATCHUP } else { RANGE_CATCHUP };
+        let kept = if self.range == DEFAULT { CATCHUP } else { RANGE_CATCHUP };
         let core = &self.cluster.cores[&1];
         let durable = core.machine_of(self.range).unwrap().state().durable();
         self.truncated().0 + kept >= durable.index
@@ -130,8 +130,8 @@ impl Behind {
     }
 }
 
-/// The first range and an additional one.
-const BOTH: [u64; 2] = [1, RANGES[0]];
+/// The range of `default` and an additional one.
+const BOTH: [u64; 2] = [DEFAULT.0, RANGES[0]];
 
 /// A follower never needs a second snapshot, regardless of how much is written while it receives the first. When it has
 /// caught up, the log is truncated.
@@ -191,7 +191,7 @@ fn an_unreachable_peer_unpins_the_log() {
 
 #[test]
 fn the_removal_of_the_follower_unpins_the_log() {
-    let mut behind = Behind::new(RangeId::FIRST.0);
+    let mut behind = Behind::new(DEFAULT.0);
     let _lost = behind.send();
     behind.writes();
     assert!(!behind.is_truncated());
@@ -199,7 +199,7 @@ fn the_removal_of_the_follower_unpins_the_log() {
     let change =
         raft::MembershipChange::of([raft::MembershipStep::Remove(replica_in(behind.range, 2))]);
     let core = behind.cluster.cores.get_mut(&1).unwrap();
-    let raft = core.shared.store.raft_mut(RangeId::FIRST).unwrap();
+    let raft = core.shared.store.raft_mut(DEFAULT).unwrap();
     let _position = raft.propose(now, vec![raft::Payload::membership(change)]).unwrap();
     behind.cluster.flush(1);
     behind.deliver_without_node_2();

@@ -5,6 +5,23 @@ use super::*;
 
 const STEP: Duration = Duration::from_millis(20);
 
+/// Lets these nodes run for one step.
+pub(super) fn run_step(cluster: &mut Cluster, nodes: &[u64]) {
+    cluster.now += STEP;
+    for (from, to, frame) in std::mem::take(&mut cluster.frames) {
+        if nodes.contains(&to) {
+            cluster.step(to, Input::Frame(NodeId(from), frame));
+        }
+    }
+    for &node in nodes {
+        let deadline = cluster.cores[&node].next_deadline();
+        if deadline.is_some_and(|deadline| deadline <= cluster.now) {
+            cluster.step(node, Input::Tick);
+        }
+        cluster.flush(node);
+    }
+}
+
 /// Lets these nodes run for `seconds`, while the others are stopped. Returns the new reports of node 1 with their
 /// times.
 pub(super) fn run(
@@ -14,19 +31,7 @@ pub(super) fn run(
 ) -> Vec<(Duration, QuorumReport)> {
     let end = cluster.now + Duration::from_secs(seconds);
     while cluster.now < end {
-        cluster.now += STEP;
-        for (from, to, frame) in std::mem::take(&mut cluster.frames) {
-            if nodes.contains(&to) {
-                cluster.step(to, Input::Frame(NodeId(from), frame));
-            }
-        }
-        for &node in nodes {
-            let deadline = cluster.cores[&node].next_deadline();
-            if deadline.is_some_and(|deadline| deadline <= cluster.now) {
-                cluster.step(node, Input::Tick);
-            }
-            cluster.flush(node);
-        }
+        run_step(cluster, nodes);
     }
     let reports = std::mem::take(&mut cluster.reports).into_iter();
     reports.filter(|(node, ..)| *node == 1).map(|(_, at, report)| (at, report)).collect()

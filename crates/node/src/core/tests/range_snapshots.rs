@@ -17,7 +17,7 @@ pub(super) fn import(
 }
 
 /// A snapshot of a range that node 1 sends to node 2.
-pub(super) fn snapshot(cluster: &Cluster, range: u64) -> (mvcc::View, store::Envelope) {
+pub(super) fn snapshot(cluster: &Cluster, range: u64) -> (mvcc::View, multiraft::Envelope) {
     let core = &cluster.cores[&1];
     let view = core.machine_of(RangeId(range)).unwrap().view();
     let term = core.store().replica(RangeId(range)).unwrap().raft().term();
@@ -93,9 +93,9 @@ fn a_snapshot_is_not_received_into_a_partition_in_use() {
         let engine = cluster.cores[&2].machine_of(RangeId(range)).unwrap().state().engine();
         crate::boot::partitions_held(engine.inner()).unwrap()
     };
-    assert_eq!(held(&cluster), [2, 4, 5].into());
+    assert_eq!(held(&cluster), [2, 4, 6, 7].into());
     cluster.run_jobs(2);
-    assert_eq!(held(&cluster), [2, 4].into());
+    assert_eq!(held(&cluster), [2, 4, 6].into());
 }
 
 /// Snapshots wait only for those of ranges with the same priority, and not for ever.
@@ -105,7 +105,7 @@ fn one_snapshot_of_each_priority_is_received_at_a_time() {
     let [first, second, third] = RANGES.map(RangeId);
     assert!(cluster.offer(2, first).is_some());
     assert!(cluster.offer(2, second).is_none() && cluster.offer(2, third).is_none());
-    assert!(cluster.offer(2, RangeId::FIRST).is_some());
+    assert!(cluster.offer(2, DEFAULT).is_some());
     cluster.handle(2, Input::ImportFailed(first));
     let next = cluster.imports.remove(&2).flatten().unwrap();
     assert_eq!(crate::boot::range_of(next.partition.number()), second);

@@ -5,7 +5,7 @@ use super::*;
 const RANGE: RangeId = RangeId(RANGES[0]);
 
 fn in_range(token: u64, request: Request) -> Input<MemEngine> {
-    Input::Client(RANGE, Token(token), request.into())
+    Input::Client(RANGE.into(), Token(token), request.into())
 }
 
 fn all_keys() -> Request {
@@ -92,9 +92,9 @@ fn a_read_index_belongs_to_its_range() {
     cluster.put_in_range(1, RANGE.0, 1);
     cluster.deliver_all(&[1, 3]);
     let entries = cluster.take_frames(1, 2);
-    cluster.handle(2, Input::ReadIndex(RANGE, Token(2)));
-    cluster.handle(2, Input::ReadIndex(RangeId::FIRST, Token(3)));
-    cluster.handle(2, Input::ReadIndex(RangeId(99), Token(4)));
+    cluster.handle(2, Input::ReadIndex(RANGE.into(), Token(2)));
+    cluster.handle(2, Input::ReadIndex(DEFAULT.into(), Token(3)));
+    cluster.handle(2, Input::ReadIndex(RangeId(99).into(), Token(4)));
     cluster.deliver_without_range(RANGE.0);
     assert_eq!(cluster.ready, [(3, Ok(())), (4, Err(Error::NoReplica))].into());
     for frame in entries {
@@ -120,10 +120,10 @@ fn a_forwarded_write_fails_with_its_connection() {
 #[test]
 fn many_ranges_are_written_in_several_tasks() {
     use TaskKind::{Checkpoint, Reload};
-    let ranges = crate::core::jobs::RANGES_AT_ONCE as u64 + 10;
+    let ranges = crate::core::disk::backlog::RANGES_AT_ONCE as u64 + 10;
     let raft = raft::Config::new(replica(1), 1);
     let mut core = new_core(config(1, etcd::Limits::default()), &raft, ranges);
-    for range in 2..2 + ranges {
+    for range in RANGES[0]..RANGES[0] + ranges {
         core.wake(Duration::ZERO, RangeId(range)).unwrap();
     }
     let mut cluster = Cluster::with([(1, core)].into());
@@ -226,7 +226,7 @@ fn a_snapshot_does_not_affect_proposals_of_other_ranges() {
         term,
         body: raft::Body::Heartbeat { commit, round: 1 },
     };
-    let envelope = store::Envelope { range: RANGE, message };
+    let envelope = multiraft::Envelope { range: RANGE, message };
     let messages = vec![crate::wire::message::encode(envelope)];
     let frame = pb::Frame { messages, ..pb::Frame::default() }.encode_to_vec();
     cluster.step(1, Input::Frame(NodeId(2), frame.into()));

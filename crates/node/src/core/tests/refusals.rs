@@ -34,7 +34,7 @@ fn put_of(bytes: usize, token: u64) -> Input<MemEngine> {
         value: Bytes::from(vec![b'x'; bytes]),
         ..Default::default()
     };
-    Input::Client(RangeId::FIRST, Token(token), Request::Put(put).into())
+    Input::Client(DEFAULT.into(), Token(token), Request::Put(put).into())
 }
 
 fn overload_and_add_member(cluster: &mut Cluster) {
@@ -43,7 +43,7 @@ fn overload_and_add_member(cluster: &mut Cluster) {
     // Two requests in one turn of the core: a put that exceeds the limit, and the addition of a member.
     cluster.step(1, put_of(UNCOMMITTED_MAX * 6 / 10, 2));
     let add = ep::MemberAddRequest { peer_urls: vec!["http://n4:1".to_owned()], is_learner: true };
-    cluster.step(1, Input::Client(RangeId::FIRST, Token(3), Request::MemberAdd(add).into()));
+    cluster.step(1, Input::Client(SYSTEM_RANGE.into(), Token(3), Request::MemberAdd(add).into()));
     cluster.flush(1);
     assert_eq!(cluster.replies.get(&2), Some(&Err(Error::TooManyRequests)));
     assert_eq!(cluster.replies.get(&3), None, "the membership change is in the log");

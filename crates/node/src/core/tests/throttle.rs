@@ -23,7 +23,11 @@ fn overloaded(slow: u64) -> (Cluster, u64) {
         };
         cluster.handle(
             1,
-            Input::Client(RangeId(1 + token % 2), Token(token), Request::Put(put).into()),
+            Input::Client(
+                RangeId(DEFAULT.0 + token % 2).into(),
+                Token(token),
+                Request::Put(put).into(),
+            ),
         );
         cluster.deliver_all(&NODES);
         immediate += u64::from(cluster.replies.contains_key(&token));
@@ -54,7 +58,7 @@ fn writes_slow_down_and_then_wait_for_a_checkpoint() {
     assert!(core.next_deadline() > Some(cluster.now), "the core spins while it waits");
     let delete = ep::DeleteRangeRequest { key: "0".into(), ..Default::default() };
     for request in [Request::DeleteRange(delete), Request::LeaseKeepAlive(Default::default())] {
-        cluster.handle(1, Input::Client(RangeId::FIRST, Token(PUTS), request.into()));
+        cluster.handle(1, Input::Client(DEFAULT.into(), Token(PUTS), request.into()));
         cluster.deliver_all(&NODES);
         assert!(matches!(cluster.replies.remove(&PUTS), Some(Ok(_))), "only puts wait");
     }
@@ -77,7 +81,7 @@ fn one_range_that_fills_the_memtables_does_not_stop_a_light_one() {
     let mut put = |range, token: u64| {
         let (key, value) = (token.to_string().into(), vec![0; 2_000].into());
         let put = Request::Put(ep::PutRequest { key, value, ..Default::default() });
-        cluster.handle(1, Input::Client(RangeId(range), Token(token), put.into()));
+        cluster.handle(1, Input::Client(RangeId(range).into(), Token(token), put.into()));
         cluster.deliver_all(&NODES);
         for _ in 0..20 {
             if !cluster.replies.contains_key(&token) {
@@ -86,11 +90,11 @@ fn one_range_that_fills_the_memtables_does_not_stop_a_light_one() {
         }
         is_put(cluster.replies.get(&token))
     };
-    let large = (0..PUTS).take_while(|&token| put(2, token)).count();
+    let large = (0..PUTS).take_while(|&token| put(RANGES[0], token)).count();
     assert!((BYTES_MAX / 3_000..BYTES_MAX / 2_000).contains(&large), "{large}");
-    let light = (PUTS..2 * PUTS).take_while(|&token| put(1, token)).count();
+    let light = (PUTS..2 * PUTS).take_while(|&token| put(DEFAULT.0, token)).count();
     assert!((2..=BYTES_MAX / 8 / 2_000).contains(&light), "{light}");
-    let applied = |node| cluster.cores[&node].groups[RangeId::FIRST].memtable_bytes;
+    let applied = |node| cluster.cores[&node].groups[DEFAULT].memtable_bytes;
     assert!(applied(2) >= 2 * 2_000, "the follower has ignored the light range");
 }
 
@@ -100,7 +104,7 @@ fn deletions_wait_far_above_the_limit() {
     cluster.elect(1, &NODES);
     let key = |token: u64| Bytes::from(format!("{token:05000}"));
     let request = |cluster: &mut Cluster, token, request: Request| {
-        cluster.handle(1, Input::Client(RangeId::FIRST, Token(token), request.into()));
+        cluster.handle(1, Input::Client(DEFAULT.into(), Token(token), request.into()));
         cluster.deliver_all(&NODES);
     };
     for token in 0..PUTS {
@@ -137,7 +141,7 @@ fn evaluated_at_once(returns_value: bool) -> (usize, usize) {
         ..Default::default()
     };
     let input =
-        |token, request: Request| Input::Client(RangeId::FIRST, Token(token), request.into());
+        |token, request: Request| Input::Client(DEFAULT.into(), Token(token), request.into());
     cluster.handle(1, input(PUTS, Request::Put(put(vec![0; 1 << 20]))));
     cluster.deliver_all(&NODES);
     let read =
@@ -150,7 +154,7 @@ fn evaluated_at_once(returns_value: bool) -> (usize, usize) {
     for token in 0..100 {
         cluster.step(1, input(token, Request::Txn(txn.clone())));
     }
-    let in_flight = |cluster: &Cluster| cluster.cores[&1].groups[RangeId::FIRST].routes.in_flight();
+    let in_flight = |cluster: &Cluster| cluster.cores[&1].groups[DEFAULT].routes.in_flight();
     let first = in_flight(&cluster);
     (0..100).for_each(|_| cluster.handle(1, Input::Tick));
     assert!(cluster.cores[&1].next_deadline() > Some(cluster.now), "the core spins while it waits");
@@ -199,14 +203,17 @@ fn proposed_at_once(has_neighbour: bool) -> usize {
     (config.bytes_at_once, config.normal_priority.requests_max) = (3_000, None);
     cluster.elect(1, &NODES);
     if has_neighbour {
-        cluster.put_in_range(1, 1, PUTS);
+        cluster.put(1, PUTS, "k");
     }
     for token in 0..20 {
         let put =
             ep::PutRequest { key: "k".into(), value: vec![0; 1_000].into(), ..Default::default() };
-        cluster.handle(1, Input::Client(RangeId(2), Token(token), Request::Put(put).into()));
+        cluster.handle(
+            1,
+            Input::Client(RangeId(RANGES[0]).into(), Token(token), Request::Put(put).into()),
+        );
     }
-    let proposed = cluster.cores[&1].groups[RangeId(2)].routes.in_flight();
+    let proposed = cluster.cores[&1].groups[RangeId(RANGES[0])].routes.in_flight();
     cluster.deliver_all(&NODES);
     let revision = |token| match &cluster.replies[&token] {
         Ok(Response::Put(put)) => put.header.as_ref().unwrap().revision,

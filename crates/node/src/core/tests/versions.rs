@@ -42,11 +42,11 @@ fn members_of_two_versions_form_a_cluster() {
             cluster.put(node, token, "k");
             cluster.deliver_translated();
             assert!(is_put(cluster.replies.get(&token)), "led by {leader}, at {node}");
-            cluster.handle(node, Input::ReadIndex(RangeId::FIRST, Token(token)));
+            cluster.handle(node, Input::ReadIndex(DEFAULT.into(), Token(token)));
             cluster.deliver_translated();
             assert_eq!(cluster.ready.get(&token), Some(&Ok(())), "led by {leader}, at {node}");
         }
     }
-    let states = NODES.map(|node| cluster.cores[&node].machine().view().hash().unwrap());
+    let states = NODES.map(|node| cluster.cores[&node].data().view().hash().unwrap());
     assert!(states.iter().all(|state| *state == states[0]));
 }

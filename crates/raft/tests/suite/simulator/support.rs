@@ -1,7 +1,7 @@
 //! The support between the replicas' stores.
 //!
 //! The simulator decides which store supports which other store. It ensures that a store never relies on support that
-//! the other store does not give. The crate `store` implements this agreement, and tests it.
+//! the other store does not give. The crate `multiraft` implements this agreement, and tests it.
 
 use raft::{Epoch, LeaderSupport};
 

@@ -1,0 +1,185 @@
+//! The state of the API: what all frontend threads share, and what each of them has for itself.
+
+use std::cell::RefCell;
+use std::num::NonZeroUsize;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use catalog::Catalog as _;
+use etcd::{Identity, Proof};
+use net::Remote;
+use node::ForwardedClient;
+use prometheus_client::registry::Registry;
+use proto::etcdserverpb::AuthStatusResponse;
+use tokio::sync::watch;
+
+use crate::auth::Authenticator;
+use crate::backend::Backend;
+use crate::budget::{Account, Budget, Meter};
+use crate::call::Call;
+use crate::client::Client;
+use crate::config::ApiConfig;
+use crate::failure::Failure;
+use crate::forward::{Outgoing, Peers, Target};
+use crate::keyspace::Keyspaces;
+use crate::metrics::Metrics;
+use crate::pool::{Party, Pools};
+use crate::reuse::Age;
+
+/// Becomes true when the node stops serving clients.
+pub type Drain = watch::Receiver<bool>;
+
+/// What the [`Api`]s of all frontend threads share.
+#[derive(Clone)]
+pub struct ApiResources {
+    pub(crate) config: Arc<ApiConfig>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) authenticator: Arc<Authenticator>,
+    pub(crate) pools: Arc<Pools>,
+    /// The memory of all clients.
+    pub budget: Arc<Budget>,
+    /// Whether the node stops.
+    pub drain: Drain,
+}
+
+impl ApiResources {
+    /// Creates the resources for this number of frontend `threads`. The page of metrics includes those in `registry`.
+    pub fn new(
+        config: ApiConfig,
+        backend: &impl Backend,
+        threads: NonZeroUsize,
+        mut registry: Registry,
+        drain: Drain,
+    ) -> Self {
+        let (status, raft_status) = (backend.status(), backend.raft_status());
+        Metrics::describe(&mut registry, &status, raft_status, &config.feature_gates);
+        backend.register_metrics(&mut registry);
+        let budget = Budget::new(config.client_memory_bytes, &mut registry);
+        let pools = Arc::new(Pools::new(config.pools, threads, &mut registry));
+        let metrics = Arc::new(Metrics::new(registry, config.extensive_metrics));
+        let authenticator = Arc::new(Authenticator::new(&config, pools.waiting_logins.clone()));
+        Self { config: Arc::new(config), metrics, authenticator, pools, budget, drain }
+    }
+}
+
+/// The API on one frontend thread. [`Api::begin`] begins a call.
+pub struct Api<B> {
+    /// The keyspaces that are open on this thread.
+    pub keyspaces: Keyspaces<B>,
+    /// The metrics of all threads.
+    pub metrics: Arc<Metrics>,
+    pub(crate) config: Arc<ApiConfig>,
+    pub(crate) new_peers: Box<dyn Fn() -> Box<dyn Peers>>,
+    budget: Arc<Budget>,
+    own_client: RefCell<Option<Rc<Client>>>,
+}
+
+impl<B: Backend> Api<B> {
+    /// Starts the API on the local runtime of this thread. `backend` is that of the catalog. The API calls `new_peers` when it first forwards a call of a client.
+    pub fn start(
+        backend: B,
+        resources: ApiResources,
+        seed: u64,
+        new_peers: Box<dyn Fn() -> Box<dyn Peers>>,
+    ) -> Rc<Self> {
+        let ApiResources { config, metrics, budget, .. } = resources.clone();
+        let (keyspaces, own_client) =
+            (Keyspaces::new(backend, resources, seed), RefCell::default());
+        let api = Rc::new(Self { keyspaces, metrics, config, new_peers, budget, own_client });
+        let maintained = Rc::clone(&api);
+        tokio::task::spawn_local(async move { maintained.keyspaces.maintain().await });
+        api
+    }
+
+    /// A client that connects now. `keyspace` is that of its listener.
+    pub fn new_client(&self, peer: Remote, tls: bool, keyspace: Option<Arc<str>>) -> Client {
+        let age = Rc::new(Age::new(self.next_keyspace_id()));
+        let mut client = Client::new(peer, tls, self.budget.open(peer), age);
+        client.selector.fixed = keyspace;
+        client
+    }
+
+    /// A client of another node, or that node itself.
+    pub fn forwarded_client(&self, described: ForwardedClient) -> Client {
+        let peer = described.address.parse().map_or(Remote::Unix, Remote::Tcp);
+        let age = Rc::new(Age::new(described.next_keyspace_id));
+        let mut client = Client::new(peer, described.tls, self.budget.open(peer), age);
+        let identity = |name| Arc::new(Identity { name, proof: Proof::Certificate });
+        client.certificate = described.user.map(identity);
+        (client.is_forwarded, client.is_node) = (true, described.is_member);
+        client
+    }
+
+    /// This node, as a client of others.
+    pub fn own_client(&self) -> Rc<Client> {
+        let mut own = self.own_client.borrow_mut();
+        own.take_if(|own| own.account.is_closed());
+        let described = ForwardedClient { is_member: true, ..Default::default() };
+        Rc::clone(own.get_or_insert_with(|| Rc::new(self.forwarded_client(described))))
+    }
+
+    /// The id of the next keyspace. Connections only become [outdated](Api::is_outdated) when it changes.
+    pub fn next_keyspace_id(&self) -> u64 {
+        self.keyspaces
+            .catalog()
+            .backend
+            .view()
+            .counts()
+            .map_or(0, |counts| counts.last_keyspace + 1)
+    }
+
+    /// Whether a connection is for a keyspace that was deleted and created again since it began.
+    pub fn is_outdated(&self, client: &Client) -> bool {
+        client.age.is_outdated(&client.selector, &self.keyspaces.catalog().backend.view())
+    }
+
+    /// The name of the keyspace of a request that is not a call, such as a health check.
+    ///
+    /// # Errors
+    /// If the name is invalid, contradicts the address, or is not allowed by the certificate.
+    pub fn select(
+        &self,
+        client: &Client,
+        host: Option<&[u8]>,
+        named: Option<&[u8]>,
+    ) -> Result<String, Failure> {
+        let domain = self.config.keyspace_domain.as_deref();
+        Ok(client.selector.select(domain, host, named)?.name.into_owned())
+    }
+
+    /// Whether a keyspace has authentication. A node without a replica asks another one.
+    ///
+    /// # Errors
+    /// If the keyspace does not exist, or is not available.
+    pub async fn is_auth_enabled(&self, name: &str) -> Result<bool, Failure> {
+        match self.keyspaces.open(name).await {
+            Err(failure) if failure.is_no_replica() => {
+                let own = self.own_client();
+                let outgoing = Outgoing::new(&own, Target::Keyspace(name), Call::AuthStatus);
+                Ok(self.ask::<AuthStatusResponse>(&outgoing, &()).await?.enabled)
+            }
+            opened => Ok(opened?.is_auth_enabled()?),
+        }
+    }
+
+    /// Converts a large response to another format, on other threads. `measure` finds the size of the result, and `convert`
+    /// runs when there is this much memory. The input must not hold a reservation, because this function waits for one.
+    ///
+    /// # Errors
+    /// If there is no memory in time, or if one of the functions fails.
+    pub async fn convert_large(
+        &self,
+        account: &Arc<Account>,
+        measure: impl FnOnce() -> Result<usize, Failure> + Send + 'static,
+        convert: impl FnOnce(usize) -> Result<Bytes, Failure> + Send + 'static,
+    ) -> Result<Bytes, Failure> {
+        // The keyspace of the call may have no replica here, so the connection decides whose turn it is.
+        let open = account.tenant().and_then(|tenant| self.keyspaces.get(&tenant.name));
+        let party = open.map_or(Party::Tenant(u64::MAX), |keyspace| keyspace.party());
+        let pools = &self.keyspaces.catalog().pools;
+        let bytes = pools.run(party, measure).await??;
+        let meter = Meter::reserved(account, bytes, self.config.memory_wait_max).await?;
+        pools.run(party, move || Ok(meter.hold(convert(bytes)?))).await?
+    }
+}

@@ -1,0 +1,612 @@
+//! Runs a call: selects its keyspace and its handler.
+//!
+//! All calls go through the same steps, in the order of etcd: select the keyspace, check the restrictions for learners
+//! and for clients that require a leader, and read the message. At the end of a call, its duration and status are
+//! counted. Slow calls and internal errors are logged, and administrative calls are recorded in the audit log.
+
+use std::borrow::Cow;
+use std::cell::{Cell, RefCell};
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use catalog::{DEFAULT_KEYSPACE, SYSTEM_KEYSPACE};
+use etcd::{Caller, Code, Error, Need, Request as EtcdRequest};
+use mvcc::View;
+use node::Cost;
+use prost::Message;
+
+use crate::admission::Admitted;
+use crate::api::Api;
+use crate::audit::AuditRecord;
+use crate::backend::Backend;
+use crate::budget::{Charge, Meter};
+use crate::call::{Call, CallHead, CallOptions, Kind, unknown};
+use crate::client::Client;
+use crate::failure::{Failure, code_name};
+use crate::forward::{Outgoing, Target};
+use crate::keyspace::Keyspace;
+use crate::message::{decode, encode};
+use crate::protocol::{RequestStream, Requests, Responder, ResponseStream};
+use crate::read_index::{linearizable_view, wait_for_staleness};
+use crate::service::{
+    auth, election, health, jobs, keyspaces, lease, lock, maintenance, members, nodes, peer,
+    range_stream, recovery, requests, watch,
+};
+
+/// A running call.
+pub(crate) struct Context<B: Backend> {
+    pub(crate) api: Rc<Api<B>>,
+    pub(crate) keyspace: Rc<Keyspace<B>>,
+    /// The name of the keyspace, if this node has no replica of it. Then `keyspace` is the catalog.
+    remote: Option<String>,
+    /// The host that the client has used, if it selects the keyspace and the call lists the members.
+    pub(crate) keyspace_host: Option<String>,
+    pub(crate) call: Call,
+    client: Rc<Client>,
+    pub(crate) options: CallOptions,
+    /// The record for the audit log, if the call is administrative.
+    audit: RefCell<Option<Box<AuditRecord>>>,
+    /// The memory of the only request message.
+    charge: RefCell<Charge>,
+    /// When the call has begun, or has passed the rate limit. That wait says nothing about the health of the node.
+    pub(crate) began: Cell<Instant>,
+    pub(crate) admitted: RefCell<Admitted>,
+    /// An upper bound for the staleness of the response.
+    staleness: Cell<Option<Duration>>,
+    is_finished: Cell<bool>,
+}
+
+/// A call that has begun, and has not read its request yet.
+pub struct PendingCall<B: Backend> {
+    context: Rc<Context<B>>,
+    /// The name of the keyspace, if it is not open yet. Or why the head of the call is invalid.
+    to_open: Result<Option<String>, Failure>,
+}
+
+/// The end of a successful call.
+pub struct Reply {
+    /// The only response, with its prefix. `None` after a stream.
+    pub message: Option<Bytes>,
+    /// An upper bound for the staleness of a stale read.
+    pub staleness: Option<Duration>,
+}
+
+/// The keyspace in which a call runs, if its client has selected this one.
+fn keyspace_for(call: Call, selected: Cow<'_, str>) -> Result<Cow<'_, str>, Failure> {
+    if !call.concerns_cluster() {
+        Ok(selected)
+    } else if ![DEFAULT_KEYSPACE, SYSTEM_KEYSPACE].contains(&&*selected) {
+        Err(Error::ConcernsCluster.into())
+    } else if call.is_for_catalog() {
+        Ok(Cow::Borrowed(SYSTEM_KEYSPACE))
+    } else {
+        Ok(selected)
+    }
+}
+
+/// Begins the stream of responses: [`Responder::open`].
+type OpenStream<'a> = &'a dyn Fn() -> Rc<dyn ResponseStream>;
+
+impl<B: Backend> Api<B> {
+    /// Begins a call. This step is not asynchronous, so that the head can borrow from the buffers of a connection.
+    pub fn begin(self: &Rc<Self>, client: &Rc<Client>, head: CallHead<'_>) -> PendingCall<B> {
+        let CallHead { call, host, keyspace, client_version, options } = head;
+        self.metrics.started(call);
+        self.metrics.count_client(call, client_version);
+        let domain = self.config.keyspace_domain.as_deref().filter(|_| !client.is_forwarded);
+        let selected = client.selector.select(domain, host, keyspace);
+        let by_address = match client.is_forwarded {
+            true => host.is_some(),
+            false => selected.as_ref().is_ok_and(|one| one.by_address),
+        };
+        let host = || String::from_utf8_lossy(host.unwrap_or_default()).into_owned();
+        let (mut options, name) = match (selected, options) {
+            (Ok(selected), Ok(options)) => (options, keyspace_for(call, selected.name)),
+            (Err(failure), _) | (_, Err(failure)) => (CallOptions::default(), Err(failure)),
+        };
+        options.staleness_max.take_if(|_| !call.may_be_stale());
+        let open = name.as_ref().ok().and_then(|name| self.keyspaces.get(name));
+        let to_open = name.map(|name| open.is_none().then(|| name.into_owned()));
+        let context = Rc::new(Context {
+            api: Rc::clone(self),
+            // After an error the call only reports it, so it never uses this keyspace.
+            keyspace: open.unwrap_or_else(|| Rc::clone(self.keyspaces.catalog())),
+            remote: None,
+            keyspace_host: (call == Call::MemberList && by_address).then(host),
+            call,
+            client: Rc::clone(client),
+            options,
+            audit: RefCell::default(),
+            admitted: RefCell::default(),
+            charge: RefCell::new(client.account.charge(0)),
+            began: Cell::new(Instant::now()),
+            staleness: Cell::new(None),
+            is_finished: Cell::new(false),
+        });
+        PendingCall { context, to_open }
+    }
+}
+
+impl<B: Backend> PendingCall<B> {
+    /// Runs the call to its end. Dropping the future cancels it.
+    ///
+    /// # Errors
+    /// The failure that the client must receive. Afterwards, [`Client::must_reconnect`] may be true.
+    pub async fn run(
+        mut self,
+        mut requests: impl Requests,
+        responder: &impl Responder,
+    ) -> Result<Reply, Failure> {
+        let outcome = match self.check().await {
+            Err(failure) => Err(failure),
+            Ok(()) if self.context.call.may_wait() => {
+                Box::pin(self.context.run_waiting(requests, responder)).await
+            }
+            Ok(()) => self.context.run_unary(&mut requests).await.map(Some),
+        };
+        self.context.finish(outcome.as_ref().err());
+        outcome.map(|message| Reply { message, staleness: self.context.staleness.get() })
+    }
+
+    /// Opens the keyspace if necessary, and checks whether this node may serve the call.
+    async fn check(&mut self) -> Result<(), Failure> {
+        if let Some(name) = std::mem::replace(&mut self.to_open, Ok(None))? {
+            let opened = Box::pin(self.context.api.keyspaces.open(&name)).await;
+            let context = Rc::get_mut(&mut self.context).expect("no handler has started");
+            match opened {
+                // The catalog has the administrators of `default`, and some of these calls concern this very node.
+                Err(_) if context.call.concerns_cluster() => {}
+                Err(failure) if context.may_forward(&failure) => context.remote = Some(name),
+                opened => context.keyspace = opened?,
+            }
+        }
+        self.context.check_restrictions().await
+    }
+}
+
+impl<B: Backend> Context<B> {
+    async fn check_restrictions(&self) -> Result<(), Failure> {
+        if self.keyspace.reuses_name && !self.client().is_node {
+            self.client().age.check(self.keyspace.backend.keyspace_id())?;
+        }
+        let raft_status = self.keyspace.backend.raft_status();
+        let is_learner = raft_status.is_learner && self.keyspace.is_reserved();
+        if is_learner && !self.call.is_for_learners() && !self.client().is_node {
+            return Err(Error::NotSupportedForLearner.into());
+        }
+        if self.options.require_leader && raft_status.leader.is_none() && self.remote.is_none() {
+            Box::pin(self.keyspace.wait_for_leader()).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs a call with one request and one response.
+    async fn run_unary(self: &Rc<Self>, requests: &mut impl Requests) -> Result<Bytes, Failure> {
+        // Without the pin, the future of each call would have space for two of these.
+        let running = pin!(async { dispatch(self, self.admit_request(requests).await?).await });
+        match self.options.timeout {
+            None => running.await,
+            Some(timeout) => tokio::time::timeout(timeout, running)
+                .await
+                .unwrap_or_else(|_| Err(Failure::deadline_exceeded())),
+        }
+    }
+
+    /// Runs a stream, or a call that may wait for other clients, until it ends or its connection is interrupted.
+    async fn run_waiting(
+        self: &Rc<Self>,
+        mut requests: impl Requests,
+        responder: &impl Responder,
+    ) -> Result<Option<Bytes>, Failure> {
+        Box::pin(self.open_stream()).await?;
+        let open = || responder.open();
+        // Without the boxes, each idle watch would need as much memory as the other kinds of calls.
+        let running = async {
+            match self.call.kind() {
+                Kind::Unary => return Box::pin(self.run_unary(&mut requests)).await.map(Some),
+                Kind::ServerStream => {
+                    let message = Box::pin(self.admit_request(&mut requests)).await?;
+                    Box::pin(dispatch_server_stream(self, message, &open)).await?;
+                }
+                Kind::BothStream => dispatch_both_stream(self, Box::new(requests), &open).await?,
+            }
+            Ok(None)
+        };
+        tokio::select! {
+            biased;
+            outcome = running => outcome,
+            () = responder.interrupted() => Err(Failure::from(Error::Stopped).after_other_steps()),
+        }
+    }
+
+    /// Whether another node should serve a call that has failed like this.
+    pub(crate) fn may_forward(&self, failure: &Failure) -> bool {
+        failure.is_no_replica() && !self.client.is_forwarded
+    }
+
+    /// This call, for a node that serves this keyspace.
+    pub(crate) fn outgoing<'a>(&'a self, keyspace: &'a str) -> Outgoing<'a> {
+        let (client, call) = (self.client(), self.call);
+        let (target, host) = (Target::Keyspace(keyspace), self.keyspace_host.as_deref());
+        let left = |timeout: Duration| timeout.saturating_sub(self.began.get().elapsed());
+        let options =
+            CallOptions { timeout: self.options.timeout.map(left), ..self.options.clone() };
+        Outgoing { client, target, call, host, options }
+    }
+
+    async fn forward_unary(&self, keyspace: &str, message: Bytes) -> Result<Bytes, Failure> {
+        let accepted = self.api.forward(&self.outgoing(keyspace), Some(&message)).await?;
+        let (response, staleness) = accepted.response().await?;
+        let response = match self.call {
+            Call::Status => maintenance::with_own_id(self, &response)?,
+            _ => response,
+        };
+        self.staleness.set(staleness);
+        self.api.metrics.sent(self.call, response.len());
+        Ok(response)
+    }
+
+    /// Forwards a stream, which has either an `only` request or a stream of `messages`.
+    async fn forward_stream(
+        &self,
+        keyspace: &str,
+        (only, messages): (Option<Bytes>, Option<Box<dyn RequestStream>>),
+        open: OpenStream<'_>,
+    ) -> Result<(), Failure> {
+        let accepted = self.api.forward(&self.outgoing(keyspace), only.as_deref()).await?;
+        self.staleness.set(accepted.relay(messages, &*open()).await?);
+        Ok(())
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Verifies the credentials of the call. Streams call this for each request, because their token may expire.
+    pub(crate) async fn caller(&self) -> Result<Caller, Failure> {
+        let caller = self.client.identify(&self.keyspace, self.options.token.as_deref()).await?;
+        if let Caller::User(identity) = &caller {
+            self.audit_user(&identity.name);
+        }
+        Ok(caller)
+    }
+
+    /// Returns a view for a read. The client's limit for the staleness has priority over the consistency of the request.
+    pub(crate) async fn view(&self, is_linearizable: bool) -> Result<View, Failure> {
+        let keyspace = &self.keyspace;
+        match self.options.staleness_max {
+            Some(limit) => self.staleness.set(Some(wait_for_staleness(keyspace, limit).await?)),
+            None if is_linearizable => return linearizable_view(keyspace).await,
+            None => {}
+        }
+        assert!(
+            self.staleness.get() <= self.options.staleness_max,
+            "the client accepts this staleness"
+        );
+        Ok(keyspace.backend.view())
+    }
+
+    /// Records the user of an administrative call, whose credentials were valid.
+    pub(crate) fn audit_user(&self, name: &str) {
+        if let Some(record) = &mut *self.audit.borrow_mut() {
+            record.user = Some(name.to_owned());
+        }
+    }
+
+    /// Checks the permissions of the caller against the state of this node.
+    pub(crate) async fn require(&self, need: Need<'_>) -> Result<(), Failure> {
+        let (caller, keyspace) = (self.caller().await?, &self.keyspace);
+        Ok(keyspace.permissions.borrow_mut().check(&keyspace.backend.view(), &caller, need)?)
+    }
+
+    /// Marks the call as administrative if `arguments` returns any. This must precede the check of its credentials.
+    pub(crate) fn audit(&self, arguments: impl FnOnce() -> Option<serde_json::Value>) {
+        if self.api.config.audit.is_some()
+            && let Some(arguments) = arguments()
+        {
+            let (method, peer) = (self.call.names().1, self.peer());
+            let keyspace = self.keyspace.backend.keyspace_name().to_owned();
+            let record =
+                AuditRecord { keyspace, method, arguments, peer, ..AuditRecord::default() };
+            *self.audit.borrow_mut() = Some(Box::new(record));
+        }
+    }
+
+    /// Waits until there is memory for a read that `meter` has refused.
+    pub(crate) async fn wait_for_memory(&self, meter: Meter) -> Result<Meter, Failure> {
+        meter.wait(&self.client().account, self.api.config.memory_wait_max).await
+    }
+
+    fn peer(&self) -> String {
+        self.client().peer.to_string()
+    }
+
+    /// Counts the end of the call. Logs it if it was slow or failed with an internal error.
+    fn finish(&self, failed: Option<&Failure>) {
+        self.is_finished.set(true);
+        let took = self.began.get().elapsed();
+        self.api.metrics.handled(self.call, failed, took);
+        if let (Some(record), Some(log)) = (self.audit.take(), &self.api.config.audit) {
+            let code = code_name(failed.map(|failure| failure.code));
+            let error = failed.map(|failure| failure.message.to_string());
+            log.record(AuditRecord { code, error, ..*record });
+        }
+        if failed.is_some_and(|failure| failure.is(Error::ConnectionOutdated)) {
+            self.client.age.end();
+        }
+        if let Some(failure) = failed
+            && matches!(failure.code, Code::Internal | Code::DataLoss)
+        {
+            // The message may repeat what the client has sent.
+            let error: String = failure.message.chars().take(1000).collect();
+            let (path, peer) = (self.call.path(), self.peer());
+            tracing::warn!(path, %peer, code = ?failure.code, error, "call failed");
+        }
+        // Only the node with the replica knows whether a call has waited for a rate limit.
+        let may_wait = self.call.may_wait() || self.remote.is_some();
+        if took > self.api.config.slow_request && !may_wait {
+            self.report_slow(took, failed);
+        }
+    }
+
+    /// Counts and logs a slow call.
+    fn report_slow(&self, took: Duration, failed: Option<&Failure>) {
+        self.api.metrics.slow_requests.inc();
+        tracing::warn!(
+            path = self.call.path(),
+            peer = %self.peer(),
+            took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
+            limit_ms = u64::try_from(self.api.config.slow_request.as_millis()).unwrap_or(u64::MAX),
+            code = code_name(failed.map(|failure| failure.code)),
+            "slow request"
+        );
+    }
+
+    /// Encodes a response message, and counts it as sent.
+    pub(crate) fn encode(&self, message: &impl Message) -> Result<Bytes, Failure> {
+        let bytes = encode(message)?;
+        self.count_response(bytes.len());
+        Ok(bytes)
+    }
+
+    fn count_response(&self, bytes: usize) {
+        self.api.metrics.sent(self.call, bytes);
+        self.charge_rate(|| Cost::of_bytes(bytes));
+    }
+
+    /// Whether another node serves this call.
+    pub(crate) fn is_remote(&self) -> bool {
+        self.remote.is_some()
+    }
+
+    /// Sets the memory of the request for which the call has no reservation.
+    pub(crate) fn charge_request(&self, bytes: usize) {
+        self.charge.borrow_mut().set(bytes);
+    }
+
+    /// Reads the next message of a stream.
+    pub(crate) async fn next<Q: Message + Default>(
+        &self,
+        messages: &mut dyn RequestStream,
+    ) -> Result<Option<Q>, Failure> {
+        let request: Option<Q> = messages.next_request().await?.map(decode).transpose()?;
+        if let Some(request) = &request {
+            self.api.metrics.received(self.call, request.encoded_len());
+        }
+        Ok(request)
+    }
+
+    /// Runs the handler of a streaming call until it returns, its keyspace ends, or the leader that the client requires
+    /// has been missing for too long. If the client disconnects, the future is dropped.
+    async fn stream<F>(
+        self: &Rc<Self>,
+        open: OpenStream<'_>,
+        handler: impl FnOnce(Rc<Self>, Rc<dyn ResponseStream>) -> F,
+    ) -> Result<(), Failure>
+    where
+        F: Future<Output = Result<(), Failure>>,
+    {
+        // Without the box, each idle watch would need as much memory as the largest handler.
+        let running = Box::pin(handler(Rc::clone(self), open()));
+        tokio::select! {
+            biased;
+            outcome = running => outcome,
+            failure = self.keyspace.interrupted(self.options.require_leader) => Err(failure),
+        }
+    }
+}
+
+impl<B: Backend> Drop for Context<B> {
+    fn drop(&mut self) {
+        if !self.is_finished.get() {
+            self.finish(Some(&Failure::new(Code::Canceled, "the client has disconnected")));
+        }
+    }
+}
+
+/// Runs a call with one request message and one response message.
+async fn unary<B, Q, A, F>(
+    context: &Rc<Context<B>>,
+    message: Bytes,
+    handler: impl FnOnce(Rc<Context<B>>, Q) -> F,
+) -> Result<Bytes, Failure>
+where
+    B: Backend,
+    Q: Message + Default,
+    A: Message,
+    F: Future<Output = Result<A, Failure>>,
+{
+    let request = decode(message)?;
+    let response = if context.call.may_wait() {
+        tokio::select! {
+            biased;
+            response = handler(Rc::clone(context), request) => response?,
+            failure = context.keyspace.interrupted(false) => return Err(failure),
+        }
+    } else {
+        handler(Rc::clone(context), request).await?
+    };
+    context.encode(&response)
+}
+
+/// Runs a call whose message is a request to the state machine.
+async fn state_request<B: Backend>(
+    context: &Rc<Context<B>>,
+    message: Bytes,
+    read: fn(Bytes) -> Result<EtcdRequest, Failure>,
+) -> Result<Bytes, Failure> {
+    let bytes = match requests::execute_encoded(context, read(message.clone())?).await {
+        // The replica has moved meanwhile.
+        Err(failure) if context.may_forward(&failure) => {
+            let keyspace = context.keyspace.backend.keyspace_name();
+            return Box::pin(context.forward_unary(keyspace, message)).await;
+        }
+        result => result?,
+    };
+    context.count_response(bytes.len());
+    Ok(bytes)
+}
+
+async fn dispatch<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Result<Bytes, Failure> {
+    if let Some(keyspace) = &cx.remote {
+        if cx.call == Call::Range && cx.keyspace.backend.raft_status().is_learner {
+            requests::route(cx, &EtcdRequest::Range(decode(message.clone())?))?;
+        }
+        return Box::pin(cx.forward_unary(keyspace, message)).await;
+    }
+    let read: fn(Bytes) -> Result<EtcdRequest, Failure> = match cx.call {
+        Call::Range => |message| decode(message).map(EtcdRequest::Range),
+        Call::Put => |message| decode(message).map(EtcdRequest::Put),
+        Call::Txn => |message| decode(message).map(EtcdRequest::Txn),
+        Call::DeleteRange => |message| decode(message).map(EtcdRequest::DeleteRange),
+        Call::Compact => |message| decode(message).map(EtcdRequest::Compact),
+        Call::LeaseGrant => |message| decode(message).map(EtcdRequest::LeaseGrant),
+        Call::LeaseRevoke => |message| decode(message).map(EtcdRequest::LeaseRevoke),
+        Call::LeaseTimeToLive => |message| decode(message).map(EtcdRequest::LeaseTimeToLive),
+        Call::LeaseLeases => |message| decode(message).map(EtcdRequest::LeaseLeases),
+        Call::MemberAdd => |message| decode(message).map(EtcdRequest::MemberAdd),
+        Call::MemberRemove => |message| decode(message).map(EtcdRequest::MemberRemove),
+        Call::MemberUpdate => |message| decode(message).map(EtcdRequest::MemberUpdate),
+        Call::MemberPromote => |message| decode(message).map(EtcdRequest::MemberPromote),
+        Call::Hash => |message| decode(message).map(EtcdRequest::Hash),
+        Call::HashKv => |message| decode(message).map(EtcdRequest::HashKv),
+        Call::AuthStatus => |message| decode(message).map(EtcdRequest::AuthStatus),
+        Call::AuthEnable => |message| decode(message).map(EtcdRequest::AuthEnable),
+        Call::AuthDisable => |message| decode(message).map(EtcdRequest::AuthDisable),
+        Call::UserGet => |message| decode(message).map(EtcdRequest::UserGet),
+        Call::UserList => |message| decode(message).map(EtcdRequest::UserList),
+        Call::UserDelete => |message| decode(message).map(EtcdRequest::UserDelete),
+        Call::UserGrantRole => |message| decode(message).map(EtcdRequest::UserGrantRole),
+        Call::UserRevokeRole => |message| decode(message).map(EtcdRequest::UserRevokeRole),
+        Call::RoleAdd => |message| decode(message).map(EtcdRequest::RoleAdd),
+        Call::RoleGet => |message| decode(message).map(EtcdRequest::RoleGet),
+        Call::RoleList => |message| decode(message).map(EtcdRequest::RoleList),
+        Call::RoleDelete => |message| decode(message).map(EtcdRequest::RoleDelete),
+        Call::RoleGrantPermission => {
+            |message| decode(message).map(EtcdRequest::RoleGrantPermission)
+        }
+        Call::RoleRevokePermission => {
+            |message| decode(message).map(EtcdRequest::RoleRevokePermission)
+        }
+        // Rare calls run in a separate, boxed future. This keeps the future small that every call needs.
+        _ => {
+            return Box::pin(dispatch_rare(cx, message)).await.map_err(Failure::after_other_steps);
+        }
+    };
+    state_request(cx, message, read).await
+}
+
+async fn dispatch_rare<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Result<Bytes, Failure> {
+    match cx.call {
+        Call::Alarm => unary(cx, message, maintenance::alarm).await,
+        Call::Status => unary(cx, message, maintenance::status).await,
+        Call::Defragment => unary(cx, message, maintenance::defragment).await,
+        Call::MoveLeader => unary(cx, message, maintenance::move_leader).await,
+        Call::Downgrade => unary(cx, message, maintenance::downgrade).await,
+        Call::Lock => unary(cx, message, lock::lock).await,
+        Call::Unlock => unary(cx, message, lock::unlock).await,
+        Call::Campaign => unary(cx, message, election::campaign).await,
+        Call::Proclaim => unary(cx, message, election::proclaim).await,
+        Call::Leader => unary(cx, message, election::leader).await,
+        Call::Resign => unary(cx, message, election::resign).await,
+        Call::MemberList => unary(cx, message, members::list).await,
+        Call::KeyspaceCreate => unary(cx, message, keyspaces::create).await,
+        Call::KeyspaceGet => unary(cx, message, keyspaces::get).await,
+        Call::KeyspaceList => unary(cx, message, keyspaces::list).await,
+        Call::KeyspaceUpdate => unary(cx, message, keyspaces::update).await,
+        Call::KeyspaceDelete => unary(cx, message, keyspaces::delete).await,
+        Call::NodeList => unary(cx, message, nodes::list).await,
+        Call::NodeDrain => unary(cx, message, nodes::drain).await,
+        Call::NodeToken => unary(cx, message, nodes::token).await,
+        Call::Recover => unary(cx, message, recovery::recover).await,
+        Call::UpgradeFinalize => unary(cx, message, nodes::finalize).await,
+        Call::JobList => unary(cx, message, jobs::list).await,
+        Call::JobCancel => unary(cx, message, jobs::cancel).await,
+        Call::Replace => unary(cx, message, jobs::replace).await,
+        Call::PeerReplicas => unary(cx, message, peer::replicas).await,
+        Call::PeerReport => unary(cx, message, peer::report).await,
+        Call::PeerRecover => unary(cx, message, peer::recover).await,
+        Call::PeerFinalize => unary(cx, message, peer::finalize).await,
+        Call::HealthCheck => unary(cx, message, health::check).await,
+        Call::Authenticate => unary(cx, message, auth::authenticate).await,
+        Call::UserAdd => unary(cx, message, auth::user_add).await,
+        Call::UserChangePassword => unary(cx, message, auth::user_change_password).await,
+        other => Err(Failure::unimplemented(unknown(other.path()))),
+    }
+}
+
+async fn dispatch_server_stream<B: Backend>(
+    cx: &Rc<Context<B>>,
+    message: Bytes,
+    open: OpenStream<'_>,
+) -> Result<(), Failure> {
+    if let Some(keyspace) = &cx.remote {
+        return Box::pin(cx.forward_stream(keyspace, (Some(message), None), open)).await;
+    }
+    match cx.call {
+        Call::RangeStream => {
+            let request = decode(message)?;
+            etcd::RangeStream::check(&request)?;
+            cx.stream(open, |cx, responses| range_stream::run(cx, responses, request)).await
+        }
+        Call::KeyspaceSnapshot => {
+            let request = decode(message)?;
+            cx.stream(open, |cx, responses| keyspaces::snapshot(cx, responses, request)).await
+        }
+        Call::Snapshot => {
+            let request = decode(message)?;
+            cx.stream(open, |cx, responses| maintenance::snapshot(cx, responses, request)).await
+        }
+        Call::Observe => {
+            let request = decode(message)?;
+            cx.stream(open, |cx, responses| election::observe(cx, responses, request)).await
+        }
+        Call::HealthWatch => {
+            let request = decode(message)?;
+            cx.stream(open, |cx, responses| health::watch(cx, responses, request)).await
+        }
+        other => Err(Failure::unimplemented(unknown(other.path()))),
+    }
+}
+
+async fn dispatch_both_stream<B: Backend>(
+    cx: &Rc<Context<B>>,
+    messages: Box<dyn RequestStream>,
+    open: OpenStream<'_>,
+) -> Result<(), Failure> {
+    if let Some(keyspace) = &cx.remote {
+        return Box::pin(cx.forward_stream(keyspace, (None, Some(messages)), open)).await;
+    }
+    match cx.call {
+        Call::Watch => cx.stream(open, |cx, out| watch::run(cx, out, messages)).await,
+        Call::LeaseKeepAlive => {
+            cx.stream(open, |cx, out| lease::keep_alive(cx, out, messages)).await
+        }
+        Call::KeyspaceImport => {
+            cx.stream(open, |cx, out| keyspaces::import(cx, out, messages)).await
+        }
+        other => Err(Failure::unimplemented(unknown(other.path()))),
+    }
+}

@@ -1,0 +1,78 @@
+//! What a call means: its caller, its permissions, its limits, and the node that serves it.
+//!
+//! This crate knows no protocol. gRPC and JSON, in the crate `server`, both call it like this:
+//!
+//! ```text
+//! once:                 ApiResources::new
+//! for each thread:      Api::start
+//! for each connection:  Api::new_client
+//! for each call:        Api::begin(client, CallHead).run(Requests, Responder) -> Reply or Failure
+//!                          |
+//!                          reads: from a View, on this thread     writes: Backend::execute     no replica: Peers
+//! ```
+//!
+//! - [`Backend`] is the interface to the node, [`Peers`] that to other nodes, and `protocol` that to the client.
+//! - `context` runs a call. `service` has the handlers, and [`message`] decodes and encodes their messages.
+//! - `select` determines the keyspace of a call, and `keyspace` is what a frontend thread keeps for each.
+//! - `forward` finds another node for a call if this one has no replica.
+//! - `auth` finds out who has sent a call, and `audit` records administrative calls.
+//! - `pool` shares the threads for long work between keyspaces.
+//! - [`budget`] limits the memory that clients hold. `admission` applies it and the limits of a keyspace to each call.
+//!
+//! # Architecture invariants
+//!
+//! - This crate depends on no library for HTTP or gRPC. `cargo xtask crates` checks this.
+//! - Frontend threads share only the [`ApiResources`], so most calls need no lock.
+//! - Work that may take long (large reads, snapshots) runs on separate threads, on which keyspaces take turns.
+//! - All memory that a client makes the node hold counts against one budget.
+//! - Every call checks the permissions of its caller, except health checks, `AuthStatus` and `Authenticate`.
+
+mod admission;
+mod api;
+mod audit;
+mod auth;
+mod backend;
+pub mod budget;
+mod call;
+mod client;
+mod config;
+mod context;
+mod failure;
+mod forward;
+mod handle;
+mod keyspace;
+pub mod message;
+pub mod metrics;
+mod operations;
+mod pool;
+pub mod process;
+mod protocol;
+mod read_index;
+mod renewals;
+mod reuse;
+mod scratch;
+mod select;
+mod service;
+mod snapshot;
+mod version;
+mod watch;
+
+pub use api::{Api, ApiResources, Drain};
+pub use audit::{AuditLog, AuditRecord};
+pub use auth::{AuthConfig, Jwt, JwtError};
+pub use backend::{Backend, BackendStatus, Feed, RaftStatus};
+pub use call::{Call, CallHead, CallOptions, Kind, unknown as unknown_method};
+pub use client::Client;
+pub use config::{ApiConfig, OVERHEAD_BYTES};
+pub use context::{PendingCall, Reply};
+pub use failure::Failure;
+pub use forward::{Attempt, Outgoing, Peers, RemoteCall, Target};
+pub use handle::{API_VERSION, CLUSTER_VERSION};
+pub use keyspace::{Keyspace, Keyspaces};
+pub use metrics::FeatureGate;
+pub use pool::PoolLimits;
+pub use protocol::{LocalFuture, RequestStream, Requests, Responder, ResponseStream};
+pub use read_index::confirmed_view;
+pub use scratch::clear as clear_snapshot_dir;
+pub use service::maintenance::alarms;
+pub use version::{COMMIT, VERSION, version};

@@ -1,0 +1,66 @@
+//! Requests and responses in their protobuf encoding.
+//!
+//! The handlers have typed messages, but protocols exchange encoded ones with this crate. A request may only be decoded when
+//! there is memory for the result, and a forwarded one is never decoded. A large response is encoded on another thread.
+//!
+//! An encoded response begins with a *prefix*: a zero byte, and the length (four bytes, big-endian). So one buffer can contain
+//! several responses, and gRPC can send it without a copy.
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use etcd::Code;
+use prost::Message;
+
+use crate::failure::Failure;
+
+/// The size of the prefix of each message.
+pub const PREFIX_BYTES: usize = 5;
+
+/// A decoded message may refer to a buffer with this many bytes more than twice its size.
+const WASTED_BYTES_MAX: usize = 512;
+
+/// The maximum size of a response message in grpc-go.
+const SEND_BYTES_MAX: usize = i32::MAX as usize;
+
+/// Decodes a message without its prefix.
+///
+/// # Errors
+/// If the message is malformed.
+pub fn decode<M: Message + Default>(message: Bytes) -> Result<M, Failure> {
+    let invalid = |error| Failure::internal(format!("grpc: error unmarshalling request: {error}"));
+    let bytes = message.len();
+    let decoded = M::decode(message).map_err(invalid)?;
+    // Most of the message may consist of unknown or repeated fields.
+    if bytes > WASTED_BYTES_MAX && 2 * decoded.encoded_len() + WASTED_BYTES_MAX < bytes {
+        return M::decode(Bytes::from(decoded.encode_to_vec())).map_err(invalid);
+    }
+    Ok(decoded)
+}
+
+/// Encodes a message with its prefix.
+///
+/// # Errors
+/// If the message is larger than etcd's clients accept.
+pub fn encode(message: &impl Message) -> Result<Bytes, Failure> {
+    let length = message.encoded_len();
+    let too_large = || {
+        Failure::new(
+            Code::ResourceExhausted,
+            format!("trying to send message larger than max ({length} vs. {SEND_BYTES_MAX})"),
+        )
+    };
+    if length > SEND_BYTES_MAX {
+        return Err(too_large());
+    }
+    let prefix = u32::try_from(length).map_err(|_| too_large())?;
+    let mut buffer = BytesMut::with_capacity(PREFIX_BYTES + length);
+    buffer.put_u8(0);
+    buffer.put_u32(prefix);
+    message.encode_raw(&mut buffer);
+    Ok(buffer.freeze())
+}
+
+/// The size of the response at the beginning of `bytes` with its prefix, if the prefix is complete.
+pub fn first_len(bytes: &[u8]) -> Option<usize> {
+    let &[_, a, b, c, d] = bytes.first_chunk()?;
+    Some(PREFIX_BYTES + u32::from_be_bytes([a, b, c, d]) as usize)
+}

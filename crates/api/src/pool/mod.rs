@@ -1,0 +1,178 @@
+//! The threads for long work of clients, which all keyspaces share: large reads, hashes and snapshots.
+//!
+//! - `slots` decides whose work begins next. Logins use it, too.
+//! - `allowance` decides that a read is too large for the frontend thread.
+//!
+//! INVARIANT: Work ends when its call is dropped. Waiting work leaves the queue, and running work stops at its next row.
+//! It holds its slot until then.
+
+mod allowance;
+mod slots;
+
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mvcc::{Cancellation, View};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+pub(crate) use allowance::Allowance;
+pub(crate) use slots::{Party, Slot, Slots};
+
+use crate::failure::Failure;
+
+/// The number of large reads for each frontend thread that one keyspace can run while others have none.
+const SHARED_READS: usize = 8;
+
+/// The same for the snapshots of a node. Backups have as many slots of their own.
+const SHARED_SNAPSHOTS: usize = 4;
+
+/// The limits of long work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PoolLimits {
+    /// The number of large reads that run at the same time. One keyspace gets at most half of them.
+    pub reads_max: NonZeroUsize,
+    /// The number of snapshots that tenants receive at the same time. One keyspace gets at most half of them.
+    pub snapshots_max: NonZeroUsize,
+    /// A snapshot ends if its client makes no progress for this time.
+    pub snapshot_stall_max: Duration,
+}
+
+impl Default for PoolLimits {
+    fn default() -> Self {
+        Self {
+            reads_max: const { NonZeroUsize::new(128).unwrap() },
+            snapshots_max: const { NonZeroUsize::new(8).unwrap() },
+            snapshot_stall_max: Duration::from_secs(30),
+        }
+    }
+}
+
+/// The slots for each kind of long work.
+pub(crate) struct Pools {
+    reads: Arc<Slots>,
+    snapshots: Arc<Slots>,
+    backups: Arc<Slots>,
+    pub(crate) waiting_logins: Gauge,
+    pub(crate) stalled_snapshots: Counter,
+}
+
+/// Ends the reads of a view when it is dropped.
+pub(crate) struct CancelOnDrop(Arc<Cancellation>);
+
+impl CancelOnDrop {
+    /// Returns the view whose reads it ends.
+    pub(crate) fn new(view: &View) -> (Self, View) {
+        let cancellation = Arc::new(Cancellation::default());
+        (Self(Arc::clone(&cancellation)), view.monitored(cancellation))
+    }
+}
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
+impl Pools {
+    /// Creates the pools, and registers their metrics.
+    pub(crate) fn new(
+        limits: PoolLimits,
+        frontends: NonZeroUsize,
+        registry: &mut Registry,
+    ) -> Self {
+        let waiting = Family::<[(&str, &str); 1], Gauge>::default();
+        let gauge = |pool| waiting.get_or_create_owned(&[("pool", pool)]);
+        let slots = |pool, shared: usize, total: NonZeroUsize| {
+            Slots::new(shared.min(total.get().div_ceil(2)), total.get(), gauge(pool))
+        };
+        let pools = Self {
+            reads: slots("reads", SHARED_READS * frontends.get(), limits.reads_max),
+            snapshots: slots("snapshots", SHARED_SNAPSHOTS, limits.snapshots_max),
+            backups: Slots::new(SHARED_SNAPSHOTS, SHARED_SNAPSHOTS, gauge("backups")),
+            waiting_logins: gauge("logins"),
+            stalled_snapshots: Counter::default(),
+        };
+        registry.register("quorate_pool_waiting_calls", "Calls that wait for a thread", waiting);
+        let help = "Snapshots that have ended because their clients did not read them";
+        registry.register("quorate_stalled_snapshots", help, pools.stalled_snapshots.clone());
+        pools
+    }
+
+    /// Reads `view` on another thread, when `party` has its turn.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        party: Party,
+        view: impl FnOnce() -> Result<View, Failure>,
+        work: impl FnOnce(View) -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        let slot = self.reads.acquire(party).await;
+        let (_cancel, view) = CancelOnDrop::new(&view()?);
+        run_blocking(move || {
+            let _slot = slot;
+            work(view)
+        })
+        .await
+    }
+
+    /// Runs `work` on another thread, when `party` has its turn. It cannot be ended, so its input must be limited.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        party: Party,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        let slot = self.reads.acquire(party).await;
+        run_blocking(move || {
+            let _slot = slot;
+            work()
+        })
+        .await
+    }
+
+    /// Waits until a snapshot may begin. Only administrators get one of `default`, or ask through a node.
+    pub(crate) async fn snapshot(&self, party: Party, is_for_node: bool) -> Slot {
+        let is_backup = is_for_node || party == Party::Default;
+        let slots = if is_backup { &self.backups } else { &self.snapshots };
+        slots.acquire(party).await
+    }
+}
+
+/// Runs `work` on a thread that may block, without waiting for a turn. Tenants must not be able to cause it.
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| Failure::internal(format!("a worker thread failed: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use mvcc::engine::mem::MemEngine;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_running_read_ends_with_its_call() {
+        let pools = Pools::new(PoolLimits::default(), NonZeroUsize::MIN, &mut Registry::default());
+        let state = mvcc::State::open(Arc::new(MemEngine::new())).unwrap();
+        let ((begins, has_begun), (ends, has_ended)) = (oneshot::channel(), oneshot::channel());
+        let endless = move |view: View| {
+            let deadline = Instant::now() + Duration::from_secs(60);
+            begins.send(()).unwrap();
+            while view.get(b"k", view.revision()).is_ok() && Instant::now() < deadline {}
+            ends.send(Instant::now() < deadline).unwrap();
+        };
+        tokio::select! {
+            _ = pools.read(Party::Tenant(2), || Ok(state.view()), endless) => unreachable!(),
+            _ = has_begun => {}
+        }
+        assert!(has_ended.await.unwrap());
+    }
+}

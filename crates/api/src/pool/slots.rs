@@ -1,0 +1,187 @@
+//! A number of slots that several parties share, so that none of them can keep the others waiting.
+//!
+//! All parties compete for the *shared* slots. If these are taken, a party that holds no slot still gets one, up to a
+//! second limit. So long work only delays other work of its own party, and needs no way to be suspended. A free slot
+//! goes to the party that holds the fewest, and among these to the one that has waited longest for its turn.
+//!
+//! INVARIANT: The keyspace `default` can always hold one slot, because administrators use it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::oneshot;
+
+use crate::budget::lock;
+
+/// The clients that take turns together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Party {
+    /// The clients of the keyspace `default`.
+    Default,
+    /// The clients of the keyspace with this id.
+    Tenant(u64),
+}
+
+/// Limits how much work of one kind runs at a time, and decides whose work begins next.
+pub(crate) struct Slots {
+    shared: usize,
+    total: usize,
+    state: Mutex<State>,
+    /// Counts the requests that wait.
+    waiting: Gauge,
+}
+
+#[derive(Default)]
+struct State {
+    held: usize,
+    /// Contains only parties that hold a slot or wait for one.
+    parties: BTreeMap<Party, Share>,
+    /// Numbers requests and turns.
+    clock: u64,
+}
+
+struct Share {
+    held: usize,
+    /// When the party has arrived, or has last received a slot.
+    turn: u64,
+    waiting: BTreeMap<u64, oneshot::Sender<()>>,
+}
+
+/// A slot, or the place in the queue for it. Dropping it gives up either.
+pub(crate) struct Slot {
+    slots: Arc<Slots>,
+    party: Party,
+    ticket: u64,
+}
+
+impl Slots {
+    /// At most `total` slots, of which `shared` are for any party.
+    pub(crate) fn new(shared: usize, total: usize, waiting: Gauge) -> Arc<Self> {
+        assert!(0 < shared && shared <= total, "the shared slots are a part of all");
+        Arc::new(Self { shared, total, state: Mutex::default(), waiting })
+    }
+
+    /// Waits for a slot.
+    pub(crate) async fn acquire(self: &Arc<Self>, party: Party) -> Slot {
+        let (sender, granted) = oneshot::channel();
+        let slot = {
+            let mut state = lock(&self.state);
+            state.clock += 1;
+            let ticket = state.clock;
+            let new = Share { held: 0, turn: ticket, waiting: BTreeMap::new() };
+            state.parties.entry(party).or_insert(new).waiting.insert(ticket, sender);
+            self.waiting.inc();
+            self.grant(&mut state);
+            Slot { slots: Arc::clone(self), party, ticket }
+        };
+        granted.await.expect("a request leaves the queue with a slot, or with its future");
+        slot
+    }
+
+    fn grant(&self, state: &mut State) {
+        loop {
+            let may_begin = |party: Party, share: &Share| match share.held {
+                0 => party == Party::Default || state.held < self.total,
+                _ => state.held < self.shared,
+            };
+            let ready = state.parties.iter().filter(|(_, share)| !share.waiting.is_empty());
+            let ready = ready.filter(|(party, share)| may_begin(**party, share));
+            let Some((&party, _)) = ready.min_by_key(|(_, share)| (share.held, share.turn)) else {
+                return;
+            };
+            (state.held, state.clock) = (state.held + 1, state.clock + 1);
+            let share = state.parties.get_mut(&party).expect("it was just found");
+            (share.held, share.turn) = (share.held + 1, state.clock);
+            let (_, sender) = share.waiting.pop_first().expect("the party waits");
+            self.waiting.dec();
+            // If the future is being dropped, its `Slot` returns the slot.
+            let _ = sender.send(());
+        }
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let state = &mut *lock(&self.slots.state);
+        let share = state.parties.get_mut(&self.party).expect("the party has this slot");
+        let was_waiting = share.waiting.remove(&self.ticket).is_some();
+        share.held -= usize::from(!was_waiting);
+        if share.held == 0 && share.waiting.is_empty() {
+            state.parties.remove(&self.party);
+        }
+        if was_waiting {
+            self.slots.waiting.dec();
+        } else {
+            state.held -= 1;
+            self.slots.grant(state);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+    use std::task::{Context, Poll, Waker};
+
+    use super::Party::{Default, Tenant};
+    use super::*;
+
+    type Request = Pin<Box<dyn Future<Output = Slot>>>;
+
+    fn poll(request: &mut Request) -> Option<Slot> {
+        match request.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(slot) => Some(slot),
+            Poll::Pending => None,
+        }
+    }
+
+    fn ask(slots: &Arc<Slots>, party: Party) -> Result<Slot, Request> {
+        let slots = Arc::clone(slots);
+        let mut request: Request = Box::pin(async move { slots.acquire(party).await });
+        poll(&mut request).ok_or(request)
+    }
+
+    fn take(slots: &Arc<Slots>, party: Party) -> Slot {
+        ask(slots, party).ok().expect("a slot is free")
+    }
+
+    fn queue(slots: &Arc<Slots>, party: Party) -> Request {
+        ask(slots, party).err().expect("no slot is free")
+    }
+
+    #[test]
+    fn one_party_cannot_keep_others_waiting() {
+        let slots = Slots::new(2, 3, Gauge::default());
+        let _greedy = [take(&slots, Tenant(1)), take(&slots, Tenant(1))];
+        let _more = queue(&slots, Tenant(1));
+        let _modest = take(&slots, Tenant(2));
+        let _above_the_total = queue(&slots, Tenant(3));
+        let _administrator = take(&slots, Default);
+        let _second = queue(&slots, Default);
+        assert_eq!(slots.waiting.get(), 3);
+    }
+
+    #[test]
+    fn parties_take_turns() {
+        let slots = Slots::new(1, 1, Gauge::default());
+        let mut held = take(&slots, Tenant(1));
+        let mut waiting = Vec::from([1, 1, 1, 2, 2, 3].map(|id| (id, queue(&slots, Tenant(id)))));
+        for expected in [1, 2, 3, 1, 2, 1] {
+            drop(held);
+            let at = waiting.iter().position(|(id, _)| *id == expected).unwrap();
+            held = poll(&mut waiting.remove(at).1).expect("it has the next turn");
+        }
+    }
+
+    #[test]
+    fn a_dropped_request_leaves_nothing_behind() {
+        let slots = Slots::new(1, 1, Gauge::default());
+        let held = take(&slots, Tenant(1));
+        let [gone, granted, mut last] = [2, 3, 4].map(|id| queue(&slots, Tenant(id)));
+        drop((gone, held, granted));
+        drop(poll(&mut last).expect("the others have gone"));
+        let state = lock(&slots.state);
+        assert_eq!((state.held, state.parties.len(), slots.waiting.get()), (0, 0, 0));
+    }
+}

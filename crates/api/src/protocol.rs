@@ -1,0 +1,136 @@
+//! What a protocol provides for a call: its requests, and a way to send a stream of responses.
+//!
+//! Only the few steps that read a single request are generic, so a put or a get needs no dynamic call and no box. Streams use
+//! trait objects, so their handlers are compiled once for all protocols.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use crate::failure::Failure;
+
+/// A client that holds a thread must take this much to count as reading.
+const PROGRESS_BYTES: usize = 256 << 10;
+
+/// The result of an asynchronous method of a trait object.
+pub type LocalFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
+
+/// The encoded requests of a call. Each has at most [`ApiConfig::message_bytes_max`](crate::ApiConfig::message_bytes_max) bytes.
+pub trait Requests: 'static {
+    /// Waits until the size of the next request is known. `None` if reading it will fail, or at the end.
+    fn next_size(&mut self) -> impl Future<Output = Result<Option<usize>, Failure>>;
+
+    /// The call has reserved this much memory for the next request, so the client may send all of it at once.
+    fn set_reserved(&mut self, _bytes: usize) {}
+
+    /// Returns the next request, or `None` at the end.
+    fn next(&mut self) -> impl Future<Output = Result<Option<Bytes>, Failure>>;
+
+    /// Returns the request of a call that must have exactly one.
+    fn only(&mut self) -> impl Future<Output = Result<Bytes, Failure>>;
+}
+
+/// [`Requests`] as a trait object.
+pub trait RequestStream {
+    /// Returns the next request, or `None` at the end.
+    fn next_request(&mut self) -> LocalFuture<'_, Result<Option<Bytes>, Failure>>;
+}
+
+impl<R: Requests> RequestStream for R {
+    fn next_request(&mut self) -> LocalFuture<'_, Result<Option<Bytes>, Failure>> {
+        Box::pin(self.next())
+    }
+}
+
+/// The way back to the client of a call that may last for ever.
+pub trait Responder {
+    /// Begins a stream of responses. The API calls this at most once, when it has accepted the call.
+    fn open(&self) -> Rc<dyn ResponseStream>;
+
+    /// Waits until the client must use another connection, for example because the server stops.
+    fn interrupted(&self) -> impl Future<Output = ()>;
+}
+
+/// Sends [encoded](crate::message) responses, with their prefixes.
+pub trait ResponseStream {
+    /// Whether the client has received enough of the queued responses.
+    fn poll_writable(&self, context: &mut Context<'_>) -> Poll<()>;
+
+    /// Queues one or more whole responses, in one or two parts, and charges the client for them.
+    fn put(&self, first: Bytes, second: Option<Bytes>);
+
+    /// Lets `write` append a response of `len` bytes directly to the output. `None` if the caller must use `put` instead.
+    fn write_through(&self, _len: usize, _write: &dyn Fn(&mut Vec<u8>)) -> Option<()> {
+        None
+    }
+}
+
+impl dyn ResponseStream + '_ {
+    /// Waits until the client has received enough of the queued responses.
+    pub fn writable(&self) -> impl Future<Output = ()> {
+        poll_fn(|context| self.poll_writable(context))
+    }
+
+    /// Sends a response as soon as the stream is writable.
+    pub async fn send(&self, message: Bytes) {
+        self.writable().await;
+        self.put(message, None);
+    }
+
+    /// Runs `work` on a new thread, and sends the messages that it produces. At most `queue_len` messages are queued
+    /// between the threads. A thread of the pool would be missing for other calls while the client does not read.
+    ///
+    /// # Errors
+    /// If the messages wait for `stall_max` in total, before the client has taken another [`PROGRESS_BYTES`].
+    pub(crate) async fn send_from_thread<T: Send + 'static>(
+        &self,
+        queue_len: usize,
+        stall_max: Duration,
+        work: impl FnOnce(MessageSender) -> Result<T, Failure> + Send + 'static,
+    ) -> Result<Result<T, Failure>, Stalled> {
+        let (sender, mut receiver) = mpsc::channel(queue_len);
+        let (done, outcome) = tokio::sync::oneshot::channel();
+        let thread = std::thread::Builder::new().name("send".to_owned());
+        if let Err(error) = thread.spawn(move || drop(done.send(work(MessageSender(sender))))) {
+            return Ok(Err(Failure::internal(format!("cannot start a thread: {error}"))));
+        }
+        let (mut patience, mut sent_bytes) = (stall_max, 0);
+        while let Some(message) = receiver.recv().await {
+            let began = Instant::now();
+            sent_bytes += message.len();
+            tokio::time::timeout(patience, self.send(message)).await.map_err(|_| Stalled)?;
+            patience = patience.saturating_sub(began.elapsed());
+            if sent_bytes >= PROGRESS_BYTES {
+                (patience, sent_bytes) = (stall_max, 0);
+            }
+        }
+        Ok(outcome.await.unwrap_or_else(|_| Err(Failure::internal("a worker thread failed"))))
+    }
+}
+
+/// The client does not read its messages.
+pub(crate) struct Stalled;
+
+/// Sends response messages from another thread.
+pub(crate) struct MessageSender(mpsc::Sender<Bytes>);
+
+/// The client has disconnected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Disconnected;
+
+impl MessageSender {
+    /// Whether the client has disconnected.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.0.is_closed()
+    }
+
+    /// Sends a message. Blocks while the queue is full.
+    pub(crate) fn send(&self, message: Bytes) -> Result<(), Disconnected> {
+        self.0.blocking_send(message).map_err(|_| Disconnected)
+    }
+}

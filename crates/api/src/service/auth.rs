@@ -1,0 +1,93 @@
+//! The calls of the service Auth that contain passwords. The others go to the state machine unchanged.
+//!
+//! A password never leaves the node that has received it.
+
+use std::rc::Rc;
+
+use etcd::{Error, Need, Request, Response};
+use node::{Cost, Lane};
+use proto::etcdserverpb as pb;
+
+use super::requests;
+use crate::auth::{self, Passwords};
+use crate::backend::Backend;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::read_index::linearizable_view;
+
+pub(crate) async fn authenticate<B: Backend>(
+    context: Rc<Context<B>>,
+    request: pb::AuthenticateRequest,
+) -> Result<pb::AuthenticateResponse, Failure> {
+    context.audit(|| Some(serde_json::json!({ "user": crate::audit::short(&request.name) })));
+    let keyspace = &context.keyspace;
+    // An administrator must be able to see the status without a quorum. Calls that need one check the user again.
+    let needs_no_quorum = keyspace.is_catalog() && keyspace.backend.raft_status().leader.is_none();
+    let view = match needs_no_quorum {
+        true => keyspace.backend.view(),
+        false => linearizable_view(keyspace).await?,
+    };
+    let login = etcd::login(&view, &request.name)?;
+    let (passwords, from) = (&keyspace.authenticator.passwords, sender(&context));
+    if !(passwords.verify(from, request.password, login.hash).await? && login.is_known) {
+        return Err(Error::AuthFailed.into());
+    }
+    context.audit_user(&request.name);
+    context.client().account.belongs_to(&keyspace.tenant);
+    context.rate_limit().inspect(|node| node.charge(Lane::Logins, Cost::CALL));
+    // If the password has changed meanwhile, the auth revision in the token shows it.
+    let token = auth::issue(keyspace, request.name, login.revision).await?;
+    Ok(pb::AuthenticateResponse {
+        header: keyspace.header(keyspace.backend.view().revision()),
+        token,
+    })
+}
+
+pub(crate) async fn user_add<B: Backend>(
+    context: Rc<Context<B>>,
+    mut request: pb::AuthUserAddRequest,
+) -> Result<pb::AuthUserAddResponse, Failure> {
+    let password = std::mem::take(&mut request.password);
+    context.audit(|| crate::audit::arguments(&Request::UserAdd(request.clone())));
+    if request.options.is_none_or(|options| !options.no_password) {
+        request.hashed_password = hash(&context, password).await?;
+    }
+    match requests::execute(&context, Request::UserAdd(request)).await? {
+        Response::UserAdd(response) => Ok(response),
+        _ => Err(requests::wrong_response_type()),
+    }
+}
+
+/// Without a password, the request may contain its hash.
+pub(crate) async fn user_change_password<B: Backend>(
+    context: Rc<Context<B>>,
+    mut request: pb::AuthUserChangePasswordRequest,
+) -> Result<pb::AuthUserChangePasswordResponse, Failure> {
+    let password = std::mem::take(&mut request.password);
+    context.audit(|| crate::audit::arguments(&Request::UserChangePassword(request.clone())));
+    if !password.is_empty() {
+        request.hashed_password = hash(&context, password).await?;
+    }
+    match requests::execute(&context, Request::UserChangePassword(request)).await? {
+        Response::UserChangePassword(response) => Ok(response),
+        _ => Err(requests::wrong_response_type()),
+    }
+}
+
+/// Hashes a new password, unless the leader would refuse the request anyway.
+pub(super) async fn hash<B: Backend>(
+    context: &Context<B>,
+    password: String,
+) -> Result<String, Failure> {
+    Passwords::check_length(&password)?;
+    if context.require(Need::Root).await.is_err() {
+        // This node may not have applied the caller's role yet.
+        linearizable_view(&context.keyspace).await?;
+        context.require(Need::Root).await?;
+    }
+    context.keyspace.authenticator.passwords.hash(sender(context), password).await
+}
+
+fn sender<B: Backend>(context: &Context<B>) -> auth::Sender {
+    (context.client().account.address(), context.keyspace.party())
+}

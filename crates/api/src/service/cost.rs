@@ -1,0 +1,100 @@
+//! Finds out what a request to the state machine costs: the rows that it touches, and the memory of its response.
+//!
+//! A read counts its rows while it runs. A write runs on the leader, which may be another node. So if it can touch or return
+//! many keys, the frontend first [previews](etcd::Request::preview) it in its own state.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use etcd::{Error, Request, Response};
+use mvcc::{Monitor, View};
+use node::{Cost, Handle, Lane};
+
+use crate::backend::Backend;
+use crate::budget::Meter;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::pool::Allowance;
+
+/// A large row counts once more for each of these numbers of bytes.
+const ROW_BYTES: usize = 1 << 10;
+
+/// A write that returns at most this many keys needs no preview. It is like a read without a reservation.
+const RETURNED_KEYS_UNRESERVED: usize = 2;
+
+/// Counts the rows that a view has visited against the rate limit, even if their read was cancelled.
+struct Touched {
+    node: Handle,
+    rows: AtomicUsize,
+}
+
+impl Monitor for Touched {
+    fn visit(&self, bytes: usize) -> bool {
+        self.rows.fetch_add(1 + bytes / ROW_BYTES, Relaxed);
+        true
+    }
+}
+
+impl Drop for Touched {
+    fn drop(&mut self) {
+        // The first row is part of the call.
+        self.node.charge(Lane::Calls, Cost::of_rows(self.rows.get_mut().saturating_sub(1)));
+    }
+}
+
+/// Returns a view whose reads the call is charged for.
+pub(crate) fn metered<B: Backend>(context: &Context<B>, view: View) -> View {
+    match context.rate_limited() {
+        Some(node) => view.monitored(Arc::new(Touched { node: node.clone(), rows: 0.into() })),
+        None => view,
+    }
+}
+
+/// Charges for the operations of a request for the leader. Returns whether it needs a [`preview`].
+pub(crate) fn needs_preview<B: Backend>(context: &Context<B>, request: &Request) -> bool {
+    let reach = request.reach();
+    context.charge_rate(|| Cost::of_rows(reach.operations.saturating_sub(1)));
+    reach.returned_max > RETURNED_KEYS_UNRESERVED
+        || (reach.scans && context.rate_limited().is_some())
+}
+
+/// Charges for the rows of a request for the leader, and waits for the memory of its response.
+pub(crate) async fn preview<B: Backend>(
+    context: &Context<B>,
+    request: &Request,
+) -> Result<Meter, Failure> {
+    let keyspace = &context.keyspace;
+    // The leader will refuse a stranger.
+    if !context.is_tenant().await {
+        return Ok(Meter::default());
+    }
+    let view = || metered(context, keyspace.backend.view());
+    let allowance = Allowance::new(keyspace.config.inline_range_keys);
+    let mut bytes = request.preview(&view().monitored(Arc::new(allowance)));
+    if bytes == Err(Error::Canceled) {
+        let _turn = match context.call.lane() {
+            Some(Lane::Calls) => context.turn_to_read().await?,
+            _ => None,
+        };
+        let request = request.clone();
+        let work = move |view| request.preview(&view);
+        bytes = keyspace.pools.read(keyspace.party(), || Ok(view()), work).await?;
+    }
+    // The leader refuses a larger response. It may also take the other branch of a transaction.
+    let bytes = bytes?.min(keyspace.config.limits.response_bytes_max);
+    Meter::expecting(&context.client().account, bytes, keyspace.config.memory_wait_max).await
+}
+
+/// Returns the token of a call that has released a lease or a lock.
+pub(crate) fn refund_release<B: Backend>(context: &Context<B>, response: &Response) {
+    if let Some(node) = context.rate_limited()
+        && context.call.lane() == Some(Lane::Upkeep)
+        && match response {
+            Response::DeleteRange(delete) => delete.deleted > 0,
+            Response::Txn(txn) => txn.succeeded,
+            _ => true,
+        }
+    {
+        node.refund_upkeep();
+    }
+}

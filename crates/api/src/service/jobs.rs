@@ -1,0 +1,72 @@
+//! The calls of quoratepb.Nodes that show, cancel and begin jobs. The core runs the jobs.
+
+use std::rc::Rc;
+
+use catalog::{Catalog as _, Job, JobAction, JobChange, JobState, Replacement, Work};
+use etcd::Command;
+use proto::quoratepb as pb;
+use serde_json::json;
+
+use super::keyspaces::{administer, administer_locally};
+use crate::audit;
+use crate::backend::Backend;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::pool::run_blocking;
+
+/// Lists the jobs that this node knows. An operator needs them most when there is no quorum.
+pub(crate) async fn list<B: Backend>(
+    context: Rc<Context<B>>,
+    pb::JobListRequest { ended, id }: pb::JobListRequest,
+) -> Result<pb::JobListResponse, Failure> {
+    let catalog = administer_locally(&context, None).await?.view();
+    let read = move || match (id, ended) {
+        (0, false) => catalog.running_jobs(),
+        (0, true) => Ok([catalog.running_jobs()?, catalog.ended_jobs()?].concat()),
+        _ => catalog.job(id).map(Vec::from_iter),
+    };
+    let mut jobs = run_blocking(read).await??;
+    jobs.sort_by_key(|job| job.id);
+    Ok(pb::JobListResponse { jobs: jobs.into_iter().map(describe).collect() })
+}
+
+pub(crate) async fn cancel<B: Backend>(
+    context: Rc<Context<B>>,
+    pb::JobCancelRequest { id }: pb::JobCancelRequest,
+) -> Result<pb::Done, Failure> {
+    let (handle, caller) = administer(&context, Some(json!({ "job": id }))).await?;
+    let request = JobChange::new(JobAction::Cancel, id).into();
+    handle.execute_as(Command { caller, request }).await?;
+    Ok(pb::Done {})
+}
+
+pub(crate) async fn replace<B: Backend>(
+    context: Rc<Context<B>>,
+    pb::ReplaceRequest { old, peer_urls, stays_learner }: pb::ReplaceRequest,
+) -> Result<pb::Job, Failure> {
+    let urls: Vec<_> = peer_urls.iter().take(10).map(|url| audit::short(url)).collect();
+    let arguments = json!({ "member": audit::member(old), "peer_urls": urls });
+    let (handle, caller) = administer(&context, Some(arguments)).await?;
+    let replacement = Some(Replacement { old, peer_urls, stays_learner, ..Default::default() });
+    let change = JobChange { replacement, ..JobChange::new(JobAction::Replace, 0) };
+    let id = handle.begin_job(caller, change).await?;
+    Ok(describe(handle.view().job(id)?.unwrap_or(Job { id, ..Job::default() })))
+}
+
+fn describe(job: Job) -> pb::Job {
+    let state = match job.state() {
+        JobState::Running => "running",
+        JobState::Done => "done",
+        JobState::Failed => "failed",
+        JobState::Cancelled => "cancelled",
+    };
+    let node = match &job.work {
+        Some(Work::Load(load)) => load.node,
+        Some(Work::Replacement(replacement)) => replacement.new,
+        Some(Work::Repair(repair)) => repair.node,
+        Some(Work::Recovery(_)) | None => 0,
+    };
+    let (kind, state) = (job.kind().to_owned(), state.to_owned());
+    let Job { id, keyspace, status, done, total, began_s, ended_s, .. } = job;
+    pb::Job { id, kind, state, keyspace, status, done, total, began_s, ended_s, node }
+}

@@ -1,0 +1,369 @@
+//! quoratepb.Keyspaces: creates, lists, changes, saves and deletes keyspaces. All calls need a *cluster administrator*: a user of
+//! the keyspace `default` with the role `root`. They run in the catalog, which has a copy of these users.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::rc::Rc;
+
+use bytes::Bytes;
+use catalog::{
+    Catalog as _, DEFAULT_KEYSPACE, KeyspaceAction, KeyspaceChange, KeyspacePhase, Placed,
+};
+use etcd::{Caller, Code, Error, Need};
+use node::{Access, Handle, LoadError};
+use placement::{Node, ReplicaState, Rules};
+use proto::quoratepb as pb;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+
+use super::peer::{self, RANGES_AT_ONCE};
+use crate::api::Api;
+use crate::audit::short;
+use crate::backend::Backend;
+use crate::call::Call;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::forward::{Outgoing, Target};
+use crate::keyspace::with_name;
+use crate::protocol::{RequestStream, ResponseStream};
+use crate::read_index::linearizable_view;
+
+/// The number of received chunks that wait for the disk.
+const CHUNKS_QUEUE_LEN: usize = 4;
+
+/// Checks the caller against the newest users and roles. `arguments` are those for the audit log.
+pub(super) async fn administer<B: Backend>(
+    context: &Context<B>,
+    arguments: Option<Value>,
+) -> Result<(Handle, Caller), Failure> {
+    context.audit(|| arguments);
+    linearizable_view(&context.keyspace).await?;
+    Ok((administer_locally(context, None).await?, context.caller().await?))
+}
+
+/// Checks the caller against the users and roles that this member knows, for calls that must work without a quorum.
+pub(super) async fn administer_locally<B: Backend>(
+    context: &Context<B>,
+    arguments: Option<Value>,
+) -> Result<Handle, Failure> {
+    context.audit(|| arguments);
+    let handle = context.keyspace.backend.node().ok_or(Error::NotCapable)?;
+    assert!(context.keyspace.is_catalog(), "other keyspaces do not serve these calls");
+    context.require(Need::Root).await?;
+    Ok(handle.clone())
+}
+
+fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
+    let (name, copy_of) = (short(&request.name), short(&request.copy_of));
+    json!({
+        "keyspace": name,
+        "quota_bytes": request.quota_bytes,
+        "rate_limit": request.rate_limit,
+        "copy_of": copy_of,
+        "anonymous": request.anonymous,
+        "reuse_name": request.reuse_name,
+        "rules": audited(&request.rules),
+    })
+}
+
+fn audited(rules: &Option<pb::Rules>) -> Value {
+    let Ok(Some(rules)) = checked(rules.clone()) else { return Value::Null };
+    let Rules { replicas, constraints, leader_preferences, survive, .. } = rules;
+    json!({ "replicas": replicas, "constraints": constraints, "leader_preferences": leader_preferences, "survive": survive })
+}
+
+fn checked(rules: Option<pb::Rules>) -> Result<Option<Rules>, Failure> {
+    let Some(pb::Rules { replicas, constraints, leader_preferences, survive, .. }) = rules else {
+        return Ok(None);
+    };
+    let rules =
+        Rules { replicas, constraints, leader_preferences, survive, follows_members: false };
+    rules
+        .check()
+        .map_err(|problem| Failure::new(Code::InvalidArgument, format!("quorate: {problem}")))?;
+    Ok(Some(rules))
+}
+
+/// The name and the settings of a new keyspace.
+fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceChange, Failure> {
+    let (quota_bytes, rules) = (Some(request.quota_bytes), checked(request.rules.clone())?);
+    Ok(KeyspaceChange {
+        quota_bytes,
+        rules,
+        rate_limit: Some(request.rate_limit),
+        reuse_name: request.reuse_name,
+        origin: match request.origin {
+            0 => RandomState::new().hash_one(()),
+            given => given,
+        },
+        ..KeyspaceChange::new(KeyspaceAction::Create, &request.name)
+    })
+}
+
+/// A cluster with authentication must not become open to everyone by accident.
+async fn access<B: Backend>(
+    context: &Context<B>,
+    request: &pb::KeyspaceCreateRequest,
+) -> Result<Access, Failure> {
+    Ok(match request.root_password.clone() {
+        password if !password.is_empty() => {
+            Access::Root(super::auth::hash(context, password).await?)
+        }
+        _ if request.anonymous || !context.keyspace.is_auth_enabled()? => Access::Unchanged,
+        _ => Access::Protected,
+    })
+}
+
+pub(crate) async fn create<B: Backend>(
+    context: Rc<Context<B>>,
+    request: pb::KeyspaceCreateRequest,
+) -> Result<pb::Keyspace, Failure> {
+    let (handle, caller) = administer(&context, Some(arguments(&request))).await?;
+    let pb::KeyspaceCreateRequest { name, copy_of, .. } = &request;
+    let mut change = settings(&request)?;
+    let mut source = None;
+    if !copy_of.is_empty() {
+        let original = find(&handle, copy_of)?.keyspace;
+        if original.phase() != KeyspacePhase::Ready {
+            return Err(with_name(Error::KeyspaceNotReady, copy_of));
+        }
+        source = Some(original.id());
+        // Data that is pinned to a region must not leave it by accident.
+        change.rules = change.rules.or(Some(original.rules));
+    }
+    match (source, access(&context, &request).await?) {
+        (None, Access::Protected) => Err(Error::KeyspaceUnprotected.into()),
+        (None, Access::Unchanged) => {
+            let created = handle.create_keyspace(caller, change).await;
+            Ok(as_planned(&handle, created.map_err(|error| with_name(error, name))?))
+        }
+        (source, access) => {
+            let loaded = handle.load_keyspace(caller, change, source, access).await;
+            describe_loaded(&context.api, &handle, name, loaded).await
+        }
+    }
+}
+
+pub(crate) async fn import<B: Backend>(
+    context: Rc<Context<B>>,
+    responses: Rc<dyn ResponseStream>,
+    mut messages: Box<dyn RequestStream>,
+) -> Result<(), Failure> {
+    let first: pb::KeyspaceImportRequest = context.next(&mut *messages).await?.unwrap_or_default();
+    let request = first.create.unwrap_or_default();
+    let (handle, caller) = administer(&context, Some(arguments(&request))).await?;
+    if !request.copy_of.is_empty() {
+        return Err(Failure::new(Code::InvalidArgument, "quorate: an import cannot be a copy"));
+    }
+    let change = settings(&request)?;
+    let own = handle
+        .nodes()
+        .iter()
+        .find(|node| node.id == handle.member_id())
+        .cloned()
+        .unwrap_or_default();
+    if change.rules.as_ref().is_some_and(|rules| !rules.allow(&own.locality)) {
+        let text = "quorate: this node would store the data, but violates the constraints: use the endpoint of another one";
+        return Err(Failure::new(Code::FailedPrecondition, text));
+    }
+    let access = access(&context, &request).await?;
+    if first.replace_incomplete {
+        remove_incomplete(&handle, caller.clone(), &request.name).await?;
+    }
+    let (sender, mut chunks) = mpsc::channel::<Bytes>(CHUNKS_QUEUE_LEN);
+    let receive = async {
+        let (sender, mut chunk) = (sender, first.chunk);
+        while !chunk.is_empty() && sender.send(chunk).await.is_ok() {
+            let next: Option<pb::KeyspaceImportRequest> = context.next(&mut *messages).await?;
+            chunk = next.unwrap_or_default().chunk;
+        }
+        Ok(())
+    };
+    let chunks = std::iter::from_fn(move || chunks.blocking_recv().map(Ok));
+    // The job needs this node to begin the load, even if the client disconnects meanwhile.
+    let node = handle.clone();
+    let restore =
+        async move { node.restore_keyspace(caller, change, Box::new(chunks), access).await };
+    let task = tokio::task::spawn_local(restore);
+    let loading = async {
+        let loaded = task.await.map_err(|error| Failure::internal(error.to_string()))?;
+        describe_loaded(&context.api, &handle, &request.name, loaded).await
+    };
+    let ((), created) = tokio::try_join!(receive, loading)?;
+    responses.send(context.encode(&created)?).await;
+    Ok(())
+}
+
+/// Deletes the keyspace with this name, unless it is ready by the time that the leader decides.
+async fn remove_incomplete(handle: &Handle, caller: Caller, name: &str) -> Result<(), Failure> {
+    let found = handle.view().keyspace_named(name)?;
+    let Some(found) = found.filter(|found| found.phase() != KeyspacePhase::Ready) else {
+        return Ok(());
+    };
+    let abort =
+        KeyspaceChange { id: found.id().0, ..KeyspaceChange::new(KeyspaceAction::Abort, name) };
+    match handle.change_keyspace(caller, abort).await {
+        Ok(()) | Err(Error::KeyspaceNotFound) => Ok(()),
+        Err(error) => Err(with_name(error, name)),
+    }
+}
+
+/// The response to a copy or an import.
+async fn describe_loaded<B: Backend>(
+    api: &Rc<Api<B>>,
+    handle: &Handle,
+    name: &str,
+    loaded: Result<Placed, LoadError>,
+) -> Result<pb::Keyspace, Failure> {
+    match loaded {
+        Ok(created) => Ok(describe(api, handle, vec![created]).await.remove(0)),
+        Err(LoadError::Cluster(error)) => Err(with_name(error, name)),
+        Err(invalid) => Err(Failure::new(Code::InvalidArgument, invalid.to_string())),
+    }
+}
+
+pub(crate) async fn get<B: Backend>(
+    context: Rc<Context<B>>,
+    request: pb::KeyspaceRequest,
+) -> Result<pb::Keyspace, Failure> {
+    let (handle, _) = administer(&context, None).await?;
+    Ok(describe(&context.api, &handle, vec![find(&handle, &request.name)?]).await.remove(0))
+}
+
+pub(crate) async fn list<B: Backend>(
+    context: Rc<Context<B>>,
+    request: pb::KeyspaceListRequest,
+) -> Result<pb::KeyspaceListResponse, Failure> {
+    let (handle, _) = administer(&context, None).await?;
+    let mut page = handle.view().keyspaces_after(&request.after, RANGES_AT_ONCE)?;
+    let next = page.get(RANGES_AT_ONCE - 1).map(|last| last.name.clone()).unwrap_or_default();
+    page.retain(|keyspace| keyspace.name != DEFAULT_KEYSPACE);
+    let first = request.after.is_empty().then(|| find(&handle, DEFAULT_KEYSPACE));
+    let others = page.into_iter().map(|keyspace| with_range(&handle, keyspace));
+    let page = first.into_iter().chain(others).collect::<Result<_, _>>()?;
+    Ok(pb::KeyspaceListResponse { keyspaces: describe(&context.api, &handle, page).await, next })
+}
+
+pub(crate) async fn update<B: Backend>(
+    context: Rc<Context<B>>,
+    pb::KeyspaceUpdateRequest { name, quota_bytes, rules, rate_limit }: pb::KeyspaceUpdateRequest,
+) -> Result<pb::Keyspace, Failure> {
+    let arguments = json!({
+        "keyspace": short(&name),
+        "quota_bytes": quota_bytes,
+        "rate_limit": rate_limit,
+        "rules": audited(&rules),
+    });
+    let (handle, caller) = administer(&context, Some(arguments)).await?;
+    let rules = checked(rules)?;
+    let unchanged = KeyspaceChange::new(KeyspaceAction::Update, &name);
+    let change = KeyspaceChange { quota_bytes, rules, rate_limit, ..unchanged };
+    handle.change_keyspace(caller, change).await.map_err(|error| with_name(error, &name))?;
+    Ok(describe(&context.api, &handle, vec![find(&handle, &name)?]).await.remove(0))
+}
+
+/// Sends the snapshot of any keyspace, with all writes before the call. The administrator needs no user in that keyspace.
+pub(crate) async fn snapshot<B: Backend>(
+    context: Rc<Context<B>>,
+    responses: Rc<dyn ResponseStream>,
+    pb::KeyspaceRequest { name }: pb::KeyspaceRequest,
+) -> Result<(), Failure> {
+    let (handle, _) = administer(&context, Some(json!({ "keyspace": short(&name) }))).await?;
+    find(&handle, &name)?;
+    let client = context.api.own_client();
+    let outgoing = Outgoing::new(&client, Target::Keyspace(&name), Call::Snapshot);
+    context.api.forward(&outgoing, Some(&[])).await?.relay(None, &*responses).await.map(drop)
+}
+
+pub(crate) async fn delete<B: Backend>(
+    context: Rc<Context<B>>,
+    pb::KeyspaceRequest { name }: pb::KeyspaceRequest,
+) -> Result<pb::KeyspaceDeleteResponse, Failure> {
+    let (handle, caller) = administer(&context, Some(json!({ "keyspace": short(&name) }))).await?;
+    let change = KeyspaceChange::new(KeyspaceAction::Delete, &name);
+    handle.change_keyspace(caller, change).await.map_err(|error| with_name(error, &name))?;
+    Ok(pb::KeyspaceDeleteResponse {})
+}
+
+/// The records of a keyspace. `handle` is that of the catalog.
+fn find(handle: &Handle, name: &str) -> Result<Placed, Failure> {
+    catalog::check_keyspace_name(name)?;
+    let found = handle.view().keyspace_named(name)?;
+    with_range(handle, found.ok_or_else(|| with_name(Error::KeyspaceNotFound, name))?)
+}
+
+/// A keyspace that waits for its data gets a descriptor without replicas.
+fn with_range(handle: &Handle, keyspace: catalog::Keyspace) -> Result<Placed, Failure> {
+    Ok(Placed { range: handle.view().first_range(&keyspace)?.unwrap_or_default(), keyspace })
+}
+
+/// Describes a keyspace that was just created, from its record alone.
+fn as_planned(handle: &Handle, keyspace: Placed) -> pb::Keyspace {
+    let mut voters: Vec<u64> =
+        keyspace.range.placement.wanted().map(|replica| replica.node).collect();
+    voters.sort_unstable();
+    let state = pb::Keyspace {
+        leader: keyspace.range.placement.leader,
+        voters,
+        revision: 1,
+        ..Default::default()
+    };
+    combine(keyspace, state, handle)
+}
+
+/// Combines the records of keyspaces with what their most recent replicas report.
+pub(super) async fn describe<B: Backend>(
+    api: &Rc<Api<B>>,
+    handle: &Handle,
+    keyspaces: Vec<Placed>,
+) -> Vec<pb::Keyspace> {
+    let ranges_on =
+        |node: &Node| if node.is_up() { peer::ranges_on(&keyspaces, node) } else { Vec::new() };
+    let (mut reports, _) = peer::ask_for_replicas(api, handle, &ranges_on).await;
+    let describe = |keyspace: Placed| {
+        let reports = reports.remove(&keyspace.range.id().0).unwrap_or_default().into_iter();
+        let states: Vec<_> = reports
+            .map(|(node, one)| (node, one.last_term, one.keyspace.unwrap_or_default()))
+            .collect();
+        let calls_per_s = states.iter().map(|(.., state)| state.calls_per_s).sum();
+        let best = states
+            .into_iter()
+            .max_by_key(|(node, term, state)| (*term, state.leader == *node, state.revision));
+        combine(keyspace, pb::Keyspace { calls_per_s, ..best.unwrap_or_default().2 }, handle)
+    };
+    keyspaces.into_iter().map(describe).collect()
+}
+
+fn combine(
+    Placed { keyspace, range }: Placed,
+    state: pb::Keyspace,
+    handle: &Handle,
+) -> pb::Keyspace {
+    let (id, is_ready) = (keyspace.id().0, keyspace.phase() == KeyspacePhase::Ready);
+    let quota_bytes = keyspace.effective_quota(handle.limits());
+    let catalog::Keyspace { name, rules, rate_limit, origin, .. } = keyspace;
+    let placement = &range.placement;
+    let problems = placement::problems(&rules, placement, state.leader, &handle.nodes());
+    let with = |state| placement.with(state).map(|replica| replica.node).collect();
+    let Rules { replicas, constraints, leader_preferences, survive, follows_members } = rules;
+    pb::Keyspace {
+        id,
+        range: range.id().0,
+        name,
+        quota_bytes,
+        rate_limit,
+        origin,
+        is_ready,
+        rules: Some(pb::Rules {
+            replicas,
+            constraints,
+            leader_preferences,
+            survive,
+            follows_members,
+        }),
+        problems: problems.iter().map(ToString::to_string).collect(),
+        joining: with(ReplicaState::Joining),
+        leaving: with(ReplicaState::Leaving),
+        move_reason: placement.reason().to_string(),
+        ..state
+    }
+}

@@ -1,0 +1,97 @@
+//! Lease.LeaseKeepAlive: a stream of requests that each renew a lease.
+//!
+//! One client can have tens of thousands of leases on one stream. If the server executed one request after the other,
+//! each would wait for the leader, and leases would expire. So the server executes all requests that have arrived, and
+//! answers them in their order.
+
+use std::rc::Rc;
+use std::time::Instant;
+
+use etcd::{Request, Response};
+use mvcc::LeaseId;
+use node::Lane;
+use proto::etcdserverpb as pb;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+use super::requests;
+use crate::backend::Backend;
+use crate::budget::Charge;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::protocol::{RequestStream, ResponseStream};
+
+/// The maximum number of requests on one stream that are executed at the same time.
+const IN_PROGRESS_MAX: usize = 1024;
+
+/// A request that is being executed. It ends with its stream.
+struct Renewal(JoinHandle<Result<pb::LeaseKeepAliveResponse, Failure>>);
+
+impl Drop for Renewal {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// The memory of the task that executes a request.
+const RENEWAL_BYTES: usize = 2048;
+
+pub(crate) async fn keep_alive<B: Backend>(
+    context: Rc<Context<B>>,
+    responses: Rc<dyn ResponseStream>,
+    mut messages: Box<dyn RequestStream>,
+) -> Result<(), Failure> {
+    let (sender, mut in_progress) = mpsc::channel::<(Renewal, Charge)>(IN_PROGRESS_MAX);
+    let receive = async {
+        let sender = sender;
+        while let Some(request) = context.next(&mut *messages).await? {
+            let renewal = Renewal(tokio::task::spawn_local(renew(Rc::clone(&context), request)));
+            // The receiver exists as long as this future.
+            let _ = sender.send((renewal, context.client().account.charge(RENEWAL_BYTES))).await;
+        }
+        Ok(())
+    };
+    let respond = async {
+        while let Some((mut renewal, _charge)) = in_progress.recv().await {
+            let response =
+                (&mut renewal.0).await.map_err(|error| Failure::internal(error.to_string()))??;
+            responses.send(context.encode(&response)?).await;
+        }
+        Ok(())
+    };
+    tokio::try_join!(receive, respond).map(|((), ())| ())
+}
+
+async fn renew<B: Backend>(
+    context: Rc<Context<B>>,
+    request: pb::LeaseKeepAliveRequest,
+) -> Result<pb::LeaseKeepAliveResponse, Failure> {
+    if context.rate_limit().is_some() {
+        Box::pin(wait_for_rate_limit(&context, request.id)).await?;
+    }
+    // Take the revision before renewing the lease. If the lease expires at a later revision, the client must not
+    // receive a successful response with a revision that includes the expiry.
+    let revision = context.keyspace.backend.view().revision();
+    let response = requests::execute(&context, Request::LeaseKeepAlive(request)).await?;
+    let Response::LeaseKeepAlive(mut response) = response else {
+        return Err(requests::wrong_response_type());
+    };
+    response.header.get_or_insert_default().revision = revision.0;
+    Ok(response)
+}
+
+/// Waits until the rate limit allows a renewal, but not beyond the time at which it is [due](crate::renewals).
+async fn wait_for_rate_limit<B: Backend>(context: &Context<B>, lease: i64) -> Result<(), Failure> {
+    if !context.is_tenant().await {
+        return Ok(());
+    }
+    let keyspace = &context.keyspace;
+    let ttl = etcd::lease_ttl(&keyspace.backend.view(), LeaseId(lease))?;
+    let admitted = context.wait_on_stream(Lane::Upkeep, 0);
+    match ttl.map(|ttl| keyspace.renewals.borrow_mut().count(lease, ttl, Instant::now())) {
+        Some(None) => {}
+        Some(Some(due)) => drop(tokio::time::timeout_at(due.into(), admitted).await),
+        None => admitted.await,
+    }
+    Ok(())
+}

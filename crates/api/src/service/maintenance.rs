@@ -1,0 +1,298 @@
+//! Maintenance: status, alarms, snapshots, and other requests of operators.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use catalog::Catalog as _;
+use etcd::{Error, Need, Request, Response};
+use proto::etcdserverpb as pb;
+use proto::etcdserverpb::AlarmType;
+use proto::etcdserverpb::alarm_request::AlarmAction;
+use proto::etcdserverpb::downgrade_request::DowngradeAction;
+use serde_json::{Value, json};
+
+use super::requests;
+use crate::backend::{Backend, BackendStatus};
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::keyspace::Keyspace;
+use crate::message::{PREFIX_BYTES, decode, encode};
+use crate::pool::CancelOnDrop;
+use crate::protocol::{MessageSender, ResponseStream, Stalled};
+use crate::scratch::Scratch;
+use crate::{audit, snapshot};
+
+pub(crate) async fn status<B: Backend>(
+    context: Rc<Context<B>>,
+    _: pb::StatusRequest,
+) -> Result<pb::StatusResponse, Failure> {
+    context.require(Need::User).await?;
+    let keyspace = &context.keyspace;
+    let (raft_status, status) = (keyspace.backend.raft_status(), status_of(keyspace).await?);
+    let header = keyspace.header(keyspace.backend.view().revision());
+    let mut errors = Vec::new();
+    if raft_status.leader.is_none() {
+        errors.push(Error::NoLeader.to_string());
+    }
+    for alarm in alarms(keyspace)? {
+        errors.push(format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().as_str_name()));
+    }
+    let version = match context.options.wants_version {
+        true => format!("{}+quorate.{}", status.version, crate::VERSION),
+        false => status.version,
+    };
+    Ok(pb::StatusResponse {
+        header,
+        version,
+        db_size: signed(status.db_size_bytes),
+        leader: raft_status.leader.unwrap_or(0),
+        raft_index: status.committed,
+        raft_term: raft_status.term,
+        raft_applied_index: status.applied,
+        errors,
+        db_size_in_use: signed(status.db_in_use_bytes),
+        is_learner: raft_status.is_learner,
+        storage_version: status.storage_version.unwrap_or_default(),
+        db_size_quota: status.quota_bytes.map_or(0, signed),
+        downgrade_info: Some(pb::DowngradeInfo::default()),
+    })
+}
+
+/// A response of another node to `Status`, with the id of this one. Operators use this call to identify an endpoint.
+pub(crate) fn with_own_id<B: Backend>(
+    context: &Context<B>,
+    response: &Bytes,
+) -> Result<Bytes, Failure> {
+    let mut status: pb::StatusResponse = decode(response.slice(PREFIX_BYTES..))?;
+    let own = context.keyspace.backend.raft_status();
+    (status.header.get_or_insert_default().member_id, status.is_learner) =
+        (own.member_id, own.is_learner);
+    encode(&status)
+}
+
+/// The status with the size and the quota of the keyspace. If it follows the members, the size is that of the whole node.
+async fn status_of<B: Backend>(keyspace: &Keyspace<B>) -> Result<BackendStatus, Failure> {
+    let mut status = keyspace.backend.status();
+    let Some(handle) = keyspace.backend.node() else { return Ok(status) };
+    let Some(record) = handle.catalog().view().keyspace(handle.keyspace_id())? else {
+        return Ok(status);
+    };
+    status.quota_bytes = Some(record.effective_quota(handle.limits())).filter(|&bytes| bytes > 0);
+    if !record.rules.follows_members {
+        let own = handle.describe(vec![handle.range()]).await?.remove(0);
+        (status.db_size_bytes, status.db_in_use_bytes) = (own.size_bytes, own.size_bytes);
+    }
+    Ok(status)
+}
+
+/// Lists, activates or deactivates alarms.
+pub(crate) async fn alarm<B: Backend>(
+    context: Rc<Context<B>>,
+    request: pb::AlarmRequest,
+) -> Result<pb::AlarmResponse, Failure> {
+    let keyspace = &context.keyspace;
+    let lists = |kind| {
+        request.action() == AlarmAction::Get && [AlarmType::None, kind].contains(&request.alarm())
+    };
+    match requests::execute(&context, Request::Alarm(request)).await? {
+        Response::Alarm(mut response) => {
+            if lists(AlarmType::Nospace) {
+                for member in keyspace.backend.full_disks() {
+                    add_full_disk(member, &mut response.alarms);
+                }
+            }
+            // A damaged replica is not an alarm of the state machine, because the others continue to write.
+            if let Some(handle) = keyspace.backend.node().filter(|_| lists(AlarmType::Corrupt)) {
+                let range = handle.catalog().view().descriptor(handle.range())?.unwrap_or_default();
+                let damaged = range.placement.replicas.iter().filter(|replica| replica.is_damaged);
+                let alarm = AlarmType::Corrupt as i32;
+                response
+                    .alarms
+                    .extend(damaged.map(|one| pb::AlarmMember { member_id: one.node, alarm }));
+            }
+            Ok(response)
+        }
+        _ => Err(requests::wrong_response_type()),
+    }
+}
+
+/// The active alarms, as far as this member has applied them. Unlike the call `Alarm`, does not include full disks of other
+/// members, because this member still works.
+pub fn alarms<B: Backend>(keyspace: &Keyspace<B>) -> Result<Vec<pb::AlarmMember>, Error> {
+    let request = Request::Alarm(pb::AlarmRequest::default());
+    match etcd::read(&keyspace.backend.view(), &request, &keyspace.config.limits)? {
+        Response::Alarm(mut response) => {
+            let raft_status = keyspace.backend.raft_status();
+            if raft_status.is_disk_full {
+                add_full_disk(raft_status.member_id, &mut response.alarms);
+            }
+            Ok(response.alarms)
+        }
+        _ => Ok(Vec::new()),
+    }
+}
+
+/// Reports a full disk like an exceeded quota, as etcd's tools expect. This alarm is not part of the replicated state.
+/// So it forbids nothing to other members, and ends when there is free space.
+fn add_full_disk(member_id: u64, alarms: &mut Vec<pb::AlarmMember>) {
+    let alarm = pb::AlarmMember { member_id, alarm: AlarmType::Nospace as i32 };
+    if !alarms.contains(&alarm) {
+        alarms.insert(0, alarm);
+    }
+}
+
+/// Begins a call that needs the role `root`, and that the audit log records.
+async fn administer<B: Backend>(context: &Context<B>, arguments: Value) -> Result<(), Failure> {
+    context.audit(|| Some(arguments));
+    context.require(Need::Root).await
+}
+
+fn signed(bytes: u64) -> i64 {
+    i64::try_from(bytes).unwrap_or(i64::MAX)
+}
+
+pub(crate) async fn defragment<B: Backend>(
+    context: Rc<Context<B>>,
+    _: pb::DefragmentRequest,
+) -> Result<pb::DefragmentResponse, Failure> {
+    administer(&context, json!({})).await?;
+    context.keyspace.backend.defragment().await?;
+    Ok(pb::DefragmentResponse::default())
+}
+
+pub(crate) async fn move_leader<B: Backend>(
+    context: Rc<Context<B>>,
+    request: pb::MoveLeaderRequest,
+) -> Result<pb::MoveLeaderResponse, Failure> {
+    administer(&context, json!({ "member": audit::member(request.target_id) })).await?;
+    let backend = &context.keyspace.backend;
+    let raft_status = backend.raft_status();
+    if raft_status.leader != Some(raft_status.member_id) {
+        return Err(Error::NotLeader.into());
+    }
+    backend.move_leader(request.target_id).await?;
+    Ok(pb::MoveLeaderResponse::default())
+}
+
+/// Checks whether the version can be the target of a downgrade, as etcd does: it must be the previous minor version.
+/// The downgrade itself is refused, because only a snapshot can move the data to an older version of etcd.
+pub(crate) async fn downgrade<B: Backend>(
+    context: Rc<Context<B>>,
+    request: pb::DowngradeRequest,
+) -> Result<pb::DowngradeResponse, Failure> {
+    let arguments = json!({ "action": request.action, "version": audit::short(&request.version) });
+    administer(&context, arguments).await?;
+    let action = DowngradeAction::try_from(request.action)
+        .map_err(|_| Failure::new(etcd::Code::Unknown, "etcdserver: unknown method"))?;
+    let target = minor_version(&request.version);
+    if action != DowngradeAction::Cancel && target.is_none() {
+        return Err(Error::WrongDowngradeVersionFormat.into());
+    }
+    let version = context.keyspace.backend.status().cluster_version;
+    let Some(current) = version.as_deref().and_then(minor_version) else {
+        return Err(Error::ClusterVersionUnavailable.into());
+    };
+    let is_valid = target == current.1.checked_sub(1).map(|minor| (current.0, minor));
+    if action == DowngradeAction::Enable || (action == DowngradeAction::Validate && !is_valid) {
+        return Err(Error::InvalidDowngradeTargetVersion.into());
+    }
+    let header = context.keyspace.header(context.keyspace.backend.view().revision());
+    let version = format!("{}.{}", current.0, current.1);
+    Ok(pb::DowngradeResponse { header, version })
+}
+
+/// The first two numbers of a version of the form `X.Y` or `X.Y.Z`.
+fn minor_version(text: &str) -> Option<(u32, u32)> {
+    let parts: Option<Vec<u32>> = text.split('.').map(|part| part.parse().ok()).collect();
+    match parts?[..] {
+        [major, minor] | [major, minor, _] => Some((major, minor)),
+        _ => None,
+    }
+}
+
+/// Sends the state as an etcd database. The database is first written to a temporary file on a separate thread. This
+/// needs about twice as much disk space as the state without compression.
+pub(crate) async fn snapshot<B: Backend>(
+    context: Rc<Context<B>>,
+    responses: Rc<dyn ResponseStream>,
+    _: pb::SnapshotRequest,
+) -> Result<(), Failure> {
+    administer(&context, json!({})).await?;
+    let keyspace = &context.keyspace;
+    if context.client().is_node {
+        // A backup must not be older than its command.
+        crate::read_index::linearizable_view(keyspace).await?;
+    }
+    let slot = keyspace.pools.snapshot(keyspace.party(), context.client().is_node).await;
+    let status = status_of(keyspace).await?;
+    let (_cancel, view) = CancelOnDrop::new(&keyspace.backend.view());
+    let header = keyspace.header(view.revision());
+    let members = context.api.keyspaces.catalog().backend.view().members()?;
+    let config = std::sync::Arc::clone(&keyspace.config);
+    let metrics = std::sync::Arc::clone(&keyspace.metrics);
+    let (call, pacer) = (context.call, keyspace.backend.pacer());
+    let limited = context.rate_limited().cloned();
+    let work = move |sender: MessageSender| {
+        let _slot = slot;
+        let scratch = Scratch {
+            dir: &config.snapshot_dir,
+            reserve_bytes: config.snapshot_reserve_bytes,
+            is_disconnected: &|| sender.is_closed(),
+            pacer: &*pacer,
+        };
+        let chunk_bytes = config.snapshot_chunk_bytes;
+        let chunks = snapshot::chunks(&view, &members, &status, chunk_bytes, scratch)?;
+        // The view prevents the state engine from freeing disk space.
+        drop(view);
+        for chunk in chunks {
+            let chunk = chunk.map_err(snapshot::SnapshotError::from)?;
+            let bytes = encode(&pb::SnapshotResponse {
+                header,
+                remaining_bytes: chunk.remaining_bytes,
+                blob: chunk.blob,
+                version: snapshot::STORAGE_VERSION.to_owned(),
+            })?;
+            metrics.sent(call, bytes.len());
+            limited.iter().for_each(|handle| {
+                handle.charge(node::Lane::Calls, node::Cost::of_bytes(bytes.len()))
+            });
+            pacer.pause();
+            if sender.send(bytes).is_err() {
+                return Ok(());
+            }
+            pacer.resume();
+        }
+        Ok(())
+    };
+    let (queue_len, stall_max) =
+        (keyspace.config.stream_queue_len, keyspace.config.pools.snapshot_stall_max);
+    let sent = responses.send_from_thread(queue_len, stall_max, work).await;
+    sent.unwrap_or_else(|Stalled| Err(stalled(&context, stall_max)))
+}
+
+/// Reports a client that has lost the slot for its snapshot.
+fn stalled<B: Backend>(context: &Context<B>, after: std::time::Duration) -> Failure {
+    let (keyspace, peer) = (context.keyspace.backend.keyspace_name(), context.client().peer);
+    context.keyspace.pools.stalled_snapshots.inc();
+    tracing::warn!(keyspace, %peer, "ended a snapshot, because its client does not read it");
+    let text = format!(
+        "quorate: the client has hardly read the snapshot for {after:?}: read it without pauses, or \
+         raise --snapshot-stall-timeout"
+    );
+    Failure::new(etcd::Code::DeadlineExceeded, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_complete_versions_are_accepted() {
+        for good in ["3.5", "3.5.0"] {
+            assert!(minor_version(good).is_some(), "{good}");
+        }
+        for bad in ["", "3", "3.", "3.5.0.1", "x.y", "3.-5"] {
+            assert!(minor_version(bad).is_none(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! Cluster.MemberList, which every keyspace answers from the catalog.
+
+use std::rc::Rc;
+
+use catalog::Catalog as _;
+use etcd::Need;
+use mvcc::Revision;
+use proto::etcdserverpb as pb;
+
+use crate::backend::Backend;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::read_index::linearizable_view;
+
+/// Some clients replace their endpoints by the URLs in this list. If the address selects the keyspace, the URLs of the
+/// members would lead them to `default`. So they receive the URL that they have used instead.
+pub(crate) async fn list<B: Backend>(
+    context: Rc<Context<B>>,
+    request: pb::MemberListRequest,
+) -> Result<pb::MemberListResponse, Failure> {
+    context.require(Need::User).await?;
+    let catalog = context.api.keyspaces.catalog();
+    let view = match request.linearizable {
+        true => linearizable_view(catalog).await?,
+        false => catalog.backend.view(),
+    };
+    let mut members = view.members()?;
+    if let Some(host) = &context.keyspace_host {
+        let url = format!("{}://{host}", if context.client().tls { "https" } else { "http" });
+        let started = members.iter_mut().filter(|member| !member.client_urls.is_empty());
+        started.for_each(|member| member.client_urls = vec![url.clone()]);
+    }
+    Ok(pb::MemberListResponse { header: context.keyspace.header(Revision(0)), members })
+}

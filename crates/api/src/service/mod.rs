@@ -1,0 +1,20 @@
+//! The handlers of the methods. `requests` executes requests to the state machine. `session` contains the queues
+//! of locks and elections. The other modules implement one service or method each.
+
+pub(crate) mod auth;
+mod cost;
+pub(crate) mod election;
+pub(crate) mod health;
+pub(crate) mod jobs;
+pub(crate) mod keyspaces;
+pub(crate) mod lease;
+pub(crate) mod lock;
+pub(crate) mod maintenance;
+pub(crate) mod members;
+pub(crate) mod nodes;
+pub(crate) mod peer;
+pub(crate) mod range_stream;
+pub(crate) mod recovery;
+pub(crate) mod requests;
+mod session;
+pub(crate) mod watch;

@@ -1,0 +1,202 @@
+//! quoratepb.Nodes: shows and manages the nodes. All calls need a cluster administrator.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use catalog::{Catalog as _, KeyspacePhase, NodeAction, NodeChange, Placed};
+use etcd::{Code, Command, Error};
+use mvcc::View;
+use node::{Handle, RangeId};
+use placement::{Duty, Health, Node, ReplicaState};
+use proto::quoratepb as pb;
+use ring::rand::{SecureRandom as _, SystemRandom};
+use serde_json::json;
+
+use super::keyspaces::{self, administer, administer_locally};
+use super::peer::{self, REPORT_TIMEOUT, keep_top};
+use crate::audit;
+use crate::backend::Backend;
+use crate::call::Call;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::pool::run_blocking;
+
+/// The maximum length of the rankings.
+const TOP_MAX: u32 = 100;
+
+/// How long the search for the largest keys may take.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// How long the members may take to publish that they have finalized the upgrade.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What the records of all keyspaces say.
+#[derive(Default)]
+struct Survey {
+    counts: pb::NodeListResponse,
+    replicas: BTreeMap<u64, u64>,
+    unsettled: Vec<Placed>,
+}
+
+fn survey(view: &View, nodes: &[Node], top: usize) -> Result<Survey, Error> {
+    let mut survey = Survey::default();
+    for placed in view.all_placed()? {
+        let (rules, placement) = (&placed.keyspace.rules, &placed.range.placement);
+        for replica in placement.replicas.iter().filter(|one| one.state() != ReplicaState::Removed)
+        {
+            *survey.replicas.entry(replica.node).or_default() += 1;
+        }
+        let possible = placed.replicas_possible(nodes);
+        let is_ready = placed.keyspace.phase() == KeyspacePhase::Ready;
+        let is_troubled =
+            !placement::problems(rules, placement, placement.leader, nodes).is_empty();
+        let counts = &mut survey.counts;
+        counts.keyspaces += 1;
+        counts.moving += u64::from(placement.is_moving());
+        counts.troubled += u64::from(is_troubled);
+        counts.under_replicated += u64::from(is_ready && placement.serving().count() < possible);
+        if placement.is_moving() || is_troubled {
+            survey.unsettled.push(placed);
+        }
+    }
+    keep_top(&mut survey.unsettled, top, |placed| placed.range.placement.is_moving().into());
+    Ok(survey)
+}
+
+fn describe_node(node: &Node, own: pb::Node) -> pb::Node {
+    let duty = match node.duty {
+        Duty::Serving => "serving",
+        Duty::Draining => "draining",
+        Duty::Waiting => "waiting",
+        Duty::Leaving => "leaving",
+    };
+    let health = match node.health {
+        Health::Steady | Health::Returned => "up",
+        Health::Silent | Health::Down => "down",
+        Health::Overdue | Health::Dead => "dead",
+    };
+    let Node { id, name, locality, is_voter, .. } = node.clone();
+    pb::Node { id, name, locality, is_voter, duty: duty.into(), health: health.into(), ..own }
+}
+
+pub(crate) async fn list<B: Backend>(
+    context: Rc<Context<B>>,
+    request: pb::NodeListRequest,
+) -> Result<pb::NodeListResponse, Failure> {
+    let handle = administer_locally(&context, None).await?;
+    let request = pb::NodeListRequest { top: request.top.min(TOP_MAX), ..request };
+    let (nodes, top) = (handle.nodes(), request.top as usize);
+    let timeout = if request.largest_keys { SEARCH_TIMEOUT } else { REPORT_TIMEOUT };
+    let requests = nodes.iter().filter(|node| node.is_up()).map(|node| (node.id, request));
+    let responses = peer::ask(&context.api, (Call::PeerReport, timeout), requests).await;
+    let reports: BTreeMap<u64, pb::PeerReportResponse> =
+        responses.into_iter().filter_map(|(node, report)| Some((node, report.ok()?))).collect();
+    let (view, all) = (handle.view(), handle.nodes());
+    let members = view.members()?;
+    let Survey { counts, replicas, unsettled } =
+        run_blocking(move || survey(&view, &all, top)).await??;
+    let describe = |node: &Node| pb::Node {
+        replicas: replicas.get(&node.id).copied().unwrap_or(0),
+        peer_urls: members
+            .iter()
+            .filter(|one| one.id == node.id)
+            .flat_map(|one| one.peer_urls.clone())
+            .collect(),
+        lag_entries: reports.values().filter_map(|report| report.lag_entries.get(&node.id)).sum(),
+        ..describe_node(
+            node,
+            reports.get(&node.id).and_then(|own| own.node.clone()).unwrap_or_default(),
+        )
+    };
+    let mut nodes: Vec<pb::Node> = nodes.iter().map(describe).collect();
+    nodes.sort_by(|one, other| one.name.cmp(&other.name));
+    let sizes = reports.values().flat_map(|report| report.size_bytes.clone());
+    let rates = reports.values().flat_map(|report| report.calls_per_s.clone());
+    Ok(pb::NodeListResponse {
+        nodes,
+        unsettled: keyspaces::describe(&context.api, &handle, unsettled).await,
+        largest: rank_keyspaces(&context, &handle, ranking(sizes, top)).await,
+        busiest: rank_keyspaces(&context, &handle, ranking(rates, top)).await,
+        busiest_keys: rank_keys(reports.values().flat_map(|report| &report.busiest_keys), top),
+        largest_keys: rank_keys(reports.values().flat_map(|report| &report.largest_keys), top),
+        ..counts
+    })
+}
+
+/// Adds the amounts of equal items, and returns the highest sums.
+fn ranking<T: Ord>(items: impl Iterator<Item = (T, u64)>, top: usize) -> Vec<(T, u64)> {
+    let mut sums = BTreeMap::new();
+    items.for_each(|(item, amount)| *sums.entry(item).or_default() += amount);
+    let mut sums: Vec<(T, u64)> = sums.into_iter().collect();
+    keep_top(&mut sums, top, |&(_, amount)| amount);
+    sums
+}
+
+fn rank_keys<'a>(keys: impl Iterator<Item = &'a pb::RankedKey>, top: usize) -> Vec<pb::RankedKey> {
+    let keys = keys.map(|one| ((one.keyspace.clone(), one.key.clone()), one.amount));
+    let ranked = |((keyspace, key), amount)| pb::RankedKey { keyspace, key, amount };
+    ranking(keys, top).into_iter().map(ranked).collect()
+}
+
+async fn rank_keyspaces<B: Backend>(
+    context: &Context<B>,
+    handle: &Handle,
+    ranges: Vec<(u64, u64)>,
+) -> Vec<pb::Keyspace> {
+    let find = |(range, _)| handle.view().placed(RangeId(range)).ok().flatten();
+    keyspaces::describe(&context.api, handle, ranges.into_iter().filter_map(find).collect()).await
+}
+
+pub(crate) async fn drain<B: Backend>(
+    context: Rc<Context<B>>,
+    pb::NodeDrainRequest { id, resume }: pb::NodeDrainRequest,
+) -> Result<pb::Done, Failure> {
+    let arguments = json!({ "member": audit::member(id), "resume": resume });
+    let (handle, caller) = administer(&context, Some(arguments)).await?;
+    let change = NodeChange::new(if resume { NodeAction::Resume } else { NodeAction::Drain }, id);
+    handle.execute_as(Command { caller, request: change.into() }).await?;
+    Ok(pb::Done {})
+}
+
+pub(crate) async fn token<B: Backend>(
+    context: Rc<Context<B>>,
+    pb::NodeTokenRequest { ttl_s, revoke }: pb::NodeTokenRequest,
+) -> Result<pb::NodeTokenResponse, Failure> {
+    let (handle, caller) =
+        administer(&context, Some(json!({ "ttl_s": ttl_s, "revoke": revoke }))).await?;
+    let mut secret = [0; 16];
+    SystemRandom::new().fill(&mut secret).map_err(|_| Failure::internal("no random numbers"))?;
+    let (action, token) = match revoke {
+        true => (NodeAction::RevokeTokens, String::new()),
+        false => (NodeAction::AddToken, format!("{:032x}", u128::from_le_bytes(secret))),
+    };
+    let change = NodeChange { token: token.clone(), ttl_s, ..NodeChange::new(action, 0) };
+    handle.execute_as(Command { caller, request: change.into() }).await?;
+    Ok(pb::NodeTokenResponse { token })
+}
+
+/// Changes nothing unless all nodes run this version.
+pub(crate) async fn finalize<B: Backend>(
+    context: Rc<Context<B>>,
+    request: pb::UpgradeFinalizeRequest,
+) -> Result<pb::Done, Failure> {
+    let (handle, _) = administer(&context, Some(json!({}))).await?;
+    let started: Vec<Node> =
+        handle.nodes().iter().filter(|node| !node.name.is_empty()).cloned().collect();
+    let check = |responses: BTreeMap<u64, Result<pb::Done, Failure>>| {
+        let failed =
+            |node: &Node| Some((node.name.clone(), responses[&node.id].clone().err()?.message));
+        started.iter().find_map(failed).map_or(Ok(()), |(name, why)| {
+            let text = format!("quorate: all nodes must be running this version, but {name} does not respond: {why}");
+            Err(Failure::new(Code::FailedPrecondition, text))
+        })
+    };
+    let probes = started.iter().map(|node| (node.id, pb::PeerReplicasRequest::default()));
+    check(peer::ask(&context.api, (Call::PeerReplicas, REPORT_TIMEOUT), probes).await)?;
+    let requests = started.iter().map(|node| (node.id, request));
+    check(peer::ask(&context.api, (Call::PeerFinalize, PUBLISH_TIMEOUT), requests).await)?;
+    let published = handle.wait_for_catalog(|catalog| Ok(catalog.is_upgraded()?.then_some(())));
+    tokio::time::timeout(PUBLISH_TIMEOUT, published).await.unwrap_or(Err(Error::Timeout))?;
+    Ok(pb::Done {})
+}

@@ -1,0 +1,279 @@
+//! Executes requests to the state machine.
+//!
+//! Requests that only read are served by this frontend from a view. Serializable reads do not need the node at all,
+//! and linearizable reads need only a ReadIndex request.
+//!
+//! Reading many keys takes long: a hundred thousand keys take tens of milliseconds, and encoding the response takes as
+//! long again. This must not block the other clients of the frontend thread. So a read has a small allowance there.
+//! If it needs more, it begins again in the [pool](crate::pool).
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etcd::{Caller, Command, Error, Request, Response, Route};
+use mvcc::{KeySpan, Revision, View};
+use proto::etcdserverpb as pb;
+
+use super::cost;
+use crate::backend::Backend;
+use crate::budget::Meter;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::keyspace::Keyspace;
+use crate::message::encode;
+use crate::pool::Allowance;
+use crate::read_index::linearizable_view;
+
+/// The frontend thread encodes lists up to this size itself. It frees the buffer later, and the allocator is slow to reuse
+/// memory that another thread has allocated.
+const ENCODE_HERE_BYTES_MAX: usize = 2 << 20;
+
+/// The rows for deriving a count from an earlier one: up to a thousand commits, and the previous version of each key.
+const KNOWN_COUNT_ROWS: usize = 2000;
+
+/// Executes a request with the permissions of the caller.
+pub(crate) async fn execute<B: Backend>(
+    context: &Context<B>,
+    request: Request,
+) -> Result<Response, Failure> {
+    run(context, request, |response, _| Ok(response), |_| false).await
+}
+
+/// Executes a request, and returns the encoded response.
+pub(crate) fn execute_encoded<B: Backend>(
+    context: &Context<B>,
+    request: Request,
+) -> impl Future<Output = Result<Bytes, Failure>> {
+    let takes_long = |response: &Response| match response {
+        Response::Range(range) => prost::Message::encoded_len(range) > ENCODE_HERE_BYTES_MAX,
+        _ => true,
+    };
+    run(context, request, |response, meter| Ok(meter.hold(encode_response(response)?)), takes_long)
+}
+
+/// Converts a response to the result of a call. It receives the memory that a read has reserved.
+type Finish<T> = fn(Response, Meter) -> Result<T, Failure>;
+
+/// Executes a request. After a large read, `finish` runs on the same thread if it `takes_long`.
+async fn run<B: Backend, T: Send + 'static>(
+    context: &Context<B>,
+    request: Request,
+    finish: Finish<T>,
+    takes_long: fn(&Response) -> bool,
+) -> Result<T, Failure> {
+    let keyspace = &context.keyspace;
+    let route = route(context, &request)?;
+    if let Some(node) = keyspace.backend.node() {
+        node.count_call(|| first_key(&request));
+    }
+    let command = command(context, request).await?;
+    let view = match route {
+        Route::Leader => {
+            if command.caller == Caller::Anonymous && keyspace.is_auth_enabled()? {
+                Box::pin(screen(keyspace, &command)).await?;
+            }
+            let meter = match cost::needs_preview(context, &command.request) {
+                true => Box::pin(cost::preview(context, &command.request)).await?,
+                false => Meter::default(),
+            };
+            let response = keyspace.backend.execute(command).await?;
+            cost::refund_release(context, &response);
+            if context.client().account.is_closed() {
+                return Err(Error::Canceled.into());
+            }
+            return finish(with_header(keyspace, response), meter);
+        }
+        Route::Here | Route::ReadIndex => context.view(route == Route::ReadIndex).await?,
+    };
+    let (config, account) = (&keyspace.config, &context.client().account);
+    keyspace.permissions.borrow_mut().authorize(&view, &command, &config.limits)?;
+    if account.is_closed() {
+        return Err(Error::TooManyRequests.into());
+    }
+    let view = cost::metered(context, view);
+    let is_one_key = matches!(&command.request, Request::Range(get) if get.range_end.is_empty());
+    let here = match is_one_key {
+        true => Some(view),
+        false => with_allowance(view, &command.request, config.inline_range_keys),
+    };
+    if let Some(view) = here {
+        let mut meter = Meter::default();
+        let mut keep = |bytes| meter.keep(account, bytes);
+        match etcd::read_within(&view, &command.request, &config.limits, &mut keep) {
+            Err(Error::Canceled) => {}
+            Ok(_) if meter.is_refused() => {}
+            response => return finish(with_header(keyspace, response?), meter),
+        }
+    }
+    Box::pin(read_large(context, Arc::new(command), finish, takes_long)).await
+}
+
+/// The key by which operators recognize a request.
+fn first_key(request: &Request) -> Option<&[u8]> {
+    let key = match request {
+        Request::Range(range) => &range.key,
+        Request::Put(put) => &put.key,
+        Request::DeleteRange(delete) => &delete.key,
+        Request::Txn(txn) => &txn.compare.first()?.key,
+        _ => return None,
+    };
+    Some(key)
+}
+
+/// Keeps the requests of strangers away from the leader. A few compressed bytes can be a large request.
+async fn screen<B: Backend>(keyspace: &Rc<Keyspace<B>>, command: &Command) -> Result<(), Failure> {
+    let view = linearizable_view(keyspace).await?;
+    Ok(keyspace.permissions.borrow_mut().screen(&view, command, &keyspace.config.limits)?)
+}
+
+/// Reads in the pool. If there is no memory for the response, waits for it and reads again. Each attempt reads the newest
+/// view, so that a waiting read pins none.
+async fn read_large<B: Backend, T: Send + 'static>(
+    context: &Context<B>,
+    command: Arc<Command>,
+    finish: Finish<T>,
+    takes_long: fn(&Response) -> bool,
+) -> Result<T, Failure> {
+    let keyspace = &context.keyspace;
+    let (_turn, mut meter) = (context.turn_to_read().await?, Meter::default());
+    loop {
+        let (config, account) =
+            (Arc::clone(&keyspace.config), Arc::clone(&context.client().account));
+        let (asked, own) = (Arc::clone(&command), keyspace.header(Revision(0)).unwrap_or_default());
+        let work = move |view: View| {
+            let mut keep = |bytes| meter.keep(&account, bytes);
+            let mut response = etcd::read_within(&view, &asked.request, &config.limits, &mut keep)?;
+            if let Some(header) = response.header_mut() {
+                *header = pb::ResponseHeader { revision: header.revision, ..own };
+            }
+            Ok::<_, Failure>(match response {
+                _ if meter.is_refused() => Read::Refused(meter),
+                response if takes_long(&response) => Read::Finished(finish(response, meter)?),
+                response => Read::Complete(response, meter),
+            })
+        };
+        let view = || {
+            let (view, limits) = (keyspace.backend.view(), &keyspace.config.limits);
+            keyspace.permissions.borrow_mut().authorize(&view, &command, limits)?;
+            Ok(cost::metered(context, view))
+        };
+        meter = match keyspace.pools.read(keyspace.party(), view, work).await?? {
+            Read::Finished(result) => return Ok(result),
+            Read::Complete(response, meter) => return finish(response, meter),
+            Read::Refused(meter) => context.wait_for_memory(meter).await?,
+        };
+    }
+}
+
+/// The result of a large read.
+enum Read<T> {
+    Finished(T),
+    Complete(Response, Meter),
+    Refused(Meter),
+}
+
+/// Adds the caller to a request. As in etcd, an invalid request is reported before an invalid token.
+async fn command<B: Backend>(context: &Context<B>, request: Request) -> Result<Command, Failure> {
+    context.audit(|| crate::audit::arguments(&request));
+    match context.caller().await {
+        Ok(caller) => Ok(Command { caller, request }),
+        Err(failure) => Err(request
+            .check_syntax(&context.keyspace.config.limits)
+            .map_or_else(Failure::from, |()| failure)),
+    }
+}
+
+/// Determines where to execute a request. A learner only serves serializable and stale reads.
+pub(crate) fn route<B: Backend>(context: &Context<B>, request: &Request) -> Result<Route, Failure> {
+    let route = request.route();
+    let is_local = route == Route::Here
+        || (route == Route::ReadIndex && context.options.staleness_max.is_some());
+    if !is_local && context.keyspace.backend.raft_status().is_learner {
+        return Err(Error::NotSupportedForLearner.into());
+    }
+    Ok(route)
+}
+
+/// Completes the header of a response.
+fn with_header<B: Backend>(keyspace: &Keyspace<B>, mut response: Response) -> Response {
+    if let Some(header) = response.header_mut() {
+        keyspace.fill_header(header);
+    }
+    response
+}
+
+/// The view for an attempt to read on the frontend thread. It interrupts a large read. `None` if the read is always large.
+fn with_allowance(view: View, request: &Request, rows_max: usize) -> Option<View> {
+    let rows_max = match request {
+        Request::Hash(_) | Request::HashKv(_) => return None,
+        Request::Range(range) if has_known_count(&view, range, rows_max) => {
+            rows_max + KNOWN_COUNT_ROWS
+        }
+        _ => rows_max,
+    };
+    Some(view.monitored(Arc::new(Allowance::new(rows_max))))
+}
+
+/// Whether a read returns few keys of many, and their number follows from an earlier one. API servers of Kubernetes read
+/// one key to learn the current revision, and must not wait for large lists.
+fn has_known_count(view: &View, range: &pb::RangeRequest, keys_max: usize) -> bool {
+    let end = Some(range.range_end.clone()).filter(|end| end[..] != [0]);
+    let at = if range.revision > 0 { Revision(range.revision) } else { view.revision() };
+    etcd::keys_read_max(range) < keys_max
+        && view.counts_fast(&KeySpan { start: range.key.clone(), end }, at)
+}
+
+macro_rules! encode_kinds {
+    ($response:expr, $($kind:ident),*) => {
+        match $response {
+            $(Response::$kind(message) => encode(message),)*
+            Response::Stored | Response::Created(_) => Err(Failure::internal("an internal response for a client")),
+        }
+    };
+}
+
+fn encode_response(response: Response) -> Result<Bytes, Failure> {
+    encode_kinds!(
+        &response,
+        Range,
+        Put,
+        DeleteRange,
+        Txn,
+        Compact,
+        LeaseGrant,
+        LeaseRevoke,
+        LeaseKeepAlive,
+        LeaseTimeToLive,
+        LeaseLeases,
+        MemberAdd,
+        MemberRemove,
+        MemberUpdate,
+        MemberList,
+        MemberPromote,
+        Alarm,
+        Hash,
+        HashKv,
+        AuthStatus,
+        AuthEnable,
+        AuthDisable,
+        UserAdd,
+        UserGet,
+        UserList,
+        UserDelete,
+        UserChangePassword,
+        UserGrantRole,
+        UserRevokeRole,
+        RoleAdd,
+        RoleGet,
+        RoleList,
+        RoleDelete,
+        RoleGrantPermission,
+        RoleRevokePermission
+    )
+}
+
+/// The state machine has returned a wrong type of response. This is a bug.
+pub(crate) fn wrong_response_type() -> Failure {
+    Failure::internal("wrong type of response")
+}

@@ -1,0 +1,474 @@
+//! The watches of one keyspace on a frontend thread. They share one hub, which a task drives.
+//!
+//! The hub reports which streams have messages. The task of each stream takes them as fast as its client receives them.
+//! The function [`drive`] does everything else, like reading old events for watchers that lag behind, and sending
+//! progress notifications. It works in small steps, so that other tasks get their turn.
+//!
+//! A stream may buffer [`UNRESERVED_BYTES`] of messages, which are only charged to its connection. For more it needs a
+//! reservation. If it gets none at once, its task waits for one, and its watchers read the missed events afterwards.
+//!
+//! Caveat: old events are read on the frontend thread. If the disk is slow, this delays all clients of the thread.
+
+use std::cell::{Cell, RefCell, RefMut};
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Poll, Waker};
+use std::time::{Duration, Instant};
+
+use etcd::watch::{Hub, Memory, Message, RequestError, StreamId, Usage};
+use mvcc::{Commit, ReadError, Revision};
+use node::{Cost, Lane};
+use prometheus_client::metrics::gauge::Gauge;
+use proto::etcdserverpb::WatchRequest;
+use tokio::sync::Notify;
+
+use crate::backend::{Backend, Feed};
+use crate::budget::{Account, Charge, Reservation, Tenant, Use};
+use crate::keyspace::Keyspace;
+
+/// A stream may buffer this much without a reservation. Reservations grow in such steps, too.
+const UNRESERVED_BYTES: usize = 64 << 10;
+
+/// Events of at least this size are sent without copying them, and share their memory with other watchers. For smaller
+/// events, a copy is cheaper than an additional DATA frame.
+pub(crate) const SHARED_BYTES_MIN: usize = 4096;
+
+/// After this many commits, the connections can send the events before their queues fill up.
+const COMMITS_AT_ONCE: usize = 128;
+
+/// If more commits wait for the hub, they are dropped, and the watchers read them from a view.
+const BACKLOG_BYTES_MAX: usize = 8 << 20;
+
+/// The memory of a change in addition to its key and record.
+const CHANGE_BYTES: usize = 256;
+
+/// The work of the hub that takes as long as reading one row.
+const WORK_PER_ROW: usize = 16;
+
+/// The memory of a stream, and the signals that wake its task. A signal stays set until the task has waited for it.
+struct Signals {
+    account: Arc<Account>,
+    /// The memory of the stream's watchers, and of the messages that `reservation` does not cover.
+    charge: RefCell<Charge>,
+    reservation: RefCell<Reservation>,
+    /// Whether the stream has waited for its reservation, and the hub has not used it yet.
+    is_granted: Cell<bool>,
+    /// The hub has a message for the stream.
+    message: Signal,
+    /// The hub may accept another request of the stream.
+    capacity: Signal,
+}
+
+impl Memory for Signals {
+    fn reserve(&self, bytes: usize) -> bool {
+        if bytes <= UNRESERVED_BYTES {
+            return true;
+        }
+        let mut reservation = self.reservation.borrow_mut();
+        let needed = bytes.min(self.account.reservation_bytes_max(Use::Responses));
+        let missing = needed.saturating_sub(reservation.bytes());
+        missing == 0 || reservation.try_grow(missing.next_multiple_of(UNRESERVED_BYTES))
+    }
+}
+
+impl Signals {
+    /// Returns the memory that the stream no longer needs, and charges for the rest.
+    fn update(&self, usage: Usage) {
+        let mut reservation = self.reservation.borrow_mut();
+        let bytes = usage.buffered_bytes + usage.promised_bytes;
+        if bytes > UNRESERVED_BYTES || !usage.is_behind || usage.wanted_bytes.is_some() {
+            self.is_granted.set(false);
+        }
+        if !self.is_granted.get() {
+            reservation.shrink_to(bytes.next_multiple_of(UNRESERVED_BYTES));
+        }
+        let reserved = reservation.bytes();
+        reservation.set_in_transit(reserved > 0 && usage.buffered_bytes > 0);
+        self.charge.borrow_mut().set(usage.watcher_bytes + bytes.saturating_sub(reserved));
+    }
+}
+
+#[derive(Default)]
+struct Signal {
+    is_set: Cell<bool>,
+    waker: RefCell<Option<Waker>>,
+}
+
+impl Signal {
+    fn set(&self) {
+        self.is_set.set(true);
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+
+    /// Waits until the signal is set, and resets it.
+    async fn wait(&self) {
+        poll_fn(|context| {
+            if self.is_set.take() {
+                return Poll::Ready(());
+            }
+            let mut waker = self.waker.borrow_mut();
+            if !waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
+                *waker = Some(context.waker().clone());
+            }
+            Poll::Pending
+        })
+        .await;
+    }
+}
+
+/// The watch hub, and the signals for the streams that use it.
+pub(crate) struct Watches {
+    hub: RefCell<Hub>,
+    config: etcd::watch::WatchConfig,
+    signals: RefCell<BTreeMap<StreamId, Rc<Signals>>>,
+    /// Increases when the hub was replaced after an error. Streams of earlier generations have ended.
+    generation: Cell<u64>,
+    /// Wakes the task that drives the hub.
+    wake: Notify,
+    /// The slow watchers of all frontends, and how many of them this one has added.
+    slow: Gauge,
+    added: Cell<i64>,
+    /// How many of the tenant's watches this frontend has added.
+    tenant: Arc<Tenant>,
+    watches: Cell<usize>,
+    began: Instant,
+}
+
+/// The state could not be read, so all watch streams have ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct HubReset;
+
+impl Watches {
+    /// Creates a hub. `slow` counts the watchers that have not received all events yet.
+    pub(crate) fn new(
+        config: etcd::watch::WatchConfig,
+        revision: Revision,
+        term: u64,
+        slow: Gauge,
+        tenant: &Arc<Tenant>,
+    ) -> Watches {
+        Watches {
+            hub: RefCell::new(Hub::new(config, revision, term)),
+            config,
+            signals: RefCell::default(),
+            generation: Cell::new(0),
+            wake: Notify::new(),
+            slow,
+            added: Cell::new(0),
+            tenant: Arc::clone(tenant),
+            watches: Cell::new(0),
+            began: Instant::now(),
+        }
+    }
+
+    fn now(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    /// Opens a stream. It is closed when the returned value is dropped.
+    pub(crate) fn open<B: Backend>(
+        keyspace: &Rc<Keyspace<B>>,
+        account: &Arc<Account>,
+    ) -> Stream<B> {
+        keyspace.follow();
+        let watches = &keyspace.watches;
+        let signals = Rc::new(Signals {
+            account: Arc::clone(account),
+            charge: RefCell::new(account.charge(0)),
+            reservation: RefCell::new(Reservation::empty(account, Use::Responses)),
+            is_granted: Cell::new(false),
+            message: Signal::default(),
+            capacity: Signal::default(),
+        });
+        let memory = Rc::<Signals>::clone(&signals);
+        let id = watches.hub.borrow_mut().open_with(watches.now(), Some(memory));
+        watches.signals.borrow_mut().insert(id, Rc::clone(&signals));
+        watches.wake.notify_one();
+        Stream {
+            keyspace: Rc::clone(keyspace),
+            id,
+            signals,
+            generation: watches.generation.get(),
+            waiting: Cell::new(None),
+        }
+    }
+
+    /// Passes the commits of a feed to all watches, until it ends. It empties the feed in each turn, because the feed has
+    /// no limit in bytes.
+    pub(crate) async fn publish_all<B: Backend>(keyspace: &Keyspace<B>, feed: &mut Feed) {
+        let (mut received, mut backlog) = (Vec::new(), VecDeque::new());
+        while !backlog.is_empty() || feed.recv_many(&mut received, COMMITS_AT_ONCE).await > 0 {
+            backlog.extend(received.drain(..));
+            backlog.extend((0..feed.len()).map_while(|_| feed.try_recv().ok()));
+            Self::publish(keyspace, &mut backlog);
+            if backlog.iter().map(|commit| memory_of(commit)).sum::<usize>() > BACKLOG_BYTES_MAX {
+                backlog.clear();
+                Self::skip_to_current(keyspace);
+            }
+            if !backlog.is_empty() || !feed.is_empty() {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    /// Passes the oldest commits to all watches, for one step of work.
+    fn publish<B: Backend>(keyspace: &Keyspace<B>, commits: &mut VecDeque<Arc<Commit>>) {
+        let view = keyspace.backend.view();
+        let newest = commits.back().map(|commit| commit.revision);
+        assert!(newest <= Some(view.revision()), "a watcher can read what its event reports");
+        let watches = &keyspace.watches;
+        let (mut hub, mut work, mut published) = (watches.hub.borrow_mut(), 0, Ok(()));
+        for _ in 0..COMMITS_AT_ONCE {
+            let Some(commit) = commits.pop_front() else { break };
+            published = hub.publish(&commit, &view);
+            work += hub.take_work();
+            if published.is_err() || work >= hub.limits().step_work_max {
+                break;
+            }
+        }
+        drop(hub);
+        charge_work(keyspace, work);
+        watches.notify(keyspace, published);
+    }
+
+    /// Must be called when some commits may be missing in the feed. Watchers read the missed changes from the state.
+    pub(crate) fn skip_to_current<B: Backend>(keyspace: &Keyspace<B>) {
+        let revision = keyspace.backend.view().revision();
+        let watches = &keyspace.watches;
+        watches.hub.borrow_mut().jump(revision);
+        watches.notify(keyspace, Ok(()));
+    }
+
+    /// Signals the streams that have messages. If the state could not be read, replaces the hub and ends all streams.
+    fn notify<B: Backend, T>(&self, keyspace: &Keyspace<B>, outcome: Result<T, ReadError>) {
+        let term = keyspace.backend.raft_status().term;
+        if let Err(error) = outcome {
+            tracing::error!(%error, "watches end because the state cannot be read");
+            let revision = keyspace.backend.view().revision();
+            *self.hub.borrow_mut() = Hub::new(self.config, revision, term);
+            self.generation.set(self.generation.get() + 1);
+            for signals in std::mem::take(&mut *self.signals.borrow_mut()).into_values() {
+                signals.message.set();
+                signals.capacity.set();
+            }
+        }
+        let mut hub = self.hub.borrow_mut();
+        hub.set_term(term);
+        self.notify_streams(&mut hub);
+    }
+
+    /// Signals the streams that have messages, and wakes the driver if watchers lag behind.
+    fn notify_streams(&self, hub: &mut RefMut<'_, Hub>) {
+        let signals = self.signals.borrow();
+        while let Some(stream) = hub.next_ready() {
+            if let Some(signals) = signals.get(&stream) {
+                signals.update(hub.usage(stream));
+                signals.message.set();
+            }
+        }
+        if hub.is_behind() {
+            self.wake.notify_one();
+        }
+        self.count(hub);
+    }
+
+    fn count(&self, hub: &Hub) {
+        let slow = i64::try_from(hub.counts().behind).unwrap_or(i64::MAX);
+        let before = self.added.replace(slow);
+        if slow != before {
+            self.slow.inc_by(slow - before);
+        }
+        let watches = hub.counts().watchers;
+        let before = self.watches.replace(watches);
+        if watches != before {
+            self.tenant.watches.fetch_add(watches.wrapping_sub(before), Relaxed);
+        }
+    }
+}
+
+fn memory_of(commit: &Commit) -> usize {
+    let record = |change: &mvcc::Change| change.record.as_ref().map_or(0, |one| one.encoded.len());
+    commit.changes.iter().map(|change| CHANGE_BYTES + change.key.len() + record(change)).sum()
+}
+
+/// Counts work of the hub against the rate limit. Events never wait for it, but the calls that cause them do.
+fn charge_work<B: Backend>(keyspace: &Keyspace<B>, work: usize) {
+    if let Some(node) = keyspace.backend.node() {
+        node.charge(Lane::Calls, Cost::of_rows(work / WORK_PER_ROW));
+    }
+}
+
+/// Drives the hub of a frontend: reads old events for watchers that lag behind, and handles deadlines.
+pub(crate) async fn drive<B: Backend>(keyspace: Rc<Keyspace<B>>) {
+    let watches = &keyspace.watches;
+    loop {
+        let (deadline, behind) = {
+            let hub = watches.hub.borrow();
+            (hub.next_deadline(), hub.is_behind())
+        };
+        let due = deadline.is_some_and(|deadline| deadline <= watches.now());
+        if due {
+            watches.hub.borrow_mut().tick(watches.now());
+            watches.notify(&keyspace, Ok(()));
+        }
+        let read = if behind {
+            let view = keyspace.backend.view();
+            let commits = watches.config.limits.window_commits_max;
+            let read = watches.hub.borrow_mut().catch_up(&view, commits);
+            charge_work(&keyspace, watches.hub.borrow_mut().take_work());
+            let done = *read.as_ref().unwrap_or(&0);
+            watches.notify(&keyspace, read);
+            done
+        } else {
+            0
+        };
+        if read > 0 || due {
+            tokio::task::yield_now().await;
+            continue;
+        }
+        let deadline = watches.hub.borrow().next_deadline();
+        let time = async {
+            match deadline {
+                Some(deadline) => {
+                    tokio::time::sleep(deadline.saturating_sub(watches.now())).await;
+                }
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            () = watches.wake.notified() => {}
+            () = time => {}
+        }
+    }
+}
+
+/// A watch stream of a client.
+pub(crate) struct Stream<B: Backend> {
+    keyspace: Rc<Keyspace<B>>,
+    id: StreamId,
+    signals: Rc<Signals>,
+    generation: u64,
+    /// Keeps the stream's place in the queue for memory while it sends messages without events.
+    waiting: Cell<Option<Pin<Box<dyn Future<Output = Reservation>>>>>,
+}
+
+impl<B: Backend> Stream<B> {
+    /// Fails if the hub was replaced since the stream was opened.
+    fn check(&self) -> Result<(), HubReset> {
+        if self.generation == self.keyspace.watches.generation.get() {
+            Ok(())
+        } else {
+            Err(HubReset)
+        }
+    }
+
+    /// Waits until the hub can accept a request.
+    pub(crate) async fn accepts(&self) -> Result<(), HubReset> {
+        loop {
+            self.check()?;
+            if self.keyspace.watches.hub.borrow().accepts(self.id) {
+                return Ok(());
+            }
+            self.signals.capacity.wait().await;
+        }
+    }
+
+    /// Passes a request to the hub, or the reason to refuse it. The caller must have waited for [`Stream::accepts`].
+    pub(crate) fn request(&self, request: Result<WatchRequest, String>) -> Result<(), HubReset> {
+        self.check()?;
+        let watches = &self.keyspace.watches;
+        let mut hub = watches.hub.borrow_mut();
+        // The term can also change without a commit.
+        hub.set_term(self.keyspace.backend.raft_status().term);
+        let taken = match request {
+            Ok(request) => hub.request(self.id, request),
+            Err(reason) => hub.refuse(self.id, reason),
+        };
+        watches.notify_streams(&mut hub);
+        match taken {
+            Ok(()) => Ok(()),
+            Err(RequestError::Full | RequestError::UnknownStream) => Err(HubReset),
+        }
+    }
+
+    /// Waits for the next message of the stream. A large one comes with the memory that was reserved for it.
+    pub(crate) async fn next(&self) -> Result<(Message, Option<Reservation>), HubReset> {
+        let (watches, signals) = (&self.keyspace.watches, &self.signals);
+        loop {
+            self.check()?;
+            let (message, usage) = {
+                let mut hub = watches.hub.borrow_mut();
+                let message = hub.take(self.id);
+                // Taking a message may allow the stream's watchers to continue reading old events.
+                if hub.is_behind() {
+                    watches.wake.notify_one();
+                }
+                (message, hub.usage(self.id))
+            };
+            let bytes = message.as_ref().map_or(0, Message::events_len);
+            let is_reserved = bytes >= SHARED_BYTES_MIN
+                && !signals.is_granted.get()
+                && signals.reservation.borrow().bytes() > 0;
+            let own = is_reserved.then(|| signals.reservation.borrow_mut().split_off(bytes));
+            signals.update(usage);
+            match (message, usage.wanted_bytes) {
+                (Some(message), _) => {
+                    signals.capacity.set();
+                    return Ok((message, own));
+                }
+                (None, Some(..=UNRESERVED_BYTES)) if usage.promised_bytes == 0 => {
+                    watches.hub.borrow_mut().resume(self.id);
+                }
+                (None, Some(bytes)) if usage.promised_bytes == 0 => {
+                    Box::pin(self.wait_for_memory(bytes)).await?;
+                }
+                (None, _) => signals.message.wait().await,
+            }
+        }
+    }
+
+    /// Waits for a reservation, or until the stream has a message without events, such as the answer to a request.
+    async fn wait_for_memory(&self, bytes: usize) -> Result<(), HubReset> {
+        let (watches, signals) = (&self.keyspace.watches, &self.signals);
+        let has_message = async {
+            while self.check().is_ok() && watches.hub.borrow().usage(self.id).buffered_bytes == 0 {
+                signals.message.wait().await;
+            }
+        };
+        let mut waiting = self.waiting.take().unwrap_or_else(|| {
+            let account = Arc::clone(&signals.account);
+            Box::pin(async move { account.reserve(Use::Responses, bytes + UNRESERVED_BYTES).await })
+        });
+        let granted = tokio::select! {
+            biased;
+            granted = &mut waiting => granted,
+            () = has_message => {
+                self.waiting.set(Some(waiting));
+                return Ok(());
+            }
+        };
+        self.check()?;
+        signals.reservation.replace(granted);
+        signals.is_granted.set(true);
+        watches.hub.borrow_mut().resume(self.id);
+        Ok(())
+    }
+}
+
+impl<B: Backend> Drop for Stream<B> {
+    fn drop(&mut self) {
+        let watches = &self.keyspace.watches;
+        if self.check().is_ok() {
+            let mut hub = watches.hub.borrow_mut();
+            hub.close(self.id);
+            watches.count(&hub);
+            watches.signals.borrow_mut().remove(&self.id);
+        }
+    }
+}

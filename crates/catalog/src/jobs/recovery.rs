@@ -1,0 +1,141 @@
+//! The job that continues after so many nodes are lost for ever that ranges have no quorum.
+//!
+//! If the system range is one of them, its most recent replica has removed the lost ones by force before. Its next leader
+//! notices that, and begins the job even if the administrator's command was interrupted.
+//!
+//! 1. The job removes the lost nodes. From now on, all others refuse their connections.
+//! 2. It marks all ranges. Their placements skip the ids that lost entries of the catalog may have used.
+//! 3. The remaining replicas report the ends of their logs. If a range has no quorum, the most recent one removes the lost
+//!    replicas by force ([`RangeRecovery`]). The placement controller then adds new ones.
+
+use etcd::{Error, Transaction};
+use multiraft::RangeId;
+use placement::{Health, ReplicaState};
+use prost::Message;
+
+use super::{Job, Step, Work, name_of};
+use crate::change::Editor;
+use crate::members::Members;
+use crate::read::count;
+use crate::{Catalog as _, NodeRecord, RangeRecovery, SYSTEM_RANGE, VoteChange, nodes, ranges};
+
+/// The number of descriptors that one step reads.
+const RANGES_PER_STEP: usize = 512;
+
+/// The state of a recovery.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Recovery {
+    /// The lost nodes.
+    #[prost(fixed64, repeated, tag = "1")]
+    pub lost: Vec<u64>,
+    /// Whether all ranges were marked.
+    #[prost(bool, tag = "2")]
+    is_marked: bool,
+    /// The range with which the next step continues.
+    #[prost(uint64, tag = "3")]
+    next: u64,
+}
+
+/// Whether placements may change. During a recovery, they could repeat the ids of replicas.
+pub(crate) fn ranges_may_move(txn: &Transaction<'_>) -> Result<bool, Error> {
+    let id = txn.counts()?.recovery;
+    Ok(id == 0
+        || matches!(
+            txn.job(id)?.and_then(|job| job.work),
+            Some(Work::Recovery(Recovery { is_marked: true, .. }))
+        ))
+}
+
+/// Adapts the records to a forced change of the system range's replicas.
+pub(crate) fn notice_forced_removals(editor: &mut Editor<'_, '_>) -> Result<(), Error> {
+    let Some(replicas) = &editor.facts.replicas else { return Ok(()) };
+    let mut lost = Vec::new();
+    for node in editor.txn.node_records()? {
+        match replicas.get(&node.id) {
+            None => {
+                lost.push(node.id);
+                nodes::put(editor.txn, &NodeRecord::removed(node.id))?;
+            }
+            Some(true) if !node.votes => {
+                nodes::put(editor.txn, &NodeRecord { votes: true, is_learner: false, ..node })?;
+            }
+            Some(_) => {}
+        }
+    }
+    if lost.is_empty() { Ok(()) } else { begin(editor, &lost).map(drop) }
+}
+
+/// Begins the job, or begins the running one again with more lost nodes. The limit for jobs does not apply.
+pub(super) fn begin(editor: &mut Editor<'_, '_>, lost: &[u64]) -> Result<u64, Error> {
+    let mut known = Vec::new();
+    for &id in lost {
+        let Some(node) = editor.txn.node_record(id)? else { continue };
+        let health = editor.facts.conditions.get(&id).map(|condition| condition.0);
+        if !node.is_removed && health.is_some_and(|health| health < Health::Silent) {
+            return Err(Error::NodeIsRunning);
+        }
+        known.push(id);
+    }
+    let mut job = match editor.txn.job(editor.txn.counts()?.recovery)? {
+        Some(running) => running,
+        None => super::begin(editor, "")?,
+    };
+    if let Some(Work::Recovery(before)) = job.work {
+        known.extend(before.lost);
+    }
+    known.sort_unstable();
+    known.dedup();
+    (job.work, job.done) =
+        (Some(Work::Recovery(Recovery { lost: known, ..Recovery::default() })), 0);
+    count(editor.txn, |counts| counts.recovery = job.id)?;
+    super::put(editor.txn, &job).map(|()| job.id)
+}
+
+pub(super) fn next_step(
+    editor: &mut Editor<'_, '_>,
+    job: &mut Job,
+    recovery: &mut Recovery,
+) -> Result<Step, Error> {
+    let nodes = editor.nodes()?;
+    if let Some(lost) = nodes.iter().find(|node| recovery.lost.contains(&node.id)) {
+        let id = lost.id;
+        if id != editor.facts.leader
+            && editor.may_change_votes()
+            && Members::of(editor)?.check_remove(id).is_ok()
+        {
+            editor.votes = Some(VoteChange::Remove(id));
+            nodes::put(editor.txn, &NodeRecord::removed(id))?;
+        }
+        return Ok(Step::Continues(format!("removing node {}", name_of(&nodes, id))));
+    }
+    job.total = editor.txn.counts()?.keyspaces;
+    let page = editor.txn.descriptors(RangeId(recovery.next), RANGES_PER_STEP)?;
+    let is_last = page.len() < RANGES_PER_STEP;
+    for mut range in page {
+        if !recovery.is_marked {
+            range.placement.skip_lost_changes();
+            // A chosen node that remains may already have acted.
+            let chosen = range.recovery.map_or(0, |before| before.chosen);
+            let chosen = if nodes.iter().any(|node| node.id == chosen) { chosen } else { 0 };
+            let is_needed = !range.placement.is_lost(&nodes);
+            range.recovery =
+                is_needed.then(|| RangeRecovery { chosen, ..RangeRecovery::default() });
+            ranges::put(editor.txn, &range)?;
+        } else if let Some(RangeRecovery { logs, chosen }) = &range.recovery {
+            let listed =
+                range.placement.replicas.iter().filter(|one| one.state() != ReplicaState::Removed);
+            let mut silent = listed.map(|one| one.node).filter(|node| !logs.contains_key(node));
+            let node = silent.find(|&id| nodes.iter().any(|node| node.id == id)).unwrap_or(*chosen);
+            return Ok(Step::Continues(format!("waiting for node {}", name_of(&nodes, node))));
+        }
+        job.done += u64::from(recovery.is_marked);
+        recovery.next = range.id().0 + 1;
+    }
+    if is_last && std::mem::replace(&mut recovery.is_marked, true) {
+        return Ok(Step::Done);
+    }
+    if is_last {
+        recovery.next = SYSTEM_RANGE.0;
+    }
+    Ok(Step::Continues("examining the keyspaces".to_owned()))
+}

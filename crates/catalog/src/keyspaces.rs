@@ -1,0 +1,282 @@
+//! Keyspaces. A keyspace is everything that a client of etcd sees: keys, revisions, leases, users and alarms.
+//!
+//! INVARIANT: An id is never used again. So a keyspace that has the name of a deleted one receives none of its data,
+//! messages or tokens. But certificates and ports refer to names, so a name is used again only on request.
+
+use etcd::{Error, Response, Transaction};
+use multiraft::RangeId;
+use placement::Rules;
+use prost::Message;
+
+use crate::change::Editor;
+use crate::read::{count, store};
+use crate::{Catalog as _, Load, jobs, keys, ranges, used_names};
+
+/// The name of the keyspace that exists from the start, and that clients use unless they select another one.
+pub const DEFAULT_KEYSPACE: &str = "default";
+
+/// The name under which administrators read the catalog. This keyspace has no record.
+pub const SYSTEM_KEYSPACE: &str = "system";
+
+/// A name must fit into one label of a host name (RFC 1035 §2.3.4).
+const NAME_BYTES_MAX: usize = 63;
+
+/// Identifies a keyspace within its cluster, for ever.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct KeyspaceId(pub u64);
+
+impl KeyspaceId {
+    /// The id of [`SYSTEM_KEYSPACE`].
+    pub const SYSTEM: Self = Self(0);
+    /// The id of [`DEFAULT_KEYSPACE`].
+    pub const DEFAULT: Self = Self(1);
+}
+
+/// The record of a keyspace.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Keyspace {
+    #[prost(uint64, tag = "1")]
+    pub(crate) id: u64,
+    /// See [`check_keyspace_name`].
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// The size from which writes that add data are refused, or 0 if there is no quota.
+    #[prost(uint64, tag = "3")]
+    pub quota_bytes: u64,
+    #[prost(uint64, repeated, tag = "4")]
+    pub(crate) ranges: Vec<u64>,
+    /// Whether clients can use it.
+    #[prost(enumeration = "KeyspacePhase", tag = "5")]
+    pub phase: i32,
+    /// Where its replicas should be.
+    #[prost(message, required, tag = "6")]
+    pub rules: Rules,
+    /// The calls per second that each replica serves, or 0 if there is no limit.
+    #[prost(uint32, tag = "7")]
+    pub rate_limit: u32,
+    /// Identifies its history, also across clusters. It is random, unless the keyspace was restored from a backup.
+    #[prost(fixed64, tag = "8")]
+    pub origin: u64,
+    /// The id of the job that makes it ready, or 0.
+    #[prost(uint64, tag = "9")]
+    pub job: u64,
+}
+
+impl Keyspace {
+    /// Its id.
+    #[must_use]
+    pub fn id(&self) -> KeyspaceId {
+        KeyspaceId(self.id)
+    }
+
+    /// The quota that applies on a node with these limits, or 0. etcd's setting is the default for `default`.
+    #[must_use]
+    pub fn effective_quota(&self, limits: &etcd::Limits) -> u64 {
+        match (self.quota_bytes, self.id()) {
+            (0, KeyspaceId::DEFAULT) => limits.quota_bytes.unwrap_or(0),
+            (bytes, _) => bytes,
+        }
+    }
+
+    /// Its ranges, in the order of their spans. A ready keyspace has exactly one, because ranges do not split yet.
+    pub fn ranges(&self) -> impl Iterator<Item = RangeId> {
+        self.ranges.iter().copied().map(RangeId)
+    }
+}
+
+/// An empty keyspace without a password is ready at once. Others pass through all phases, from the last to the first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
+pub enum KeyspacePhase {
+    /// Clients can use the keyspace.
+    Ready = 0,
+    /// The placement controller adds the other replicas.
+    Replicating = 1,
+    /// One node writes the data. There is no replica yet.
+    Loading = 2,
+}
+
+/// A request to change a keyspace.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct KeyspaceChange {
+    /// What to do.
+    #[prost(enumeration = "KeyspaceAction", tag = "1")]
+    pub action: i32,
+    /// The name of the keyspace.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// If this is not 0, an existing keyspace must also have this id.
+    #[prost(uint64, tag = "3")]
+    pub id: u64,
+    /// The new quota, if it changes.
+    #[prost(uint64, optional, tag = "4")]
+    pub quota_bytes: Option<u64>,
+    /// The node for [`KeyspaceAction::SetLeader`].
+    #[prost(fixed64, tag = "5")]
+    pub node: u64,
+    /// The new rules, if they change. They must be [valid](Rules::check).
+    #[prost(message, optional, tag = "6")]
+    pub rules: Option<Rules>,
+    /// The new rate limit, if it changes.
+    #[prost(uint32, optional, tag = "7")]
+    pub rate_limit: Option<u32>,
+    /// Whether a new keyspace may have the name of a deleted one.
+    #[prost(bool, tag = "8")]
+    pub reuse_name: bool,
+    /// See [`Keyspace::origin`].
+    #[prost(fixed64, tag = "9")]
+    pub origin: u64,
+    /// The data or the first user of a new keyspace. A job loads them, and the response has its id.
+    #[prost(message, optional, tag = "10")]
+    pub load: Option<Load>,
+}
+
+/// The kinds of changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub enum KeyspaceAction {
+    /// Adds a keyspace. Also replaces `default` after all its replicas were lost.
+    Create = 0,
+    /// Changes the quota, the rate limit or the rules.
+    Update = 1,
+    /// Removes a keyspace with all its data.
+    Delete = 2,
+    /// Like `Delete`, but keeps a keyspace that is ready, because clients may have written to it.
+    Abort = 3,
+    /// Names the node that should lead.
+    SetLeader = 4,
+}
+
+impl KeyspaceChange {
+    /// A change that has only an action and a name.
+    #[must_use]
+    pub fn new(action: KeyspaceAction, name: &str) -> Self {
+        Self { action: action.into(), name: name.to_owned(), ..Self::default() }
+    }
+}
+
+/// Checks that a name is valid in a host name: 1 to 63 lowercase letters, digits and inner hyphens.
+///
+/// # Errors
+/// [`Error::KeyspaceNameInvalid`].
+pub fn check_keyspace_name(name: &str) -> Result<(), Error> {
+    let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
+    let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len())
+        && name.bytes().all(is_allowed)
+        && name.trim_matches('-') == name;
+    if is_valid { Ok(()) } else { Err(Error::KeyspaceNameInvalid) }
+}
+
+pub(crate) fn put(txn: &mut Transaction<'_>, keyspace: &Keyspace) -> Result<(), Error> {
+    store(txn, &keys::numbered(keys::KEYSPACES, keyspace.id), keyspace)
+}
+
+/// Gives a new keyspace its id, and reserves its name. The caller stores it.
+pub(crate) fn add(txn: &mut Transaction<'_>, keyspace: &mut Keyspace) -> Result<(), Error> {
+    keyspace.id = count(txn, |counts| {
+        counts.keyspaces += 1;
+        counts.last_keyspace += 1;
+        counts.last_keyspace
+    })?;
+    store(txn, &keys::named(keys::NAMES, &keyspace.name), &keyspace.id)
+}
+
+/// Deletes a keyspace with its ranges. `default` keeps its record, so that it can be restored.
+pub(crate) fn delete(txn: &mut Transaction<'_>, mut keyspace: Keyspace) -> Result<(), Error> {
+    ranges::delete_all(txn, &mut keyspace)?;
+    if keyspace.id() == KeyspaceId::DEFAULT {
+        return put(txn, &Keyspace { job: 0, ..keyspace });
+    }
+    // No client has used an incomplete keyspace, so an interrupted load can be repeated.
+    if keyspace.phase() == KeyspacePhase::Ready {
+        used_names::add(txn, &keyspace.name)?;
+    }
+    count(txn, |counts| counts.keyspaces = counts.keyspaces.saturating_sub(1))?;
+    txn.delete(&keys::numbered(keys::KEYSPACES, keyspace.id))?;
+    txn.delete(&keys::named(keys::NAMES, &keyspace.name))
+}
+
+pub(crate) fn change(
+    editor: &mut Editor<'_, '_>,
+    change: KeyspaceChange,
+) -> Result<Response, Error> {
+    check_keyspace_name(&change.name)?;
+    let action = KeyspaceAction::try_from(change.action).map_err(|_| Error::NotCapable)?;
+    if change.name == SYSTEM_KEYSPACE {
+        return Err(Error::CatalogIsReadOnly);
+    }
+    let found = editor.txn.keyspace_named(&change.name)?;
+    if action == KeyspaceAction::Create {
+        return create(editor, change, found);
+    }
+    let found = found.filter(|found| [0, found.id].contains(&change.id));
+    let keyspace = found.ok_or(Error::KeyspaceNotFound)?;
+    match action {
+        KeyspaceAction::Create | KeyspaceAction::Update => update(editor.txn, keyspace, change)?,
+        KeyspaceAction::SetLeader => ranges::set_leader(editor.txn, &keyspace, change.node)?,
+        KeyspaceAction::Abort if keyspace.phase() == KeyspacePhase::Ready => {}
+        KeyspaceAction::Delete if keyspace.id() == KeyspaceId::DEFAULT => {
+            return Err(Error::KeyspaceIsDefault);
+        }
+        KeyspaceAction::Delete | KeyspaceAction::Abort if keyspace.job != 0 => {
+            jobs::cancel(editor, keyspace.job)?;
+        }
+        KeyspaceAction::Delete | KeyspaceAction::Abort => delete(editor.txn, keyspace)?,
+    }
+    Ok(Response::Stored)
+}
+
+pub(crate) fn update(
+    txn: &mut Transaction<'_>,
+    mut keyspace: Keyspace,
+    change: KeyspaceChange,
+) -> Result<(), Error> {
+    keyspace.quota_bytes = change.quota_bytes.unwrap_or(keyspace.quota_bytes);
+    keyspace.rate_limit = change.rate_limit.unwrap_or(keyspace.rate_limit);
+    if let Some(rules) = change.rules {
+        keyspace.rules = Rules { follows_members: false, ..rules };
+        for id in keyspace.ranges() {
+            let Some(mut range) = txn.descriptor(id)? else { continue };
+            range.placement.stop_following();
+            // A plan for the old rules must have no effect.
+            range.placement.generation += 1;
+            ranges::put(txn, &range)?;
+        }
+    }
+    put(txn, &keyspace)
+}
+
+fn create(
+    editor: &mut Editor<'_, '_>,
+    change: KeyspaceChange,
+    found: Option<Keyspace>,
+) -> Result<Response, Error> {
+    let nodes = editor.nodes()?;
+    let mut keyspace = Keyspace {
+        name: change.name,
+        quota_bytes: change.quota_bytes.unwrap_or(0),
+        rules: Rules { follows_members: false, ..change.rules.unwrap_or_default() },
+        rate_limit: change.rate_limit.unwrap_or(0),
+        origin: change.origin,
+        ..Keyspace::default()
+    };
+    if let Some(old) = found {
+        let is_lost =
+            editor.txn.first_range(&old)?.is_none_or(|range| range.placement.is_lost(&nodes));
+        if old.id() != KeyspaceId::DEFAULT || old.job != 0 || !is_lost {
+            return Err(Error::KeyspaceExists);
+        }
+        (keyspace.id, keyspace.ranges) = (old.id, old.ranges);
+    } else if !change.reuse_name && editor.txn.was_used(&keyspace.name)? {
+        return Err(Error::KeyspaceNameUsed);
+    } else if editor.txn.counts()?.keyspaces > editor.limits.keyspaces_max {
+        return Err(Error::TooManyKeyspaces);
+    } else {
+        add(editor.txn, &mut keyspace)?;
+    }
+    editor.require_upgrade()?;
+    let placement = placement::first_placement(keyspace.id, &keyspace.rules, &nodes);
+    let placement = placement.ok_or(Error::NoSuitableNode)?;
+    match change.load {
+        Some(load) => jobs::begin_load(editor, keyspace, load).map(Response::Created),
+        None => ranges::replace_all(editor.txn, &mut keyspace, placement).map(|_| Response::Stored),
+    }
+}

@@ -1,0 +1,263 @@
+//! The nodes of the cluster, and the tokens with which they join.
+//!
+//! Every node has a replica of the system range. A node that joins with a token begins without a vote, but serves all calls.
+//! From then on the placement controller chooses the voters, and `default` no longer follows the members.
+
+use bytes::Bytes;
+use etcd::{Error, Transaction, parse_urls};
+use mvcc::KeySpan;
+use placement::{Duty, Node, Rules};
+use prost::Message;
+use proto::etcdserverpb as pb;
+use sha1::{Digest as _, Sha1};
+
+use crate::change::Editor;
+use crate::members::Members;
+use crate::read::{record, store};
+use crate::{Catalog as _, KeyspaceChange, VoteChange, keys, keyspaces, member_id, ranges};
+
+/// Increases with each feature that all nodes must know before a cluster uses it.
+pub const FEATURE_LEVEL: u32 = 1;
+
+/// The record of a node. That of a removed node remains, because its id must not be used again: it may have voted.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct NodeRecord {
+    /// The id of the node, of the member, and of its replica of the system range.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// Empty if the node was added and has never started.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// The URLs for its peers.
+    #[prost(string, repeated, tag = "3")]
+    pub peer_urls: Vec<String>,
+    /// The URLs for clients. Empty if the node has never served any.
+    #[prost(string, repeated, tag = "4")]
+    pub client_urls: Vec<String>,
+    /// See [`Publish::feature_level`].
+    #[prost(uint32, tag = "5")]
+    pub feature_level: u32,
+    /// See [`Node::locality`].
+    #[prost(string, repeated, tag = "6")]
+    pub locality: Vec<String>,
+    /// Whether its replica of the system range votes.
+    #[prost(bool, tag = "7")]
+    pub votes: bool,
+    /// See [`Node::is_learner`].
+    #[prost(bool, tag = "8")]
+    pub is_learner: bool,
+    /// See [`Node::has_joined`].
+    #[prost(bool, tag = "9")]
+    pub has_joined: bool,
+    /// Whether the operator wants no leaders on it.
+    #[prost(bool, tag = "10")]
+    pub is_draining: bool,
+    /// Whether its removal has begun.
+    #[prost(bool, tag = "11")]
+    pub is_leaving: bool,
+    /// Whether its removal is complete.
+    #[prost(bool, tag = "12")]
+    pub is_removed: bool,
+}
+
+impl NodeRecord {
+    pub(crate) fn removed(id: u64) -> Self {
+        Self { id, is_removed: true, ..Self::default() }
+    }
+
+    pub(crate) fn node(&self) -> Node {
+        let duty = match self {
+            Self { is_leaving: true, .. } => Duty::Leaving,
+            Self { is_learner, name, .. } if *is_learner || name.is_empty() => Duty::Waiting,
+            Self { is_draining: true, .. } => Duty::Draining,
+            Self { .. } => Duty::Serving,
+        };
+        let Self { id, name, locality, votes, has_joined, is_learner, .. } = self.clone();
+        Node {
+            id,
+            name,
+            locality,
+            duty,
+            is_voter: votes,
+            has_joined,
+            is_learner,
+            ..Node::default()
+        }
+    }
+
+    pub(crate) fn member(self) -> pb::Member {
+        let Self { id, name, peer_urls, client_urls, is_learner, .. } = self;
+        pb::Member { id, name, peer_urls, client_urls, is_learner }
+    }
+
+    /// A node that has never served clients does not count.
+    pub(crate) fn is_upgraded(&self) -> bool {
+        self.client_urls.is_empty() || self.feature_level >= FEATURE_LEVEL
+    }
+
+    /// Whether the record contains what a node has published. An older leader drops the fields that it does not know.
+    #[must_use]
+    pub fn includes(&self, publish: &Publish) -> bool {
+        *self == self.clone().with(publish.clone())
+    }
+
+    fn with(self, publish: Publish) -> Self {
+        let Publish { name, client_urls, feature_level, locality, .. } = publish;
+        let locality = if locality.is_empty() { self.locality } else { locality };
+        Self { name, client_urls, feature_level, locality, ..self }
+    }
+}
+
+/// What a node tells the cluster about itself after each start.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Publish {
+    /// The node.
+    #[prost(fixed64, tag = "1")]
+    pub node: u64,
+    /// Its name.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// The URLs for clients.
+    #[prost(string, repeated, tag = "3")]
+    pub client_urls: Vec<String>,
+    /// The [`FEATURE_LEVEL`] of its version, or a lower one while its upgrade can be taken back.
+    #[prost(uint32, tag = "4")]
+    pub feature_level: u32,
+    /// See [`Node::locality`]. With none, the node keeps its locality.
+    #[prost(string, repeated, tag = "5")]
+    pub locality: Vec<String>,
+}
+
+/// A request to change a node.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct NodeChange {
+    /// What to do.
+    #[prost(enumeration = "NodeAction", tag = "1")]
+    pub action: i32,
+    /// The node, for actions that concern an existing one.
+    #[prost(fixed64, tag = "2")]
+    pub id: u64,
+    /// The token for [`NodeAction::AddToken`] and [`NodeAction::Join`]. The catalog contains only its hash.
+    #[prost(string, tag = "3")]
+    pub token: String,
+    /// For how many seconds a new token is valid.
+    #[prost(uint64, tag = "4")]
+    pub ttl_s: u64,
+    /// The peer URLs of a node that joins.
+    #[prost(string, repeated, tag = "5")]
+    pub peer_urls: Vec<String>,
+}
+
+/// The kinds of changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub enum NodeAction {
+    /// Moves all leaders away from a node.
+    Drain = 0,
+    /// Ends that.
+    Resume = 1,
+    /// Stores a token, with which any number of nodes can join.
+    AddToken = 2,
+    /// Deletes all tokens.
+    RevokeTokens = 3,
+    /// Adds a node without a vote. A node that has never started can repeat this.
+    Join = 4,
+    /// Lets a node vote in the system range.
+    AddVote = 5,
+    /// Ends that.
+    RemoveVote = 6,
+}
+
+impl NodeChange {
+    /// A change that has only an action and a node.
+    #[must_use]
+    pub fn new(action: NodeAction, id: u64) -> Self {
+        Self { action: action.into(), id, ..Self::default() }
+    }
+
+    pub(crate) fn changes_votes(&self) -> bool {
+        matches!(self.action(), NodeAction::Join | NodeAction::AddVote | NodeAction::RemoveVote)
+    }
+}
+
+pub(crate) fn put(txn: &mut Transaction<'_>, node: &NodeRecord) -> Result<(), Error> {
+    store(txn, &keys::numbered(keys::NODES, node.id), node)
+}
+
+pub(crate) fn existing(txn: &Transaction<'_>, id: u64) -> Result<NodeRecord, Error> {
+    txn.node_record(id)?.filter(|node| !node.is_removed).ok_or(Error::MemberNotFound)
+}
+
+pub(crate) fn publish(editor: &mut Editor<'_, '_>, publish: Publish) -> Result<(), Error> {
+    let node = existing(editor.txn, publish.node)?;
+    put(editor.txn, &node.with(publish))
+}
+
+fn token_key(token: &str) -> Bytes {
+    let hash: Vec<_> = Sha1::digest(token).iter().map(|byte| format!("{byte:02x}")).collect();
+    keys::named(keys::TOKENS, &hash.concat())
+}
+
+fn is_valid(editor: &Editor<'_, '_>, key: &[u8]) -> Result<bool, Error> {
+    Ok(record::<u64>(editor.txn, key)?
+        .is_some_and(|expires_s| editor.facts.unix_time_s < expires_s))
+}
+
+pub(crate) fn change(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> {
+    let action = NodeAction::try_from(change.action).map_err(|_| Error::NotCapable)?;
+    editor.require_upgrade()?;
+    let id = change.id;
+    match action {
+        NodeAction::Drain | NodeAction::Resume => {
+            let (node, is_draining) = (existing(editor.txn, id)?, action == NodeAction::Drain);
+            put(editor.txn, &NodeRecord { is_draining, ..node })
+        }
+        NodeAction::AddToken | NodeAction::RevokeTokens => {
+            for (key, _) in
+                editor.txn.scan(&KeySpan::prefix(keys::TOKENS.as_bytes()), usize::MAX)?
+            {
+                if action == NodeAction::RevokeTokens || !is_valid(editor, &key)? {
+                    editor.txn.delete(&key)?;
+                }
+            }
+            if action == NodeAction::RevokeTokens {
+                return Ok(());
+            }
+            let expires_s = editor.facts.unix_time_s.saturating_add(change.ttl_s);
+            store(editor.txn, &token_key(&change.token), &expires_s)
+        }
+        NodeAction::Join => join(editor, change),
+        NodeAction::AddVote | NodeAction::RemoveVote => {
+            let (node, votes) = (existing(editor.txn, id)?, action == NodeAction::AddVote);
+            if node.votes == votes || node.is_learner || id == editor.facts.leader {
+                return Err(Error::Unhealthy);
+            }
+            let members = Members::of(editor)?;
+            if votes { members.check_promote(id) } else { members.check_remove(id) }?;
+            editor.votes =
+                Some(if votes { VoteChange::AddVoter(id) } else { VoteChange::AddLearner(id) });
+            put(editor.txn, &NodeRecord { votes, ..node })
+        }
+    }
+}
+
+fn join(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> {
+    if !is_valid(editor, &token_key(&change.token))? {
+        return Err(Error::JoinTokenInvalid);
+    }
+    let (peer_urls, members) = (parse_urls(&change.peer_urls)?, Members::of(editor)?);
+    let is_repeated = |row: &NodeRecord| row.name.is_empty() && row.peer_urls == peer_urls;
+    if members.rows.iter().any(|row| is_repeated(row) && !row.is_leaving) {
+        return Ok(());
+    }
+    let mut time = editor.facts.unix_time_s;
+    while editor.txn.node_record(member_id(&peer_urls, "", Some(time)))?.is_some() {
+        time += 1;
+    }
+    let id = member_id(&peer_urls, "", Some(time));
+    members.check_urls_unused(id, &peer_urls)?;
+    editor.votes = Some(VoteChange::AddLearner(id));
+    put(editor.txn, &NodeRecord { id, peer_urls, has_joined: true, ..NodeRecord::default() })?;
+    let Some(default) = ranges::following(editor.txn)? else { return Ok(()) };
+    let ordinary = KeyspaceChange { rules: Some(Rules::default()), ..KeyspaceChange::default() };
+    keyspaces::update(editor.txn, default.keyspace, ordinary)
+}

@@ -1,0 +1,325 @@
+//! Range descriptors: which keys a range has, and where its replicas are.
+//!
+//! INVARIANT: A plan or a report has an effect only on the generation of the placement that it names. So a late or
+//! repeated one is harmless.
+//!
+//! INVARIANT: No replica begins to join a node whose removal has begun.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use etcd::{Error, Transaction};
+use multiraft::RangeId;
+use placement::{Disk, Duty, Node, Placement, ReplicaState};
+use prost::Message;
+
+use crate::change::Editor;
+use crate::read::{count, store};
+use crate::{Catalog as _, Keyspace, KeyspaceId, jobs, keys, keyspaces};
+
+/// The range of the catalog. Its replicas have the ids of their nodes, and it has no descriptor.
+pub const SYSTEM_RANGE: RangeId = RangeId::FIRST;
+
+/// The range with which the keyspace `default` begins.
+pub const FIRST_DEFAULT_RANGE: RangeId = RangeId(2);
+
+/// The record of a range.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RangeDescriptor {
+    #[prost(uint64, tag = "1")]
+    id: u64,
+    #[prost(uint64, tag = "2")]
+    keyspace: u64,
+    /// The first key of its span.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub start: Bytes,
+    /// The first key after its span. Empty if the span has no end.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub end: Bytes,
+    /// Increases when requests for the old descriptor must not be executed. So far, only a recovery causes this. Moves do
+    /// not: the placement has a generation of its own.
+    #[prost(uint64, tag = "5")]
+    pub generation: u64,
+    /// Where its replicas are.
+    #[prost(message, required, tag = "6")]
+    pub placement: Placement,
+    /// Present while a recovery examines the range.
+    #[prost(message, optional, tag = "7")]
+    pub recovery: Option<RangeRecovery>,
+}
+
+impl RangeDescriptor {
+    /// The id of the range.
+    #[must_use]
+    pub fn id(&self) -> RangeId {
+        RangeId(self.id)
+    }
+
+    /// The keyspace to which it belongs.
+    #[must_use]
+    pub fn keyspace(&self) -> KeyspaceId {
+        KeyspaceId(self.keyspace)
+    }
+
+    /// How requests name it.
+    #[must_use]
+    pub fn reference(&self) -> RangeRef {
+        RangeRef { id: self.id(), generation: self.generation }
+    }
+}
+
+/// How a request names its range. A replica that knows a later generation answers [`Error::RangeChanged`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RangeRef {
+    /// The range.
+    pub id: RangeId,
+    /// See [`RangeDescriptor::generation`].
+    pub generation: u64,
+}
+
+impl From<RangeId> for RangeRef {
+    /// The first generation. The system range has no other.
+    fn from(id: RangeId) -> Self {
+        Self { id, generation: 0 }
+    }
+}
+
+/// A range together with its keyspace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Placed {
+    /// The keyspace.
+    pub keyspace: Keyspace,
+    /// The range.
+    pub range: RangeDescriptor,
+}
+
+impl Placed {
+    /// The number of replicas that the rules want, as far as the reachable nodes permit.
+    #[must_use]
+    pub fn replicas_possible(&self, nodes: &[Node]) -> usize {
+        let rules = &self.keyspace.rules;
+        let is_usable = |node: &&Node| {
+            node.is_up()
+                && node.duty == Duty::Serving
+                && node.disk != Disk::Full
+                && rules.allow(&node.locality)
+        };
+        let usable = nodes.iter().filter(is_usable).count();
+        if rules.follows_members { usable } else { usable.min(rules.target()) }
+    }
+
+    /// Whether the range has that many replicas, all of them pass its constraints, and none moves.
+    #[must_use]
+    pub fn is_replicated(&self, nodes: &[Node]) -> bool {
+        let placement = &self.range.placement;
+        let is_allowed = |id| {
+            nodes.iter().any(|node| node.id == id && self.keyspace.rules.allow(&node.locality))
+        };
+        !placement.is_moving()
+            && placement.serving().all(|replica| is_allowed(replica.node))
+            && placement.serving().count() >= self.replicas_possible(nodes)
+    }
+}
+
+/// The state of a [recovery](crate::Recovery) in one range.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RangeRecovery {
+    /// What the remaining nodes have reported.
+    #[prost(btree_map = "fixed64, message", tag = "1")]
+    pub logs: BTreeMap<u64, LogEnd>,
+    /// The node that must remove the lost replicas by force. It is 0 until all nodes have reported, and never changes then.
+    #[prost(fixed64, tag = "2")]
+    pub chosen: u64,
+}
+
+/// A node's report on its replica, for a recovery.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct LogEnd {
+    /// The node.
+    #[prost(fixed64, tag = "1")]
+    pub node: u64,
+    /// The term of its last entry, or 0 if it has no data.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// The index of that entry.
+    #[prost(uint64, tag = "3")]
+    pub index: u64,
+    /// Whether the voters on the remaining nodes are a quorum.
+    #[prost(bool, tag = "4")]
+    pub has_quorum: bool,
+}
+
+/// Changes of several ranges. Those that are out of date have no effect, and cause no error.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RangeChanges {
+    /// The changes, in any order.
+    #[prost(message, repeated, tag = "1")]
+    pub changes: Vec<RangeChange>,
+}
+
+/// A change of one range.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RangeChange {
+    /// The range.
+    #[prost(uint64, tag = "1")]
+    pub range: u64,
+    /// The generation of the placement on which the change is based.
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    /// What to do.
+    #[prost(oneof = "RangeStep", tags = "3, 4, 5, 6, 7")]
+    pub step: Option<RangeStep>,
+}
+
+/// The kinds of changes.
+#[derive(Clone, PartialEq, Eq, prost::Oneof)]
+pub enum RangeStep {
+    /// The controller has planned this placement.
+    #[prost(message, tag = "3")]
+    Plan(Placement),
+    /// The leader of the range reports that its members are the wanted replicas.
+    #[prost(message, tag = "4")]
+    Settled(Settled),
+    /// A node reports that it has erased the replica with this id.
+    #[prost(uint64, tag = "5")]
+    Erased(u64),
+    /// A corruption check has found that the replica with this id has wrong data.
+    #[prost(uint64, tag = "6")]
+    Damaged(u64),
+    /// A node reports on its replica, for a recovery.
+    #[prost(message, tag = "7")]
+    LogEnd(LogEnd),
+}
+
+/// The details of [`RangeStep::Settled`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Settled {
+    /// The ids of the joining replicas that still lack data.
+    #[prost(uint64, repeated, tag = "1")]
+    pub behind: Vec<u64>,
+}
+
+pub(crate) fn put(txn: &mut Transaction<'_>, range: &RangeDescriptor) -> Result<(), Error> {
+    store(txn, &keys::numbered(keys::RANGES, range.id), range)
+}
+
+/// Deletes the ranges of a keyspace. The caller stores or deletes the keyspace.
+pub(crate) fn delete_all(txn: &mut Transaction<'_>, keyspace: &mut Keyspace) -> Result<(), Error> {
+    keyspace.ranges.drain(..).try_for_each(|id| txn.delete(&keys::numbered(keys::RANGES, id)))
+}
+
+/// Gives a keyspace one new range for all keys instead of those that it has, and stores both.
+pub(crate) fn replace_all(
+    txn: &mut Transaction<'_>,
+    keyspace: &mut Keyspace,
+    placement: Placement,
+) -> Result<RangeId, Error> {
+    delete_all(txn, keyspace)?;
+    let id = count(txn, |counts| {
+        counts.last_range += 1;
+        counts.last_range
+    })?;
+    keyspace.ranges.push(id);
+    put(
+        txn,
+        &RangeDescriptor { id, keyspace: keyspace.id, placement, ..RangeDescriptor::default() },
+    )?;
+    keyspaces::put(txn, keyspace).map(|()| RangeId(id))
+}
+
+pub(crate) fn set_leader(
+    txn: &mut Transaction<'_>,
+    keyspace: &Keyspace,
+    node: u64,
+) -> Result<(), Error> {
+    let mut range = txn.first_range(keyspace)?.ok_or(Error::KeyspaceNotReady)?;
+    let placement = &mut range.placement;
+    if !placement.serving().any(|replica| replica.node == node && !replica.is_learner) {
+        return Err(Error::BadLeaderTransferee);
+    }
+    (placement.leader, placement.generation) = (node, placement.generation + 1);
+    put(txn, &range)
+}
+
+/// The range of `default`, as long as it follows the members. No other keyspace has this rule.
+pub(crate) fn following(txn: &Transaction<'_>) -> Result<Option<Placed>, Error> {
+    Ok(txn
+        .placed_keyspace(KeyspaceId::DEFAULT)?
+        .filter(|default| default.keyspace.rules.follows_members))
+}
+
+/// Adapts that range to the members. Every transaction that changes a member calls this, so no crash separates the two.
+#[cfg_attr(feature = "broken", broken::variants)]
+pub(crate) fn follow_members(txn: &mut Transaction<'_>) -> Result<(), Error> {
+    // broken IgnoresNewMembers: if txn.nodes()?.iter().all(|node| node.duty != Duty::Leaving) { return Ok(()); }
+    let Some(Placed { mut range, .. }) = following(txn)? else { return Ok(()) };
+    let before = range.placement.clone();
+    if range.recovery.is_none() && txn.counts()?.recovery == 0 {
+        range.placement.follow_members(&txn.nodes()?);
+    }
+    range.placement.generation += u64::from(range.placement != before);
+    put(txn, &range)
+}
+
+pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Result<(), Error> {
+    let nodes = editor.nodes()?;
+    let stays = |id| nodes.iter().any(|node| node.id == id && node.duty != Duty::Leaving);
+    let may_plan = jobs::ranges_may_move(editor.txn)?;
+    for RangeChange { range, generation, step } in changes.changes {
+        let found = editor.txn.descriptor(RangeId(range))?;
+        let Some(mut range) = found.filter(|found| found.placement.generation == generation) else {
+            continue;
+        };
+        let placement = &mut range.placement;
+        match step {
+            Some(RangeStep::LogEnd(log)) => {
+                count_log_end(&mut range, log, &nodes);
+                put(editor.txn, &range)?;
+                continue;
+            }
+            _ if range.recovery.is_some() || !may_plan => continue,
+            Some(RangeStep::Plan(planned)) => {
+                let mut new = planned.wanted().filter(|one| !placement.replicas.contains(one));
+                if !new.all(|replica| stays(replica.node)) {
+                    continue;
+                }
+                drop(new);
+                *placement = planned;
+            }
+            Some(RangeStep::Settled(settled)) => placement.settle(&settled.behind),
+            Some(RangeStep::Erased(id)) => {
+                placement
+                    .replicas
+                    .retain(|one| (one.id, one.state()) != (id, ReplicaState::Removed));
+            }
+            Some(RangeStep::Damaged(id)) => {
+                let Some(node) = placement.mark_damaged(id) else { continue };
+                jobs::begin_repair(editor, &range, id, node)?;
+            }
+            None => continue,
+        }
+        range.placement.generation = generation + 1;
+        put(editor.txn, &range)?;
+    }
+    follow_members(editor.txn)
+}
+
+/// When all remaining nodes have reported, the most recent replica decides whether the range still has a quorum.
+#[cfg_attr(feature = "broken", broken::variants)]
+fn count_log_end(range: &mut RangeDescriptor, log: LogEnd, nodes: &[Node]) {
+    let Some(recovery) = &mut range.recovery else { return };
+    recovery.logs.insert(log.node, log);
+    let listed = range.placement.replicas.iter().filter(|one| one.state() != ReplicaState::Removed);
+    let remaining = listed.filter(|one| nodes.iter().any(|node| node.id == one.node));
+    let logs: Option<Vec<&LogEnd>> = remaining.map(|one| recovery.logs.get(&one.node)).collect();
+    let newest = logs.into_iter().flatten().max_by_key(|log| (log.term, log.index));
+    // broken RecoversFromAnyReplica: let newest = Some(&log).filter(|log| log.term > 0).or(newest);
+    let Some(&best) = recovery.logs.get(&recovery.chosen).or(newest) else { return };
+    if best.has_quorum || best.term == 0 {
+        range.generation += u64::from(recovery.chosen != 0);
+        range.placement.generation += 1;
+        range.recovery = None;
+    } else {
+        recovery.chosen = best.node;
+    }
+}

@@ -1,0 +1,70 @@
+//! Formats jobs.
+
+use proto::quoratepb::Job;
+
+use super::json::{Json, Object, list};
+use super::node::{or_dash, write_all};
+use super::{Show, Style, text};
+
+const HEADINGS: &[&str] = &["ID", "KIND", "KEYSPACE", "STATE", "PROGRESS", "STATUS"];
+
+/// Jobs, one in each row.
+pub(crate) struct JobList(pub(crate) Vec<Job>);
+
+/// For example `40%`. `None` if the amount of work is unknown.
+fn progress(job: &Job) -> Option<String> {
+    let percent = job.done.saturating_mul(100).checked_div(job.total)?;
+    Some(format!("{}%", percent.min(100)))
+}
+
+/// One line for a command that waits for the job.
+pub(crate) fn describe(job: &Job) -> String {
+    let status = Some(job.status.clone()).filter(|status| !status.is_empty());
+    let parts: Vec<String> =
+        [Some(job.state.clone()), progress(job), status].into_iter().flatten().collect();
+    format!("Job {} ({}): {}", job.id, job.kind, parts.join(", "))
+}
+
+fn row(job: &Job) -> Vec<String> {
+    let cells = [
+        job.id.to_string(),
+        job.kind.clone(),
+        job.keyspace.clone(),
+        job.state.clone(),
+        progress(job).unwrap_or_default(),
+        job.status.clone(),
+    ];
+    cells.map(or_dash).to_vec()
+}
+
+fn object(job: &Job) -> Object {
+    Object::default()
+        .with("id", job.id)
+        .with("kind", job.kind.as_str())
+        .with("keyspace", job.keyspace.as_str())
+        .with("state", job.state.as_str())
+        .with("status", job.status.as_str())
+        .with("done", job.done)
+        .with("total", job.total)
+        .with("began_s", job.began_s)
+        .with("ended_s", job.ended_s)
+        .with("node", job.node)
+}
+
+impl Show for JobList {
+    fn simple(&self, _: Style, out: &mut String) {
+        *out += &text::columns(HEADINGS, self.0.iter().map(row).collect::<Vec<_>>());
+    }
+
+    fn fields(&self, _: Style, out: &mut String) {
+        write_all(self.0.iter().map(object), out);
+    }
+
+    fn json(&self, _: Style) -> Json {
+        Object::default().with("jobs", list(self.0.iter().map(object))).into()
+    }
+
+    fn table(&self) -> Option<(&'static [&'static str], Vec<Vec<String>>)> {
+        Some((HEADINGS, self.0.iter().map(row).collect()))
+    }
+}

@@ -1,0 +1,384 @@
+//! The options of a member, with the names of etcd. [`super::config`] checks them.
+
+use clap::builder::ValueParser;
+
+/// Parses a boolean like Go.
+pub fn go_bool(text: &str) -> Result<bool, String> {
+    match text {
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
+        _ => Err(format!("expected true or false, not {text:?}")),
+    }
+}
+
+macro_rules! flags {
+    ($(#[$struct_doc:meta])* $name:ident {
+        texts { $($(#[$text_doc:meta])* $text:ident: $text_flag:literal $text_env:literal $value:literal;)* }
+        numbers { $($(#[$number_doc:meta])* $number:ident: $number_flag:literal $number_env:literal $kind:ty;)* }
+        switches { $($(#[$switch_doc:meta])* $switch:ident: $switch_flag:literal $switch_env:literal;)* }
+        unused { $($unused:ident: $unused_flag:literal $unused_env:literal;)* }
+    }) => {
+        $(#[$struct_doc])*
+        #[derive(Debug, Clone, Default, PartialEq, clap::Args)]
+        pub struct $name {
+            $($(#[$text_doc])*
+            #[arg(long = $text_flag, env = $text_env, value_name = $value, hide_env = true)]
+            pub $text: Option<String>,)*
+            $($(#[$number_doc])*
+            #[arg(
+                long = $number_flag, env = $number_env, value_name = "N", hide_env = true,
+                allow_negative_numbers = true
+            )]
+            pub $number: Option<$kind>,)*
+            $($(#[$switch_doc])*
+            #[arg(
+                long = $switch_flag, env = $switch_env, hide_env = true, value_name = "BOOL",
+                num_args = 0..=1, require_equals = true, default_missing_value = "true",
+                value_parser = ValueParser::new(go_bool)
+            )]
+            pub $switch: Option<bool>,)*
+            $(#[arg(
+                long = $unused_flag, env = $unused_env, hide = true, num_args = 0..=1,
+                default_missing_value = "true"
+            )]
+            #[doc(hidden)]
+            pub $unused: Option<String>,)*
+        }
+
+        impl $name {
+            /// The options that were given but have no effect, with their values.
+            pub(crate) fn ignored_options(&self) -> Vec<(&'static str, &str)> {
+                let all: Vec<(&'static str, &Option<String>)> =
+                    vec![$(($unused_flag, &self.$unused),)*];
+                all.into_iter()
+                    .filter_map(|(flag, value)| value.as_deref().map(|value| (flag, value)))
+                    .collect()
+            }
+
+            /// The environment variables of all options.
+            pub(crate) const VARIABLES: &[&str] = &[
+                $($text_env,)* $($number_env,)* $($switch_env,)* $($unused_env,)*
+            ];
+        }
+    };
+}
+
+flags! {
+    /// The options of a member as text; `None` for the default.
+    Flags {
+        texts {
+            /// Name of this member, as used in --initial-cluster [default: default]
+            name: "name" "ETCD_NAME" "NAME";
+            /// Directory for the data [default: ./quorate.data]
+            data_dir: "data-dir" "ETCD_DATA_DIR" "DIR";
+            /// Directory for the log [default: in the data directory]
+            wal_dir: "wal-dir" "ETCD_WAL_DIR" "DIR";
+            /// Directory for snapshots while they are sent to clients; needs as much space as the data [default: in the
+            /// data directory]
+            snapshot_dir: "snapshot-dir" "QUORATE_SNAPSHOT_DIR" "DIR";
+            /// Time after which a snapshot ends if its client has read less than 256 KiB of it meanwhile [default: 30s]
+            snapshot_stall_timeout: "snapshot-stall-timeout" "QUORATE_SNAPSHOT_STALL_TIMEOUT" "TIME";
+            /// URLs at which to serve clients [default: http://localhost:2379]
+            listen_client_urls: "listen-client-urls" "ETCD_LISTEN_CLIENT_URLS" "URL,...";
+            /// URLs at which clients reach this member [default: the value of --listen-client-urls, with this machine's
+            /// address instead of 0.0.0.0]
+            advertise_client_urls: "advertise-client-urls" "ETCD_ADVERTISE_CLIENT_URLS" "URL,...";
+            /// URLs at which to serve HTTP (health, metrics); the client URLs then serve only gRPC [default: the client
+            /// URLs serve both]
+            listen_client_http_urls: "listen-client-http-urls" "ETCD_LISTEN_CLIENT_HTTP_URLS" "URL,...";
+            /// URLs at which to serve other members [default: http://localhost:2380]
+            listen_peer_urls: "listen-peer-urls" "ETCD_LISTEN_PEER_URLS" "URL,...";
+            /// URLs at which other members reach this member [default: those of --listen-peer-urls, with this
+            /// machine's address instead of 0.0.0.0. With --initial-cluster and another address to listen at:
+            /// http://localhost:2380]
+            initial_advertise_peer_urls: "initial-advertise-peer-urls" "ETCD_INITIAL_ADVERTISE_PEER_URLS" "URL,...";
+            /// Additional URLs for /metrics and /health
+            listen_metrics_urls: "listen-metrics-urls" "ETCD_LISTEN_METRICS_URLS" "URL,...";
+            /// Additional URLs for clients, each of which serves only one keyspace, such as team-a=http://0.0.0.0:2479
+            listen_keyspace_urls: "listen-keyspace-urls" "QUORATE_LISTEN_KEYSPACE_URLS" "NAME=URL,...";
+            /// Select keyspaces by host name: with etcd.example, clients of team-a.etcd.example use the keyspace team-a
+            keyspace_domain: "keyspace-domain" "QUORATE_KEYSPACE_DOMAIN" "DOMAIN";
+            /// All initial members with their peer URLs, such as a=http://host:2380,b=... [default: only this member]
+            initial_cluster: "initial-cluster" "ETCD_INITIAL_CLUSTER" "NAME=URL,...";
+            /// Peer address of a member of a running cluster, such as 10.0.0.1:2380. The first start joins that cluster
+            join: "join" "QUORATE_JOIN" "ADDRESS,...";
+            /// Secret that permits joining, from `quorate node token`. Prefer QUORATE_TOKEN, which other users cannot see
+            token: "token" "QUORATE_TOKEN" "TEXT";
+            /// Where this node is, the widest tier first, such as region=eu,zone=b
+            locality: "locality" "QUORATE_LOCALITY" "KEY=VALUE,...";
+            /// Time after which the cluster replaces the replicas of an unreachable node. A keyspace that would lose its quorum
+            /// with the next failure waits a fifth of it. Use the same value on all nodes [default: 5m]
+            dead_after: "dead-after" "QUORATE_DEAD_AFTER" "TIME";
+            /// Domain whose SRV records contain the peer URLs of all initial members, instead of --initial-cluster
+            discovery_srv: "discovery-srv" "ETCD_DISCOVERY_SRV" "DOMAIN";
+            /// Text after a hyphen in the names of these records, such as _etcd-server-TEXT._tcp.example.com
+            discovery_srv_name: "discovery-srv-name" "ETCD_DISCOVERY_SRV_NAME" "TEXT";
+            /// Name of the new cluster in another one, in which the initial members register to find each other. There,
+            /// the key /_etcd/registry/TOKEN/_config/size must contain their number
+            discovery_token: "discovery-token" "ETCD_DISCOVERY_TOKEN" "TOKEN";
+            /// Client URLs of that other cluster
+            discovery_endpoints: "discovery-endpoints" "ETCD_DISCOVERY_ENDPOINTS" "URL,...";
+            /// Time limit for connecting to it [default: 2s]
+            discovery_dial_timeout: "discovery-dial-timeout" "ETCD_DISCOVERY_DIAL_TIMEOUT" "TIME";
+            /// Time limit for a request to it [default: 5s]
+            discovery_request_timeout: "discovery-request-timeout" "ETCD_DISCOVERY_REQUEST_TIMEOUT" "TIME";
+            /// Time between two keepalive pings to it [default: 2s]
+            discovery_keepalive_time: "discovery-keepalive-time" "ETCD_DISCOVERY_KEEPALIVE_TIME" "TIME";
+            /// Time limit for the response to such a ping [default: 6s]
+            discovery_keepalive_timeout: "discovery-keepalive-timeout" "ETCD_DISCOVERY_KEEPALIVE_TIMEOUT" "TIME";
+            /// Certificate that this member presents to it
+            discovery_cert: "discovery-cert" "ETCD_DISCOVERY_CERT" "FILE";
+            /// Private key of --discovery-cert
+            discovery_key: "discovery-key" "ETCD_DISCOVERY_KEY" "FILE";
+            /// Authorities for its certificates [default: those of the operating system]
+            discovery_cacert: "discovery-cacert" "ETCD_DISCOVERY_CACERT" "FILE";
+            /// User in that cluster, if it has authentication: NAME or NAME:PASSWORD
+            discovery_user: "discovery-user" "ETCD_DISCOVERY_USER" "NAME";
+            /// Password of --discovery-user
+            discovery_password: "discovery-password" "ETCD_DISCOVERY_PASSWORD" "TEXT";
+            /// How a leader confirms its leadership before a linearizable read: quorum or lease. lease needs no round
+            /// trip, but reads can be stale if a clock stops (paused virtual machines) or drifts by half a percent
+            /// [default: quorum]
+            linearizable_reads: "linearizable-reads" "QUORATE_LINEARIZABLE_READS" "HOW";
+            /// Text that distinguishes this cluster from others with the same addresses [default: etcd-cluster]
+            initial_cluster_token: "initial-cluster-token" "ETCD_INITIAL_CLUSTER_TOKEN" "TEXT";
+            /// new for a new cluster; existing if this member was added to a running cluster [default: new]
+            initial_cluster_state: "initial-cluster-state" "ETCD_INITIAL_CLUSTER_STATE" "STATE";
+            /// How to select the history to compact: periodic or revision [default: periodic]
+            auto_compaction_mode: "auto-compaction-mode" "ETCD_AUTO_COMPACTION_MODE" "MODE";
+            /// History to keep: a time such as 5m (periodic), or a number of revisions; 0 keeps all of it [default: 0]
+            auto_compaction_retention: "auto-compaction-retention" "ETCD_AUTO_COMPACTION_RETENTION" "AMOUNT";
+            /// Time between two progress notifications of an idle watch; 0 for the default [default: 10m]
+            watch_progress_notify_interval: "watch-progress-notify-interval" "ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL" "TIME";
+            /// Minimum time between two keepalive pings of a client; the connection of a client that sends them more
+            /// often is closed. 0 for the default [default: 5s]
+            grpc_keepalive_min_time: "grpc-keepalive-min-time" "ETCD_GRPC_KEEPALIVE_MIN_TIME" "TIME";
+            /// Time without data from a client until the member sends a keepalive ping [default: 2h]
+            grpc_keepalive_interval: "grpc-keepalive-interval" "ETCD_GRPC_KEEPALIVE_INTERVAL" "TIME";
+            /// Time in which the client must respond to it. Otherwise its connection is closed [default: 20s]
+            grpc_keepalive_timeout: "grpc-keepalive-timeout" "ETCD_GRPC_KEEPALIVE_TIMEOUT" "TIME";
+            /// Duration from which a call is logged as slow [default: 300ms]
+            warning_unary_request_duration: "warning-unary-request-duration" "ETCD_WARNING_UNARY_REQUEST_DURATION" "TIME";
+            /// Origins of web pages that may use the JSON API; * for all [default: *]
+            cors: "cors" "ETCD_CORS" "ORIGIN,...";
+            /// Hosts that may appear in the Host header of a request without TLS; * for all [default: *]
+            host_whitelist: "host-whitelist" "ETCD_HOST_WHITELIST" "HOST,...";
+            /// Features to switch on or off, with the names of etcd. Only InitialCorruptCheck and CompactHashCheck have
+            /// an effect: see --initial-corrupt-check and --compact-hash-check-time
+            feature_gates: "feature-gates" "ETCD_FEATURE_GATES" "NAME=BOOL,...";
+            /// Minimum level of log messages: debug, info, warn or error [default: info]
+            log_level: "log-level" "ETCD_LOG_LEVEL" "LEVEL";
+            /// Outputs for log messages: stderr, stdout, systemd/journal or file names, separated by commas [default: stderr]
+            log_outputs: "log-outputs" "ETCD_LOG_OUTPUTS" "WHERE,...";
+            /// Format of log messages: json or console [default: json]
+            log_format: "log-format" "ETCD_LOG_FORMAT" "FORMAT";
+            /// Settings for --enable-log-rotation: maxsize (MiB), maxage (days), maxbackups (number of old files) and
+            /// compress; 0 for no limit [default: {"maxsize": 100}]
+            log_rotation_config_json: "log-rotation-config-json" "ETCD_LOG_ROTATION_CONFIG_JSON" "JSON";
+            /// Metrics to export: basic, or extensive with histograms [default: basic]
+            metrics: "metrics" "ETCD_METRICS" "DETAIL";
+            /// Time between two comparisons of the members' data; 0 for none [default: 1h]
+            corrupt_check_time: "corrupt-check-time" "ETCD_CORRUPT_CHECK_TIME" "TIME";
+            /// Minimum time between the last comparison and the one that follows a compaction [default: 1m]
+            compact_hash_check_time: "compact-hash-check-time" "ETCD_COMPACT_HASH_CHECK_TIME" "TIME";
+            /// File that receives a line of JSON for each login and each administrative call [default: none]
+            audit_log: "audit-log" "QUORATE_AUDIT_LOG" "FILE";
+            /// Time that a large request or response may wait for memory: see --client-memory-bytes [default: 30s]
+            client_memory_wait: "client-memory-wait" "QUORATE_CLIENT_MEMORY_WAIT" "TIME";
+            /// Kind of tokens that users receive: simple, or jwt,sign-method=RS256,priv-key=FILE[,pub-key=FILE][,ttl=5m].
+            /// All members need the same setting [default: simple]
+            auth_token: "auth-token" "ETCD_AUTH_TOKEN" "KIND";
+            /// Certificate that this member presents to clients (PEM)
+            cert_file: "cert-file" "ETCD_CERT_FILE" "FILE";
+            /// Private key of --cert-file
+            key_file: "key-file" "ETCD_KEY_FILE" "FILE";
+            /// Certificate with which this member connects to client URLs [default: --cert-file]
+            client_cert_file: "client-cert-file" "ETCD_CLIENT_CERT_FILE" "FILE";
+            /// Private key of --client-cert-file
+            client_key_file: "client-key-file" "ETCD_CLIENT_KEY_FILE" "FILE";
+            /// Authorities for the certificates of clients. With this option, clients must present one
+            trusted_ca_file: "trusted-ca-file" "ETCD_TRUSTED_CA_FILE" "FILE";
+            /// Revoked certificates of clients (CRL)
+            client_crl_file: "client-crl-file" "ETCD_CLIENT_CRL_FILE" "FILE";
+            /// Accept only clients whose certificate is valid for one of these hosts
+            client_cert_allowed_hostname: "client-cert-allowed-hostname" "ETCD_CLIENT_CERT_ALLOWED_HOSTNAME" "HOST,...";
+            /// Certificate that this member presents to other members (PEM)
+            peer_cert_file: "peer-cert-file" "ETCD_PEER_CERT_FILE" "FILE";
+            /// Private key of --peer-cert-file
+            peer_key_file: "peer-key-file" "ETCD_PEER_KEY_FILE" "FILE";
+            /// Certificate with which this member connects to others [default: --peer-cert-file]
+            peer_client_cert_file: "peer-client-cert-file" "ETCD_PEER_CLIENT_CERT_FILE" "FILE";
+            /// Private key of --peer-client-cert-file
+            peer_client_key_file: "peer-client-key-file" "ETCD_PEER_CLIENT_KEY_FILE" "FILE";
+            /// Authorities for the certificates of other members. With this option, they must present one
+            peer_trusted_ca_file: "peer-trusted-ca-file" "ETCD_PEER_TRUSTED_CA_FILE" "FILE";
+            /// Revoked certificates of members (CRL)
+            peer_crl_file: "peer-crl-file" "ETCD_PEER_CRL_FILE" "FILE";
+            /// Accept only members whose certificate has one of these common names
+            peer_cert_allowed_cn: "peer-cert-allowed-cn" "ETCD_PEER_CERT_ALLOWED_CN" "NAME,...";
+            /// Accept only members whose certificate is valid for one of these hosts
+            peer_cert_allowed_hostname: "peer-cert-allowed-hostname" "ETCD_PEER_CERT_ALLOWED_HOSTNAME" "HOST,...";
+            /// Time before the expiry of a certificate from which the log warns about it every day [default: 720h]
+            cert_expiry_warning: "cert-expiry-warning" "QUORATE_CERT_EXPIRY_WARNING" "TIME";
+            /// Cipher suites for TLS 1.2 [default: all secure ones]
+            cipher_suites: "cipher-suites" "ETCD_CIPHER_SUITES" "NAME,...";
+            /// Lowest accepted version of TLS [default: TLS1.2]
+            tls_min_version: "tls-min-version" "ETCD_TLS_MIN_VERSION" "VERSION";
+            /// Highest accepted version of TLS [default: TLS1.3]
+            tls_max_version: "tls-max-version" "ETCD_TLS_MAX_VERSION" "VERSION";
+        }
+        numbers {
+            /// Number of messages of the same kind to log, before only one per minute is written and the others are
+            /// counted; 0 for no limit [default: 50]
+            log_repeats_max: "log-repeats-max" "QUORATE_LOG_REPEATS_MAX" u32;
+            /// Ignored: Quorate writes checkpoints after a number of bytes or seconds
+            snapshot_count: "snapshot-count" "ETCD_SNAPSHOT_COUNT" u64;
+            /// Years for which the certificates of --auto-tls and --peer-auto-tls are valid [default: 1]
+            self_signed_cert_validity: "self-signed-cert-validity" "ETCD_SELF_SIGNED_CERT_VALIDITY" u32;
+            /// Number of log entries to keep for slow followers after a snapshot [default: 5000]
+            snapshot_catchup_entries: "snapshot-catchup-entries" "ETCD_SNAPSHOT_CATCHUP_ENTRIES" u64;
+            /// Milliseconds between two heartbeats of the leader [default: 100]
+            heartbeat_interval: "heartbeat-interval" "ETCD_HEARTBEAT_INTERVAL" u64;
+            /// Milliseconds without a leader until a member starts an election; at least 5 heartbeat intervals
+            /// [default: 1000]
+            election_timeout: "election-timeout" "ETCD_ELECTION_TIMEOUT" u64;
+            /// Size of the database in bytes from which writes are rejected; 0 or less for no limit [default: 0]
+            quota_backend_bytes: "quota-backend-bytes" "ETCD_QUOTA_BACKEND_BYTES" i64;
+            /// Maximum number of operations in a transaction [default: 128]
+            max_txn_ops: "max-txn-ops" "ETCD_MAX_TXN_OPS" u64;
+            /// Maximum size of a request in bytes, up to 15728640 [default: 1572864]
+            max_request_bytes: "max-request-bytes" "ETCD_MAX_REQUEST_BYTES" u64;
+            /// Maximum number of concurrent calls on a client connection [default: 4294967295]
+            max_concurrent_streams: "max-concurrent-streams" "ETCD_MAX_CONCURRENT_STREAMS" u32;
+            /// Maximum number of learners in the cluster [default: 1]
+            max_learners: "max-learners" "ETCD_MAX_LEARNERS" u32;
+            /// Number of changes per step of a compaction [default: 8192]
+            compaction_batch_limit: "compaction-batch-limit" "ETCD_EXPERIMENTAL_COMPACTION_BATCH_LIMIT" u64;
+            /// Memory for which caches and memtables are sized, in bytes, at least 67108864 (64 MiB). Under load they use up to
+            /// half of it [default: the memory of the machine, or the limit of the cgroup]
+            memory_bytes: "memory-bytes" "QUORATE_MEMORY_BYTES" u64;
+            /// Memory for all client connections with their requests, watches and unread responses, in bytes, at least
+            /// 16777216 (16 MiB). One response may have 3/8 of it [default: a quarter of --memory-bytes]
+            client_memory_bytes: "client-memory-bytes" "QUORATE_CLIENT_MEMORY_BYTES" u64;
+            /// Maximum number of watches of one keyspace on this node [default: 1000000]
+            max_keyspace_watches: "max-keyspace-watches" "QUORATE_MAX_KEYSPACE_WATCHES" u64;
+            /// Maximum number of streams of one keyspace on this node, such as watch and keep-alive streams, including the calls
+            /// that wait for a lock or an election [default: 250000]
+            max_keyspace_streams: "max-keyspace-streams" "QUORATE_MAX_KEYSPACE_STREAMS" u64;
+            /// Bytes per second at which a client must move large messages while others wait for memory. Otherwise its
+            /// connection is closed [default: 524288]
+            client_read_rate_min: "client-read-rate-min" "QUORATE_CLIENT_READ_RATE_MIN" u64;
+            /// Seconds after which an unused simple token expires [default: 300]
+            auth_token_ttl: "auth-token-ttl" "ETCD_AUTH_TOKEN_TTL" u64;
+            /// Cost of the hashes of new passwords, from 4 to 31. Each step doubles the time of a login [default: 10]
+            bcrypt_cost: "bcrypt-cost" "ETCD_BCRYPT_COST" u32;
+            /// Highest cost of a password's hash that this node stores, imports or checks. Use the same value on all nodes
+            /// [default: 14, or --bcrypt-cost if that is higher]
+            bcrypt_cost_max: "bcrypt-cost-max" "QUORATE_BCRYPT_COST_MAX" u32;
+            /// Number of passwords of one keyspace that are hashed at the same time. Other keyspaces together get one more
+            /// thread, and so does default [default: half of the cores]
+            bcrypt_threads: "bcrypt-threads" "QUORATE_BCRYPT_THREADS" u16;
+            /// Number of writes and linearizable reads that may wait on this node. The last quarter is for keyspaces with
+            /// few of them [default: 65536]
+            max_pending_requests: "max-pending-requests" "QUORATE_MAX_PENDING_REQUESTS" u64;
+            /// Number of rows that a write may read on the thread that all keyspaces share. A larger write runs on another
+            /// thread, and the other writes of its keyspace wait for it [default: 256]
+            short_write_rows: "short-write-rows" "QUORATE_SHORT_WRITE_ROWS" u64;
+            /// The same limit in bytes [default: 8388608]
+            short_write_bytes: "short-write-bytes" "QUORATE_SHORT_WRITE_BYTES" u64;
+            /// Memory for tokens that were verified, in bytes [default: 33554432]
+            token_cache_bytes: "token-cache-bytes" "QUORATE_TOKEN_CACHE_BYTES" u32;
+            /// Number of large reads that run at the same time; one keyspace gets at most half. Others wait [default: 128]
+            large_reads_max: "large-reads-max" "QUORATE_LARGE_READS_MAX" u16;
+            /// Number of snapshots that tenants receive at the same time; one keyspace gets at most half. Others wait, but
+            /// backups do not [default: 8]
+            client_snapshots_max: "client-snapshots-max" "QUORATE_CLIENT_SNAPSHOTS_MAX" u16;
+            /// Number of connections to the peer URLs that are not identified yet, at most 1/16 of `ulimit -n` [default: 256]
+            peer_handshakes_max: "peer-handshakes-max" "QUORATE_PEER_HANDSHAKES_MAX" u16;
+            /// Maximum length of the name of a user or a role, in bytes, up to 32768 [default: 4096]
+            max_name_bytes: "max-name-bytes" "QUORATE_MAX_NAME_BYTES" u16;
+            /// Share of the time that checkpoints, compaction and snapshots together may take while clients are active, from 1
+            /// to 100 (no limit). A lower value disturbs requests less, and makes this work take longer [default: 50]
+            background_percent: "background-percent" "QUORATE_BACKGROUND_PERCENT" u32;
+            /// Maximum speed at which this node sends a replica of a keyspace to another one [default: 33554432]
+            move_bytes_per_second: "move-bytes-per-second" "QUORATE_MOVE_BYTES_PER_SECOND" u64;
+            /// Maximum number of keyspaces, without default [default: 100000]
+            max_keyspaces: "max-keyspaces" "QUORATE_MAX_KEYSPACES" u64;
+            /// Maximum number of running jobs, and of ended ones that `quorate job list --all` shows [default: 1000]
+            max_jobs: "max-jobs" "QUORATE_MAX_JOBS" u64;
+            /// Maximum number of leases in each keyspace [default: 250000]
+            max_leases: "max-leases" "QUORATE_MAX_LEASES" u64;
+            /// Maximum size of the users, roles and permissions of each keyspace. Each counts with its names and keys, and 32
+            /// bytes more [default: 4194304]
+            max_user_bytes: "max-user-bytes" "QUORATE_MAX_USER_BYTES" u64;
+        }
+        switches {
+            /// Reject membership changes that would lose the quorum [default: true]
+            strict_reconfig_check: "strict-reconfig-check" "ETCD_STRICT_RECONFIG_CHECK";
+            /// Check before an election whether this member could win it [default: true]
+            pre_vote: "pre-vote" "ETCD_PRE_VOTE";
+            /// Continue as a cluster with only this member, if the majority is lost permanently. This keeps the data
+            /// and removes all other members
+            force_new_cluster: "force-new-cluster" "ETCD_FORCE_NEW_CLUSTER";
+            /// Serve the API as JSON under /v3/, too [default: true]
+            enable_grpc_gateway: "enable-grpc-gateway" "ETCD_ENABLE_GRPC_GATEWAY";
+            /// Serve /health, /livez, /readyz, /metrics and /version at the client URLs. With false, only --listen-metrics-urls
+            /// serve them [default: true]
+            metrics_on_client_urls: "metrics-on-client-urls" "QUORATE_METRICS_ON_CLIENT_URLS";
+            /// Serve /version without credentials even while authentication is enabled, as etcd does. Patroni needs this
+            public_version: "public-version" "QUORATE_PUBLIC_VERSION";
+            /// Rename the log file when it is full, and start a new one
+            enable_log_rotation: "enable-log-rotation" "ETCD_ENABLE_LOG_ROTATION";
+            /// Compare the data with other members before serving clients, and exit if it differs
+            initial_corrupt_check: "initial-corrupt-check" "ETCD_INITIAL_CORRUPT_CHECK";
+            /// Whether to connect to --discovery-endpoints without TLS, if no other option requires it [default: true]
+            discovery_insecure_transport: "discovery-insecure-transport" "ETCD_DISCOVERY_INSECURE_TRANSPORT";
+            /// Accept any certificate from --discovery-endpoints. An attacker can then add members to the new cluster
+            discovery_insecure_skip_tls_verify: "discovery-insecure-skip-tls-verify" "ETCD_DISCOVERY_INSECURE_SKIP_TLS_VERIFY";
+            /// Require a certificate from clients. Its common name is the user of a client that sends no token
+            client_cert_auth: "client-cert-auth" "ETCD_CLIENT_CERT_AUTH";
+            /// Require a certificate from other members
+            peer_client_cert_auth: "peer-client-cert-auth" "ETCD_PEER_CLIENT_CERT_AUTH";
+            /// Create a certificate for clients, if there is none. They cannot verify it
+            auto_tls: "auto-tls" "ETCD_AUTO_TLS";
+            /// Create a certificate for other members, if there is none. They cannot verify it
+            peer_auto_tls: "peer-auto-tls" "ETCD_PEER_AUTO_TLS";
+            /// Accept a certificate from a member even if it is not valid for the member's peer URLs. Then each member
+            /// can impersonate the others
+            peer_skip_client_san_verification: "peer-skip-client-san-verification" "ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION";
+        }
+        unused {
+            logger: "logger" "ETCD_LOGGER";
+            discovery_fallback: "discovery-fallback" "ETCD_DISCOVERY_FALLBACK";
+            max_snapshots: "max-snapshots" "ETCD_MAX_SNAPSHOTS";
+            max_wals: "max-wals" "ETCD_MAX_WALS";
+            enable_v2: "enable-v2" "ETCD_ENABLE_V2";
+            enable_pprof: "enable-pprof" "ETCD_ENABLE_PPROF";
+            proxy: "proxy" "ETCD_PROXY";
+            backend_batch_interval: "backend-batch-interval" "ETCD_BACKEND_BATCH_INTERVAL";
+            backend_batch_limit: "backend-batch-limit" "ETCD_BACKEND_BATCH_LIMIT";
+            backend_bbolt_freelist_type: "backend-bbolt-freelist-type" "ETCD_BACKEND_BBOLT_FREELIST_TYPE";
+            bootstrap_defrag_threshold: "bootstrap-defrag-threshold-megabytes" "ETCD_BOOTSTRAP_DEFRAG_THRESHOLD_MEGABYTES";
+            compaction_sleep_interval: "compaction-sleep-interval" "ETCD_COMPACTION_SLEEP_INTERVAL";
+            enable_distributed_tracing: "enable-distributed-tracing" "ETCD_ENABLE_DISTRIBUTED_TRACING";
+            distributed_tracing_address: "distributed-tracing-address" "ETCD_DISTRIBUTED_TRACING_ADDRESS";
+            distributed_tracing_instance_id: "distributed-tracing-instance-id" "ETCD_DISTRIBUTED_TRACING_INSTANCE_ID";
+            distributed_tracing_sampling_rate: "distributed-tracing-sampling-rate" "ETCD_DISTRIBUTED_TRACING_SAMPLING_RATE";
+            distributed_tracing_service_name: "distributed-tracing-service-name" "ETCD_DISTRIBUTED_TRACING_SERVICE_NAME";
+            downgrade_check_time: "downgrade-check-time" "ETCD_DOWNGRADE_CHECK_TIME";
+            memory_mlock: "memory-mlock" "ETCD_MEMORY_MLOCK";
+            raft_read_timeout: "raft-read-timeout" "ETCD_RAFT_READ_TIMEOUT";
+            raft_write_timeout: "raft-write-timeout" "ETCD_RAFT_WRITE_TIMEOUT";
+            v2_deprecation: "v2-deprecation" "ETCD_V2_DEPRECATION";
+            warning_apply_duration: "warning-apply-duration" "ETCD_WARNING_APPLY_DURATION";
+            socket_reuse_port: "socket-reuse-port" "ETCD_SOCKET_REUSE_PORT";
+            socket_reuse_address: "socket-reuse-address" "ETCD_SOCKET_REUSE_ADDRESS";
+            initial_election_tick_advance: "initial-election-tick-advance" "ETCD_INITIAL_ELECTION_TICK_ADVANCE";
+            unsafe_no_fsync: "unsafe-no-fsync" "ETCD_UNSAFE_NO_FSYNC";
+            experimental_corrupt_check_time: "experimental-corrupt-check-time" "ETCD_EXPERIMENTAL_CORRUPT_CHECK_TIME";
+            experimental_initial_corrupt_check: "experimental-initial-corrupt-check" "ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK";
+            experimental_watch_progress_notify_interval: "experimental-watch-progress-notify-interval" "ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL";
+            experimental_snapshot_catchup_entries: "experimental-snapshot-catchup-entries" "ETCD_EXPERIMENTAL_SNAPSHOT_CATCHUP_ENTRIES";
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! The placement controller, which runs on the leader of the system range.
+//!
+//! Whenever placements, nodes or loads have changed, a worker thread reads all keyspaces and [plans](placement::plan) the
+//! next changes. The controller proposes them, and the leaders of the ranges execute them (`moves`). A new controller needs
+//! nothing from the previous one, because the system range contains all running moves.
+//!
+//! The controller also chooses the voters of the system range, removes leaving nodes when they are empty, advances the jobs,
+//! and compacts the catalog.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use catalog::{Catalog as _, KeyspacePhase, Placed, RangeChange, RangeStep, Survey};
+use etcd::Error;
+use multiraft::RangeId;
+use mvcc::View;
+use placement::{Duty, Node, ReplicaState};
+
+use crate::wire::pb;
+
+/// The pause after a plan is at least this long, and this many times as long as the plan took.
+const PLAN_PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_PER_PLAN: u32 = 4;
+
+/// How often a member measures the load of the ranges that it leads.
+const LOAD_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The controller remembers a load for this time. A new leader needs a while to measure it again.
+const LOAD_AGE_MAX: Duration = Duration::from_secs(30);
+
+/// A range is busy from this number of requests per second. A member reports at most this many of them.
+const BUSY_PER_S: u64 = 200;
+const BUSY_RANGES_MAX: usize = 32;
+
+/// The client that has asked for a removal can complete it within this time after the node is empty. Otherwise it would
+/// often receive the error that the member does not exist.
+const CLIENT_FIRST: Duration = Duration::from_secs(1);
+
+/// When the controller plans next, and what it knows in addition to the catalog.
+#[derive(Default)]
+pub(in crate::core) struct Controller {
+    /// Whether this node leads the system range.
+    is_active: bool,
+    /// Whether anything has changed since the last plan began.
+    pub(in crate::core) is_outdated: bool,
+    is_planning: bool,
+    plans_from: Duration,
+    /// The requests per second of the busy ranges, and when each was reported.
+    loads: BTreeMap<RangeId, (u64, Duration)>,
+    /// When to ask for the removal of each empty node.
+    removals: BTreeMap<u64, Duration>,
+    /// When this member has last measured its load.
+    measured_at: Duration,
+}
+
+impl Controller {
+    pub(in crate::core) fn next_deadline(&self) -> Option<Duration> {
+        (self.is_active && self.is_outdated && !self.is_planning).then_some(self.plans_from)
+    }
+
+    /// Returns whether this node has begun or ended to lead the system range.
+    pub(in crate::core) fn set_active(&mut self, is_active: bool) -> bool {
+        let has_changed = std::mem::replace(&mut self.is_active, is_active) != is_active;
+        self.is_outdated |= has_changed;
+        has_changed
+    }
+
+    /// The work for another thread. The plan `must_be_repeated` if it rests on assumptions about the nodes.
+    pub(in crate::core) fn begin_plan(
+        &mut self,
+        catalog: View,
+        nodes: Vec<Node>,
+        must_be_repeated: bool,
+    ) -> impl FnOnce() -> Result<Plan, Error> + use<> {
+        (self.is_planning, self.is_outdated) = (true, must_be_repeated);
+        let loads = self.loads.clone();
+        move || plan(&catalog, &nodes, &loads)
+    }
+
+    pub(in crate::core) fn planned(&mut self, now: Duration, took: Duration, plan: &Plan) {
+        (self.is_planning, self.plans_from) =
+            (false, now + (PAUSE_PER_PLAN * took).clamp(PLAN_PAUSE_MIN, LOAD_INTERVAL));
+        // The proposal may be lost.
+        self.is_outdated |= !plan.changes.is_empty();
+    }
+
+    /// Those of the `empty` nodes whose removal the controller should complete now. It asks again after the pause.
+    pub(in crate::core) fn due_removals(
+        &mut self,
+        now: Duration,
+        empty: &BTreeSet<u64>,
+        pause: Duration,
+    ) -> Vec<u64> {
+        self.removals.retain(|node, _| empty.contains(node));
+        let is_due = |node: &u64| {
+            let at = self.removals.entry(*node).or_insert(now + CLIENT_FIRST);
+            (*at <= now).then(|| *at = now + pause).is_some()
+        };
+        empty.iter().copied().filter(is_due).collect()
+    }
+
+    /// If a measurement is due, returns the busiest ranges. `requests` yields their numbers since the last one.
+    pub(in crate::core) fn measure(
+        &mut self,
+        now: Duration,
+        requests: impl Iterator<Item = (RangeId, u64)>,
+    ) -> Vec<pb::Load> {
+        let before = self.loads.len();
+        self.loads.retain(|_, (_, at)| now < *at + LOAD_AGE_MAX);
+        self.is_outdated |= self.loads.len() < before;
+        let elapsed = now.saturating_sub(self.measured_at);
+        if elapsed < LOAD_INTERVAL {
+            return Vec::new();
+        }
+        self.measured_at = now;
+        let busy = requests
+            .map(|(range, count)| (range.0, count / elapsed.as_secs()))
+            .filter(|load| load.1 >= BUSY_PER_S);
+        let load = |(range, per_s): (u64, u64)| pb::Load {
+            range,
+            requests_per_s: per_s.try_into().unwrap_or(u32::MAX),
+        };
+        let mut loads: Vec<_> = busy.map(load).collect();
+        loads.sort_by_key(|load| std::cmp::Reverse(load.requests_per_s));
+        loads.truncate(BUSY_RANGES_MAX);
+        loads
+    }
+
+    pub(in crate::core) fn loads_reported(&mut self, now: Duration, loads: Vec<pb::Load>) {
+        for load in loads.into_iter().take(BUSY_RANGES_MAX).filter(|_| self.is_active) {
+            self.loads.insert(RangeId(load.range), (load.requests_per_s.into(), now));
+            self.is_outdated = true;
+        }
+    }
+}
+
+/// The result of the worker thread.
+pub(in crate::core) struct Plan {
+    pub(in crate::core) changes: Vec<RangeChange>,
+    pub(in crate::core) survey: Survey,
+}
+
+fn plan(
+    view: &View,
+    nodes: &[Node],
+    loads: &BTreeMap<RangeId, (u64, Duration)>,
+) -> Result<Plan, Error> {
+    let leaving = nodes.iter().filter(|node| node.duty == Duty::Leaving);
+    let empty = leaving.map(|node| node.id).collect();
+    let mut survey = Survey { revision: view.revision().0, empty, ..Survey::default() };
+    let mut ranges = Vec::new();
+    for placed in view.all_placed()? {
+        let placement = &placed.range.placement;
+        let has_quorum = placement.has_quorum(nodes);
+        for replica in placement.replicas.iter().filter(|one| one.state() != ReplicaState::Removed)
+        {
+            survey.empty.remove(&replica.node);
+            survey.stuck.extend((!has_quorum).then_some(replica.node));
+        }
+        let is_ready = placed.keyspace.phase() == KeyspacePhase::Ready && !placement.is_lost(nodes);
+        survey.under_replicated +=
+            u64::from(is_ready && placement.serving().count() < placed.replicas_possible(nodes));
+        let Placed { keyspace, range } = placed;
+        if !keyspace.rules.survive.is_empty() && !survey.tiers.contains(&keyspace.rules.survive) {
+            survey.tiers.insert(keyspace.rules.survive.clone());
+        }
+        if keyspace.phase() <= KeyspacePhase::Replicating && range.recovery.is_none() {
+            let load = loads.get(&range.id()).map_or(0, |&(load, _)| load);
+            ranges.push(placement::Range {
+                id: range.id().0,
+                rules: keyspace.rules,
+                placement: range.placement,
+                load,
+            });
+        }
+    }
+    let changed = placement::plan(nodes, &mut ranges);
+    let change = |at: usize| {
+        let placement::Range { id, placement, .. } = std::mem::take(&mut ranges[at]);
+        let generation = placement.generation;
+        RangeChange { range: id, generation, step: Some(RangeStep::Plan(placement)) }
+    };
+    Ok(Plan { changes: changed.into_iter().map(change).collect(), survey })
+}

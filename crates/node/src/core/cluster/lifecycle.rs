@@ -1,0 +1,524 @@
+//! Creates and removes replicas, as the range descriptors in the catalog change.
+//!
+//! A member has a replica of each keyspace whose placement names it. The *founders* of a keyspace begin with the same log and
+//! elect a leader. Later replicas begin blank, until the leader adds them (`moves`) and sends a snapshot. `erase` describes
+//! how replicas end when they move.
+//!
+//! After a restart, the system range replays its log, so this member may see the same creation or deletion again:
+//!
+//! | the log of the keyspace | when the list has the keyspace |
+//! |---|---|
+//! | does not exist | The member creates the replica. |
+//! | exists | The replica continues with this log. It does not run before, because its founders are unknown. |
+//! | is a *tombstone* | The member creates no replica, because it has applied the deletion before. |
+//!
+//! INVARIANT: A member forgets the log of a keyspace only when the deletion is in its state engine. Until then, a replay
+//! could create the replica again, without its votes and entries.
+//!
+//! INVARIANT: A member creates a blank replica only when its placement is in the state engine. Until then, a replay could
+//! show an earlier replica of the same range as removed, and the member would erase the data of the new one.
+//!
+//! INVARIANT: The tombstone precedes all writes of later keyspaces in the shared log. So when a keyspace has a leader, a
+//! deleted one with the same name has no quorum, even after restarts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use catalog::{Catalog as _, KeyspaceId, KeyspacePhase, Placed, RangeStep, SYSTEM_RANGE, Subject};
+use etcd::Error;
+use multiraft::{Envelope, NodeId, RangeId, RangePriority};
+use mvcc::engine::Engine;
+use placement::{Placement, ReplicaState};
+use raft::{Body, LogPosition, Membership, Payload, ReplicaId, Restored};
+
+use crate::boot::{self, Recovered, partitions_of};
+use crate::core::cluster::erase::Stage;
+use crate::core::range::Group;
+use crate::core::range::replicas;
+use crate::core::range::table::state_error;
+use crate::core::{Core, CoreConfig, Fatal, LogChange, Origin, Reads};
+
+/// The limits for messages that wait for the creation of their replica: the number of ranges, and of messages for each.
+const EARLY_RANGES_MAX: usize = 1024;
+const EARLY_MESSAGES_MAX: usize = 8;
+
+/// The minimum time between two checkpoints for which replicas wait.
+const CHECKPOINT_PAUSE: Duration = Duration::from_millis(100);
+
+/// The replicas that wait for their creation or their end.
+#[derive(Default)]
+pub(in crate::core) struct Lifecycle {
+    /// What the start has found on disk for keyspaces that have no replica yet.
+    pub(in crate::core) recovered: BTreeMap<RangeId, Recovered>,
+    /// The id that the next keyspace will have.
+    next: u64,
+    /// Messages for later keyspaces. Their creation is committed, and will soon be applied here, too.
+    early: BTreeMap<RangeId, Vec<(NodeId, Envelope)>>,
+    /// Deleted keyspaces that still use disk space, each with an index of the system range that includes the deletion.
+    deleted: BTreeMap<RangeId, u64>,
+    /// Blank replicas to create, each with an index of the system range that includes its placement.
+    blank: BTreeMap<RangeId, u64>,
+    /// Replicas wait until the state engine has the system range up to this index.
+    pub(in crate::core) needs_durable: u64,
+    /// The index that the last such checkpoint included, and when the next one may begin.
+    requested: (u64, Duration),
+    /// The range of `default`, if this node has had a replica of it.
+    pub(in crate::core) default_range: Option<RangeId>,
+    /// Until this time, a keyspace whose deletion this node has applied may still have a range lease.
+    old_leases_until: Duration,
+    /// The ranges whose keyspace has the name of a deleted one, and that wait for that time.
+    postponed: BTreeSet<RangeId>,
+    /// Changes for the next write to the log, in order.
+    pub(in crate::core) log_changes: Vec<(RangeId, LogChange)>,
+    /// The settings for each id and priority that a replica on this member has. The replicas share them to save memory.
+    configs: BTreeMap<(ReplicaId, RangePriority), Arc<raft::Config>>,
+}
+
+impl Lifecycle {
+    /// When to request the next checkpoint.
+    fn checkpoint_at(&self) -> Option<Duration> {
+        (self.needs_durable > self.requested.0).then_some(self.requested.1)
+    }
+
+    pub(in crate::core) fn next_deadline(&self) -> Option<Duration> {
+        let postponed = (!self.postponed.is_empty()).then_some(self.old_leases_until);
+        self.checkpoint_at().into_iter().chain(postponed).min()
+    }
+}
+
+/// The changes of the catalog that the core has not followed yet.
+#[derive(Default, PartialEq, Eq)]
+pub(in crate::core) struct CatalogChanges {
+    pub(in crate::core) ranges: BTreeSet<RangeId>,
+    keyspaces: BTreeSet<KeyspaceId>,
+    jobs: BTreeSet<u64>,
+    nodes: bool,
+    /// Any record may have changed, after a start or a snapshot.
+    pub(in crate::core) is_replaced: bool,
+}
+
+impl CatalogChanges {
+    pub(in crate::core) const ALL: Self = Self {
+        ranges: BTreeSet::new(),
+        keyspaces: BTreeSet::new(),
+        jobs: BTreeSet::new(),
+        nodes: true,
+        is_replaced: true,
+    };
+
+    pub(in crate::core) fn add(&mut self, commit: &mvcc::Commit, changes_votes: bool) {
+        self.nodes |= changes_votes;
+        for subject in commit.changes.iter().filter_map(|change| Subject::of(&change.key)) {
+            match subject {
+                Subject::Node => self.nodes = true,
+                Subject::Keyspace(id) => drop(self.keyspaces.insert(id)),
+                Subject::Range(id) => drop(self.ranges.insert(id)),
+                Subject::Job(id) => drop(self.jobs.insert(id)),
+            }
+        }
+    }
+}
+
+/// A cluster that replaces an etcd uses only `default`. So that keyspace has the memory and the settings of a whole node.
+fn priority_of(placed: &Placed) -> RangePriority {
+    if placed.keyspace.id() == KeyspaceId::DEFAULT {
+        RangePriority::High
+    } else {
+        RangePriority::Normal
+    }
+}
+
+impl<E: Engine> Group<E> {
+    /// Takes over the settings in the catalog.
+    pub(in crate::core) fn follow_records(&mut self, placed: &Placed, config: &CoreConfig) {
+        let quota_bytes = placed.keyspace.effective_quota(&config.machine.limits);
+        self.machine.set_quota(Some(quota_bytes).filter(|&bytes| bytes > 0));
+        (self.rate_limit, self.generation) = (placed.keyspace.rate_limit, placed.range.generation);
+        self.is_damaged |=
+            placed.range.placement.on(config.node.0).is_some_and(|own| own.is_damaged);
+    }
+}
+
+impl<E: Engine> Core<E> {
+    /// The records of a range, as far as this node has applied the catalog.
+    pub(in crate::core) fn placed(&self, range: RangeId) -> Result<Option<Placed>, Fatal> {
+        let catalog = self.machine_of(SYSTEM_RANGE).map(etcd::Machine::view);
+        catalog.map_or(Ok(None), |catalog| catalog.placed(range).map_err(state_error))
+    }
+
+    /// Follows the changes of the catalog: above all, creates, changes and removes replicas.
+    pub(in crate::core) fn follow_catalog(&mut self, now: Duration) -> Result<(), Fatal> {
+        if self.shared.catalog_changes == CatalogChanges::default() {
+            return Ok(());
+        }
+        let CatalogChanges { mut ranges, keyspaces, jobs, nodes, is_replaced } =
+            std::mem::take(&mut self.shared.catalog_changes);
+        let view = self.machine().view();
+        let counts = view.counts().map_err(state_error)?;
+        if std::mem::replace(&mut self.shared.nodes.deleted_keyspaces, counts.deleted_keyspaces())
+            != counts.deleted_keyspaces()
+        {
+            self.lifecycle.old_leases_until = now + self.shared.config.replica.election_timeout;
+        }
+        if (nodes || is_replaced) && self.has_begun {
+            self.follow_nodes(now)?;
+        }
+        if nodes && !is_replaced {
+            // The log stores a commit index only with later entries, and the catalog has few. After a restart without a
+            // quorum, this node must still know which members exist and have served.
+            self.write_soon(SYSTEM_RANGE);
+        }
+        for id in keyspaces {
+            ranges.extend(
+                view.keyspace(id).map_err(state_error)?.iter().flat_map(|one| one.ranges()),
+            );
+        }
+        if is_replaced {
+            let known = self.ranges_here().into_iter().chain(self.ranges.on_disk());
+            let Lifecycle { recovered, blank, .. } = &self.lifecycle;
+            ranges.extend(
+                known
+                    .chain(recovered.keys().chain(blank.keys()).copied())
+                    .chain(self.erasures.ranges()),
+            );
+            for placed in view.all_placed().map_err(state_error)? {
+                ranges.remove(&placed.range.id());
+                self.range_exists(now, &placed)?;
+            }
+        }
+        for range in ranges {
+            match view.placed(range).map_err(state_error)? {
+                Some(placed) => self.range_exists(now, &placed)?,
+                None if view.was_deleted(range).map_err(state_error)? => self.delete(range),
+                None => {}
+            }
+        }
+        self.jobs
+            .follow(now, &view, (!is_replaced).then_some(jobs), &self.shared.config)
+            .map_err(state_error)?;
+        self.controller.is_outdated = true;
+        self.lifecycle.next = counts.last_range + 1;
+        let later =
+            self.lifecycle.early.split_off(&RangeId(self.lifecycle.next.max(SYSTEM_RANGE.0 + 1)));
+        for (from, envelope) in
+            std::mem::replace(&mut self.lifecycle.early, later).into_values().flatten()
+        {
+            self.shared.store.receive(now, from, envelope)?;
+        }
+        // The store may have output now.
+        self.touched.insert(SYSTEM_RANGE);
+        Ok(())
+    }
+
+    fn range_exists(&mut self, now: Duration, placed: &Placed) -> Result<(), Fatal> {
+        let (range, placement) = (placed.range.id(), &placed.range.placement);
+        self.moves.placement_changed(range);
+        let serves = self.serves(placement);
+        if let Some(turn) = self.turn(range) {
+            turn.group.follow_records(placed, &turn.shared.config);
+            if (!serves || turn.group.is_damaged) && std::mem::take(&mut turn.group.is_open) {
+                turn.shared.output.moved.push(range);
+            }
+        }
+        let own = placement.on(self.shared.config.node.0);
+        let Some(own) = own.filter(|own| own.state() != ReplicaState::Removed) else {
+            self.lifecycle.blank.remove(&range);
+            self.retire_replica(range, placement.generation, own.map(|own| own.id));
+            return Ok(());
+        };
+        self.moves.unsettled.extend(placed.range.recovery.is_some().then_some(range));
+        let has_none = placed.keyspace.phase() == KeyspacePhase::Loading
+            || matches!(self.lifecycle.recovered.get(&range), Some(Recovered::Deleted))
+            || self.erasures.is_running(range);
+        if has_none {
+            return Ok(());
+        }
+        self.erasures.forget(range);
+        let id = ReplicaId::new(own.id).ok_or_else(|| state_error("a replica has the id 0"))?;
+        let is_founder = placement.founder_ids().contains(&own.id);
+        if let Some(replica) = self.shared.store.replica(range) {
+            assert_eq!(replica.raft().id(), id, "a node has one replica of a range");
+            self.moves.unsettled.extend(replica.raft().is_leader().then_some(range));
+            self.shared.store.set_nodes(range, replicas::nodes_of(placement, Some(replica)));
+            self.shared.store.prefer_leader(range, NodeId(placement.leader));
+        } else if self.supports_unknown_leader(range, placement) {
+            tracing::debug!(range = range.0, "a replica waits until the catalog names its leader");
+        } else if is_founder && self.waits_for_old_leases(now, placed)? {
+            self.lifecycle.postponed.insert(range);
+        } else if is_founder || self.may_add_blank(range) {
+            self.add_replica(now, placed, id)?;
+            self.open_stored(now, range)?;
+        }
+        Ok(())
+    }
+
+    /// Whether a replica on disk has promised its support to one that is newer than this placement. It must keep the promise,
+    /// but the store could never end it without knowing the node.
+    fn supports_unknown_leader(&self, range: RangeId, placement: &Placement) -> bool {
+        let Some(Recovered::Replica(restored)) = self.lifecycle.recovered.get(&range) else {
+            return false;
+        };
+        let support = restored.hard_state.leader_support;
+        support.is_some_and(|support| {
+            support.leader.get() >= placement::FIRST_REPLICA_ID + placement.created
+        })
+    }
+
+    /// Whether a deleted keyspace with the same name could still serve reads, with support that this node has promised.
+    fn waits_for_old_leases(&self, now: Duration, placed: &Placed) -> Result<bool, Fatal> {
+        let is_possible = self.shared.config.reads == Reads::Lease
+            && now < self.lifecycle.old_leases_until
+            && !self.lifecycle.recovered.contains_key(&placed.range.id());
+        Ok(is_possible
+            && self.machine().view().was_used(&placed.keyspace.name).map_err(state_error)?)
+    }
+
+    /// Whether the clients of this member should use its own replica.
+    pub(in crate::core) fn serves(&self, placement: &Placement) -> bool {
+        placement.serving().any(|replica| replica.node == self.shared.config.node.0)
+    }
+
+    /// Whether the placement that has added a replica is in the state engine. Otherwise requests a checkpoint.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn may_add_blank(&mut self, range: RangeId) -> bool {
+        // broken AddsReplicaTooEarly: return true;
+        let state = self.machine().state();
+        let (applied, durable) = (state.applied().index, state.durable().index);
+        let at = *self.lifecycle.blank.entry(range).or_insert(applied);
+        if at <= durable {
+            return self.lifecycle.blank.remove(&range).is_some();
+        }
+        self.lifecycle.needs_durable = self.lifecycle.needs_durable.max(at);
+        false
+    }
+
+    /// Continues what waits for a checkpoint of the system range. The core calls this in each turn.
+    pub(in crate::core) fn follow_checkpoints(&mut self, now: Duration) {
+        self.free_deleted();
+        self.erase_replicas();
+        let durable = self.machine().state().durable().index;
+        let ready = self.lifecycle.blank.iter().filter(|&(_, &at)| at <= durable);
+        self.shared.catalog_changes.ranges.extend(ready.map(|(&range, _)| range));
+        if self.lifecycle.old_leases_until <= now {
+            self.shared.catalog_changes.ranges.append(&mut self.lifecycle.postponed);
+        }
+        if self.lifecycle.checkpoint_at().is_some_and(|at| at <= now) {
+            self.lifecycle.requested = (self.lifecycle.needs_durable, now + CHECKPOINT_PAUSE);
+            self.write_soon(SYSTEM_RANGE);
+        }
+    }
+
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn add_replica(&mut self, now: Duration, placed: &Placed, id: ReplicaId) -> Result<(), Fatal> {
+        let (range, placement, priority) =
+            (placed.range.id(), &placed.range.placement, priority_of(placed));
+        self.shared.store.set_priority(range, priority);
+        if priority == RangePriority::High {
+            self.lifecycle.default_range = Some(range);
+        }
+        let (nodes, founders) =
+            (replicas::nodes_of(placement, None), replicas::founders(placement));
+        let recovered = self.lifecycle.recovered.remove(&range);
+        // broken FoundsReplicaAgain: let recovered = None;
+        let is_founded = recovered.is_none() && founders.contains(id);
+        // As in etcd, a member serves its old data without a quorum, because its replica ends only together with it.
+        let may_have_moved =
+            (!self.has_begun || recovered.is_some()) && !placed.keyspace.rules.follows_members;
+        self.ranges.unconfirmed.extend(may_have_moved.then_some(range));
+        let mut restored = match recovered {
+            Some(Recovered::Replica(restored)) => boot::with_founders(*restored, founders),
+            Some(Recovered::Deleted) => unreachable!("a deleted keyspace has no replica"),
+            None if is_founded => self.begin_founder(range, founders)?,
+            None => Restored::blank(),
+        };
+        // A leader that the placement no longer lists was erased, so it has no lease.
+        restored.hard_state.leader_support.take_if(|support| !nodes.contains_key(&support.leader));
+        let template = match priority {
+            RangePriority::High => &self.shared.config.high_replica,
+            RangePriority::Normal => &self.shared.config.replica,
+        };
+        let config = self.lifecycle.configs.entry((id, priority));
+        let config = config.or_insert_with(|| Arc::new(raft::Config { id, ..template.clone() }));
+        let seed = template.seed ^ range.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let mut raft = raft::Raft::with_shared_config(now, Arc::clone(config), seed, restored)
+            .map_err(|error| state_error(format!("keyspace {}: {error}", placed.keyspace.name)))?;
+        if let Some(previous) = self.shared.store.replica(RangeId(range.0 - 1)) {
+            raft.share_membership(previous.raft());
+        }
+        self.shared.store.add(range, raft, nodes);
+        self.shared.store.prefer_leader(range, NodeId(placement.leader));
+        if is_founded && self.has_begun {
+            self.shared.store.begin_range(now, range);
+        }
+        Ok(())
+    }
+
+    /// Begins the log of a founder. The log of a copy begins after the data that this member has loaded.
+    fn begin_founder(&mut self, range: RangeId, founders: Membership) -> Result<Restored, Fatal> {
+        let mut position = Restored::FOUNDED_AT;
+        if self.ranges.partitions.contains(&partitions_of(range)[0]) {
+            let limits = self.shared.limits(range).state;
+            let loaded = boot::open_range(&self.engine, range, limits).map_err(state_error)?;
+            let loaded = LogPosition::new(loaded.applied().index, loaded.applied().term);
+            position = if loaded.index > position.index { loaded } else { position };
+        }
+        self.change_log(range, LogChange::Begin(position));
+        Ok(boot::beginning_at(position, founders))
+    }
+
+    pub(in crate::core) fn change_log(&mut self, range: RangeId, change: LogChange) {
+        assert_ne!(range, SYSTEM_RANGE, "the system range always exists");
+        self.lifecycle.log_changes.push((range, change));
+        self.shared.store.request_write();
+    }
+
+    /// Stops the replica of a range, if there is one. Its pending requests fail with `error`.
+    pub(in crate::core) fn drop_replica(&mut self, range: RangeId, error: &Error) {
+        if let Some(mut turn) = self.turn(range) {
+            turn.fail_all(error);
+        }
+        self.drop_group(range);
+        self.shared.store.remove(range);
+        self.shared.pins.remove_range(range);
+        self.shared.nodes.behind.remove(range);
+        self.ranges.forget(range);
+        self.shared.checks.forget(range);
+        self.jobs.compactor.forget(range);
+        self.lifecycle.recovered.remove(&range);
+        self.shared.output.truncate.retain(|&(other, _)| other != range);
+    }
+
+    /// Whether the driver writes a snapshot or a copy into the partitions of a range.
+    pub(in crate::core) fn is_written_to(&self, range: RangeId) -> bool {
+        self.jobs.loads.writes(range) || self.incoming.concerns(range)
+    }
+
+    /// The error for a request to a range of which this member has no usable replica.
+    pub(in crate::core) fn absent(&self, range: RangeId, origin: Origin) -> Error {
+        match (self.machine().view().was_deleted(range), origin) {
+            (Ok(true), _) => Error::KeyspaceNotFound,
+            (_, Origin::Peer(..)) => Error::NotLeader,
+            (_, Origin::Local(_) | Origin::None) => Error::NoReplica,
+        }
+    }
+
+    /// The placement of a range wants no data on this node. It may list a `removed` replica here.
+    fn retire_replica(&mut self, range: RangeId, generation: u64, removed: Option<u64>) {
+        let has_data = self.shared.store.replica(range).is_some()
+            || self.lifecycle.recovered.contains_key(&range);
+        match (self.erasures.stage(range), removed) {
+            (Some(Stage::Erased), Some(id)) => {
+                self.moves.report(range, generation, RangeStep::Erased(id))
+            }
+            (Some(Stage::Erased), None) => self.erasures.forget(range),
+            (None, _) if has_data || removed.is_some() => {
+                self.lifecycle.needs_durable = self.machine().applied().index;
+                self.erasures.begin(range, self.lifecycle.needs_durable);
+                self.turn(range).into_iter().for_each(|mut turn| turn.hand_back_clients());
+            }
+            _ => {}
+        }
+    }
+
+    fn erase_replicas(&mut self) {
+        let durable = self.machine().state().durable().index;
+        let is_free = |range, stage| match stage {
+            Stage::Erasing => {
+                self.lifecycle.log_changes.is_empty() && !self.backlog.concerns(range)
+            }
+            _ => {
+                let waits =
+                    self.groups.get(range).is_some_and(|group| group.routes.has_forwarded());
+                !waits && !self.jobs.loads.writes(range) && !self.incoming.concerns(range)
+            }
+        };
+        for (range, stage) in self.erasures.advance(durable, is_free) {
+            if stage == Stage::Erased {
+                self.shared.catalog_changes.ranges.insert(range);
+                continue;
+            }
+            self.turn(range).into_iter().for_each(|mut turn| turn.hand_back_clients());
+            self.drop_replica(range, &Error::Timeout);
+            self.change_log(range, LogChange::Forget);
+            self.clear_partitions(range);
+        }
+    }
+
+    fn delete(&mut self, range: RangeId) {
+        self.drop_replica(range, &Error::KeyspaceNotFound);
+        self.lifecycle.blank.remove(&range);
+        self.erasures.forget(range);
+        self.moves.placement_changed(range);
+        self.shared.output.deleted.push(range);
+        self.change_log(range, LogChange::Delete);
+        self.lifecycle.deleted.insert(range, self.machine().applied().index);
+        self.write_soon(SYSTEM_RANGE);
+    }
+
+    /// Frees the disk space of the keyspaces whose deletion is in the state engine.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn free_deleted(&mut self) {
+        let durable = self.machine().state().durable().index;
+        // broken ForgetsReplicaTooEarly: let durable = u64::MAX;
+        let is_free =
+            |&(range, &at): &(&RangeId, &u64)| at <= durable && !self.is_written_to(*range);
+        let free: Vec<_> =
+            self.lifecycle.deleted.iter().filter(is_free).map(|(&id, _)| id).collect();
+        for range in free {
+            self.lifecycle.deleted.remove(&range);
+            assert!(
+                self.shared.store.replica(range).is_none(),
+                "a deleted keyspace has no replica"
+            );
+            self.change_log(range, LogChange::Forget);
+            self.clear_partitions(range);
+        }
+    }
+
+    /// Passes a message to its replica. A message for a keyspace that this member does not know yet waits, because
+    /// otherwise the first election would often need a second attempt.
+    pub(in crate::core) fn receive(
+        &mut self,
+        now: Duration,
+        from: NodeId,
+        envelope: Envelope,
+    ) -> Result<(), Fatal> {
+        let Lifecycle { next, early, .. } = &mut self.lifecycle;
+        if envelope.range.0 < (*next).max(SYSTEM_RANGE.0 + 1)
+            || has_data(&envelope)
+            || early.len() >= EARLY_RANGES_MAX
+        {
+            return self.pass_to_replica(now, from, envelope);
+        }
+        let waiting = early.entry(envelope.range).or_default();
+        if waiting.len() < EARLY_MESSAGES_MAX {
+            waiting.push((from, envelope));
+        }
+        Ok(())
+    }
+
+    /// Most messages concern only consensus. The group needs a check if the commit index has changed, or if an
+    /// acknowledgement may have ended a pin.
+    fn pass_to_replica(
+        &mut self,
+        now: Duration,
+        from: NodeId,
+        envelope: Envelope,
+    ) -> Result<(), Fatal> {
+        let (range, store) = (envelope.range, &mut self.shared.store);
+        let committed =
+            |store: &multiraft::Store| store.replica(range).map(|own| own.raft().committed());
+        let before = committed(store);
+        store.receive(now, from, envelope)?;
+        if committed(store) != before || self.shared.pins.is_pinned(range) {
+            self.stepped.insert(range);
+        }
+        Ok(())
+    }
+}
+
+fn has_data(envelope: &Envelope) -> bool {
+    let Body::Append { entries, .. } = &envelope.message.body else { return false };
+    entries.iter().any(|entry| !matches!(entry.payload, Payload::Empty))
+}

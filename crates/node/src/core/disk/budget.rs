@@ -1,0 +1,57 @@
+//! Decides how much of the time background work may take.
+//!
+//! Checkpoints, garbage collection, merges, snapshots and the cleaning of the log share one *budget*. It counts the time
+//! in which any of them computes or waits for the disk, so it limits their use of both. The driver enforces it with short
+//! pauses.
+//!
+//! | situation | budget |
+//! |---|---|
+//! | clients are active | [`CoreConfig::background_percent`](crate::core::CoreConfig::background_percent) |
+//! | no client is active | unlimited |
+//! | checkpoints fall behind, or the disk is full | unlimited, because clients would soon wait for this work |
+//!
+//! INVARIANT: The budget is unlimited before this member slows down writes (`throttle`).
+
+use std::time::Duration;
+
+/// Clients count as active for this time after a request or an applied write.
+const ACTIVE_FOR: Duration = Duration::from_millis(500);
+
+/// Checkpoints have fallen behind if the memtables are large enough for this many.
+const CHECKPOINTS_BEHIND: usize = 2;
+
+/// The current budget, and whether clients are active.
+#[derive(Default)]
+pub(in crate::core) struct Budget {
+    active_until: Duration,
+    percent: Option<u32>,
+}
+
+impl Budget {
+    pub(in crate::core) fn clients_active(&mut self, now: Duration) {
+        self.active_until = now + ACTIVE_FOR;
+    }
+
+    pub(in crate::core) fn are_clients_active(&self, now: Duration) -> bool {
+        now < self.active_until
+    }
+
+    pub(in crate::core) fn percent(&self) -> u32 {
+        self.percent.unwrap_or(100)
+    }
+
+    /// Decides on the budget until the next turn. `memtables` is their size, counted in checkpoints.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(in crate::core) fn decide(
+        &mut self,
+        now: Duration,
+        memtables: usize,
+        is_disk_full: bool,
+        percent: u32,
+    ) {
+        let is_behind = memtables >= CHECKPOINTS_BEHIND;
+        // broken PacesLateCheckpoints: let is_behind = false;
+        self.percent =
+            (self.are_clients_active(now) && !is_behind && !is_disk_full).then_some(percent);
+    }
+}

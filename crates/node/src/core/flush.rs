@@ -1,0 +1,207 @@
+//! The end of a turn: the core processes the output of its store, and returns its own to the driver.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use catalog::SYSTEM_RANGE;
+use multiraft::RangeId;
+use mvcc::engine::Engine;
+use raft::{AfterSync, LogIndex, Membership};
+
+use super::peers::frames::FramesOut;
+use super::range::Group;
+use super::{Core, DurableWrite, Fatal, Output};
+
+impl<E: Engine> Core<E> {
+    /// Continues until this member has nothing left to do without further input. Returns the output for the driver.
+    ///
+    /// This ends a *turn*, whose phases have this order:
+    ///
+    /// 1. **Advance.** The marked ranges and their replicas process the consequences of all inputs: messages, log writes,
+    ///    applied entries and responses.
+    /// 2. **Decide.** Replicas begin and end, the controller plans, leaders move replicas, and jobs report. These decisions
+    ///    need the catalog as phase 1 has left it.
+    /// 3. **Advance** again, if phase 2 has marked a range. No later phase gives a replica an input that has output.
+    /// 4. **Settle.** Each range that was used checks its invariants, and reports its deadline, its memory and its status.
+    /// 5. **Plan writes.** Imports, checkpoints and pauses depend on the memory from phase 4.
+    /// 6. **Send.** The frames report this node's condition from phase 5.
+    ///
+    /// # Errors
+    /// After [`Fatal`] the core must not be used any more.
+    pub fn flush(&mut self, now: Duration) -> Result<Output<E>, Fatal> {
+        self.advance(now)?;
+        self.follow_checkpoints(now);
+        self.follow_catalog(now)?;
+        self.control(now);
+        self.move_replicas(now)?;
+        self.run_jobs(now)?;
+        if self.has_touched_ranges() || !self.lifecycle.log_changes.is_empty() {
+            self.advance(now)?;
+        }
+        self.start_job_tasks()?;
+        self.unpin_stepped(now)?;
+        self.settle();
+        let system = self.shared.replica(SYSTEM_RANGE).raft();
+        self.shared.output.quorum = self.quorum.observe(now, system, &self.shared.nodes);
+        self.schedule_imports(now);
+        self.plan_writes(now)?;
+        self.shared.output.removed = self.ends_after_removal(now);
+        self.shared.turn += 1;
+        let frames = std::mem::take(&mut self.shared.frames);
+        self.shared.output.send.extend(frames.encode(self.shared.sender()));
+        Ok(std::mem::take(&mut self.shared.output))
+    }
+
+    fn settle(&mut self) {
+        while let Some(range) = self.stepped.pop_first() {
+            if let Some(group) = self.groups.get_mut(range) {
+                let replica = self.shared.replica(range);
+                group.assert_invariants(replica);
+                note_deadline(&mut self.deadlines, group);
+                self.backlog.observe(group);
+                let unapplied = replica.raft().committed().0 - replica.raft().applied().0;
+                let is_behind = unapplied > self.shared.config.apply_at_once as u64;
+                let status = group.is_open.then(|| (range, group.status(replica)));
+                self.shared.output.statuses.extend(status);
+                self.shared.nodes.behind.set(range, is_behind);
+            }
+        }
+    }
+
+    /// Processes the output of the store until there is none. Each iteration can enable the next one. For example, a new
+    /// leader serves waiting requests, and an applied entry allows the next one to be returned.
+    fn advance(&mut self, now: Duration) -> Result<(), Fatal> {
+        loop {
+            while let Some(range) = self.touched.pop_first() {
+                if let Some(mut turn) = self.turn(range) {
+                    turn.begin_reads(now)?;
+                    turn.begin_transfer(now)?;
+                }
+                // Their consequences are output of the store.
+                self.touched.remove(range);
+            }
+            let output = self.shared.store.flush();
+            let idle = output == multiraft::Output::default();
+            self.take(now, output)?;
+            self.follow_catalog(now)?;
+            if idle && !self.has_touched_ranges() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Whether a group or a replica has had an input whose consequences [`Core::advance`] has not processed.
+    fn has_touched_ranges(&self) -> bool {
+        !self.touched.is_empty() || self.shared.store.has_touched_replicas()
+    }
+
+    pub(super) fn take(&mut self, now: Duration, output: multiraft::Output) -> Result<(), Fatal> {
+        if let Some(write) = output.write {
+            self.take_write(write)?;
+        }
+        self.shared.frames.liveness(output.support);
+        self.shared.frames.messages(output.messages);
+        let memberships = self.take_events(now, output.events)?;
+        for (range, entries) in output.committed {
+            if self.apply_while_asleep(now, range, &entries)? {
+                continue;
+            }
+            let known = memberships.get(&range);
+            if let Some(mut turn) = self.turn(range) {
+                turn.apply(now, entries, known)?;
+            }
+        }
+        for (range, ready) in output.reads {
+            if let Some(mut turn) = self.turn(range) {
+                turn.read_confirmed(now, ready);
+            }
+        }
+        for (range, failed) in output.failed_reads {
+            if let Some(mut turn) = self.turn(range) {
+                turn.read_failed(now, failed.ctx);
+            }
+        }
+        self.shared.output.fetch.extend(output.fetch);
+        for (range, send) in output.snapshots {
+            self.send_snapshot(range, send);
+        }
+        Ok(())
+    }
+
+    /// Processes events of all ranges. Returns the membership changes by range and index.
+    fn take_events(
+        &mut self,
+        now: Duration,
+        events: Vec<(RangeId, raft::Event)>,
+    ) -> Result<BTreeMap<RangeId, BTreeMap<LogIndex, Membership>>, Fatal> {
+        let mut memberships = BTreeMap::new();
+        let mut events = events.into_iter().peekable();
+        while let Some((range, event)) = events.next() {
+            let mut of_range = vec![event];
+            while let Some((_, event)) = events.next_if(|&(other, _)| other == range) {
+                of_range.push(event);
+            }
+            if self.ranges.observe(range, &of_range) {
+                self.moves.unsettled.insert(range);
+            }
+            if of_range.iter().any(|event| matches!(event, raft::Event::Membership { .. })) {
+                self.wake(now, range)?;
+            }
+            let changes = self.turn(range).map(|mut turn| turn.take_events(now, of_range));
+            if let Some(changes) = changes.filter(|changes| !changes.is_empty()) {
+                memberships.insert(range, changes);
+            }
+        }
+        Ok(memberships)
+    }
+
+    /// Adds a write to the output. One flush may return several writes, in the order of their ids.
+    fn take_write(&mut self, write: multiraft::LogWrite) -> Result<(), Fatal> {
+        for group in &write.groups {
+            if let Some(snapshot) = &group.snapshot {
+                self.drop_held(group.range);
+                let mut turn = self.turn(group.range).ok_or_else(|| {
+                    let range = group.range.0;
+                    Fatal::State(format!("range {range} installs a snapshot, but is not awake"))
+                })?;
+                turn.install(snapshot)?;
+            }
+        }
+        let mut frames = AfterSync::new(FramesOut::default());
+        frames.add(write.support, FramesOut::liveness);
+        frames.add(write.then, FramesOut::messages);
+        let sender = self.shared.sender();
+        assert!(
+            self.shared.output.writes.last().is_none_or(|last| last.id < write.id),
+            "the driver receives writes in order"
+        );
+        if !self.lifecycle.log_changes.is_empty() {
+            self.erasures.unsynced = Some(write.id);
+        }
+        self.shared.output.writes.push(DurableWrite {
+            id: write.id,
+            changes: std::mem::take(&mut self.lifecycle.log_changes),
+            groups: write.groups,
+            liveness: write.liveness.map(Bytes::from),
+            then: frames.map(|frames| frames.encode(sender)),
+        });
+        Ok(())
+    }
+}
+
+/// Updates the deadline of a group in the set of all deadlines.
+fn note_deadline<E: Engine>(set: &mut BTreeSet<(Duration, RangeId)>, group: &mut Group<E>) {
+    let deadline = group.next_deadline();
+    if deadline == group.deadline {
+        return;
+    }
+    if let Some(old) = group.deadline.take() {
+        let was_set = set.remove(&(old, group.range));
+        assert!(was_set, "the set has the current deadline of a group");
+    }
+    if let Some(new) = deadline {
+        set.insert((new, group.range));
+    }
+    group.deadline = deadline;
+}

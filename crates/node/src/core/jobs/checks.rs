@@ -1,0 +1,163 @@
+//! The part of a node in corruption checks. [`etcd::Check`] decides about their results.
+//!
+//! The leader of a range that is awake begins a check when one is due. Every replica then hashes its state, and reports the
+//! hash until the range has counted it. A node hashes one state at a time.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use etcd::{Check, HashReport};
+use multiraft::RangeId;
+use mvcc::View;
+
+/// The maximum number of states that wait for their hash. Each keeps old files of the engine. A node takes no part in further
+/// checks.
+const WAITING_MAX: usize = 256;
+
+/// The number of checks that a node begins at once.
+const CHECKS_AT_ONCE: usize = 8;
+
+/// After a hash, a node begins no check for this many times as long as the hash took.
+const PAUSE_FACTOR: u32 = 50;
+
+/// How often a replica sends its hash.
+const REPORT_ATTEMPTS: u32 = 10;
+
+/// When the leader of a range begins a corruption check. Both times count from the last check, in whole seconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CheckSchedule {
+    /// After this time.
+    pub interval: Option<Duration>,
+    /// After this time, if the history was compacted meanwhile.
+    pub after_compaction: Option<Duration>,
+}
+
+impl CheckSchedule {
+    pub(super) fn is_due(&self, unix_time_s: u64, last: &Check, compacted: i64) -> bool {
+        // The clock of the last leader may have been far ahead.
+        let elapsed = Duration::from_secs(unix_time_s.abs_diff(last.began_s));
+        let is_over = |time: Option<Duration>| time.is_some_and(|time| elapsed >= time);
+        is_over(self.interval) || (compacted > last.compacted && is_over(self.after_compaction))
+    }
+}
+
+/// The hashes that this node owes.
+#[derive(Default)]
+pub(in crate::core) struct Checks {
+    waiting: VecDeque<(RangeId, HashReport, View)>,
+    hashing: Option<RangeId>,
+    /// The last time at which no hash was running.
+    idle_at: Duration,
+    rests_until: Duration,
+    /// For each report, when to send it, and how often it was sent.
+    reports: BTreeMap<RangeId, (HashReport, Duration, u32)>,
+}
+
+impl Checks {
+    /// The latest check of a range has changed. `state` is the state directly after that change, if the replica had it.
+    pub(in crate::core) fn observe(
+        &mut self,
+        range: RangeId,
+        replica: u64,
+        check: &Check,
+        state: Option<View>,
+    ) {
+        let is_needed = |report: &HashReport| {
+            report.check == check.number && !check.hashes.contains_key(&replica)
+        };
+        if self.reports.get(&range).is_some_and(|(report, ..)| !is_needed(report)) {
+            self.reports.remove(&range);
+        }
+        self.waiting.retain(|(other, report, _)| *other != range || is_needed(report));
+        let begins =
+            check.number > 0 && check.hashes.is_empty() && self.waiting.len() < WAITING_MAX;
+        if let Some(view) = state.filter(|_| begins) {
+            self.waiting.push_back((
+                range,
+                HashReport { check: check.number, replica, ..HashReport::default() },
+                view,
+            ));
+        }
+    }
+
+    /// Whether the range must stay awake for a report.
+    pub(in crate::core) fn concerns(&self, range: RangeId) -> bool {
+        self.hashing == Some(range)
+            || self.reports.contains_key(&range)
+            || self.waiting.iter().any(|one| one.0 == range)
+    }
+
+    pub(in crate::core) fn forget(&mut self, range: RangeId) {
+        self.waiting.retain(|one| one.0 != range);
+        self.reports.remove(&range);
+    }
+
+    /// How many checks this node may begin now.
+    pub(super) fn free_places(&self, now: Duration) -> usize {
+        if self.hashing.is_none() && now >= self.rests_until { CHECKS_AT_ONCE } else { 0 }
+    }
+
+    /// The next state to hash, and its report without the hash.
+    pub(super) fn next_hash(&mut self) -> Option<(RangeId, HashReport, View)> {
+        if self.hashing.is_some() {
+            return None;
+        }
+        let next = self.waiting.pop_front()?;
+        self.hashing = Some(next.0);
+        Some(next)
+    }
+
+    pub(super) fn hashed(&mut self, now: Duration, range: RangeId, report: HashReport) {
+        assert_eq!(self.hashing.take(), Some(range), "one hash runs at a time");
+        self.rests_until = now + PAUSE_FACTOR * now.saturating_sub(self.idle_at);
+        self.reports.insert(range, (report, now, 0));
+    }
+
+    /// The reports to send now. The core calls this in each turn.
+    pub(super) fn reports(&mut self, now: Duration, pause: Duration) -> Vec<(RangeId, HashReport)> {
+        self.idle_at = if self.hashing.is_none() { now } else { self.idle_at };
+        let mut due = Vec::new();
+        self.reports.retain(|&range, (report, at, sent)| {
+            if *at <= now {
+                due.push((range, report.clone()));
+                (*at, *sent) = (now + pause, *sent + 1);
+            }
+            *sent < REPORT_ATTEMPTS
+        });
+        due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_check_is_due_after_the_interval_or_a_compaction() {
+        let [interval, after_compaction] =
+            [100, 10].map(|seconds| Some(Duration::from_secs(seconds)));
+        let (schedule, last) = (
+            CheckSchedule { interval, after_compaction },
+            Check { began_s: 1000, compacted: 5, ..Check::default() },
+        );
+        let due = [(1050, 5), (1100, 5), (1005, 6), (1010, 6)]
+            .map(|(time, compacted)| schedule.is_due(time, &last, compacted));
+        assert_eq!(due, [false, true, false, true]);
+    }
+
+    #[test]
+    fn a_report_is_repeated_until_it_is_counted() {
+        let (mut checks, range, second) = (Checks::default(), RangeId(7), Duration::from_secs(1));
+        let mut check = Check { number: 3, ..Check::default() };
+        let state =
+            mvcc::State::open(std::sync::Arc::new(mvcc::engine::mem::MemEngine::new())).unwrap();
+        checks.observe(range, 101, &check, Some(state.view()));
+        let (_, report, _) = checks.next_hash().unwrap();
+        checks.hashed(second, range, report);
+        assert_eq!([1, 1, 2].map(|time| checks.reports(time * second, second).len()), [1, 0, 1]);
+        assert_eq!([50, 51].map(|time| checks.free_places(time * second)), [0, CHECKS_AT_ONCE]);
+        check.hashes.insert(101, 0);
+        checks.observe(range, 101, &check, Some(state.view()));
+        assert!(!checks.concerns(range));
+    }
+}

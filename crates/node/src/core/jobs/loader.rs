@@ -1,0 +1,147 @@
+//! Writes the data of a new keyspace, on a thread of its own.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use bytes::Bytes;
+use etcd::{Detached, Error, Machine, Origin, Permissions, StateError};
+use multiraft::RangeId;
+use mvcc::engine::partition::Partition;
+use mvcc::engine::{Engine, EngineError};
+use mvcc::{ImportError, State};
+use raft::{Membership, ReplicaId, Restored};
+
+use super::loads::Permit;
+use crate::core::{ImportTarget, membership_row};
+
+/// A state with a higher index or term is invalid. It leaves room for any number of entries and elections.
+const POSITION_MAX: u64 = 1 << 56;
+
+/// Why the data of a keyspace could not be loaded.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LoadError {
+    /// The cluster has refused or not completed a step, or the disk is full.
+    #[error(transparent)]
+    Cluster(#[from] Error),
+    /// The chunks are not a complete state.
+    #[error("quorate: the data for the keyspace is invalid: {0}")]
+    Invalid(String),
+}
+
+impl From<EngineError> for LoadError {
+    fn from(error: EngineError) -> Self {
+        match error {
+            EngineError::Full { .. } => Error::NoSpace.into(),
+            error => Error::Storage(error.to_string()).into(),
+        }
+    }
+}
+
+impl From<ImportError> for LoadError {
+    fn from(error: ImportError) -> Self {
+        match error {
+            ImportError::Engine(error) => error.into(),
+            error => Self::Invalid(error.to_string()),
+        }
+    }
+}
+
+impl From<StateError> for LoadError {
+    fn from(error: StateError) -> Self {
+        match error {
+            StateError::Read(error) => Error::from(error).into(),
+            error => Self::Invalid(error.to_string()),
+        }
+    }
+}
+
+/// The permission to write the data of a new keyspace. A driver that has received one must send the result with
+/// [`Input::LoadEnded`](crate::core::Input::LoadEnded).
+pub struct Loader<E: Engine> {
+    pub(super) target: ImportTarget<E>,
+    pub(super) limits: etcd::Limits,
+    pub(super) permit: Permit,
+}
+
+impl<E: Engine> Loader<E> {
+    /// The range that it writes.
+    #[must_use]
+    pub fn range(&self) -> RangeId {
+        self.permit.range
+    }
+
+    /// Writes an [exported](mvcc::View::export) state, and makes it the state of a range with a single replica. The state is
+    /// durable when this function returns. It calls `pause` after each small piece of work.
+    ///
+    /// # Errors
+    /// If the data is invalid, the engine fails, or the job was cancelled.
+    pub fn load(
+        self,
+        chunks: &mut dyn Iterator<Item = Result<Bytes, Error>>,
+        origin: Origin,
+        pause: &dyn Fn(),
+    ) -> Result<(), LoadError> {
+        let mut import = mvcc::Import::begin(self.target.partition.clone(), self.target.limits);
+        for chunk in chunks {
+            if self.permit.progress.is_cancelled.load(Relaxed) {
+                return Err(Error::JobCancelled.into());
+            }
+            let chunk = chunk?;
+            import.push(&chunk)?;
+            self.permit.progress.bytes.fetch_add(chunk.len() as u64, Relaxed);
+            pause();
+        }
+        self.finish(import.finish()?, origin, pause)
+    }
+
+    /// Writes a state that has only the first user.
+    pub(super) fn load_nothing(self) -> Result<(), LoadError> {
+        let partition =
+            Partition::open(self.target.partition.inner().clone(), self.target.partition.number())?;
+        let state =
+            State::open_with(partition.into(), self.target.limits).map_err(ImportError::from)?;
+        self.finish(state, Origin::Cluster, &|| {})
+    }
+
+    fn finish(
+        self,
+        state: State<Partition<E>>,
+        origin: Origin,
+        pause: &dyn Fn(),
+    ) -> Result<(), LoadError> {
+        let (applied, load, cost_max) =
+            (state.applied(), &self.permit.load, self.limits.bcrypt_cost_max);
+        if applied.index.max(applied.term) > POSITION_MAX {
+            return Err(LoadError::Invalid(format!("its position in the log is {applied:?}")));
+        }
+        let mut machine =
+            Machine::open(state, etcd::Config { member_id: 0, limits: self.limits, seed: 0 });
+        // Other replicas must not take the state for that of an empty keyspace.
+        let (index, term) = (applied.index.max(Restored::FOUNDED_AT.index.0) + 1, applied.term + 1);
+        let row =
+            membership_row(&Membership::of_voters(ReplicaId::new(placement::FIRST_REPLICA_ID)));
+        let root = Some(load.root_hash.as_str()).filter(|hash| !hash.is_empty());
+        let invalid = |error: &dyn ToString| LoadError::Invalid(error.to_string());
+        let write_batch = machine
+            .detach(term, Detached::NewKeyspace { root })
+            .map_err(|error| invalid(&error))?;
+        machine
+            .apply_with(Duration::ZERO, index, term, &write_batch, Some(row))
+            .map_err(|error| invalid(&error))?;
+        let view = machine.view();
+        crate::check_imported(&view, origin, pause)?;
+        if load.is_protected && !Permissions::default().is_enabled(&view)? {
+            return Err(Error::KeyspaceUnprotected.into());
+        }
+        if let Some(user) = etcd::user_with_costly_password(&view, cost_max)? {
+            return Err(invalid(&format!(
+                "user {}: {}",
+                mvcc::shown_key(&user),
+                Error::PasswordCostTooHigh
+            )));
+        }
+        let job = machine.state_mut().freeze().expect("the state has a new entry");
+        job.in_one_write().run()?;
+        Ok(())
+    }
+}

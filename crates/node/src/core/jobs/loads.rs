@@ -1,0 +1,256 @@
+//! The part of a node in the jobs that [load](catalog::Load) new keyspaces.
+//!
+//! ```text
+//! Claiming ---> Waiting ---> (a copy: Reading) ---> Writing ---> Ended
+//! ```
+//!
+//! The node repeats the report for its stage until the record of the job shows the effect, or names another attempt.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use catalog::{Job, JobAction, JobChange, JobState, KeyspaceId, Load, Work};
+use etcd::Error;
+use multiraft::{NodeId, RangeId};
+
+use super::LoadError;
+
+/// The maximum number of copies that a node writes at a time, and the same for keyspaces without data.
+const LOADS_AT_ONCE: usize = 4;
+
+/// What the core shares with the thread that writes.
+#[derive(Default)]
+pub(super) struct Progress {
+    pub(super) bytes: AtomicU64,
+    pub(super) is_cancelled: AtomicBool,
+}
+
+/// Allows one thread to write the data of a range.
+pub(super) struct Permit {
+    pub(super) range: RangeId,
+    pub(super) load: Load,
+    pub(super) progress: Arc<Progress>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Stage {
+    Claiming,
+    /// For a free thread, or since this time for the client's data.
+    Waiting(Duration),
+    /// Waits for the read index of the source.
+    Reading,
+    Writing,
+    /// With the action and the error of the last report.
+    Ended(JobAction, String),
+}
+
+struct Attempt {
+    load: Load,
+    stage: Stage,
+    progress: Arc<Progress>,
+    total_bytes: u64,
+    report_at: Duration,
+}
+
+impl Attempt {
+    fn end(&mut self, action: JobAction, error: impl ToString) {
+        (self.stage, self.report_at) = (Stage::Ended(action, error.to_string()), Duration::ZERO);
+    }
+}
+
+impl Drop for Attempt {
+    fn drop(&mut self) {
+        self.progress.is_cancelled.store(true, Relaxed);
+    }
+}
+
+/// The attempts that the catalog has assigned to this node.
+#[derive(Default)]
+pub(in crate::core) struct Loads {
+    attempts: BTreeMap<u64, Attempt>,
+    /// The ranges that threads write. Their jobs may have ended.
+    written: BTreeSet<RangeId>,
+}
+
+impl Loads {
+    pub(super) fn jobs(&self) -> impl Iterator<Item = u64> {
+        self.attempts.keys().copied()
+    }
+
+    pub(in crate::core) fn writes(&self, range: RangeId) -> bool {
+        self.written.contains(&range)
+    }
+
+    /// The record of a job has changed. `own` is this node and its process.
+    pub(super) fn observe(&mut self, now: Duration, id: u64, job: Option<Job>, own: (NodeId, u32)) {
+        let load = match job.filter(|job| job.state() == JobState::Running).and_then(|job| job.work)
+        {
+            Some(Work::Load(load)) if load.node == own.0.0 && !load.is_loaded => load,
+            _ => return drop(self.attempts.remove(&id)),
+        };
+        if self.attempts.get(&id).is_none_or(|attempt| attempt.load.range != load.range) {
+            let (stage, progress) = (Stage::Claiming, Arc::default());
+            self.attempts.insert(
+                id,
+                Attempt { load: load.clone(), stage, progress, total_bytes: 0, report_at: now },
+            );
+        }
+        let attempt = self.attempts.get_mut(&id).filter(|attempt| attempt.stage == Stage::Claiming);
+        match attempt.zip(load.process) {
+            Some((attempt, process)) if process == own.1 => attempt.stage = Stage::Waiting(now),
+            Some((attempt, _)) => attempt.end(JobAction::Retry, Error::LoadInterrupted),
+            None => {}
+        }
+    }
+
+    /// The waiting attempts of one kind that may begin now.
+    fn next(&self, is_copy: bool) -> Vec<u64> {
+        let of_kind = self
+            .attempts
+            .iter()
+            .filter(|(_, one)| !one.load.is_streamed && (one.load.source != 0) == is_copy);
+        let running = of_kind
+            .clone()
+            .filter(|(_, one)| matches!(one.stage, Stage::Reading | Stage::Writing))
+            .count();
+        let waiting = of_kind.filter(|(_, one)| matches!(one.stage, Stage::Waiting(_)));
+        waiting.map(|(&id, _)| id).take(LOADS_AT_ONCE.saturating_sub(running)).collect()
+    }
+
+    /// The jobs that should obtain a read index for their sources.
+    pub(super) fn next_copies(&mut self) -> Vec<(u64, KeyspaceId)> {
+        let next = self.next(true);
+        let read = |id| {
+            let attempt = self.attempts.get_mut(&id)?;
+            attempt.stage = Stage::Reading;
+            Some((id, KeyspaceId(attempt.load.source)))
+        };
+        next.into_iter().filter_map(read).collect()
+    }
+
+    /// The jobs without data that should [begin](Loads::begin).
+    pub(super) fn next_empty(&self) -> Vec<u64> {
+        self.next(false)
+    }
+
+    pub(super) fn source(&self, job: u64) -> Option<KeyspaceId> {
+        self.attempts.get(&job).map(|attempt| KeyspaceId(attempt.load.source))
+    }
+
+    pub(super) fn source_failed(&mut self, job: u64, error: &Error) {
+        if let Some(attempt) = self.attempts.get_mut(&job).filter(|one| one.stage == Stage::Reading)
+        {
+            attempt.end(JobAction::Retry, error);
+        }
+    }
+
+    /// Permits the write, unless the job has ended or has another attempt.
+    pub(super) fn begin(&mut self, job: u64, total_bytes: u64) -> Option<Permit> {
+        let attempt = self.attempts.get_mut(&job)?;
+        match attempt.stage {
+            Stage::Waiting(_) if attempt.load.source == 0 => {}
+            Stage::Reading => {}
+            _ => return None,
+        }
+        (attempt.stage, attempt.total_bytes) = (Stage::Writing, total_bytes);
+        let range = RangeId(attempt.load.range);
+        let is_new = self.written.insert(range);
+        assert!(is_new, "one thread writes a range");
+        Some(Permit { range, load: attempt.load.clone(), progress: Arc::clone(&attempt.progress) })
+    }
+
+    pub(super) fn ended(&mut self, range: RangeId, result: Result<(), LoadError>) {
+        let was_written = self.written.remove(&range);
+        assert!(was_written, "the core has permitted this load");
+        let Some(attempt) = self.attempts.values_mut().find(|one| one.load.range == range.0) else {
+            return;
+        };
+        match result {
+            Ok(()) => attempt.end(JobAction::Loaded, ""),
+            Err(error @ LoadError::Cluster(Error::NoSpace | Error::Storage(_))) => {
+                attempt.end(JobAction::Retry, error)
+            }
+            Err(error) => attempt.end(JobAction::Fail, error),
+        }
+    }
+
+    /// Ends the restores whose client has not begun to send within this time.
+    pub(super) fn expire(&mut self, now: Duration, patience: Duration) {
+        for attempt in self.attempts.values_mut().filter(|one| one.load.is_streamed) {
+            if matches!(attempt.stage, Stage::Waiting(since) if since + patience <= now) {
+                attempt.end(JobAction::Fail, Error::LoadInterrupted);
+            }
+        }
+    }
+
+    /// The reports to send now.
+    pub(super) fn reports(
+        &mut self,
+        now: Duration,
+        pause: Duration,
+        process: u32,
+    ) -> Vec<JobChange> {
+        let report = |(&job, attempt): (&u64, &mut Attempt)| {
+            let done = attempt.progress.bytes.load(Relaxed);
+            let (action, error) = match &attempt.stage {
+                Stage::Claiming => (JobAction::Claim, ""),
+                Stage::Writing if done > 0 => (JobAction::Progress, ""),
+                Stage::Ended(action, error) => (*action, error.as_str()),
+                _ => return None,
+            };
+            attempt.report_at = now + pause;
+            let (range, total, error) = (attempt.load.range, attempt.total_bytes, error.to_owned());
+            Some(JobChange { range, process, done, total, error, ..JobChange::new(action, job) })
+        };
+        self.attempts
+            .iter_mut()
+            .filter(|(_, attempt)| attempt.report_at <= now)
+            .filter_map(report)
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: (NodeId, u32) = (NodeId(1), 77);
+    const NOW: Duration = Duration::ZERO;
+
+    fn job(range: u64, process: Option<u32>) -> Option<Job> {
+        let load = Load { node: 1, source: 2, range, process, ..Load::default() };
+        Some(Job { work: Some(Work::Load(load)), ..Job::default() })
+    }
+
+    fn actions(loads: &mut Loads) -> Vec<JobAction> {
+        loads.reports(NOW, Duration::from_secs(1), OWN.1).iter().map(JobChange::action).collect()
+    }
+
+    #[test]
+    fn only_the_process_with_the_claim_writes() {
+        let mut loads = Loads::default();
+        loads.observe(NOW, 5, job(9, None), OWN);
+        assert_eq!((actions(&mut loads), loads.next_copies()), (vec![JobAction::Claim], vec![]));
+        loads.observe(NOW, 5, job(9, Some(76)), OWN);
+        assert_eq!((actions(&mut loads), loads.next_copies()), (vec![JobAction::Retry], vec![]));
+        loads.observe(NOW, 5, job(10, Some(77)), OWN);
+        assert_eq!(loads.next_copies(), [(5, KeyspaceId(2))]);
+        assert_eq!(loads.begin(5, 0).unwrap().range, RangeId(10));
+        loads.ended(RangeId(10), Ok(()));
+        assert_eq!(actions(&mut loads), [JobAction::Loaded]);
+    }
+
+    #[test]
+    fn a_cancelled_load_keeps_its_range_until_its_thread_ends() {
+        let mut loads = Loads::default();
+        (0..6).for_each(|id| loads.observe(NOW, id, job(10 + id, Some(77)), OWN));
+        assert_eq!(loads.next_copies().len(), LOADS_AT_ONCE);
+        let permit = loads.begin(0, 0).unwrap();
+        loads.observe(NOW, 0, None, OWN);
+        assert!(permit.progress.is_cancelled.load(Relaxed) && loads.writes(permit.range));
+        loads.ended(permit.range, Err(Error::JobCancelled.into()));
+        assert!(!loads.writes(permit.range));
+    }
+}

@@ -1,0 +1,476 @@
+//! What a node exchanges with its peers: frames and snapshots.
+//!
+//! `frames` collects the outgoing messages. `outgoing` and `incoming` decide which snapshots are sent and received next, and
+//! `pins` keeps the log for them. This module passes incoming frames to their ranges, and reacts when a peer is lost or stops.
+
+pub(super) mod frames;
+pub(super) mod incoming;
+pub(super) mod inspect;
+pub(super) mod outgoing;
+pub(super) mod pins;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catalog::SYSTEM_RANGE;
+use etcd::{Command, Error};
+use multiraft::{Envelope, NodeId, RangeId};
+use mvcc::engine::Engine;
+use mvcc::engine::partition::Partition;
+use prost::Message as _;
+use raft::{Body, LogIndex, PeerFlow, ReplicaId, RoleKind, SendSnapshot, SnapshotOutcome};
+
+use crate::boot::partitions_of;
+use crate::core::{Core, Fatal, Frames, ImportTarget, Origin, SnapshotOut, Token};
+use crate::wire::{self, pb};
+
+/// The maximum time that a removed member waits for responses of the leader. The leader keeps the connection for
+/// longer (`FAREWELL`).
+const REMOVED_WAIT: Duration = Duration::from_secs(1);
+
+impl<E: Engine> Core<E> {
+    pub(super) fn frame(&mut self, now: Duration, from: NodeId, bytes: Bytes) -> Result<(), Fatal> {
+        let frame = match pb::Frame::decode(bytes) {
+            Ok(frame) => frame,
+            Err(error) => {
+                tracing::warn!(peer = format_args!("{:x}", from.0), %error, "malformed frame");
+                return Ok(());
+            }
+        };
+        self.shared.heard_since.entry(from).or_insert(now);
+        self.shared.processes.insert(from, frame.process);
+        self.quorum.heard(now, from);
+        self.reachable(now, from);
+        if let Some(is_full) = frame.disk_full {
+            self.shared.space.peer_reports(from, is_full);
+            self.shared.nodes.peer_declines(from, frame.declines_leadership);
+            self.shared.nodes.peer_has_deleted(from, frame.deleted_keyspaces);
+            self.shared.nodes.disk_percent.insert(from, frame.disk_percent);
+        }
+        self.controller.loads_reported(now, frame.loads);
+        if let Some(progress) = frame.checkpoint_progress
+            && self.system_group().leader == Some(from)
+        {
+            self.shared.checkpoints.leader = Some((from, progress));
+        }
+        for message in frame.liveness {
+            match wire::liveness::decode(message) {
+                Ok(message) => self.shared.store.receive_liveness(now, from, message),
+                Err(error) => self.not_understood(from, &error),
+            }
+        }
+        for message in frame.messages {
+            match wire::message::decode(message) {
+                // INVARIANT: The message of a snapshot is received together with its data, on a separate stream.
+                // Without the data this member would acknowledge entries that it does not have.
+                Ok(Envelope {
+                    message: raft::Message { body: Body::InstallSnapshot { .. }, .. },
+                    ..
+                }) => {
+                    tracing::warn!(
+                        peer = format_args!("{:x}", from.0),
+                        "dropped a snapshot without its data"
+                    );
+                }
+                Ok(envelope) if has_entries(&envelope) && self.ignores_entries(envelope.range) => {}
+                Ok(envelope) => self.receive(now, from, envelope)?,
+                Err(error) => self.not_understood(from, &error),
+            }
+        }
+        for forward in frame.forwards {
+            self.forwarded(now, from, forward)?;
+        }
+        for reply in frame.forward_replies {
+            if let Some(mut turn) = self.turn_for_request(now, RangeId(reply.range))? {
+                turn.forward_answered(now, from, reply);
+            }
+        }
+        for point in frame.read_indexes {
+            if let Some(mut turn) = self.turn_for_new(now, RangeId(point.range))? {
+                turn.read_index_of_peer(now, from, point);
+            }
+        }
+        for reply in frame.read_index_replies {
+            if let Some(mut turn) = self.turn_for_request(now, RangeId(reply.range))? {
+                turn.read_index_answered(now, from, reply);
+            }
+        }
+        if let Some(closing) = frame.closing {
+            self.peer_closes(now, from, frame.process, closing);
+        }
+        Ok(())
+    }
+
+    /// Logs that a message was ignored because this version does not support it. Logs once for each peer, because a
+    /// newer version may send such messages all the time.
+    fn not_understood(&mut self, from: NodeId, error: &wire::Malformed) {
+        if self.not_understood.insert(from) {
+            let peer = format_args!("{:x}", from.0);
+            tracing::warn!(peer, %error, "ignored a message; further ones from this peer are not logged");
+        }
+    }
+
+    /// Processes a request that a peer has forwarded.
+    fn forwarded(
+        &mut self,
+        now: Duration,
+        from: NodeId,
+        forward: pb::Forward,
+    ) -> Result<(), Fatal> {
+        let (range, origin) = (RangeId(forward.range), Origin::Peer(from, forward.id));
+        if ![0, self.shared.config.process].contains(&forward.process) {
+            // INVARIANT: A process executes no request that was forwarded to an earlier one. The last message of the
+            // earlier process may have reported that it was not received, so the peer may have repeated it.
+            self.shared.answer(range, 0, origin, Err(Error::NotLeader));
+            return Ok(());
+        }
+        let last = self.shared.last_forwards.entry(from).or_default();
+        *last = forward.id.max(*last);
+        // A request that waits must not keep its whole frame in memory.
+        let encoded = bytes::Bytes::copy_from_slice(&forward.request);
+        match wire::request::decode_request(forward.kind, encoded) {
+            Ok(request) => {
+                let caller = wire::request::decode_caller(forward.caller);
+                let range = catalog::RangeRef { id: range, generation: forward.generation };
+                self.request(now, range, origin, Command { caller, request })?;
+            }
+            Err(error) => {
+                tracing::warn!(peer = format_args!("{:x}", from.0), %error, "invalid forwarded request");
+                let answer = Err(Error::Storage(error.to_string()));
+                self.shared.answer(range, 0, origin, answer);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn unreachable(
+        &mut self,
+        now: Duration,
+        node: NodeId,
+        lost_at: Duration,
+    ) -> Result<(), Fatal> {
+        // Report the loss only once. If the peer has sent nothing since the last report, no replica is sending entries
+        // to it, and thousands of ranges need not process this event again.
+        if self.shared.heard_since.remove(&node).is_some() {
+            self.shared.store.unreachable(now, node)?;
+        }
+        self.shared.unreachable.insert(node);
+        self.unpin_lost(now, node)?;
+        // Only ranges that have sent a request to this peer are affected.
+        let asked = self.shared.asked.remove(&node).unwrap_or_default();
+        for range in asked {
+            if let Some(mut turn) = self.turn(range) {
+                turn.peer_lost(now, node, lost_at);
+            }
+        }
+        Ok(())
+    }
+
+    /// This member has applied its removal from the cluster, or a peer has reported it.
+    pub(super) fn removed(&mut self, now: Duration) {
+        self.shared.removed_until.get_or_insert(now + REMOVED_WAIT);
+        self.answer_without_applying();
+    }
+
+    /// Sends the responses of all ranges that only wait until this member has applied them.
+    pub(super) fn answer_without_applying(&mut self) {
+        for range in self.groups() {
+            if let Some(mut turn) = self.turn(range) {
+                turn.answer_without_applying();
+            }
+        }
+    }
+
+    /// Whether this member was removed from the cluster and does not wait for responses any more.
+    pub(super) fn ends_after_removal(&self, now: Duration) -> bool {
+        let waits = || self.groups.values().any(|group| group.routes.has_forwarded());
+        self.shared.removed_until.is_some_and(|until| until <= now || !waits())
+    }
+
+    /// Transfers the leadership of all ranges. Answers the request when `default` has another leader, or the system range
+    /// if this node does not lead `default`.
+    pub(super) fn step_down(&mut self, now: Duration, token: Token) -> Result<(), Fatal> {
+        self.shared.nodes.is_stopping = true;
+        let awaited = if self.shown_group().serving { self.shown_range() } else { SYSTEM_RANGE };
+        for range in self.groups() {
+            let origin = if range == awaited { Origin::Local(token) } else { Origin::None };
+            if let Some(mut turn) = self.turn(range) {
+                turn.step_down(now, origin)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether this member still waits for proposals, so that it does not know their outcome yet.
+    #[must_use]
+    pub fn has_proposals_in_flight(&self) -> bool {
+        self.groups.values().any(|group| group.routes.in_flight() > 0)
+    }
+
+    /// Ends the work for other members, and returns the last frames for them. The core must not be used after this.
+    pub fn close(&mut self) -> Frames {
+        for range in self.groups() {
+            if let Some(mut turn) = self.turn(range) {
+                turn.answer_peers();
+            }
+        }
+        let peers: Vec<NodeId> = self.shared.heard_since.keys().copied().collect();
+        for peer in peers {
+            let last_forward = self.shared.last_forwards.get(&peer).copied().unwrap_or_default();
+            self.shared.frames.bulk(peer, 16).closing = Some(pb::Closing { last_forward });
+        }
+        std::mem::take(&mut self.shared.frames).encode(self.shared.sender())
+    }
+
+    /// A process of a peer has stopped, and has not received forwarded requests after `closing.last_forward`.
+    pub(super) fn peer_closes(
+        &mut self,
+        now: Duration,
+        peer: NodeId,
+        process: u32,
+        closing: pb::Closing,
+    ) {
+        self.shared.unreachable.insert(peer);
+        for range in self.groups() {
+            if let Some(mut turn) = self.turn(range) {
+                let last = closing.last_forward;
+                for id in turn.group.routes.forwarded_after(last, peer, process) {
+                    turn.not_received(id);
+                }
+                turn.route_waiting_for_other(now, peer);
+            }
+        }
+    }
+
+    /// This frame was never sent to the peer, because there was no connection. So its requests can be sent again.
+    pub(super) fn undelivered(&mut self, now: Duration, peer: NodeId, forwards: Vec<pb::Forward>) {
+        self.shared.unreachable.insert(peer);
+        let mut ranges: BTreeMap<_, Vec<u64>> = BTreeMap::new();
+        for forward in forwards {
+            ranges.entry(RangeId(forward.range)).or_default().push(forward.id);
+        }
+        for (range, ids) in ranges {
+            if let Some(mut turn) = self.turn(range) {
+                ids.into_iter().for_each(|id| turn.not_received(id));
+                turn.route_waiting_for_other(now, peer);
+            }
+        }
+    }
+
+    /// A frame of this peer has arrived, so it can be reached again.
+    pub(super) fn reachable(&mut self, now: Duration, peer: NodeId) {
+        if !self.shared.unreachable.remove(&peer) {
+            return;
+        }
+        for range in self.groups() {
+            if let Some(mut turn) = self.turn(range).filter(|turn| turn.group.leader == Some(peer))
+            {
+                turn.route_waiting(now);
+            }
+        }
+    }
+
+    /// Returns the next snapshot to send, with its state. From now on the log after the snapshot is kept (`pins.rs`).
+    /// The driver must report the result with [`Input::SnapshotSent`](crate::core::Input::SnapshotSent).
+    ///
+    /// # Errors
+    /// After [`Fatal`] the core must not be used any more.
+    pub fn next_snapshot(
+        &mut self,
+        now: Duration,
+    ) -> Result<Option<(SnapshotOut, mvcc::View)>, Fatal> {
+        for lane in self.outgoing.lanes() {
+            while let Some(out) = self.outgoing.next(lane) {
+                self.wake(now, out.range)?;
+                if let Some(view) = self.snapshot_view(&out) {
+                    return Ok(Some((out, view)));
+                }
+                // The snapshot belongs to an earlier term and is no longer needed.
+                self.snapshot_ended(now, &out, SnapshotOutcome::Failed)?;
+            }
+        }
+        Ok(None)
+    }
+
+    /// A snapshot was delivered, or has failed. Its result only matters in the same term, because the next leader sends
+    /// its own snapshots.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(super) fn snapshot_ended(
+        &mut self,
+        now: Duration,
+        out: &SnapshotOut,
+        outcome: SnapshotOutcome,
+    ) -> Result<(), Fatal> {
+        // broken IgnoresFailedSnapshot: if outcome == SnapshotOutcome::Failed { return Ok(()); }
+        self.outgoing.free(out.node, out.range);
+        if self.awaits(out) {
+            self.snapshot_sent(now, out.range, out.send.to, outcome)?;
+        }
+        Ok(())
+    }
+
+    /// Truncates the log of a range.
+    pub(super) fn truncate_log(&mut self, now: Duration, range: RangeId) -> Result<(), Fatal> {
+        self.turn(range).map_or(Ok(()), |mut turn| turn.truncate_log(now))
+    }
+
+    /// Requests a snapshot for a follower that needs entries which are no longer in the log.
+    pub(super) fn send_snapshot(&mut self, range: RangeId, send: SendSnapshot) {
+        let Some(replica) = self.shared.store.replica(range) else { return };
+        let Some(node) = replica.node_of(send.to) else { return };
+        let from = replica.raft().id();
+        let is_learner = replica.raft().membership().learners.contains(&send.to);
+        let is_move =
+            is_learner && self.shared.store.priority(range) == multiraft::RangePriority::Normal;
+        // A new snapshot replaces the previous one.
+        self.shared.pins.remove(range, send.to);
+        self.outgoing.push(
+            self.shared.store.priority(range),
+            SnapshotOut { range, node, send, from, is_move },
+        );
+    }
+
+    /// Whether the result of a snapshot still matters. The next leader sends its own snapshots.
+    pub(super) fn awaits(&self, out: &SnapshotOut) -> bool {
+        let raft = self.shared.store.replica(out.range).map(multiraft::Replica::raft);
+        raft.is_some_and(|raft| raft.role() == RoleKind::Leader && raft.term() == out.send.term)
+    }
+
+    /// Returns the state to send, or `None` if the snapshot is no longer needed. The request may have waited for long.
+    pub(super) fn snapshot_view(&mut self, out: &SnapshotOut) -> Option<mvcc::View> {
+        if !self.awaits(out) {
+            return None;
+        }
+        let view = self.groups.get(out.range).filter(|group| !group.is_damaged)?.machine.view();
+        assert!(
+            view.applied().index >= self.raft_of(out.range).truncated().index.0,
+            "the log continues the snapshot"
+        );
+        if !self.shared.is_disk_full() {
+            self.shared.pins.pin(out, LogIndex(view.applied().index));
+        }
+        Some(view)
+    }
+
+    /// Processes a complete snapshot. Consensus decides whether to install it.
+    pub(super) fn snapshot_staged(
+        &mut self,
+        now: Duration,
+        from: NodeId,
+        envelope: Envelope,
+        state: Box<mvcc::State<Partition<E>>>,
+    ) -> Result<(), Fatal> {
+        let range = envelope.range;
+        assert!(self.incoming.uses(state.engine().number()), "the core has chosen the partition");
+        if self.turn(range).is_some_and(|mut turn| turn.stage(&envelope, state)) {
+            self.shared.store.receive(now, from, envelope)?;
+            let output = self.shared.store.flush();
+            self.take(now, output)?;
+            // The state is still here if consensus has rejected it.
+            if let Some(group) = self.groups.get_mut(range) {
+                group.staged = None;
+            }
+        }
+        self.import_ended(range);
+        Ok(())
+    }
+
+    /// The position after which the log is kept for a snapshot to this replica, if there is a pin.
+    #[must_use]
+    pub fn pinned(&self, range: RangeId, to: ReplicaId) -> Option<LogIndex> {
+        self.shared.pins.position(range, to)
+    }
+
+    /// Ends the pins that are no longer needed, in all ranges that had an event.
+    pub(super) fn unpin_stepped(&mut self, now: Duration) -> Result<(), Fatal> {
+        for (range, ..) in self.shared.pins.all() {
+            assert!(!self.shared.is_disk_full(), "a full disk keeps no log for snapshots");
+            if !self.stepped.contains(range) {
+                continue;
+            }
+            if let Some(mut turn) = self.turn(range) {
+                turn.unpin(now)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A snapshot was delivered, or has failed.
+    pub(super) fn snapshot_sent(
+        &mut self,
+        now: Duration,
+        range: RangeId,
+        to: ReplicaId,
+        outcome: SnapshotOutcome,
+    ) -> Result<(), Fatal> {
+        self.raft_input(range, now, raft::Input::SnapshotSent { to, outcome })?;
+        if outcome == SnapshotOutcome::Failed && self.shared.pins.remove(range, to) {
+            self.truncate_log(now, range)?;
+        }
+        Ok(())
+    }
+
+    /// A peer is unreachable. Ends its pins, except those of snapshots that are still being sent: their stream reports
+    /// its own end.
+    pub(super) fn unpin_lost(&mut self, now: Duration, node: NodeId) -> Result<(), Fatal> {
+        for (range, to, _) in self.shared.pins.all().into_iter().filter(|pin| pin.2 == node) {
+            let raft = self.shared.store.replica(range).map(multiraft::Replica::raft);
+            let peer = raft.and_then(|raft| raft.peers().find(|peer| peer.id == to));
+            if peer.is_none_or(|peer| peer.flow != PeerFlow::Snapshot) {
+                self.shared.pins.remove(range, to);
+                self.truncate_log(now, range)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn snapshot_offered(
+        &mut self,
+        now: Duration,
+        range: RangeId,
+        token: Token,
+    ) -> Result<(), Fatal> {
+        self.incoming.offer(now, range, token);
+        self.wake(now, range)
+    }
+
+    /// Answers the offers of snapshots that need not wait any longer.
+    pub(super) fn schedule_imports(&mut self, now: Duration) {
+        let priority =
+            |range| self.groups.contains(range).then(|| self.shared.store.priority(range));
+        let reserve = |range| {
+            let [_, staging] = partitions_of(range);
+            self.groups[range].machine.state().engine().number() != staging
+                && self.backlog.reserve(staging)
+        };
+        for (range, token, begins) in self.incoming.answers(now, priority, reserve) {
+            let target = begins.then(|| self.import_target(range, partitions_of(range)[1]));
+            self.shared.output.imports.push((token, target));
+        }
+    }
+
+    /// Lets another thread write a partition of a range.
+    pub(super) fn import_target(&mut self, range: RangeId, partition: u64) -> ImportTarget<E> {
+        self.ranges.partitions.insert(partition);
+        let partition = Arc::new(Partition::new(Arc::clone(&self.engine), partition));
+        ImportTarget { partition, limits: self.shared.limits(range).state }
+    }
+
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(super) fn import_failed(&mut self, range: RangeId) {
+        // broken IgnoresFailedImport: return;
+        self.import_ended(range);
+    }
+
+    /// Allows the next import. Moves the snapshot later, or clears it if it was not installed.
+    fn import_ended(&mut self, range: RangeId) {
+        self.incoming.end(range);
+        self.empty_staging(range);
+    }
+}
+
+fn has_entries(envelope: &Envelope) -> bool {
+    matches!(&envelope.message.body, Body::Append { entries, .. } if !entries.is_empty())
+}

@@ -1,0 +1,133 @@
+//! A leader keeps the log that a follower needs after it has installed a snapshot.
+//!
+//! Sending a snapshot can take long, and writes continue meanwhile. If the leader truncated its log as usual, the
+//! follower would install the snapshot, miss the entries that come after it, and need another snapshot, for as long as
+//! writes are fast. So a *pin* keeps the log after the snapshot's position. It begins when the leader reads the state
+//! for the snapshot. It ends when the follower receives entries from the log again and has everything that would be
+//! truncated. Entries that the follower has acknowledged may be truncated earlier.
+//!
+//! A pin also ends when
+//!
+//! - the snapshot fails, or the follower needs a new one;
+//! - the follower is removed, or becomes unreachable after it has received the whole snapshot;
+//! - leadership ends, because the next leader sends a snapshot of its own if it has to;
+//! - the pins of this member keep more than [`CoreConfig::pinned_bytes_max`](crate::core::CoreConfig::pinned_bytes_max)
+//!   together (the largest pin ends first), or the disk is full. A follower that never catches up must not fill the
+//!   leader's disk.
+
+use std::collections::BTreeMap;
+
+use multiraft::{NodeId, RangeId};
+use raft::{Entry, LogIndex, PeerFlow, Raft, ReplicaId, RoleKind, Term};
+
+use crate::core::SnapshotOut;
+
+/// The part of the log that is kept for one snapshot.
+#[derive(Clone, Copy, Debug)]
+struct Pin {
+    /// The node that receives the snapshot.
+    node: NodeId,
+    /// The term of the leader that sends it.
+    term: Term,
+    /// The position of the snapshot. Entries after it are kept.
+    position: LogIndex,
+    /// Size of the entries that were applied after the state was read for the snapshot.
+    bytes: usize,
+}
+
+impl Pin {
+    /// The index after which the log must be kept, or `None` if the pin has ended. `upto` is the index up to which the
+    /// log would be truncated without pins.
+    fn holds(&self, to: ReplicaId, raft: &Raft, upto: LogIndex) -> Option<LogIndex> {
+        if raft.role() != RoleKind::Leader || raft.term() != self.term {
+            return None;
+        }
+        let peer = raft.peers().find(|peer| peer.id == to)?;
+        let beyond = peer.matched > self.position || peer.matched >= raft.last().index;
+        let kept = self.position.max(peer.matched);
+        assert!(raft.truncated().index <= kept, "the log contains the entries after a snapshot");
+        let fed = peer.flow == PeerFlow::Replicate && beyond && peer.matched >= upto;
+        (!fed).then_some(kept)
+    }
+}
+
+/// The pins of all ranges of this member. There are few at any time, because a peer receives one snapshot after the
+/// other.
+#[derive(Debug, Default)]
+pub(in crate::core) struct Pins(BTreeMap<(RangeId, ReplicaId), Pin>);
+
+impl Pins {
+    /// Keeps the log after `position`, at which the state for the snapshot was read.
+    pub(in crate::core) fn pin(&mut self, out: &SnapshotOut, position: LogIndex) {
+        let (node, term) = (out.node, out.send.term);
+        let pin = Pin { node, term, position, bytes: 0 };
+        self.0.insert((out.range, out.send.to), pin);
+    }
+
+    /// Returns whether there was a pin.
+    pub(in crate::core) fn remove(&mut self, range: RangeId, to: ReplicaId) -> bool {
+        self.0.remove(&(range, to)).is_some()
+    }
+
+    pub(in crate::core) fn remove_range(&mut self, range: RangeId) {
+        self.0.retain(|&(other, _), _| other != range);
+    }
+
+    fn of(&self, range: RangeId) -> impl Iterator<Item = (ReplicaId, &Pin)> {
+        let of = self.0.iter().filter(move |((of, _), _)| *of == range);
+        of.map(|(&(_, to), pin)| (to, pin))
+    }
+
+    pub(in crate::core) fn is_pinned(&self, range: RangeId) -> bool {
+        self.of(range).next().is_some()
+    }
+
+    /// The index up to which the log may be truncated. `upto` is the index without pins.
+    pub(in crate::core) fn limit(&self, range: RangeId, raft: &Raft, upto: LogIndex) -> LogIndex {
+        let held = self.of(range).filter_map(|(to, pin)| pin.holds(to, raft, upto));
+        held.fold(upto, LogIndex::min)
+    }
+
+    /// Adds applied entries to the pins of their range, and ends the largest pins if they keep too much.
+    pub(in crate::core) fn applied(&mut self, range: RangeId, entries: &[Entry], bytes_max: usize) {
+        if !self.is_pinned(range) {
+            return;
+        }
+        let bytes: usize = entries.iter().map(Entry::size_bytes).sum();
+        for ((of, _), pin) in &mut self.0 {
+            pin.bytes += if *of == range { bytes } else { 0 };
+        }
+        while self.0.values().map(|pin| pin.bytes).sum::<usize>() > bytes_max {
+            let most = self.0.iter().max_by_key(|(_, pin)| pin.bytes).map(|(&of, _)| of);
+            let Some((range, to)) = most else { break };
+            tracing::warn!(
+                range = range.0,
+                replica = format_args!("{:x}", to.get()),
+                "the log that was kept for a snapshot is too large: truncating it, although the peer may need it"
+            );
+            self.0.remove(&(range, to));
+        }
+    }
+
+    /// The position after which the log is kept for this replica.
+    pub(in crate::core) fn position(&self, range: RangeId, to: ReplicaId) -> Option<LogIndex> {
+        self.0.get(&(range, to)).map(|pin| pin.position)
+    }
+
+    /// The range, the receiving replica and its node of each pin.
+    pub(in crate::core) fn all(&self) -> Vec<(RangeId, ReplicaId, NodeId)> {
+        self.0.iter().map(|(&(range, to), pin)| (range, to, pin.node)).collect()
+    }
+
+    /// Ends the pins of a range that are no longer needed. Returns whether there were any.
+    pub(in crate::core) fn release(&mut self, range: RangeId, raft: &Raft, upto: LogIndex) -> bool {
+        let before = self.0.len();
+        self.0.retain(|&(of, to), pin| of != range || pin.holds(to, raft, upto).is_some());
+        self.0.len() < before
+    }
+
+    /// Ends all pins, because the disk is full.
+    pub(in crate::core) fn clear(&mut self) {
+        self.0.clear();
+    }
+}

@@ -1,0 +1,302 @@
+//! Applies committed entries to the state, and starts or stops serving requests when the role changes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use etcd::Error;
+use multiraft::NodeId;
+use mvcc::engine::Engine;
+use prost::Message as _;
+use raft::{Entry, Event, LogIndex, LogPosition, Membership, Payload, RoleKind};
+
+use crate::core::range::Turn;
+use crate::core::{Fatal, Origin};
+use crate::wire;
+
+/// The row of the state that contains the group's membership as of the applied index.
+pub(crate) const MEMBERSHIP_ROW: &[u8] = b"raft/membership";
+
+/// The membership that a state contains, or an empty one if the state is new.
+///
+/// # Errors
+/// Returns an error message if the row cannot be read or decoded.
+pub fn stored_membership(view: &mvcc::View) -> Result<Membership, String> {
+    let row = view.meta_get(MEMBERSHIP_ROW).map_err(|error| error.to_string())?;
+    let Some(row) = row else { return Ok(Membership::default()) };
+    let row = wire::pb::Membership::decode(row).map_err(|error| error.to_string())?;
+    wire::message::decode_membership(row).map_err(|error| error.to_string())
+}
+
+/// The row that stores a membership.
+pub(crate) fn membership_row(membership: &Membership) -> (Bytes, Option<Bytes>) {
+    let row = wire::message::encode_membership(membership).encode_to_vec();
+    (Bytes::from_static(MEMBERSHIP_ROW), Some(row.into()))
+}
+
+impl<E: Engine> Turn<'_, E> {
+    /// Processes events of consensus. Returns the membership changes by the index of their entry.
+    pub(in crate::core) fn take_events(
+        &mut self,
+        now: Duration,
+        events: Vec<Event>,
+    ) -> BTreeMap<LogIndex, Membership> {
+        let mut memberships = BTreeMap::new();
+        let mut transfer_ended = false;
+        for event in events {
+            match event {
+                Event::Role { role, term, leader } => {
+                    self.role_changed(now, role, term, leader.map(|id| self.node_of(id)));
+                }
+                Event::TermCommitted { .. } | Event::SupportRequested { .. } => {}
+                Event::EntriesLost { peer, acknowledged } => tracing::error!(
+                    range = self.group.range.0,
+                    member = format_args!("{:x}", self.node_of(peer).0),
+                    entry = acknowledged.0,
+                    "a member has lost entries that it had acknowledged: its disk does not keep what was synced, or \
+                     is an older copy; remove the member, and add a new one with an empty data directory"
+                ),
+                Event::Membership { index, membership } => {
+                    self.set_nodes(&membership);
+                    memberships.insert(index, membership);
+                }
+                Event::TransferEnded { to, outcome } => {
+                    let over = |(_, target): &mut (Origin, raft::ReplicaId)| *target == to;
+                    let origins: Vec<_> = self.group.transfers.extract_if(.., over).collect();
+                    for (origin, _) in origins {
+                        let answer = match outcome {
+                            raft::TransferOutcome::Yielded => Ok(etcd::Response::Stored),
+                            raft::TransferOutcome::Aborted => Err(Error::Timeout),
+                            raft::TransferOutcome::Refused => Err(Error::BadLeaderTransferee),
+                        };
+                        self.answer(origin, answer);
+                    }
+                    transfer_ended = true;
+                }
+            }
+        }
+        // Wait until all events are processed. The event that ends this member's leadership may follow the event that
+        // ends the transfer, and no request may be evaluated between them.
+        if transfer_ended {
+            self.route_waiting(now);
+        }
+        memberships
+    }
+
+    fn role_changed(
+        &mut self,
+        now: Duration,
+        role: RoleKind,
+        term: raft::Term,
+        leader: Option<NodeId>,
+    ) {
+        let led = self.group.role == RoleKind::Leader && self.group.term == term;
+        if !(led && role == RoleKind::Leader) {
+            self.retire();
+        }
+        self.log_leader(term, leader);
+        let before = std::mem::replace(&mut self.group.leader, leader);
+        self.group.role = role;
+        self.group.term = term;
+        if let Some(before) = before.filter(|&before| Some(before) != leader) {
+            self.read_indexes_lost(now, before);
+        }
+        if leader.is_some_and(|leader| leader != self.shared.config.node) {
+            self.route_waiting(now);
+        }
+    }
+
+    /// Counts and logs changes of the leader.
+    fn log_leader(&mut self, term: raft::Term, leader: Option<NodeId>) {
+        if leader.is_some() && leader != self.group.leader {
+            self.group.leader_changes += 1;
+            let leader = format_args!("{:x}", leader.map_or(0, |node| node.0));
+            if self.is_logged() {
+                tracing::info!(range = self.group.range.0, leader, term = term.0, "leader elected");
+            }
+        } else if leader.is_none() && self.group.leader.is_some() && self.is_logged() {
+            tracing::warn!(range = self.group.range.0, term = term.0, "leader lost");
+        }
+    }
+
+    /// Stops serving. Proposals that are not applied yet may never be committed.
+    pub(in crate::core) fn retire(&mut self) {
+        if let Some(to) = self.group.transfer_waits.take() {
+            self.group.transfers.retain(|&transfer| transfer != (Origin::None, to));
+        }
+        self.postpone_long();
+        if std::mem::take(&mut self.group.serving) {
+            self.group.machine.follow();
+            self.scans_wait();
+            self.void_speculative();
+        }
+    }
+
+    /// Applies committed entries, in order.
+    pub(in crate::core) fn apply(
+        &mut self,
+        now: Duration,
+        entries: Vec<Entry>,
+        memberships: Option<&BTreeMap<LogIndex, Membership>>,
+    ) -> Result<(), Fatal> {
+        self.group.used_at = now;
+        let bytes_max = self.shared.config.pinned_bytes_max;
+        self.shared.pins.applied(self.group.range, &entries, bytes_max);
+        for entry in entries {
+            let membership = match &entry.payload {
+                Payload::Membership(_) => memberships.and_then(|known| known.get(&entry.index)),
+                Payload::Empty | Payload::Data(_) => None,
+            };
+            self.group.applying.push(entry, membership.cloned());
+        }
+        self.continue_applying(now)
+    }
+
+    /// Applies as many committed entries as one turn of the core allows (see `long.rs`).
+    pub(in crate::core) fn continue_applying(&mut self, now: Duration) -> Result<(), Fatal> {
+        let turn = self.shared.turn;
+        if std::mem::replace(&mut self.group.applying.turn, turn) != turn {
+            self.group.applying.left = self.shared.config.apply_at_once;
+        }
+        let mut last = None;
+        while self.group.applying.left > 0
+            && let Some((entry, membership)) = self.group.applying.next()
+        {
+            let position = entry.position();
+            let LogPosition { index, term } = position;
+            assert_eq!(
+                index.0,
+                self.group.machine.applied().index + 1,
+                "entries are applied without gaps"
+            );
+            let write_batch = match entry.payload {
+                Payload::Empty => Bytes::new(),
+                Payload::Data(write_batch) => write_batch,
+                Payload::Membership(change) => change.context.clone(),
+            };
+            let row = membership.as_ref().map(membership_row);
+            let machine = &mut self.group.machine;
+            if machine.is_long(&write_batch) {
+                let insertion = machine.begin_apply(index.0, term.0, write_batch, row);
+                self.insert(position, insertion, membership.is_some());
+                continue;
+            }
+            let applied = machine
+                .apply_with(now, index.0, term.0, &write_batch, row)
+                .map_err(|error| Fatal::State(format!("entry {index}: {error}")))?;
+            let left = self.group.applying.left;
+            self.group.applying.left = left.saturating_sub(1 + applied.changes());
+            self.entry_applied(position, membership.is_some(), applied)?;
+            last = Some(index);
+        }
+        last.map_or(Ok(()), |last| self.applied_up_to(now, last))
+    }
+
+    /// Publishes the commit of an applied entry, reports changed members, and answers the request that has proposed it.
+    pub(in crate::core) fn entry_applied(
+        &mut self,
+        position: LogPosition,
+        membership: bool,
+        applied: etcd::Applied,
+    ) -> Result<(), Fatal> {
+        let range = self.group.range;
+        match applied.commit {
+            Some(commit) => {
+                if range == catalog::SYSTEM_RANGE {
+                    self.shared.catalog_changes.add(&commit, membership);
+                }
+                self.shared.output.published.push((range, commit));
+            }
+            None => self.shared.users_changed |= self.is_logged(),
+        }
+        if applied.changes_check {
+            self.read_check(true)?;
+        }
+        self.proposal_applied(position.index, position.term);
+        Ok(())
+    }
+
+    /// Reads the latest corruption check, and acts on its result. If it `may_begin` with the last applied entry, this is the
+    /// state to hash.
+    pub(in crate::core) fn read_check(&mut self, may_begin: bool) -> Result<(), Fatal> {
+        let (range, own, view) =
+            (self.group.range, self.raft().id().get(), self.group.machine.view());
+        let mut check = etcd::Check::of(&view).map_err(crate::core::range::table::state_error)?;
+        self.shared.checks.observe(range, own, &check, may_begin.then_some(view));
+        let (before, hashes) = (&self.group.check, std::mem::take(&mut check.hashes));
+        let shown = || {
+            let node = |id| raft::ReplicaId::new(id).map_or(0, |id| self.node_of(id).0);
+            hashes
+                .iter()
+                .map(|(&id, hash)| format!("{:x}: {hash:08x}", node(id)))
+                .collect::<Vec<_>>()
+                .join(", ")
+        };
+        let is_new = |id: &&u64| may_begin && !before.damaged.contains(id);
+        for id in check.damaged.iter().filter(is_new).filter_map(|&id| raft::ReplicaId::new(id)) {
+            let node = self.node_of(id);
+            let name = self.shared.nodes.get(node).map_or("", |node| &node.name);
+            tracing::error!(
+                range = range.0,
+                node = format_args!("{:x} ({name})", node.0),
+                hashes = shown(),
+                "found data inconsistency: the replica on this node is damaged. See docs/guides/runbooks.md"
+            );
+        }
+        if check.is_unclear && !before.is_unclear {
+            tracing::error!(
+                range = range.0,
+                hashes = shown(),
+                "found data inconsistency, and no majority has the same data: the keyspace refuses writes. See \
+                 docs/guides/runbooks.md"
+            );
+        }
+        if check.damaged.iter().any(|&id| self.has_replica(id)) {
+            self.shared.catalog_changes.ranges.insert(range);
+        }
+        self.group.is_damaged |= check.damaged.contains(&own);
+        self.group.check = check;
+        if self.group.is_damaged && range == catalog::SYSTEM_RANGE {
+            Err(Fatal::Damaged)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn has_replica(&self, id: u64) -> bool {
+        raft::ReplicaId::new(id).is_some_and(|id| self.raft().membership().contains(id))
+    }
+
+    /// Shows the entries up to `last` to readers, reports them to consensus, and continues the reads and requests that
+    /// waited for them.
+    pub(in crate::core) fn applied_up_to(
+        &mut self,
+        now: Duration,
+        last: LogIndex,
+    ) -> Result<(), Fatal> {
+        assert_eq!(last.0, self.group.machine.applied().index, "readers see the reported entry");
+        self.group.machine.state_mut().publish();
+        self.raft_mut().step(now, raft::Input::Applied(last))?;
+        self.complete_confirmed_reads();
+        self.serve_if_ready(now)?;
+        self.continue_long(now);
+        self.admit_writes(now);
+        Ok(())
+    }
+
+    /// Starts serving when this member leads and has applied an entry of its own term.
+    pub(in crate::core) fn serve_if_ready(&mut self, now: Duration) -> Result<(), Fatal> {
+        let leads = self.group.role == RoleKind::Leader && !self.group.serving;
+        let own_term_applied = self.group.machine.applied().term == self.group.term.0;
+        if leads && own_term_applied {
+            let lead = self.group.machine.lead(now, self.group.term.0);
+            lead.map_err(|error| Fatal::State(error.to_string()))?;
+            self.group.serving = true;
+            // With a full disk, the requests that waited for a leader wait until the end of the transfer.
+            if !self.hand_over_if_full(now)? {
+                self.route_waiting(now);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,328 @@
+//! The state that the core keeps for each range, and the state that all ranges share.
+//!
+//! Each active range has a [`Group`]: its state machine, its leader, and its pending requests and reads. The replicas,
+//! the frames and the other output belong to the whole member ([`NodeState`]). A [`Turn`] borrows both while the core
+//! works on one range. All code for requests, reads and applying is implemented on `Turn`, so it cannot access another
+//! range.
+
+pub(super) mod apply;
+pub(super) mod catalog_leader;
+pub(super) mod long;
+pub(super) mod reads;
+pub(super) mod replicas;
+pub(super) mod route;
+pub(super) mod share;
+pub(super) mod size;
+pub(super) mod snapshot;
+pub(super) mod stop;
+pub(super) mod table;
+pub(super) mod transfer;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use etcd::{Error, Machine};
+use multiraft::{NodeId, RangeId, RangePriority, Store};
+use mvcc::engine::Engine;
+use mvcc::engine::partition::Partition;
+use raft::{ReplicaId, Restored, RoleKind, Term};
+
+use self::share::{Contention, Share};
+use self::size::RowBytes;
+use self::transfer::HandedOver;
+use crate::core::cluster::lifecycle::CatalogChanges;
+use crate::core::cluster::nodes::Nodes;
+use crate::core::disk::checkpoints::Checkpoints;
+use crate::core::disk::space::Space;
+use crate::core::disk::throttle::Throttle;
+use crate::core::jobs::Checks;
+use crate::core::peers::frames::{FramesOut, Sender};
+use crate::core::peers::pins::Pins;
+use crate::core::{CoreConfig, Origin, Output, RangeLimits, RangeStatus};
+
+/// The state of one range in the core.
+pub(super) struct Group<E: Engine> {
+    pub(super) range: RangeId,
+    pub(super) machine: Machine<Partition<E>>,
+    pub(super) role: RoleKind,
+    pub(super) term: Term,
+    pub(super) leader: Option<NodeId>,
+    pub(super) leader_changes: u64,
+    /// Whether this member leads and has applied an entry of its term.
+    pub(super) serving: bool,
+    pub(super) routes: route::Routes,
+    pub(super) reads: reads::Reads,
+    pub(super) staged: Option<snapshot::Staged<E>>,
+    pub(super) transfers: Vec<(Origin, ReplicaId)>,
+    /// The target of a transfer that consensus does not know of yet.
+    pub(super) transfer_waits: Option<ReplicaId>,
+    /// The request that a worker thread evaluates, if any. No other request is evaluated meanwhile.
+    pub(super) busy: Option<long::Busy>,
+    /// Committed entries that are not applied yet.
+    pub(super) applying: long::Applying,
+    /// The last time that this member transferred its leadership because its disk was full.
+    pub(super) handed_over: Option<HandedOver>,
+    /// The deadline of this group in [`Core::deadlines`](crate::core::Core).
+    pub(super) deadline: Option<Duration>,
+    /// The share of this range in [`Core::memtable_bytes`](crate::core::Core::memtable_bytes).
+    pub(super) memtable_bytes: usize,
+    pub(super) row_bytes: RowBytes,
+    pub(super) share: Share,
+    /// See [`catalog::RangeDescriptor::generation`].
+    pub(super) generation: u64,
+    /// The latest corruption check, without its hashes.
+    pub(super) check: etcd::Check,
+    /// Whether a check has found wrong data in this replica. It then evaluates no request, and sends no snapshot.
+    pub(super) is_damaged: bool,
+    /// See [`catalog::Keyspace::rate_limit`]. The frontends apply it, because they serve the reads.
+    pub(super) rate_limit: u32,
+    /// Whether frontends read the state, so that the range must stay awake.
+    pub(super) is_open: bool,
+    /// Whether the range has removed this replica, so that it receives no more entries.
+    pub(super) is_removed: bool,
+    /// The number of requests since the last measurement of the load.
+    pub(super) requests: u64,
+    /// When the range has woken, received a request, or applied an entry.
+    pub(super) used_at: Duration,
+}
+
+impl<E: Engine> Group<E> {
+    /// Copies role and leader from the replica. After a restart, a replica that still supports a leader already has
+    /// one, and no event reports it.
+    pub(super) fn new(
+        now: Duration,
+        range: RangeId,
+        machine: Machine<Partition<E>>,
+        replica: &multiraft::Replica,
+    ) -> Group<E> {
+        let raft = replica.raft();
+        Group {
+            range,
+            machine,
+            role: raft.role(),
+            term: raft.term(),
+            leader: raft.leader().map(|id| self::replicas::node_of(replica, id)),
+            leader_changes: 0,
+            serving: false,
+            routes: route::Routes::default(),
+            reads: reads::Reads::default(),
+            staged: None,
+            transfers: raft.transfer_target().map(|to| (Origin::None, to)).into_iter().collect(),
+            transfer_waits: None,
+            busy: None,
+            applying: long::Applying::default(),
+            handed_over: None,
+            deadline: None,
+            memtable_bytes: 0,
+            row_bytes: RowBytes::Unknown,
+            share: Share::default(),
+            generation: 0,
+            check: etcd::Check::default(),
+            is_damaged: false,
+            rate_limit: 0,
+            is_open: false,
+            is_removed: false,
+            requests: 0,
+            used_at: now,
+        }
+    }
+
+    pub(super) fn status(&self, replica: &multiraft::Replica) -> RangeStatus {
+        let (committed, applied) = (replica.raft().committed().0, self.machine.applied().index);
+        let Self { term, leader, rate_limit, generation, .. } = *self;
+        RangeStatus { term: term.0, leader, committed, applied, rate_limit, generation }
+    }
+
+    /// What holds after each turn, when the group has processed all output of its replica.
+    pub(super) fn assert_invariants(&self, replica: &multiraft::Replica) {
+        let (raft, state) = (replica.raft(), self.machine.state());
+        assert_eq!((self.role, self.term), (raft.role(), raft.term()), "the group knows its role");
+        let leader = raft.leader().map(|id| self::replicas::node_of(replica, id));
+        assert_eq!(self.leader, leader, "the group knows its leader");
+        assert_eq!(state.applied().index, raft.applied().0, "consensus knows the applied index");
+        assert!(state.is_published(), "a client that receives a response can read its write");
+        let restored = state.durable().index.max(Restored::FOUNDED_AT.index.0);
+        assert!(
+            raft.truncated().index.0 <= restored,
+            "engine and log together contain every entry"
+        );
+        assert!(self.staged.is_none(), "consensus decides on a snapshot immediately");
+        if self.serving {
+            assert_eq!(self.role, RoleKind::Leader, "only a leader serves");
+            assert_eq!(
+                state.applied().term,
+                self.term.0,
+                "it has applied the entries of earlier leaders"
+            );
+            assert_eq!(
+                self.machine.in_flight(),
+                self.routes.in_flight_of(self.term),
+                "every evaluation was proposed"
+            );
+        } else {
+            assert_eq!(self.machine.in_flight(), 0, "evaluations end with the leadership");
+            assert!(self.busy.is_none(), "long evaluations end with the leadership");
+        }
+        self.applying.assert_invariants(state.is_inserting());
+        self.routes.assert_invariants(raft.applied());
+        self.reads.assert_invariants(raft.applied());
+    }
+
+    /// The number of pending requests and reads.
+    pub(super) fn under_way(&self) -> usize {
+        usize::from(self.busy.is_some()) + self.routes.under_way() + self.reads.under_way()
+    }
+
+    /// Whether the leader may make proposals of its own now, for example for expired leases. During a leadership
+    /// transfer, or while a worker thread evaluates a request, they have to wait.
+    pub(super) fn may_propose(&self) -> bool {
+        self.serving && self.transfers.is_empty() && self.busy.is_none()
+    }
+
+    /// The next time at which the group must act without an input. Consensus has its own deadlines.
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
+        let alone = self.busy.as_ref().is_some_and(long::Busy::waits_for_proposals)
+            && self.machine.in_flight() == 0;
+        let is_queued = !self.routes.queued.is_empty() && !self.share.holds_too_much();
+        if alone || self.applying.can_continue() || is_queued {
+            return Some(Duration::ZERO);
+        }
+        let expires = self.may_propose() && !self.routes.expiry_waits;
+        let busy = self.busy.as_ref().and_then(long::Busy::deadline);
+        let machine = if expires { self.machine.next_deadline() } else { None };
+        [machine, busy, self.routes.next_deadline(), self.reads.next_deadline()]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+}
+
+/// The state that all ranges of a member share.
+pub(super) struct NodeState<E: Engine> {
+    pub(super) config: CoreConfig,
+    pub(super) store: Store,
+    /// The next id for messages to peers and for requests to the consensus core.
+    pub(super) next_id: u64,
+    /// The number of the current turn. A turn ends with a flush. The first is 1.
+    pub(super) turn: u64,
+    /// How often a range has woken.
+    pub(super) wakes: u64,
+    pub(super) unix_time_s: u64,
+    pub(super) space: Space,
+    pub(super) throttle: Throttle,
+    pub(super) checkpoints: Checkpoints,
+    /// For each peer that can be reached, the time since when it has been reachable.
+    pub(super) heard_since: BTreeMap<NodeId, Duration>,
+    /// For each peer, the ranges that may wait for its response.
+    pub(super) asked: BTreeMap<NodeId, BTreeSet<RangeId>>,
+    /// Peers without a connection that have sent nothing since it was lost. Requests for them wait.
+    pub(super) unreachable: BTreeSet<NodeId>,
+    /// The process of each peer that has sent the last frame.
+    pub(super) processes: BTreeMap<NodeId, u32>,
+    /// The highest id of a request that each peer has forwarded to this process.
+    pub(super) last_forwards: BTreeMap<NodeId, u64>,
+    /// The parts of the logs that are kept for snapshots.
+    pub(super) pins: Pins,
+    /// Frames that have not been sent yet.
+    pub(super) frames: FramesOut,
+    pub(super) output: Output<E>,
+    pub(super) nodes: Nodes,
+    pub(super) catalog_changes: CatalogChanges,
+    pub(super) checks: Checks,
+    /// Whether a range with a high priority has applied an entry that may have changed its users.
+    pub(super) users_changed: bool,
+    pub(super) contention: Contention,
+    /// When this member was removed from the cluster: the time at which it stops waiting for responses of the leader.
+    pub(super) removed_until: Option<Duration>,
+    /// See [`MemberStatus`](crate::core::MemberStatus).
+    pub(super) proposals_failed: u64,
+    /// How often a range lease, and how often a quorum, confirmed leadership for reads.
+    pub(super) confirmed_by_lease: u64,
+    pub(super) confirmed_by_quorum: u64,
+}
+
+impl<E: Engine> NodeState<E> {
+    /// The replica of a range that has a group.
+    pub(super) fn replica(&self, range: RangeId) -> &multiraft::Replica {
+        self.store.replica(range).expect("a group has its replica")
+    }
+
+    pub(super) fn limits(&self, range: RangeId) -> &RangeLimits {
+        match self.store.priority(range) {
+            RangePriority::High => &self.config.high_priority,
+            RangePriority::Normal => &self.config.normal_priority,
+        }
+    }
+
+    /// What the frames of this member report about it.
+    pub(super) fn sender(&self) -> Sender {
+        Sender {
+            process: self.config.process,
+            is_disk_full: self.is_disk_full(),
+            deleted_keyspaces: self.nodes.deleted_keyspaces,
+            checkpoint_progress: self.checkpoints.progress,
+            declines_leadership: self.declines_leadership(),
+            disk_percent: self.nodes.disk_percent.get(&self.config.node).copied().unwrap_or(0),
+        }
+    }
+
+    /// Ids increase, so a queue that is ordered by id is also ordered by deadline.
+    pub(super) fn id(&mut self) -> u64 {
+        let id = self.next_id;
+        self.next_id += 1;
+        id
+    }
+}
+
+/// Access to one range while the core works on it.
+pub(super) struct Turn<'a, E: Engine> {
+    pub(super) group: &'a mut Group<E>,
+    pub(super) shared: &'a mut NodeState<E>,
+}
+
+impl<E: Engine> Turn<'_, E> {
+    pub(super) fn raft(&self) -> &raft::Raft {
+        self.shared.replica(self.group.range).raft()
+    }
+
+    pub(super) fn raft_mut(&mut self) -> &mut raft::Raft {
+        self.shared.store.raft_mut(self.group.range).expect("a group has its replica")
+    }
+
+    /// Whether changes of the leader are logged. There may be thousands of ranges with a normal priority.
+    pub(super) fn is_logged(&self) -> bool {
+        self.shared.store.priority(self.group.range) == RangePriority::High
+    }
+
+    /// Whether the range has reached its maximum number of pending requests.
+    pub(super) fn is_crowded(&self) -> bool {
+        let requests_max = self.shared.limits(self.group.range).requests_max;
+        requests_max.is_some_and(|max| self.group.under_way() >= max)
+    }
+
+    /// Answers all pending requests and reads with an error. Running scans are answered when they end.
+    pub(super) fn fail_all(&mut self, error: &Error) {
+        let busy = self.group.busy.take().map(|busy| busy.origin());
+        let transfers = std::mem::take(&mut self.group.transfers).into_iter();
+        for origin in transfers.map(|(origin, _)| origin).chain(busy) {
+            self.answer(origin, Err(error.clone()));
+        }
+        self.fail_requests(error);
+        self.answer_without_applying();
+        self.fail_reads(error);
+    }
+
+    /// The range has removed this replica. Returns all requests that had no effect, so that other nodes can serve them.
+    pub(super) fn hand_back_clients(&mut self) {
+        self.group.is_removed = true;
+        self.answer_without_applying();
+        self.refuse_waiting_requests();
+        self.fail_reads(&Error::NoReplica);
+    }
+
+    /// Records that this range waits for a response of a peer.
+    pub(super) fn waits_for(&mut self, peer: NodeId) {
+        assert_ne!(peer, self.shared.config.node, "a member sends nothing to itself");
+        self.shared.asked.entry(peer).or_default().insert(self.group.range);
+    }
+}

@@ -1,0 +1,711 @@
+//! Routes requests to the leader, proposes them, and sends the responses.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use catalog::SYSTEM_RANGE;
+use etcd::{Command, Error, Evaluated, Request, Response};
+use multiraft::{NodeId, RangeId};
+use mvcc::engine::Engine;
+use prost::Message as _;
+use raft::{LogIndex, Payload, Term};
+
+use crate::core::range::reads::is_scan;
+use crate::core::range::share::Held;
+use crate::core::range::{NodeState, Turn};
+use crate::core::{Fatal, Origin, Waiting};
+use crate::transport::{OUTBOUND_BYTES_MAX, frame};
+use crate::wire::{self, pb};
+
+/// A proposal whose entry is not applied yet.
+pub(in crate::core) struct InFlight {
+    index: LogIndex,
+    term: Term,
+    deadline: Duration,
+    /// `None` if no client waits, or after the request has timed out.
+    pub(in crate::core) waiting: Option<(Origin, Held)>,
+}
+
+/// A request that was forwarded to a leader. If that member answers that it is not the leader, it has not executed the
+/// request, and this member forwards it again.
+pub(in crate::core) struct Forwarded {
+    pub(in crate::core) origin: Origin,
+    leader: NodeId,
+    /// The leader's process, or 0 if this member has not received its number.
+    process: u32,
+    at: Duration,
+    deadline: Duration,
+    /// The deadline for sending the request again, if the leader has not executed it.
+    pub(in crate::core) route_by: Duration,
+    pub(in crate::core) command: Command,
+    bytes: usize,
+}
+
+/// The maximum size of the requests that are being forwarded to the leader. At least one is always forwarded.
+///
+/// The transport drops frames for which its queue has no space, and then the client would wait until its deadline. With
+/// this much smaller limit, later requests also do not wait long if the link is slow: 1.3 s at 50 Mbit/s.
+const FORWARDED_BYTES_MAX: usize = OUTBOUND_BYTES_MAX / 8;
+/// Short requests may use half of the remaining space, so that they do not wait for long ones. Clients keep leases and
+/// locks alive with short requests.
+const SHORT_BYTES: usize = 4 << 10;
+const SHORT_FORWARDED_BYTES_MAX: usize = FORWARDED_BYTES_MAX + FORWARDED_BYTES_MAX / 2;
+
+/// A request that waits for a leader.
+pub(in crate::core) enum Unrouted {
+    Request(Origin, Command),
+    ReadIndex(Origin),
+}
+
+/// The pending requests of a range.
+#[derive(Default)]
+pub(in crate::core) struct Routes {
+    /// `INVARIANT:` Indices increase.
+    pub(in crate::core) in_flight: VecDeque<InFlight>,
+    /// Requests that were forwarded to a leader, by id.
+    forwarded: BTreeMap<u64, Forwarded>,
+    /// The leader that received the last forwarded request, and the size of all requests that it has not answered. This
+    /// includes requests that have timed out, because they still occupy the link to the leader.
+    forwarded_to: Option<NodeId>,
+    forwarded_bytes: usize,
+    /// The sizes of the requests to this leader that have timed out, by id.
+    late_bytes: BTreeMap<u64, usize>,
+    /// Requests to forward when fewer bytes are in flight.
+    unsent: Waiting<(Origin, Command)>,
+    pub(in crate::core) unrouted: Waiting<Unrouted>,
+    /// Requests that wait for the next turn (`share`).
+    pub(in crate::core) queued: Waiting<(Origin, Command)>,
+    /// When to continue the changes of the catalog that wait in `unrouted` although this node leads.
+    pub(in crate::core) change_at: Option<Duration>,
+    /// Whether expired leases wait for a checkpoint (`throttle`).
+    pub(in crate::core) expiry_waits: bool,
+}
+
+impl Routes {
+    pub(in crate::core) fn assert_invariants(&self, applied: LogIndex) {
+        assert!(
+            self.in_flight.front().is_none_or(|first| first.index > applied),
+            "applied proposals are answered"
+        );
+        assert!(
+            self.forwarded.is_empty() || self.forwarded_to.is_some(),
+            "forwarded requests have a leader"
+        );
+    }
+
+    /// The number of proposals of the current term.
+    pub(in crate::core) fn in_flight_of(&self, term: Term) -> usize {
+        self.in_flight.len() - self.in_flight.partition_point(|proposal| proposal.term < term)
+    }
+
+    pub(in crate::core) fn in_flight(&self) -> usize {
+        self.in_flight.len()
+    }
+
+    pub(in crate::core) fn has_forwarded(&self) -> bool {
+        !self.forwarded.is_empty()
+    }
+
+    /// The number of requests that wait for a leader, for another member or for their entry.
+    pub(in crate::core) fn under_way(&self) -> usize {
+        let waiting = self.unsent.len() + self.unrouted.len() + self.queued.len();
+        self.in_flight.len() + self.forwarded.len() + waiting
+    }
+
+    /// Whether this member may forward another request, if up to `bytes_max` may be in flight.
+    fn may_forward(&self, leader: Option<NodeId>, bytes_max: usize) -> bool {
+        leader.is_none() || leader != self.forwarded_to || self.forwarded_bytes < bytes_max
+    }
+
+    fn forward(&mut self, id: u64, forwarded: Forwarded) {
+        assert!(!matches!(forwarded.origin, Origin::Peer(..)), "a request is forwarded only once");
+        assert!(self.forwarded.last_key_value().is_none_or(|(&last, _)| last < id), "ids increase");
+        if self.forwarded_to.replace(forwarded.leader) != Some(forwarded.leader) {
+            self.forwarded_bytes = 0;
+            self.late_bytes.clear();
+        }
+        self.forwarded_bytes += forwarded.bytes;
+        self.forwarded.insert(id, forwarded);
+    }
+
+    /// The ids of all requests after `last` that this process of a leader has not answered.
+    pub(in crate::core) fn forwarded_after(
+        &self,
+        last: u64,
+        leader: NodeId,
+        process: u32,
+    ) -> Vec<u64> {
+        let later = self.forwarded.range(last.saturating_add(1)..);
+        let to_process = later.filter(|(_, f)| (f.leader, f.process) == (leader, process));
+        to_process.map(|(&id, _)| id).collect()
+    }
+
+    /// Removes a forwarded request that has ended.
+    pub(in crate::core) fn take_forwarded(&mut self, id: u64) -> Option<Forwarded> {
+        let forwarded = self.forwarded.remove(&id)?;
+        if self.forwarded_to == Some(forwarded.leader) {
+            self.forwarded_bytes = self.forwarded_bytes.saturating_sub(forwarded.bytes);
+        }
+        Some(forwarded)
+    }
+
+    /// Removes a forwarded request that has timed out. The leader may still receive and answer it.
+    fn take_late(&mut self, id: u64) -> Option<Forwarded> {
+        let late = self.forwarded.remove(&id)?;
+        if self.forwarded_to == Some(late.leader) {
+            self.late_bytes.insert(id, late.bytes);
+        }
+        Some(late)
+    }
+
+    /// This leader has answered a request that had timed out before.
+    fn timed_out_is_answered(&mut self, id: u64) {
+        let bytes = self.late_bytes.remove(&id).unwrap_or_default();
+        self.forwarded_bytes = self.forwarded_bytes.saturating_sub(bytes);
+    }
+
+    /// The connection with a leader is lost, and with it all requests that have timed out.
+    fn forget_timed_out(&mut self, leader: NodeId) {
+        if self.forwarded_to == Some(leader) {
+            let bytes: usize = std::mem::take(&mut self.late_bytes).into_values().sum();
+            self.forwarded_bytes = self.forwarded_bytes.saturating_sub(bytes);
+        }
+    }
+
+    /// The earliest deadline. All requests wait for the same duration, so each queue begins with the earliest one.
+    /// Requests that have timed out do not count.
+    pub(in crate::core) fn next_deadline(&self) -> Option<Duration> {
+        let in_flight = self.in_flight.iter().find(|p| p.waiting.is_some()).map(|p| p.deadline);
+        let forwarded = self.forwarded.first_key_value().map(|(_, f)| f.deadline);
+        let unsent = self.unsent.front().map(|&(deadline, _)| deadline);
+        let unrouted = self.unrouted.front().map(|&(deadline, _)| deadline);
+        let queued = self.queued.front().map(|&(deadline, _)| deadline);
+        [in_flight, forwarded, unsent, unrouted, queued, self.change_at].into_iter().flatten().min()
+    }
+}
+
+/// Inserts an item into a queue that is ordered by deadline.
+fn wait_in<T>(queue: &mut Waiting<T>, deadline: Duration, what: T) {
+    let at = queue.partition_point(|&(other, _)| other <= deadline);
+    queue.insert(at, (deadline, what));
+}
+
+impl<E: Engine> Turn<'_, E> {
+    pub(in crate::core) fn fail_requests(&mut self, error: &Error) {
+        let Routes { in_flight, forwarded, unsent, unrouted, queued, .. } =
+            std::mem::take(&mut self.group.routes);
+        let proposed = in_flight.into_iter().filter_map(|proposal| Some(proposal.waiting?.0));
+        let forwarded = forwarded.into_values().map(|forwarded| forwarded.origin);
+        let waiting = [unsent, queued].into_iter().flatten().map(|(_, (origin, _))| origin);
+        // Other replicas may have applied these requests, so their outcome is unknown.
+        for origin in proposed.chain(forwarded) {
+            self.answer(origin, Err(Error::Timeout));
+        }
+        for origin in waiting {
+            self.answer(origin, Err(error.clone()));
+        }
+        for (_, what) in unrouted {
+            self.fail_unrouted(what, error.clone());
+        }
+    }
+
+    /// Fails the requests that were neither proposed nor forwarded.
+    pub(in crate::core) fn refuse_waiting_requests(&mut self) {
+        let Routes { unsent, unrouted, queued, .. } = &mut self.group.routes;
+        let requests = unsent.drain(..).chain(queued.drain(..));
+        let requests = requests.map(|(_, (origin, command))| Unrouted::Request(origin, command));
+        for what in requests.chain(unrouted.drain(..).map(|(_, what)| what)).collect::<Vec<_>>() {
+            let is_forwarded = matches!(what, Unrouted::Request(Origin::Peer(..), _));
+            self.fail_unrouted(
+                what,
+                if is_forwarded { Error::NotLeader } else { Error::NoReplica },
+            );
+        }
+    }
+
+    fn fail_unrouted(&mut self, what: Unrouted, error: Error) {
+        match what {
+            Unrouted::Request(origin, _) => self.answer(origin, Err(error)),
+            Unrouted::ReadIndex(origin) => self.answer_read(origin, Err(error)),
+        }
+    }
+
+    /// Processes a request that may have waited before. It must be evaluated or forwarded by `deadline`. The time for
+    /// its execution starts then.
+    pub(in crate::core) fn request_until(
+        &mut self,
+        now: Duration,
+        origin: Origin,
+        command: Command,
+        deadline: Duration,
+    ) {
+        let is_ready = self.group.serving
+            && !self.group.is_damaged
+            && self.group.transfers.is_empty()
+            && self.has_time_for(&command.request);
+        if is_ready && !self.is_paused(now, &command.request) {
+            if !self.may_evaluate() {
+                return wait_in(&mut self.group.routes.queued, deadline, (origin, command));
+            }
+            return self.evaluate(now, origin, command, deadline);
+        }
+        match (origin, self.group.leader) {
+            (Origin::Local(_) | Origin::None, Some(leader))
+                if self.shared.unreachable.contains(&leader) =>
+            {
+                self.wait_until(deadline, Unrouted::Request(origin, command));
+            }
+            (Origin::Local(_) | Origin::None, Some(leader))
+                if leader != self.shared.config.node =>
+            {
+                let is_short = wire::request::encoded_len(&command.request) <= SHORT_BYTES;
+                let bytes_max =
+                    if is_short { SHORT_FORWARDED_BYTES_MAX } else { FORWARDED_BYTES_MAX };
+                if !self.group.routes.may_forward(Some(leader), bytes_max) {
+                    return wait_in(&mut self.group.routes.unsent, deadline, (origin, command));
+                }
+                let id = self.shared.id();
+                let process = self.shared.processes.get(&leader).copied().unwrap_or_default();
+                let (kind, encoded) = wire::request::encode_request(&command.request);
+                let caller = wire::request::encode_caller(&command.caller);
+                let forwarded = Forwarded {
+                    origin,
+                    leader,
+                    process,
+                    at: now,
+                    deadline: now + self.shared.config.request_timeout,
+                    route_by: deadline,
+                    command,
+                    bytes: encoded.len(),
+                };
+                self.group.routes.forward(id, forwarded);
+                let range = self.group.range.0;
+                let generation = self.group.generation;
+                let forward =
+                    pb::Forward { id, kind, request: encoded, range, process, caller, generation };
+                self.waits_for(leader);
+                let bytes = forward.encoded_len();
+                self.shared.frames.bulk(leader, bytes).forwards.push(forward);
+            }
+            // A request is forwarded only once. The peer that received it from the client chooses the next leader.
+            (Origin::Peer(..), Some(leader)) if leader != self.shared.config.node => {
+                self.answer(origin, Err(Error::NotLeader));
+            }
+            _ => self.wait_until(deadline, Unrouted::Request(origin, command)),
+        }
+    }
+
+    /// Whether the request may be evaluated now. During a long evaluation (`long.rs`), only scans are.
+    fn has_time_for(&self, request: &Request) -> bool {
+        self.group.busy.is_none() || is_scan(request)
+    }
+
+    /// Whether the request must wait because the memtables are too large (`throttle.rs`), or because the range has used its
+    /// share (`share.rs`). With full disks, it is refused instead.
+    fn is_paused(&mut self, now: Duration, request: &Request) -> bool {
+        if self.group.growth_bytes(request) == 0 {
+            return request.deletes() && self.holds_back_deletions();
+        }
+        !self.is_short_of_space()
+            && (self.shared.throttle.holds_back(now, self.group.range, self.group.memtable_bytes)
+                || self.holds_back_write(now))
+    }
+
+    /// Whether deletions must wait for a checkpoint. With full disks they do not, because it may depend on them.
+    fn holds_back_deletions(&mut self) -> bool {
+        self.shared.throttle.is_far_above_limit(self.group.memtable_bytes)
+            && !self.is_short_of_space()
+            && self
+                .shared
+                .throttle
+                .holds_back_deletions(self.group.range, self.group.memtable_bytes)
+    }
+
+    /// Adds a request to the queue for the next leader.
+    fn wait_until(&mut self, deadline: Duration, what: Unrouted) {
+        wait_in(&mut self.group.routes.unrouted, deadline, what);
+    }
+
+    /// Forwards postponed requests as far as the limit allows.
+    fn forward_unsent(&mut self, now: Duration) {
+        while self.group.routes.may_forward(self.group.leader, FORWARDED_BYTES_MAX)
+            && let Some((deadline, (origin, command))) = self.group.routes.unsent.pop_front()
+        {
+            self.request_until(now, origin, command, deadline);
+        }
+    }
+
+    pub(in crate::core) fn request_waits(
+        &mut self,
+        origin: Origin,
+        command: Command,
+        deadline: Duration,
+    ) {
+        self.wait_until(deadline, Unrouted::Request(origin, command));
+    }
+
+    pub(in crate::core) fn read_index_waits(&mut self, origin: Origin, deadline: Duration) {
+        self.wait_until(deadline, Unrouted::ReadIndex(origin));
+    }
+
+    /// Continues the reads that waited for a leader.
+    pub(in crate::core) fn read_waiting(&mut self, now: Duration) {
+        let waiting = std::mem::take(&mut self.group.routes.unrouted);
+        let reads = |what: &Unrouted| match what {
+            Unrouted::ReadIndex(_) => true,
+            Unrouted::Request(_, command) => is_scan(&command.request),
+        };
+        let (reads, others) = waiting.into_iter().partition(|(_, what)| reads(what));
+        self.group.routes.unrouted = others;
+        self.route(now, reads);
+    }
+
+    /// Continues all requests that waited for a leader.
+    pub(in crate::core) fn route_waiting(&mut self, now: Duration) {
+        self.group.routes.expiry_waits = false;
+        let waiting = std::mem::take(&mut self.group.routes.unrouted);
+        self.route(now, waiting);
+        self.forward_unsent(now);
+    }
+
+    fn route(&mut self, now: Duration, waiting: Waiting<Unrouted>) {
+        for (deadline, what) in waiting {
+            match what {
+                Unrouted::Request(origin, command) => {
+                    self.request_until(now, origin, command, deadline);
+                }
+                Unrouted::ReadIndex(origin) => self.read_index_until(origin, deadline),
+            }
+        }
+    }
+
+    fn evaluate(
+        &mut self,
+        now: Duration,
+        origin: Origin,
+        mut command: Command,
+        deadline: Duration,
+    ) {
+        assert!(self.group.serving, "the state contains all committed entries of earlier leaders");
+        assert!(self.group.transfers.is_empty(), "the log does not grow during a transfer");
+        if let Err(error) = self.check_space(&command.request) {
+            return self.answer(origin, Err(error));
+        }
+        if is_scan(&command.request) {
+            return self.scan(now, origin, command);
+        }
+        assert!(self.group.busy.is_none(), "a long evaluation runs alone");
+        if self.group.range == SYSTEM_RANGE
+            && !crate::core::range::catalog_leader::is_ordinary(&command)
+        {
+            return self.change_catalog(now, origin, command, deadline);
+        }
+        if let Request::ReportHash(report) = &mut command.request {
+            let membership = self.raft().membership();
+            report.replicas = membership
+                .members()
+                .iter()
+                .map(|&id| (id.get(), membership.is_voter(id)))
+                .collect();
+        }
+        let asked = deadline.saturating_sub(self.shared.config.request_timeout);
+        let evaluated = self.group.machine.evaluate_received(now, asked, command);
+        self.count_work();
+        match evaluated {
+            Evaluated::Refused(error) => self.answer(origin, Err(error)),
+            Evaluated::Read(result) => self.answer_when_confirmed(origin, *result),
+            Evaluated::Propose { write_batch, outcome } => {
+                let payload = Payload::Data(write_batch);
+                self.propose(now, vec![payload], Some((origin, outcome)));
+            }
+            Evaluated::Long(long) => self.begin_long(now, origin, long, Some(deadline)),
+        }
+    }
+
+    /// Refuses a request that adds data if disks are full. Otherwise prepares the check of the quota.
+    pub(in crate::core) fn check_space(&mut self, request: &Request) -> Result<(), Error> {
+        match self.group.growth_bytes(request) {
+            0 => Ok(()),
+            _ if self.is_short_of_space() => Err(Error::NoSpace),
+            _ => self.group.observe_size(request),
+        }
+    }
+
+    /// Proposes the results of evaluations: all of them in this order, or none. `waiting` is the client of the first.
+    ///
+    /// INVARIANT: The log contains the results in the order of the evaluations, without gaps, because each evaluation
+    /// depends on the earlier ones. So they are proposed before the range processes anything else. If consensus refuses
+    /// them, the state machine takes them back.
+    pub(in crate::core) fn propose(
+        &mut self,
+        now: Duration,
+        payloads: Vec<Payload>,
+        waiting: Option<(Origin, Box<Result<Response, Error>>)>,
+    ) {
+        let mut waiting = waiting.map(|(origin, answer)| (origin, self.group.share.hold(answer)));
+        let count = payloads.len();
+        assert!(self.group.serving, "only a leader that serves has evaluated requests");
+        assert!(count <= self.group.machine.in_flight(), "the state machine knows every proposal");
+        let proposed = if payloads.iter().any(|payload| self.is_too_long(payload)) {
+            Err(Error::RequestTooLarge)
+        } else {
+            self.raft_mut().propose(now, payloads).map_err(refusal)
+        };
+        match proposed {
+            Ok(proposed) => {
+                assert_eq!(
+                    proposed.term, self.group.term,
+                    "an entry has the term of its evaluation"
+                );
+                self.forget_overwritten(proposed.first_index);
+                let deadline = now + self.shared.config.request_timeout;
+                for offset in 0..count {
+                    self.group.routes.in_flight.push_back(InFlight {
+                        index: proposed.first_index.plus(offset as u64),
+                        term: proposed.term,
+                        deadline,
+                        waiting: waiting.take(),
+                    });
+                }
+            }
+            Err(refused) => {
+                self.group.machine.retract(count);
+                if let Some((origin, _)) = waiting {
+                    self.answer(origin, Err(refused));
+                }
+            }
+        }
+    }
+
+    /// Whether a payload exceeds what the log accepts. Evaluation has much lower limits. This is a second check,
+    /// because a longer entry would stop every member that has to write it.
+    fn is_too_long(&self, payload: &Payload) -> bool {
+        let (bytes, bytes_max) = (payload.size_bytes(), self.shared.config.entry_bytes_max);
+        if bytes > bytes_max {
+            tracing::error!(
+                bytes,
+                bytes_max,
+                "rejected an entry that exceeds the limit of the log"
+            );
+        }
+        bytes > bytes_max
+    }
+
+    /// Revokes expired leases.
+    pub(in crate::core) fn expire_leases(&mut self, now: Duration) -> Result<(), Fatal> {
+        self.group.routes.expiry_waits = self.group.may_propose() && self.holds_back_deletions();
+        if !self.group.may_propose() || self.group.routes.expiry_waits {
+            return Ok(());
+        }
+        let expired =
+            self.group.machine.expire(now).map_err(|error| Fatal::State(error.to_string()))?;
+        self.propose(now, expired.write_batches.into_iter().map(Payload::Data).collect(), None);
+        if let Some(long) = expired.long {
+            self.begin_long(now, Origin::None, long, None);
+        }
+        Ok(())
+    }
+
+    /// Fails proposals of an earlier term whose entries have been replaced, because this member appends new entries
+    /// from `first` on.
+    fn forget_overwritten(&mut self, first: LogIndex) {
+        while self.group.routes.in_flight.back().is_some_and(|proposal| proposal.index >= first) {
+            let overwritten = self.group.routes.in_flight.pop_back().and_then(|p| p.waiting);
+            if let Some((origin, _)) = overwritten {
+                self.answer(origin, Err(Error::LeaderChanged));
+            }
+        }
+    }
+
+    /// Answers the request whose entry has been applied at `index`.
+    pub(in crate::core) fn proposal_applied(&mut self, index: LogIndex, term: Term) {
+        assert_eq!(index.0, self.group.machine.applied().index, "a client can read its own write");
+        while let Some(first) = self.group.routes.in_flight.front() {
+            if first.index > index {
+                break;
+            }
+            let proposal = self.group.routes.in_flight.pop_front().expect("it is not empty");
+            let Some((origin, outcome)) = proposal.waiting else { continue };
+            let answer = if proposal.index == index && proposal.term == term {
+                outcome.release()
+            } else if proposal.index == index {
+                // Another leader has replaced the entry, so the request had no effect.
+                Err(Error::LeaderChanged)
+            } else {
+                // A snapshot has replaced this part of the log, so the outcome is unknown.
+                Err(Error::Timeout)
+            };
+            self.answer(origin, answer);
+        }
+    }
+
+    /// Sends a response.
+    pub(in crate::core) fn answer(&mut self, origin: Origin, answer: Result<Response, Error>) {
+        let (range, applied) = (self.group.range, self.group.machine.applied().index);
+        self.shared.answer(range, applied, origin, answer);
+    }
+
+    /// Processes the leader's response to a forwarded request.
+    pub(in crate::core) fn forward_answered(
+        &mut self,
+        now: Duration,
+        from: NodeId,
+        reply: pb::ForwardReply,
+    ) {
+        if self.group.routes.forwarded.get(&reply.id).is_none_or(|f| f.leader != from) {
+            self.group.routes.timed_out_is_answered(reply.id);
+            return self.forward_unsent(now);
+        }
+        let Some(Forwarded { origin, route_by, command, process, .. }) =
+            self.group.routes.take_forwarded(reply.id)
+        else {
+            return;
+        };
+        self.forward_unsent(now);
+        let answer = match (reply.response, reply.error) {
+            // A response of a newer version may be unreadable although the request was executed.
+            (Some(bytes), None) => {
+                wire::request::decode_response(reply.kind, bytes).map_err(|_| Error::Timeout)
+            }
+            (_, Some(error)) => Err(wire::request::decode_error(error)),
+            (None, None) => Err(Error::Timeout),
+        };
+        if answer == Err(Error::NotLeader) {
+            self.wait_until(route_by, Unrouted::Request(origin, command));
+            // If there is a new leader or a new process of the leader already, no further event reports it.
+            let is_new_process = self.shared.processes.get(&from) != Some(&process);
+            if self.group.leader.is_some_and(|leader| leader != from || is_new_process) {
+                self.route_waiting(now);
+            }
+            return;
+        }
+        self.answer_when_applied(now, origin, answer, LogIndex(reply.applied));
+    }
+
+    /// Fails writes that were forwarded to `node` before `lost_at`, because their outcome is unknown. Other requests
+    /// can be repeated. They wait for the next leader, or for a connection.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(in crate::core) fn peer_lost(&mut self, now: Duration, node: NodeId, lost_at: Duration) {
+        let forwarded = self.group.routes.forwarded.iter();
+        let lost = forwarded.filter(|(_, f)| f.leader == node && f.at <= lost_at);
+        for id in lost.map(|(&id, _)| id).collect::<Vec<_>>() {
+            if let Some(lost) = self.group.routes.take_forwarded(id) {
+                if lost.command.request.may_be_repeated() {
+                    self.wait_until(lost.route_by, Unrouted::Request(lost.origin, lost.command));
+                    continue;
+                }
+                // broken ResendsForwardedRequest: self.request(now, lost.origin, lost.command); continue;
+                self.answer(lost.origin, Err(Error::TimeoutDueToConnectionLost));
+            }
+        }
+        self.group.routes.forget_timed_out(node);
+        // Later requests are affected by the next loss.
+        if self.group.routes.has_forwarded() {
+            self.waits_for(node);
+        }
+        self.forward_unsent(now);
+        self.read_indexes_lost(now, node);
+    }
+
+    pub(in crate::core) fn routes_timeout(&mut self, now: Duration) {
+        if self.group.routes.change_at.take_if(|at| *at <= now).is_some() {
+            self.route_waiting(now);
+        }
+        let unsent = &mut self.group.routes.unsent;
+        let late = unsent.partition_point(|&(deadline, _)| deadline <= now);
+        for (_, (origin, _)) in unsent.drain(..late).collect::<Vec<_>>() {
+            self.answer(origin, Err(Error::Timeout));
+        }
+        while self.group.routes.unrouted.front().is_some_and(|&(deadline, _)| deadline <= now)
+            && let Some((_, what)) = self.group.routes.unrouted.pop_front()
+        {
+            self.fail_unrouted(what, Error::Timeout);
+        }
+        while let Some((&id, first)) = self.group.routes.forwarded.first_key_value() {
+            if first.deadline > now {
+                break;
+            }
+            if let Some(late) = self.group.routes.take_late(id) {
+                let is_replaced = self.group.leader.is_some_and(|leader| leader != late.leader);
+                let error =
+                    if is_replaced { Error::TimeoutDueToLeaderFail } else { Error::Timeout };
+                self.answer(late.origin, Err(error));
+            }
+        }
+        self.forward_unsent(now);
+        let mut late = Vec::new();
+        for proposal in self.group.routes.in_flight.iter_mut().take_while(|p| p.deadline <= now) {
+            late.extend(proposal.waiting.take());
+        }
+        for (origin, _) in late {
+            self.answer(origin, Err(Error::Timeout));
+        }
+    }
+}
+
+impl<E: Engine> NodeState<E> {
+    /// Sends a response to a request for `range`. `applied` is the index that this member has applied there.
+    pub(in crate::core) fn answer(
+        &mut self,
+        range: RangeId,
+        applied: u64,
+        origin: Origin,
+        answer: Result<Response, Error>,
+    ) {
+        match origin {
+            Origin::Local(token) => {
+                self.proposals_failed += u64::from(answer.as_ref().is_err_and(is_failure));
+                self.output.replies.push((token, answer));
+            }
+            Origin::Peer(node, id) => {
+                let (kind, response, error) = match answer {
+                    Ok(response) if wire::request::response_len(&response) > ANSWER_BYTES_MAX => {
+                        (0, None, Some(wire::request::encode_error(&Error::ResponseTooLong)))
+                    }
+                    Ok(response) => {
+                        let (kind, bytes) = wire::request::encode_response(&response);
+                        (kind, Some(bytes), None)
+                    }
+                    Err(error) => (0, None, Some(wire::request::encode_error(&error))),
+                };
+                let range = range.0;
+                let reply = pb::ForwardReply { id, kind, response, error, applied, range };
+                let bytes = reply.encoded_len();
+                self.frames.bulk(node, bytes).forward_replies.push(reply);
+            }
+            Origin::None => {
+                if let Err(error) = answer {
+                    tracing::debug!(%error, "the member's own proposal was not applied");
+                }
+            }
+        }
+    }
+}
+
+/// Whether the cluster has failed to execute a request, in contrast to a request that it refuses.
+fn is_failure(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::NoLeader
+            | Error::NotLeader
+            | Error::LeaderChanged
+            | Error::Timeout
+            | Error::TimeoutDueToLeaderFail
+            | Error::TimeoutDueToConnectionLost
+    )
+}
+
+/// The maximum size of a response that is sent to another member. A frame has space for it and for its other fields.
+const ANSWER_BYTES_MAX: usize = frame::PAYLOAD_BYTES_MAX - (1 << 20);
+
+/// The error for a proposal that consensus has refused. Nothing was appended.
+fn refusal(refused: raft::Refused) -> Error {
+    match refused {
+        raft::Refused::NotLeader { .. } | raft::Refused::Transferring { .. } => {
+            Error::LeaderChanged
+        }
+        raft::Refused::TooManyUncommitted | raft::Refused::TooManyReads => Error::TooManyRequests,
+        raft::Refused::MembershipPending | raft::Refused::Membership(_) => Error::Unhealthy,
+        raft::Refused::Stopped => Error::Stopped,
+    }
+}

@@ -1,0 +1,178 @@
+//! Shares the core between ranges, so that a flood of requests to one of them does not delay the others.
+//!
+//! The output of a turn leaves the core at its end, so a request waits for all others of its turn. While several ranges
+//! have clients, each of them therefore processes at most [`CoreConfig::requests_at_once`](crate::core::CoreConfig) requests in a
+//! turn. The others wait for the next turn, which begins immediately. A range that is alone has no limit, because large
+//! turns are more efficient.
+//!
+//! A request can be much more work than its size shows. So a range also stops for this turn when its evaluations have read
+//! as many bytes as one request may ([`etcd::Limits::bytes_at_once`]), even if it is alone. Heartbeats leave in time.
+//!
+//! A response can be much larger than its request, too, and waits in the core until it is confirmed. While a range holds
+//! [`HELD_BYTES_MAX`] of them, it evaluates nothing.
+//!
+//! All ranges also share the log and the connections to peers, where a small entry waits behind all earlier ones. So while
+//! several ranges have clients, each leader also limits the size of its proposals in flight
+//! ([`CoreConfig::bytes_at_once`](crate::core::CoreConfig)). Further writes wait, in their order, until entries are applied.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use etcd::{Command, Error, Response};
+use multiraft::RangeId;
+use mvcc::engine::Engine;
+
+use crate::core::Origin;
+use crate::core::range::Turn;
+use crate::wire;
+
+/// A range has clients for this time after a request.
+const ACTIVE_FOR: Duration = Duration::from_secs(1);
+
+/// A write counts as one more request for each of these numbers of bytes.
+const BYTES_PER_REQUEST: u64 = 4 << 10;
+
+/// The memory of the responses that a range holds. Shorter responses than the second size do not count, because the number of requests is limited.
+const HELD_BYTES_MAX: usize = 16 << 20;
+const HELD_BYTES_MIN: usize = 1 << 10;
+
+/// The last range that has received a request, and until when it and any other one have clients.
+#[derive(Default)]
+pub(in crate::core) struct Contention {
+    last: Option<RangeId>,
+    active_until: Duration,
+    others_until: Duration,
+}
+
+impl Contention {
+    pub(in crate::core) fn request_arrives(&mut self, now: Duration, range: RangeId) {
+        if self.last.replace(range) != Some(range) {
+            self.others_until = self.active_until;
+        }
+        self.active_until = now + ACTIVE_FOR;
+    }
+}
+
+/// How many requests a range has processed in a turn, and whether writes wait for its proposals in flight.
+#[derive(Default)]
+pub(in crate::core) struct Share {
+    turn: u64,
+    used: u64,
+    work_bytes: u64,
+    has_waiting_writes: bool,
+    /// The size of the responses that wait. Most ranges never have a long one.
+    held_bytes: Option<Arc<AtomicUsize>>,
+}
+
+impl Share {
+    /// Counts a response until it is released or dropped.
+    pub(in crate::core) fn hold(&mut self, answer: Box<Result<Response, Error>>) -> Held {
+        let bytes = (*answer).as_ref().map_or(0, wire::request::response_len);
+        let charge = (bytes >= HELD_BYTES_MIN).then(|| {
+            let total = Arc::clone(self.held_bytes.get_or_insert_default());
+            total.fetch_add(bytes, Relaxed);
+            Charge { total, bytes }
+        });
+        Held { answer, _charge: charge }
+    }
+
+    pub(in crate::core) fn holds_too_much(&self) -> bool {
+        self.held_bytes.as_ref().is_some_and(|bytes| bytes.load(Relaxed) >= HELD_BYTES_MAX)
+    }
+}
+
+/// A response that cannot be sent yet.
+pub(in crate::core) struct Held {
+    answer: Box<Result<Response, Error>>,
+    _charge: Option<Charge>,
+}
+
+impl Held {
+    pub(in crate::core) fn release(self) -> Result<Response, Error> {
+        *self.answer
+    }
+}
+
+struct Charge {
+    total: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Relaxed);
+    }
+}
+
+impl<E: Engine> Turn<'_, E> {
+    /// Processes a request of a local client, or one that a peer has forwarded, as soon as it is its turn.
+    pub(in crate::core) fn request(&mut self, now: Duration, origin: Origin, command: Command) {
+        let deadline = now + self.shared.config.request_timeout;
+        if self.group.routes.queued.is_empty() && self.has_share(now) {
+            self.admit(now, deadline, origin, command);
+        } else {
+            self.group.routes.queued.push_back((deadline, (origin, command)));
+        }
+    }
+
+    /// Processes the requests that did not fit into earlier turns.
+    pub(in crate::core) fn admit_queued(&mut self, now: Duration) {
+        while self.group.routes.queued.front().is_some_and(|(deadline, _)| *deadline <= now)
+            && let Some((_, (origin, _))) = self.group.routes.queued.pop_front()
+        {
+            self.answer(origin, Err(Error::Timeout));
+        }
+        while self.has_share(now)
+            && let Some((deadline, (origin, command))) = self.group.routes.queued.pop_front()
+        {
+            self.admit(now, deadline, origin, command);
+        }
+    }
+
+    /// Whether a write must wait for proposals in flight. If so, [`Turn::admit_writes`] continues it.
+    pub(in crate::core) fn holds_back_write(&mut self, now: Duration) -> bool {
+        let waits = self.has_too_many_bytes(now);
+        self.group.share.has_waiting_writes |= waits;
+        waits
+    }
+
+    /// Continues the waiting writes, after entries were applied.
+    pub(in crate::core) fn admit_writes(&mut self, now: Duration) {
+        if self.group.share.has_waiting_writes && !self.has_too_many_bytes(now) {
+            self.group.share.has_waiting_writes = false;
+            self.route_waiting(now);
+        }
+    }
+
+    fn has_too_many_bytes(&self, now: Duration) -> bool {
+        now < self.shared.contention.others_until
+            && self.raft().proposed_bytes() >= self.shared.config.bytes_at_once
+    }
+
+    /// Whether the range may evaluate another request in this turn.
+    pub(in crate::core) fn may_evaluate(&mut self) -> bool {
+        let share = &mut self.group.share;
+        if share.turn != self.shared.turn {
+            (share.turn, share.used, share.work_bytes) = (self.shared.turn, 0, 0);
+        }
+        share.work_bytes <= self.group.machine.config().limits.bytes_at_once as u64
+            && !share.holds_too_much()
+    }
+
+    /// Counts the last evaluation for this turn.
+    pub(in crate::core) fn count_work(&mut self) {
+        self.group.share.work_bytes += self.group.machine.take_work_bytes();
+    }
+
+    fn has_share(&mut self, now: Duration) -> bool {
+        self.may_evaluate()
+            && (now >= self.shared.contention.others_until
+                || self.group.share.used < self.shared.config.requests_at_once)
+    }
+
+    fn admit(&mut self, now: Duration, deadline: Duration, origin: Origin, command: Command) {
+        self.group.share.used += 1 + self.group.growth_bytes(&command.request) / BYTES_PER_REQUEST;
+        self.request_until(now, origin, command, deadline);
+    }
+}

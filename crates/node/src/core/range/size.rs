@@ -1,0 +1,70 @@
+//! The size of a range, which counts for the quota of its keyspace.
+//!
+//! To measure the rows of a range, the core reads the index of every file that contains some. That is too slow after each
+//! checkpoint of a thousand ranges. So it keeps an upper bound, and measures only when the bound reaches the quota, or
+//! when an operator asks.
+
+use etcd::{Error, Request};
+use mvcc::State;
+use mvcc::engine::Engine;
+
+use crate::core::ENGINE_BYTES_A_BYTE;
+use crate::core::range::Group;
+
+/// The size of a range's rows in the state engine, without compression.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::core) enum RowBytes {
+    #[default]
+    Unknown,
+    AtMost(u64),
+    Exactly(u64),
+}
+
+impl RowBytes {
+    /// The range reads from a new snapshot of the engine, to which it has written the frozen memtable of `state`.
+    pub(in crate::core) fn add<E: Engine>(&mut self, state: &State<E>) {
+        *self = match *self {
+            Self::AtMost(bytes) | Self::Exactly(bytes) if !state.is_writing_span_deletions() => {
+                Self::AtMost(bytes + ENGINE_BYTES_A_BYTE * state.frozen_bytes() as u64)
+            }
+            _ => Self::Unknown,
+        };
+    }
+}
+
+impl<E: Engine> Group<E> {
+    /// See [`Request::growth_bytes`].
+    pub(in crate::core) fn growth_bytes(&self, request: &Request) -> u64 {
+        request.growth_bytes(&self.machine.config().limits)
+    }
+
+    /// The size of the rows and the memtables, in bytes.
+    pub(in crate::core) fn size_bytes(&mut self) -> Result<u64, Error> {
+        let state = self.machine.state();
+        let rows = match self.row_bytes {
+            RowBytes::Exactly(bytes) => bytes,
+            _ => state.row_bytes().map_err(|error| Error::Storage(error.to_string()))?,
+        };
+        self.row_bytes = RowBytes::Exactly(rows);
+        Ok(rows + state.memtable_bytes() as u64)
+    }
+
+    /// Tells the state machine its size, precisely enough to decide on this request.
+    pub(in crate::core) fn observe_size(&mut self, request: &Request) -> Result<(), Error> {
+        let limits = &self.machine.config().limits;
+        let Some(quota_bytes) = limits.quota_bytes else { return Ok(()) };
+        let growth_bytes =
+            request.growth_bytes_max(limits).saturating_add(self.machine.in_flight_bytes());
+        let memtable_bytes = self.machine.state().memtable_bytes() as u64;
+        let bytes = match self.row_bytes {
+            RowBytes::AtMost(rows)
+                if rows + memtable_bytes < quota_bytes.saturating_sub(growth_bytes) =>
+            {
+                rows + memtable_bytes
+            }
+            _ => self.size_bytes()?,
+        };
+        self.machine.observe_size(bytes);
+        Ok(())
+    }
+}

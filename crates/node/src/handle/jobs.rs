@@ -1,0 +1,137 @@
+//! Begins jobs, and waits for their ends. A job continues if its caller goes away.
+
+use bytes::Bytes;
+use catalog::{
+    Catalog as _, Job, JobChange, JobState, KeyspaceAction, KeyspaceChange, KeyspaceId, Load,
+    Placed,
+};
+use etcd::{Caller, Command, Error, Origin, Request, Response};
+
+use super::Handle;
+use crate::core::{Input, LoadError};
+use crate::runtime::{Reply, guard};
+
+/// Who may use a new keyspace.
+pub enum Access {
+    /// The keyspace keeps the users of its data. If authentication is disabled there, it serves all clients.
+    Unchanged,
+    /// Like `Unchanged`, but the job refuses data in which authentication is disabled.
+    Protected,
+    /// Authentication is enabled, and the user `root` has the password with this hash.
+    Root(String),
+}
+
+impl From<Access> for Load {
+    fn from(access: Access) -> Self {
+        match access {
+            Access::Root(root_hash) => Self { root_hash, ..Self::default() },
+            other => Self { is_protected: matches!(other, Access::Protected), ..Self::default() },
+        }
+    }
+}
+
+impl Handle {
+    /// Begins a recovery or a replacement, and returns the id of its job.
+    ///
+    /// # Errors
+    /// Those of the change, and of [`Handle::execute`].
+    pub async fn begin_job(&self, caller: Caller, change: JobChange) -> Result<u64, Error> {
+        self.job_for(caller, change.into()).await
+    }
+
+    async fn job_for(&self, caller: Caller, request: Request) -> Result<u64, Error> {
+        match self.catalog().submit(Command { caller, request }).await? {
+            Response::Created(id) => Ok(id),
+            _ => Err(Error::NotCapable),
+        }
+    }
+
+    /// Waits until a job has ended, and returns its record.
+    ///
+    /// # Errors
+    /// [`Error::JobNotFound`] if the catalog has forgotten it, or [`Error::Stopped`].
+    pub async fn job_end(&self, id: u64) -> Result<Job, Error> {
+        let ended = self.wait_for_catalog(|catalog| match catalog.job(id)? {
+            None if id <= catalog.counts()?.last_job => Err(Error::JobNotFound),
+            found => Ok(found.filter(|job| job.state() != JobState::Running)),
+        });
+        ended.await
+    }
+
+    /// Creates a keyspace with a first user, or with a copy of the `source`. Returns when clients can use it.
+    ///
+    /// # Errors
+    /// Those of [`Handle::change_keyspace`], or why the job has failed. It has deleted the keyspace then.
+    pub async fn load_keyspace(
+        &self,
+        caller: Caller,
+        change: KeyspaceChange,
+        source: Option<KeyspaceId>,
+        access: Access,
+    ) -> Result<Placed, LoadError> {
+        let load = Load { source: source.map_or(0, |source| source.0), ..access.into() };
+        self.loaded(self.begin_load(caller, change, load).await?).await
+    }
+
+    /// Like [`Handle::load_keyspace`], with the chunks of an [exported](mvcc::View::export) state. This node writes them, on a
+    /// thread that the iterator may block.
+    ///
+    /// # Errors
+    /// See [`Handle::load_keyspace`].
+    pub async fn restore_keyspace(
+        &self,
+        caller: Caller,
+        change: KeyspaceChange,
+        mut chunks: Box<dyn Iterator<Item = Result<Bytes, Error>> + Send>,
+        access: Access,
+    ) -> Result<Placed, LoadError> {
+        let load = Load {
+            is_streamed: true,
+            node: self.member_id(),
+            process: Some(self.shared.process),
+            ..access.into()
+        };
+        let job = self.begin_load(caller, change, load).await?;
+        let (inbox, pacer) = (self.inbox.clone(), self.pacer());
+        let write = move || {
+            let loader =
+                inbox.ask(Reply::Loader, |token| Input::LoadBegins(job, token)).blocking_recv();
+            let Ok(Some(loader)) = loader else { return };
+            pacer.resume();
+            let range = loader.range();
+            let result =
+                guard::caught(|| loader.load(&mut chunks, Origin::Outside, &|| pacer.pause()));
+            inbox.input(Input::LoadEnded(
+                range,
+                result.unwrap_or_else(|panic| Err(LoadError::Invalid(panic))),
+            ));
+        };
+        let thread = std::thread::Builder::new().name("load".to_owned());
+        thread.spawn(write).map_err(|error| Error::Storage(error.to_string()))?;
+        self.loaded(job).await
+    }
+
+    async fn begin_load(
+        &self,
+        caller: Caller,
+        change: KeyspaceChange,
+        load: Load,
+    ) -> Result<u64, Error> {
+        let change =
+            KeyspaceChange { action: KeyspaceAction::Create.into(), load: Some(load), ..change };
+        self.job_for(caller, change.into()).await
+    }
+
+    async fn loaded(&self, job: u64) -> Result<Placed, LoadError> {
+        let job = self.job_end(job).await?;
+        if job.state() == JobState::Done {
+            return Ok(self.created(&job.keyspace).await?.ok_or(Error::KeyspaceNotFound)?);
+        }
+        // The text identifies an error, as it does for clients.
+        let known = Error::TABLE.iter().find(|known| known.to_string() == job.status).cloned();
+        Err(match job.status.strip_prefix(&LoadError::Invalid(String::new()).to_string()) {
+            Some(reason) => LoadError::Invalid(reason.to_owned()),
+            None => known.unwrap_or(Error::Storage(job.status)).into(),
+        })
+    }
+}

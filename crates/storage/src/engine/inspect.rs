@@ -1,0 +1,127 @@
+//! Reads the engine for [`crate::inspect`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::path::Path;
+
+use env::{Disk, DiskFile, ReadOnlyDisk};
+use mvcc::engine::Table;
+
+use super::block::{self, Address, Node};
+use super::manifest::{self, StoredFile};
+use super::{EngineOptions, LsmEngine, MANIFEST, file};
+use crate::inspect::{Damage, Verified};
+
+const DIFFERS: &str = "differs from what was written";
+
+/// A sorted file of the engine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EngineFile {
+    /// The name of the file.
+    pub name: String,
+    /// The table of its rows.
+    pub table: Table,
+    /// The oldest run of the table that uses it, from 0 on.
+    pub run: u64,
+    /// The number of slices that use it.
+    pub slices: u64,
+    /// The size of the file.
+    pub disk_bytes: u64,
+    /// The size of its rows before compression.
+    pub row_bytes: u64,
+    /// The size of the rows in its slices.
+    pub used_bytes: u64,
+}
+
+pub(crate) fn open(dir: &Path) -> Result<LsmEngine<ReadOnlyDisk>, Damage> {
+    match LsmEngine::load(ReadOnlyDisk, dir, EngineOptions::default()) {
+        Ok(loaded) => Ok(loaded.engine),
+        Err(error) => Err(Damage::of(dir, error)),
+    }
+}
+
+pub(crate) fn files(engine: &LsmEngine<ReadOnlyDisk>) -> Vec<EngineFile> {
+    let mut files = BTreeMap::new();
+    for (table, runs) in Table::ALL.into_iter().zip(&engine.current().0.tables) {
+        for (run, slices) in (0..).zip(runs.iter().map(|run| &run.slices)) {
+            for slice in slices {
+                let file = files.entry((table, slice.file.number)).or_insert_with(|| EngineFile {
+                    name: file::name(slice.file.number),
+                    table,
+                    run,
+                    slices: 0,
+                    disk_bytes: slice.file.disk_bytes() as u64,
+                    row_bytes: slice.file.stored_bytes as u64,
+                    used_bytes: 0,
+                });
+                file.slices += 1;
+                file.used_bytes += slice.sizes.stored as u64;
+            }
+        }
+    }
+    files.into_values().collect()
+}
+
+/// Verifies the manifest and the files that it lists. The next start deletes all others.
+pub(crate) fn verify(dir: &Path, verified: &mut Verified) {
+    let path = dir.join(MANIFEST);
+    let Some((manifest, _)) = open_file(&path, verified) else { return };
+    let Ok(files) = manifest::files(&manifest) else {
+        return verified.damage.push(Damage::at(&path, 0, format!("the manifest {DIFFERS}")));
+    };
+    for StoredFile { number, root_offset, root_len, .. } in files {
+        let path = dir.join(file::name(number));
+        let Some((file, len)) = open_file(&path, verified) else { continue };
+        let end = root_offset.saturating_add(root_len);
+        match (usize::try_from(root_offset), usize::try_from(root_len)) {
+            (Ok(offset), Ok(root_len)) if end <= len => {
+                let found = damaged_blocks(&file, number, Address { offset, len: root_len });
+                let damage = |(offset, what)| Damage::at(&path, offset as u64, what);
+                verified.damage.extend(found.into_iter().map(damage));
+            }
+            _ => {
+                let what = format!("the file ends here, but should have {end} bytes");
+                verified.damage.push(Damage::at(&path, len, what));
+            }
+        }
+    }
+}
+
+/// Opens and counts a file. Returns it with its length.
+fn open_file(path: &Path, verified: &mut Verified) -> Option<(File, u64)> {
+    let opened = ReadOnlyDisk.open(path).and_then(|file| file.len().map(|len| (file, len)));
+    let (file, len) = opened.map_err(|error| verified.damage.push(Damage::of(path, error))).ok()?;
+    verified.files += 1;
+    verified.bytes += len;
+    Some((file, len))
+}
+
+/// Reads every block that the root leads to. Returns the damage by offset.
+fn damaged_blocks(file: &File, number: u64, root: Address) -> BTreeMap<usize, String> {
+    let read = |at: Address, name: &str| {
+        let mut bytes = vec![0; at.len];
+        file.read_at(&mut bytes, at.offset as u64)
+            .map_err(|error| format!("the {name} block cannot be read: {error}"))?;
+        block::open(bytes, number, at.offset).ok_or_else(|| format!("the {name} block {DIFFERS}"))
+    };
+    let (mut damage, mut seen, mut nodes) = (BTreeMap::new(), BTreeSet::new(), vec![root]);
+    while let Some(at) = nodes.pop() {
+        // The builder writes a block before the node that refers to it.
+        let is_before = |block: Address| block.offset.saturating_add(block.len) <= at.offset;
+        let node = read(at, "key").and_then(|bytes| {
+            Node::decode(&bytes)
+                .filter(|node| node.entries.iter().all(|entry| is_before(entry.block)))
+                .ok_or_else(|| "the key block is invalid".to_owned())
+        });
+        let Ok(node) = node.map_err(|what| damage.insert(at.offset, what)) else { continue };
+        let blocks = node.entries.iter().map(|entry| entry.block);
+        for block in blocks.filter(|block| seen.insert(block.offset)) {
+            if node.height > 0 {
+                nodes.push(block);
+            } else if let Err(what) = read(block, "value") {
+                damage.insert(block.offset, what);
+            }
+        }
+    }
+    damage
+}

@@ -1,0 +1,156 @@
+//! The catalog is independent of the keyspace `default`, and runs long operations as jobs.
+
+use std::process::{Child, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use e2e::cluster::Cluster;
+use e2e::server::wait_for;
+use e2e::shell::{TIMEOUT, add_node, check, command, json, refused, run, settled};
+use e2e::tools::quorate;
+use serde_json::Value;
+
+fn eventually(endpoints: &str, line: &str) -> Result<String> {
+    wait_for(line, TIMEOUT, || run(endpoints, line).ok()).or_else(|_| run(endpoints, line))
+}
+
+/// The names of the nodes on which a keyspace has voters.
+fn voters(endpoints: &str, keyspace: &str) -> Option<Vec<String>> {
+    let list = run(endpoints, "range list").ok()?;
+    let mut rows = list.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());
+    rows.find(|row| row[1] == keyspace).map(|row| row[3].split(',').map(str::to_owned).collect())
+}
+
+/// Three founders in eu. One node has joined in us, and one in ap.
+fn three_regions() -> Result<Cluster> {
+    let mut cluster = Cluster::spawn_with(&quorate()?, 3, |settings| {
+        settings.program.extra.push("--locality=region=eu".to_owned());
+    })?;
+    cluster.wait_ready()?;
+    add_node(&mut cluster, "us", &["--locality=region=us"])?;
+    add_node(&mut cluster, "ap", &["--locality=region=ap"])?;
+    Ok(cluster)
+}
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn the_catalog_survives_the_region_that_a_keyspace_survives() {
+    check((|| {
+        let mut cluster = three_regions()?;
+        let all = cluster.endpoints();
+        run(&all, "keyspace create safe --survive region; --keyspace safe put a 1")?;
+        settled(&all, |_| true)?;
+        cluster.servers[..3].iter_mut().try_for_each(|server| server.kill())?;
+        let us = cluster.servers[3].settings.endpoint();
+        eventually(&us, "--keyspace safe put b 2")?;
+        ensure!(run(&us, "--keyspace safe get a --print-value-only")? == "1");
+        eventually(&us, "node token")?;
+        run(&us, "keyspace create later --constraint region!=eu")?;
+        eventually(&us, "--keyspace later put a 1")?;
+        ensure!(run(&us, "keyspace list")?.contains("later"));
+        Ok(())
+    })());
+}
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn default_is_an_ordinary_keyspace_after_nodes_have_joined() {
+    check((|| {
+        let mut cluster = three_regions()?;
+        let all = cluster.endpoints();
+        run(&all, "put a 1; keyspace update default --constraint region=eu --rate-limit 500")?;
+        let is_in_eu = || voters(&all, "default").filter(|names| *names == ["m1", "m2", "m3"]);
+        wait_for("three replicas in eu", TIMEOUT, is_in_eu)
+            .with_context(|| format!("{:?}", run(&all, "range list")))?;
+        settled(&all, |_| true)?;
+        let us = cluster.servers[3].settings.endpoint();
+        ensure!(run(&us, "put b 2; get a --print-value-only")? == "1");
+        ensure!(run(&us, "member list")?.lines().count() == 5);
+        ensure!(run(&us, "keyspace show default")?.contains("500"));
+        cluster.check_alive()
+    })());
+}
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn an_administrator_recovers_the_catalog_and_restores_default_after_its_loss() {
+    check((|| {
+        let mut cluster = three_regions()?;
+        let (all, backup) = (cluster.endpoints(), cluster.file("backup"));
+        run(&all, "put a 1; keyspace update default --constraint region=eu")?;
+        let is_in_eu = || voters(&all, "default").filter(|names| *names == ["m1", "m2", "m3"]);
+        wait_for("three replicas in eu", TIMEOUT, is_in_eu)?;
+        settled(&all, |_| true)?;
+        run(&all, "user add root:admin; user grant-role root root; user add ann:pw; auth enable")?;
+        let us = cluster.servers[3].settings.endpoint();
+        let root = |line: &str| format!("--user root:admin {line}");
+        refused(run(&us, "--user ann:pw node list"), "permission denied")?;
+        // The leader of the catalog has checked permissions before authentication was enabled.
+        let add = "--user ann:pw member add m9 --learner --peer-urls http://127.0.0.1:1";
+        refused(run(&us, add), "permission denied")?;
+        refused(run(&us, "--keyspace system get counts"), "user name is empty")?;
+        refused(run(&us, &root("--keyspace system put a b")), "only read and watch")?;
+        run(&us, &root(&format!("keyspace backup {}", backup.display())))?;
+        cluster.servers[..3].iter_mut().try_for_each(|server| server.kill())?;
+
+        let recover =
+            || refused(run(&us, &root("recover --lost m1,m2,m3")), "without any replica: 1");
+        wait_for("the recovery", TIMEOUT, || recover().ok()).or_else(|_| recover())?;
+        refused(run(&us, "--user root:wrong job list"), "authentication failed")?;
+        ensure!(run(&us, &root("job list --all"))?.contains("recovery"));
+        refused(run(&us, &root("keyspace create default")), "password")?;
+        let file = backup.join("default.db");
+        run(&us, &root(&format!("keyspace restore default {}", file.display())))?;
+        ensure!(eventually(&us, &root("get a --print-value-only"))? == "1");
+        run(&us, &root("node token")).map(drop)
+    })());
+}
+
+/// Begins a copy that takes some seconds, and returns its command and its job.
+fn slow_copy() -> Result<(Cluster, Child, Value)> {
+    let flags = ["--move-bytes-per-second=1048576", "--dead-after=3s"];
+    let cluster = Cluster::start(&quorate()?.with(&flags), 3)?;
+    let (all, value) = (cluster.endpoints(), "v".repeat(100_000));
+    run(&all, "keyspace create source")?;
+    for key in 0..60 {
+        run(&all, &format!("--keyspace source put k{key} {value}"))?;
+    }
+    let mut copy = command(&all, "keyspace copy source target")?;
+    let copy = copy.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+    let job = || Some(json(run(&all, "job list -w json")).ok()?["jobs"][0].clone());
+    let has_node = |job: &Value| job["node"].as_u64().is_some_and(|node| node != 0);
+    let job = wait_for("a running job", TIMEOUT, || job().filter(has_node))?;
+    Ok((cluster, copy, job))
+}
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_copy_survives_the_node_that_runs_it() {
+    check((|| {
+        let (mut cluster, mut copy, job) = slow_copy()?;
+        let all = cluster.endpoints();
+        let nodes = json(run(&all, "node list -w json"))?;
+        let mut nodes = nodes["nodes"].as_array().into_iter().flatten();
+        let node = nodes.find(|node| node["id"] == job["node"]).context("the node of the job")?;
+        let server = cluster.servers.iter_mut().find(|one| node["name"] == *one.settings.name);
+        server.context("its process")?.kill()?;
+        copy.kill()?;
+        copy.wait()?;
+        let keys = eventually(&all, "--keyspace target get k --prefix --keys-only")
+            .with_context(|| format!("{:?}", run(&all, "job list --all")))?;
+        ensure!(keys.split_whitespace().count() == 60, "{keys}");
+        Ok(())
+    })());
+}
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_cancelled_copy_leaves_no_keyspace() {
+    check((|| {
+        let (cluster, mut copy, job) = slow_copy()?;
+        let all = cluster.endpoints();
+        run(&all, &format!("job cancel {}", job["id"]))?;
+        ensure!(!copy.wait()?.success());
+        ensure!(run(&all, "job list --all")?.contains("cancelled"));
+        refused(run(&all, "keyspace show target"), "keyspace")
+    })());
+}

@@ -1,0 +1,107 @@
+//! The records of the cluster: which keyspaces exist, which range stores each of them, and where its replicas are.
+
+use catalog::{Catalog as _, KeyspaceId, KeyspacePhase, Placed, RangeRef};
+use multiraft::{NodeId, RangeId};
+use mvcc::View;
+use node::core::Core;
+
+use super::host::Engine;
+use crate::check::{Finding, unreadable};
+
+/// A keyspace. A later keyspace with the same name has another id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Keyspace {
+    pub(crate) id: u64,
+    /// The range that stores its keys, leases and users.
+    pub(crate) range: RangeId,
+}
+
+impl Keyspace {
+    pub(crate) fn of(placed: &Placed) -> Self {
+        Self { id: placed.keyspace.id().0, range: placed.range.id() }
+    }
+}
+
+/// The records as far as one node has applied them.
+pub(crate) struct Catalog(View);
+
+impl Catalog {
+    /// The range that stores the records. Every member has a replica of it, with the id of this member. It has no placement,
+    /// and never sleeps.
+    pub(crate) const RANGE: RangeId = catalog::SYSTEM_RANGE;
+
+    /// The keyspace that exists from the start, and is never deleted.
+    pub(crate) const DEFAULT: Keyspace =
+        Keyspace { id: KeyspaceId::DEFAULT.0, range: catalog::FIRST_DEFAULT_RANGE };
+
+    pub(crate) fn of(core: &Core<Engine>) -> Self {
+        Self(core.machine().view())
+    }
+
+    /// The index of the last entry that these records include.
+    pub(crate) fn applied(&self) -> u64 {
+        self.0.applied().index
+    }
+
+    pub(crate) fn records(&self) -> &View {
+        &self.0
+    }
+
+    /// The keyspaces that clients can use.
+    pub(crate) fn keyspaces(&self) -> Result<Vec<Keyspace>, Finding> {
+        Ok(self.placed()?.iter().filter(|one| is_ready(one)).map(Keyspace::of).collect())
+    }
+
+    /// The keyspace with this name, if clients can use it.
+    pub(crate) fn by_name(&self, name: &str) -> Result<Option<Keyspace>, Finding> {
+        let Some(keyspace) = self.0.keyspace_named(name).map_err(unreadable)? else {
+            return Ok(None);
+        };
+        let placed = self.0.placed_keyspace(keyspace.id()).map_err(unreadable)?;
+        Ok(placed.filter(is_ready).as_ref().map(Keyspace::of))
+    }
+
+    /// Whether the range belonged to a keyspace that was deleted, or to an attempt to load one.
+    pub(crate) fn was_deleted(&self, range: RangeId) -> bool {
+        self.0.was_deleted(range) == Ok(true)
+    }
+
+    /// How a request names a range.
+    pub(crate) fn reference(&self, range: RangeId) -> RangeRef {
+        self.0.descriptor(range).ok().flatten().map_or(range.into(), |found| found.reference())
+    }
+
+    /// The nodes that serve the clients of a range. Empty if the range has no placement, or is unknown.
+    pub(crate) fn serving(&self, range: RangeId) -> Result<Vec<NodeId>, Finding> {
+        let record = self.0.descriptor(range).map_err(unreadable)?;
+        let replicas = record.iter().flat_map(|record| record.placement.serving());
+        Ok(replicas.map(|replica| NodeId(replica.node)).collect())
+    }
+
+    pub(crate) fn placed(&self) -> Result<Vec<Placed>, Finding> {
+        self.0.all_placed().map_err(unreadable)
+    }
+
+    /// All ranges that have a placement, as the planner sees them.
+    pub(crate) fn placed_ranges(&self) -> Result<Vec<placement::Range>, Finding> {
+        let range_of = |Placed { keyspace, range }| placement::Range {
+            id: range.id().0,
+            rules: keyspace.rules,
+            placement: range.placement,
+            load: 0,
+        };
+        Ok(self.placed()?.into_iter().map(range_of).collect())
+    }
+
+    pub(crate) fn nodes(&self) -> Result<Vec<placement::Node>, Finding> {
+        self.0.nodes().map_err(unreadable)
+    }
+
+    pub(crate) fn running_jobs(&self) -> Result<Vec<catalog::Job>, Finding> {
+        self.0.running_jobs().map_err(unreadable)
+    }
+}
+
+fn is_ready(placed: &Placed) -> bool {
+    placed.keyspace.phase() == KeyspacePhase::Ready
+}

@@ -1,0 +1,136 @@
+//! Ends some simulations with the loss of most nodes, and with a recovery.
+//!
+//! A recovery may lose acknowledged writes, so this happens after the judge has seen the histories. The remaining nodes
+//! crash during the recovery. Afterwards, each keyspace must have everything that a remaining replica had applied, and the
+//! cluster must converge again.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use catalog::{Catalog as _, JobAction, JobChange, KeyspaceAction, KeyspaceChange};
+use multiraft::{NodeId, RangeId};
+use node::core::Input;
+
+use super::ranges::{placed_replicas, view_of};
+use super::{Action, CONVERGE_WITHIN, Cluster, PROBES, ProcessAction};
+use crate::check::{Finding, unreadable};
+
+/// One in this many simulations with several keyspaces has a disaster.
+const DISASTER_ONE_IN: u64 = 3;
+
+/// The number of crashes during a recovery.
+const CRASHES: u64 = 2;
+
+impl Cluster {
+    pub(super) fn end_with_disaster(&mut self) -> Result<(), Finding> {
+        let Some(catalog) = self.leader().and_then(|id| self.catalog(id)) else { return Ok(()) };
+        let mut lost: Vec<NodeId> = catalog.nodes()?.iter().map(|node| NodeId(node.id)).collect();
+        if self.plan.profile.ranges == 0 || lost.len() < 3 || self.net.draw(DISASTER_ONE_IN) != 0 {
+            return Ok(());
+        }
+        let mut remaining = vec![lost.swap_remove(self.pick(lost.len()))];
+        if lost.len() >= 3 {
+            remaining.push(lost.swap_remove(self.pick(lost.len())));
+        }
+        // One remaining node misses the last writes.
+        let behind = remaining[self.pick(remaining.len())];
+        self.crash(behind, false, None);
+        for keyspace in catalog.keyspaces()? {
+            self.run_for(3 * self.plan.profile.election())?;
+            self.probe(keyspace, PROBES[0])?;
+        }
+        self.run_for(self.plan.profile.election())?;
+        self.trace.story(self.now, format_args!("DISASTER: {lost:?} are lost"));
+        for &id in &lost {
+            self.crash(id, true, None);
+            self.hosts.entry(id).and_modify(|host| host.damaged = true);
+        }
+        self.is_after_disaster = true;
+        self.rules.clear();
+        let applied = self.revisions(&remaining)?;
+        self.post(self.now + Duration::from_secs(1), Action::Restart(behind));
+        self.recover(&lost, &remaining)?;
+        self.converge()?;
+        let recovered = self.revisions(&remaining)?;
+        match recovered.iter().find(|(range, revision)| applied.get(range) > Some(revision)) {
+            Some(found) => Err((
+                "a recovery keeps what a remaining replica has applied",
+                format!("{found:?} of {applied:?}"),
+            )),
+            None => Ok(()),
+        }
+    }
+
+    fn run_for(&mut self, time: Duration) -> Result<(), Finding> {
+        let end = self.now + time;
+        while self.now < end {
+            self.next_event()?;
+        }
+        Ok(())
+    }
+
+    /// The highest revision of each range on these nodes, without what they have applied ahead of their own logs.
+    fn revisions(&self, nodes: &[NodeId]) -> Result<BTreeMap<RangeId, i64>, Finding> {
+        let mut highest = BTreeMap::new();
+        for core in nodes.iter().filter_map(|&id| self.core(id)) {
+            for (range, _) in placed_replicas(core)
+                .filter(|(_, own)| own.raft().applied() <= own.raft().durable())
+            {
+                let known = highest.entry(range).or_default();
+                *known = view_of(core, range)?.revision().0.max(*known);
+            }
+        }
+        Ok(highest)
+    }
+
+    /// Does what `quorate recover` does, again and again. Then deletes the keyspaces that have no data any more, or
+    /// creates `default` again.
+    fn recover(&mut self, lost: &[NodeId], remaining: &[NodeId]) -> Result<(), Finding> {
+        let (deadline, mut crashes) = (self.now + CONVERGE_WITHIN, 0);
+        while self.now < deadline {
+            for (&id, &peer) in
+                remaining.iter().flat_map(|id| lost.iter().map(move |peer| (id, peer)))
+            {
+                self.post_within(id, self.now, ProcessAction::Unreachable(peer));
+            }
+            let pause = self.draw_us(1_000_000);
+            self.run_for(pause)?;
+            let logs: Option<Vec<_>> =
+                remaining.iter().map(|id| Some((self.hosts[id].raft()?.last(), *id))).collect();
+            let Some((_, best)) = logs.and_then(|logs| logs.into_iter().max()) else { continue };
+            let catalog = self.catalog(best).expect("the node is running");
+            let (nodes, is_running) =
+                (catalog.nodes()?, catalog.records().counts().map_err(unreadable)?.recovery != 0);
+            if nodes.len() > remaining.len() && !is_running {
+                let token = self.process(best).expect("the node is running").next_token();
+                self.step(best, Input::Recover(token, lost.to_vec()))?;
+                let change = JobChange {
+                    lost: lost.iter().map(|id| id.0).collect(),
+                    ..JobChange::new(JobAction::Recover, 0)
+                };
+                self.change_catalog(best, change.into())?;
+            } else if !is_running {
+                let placed = catalog.placed()?;
+                let Some(gone) = placed.iter().find(|one| one.range.placement.is_lost(&nodes))
+                else {
+                    return Ok(());
+                };
+                let is_default = gone.keyspace.id() == catalog::KeyspaceId::DEFAULT;
+                let action =
+                    if is_default { KeyspaceAction::Create } else { KeyspaceAction::Delete };
+                self.change_catalog(best, KeyspaceChange::new(action, &gone.keyspace.name).into())?;
+            }
+            if crashes < CRASHES && self.net.draw(2) == 0 {
+                crashes += 1;
+                let (id, pause) = (
+                    remaining[self.pick(remaining.len())],
+                    self.draw_us(2 * self.plan.profile.election_us),
+                );
+                self.run_for(pause)?;
+                self.crash(id, true, None);
+                self.post(self.now + pause, Action::Restart(id));
+            }
+        }
+        Err(("a recovery ends", self.statuses()))
+    }
+}

@@ -1,0 +1,260 @@
+//! Begins and cancels jobs, and checks the keyspaces that they load.
+//!
+//! A copy must contain every write that was acknowledged before its request. Its history continues that of its source, so the
+//! judge checks its content, too.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use catalog::{Catalog as _, JobAction, JobChange, JobState, KeyspaceChange, Load, Work};
+use etcd::{Check, Error, HashReport, Origin, Request, Response};
+use multiraft::{NodeId, RangeId};
+use node::core::{Input, Loader, Token};
+
+use super::catalog::{Catalog, Keyspace};
+use super::disks::LOAD_TAKES_US;
+use super::host::Engine;
+use super::{Cluster, ProcessAction};
+use crate::check::{Finding, in_range, unreadable};
+
+/// A request for a copy or a restore.
+#[derive(Clone, Copy)]
+struct Asked {
+    source: Keyspace,
+    at: Duration,
+    /// The revision of the source that clients had seen by then.
+    revision: i64,
+}
+
+/// What the simulator has observed of jobs.
+#[derive(Default)]
+pub(crate) struct Observed {
+    /// The origin of a loaded keyspace is its place in this list, counted from 1.
+    asked: Vec<Asked>,
+    /// The ranges that have run on any node.
+    started: BTreeSet<RangeId>,
+    ended: BTreeSet<u64>,
+    /// The latest revision of the catalog in which the ended jobs were counted.
+    counted_at: i64,
+    /// The compacted revisions that any replica of a range has had.
+    compacted: BTreeMap<RangeId, BTreeSet<i64>>,
+    /// The last check of each range that has received a wrong hash.
+    misled: BTreeMap<RangeId, u64>,
+}
+
+impl Cluster {
+    /// Creates an empty keyspace, a copy, or a restored one. Or cancels a job, which may be loading this keyspace.
+    pub(super) fn create_keyspace(
+        &mut self,
+        id: NodeId,
+        mut change: KeyspaceChange,
+    ) -> Result<(), Finding> {
+        let (source, kind) = (self.draw_keyspace(id)?, self.net.draw(48));
+        let asked = Asked { source, at: self.now, revision: self.clients.newest(source) };
+        let mut data = None;
+        match kind {
+            // A loaded keyspace has a single replica at first.
+            _ if self.loses_disks() && self.repair.is_some() => {}
+            0 => {
+                let jobs = self.catalog(id).expect("the node is running").running_jobs()?;
+                let load = jobs.iter().find(|job| matches!(job.work, Some(Work::Load(_))));
+                return self.change_catalog(
+                    id,
+                    JobChange::new(JobAction::Cancel, load.map_or(0, |job| job.id)).into(),
+                );
+            }
+            1..=4 => change.load = Some(Load::default()),
+            5..=14 => change.load = Some(Load { source: source.id, ..Load::default() }),
+            15..=20 => {
+                let committed =
+                    self.rules.get(&source.range).map_or(0, |rules| rules.max_committed());
+                let mut views = self.hosts.keys().filter_map(|&node| self.view(node, source.range));
+                data = views.find(|view| view.applied().index >= committed.max(1));
+                let process = self.core(id).map(node::core::Core::process);
+                change.load = data.as_ref().map(|_| Load {
+                    is_streamed: true,
+                    node: id.0,
+                    process,
+                    ..Load::default()
+                });
+            }
+            _ => {}
+        }
+        if change.load.as_ref().is_some_and(|load| load.is_streamed || load.source != 0) {
+            self.jobs.asked.push(asked);
+            change.origin = self.jobs.asked.len() as u64;
+        }
+        let Some(process) = self.process(id) else { return Ok(()) };
+        let token = process.next_token();
+        process.restores.extend(data.map(|view| (token, view)));
+        self.step(id, Input::Client(Catalog::RANGE.into(), token, Request::from(change).into()))
+    }
+
+    /// Asks for the loader of a restore, if the token belongs to the request that has begun one.
+    pub(super) fn restore_begun(
+        &mut self,
+        id: NodeId,
+        token: Token,
+        reply: &Result<Response, Error>,
+    ) -> Result<(), Finding> {
+        let Some(process) = self.process(id) else { return Ok(()) };
+        let (Some(view), Ok(Response::Created(job))) = (process.restores.remove(&token), reply)
+        else {
+            return Ok(());
+        };
+        let token = process.next_token();
+        process.restores.insert(token, view);
+        self.step(id, Input::LoadBegins(*job, token))
+    }
+
+    /// Writes the data of a restore. Sometimes its client goes away.
+    pub(super) fn restore_data(
+        &mut self,
+        id: NodeId,
+        token: Token,
+        loader: Option<Loader<Engine>>,
+    ) {
+        let view = self.process(id).and_then(|process| process.restores.remove(&token));
+        let Some((view, loader)) = view.zip(loader) else { return };
+        let (range, chunks) = (loader.range(), if self.net.draw(8) == 0 { 0 } else { usize::MAX });
+        let result = loader.load(
+            &mut view.export().take(chunks).map(|chunk| Ok(chunk?)),
+            Origin::Outside,
+            &|| {},
+        );
+        let at = self.now + self.draw_us(LOAD_TAKES_US);
+        self.post_within(id, at, ProcessAction::LoadEnded(range, result));
+    }
+
+    /// Makes a replica seem damaged, so that a job repairs it. Really damaged data would break all other rules.
+    pub(super) fn report_wrong_hash(
+        &mut self,
+        id: NodeId,
+        keyspace: Keyspace,
+    ) -> Result<(), Finding> {
+        let (range, Some(view)) = (keyspace.range, self.view(id, keyspace.range)) else {
+            return Ok(());
+        };
+        let voters = self.hosts[&id]
+            .raft_of(range)
+            .map(|raft| raft.membership().voters.clone())
+            .unwrap_or_default();
+        let check = Check::of(&view).map_err(unreadable)?.number + 1;
+        let is_possible = self.plan.profile.check_interval().is_some()
+            && !self.removes_nodes()
+            && voters.len() >= 3;
+        if !is_possible || self.jobs.misled.get(&range) >= Some(&check) {
+            return Ok(());
+        }
+        self.jobs.misled.insert(range, check);
+        let replica = voters.iter().nth(self.pick(voters.len())).map_or(0, |id| id.get());
+        let unix_s = self.hosts[&id].clock.unix_s(self.now);
+        for request in [
+            Request::BeginCheck(unix_s),
+            Request::ReportHash(HashReport { check, replica, ..HashReport::default() }),
+        ] {
+            let Some(process) = self.process(id) else { break };
+            let token = process.next_token();
+            self.step(id, Input::Client(range.into(), token, request.into()))?;
+        }
+        Ok(())
+    }
+
+    /// A range may shrink to one replica while its hashes disagree. No check can decide then, so an operator ends the alarm.
+    pub(super) fn disarm_single_replica(&mut self, range: RangeId) -> Result<(), Finding> {
+        use proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+        let leader = self.leader_of(range).filter(|_| self.jobs.misled.contains_key(&range));
+        let is_alone = |id: &NodeId| {
+            self.hosts[id].raft_of(range).is_some_and(|raft| raft.membership().members().len() == 1)
+        };
+        let Some(id) = leader.filter(is_alone) else { return Ok(()) };
+        let Some(process) = self.process(id) else { return Ok(()) };
+        let (action, alarm) = (AlarmAction::Deactivate.into(), AlarmType::Corrupt.into());
+        let request = Request::Alarm(AlarmRequest { action, alarm, ..AlarmRequest::default() });
+        let token = process.next_token();
+        self.step(id, Input::Client(range.into(), token, request.into()))
+    }
+
+    /// Observes the ranges and the jobs of a node after a flush.
+    pub(super) fn check_jobs(&mut self, id: NodeId) -> Result<(), Finding> {
+        let Some(catalog) = self.catalog(id) else { return Ok(()) };
+        for range in self.hosts[&id].ranges() {
+            let Some(view) = self.view(id, range) else { continue };
+            self.jobs.compacted.entry(range).or_default().insert(view.compacted().0);
+            if view.applied().index > 0 && self.jobs.started.insert(range) {
+                self.check_loaded(&catalog, range, view.revision().0)
+                    .map_err(in_range(id, range))?;
+            }
+        }
+        if catalog.records().revision().0 <= self.jobs.counted_at {
+            return Ok(());
+        }
+        self.jobs.counted_at = catalog.records().revision().0;
+        for job in catalog.records().ended_jobs().map_err(unreadable)? {
+            if self.jobs.ended.insert(job.id) {
+                let attempts =
+                    if let Some(Work::Load(load)) = &job.work { load.attempts } else { 0 };
+                self.tally.add(
+                    "job done after several attempts",
+                    u64::from(attempts > 1 && job.state() == JobState::Done),
+                );
+                self.tally.count(match (job.state(), job.kind()) {
+                    (JobState::Done, "copy") => "job done: copy",
+                    (JobState::Done, "create") => "job done: create",
+                    (JobState::Done, "restore") => "job done: restore",
+                    (JobState::Done, "repair") => "job done: repair",
+                    (JobState::Done, "recovery") => "job done: recovery",
+                    (JobState::Done, _) => "job done: replacement",
+                    (JobState::Cancelled, _) => "job cancelled",
+                    _ => "job failed",
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// The first replica of a range has started with this revision.
+    fn check_loaded(
+        &mut self,
+        catalog: &Catalog,
+        range: RangeId,
+        revision: i64,
+    ) -> Result<(), Finding> {
+        let Some(placed) = catalog.records().placed(range).map_err(unreadable)? else {
+            return Ok(());
+        };
+        let place =
+            usize::try_from(placed.keyspace.origin).ok().and_then(|origin| origin.checked_sub(1));
+        let Some(&asked) = place.and_then(|place| self.jobs.asked.get(place)) else {
+            return Ok(());
+        };
+        if revision < asked.revision {
+            return Err((
+                "a copy contains all acknowledged writes",
+                format!("revision {revision} of {}", asked.revision),
+            ));
+        }
+        let commits = &self.rules.entry(asked.source.range).or_default().commits;
+        let inherited = commits
+            .range(..=revision)
+            .map(|(&revision, commit)| (revision, commit.clone()))
+            .collect();
+        self.rules.entry(range).or_default().commits = inherited;
+        self.clients.inherit(Keyspace::of(&placed), asked.source, asked.at);
+        Ok(())
+    }
+
+    /// Tells the judge of the compactions that may have been automatic.
+    pub(super) fn imply_compactions(&mut self, keyspace: Keyspace) {
+        if self.plan.profile.auto_compaction() == node::AutoCompaction::Off {
+            return;
+        }
+        let commits = &self.rules.entry(keyspace.range).or_default().commits;
+        for &revision in self.jobs.compacted.get(&keyspace.range).into_iter().flatten() {
+            if let Some(&(_, applied_at)) = commits.get(&revision) {
+                self.tally.count("compacted automatically");
+                self.clients.imply_compaction(keyspace, revision, applied_at);
+            }
+        }
+    }
+}
