@@ -31,7 +31,7 @@ pub enum Safety {
 /// The keyspace with the records and the administrators of a cluster.
 const CATALOG: &str = "system";
 
-/// How long a user whom the catalog has refused waits for a login to `default`.
+/// If the catalog refuses a login, the client waits this long for a login to `default`.
 const SECOND_LOGIN_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A handle to a cluster: cheap to clone, safe to share. The crate's documentation lists its guarantees.
