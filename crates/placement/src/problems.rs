@@ -44,7 +44,10 @@ pub enum Problem {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Lost => write!(f, "all replicas are lost: delete the keyspace and restore it"),
+            Self::Lost => write!(
+                f,
+                "all replicas are lost: restore the keyspace from a backup, after deleting it unless it is default"
+            ),
             Self::NodeDown(node) => write!(f, "node {node} is down"),
             Self::Damaged(node) => write!(f, "the replica on node {node} has wrong data"),
             Self::TooFew { has, needs, nodes } if nodes < needs => {
@@ -53,6 +56,12 @@ impl fmt::Display for Problem {
             Self::TooFew { has, needs, .. } => write!(f, "has {has} of {needs} replicas"),
             Self::Constraint(node) => write!(f, "node {node} violates the constraints"),
             Self::NoSuccessor(node) => write!(f, "no node can take the replica of node {node}"),
+            Self::Survival { tier, needs, found } if found >= needs => {
+                write!(
+                    f,
+                    "would not survive the loss of a {tier} until it has replicas in {needs} of them"
+                )
+            }
             Self::Survival { tier, needs, found } => write!(
                 f,
                 "would not survive the loss of a {tier}: this needs replicas in {needs} of them, and {found} have \

@@ -215,9 +215,13 @@ fn the_system_range_has_fewer_voters_if_only_that_survives_a_region() {
             ..node(id, &format!("region={region}"))
         };
         let mut nodes: Vec<Node> = (1..).zip(["eu", "eu", "eu", "us", "ap"]).map(one).collect();
-        choose_voters(&mut nodes, leader, "region");
-        let voters = |part: &[Node]| part.iter().filter(|node| node.is_voter).count();
-        assert_eq!((voters(&nodes[..3]), voters(&nodes[3..])), (1, 2), "{founders} founders");
+        // Only one node has a rack, and none has a zone.
+        nodes[0].locality.push("rack=1".to_owned());
+        for tiers in ["region", "rack,region,zone"] {
+            choose_voters(&mut nodes, leader, tiers);
+            let voters = |part: &[Node]| part.iter().filter(|node| node.is_voter).count();
+            assert_eq!((voters(&nodes[..3]), voters(&nodes[3..])), (1, 2), "{founders}, {tiers}");
+        }
     }
 }
 

@@ -36,6 +36,24 @@ fn can_survive(mut left: Vec<&Node>, target: usize, tiers: &BTreeSet<String>) ->
     misfit(&chosen, target, tiers).0 == 0
 }
 
+/// The number of voters, and those of the `wanted` tiers whose loss they can survive. A tier that the nodes do not permit
+/// must not cost the others. Wider tiers have precedence.
+fn goal(nodes: &[&Node], usual: usize, wanted: &BTreeSet<String>) -> (usize, BTreeSet<String>) {
+    let depth = |tier: &str| nodes.iter().filter_map(|node| Some(node.tiers_to(tier)?.len())).min();
+    let mut known: Vec<_> = wanted.iter().filter_map(|tier| Some((depth(tier)?, tier))).collect();
+    known.sort_unstable();
+    let (mut target, mut tiers) = (usual, BTreeSet::new());
+    for (_, tier) in known {
+        tiers.insert(tier.clone());
+        let mut counts = [usual, 5, 3].into_iter().filter(|&count| count <= usual);
+        match counts.find(|&count| can_survive(nodes.to_vec(), count, &tiers)) {
+            Some(count) => target = count,
+            None => drop(tiers.remove(tier)),
+        }
+    }
+    (target, tiers)
+}
+
 /// The next change towards five voters in distant locations, or three in a cluster of three or four nodes. In a cluster
 /// that no node has joined with a token, all members except learners vote, as in etcd. There are fewer voters if only
 /// that survives the loss of each of `tiers`, which are keys like `region`. The `leader` remains a voter.
@@ -49,9 +67,8 @@ pub fn plan_voters(nodes: &[Node], leader: u64, tiers: &BTreeSet<String>) -> Opt
         5.. => 5,
         count => count.min(3),
     };
-    let survives = |&count: &usize| can_survive(alive.clone().collect(), count, tiers);
-    let smaller = [usual, 5, 3].into_iter().filter(|&count| count <= usual);
-    let target = smaller.into_iter().find(survives).unwrap_or(usual);
+    let (target, tiers) = &goal(&alive.clone().collect::<Vec<_>>(), usual, tiers);
+    let target = *target;
     let voters: Vec<&Node> = alive.clone().filter(|node| node.is_voter).collect();
     let misfit = |old, new| misfit(&exchange(&voters, old, new), target, tiers);
     let learners = alive.filter(|node| !node.is_voter && node.health == Health::Steady);
