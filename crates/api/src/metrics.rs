@@ -380,15 +380,16 @@ impl Metrics {
 /// The page `/metrics`. `keyspace` is `default`.
 pub fn text<B: Backend>(keyspace: &Keyspace<B>) -> String {
     let view = keyspace.backend.view();
-    let check = etcd::Check::of(&view).unwrap_or_default();
+    let node = keyspace.backend.node().map(node::Handle::status);
     let jobs = keyspace.backend.node().map(|node| node.catalog().view().running_jobs());
     let jobs = jobs.and_then(Result::ok).unwrap_or_default();
     let alarms = maintenance::alarms(keyspace).unwrap_or_default();
     let state = StateNumbers {
-        checks: check.number,
+        checks: node.as_ref().map_or(0, |node| node.hashes_computed),
         damaged_members: jobs.iter().filter(|job| matches!(job.work, Some(Work::Repair(_)))).count()
             as u64,
-        has_corrupt_alarm: alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt),
+        has_corrupt_alarm: node.is_some_and(|node| node.ranges_unclear > 0)
+            || alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt),
         revision: view.revision().0,
         compacted: view.compacted().0,
         keys: view.live_keys(),

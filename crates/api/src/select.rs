@@ -5,8 +5,8 @@
 //! 3. the header `quorate-keyspace`
 //!
 //! Otherwise the call uses `default`. A header that contradicts the address is an error, because its client expects
-//! another keyspace. The client's certificate may restrict the choice. Whoever may use `default` may also ask for the catalog,
-//! because they have the same administrators.
+//! another keyspace. The client's certificate may restrict the choice. A certificate that permits `default` also permits
+//! the catalog, because both keyspaces have the same administrators.
 
 use std::borrow::Cow;
 use std::sync::Arc;

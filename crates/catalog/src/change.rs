@@ -129,6 +129,8 @@ pub struct Survey {
     pub empty: BTreeSet<u64>,
     /// The nodes with a replica of a range that has no quorum.
     pub stuck: BTreeSet<u64>,
+    /// The nodes with the last replica of a range whose constraints no other node passes.
+    pub indispensable: BTreeSet<u64>,
     /// The number of ranges that have fewer replicas than the nodes permit.
     pub under_replicated: u64,
     /// The tiers whose loss any keyspace must survive.

@@ -60,10 +60,8 @@ pub(crate) fn add(
         Some(_) => return Err(Error::MemberExist),
         None => members.check_urls_unused(id, &peer_urls)?,
     }
-    if is_learner
-        && members.rows.iter().filter(|row| row.is_learner).count() >= editor.limits.learners_max
-    {
-        return Err(Error::TooManyLearners);
+    if is_learner {
+        members.check_place_for_learner(id)?;
     }
     editor.votes =
         Some(if is_learner { VoteChange::AddLearner(id) } else { VoteChange::AddVoter(id) });
@@ -98,6 +96,9 @@ pub(crate) fn remove(editor: &mut Editor<'_, '_>, id: u64) -> Result<bool, Error
     }
     if editor.facts.survey.stuck.contains(&id) {
         return Err(Error::KeyspaceWithoutQuorum);
+    }
+    if editor.facts.survey.indispensable.contains(&id) {
+        return Err(Error::NodeIsIndispensable);
     }
     nodes::put(editor.txn, &NodeRecord { is_leaving: true, ..row })?;
     ranges::follow_members(editor.txn).map(|()| false)
@@ -146,6 +147,12 @@ impl<'a> Members<'a> {
 
     fn voters(&self) -> impl Iterator<Item = &NodeRecord> {
         self.rows.iter().filter(|row| row.votes)
+    }
+
+    /// Whether the members other than `id` leave room for a learner.
+    pub(crate) fn check_place_for_learner(&self, id: u64) -> Result<(), Error> {
+        let others = self.rows.iter().filter(|row| row.is_learner && row.id != id);
+        if others.count() < self.limits.learners_max { Ok(()) } else { Err(Error::TooManyLearners) }
     }
 
     pub(crate) fn check_urls_unused(&self, id: u64, urls: &[String]) -> Result<(), Error> {

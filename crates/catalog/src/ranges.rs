@@ -108,16 +108,18 @@ impl Placed {
         if rules.follows_members { usable } else { usable.min(rules.target()) }
     }
 
-    /// Whether the range has that many replicas, all of them pass its constraints, and none moves.
+    /// Whether that many replicas pass the constraints, and none moves. A replica on another node may only remain if the range
+    /// would have too few without it, because the planner keeps it then.
     #[must_use]
     pub fn is_replicated(&self, nodes: &[Node]) -> bool {
         let placement = &self.range.placement;
         let is_allowed = |id| {
             nodes.iter().any(|node| node.id == id && self.keyspace.rules.allow(&node.locality))
         };
+        let allowed = placement.serving().filter(|replica| is_allowed(replica.node)).count();
         !placement.is_moving()
-            && placement.serving().all(|replica| is_allowed(replica.node))
-            && placement.serving().count() >= self.replicas_possible(nodes)
+            && allowed >= self.replicas_possible(nodes).max(1)
+            && placement.serving().count() <= allowed.max(self.keyspace.rules.target())
     }
 }
 

@@ -266,7 +266,7 @@ errors! {
     /// The connection is older than a keyspace that has the name of a deleted one.
     ConnectionOutdated: Unavailable, Later, NotApplied, "quorate: this connection is older than the keyspace, which has the name of a deleted one: connect again";
     /// A copy or an import has not ended yet, or was interrupted.
-    KeyspaceNotReady: FailedPrecondition, Later, NotApplied, "quorate: the keyspace is incomplete: wait for the end of its copy or import, or delete it";
+    KeyspaceNotReady: FailedPrecondition, Later, NotApplied, "quorate: the keyspace is incomplete: see `quorate job list --all`, and wait for its copy or restore, or repeat it";
     /// The name would be invalid in a host name.
     KeyspaceNameInvalid: InvalidArgument, Never, NotApplied, "quorate: the name of a keyspace must have 1 to 63 lowercase letters, digits and inner hyphens";
     /// The keyspace `default` always exists.
@@ -304,6 +304,8 @@ errors! {
     KeyspaceUnprotected: FailedPrecondition, Never, NotApplied, "quorate: anyone could use this keyspace, although the cluster has authentication: give it a root password (--root-password), or allow that (--anonymous)";
     /// A removal would never end, because the replicas of a keyspace cannot change.
     KeyspaceWithoutQuorum: Unavailable, Later, NotApplied, "quorate: a keyspace lacks a quorum: start its nodes, run `quorate recover` if they are lost, or delete it if it is incomplete (see `quorate keyspace list`)";
+    /// A removal would never end, because a keyspace has no other place.
+    NodeIsIndispensable: FailedPrecondition, Never, NotApplied, "quorate: no other node passes the constraints of a keyspace on this member: add such a node, or change the constraints (see `quorate range list --node`)";
     /// Clients have activated too many alarms.
     TooManyAlarms: ResourceExhausted, Never, NotApplied, "quorate: too many alarms are active: disarm them first";
     /// See [`Limits::leases_max`](crate::Limits::leases_max).

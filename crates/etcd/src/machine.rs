@@ -62,6 +62,8 @@ pub struct Applied {
     pub compacted: Option<Revision>,
     /// Whether the entry has begun a corruption [`Check`](crate::Check), or has counted a hash for it.
     pub changes_check: bool,
+    /// Whether the entry has changed users, roles, or whether authentication is enabled.
+    pub changes_users: bool,
     /// Whether the entry had no effect because its write batch was evaluated in another term.
     pub stale: bool,
     /// Whether the entry contained a write batch.
@@ -112,6 +114,7 @@ pub(crate) fn batch_of(
         commit: batch.commit.clone(),
         compacted: batch.compact,
         changes_check: batch.commit.is_none() && batch.meta.iter().any(|row| row.0 == meta::CHECK),
+        changes_users: batch.meta.iter().any(|row| row.0 == meta::AUTH),
         stale: false,
         evaluated: true,
     };

@@ -287,7 +287,20 @@ pub(crate) async fn issue<B: Backend>(
     Ok(format!("{signed}.{index}"))
 }
 
-/// Returns the key for simple tokens. The first login after authentication was enabled creates it.
+/// Creates the key for simple tokens after authentication was enabled. An administrator's first login may come when there is
+/// no quorum for that.
+pub(crate) async fn prepare_logins<B: Backend>(keyspace: &Keyspace<B>) {
+    if keyspace.config.auth.jwt.is_none()
+        && let Err(failure) = token_key(keyspace).await
+    {
+        tracing::warn!(
+            error = %failure.message,
+            "the next login needs a quorum to create the key for tokens"
+        );
+    }
+}
+
+/// Returns the key for simple tokens, and creates it if there is none.
 async fn token_key<B: Backend>(keyspace: &Keyspace<B>) -> Result<Bytes, Failure> {
     let stored = || keyspace.permissions.borrow_mut().token_key(&keyspace.backend.view());
     if let Some(key) = stored()? {

@@ -91,7 +91,7 @@ impl StatusGauges {
             checks: register(
                 r,
                 "quorate_corruption_checks",
-                "Comparisons of the members' hashes",
+                "Corruption checks of any keyspace in which this node has taken part",
                 Counter::default(),
             ),
             damaged_members: register(
@@ -103,7 +103,7 @@ impl StatusGauges {
             corrupt_alarm: register(
                 r,
                 "quorate_corrupt_alarm",
-                "1 if the alarm CORRUPT stops all writes",
+                "1 if the alarm CORRUPT stops the writes of a keyspace with a replica on this node",
                 Gauge::default(),
             ),
         }

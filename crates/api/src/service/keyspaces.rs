@@ -7,6 +7,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use catalog::{
     Catalog as _, DEFAULT_KEYSPACE, KeyspaceAction, KeyspaceChange, KeyspacePhase, Placed,
+    SYSTEM_KEYSPACE, SYSTEM_RANGE,
 };
 use etcd::{Caller, Code, Error, Need};
 use node::{Access, Handle, LoadError};
@@ -226,6 +227,9 @@ pub(crate) async fn get<B: Backend>(
     request: pb::KeyspaceRequest,
 ) -> Result<pb::Keyspace, Failure> {
     let (handle, _) = administer(&context, None).await?;
+    if request.name == SYSTEM_KEYSPACE {
+        return Ok(describe_catalog(&context.api, &handle).await);
+    }
     Ok(describe(&context.api, &handle, vec![find(&handle, &request.name)?]).await.remove(0))
 }
 
@@ -287,6 +291,9 @@ pub(crate) async fn delete<B: Backend>(
 /// The records of a keyspace. `handle` is that of the catalog.
 fn find(handle: &Handle, name: &str) -> Result<Placed, Failure> {
     catalog::check_keyspace_name(name)?;
+    if name == SYSTEM_KEYSPACE {
+        return Err(Error::CatalogIsReadOnly.into());
+    }
     let found = handle.view().keyspace_named(name)?;
     with_range(handle, found.ok_or_else(|| with_name(Error::KeyspaceNotFound, name))?)
 }
@@ -320,17 +327,31 @@ pub(super) async fn describe<B: Backend>(
         |node: &Node| if node.is_up() { peer::ranges_on(&keyspaces, node) } else { Vec::new() };
     let (mut reports, _) = peer::ask_for_replicas(api, handle, &ranges_on).await;
     let describe = |keyspace: Placed| {
-        let reports = reports.remove(&keyspace.range.id().0).unwrap_or_default().into_iter();
-        let states: Vec<_> = reports
-            .map(|(node, one)| (node, one.last_term, one.keyspace.unwrap_or_default()))
-            .collect();
-        let calls_per_s = states.iter().map(|(.., state)| state.calls_per_s).sum();
-        let best = states
-            .into_iter()
-            .max_by_key(|(node, term, state)| (*term, state.leader == *node, state.revision));
-        combine(keyspace, pb::Keyspace { calls_per_s, ..best.unwrap_or_default().2 }, handle)
+        let state = most_recent(reports.remove(&keyspace.range.id().0).unwrap_or_default());
+        combine(keyspace, state, handle)
     };
     keyspaces.into_iter().map(describe).collect()
+}
+
+/// The catalog has no record of itself. Every node has a replica of it.
+async fn describe_catalog<B: Backend>(api: &Rc<Api<B>>, handle: &Handle) -> pb::Keyspace {
+    let ranges_on = |node: &Node| Vec::from_iter(node.is_up().then_some(SYSTEM_RANGE.0));
+    let (mut reports, _) = peer::ask_for_replicas(api, handle, &ranges_on).await;
+    let state = most_recent(reports.remove(&SYSTEM_RANGE.0).unwrap_or_default());
+    pb::Keyspace { name: SYSTEM_KEYSPACE.to_owned(), is_ready: true, ..state }
+}
+
+/// The state of the most recent replica of a range, with the load of all. Each report comes with its node.
+fn most_recent(reports: Vec<(u64, pb::ReplicaReport)>) -> pb::Keyspace {
+    let states: Vec<_> = reports
+        .into_iter()
+        .map(|(node, one)| (node, one.last_term, one.keyspace.unwrap_or_default()))
+        .collect();
+    let calls_per_s = states.iter().map(|(.., state)| state.calls_per_s).sum();
+    let best = states
+        .into_iter()
+        .max_by_key(|(node, term, state)| (*term, state.leader == *node, state.revision));
+    pb::Keyspace { calls_per_s, ..best.unwrap_or_default().2 }
 }
 
 fn combine(

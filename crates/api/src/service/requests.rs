@@ -79,6 +79,9 @@ async fn run<B: Backend, T: Send + 'static>(
             };
             let response = keyspace.backend.execute(command).await?;
             cost::refund_release(context, &response);
+            if matches!(response, Response::AuthEnable(_)) {
+                Box::pin(crate::auth::prepare_logins(keyspace)).await;
+            }
             if context.client().account.is_closed() {
                 return Err(Error::Canceled.into());
             }

@@ -292,7 +292,9 @@ fn advance(
                     name_of(nodes, repair.node)
                 ))
             }
-            Some(placed) if !placed.is_replicated(nodes) => {
+            Some(placed)
+                if placed.range.placement.serving().count() < placed.replicas_possible(nodes) =>
+            {
                 Step::Continues("adding a new replica".to_owned())
             }
             _ => Step::Done,

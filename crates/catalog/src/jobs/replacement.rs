@@ -49,7 +49,10 @@ pub(super) fn begin(editor: &mut Editor<'_, '_>, asked: Replacement) -> Result<u
         }
     }
     super::check_limit(editor)?;
-    Members::of(editor)?.check_urls_unused(asked.old, &peer_urls)?;
+    // The removal of the old member cannot be undone, so whatever would stop the new one must be noticed now.
+    let members = Members::of(editor)?;
+    members.check_urls_unused(asked.old, &peer_urls)?;
+    members.check_place_for_learner(asked.old)?;
     if asked.old != 0 {
         nodes::existing(editor.txn, asked.old)?;
     }

@@ -75,6 +75,12 @@ fn a_cancelled_load_deletes_its_keyspace() {
 }
 
 #[test]
+fn a_replacement_does_not_begin_without_a_place_for_its_learner() {
+    let mut leader = cluster(&THREE, Limits { learners_max: 0, ..Limits::default() });
+    assert_eq!(leader.begin(replace(9, 1234)), Err(Error::TooManyLearners));
+}
+
+#[test]
 fn a_cancelled_replacement_keeps_the_members() {
     let mut leader = cluster(&THREE, Limits::default());
     let id = leader.begin(replace(0, 50)).unwrap();

@@ -225,6 +225,15 @@ fn a_removal_does_not_begin_unless_all_keyspaces_can_follow() {
 }
 
 #[test]
+fn a_removal_is_refused_if_a_keyspace_has_no_other_place() {
+    let mut leader = cluster(&THREE, Limits::default());
+    (leader.facts.survey.revision, leader.facts.survey.indispensable) = (1, [9].into());
+    let refused = leader.attempt(Request::MemberRemove(pb::MemberRemoveRequest { id: 9 }));
+    assert_eq!(refused, Err(Error::NodeIsIndispensable));
+    assert!(!leader.view().node_record(9).unwrap().unwrap().is_leaving);
+}
+
+#[test]
 fn a_node_joins_once_with_a_token_that_has_not_expired() {
     let mut leader = cluster(&[LEADER], Limits::default());
     let mut at = |unix_time_s, action, token: &str| {

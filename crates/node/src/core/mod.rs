@@ -422,6 +422,8 @@ impl<E: Engine> Core<E> {
             ranges: self.shared.store.replica_count(),
             ranges_awake: self.groups.len(),
             ranges_unsettled: self.moves.unsettled.len(),
+            ranges_unclear: self.shared.checks.ranges_unclear(),
+            hashes_computed: self.shared.checks.hashes_computed(),
             proposals_failed: self.shared.proposals_failed,
             late_heartbeats: self.shared.store.late_heartbeats(),
             confirmed_by_lease: self.shared.confirmed_by_lease,

@@ -234,6 +234,10 @@ pub struct MemberStatus {
     pub ranges_awake: usize,
     /// The number of ranges that this member leads, and has yet to adapt to their placements.
     pub ranges_unsettled: usize,
+    /// The number of ranges that refuse writes, because their replicas differ and no majority has the same data.
+    pub ranges_unclear: usize,
+    /// The number of corruption checks of any range for which this process has computed a hash.
+    pub hashes_computed: u64,
     /// The number of local clients' requests that were not committed in time, or whose leader was lost.
     pub proposals_failed: u64,
     /// The number of heartbeats that were sent late ([`multiraft::Store::late_heartbeats`]).

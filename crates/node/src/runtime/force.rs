@@ -117,7 +117,7 @@ pub(super) fn keyspaces_alone(
                 tracing::error!(
                     keyspace = keyspace.name,
                     "--force-new-cluster: this member has no replica of a keyspace, which remains unavailable; \
-                     delete it, and restore it from a snapshot"
+                     restore it from a snapshot, after deleting it unless it is default"
                 );
                 continue;
             };

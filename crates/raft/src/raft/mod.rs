@@ -132,6 +132,8 @@ pub struct Raft {
     is_changed: bool,
     /// The next [`Ready`].
     out: Output,
+    /// See [`Input::WriteCommit`].
+    commit_to_write: LogIndex,
     /// Messages that become part of the next write.
     messages_after_write: Vec<Message>,
     /// A snapshot that becomes part of the next write.
@@ -192,6 +194,7 @@ impl Raft {
             next_fetch: FetchId(1),
             is_changed: true,
             out: Output::default(),
+            commit_to_write: LogIndex::ZERO,
             messages_after_write: Vec::new(),
             accepted_snapshot: None,
             stopped: None,
@@ -240,6 +243,7 @@ impl Raft {
             Input::TransferLeadership { to } => self.on_transfer(to),
             Input::ReadIndex(ctx) => self.on_read_index(ctx),
             Input::Truncate(position) => self.log.truncate_to(position),
+            Input::WriteCommit => self.commit_to_write = self.log.committed(),
             Input::PeerUnreachable(id) => self.on_peer_unreachable(id),
             Input::Supported { term, leader, epoch } => self.on_supported(term, leader, epoch),
             Input::SupportWithdrawn { epoch } => self.on_support_withdrawn(epoch),

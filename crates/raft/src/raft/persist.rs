@@ -84,7 +84,8 @@ impl Raft {
         // committed. So the commit index is written together with the entries. A leader also writes it before it informs
         // a replica of its removal. See `membership.rs`.
         let has_new_membership = self.is_leader() && written.commit < self.membership_at;
-        let commit_changed = (log_changed || has_new_membership) && commit != written.commit;
+        let is_wanted = log_changed || has_new_membership || written.commit < self.commit_to_write;
+        let commit_changed = is_wanted && commit != written.commit;
         (ballot_changed || has_promised || commit_changed).then_some(current)
     }
 

@@ -151,6 +151,9 @@ pub enum Input {
     /// Forget all entries up to and including this position. They must be applied and durable. The driver truncates the
     /// stored log itself, before or after this input.
     Truncate(LogPosition),
+    /// Write the current commit index, which otherwise waits for the next entries. After a restart, the replica then delivers
+    /// the entries up to it again, even if it reaches no leader.
+    WriteCommit,
     /// The transport could not deliver a message to this peer. The leader then sends one append at a time until the
     /// peer responds.
     PeerUnreachable(ReplicaId),

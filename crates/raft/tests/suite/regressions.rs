@@ -761,3 +761,18 @@ fn a_removed_replica_is_informed_when_the_leader_can_restart_without_it() {
     cluster.settle_among(&[1]);
     assert!(cluster.raft(1).is_leader(), "it needs no other vote");
 }
+
+/// Without this input, a replica that restarts alone does not deliver the last committed entries again.
+#[test]
+fn the_commit_index_is_written_on_request() {
+    let mut cluster = Cluster::of(3);
+    cluster.elect(1);
+    cluster.propose(1, vec![data("a")]).unwrap();
+    cluster.settle();
+    let committed = cluster.raft(1).committed();
+    let stored = |cluster: &Cluster| cluster.member(1).hard_state.commit;
+    assert!(stored(&cluster) < committed);
+    cluster.step(1, Input::WriteCommit);
+    cluster.sync(1);
+    assert_eq!(committed, stored(&cluster));
+}

@@ -140,6 +140,16 @@ pub(in crate::core) struct Plan {
     pub(in crate::core) survey: Survey,
 }
 
+/// The node with the only replica of a range, if no other node could take it.
+fn only_home(placed: &Placed, nodes: &[Node]) -> Option<u64> {
+    let mut serving = placed.range.placement.serving();
+    let (only, None) = (serving.next()?.node, serving.next()) else { return None };
+    let rules = &placed.keyspace.rules;
+    let could_take =
+        |node: &Node| node.id != only && node.duty != Duty::Leaving && rules.allow(&node.locality);
+    (!nodes.iter().any(could_take)).then_some(only)
+}
+
 fn plan(
     view: &View,
     nodes: &[Node],
@@ -157,6 +167,7 @@ fn plan(
             survey.empty.remove(&replica.node);
             survey.stuck.extend((!has_quorum).then_some(replica.node));
         }
+        survey.indispensable.extend(only_home(&placed, nodes));
         let is_ready = placed.keyspace.phase() == KeyspacePhase::Ready && !placement.is_lost(nodes);
         survey.under_replicated +=
             u64::from(is_ready && placement.serving().count() < placed.replicas_possible(nodes));

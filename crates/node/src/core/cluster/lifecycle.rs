@@ -134,6 +134,7 @@ impl<E: Engine> Group<E> {
     pub(in crate::core) fn follow_records(&mut self, placed: &Placed, config: &CoreConfig) {
         let quota_bytes = placed.keyspace.effective_quota(&config.machine.limits);
         self.machine.set_quota(Some(quota_bytes).filter(|&bytes| bytes > 0));
+        self.keyspace.clone_from(&placed.keyspace.name);
         (self.rate_limit, self.generation) = (placed.keyspace.rate_limit, placed.range.generation);
         self.is_damaged |=
             placed.range.placement.on(config.node.0).is_some_and(|own| own.is_damaged);

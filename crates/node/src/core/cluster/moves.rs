@@ -148,7 +148,7 @@ impl Moves {
         let Some(found) =
             placement.replicas.iter().filter(is_unknown).find(|one| damaged.contains(&one.id))
         else {
-            return leader.next_step();
+            return leader.leave_if_damaged().unwrap_or_else(|| leader.next_step());
         };
         self.report(placed.range.id(), placement.generation, RangeStep::Damaged(found.id));
         // A damaged leader does not wait for the catalog.
@@ -249,6 +249,28 @@ impl Leader<'_> {
         } else {
             transfer
         }
+    }
+
+    /// A damaged leader sends no snapshots, so the wanted voters may never catch up under it. It then gives the leadership
+    /// to any healthy replica that has caught up, even to one that is leaving. Such a learner needs its vote back first.
+    fn leave_if_damaged(&self) -> Option<Step> {
+        let (raft, membership) = (self.replica.raft(), self.replica.raft().membership());
+        let own = self.placement.replicas.iter().find(|one| one.id == raft.id().get())?;
+        let is_changing = membership.is_joint() || raft.transfer_target().is_some();
+        if !own.is_damaged || is_changing || matches!(self.transfer(), Step::Transfer(_)) {
+            return None;
+        }
+        let leaving = self.placement.with(ReplicaState::Leaving);
+        let healthy = leaving.filter(|one| !one.is_damaged && !one.is_learner);
+        let successor = healthy
+            .filter_map(|one| ReplicaId::new(one.id))
+            .filter(|&id| self.nodes.accepts_leadership(node_of(self.replica, id)))
+            .filter(|&id| has_caught_up(raft, id))
+            .max_by_key(|&id| membership.is_voter(id))?;
+        Some(match membership.is_voter(successor) {
+            true => Step::Transfer(successor),
+            false => Step::Change(vec![MembershipStep::AddVoter(successor)]),
+        })
     }
 
     /// Only a member that has never started votes without its data. Others must not reduce the availability.

@@ -136,8 +136,8 @@ impl QuorumReport {
                     false => tracing::warn!(
                         seconds,
                         missing,
-                        "no quorum: requests fail until more members run and can be reached; see \"Lost quorum\" in \
-                         docs/guides/operations.md"
+                        "no quorum in the catalog: administration fails until more members run and can be reached, and so \
+                         does each keyspace that needs them; see \"Lost quorum\" in docs/guides/operations.md"
                     ),
                     true => tracing::warn!(
                         seconds,

@@ -3,7 +3,7 @@
 //! The leader of a range that is awake begins a check when one is due. Every replica then hashes its state, and reports the
 //! hash until the range has counted it. A node hashes one state at a time.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use etcd::{Check, HashReport};
@@ -51,6 +51,9 @@ pub(in crate::core) struct Checks {
     rests_until: Duration,
     /// For each report, when to send it, and how often it was sent.
     reports: BTreeMap<RangeId, (HashReport, Duration, u32)>,
+    /// The ranges whose replicas differ without a majority for one hash.
+    unclear: BTreeSet<RangeId>,
+    hashes_computed: u64,
 }
 
 impl Checks {
@@ -62,6 +65,11 @@ impl Checks {
         check: &Check,
         state: Option<View>,
     ) {
+        if check.is_unclear {
+            self.unclear.insert(range);
+        } else {
+            self.unclear.remove(&range);
+        }
         let is_needed = |report: &HashReport| {
             report.check == check.number && !check.hashes.contains_key(&replica)
         };
@@ -90,6 +98,17 @@ impl Checks {
     pub(in crate::core) fn forget(&mut self, range: RangeId) {
         self.waiting.retain(|one| one.0 != range);
         self.reports.remove(&range);
+        self.unclear.remove(&range);
+    }
+
+    /// The number of ranges that refuse writes, because their correct copy is unclear.
+    pub(in crate::core) fn ranges_unclear(&self) -> usize {
+        self.unclear.len()
+    }
+
+    /// The number of hashes since the process started.
+    pub(in crate::core) fn hashes_computed(&self) -> u64 {
+        self.hashes_computed
     }
 
     /// How many checks this node may begin now.
@@ -109,6 +128,7 @@ impl Checks {
 
     pub(super) fn hashed(&mut self, now: Duration, range: RangeId, report: HashReport) {
         assert_eq!(self.hashing.take(), Some(range), "one hash runs at a time");
+        self.hashes_computed += 1;
         self.rests_until = now + PAUSE_FACTOR * now.saturating_sub(self.idle_at);
         self.reports.insert(range, (report, now, 0));
     }
@@ -159,5 +179,19 @@ mod tests {
         check.hashes.insert(101, 0);
         checks.observe(range, 101, &check, Some(state.view()));
         assert!(!checks.concerns(range));
+        assert_eq!(checks.hashes_computed(), 1);
+    }
+
+    #[test]
+    fn a_range_counts_as_unclear_until_a_check_decides_or_its_replica_is_erased() {
+        let (mut checks, unclear) =
+            (Checks::default(), Check { is_unclear: true, ..Check::default() });
+        for range in [7, 8, 8] {
+            checks.observe(RangeId(range), 101, &unclear, None);
+        }
+        assert_eq!(checks.ranges_unclear(), 2);
+        checks.observe(RangeId(7), 101, &Check::default(), None);
+        checks.forget(RangeId(8));
+        assert_eq!(checks.ranges_unclear(), 0);
     }
 }

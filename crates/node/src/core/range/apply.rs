@@ -186,7 +186,7 @@ impl<E: Engine> Turn<'_, E> {
                 .map_err(|error| Fatal::State(format!("entry {index}: {error}")))?;
             let left = self.group.applying.left;
             self.group.applying.left = left.saturating_sub(1 + applied.changes());
-            self.entry_applied(position, membership.is_some(), applied)?;
+            self.entry_applied(now, position, membership.is_some(), applied)?;
             last = Some(index);
         }
         last.map_or(Ok(()), |last| self.applied_up_to(now, last))
@@ -195,19 +195,22 @@ impl<E: Engine> Turn<'_, E> {
     /// Publishes the commit of an applied entry, reports changed members, and answers the request that has proposed it.
     pub(in crate::core) fn entry_applied(
         &mut self,
+        now: Duration,
         position: LogPosition,
         membership: bool,
         applied: etcd::Applied,
     ) -> Result<(), Fatal> {
         let range = self.group.range;
-        match applied.commit {
-            Some(commit) => {
-                if range == catalog::SYSTEM_RANGE {
-                    self.shared.catalog_changes.add(&commit, membership);
-                }
-                self.shared.output.published.push((range, commit));
+        if let Some(commit) = applied.commit {
+            if range == catalog::SYSTEM_RANGE {
+                self.shared.catalog_changes.add(&commit, membership);
             }
-            None => self.shared.users_changed |= self.is_logged(),
+            self.shared.output.published.push((range, commit));
+        }
+        if applied.changes_users {
+            self.shared.users_changed |= self.is_logged();
+            // After a restart without a quorum, this node must not admit whom it refuses now.
+            self.raft_mut().step(now, raft::Input::WriteCommit)?;
         }
         if applied.changes_check {
             self.read_check(true)?;
@@ -237,14 +240,16 @@ impl<E: Engine> Turn<'_, E> {
             let node = self.node_of(id);
             let name = self.shared.nodes.get(node).map_or("", |node| &node.name);
             tracing::error!(
+                keyspace = self.group.keyspace,
                 range = range.0,
                 node = format_args!("{:x} ({name})", node.0),
                 hashes = shown(),
-                "found data inconsistency: the replica on this node is damaged. See docs/guides/runbooks.md"
+                "found data inconsistency: the replica on the named node is damaged. See docs/guides/runbooks.md"
             );
         }
         if check.is_unclear && !before.is_unclear {
             tracing::error!(
+                keyspace = self.group.keyspace,
                 range = range.0,
                 hashes = shown(),
                 "found data inconsistency, and no majority has the same data: the keyspace refuses writes. See \

@@ -257,7 +257,7 @@ impl<E: Engine> Turn<'_, E> {
         let applied = self.group.machine.end_apply(now, done).map_err(malformed)?;
         // Installing a snapshot drops the insertion in progress.
         let lost = || Fatal::State(format!("the insertion of entry {} was lost", position.index));
-        self.entry_applied(position, members, applied.ok_or_else(lost)?)?;
+        self.entry_applied(now, position, members, applied.ok_or_else(lost)?)?;
         // Apply the next entry in the next turn, even if consensus commits it in this one. The core can only begin a
         // checkpoint between two insertions.
         self.group.applying.rest(self.shared.turn);

@@ -68,6 +68,8 @@ pub(super) struct Group<E: Engine> {
     pub(super) memtable_bytes: usize,
     pub(super) row_bytes: RowBytes,
     pub(super) share: Share,
+    /// The name of the keyspace, for the log.
+    pub(super) keyspace: String,
     /// See [`catalog::RangeDescriptor::generation`].
     pub(super) generation: u64,
     /// The latest corruption check, without its hashes.
@@ -116,6 +118,7 @@ impl<E: Engine> Group<E> {
             memtable_bytes: 0,
             row_bytes: RowBytes::Unknown,
             share: Share::default(),
+            keyspace: catalog::SYSTEM_KEYSPACE.to_owned(),
             generation: 0,
             check: etcd::Check::default(),
             is_damaged: false,
@@ -229,7 +232,7 @@ pub(super) struct NodeState<E: Engine> {
     pub(super) nodes: Nodes,
     pub(super) catalog_changes: CatalogChanges,
     pub(super) checks: Checks,
-    /// Whether a range with a high priority has applied an entry that may have changed its users.
+    /// Whether a range with a high priority has applied an entry that has changed its users.
     pub(super) users_changed: bool,
     pub(super) contention: Contention,
     /// When this member was removed from the cluster: the time at which it stops waiting for responses of the leader.
