@@ -105,7 +105,7 @@ fn with_advice(error: &client::Error) -> String {
         client::Error::Unavailable { last: Failure::NotSent(text), .. }
             if text.contains("the login") =>
         {
-            ". A client certificate with the common name root needs no login"
+            ". With --client-cert-auth, a certificate with the common name root needs no login"
         }
         // With TLS 1.3, the handshake of a client ends before the server checks its certificate.
         client::Error::Unavailable {

@@ -183,7 +183,25 @@ fn command_line() -> clap::Command {
             }
         }))
     };
+    let command = join_paragraphs(command);
     command.mut_subcommand("lab", without_cluster).mut_subcommand("inspect", without_cluster)
+}
+
+/// Joins the lines of each paragraph after the options, so that they wrap only at the width of the terminal. Indented lines
+/// stay as they are.
+fn join_paragraphs(command: clap::Command) -> clap::Command {
+    let command = command.mut_subcommands(join_paragraphs);
+    let Some(text) = command.get_after_help().map(ToString::to_string) else { return command };
+    let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ');
+    let (mut joined, mut continues) = (String::new(), false);
+    for line in text.lines() {
+        if !joined.is_empty() {
+            joined.push(if continues && is_prose(line) { ' ' } else { '\n' });
+        }
+        joined += line;
+        continues = is_prose(line);
+    }
+    command.after_help(joined)
 }
 
 /// Runs the command line of this process and returns its exit code.
@@ -336,5 +354,18 @@ mod tests {
             let long = help.lines().find(|line| line.chars().count() > 80);
             assert_eq!(None, long);
         }
+    }
+
+    /// A wrapped example could not be pasted.
+    #[test]
+    fn examples_fit_into_the_width_of_the_help() {
+        let (mut commands, mut long) = (vec![command_line()], Vec::new());
+        while let Some(command) = commands.pop() {
+            let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            let is_long = |line: &&str| line.starts_with(' ') && line.chars().count() > 100;
+            long.extend(text.lines().filter(is_long).map(str::to_owned));
+            commands.extend(command.get_subcommands().cloned());
+        }
+        assert!(long.is_empty(), "{long:#?}");
     }
 }

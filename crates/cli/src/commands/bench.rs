@@ -27,7 +27,7 @@ Examples:
   quorate bench txn --clients 64                         updates of objects, like Kubernetes
   quorate bench watch --watchers 1000 --rate 100         events of one key to 1,000 watchers
   quorate bench mixed --reads 0.95 -w json
-  quorate bench kubernetes --nodes 200                   how many nodes of Kubernetes the cluster can serve")]
+  quorate bench kubernetes --nodes 200                   the load of a cluster of Kubernetes")]
 pub(crate) struct BenchArgs {
     #[command(subcommand)]
     command: BenchCommand,

@@ -20,10 +20,12 @@ Existing certificates are never replaced. Keep ca.key in a safe place: anyone wh
 
 Example for a cluster of three, whose clients need certificates, too:
   quorate cert ca
-  quorate cert node a 10.0.0.1 localhost      (likewise for b and c; copy ca.crt, a.crt and a.key to the host)
+  quorate cert node a 10.0.0.1 localhost
   quorate cert client alice
 
-  quorate start --name a --cert-file certs/a.crt --key-file certs/a.key --trusted-ca-file certs/ca.crt \\
+Do the same for b and c. Copy ca.crt, a.crt and a.key to the host of a, and use them:
+  quorate start --name a \\
+    --cert-file certs/a.crt --key-file certs/a.key --trusted-ca-file certs/ca.crt \\
     --peer-cert-file certs/a.crt --peer-key-file certs/a.key --peer-trusted-ca-file certs/ca.crt \\
     --listen-client-urls https://10.0.0.1:2379 ...
   quorate get colour --endpoints https://10.0.0.1:2379 \\

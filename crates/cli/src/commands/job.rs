@@ -53,7 +53,7 @@ impl JobCommand {
         match self {
             Self::List { all } => {
                 let jobs = client.jobs(pb::JobListRequest { ended: all, id: 0 }).await?;
-                print(&JobList(jobs), *style)
+                print(&JobList(jobs, super::node::list(client).await?.nodes), *style)
             }
             Self::Cancel { id } => {
                 client.job_cancel(id).await?;

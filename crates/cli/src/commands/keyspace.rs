@@ -326,6 +326,9 @@ fn is_confirmed(question: &str) -> Result<bool> {
 }
 
 /// A client that uses only nodes which pass the constraints, because the node that receives a snapshot stores it.
+///
+/// # Errors
+/// If no such node is running.
 pub(super) async fn allowed_endpoints(
     client: &Client,
     request: &pb::KeyspaceCreateRequest,
@@ -337,8 +340,16 @@ pub(super) async fn allowed_endpoints(
     let rules = placement::Rules { constraints, ..placement::Rules::default() };
     let nodes = super::node::list(client).await?.nodes;
     let is_allowed = |node: &pb::Node| rules.allow(&node.locality);
+    if !nodes.iter().any(|node| node.health == "up" && is_allowed(node)) {
+        return Err(Exit::failed(format!(
+            "no running node passes the constraints {}. Add such a node, or restore without them (restore-all: \
+             --drop-constraints)",
+            rules.constraints.join(",")
+        )));
+    }
     let mut endpoints = Vec::new();
-    for member in client.members(false).await?.members {
+    // `default` may be the keyspace that is lost.
+    for member in client.in_keyspace(catalog::SYSTEM_KEYSPACE).members(false).await?.members {
         if nodes.iter().any(|node| node.id == member.id && node.health == "up" && is_allowed(node))
         {
             endpoints.extend(

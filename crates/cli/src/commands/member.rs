@@ -151,6 +151,9 @@ async fn replace(
         return Err(Exit::bad_args(format!("another member has the name {name:?}")));
     }
     let urls = if peer_urls.is_empty() { &old.peer_urls } else { &peer_urls };
+    // A cluster of etcd has no localities.
+    let nodes = super::node::list(client).await.unwrap_or_default().nodes;
+    let locality = nodes.iter().find(|node| node.id == old.id).map(|node| node.locality.join(","));
     let super::replace::Exchange { job, added } =
         super::replace::exchange(client, &members, Some(old.id), urls, stays_learner).await?;
     let id = added.member.as_ref().map_or(0, |member| member.id);
@@ -158,6 +161,9 @@ async fn replace(
         "Added member {id:x} as a learner. Start it with an empty data directory and these settings:"
     );
     print_text(&start_hint(&name, &added))?;
+    if let Some(locality) = locality.filter(|locality| !locality.is_empty()) {
+        print_text(&format!("QUORATE_LOCALITY=\"{locality}\"\n"))?;
+    }
     Ok((id, job))
 }
 

@@ -48,10 +48,17 @@ impl RecoverArgs {
         print(&RecoveryList { ranges, nodes }, *style)?;
         match (request.dry_run, count) {
             (true, 0) => eprintln!("All keyspaces have a quorum, so there is nothing to recover."),
+            (true, _) if down.is_empty() => eprintln!(
+                "Keyspaces without a quorum: {count}, although all nodes respond. `quorate recover --lost` continues an \
+                 interrupted recovery. A keyspace without any replica needs a backup: see `quorate keyspace restore --help`."
+            ),
             (true, _) => eprintln!(
                 "Keyspaces without a quorum: {count}. If the unreachable nodes are lost for ever, run `quorate recover \
                  --lost {down}`. Writes that only they had will be lost."
             ),
+            (false, _) if count == gone => {
+                eprintln!("No keyspace had to continue from a single replica.")
+            }
             (false, _) => eprintln!(
                 "Recovered keyspaces: {}. They receive new replicas now: see `quorate top`. Restart clients that cache \
                  their data.",

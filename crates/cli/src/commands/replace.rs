@@ -120,6 +120,8 @@ pub(super) async fn remove(client: &Client, id: u64) -> Result<MemberRemoveRespo
     }
     let replicas = |cluster: &_| node::of_node(cluster, id, |node| node.replicas);
     node::wait_for(client, &format!("Replicas on member {id:x}"), replicas).await?;
+    let is_listed = |cluster: &_| node::of_node(cluster, id, |_| 1);
+    node::wait_for(client, "Members that are leaving", is_listed).await?;
     let list = client.members(true).await?;
     Ok(MemberRemoveResponse { header: list.header, members: list.members })
 }

@@ -85,6 +85,7 @@ impl RangeCommand {
         let Self::List { node, unsettled } = self;
         let (nodes, mut keyspaces) =
             (super::node::list(client).await?.nodes, client.keyspaces().await?);
+        keyspaces.insert(0, client.keyspace(catalog::SYSTEM_KEYSPACE).await?);
         if let Some(name) = node {
             let id = super::node::find_in(&nodes, &name)?.id;
             keyspaces.retain(|one| {

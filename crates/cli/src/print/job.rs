@@ -1,15 +1,15 @@
 //! Formats jobs.
 
-use proto::quoratepb::Job;
+use proto::quoratepb::{Job, Node};
 
 use super::json::{Json, Object, list};
-use super::node::{or_dash, write_all};
+use super::node::{name_of, or_dash, write_all};
 use super::{Show, Style, text};
 
-const HEADINGS: &[&str] = &["ID", "KIND", "KEYSPACE", "STATE", "PROGRESS", "STATUS"];
+const HEADINGS: &[&str] = &["ID", "KIND", "KEYSPACE", "NODE", "STATE", "PROGRESS", "STATUS"];
 
-/// Jobs, one in each row.
-pub(crate) struct JobList(pub(crate) Vec<Job>);
+/// Jobs, one in each row, and the nodes that they refer to.
+pub(crate) struct JobList(pub(crate) Vec<Job>, pub(crate) Vec<Node>);
 
 /// For example `40%`. `None` if the amount of work is unknown.
 fn progress(job: &Job) -> Option<String> {
@@ -25,11 +25,12 @@ pub(crate) fn describe(job: &Job) -> String {
     format!("Job {} ({}): {}", job.id, job.kind, parts.join(", "))
 }
 
-fn row(job: &Job) -> Vec<String> {
+fn row(job: &Job, nodes: &[Node]) -> Vec<String> {
     let cells = [
         job.id.to_string(),
         job.kind.clone(),
         job.keyspace.clone(),
+        if job.node == 0 { String::new() } else { name_of(nodes, job.node) },
         job.state.clone(),
         progress(job).unwrap_or_default(),
         job.status.clone(),
@@ -53,7 +54,10 @@ fn object(job: &Job) -> Object {
 
 impl Show for JobList {
     fn simple(&self, _: Style, out: &mut String) {
-        *out += &text::columns(HEADINGS, self.0.iter().map(row).collect::<Vec<_>>());
+        *out += &text::columns(
+            HEADINGS,
+            self.0.iter().map(|job| row(job, &self.1)).collect::<Vec<_>>(),
+        );
     }
 
     fn fields(&self, _: Style, out: &mut String) {
@@ -65,6 +69,6 @@ impl Show for JobList {
     }
 
     fn table(&self) -> Option<(&'static [&'static str], Vec<Vec<String>>)> {
-        Some((HEADINGS, self.0.iter().map(row).collect()))
+        Some((HEADINGS, self.0.iter().map(|job| row(job, &self.1)).collect()))
     }
 }

@@ -29,15 +29,17 @@ fn row(keyspace: &Keyspace) -> Vec<String> {
         Keyspace { problems, .. } if !problems.is_empty() => "has problems",
         _ => "ready",
     };
+    // Without a replica that responds, zeros would look like a loss of data.
+    let reported = |text: String| if keyspace.revision == 0 { "-".to_owned() } else { text };
     vec![
         keyspace.name.clone(),
         state.to_owned(),
-        keyspace.keys.to_string(),
-        keyspace.revision.to_string(),
-        text::size(keyspace.size_bytes),
+        reported(keyspace.keys.to_string()),
+        reported(keyspace.revision.to_string()),
+        reported(text::size(keyspace.size_bytes)),
         unless_zero(keyspace.quota_bytes, text::size(keyspace.quota_bytes)),
         unless_zero(keyspace.leader, format!("{:x}", keyspace.leader)),
-        keyspace.voters.len().to_string(),
+        reported(keyspace.voters.len().to_string()),
     ]
 }
 

@@ -245,6 +245,11 @@ impl Show for Overview {
             "nodes: {}  keyspaces: {keyspaces}  moving: {moving}  with problems: {troubled}\n",
             nodes.len()
         );
+        let voters = nodes.iter().filter(|node| node.is_voter);
+        if 2 * voters.clone().filter(|node| node.health == "up").count() <= voters.count() {
+            *out += "The catalog has no quorum: replicas do not move, and administration fails. Start its voters, or see \
+                     `quorate recover`.\n\n";
+        }
         *out += &text::columns(NODE_HEADINGS, node_rows(nodes));
         let keys = |keys: &[RankedKey], amount: fn(u64) -> String| -> Rows {
             keys.iter()

@@ -56,6 +56,10 @@ pub(crate) struct RestoreAllArgs {
     /// restored ones
     #[arg(long)]
     reuse_names: bool,
+    /// Restore the keyspaces without their constraints and leader preferences, for example after the loss of their region.
+    /// Their data may then be stored on any node
+    #[arg(long)]
+    drop_constraints: bool,
 }
 
 /// Why the cluster has a keyspace now.
@@ -114,7 +118,11 @@ impl RestoreAllArgs {
         };
         let scratch = tempfile::tempdir().map_err(Exit::io)?;
         let view = convert(snapshot_file(&self.dir, &entry.name), revision, scratch.path()).await?;
-        let create = pb::KeyspaceCreateRequest { reuse_name: self.reuse_names, ..entry.request() };
+        let mut create =
+            pb::KeyspaceCreateRequest { reuse_name: self.reuse_names, ..entry.request() };
+        if let Some(rules) = create.rules.as_mut().filter(|_| self.drop_constraints) {
+            (rules.constraints, rules.leader_preferences) = (Vec::new(), Vec::new());
+        }
         let mut attempts_left = ATTEMPTS;
         loop {
             attempts_left -= 1;
@@ -171,14 +179,17 @@ async fn is_present(client: &Client, entry: &Entry) -> Result<bool> {
             Err(error) if is_not_found(&error) => return Ok(false),
             found => found?,
         };
-        // Nobody can delete it, so the cluster lets a restore replace it.
+        // `default` cannot be deleted, so a restore replaces it if it is lost.
         if name == DEFAULT_KEYSPACE && keyspace.problems.contains(&Problem::Lost.to_string()) {
             return Ok(false);
         }
         if keyspace.is_ready && !entry.is_origin_of(&keyspace) {
-            return Err(Exit::failed(
-                "another keyspace has this name. To replace it by the backup, delete it and add --reuse-names",
-            ));
+            return Err(Exit::failed(match name == DEFAULT_KEYSPACE {
+                true => "it has another history than the backup. To keep it, add --except default",
+                false => {
+                    "another keyspace has this name. To replace it by the backup, delete it and add --reuse-names"
+                }
+            }));
         }
         if !keyspace.is_ready || keyspace.revision >= saved {
             return Ok(keyspace.is_ready);
