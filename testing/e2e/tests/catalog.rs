@@ -37,8 +37,14 @@ fn the_catalog_survives_the_region_that_a_keyspace_survives() {
     check((|| {
         let mut cluster = three_regions()?;
         let all = cluster.endpoints();
+        // No node has a zone. That must not cost the catalog the region.
+        run(&all, "keyspace create hopeful --survive zone")?;
         run(&all, "keyspace create safe --survive region; --keyspace safe put a 1")?;
-        settled(&all, |_| true)?;
+        let in_eu = |names: &Vec<String>| names.iter().filter(|name| name.starts_with('m')).count();
+        let survives = || voters(&all, "system").filter(|names| 2 * in_eu(names) < names.len());
+        wait_for("a minority of the catalog in eu", TIMEOUT, survives)?;
+        let is_spread = || voters(&all, "safe").filter(|names| in_eu(names) == 1);
+        wait_for("one replica in eu", TIMEOUT, is_spread)?;
         cluster.servers[..3].iter_mut().try_for_each(|server| server.kill())?;
         let us = cluster.servers[3].settings.endpoint();
         eventually(&us, "--keyspace safe put b 2")?;
@@ -89,6 +95,11 @@ fn an_administrator_recovers_the_catalog_and_restores_default_after_its_loss() {
         refused(run(&us, add), "permission denied")?;
         refused(run(&us, "--keyspace system get counts"), "user name is empty")?;
         refused(run(&us, &root("--keyspace system put a b")), "only read and watch")?;
+        refused(run(&us, &root("keyspace copy system twin")), "only read and watch")?;
+        run(&us, &root("user grant-role ann root"))?;
+        run(&us, "--user ann:pw node list")?;
+        run(&us, &root("user revoke-role ann root"))?;
+        refused(run(&us, "--user ann:pw node token"), "permission denied")?;
         run(&us, &root(&format!("keyspace backup {}", backup.display())))?;
         cluster.servers[..3].iter_mut().try_for_each(|server| server.kill())?;
 
@@ -98,10 +109,36 @@ fn an_administrator_recovers_the_catalog_and_restores_default_after_its_loss() {
         refused(run(&us, "--user root:wrong job list"), "authentication failed")?;
         ensure!(run(&us, &root("job list --all"))?.contains("recovery"));
         refused(run(&us, &root("keyspace create default")), "password")?;
-        let file = backup.join("default.db");
-        run(&us, &root(&format!("keyspace restore default {}", file.display())))?;
+        let restore = root(&format!("keyspace restore-all {}", backup.display()));
+        refused(run(&us, &restore), "no running node passes the constraints region=eu")?;
+        run(&us, &format!("{restore} --drop-constraints"))?;
         ensure!(eventually(&us, &root("get a --print-value-only"))? == "1");
         run(&us, &root("node token")).map(drop)
+    })());
+}
+
+/// Nobody logs in before the quorum is lost, and the node has had no time for a checkpoint.
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_node_that_restarts_without_a_quorum_remembers_its_administrators() {
+    check((|| {
+        let mut cluster = Cluster::start(&quorate()?, 3)?;
+        let third = cluster.servers[2].settings.endpoint();
+        run(&third, "put a 1; user add root:admin; user grant-role root root; auth enable")?;
+        let is_refused = || refused(run(&third, "node list"), "user name is empty").ok();
+        wait_for("authentication", TIMEOUT, is_refused)?;
+        cluster.servers[..2].iter_mut().try_for_each(|server| server.kill())?;
+        // By the time that the node misses its peers, its log is durable.
+        let alone = || cluster.servers[2].log_with("no quorum").pop();
+        wait_for("the loss of the quorum", TIMEOUT, alone)?;
+        cluster.servers[2].kill()?;
+        cluster.servers[2].restart()?;
+        eventually(&third, "--user root:admin node list")?;
+        refused(run(&third, "get a --consistency s"), "user name is empty")?;
+        refused(run(&third, "recover --lost m1,m2"), "user name is empty")?;
+        eventually(&third, "--user root:admin recover --lost m1,m2")?;
+        ensure!(eventually(&third, "--user root:admin get a --print-value-only")? == "1");
+        Ok(())
     })());
 }
 

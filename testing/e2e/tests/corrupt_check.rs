@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
 use e2e::rpc::{Client, block_on};
-use e2e::server::wait_for;
+use e2e::server::{http_get, wait_for};
 use e2e::shell::{check, json, run, settled};
 use e2e::tools::quorate;
 use prost::Message;
@@ -247,6 +247,9 @@ fn writes_stop_while_the_correct_copy_is_unclear() {
         ensure!(refused.is_err_and(|error| error.message == "etcdserver: corrupt cluster"));
         let alarms: pb::AlarmResponse = call(&first, method::maintenance::ALARM, &()).await?;
         ensure!(alarms.alarms[0].alarm() == pb::AlarmType::Corrupt, "{alarms:?}");
+        let page = http_get(cluster.servers[0].settings.client_port, "/metrics", EXIT_TIMEOUT)?;
+        ensure!(page.contains("\nquorate_corrupt_alarm 1\n"), "{page}");
+        ensure!(!page.contains("\nquorate_corruption_checks_total 0\n"), "{page}");
 
         cluster.servers[1].restart()?;
         put(&first, "a", b"v").await?;

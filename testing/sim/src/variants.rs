@@ -5,7 +5,7 @@
 //! Some of them only cause damage in rare situations, so the tests of their own crates are more likely to
 //! reveal them than the simulator.
 
-use crate::plan::{Event, Fault, Plan};
+use crate::plan::{Event, Fault, Plan, Planned};
 use crate::profile::Support;
 
 /// A broken variant.
@@ -35,6 +35,16 @@ fn with_keyspaces(plan: &mut Plan) {
 fn with_moves(plan: &mut Plan) {
     with_keyspaces(plan);
     (plan.profile.members, plan.profile.checkpoint_us) = (plan.profile.members.max(4), 30_000_000);
+}
+
+/// The only fault is the long absence of a node, which begins while the first keyspaces are loaded.
+fn with_early_death(plan: &mut Plan) {
+    with_moves(plan);
+    plan.profile.with_keyspaces(4);
+    plan.events.retain(|planned| !matches!(planned.event, Event::Fault(_)));
+    let event = Event::Fault(Fault::Kill { at: plan.seed, for_us: 25_000_000 });
+    plan.events.push(Planned { at_us: 2 * plan.profile.election_us + 1_000_000, event });
+    plan.events.sort_by_key(|planned| planned.at_us);
 }
 
 /// A quorum confirms reads.
@@ -150,7 +160,7 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "ResendsForwardedRequest", mistake: None, prepare: |_| () },
     // catalog
     Variant { name: "IgnoresNewMembers", mistake: None, prepare: |_| () },
-    Variant { name: "WaitsForDeadLoader", mistake: None, prepare: with_moves },
+    Variant { name: "WaitsForDeadLoader", mistake: None, prepare: with_early_death },
     Variant { name: "RecoversFromAnyReplica", mistake: None, prepare: with_moves },
     // the simulated frontends
     Variant { name: "SkipsReadIndexOutsideDefault", mistake: None, prepare: with_keyspaces },

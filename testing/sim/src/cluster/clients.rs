@@ -108,6 +108,9 @@ impl Clients {
     pub(super) fn inherit(&mut self, copy: Keyspace, source: Keyspace, complete_until: Duration) {
         let mut writes = self.operations(source);
         writes.retain(|op| !matches!(op.call, history::record::Call::Get(_)));
+        // A refusal may depend on an automatic compaction of the source, which the history of the copy lacks.
+        let compacted = history::record::Outcome::Failed(history::record::Failure::Compacted);
+        writes.retain(|op| op.outcome != compacted);
         for op in writes
             .iter_mut()
             .filter(|op| op.returned.is_none_or(|at| at >= record::time(complete_until)))

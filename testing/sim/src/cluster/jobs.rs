@@ -10,12 +10,19 @@ use catalog::{Catalog as _, JobAction, JobChange, JobState, KeyspaceChange, Load
 use etcd::{Check, Error, HashReport, Origin, Request, Response};
 use multiraft::{NodeId, RangeId};
 use node::core::{Input, Loader, Token};
+use raft::{RoleKind, Term};
 
 use super::catalog::{Catalog, Keyspace};
 use super::disks::LOAD_TAKES_US;
 use super::host::Engine;
 use super::{Cluster, ProcessAction};
 use crate::check::{Finding, in_range, unreadable};
+
+/// The number of election timeouts in which the catalog's leader must notice that a loader is down.
+const NOTICE_TIMEOUTS: u32 = 10;
+
+/// The time for the next step of a job after that. The leader begins one twice a second.
+const STEP_TAKES: Duration = Duration::from_secs(3);
 
 /// A request for a copy or a restore.
 #[derive(Clone, Copy)]
@@ -40,6 +47,8 @@ pub(crate) struct Observed {
     compacted: BTreeMap<RangeId, BTreeSet<i64>>,
     /// The last check of each range that has received a wrong hash.
     misled: BTreeMap<RangeId, u64>,
+    /// For each range whose loader has no process: the term of the catalog, and since when its leader could have reacted.
+    orphaned: BTreeMap<RangeId, (Term, Duration)>,
 }
 
 impl Cluster {
@@ -186,6 +195,7 @@ impl Cluster {
                     .map_err(in_range(id, range))?;
             }
         }
+        self.check_loaders(id, &catalog)?;
         if catalog.records().revision().0 <= self.jobs.counted_at {
             return Ok(());
         }
@@ -209,6 +219,33 @@ impl Cluster {
                     _ => "job failed",
                 });
             }
+        }
+        Ok(())
+    }
+
+    /// A load must not wait for its node to return. The rule for liveness cannot show that, because all nodes return in the end.
+    fn check_loaders(&mut self, id: NodeId, catalog: &Catalog) -> Result<(), Finding> {
+        let host = &self.hosts[&id];
+        let raft = host.raft_of(Catalog::RANGE).filter(|raft| raft.role() == RoleKind::Leader);
+        let Some(raft) = raft else { return Ok(()) };
+        let is_hindered = raft.last().index.0 > catalog.applied()
+            || self.core(id).is_some_and(|core| !core.full_disks().is_empty());
+        let patience = NOTICE_TIMEOUTS * self.plan.profile.election() + STEP_TAKES;
+        let before = std::mem::take(&mut self.jobs.orphaned);
+        for job in catalog.running_jobs()? {
+            let Some(Work::Load(load)) = job.work else { continue };
+            let is_down = self.hosts.get(&NodeId(load.node)).is_some_and(|host| !host.is_up());
+            if load.is_loaded || !is_down {
+                continue;
+            }
+            let range = RangeId(load.range);
+            let known = before.get(&range).filter(|(term, _)| *term == raft.term());
+            let since = known.map_or(self.now, |&(_, since)| since.max(host.paused_until));
+            if self.now > since + patience && !is_hindered {
+                let what = format!("job {} waits for node {} since {since:?}", job.id, load.node);
+                return Err(("a load does not wait for a node that is down", what));
+            }
+            self.jobs.orphaned.insert(range, (raft.term(), since));
         }
         Ok(())
     }
@@ -251,7 +288,9 @@ impl Cluster {
         }
         let commits = &self.rules.entry(keyspace.range).or_default().commits;
         for &revision in self.jobs.compacted.get(&keyspace.range).into_iter().flatten() {
-            if let Some(&(_, applied_at)) = commits.get(&revision) {
+            // The first revision exists from the start, without a commit.
+            let first = (revision == mvcc::Revision::FIRST.0).then_some(Duration::ZERO);
+            if let Some(applied_at) = commits.get(&revision).map(|&(_, at)| at).or(first) {
                 self.tally.count("compacted automatically");
                 self.clients.imply_compaction(keyspace, revision, applied_at);
             }

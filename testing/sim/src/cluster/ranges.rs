@@ -166,8 +166,9 @@ impl Cluster {
         let catalog = Catalog::of(cores[0]);
         let (nodes, mut ranges) = (catalog.nodes()?, catalog.placed_ranges()?);
         let leader = self.leader().map_or(0, |leader| leader.0);
+        let tiers = ranges.iter().map(|range| range.rules.survive.clone()).collect();
         if nodes.iter().any(|node| node.duty == Duty::Leaving)
-            || placement::plan_voters(&nodes, leader, &BTreeSet::new()).is_some()
+            || placement::plan_voters(&nodes, leader, &tiers).is_some()
             || !catalog.running_jobs()?.is_empty()
             || !placement::plan(&nodes, &mut ranges).is_empty()
             || !ranges.iter().all(|range| self.is_settled(range, &nodes))
@@ -281,7 +282,8 @@ impl Cluster {
             placed_replicas(core).map(of_replica).collect::<String>()
         };
         let cores = self.hosts.keys().filter_map(|&id| Some((id, self.core(id)?)));
-        let list = self.leader().and_then(|id| self.catalog(id)).map(|one| one.placed_ranges());
+        let catalog = self.leader().and_then(|id| self.catalog(id));
+        let list = catalog.map(|one| (one.placed_ranges(), one.running_jobs(), one.nodes()));
         format!("{}; {list:?}", cores.map(of_core).collect::<String>())
     }
 }
