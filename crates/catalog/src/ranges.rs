@@ -321,6 +321,9 @@ fn count_log_end(range: &mut RangeDescriptor, log: LogEnd, nodes: &[Node]) {
         range.generation += u64::from(recovery.chosen != 0);
         range.placement.generation += 1;
         range.recovery = None;
+        if best.term == 0 {
+            range.placement.give_up(nodes);
+        }
     } else {
         recovery.chosen = best.node;
     }

@@ -229,6 +229,10 @@ impl<'a> Planner<'a> {
     /// The first goal.
     fn repair(&self, range: &Range) -> Option<Placement> {
         let placement = &range.placement;
+        // A new replica would hide that the range needs a backup.
+        if placement.is_lost(self.nodes) {
+            return None;
+        }
         let (count, target) = (placement.wanted().count(), range.rules.target());
         let replaced = placement.wanted().find_map(|old| self.replace(range, old, count));
         if replaced.is_some() || !self.has_quorum(range) {

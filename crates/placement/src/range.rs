@@ -201,6 +201,16 @@ impl Placement {
         !listed.any(|replica| nodes.iter().any(|node| node.id == replica.node))
     }
 
+    /// A recovery has found no data on the remaining `nodes`. Their replicas would wait for it for ever, so the range is lost.
+    /// An active replica without data is different: it belongs to a range that has not begun yet.
+    pub fn give_up(&mut self, nodes: &[Node]) {
+        let remains = |replica: &Replica| nodes.iter().any(|node| node.id == replica.node);
+        if !self.with(ReplicaState::Active).any(remains) {
+            let remaining = self.replicas.iter_mut().filter(|replica| remains(replica));
+            remaining.for_each(|replica| replica.set_state(ReplicaState::Removed));
+        }
+    }
+
     /// Whether a replica joins or leaves.
     #[must_use]
     pub fn is_moving(&self) -> bool {
