@@ -162,10 +162,13 @@ async fn scenario(
     // Only voters respond to requests for their hash.
     let id = added.member.context("the response contains no member")?.id;
     let promote = pb::MemberPromoteRequest { id };
-    let _promoted: pb::MemberPromoteResponse = to_leader
-        .call(method::cluster::PROMOTE, &promote)
-        .await
-        .map_err(|error| anyhow::anyhow!("member promote: {error:?}"))?;
+    // The learner has the snapshot, but the leader may not know yet that it has the later entries, too.
+    let end = Instant::now() + Duration::from_secs(30);
+    while let Err(error) = to_leader.call::<_, ()>(method::cluster::PROMOTE, &promote).await {
+        let is_early = error.message.contains("in sync with leader");
+        ensure!(is_early && Instant::now() < end, "member promote: {error:?}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
     let (_, revision) = applied_state(&to_leader).await.context("the leader's state")?;
     let expected = hash(&to_leader, revision).await.context("the leader's hash")?;
     for (client, name) in [(&to_stopped, "the stopped member"), (&to_learner, "the learner")] {

@@ -100,10 +100,10 @@ fn stored_plans_are_clean() {
 /// In seed 3318, a new leader confirms a read of a replica whose removal it has not applied yet. In seed 336, the log of a
 /// member hangs for longer than several checkpoint intervals. In seeds 14 and 128, a keyspace is deleted during a write.
 /// In seeds 187 and 723, a job ends although a replica violates the constraints. In seed 998, the only healthy replica that a
-/// damaged leader can choose is leaving.
+/// damaged leader can choose is leaving. In seed 1451, a disaster leaves only replicas without data.
 #[test]
 fn seeds_with_moves_that_have_failed_are_clean() {
-    for seed in [14, 128, 187, 336, 723, 998, 3318] {
+    for seed in [14, 128, 187, 336, 723, 998, 1451, 3318] {
         if let Some(violation) = sim::run(&Plan::draw_with(seed, true), Detail::Nothing).violation {
             panic!("seed {seed}: {violation}");
         }

@@ -88,6 +88,11 @@ impl Raft {
         &self.membership
     }
 
+    /// An entry since which [`Raft::membership`] has been in effect: the last delivered change, or a later snapshot.
+    pub fn membership_index(&self) -> LogIndex {
+        self.membership_at
+    }
+
     /// Whether the voters for which `of` returns true are a quorum. In a joint configuration, they must be a majority
     /// of both sets of voters.
     pub fn is_quorum(&self, of: impl Fn(ReplicaId) -> bool) -> bool {

@@ -192,8 +192,11 @@ impl Cluster {
     /// Checks after a flush that checkpoints continue.
     pub(super) fn check_checkpoints(&mut self, id: NodeId) -> Result<(), Finding> {
         let slows_down_at = super::host::memtable_bytes_max(&self.plan.profile) / 2;
-        let patience =
-            Duration::from_micros(UNWRITTEN_INTERVALS_MAX * self.plan.profile.checkpoint_us);
+        let crate::Profile { checkpoint_us, checkpoint_takes_us, .. } = self.plan.profile;
+        // A checkpoint may wait for another task, and then takes its own time.
+        let patience = Duration::from_micros(
+            UNWRITTEN_INTERVALS_MAX * checkpoint_us + 2 * checkpoint_takes_us,
+        );
         let now = self.now;
         let Some(process) = self.process(id) else { return Ok(()) };
         let (bytes, percent) = (process.core.memtable_bytes(), process.core.background_percent());

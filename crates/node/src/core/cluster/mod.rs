@@ -227,7 +227,12 @@ impl<E: Engine> Core<E> {
         self.wake(now, range)?;
         let Some(machine) = self.machine_of(range) else { return Ok(true) };
         if etcd::known_generation(&machine.view()).map_err(state_error)? < generation {
-            return self.change_replicas(now, range, generation, Vec::new()).map(|()| false);
+            // Otherwise each check would propose another entry, for as long as the replica is slow to apply the first.
+            let raft = self.raft_of(range);
+            if raft.applied() >= raft.membership_index() {
+                self.change_replicas(now, range, generation, Vec::new())?;
+            }
+            return Ok(false);
         }
         self.moves.report(range, generation, RangeStep::Settled(Settled { behind }));
         Ok(true)
