@@ -185,7 +185,7 @@ flags! {
             audit_log: "audit-log" "QUORATE_AUDIT_LOG" "FILE";
             /// Time that a large request or response may wait for memory: see --client-memory-bytes [default: 30s]
             client_memory_wait: "client-memory-wait" "QUORATE_CLIENT_MEMORY_WAIT" "TIME";
-            /// Kind of tokens that users receive: simple, or jwt,sign-method=RS256,priv-key=FILE[,pub-key=FILE][,ttl=5m].
+            /// Kind of tokens that users receive: simple, or jwt,sign-method=RS256,priv-key=FILE, optionally with ,pub-key=FILE and ,ttl=5m.
             /// All members need the same setting [default: simple]
             auth_token: "auth-token" "ETCD_AUTH_TOKEN" "KIND";
             /// Certificate that this member presents to clients (PEM)
