@@ -216,8 +216,8 @@ impl Leader<'_> {
         let missing =
             self.wanted.union(&self.learners).copied().filter(|&id| !membership.contains(id));
         let (voters, learners): (Vec<_>, Vec<_>) = missing.partition(|&id| self.votes_at_once(id));
-        let added =
-            learners.into_iter().filter(|&id| self.is_up(id)).map(MembershipStep::AddLearner);
+        let may_be_up = |&id: &ReplicaId| self.is_up(id) || !self.nodes.send_heartbeats;
+        let added = learners.into_iter().filter(may_be_up).map(MembershipStep::AddLearner);
         let steps: Vec<_> = unwanted.map(MembershipStep::Remove).chain(added).collect();
         if !steps.is_empty() {
             return Step::Change(steps);

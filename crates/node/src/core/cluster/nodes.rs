@@ -23,6 +23,8 @@ pub(in crate::core) struct Nodes {
     pub(in crate::core) all: Vec<Node>,
     /// Whether the core has yet to react to a change of `all`, or to a node that accepts leaderships again.
     pub(in crate::core) is_changed: bool,
+    /// Whether all nodes send each other heartbeats. Otherwise a node only hears of those with which it shares a range.
+    pub(in crate::core) send_heartbeats: bool,
     /// Whether each node can be reached, and since when that is so.
     reachable: BTreeMap<NodeId, (bool, Duration)>,
     /// The used share of each node's disk space.
@@ -104,6 +106,7 @@ impl<E: Engine> NodeState<E> {
     /// Takes over new records of the nodes.
     pub(in crate::core) fn set_nodes(&mut self, now: Duration, records: Vec<Node>) {
         self.nodes.all = records;
+        self.nodes.send_heartbeats = self.config.replica.fortify;
         self.nodes.is_changed = true;
         self.observe_nodes(now);
     }
