@@ -117,7 +117,7 @@ fn an_administrator_recovers_the_catalog_and_restores_default_after_its_loss() {
     })());
 }
 
-/// Nobody logs in before the quorum is lost, and the node has had no time for a checkpoint.
+/// The first login happens after the loss of the quorum, on a node that has had no time for a checkpoint.
 #[test]
 #[ignore = "needs the server's binary: cargo xtask e2e"]
 fn a_node_that_restarts_without_a_quorum_remembers_its_administrators() {

@@ -17,6 +17,8 @@ use proto::method;
 /// The value that the tests damage.
 const PATTERN: &[u8] = b"The quick brown fox";
 const EXIT_TIMEOUT: Duration = Duration::from_secs(40);
+/// After a slow hash, a node pauses for much longer.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(180);
 const PUT_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn call<Q: Message, A: Message + Default>(
@@ -155,19 +157,18 @@ fn a_corrupt_member_is_repaired_after_it_has_caught_up() {
     outcome.unwrap_or_else(|error| panic!("{error:#}\n{}", cluster.servers[2].log_end()));
 }
 
-/// Starts three members, and gives the third one valid but wrong data. It is down afterwards.
-async fn with_wrong_data(flags: &[&str]) -> Result<(Cluster, Client)> {
-    let mut cluster = Cluster::start(&quorate()?.with(flags), 3)?;
-    let first = store_and_kill(&mut cluster).await?;
+/// Gives the third member valid but wrong data. It is down afterwards. Returns a client of the first one.
+async fn give_wrong_data(cluster: &mut Cluster) -> Result<Client> {
+    let first = store_and_kill(cluster).await?;
     let state = cluster.servers[2].settings.data_dir.join("tables");
     ensure!(corrupt(&state, true)? > 0, "the files of the state do not contain the value");
-    Ok((cluster, first))
+    Ok(first)
 }
 
 /// Waits until the log and a job have named the replica of the third member, and a correct one has replaced it.
 fn third_is_repaired(cluster: &mut Cluster, keyspace: &str) -> Result<()> {
     let named = || cluster.servers[0].log_with("is damaged").pop();
-    let line = wait_for("a message", EXIT_TIMEOUT, named)?;
+    let line = wait_for("a message", CHECK_TIMEOUT, named)?;
     ensure!(line.contains("(m3)"), "{line}");
     let first = cluster.servers[0].settings.endpoint();
     let is_repair =
@@ -212,7 +213,7 @@ fn a_replica_of_any_keyspace_is_named_and_repaired() {
             run(&cluster.endpoints(), "--keyspace team put other v").ok()?;
             cluster.servers[0].log_with("is damaged").pop()
         };
-        wait_for("a check", EXIT_TIMEOUT, named)?;
+        wait_for("a check", CHECK_TIMEOUT, named)?;
         third_is_repaired(&mut cluster, "team")
     })());
 }
@@ -221,7 +222,8 @@ fn a_replica_of_any_keyspace_is_named_and_repaired() {
 #[ignore = "needs the server's binary: cargo xtask e2e"]
 fn a_compaction_reveals_a_member_that_differs_and_a_job_repairs_it() {
     let outcome = block_on(async {
-        let (mut cluster, first) = with_wrong_data(&["--compact-hash-check-time=1s"]).await?;
+        let mut cluster = Cluster::start(&quorate()?.with(&["--compact-hash-check-time=1s"]), 3)?;
+        let first = give_wrong_data(&mut cluster).await?;
         cluster.servers[2].restart()?;
         cluster.wait_ready()?;
         let request =
@@ -237,11 +239,14 @@ fn a_compaction_reveals_a_member_that_differs_and_a_job_repairs_it() {
 #[ignore = "needs the server's binary: cargo xtask e2e"]
 fn writes_stop_while_the_correct_copy_is_unclear() {
     let outcome = block_on(async {
-        let (mut cluster, first) = with_wrong_data(&["--corrupt-check-time=2s"]).await?;
+        let mut cluster = Cluster::start(&quorate()?.with(&["--corrupt-check-time=2s"]), 3)?;
+        // If this member has ever hashed the value, its hash decides.
         cluster.servers[1].kill()?;
+        let first = give_wrong_data(&mut cluster).await?;
         cluster.servers[2].restart()?;
         let alarm = || cluster.servers[0].log_with("no majority has the same data").pop();
-        wait_for("the alarm", EXIT_TIMEOUT, alarm)?;
+        wait_for("the alarm", CHECK_TIMEOUT, alarm)
+            .with_context(|| cluster.servers[0].log_end())?;
         let write = pb::PutRequest { key: "a".into(), ..Default::default() };
         let refused = first.call::<_, ()>(method::kv::PUT, &write).await;
         ensure!(refused.is_err_and(|error| error.message == "etcdserver: corrupt cluster"));

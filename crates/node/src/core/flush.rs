@@ -39,7 +39,7 @@ impl<E: Engine> Core<E> {
         if self.has_touched_ranges() || !self.lifecycle.log_changes.is_empty() {
             self.advance(now)?;
         }
-        self.start_job_tasks()?;
+        self.start_job_tasks(now)?;
         self.unpin_stepped(now)?;
         self.settle();
         let system = self.shared.replica(SYSTEM_RANGE).raft();

@@ -46,8 +46,8 @@ impl CheckSchedule {
 pub(in crate::core) struct Checks {
     waiting: VecDeque<(RangeId, HashReport, View)>,
     hashing: Option<RangeId>,
-    /// The last time at which no hash was running.
-    idle_at: Duration,
+    /// When the last hash began.
+    began_at: Duration,
     rests_until: Duration,
     /// For each report, when to send it, and how often it was sent.
     reports: BTreeMap<RangeId, (HashReport, Duration, u32)>,
@@ -117,25 +117,24 @@ impl Checks {
     }
 
     /// The next state to hash, and its report without the hash.
-    pub(super) fn next_hash(&mut self) -> Option<(RangeId, HashReport, View)> {
+    pub(super) fn next_hash(&mut self, now: Duration) -> Option<(RangeId, HashReport, View)> {
         if self.hashing.is_some() {
             return None;
         }
         let next = self.waiting.pop_front()?;
-        self.hashing = Some(next.0);
+        (self.hashing, self.began_at) = (Some(next.0), now);
         Some(next)
     }
 
     pub(super) fn hashed(&mut self, now: Duration, range: RangeId, report: HashReport) {
         assert_eq!(self.hashing.take(), Some(range), "one hash runs at a time");
         self.hashes_computed += 1;
-        self.rests_until = now + PAUSE_FACTOR * now.saturating_sub(self.idle_at);
+        self.rests_until = now + PAUSE_FACTOR * now.saturating_sub(self.began_at);
         self.reports.insert(range, (report, now, 0));
     }
 
-    /// The reports to send now. The core calls this in each turn.
+    /// The reports to send now.
     pub(super) fn reports(&mut self, now: Duration, pause: Duration) -> Vec<(RangeId, HashReport)> {
-        self.idle_at = if self.hashing.is_none() { now } else { self.idle_at };
         let mut due = Vec::new();
         self.reports.retain(|&range, (report, at, sent)| {
             if *at <= now {
@@ -172,10 +171,10 @@ mod tests {
         let state =
             mvcc::State::open(std::sync::Arc::new(mvcc::engine::mem::MemEngine::new())).unwrap();
         checks.observe(range, 101, &check, Some(state.view()));
-        let (_, report, _) = checks.next_hash().unwrap();
+        let (_, report, _) = checks.next_hash(second / 2).unwrap();
         checks.hashed(second, range, report);
         assert_eq!([1, 1, 2].map(|time| checks.reports(time * second, second).len()), [1, 0, 1]);
-        assert_eq!([50, 51].map(|time| checks.free_places(time * second)), [0, CHECKS_AT_ONCE]);
+        assert_eq!([25, 26].map(|time| checks.free_places(time * second)), [0, CHECKS_AT_ONCE]);
         check.hashes.insert(101, 0);
         checks.observe(range, 101, &check, Some(state.view()));
         assert!(!checks.concerns(range));

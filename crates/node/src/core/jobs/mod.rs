@@ -101,7 +101,7 @@ impl<E: Engine> Core<E> {
     }
 
     /// Passes work to other threads. The core calls this when the reads of a turn are complete.
-    pub(super) fn start_job_tasks(&mut self) -> Result<(), Fatal> {
+    pub(super) fn start_job_tasks(&mut self, now: Duration) -> Result<(), Fatal> {
         let is_own = |(token, _): &mut (Token, _)| token.0 >= FIRST_LOAD_TOKEN;
         for (token, result) in self.shared.output.ready.extract_if(.., is_own).collect::<Vec<_>>() {
             let job = token.0 - FIRST_LOAD_TOKEN;
@@ -113,7 +113,9 @@ impl<E: Engine> Core<E> {
         for job in self.jobs.loads.next_empty() {
             self.start_load(job, None);
         }
-        let Some((range, mut report, view)) = self.shared.checks.next_hash() else { return Ok(()) };
+        let Some((range, mut report, view)) = self.shared.checks.next_hash(now) else {
+            return Ok(());
+        };
         self.shared.output.tasks.push(Task::paced(TaskKind::Hash, move |pause| {
             let hash = view.hash_pausing(pause);
             Box::new(move |core, now| {

@@ -209,7 +209,7 @@ impl<E: Engine> Turn<'_, E> {
         }
         if applied.changes_users {
             self.shared.users_changed |= self.is_logged();
-            // After a restart without a quorum, this node must not admit whom it refuses now.
+            // A node that restarts without a quorum must still know this change of users.
             self.raft_mut().step(now, raft::Input::WriteCommit)?;
         }
         if applied.changes_check {
