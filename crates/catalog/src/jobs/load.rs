@@ -153,7 +153,7 @@ pub(super) fn next_step(
         let (has, needs) =
             (placed.range.placement.serving().count(), placed.replicas_possible(nodes));
         return Ok(Step::Continues(match needs {
-            0 => "waiting for a node that passes the constraints".to_owned(),
+            0 => "waiting for a node that passes the constraints, and is not drained".to_owned(),
             _ => format!("replicating: {has} of {needs} replicas"),
         }));
     }

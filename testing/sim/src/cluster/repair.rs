@@ -68,6 +68,7 @@ impl Cluster {
         let Some(repair) = &self.repair else {
             if healed {
                 self.post(self.now + OPERATOR_INTERVAL, Action::OperatorStep);
+                self.resume_needed_nodes()?;
             }
             return Ok(());
         };
@@ -105,6 +106,20 @@ impl Cluster {
         self.hosts.entry(lost).and_modify(|host| host.replaced = true);
         self.trace.story(self.now, format_args!("n{:x} is replaced", lost.0));
         self.repair = None;
+        Ok(())
+    }
+
+    /// A draining node receives no replica. If a job waits for one, the operator does what its status says.
+    fn resume_needed_nodes(&mut self) -> Result<(), Finding> {
+        let Some(leader) = self.leader() else { return Ok(()) };
+        let Some(catalog) = self.catalog(leader) else { return Ok(()) };
+        if catalog.running_jobs()?.iter().all(|job| !job.status.contains("is not drained")) {
+            return Ok(());
+        }
+        for node in catalog.nodes()?.iter().filter(|node| node.duty == placement::Duty::Draining) {
+            let resume = catalog::NodeChange::new(catalog::NodeAction::Resume, node.id);
+            self.change_catalog(leader, resume.into())?;
+        }
         Ok(())
     }
 
