@@ -1,6 +1,100 @@
 # Alert rules for Prometheus. They expect a job named `quorate` with one target for each member. The links in `runbook` are
 # relative to the documentation: docs/guides/ in the repository, /usr/share/doc/quorate/ in the Debian package.
 groups:
+  # One alert for each kind of problem. `quorate status` has the names, the start and the remedy.
+  - name: quorate-problems
+    rules:
+      - alert: QuorateNoQuorum
+        expr: max by (kind) (quorate_problems{job="quorate",kind="no_quorum"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Keyspaces or the catalog have no quorum. See `quorate status`."
+          runbook: runbooks.md#the-quorum-is-lost
+      - alert: QuorateCorruption
+        expr: max by (kind) (quorate_problems{job="quorate",kind="corruption"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The replicas of a keyspace differ, and it refuses writes. See `quorate status`."
+          runbook: runbooks.md#the-correct-copy-is-unclear
+      - alert: QuorateDiskFull
+        expr: quorate_problems{job="quorate",kind="full_disk"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full, or almost. See `quorate status`."
+          runbook: runbooks.md#the-disk-is-full
+      - alert: QuorateNodeDown
+        expr: max by (kind) (quorate_problems{job="quorate",kind="node_down"}) > 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "Other nodes cannot reach a node. See `quorate status`."
+          runbook: runbooks.md#a-member-is-dead
+      - alert: QuorateTooFewReplicas
+        expr: max by (kind) (quorate_problems{job="quorate",kind="too_few_replicas"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Keyspaces have fewer working replicas than their rules demand. See `quorate status`."
+          runbook: runbooks.md#keyspaces-lack-replicas-or-violate-their-rules
+      - alert: QuorateSlowDisk
+        expr: quorate_problems{job="quorate",kind="slow_disk"} > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is so slow that the node gives up its leaders. See `quorate status`."
+          runbook: runbooks.md#a-disk-is-slow
+      - alert: QuorateBrokenLink
+        expr: quorate_problems{job="quorate",kind="broken_link"} > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reaches another node only through a third one. See `quorate status`."
+          runbook: runbooks.md#a-link-is-broken
+      - alert: QuorateQuotaAlmostUsed
+        expr: max by (kind) (quorate_problems{job="quorate",kind="quota"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A keyspace uses more than 90 % of its quota, or has exceeded it. See `quorate status`."
+          runbook: runbooks.md#a-keyspace-is-at-its-quota
+      - alert: QuorateStuckMove
+        expr: max by (kind) (quorate_problems{job="quorate",kind="stuck_move"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A new replica makes no progress. See `quorate status`."
+          runbook: runbooks.md#a-move-is-stuck
+      - alert: QuorateViolatedRules
+        expr: max by (kind) (quorate_problems{job="quorate",kind="violated_rules"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The nodes do not permit the rules of some keyspaces. See `quorate status`."
+          runbook: runbooks.md#keyspaces-lack-replicas-or-violate-their-rules
+      - alert: QuorateCertificateExpires
+        expr: quorate_problems{job="quorate",kind="certificate"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} expires soon. See `quorate status`."
+          runbook: runbooks.md#a-certificate-expires
+      - alert: QuoratePortUnavailable
+        expr: quorate_problems{job="quorate",kind="port"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot listen on the port of a keyspace. See `quorate status`."
+          runbook: runbooks.md#the-port-of-a-keyspace-is-in-use
+      - alert: QuoratePlacementPaused
+        expr: max by (kind) (quorate_problems{job="quorate",kind="paused"}) > 0
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: "Placement is still paused, so lost replicas are not replaced. See `quorate status`."
+          runbook: runbooks.md#a-move-is-stuck
   - name: quorate
     rules:
       - alert: QuorateMemberDown
@@ -24,20 +118,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has seen more than four leaders in 15 minutes. Check the disks and the network."
           runbook: operations.md#monitor-the-cluster
-      - alert: QuoratePeerUnreachable
-        expr: rate(etcd_network_peer_sent_failures_total{job="quorate"}[2m]) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} cannot send to member {{ $labels.To }}."
-          runbook: operations.md#monitor-the-cluster
-      - alert: QuorateDiskFull
-        expr: quorate_disk_full{job="quorate"} == 1
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "The disk of {{ $labels.instance }} is full."
-          runbook: runbooks.md#the-disk-is-full
       - alert: QuorateSpaceLow
         expr: etcd_mvcc_db_total_size_in_bytes{job="quorate"} / etcd_server_quota_backend_bytes{job="quorate"} > 0.8
         for: 10m
@@ -45,7 +125,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota or disk."
           runbook: runbooks.md#the-disk-is-full
-      - alert: QuorateSlowDisk
+      - alert: QuorateSlowSyncs
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job="quorate"}[5m])) > 0.1
         for: 10m
         labels: {severity: warning}
@@ -67,13 +147,6 @@ groups:
         annotations:
           summary: "The data of a replica differs from that of the majority. The log names its member."
           runbook: runbooks.md#a-member-is-damaged
-      - alert: QuorateCorruptAlarm
-        expr: max(quorate_corrupt_alarm{job="quorate"}) == 1
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "The replicas of a keyspace differ, and it refuses writes."
-          runbook: runbooks.md#the-correct-copy-is-unclear
       - alert: QuorateClientMemoryHigh
         expr: quorate_client_memory_bytes{job="quorate"} / quorate_client_memory_limit_bytes{job="quorate"} > 0.8
         for: 10m
@@ -102,13 +175,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its open files. It refuses new clients at 75 %."
           runbook: operations.md#open-files
-      - alert: QuorateCertificateExpires
-        expr: quorate_certificate_expiry_timestamp_seconds{job="quorate"} - time() < 14 * 24 * 3600
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "A certificate in {{ $labels.file }} on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
-          runbook: runbooks.md#a-certificate-expires
       - alert: QuorateClientCertificateExpires
         expr: increase(quorate_certificate_expiring_client_connections_total{job="quorate"}[1d]) > 0
         labels: {severity: warning}

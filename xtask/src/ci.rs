@@ -28,6 +28,7 @@ const END_TO_END: &[&str] = &[
     "keyspaces",
     "nodes",
     "catalog",
+    "status",
     "corrupt_check",
     "pools",
     "backups",

@@ -145,7 +145,7 @@ mod tests {
     fn indirect_dependencies_on_protocols_are_found() {
         // `server` uses `http-body` only through other packages.
         let found = protocols_of("quorate-server").unwrap();
-        for name in ["http", "http-body", "hyper", "h2", "quorate-http2"] {
+        for name in ["http", "http-body", "hyper", "quorate-http2"] {
             assert!(found.contains(name), "{name}");
         }
     }

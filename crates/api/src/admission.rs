@@ -105,7 +105,7 @@ impl<B: Backend> Context<B> {
         if let Some((lane, node)) = self.call.lane().zip(self.rate_limit()) {
             Box::pin(self.wait_for_rate_limit(node, lane, request.len())).await?;
         }
-        if self.call.may_wait() {
+        if self.may_wait() {
             self.stop_reserving();
         }
         Ok(request)

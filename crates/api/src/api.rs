@@ -9,7 +9,6 @@ use bytes::Bytes;
 use catalog::Catalog as _;
 use etcd::{Identity, Proof};
 use net::Remote;
-use node::ForwardedClient;
 use prometheus_client::registry::Registry;
 use proto::etcdserverpb::AuthStatusResponse;
 use tokio::sync::watch;
@@ -21,7 +20,7 @@ use crate::call::Call;
 use crate::client::Client;
 use crate::config::ApiConfig;
 use crate::failure::Failure;
-use crate::forward::{Outgoing, Peers, Target};
+use crate::forward::{ForwardedClient, Forwarder, Outgoing, Target};
 use crate::keyspace::Keyspaces;
 use crate::metrics::Metrics;
 use crate::pool::{Party, Pools};
@@ -70,23 +69,21 @@ pub struct Api<B> {
     /// The metrics of all threads.
     pub metrics: Arc<Metrics>,
     pub(crate) config: Arc<ApiConfig>,
-    pub(crate) new_peers: Box<dyn Fn() -> Box<dyn Peers>>,
+    pub(crate) forwarder: Forwarder,
+    pub(crate) drain: Drain,
     budget: Arc<Budget>,
     own_client: RefCell<Option<Rc<Client>>>,
 }
 
 impl<B: Backend> Api<B> {
-    /// Starts the API on the local runtime of this thread. `backend` is that of the catalog. The API calls `new_peers` when it first forwards a call of a client.
-    pub fn start(
-        backend: B,
-        resources: ApiResources,
-        seed: u64,
-        new_peers: Box<dyn Fn() -> Box<dyn Peers>>,
-    ) -> Rc<Self> {
-        let ApiResources { config, metrics, budget, .. } = resources.clone();
+    /// Starts the API on the local runtime of this thread. `backend` is that of the catalog.
+    pub fn start(backend: B, resources: ApiResources, seed: u64) -> Rc<Self> {
+        let ApiResources { config, metrics, budget, drain, .. } = resources.clone();
         let (keyspaces, own_client) =
             (Keyspaces::new(backend, resources, seed), RefCell::default());
-        let api = Rc::new(Self { keyspaces, metrics, config, new_peers, budget, own_client });
+        let forwarder = Forwarder::default();
+        let api =
+            Rc::new(Self { keyspaces, metrics, config, forwarder, drain, budget, own_client });
         let maintained = Rc::clone(&api);
         tokio::task::spawn_local(async move { maintained.keyspaces.maintain().await });
         api
@@ -101,13 +98,13 @@ impl<B: Backend> Api<B> {
     }
 
     /// A client of another node, or that node itself.
-    pub fn forwarded_client(&self, described: ForwardedClient) -> Client {
+    pub(crate) fn forwarded_client(&self, described: ForwardedClient) -> Client {
         let peer = described.address.parse().map_or(Remote::Unix, Remote::Tcp);
         let age = Rc::new(Age::new(described.next_keyspace_id));
         let mut client = Client::new(peer, described.tls, self.budget.open(peer), age);
         let identity = |name| Arc::new(Identity { name, proof: Proof::Certificate });
         client.certificate = described.user.map(identity);
-        (client.is_forwarded, client.is_node) = (true, described.is_member);
+        (client.is_forwarded, client.is_node) = (true, described.is_node);
         client
     }
 
@@ -115,7 +112,7 @@ impl<B: Backend> Api<B> {
     pub fn own_client(&self) -> Rc<Client> {
         let mut own = self.own_client.borrow_mut();
         own.take_if(|own| own.account.is_closed());
-        let described = ForwardedClient { is_member: true, ..Default::default() };
+        let described = ForwardedClient { is_node: true, ..Default::default() };
         Rc::clone(own.get_or_insert_with(|| Rc::new(self.forwarded_client(described))))
     }
 
@@ -152,7 +149,7 @@ impl<B: Backend> Api<B> {
     ///
     /// # Errors
     /// If the keyspace does not exist, or is not available.
-    pub async fn is_auth_enabled(&self, name: &str) -> Result<bool, Failure> {
+    pub async fn is_auth_enabled(self: &Rc<Self>, name: &str) -> Result<bool, Failure> {
         match self.keyspaces.open(name).await {
             Err(failure) if failure.is_no_replica() => {
                 let own = self.own_client();

@@ -162,6 +162,12 @@ calls! {
     JobList = nodes::JOB_LIST, Unary;
     JobCancel = nodes::JOB_CANCEL, Unary;
     Replace = nodes::REPLACE, Unary;
+    NodeDecommission = nodes::DECOMMISSION, Unary;
+    NodeCanStop = nodes::CAN_STOP, Unary;
+    NodeDump = nodes::DUMP, Unary;
+    EventList = nodes::EVENT_LIST, Unary;
+    Placement = nodes::PLACEMENT, Unary;
+    PeerDump = peer::DUMP, Unary;
     PeerReplicas = peer::REPLICAS, Unary;
     PeerReport = peer::REPORT, Unary;
     PeerRecover = peer::RECOVER, Unary;
@@ -218,6 +224,27 @@ impl Call {
             Call::Authenticate => Some(Lane::Logins),
             _ => Some(Lane::Calls),
         }
+    }
+
+    /// Whether a second execution of this call does no harm, so that another node may serve it after the loss of a connection.
+    pub(crate) fn is_repeatable(self) -> bool {
+        use Call::*;
+        matches!(
+            self,
+            Range
+                | RangeStream
+                | Snapshot
+                | Watch
+                | Observe
+                | Leader
+                | Hash
+                | HashKv
+                | Status
+                | MemberList
+        ) || matches!(
+            self,
+            LeaseKeepAlive | LeaseTimeToLive | LeaseLeases | Authenticate | AuthStatus
+        ) || matches!(self, UserGet | UserList | RoleGet | RoleList | PeerReplicas | PeerReport)
     }
 
     /// Whether this call may wait for other clients without a time limit.

@@ -4,17 +4,18 @@ use std::cell::OnceCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use etcd::{Caller, Identity, Proof};
 use net::Remote;
 use net::tls::Certificate;
-use node::ForwardedClient;
+use prost::Message as _;
 
 use crate::auth::{self, ConnectionTokens};
 use crate::backend::Backend;
 use crate::budget::Account;
 use crate::config::ApiConfig;
 use crate::failure::Failure;
-use crate::forward::Peers;
+use crate::forward::ForwardedClient;
 use crate::keyspace::Keyspace;
 use crate::reuse::Age;
 use crate::select::{self, Selector};
@@ -30,12 +31,12 @@ pub struct Client {
     /// The memory that it holds.
     pub account: Arc<Account>,
     /// Whether its calls come from another node. They are never forwarded again.
-    pub is_forwarded: bool,
+    pub(crate) is_forwarded: bool,
     /// Whether this is a node itself, which has all permissions.
     pub(crate) is_node: bool,
     pub(crate) selector: Selector,
     pub(crate) age: Rc<Age>,
-    pub(crate) peers: OnceCell<Box<dyn Peers>>,
+    description: OnceCell<Bytes>,
     tokens: ConnectionTokens,
     without_certificate: OnceCell<Rc<Client>>,
 }
@@ -51,7 +52,7 @@ impl Client {
             is_node: false,
             selector: Selector::default(),
             age,
-            peers: OnceCell::new(),
+            description: OnceCell::new(),
             tokens: ConnectionTokens::default(),
             without_certificate: OnceCell::new(),
         }
@@ -85,15 +86,31 @@ impl Client {
         }
     }
 
-    /// What another node must know to serve the calls of this client.
-    pub fn describe(&self) -> ForwardedClient {
+    /// What another node must know to serve the calls of this client, encoded.
+    pub(crate) fn description(&self) -> Bytes {
+        self.description.get_or_init(|| self.describe().encode_to_vec().into()).clone()
+    }
+
+    fn describe(&self) -> ForwardedClient {
         let address = match self.peer {
             Remote::Tcp(address) => address.to_string(),
             Remote::Unix => String::new(),
         };
         let user = self.certificate.as_ref().map(|identity| identity.name.clone());
         let (tls, next_keyspace_id) = (self.tls, self.age.next_keyspace_id);
-        ForwardedClient { address, tls, user, is_member: self.is_node, next_keyspace_id }
+        ForwardedClient {
+            address,
+            tls,
+            user,
+            is_node: self.is_node,
+            next_keyspace_id,
+            connection: self.account.id,
+        }
+    }
+
+    /// The keyspace that the address of the connection selects, if any.
+    pub fn fixed_keyspace(&self) -> Option<&str> {
+        self.selector.fixed.as_deref()
     }
 
     /// Whether a call has failed because the connection is older than its keyspace. The protocol must then close it.

@@ -50,6 +50,8 @@ pub struct ApiConfig {
     /// How much disk space to keep free when writing a snapshot, in bytes. This must be more than the reserve below
     /// which the node rejects writes. Otherwise a snapshot could use so much space that the node rejects writes.
     pub snapshot_reserve_bytes: u64,
+    /// The settings of the node for a bug report, each as `name: value`. They must contain no secret.
+    pub shown_settings: Vec<String>,
     /// The time to live of the lease that the server creates for a lock or election request without a lease, in
     /// seconds.
     pub session_ttl_s: i64,
@@ -78,6 +80,7 @@ impl Default for ApiConfig {
             pools: crate::PoolLimits::default(),
             snapshot_chunk_bytes: 32 << 10,
             snapshot_dir: std::env::temp_dir().join("quorate-snapshots"),
+            shown_settings: Vec::new(),
             snapshot_reserve_bytes: 128 << 20,
             session_ttl_s: 60,
             extensive_metrics: false,

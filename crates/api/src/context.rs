@@ -5,7 +5,7 @@
 //! counted. Slow calls and internal errors are logged, and administrative calls are recorded in the audit log.
 
 use std::borrow::Cow;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -15,6 +15,7 @@ use catalog::{DEFAULT_KEYSPACE, SYSTEM_KEYSPACE};
 use etcd::{Caller, Code, Error, Need, Request as EtcdRequest};
 use mvcc::View;
 use node::Cost;
+use node::routing::{self, Refusal};
 use prost::Message;
 
 use crate::admission::Admitted;
@@ -25,14 +26,14 @@ use crate::budget::{Charge, Meter};
 use crate::call::{Call, CallHead, CallOptions, Kind, unknown};
 use crate::client::Client;
 use crate::failure::{Failure, code_name};
-use crate::forward::{Outgoing, Target};
+use crate::forward::{Attempt, Outgoing, Route, Target};
 use crate::keyspace::Keyspace;
 use crate::message::{decode, encode};
 use crate::protocol::{RequestStream, Requests, Responder, ResponseStream};
 use crate::read_index::{linearizable_view, wait_for_staleness};
 use crate::service::{
     auth, election, health, jobs, keyspaces, lease, lock, maintenance, members, nodes, peer,
-    range_stream, recovery, requests, watch,
+    range_stream, recovery, requests, status, watch_route,
 };
 
 /// A running call.
@@ -52,10 +53,17 @@ pub(crate) struct Context<B: Backend> {
     charge: RefCell<Charge>,
     /// When the call has begun, or has passed the rate limit. That wait says nothing about the health of the node.
     pub(crate) began: Cell<Instant>,
+    /// When a request has first failed in a way that allows a repeat.
+    failed_at: Cell<Option<Instant>>,
     pub(crate) admitted: RefCell<Admitted>,
     /// An upper bound for the staleness of the response.
     staleness: Cell<Option<Duration>>,
     is_finished: Cell<bool>,
+    /// What the forwarding node has added. Empty for the call of a local client.
+    pub(crate) attempt: Attempt,
+    /// Whether a call that waits in a queue would find its entry again at another node, and whether it has gone there.
+    pub(crate) is_resumable: Cell<bool>,
+    is_handed_over: Cell<bool>,
 }
 
 /// A call that has begun, and has not read its request yet.
@@ -87,11 +95,20 @@ fn keyspace_for(call: Call, selected: Cow<'_, str>) -> Result<Cow<'_, str>, Fail
 }
 
 /// Begins the stream of responses: [`Responder::open`].
-type OpenStream<'a> = &'a dyn Fn() -> Rc<dyn ResponseStream>;
+pub(crate) type OpenStream<'a> = &'a dyn Fn() -> Rc<dyn ResponseStream>;
 
 impl<B: Backend> Api<B> {
     /// Begins a call. This step is not asynchronous, so that the head can borrow from the buffers of a connection.
     pub fn begin(self: &Rc<Self>, client: &Rc<Client>, head: CallHead<'_>) -> PendingCall<B> {
+        self.begin_attempt(client, head, Attempt::default())
+    }
+
+    pub(crate) fn begin_attempt(
+        self: &Rc<Self>,
+        client: &Rc<Client>,
+        head: CallHead<'_>,
+        attempt: Attempt,
+    ) -> PendingCall<B> {
         let CallHead { call, host, keyspace, client_version, options } = head;
         self.metrics.started(call);
         self.metrics.count_client(call, client_version);
@@ -122,8 +139,12 @@ impl<B: Backend> Api<B> {
             admitted: RefCell::default(),
             charge: RefCell::new(client.account.charge(0)),
             began: Cell::new(Instant::now()),
+            failed_at: Cell::new(None),
             staleness: Cell::new(None),
             is_finished: Cell::new(false),
+            attempt,
+            is_resumable: Cell::new(false),
+            is_handed_over: Cell::new(false),
         });
         PendingCall { context, to_open }
     }
@@ -141,7 +162,7 @@ impl<B: Backend> PendingCall<B> {
     ) -> Result<Reply, Failure> {
         let outcome = match self.check().await {
             Err(failure) => Err(failure),
-            Ok(()) if self.context.call.may_wait() => {
+            Ok(()) if self.context.may_wait() => {
                 Box::pin(self.context.run_waiting(requests, responder)).await
             }
             Ok(()) => self.context.run_unary(&mut requests).await.map(Some),
@@ -153,7 +174,12 @@ impl<B: Backend> PendingCall<B> {
     /// Opens the keyspace if necessary, and checks whether this node may serve the call.
     async fn check(&mut self) -> Result<(), Failure> {
         if let Some(name) = std::mem::replace(&mut self.to_open, Ok(None))? {
-            let opened = Box::pin(self.context.api.keyspaces.open(&name)).await;
+            let api = &self.context.api;
+            let own = api.keyspaces.catalog().backend.node();
+            let opened = match own.is_some_and(|own| api.forwarder.is_elsewhere(own, &name)) {
+                true if !self.context.client.is_forwarded => Err(Error::NoReplica.into()),
+                _ => Box::pin(api.keyspaces.open(&name)).await,
+            };
             let context = Rc::get_mut(&mut self.context).expect("no handler has started");
             match opened {
                 // The catalog has the administrators of `default`, and some of these calls concern this very node.
@@ -176,10 +202,31 @@ impl<B: Backend> Context<B> {
         if is_learner && !self.call.is_for_learners() && !self.client().is_node {
             return Err(Error::NotSupportedForLearner.into());
         }
-        if self.options.require_leader && raft_status.leader.is_none() && self.remote.is_none() {
-            Box::pin(self.keyspace.wait_for_leader()).await?;
+        if raft_status.leader.is_some() || self.remote.is_some() {
+            return Ok(());
+        }
+        let refusal = routing::refusal(false, self.attempt.insists);
+        if let Some(refusal) = refusal.filter(|_| self.client.is_forwarded) {
+            return Err(Failure::of_refusal(refusal));
+        }
+        let can_leave = state_request_of(self.call).is_some() || self.call == Call::Watch;
+        if can_leave && self.should_try_others() {
+            return Ok(());
+        }
+        Box::pin(self.require_leader()).await
+    }
+
+    /// Fails if the client requires a leader, and the replica gets none soon.
+    pub(crate) async fn require_leader(&self) -> Result<(), Failure> {
+        if self.options.require_leader && self.keyspace.backend.raft_status().leader.is_none() {
+            self.keyspace.wait_for_leader().await?;
         }
         Ok(())
+    }
+
+    /// Whether the call may last for ever. Another node forwards each renewal of a lease as a call of its own.
+    pub(crate) fn may_wait(&self) -> bool {
+        self.call.may_wait() && !(self.call == Call::LeaseKeepAlive && self.client.is_forwarded)
     }
 
     /// Runs a call with one request and one response.
@@ -201,7 +248,12 @@ impl<B: Backend> Context<B> {
         responder: &impl Responder,
     ) -> Result<Option<Bytes>, Failure> {
         Box::pin(self.open_stream()).await?;
-        let open = || responder.open();
+        let out = OnceCell::new();
+        let open = || Rc::clone(out.get_or_init(|| responder.open()));
+        let mut stop = pin!(responder.interrupted());
+        if self.call == Call::Watch {
+            return Err(Box::pin(watch_route::run(self, &open, Box::new(requests), stop)).await);
+        }
         // Without the boxes, each idle watch would need as much memory as the other kinds of calls.
         let running = async {
             match self.call.kind() {
@@ -217,8 +269,61 @@ impl<B: Backend> Context<B> {
         tokio::select! {
             biased;
             outcome = running => outcome,
-            () = responder.interrupted() => Err(Failure::from(Error::Stopped).after_other_steps()),
+            () = &mut stop => Err(self.stopped()),
         }
+    }
+
+    /// The failure of a call that has not ended when this node stops. The node that has forwarded it may continue it elsewhere.
+    pub(crate) fn stopped(&self) -> Failure {
+        if self.client.is_forwarded && (self.call.is_repeatable() || self.is_resumable.get()) {
+            self.is_handed_over.set(true);
+            return Failure::of_refusal(Refusal::Absent);
+        }
+        Failure::from(Error::Stopped).after_other_steps()
+    }
+
+    /// Whether another node continues this call, which must therefore keep its entry in a queue.
+    pub(crate) fn is_handed_over(&self) -> bool {
+        self.is_handed_over.get()
+    }
+
+    /// Whether the replica with which the call has begun still serves it.
+    pub(crate) fn has_replica(&self) -> bool {
+        self.remote.is_none() && self.keyspace.backend.ended().is_none()
+    }
+
+    /// Whether the replica of this node has no leader, and that of another node may have one.
+    pub(crate) fn should_try_others(&self) -> bool {
+        let backend = &self.keyspace.backend;
+        let status = backend.raft_status();
+        if status.leader.is_some() || status.is_learner || self.client.is_forwarded {
+            return false;
+        }
+        let own =
+            backend.node().filter(|_| !self.keyspace.is_catalog() && !self.call.concerns_cluster());
+        let all = own.and_then(|own| {
+            self.api.forwarder.candidates(&own.catalog(), backend.keyspace_name(), false).ok()
+        });
+        all.is_some_and(|all| all.iter().any(|&node| node != status.member_id))
+    }
+
+    /// Returns true after a pause, if a request that has failed like this should be sent again.
+    pub(crate) async fn pause_before_repeat(&self, failure: &Failure) -> bool {
+        let Some(error) = Some(Error::LeaderChanged).filter(|error| failure.is(error.clone()))
+        else {
+            return false;
+        };
+        // A stream or a lock may have failed long before this request.
+        let failed_at =
+            self.failed_at.get().filter(|_| !self.may_wait()).unwrap_or_else(Instant::now);
+        self.failed_at.set(Some(failed_at));
+        let Some(pause) =
+            routing::repeat_after(&error, failed_at.elapsed(), self.api.config.election_timeout)
+        else {
+            return false;
+        };
+        Box::pin(tokio::time::sleep(pause)).await;
+        true
     }
 
     /// Whether another node should serve a call that has failed like this.
@@ -226,19 +331,31 @@ impl<B: Backend> Context<B> {
         failure.is_no_replica() && !self.client.is_forwarded
     }
 
-    /// This call, for a node that serves this keyspace.
-    pub(crate) fn outgoing<'a>(&'a self, keyspace: &'a str) -> Outgoing<'a> {
-        let (client, call) = (self.client(), self.call);
-        let (target, host) = (Target::Keyspace(keyspace), self.keyspace_host.as_deref());
+    /// This call, for another node that serves its keyspace.
+    pub(crate) fn outgoing(&self) -> Outgoing<'_> {
+        let name = self.remote.as_deref().unwrap_or_else(|| self.keyspace.backend.keyspace_name());
         let left = |timeout: Duration| timeout.saturating_sub(self.began.get().elapsed());
         let options =
             CallOptions { timeout: self.options.timeout.map(left), ..self.options.clone() };
-        Outgoing { client, target, call, host, options }
+        let host = self.keyspace_host.as_deref();
+        Outgoing {
+            host,
+            options,
+            ..Outgoing::new(self.client(), Target::Keyspace(name), self.call)
+        }
     }
 
-    async fn forward_unary(&self, keyspace: &str, message: Bytes) -> Result<Bytes, Failure> {
-        let accepted = self.api.forward(&self.outgoing(keyspace), Some(&message)).await?;
-        let (response, staleness) = accepted.response().await?;
+    /// Lets another node answer a request, and returns the encoded response.
+    pub(crate) async fn forward(
+        &self,
+        outgoing: &Outgoing<'_>,
+        message: Bytes,
+    ) -> Result<Bytes, Failure> {
+        let mut route = Route::new(&self.api, outgoing)?;
+        if self.has_replica() && self.should_try_others() {
+            route.refused(route.own_id(), Refusal::NoLeader, false);
+        }
+        let (response, staleness) = route.exchange(message).await?;
         let response = match self.call {
             Call::Status => maintenance::with_own_id(self, &response)?,
             _ => response,
@@ -248,15 +365,13 @@ impl<B: Backend> Context<B> {
         Ok(response)
     }
 
-    /// Forwards a stream, which has either an `only` request or a stream of `messages`.
-    async fn forward_stream(
-        &self,
-        keyspace: &str,
-        (only, messages): (Option<Bytes>, Option<Box<dyn RequestStream>>),
-        open: OpenStream<'_>,
-    ) -> Result<(), Failure> {
-        let accepted = self.api.forward(&self.outgoing(keyspace), only.as_deref()).await?;
-        self.staleness.set(accepted.relay(messages, &*open()).await?);
+    async fn forward_unary(&self, message: Bytes) -> Result<Bytes, Failure> {
+        self.forward(&self.outgoing(), message).await
+    }
+
+    async fn forward_stream(&self, message: Bytes, open: OpenStream<'_>) -> Result<(), Failure> {
+        let outgoing = self.outgoing();
+        self.staleness.set(Route::new(&self.api, &outgoing)?.stream(message, open).await?);
         Ok(())
     }
 
@@ -345,7 +460,7 @@ impl<B: Backend> Context<B> {
             tracing::warn!(path, %peer, code = ?failure.code, error, "call failed");
         }
         // Only the node with the replica knows whether a call has waited for a rate limit.
-        let may_wait = self.call.may_wait() || self.remote.is_some();
+        let may_wait = self.may_wait() || self.remote.is_some();
         if took > self.api.config.slow_request && !may_wait {
             self.report_slow(took, failed);
         }
@@ -439,11 +554,14 @@ where
     F: Future<Output = Result<A, Failure>>,
 {
     let request = decode(message)?;
-    let response = if context.call.may_wait() {
+    let response = if context.may_wait() {
         tokio::select! {
             biased;
             response = handler(Rc::clone(context), request) => response?,
-            failure = context.keyspace.interrupted(false) => return Err(failure),
+            failure = context.keyspace.interrupted(false) => {
+                context.is_handed_over.set(failure.is_no_replica() && context.is_resumable.get());
+                return Err(failure);
+            }
         }
     } else {
         handler(Rc::clone(context), request).await?
@@ -455,28 +573,70 @@ where
 async fn state_request<B: Backend>(
     context: &Rc<Context<B>>,
     message: Bytes,
-    read: fn(Bytes) -> Result<EtcdRequest, Failure>,
+    read: ReadRequest,
 ) -> Result<Bytes, Failure> {
-    let bytes = match requests::execute_encoded(context, read(message.clone())?).await {
-        // The replica has moved meanwhile.
-        Err(failure) if context.may_forward(&failure) => {
-            let keyspace = context.keyspace.backend.keyspace_name();
-            return Box::pin(context.forward_unary(keyspace, message)).await;
+    loop {
+        let request = read(message.clone())?;
+        let needs_leader = || {
+            let is_local =
+                request.route() == etcd::Route::Here || context.options.staleness_max.is_some();
+            context.options.require_leader || !is_local
+        };
+        if context.should_try_others() && needs_leader() {
+            return Box::pin(context.forward_unary(message)).await;
         }
-        result => result?,
-    };
-    context.count_response(bytes.len());
-    Ok(bytes)
+        let failure = match requests::execute_encoded(context, request).await {
+            Ok(bytes) => {
+                context.count_response(bytes.len());
+                return Ok(bytes);
+            }
+            Err(failure) => failure,
+        };
+        if context.may_forward(&failure) {
+            // The replica has moved meanwhile.
+            return Box::pin(context.forward_unary(message)).await;
+        }
+        if !context.pause_before_repeat(&failure).await {
+            return Err(failure);
+        }
+    }
 }
 
 async fn dispatch<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Result<Bytes, Failure> {
-    if let Some(keyspace) = &cx.remote {
+    if cx.remote.is_some() {
         if cx.call == Call::Range && cx.keyspace.backend.raft_status().is_learner {
             requests::route(cx, &EtcdRequest::Range(decode(message.clone())?))?;
         }
-        return Box::pin(cx.forward_unary(keyspace, message)).await;
+        return Box::pin(cx.forward_unary(message)).await;
     }
-    let read: fn(Bytes) -> Result<EtcdRequest, Failure> = match cx.call {
+    match state_request_of(cx.call) {
+        Some(read) => state_request(cx, message, read).await,
+        // Rare calls run in a separate, boxed future. This keeps the future small that every call needs.
+        None => Box::pin(rare_request(cx, message)).await,
+    }
+}
+
+/// Runs a call that has a handler of its own. If its replica moves meanwhile, another node may begin it again.
+async fn rare_request<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Result<Bytes, Failure> {
+    let failure = match dispatch_rare(cx, message.clone()).await {
+        Err(failure) => failure,
+        response => return response,
+    };
+    let has_one_step =
+        matches!(cx.call, Call::Unlock | Call::Resign | Call::Proclaim | Call::Alarm);
+    if !failure.is_no_replica()
+        || !(has_one_step || cx.call.is_repeatable() || cx.is_resumable.get())
+    {
+        return Err(failure.after_other_steps());
+    }
+    if cx.may_forward(&failure) { cx.forward_unary(message).await } else { Err(failure) }
+}
+
+/// Decodes the message of a call that is a request to the state machine.
+type ReadRequest = fn(Bytes) -> Result<EtcdRequest, Failure>;
+
+fn state_request_of(call: Call) -> Option<ReadRequest> {
+    let read: ReadRequest = match call {
         Call::Range => |message| decode(message).map(EtcdRequest::Range),
         Call::Put => |message| decode(message).map(EtcdRequest::Put),
         Call::Txn => |message| decode(message).map(EtcdRequest::Txn),
@@ -510,12 +670,9 @@ async fn dispatch<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Result<Byt
         Call::RoleRevokePermission => {
             |message| decode(message).map(EtcdRequest::RoleRevokePermission)
         }
-        // Rare calls run in a separate, boxed future. This keeps the future small that every call needs.
-        _ => {
-            return Box::pin(dispatch_rare(cx, message)).await.map_err(Failure::after_other_steps);
-        }
+        _ => return None,
     };
-    state_request(cx, message, read).await
+    Some(read)
 }
 
 async fn dispatch_rare<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Result<Bytes, Failure> {
@@ -525,6 +682,7 @@ async fn dispatch_rare<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Resul
         Call::Defragment => unary(cx, message, maintenance::defragment).await,
         Call::MoveLeader => unary(cx, message, maintenance::move_leader).await,
         Call::Downgrade => unary(cx, message, maintenance::downgrade).await,
+        Call::LeaseKeepAlive => unary(cx, message, lease::renew).await,
         Call::Lock => unary(cx, message, lock::lock).await,
         Call::Unlock => unary(cx, message, lock::unlock).await,
         Call::Campaign => unary(cx, message, election::campaign).await,
@@ -545,6 +703,12 @@ async fn dispatch_rare<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Resul
         Call::JobList => unary(cx, message, jobs::list).await,
         Call::JobCancel => unary(cx, message, jobs::cancel).await,
         Call::Replace => unary(cx, message, jobs::replace).await,
+        Call::NodeDecommission => unary(cx, message, nodes::decommission).await,
+        Call::NodeCanStop => unary(cx, message, status::can_stop).await,
+        Call::NodeDump => unary(cx, message, status::dump).await,
+        Call::EventList => unary(cx, message, status::events).await,
+        Call::Placement => unary(cx, message, nodes::placement).await,
+        Call::PeerDump => unary(cx, message, status::dump_own).await,
         Call::PeerReplicas => unary(cx, message, peer::replicas).await,
         Call::PeerReport => unary(cx, message, peer::report).await,
         Call::PeerRecover => unary(cx, message, peer::recover).await,
@@ -562,9 +726,20 @@ async fn dispatch_server_stream<B: Backend>(
     message: Bytes,
     open: OpenStream<'_>,
 ) -> Result<(), Failure> {
-    if let Some(keyspace) = &cx.remote {
-        return Box::pin(cx.forward_stream(keyspace, (Some(message), None), open)).await;
+    if cx.remote.is_none() {
+        match serve_server_stream(cx, message.clone(), open).await {
+            Err(failure) if cx.call == Call::Observe && cx.may_forward(&failure) => {}
+            outcome => return outcome,
+        }
     }
+    Box::pin(cx.forward_stream(message, open)).await
+}
+
+async fn serve_server_stream<B: Backend>(
+    cx: &Rc<Context<B>>,
+    message: Bytes,
+    open: OpenStream<'_>,
+) -> Result<(), Failure> {
     match cx.call {
         Call::RangeStream => {
             let request = decode(message)?;
@@ -596,13 +771,24 @@ async fn dispatch_both_stream<B: Backend>(
     messages: Box<dyn RequestStream>,
     open: OpenStream<'_>,
 ) -> Result<(), Failure> {
-    if let Some(keyspace) = &cx.remote {
-        return Box::pin(cx.forward_stream(keyspace, (None, Some(messages)), open)).await;
-    }
     match cx.call {
-        Call::Watch => cx.stream(open, |cx, out| watch::run(cx, out, messages)).await,
         Call::LeaseKeepAlive => {
-            cx.stream(open, |cx, out| lease::keep_alive(cx, out, messages)).await
+            // The stream outlives the replica.
+            let interrupted = async {
+                let failure = match cx.remote {
+                    None => Some(cx.keyspace.interrupted(cx.options.require_leader).await),
+                    Some(_) => None,
+                };
+                match failure.filter(|failure| !failure.is_no_replica()) {
+                    Some(failure) => failure,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                outcome = Box::pin(lease::keep_alive(Rc::clone(cx), open(), messages)) => outcome,
+                failure = interrupted => Err(failure),
+            }
         }
         Call::KeyspaceImport => {
             cx.stream(open, |cx, out| keyspaces::import(cx, out, messages)).await

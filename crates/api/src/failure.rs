@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use etcd::{Code, Effect};
+use node::routing::Refusal;
 
 /// The error of a call, as its client receives it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,6 +31,23 @@ impl Failure {
     /// Whether the call has had no effect, and another node may serve it.
     pub fn is_no_replica(&self) -> bool {
         self.is(etcd::Error::NoReplica)
+    }
+
+    /// The failure with which a node tells another that it does not serve a call.
+    pub(crate) fn of_refusal(refusal: Refusal) -> Failure {
+        match refusal {
+            Refusal::Absent => etcd::Error::NoReplica.into(),
+            Refusal::NoLeader => {
+                let failure =
+                    Failure::new(Code::Unavailable, "quorate: this replica has no leader");
+                Failure { is_without_effect: true, ..failure }
+            }
+        }
+    }
+
+    /// The reverse.
+    pub(crate) fn refusal(&self) -> Option<Refusal> {
+        [Refusal::Absent, Refusal::NoLeader].into_iter().find(|&one| *self == Self::of_refusal(one))
     }
 
     /// Whether this or another node has failed with `error`.

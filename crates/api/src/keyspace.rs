@@ -59,6 +59,8 @@ pub struct Keyspace<B> {
     first_feed: Cell<Option<oneshot::Sender<Feed>>>,
     /// Notified when the keyspace is deleted or moves away, or has had no leader for too long.
     interruption: Notify,
+    /// Notified when the watches should look for a replica that has a leader.
+    pub(crate) stranded: Notify,
     leaderless_ticks: Cell<u32>,
     unused_ticks: Cell<u32>,
 }
@@ -188,6 +190,7 @@ impl<B: Backend> Open<B> {
             renewals: RefCell::default(),
             first_feed: Cell::new(Some(first_feed)),
             interruption: Notify::new(),
+            stranded: Notify::new(),
             leaderless_ticks: Cell::new(0),
             unused_ticks: Cell::new(0),
         });
@@ -295,6 +298,9 @@ impl<B: Backend> Keyspace<B> {
         let has_leader = self.backend.raft_status().leader.is_some();
         let ticks = if has_leader { 0 } else { self.leaderless_ticks.get().saturating_add(1) };
         self.leaderless_ticks.set(ticks);
+        if node::routing::streams_leave(ticks) {
+            self.stranded.notify_waiters();
+        }
         if ticks >= LEADERLESS_TICKS_MAX {
             self.interruption.notify_waiters();
         }

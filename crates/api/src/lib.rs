@@ -1,6 +1,6 @@
 //! What a call means: its caller, its permissions, its limits, and the node that serves it.
 //!
-//! This crate knows no protocol. gRPC and JSON, in the crate `server`, both call it like this:
+//! This crate knows no protocol of clients. gRPC and JSON, in the crate `server`, both call it like this:
 //!
 //! ```text
 //! once:                 ApiResources::new
@@ -8,13 +8,13 @@
 //! for each connection:  Api::new_client
 //! for each call:        Api::begin(client, CallHead).run(Requests, Responder) -> Reply or Failure
 //!                          |
-//!                          reads: from a View, on this thread     writes: Backend::execute     no replica: Peers
+//!                          reads: from a View, on this thread     writes: Backend::execute     no replica: forward
 //! ```
 //!
-//! - [`Backend`] is the interface to the node, [`Peers`] that to other nodes, and `protocol` that to the client.
+//! - [`Backend`] is the interface to the node, and `protocol` that to the client.
 //! - `context` runs a call. `service` has the handlers, and [`message`] decodes and encodes their messages.
 //! - `select` determines the keyspace of a call, and `keyspace` is what a frontend thread keeps for each.
-//! - `forward` finds another node for a call if this one has no replica.
+//! - `forward` sends a call to another node if this one cannot serve it, and serves the calls of other nodes.
 //! - `auth` finds out who has sent a call, and `audit` records administrative calls.
 //! - `pool` shares the threads for long work between keyspaces.
 //! - [`budget`] limits the memory that clients hold. `admission` applies it and the limits of a keyspace to each call.
@@ -66,7 +66,7 @@ pub use client::Client;
 pub use config::{ApiConfig, OVERHEAD_BYTES};
 pub use context::{PendingCall, Reply};
 pub use failure::Failure;
-pub use forward::{Attempt, Outgoing, Peers, RemoteCall, Target};
+pub use forward::{Outgoing, Target};
 pub use handle::{API_VERSION, CLUSTER_VERSION};
 pub use keyspace::{Keyspace, Keyspaces};
 pub use metrics::FeatureGate;
@@ -75,4 +75,5 @@ pub use protocol::{LocalFuture, RequestStream, Requests, Responder, ResponseStre
 pub use read_index::confirmed_view;
 pub use scratch::clear as clear_snapshot_dir;
 pub use service::maintenance::alarms;
+pub use service::status::why_not_stop;
 pub use version::{COMMIT, VERSION, version};

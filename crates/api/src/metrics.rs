@@ -34,6 +34,10 @@ const CLIENT_VERSIONS_MAX: usize = 64;
 const HEALTH_SUCCESS: &str = "The total number of successful health checks";
 const HEALTH_FAILURES: &str = "The total number of failed health checks";
 const SLOW_REQUESTS: &str = "Calls that took longer than the limit for the log";
+const FORWARDED_CALLS: &str =
+    "Calls that this node has sent to other nodes, including repeated ones";
+const CONTINUED_STREAMS: &str =
+    "Watch streams that have left their replica, to continue at another one";
 const REFUSED_STREAMS: &str =
     "Streams and waiting calls that were refused by --max-keyspace-streams";
 const REFUSED_WATCHES: &str = "Watches that were refused by --max-keyspace-watches";
@@ -134,6 +138,8 @@ pub struct Metrics {
     pub(crate) rate_limited_calls: Counter,
     pub(crate) slow_read_indexes: Counter,
     pub(crate) failed_read_indexes: Counter,
+    pub(crate) forwarded_calls: Counter,
+    pub(crate) continued_streams: Counter,
     pub(crate) refused_streams: Counter,
     pub(crate) refused_watches: Counter,
     pub(crate) oversized_watches: Counter,
@@ -204,6 +210,8 @@ impl Metrics {
                 "The total number of bytes sent to grpc clients",
             ),
             slow_requests: counter(r, "quorate_server_slow_requests", SLOW_REQUESTS),
+            forwarded_calls: counter(r, "quorate_server_forwarded_calls", FORWARDED_CALLS),
+            continued_streams: counter(r, "quorate_server_continued_streams", CONTINUED_STREAMS),
             refused_streams: counter(r, "quorate_server_refused_streams", REFUSED_STREAMS),
             refused_watches: counter(r, "quorate_server_refused_watches", REFUSED_WATCHES),
             oversized_watches: counter(r, "quorate_server_oversized_watches", OVERSIZED_WATCHES),

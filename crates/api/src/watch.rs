@@ -19,11 +19,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use etcd::watch::{Hub, Memory, Message, RequestError, StreamId, Usage};
+use etcd::watch::{Bookmarks, Hub, Memory, Message, RequestError, StreamId, Usage};
 use mvcc::{Commit, ReadError, Revision};
 use node::{Cost, Lane};
 use prometheus_client::metrics::gauge::Gauge;
-use proto::etcdserverpb::WatchRequest;
+use proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use tokio::sync::Notify;
 
 use crate::backend::{Backend, Feed};
@@ -395,6 +395,42 @@ impl<B: Backend> Stream<B> {
             Ok(()) => Ok(()),
             Err(RequestError::Full | RequestError::UnknownStream) => Err(HubReset),
         }
+    }
+
+    /// See [`Hub::adopt`].
+    pub(crate) fn adopt(
+        &self,
+        next_id: i64,
+        watch: Option<&WatchCreateRequest>,
+    ) -> Result<(), HubReset> {
+        self.check()?;
+        let mut hub = self.keyspace.watches.hub.borrow_mut();
+        hub.adopt(self.id, next_id, watch);
+        self.signals.update(hub.usage(self.id));
+        self.keyspace.watches.notify_streams(&mut hub);
+        Ok(())
+    }
+
+    /// Tells the node that forwards the stream how far it has come, unless that is the revision `told`.
+    pub(crate) fn tell_progress(&self, told: &mut Revision) {
+        let mut hub = self.keyspace.watches.hub.borrow_mut();
+        if self.check().is_ok()
+            && *told != hub.revision()
+            && hub.progress_for_bookmarks(self.id).is_ok()
+        {
+            *told = if hub.usage(self.id).is_behind { *told } else { hub.revision() };
+            self.keyspace.watches.notify_streams(&mut hub);
+        }
+    }
+
+    /// Takes a message without waiting.
+    pub(crate) fn take(&self) -> Option<Message> {
+        self.check().ok().and_then(|()| self.keyspace.watches.hub.borrow_mut().take(self.id))
+    }
+
+    /// See [`Hub::bookmarks`].
+    pub(crate) fn bookmarks(&self) -> Option<Bookmarks> {
+        self.check().ok().and_then(|()| self.keyspace.watches.hub.borrow().bookmarks(self.id))
     }
 
     /// Waits for the next message of the stream. A large one comes with the memory that was reserved for it.

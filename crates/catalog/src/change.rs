@@ -1,6 +1,7 @@
 //! Evaluates the requests that change the catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use etcd::{Error, Request, Response, Transaction};
@@ -9,8 +10,9 @@ use prost::Message;
 use proto::etcdserverpb as pb;
 
 use crate::{
-    AdministratorsChange, Catalog as _, JobChange, KeyspaceChange, NodeChange, NodeRecord, Publish,
-    RangeChanges, administrators, jobs, keyspaces, members, nodes, ranges,
+    AdministratorsChange, Catalog as _, Dependents, EventReport, JobChange, KeyspaceChange,
+    NodeChange, NodeRecord, Publish, RangeChanges, SettingsChange, administrators, events, jobs,
+    keyspaces, members, nodes, ranges, settings,
 };
 
 /// A change that etcd's API does not have.
@@ -34,11 +36,17 @@ pub enum Change {
     /// Replaces the users of the catalog.
     #[prost(message, tag = "6")]
     Administrators(AdministratorsChange),
+    /// Changes the settings.
+    #[prost(message, tag = "7")]
+    Settings(SettingsChange),
+    /// Records what a node has observed.
+    #[prost(message, tag = "8")]
+    Events(EventReport),
 }
 
 #[derive(Clone, PartialEq, Message)]
 struct Encoded {
-    #[prost(oneof = "Change", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "Change", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     change: Option<Change>,
 }
 
@@ -65,6 +73,8 @@ requests! {
     RangeChanges => Ranges,
     JobChange => Job,
     AdministratorsChange => Administrators,
+    SettingsChange => Settings,
+    EventReport => Events,
 }
 
 /// The limits of a cluster. Those of the catalog's leader apply.
@@ -76,6 +86,8 @@ pub struct Limits {
     pub keyspaces_max: u64,
     /// The maximum number of running jobs that administrators begin, and of ended jobs that keep their record.
     pub jobs_max: u64,
+    /// The number of events that the catalog keeps.
+    pub events_max: u64,
     /// The part of the leader's log, in percent, that a learner must have before it can be promoted.
     pub learner_ready_percent: u64,
     /// Whether to reject membership changes that could cost the quorum.
@@ -90,6 +102,7 @@ impl Default for Limits {
             learners_max: 1,
             keyspaces_max: 100_000,
             jobs_max: 1000,
+            events_max: 1000,
             learner_ready_percent: 90,
             strict_reconfig_check: true,
             healthy_after: Duration::from_secs(5),
@@ -112,6 +125,8 @@ pub struct Facts {
     pub last_index: u64,
     /// The health and the disk of each node, including the leader.
     pub conditions: BTreeMap<u64, (Health, Disk)>,
+    /// The nodes that do not hear all others: see [`Node::unheard`].
+    pub unheard: BTreeMap<u64, Vec<u64>>,
     /// The replicas of the system range, and whether each votes. `None` while a change of them is in flight.
     pub replicas: Option<BTreeMap<u64, bool>>,
     /// Whether consensus would accept a [`VoteChange`] now.
@@ -125,6 +140,10 @@ pub struct Facts {
 pub struct Survey {
     /// The revision of the catalog that it has read, or 0 if there is no survey yet.
     pub revision: i64,
+    /// The id of the last event at this revision.
+    pub last_event: u64,
+    /// The keyspaces that depend on each node.
+    pub dependents: Arc<Dependents>,
     /// The leaving nodes that no range needs any more.
     pub empty: BTreeSet<u64>,
     /// The nodes with a replica of a range that has no quorum.
@@ -176,7 +195,8 @@ impl Editor<'_, '_> {
         let observed = |record: &NodeRecord| {
             let condition = self.facts.conditions.get(&record.id).copied();
             let (health, disk) = condition.unwrap_or((Health::Silent, Disk::Ample));
-            Node { health, disk, ..record.node() }
+            let unheard = self.facts.unheard.get(&record.id).cloned().unwrap_or_default();
+            Node { health, disk, unheard, ..record.node() }
         };
         Ok(self.txn.node_records()?.iter().map(observed).collect())
     }
@@ -214,10 +234,15 @@ fn change_records(editor: &mut Editor<'_, '_>, change: Change) -> Result<Option<
         Change::Node(change) if change.changes_votes() && !editor.may_change_votes() => {
             return Ok(None);
         }
+        Change::Node(change) if change.needs_survey() && editor.facts.survey.revision == 0 => {
+            return Ok(None);
+        }
         Change::Node(change) => nodes::change(editor, &change)?,
         Change::Keyspace(change) => return keyspaces::change(editor, *change).map(Some),
         Change::Ranges(changes) => ranges::change(editor, changes)?,
         Change::Job(change) => return jobs::change(editor, change).map(Some),
+        Change::Settings(change) => settings::change(editor, change)?,
+        Change::Events(report) => events::report(editor, report)?,
         Change::Administrators(change) => administrators::change(editor.txn, &change)?,
     }
     Ok(Some(Response::Stored))

@@ -71,7 +71,7 @@ pub fn continue_alone(txn: &mut Transaction<'_>, node: u64) -> Result<(), Error>
     let NodeRecord { name, peer_urls, client_urls, feature_level, locality, .. } =
         nodes::existing(txn, node)?;
     for other in txn.node_records()? {
-        nodes::put(txn, &NodeRecord::removed(other.id))?;
+        nodes::put(txn, &other.removed())?;
     }
     let own =
         NodeRecord { id: node, name, peer_urls, client_urls, votes: true, ..NodeRecord::default() };

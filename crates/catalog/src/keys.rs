@@ -7,6 +7,9 @@ use crate::KeyspaceId;
 
 pub(crate) const ADMINISTRATORS: Bytes = Bytes::from_static(b"administrators");
 pub(crate) const COUNTS: Bytes = Bytes::from_static(b"counts");
+pub(crate) const SETTINGS: Bytes = Bytes::from_static(b"settings");
+pub(crate) const EVENTS: &str = "events/";
+pub(crate) const PORTS: &str = "ports/";
 pub(crate) const ENDED_JOBS: &str = "jobs/ended/";
 pub(crate) const RUNNING_JOBS: &str = "jobs/running/";
 pub(crate) const KEYSPACES: &str = "keyspaces/";
@@ -31,7 +34,7 @@ fn number(prefix: &str, key: &[u8]) -> Option<u64> {
 /// What a record describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
-    /// Any node.
+    /// Any node, or the settings.
     Node,
     /// This keyspace.
     Keyspace(KeyspaceId),
@@ -39,6 +42,8 @@ pub enum Subject {
     Range(RangeId),
     /// The running job with this id.
     Job(u64),
+    /// Any event.
+    Event,
 }
 
 impl Subject {
@@ -50,5 +55,7 @@ impl Subject {
             .or_else(|| number(KEYSPACES, key).map(KeyspaceId).map(Self::Keyspace))
             .or_else(|| number(RUNNING_JOBS, key).map(Self::Job))
             .or_else(|| number(NODES, key).map(|_| Self::Node))
+            .or_else(|| (key == SETTINGS).then_some(Self::Node))
+            .or_else(|| number(EVENTS, key).map(|_| Self::Event))
     }
 }

@@ -9,8 +9,8 @@ use placement::Rules;
 use prost::Message;
 
 use crate::change::Editor;
-use crate::read::{count, store};
-use crate::{Catalog as _, Load, jobs, keys, ranges, used_names};
+use crate::read::{count, record, store};
+use crate::{Catalog as _, Load, events, jobs, keys, ranges, used_names};
 
 /// The name of the keyspace that exists from the start, and that clients use unless they select another one.
 pub const DEFAULT_KEYSPACE: &str = "default";
@@ -60,6 +60,9 @@ pub struct Keyspace {
     /// The id of the job that makes it ready, or 0.
     #[prost(uint64, tag = "9")]
     pub job: u64,
+    /// The port on which all nodes serve only this keyspace, or 0.
+    #[prost(uint32, tag = "10")]
+    pub port: u32,
 }
 
 impl Keyspace {
@@ -128,6 +131,9 @@ pub struct KeyspaceChange {
     /// The data or the first user of a new keyspace. A job loads them, and the response has its id.
     #[prost(message, optional, tag = "10")]
     pub load: Option<Load>,
+    /// The new port, if it changes. No other keyspace may have it.
+    #[prost(uint32, optional, tag = "11")]
+    pub port: Option<u32>,
 }
 
 /// The kinds of changes.
@@ -135,7 +141,7 @@ pub struct KeyspaceChange {
 pub enum KeyspaceAction {
     /// Adds a keyspace. Also replaces `default` after all its replicas were lost.
     Create = 0,
-    /// Changes the quota, the rate limit or the rules.
+    /// Changes the quota, the rate limit, the port or the rules.
     Update = 1,
     /// Removes a keyspace with all its data.
     Delete = 2,
@@ -179,9 +185,29 @@ pub(crate) fn add(txn: &mut Transaction<'_>, keyspace: &mut Keyspace) -> Result<
     store(txn, &keys::named(keys::NAMES, &keyspace.name), &keyspace.id)
 }
 
+/// The caller stores the keyspace.
+fn set_port(txn: &mut Transaction<'_>, keyspace: &mut Keyspace, port: u32) -> Result<(), Error> {
+    let key = |port: u32| keys::numbered(keys::PORTS, port.into());
+    if let Some(other) = record::<String>(txn, &key(port))?.filter(|name| *name != keyspace.name) {
+        return Err(Error::Unsafe(format!("keyspace {other} has the port {port}")));
+    }
+    let has_port = |url: &String| url.trim_end_matches('/').ends_with(&format!(":{port}"));
+    for node in if port == 0 { Vec::new() } else { txn.node_records()? } {
+        if node.client_urls.iter().chain(&node.peer_urls).any(has_port) {
+            return Err(Error::Unsafe(format!("node {} has the port {port}", node.node().label())));
+        }
+    }
+    match std::mem::replace(&mut keyspace.port, port) {
+        0 => {}
+        old => txn.delete(&key(old))?,
+    }
+    if port == 0 { Ok(()) } else { store(txn, &key(port), &keyspace.name) }
+}
+
 /// Deletes a keyspace with its ranges. `default` keeps its record, so that it can be restored.
 pub(crate) fn delete(txn: &mut Transaction<'_>, mut keyspace: Keyspace) -> Result<(), Error> {
     ranges::delete_all(txn, &mut keyspace)?;
+    set_port(txn, &mut keyspace, 0)?;
     if keyspace.id() == KeyspaceId::DEFAULT {
         return put(txn, &Keyspace { job: 0, ..keyspace });
     }
@@ -210,7 +236,13 @@ pub(crate) fn change(
     let found = found.filter(|found| [0, found.id].contains(&change.id));
     let keyspace = found.ok_or(Error::KeyspaceNotFound)?;
     match action {
-        KeyspaceAction::Create | KeyspaceAction::Update => update(editor.txn, keyspace, change)?,
+        KeyspaceAction::Create | KeyspaceAction::Update => {
+            let is_new = |rules: &&Rules| rules.constraints != keyspace.rules.constraints;
+            if let Some(rules) = change.rules.as_ref().filter(is_new) {
+                rules.check_nodes(&editor.nodes()?).map_err(Error::Unsafe)?;
+            }
+            update(editor.txn, keyspace, change)?;
+        }
         KeyspaceAction::SetLeader => ranges::set_leader(editor.txn, &keyspace, change.node)?,
         KeyspaceAction::Abort if keyspace.phase() == KeyspacePhase::Ready => {}
         KeyspaceAction::Delete if keyspace.id() == KeyspaceId::DEFAULT => {
@@ -219,7 +251,10 @@ pub(crate) fn change(
         KeyspaceAction::Delete | KeyspaceAction::Abort if keyspace.job != 0 => {
             jobs::cancel(editor, keyspace.job)?;
         }
-        KeyspaceAction::Delete | KeyspaceAction::Abort => delete(editor.txn, keyspace)?,
+        KeyspaceAction::Delete | KeyspaceAction::Abort => {
+            events::record(editor, "keyspace", format!("keyspace {} is deleted", keyspace.name))?;
+            delete(editor.txn, keyspace)?;
+        }
     }
     Ok(Response::Stored)
 }
@@ -231,6 +266,7 @@ pub(crate) fn update(
 ) -> Result<(), Error> {
     keyspace.quota_bytes = change.quota_bytes.unwrap_or(keyspace.quota_bytes);
     keyspace.rate_limit = change.rate_limit.unwrap_or(keyspace.rate_limit);
+    change.port.map_or(Ok(()), |port| set_port(txn, &mut keyspace, port))?;
     if let Some(rules) = change.rules {
         keyspace.rules = Rules { follows_members: false, ..rules };
         for id in keyspace.ranges() {
@@ -264,7 +300,7 @@ fn create(
         if old.id() != KeyspaceId::DEFAULT || old.job != 0 || !is_lost {
             return Err(Error::KeyspaceExists);
         }
-        (keyspace.id, keyspace.ranges) = (old.id, old.ranges);
+        (keyspace.id, keyspace.ranges, keyspace.port) = (old.id, old.ranges, old.port);
     } else if !change.reuse_name && editor.txn.was_used(&keyspace.name)? {
         return Err(Error::KeyspaceNameUsed);
     } else if editor.txn.counts()?.keyspaces > editor.limits.keyspaces_max {
@@ -275,6 +311,11 @@ fn create(
     editor.require_upgrade()?;
     let placement = placement::first_placement(keyspace.id, &keyspace.rules, &nodes);
     let placement = placement.ok_or(Error::NoSuitableNode)?;
+    // A backup keeps its rules, even if the new cluster has fewer tiers.
+    if !change.load.as_ref().is_some_and(|load| load.is_streamed) {
+        keyspace.rules.check_nodes(&nodes).map_err(Error::Unsafe)?;
+    }
+    change.port.map_or(Ok(()), |port| set_port(editor.txn, &mut keyspace, port))?;
     match change.load {
         Some(load) => jobs::begin_load(editor, keyspace, load).map(Response::Created),
         None => ranges::replace_all(editor.txn, &mut keyspace, placement).map(|_| Response::Stored),

@@ -14,11 +14,14 @@
 //! |---|---|
 //! | `administrators` | the [`CopiedAdministrators`] |
 //! | `counts` | the [`Counts`] |
+//! | `events/` id | one of the recent [`Event`]s |
 //! | `jobs/running/` id, `jobs/ended/` id | a [`Job`] |
 //! | `keyspaces/` id | a [`Keyspace`] |
 //! | `names/` name | the id of a keyspace |
 //! | `nodes/` id | a [`NodeRecord`] |
+//! | `ports/` number | the name of the keyspace that all nodes serve on this port |
 //! | `ranges/` id | a [`RangeDescriptor`] |
+//! | `settings` | the [`Settings`] |
 //! | `tokens/` hash | when a join token expires, in seconds since 1970 |
 //! | `used-names/` number | a part of a Bloom filter with the names of deleted keyspaces |
 //!
@@ -30,6 +33,7 @@
 
 mod administrators;
 mod change;
+mod events;
 mod founding;
 mod jobs;
 mod keys;
@@ -38,10 +42,13 @@ mod members;
 mod nodes;
 mod ranges;
 mod read;
+mod safety;
+mod settings;
 mod used_names;
 
 pub use administrators::{AdministratorsChange, CopiedAdministrators};
 pub use change::{Change, Facts, Limits, Outcome, Survey, VoteChange, evaluate};
+pub use events::{Event, EventReport, REPORTED_EVENTS_MAX};
 pub use founding::{FoundingMember, continue_alone, found_cluster, found_keyspace};
 pub use jobs::{Job, JobAction, JobChange, JobState, Load, Recovery, Repair, Replacement, Work};
 pub use keys::Subject;
@@ -56,3 +63,5 @@ pub use ranges::{
     RangeRef, RangeStep, SYSTEM_RANGE, Settled,
 };
 pub use read::{Catalog, Counts, check_records};
+pub use safety::{Dependents, Sample};
+pub use settings::{Patience, Settings, SettingsChange};

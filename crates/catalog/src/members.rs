@@ -67,6 +67,7 @@ pub(crate) fn add(
         Some(if is_learner { VoteChange::AddLearner(id) } else { VoteChange::AddVoter(id) });
     let row = NodeRecord { id, peer_urls, is_learner, votes: !is_learner, ..NodeRecord::default() };
     nodes::put(editor.txn, &row)?;
+    row.record(editor, &format!("is added with the peer URLs {}", row.peer_urls.join(", ")))?;
     ranges::follow_members(editor.txn).map(|()| id)
 }
 
@@ -74,8 +75,9 @@ pub(crate) fn add(
 #[cfg_attr(feature = "broken", broken::variants)]
 pub(crate) fn remove(editor: &mut Editor<'_, '_>, id: u64) -> Result<bool, Error> {
     let mut members = Members::of(editor)?;
-    if members.rows.iter().any(|row| row.id == id && row.is_leaving) {
-        let is_empty = editor.facts.survey.empty.contains(&id);
+    if let Some(row) = members.rows.iter().find(|row| row.id == id && row.is_leaving) {
+        let survey = &editor.facts.survey;
+        let is_empty = survey.empty.contains(&id) && survey.last_event >= row.leaving_since;
         // broken RemovesMemberWithReplicas: let is_empty = true;
         // If a leader removed itself, the other member of a pair might never learn that it needs no second vote.
         let is_possible = id != editor.facts.leader && editor.may_change_votes();
@@ -83,7 +85,8 @@ pub(crate) fn remove(editor: &mut Editor<'_, '_>, id: u64) -> Result<bool, Error
             return Ok(false);
         }
         editor.votes = Some(VoteChange::Remove(id));
-        return nodes::put(editor.txn, &NodeRecord::removed(id)).map(|()| true);
+        row.record(editor, "is removed")?;
+        return nodes::put(editor.txn, &row.removed()).map(|()| true);
     }
     members.rows.retain(|row| !row.is_leaving);
     members.check_remove(id)?;
@@ -100,7 +103,9 @@ pub(crate) fn remove(editor: &mut Editor<'_, '_>, id: u64) -> Result<bool, Error
     if editor.facts.survey.indispensable.contains(&id) {
         return Err(Error::NodeIsIndispensable);
     }
-    nodes::put(editor.txn, &NodeRecord { is_leaving: true, ..row })?;
+    row.record(editor, "is leaving: its replicas move to other nodes")?;
+    let leaving_since = editor.txn.counts()?.last_event;
+    nodes::put(editor.txn, &NodeRecord { is_leaving: true, leaving_since, ..row })?;
     ranges::follow_members(editor.txn).map(|()| false)
 }
 

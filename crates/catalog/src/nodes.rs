@@ -14,7 +14,10 @@ use sha1::{Digest as _, Sha1};
 use crate::change::Editor;
 use crate::members::Members;
 use crate::read::{record, store};
-use crate::{Catalog as _, KeyspaceChange, VoteChange, keys, keyspaces, member_id, ranges};
+use crate::{
+    Catalog as _, KeyspaceChange, VoteChange, Work, events, keys, keyspaces, member_id, members,
+    ranges,
+};
 
 /// Increases with each feature that all nodes must know before a cluster uses it.
 pub const FEATURE_LEVEL: u32 = 1;
@@ -58,11 +61,15 @@ pub struct NodeRecord {
     /// Whether its removal is complete.
     #[prost(bool, tag = "12")]
     pub is_removed: bool,
+    /// The id of the event with which its removal has begun. An earlier survey may belong to a cancelled removal.
+    #[prost(uint64, tag = "13")]
+    pub leaving_since: u64,
 }
 
 impl NodeRecord {
-    pub(crate) fn removed(id: u64) -> Self {
-        Self { id, is_removed: true, ..Self::default() }
+    /// What remains of this record after the removal. Events still need the name.
+    pub(crate) fn removed(&self) -> Self {
+        Self { id: self.id, name: self.name.clone(), is_removed: true, ..Self::default() }
     }
 
     pub(crate) fn node(&self) -> Node {
@@ -83,6 +90,11 @@ impl NodeRecord {
             is_learner,
             ..Node::default()
         }
+    }
+
+    /// Records an event of this node.
+    pub(crate) fn record(&self, editor: &mut Editor<'_, '_>, what: &str) -> Result<(), Error> {
+        events::record(editor, "node", format!("node {} {what}", self.node().label()))
     }
 
     pub(crate) fn member(self) -> pb::Member {
@@ -146,14 +158,17 @@ pub struct NodeChange {
     /// The peer URLs of a node that joins.
     #[prost(string, repeated, tag = "5")]
     pub peer_urls: Vec<String>,
+    /// Whether [`NodeAction::Drain`] and [`NodeAction::Decommission`] accept harm to keyspaces.
+    #[prost(bool, tag = "6")]
+    pub force: bool,
 }
 
 /// The kinds of changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 pub enum NodeAction {
-    /// Moves all leaders away from a node.
+    /// Moves all leaders away from a node, if no keyspace needs it for its quorum. Other draining nodes count as stopped.
     Drain = 0,
-    /// Ends that.
+    /// Ends that. Also cancels a removal that is not complete.
     Resume = 1,
     /// Stores a token, with which any number of nodes can join.
     AddToken = 2,
@@ -165,6 +180,10 @@ pub enum NodeAction {
     AddVote = 5,
     /// Ends that.
     RemoveVote = 6,
+    /// Begins the removal of a node, if other nodes can take all its replicas.
+    Decommission = 7,
+    /// Completes a removal that has begun, if no range needs the node any more.
+    Remove = 8,
 }
 
 impl NodeChange {
@@ -172,6 +191,11 @@ impl NodeChange {
     #[must_use]
     pub fn new(action: NodeAction, id: u64) -> Self {
         Self { action: action.into(), id, ..Self::default() }
+    }
+
+    pub(crate) fn needs_survey(&self) -> bool {
+        self.action() == NodeAction::Decommission
+            || (self.action() == NodeAction::Drain && !self.force)
     }
 
     pub(crate) fn changes_votes(&self) -> bool {
@@ -189,7 +213,9 @@ pub(crate) fn existing(txn: &Transaction<'_>, id: u64) -> Result<NodeRecord, Err
 
 pub(crate) fn publish(editor: &mut Editor<'_, '_>, publish: Publish) -> Result<(), Error> {
     let node = existing(editor.txn, publish.node)?;
-    put(editor.txn, &node.with(publish))
+    let (is_new, node) = (node.name.is_empty(), node.with(publish));
+    put(editor.txn, &node)?;
+    if is_new { node.record(editor, "has joined") } else { Ok(()) }
 }
 
 fn token_key(token: &str) -> Bytes {
@@ -207,10 +233,13 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result
     editor.require_upgrade()?;
     let id = change.id;
     match action {
-        NodeAction::Drain | NodeAction::Resume => {
-            let (node, is_draining) = (existing(editor.txn, id)?, action == NodeAction::Drain);
-            put(editor.txn, &NodeRecord { is_draining, ..node })
+        NodeAction::Drain => drain(editor, change),
+        NodeAction::Resume => resume(editor, id),
+        NodeAction::Decommission => decommission(editor, change),
+        NodeAction::Remove if existing(editor.txn, id)?.is_leaving => {
+            members::remove(editor, id).map(drop)
         }
+        NodeAction::Remove => Ok(()),
         NodeAction::AddToken | NodeAction::RevokeTokens => {
             for (key, _) in
                 editor.txn.scan(&KeySpan::prefix(keys::TOKENS.as_bytes()), usize::MAX)?
@@ -238,6 +267,67 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result
             put(editor.txn, &NodeRecord { votes, ..node })
         }
     }
+}
+
+fn drain(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> {
+    let (node, nodes) = (existing(editor.txn, change.id)?, editor.nodes()?);
+    let will_run = |other: &Node| other.is_up() && other.duty != Duty::Draining;
+    let losing = editor.facts.survey.dependents.losing_quorum(&nodes, node.id, will_run);
+    if losing.count > 0 && !change.force {
+        let others = nodes.iter().filter(|other| other.id != node.id && !will_run(other));
+        let state = |other: &Node| if other.is_up() { "drained" } else { "down" };
+        let others: Vec<_> =
+            others.map(|one| format!("{} is {}", one.label(), state(one))).collect();
+        let has_broken_link = nodes.iter().any(|one| {
+            will_run(one)
+                && nodes.iter().any(|other| will_run(other) && one.unheard.contains(&other.id))
+        });
+        let anyway = editor.facts.survey.dependents.losing_quorum(&nodes, node.id, |_| true);
+        let advice = match anyway.count == losing.count {
+            _ if has_broken_link => "First repair the broken links (`quorate status`)".to_owned(),
+            true => "Give them three replicas first".to_owned(),
+            false => format!("First bring back the other nodes ({})", others.join(", ")),
+        };
+        let name = node.node().label();
+        return Err(Error::Unsafe(format!(
+            "without {name}, {losing} would have no quorum. {advice}, or use --force"
+        )));
+    }
+    if !node.is_draining {
+        node.record(editor, "is drained")?;
+    }
+    put(editor.txn, &NodeRecord { is_draining: true, ..node })
+}
+
+fn resume(editor: &mut Editor<'_, '_>, id: u64) -> Result<(), Error> {
+    let node = existing(editor.txn, id)?;
+    let replaces = |work: &Work| matches!(work, Work::Replacement(job) if job.old == id);
+    let jobs = editor.txn.running_jobs()?;
+    let job = jobs.iter().find(|job| job.work.as_ref().is_some_and(replaces));
+    if let Some(job) = job.filter(|_| node.is_leaving) {
+        let text = format!("a job replaces this node: run `quorate job cancel {}` first", job.id);
+        return Err(Error::Unsafe(text));
+    }
+    if node.is_leaving || node.is_draining {
+        let what = if node.is_leaving { "stays: its removal is cancelled" } else { "is resumed" };
+        node.record(editor, what)?;
+    }
+    put(editor.txn, &NodeRecord { is_draining: false, is_leaving: false, ..node })?;
+    ranges::follow_members(editor.txn)
+}
+
+fn decommission(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> {
+    let node = existing(editor.txn, change.id)?;
+    let losing = editor.facts.survey.dependents.losing_replicas(&editor.nodes()?, node.id);
+    // If the node cannot leave at all, the removal has a better reason.
+    let is_possible = !editor.facts.survey.indispensable.contains(&node.id);
+    if losing.count > 0 && is_possible && !change.force {
+        return Err(Error::Unsafe(format!(
+            "no node can take the replicas of {losing}. Add a node first (`quorate node replace`), or accept fewer \
+             replicas with --force"
+        )));
+    }
+    members::remove(editor, node.id).map(drop)
 }
 
 fn join(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> {

@@ -15,7 +15,7 @@ use prost::Message;
 
 use crate::change::Editor;
 use crate::read::{count, store};
-use crate::{Catalog as _, Keyspace, KeyspaceId, jobs, keys, keyspaces};
+use crate::{Catalog as _, Keyspace, KeyspaceId, Sample, events, jobs, keys, keyspaces};
 
 /// The range of the catalog. Its replicas have the ids of their nodes, and it has no descriptor.
 pub const SYSTEM_RANGE: RangeId = RangeId::FIRST;
@@ -149,6 +149,9 @@ pub struct LogEnd {
     /// Whether the voters on the remaining nodes are a quorum.
     #[prost(bool, tag = "4")]
     pub has_quorum: bool,
+    /// Whether that may still change: its last entries may move the votes to lost nodes, as soon as a leader commits them.
+    #[prost(bool, tag = "5")]
+    pub is_provisional: bool,
 }
 
 /// Changes of several ranges. Those that are out of date have no effect, and cause no error.
@@ -169,7 +172,7 @@ pub struct RangeChange {
     #[prost(uint64, tag = "2")]
     pub generation: u64,
     /// What to do.
-    #[prost(oneof = "RangeStep", tags = "3, 4, 5, 6, 7")]
+    #[prost(oneof = "RangeStep", tags = "3, 4, 5, 6, 7, 8")]
     pub step: Option<RangeStep>,
 }
 
@@ -191,6 +194,9 @@ pub enum RangeStep {
     /// A node reports on its replica, for a recovery.
     #[prost(message, tag = "7")]
     LogEnd(LogEnd),
+    /// The leader of the range reports that the joining replica with this id makes no progress.
+    #[prost(uint64, tag = "8")]
+    Stalled(u64),
 }
 
 /// The details of [`RangeStep::Settled`].
@@ -267,6 +273,12 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
     let nodes = editor.nodes()?;
     let stays = |id| nodes.iter().any(|node| node.id == id && node.duty != Duty::Leaving);
     let may_plan = jobs::ranges_may_move(editor.txn)?;
+    let mut moves = BTreeMap::<String, Sample>::new();
+    let mut note = |editor: &Editor<'_, '_>, range: &RangeDescriptor, what: String| {
+        let keyspace = editor.txn.keyspace(range.keyspace())?.unwrap_or_default();
+        moves.entry(what).or_default().add(&keyspace.name);
+        Ok::<_, Error>(())
+    };
     for RangeChange { range, generation, step } in changes.changes {
         let found = editor.txn.descriptor(RangeId(range))?;
         let Some(mut range) = found.filter(|found| found.placement.generation == generation) else {
@@ -275,7 +287,17 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
         let placement = &mut range.placement;
         match step {
             Some(RangeStep::LogEnd(log)) => {
+                let chosen =
+                    |range: &RangeDescriptor| range.recovery.as_ref().map_or(0, |one| one.chosen);
+                let before = chosen(&range);
                 count_log_end(&mut range, log, &nodes);
+                if before == 0 && chosen(&range) != 0 {
+                    let node = jobs::name_of(&nodes, chosen(&range));
+                    let what = format!(
+                        "the replica on {node} continues by force, so the last writes may be lost"
+                    );
+                    note(editor, &range, what)?;
+                }
                 put(editor.txn, &range)?;
                 continue;
             }
@@ -286,7 +308,11 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
                     continue;
                 }
                 drop(new);
+                let described = describe_move(editor.txn, placement, &planned)?;
                 *placement = planned;
+                if let Some(described) = described {
+                    note(editor, &range, described)?;
+                }
             }
             Some(RangeStep::Settled(settled)) => placement.settle(&settled.behind),
             Some(RangeStep::Erased(id)) => {
@@ -298,12 +324,41 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
                 let Some(node) = placement.mark_damaged(id) else { continue };
                 jobs::begin_repair(editor, &range, id, node)?;
             }
-            None => continue,
+            Some(RangeStep::Stalled(id)) if placement.mark_stalled(id) => {}
+            Some(RangeStep::Stalled(_)) | None => continue,
         }
         range.placement.generation = generation + 1;
         put(editor.txn, &range)?;
     }
+    for (described, keyspaces) in moves {
+        events::record(editor, "move", format!("{keyspaces}: {described}"))?;
+    }
     follow_members(editor.txn)
+}
+
+/// For example `a replica moves from a to d (balance)`. `None` if the wanted replicas remain the same.
+fn describe_move(
+    txn: &Transaction<'_>,
+    before: &Placement,
+    after: &Placement,
+) -> Result<Option<String>, Error> {
+    // The node may have been removed.
+    let name = |id| {
+        Ok(crate::NodeRecord { id, ..txn.node_record(id)?.unwrap_or_default() }.node().label())
+    };
+    let only_in = |one: &Placement, other: &Placement| {
+        let only = one.wanted().filter(|own| other.wanted().all(|other| other.node != own.node));
+        Ok::<_, Error>(
+            only.map(|own| name(own.node)).collect::<Result<Vec<_>, Error>>()?.join(", "),
+        )
+    };
+    let what = match (&*only_in(before, after)?, &*only_in(after, before)?) {
+        ("", "") => return Ok(None),
+        ("", to) => format!("is added on {to}"),
+        (from, "") => format!("is removed from {from}"),
+        (from, to) => format!("moves from {from} to {to}"),
+    };
+    Ok(Some(format!("a replica {what} ({})", after.reason())))
 }
 
 /// When all remaining nodes have reported, the most recent replica decides whether the range still has a quorum.
@@ -314,9 +369,15 @@ fn count_log_end(range: &mut RangeDescriptor, log: LogEnd, nodes: &[Node]) {
     let listed = range.placement.replicas.iter().filter(|one| one.state() != ReplicaState::Removed);
     let remaining = listed.filter(|one| nodes.iter().any(|node| node.id == one.node));
     let logs: Option<Vec<&LogEnd>> = remaining.map(|one| recovery.logs.get(&one.node)).collect();
-    let newest = logs.into_iter().flatten().max_by_key(|log| (log.term, log.index));
+    let newest = logs
+        .into_iter()
+        .flatten()
+        .max_by_key(|log| (log.term, log.index, !log.has_quorum, !log.is_provisional));
     // broken RecoversFromAnyReplica: let newest = Some(&log).filter(|log| log.term > 0).or(newest);
     let Some(&best) = recovery.logs.get(&recovery.chosen).or(newest) else { return };
+    if best.is_provisional {
+        return;
+    }
     if best.has_quorum || best.term == 0 {
         range.generation += u64::from(recovery.chosen != 0);
         range.placement.generation += 1;

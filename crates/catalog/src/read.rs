@@ -11,8 +11,8 @@ use prost::Message;
 use proto::etcdserverpb as pb;
 
 use crate::{
-    CopiedAdministrators, Job, Keyspace, KeyspaceId, NodeRecord, Placed, RangeDescriptor,
-    SYSTEM_RANGE, keys, used_names,
+    CopiedAdministrators, Event, Job, Keyspace, KeyspaceId, NodeRecord, Placed, RangeDescriptor,
+    SYSTEM_RANGE, Settings, keys, used_names,
 };
 
 /// The last ids that were assigned, and the numbers of records. No id is used twice.
@@ -39,6 +39,9 @@ pub struct Counts {
     /// The id of the running recovery, or 0.
     #[prost(uint64, tag = "7")]
     pub recovery: u64,
+    /// The id of the last event.
+    #[prost(uint64, tag = "8")]
+    pub last_event: u64,
 }
 
 impl Counts {
@@ -163,6 +166,22 @@ pub trait Catalog {
         Ok(record(self, &keys::ADMINISTRATORS)?.unwrap_or_default())
     }
 
+    /// The settings of the placement controller.
+    fn settings(&self) -> Result<Settings, Error> {
+        Ok(record(self, &keys::SETTINGS)?.unwrap_or_default())
+    }
+
+    /// Up to `limit` of the recent events whose ids follow `after`, in order.
+    fn recent_events(&self, after: u64, limit: usize) -> Result<Vec<Event>, Error> {
+        records(self, keys::EVENTS, keys::numbered(keys::EVENTS, after.saturating_add(1)), limit)
+    }
+
+    /// The keyspaces that have a [port](Keyspace::port).
+    fn keyspaces_with_ports(&self) -> Result<Vec<Keyspace>, Error> {
+        let names = all::<String>(self, keys::PORTS)?.into_iter();
+        names.map(|name| self.keyspace_named(&name)?.ok_or_else(|| invalid("a port"))).collect()
+    }
+
     /// A running job, or one of the last ended ones.
     fn job(&self, id: u64) -> Result<Option<Job>, Error> {
         let running = record(self, &keys::numbered(keys::RUNNING_JOBS, id))?;
@@ -267,7 +286,8 @@ pub fn check_records(view: &View) -> Result<(), Error> {
     let require = |holds: bool, what| if holds { Ok(()) } else { Err(invalid(what)) };
     let found = [keyspaces.len(), view.running_jobs()?.len(), view.ended_jobs()?.len()];
     let counted = [counts.keyspaces, counts.running_jobs, counts.ended_jobs];
-    let last = counts.last_keyspace.max(counts.last_range).max(counts.last_job);
+    let last =
+        counts.last_keyspace.max(counts.last_range).max(counts.last_job).max(counts.last_event);
     require(has_room(last) && found.map(|len| len as u64) == counted, "the counts")?;
     require(view.node_records()?.iter().all(|node| node.id != 0), "a node")?;
     for Placed { keyspace, range } in view.all_placed()? {

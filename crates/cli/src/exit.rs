@@ -53,7 +53,6 @@ impl Exit {
 
     /// The command succeeded, but its result is negative: for example, a rule is broken. The output already states it,
     /// so this only sets the exit code for scripts.
-    #[cfg(feature = "lab")]
     pub(crate) fn negative_result() -> Self {
         Self { is_printed: true, ..Self::failed("negative result") }
     }
@@ -95,8 +94,8 @@ impl From<client::Error> for Exit {
 
 const NO_USER_ADVICE: &str = ". If authentication is enabled, pass --user NAME";
 const NO_SPACE_ADVICE: &str = ". The write was refused, because a disk is full or the quota is exceeded. \
-                               `quorate endpoint health --cluster` shows the members. Delete keys and run `compact` \
-                               and `defrag`, or enlarge the disk";
+                               `quorate status` says which, and what to do. After the quota was exceeded, writes \
+                               continue only after `quorate alarm disarm`";
 
 /// Formats an error of the client, and what the user can do about it.
 fn with_advice(error: &client::Error) -> String {

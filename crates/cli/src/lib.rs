@@ -40,9 +40,11 @@ use commands::member::MemberCommand;
 #[cfg(not(all(feature = "bench", feature = "lab")))]
 use commands::missing::MissingArgs;
 use commands::node::NodeCommand;
+use commands::placement::PlacementCommand;
 use commands::recover::{RecoverArgs, UpgradeCommand};
 use commands::replace::RepairArgs;
 use commands::snapshot::SnapshotCommand;
+use commands::status::{DebugCommand, EventsArgs, StatusArgs};
 use commands::top::{RangeCommand, TopArgs};
 use commands::txn::TxnArgs;
 use commands::watch::WatchArgs;
@@ -62,6 +64,7 @@ First steps:
   quorate start                    run a store on localhost:2379, with its data in ./quorate.data
   quorate put colour red           write a key; all etcd clients work, too
   quorate get colour               read the key
+  quorate status                   see whether anything is wrong
   quorate demo                     run three members in one terminal, and stop one to see a failover
   quorate lab                      explore consensus protocols in the browser
   quorate COMMAND --help           explain a command, with examples"
@@ -118,7 +121,13 @@ Example for a further node, with a token from `quorate node token`:
     Range(RangeCommand),
     #[command(subcommand)]
     Job(JobCommand),
+    #[command(subcommand)]
+    Placement(PlacementCommand),
+    Status(StatusArgs),
+    Events(EventsArgs),
     Top(TopArgs),
+    #[command(subcommand)]
+    Debug(DebugCommand),
     #[command(subcommand)]
     Member(MemberCommand),
     Endpoint(EndpointArgs),
@@ -297,6 +306,10 @@ async fn run_on_cluster(global: &Global, command: Command) -> Result<()> {
         Command::Job(job) => job.run(&cluster).await,
         Command::Node(node) => node.run(&cluster).await,
         Command::Range(range) => range.run(&cluster).await,
+        Command::Placement(placement) => placement.run(&cluster).await,
+        Command::Status(status) => status.run(&cluster).await,
+        Command::Events(events) => events.run(&cluster).await,
+        Command::Debug(debug) => debug.run(&cluster).await,
         Command::Top(top) => top.run(&cluster).await,
         Command::Recover(recover) => recover.run(&cluster).await,
         Command::Upgrade(upgrade) => upgrade.run(&cluster).await,

@@ -22,14 +22,70 @@ impl Client {
         self.call_within(Safety::Write, method::LIST, &request, limit).await
     }
 
-    /// Begins to move all leaders away from a node, or with `resume` allows them again.
+    /// Begins to move all leaders away from a node. Without `force`, fails if a keyspace needs the node for its quorum.
     ///
     /// # Errors
     /// The errors of a write.
-    pub async fn node_drain(&self, id: u64, resume: bool) -> crate::Result<()> {
-        let done =
-            self.call(Safety::Write, method::DRAIN, &pb::NodeDrainRequest { id, resume }).await;
-        done.map(|pb::Done {}| ())
+    pub async fn node_drain(&self, id: u64, force: bool) -> crate::Result<()> {
+        let request = pb::NodeDrainRequest { id, resume: false, force };
+        self.call(Safety::Write, method::DRAIN, &request).await.map(|pb::Done {}| ())
+    }
+
+    /// Allows leaders on a node again, and cancels its removal.
+    ///
+    /// # Errors
+    /// The errors of a write.
+    pub async fn node_resume(&self, id: u64) -> crate::Result<()> {
+        let request = pb::NodeDrainRequest { id, resume: true, force: false };
+        self.call(Safety::Write, method::DRAIN, &request).await.map(|pb::Done {}| ())
+    }
+
+    /// Begins the removal of a node. Without `force`, fails if a keyspace would have fewer replicas afterwards.
+    ///
+    /// # Errors
+    /// The errors of a write.
+    pub async fn node_decommission(&self, id: u64, force: bool) -> crate::Result<()> {
+        let request = pb::NodeDecommissionRequest { id, force };
+        self.call(Safety::Write, method::DECOMMISSION, &request).await.map(|pb::Done {}| ())
+    }
+
+    /// Whether all keyspaces would keep their quorum if a node stopped now.
+    ///
+    /// # Errors
+    /// The errors of a read.
+    pub async fn node_can_stop(&self, id: u64) -> crate::Result<pb::NodeCanStopResponse> {
+        self.call(Safety::Read, method::CAN_STOP, &pb::NodeRequest { id }).await
+    }
+
+    /// The metrics, settings and problems of a node. This works without a quorum.
+    ///
+    /// # Errors
+    /// The errors of a write, because the call is not repeated for a node that is down.
+    pub async fn node_dump(&self, id: u64) -> crate::Result<pb::NodeDumpResponse> {
+        self.call(Safety::Write, method::DUMP, &pb::NodeRequest { id }).await
+    }
+
+    /// Up to `limit` events after the id `after`, or the last ones. This works without a quorum.
+    ///
+    /// # Errors
+    /// The errors of a read.
+    pub async fn events(
+        &self,
+        after: Option<u64>,
+        limit: u32,
+    ) -> crate::Result<pb::EventListResponse> {
+        self.call(Safety::Read, method::EVENT_LIST, &pb::EventListRequest { after, limit }).await
+    }
+
+    /// Changes those settings of the placement controller that are present, and returns all.
+    ///
+    /// # Errors
+    /// The errors of a write.
+    pub async fn placement(
+        &self,
+        change: &pb::PlacementSettings,
+    ) -> crate::Result<pb::PlacementSettings> {
+        self.call(Safety::Write, method::PLACEMENT, change).await
     }
 
     /// Creates a token with which nodes can join for the time `ttl`. With `None`, deletes all tokens instead.

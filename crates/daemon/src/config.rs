@@ -163,6 +163,50 @@ pub enum Defaults {
 }
 
 impl StartConfig {
+    /// The settings for a bug report. A new setting is missing until it is listed here, so no secret gets in by accident.
+    pub(crate) fn shown(&self) -> Vec<String> {
+        let urls =
+            |urls: &[Url]| urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+        let mut shown = vec![
+            format!("listen_client_urls: {}", urls(&self.listen_client_urls)),
+            format!("advertise_client_urls: {}", urls(&self.advertise_client_urls)),
+            format!("listen_peer_urls: {}", urls(&self.listen_peer_urls)),
+            format!("advertise_peer_urls: {}", urls(&self.advertise_peer_urls)),
+        ];
+        macro_rules! show {
+            ($($($field:ident).+),*) => {
+                $(shown.push(format!("{}: {:?}", stringify!($($field).+), self.$($field).+));)*
+            };
+        }
+        show!(
+            name,
+            data_dir,
+            wal_dir,
+            snapshot_dir,
+            keyspace_domain,
+            client_tls,
+            peer_tls,
+            cert_expiry_warning
+        );
+        show!(
+            node.locality,
+            node.dead_after,
+            node.move_bytes_per_s,
+            node.handshakes_max,
+            strict_reconfig_check
+        );
+        show!(
+            pre_vote,
+            corrupt_check,
+            heartbeat_interval,
+            election_timeout,
+            auto_compaction,
+            progress_notify_interval
+        );
+        show!(limits, logging, audit_log, json_gateway, warnings);
+        shown
+    }
+
     /// Where the node is, from the widest tier to the narrowest.
     pub fn locality(&self) -> &[String] {
         &self.node.locality

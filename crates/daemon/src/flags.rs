@@ -106,8 +106,8 @@ flags! {
             token: "token" "QUORATE_TOKEN" "TEXT";
             /// Where this node is, the widest tier first, such as region=eu,zone=b
             locality: "locality" "QUORATE_LOCALITY" "KEY=VALUE,...";
-            /// Time after which the cluster replaces the replicas of an unreachable node. A keyspace that would lose its quorum
-            /// with the next failure waits a fifth of it. Use the same value on all nodes [default: 5m]
+            /// Time after which the cluster replaces the replicas of an unreachable node. Use the same value on all
+            /// nodes, or `quorate placement set` [default: 5m]
             dead_after: "dead-after" "QUORATE_DEAD_AFTER" "TIME";
             /// Domain whose SRV records contain the peer URLs of all initial members, instead of --initial-cluster
             discovery_srv: "discovery-srv" "ETCD_DISCOVERY_SRV" "DOMAIN";

@@ -393,6 +393,7 @@ fn server_config(config: &StartConfig) -> Result<server::ServerConfig> {
             feature_gates: feature_gates::effective(config.corrupt_check),
             snapshot_dir: config.snapshot_dir.clone(),
             snapshot_reserve_bytes: 2 * node_config(config).disk_reserve_bytes,
+            shown_settings: config.shown(),
             ..server::ApiConfig::default()
         },
         ..server::ServerConfig::default()

@@ -80,6 +80,9 @@ macro_rules! errors {
             /// The state cannot be read. The member stops, but other members may answer.
             #[error("etcdserver: state engine: {0}")]
             Storage(String),
+            /// A change of the cluster would do harm. The text names it, and says what to do instead.
+            #[error("quorate: refused: {0}")]
+            Unsafe(String),
         }
 
         impl Error {
@@ -92,6 +95,7 @@ macro_rules! errors {
                 match self {
                     $(Self::$name => Code::$code,)*
                     Self::Storage(_) => Code::Internal,
+                    Self::Unsafe(_) => Code::FailedPrecondition,
                 }
             }
 
@@ -101,6 +105,7 @@ macro_rules! errors {
                 match self {
                     $(Self::$name => Retry::$retry,)*
                     Self::Storage(_) => Retry::Later,
+                    Self::Unsafe(_) => Retry::Never,
                 }
             }
 
@@ -109,7 +114,7 @@ macro_rules! errors {
             pub fn effect(&self) -> Effect {
                 match self {
                     $(Self::$name => Effect::$effect,)*
-                    Self::Storage(_) => Effect::NotApplied,
+                    Self::Storage(_) | Self::Unsafe(_) => Effect::NotApplied,
                 }
             }
         }
@@ -207,8 +212,8 @@ errors! {
     NoLeader: Unavailable, Later, NotApplied, "etcdserver: no leader";
     /// Only a leader can do this.
     NotLeader: FailedPrecondition, Later, NotApplied, "etcdserver: not leader";
-    /// The leader changed before it answered.
-    LeaderChanged: Unavailable, Later, Unknown, "etcdserver: leader changed";
+    /// The leader changed before it could execute the request. A node repeats such a request for a while.
+    LeaderChanged: Unavailable, Later, NotApplied, "etcdserver: leader changed";
     /// The version of the cluster does not support the request.
     NotCapable: FailedPrecondition, Never, NotApplied, "etcdserver: not capable";
     /// The member is shutting down.

@@ -228,6 +228,21 @@ impl<E: Engine> Machine<E> {
         Ok(())
     }
 
+    /// The leases with their deadlines, the earliest first. Only a leader has any.
+    pub fn lease_deadlines(&self) -> impl Iterator<Item = (mvcc::LeaseId, Duration)> {
+        self.leading.iter().flat_map(|leading| leading.keyspace.deadlines())
+    }
+
+    /// Gives a lease the deadline that it had under the previous leader, plus the extension for the time of the transfer. Call
+    /// this directly after [`Machine::lead`].
+    pub fn inherit_lease(&mut self, id: mvcc::LeaseId, deadline: Duration) {
+        if let Some(leading) = &mut self.leading {
+            leading
+                .keyspace
+                .shorten(id, deadline.saturating_add(self.config.limits.lease_extension));
+        }
+    }
+
     /// Makes this member a follower, and discards its proposals in flight.
     pub fn follow(&mut self) {
         self.leading = None;

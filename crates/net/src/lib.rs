@@ -15,5 +15,7 @@ pub mod tls;
 mod url;
 
 pub use listen::{Accepted, Listener, Remote, Reserved};
-pub use stream::{Socket, Stream, certificate_of, descriptor_of, dial, server_name_of, tcp_of};
+pub use stream::{
+    Socket, Stream, adopt, certificate_of, descriptor_of, dial, server_name_of, tcp_of,
+};
 pub use url::{Host, Url, UrlError};

@@ -1,6 +1,7 @@
 //! A connection over a TCP or unix socket, with or without TLS.
 
 use std::io;
+use std::os::fd::AsFd as _;
 use std::os::fd::AsRawFd as _;
 
 use tokio::net::{TcpStream, UnixStream};
@@ -39,6 +40,26 @@ pub fn tcp_of(stream: &Stream) -> Option<&TcpStream> {
         Either::Left(stream) => Some(stream),
         Either::Right(_) => None,
     }
+}
+
+/// Moves a connection to the runtime of this thread. Otherwise the thread that has accepted it would still wait for its events.
+///
+/// # Errors
+/// Those of the operating system, for example if too many files are open.
+pub fn adopt(stream: &mut Stream) -> io::Result<()> {
+    let socket = match stream {
+        Either::Left(socket) => socket,
+        Either::Right(tls) => tls.get_mut().0,
+    };
+    *socket = match socket {
+        Either::Left(old) => {
+            Either::Left(TcpStream::from_std(old.as_fd().try_clone_to_owned()?.into())?)
+        }
+        Either::Right(old) => {
+            Either::Right(UnixStream::from_std(old.as_fd().try_clone_to_owned()?.into())?)
+        }
+    };
+    Ok(())
 }
 
 /// The number of the file descriptor. All lower ones were in use when the connection was opened.

@@ -4,10 +4,9 @@
 //!
 //! | what | share |
 //! |---|---|
-//! | connections of clients, also those between nodes for forwarded calls | 11/16; then each new one displaces others, and at 3/4 it is refused |
+//! | connections of clients | 11/16; then each new one displaces others, and at 3/4 it is refused |
 //! | temporary files of snapshots | while 13/16 are not in use |
 //! | connections of unidentified peers | 1/16 |
-//! | connections for forwarded calls that are being opened | 1/64 for each node |
 //!
 //! A new descriptor has the lowest free number, which shows how many are in use.
 
@@ -54,10 +53,4 @@ pub fn scratch_descriptors_max() -> u64 {
 /// The number of unidentified peers, if the operator wants to allow `wanted`.
 pub(crate) fn handshakes_max(wanted: usize) -> usize {
     within_share(wanted, 4)
-}
-
-/// The number of connections for clients that a node opens to one other node at the same time. They must fit into its
-/// share for unidentified peers.
-pub(crate) fn dials_max(handshakes_max: usize) -> usize {
-    within_share(handshakes_max / 4, 1)
 }

@@ -125,7 +125,8 @@ pub fn peer_frame_samples() -> Vec<Vec<u8>> {
         let (kind, request) = request::encode_request(&asked);
         let range = 2 - id % 2;
         let caller = request::encode_caller(&etcd::Caller::Node).filter(|_| range == 2);
-        let forward = pb::Forward { id, kind, request, range, process: 0, caller, generation: 0 };
+        let forward =
+            pb::Forward { id, kind, request, range, caller, term: u64::MAX, ..Default::default() };
         all.forwards.push(forward.clone());
         frames.push(pb::Frame { forwards: vec![forward], ..Default::default() });
     }

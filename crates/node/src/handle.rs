@@ -22,7 +22,6 @@ use tokio::sync::{mpsc, oneshot};
 
 pub(crate) use calls::Calls;
 pub use jobs::Access;
-pub use nodes::{Forwarded, ForwardedClient};
 pub use rate::{Cost, Lane, ReadTurn};
 pub(crate) use served::Served;
 
@@ -60,9 +59,12 @@ pub(crate) struct NodeResources {
     pub(crate) request_unit_bytes: usize,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) nodes: ArcSwap<Vec<placement::Node>>,
+    pub(crate) problems: ArcSwap<Vec<crate::core::Problem>>,
+    /// See [`CoreConfig::dead_after`](crate::core::CoreConfig::dead_after).
+    pub(crate) dead_after: Duration,
     /// What a frontend needs to connect to another one, and where such connections arrive.
     pub(crate) peers: (Arc<Links>, Identity),
-    pub(crate) forwarded: Mutex<Option<mpsc::Sender<Forwarded>>>,
+    pub(crate) forwarded: Mutex<Option<mpsc::Sender<net::Stream>>>,
     pub(crate) calls: Mutex<calls::Calls>,
     pub(crate) samples: Mutex<calls::Samples>,
     pub(crate) data_dir: Mutex<std::path::PathBuf>,

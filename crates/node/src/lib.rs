@@ -17,6 +17,7 @@ mod handle;
 mod imported;
 mod memory;
 mod metrics;
+pub mod routing;
 mod runtime;
 mod state_engine;
 mod transport;
@@ -25,10 +26,12 @@ pub mod versions;
 mod wire;
 
 pub use config::{Config, InitialState};
-pub use core::{AutoCompaction, CheckSchedule, LoadError, RangeReport, RangeStatus, Reads};
+pub use core::{
+    AutoCompaction, CheckSchedule, LoadError, Problem, ProblemKind, RangeReport, RangeStatus, Reads,
+};
 pub use descriptors::{client_descriptors_max, connections_to_displace, scratch_descriptors_max};
 pub use env::DiskFile;
-pub use handle::{Access, FEED_COMMITS_MAX, Forwarded, ForwardedClient, Handle};
+pub use handle::{Access, FEED_COMMITS_MAX, Handle};
 pub use handle::{Cost, Lane, ReadTurn};
 pub use imported::check_imported;
 pub use memory::Memory;

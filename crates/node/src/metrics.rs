@@ -12,7 +12,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
 use crate::NodeId;
-use crate::core::{FullDisk, MemberStatus};
+use crate::core::{FullDisk, MemberStatus, Problem, ProblemKind};
 
 /// An apply that takes longer than this is slow, as in etcd.
 const SLOW_APPLY: Duration = Duration::from_millis(100);
@@ -49,6 +49,7 @@ pub(crate) struct Metrics {
     ranges_awake: Gauge,
     ranges_unsettled: Gauge,
     disk_full: Gauge,
+    problems: Family<[(&'static str, &'static str); 1], Gauge>,
     confirmed_by_lease: Counter,
     confirmed_by_quorum: Counter,
     pub(crate) size: Size,
@@ -178,11 +179,20 @@ impl Metrics {
             ranges_awake: Gauge::default(),
             ranges_unsettled: Gauge::default(),
             disk_full: Gauge::default(),
+            problems: Family::default(),
             confirmed_by_lease: Counter::default(),
             confirmed_by_quorum: Counter::default(),
             size: Size::default(),
             sent: Sent::new(),
             received: Family::default(),
+        }
+    }
+
+    /// Shows the number of problems of each kind.
+    pub(crate) fn set_problems(&self, problems: &[Problem]) {
+        for &kind in ProblemKind::ALL {
+            let count = problems.iter().filter(|problem| problem.kind == kind).count();
+            self.problems.get_or_create(&[("kind", kind.name())]).set(signed(count as u64));
         }
     }
 
@@ -243,6 +253,8 @@ impl Metrics {
 
     /// Registers the metrics. The frontend registers those that it derives from [`MemberStatus`].
     pub(crate) fn register(&self, registry: &mut Registry) {
+        let help = "The problems that this node knows: see `quorate status`";
+        registry.register("quorate_problems", help, self.problems.clone());
         self.register_counters(registry);
         self.register_peers(registry);
         for (name, help, gauge) in [

@@ -72,6 +72,18 @@ struct Parts {
     loads: Vec<Bytes>,
     #[prost(uint64, tag = "14")]
     deleted_keyspaces: u64,
+    #[prost(fixed64, repeated, tag = "15")]
+    unheard: Vec<u64>,
+    #[prost(fixed64, repeated, tag = "16")]
+    unreached: Vec<u64>,
+    #[prost(bool, tag = "17")]
+    has_slow_disk: bool,
+    #[prost(bool, tag = "18")]
+    is_catching_up: bool,
+    #[prost(bytes = "bytes", repeated, tag = "19")]
+    relayed: Vec<Bytes>,
+    #[prost(bytes = "bytes", repeated, tag = "20")]
+    lease_times: Vec<Bytes>,
     #[prost(string, tag = "1000")]
     more: String,
 }

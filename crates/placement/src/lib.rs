@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`first_placement`] | the nodes of a new range |
 //! | [`plan`] | the next changes of all ranges |
+//! | [`plan_leaders`] | the same while an operator has paused the moves of replicas |
 //! | [`plan_voters`] | the next change of the system range, which has a replica on every node |
 //! | [`problems`] | the rules that a range violates, and what is missing |
 //!
@@ -30,7 +31,7 @@ mod tests;
 mod voters;
 
 pub use node::{Disk, Duty, Health, Node};
-pub use plan::{Range, first_placement, plan};
+pub use plan::{Range, first_placement, plan, plan_leaders};
 pub use problems::{Problem, problems};
 pub use range::{FIRST_REPLICA_ID, Placement, Reason, Replica, ReplicaState};
 pub use rules::{REPLICAS_MAX, Rules, check_locality};

@@ -21,6 +21,10 @@ pub struct Node {
     pub has_joined: bool,
     /// Whether it is a learner in etcd's sense, which serves few calls.
     pub is_learner: bool,
+    /// The node through which the observer reaches it while their own link is broken, or 0.
+    pub relay: u64,
+    /// The nodes from which it has last reported that no message arrives directly.
+    pub unheard: Vec<u64>,
 }
 
 /// What a node may have.
@@ -43,7 +47,10 @@ pub enum Health {
     /// It has been reachable for so long that it may receive work from others.
     #[default]
     Steady,
-    /// It has just become reachable.
+    /// It is reachable, but its disk is slow, or it has failed repeatedly of late. It receives only the work that no steady
+    /// node can take.
+    Doubted,
+    /// It has just become reachable, or is still catching up.
     Returned,
     /// It has just become unreachable.
     Silent,
@@ -86,6 +93,12 @@ impl Node {
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.health <= Health::Returned
+    }
+
+    /// Its name, or its id if it has never started.
+    #[must_use]
+    pub fn label(&self) -> String {
+        if self.name.is_empty() { format!("{:x}", self.id) } else { self.name.clone() }
     }
 
     /// The tier with this key, such as `zone=b` for `zone`, and all wider ones. Two regions may both have a zone `b`.

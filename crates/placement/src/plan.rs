@@ -5,9 +5,9 @@
 //! 1. No replica is on a node that is dead, leaves, or violates a constraint. The range has enough replicas.
 //! 2. The replicas have the best locations ([`Misfit`]).
 //! 3. No replica is on a node whose disk is almost full.
-//! 4. The nodes have similar numbers of replicas.
+//! 4. The nodes have similar amounts of data in large ranges, and similar numbers of replicas.
 //!
-//! A leader is on a node that is available and passes the best preference. Among these nodes, the leaders of busy ranges
+//! A leader is on a node that is available, is not [doubted](Health::Doubted), and passes the best preference. Among these nodes, the leaders of busy ranges
 //! are balanced by their load, and all others by their number.
 //!
 //! A move for balance needs a margin, so that the sum of the squares of all counts decreases. So the moves end as long as
@@ -38,6 +38,8 @@ pub struct Range {
     pub placement: Placement,
     /// The requests per second that its leader receives, if the range is busy. Otherwise 0.
     pub load: u64,
+    /// Its size, if the range is large. Otherwise 0.
+    pub bytes: u64,
 }
 
 /// Chooses the nodes for a new range. Returns `None` if no node passes the constraints.
@@ -52,7 +54,8 @@ pub fn first_placement(id: u64, rules: &Rules, nodes: &[Node]) -> Option<Placeme
     let mut left: Vec<&Node> = nodes.iter().filter(is_allowed).collect();
     let trouble =
         |node: &Node| (!node.is_up(), node.duty != Duty::Serving, node.disk == Disk::Full);
-    let as_leader = |node: &Node| (trouble(node), rules.leader_rank(node), node.disk);
+    let as_leader =
+        |node: &Node| (trouble(node), is_doubted(node), rules.leader_rank(node), node.disk);
     let best = left.iter().map(|node| as_leader(node)).min()?;
     let leaders: Vec<&Node> = left.iter().copied().filter(|node| as_leader(node) == best).collect();
     let mut chosen = vec![leaders[usize::try_from(id % leaders.len() as u64).unwrap_or(0)]];
@@ -60,7 +63,7 @@ pub fn first_placement(id: u64, rules: &Rules, nodes: &[Node]) -> Option<Placeme
         left.retain(|node| chosen.iter().all(|other| other.id != node.id));
         let rate = |node: &&&Node| {
             let misfit = Misfit::of(rules, &exchange(&chosen, None, Some(node)));
-            (trouble(node), misfit, node.disk, mixed(id, node.id))
+            (trouble(node), misfit, is_doubted(node), node.disk, mixed(id, node.id))
         };
         let Some(next) = left.iter().min_by_key(rate) else { break };
         chosen.push(next);
@@ -73,11 +76,27 @@ pub fn first_placement(id: u64, rules: &Rules, nodes: &[Node]) -> Option<Placeme
 /// `nodes` lacks the nodes that were removed from the cluster. Call the function again when placements or nodes have
 /// changed.
 pub fn plan(nodes: &[Node], ranges: &mut [Range]) -> Vec<usize> {
+    let passes: [Pass; 3] =
+        [|p, range| p.repair(range), |p, range| p.lead(range), |p, range| p.improve(range)];
+    plan_with(nodes, ranges, &passes)
+}
+
+/// Like [`plan`], but moves no replica.
+pub fn plan_leaders(nodes: &[Node], ranges: &mut [Range]) -> Vec<usize> {
+    plan_with(nodes, ranges, &[|p, range| p.lead(range)])
+}
+
+/// Returns the next placement of a range, if it should change.
+type Pass = fn(&Planner<'_>, &Range) -> Option<Placement>;
+
+fn is_doubted(node: &Node) -> bool {
+    node.health == Health::Doubted
+}
+
+fn plan_with(nodes: &[Node], ranges: &mut [Range], passes: &[Pass]) -> Vec<usize> {
     let mut planner = Planner { nodes, usage: BTreeMap::new() };
     ranges.iter().for_each(|range| planner.count(range, 1));
     let mut changed = Vec::new();
-    let passes: [fn(&Planner<'_>, &Range) -> Option<Placement>; 3] =
-        [|p, range| p.repair(range), |p, range| p.lead(range), |p, range| p.improve(range)];
     for pass in passes {
         for (at, range) in ranges.iter_mut().enumerate() {
             if changed.len() < CHANGES_MAX
@@ -107,6 +126,7 @@ struct Usage {
     joining: usize,
     leaders: usize,
     load: u64,
+    bytes: u64,
 }
 
 struct Planner<'a> {
@@ -136,6 +156,8 @@ impl<'a> Planner<'a> {
         for replica in range.placement.wanted() {
             let usage = self.usage.entry(replica.node).or_default();
             usage.replicas = usage.replicas.saturating_add_signed(sign);
+            usage.bytes =
+                usage.bytes.saturating_add_signed(sign as i64 * range.bytes.cast_signed());
             if can_move && replica.state() == ReplicaState::Joining {
                 usage.joining = usage.joining.saturating_add_signed(sign);
             }
@@ -185,9 +207,26 @@ impl<'a> Planner<'a> {
             |node: &&Node| node.is_up() && node.disk < Disk::Full && !is_damaged(node) && may(node);
         let best = self.candidates(range).filter(usable).map(rate).min_by_key(|&(misfit, node)| {
             let lacks_data = state_on(node) != Some(ReplicaState::Leaving);
-            (misfit, lacks_data, node.disk, self.usage(node.id).replicas, mixed(range.id, node.id))
+            let (trouble, hash) = ((is_doubted(node), node.disk), mixed(range.id, node.id));
+            (misfit, lacks_data, trouble, self.fullness(range, node), hash)
         });
         best.filter(|(_, node)| !is_busy(node))
+    }
+
+    /// The amount by which a range is balanced: bytes for a large one, and the number of replicas for others.
+    fn fullness(&self, range: &Range, node: &Node) -> u64 {
+        let usage = self.usage(node.id);
+        if range.bytes > 0 { usage.bytes } else { usage.replicas as u64 }
+    }
+
+    /// Whether a move improves the balance by more than the margin, and which one.
+    fn balances(&self, range: &Range, old: &Node, new: &Node) -> Option<Reason> {
+        let (from, to) = (self.usage(old.id), self.usage(new.id));
+        match range.bytes {
+            0 => is_unbalanced(from.replicas, to.replicas).then_some(Reason::Balance),
+            // Sizes vary, so a move must gain a fifth.
+            bytes => (to.bytes.saturating_add(bytes) < from.bytes / 5 * 4).then_some(Reason::Size),
+        }
     }
 
     /// Why a wanted replica cannot stay.
@@ -209,6 +248,9 @@ impl<'a> Planner<'a> {
         }
         if replica.state() == ReplicaState::Joining && node.disk == Disk::Full {
             return Some(Reason::DiskSpace);
+        }
+        if replica.state() == ReplicaState::Joining && replica.is_stalled {
+            return Some(Reason::Stalled);
         }
         // Clients keep their other replicas while one moves.
         let may_begin = !range.placement.is_moving() || replica.state() == ReplicaState::Joining;
@@ -264,14 +306,15 @@ impl<'a> Planner<'a> {
         let is_surplus = count > range.rules.target();
         let new = self.best_node(range, Some(old.node), |_| !is_surplus).map(|(_, node)| node);
         let is_final = reason == Reason::NodeLeaves && self.candidates(range).next().is_none();
-        let may_shrink = count > 1 && (is_surplus || is_joining || is_final);
+        let may_shrink =
+            count > 1 && (is_surplus || (is_joining && reason != Reason::Stalled) || is_final);
         (new.is_some() || may_shrink).then(|| changed(range, Some(old.node), new, reason))
     }
 
     /// The other goals. They wait while a node of the range is unavailable.
     fn improve(&self, range: &Range) -> Option<Placement> {
         let wanted = self.wanted_nodes(range);
-        let is_calm = |node: &&Node| node.health == Health::Steady && node.duty != Duty::Leaving;
+        let is_calm = |node: &&Node| node.health <= Health::Doubted && node.duty != Duty::Leaving;
         if wanted.len() != range.placement.wanted().count() || !wanted.iter().all(is_calm) {
             return None;
         }
@@ -282,7 +325,6 @@ impl<'a> Planner<'a> {
             return None;
         }
         let before = Misfit::of(&range.rules, &wanted);
-        let replicas = |node: &Node| self.usage(node.id).replicas;
         let moves = wanted.iter().filter_map(|old| {
             let is_steady = |node: &Node| node.health == Health::Steady;
             let (after, new) = self.best_node(range, Some(old.id), is_steady)?;
@@ -291,13 +333,12 @@ impl<'a> Planner<'a> {
                 std::cmp::Ordering::Greater => return None,
                 _ if new.disk != Disk::Ample => return None,
                 _ if old.disk >= Disk::AlmostFull => Reason::DiskSpace,
-                _ if is_unbalanced(replicas(old), replicas(new)) => Reason::Balance,
-                _ => return None,
+                _ => self.balances(range, old, new)?,
             };
             Some((after, reason, *old, new))
         });
         let (_, reason, old, new) = moves.min_by_key(|&(after, reason, old, _)| {
-            (after, reason as i32, std::cmp::Reverse(replicas(old)))
+            (after, reason as i32, std::cmp::Reverse(self.fullness(range, old)))
         })?;
         Some(changed(range, Some(old.id), Some(new), reason))
     }
@@ -320,7 +361,8 @@ impl<'a> Planner<'a> {
             let is_joining =
                 placement.on(node.id).map(Replica::state) != Some(ReplicaState::Active);
             let is_unfit = node.duty != Duty::Serving || node.disk == Disk::Full;
-            (node.health >= Health::Down, is_unfit, is_joining, rules.leader_rank(node))
+            let need = (node.health >= Health::Down, is_unfit, is_joining);
+            (need, is_doubted(node), rules.leader_rank(node))
         };
         let cost = |node: &Node| match range.load {
             0 => (self.usage(node.id).leaders as u64, mixed(range.id, node.id)),
@@ -338,7 +380,11 @@ impl<'a> Planner<'a> {
             load => 5 * (to.load + load) < 4 * (from.load + load - counted as u64 * load),
         };
         let is_better = rank(new) < rank(old) || (rank(new) == rank(old) && is_overloaded);
-        let is_ready = new.health == Health::Steady || (new.is_up() && old.health >= Health::Down);
+        let is_ready = match new.health {
+            Health::Steady => true,
+            Health::Doubted => rank(new).0 < rank(old).0,
+            _ => new.is_up() && old.health >= Health::Down,
+        };
         (new.id != old.id && is_better && is_ready).then_some(new.id)
     }
 }

@@ -61,6 +61,9 @@ pub struct Replica {
     /// Whether its data differs from that of a majority. It serves no client, and leaves.
     #[prost(bool, tag = "5")]
     pub is_damaged: bool,
+    /// Whether it has made no progress in joining for too long. Another node should take its place.
+    #[prost(bool, tag = "6")]
+    pub is_stalled: bool,
 }
 
 /// How far a replica has joined or left its range.
@@ -101,6 +104,10 @@ pub enum Reason {
     Damage = 9,
     /// A member was added or promoted.
     Members = 10,
+    /// The previous move has made no progress.
+    Stalled = 11,
+    /// A node has more data than another one.
+    Size = 12,
 }
 
 impl fmt::Display for Reason {
@@ -117,6 +124,8 @@ impl fmt::Display for Reason {
             Self::Balance => "balance",
             Self::Damage => "damaged replica",
             Self::Members => "members changed",
+            Self::Stalled => "move without progress",
+            Self::Size => "balance of bytes",
         })
     }
 }
@@ -224,7 +233,7 @@ impl Placement {
                 assert_eq!(old.state(), ReplicaState::Leaving, "the replica still has its data");
                 // The range may have removed it already, so it must not serve clients yet.
                 old.set_state(ReplicaState::Joining);
-                old.is_learner = false;
+                (old.is_learner, old.is_stalled) = (false, false);
             }
             None => self.push(node, ReplicaState::Joining),
         }
@@ -251,6 +260,7 @@ impl Placement {
                 true => ReplicaState::Active,
                 false => ReplicaState::Removed,
             });
+            replica.is_stalled = false;
         }
         self.set_reason(if self.is_moving() { Reason::Members } else { Reason::None });
     }
@@ -265,6 +275,13 @@ impl Placement {
         let node = replica.node;
         self.set_reason(Reason::Damage);
         Some(node)
+    }
+
+    /// Asks the planner to cancel the move of a joining replica. Returns whether that is new.
+    pub fn mark_stalled(&mut self, id: u64) -> bool {
+        let is_it = |one: &&mut Replica| one.id == id && one.state() == ReplicaState::Joining;
+        let replica = self.replicas.iter_mut().find(is_it);
+        replica.is_some_and(|replica| !std::mem::replace(&mut replica.is_stalled, true))
     }
 
     /// Gives each node that stays a replica with the role of its member, as etcd does. A new voter counts for the quorum

@@ -1,6 +1,8 @@
 //! What an operator demands of the replicas of a range.
 
-use crate::Node;
+use std::collections::BTreeSet;
+
+use crate::{Duty, Node};
 
 /// The highest number of replicas. Each further one only makes writes slower.
 pub const REPLICAS_MAX: u32 = 9;
@@ -64,6 +66,31 @@ impl Rules {
     #[must_use]
     pub fn allow(&self, locality: &[String]) -> bool {
         self.constraints.iter().all(|filter| passes(locality, filter))
+    }
+
+    /// Checks that the constraints fit a cluster. With a mistyped one, no replica could be replaced, or none would obey it.
+    ///
+    /// # Errors
+    /// A sentence about the first problem.
+    pub fn check_nodes(&self, nodes: &[Node]) -> Result<(), String> {
+        let staying = nodes.iter().filter(|node| node.duty != Duty::Leaving);
+        let tiers: BTreeSet<_> = staying.clone().flat_map(|node| &node.locality).collect();
+        let known =
+            || match tiers.iter().take(2 * LIST_LEN_MAX).copied().cloned().collect::<Vec<_>>() {
+                all if all.is_empty() => "No node was started with --locality".to_owned(),
+                all => format!("The nodes have {}", all.join(", ")),
+            };
+        for filter in &self.constraints {
+            let key = filter.split(['!', '=']).next().unwrap_or_default();
+            if !staying.clone().any(|node| node.tiers_to(key).is_some()) {
+                return Err(format!("no node has a tier {key}, which {filter} needs. {}", known()));
+            }
+        }
+        if !staying.clone().any(|node| self.allow(&node.locality)) {
+            let constraints = self.constraints.join(", ");
+            return Err(format!("no node passes the constraints {constraints}. {}", known()));
+        }
+        Ok(())
     }
 
     /// The number of leader preferences before the first one that the node passes.

@@ -27,7 +27,7 @@ impl Model {
     fn new(nodes: Vec<Node>, count: u64, rules: &Rules) -> Self {
         let range = |id| {
             let placement = first_placement(id, rules, &nodes).unwrap();
-            Range { id, rules: rules.clone(), placement, load: 0 }
+            Range { id, rules: rules.clone(), placement, ..Range::default() }
         };
         let ranges = (0..count).map(range).collect();
         let mut model = Self { nodes, ranges };
@@ -282,4 +282,49 @@ fn malformed_rules_and_localities_are_refused() {
     }
     assert!(check_locality(&texts("zone=a,zone=b")).is_err());
     assert!(Rules { replicas: 2, survive: "zone".into(), ..Rules::default() }.check().is_err());
+}
+
+#[test]
+fn a_doubted_node_loses_its_leaders_unless_it_is_the_last_one() {
+    let mut model = Model::plain(3, 30);
+    model.nodes[0].health = Health::Doubted;
+    assert_eq!((model.rest(), model.leaders(1), model.replicas(1)), (0, 0, 30));
+    (model.nodes[1].duty, model.nodes[2].duty) = (Duty::Draining, Duty::Draining);
+    assert_eq!((model.rest(), model.leaders(1)), (0, 30));
+}
+
+#[test]
+fn large_ranges_are_balanced_by_their_bytes() {
+    let mut model = Model::plain(6, 120);
+    model.rest();
+    let on_first = model.ranges.iter_mut().filter(|range| range.placement.on(1).is_some());
+    on_first.take(24).for_each(|range| range.bytes = 1 << 30);
+    model.rest();
+    let large = |node| {
+        model.ranges.iter().filter(|one| one.bytes > 0 && one.placement.on(node).is_some()).count()
+    };
+    assert!(
+        (1..=6).all(|node| (10..=14).contains(&large(node))),
+        "{:?}",
+        [1, 2, 3, 4, 5, 6].map(large)
+    );
+    model.assert_even(Model::replicas);
+}
+
+#[test]
+fn a_stalled_move_is_cancelled_if_another_node_can_take_it() {
+    for (nodes, duty, is_cancelled) in
+        [(4, Duty::Serving, true), (4, Duty::Leaving, false), (5, Duty::Leaving, true)]
+    {
+        let placement = Placement::founded(&[1, 2, 3]);
+        let mut ranges = [Range { placement, ..Range::default() }];
+        let mut nodes: Vec<_> = (1..=nodes).map(|id| node(id, "")).collect();
+        nodes[0].duty = duty;
+        ranges[0].placement.remove(1);
+        ranges[0].placement.add(4);
+        assert!(ranges[0].placement.mark_stalled(FIRST_REPLICA_ID + 3));
+        plan(&nodes, &mut ranges);
+        let wanted: Vec<_> = ranges[0].placement.wanted().map(|replica| replica.node).collect();
+        assert_eq!((wanted.len(), wanted.contains(&4)), (3, !is_cancelled));
+    }
 }

@@ -71,9 +71,9 @@ pub fn plan_voters(nodes: &[Node], leader: u64, tiers: &BTreeSet<String>) -> Opt
     let target = *target;
     let voters: Vec<&Node> = alive.clone().filter(|node| node.is_voter).collect();
     let misfit = |old, new| misfit(&exchange(&voters, old, new), target, tiers);
-    let learners = alive.filter(|node| !node.is_voter && node.health == Health::Steady);
+    let learners = alive.filter(|node| !node.is_voter && node.health <= Health::Doubted);
     if voters.len() < target {
-        let new = learners.min_by_key(|new| misfit(None, Some(new)))?;
+        let new = learners.min_by_key(|new| (misfit(None, Some(new)), new.health))?;
         return Some(VoterChange::Promote(new.id));
     }
     if !has_grown && target == usual {
@@ -83,7 +83,7 @@ pub fn plan_voters(nodes: &[Node], leader: u64, tiers: &BTreeSet<String>) -> Opt
     if let Some(dead) = nodes.iter().filter(stays).find(is_dead) {
         return (voters.len() >= 3).then_some(VoterChange::Demote(dead.id));
     }
-    if voters.iter().any(|voter| voter.health != Health::Steady) {
+    if voters.iter().any(|voter| voter.health > Health::Doubted) {
         return None;
     }
     let others = voters.iter().filter(|voter| voter.id != leader);
@@ -94,6 +94,7 @@ pub fn plan_voters(nodes: &[Node], leader: u64, tiers: &BTreeSet<String>) -> Opt
     // The next call demotes the voter that this learner replaces.
     let replacing =
         |new| Some((others.clone().map(|old| misfit(Some(old.id), Some(new))).min()?, new));
+    let learners = learners.filter(|node| node.health == Health::Steady);
     let (after, new) = learners.filter_map(replacing).min_by_key(|&(after, _)| after)?;
     (after < misfit(None, None)).then_some(VoterChange::Promote(new.id))
 }

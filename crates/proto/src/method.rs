@@ -71,12 +71,13 @@ methods! {
     nodes = "quoratepb.Nodes" {
         LIST = "NodeList", DRAIN = "NodeDrain", TOKEN = "NodeToken", RECOVER = "Recover",
         UPGRADE_FINALIZE = "UpgradeFinalize", JOB_LIST = "JobList", JOB_CANCEL = "JobCancel",
-        REPLACE = "Replace",
+        REPLACE = "Replace", DECOMMISSION = "NodeDecommission", CAN_STOP = "NodeCanStop",
+        DUMP = "NodeDump", EVENT_LIST = "EventList", PLACEMENT = "Placement",
     }
     /// The calls of one node of Quorate to another.
     peer = "quoratepb.Peer" {
         REPLICAS = "PeerReplicas", REPORT = "PeerReport", RECOVER = "PeerRecover",
-        FINALIZE = "PeerFinalize",
+        DUMP = "PeerDump", FINALIZE = "PeerFinalize",
     }
     /// Health.
     health = "grpc.health.v1.Health" { CHECK = "Check", WATCH = "Watch", }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use net::tls::{Acceptor, Certificate, Expiry, ExpiryWarnings};
-use node::Handle;
+use node::{Handle, Problem, ProblemKind};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -53,19 +53,31 @@ impl Certificates {
         clients: Option<Arc<Acceptor>>,
         node: Option<Handle>,
     ) {
+        let mut reported = Vec::new();
         loop {
             let of_peers = node.iter().flat_map(Handle::peer_certificate_expiries);
-            self.report(clients.iter().flat_map(|tls| tls.expiries()).chain(of_peers));
+            let expiring =
+                self.report(clients.iter().flat_map(|tls| tls.expiries()).chain(of_peers));
+            if let Some(node) = &node {
+                let problems: Vec<_> =
+                    expiring.iter().map(|(file, &end)| problem(node, file, end)).collect();
+                if std::mem::replace(&mut reported, problems.clone()) != problems {
+                    node.set_problems(ProblemKind::Certificate, problems);
+                }
+            }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
-    fn report(&self, expiries: impl Iterator<Item = Expiry>) {
+    /// Returns the files with a certificate that expires soon.
+    fn report(&self, expiries: impl Iterator<Item = Expiry>) -> BTreeMap<String, SystemTime> {
         // Clients and peers may share a file, and only one of them may have accepted its new content.
-        let mut first = BTreeMap::new();
+        let (mut first, mut expiring) = (BTreeMap::new(), BTreeMap::new());
         for Expiry { file, certificate } in expiries {
             let (file, end) = (file.display().to_string(), certificate.not_after());
-            self.of_files.check(&certificate, &file, SystemTime::now());
+            if self.of_files.check(&certificate, &file, SystemTime::now()) {
+                expiring.insert(file.clone(), end);
+            }
             first.entry(file).and_modify(|first| *first = end.min(*first)).or_insert(end);
         }
         for (file, end) in first {
@@ -76,5 +88,13 @@ impl Certificates {
                 .get_or_create(&[("file", label)])
                 .set(end_s.try_into().unwrap_or(i64::MAX));
         }
+        expiring
     }
+}
+
+fn problem(node: &Handle, file: &str, end: SystemTime) -> Problem {
+    let (own, end) = (node.label(), net::tls::date(end));
+    let text = format!("a certificate in {file} on node {own} is valid only until {end}");
+    let remedy = "replace the file, for example with `quorate cert node`; the node reads it without a restart";
+    Problem::new(ProblemKind::Certificate, &format!("{own}:{file}"), text, remedy)
 }

@@ -6,13 +6,13 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use api::{Api, ApiResources, Backend, Client, Drain, Failure, Peers};
+use api::{Api, ApiResources, Backend, Client, Drain, Failure};
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Request};
 use http_body_util::BodyExt as _;
@@ -28,7 +28,6 @@ use tokio::time::Instant;
 use crate::certificates::Certificates;
 use crate::config::ServerConfig;
 use crate::connection::{ConnectionState, Driver};
-use crate::forward::Tunnels;
 use crate::grpc::frame::Source;
 use crate::grpc::metadata::{JSON_KEYSPACE, KEYSPACE};
 use crate::http as pages;
@@ -62,7 +61,7 @@ const FAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 pub(crate) enum Purpose {
     /// gRPC and plain HTTP.
     Clients,
-    /// Only gRPC. Other nodes forward their calls on such connections, too.
+    /// Only gRPC.
     Grpc,
     /// Only plain HTTP, for clients.
     Http,
@@ -81,7 +80,8 @@ const TURN_AWAY_INTERVAL: Duration = Duration::from_millis(500);
 /// An accepted connection that was not yet taken over by a frontend.
 pub(crate) enum Accepted {
     Client(ClientSocket),
-    Peer(Box<node::Forwarded>),
+    /// Another node forwards calls on it.
+    Peer(Box<Stream>),
 }
 
 /// The connection of a client, before any handshake.
@@ -114,6 +114,7 @@ pub(crate) struct Frontend<B> {
     pub(crate) read_buffer: RefCell<Vec<u8>>,
     /// The queue of the connections that have started many calls in their last turn.
     pub(crate) busy_connections: tokio::sync::Mutex<()>,
+    pub(crate) can_stop_turn: tokio::sync::Mutex<()>,
     http2: Arc<http2::Config>,
     tls: Option<Arc<net::tls::Acceptor>>,
     certificates: Arc<Certificates>,
@@ -134,13 +135,12 @@ impl<B: Backend> Frontend<B> {
     pub(crate) fn new(backend: B, resources: ServerResources, load: Load, seed: u64) -> Rc<Self> {
         let ServerResources { api, config, tls, certificates } = resources;
         let (http2, drain) = (Arc::new(config.http2()), api.drain.clone());
-        let new_peers =
-            |own: Weak<Self>| move || Box::new(Tunnels::new(own.clone())) as Box<dyn Peers>;
-        Rc::new_cyclic(|own| Frontend {
-            api: Api::start(backend, api, seed, Box::new(new_peers(own.clone()))),
+        Rc::new(Frontend {
+            api: Api::start(backend, api, seed),
             config,
             read_buffer: RefCell::new(vec![0; READ_BYTES]),
             busy_connections: Default::default(),
+            can_stop_turn: Default::default(),
             http2,
             tls,
             certificates,
@@ -234,26 +234,24 @@ impl<B: Backend> Frontend<B> {
         self.connections.set(self.connections.get() + 1);
         self.api.metrics.connections.inc();
         let (guard, frontend) = (ConnectionGuard(Rc::clone(self)), Rc::clone(self));
-        let client = match &accepted {
-            Accepted::Client(new) => self.api.new_client(new.peer, new.tls, new.keyspace.clone()),
-            Accepted::Peer(forwarded) => self.api.forwarded_client(forwarded.1.clone()),
+        let new = match accepted {
+            Accepted::Client(new) => new,
+            Accepted::Peer(mut stream) => {
+                tokio::task::spawn_local(async move {
+                    if let Err(error) = net::adopt(&mut stream) {
+                        tracing::debug!(%error, "the connection of a node remains with the thread for peers");
+                    }
+                    Rc::clone(&frontend.api).serve_node(*stream).await;
+                    drop(guard);
+                });
+                return;
+            }
         };
+        let client = self.api.new_client(new.peer, new.tls, new.keyspace.clone());
         let (account, peer, tls) = (Arc::clone(&client.account), client.peer, client.tls);
         let task = tokio::task::spawn_local(async move {
             let _charge = client.account.charge(if tls { TLS_BYTES } else { 0 } + CONNECTION_BYTES);
-            let served = match accepted {
-                Accepted::Client(accepted) => frontend.serve(accepted, client).await,
-                Accepted::Peer(forwarded) => {
-                    Box::pin(frontend.serve_http2(
-                        forwarded.0,
-                        BytesMut::new(),
-                        Rc::new(client),
-                        Purpose::Grpc,
-                    ))
-                    .await
-                }
-            };
-            if let Err(error) = served {
+            if let Err(error) = frontend.serve(new, client).await {
                 tracing::debug!(%peer, %error, "connection closed");
             }
             drop(guard);
@@ -345,7 +343,7 @@ impl<B: Backend> Frontend<B> {
     }
 
     /// Serves an HTTP/2 connection. `input` contains the bytes that were already read.
-    pub(crate) async fn serve_http2(
+    async fn serve_http2(
         self: Rc<Self>,
         io: impl AsyncRead + AsyncWrite + Unpin,
         input: BytesMut,

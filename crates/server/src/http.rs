@@ -11,12 +11,14 @@ use std::task::{Context, Poll, ready};
 
 use api::{Backend, Call, Client, Failure, Keyspace, Outgoing, Target};
 use bytes::Bytes;
+use catalog::{Catalog as _, KeyspaceId};
 use etcd::{Error, Need, Request as EtcdRequest, Response as EtcdResponse};
 use http::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE, HOST, ORIGIN};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
 use hyper::body::{Frame, SizeHint};
+use node::Handle;
 use proto::etcdserverpb as pb;
 
 use crate::frontend::{Frontend, Purpose};
@@ -36,6 +38,10 @@ enum Check {
     SerializableRead,
     LinearizableRead,
     NonLearner,
+    /// The replicas of the node have what was committed before its start.
+    CaughtUp,
+    /// The node reaches another one, to which it can forward calls.
+    Forwarding,
 }
 
 impl Check {
@@ -45,7 +51,12 @@ impl Check {
         Check::SerializableRead,
         Check::LinearizableRead,
         Check::NonLearner,
+        Check::CaughtUp,
+        Check::Forwarding,
     ];
+    /// The checks of a node whose keyspaces may be unavailable through no fault of its own.
+    const NODE_READYZ: &[Check] =
+        &[Check::SerializableRead, Check::NonLearner, Check::CaughtUp, Check::Forwarding];
 
     fn name(self) -> &'static str {
         match self {
@@ -53,6 +64,8 @@ impl Check {
             Check::SerializableRead => "serializable_read",
             Check::LinearizableRead => "linearizable_read",
             Check::NonLearner => "non_learner",
+            Check::CaughtUp => "caught_up",
+            Check::Forwarding => "forwarding",
         }
     }
 
@@ -76,8 +89,75 @@ impl Check {
                 true => Err("not supported for learner".to_owned()),
                 false => Ok(()),
             },
+            Check::CaughtUp => match keyspace.backend.node().map(Handle::status) {
+                Some(status) if status.is_catching_up => Err("replicas are catching up".to_owned()),
+                Some(status) if status.turns_clients_away => Err("replicas fall behind".to_owned()),
+                _ => Ok(()),
+            },
+            Check::Forwarding => {
+                let nodes = keyspace.backend.node().map(Handle::nodes).unwrap_or_default();
+                let own = keyspace.backend.raft_status().member_id;
+                let mut others = nodes.iter().filter(|node| node.id != own);
+                let reaches =
+                    others.clone().all(|node| !node.is_voter) || others.any(|node| node.is_up());
+                if reaches { Ok(()) } else { Err("no other node can be reached".to_owned()) }
+            }
         }
     }
+
+    /// Whether etcd has this check. Others appear in a report only if they fail, or for a node with several keyspaces.
+    fn is_of_etcd(self) -> bool {
+        !matches!(self, Check::CaughtUp | Check::Forwarding)
+    }
+}
+
+/// Whether the health of this node is independent of `default`. As long as that follows the members, the node is like one of etcd.
+fn has_own_health<B: Backend>(frontend: &Frontend<B>) -> bool {
+    let default = frontend
+        .api
+        .keyspaces
+        .catalog()
+        .backend
+        .node()
+        .map(|node| node.view().keyspace(KeyspaceId::DEFAULT));
+    default.is_some_and(|found| {
+        found.is_ok_and(|found| found.is_some_and(|one| !one.rules.follows_members))
+    })
+}
+
+/// `/health` and `/readyz` of such a node.
+async fn node_health<B: Backend>(
+    catalog: &Rc<Keyspace<B>>,
+    path: &str,
+    query: &Query<'_>,
+) -> Response<Bytes> {
+    if path != "/health" {
+        let name = path.strip_prefix("/readyz/");
+        return probe_page(catalog, "readyz", Check::NODE_READYZ, name, query).await;
+    }
+    let mut reason = None;
+    for check in [Check::SerializableRead, Check::Forwarding] {
+        reason = reason.or(check.run(catalog).await.err());
+    }
+    health_page(catalog, reason)
+}
+
+/// `/can-stop`: whether all keyspaces would keep their quorum without this node. Tenants can reach the client URLs, and must not
+/// learn each other's names there.
+async fn can_stop<B: Backend>(frontend: &Frontend<B>, purpose: Purpose) -> Response<Bytes> {
+    // The answer needs all descriptors, and anyone may ask.
+    let _turn = frontend.can_stop_turn.lock().await;
+    let reason = match frontend.api.keyspaces.catalog().backend.node() {
+        Some(node) => api::why_not_stop(node, node.member_id()).await,
+        None => Err(Error::NotCapable.into()),
+    };
+    let text = match reason {
+        Ok(None) => return page(TEXT, "ok\n"),
+        Ok(Some(reason)) if purpose == Purpose::Metrics => reason,
+        Ok(Some(_)) => "a keyspace would have no quorum: see `quorate node can-stop`".to_owned(),
+        Err(failure) => failure.message.into_owned(),
+    };
+    error_page(StatusCode::SERVICE_UNAVAILABLE, &text)
 }
 
 /// Reads a key. It does not need to exist.
@@ -200,8 +280,10 @@ async fn page_or_error<B: Backend>(
         ("/readyz", name) => Some(("readyz", Check::READYZ, name)),
         _ => None,
     };
-    let known =
-        matches!(path, "/health" | "/version" | "/metrics" | "/metrics/keyspaces" | "/debug/vars");
+    let known = matches!(
+        path,
+        "/can-stop" | "/health" | "/version" | "/metrics" | "/metrics/keyspaces" | "/debug/vars"
+    );
     if !known && probe.is_none() {
         return error_page(StatusCode::NOT_FOUND, "404 page not found");
     }
@@ -217,6 +299,16 @@ async fn page_or_error<B: Backend>(
         Purpose::Metrics => Ok(catalog::DEFAULT_KEYSPACE.to_owned()),
         _ => frontend.select(client, &head.headers),
     };
+    if name.as_ref().is_ok_and(|name| name == catalog::DEFAULT_KEYSPACE) {
+        if path == "/can-stop" {
+            return Box::pin(can_stop(frontend, purpose)).await;
+        }
+        let is_health = path == "/health" || probe.is_some_and(|probe| probe.0 == "readyz");
+        if is_health && client.fixed_keyspace().is_none() && has_own_health(frontend) {
+            return Box::pin(node_health(frontend.api.keyspaces.catalog(), path, &Query(query)))
+                .await;
+        }
+    }
     let opened = match name {
         Ok(name) => keyspace_of_page(frontend, client, head, (&name, path)).await,
         Err(failure) => Err(error_page(StatusCode::SERVICE_UNAVAILABLE, &failure.message)),
@@ -226,7 +318,12 @@ async fn page_or_error<B: Backend>(
         Err(response) => return response,
     };
     match (probe, path) {
-        (Some((kind, checks, name)), _) => probe_page(keyspace, kind, checks, name, &query).await,
+        (Some((kind, checks, name)), _) => {
+            // The address of a tenant describes only its keyspace.
+            let is_shown = |check: &Check| check.is_of_etcd() || keyspace.is_reserved();
+            let checks: Vec<_> = checks.iter().copied().filter(is_shown).collect();
+            probe_page(keyspace, kind, &checks, name, &query).await
+        }
         (None, "/health") => health(keyspace, &query).await,
         (None, "/version") if frontend.config.public_version => version(keyspace),
         (None, "/version") => match require(keyspace, client, head, Need::User).await {
@@ -236,7 +333,7 @@ async fn page_or_error<B: Backend>(
                 error_page(StatusCode::UNAUTHORIZED, &format!("{}; {hint}", failure.message))
             }
         },
-        _ if !keyspace.is_reserved() => {
+        _ if !keyspace.is_reserved() || path == "/can-stop" => {
             error_page(StatusCode::FORBIDDEN, &etcd::Error::ConcernsCluster.to_string())
         }
         (None, "/debug/vars") => match require(keyspace, client, head, Need::Root).await {
@@ -299,7 +396,24 @@ async fn remote_page<B: Backend>(
             outgoing.options.token = token(head).map(Box::from);
             (frontend.api.ask(&outgoing, &()).await, version(frontend.api.keyspaces.catalog()))
         }
-        "/health" => (read.await, page(JSON, "{\"health\":\"true\",\"reason\":\"\"}")),
+        "/health" => {
+            let outgoing = Outgoing::new(&own, target, Call::Status);
+            let status = frontend.api.ask::<pb::StatusResponse>(&outgoing, &()).await;
+            let query = Query(head.uri.query().unwrap_or_default());
+            let mut alarms = status
+                .iter()
+                .flat_map(|status| &status.errors)
+                .filter_map(|error| Some(error.split_once("alarm:")?.1.trim()));
+            let alarm = alarms.find(|&name| query.all("exclude").all(|excluded| excluded != name));
+            let reason = match (alarm, &status) {
+                (Some(name), _) => Some(format!("ALARM {name}")),
+                (None, Err(failure)) => Some(format!("RANGE ERROR:{}", failure.message)),
+                (None, Ok(_)) => {
+                    read.await.err().map(|failure| format!("RANGE ERROR:{}", failure.message))
+                }
+            };
+            return health_page(frontend.api.keyspaces.catalog(), reason);
+        }
         _ if path.starts_with("/livez") => (Ok(()), page(TEXT, "ok\n")),
         _ if path.starts_with("/readyz") => (read.await, page(TEXT, "ok\n")),
         _ => return error_page(StatusCode::FORBIDDEN, &Error::ConcernsCluster.to_string()),
@@ -353,7 +467,11 @@ fn token(head: &Parts) -> Option<&[u8]> {
 
 /// `/health`: whether the node can serve requests.
 async fn health<B: Backend>(keyspace: &Rc<Keyspace<B>>, query: &Query<'_>) -> Response<Bytes> {
-    let reason = match unhealthy(keyspace, query).await {
+    health_page(keyspace, unhealthy(keyspace, query).await)
+}
+
+fn health_page<B: Backend>(keyspace: &Keyspace<B>, reason: Option<String>) -> Response<Bytes> {
+    let reason = match reason {
         None => {
             keyspace.metrics.health_success.inc();
             return page(JSON, "{\"health\":\"true\",\"reason\":\"\"}");
@@ -410,6 +528,9 @@ async fn probe_page<B: Backend>(
         keyspace.metrics.count_check(kind, check.name(), result.is_ok());
         // Writing to a string cannot fail.
         let _ = match &result {
+            Ok(()) if !check.is_of_etcd() && checks != Check::NODE_READYZ && name.is_none() => {
+                Ok(())
+            }
             Ok(()) => writeln!(report, "[+]{} ok", check.name()),
             Err(error) => writeln!(report, "[-]{} failed: {error}", check.name()),
         };

@@ -13,7 +13,6 @@
 //! - `request` passes a gRPC call to the API, and `grpc` implements the protocol.
 //! - `gateway` passes a call with JSON to the API.
 //! - `http` serves health checks, version and metrics over plain HTTP.
-//! - `forward` sends calls to other nodes for the API.
 //!
 //! # Architecture invariants
 //!
@@ -23,7 +22,6 @@
 mod certificates;
 mod config;
 mod connection;
-mod forward;
 mod frontend;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
@@ -32,6 +30,7 @@ mod gateway;
 mod grpc;
 mod http;
 mod listen;
+mod ports;
 mod request;
 mod server;
 

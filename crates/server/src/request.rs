@@ -12,7 +12,6 @@ use http2::{Head, Method, StreamId};
 use tokio::sync::mpsc;
 
 use crate::connection::{ConnectionState, Http2Stream, RequestBody};
-use crate::forward::NO_ADDRESS;
 use crate::frontend::{Frontend, Purpose};
 use crate::grpc::frame::{Messages, Source};
 use crate::grpc::metadata::{self, is_grpc};
@@ -60,8 +59,7 @@ pub(crate) fn serve<B: Backend>(
         connection.fail(stream, &Failure::unimplemented(api::unknown_method(path)));
         return Box::pin(std::future::ready(()));
     };
-    let is_placeholder = |host: &&[u8]| client.is_forwarded && *host == NO_ADDRESS.as_bytes();
-    let host = head.authority.as_deref().filter(|host| !is_placeholder(host));
+    let host = head.authority.as_deref();
     let (call_head, encoding) = metadata::read(call, host, |index| Some(head.known_header(index)?));
     let pending = frontend.api.begin(client, call_head);
     if call == Call::KeyspaceImport {

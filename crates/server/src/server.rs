@@ -228,7 +228,7 @@ where
 /// Accepts connections and assigns them to frontends.
 struct Acceptor {
     ports: Vec<Port>,
-    forwarded: Option<mpsc::Receiver<node::Forwarded>>,
+    forwarded: Option<mpsc::Receiver<net::Stream>>,
     node: Option<node::Handle>,
     frontends: Vec<(mpsc::Sender<Accepted>, Load)>,
     resources: ServerResources,
@@ -241,14 +241,20 @@ impl Acceptor {
         in_thread("acceptor".to_owned(), runtime, move || async move {
             let Acceptor { ports, forwarded, node, frontends, resources } = self;
             let drain = resources.api.drain.clone();
+            let client_urls = resources.config.listen_client_urls.clone();
             tokio::task::spawn_local(
-                Arc::clone(&resources.certificates).follow(resources.tls.clone(), node),
+                Arc::clone(&resources.certificates).follow(resources.tls.clone(), node.clone()),
             );
             let frontends = Frontends { all: frontends, budget: Arc::clone(&resources.api.budget) };
             tokio::task::spawn_local(guard_memory(resources.clone()));
             tokio::task::spawn_local(close_slow_clients(resources));
             if let Some(forwarded) = forwarded {
                 tokio::task::spawn_local(accept_forwarded(forwarded, frontends.clone()));
+            }
+            if let Some(node) = node {
+                let (frontends, drain) = (frontends.clone(), drain.clone());
+                let accept = move |port| accept(port, frontends.clone(), drain.clone());
+                tokio::task::spawn_local(crate::ports::follow(node, client_urls, accept));
             }
             let accept =
                 |port| tokio::task::spawn_local(accept(port, frontends.clone(), drain.clone()));
@@ -315,9 +321,9 @@ async fn accept(port: Port, frontends: Frontends, mut drain: Drain) {
 }
 
 /// Accepts the connections of other nodes.
-async fn accept_forwarded(mut forwarded: mpsc::Receiver<node::Forwarded>, frontends: Frontends) {
+async fn accept_forwarded(mut forwarded: mpsc::Receiver<net::Stream>, frontends: Frontends) {
     while let Some(connection) = forwarded.recv().await {
-        let descriptor = net::descriptor_of(&connection.0);
+        let descriptor = net::descriptor_of(&connection);
         frontends.assign(descriptor, Accepted::Peer(Box::new(connection))).await;
     }
 }

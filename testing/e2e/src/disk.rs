@@ -1,9 +1,10 @@
-//! A small file system that tests can fill.
+//! Faults of disks: a small file system that tests can fill, slow syncs, and wrong data.
 //!
-//! It is a tmpfs, and mounting it needs root.
+//! The file system is a tmpfs, and mounting it needs root.
 
 use std::fs::File;
 use std::io::Write;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 use tempfile::TempDir;
 
-use crate::server::wait_for;
+use crate::blackbox::host::Helpers;
+use crate::server::{Settings, wait_for};
 
 /// The smallest part of the disk that a file can use.
 const PAGE_BYTES: u64 = 4096;
@@ -102,4 +104,73 @@ impl Drop for SmallDisk {
             let _best_effort = unmount(&["--lazy"]);
         }
     }
+}
+
+/// Makes the syncs of a node slow, with the library of the [black-box test](crate::blackbox).
+pub struct SlowSyncs(File, TempDir);
+
+impl SlowSyncs {
+    /// Lets the node load the library from its next start on. Its syncs are still fast.
+    pub fn prepare(node: &mut Settings) -> Result<Self> {
+        let directory = tempfile::tempdir()?;
+        let (helpers, path) = (Helpers::build(directory.path())?, directory.path().join("page"));
+        std::fs::write(&path, [0; 4096])?;
+        let (library, page) = (helpers.shim.display(), path.display());
+        node.program.wrapper.extend([
+            "env".into(),
+            format!("LD_PRELOAD={library}"),
+            format!("QUORATE_SHIM={page}"),
+        ]);
+        Ok(Self(File::options().write(true).open(path)?, directory))
+    }
+
+    /// Whether each sync takes 400 ms longer.
+    pub fn set(&self, is_slow: bool) -> Result<()> {
+        let context = || self.1.path().display().to_string();
+        self.0.write_all_at(&(3 * u64::from(is_slow)).to_ne_bytes(), 8).with_context(context)
+    }
+}
+
+/// The value that [`corrupt`] damages.
+pub const PATTERN: &[u8] = b"The quick brown fox";
+
+/// So many random bytes that the engine does not compress the first block, which then contains the pattern.
+#[must_use]
+pub fn noise() -> Vec<u8> {
+    let word = |number: u64| xxhash_rust::xxh3::xxh3_64(&number.to_le_bytes()).to_le_bytes();
+    (0..1000).flat_map(word).collect()
+}
+
+/// Flips a bit in every copy of the pattern in a directory. Returns the number of copies. `is_valid`: corrects the
+/// checksums, so that the member finds valid but wrong data.
+pub fn corrupt(directory: &Path, is_valid: bool) -> Result<usize> {
+    let mut found = 0;
+    for entry in std::fs::read_dir(directory)? {
+        let path = entry?.path();
+        let mut bytes = std::fs::read(&path)?;
+        let copies: Vec<usize> =
+            (0..bytes.len()).filter(|at| bytes[*at..].starts_with(PATTERN)).collect();
+        for at in &copies {
+            let number =
+                path.file_stem().and_then(|name| name.to_str()).unwrap_or_default().parse()?;
+            let is_end = |&end: &usize| bytes[end..].starts_with(&checksum(number, &bytes[..end]));
+            let end =
+                (*at..bytes.len()).find(is_end).context("the value is not in the first block")?;
+            bytes[*at] ^= 1;
+            if is_valid {
+                let sum = checksum(number, &bytes[..end]);
+                bytes[end..][..8].copy_from_slice(&sum);
+            }
+        }
+        if !copies.is_empty() {
+            std::fs::write(&path, bytes)?;
+        }
+        found += copies.len();
+    }
+    Ok(found)
+}
+
+/// The checksum of the first block in a file of the state (`docs/reference/storage-format.md`).
+fn checksum(file: u64, content: &[u8]) -> [u8; 8] {
+    xxhash_rust::xxh3::xxh3_64_with_seed(content, file.rotate_left(32)).to_le_bytes()
 }

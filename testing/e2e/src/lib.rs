@@ -15,7 +15,8 @@
 //! - [`failover`]: measures how long clients wait for a new leader.
 //! - [`browser`], [`lab_page`]: control a real browser, to test and measure the page of the lab.
 //! - [`shell`], [`tenants`]: the commands of an operator, and a writer and a watcher in each of many keyspaces.
-//! - [`disk`]: a small file system that tests can fill.
+//! - [`traffic`]: clients that stay with one node, and notice every failure.
+//! - [`disk`], [`network`]: a small file system that tests can fill, slow syncs, wrong data, and links that tests can cut.
 //! - [`tools`], [`ports`], [`random`]: programs, free ports, random numbers.
 //!
 //! Every wait has a timeout. Caveat: a port is checked before a server uses it. If another program takes it in the
@@ -31,11 +32,13 @@ pub mod disk;
 pub mod failover;
 pub mod hostile;
 pub mod lab_page;
+pub mod network;
 pub mod random;
 pub mod rpc;
 pub mod shell;
 pub mod tenants;
 pub mod tools;
+pub mod traffic;
 pub mod transcript;
 
 pub use launch::{cluster, ports, server};

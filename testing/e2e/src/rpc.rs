@@ -51,13 +51,19 @@ pub struct Client {
     channel: Channel,
     token: Option<AsciiMetadataValue>,
     keyspace: Option<AsciiMetadataValue>,
+    requires_leader: bool,
 }
 
 impl Client {
     /// Creates a client. Calls open a connection if there is none.
     pub fn new(endpoint: &str) -> Result<Self> {
         let endpoint = Self::endpoint(endpoint)?.connect_timeout(Duration::from_secs(2));
-        Ok(Self { channel: endpoint.connect_lazy(), token: None, keyspace: None })
+        Ok(Self {
+            channel: endpoint.connect_lazy(),
+            token: None,
+            keyspace: None,
+            requires_leader: false,
+        })
     }
 
     /// Like [`Client::new`], for a URL with `https`.
@@ -72,6 +78,7 @@ impl Client {
             channel: endpoint.connect_with_connector_lazy(connect),
             token: None,
             keyspace: None,
+            requires_leader: false,
         })
     }
 
@@ -101,10 +108,19 @@ impl Client {
         Ok(response.token)
     }
 
+    /// The same connection, whose calls fail if their node has no leader.
+    #[must_use]
+    pub fn requiring_leader(&self) -> Self {
+        Self { requires_leader: true, ..self.clone() }
+    }
+
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.clone());
+        }
+        if self.requires_leader {
+            request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
         }
         if let Some(keyspace) = &self.keyspace {
             request.metadata_mut().insert("quorate-keyspace", keyspace.clone());

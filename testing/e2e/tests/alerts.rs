@@ -10,11 +10,16 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use e2e::certificates::Files;
 use e2e::cluster::Cluster;
+use e2e::disk::{PATTERN, SlowSyncs, SmallDisk, corrupt, noise};
+use e2e::network::{Cut, in_own_network, mark};
 use e2e::ports;
 use e2e::rpc::{Client, block_on};
 use e2e::server::{http_get, wait_for};
+use e2e::shell::{run, settled};
 use e2e::tools::{Program, quorate, subject};
+use e2e::traffic::Traffic;
 use proto::etcdserverpb as pb;
 use proto::method;
 use serde_json::{Value, json};
@@ -115,6 +120,10 @@ impl Drop for Prometheus {
 
 impl Prometheus {
     fn start(cluster: &Cluster) -> Result<Self> {
+        Self::with_rules(cluster, OWN_RULES)
+    }
+
+    fn with_rules(cluster: &Cluster, own_rules: &str) -> Result<Self> {
         let rules: Vec<Value> =
             RULES.iter().map(|(name, expr)| json!({ "alert": name, "expr": expr })).collect();
         let targets: Vec<String> =
@@ -127,7 +136,7 @@ impl Prometheus {
         });
         // JSON is also valid YAML.
         std::fs::write(cluster.file("rules.json"), rules.to_string())?;
-        std::fs::write(cluster.file("own.yaml"), OWN_RULES)?;
+        std::fs::write(cluster.file("own.yaml"), own_rules)?;
         std::fs::write(cluster.file("prometheus.json"), config.to_string())?;
         let log = std::fs::File::create(cluster.file("prometheus.log"))?;
         let address = format!("127.0.0.1:{}", ports::free()?);
@@ -279,14 +288,14 @@ fn own_rules_and_dashboard() -> Result<()> {
     }
     // An alert is pending as soon as its condition holds.
     let alert = |name: &str| format!("ALERTS{{alertname=~\"Quorate({name})\"}}");
-    let unexpected =
-        prometheus.query(&alert("Member.*|NoLeader|DiskFull|Space.*|Corrupt.*|Client.*"))?;
+    let unexpected = prometheus
+        .query(&alert("Member.*|NoLeader|NoQuorum|DiskFull|Quota.*|Corrupt.*|Client.*"))?;
     ensure!(unexpected.is_empty(), "{unexpected:?}");
     block_on(fill(&cluster.servers[0].settings.endpoint()))?;
-    has_data(&alert("SpaceLow"))?;
+    has_data(&alert("QuotaAlmostUsed"))?;
     cluster.servers[1].kill()?;
     cluster.servers[2].kill()?;
-    ["MemberDown", "PeerUnreachable", "NoLeader"]
+    ["MemberDown", "NodeDown", "NoQuorum", "NoLeader"]
         .iter()
         .try_for_each(|name| has_data(&alert(name)).map(drop))
 }
@@ -295,6 +304,133 @@ fn own_rules_and_dashboard() -> Result<()> {
 #[ignore = "needs Prometheus: cargo xtask e2e"]
 fn our_own_rules_and_dashboard_work() {
     own_rules_and_dashboard().unwrap_or_else(|error| panic!("{error:#}"));
+}
+
+/// Our alerts for the kinds of problems.
+struct ProblemAlerts(Prometheus);
+
+impl ProblemAlerts {
+    /// The alerts fire at once.
+    fn start(cluster: &Cluster) -> Result<Self> {
+        let lines = OWN_RULES.lines().filter(|line| !line.trim_start().starts_with("for:"));
+        Prometheus::with_rules(cluster, &lines.collect::<Vec<_>>().join("\n")).map(Self)
+    }
+
+    /// Waits until the alerts of exactly these kinds fire.
+    fn fire(&self, kinds: &[&str]) -> Result<()> {
+        let firing = || -> Result<BTreeSet<String>> {
+            let alerts = self.0.query("ALERTS{alertstate=\"firing\", kind!=\"\"}")?;
+            Ok(alerts.into_iter().filter_map(|mut labels| labels.remove("kind")).collect())
+        };
+        let expected: BTreeSet<String> = kinds.iter().map(|&kind| kind.to_owned()).collect();
+        let found =
+            wait_for("the alerts", SETTLE_MAX, || firing().ok().filter(|all| *all == expected));
+        println!("alerts: {kinds:?}");
+        found.map(drop).with_context(|| format!("{kinds:?} should fire, but: {:?}", firing()))
+    }
+}
+
+fn cause_problems_of_nodes() -> Result<()> {
+    let (disk, mut slow) = (SmallDisk::mount(2048)?, None);
+    let mut cluster = Cluster::spawn_with(&quorate()?, 3, |node| {
+        mark(node);
+        node.program.extra.push(format!("--locality=node={}", node.name));
+        if node.name == "m3" {
+            (node.data_dir, slow) = (disk.path().join("m3"), Some(SlowSyncs::prepare(node)));
+        }
+    })?;
+    cluster.wait_ready()?;
+    let (slow, alerts) = (slow.context("no node m3")??, ProblemAlerts::start(&cluster)?);
+    let nodes: Vec<_> = cluster.servers.iter().map(|server| server.settings.clone()).collect();
+    let first = nodes[0].endpoint();
+    run(
+        &first,
+        "keyspace create a --quota 100000; keyspace create b --replicas 1 --constraint node=m1",
+    )?;
+    let scraped =
+        || alerts.0.query("quorate_problems{kind=\"no_quorum\"}").ok().filter(|all| all.len() == 3);
+    wait_for("the metrics", SETTLE_MAX, scraped)?;
+    std::thread::sleep(QUIET);
+    let all =
+        alerts.0.query("ALERTS{alertname=~\"Quorate.*\", alertname!=\"QuorateSlowSyncs\"}")?;
+    ensure!(all.is_empty(), "a healthy cluster: {all:?}");
+
+    let occupied = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let port = format!("keyspace update b --port {}", occupied.local_addr()?.port());
+    let fill = format!("--keyspace a put k {}", "v".repeat(92_000));
+    for (kind, cause, remedy) in [
+        ("paused", "placement pause", "placement resume"),
+        ("port", &port, "keyspace update b --port 0"),
+        ("quota", &fill, "keyspace update a --quota 1000000"),
+        ("violated_rules", "keyspace update a --survive region", "keyspace update a --survive="),
+        ("too_few_replicas", "keyspace update a --replicas 5", "keyspace update a --replicas 3"),
+    ] {
+        run(&first, cause).and_then(|_| alerts.fire(&[kind]))?;
+        run(&first, remedy).and_then(|_| alerts.fire(&[]))?;
+    }
+
+    let cut = Cut::link(&nodes[0], &nodes[1]);
+    alerts.fire(&["broken_link"])?;
+    drop(cut);
+    alerts.fire(&[])?;
+
+    let cut = Cut::new_connections(&nodes[0], &nodes[2]);
+    run(&first, "placement set --stalled-after 4s; keyspace update b --constraint node=m3")?;
+    alerts.fire(&["stuck_move", "violated_rules"])?;
+    // The move is cancelled as soon as another node may take it.
+    run(&first, "keyspace update b --constraint node!=m1")?;
+    settled(&first, |_| true)?;
+    ensure!(
+        run(&first, "events")?
+            .contains("keyspace b: a replica moves from m3 to m2 (move without progress)")
+    );
+    drop(cut);
+    alerts.fire(&[])?;
+
+    let traffic = Traffic::start(std::slice::from_ref(&first), &["default"])?;
+    slow.set(true).and_then(|()| alerts.fire(&["slow_disk"]))?;
+    slow.set(false).and_then(|()| alerts.fire(&[]))?;
+    drop(traffic);
+    disk.fill(8 << 20).and_then(|()| alerts.fire(&["full_disk"]))?;
+    disk.free().and_then(|()| alerts.fire(&[]))?;
+
+    cluster.servers[2].kill()?;
+    alerts.fire(&["node_down", "too_few_replicas"])?;
+    cluster.servers[1].kill()?;
+    alerts.fire(&["node_down", "no_quorum"])
+}
+
+#[test]
+#[ignore = "needs root and Prometheus: cargo xtask e2e"]
+fn each_problem_of_nodes_and_keyspaces_fires_its_alert() {
+    in_own_network("each_problem_of_nodes_and_keyspaces_fires_its_alert", cause_problems_of_nodes);
+}
+
+#[test]
+#[ignore = "needs Prometheus: cargo xtask e2e"]
+fn an_expiring_certificate_and_wrong_data_fire_their_alerts() {
+    e2e::shell::check((|| {
+        // These certificates are valid for one day.
+        let files = Files::new()?;
+        let mut program = quorate()?.with(&["--corrupt-check-time=2s"]);
+        program.extra.extend(files.flags("--peer-cert-file=@server.crt --peer-key-file=@server.key --peer-trusted-ca-file=@ca.crt"));
+        let mut cluster = Cluster::spawn_with(&program, 2, |node| node.peer_tls = true)?;
+        cluster.wait_ready()?;
+        let (alerts, second) =
+            (ProblemAlerts::start(&cluster)?, cluster.servers[1].settings.endpoint());
+        alerts.fire(&["certificate"])?;
+        for (key, value) in [("noise", noise()), ("corrupt", PATTERN.to_vec())] {
+            let put = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
+            block_on(async {
+                Ok(Client::new(&second)?.call::<_, ()>(method::kv::PUT, &put).await?)
+            })?;
+        }
+        run(&second, "defrag")?;
+        cluster.servers[1].kill()?;
+        ensure!(corrupt(&cluster.servers[1].settings.data_dir.join("tables"), true)? > 0);
+        cluster.servers[1].restart()?;
+        alerts.fire(&["certificate", "corruption"])
+    })());
 }
 
 #[test]

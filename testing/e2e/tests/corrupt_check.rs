@@ -1,11 +1,11 @@
 //! A member notices damaged data when it reads it. `--initial-corrupt-check` also detects data that is valid but differs
 //! from that of the other members, even if these have compacted its revisions. So do the checks of a running cluster.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
+use e2e::disk::{PATTERN, corrupt, noise};
 use e2e::rpc::{Client, block_on};
 use e2e::server::{http_get, wait_for};
 use e2e::shell::{check, json, run, settled};
@@ -14,8 +14,6 @@ use prost::Message;
 use proto::etcdserverpb as pb;
 use proto::method;
 
-/// The value that the tests damage.
-const PATTERN: &[u8] = b"The quick brown fox";
 const EXIT_TIMEOUT: Duration = Duration::from_secs(40);
 /// After a slow hash, a node pauses for much longer.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(180);
@@ -43,44 +41,8 @@ async fn put(client: &Client, key: &str, value: &[u8]) -> Result<i64> {
     }
 }
 
-/// Stores so many random bytes that the engine does not compress the first block, which then contains the pattern.
 async fn put_noise(client: &Client) -> Result<()> {
-    let word = |number: u64| xxhash_rust::xxh3::xxh3_64(&number.to_le_bytes()).to_le_bytes();
-    put(client, "noise", &(0..1000).flat_map(word).collect::<Vec<_>>()).await.map(drop)
-}
-
-/// Flips a bit in every copy of the pattern in a directory. Returns the number of copies. `is_valid`: corrects the
-/// checksums, so that the member finds valid but wrong data.
-fn corrupt(directory: &Path, is_valid: bool) -> Result<usize> {
-    let mut found = 0;
-    for entry in std::fs::read_dir(directory)? {
-        let path = entry?.path();
-        let mut bytes = std::fs::read(&path)?;
-        let copies: Vec<usize> =
-            (0..bytes.len()).filter(|at| bytes[*at..].starts_with(PATTERN)).collect();
-        for at in &copies {
-            let number =
-                path.file_stem().and_then(|name| name.to_str()).unwrap_or_default().parse()?;
-            let is_end = |&end: &usize| bytes[end..].starts_with(&checksum(number, &bytes[..end]));
-            let end =
-                (*at..bytes.len()).find(is_end).context("the value is not in the first block")?;
-            bytes[*at] ^= 1;
-            if is_valid {
-                let sum = checksum(number, &bytes[..end]);
-                bytes[end..][..8].copy_from_slice(&sum);
-            }
-        }
-        if !copies.is_empty() {
-            std::fs::write(&path, bytes)?;
-        }
-        found += copies.len();
-    }
-    Ok(found)
-}
-
-/// The checksum of the first block in a file of the state (`docs/reference/storage-format.md`).
-fn checksum(file: u64, content: &[u8]) -> [u8; 8] {
-    xxhash_rust::xxh3::xxh3_64_with_seed(content, file.rotate_left(32)).to_le_bytes()
+    put(client, "noise", &noise()).await.map(drop)
 }
 
 /// Writes the pattern, and waits until it is in the state file of the third member. Then kills this member.

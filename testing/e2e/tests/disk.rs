@@ -179,7 +179,9 @@ fn check_health(server: &Server, is_full: bool) -> Result<()> {
             && health.contains(&format!("\"reason\":\"{reason}\"")),
         "{health}"
     );
-    for path in ["/health?exclude=NOSPACE", "/livez", "/readyz"] {
+    // A member that falls behind turns its clients away, so it is not ready.
+    let readyz = if is_full { "/readyz?exclude=caught_up" } else { "/readyz" };
+    for path in ["/health?exclude=NOSPACE", "/livez", readyz] {
         let response = get(path)?;
         ensure!(response.contains(" 200 "), "{path}: {response}");
     }

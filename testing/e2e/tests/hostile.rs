@@ -5,7 +5,10 @@ use e2e::hostile::{Action, Call, Data, Leases, Plan, Testbed, Watches};
 use e2e::shell::check;
 
 fn run(plans: impl IntoIterator<Item = (String, Plan)>) -> Result<()> {
-    let mut testbed = Testbed::start()?;
+    run_on(Testbed::start(setting("QUORATE_FORWARDED", 0)? != 0)?, plans)
+}
+
+fn run_on(mut testbed: Testbed, plans: impl IntoIterator<Item = (String, Plan)>) -> Result<()> {
     plans.into_iter().try_for_each(|(name, plan)| {
         println!("{name}: {plan:?}");
         testbed.run(&plan).with_context(|| format!("{name}: {plan:#?}"))
@@ -103,4 +106,10 @@ fn at_night_a_whole_quota_is_deleted() {
         let actions = [first, flood, flood, hash, compact];
         (format!("{} keys", data.keys), Plan { watches, ..example(data, &actions) })
     })));
+}
+
+#[test]
+#[ignore = "takes minutes: cargo xtask night"]
+fn at_night_random_plans_through_nodes_without_a_replica() {
+    check((|| run_on(Testbed::start(true)?, seeds(10, 16)?))());
 }

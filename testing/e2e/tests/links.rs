@@ -2,45 +2,19 @@
 //!
 //! Each test runs in its own network namespace. It needs root, `unshare`, `ip`, `tc` and `iptables`.
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use e2e::cluster::Cluster;
+use e2e::network::call;
 use e2e::rpc::{Client, block_on};
 use e2e::tools::subject;
 use proto::etcdserverpb as pb;
 use proto::method;
 use tokio::task::JoinSet;
 
-/// This variable is set in the process that runs inside of the namespace.
-const INSIDE: &str = "QUORATE_LINKS_INSIDE";
-
-/// Runs a scenario in a new network namespace. For this, it starts this test program again with only the test `name`.
 fn in_own_network(name: &str, scenario: impl Future<Output = Result<()>>) {
-    if std::env::var_os(INSIDE).is_some() {
-        call("ip", "link set lo up");
-        return block_on(scenario).unwrap_or_else(|error| panic!("{error:#}"));
-    }
-    let program = std::env::current_exe().expect("the path of this program");
-    let output = Command::new("unshare")
-        .args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc", "--"])
-        .arg(program)
-        .args(["--exact", name, "--include-ignored", "--nocapture"])
-        .env(INSIDE, "1")
-        .output()
-        .expect("unshare, from the package util-linux");
-    let (text, errors) =
-        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    println!("{text}{errors}");
-    assert!(output.status.success(), "{name}: {}", output.status);
-    assert!(text.contains("1 passed"), "there is no test with the name {name}");
-}
-
-fn call(program: &str, args: &str) {
-    let status = Command::new(program).args(args.split(' ')).status();
-    let status = status.unwrap_or_else(|error| panic!("{program}: {error}"));
-    assert!(status.success(), "{program} {args}: {status}");
+    e2e::network::in_own_network(name, || block_on(scenario));
 }
 
 fn start() -> Result<(Cluster, Vec<Client>)> {

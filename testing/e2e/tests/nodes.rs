@@ -81,7 +81,7 @@ fn tenants_lose_nothing_while_nodes_are_killed_drained_added_and_replaced() {
             anyhow::Ok(())
         };
         step("killed", &mut || cluster.servers[1].kill())?;
-        step("drained", &mut || run(&main, "node drain m3").map(drop))?;
+        step("drained", &mut || run(&main, "node drain m3 --force").map(drop))?;
         step("added", &mut || cluster.join(added.clone())?.wait_ready())?;
         step("replaced", &mut || {
             let mut replace = command(&main, "node replace m2")?
@@ -187,8 +187,8 @@ fn replicas_follow_the_rules_and_leave_a_dead_node() {
         run(&main, "keyspace delete a --yes")?;
         restore(&backup, &cluster.servers[0].settings.endpoint())?;
         assert_eq!(eventually(&main, "get k --keyspace a")?, "k\nlast");
-        refused(run(&main, "node drain us"), "only replica")?;
-        refused(run(&main, "node decommission us --force"), "last replica")?;
+        refused(run(&main, "node drain us"), "three replicas")?;
+        refused(run(&main, "node decommission us --force"), "no other node passes")?;
         cluster.check_alive()
     })());
 }

@@ -231,8 +231,8 @@ fn idle_clients_lock_out_neither_other_tenants_nor_the_administrator() {
 /// Three nodes with a replica of the keyspace `a`, and the index of the fourth one.
 fn four_nodes() -> Result<(Cluster, usize)> {
     let mut cluster = Cluster::start(&quorate()?, 3)?;
-    run(&cluster.endpoints(), "keyspace create a --constraint kind!=new")?;
     add_node(&mut cluster, "m4", &["--locality=kind=new"])?;
+    run(&cluster.endpoints(), "keyspace create a --constraint kind!=new")?;
     settled(&cluster.endpoints(), |_| true)?;
     Ok((cluster, 3))
 }
@@ -240,7 +240,7 @@ fn four_nodes() -> Result<(Cluster, usize)> {
 #[test]
 #[ignore = "needs the server's binary: cargo xtask e2e"]
 #[cfg(target_os = "linux")]
-fn forwarded_clients_leave_enough_descriptors() {
+fn forwarded_clients_need_no_descriptors_of_a_replica() {
     check(block_on(async {
         let (mut cluster, other) = four_nodes()?;
         cluster.servers[..other].iter().try_for_each(|server| limit_descriptors(server, 128))?;
@@ -250,12 +250,14 @@ fn forwarded_clients_leave_enough_descriptors() {
             list(admin).await?;
         }
         let mut clients = Vec::new();
-        while cluster.servers.iter().all(|one| one.log_with("too many files are open").is_empty()) {
-            ensure!(clients.len() < 128, "the replica accepts connections without a limit");
+        for _ in 0..200 {
             let client = connect(&cluster.servers[other])?.with_keyspace("a");
             list(&client).await?;
             clients.push(client);
         }
+        ensure!(
+            cluster.servers.iter().all(|one| one.log_with("too many files are open").is_empty())
+        );
         for admin in &admins {
             admin.call::<_, ()>(method::kv::TXN, &txn([put("k", 1)])).await?;
             admin.call::<_, ()>(method::maintenance::DEFRAGMENT, &()).await?;

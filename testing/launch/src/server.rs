@@ -86,6 +86,8 @@ pub struct Settings {
     pub program: Program,
     /// Whether all URLs use TLS. The flags of the program must name the certificates.
     pub tls: bool,
+    /// Whether its peer URL uses TLS, even if its client URL does not.
+    pub peer_tls: bool,
     /// The name of the member.
     pub name: String,
     /// The addresses that the member listens on, advertises to clients, and advertises to peers.
@@ -113,6 +115,7 @@ impl Settings {
         Self {
             program: program.clone(),
             tls: false,
+            peer_tls: false,
             name: data_dir.file_name().unwrap_or_default().to_string_lossy().into_owned(),
             hosts: ["127.0.0.1"; 3].map(str::to_owned),
             client_port,
@@ -134,7 +137,7 @@ impl Settings {
     /// Returns the peer URL.
     #[must_use]
     pub fn peer_url(&self) -> String {
-        format!("{}://{}:{}", self.scheme(), self.hosts[2], self.peer_port)
+        format!("{}://{}:{}", self.peer_scheme(), self.hosts[2], self.peer_port)
     }
 
     /// Returns the client URL.
@@ -145,6 +148,10 @@ impl Settings {
 
     fn scheme(&self) -> &'static str {
         if self.tls { "https" } else { "http" }
+    }
+
+    fn peer_scheme(&self) -> &'static str {
+        if self.peer_tls { "https" } else { self.scheme() }
     }
 
     fn command(&self) -> Command {
@@ -162,7 +169,7 @@ impl Settings {
             ("--name", self.name.as_str()),
             ("--listen-client-urls", &clients.join(",")),
             ("--advertise-client-urls", &self.client_url()),
-            ("--listen-peer-urls", &listen(self.scheme(), self.peer_port)),
+            ("--listen-peer-urls", &listen(self.peer_scheme(), self.peer_port)),
             ("--initial-advertise-peer-urls", &self.peer_url()),
             ("--initial-cluster", &self.initial_cluster),
             ("--initial-cluster-state", state),
@@ -264,7 +271,7 @@ impl Server {
                 self.child = None;
                 return Ok(status);
             }
-            ensure!(Instant::now() < end, "{} still runs", self.settings.name);
+            ensure!(Instant::now() < end, "{} still runs:\n{}", self.settings.name, self.log_end());
             std::thread::sleep(POLL);
         }
     }

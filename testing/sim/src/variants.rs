@@ -56,6 +56,11 @@ fn with_leases(Plan { profile, .. }: &mut Plan) {
     profile.support = Support::Leased;
 }
 
+fn with_heartbeats(plan: &mut Plan) {
+    with_moves(plan);
+    with_leases(plan);
+}
+
 /// A leader and a follower are no quorum.
 fn with_five_members(plan: &mut Plan) {
     without_leases(plan);
@@ -158,6 +163,9 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "TransfersToLaggingReplica", mistake: None, prepare: with_moves },
     Variant { name: "ReadsBeforeApplying", mistake: None, prepare: |_| () },
     Variant { name: "ResendsForwardedRequest", mistake: None, prepare: |_| () },
+    Variant { name: "RepeatsAfterLostConnection", mistake: None, prepare: |_| () },
+    Variant { name: "RepeatsInNextTerm", mistake: None, prepare: |_| () },
+    Variant { name: "NeverRelays", mistake: None, prepare: with_heartbeats },
     // catalog
     Variant { name: "IgnoresNewMembers", mistake: None, prepare: |_| () },
     Variant { name: "WaitsForDeadLoader", mistake: None, prepare: with_early_death },

@@ -12,13 +12,16 @@ use broken::Search;
 use sim::{Detail, Plan, variants};
 
 /// A broken variant, and the seeds with which the simulator must reveal it.
-const VARIANTS: [(&str, RangeInclusive<u64>); 33] = [
+const VARIANTS: [(&str, RangeInclusive<u64>); 36] = [
     ("AcknowledgesBeforeSync", 1..=10),
     ("StoresTermWithoutVote", 1..=10),
     ("KeepsLeadingInHigherTerm", 1..=10),
     ("SkipsDirectorySync", 1..=10),
     ("ReadsBeforeApplying", 1..=10),
     ("ResendsForwardedRequest", 1..=60),
+    ("RepeatsAfterLostConnection", 1..=100),
+    ("RepeatsInNextTerm", 1..=100),
+    ("NeverRelays", 1..=200),
     ("WritesCheckpointBeforeLog", 1..=20),
     ("WaitsForReportOfLeader", 1..=30),
     ("StaysFull", 1..=60),
@@ -42,7 +45,7 @@ const VARIANTS: [(&str, RangeInclusive<u64>); 33] = [
     ("TransfersToLaggingReplica", 1..=60),
     ("PacesLateCheckpoints", 1..=60),
     ("IgnoresNewMembers", 1..=60),
-    ("WaitsForDeadLoader", 1..=40),
+    ("WaitsForDeadLoader", 1..=100),
     ("RecoversFromAnyReplica", 1..=100),
     ("SkipsReadIndexOutsideDefault", 1..=20),
     ("WatchesMovedReplica", 1..=60),

@@ -95,7 +95,7 @@ struct Accounts {
 /// The memory of one connection.
 pub struct Account {
     budget: Arc<Budget>,
-    id: u64,
+    pub(crate) id: u64,
     peer: Remote,
     /// The sum of the charges, and [`CLOSED`].
     bytes: AtomicU64,
@@ -266,6 +266,11 @@ impl Account {
     /// Whether the server is closing the connection. Its calls should not allocate more memory.
     pub fn is_closed(&self) -> bool {
         self.bytes.load(Relaxed) & CLOSED != 0
+    }
+
+    /// Whether any memory counts for it.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.open_bytes() > 0
     }
 
     /// Counts memory until the result is dropped.

@@ -23,7 +23,7 @@ use crate::backend::Backend;
 use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::forward::{Outgoing, Target};
+use crate::forward::{Outgoing, Route, Target};
 use crate::keyspace::with_name;
 use crate::protocol::{RequestStream, ResponseStream};
 use crate::read_index::linearizable_view;
@@ -59,6 +59,7 @@ fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
         "keyspace": name,
         "quota_bytes": request.quota_bytes,
         "rate_limit": request.rate_limit,
+        "port": request.port,
         "copy_of": copy_of,
         "anonymous": request.anonymous,
         "reuse_name": request.reuse_name,
@@ -84,6 +85,11 @@ fn checked(rules: Option<pb::Rules>) -> Result<Option<Rules>, Failure> {
     Ok(Some(rules))
 }
 
+fn checked_port(port: Option<u32>) -> Result<Option<u32>, Failure> {
+    let invalid = || Failure::new(Code::InvalidArgument, "quorate: a port is at most 65535");
+    if port > Some(u16::MAX.into()) { Err(invalid()) } else { Ok(port) }
+}
+
 /// The name and the settings of a new keyspace.
 fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceChange, Failure> {
     let (quota_bytes, rules) = (Some(request.quota_bytes), checked(request.rules.clone())?);
@@ -91,6 +97,7 @@ fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceChange, Failu
         quota_bytes,
         rules,
         rate_limit: Some(request.rate_limit),
+        port: checked_port(Some(request.port).filter(|&port| port != 0))?,
         reuse_name: request.reuse_name,
         origin: match request.origin {
             0 => RandomState::new().hash_one(()),
@@ -249,18 +256,20 @@ pub(crate) async fn list<B: Backend>(
 
 pub(crate) async fn update<B: Backend>(
     context: Rc<Context<B>>,
-    pb::KeyspaceUpdateRequest { name, quota_bytes, rules, rate_limit }: pb::KeyspaceUpdateRequest,
+    pb::KeyspaceUpdateRequest { name, quota_bytes, rules, rate_limit, port }: pb::KeyspaceUpdateRequest,
 ) -> Result<pb::Keyspace, Failure> {
     let arguments = json!({
         "keyspace": short(&name),
         "quota_bytes": quota_bytes,
         "rate_limit": rate_limit,
+        "port": port,
         "rules": audited(&rules),
     });
     let (handle, caller) = administer(&context, Some(arguments)).await?;
     let rules = checked(rules)?;
     let unchanged = KeyspaceChange::new(KeyspaceAction::Update, &name);
-    let change = KeyspaceChange { quota_bytes, rules, rate_limit, ..unchanged };
+    let change =
+        KeyspaceChange { quota_bytes, rules, rate_limit, port: checked_port(port)?, ..unchanged };
     handle.change_keyspace(caller, change).await.map_err(|error| with_name(error, &name))?;
     Ok(describe(&context.api, &handle, vec![find(&handle, &name)?]).await.remove(0))
 }
@@ -275,7 +284,8 @@ pub(crate) async fn snapshot<B: Backend>(
     find(&handle, &name)?;
     let client = context.api.own_client();
     let outgoing = Outgoing::new(&client, Target::Keyspace(&name), Call::Snapshot);
-    context.api.forward(&outgoing, Some(&[])).await?.relay(None, &*responses).await.map(drop)
+    let open = || Rc::clone(&responses);
+    Route::new(&context.api, &outgoing)?.stream(Bytes::new(), &open).await.map(drop)
 }
 
 pub(crate) async fn delete<B: Backend>(
@@ -361,7 +371,7 @@ fn combine(
 ) -> pb::Keyspace {
     let (id, is_ready) = (keyspace.id().0, keyspace.phase() == KeyspacePhase::Ready);
     let quota_bytes = keyspace.effective_quota(handle.limits());
-    let catalog::Keyspace { name, rules, rate_limit, origin, .. } = keyspace;
+    let catalog::Keyspace { name, rules, rate_limit, origin, port, .. } = keyspace;
     let placement = &range.placement;
     let problems = placement::problems(&rules, placement, state.leader, &handle.nodes());
     let with = |state| placement.with(state).map(|replica| replica.node).collect();
@@ -373,6 +383,7 @@ fn combine(
         quota_bytes,
         rate_limit,
         origin,
+        port,
         is_ready,
         rules: Some(pb::Rules {
             replicas,

@@ -3,13 +3,17 @@
 //! One client can have tens of thousands of leases on one stream. If the server executed one request after the other,
 //! each would wait for the leader, and leases would expire. So the server executes all requests that have arrived, and
 //! answers them in their order.
+//!
+//! Each renewal finds its own way, like any request. So the stream outlives the replica with which it has begun.
 
 use std::rc::Rc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use etcd::{Request, Response};
 use mvcc::LeaseId;
 use node::Lane;
+use prost::Message as _;
 use proto::etcdserverpb as pb;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -25,7 +29,7 @@ use crate::protocol::{RequestStream, ResponseStream};
 const IN_PROGRESS_MAX: usize = 1024;
 
 /// A request that is being executed. It ends with its stream.
-struct Renewal(JoinHandle<Result<pb::LeaseKeepAliveResponse, Failure>>);
+struct Renewal(JoinHandle<Result<Bytes, Failure>>);
 
 impl Drop for Renewal {
     fn drop(&mut self) {
@@ -45,7 +49,8 @@ pub(crate) async fn keep_alive<B: Backend>(
     let receive = async {
         let sender = sender;
         while let Some(request) = context.next(&mut *messages).await? {
-            let renewal = Renewal(tokio::task::spawn_local(renew(Rc::clone(&context), request)));
+            let renewal =
+                Renewal(tokio::task::spawn_local(renew_anywhere(Rc::clone(&context), request)));
             // The receiver exists as long as this future.
             let _ = sender.send((renewal, context.client().account.charge(RENEWAL_BYTES))).await;
         }
@@ -55,14 +60,32 @@ pub(crate) async fn keep_alive<B: Backend>(
         while let Some((mut renewal, _charge)) = in_progress.recv().await {
             let response =
                 (&mut renewal.0).await.map_err(|error| Failure::internal(error.to_string()))??;
-            responses.send(context.encode(&response)?).await;
+            responses.send(response).await;
         }
         Ok(())
     };
     tokio::try_join!(receive, respond).map(|((), ())| ())
 }
 
-async fn renew<B: Backend>(
+/// Returns the encoded response.
+async fn renew_anywhere<B: Backend>(
+    context: Rc<Context<B>>,
+    request: pb::LeaseKeepAliveRequest,
+) -> Result<Bytes, Failure> {
+    if context.has_replica() && !context.should_try_others() {
+        match renew(Rc::clone(&context), request).await {
+            Err(failure) if context.may_forward(&failure) => {}
+            renewed => return context.encode(&renewed?),
+        }
+    }
+    let mut outgoing = context.outgoing();
+    // Both apply to the stream. A renewal waits for an election.
+    (outgoing.options.timeout, outgoing.options.require_leader) = (None, false);
+    Box::pin(context.forward(&outgoing, request.encode_to_vec().into())).await
+}
+
+/// Renews a lease through the replica of this node.
+pub(crate) async fn renew<B: Backend>(
     context: Rc<Context<B>>,
     request: pb::LeaseKeepAliveRequest,
 ) -> Result<pb::LeaseKeepAliveResponse, Failure> {

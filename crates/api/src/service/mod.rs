@@ -17,4 +17,6 @@ pub(crate) mod range_stream;
 pub(crate) mod recovery;
 pub(crate) mod requests;
 mod session;
-pub(crate) mod watch;
+pub(crate) mod status;
+mod watch;
+pub(crate) mod watch_route;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use catalog::{Catalog as _, KeyspacePhase, NodeAction, NodeChange, Placed};
+use catalog::{Catalog as _, KeyspacePhase, NodeAction, NodeChange, Placed, SettingsChange};
 use etcd::{Code, Command, Error};
 use mvcc::View;
 use node::{Handle, RangeId};
@@ -15,6 +15,7 @@ use serde_json::json;
 
 use super::keyspaces::{self, administer, administer_locally};
 use super::peer::{self, REPORT_TIMEOUT, keep_top};
+use super::status;
 use crate::audit;
 use crate::backend::Backend;
 use crate::call::Call;
@@ -30,6 +31,10 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// How long the members may take to publish that they have finalized the upgrade.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The limits for the times of the placement controller. A node counts as down only after two election timeouts.
+const PATIENCE_MIN_TIMEOUTS: u32 = 2;
+const PATIENCE_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// What the records of all keyspaces say.
 #[derive(Default)]
@@ -72,12 +77,13 @@ fn describe_node(node: &Node, own: pb::Node) -> pb::Node {
         Duty::Leaving => "leaving",
     };
     let health = match node.health {
-        Health::Steady | Health::Returned => "up",
+        Health::Steady | Health::Doubted | Health::Returned => "up",
         Health::Silent | Health::Down => "down",
         Health::Overdue | Health::Dead => "dead",
     };
     let Node { id, name, locality, is_voter, .. } = node.clone();
-    pb::Node { id, name, locality, is_voter, duty: duty.into(), health: health.into(), ..own }
+    let (duty, health, has_joined) = (duty.into(), health.into(), node.has_joined);
+    pb::Node { id, name, locality, is_voter, duty, health, has_joined, ..own }
 }
 
 pub(crate) async fn list<B: Backend>(
@@ -113,8 +119,11 @@ pub(crate) async fn list<B: Backend>(
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
     let sizes = reports.values().flat_map(|report| report.size_bytes.clone());
     let rates = reports.values().flat_map(|report| report.calls_per_s.clone());
+    let problems = reports.values().flat_map(|report| &report.problems);
     Ok(pb::NodeListResponse {
         nodes,
+        problems: status::merge_problems(status::own_problems(&handle), problems),
+        observer: Some(status::observer(&handle)),
         unsettled: keyspaces::describe(&context.api, &handle, unsettled).await,
         largest: rank_keyspaces(&context, &handle, ranking(sizes, top)).await,
         busiest: rank_keyspaces(&context, &handle, ranking(rates, top)).await,
@@ -150,13 +159,67 @@ async fn rank_keyspaces<B: Backend>(
 
 pub(crate) async fn drain<B: Backend>(
     context: Rc<Context<B>>,
-    pb::NodeDrainRequest { id, resume }: pb::NodeDrainRequest,
+    pb::NodeDrainRequest { id, resume, force }: pb::NodeDrainRequest,
 ) -> Result<pb::Done, Failure> {
-    let arguments = json!({ "member": audit::member(id), "resume": resume });
+    let arguments = json!({ "member": audit::member(id), "resume": resume, "force": force });
     let (handle, caller) = administer(&context, Some(arguments)).await?;
     let change = NodeChange::new(if resume { NodeAction::Resume } else { NodeAction::Drain }, id);
+    handle.execute_as(Command { caller, request: NodeChange { force, ..change }.into() }).await?;
+    Ok(pb::Done {})
+}
+
+pub(crate) async fn decommission<B: Backend>(
+    context: Rc<Context<B>>,
+    pb::NodeDecommissionRequest { id, force }: pb::NodeDecommissionRequest,
+) -> Result<pb::Done, Failure> {
+    let arguments = json!({ "member": audit::member(id), "force": force });
+    let (handle, caller) = administer(&context, Some(arguments)).await?;
+    let change = NodeChange { force, ..NodeChange::new(NodeAction::Decommission, id) };
     handle.execute_as(Command { caller, request: change.into() }).await?;
     Ok(pb::Done {})
+}
+
+pub(crate) async fn placement<B: Backend>(
+    context: Rc<Context<B>>,
+    request: pb::PlacementSettings,
+) -> Result<pb::PlacementSettings, Failure> {
+    let pb::PlacementSettings { is_paused, dead_after_ms, endangered_after_ms, stalled_after_ms } =
+        request;
+    if request != pb::PlacementSettings::default() {
+        let arguments = json!({
+            "is_paused": is_paused,
+            "dead_after_ms": dead_after_ms,
+            "endangered_after_ms": endangered_after_ms,
+            "stalled_after_ms": stalled_after_ms,
+        });
+        let (handle, caller) = administer(&context, Some(arguments)).await?;
+        let shortest = PATIENCE_MIN_TIMEOUTS * handle.election_timeout();
+        let is_invalid =
+            |ms| ms != 0 && !(shortest..=PATIENCE_MAX).contains(&Duration::from_millis(ms));
+        if [dead_after_ms, endangered_after_ms, stalled_after_ms]
+            .into_iter()
+            .flatten()
+            .any(is_invalid)
+        {
+            let text = format!(
+                "quorate: each time must be between {shortest:?} and a year, or 0 for its default"
+            );
+            return Err(Failure::new(Code::InvalidArgument, text));
+        }
+        let change =
+            SettingsChange { is_paused, dead_after_ms, endangered_after_ms, stalled_after_ms };
+        handle.execute_as(Command { caller, request: change.into() }).await?;
+    }
+    let handle = administer_locally(&context, None).await?;
+    let settings = handle.view().settings()?;
+    let patience = settings.patience(handle.dead_after());
+    let ms = |time: Duration| u64::try_from(time.as_millis()).ok();
+    Ok(pb::PlacementSettings {
+        is_paused: Some(settings.is_paused),
+        dead_after_ms: ms(patience.dead_after),
+        endangered_after_ms: ms(patience.endangered_after),
+        stalled_after_ms: ms(patience.stalled_after),
+    })
 }
 
 pub(crate) async fn token<B: Backend>(

@@ -88,7 +88,7 @@ fn name_of(handle: &Handle, range: u64) -> Option<String> {
     Some(handle.view().placed(RangeId(range)).ok()??.keyspace.name)
 }
 
-fn node_of<B: Backend>(context: &Context<B>) -> Result<&Handle, Failure> {
+pub(super) fn node_of<B: Backend>(context: &Context<B>) -> Result<&Handle, Failure> {
     if !context.client().is_node {
         return Err(Failure::new(Code::PermissionDenied, "quorate: only nodes can make this call"));
     }
@@ -184,6 +184,7 @@ pub(crate) async fn report<B: Backend>(
     let searched = if request.largest_keys { &sizes[..] } else { &[] };
     Ok(pb::PeerReportResponse {
         node: Some(node),
+        problems: super::status::own_problems(handle),
         lag_entries,
         calls_per_s: rates.into_iter().collect(),
         busiest_keys,

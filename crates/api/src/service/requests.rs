@@ -37,7 +37,12 @@ pub(crate) async fn execute<B: Backend>(
     context: &Context<B>,
     request: Request,
 ) -> Result<Response, Failure> {
-    run(context, request, |response, _| Ok(response), |_| false).await
+    loop {
+        match run(context, request.clone(), |response, _| Ok(response), |_| false).await {
+            Err(failure) if context.pause_before_repeat(&failure).await => {}
+            result => return result,
+        }
+    }
 }
 
 /// Executes a request, and returns the encoded response.

@@ -49,6 +49,8 @@ pub(crate) async fn lease<B: Backend>(
     requested: i64,
 ) -> Result<i64, Failure> {
     if requested != 0 {
+        // The lease identifies the entry, so another node would find it.
+        context.is_resumable.set(true);
         return Ok(requested);
     }
     let request = pb::LeaseGrantRequest { ttl: context.keyspace.config.session_ttl_s, id: 0 };
@@ -253,6 +255,9 @@ pub(crate) async fn withdraw<B: Backend>(
     key: Bytes,
     revision: i64,
 ) -> Result<(), Failure> {
+    if context.is_handed_over() {
+        return Ok(());
+    }
     let command = Command { caller: Caller::Node, request: Request::Txn(removal(key, revision)) };
     Ok(context.keyspace.backend.execute(command).await.map(drop)?)
 }

@@ -1,25 +1,27 @@
-//! Watch.Watch: passes requests to the frontend's watch hub, and messages of the hub to the client.
+//! Watch.Watch: passes requests to this frontend's watch hub, and messages of the hub to the client. `watch_route` decides
+//! whether this hub serves a stream.
 //!
 //! Both directions run concurrently, so a client can cancel a watch even if it does not read for a while.
 
 use std::cell::Cell;
-use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use etcd::watch::{Kind, Message};
 use etcd::{Code, Error, Need};
+use mvcc::Revision;
 use node::Lane;
+use node::routing::Refusal;
 use proto::etcdserverpb::WatchRequest;
 use proto::etcdserverpb::watch_request::RequestUnion;
 
+use super::watch_route::{Session, Stop};
 use crate::backend::Backend;
-use crate::budget::{Charge, Reservation};
+use crate::budget::Reservation;
 use crate::context::Context;
 use crate::failure::{Failure, code_name};
 use crate::message::PREFIX_BYTES;
 use crate::metrics::Metrics;
-use crate::protocol::{RequestStream, ResponseStream};
 use crate::watch::{HubReset, SHARED_BYTES_MIN, Stream, Watches};
 
 impl From<HubReset> for Failure {
@@ -28,58 +30,112 @@ impl From<HubReset> for Failure {
     }
 }
 
-pub(crate) async fn run<B: Backend>(
-    context: Rc<Context<B>>,
-    responses: Rc<dyn ResponseStream>,
-    messages: Box<dyn RequestStream>,
-) -> Result<(), Failure> {
-    let stream = Watches::open(&context.keyspace, &context.client().account);
-    tokio::select! {
-        biased;
-        outcome = send(&context, &stream, &*responses) => outcome,
-        outcome = receive(&context, &stream, messages) => outcome,
+/// How often a hub tells the node that forwards a stream how far that has come, in election timeouts. If this node fails, the
+/// watches continue from there.
+const PROGRESS_EVERY_TIMEOUTS: u32 = 2;
+
+/// The number of watches that a hub adopts between two turns of other clients.
+const ADOPTED_AT_ONCE: usize = 256;
+
+/// Lets the hub of this thread serve a stream, until the failure. Afterwards the bookmarks have the watches again.
+pub(super) async fn serve<B: Backend>(session: &Session<'_, B>, stop: Stop<'_>) -> Failure {
+    let context = session.context;
+    let (keyspace, is_forwarded) = (&context.keyspace, context.client().is_forwarded);
+    let stream = Watches::open(keyspace, &context.client().account);
+    let watchers = Watchers { metrics: &keyspace.metrics, count: Cell::new(0) };
+    watchers.metrics.watch_streams.inc();
+    session.out();
+    if let Err(failure) = Box::pin(adopt(session, &stream, &watchers)).await {
+        return failure;
     }
+    let stranded = async {
+        keyspace.stranded.notified().await;
+        while !is_forwarded && !context.should_try_others() {
+            keyspace.stranded.notified().await;
+        }
+    };
+    let mut told = Revision(0);
+    let tell_progress = async {
+        loop {
+            tokio::time::sleep(PROGRESS_EVERY_TIMEOUTS * keyspace.config.election_timeout).await;
+            stream.tell_progress(&mut told);
+        }
+    };
+    let failure = tokio::select! {
+        biased;
+        Err(failure) = send(session, &stream, &watchers) => return failure,
+        Err(failure) = receive(session, &stream) => return failure,
+        failure = keyspace.interrupted(context.options.require_leader) => failure,
+        () = stranded => Failure::of_refusal(Refusal::NoLeader),
+        () = stop => context.stopped(),
+        never = Box::pin(tell_progress), if is_forwarded => never,
+    };
+    // The messages have their memory already, so the client need not be ready for them.
+    let flush = || {
+        let mut messages = std::iter::from_fn(|| stream.take());
+        messages.try_for_each(|message| put(session, &watchers, message, None))
+    };
+    let flushed = flush().and_then(|()| {
+        is_forwarded.then(|| stream.tell_progress(&mut told));
+        flush()
+    });
+    match (flushed, stream.bookmarks()) {
+        (Ok(()), Some(bookmarks)) => *session.bookmarks.borrow_mut() = bookmarks,
+        _ if failure.refusal().is_some() => return Error::TimeoutDueToConnectionLost.into(),
+        _ => {}
+    }
+    failure
 }
 
-async fn receive<B: Backend>(
-    context: &Context<B>,
+/// Continues the watches that another hub has served. That hub has checked their permissions.
+async fn adopt<B: Backend>(
+    session: &Session<'_, B>,
     stream: &Stream<B>,
-    mut messages: Box<dyn RequestStream>,
+    watchers: &Watchers<'_>,
 ) -> Result<(), Failure> {
-    loop {
-        match context.next::<WatchRequest>(&mut *messages).await? {
-            Some(mut request) => {
-                let (_charge, refusal) = Box::pin(admit(context, &mut request)).await?;
-                // Events may have filled the stream since the last request.
-                stream.accepts().await?;
-                let refusal = refusal.or_else(|| above_limit(context, &request));
-                stream.request(refusal.map_or(Ok(request), Err))?;
-            }
-            // The client sends no more requests, but still receives events.
-            None => std::future::pending().await,
+    let (bookmarks, attempt) = (session.bookmarks.take(), session.context.attempt);
+    let next_id = bookmarks.next_id().max(attempt.next_watch_id);
+    stream.adopt(next_id, None)?;
+    let mut own = bookmarks.watches();
+    for number in 0..own.len() + usize::try_from(attempt.watches).unwrap_or(0) {
+        let watch = match own.next() {
+            Some(watch) => watch,
+            None => match (session.inbox.first().await.request_union, session.inbox.pop()) {
+                (Some(RequestUnion::CreateRequest(watch)), ()) => watch,
+                _ => return Err(Failure::internal("a node has sent too few watches")),
+            },
+        };
+        stream.adopt(next_id, Some(&watch))?;
+        watchers.add(1);
+        if number % ADOPTED_AT_ONCE == ADOPTED_AT_ONCE - 1 {
+            tokio::task::yield_now().await;
         }
     }
+    Ok(())
 }
 
-/// Charges for a request, waits for the rate limit, and checks the permissions.
+async fn receive<B: Backend>(session: &Session<'_, B>, stream: &Stream<B>) -> Result<(), Failure> {
+    let context = &**session.context;
+    loop {
+        let request = session.inbox.first().await;
+        let refusal = Box::pin(admit(context, &request)).await?;
+        // Events may have filled the stream since the last request.
+        stream.accepts().await?;
+        let refusal = refusal.or_else(|| above_limit(context, &request));
+        session.inbox.pop();
+        stream.request(refusal.map_or(Ok(request), Err))?;
+    }
+}
+
+/// Waits for the rate limit, and checks the permissions.
 async fn admit<B: Backend>(
     context: &Context<B>,
-    request: &mut WatchRequest,
-) -> Result<(Charge, Option<String>), Failure> {
-    let bytes = prost::Message::encoded_len(request);
-    if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
-        // A client can repeat a filter a million times, and each needs four bytes.
-        create.filters = (0..2).filter(|known| create.filters.contains(known)).collect();
-        // The keys would keep the whole message in memory.
-        create.key = Bytes::copy_from_slice(&create.key);
-        create.range_end = Bytes::copy_from_slice(&create.range_end);
-    }
-    let mut charge = context.client().account.charge(0);
-    charge.set(bytes);
+    request: &WatchRequest,
+) -> Result<Option<String>, Failure> {
     if !matches!(request.request_union, Some(RequestUnion::CancelRequest(_))) {
-        context.wait_on_stream(Lane::Calls, bytes).await;
+        context.wait_on_stream(Lane::Calls, prost::Message::encoded_len(request)).await;
     }
-    Ok((charge, refusal(context, request).await?))
+    refusal(context, request).await
 }
 
 /// Returns the reason if the request creates a watch, and the keyspace has too many.
@@ -139,43 +195,48 @@ impl Drop for Watchers<'_> {
 }
 
 async fn send<B: Backend>(
-    context: &Context<B>,
+    session: &Session<'_, B>,
     stream: &Stream<B>,
-    responses: &dyn ResponseStream,
+    watchers: &Watchers<'_>,
 ) -> Result<(), Failure> {
-    let watchers = Watchers { metrics: &context.keyspace.metrics, count: Cell::new(0) };
-    watchers.metrics.watch_streams.inc();
     loop {
         // A message counts against the memory budget while it is in the hub or in the connection.
-        responses.writable().await;
+        session.out().writable().await;
         let (message, reservation) = stream.next().await?;
-        match message.kind() {
-            Kind::Created => watchers.add(1),
-            Kind::Canceled | Kind::Compacted { .. } => watchers.add(-1),
-            Kind::TooLarge { .. } => {
-                watchers.add(-1);
-                watchers.metrics.oversized_watches.inc();
-            }
-            Kind::Refused { .. } | Kind::Events { .. } | Kind::Progress => {}
+        put(session, watchers, message, reservation)?;
+    }
+}
+
+fn put<B: Backend>(
+    session: &Session<'_, B>,
+    watchers: &Watchers<'_>,
+    message: Message,
+    reservation: Option<Reservation>,
+) -> Result<(), Failure> {
+    match message.kind() {
+        Kind::Created => watchers.add(1),
+        Kind::Canceled | Kind::Compacted { .. } => watchers.add(-1),
+        Kind::TooLarge { .. } => {
+            watchers.add(-1);
+            watchers.metrics.oversized_watches.inc();
         }
-        let length = message.encoded_len();
-        let prefix =
-            u32::try_from(length).map_err(|_| Failure::internal("a message is too large"))?;
-        context.keyspace.metrics.sent(context.call, PREFIX_BYTES + length);
-        if length < SHARED_BYTES_MIN
-            && responses
-                .write_through(PREFIX_BYTES + length, &|out| {
-                    out.put_u8(0);
-                    out.put_u32(prefix);
-                    message.encode(out);
-                })
-                .is_some()
-        {
-            continue;
-        }
+        Kind::Refused { .. } | Kind::Events { .. } | Kind::Progress => {}
+    }
+    let (length, responses) = (message.encoded_len(), session.out());
+    let prefix = u32::try_from(length).map_err(|_| Failure::internal("a message is too large"))?;
+    watchers.metrics.sent(session.context.call, PREFIX_BYTES + length);
+    let write = |out: &mut Vec<u8>| {
+        out.put_u8(0);
+        out.put_u32(prefix);
+        message.encode(out);
+    };
+    if length >= SHARED_BYTES_MIN
+        || responses.write_through(PREFIX_BYTES + length, &write).is_none()
+    {
         let (first, second) = pieces(message, prefix, reservation);
         responses.put(first, second);
     }
+    Ok(())
 }
 
 /// Encodes a message with its prefix, in one or two parts.

@@ -18,7 +18,7 @@ pub use replacement::Replacement;
 
 use crate::change::Editor;
 use crate::read::{count, records, store};
-use crate::{Catalog as _, KeyspaceId, RangeDescriptor, keys, keyspaces};
+use crate::{Catalog as _, KeyspaceId, RangeDescriptor, events, keys, keyspaces};
 
 /// The record of a job.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -210,10 +210,21 @@ fn put(txn: &mut Transaction<'_>, job: &Job) -> Result<(), Error> {
     store(txn, &keys::numbered(keys::RUNNING_JOBS, job.id), job)
 }
 
+fn record(editor: &mut Editor<'_, '_>, job: &Job, what: &str) -> Result<(), Error> {
+    let of = if job.keyspace.is_empty() { "" } else { " of keyspace " };
+    let text = format!("job {} ({}{of}{}) {what}", job.id, job.kind(), job.keyspace);
+    events::record(editor, "job", text)
+}
+
 /// Stores a job after a step.
 fn save(editor: &mut Editor<'_, '_>, job: Job, step: Step) -> Result<(), Error> {
     match step {
-        Step::Continues(status) => put(editor.txn, &Job { status, ..job }),
+        Step::Continues(status) => {
+            if editor.txn.job(job.id)?.is_none() {
+                record(editor, &job, "has begun")?;
+            }
+            put(editor.txn, &Job { status, ..job })
+        }
         Step::Done => end(editor, Job { status: String::new(), ..job }, JobState::Done),
         Step::Failed(status) => end(editor, Job { status, ..job }, JobState::Failed),
     }
@@ -226,6 +237,12 @@ fn end(editor: &mut Editor<'_, '_>, mut job: Job, state: JobState) -> Result<(),
             editor.txn.keyspace(KeyspaceId(load.keyspace))?.filter(|_| state != JobState::Done);
         incomplete.map_or(Ok(()), |keyspace| keyspaces::delete(editor.txn, keyspace))?;
     }
+    let what = match state {
+        JobState::Failed => format!("has failed: {}", job.status),
+        JobState::Cancelled => "is cancelled".to_owned(),
+        JobState::Running | JobState::Done => "is done".to_owned(),
+    };
+    record(editor, &job, &what)?;
     let mut forgotten = Vec::new();
     if editor.txn.counts()?.ended_jobs >= editor.limits.jobs_max {
         forgotten = records::<Job>(editor.txn, keys::ENDED_JOBS, keys::ENDED_JOBS.into(), 2)?;
@@ -315,10 +332,12 @@ pub(crate) fn begin_repair(
     let name = editor.txn.keyspace(range.keyspace())?.unwrap_or_default().name;
     let work = Some(Work::Repair(Repair { range: range.id().0, replica, node }));
     let job = Job { work, ..begin(editor, &name)? };
-    put(editor.txn, &job)
+    save(editor, job, Step::Continues(String::new()))
 }
 
-fn name_of(nodes: &[placement::Node], id: u64) -> String {
-    let node = nodes.iter().find(|node| node.id == id && !node.name.is_empty());
-    node.map_or_else(|| format!("{id:x}"), |node| node.name.clone())
+pub(crate) fn name_of(nodes: &[placement::Node], id: u64) -> String {
+    nodes
+        .iter()
+        .find(|node| node.id == id)
+        .map_or_else(|| format!("{id:x}"), placement::Node::label)
 }

@@ -54,7 +54,7 @@ pub(crate) fn notice_forced_removals(editor: &mut Editor<'_, '_>) -> Result<(), 
         match replicas.get(&node.id) {
             None => {
                 lost.push(node.id);
-                nodes::put(editor.txn, &NodeRecord::removed(node.id))?;
+                remove(editor, &node)?;
             }
             Some(true) if !node.votes => {
                 nodes::put(editor.txn, &NodeRecord { votes: true, is_learner: false, ..node })?;
@@ -63,6 +63,11 @@ pub(crate) fn notice_forced_removals(editor: &mut Editor<'_, '_>) -> Result<(), 
         }
     }
     if lost.is_empty() { Ok(()) } else { begin(editor, &lost).map(drop) }
+}
+
+fn remove(editor: &mut Editor<'_, '_>, node: &NodeRecord) -> Result<(), Error> {
+    node.record(editor, "is lost, and is removed by a recovery")?;
+    nodes::put(editor.txn, &node.removed())
 }
 
 /// Begins the job, or begins the running one again with more lost nodes. The limit for jobs does not apply.
@@ -104,7 +109,8 @@ pub(super) fn next_step(
             && Members::of(editor)?.check_remove(id).is_ok()
         {
             editor.votes = Some(VoteChange::Remove(id));
-            nodes::put(editor.txn, &NodeRecord::removed(id))?;
+            let node = nodes::existing(editor.txn, id)?;
+            remove(editor, &node)?;
         }
         return Ok(Step::Continues(format!("removing node {}", name_of(&nodes, id))));
     }

@@ -14,7 +14,7 @@ use proto::etcdserverpb::MemberAddRequest;
 use super::{Job, Step, Work};
 use crate::change::Editor;
 use crate::members::{self, Members};
-use crate::{Catalog as _, nodes};
+use crate::{Catalog as _, NodeRecord, nodes};
 
 /// The arguments and the state of a replacement.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -34,6 +34,9 @@ pub struct Replacement {
     /// The revision of the catalog in which the job has found it promoted.
     #[prost(int64, tag = "5")]
     pub promoted_at: i64,
+    /// The locality of the old member, if the new one has its URLs. The new one has it until it publishes another.
+    #[prost(string, repeated, tag = "6")]
+    pub locality: Vec<String>,
 }
 
 pub(super) fn begin(editor: &mut Editor<'_, '_>, asked: Replacement) -> Result<u64, Error> {
@@ -53,12 +56,22 @@ pub(super) fn begin(editor: &mut Editor<'_, '_>, asked: Replacement) -> Result<u
     let members = Members::of(editor)?;
     members.check_urls_unused(asked.old, &peer_urls)?;
     members.check_place_for_learner(asked.old)?;
-    if asked.old != 0 {
-        nodes::existing(editor.txn, asked.old)?;
-    }
-    let work = Some(Work::Replacement(Replacement { peer_urls, new: 0, promoted_at: 0, ..asked }));
+    let old = if asked.old == 0 {
+        NodeRecord::default()
+    } else {
+        nodes::existing(editor.txn, asked.old)?
+    };
+    let locality = if old.peer_urls == peer_urls { old.locality } else { Vec::new() };
+    let work = Some(Work::Replacement(Replacement {
+        peer_urls,
+        new: 0,
+        promoted_at: 0,
+        locality,
+        ..asked
+    }));
     let job = Job { work, ..super::begin(editor, "")? };
-    super::put(editor.txn, &job).map(|()| job.id)
+    let id = job.id;
+    super::save(editor, job, Step::Continues(String::new())).map(|()| id)
 }
 
 pub(super) fn next_step(editor: &mut Editor<'_, '_>, job: &mut Replacement) -> Result<Step, Error> {
@@ -77,6 +90,11 @@ pub(super) fn next_step(editor: &mut Editor<'_, '_>, job: &mut Replacement) -> R
     if job.new == 0 {
         let request = MemberAddRequest { peer_urls: job.peer_urls.clone(), is_learner: true };
         let added = if editor.may_change_votes() { members::add(editor, &request) } else { Ok(0) };
+        if let Ok(id @ 1..) = added {
+            let new =
+                NodeRecord { locality: job.locality.clone(), ..nodes::existing(editor.txn, id)? };
+            nodes::put(editor.txn, &new)?;
+        }
         return outcome("adding the new member", added.map(|id| job.new = id));
     }
     let Ok(new) = nodes::existing(editor.txn, job.new) else {

@@ -6,6 +6,7 @@ mod jobs;
 mod keyspaces;
 mod members;
 mod ranges;
+mod safety;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,10 +77,15 @@ fn observe(leader: &mut Leader, connected: &[u64]) {
         connected_for: others.clone().map(|id| (*id, Duration::from_secs(5))).collect(),
         matched: others.map(|id| (*id, 100)).collect(),
         last_index: 100,
+        unheard: [].into(),
         conditions: connected.iter().map(|id| (*id, (Health::Steady, Disk::Ample))).collect(),
         replicas: None,
         may_change_votes: true,
-        survey: catalog::Survey { revision: leader.view().revision().0, ..Default::default() },
+        survey: catalog::Survey {
+            revision: leader.view().revision().0,
+            last_event: u64::MAX,
+            ..Default::default()
+        },
     };
 }
 

@@ -68,8 +68,15 @@ fn a_recovery_skips_the_generations_and_replica_ids_of_lost_changes() {
     assert!(new.generation > old.generation + 1000 && new.created > old.created + 1000);
     let cancel = JobChange::new(JobAction::Cancel, job);
     assert_eq!(leader.request(cancel), Err(Error::JobCannotBeCancelled));
-    let log =
-        |has_quorum| RangeStep::LogEnd(LogEnd { node: LEADER, term: 2, index: 5, has_quorum });
+    let log = |has_quorum| {
+        RangeStep::LogEnd(LogEnd {
+            node: LEADER,
+            term: 2,
+            index: 5,
+            has_quorum,
+            is_provisional: false,
+        })
+    };
     leader.step(&before, log(true));
     leader.step(&marked, led_by(&marked, 0));
     assert_eq!(leader.range("a"), marked, "neither an old report nor a plan has an effect");

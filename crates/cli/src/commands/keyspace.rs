@@ -63,6 +63,9 @@ pub(crate) enum KeyspaceCommand {
         /// The calls per second that each replica serves; 0 removes the limit
         #[arg(long, value_name = "N")]
         rate_limit: Option<u32>,
+        /// A port on which every node serves only this keyspace; 0 closes it. Open connections continue
+        #[arg(long, value_name = "N")]
+        port: Option<u16>,
         #[command(flatten)]
         rules: RuleArgs,
     },
@@ -119,6 +122,9 @@ pub(crate) struct Settings {
     /// The calls per second that each replica serves. Further calls wait. Each 4 KiB count as one more call [default: no limit]
     #[arg(long, value_name = "N")]
     rate_limit: Option<u32>,
+    /// A port on which every node serves only this keyspace, on the hosts of its --listen-client-urls [default: none]
+    #[arg(long, value_name = "N")]
+    port: Option<u16>,
     /// Begin with authentication enabled, and with this password for the keyspace's user root
     #[arg(long, value_name = "TEXT", env = "QUORATE_ROOT_PASSWORD", hide_env_values = true)]
     root_password: Option<String>,
@@ -193,6 +199,7 @@ impl Settings {
             rules,
             rate_limit: self.rate_limit.unwrap_or(0),
             reuse_name: self.reuse_name,
+            port: self.port.unwrap_or(0).into(),
         })
     }
 }
@@ -222,17 +229,22 @@ impl KeyspaceCommand {
                 };
                 ("created", for_each(names, CALLS_AT_ONCE, create).await?)
             }
-            Self::Update { quota: None, rate_limit: None, rules, .. }
+            Self::Update { quota: None, rate_limit: None, port: None, rules, .. }
                 if rules == RuleArgs::default() =>
             {
                 return Err(Exit::bad_args(
                     "nothing to change: see `quorate keyspace update --help`",
                 ));
             }
-            Self::Update { name, quota, rate_limit, rules } => {
+            Self::Update { name, quota, rate_limit, port, rules } => {
                 let rules = rules.apply(client, Some(&name)).await?;
-                let request =
-                    pb::KeyspaceUpdateRequest { name, quota_bytes: quota, rules, rate_limit };
+                let request = pb::KeyspaceUpdateRequest {
+                    name,
+                    quota_bytes: quota,
+                    rules,
+                    rate_limit,
+                    port: port.map(u32::from),
+                };
                 ("updated", vec![client.keyspace_update(&request).await?])
             }
             Self::Copy { from, to, settings } => {

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use proto::etcdserverpb as pb;
 
+use super::replace::ReplaceArgs;
 use super::{Cluster, member_id};
 use crate::exit::{Exit, Result};
 use crate::print::cluster::MemberChange;
@@ -20,8 +21,7 @@ Examples:
   quorate member list -w table
   quorate member add four --peer-urls http://10.0.0.4:2380 --learner
   quorate member promote 8e9e05c52164694d
-  quorate member remove 8e9e05c52164694d
-  quorate member replace three --peer-urls http://10.0.0.5:2380")]
+  quorate member remove 8e9e05c52164694d")]
 pub(crate) enum MemberCommand {
     /// List the members
     List {
@@ -45,20 +45,8 @@ pub(crate) enum MemberCommand {
         /// Id of the member in hexadecimal
         id: String,
     },
-    /// Replace a dead member: remove it, add a learner, and promote the learner when you have started it
-    Replace {
-        /// Name of the dead member, or its id in hexadecimal
-        old: String,
-        /// URLs at which the other members will reach the new one [default: those of the dead member]
-        #[arg(long, value_name = "URL,...", value_delimiter = ',')]
-        peer_urls: Vec<String>,
-        /// Name of the new member [default: that of the dead member]
-        #[arg(long)]
-        name: Option<String>,
-        /// Return after the learner was added; promote it later with `member promote`
-        #[arg(long)]
-        no_wait: bool,
-    },
+    /// The same as `quorate node replace`
+    Replace(ReplaceArgs),
     /// Change the URLs at which the other members reach a member
     Update {
         /// Id of the member in hexadecimal
@@ -98,16 +86,7 @@ impl MemberCommand {
                 let header = response.header;
                 print(&MemberChange { id, done: "removed from", header, response }, *style)
             }
-            Self::Replace { old, peer_urls, name, no_wait } => {
-                let (id, job) = replace(client, &old, peer_urls, name, no_wait).await?;
-                if no_wait {
-                    eprintln!("When it is running, run `quorate member promote {id:x}`");
-                    return Ok(());
-                }
-                super::job::wait(client, job, |_| false).await?;
-                eprintln!("Member {id:x} has caught up and votes now");
-                Ok(())
-            }
+            Self::Replace(args) => args.run(client).await,
             Self::Update { id, peer_urls } => {
                 let id = member_id(&id)?;
                 let response = client.member_update(id, required_urls(peer_urls)?).await?;
@@ -125,48 +104,6 @@ impl MemberCommand {
     }
 }
 
-/// Replaces a member by a learner, and returns the ids of the learner and of the job. Only the settings for the learner go to stdout.
-async fn replace(
-    client: &client::Client,
-    old: &str,
-    peer_urls: Vec<String>,
-    name: Option<String>,
-    stays_learner: bool,
-) -> Result<(u64, u64)> {
-    let members = client.members(true).await?.members;
-    let named = |member: &&pb::Member| member.name == old || format!("{:x}", member.id) == old;
-    let [old] = members.iter().filter(named).collect::<Vec<_>>()[..] else {
-        return Err(Exit::bad_args(format!(
-            "not exactly one member has the name or id {old:?}: see `quorate member list`. If the dead member was \
-             already removed, use `quorate member add --learner`"
-        )));
-    };
-    let name = name.unwrap_or_else(|| old.name.clone());
-    if name.is_empty() {
-        return Err(Exit::bad_args(
-            "this member has never started, so it has no name: pass --name",
-        ));
-    }
-    if members.iter().any(|member| member.name == name && member.id != old.id) {
-        return Err(Exit::bad_args(format!("another member has the name {name:?}")));
-    }
-    let urls = if peer_urls.is_empty() { &old.peer_urls } else { &peer_urls };
-    // A cluster of etcd has no localities.
-    let nodes = super::node::list(client).await.unwrap_or_default().nodes;
-    let locality = nodes.iter().find(|node| node.id == old.id).map(|node| node.locality.join(","));
-    let super::replace::Exchange { job, added } =
-        super::replace::exchange(client, &members, Some(old.id), urls, stays_learner).await?;
-    let id = added.member.as_ref().map_or(0, |member| member.id);
-    eprintln!(
-        "Added member {id:x} as a learner. Start it with an empty data directory and these settings:"
-    );
-    print_text(&start_hint(&name, &added))?;
-    if let Some(locality) = locality.filter(|locality| !locality.is_empty()) {
-        print_text(&format!("QUORATE_LOCALITY=\"{locality}\"\n"))?;
-    }
-    Ok((id, job))
-}
-
 fn required_urls(peer_urls: Vec<String>) -> Result<Vec<String>> {
     if peer_urls.iter().all(String::is_empty) {
         return Err(Exit::bad_args("member peer urls not provided"));
@@ -175,7 +112,7 @@ fn required_urls(peer_urls: Vec<String>) -> Result<Vec<String>> {
 }
 
 /// The settings with which the new member must be started.
-fn start_hint(name: &str, response: &pb::MemberAddResponse) -> String {
+pub(super) fn start_hint(name: &str, response: &pb::MemberAddResponse) -> String {
     let new = response.member.as_ref();
     let initial_cluster: Vec<String> = response
         .members

@@ -6,6 +6,7 @@ use client::Client;
 use proto::quoratepb as pb;
 
 use super::Cluster;
+use super::replace::ReplaceArgs;
 use crate::exit::{Exit, Result};
 use crate::print::node::NodeList;
 use crate::print::{print, print_text, text};
@@ -30,6 +31,7 @@ Examples:
   quorate start --name d --join 10.0.0.1:2380 --token TOKEN \\
     --listen-peer-urls http://10.0.0.4:2380 --locality region=eu,zone=b
   quorate node list
+  quorate node can-stop d       exits with 1 if a keyspace would lose its quorum
   quorate node drain d          before a restart; afterwards: quorate node resume d
   quorate node decommission d")]
 pub(crate) enum NodeCommand {
@@ -48,13 +50,21 @@ pub(crate) enum NodeCommand {
     Drain {
         /// Its name or id
         node: String,
+        /// Continue even if keyspaces would have no quorum without the node
+        #[arg(long)]
+        force: bool,
     },
-    /// Allow leaders on a drained node again
+    /// Check whether all keyspaces would keep their quorum if a node stopped now
+    CanStop {
+        /// Its name or id
+        node: String,
+    },
+    /// Allow leaders on a drained node again, or cancel a decommission that is not complete
     Resume {
         /// Its name or id
         node: String,
     },
-    /// Move all replicas away from a node, running or dead, and remove it. This cannot be undone
+    /// Move all replicas away from a node, running or dead, and remove it. Until then, `node resume` cancels this
     Decommission {
         /// Its name or id
         node: String,
@@ -62,11 +72,8 @@ pub(crate) enum NodeCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Wait until a new node has joined, and then decommission an old one
-    Replace {
-        /// The name or id of the old node
-        node: String,
-    },
+    /// Let a new node take the place of one that is dead, or that you want to retire
+    Replace(ReplaceArgs),
 }
 
 impl NodeCommand {
@@ -87,22 +94,26 @@ impl NodeCommand {
             Self::Token { ttl, .. } => {
                 print_text(&format!("{}\n", client.node_token(Some(ttl)).await?))
             }
-            Self::Drain { node } => drain(client, &find(client, &node).await?).await,
+            Self::Drain { node, force } => drain(client, &find(client, &node).await?, force).await,
+            Self::CanStop { node } => {
+                match client.node_can_stop(find(client, &node).await?.id).await? {
+                    answer if answer.can_stop => print_text(&format!("Node {node} can stop\n")),
+                    answer => {
+                        print_text(&format!("Node {node} cannot stop: {}\n", answer.reason))?;
+                        Err(Exit::negative_result())
+                    }
+                }
+            }
             Self::Resume { node } => {
                 let node = find(client, &node).await?;
-                if node.duty == "leaving" {
-                    return Err(Exit::failed(format!(
-                        "node {} is being removed, which cannot be undone",
-                        node.name
-                    )));
-                }
-                client.node_drain(node.id, true).await?;
-                print_text(&format!("Node {} receives leaders again\n", node.name))
+                client.node_resume(node.id).await?;
+                let stays = if node.duty == "leaving" { "stays, and " } else { "" };
+                print_text(&format!("Node {} {stays}receives leaders again\n", node.name))
             }
             Self::Decommission { node, force } => {
                 decommission(client, &find(client, &node).await?, force).await
             }
-            Self::Replace { node } => replace(client, &find(client, &node).await?).await,
+            Self::Replace(args) => args.run(client).await,
         }
     }
 }
@@ -150,7 +161,7 @@ pub(super) async fn wait_for(
         if progressed.elapsed() >= STALL_MAX {
             let count = left(&cluster?);
             return Err(Exit::failed(format!(
-                "{what}: {count} remain. `quorate top` shows the reasons"
+                "{what}: {count} remain. `quorate status` shows the reasons"
             )));
         }
         if let Some(count) = count.filter(|_| reported.elapsed() >= PROGRESS_INTERVAL) {
@@ -170,20 +181,9 @@ pub(super) fn of_node(
     cluster.nodes.iter().find(|node| node.id == id).map_or(0, number)
 }
 
-async fn drain(client: &Client, node: &pb::Node) -> Result<()> {
-    let (name, cluster) = (&node.name, list(client).await?);
-    if !cluster.nodes.iter().any(|other| other.id != node.id && is_available(other)) {
-        return Err(Exit::failed(format!("no other node could take the leaders of {name}")));
-    }
-    if let Some(keyspace) =
-        client.keyspaces().await?.iter().find(|keyspace| keyspace.voters == [node.id])
-    {
-        return Err(Exit::failed(format!(
-            "{name} has the only replica of keyspace {}: give it more with `quorate keyspace update`",
-            keyspace.name
-        )));
-    }
-    client.node_drain(node.id, false).await?;
+async fn drain(client: &Client, node: &pb::Node, force: bool) -> Result<()> {
+    let name = &node.name;
+    client.node_drain(node.id, force).await?;
     // A node that is up but has not responded may have leaders.
     let leaders =
         |node: &pb::Node| node.leaders + u64::from(node.health == "up" && node.version.is_empty());
@@ -199,41 +199,41 @@ fn is_available(node: &pb::Node) -> bool {
 }
 
 async fn decommission(client: &Client, node: &pb::Node, force: bool) -> Result<()> {
-    let nodes = list(client).await?.nodes;
-    // The number of other nodes that could have a replica, and the number that the keyspace needs.
-    let places = |keyspace: &pb::Keyspace| {
-        let pb::Rules { replicas, constraints, .. } = keyspace.rules.clone().unwrap_or_default();
-        let rules = placement::Rules { replicas, constraints, ..placement::Rules::default() };
-        let others = nodes.iter().filter(|other| other.id != node.id && is_available(other));
-        (
-            others.filter(|other| rules.allow(&other.locality)).count(),
-            rules.target().min(keyspace.voters.len()),
-        )
-    };
-    let mut keyspaces = client.keyspaces().await?;
-    keyspaces.retain(|keyspace| keyspace.voters.contains(&node.id));
-    if let Some(last) = keyspaces.iter().find(|one| one.voters.len() == 1 && places(one).0 == 0) {
-        return Err(Exit::failed(format!(
-            "no node can take the last replica of keyspace {}: add a node, or change the constraints",
-            last.name
-        )));
+    client.node_decommission(node.id, force).await?;
+    // The node that answers may not have applied the request yet.
+    client.members(true).await?;
+    let settings = client.placement(&pb::PlacementSettings::default()).await;
+    if settings.is_ok_and(|settings| settings.is_paused == Some(true)) {
+        eprintln!(
+            "Placement is paused, so the replicas only move after `quorate placement resume`"
+        );
     }
-    let lacks_successor =
-        |keyspace: &&pb::Keyspace| matches!(places(keyspace), (found, needed) if found < needed);
-    let short: Vec<&pb::Keyspace> = keyspaces.iter().filter(lacks_successor).collect();
-    if let Some(first) = short.first().filter(|_| !force && node.duty != "leaving") {
-        return Err(Exit::failed(format!(
-            "no node can take the replicas of {} keyspaces, such as {}. Add a node first (`quorate node replace`), or \
-             accept fewer replicas with --force",
-            short.len(),
-            first.name
-        )));
-    }
-    super::replace::remove(client, node.id).await?;
+    wait_until_removed(client, node.id, &node.name).await?;
     print_text(&format!("Node {} is removed\n", node.name))
 }
 
-async fn replace(client: &Client, old: &pb::Node) -> Result<()> {
+/// Waits for a removal that has begun.
+///
+/// # Errors
+/// If it makes no progress, or is cancelled.
+pub(super) async fn wait_until_removed(client: &Client, id: u64, name: &str) -> Result<()> {
+    let replicas = |node: &pb::Node| if node.duty == "leaving" { node.replicas } else { 0 };
+    wait_for(client, &format!("Replicas on {name}"), |cluster| of_node(cluster, id, replicas))
+        .await?;
+    let leaves = |cluster: &_| of_node(cluster, id, |node| (node.duty == "leaving").into());
+    wait_for(client, "Nodes that are leaving", leaves).await?;
+    // A removed node that was the only endpoint no longer answers.
+    if client.members(true).await.is_ok_and(|list| list.members.iter().any(|one| one.id == id)) {
+        return Err(Exit::failed(format!("the removal of {name} was cancelled")));
+    }
+    Ok(())
+}
+
+/// Waits until a new node has joined with a token, and decommissions the old one.
+///
+/// # Errors
+/// If no node joins, or the decommission fails.
+pub(super) async fn replace(client: &Client, old: &pb::Node) -> Result<()> {
     let before = list(client).await?.nodes;
     let member = before.iter().find(|node| node.id != old.id && node.health == "up").unwrap_or(old);
     let (token, urls) = (client.node_token(Some(REPLACE_TTL)).await?, member.peer_urls.join(","));

@@ -1,4 +1,4 @@
-//! `member replace` and `repair`: a new member takes the place of one that is dead or damaged.
+//! `node replace` and `repair`: a new member takes the place of one that is dead or damaged.
 //!
 //! A member that has lost its data has also lost its votes and promises, so it cannot continue under its old id. Both
 //! commands therefore begin a job, in which the cluster takes these steps:
@@ -6,6 +6,8 @@
 //! 1. Remove the old member. This never reduces the number of failures that the cluster survives, because it is down anyway.
 //! 2. Add the new member as a learner, so that the quorum does not depend on it yet.
 //! 3. Promote it when it has the data.
+//!
+//! In a cluster that grows with tokens, the new node joins with a token instead, and the old one is decommissioned afterwards.
 //!
 //! After an interruption, both commands can be repeated.
 
@@ -19,9 +21,91 @@ use proto::etcdserverpb as pb;
 use proto::etcdserverpb::MemberRemoveResponse;
 use proto::quoratepb as quorate;
 
+use super::member::start_hint;
 use super::{Global, job, node};
 use crate::exit::{Exit, Result};
 use crate::print::print_text;
+
+#[derive(Debug, Clone, clap::Args)]
+#[command(after_help = "\
+The command prints the settings for the new node, and waits until that has the data.
+
+If nodes have joined this cluster with a token, the new one gets a token, too. The old one may still
+run. Otherwise, and with any of the options, it must be stopped: the cluster removes it at once, adds
+a learner, and promotes the learner when you have started it.
+
+Examples:
+  quorate node replace c
+  quorate node replace c --name d --peer-urls http://10.0.0.4:2380")]
+pub(crate) struct ReplaceArgs {
+    /// Name of the old node, or its id in hexadecimal
+    old: String,
+    /// URLs at which the other nodes will reach the new one [default: those of the old node]
+    #[arg(long, value_name = "URL,...", value_delimiter = ',')]
+    peer_urls: Vec<String>,
+    /// Name of the new node [default: that of the old node]
+    #[arg(long)]
+    name: Option<String>,
+    /// Return after the learner was added; promote it later with `member promote`
+    #[arg(long)]
+    no_wait: bool,
+}
+
+impl ReplaceArgs {
+    /// Runs the command. Only the settings for the new node go to stdout.
+    ///
+    /// # Errors
+    /// If the arguments are invalid, or a request fails.
+    pub(super) async fn run(self, client: &Client) -> Result<()> {
+        let members = client.members(true).await?.members;
+        let named = |one: &&pb::Member| one.name == self.old || format!("{:x}", one.id) == self.old;
+        let [old] = members.iter().filter(named).collect::<Vec<_>>()[..] else {
+            return Err(Exit::bad_args(format!(
+                "not exactly one node has the name or id {:?}: see `quorate node list`. If it was already removed, use \
+                 `quorate node token` or `quorate member add --learner`",
+                self.old
+            )));
+        };
+        let nodes = match node::list(client).await {
+            Err(error) if is_unimplemented(&error) => Vec::new(),
+            list => list?.nodes,
+        };
+        let node = nodes.iter().find(|node| node.id == old.id);
+        let has_options = self.name.is_some() || !self.peer_urls.is_empty() || self.no_wait;
+        if let Some(old) = node.filter(|_| !has_options && nodes.iter().any(|node| node.has_joined))
+        {
+            return node::replace(client, old).await;
+        }
+
+        let name = self.name.unwrap_or_else(|| old.name.clone());
+        if name.is_empty() {
+            return Err(Exit::bad_args(
+                "this member has never started, so it has no name: pass --name",
+            ));
+        }
+        if members.iter().any(|member| member.name == name && member.id != old.id) {
+            return Err(Exit::bad_args(format!("another member has the name {name:?}")));
+        }
+        let urls = if self.peer_urls.is_empty() { &old.peer_urls } else { &self.peer_urls };
+        let Exchange { job, added } =
+            exchange(client, &members, Some(old.id), urls, self.no_wait).await?;
+        let id = added.member.as_ref().map_or(0, |member| member.id);
+        eprintln!(
+            "Added member {id:x} as a learner. Start it with an empty data directory and these settings:"
+        );
+        print_text(&start_hint(&name, &added))?;
+        if let Some(node) = node.filter(|node| !node.locality.is_empty()) {
+            print_text(&format!("QUORATE_LOCALITY=\"{}\"\n", node.locality.join(",")))?;
+        }
+        if self.no_wait {
+            eprintln!("When it is running, run `quorate member promote {id:x}`");
+            return Ok(());
+        }
+        job::wait(client, job, |_| false).await?;
+        eprintln!("Member {id:x} has caught up and votes now");
+        Ok(())
+    }
+}
 
 /// Restore a damaged member from the other members
 #[derive(Debug, Clone, clap::Args)]
@@ -43,16 +127,16 @@ pub(crate) struct RepairArgs {
 }
 
 /// A replacement whose new member was added.
-pub(super) struct Exchange {
-    pub(super) job: u64,
-    pub(super) added: pb::MemberAddResponse,
+struct Exchange {
+    job: u64,
+    added: pb::MemberAddResponse,
 }
 
 /// Begins the job that replaces the member `old`, if any, and waits until it has added a learner with these URLs.
 ///
 /// # Errors
 /// If the cluster cannot accept the learner, or a request fails.
-pub(super) async fn exchange(
+async fn exchange(
     client: &Client,
     members: &[pb::Member],
     old: Option<u64>,
@@ -118,10 +202,7 @@ pub(super) async fn remove(client: &Client, id: u64) -> Result<MemberRemoveRespo
     if !node::list(client).await.is_ok_and(|cluster| !cluster.nodes.iter().any(stays)) {
         return Err(error.into());
     }
-    let replicas = |cluster: &_| node::of_node(cluster, id, |node| node.replicas);
-    node::wait_for(client, &format!("Replicas on member {id:x}"), replicas).await?;
-    let is_listed = |cluster: &_| node::of_node(cluster, id, |_| 1);
-    node::wait_for(client, "Members that are leaving", is_listed).await?;
+    node::wait_until_removed(client, id, &format!("member {id:x}")).await?;
     let list = client.members(true).await?;
     Ok(MemberRemoveResponse { header: list.header, members: list.members })
 }

@@ -43,7 +43,7 @@ fn row(keyspace: &Keyspace) -> Vec<String> {
     ]
 }
 
-pub(super) fn object(keyspace: &Keyspace) -> Object {
+pub(crate) fn object(keyspace: &Keyspace) -> Object {
     let rules = keyspace.rules.clone().unwrap_or_default();
     let texts = |texts: &[String]| list(texts.iter().map(String::as_str));
     let rules = Object::default()
@@ -60,6 +60,7 @@ pub(super) fn object(keyspace: &Keyspace) -> Object {
         .with("size_bytes", keyspace.size_bytes)
         .with("quota_bytes", keyspace.quota_bytes)
         .with("rate_limit", u64::from(keyspace.rate_limit))
+        .with("port", u64::from(keyspace.port))
         .with("leader", keyspace.leader)
         .with("voters", list(keyspace.voters.iter().copied()))
         .with("learners", list(keyspace.learners.iter().copied()))
@@ -106,6 +107,7 @@ impl Show for KeyspaceDetails {
             |number: u32, unit| if number == 0 { String::new() } else { format!("{number}{unit}") };
         let settings = [
             ("limit", unless_zero(keyspace.rate_limit, " calls/s at each replica")),
+            ("port", unless_zero(keyspace.port, "")),
             ("replicas", unless_zero(rules.replicas, "")),
             ("only in", rules.constraints.join(",")),
             ("leader in", rules.leader_preferences.join(", or else ")),

@@ -13,6 +13,7 @@ pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod node;
 pub(crate) mod snapshot;
+pub(crate) mod status;
 pub(crate) mod text;
 
 use crate::exit::{Exit, Result};

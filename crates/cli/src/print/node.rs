@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use proto::quoratepb::{Keyspace, Node, NodeListResponse, RankedKey, Recovery};
 
 use super::json::{Json, Object, list};
-use super::{Show, Style, keyspace, text};
+use super::{Show, Style, keyspace, status, text};
 
 const NODE_HEADINGS: &[&str] = &[
     "NAME", "ID", "STATE", "LOCALITY", "VOTER", "REPLICAS", "LEADERS", "CALLS/S", "LAG", "USED",
@@ -78,7 +78,7 @@ fn node_rows(nodes: &[Node]) -> Rows {
     nodes.iter().map(row).collect()
 }
 
-fn node_object(node: &Node) -> Object {
+pub(super) fn node_object(node: &Node) -> Object {
     Object::default()
         .with("name", node.name.as_str())
         .with("id", node.id)
@@ -228,6 +228,7 @@ impl Overview {
             .with("moving", cluster.moving)
             .with("under_replicated", cluster.under_replicated)
             .with("troubled", cluster.troubled)
+            .with("problems", list(cluster.problems.iter().map(status::problem_object)))
             .with("unsettled", keyspaces(&cluster.unsettled))
             .with("busiest", keyspaces(&cluster.busiest))
             .with("largest", keyspaces(&cluster.largest))
@@ -238,18 +239,15 @@ impl Overview {
 
 impl Show for Overview {
     fn simple(&self, _: Style, out: &mut String) {
-        let NodeListResponse { nodes, keyspaces, moving, troubled, .. } = &self.0;
+        let NodeListResponse { nodes, keyspaces, moving, problems, .. } = &self.0;
         // Writing to a string cannot fail.
         let _ = writeln!(
             out,
-            "nodes: {}  keyspaces: {keyspaces}  moving: {moving}  with problems: {troubled}\n",
-            nodes.len()
+            "nodes: {}  keyspaces: {keyspaces}  moving: {moving}  problems: {}\n",
+            nodes.len(),
+            problems.len()
         );
-        let voters = nodes.iter().filter(|node| node.is_voter);
-        if 2 * voters.clone().filter(|node| node.health == "up").count() <= voters.count() {
-            *out += "The catalog has no quorum: replicas do not move, and administration fails. Start its voters, or see \
-                     `quorate recover`.\n\n";
-        }
+        status::write_problems(&self.0, out);
         *out += &text::columns(NODE_HEADINGS, node_rows(nodes));
         let keys = |keys: &[RankedKey], amount: fn(u64) -> String| -> Rows {
             keys.iter()

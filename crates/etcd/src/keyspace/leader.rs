@@ -160,6 +160,18 @@ impl Leader {
         })
     }
 
+    /// The leases in the order of their deadlines.
+    pub(crate) fn deadlines(&self) -> impl Iterator<Item = (LeaseId, Duration)> {
+        self.deadlines.by_time.iter().map(|&(deadline, id)| (id, deadline))
+    }
+
+    /// Lets a lease end earlier.
+    pub(crate) fn shorten(&mut self, id: LeaseId, deadline: Duration) {
+        if self.deadlines.get(id).is_some_and(|current| deadline < current) {
+            self.deadlines.set(id, deadline);
+        }
+    }
+
     /// The number of leases, including those whose grant is in flight.
     pub(crate) fn lease_count(&self) -> usize {
         self.deadlines.by_lease.len() + self.granting

@@ -6,7 +6,7 @@
 //!
 //! The deadlines are not replicated; only the leader has them. A new leader gives each lease its whole TTL again, plus
 //! an extension. So a client can rely on the TTL of its last response, even if another leader has sent it. A lease
-//! never expires early, but it may expire late.
+//! never expires early, but it may expire late. A leader that transfers its leadership passes on the remaining times.
 //!
 //! 1. The time of a lease starts when its grant is applied, not when it is evaluated.
 //! 2. A keep-alive moves the deadline during its evaluation. The response is sent after a leadership check that began

@@ -13,6 +13,7 @@ use proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest};
 
 use crate::error::Error;
 
+use super::bookmarks::{Bookmarks, FOR_BOOKMARKS};
 use super::catch_up::Current;
 use super::encode::EventFilter;
 use super::index::{Index, Keys};
@@ -263,6 +264,75 @@ impl Hub {
             Ok(valid) => valid,
             Err(reason) => return self.refuse(stream, reason),
         };
+        let start = Revision(request.start_revision);
+        let next = if start == Revision(0) { self.revision.next() } else { start };
+        let watcher = self.insert(key, request, (keys, id), (start, next));
+        let revision = self.received_up_to(watcher);
+        self.send(key, self.message(revision, id, Kind::Created, Bytes::new()));
+        Ok(())
+    }
+
+    /// Continues one of the [watches](Bookmarks::watches) of another hub, without a message. `next_id` is that of the bookmarks.
+    /// Ignores a watch that cannot be from there.
+    pub fn adopt(&mut self, stream: StreamId, next_id: i64, watch: Option<&WatchCreateRequest>) {
+        let Some(found) = self.streams.get_mut(stream.into()) else { return };
+        found.next_id = next_id.clamp(found.next_id, i64::MAX / 2);
+        let is_valid = |watch: &&WatchCreateRequest| {
+            watch.start_revision > 0 && !found.watchers.contains_key(&watch.watch_id)
+        };
+        if let Some(watch) = watch.filter(is_valid)
+            && let Some(keys) = Keys::parse(&watch.key, &watch.range_end)
+        {
+            // The watch has begun, so it gets notifications as soon as this hub is as far as it was.
+            let next = Revision(watch.start_revision);
+            self.insert(stream.into(), watch, (keys, watch.watch_id), (next.previous(), next));
+        }
+    }
+
+    /// The state of a stream from which all messages were taken. `None` if it is in the middle of a response.
+    #[must_use]
+    pub fn bookmarks(&self, stream: StreamId) -> Option<Bookmarks> {
+        let stream = self.streams.get(stream.into())?;
+        let describe = |&key: &WatcherKey| {
+            let watcher = &self.watchers[key];
+            let Topic { keys, filter, .. } = &self.topics[watcher.topic];
+            let (first, range_end) = match keys {
+                Keys::One(key) => (key.clone(), Bytes::new()),
+                Keys::Span(span) => {
+                    (span.start.clone(), span.end.clone().unwrap_or(Bytes::from_static(&[0])))
+                }
+            };
+            let next = match watcher.state {
+                WatcherState::Synced { from, .. } => from.max(self.revision.next()),
+                WatcherState::Behind { next } | WatcherState::Stalled { next } => next,
+            };
+            let filters =
+                [(filter.puts, FilterType::Noput), (filter.deletions, FilterType::Nodelete)];
+            WatchCreateRequest {
+                key: first,
+                range_end,
+                start_revision: next.0,
+                progress_notify: watcher.progress_due.is_some(),
+                filters: filters.iter().filter(|one| !one.0).map(|one| one.1.into()).collect(),
+                prev_kv: filter.previous,
+                watch_id: watcher.id,
+                fragment: watcher.fragment,
+            }
+        };
+        let header = self.message(self.revision, NO_WATCH, Kind::Progress, Bytes::new()).header;
+        let is_complete = stream.bytes() == 0 && stream.unfinished.is_none();
+        is_complete
+            .then(|| Bookmarks::new(header, stream.next_id, stream.watchers.values().map(describe)))
+    }
+
+    /// Adds a watcher that was asked for at `start`, and needs the revision `next`.
+    fn insert(
+        &mut self,
+        key: StreamKey,
+        request: &WatchCreateRequest,
+        (keys, id): (Keys, i64),
+        (start, next): (Revision, Revision),
+    ) -> WatcherKey {
         let left_out = |kind: FilterType| request.filters.contains(&kind.into());
         let filter = EventFilter {
             puts: !left_out(FilterType::Noput),
@@ -270,7 +340,6 @@ impl Hub {
             previous: request.prev_kv,
         };
         let topic = self.topic(keys, filter);
-        let start = Revision(request.start_revision);
         let bytes = WATCHER_BYTES + request.key.len() + request.range_end.len();
         // `schedule` replaces the state below.
         let watcher = self.watchers.insert(Watcher {
@@ -292,11 +361,8 @@ impl Hub {
         if start > self.revision {
             stream.future.insert((start, watcher));
         }
-        let next = if start == Revision(0) { self.revision.next() } else { start };
         self.schedule(watcher, next);
-        let revision = self.received_up_to(watcher);
-        self.send(key, self.message(revision, id, Kind::Created, Bytes::new()));
-        Ok(())
+        watcher
     }
 
     /// Validates a request. The order of the checks is that of etcd.
@@ -315,7 +381,9 @@ impl Hub {
         }
         match request.watch_id {
             0 => Ok((keys, stream.free_id())),
-            id if stream.watchers.contains_key(&id) => Err(DUPLICATE_ID.into()),
+            id if id == FOR_BOOKMARKS || stream.watchers.contains_key(&id) => {
+                Err(DUPLICATE_ID.into())
+            }
             id => Ok((keys, id)),
         }
     }
@@ -355,14 +423,28 @@ impl Hub {
     /// # Errors
     /// See [`RequestError`].
     pub fn progress(&mut self, stream: StreamId) -> Result<(), RequestError> {
+        self.progress_for(stream, NO_WATCH)
+    }
+
+    /// The same for the [`Bookmarks`] of the node that forwards the stream. That node does not pass it on.
+    ///
+    /// # Errors
+    /// See [`RequestError`].
+    pub fn progress_for_bookmarks(&mut self, stream: StreamId) -> Result<(), RequestError> {
+        self.progress_for(stream, FOR_BOOKMARKS)
+    }
+
+    fn progress_for(&mut self, stream: StreamId, id: i64) -> Result<(), RequestError> {
         let key = self.writable(stream)?;
         let revision = self.revision;
         let stream = &mut self.streams[key];
         while stream.future.first().is_some_and(|(start, _)| *start <= revision) {
             stream.future.pop_first();
         }
-        if stream.behind == 0 && stream.future.is_empty() && !stream.watchers.is_empty() {
-            self.send(key, self.message(revision, NO_WATCH, Kind::Progress, Bytes::new()));
+        // A bookmark never moves back, so a watch that has not begun keeps its own.
+        let have_begun = stream.future.is_empty() || id == FOR_BOOKMARKS;
+        if stream.behind == 0 && have_begun && !stream.watchers.is_empty() {
+            self.send(key, self.message(revision, id, Kind::Progress, Bytes::new()));
         }
         Ok(())
     }

@@ -65,6 +65,7 @@
 //! - A buffer can exceed its limit by one message.
 //! - The hub reads one window at a time, so a huge revision delays the other watchers of its keyspace that are behind.
 
+mod bookmarks;
 mod catch_up;
 mod encode;
 mod fragments;
@@ -84,6 +85,7 @@ mod work;
 
 use std::time::Duration;
 
+pub use bookmarks::Bookmarks;
 pub use hub::{Counts, Hub, RequestError};
 pub use message::{Kind, Message};
 pub use stream::{Memory, StreamId, Usage};

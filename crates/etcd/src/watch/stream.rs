@@ -59,7 +59,7 @@ pub(super) struct Stream {
     pub(super) watchers: BTreeMap<i64, WatcherKey>,
     /// The approximate memory of the watchers.
     pub(super) watcher_bytes: usize,
-    next_id: i64,
+    pub(super) next_id: i64,
     queue: VecDeque<Message>,
     bytes: usize,
     /// `None` if there is no limit.

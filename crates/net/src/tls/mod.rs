@@ -33,10 +33,10 @@ use verify::{Verifier, explained};
 pub use ciphers::{CipherSuites, Version, Versions};
 pub use expiry::{Expiry, ExpiryWarnings};
 pub use issue::{Authority, IssueError, Issued, Purpose, self_signed};
-pub use x509::Certificate;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub use x509::fuzzing;
+pub use x509::{Certificate, date};
 
 /// A certificate chain and its private key, in PEM files.
 #[derive(Clone, Debug, PartialEq, Eq)]

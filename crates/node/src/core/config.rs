@@ -29,7 +29,7 @@ pub struct CoreConfig {
     pub replica: raft::Config,
     /// The same for a keyspace with a high priority.
     pub high_replica: raft::Config,
-    /// The time after which the placement controller replaces all replicas of an unreachable node.
+    /// The time after which the placement controller replaces all replicas of an unreachable node, unless the catalog has one.
     pub dead_after: Duration,
     /// A range closes its state when it has not been used for this time, and its data is in the state engine.
     pub sleep_after: Duration,
@@ -39,6 +39,8 @@ pub struct CoreConfig {
     pub bytes_at_once: usize,
     /// The amount of log that is kept in addition while snapshots are being sent.
     pub pinned_bytes_max: usize,
+    /// The rate at which the driver sends the snapshot of a move.
+    pub move_bytes_per_s: u64,
     /// A number that no earlier process of this member has used. Ids of requests to peers start from it, so a response
     /// to an earlier process matches no request.
     pub process: u32,

@@ -30,7 +30,9 @@ impl<E: Engine> Core<E> {
     /// # Errors
     /// After [`Fatal`] the core must not be used any more.
     pub fn flush(&mut self, now: Duration) -> Result<Output<E>, Fatal> {
+        self.check_links(now);
         self.advance(now)?;
+        self.check_catch_up(now);
         self.follow_checkpoints(now);
         self.follow_catalog(now)?;
         self.control(now);
@@ -47,9 +49,10 @@ impl<E: Engine> Core<E> {
         self.schedule_imports(now);
         self.plan_writes(now)?;
         self.shared.output.removed = self.ends_after_removal(now);
+        self.shared.output.problems = self.problems.list.take_changed();
         self.shared.turn += 1;
         let frames = std::mem::take(&mut self.shared.frames);
-        self.shared.output.send.extend(frames.encode(self.shared.sender()));
+        self.shared.output.send.extend(frames.encode(&self.shared.sender()));
         Ok(std::mem::take(&mut self.shared.output))
     }
 
@@ -98,6 +101,7 @@ impl<E: Engine> Core<E> {
 
     pub(super) fn take(&mut self, now: Duration, output: multiraft::Output) -> Result<(), Fatal> {
         if let Some(write) = output.write {
+            self.shared.latency.begins(now, write.id);
             self.take_write(write)?;
         }
         self.shared.frames.liveness(output.support);
@@ -184,7 +188,7 @@ impl<E: Engine> Core<E> {
             changes: std::mem::take(&mut self.lifecycle.log_changes),
             groups: write.groups,
             liveness: write.liveness.map(Bytes::from),
-            then: frames.map(|frames| frames.encode(sender)),
+            then: frames.map(|frames| frames.encode(&sender)),
         });
         Ok(())
     }

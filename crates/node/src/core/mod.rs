@@ -27,7 +27,8 @@
 //! | `disk` | checkpoints, budgets, free space, the queue of the log |
 //! | `cluster` | nodes, the life cycle of replicas, the placement controller, moves, recovery |
 //! | `jobs` | copies, restores, corruption checks, automatic compaction |
-//! | `peers` | frames, and the order of snapshots |
+//! | `peers` | frames, relays around broken links, and the order of snapshots |
+//! | `problems` | what an operator should know |
 //!
 //! The core never retries a write. If the outcome of a proposal is unknown, the client receives an error that says so.
 
@@ -38,6 +39,7 @@ mod flush;
 mod jobs;
 mod output;
 mod peers;
+mod problems;
 mod range;
 mod task;
 #[cfg(test)]
@@ -53,7 +55,6 @@ use etcd::{Command, Error, Machine};
 use multiraft::{NodeId, RangeId, RangeMap, RangePriority, RangeSet, Store, WriteId};
 use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
-use prost::Message as _;
 use raft::{FetchId, LogIndex, SnapshotOutcome, Stopped};
 
 pub(crate) use cluster::nodes::{parse_urls, peer_urls};
@@ -68,7 +69,8 @@ pub use output::{
     RangeStatus, SnapshotOut, Token,
 };
 pub use peers::incoming::ImportTarget;
-pub use peers::inspect::{asks, liveness_messages, messages};
+pub use peers::inspect::{asks, liveness_messages, messages, relayed};
+pub use problems::{Problem, ProblemKind};
 pub use range::apply::stored_membership;
 pub(crate) use range::apply::{MEMBERSHIP_ROW, membership_row};
 pub(crate) use range::replicas::founders;
@@ -76,6 +78,7 @@ pub use range::snapshot::snapshot_message;
 pub use range::table::RangeLimits;
 pub use task::{Task, TaskKind};
 
+use cluster::catch_up::CatchUp;
 use cluster::controller::Controller;
 use cluster::erase::Erasures;
 use cluster::lifecycle::{CatalogChanges, Lifecycle};
@@ -92,12 +95,12 @@ use peers::frames::FramesOut;
 use peers::incoming::Incoming;
 use peers::outgoing::Outgoing;
 use peers::pins::Pins;
+use problems::Problems;
 use range::share::Contention;
 use range::table::Ranges;
 use range::{Group, NodeState, Turn};
 
 use crate::boot::Recovered;
-use crate::wire::pb;
 
 /// An event for the core.
 pub enum Input<E: Engine> {
@@ -157,6 +160,8 @@ pub enum Input<E: Engine> {
     LogFull(bool),
     /// The size of all ranges in the state engine, in bytes.
     StateBytes(u64),
+    /// All current problems of a kind that only the driver can find.
+    Problems(ProblemKind, Vec<Problem>),
     /// Time has passed. The driver sends this at the deadline that [`Core::next_deadline`] returned, or earlier.
     Tick,
 }
@@ -183,8 +188,8 @@ pub enum Fatal {
 enum Origin {
     /// A client of this member.
     Local(Token),
-    /// A peer that forwarded a request, and the id that it gave to the request.
-    Peer(NodeId, u64),
+    /// A peer that forwarded a request, the id that it gave to the request, and the last term in which it may be evaluated.
+    Peer(NodeId, u64, raft::Term),
     /// None, because the member itself made the proposal.
     None,
 }
@@ -219,6 +224,9 @@ pub struct Core<E: Engine> {
     /// Peers that have sent a message which this version does not support.
     not_understood: BTreeSet<NodeId>,
     quorum: QuorumWatch,
+    problems: Problems,
+    catch_up: CatchUp,
+    began_at: Duration,
 }
 
 impl<E: Engine> Core<E> {
@@ -262,10 +270,12 @@ impl<E: Engine> Core<E> {
                 throttle: Throttle::default(),
                 checkpoints: Checkpoints::default(),
                 heard_since: BTreeMap::new(),
+                links: peers::links::Links::default(),
+                latency: disk::latency::Latency::default(),
                 asked: BTreeMap::new(),
                 unreachable: BTreeSet::new(),
                 processes: BTreeMap::new(),
-                last_forwards: BTreeMap::new(),
+                received: BTreeMap::new(),
                 pins: Pins::default(),
                 frames: FramesOut::default(),
                 output: Output::default(),
@@ -297,6 +307,9 @@ impl<E: Engine> Core<E> {
             touched: RangeSet::default(),
             not_understood: BTreeSet::new(),
             quorum: QuorumWatch::default(),
+            problems: Problems::default(),
+            catch_up: CatchUp::default(),
+            began_at: now,
             stepped: RangeSet::default(),
             deadlines: BTreeSet::new(),
         };
@@ -416,13 +429,15 @@ impl<E: Engine> Core<E> {
             serving: shown.serving,
             full_disk: self.full_disk(),
             turns_clients_away: self.turns_clients_away(),
+            is_catching_up: !self.catch_up.is_over(),
+            catalog_lost_at: self.quorum.leaderless_since(),
             leader_changes: shown.leader_changes,
             proposals_in_flight: shown.routes.in_flight(),
             ranges_led: self.ranges.led.len(),
             ranges: self.shared.store.replica_count(),
             ranges_awake: self.groups.len(),
             ranges_unsettled: self.moves.unsettled.len(),
-            ranges_unclear: self.shared.checks.ranges_unclear(),
+            ranges_unclear: self.shared.checks.unclear().len(),
             hashes_computed: self.shared.checks.hashes_computed(),
             proposals_failed: self.shared.proposals_failed,
             late_heartbeats: self.shared.store.late_heartbeats(),
@@ -520,13 +535,12 @@ impl<E: Engine> Core<E> {
             },
             Input::Frame(from, bytes) => self.frame(now, from, bytes)?,
             Input::Unreachable(node, lost_at) => self.unreachable(now, node, lost_at)?,
-            Input::Undelivered(node, frame) => {
-                let frame = pb::Frame::decode(frame).unwrap_or_default();
-                self.undelivered(now, node, frame.forwards);
-            }
+            Input::Undelivered(node, frame) => self.undelivered(now, node, frame),
             Input::StepDown(token) => self.step_down(now, token)?,
             Input::LogWritten(id) => {
                 self.erasures.unsynced.take_if(|last| *last == id);
+                self.shared.latency.ends(now, id, self.shared.config.replica.election_timeout);
+                self.shared.observe_latency(now);
                 self.shared.store.log_written(now, id)?;
             }
             Input::TaskDone(task) => task.finish(self, now)?,
@@ -549,10 +563,12 @@ impl<E: Engine> Core<E> {
                 self.measured(now, found)?;
                 self.control_regularly(now)?;
                 self.run_jobs_regularly(now)?;
+                self.find_problems(now)?;
                 self.put_idle_ranges_to_sleep(now)?;
             }
             Input::LogFull(refuses) => self.log_refuses(now, refuses)?,
             Input::StateBytes(bytes) => self.shared.checkpoints.state_bytes = bytes,
+            Input::Problems(kind, found) => self.set_problems(kind, found),
             Input::Tick => self.tick(now)?,
         }
         Ok(())

@@ -164,6 +164,8 @@ pub struct Output<E: Engine> {
     pub moved: Vec<RangeId>,
     /// All nodes, if anything about them has changed.
     pub nodes: Option<Vec<placement::Node>>,
+    /// All problems that this node knows, if they have changed.
+    pub problems: Option<Vec<super::Problem>>,
     /// The driver must now measure the wall-clock time, the size of the state and the free disk space, and report them.
     pub measure: bool,
     /// The log must become as small as possible, because the disk is full.
@@ -192,6 +194,7 @@ impl<E: Engine> Default for Output<E> {
             deleted: Vec::new(),
             moved: Vec::new(),
             nodes: None,
+            problems: None,
             peers: None,
             measure: false,
             shrink_log: false,
@@ -222,6 +225,10 @@ pub struct MemberStatus {
     pub full_disk: Option<FullDisk>,
     /// Whether clients should use other members, because this one cannot follow its leader.
     pub turns_clients_away: bool,
+    /// Whether some replicas still lack entries that were committed before this process started.
+    pub is_catching_up: bool,
+    /// Since when this member has known no leader of the catalog, on the clock of the core.
+    pub catalog_lost_at: Option<std::time::Duration>,
     /// The number of leader changes since the process started.
     pub leader_changes: u64,
     /// The number of proposals that are not applied yet.

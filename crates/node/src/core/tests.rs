@@ -159,6 +159,7 @@ fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
         sleep_after: Duration::from_secs(1000),
         requests_at_once: u64::MAX,
         bytes_at_once: usize::MAX,
+        move_bytes_per_s: 0,
         pinned_bytes_max: PINNED_BYTES_MAX,
         process: PROCESS + u32::try_from(node).unwrap(),
         entry_bytes_max: storage::log::Options::default().entry_bytes_max(),

@@ -55,7 +55,7 @@ impl Handle {
     ///
     /// # Errors
     /// [`Error::KeyspaceNotFound`] and [`Error::KeyspaceNotReady`]. [`Error::NoReplica`] if other nodes serve it: see
-    /// [`Handle::route`]. Errors of a linearizable read, if this member does not know the keyspace, or uses it for the first
+    /// [`Handle::placement`]. Errors of a linearizable read, if this member does not know the keyspace, or uses it for the first
     /// time since its start.
     pub async fn keyspace(&self, name: &str) -> Result<Handle, Error> {
         let catalog = self.catalog();

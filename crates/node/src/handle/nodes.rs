@@ -8,19 +8,15 @@ use catalog::Catalog as _;
 use env::RealDisk;
 use etcd::Error;
 use multiraft::{NodeId, RangeId};
-use placement::Node;
+use placement::{Node, Placement};
 use tokio::sync::{mpsc, oneshot};
 
 use super::Handle;
-use crate::core::Input;
+use crate::core::{Input, Problem, ProblemKind};
 use crate::runtime::{Event, Reply};
-pub use crate::transport::hello::ForwardedClient;
 
 /// The maximum number of forwarded connections that wait for the frontend.
 const FORWARDED_LEN: usize = 1024;
-
-/// A connection on which another node sends the gRPC calls of one client.
-pub type Forwarded = (net::Stream, ForwardedClient);
 
 impl Handle {
     /// All nodes in the order of their ids, as this member observes them.
@@ -29,36 +25,55 @@ impl Handle {
         self.shared.nodes.load_full()
     }
 
-    /// The reachable nodes that serve a keyspace. The first one should be its leader, or the `nearest` one.
-    ///
-    /// # Errors
-    /// [`Error::KeyspaceNotFound`], or if the state cannot be read.
-    pub fn route(&self, keyspace: &str, nearest: bool) -> Result<Vec<u64>, Error> {
-        let catalog = self.shared.catalog.view();
-        let found = catalog.keyspace_named(keyspace)?.ok_or(Error::KeyspaceNotFound)?;
-        let placement = catalog.first_range(&found)?.ok_or(Error::KeyspaceNotReady)?.placement;
-        let nodes = self.shared.nodes.load();
-        let node = |id| nodes.iter().find(|node| node.id == id);
-        let serving = placement
-            .serving()
-            .filter(|one| !one.is_learner)
-            .filter_map(|replica| node(replica.node));
-        let mut serving: Vec<&Node> = serving.filter(|node| node.is_up()).collect();
-        serving.sort_by_key(|other| {
-            let closeness = node(self.member_id()).map_or(0, |own| own.closeness(other));
-            let is_leader = other.id == placement.leader;
-            std::cmp::Reverse((is_leader && !nearest, closeness, is_leader))
-        });
-        Ok(serving.into_iter().map(|node| node.id).collect())
+    /// The name of this node, or its id while the catalog has none.
+    #[must_use]
+    pub fn label(&self) -> String {
+        let own = self.nodes().iter().find(|node| node.id == self.member_id()).map(Node::label);
+        own.unwrap_or_else(|| format!("{:x}", self.member_id()))
     }
 
-    /// Opens a connection to the frontend of another node, which trusts what `client` says.
+    /// The problems that this node knows, the most urgent first.
+    #[must_use]
+    pub fn problems(&self) -> Arc<Vec<Problem>> {
+        self.shared.problems.load_full()
+    }
+
+    /// Replaces the problems of a kind that the core cannot find itself.
+    pub fn set_problems(&self, kind: ProblemKind, found: Vec<Problem>) {
+        self.inbox.input(Input::Problems(kind, found));
+    }
+
+    /// The time after which this node takes another for dead, unless the catalog has a setting.
+    #[must_use]
+    pub fn dead_after(&self) -> std::time::Duration {
+        self.shared.dead_after
+    }
+
+    /// The number of the catalog's last applied entry. Routes remain valid while it stays the same.
+    #[must_use]
+    pub fn catalog_version(&self) -> u64 {
+        self.shared.catalog.status().applied
+    }
+
+    /// The placement of a keyspace, for a [`Search`](crate::routing::Search).
+    ///
+    /// # Errors
+    /// [`Error::KeyspaceNotFound`], [`Error::KeyspaceNotReady`], or if the state cannot be read.
+    pub fn placement(&self, keyspace: &str) -> Result<Placement, Error> {
+        let catalog = self.shared.catalog.view();
+        let found = catalog.keyspace_named(keyspace)?.ok_or(Error::KeyspaceNotFound)?;
+        let ready =
+            catalog.first_range(&found)?.filter(|_| found.phase() == catalog::KeyspacePhase::Ready);
+        Ok(ready.ok_or(Error::KeyspaceNotReady)?.placement)
+    }
+
+    /// Opens a connection to the frontend of another node, which trusts this node to identify its clients.
     ///
     /// # Errors
     /// If the node cannot be reached, or does not serve clients.
-    pub async fn connect(&self, node: u64, client: ForwardedClient) -> io::Result<net::Stream> {
+    pub async fn connect(&self, node: u64) -> io::Result<net::Stream> {
         let (links, identity) = &self.shared.peers;
-        crate::transport::dial_frontend(links, *identity, NodeId(node), client).await
+        crate::transport::dial_frontend(links, *identity, NodeId(node)).await
     }
 
     /// When the certificates for connections with other members expire. Reads the files that have changed.
@@ -70,7 +85,7 @@ impl Handle {
     /// Receives the connections that other nodes open with [`Handle::connect`]. This member refuses them before the call,
     /// and after the receiver is dropped.
     #[must_use]
-    pub fn forwarded(&self) -> mpsc::Receiver<Forwarded> {
+    pub fn forwarded(&self) -> mpsc::Receiver<net::Stream> {
         let (sender, receiver) = mpsc::channel(FORWARDED_LEN);
         *self.shared.forwarded.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
         receiver

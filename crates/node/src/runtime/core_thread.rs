@@ -312,7 +312,12 @@ impl CoreThread {
             self.served.remove(range).inspect(|served| served.end(Error::NoReplica));
         }
         if let Some(nodes) = output.nodes.take() {
+            self.shared.peers.0.set_relays(&nodes);
             self.shared.nodes.store(Arc::new(nodes));
+        }
+        if let Some(problems) = output.problems.take() {
+            self.shared.metrics.set_problems(&problems);
+            self.shared.problems.store(Arc::new(problems));
         }
         for &range in &output.replaced {
             if let Some((served, machine)) =

@@ -94,7 +94,7 @@ impl Inbound for FromPeers {
         self.inbox.ask(Reply::Response, |token| Input::Client(SYSTEM_RANGE.into(), token, command))
     }
 
-    fn frontend(&self) -> Option<mpsc::OwnedPermit<crate::Forwarded>> {
+    fn frontend(&self) -> Option<mpsc::OwnedPermit<net::Stream>> {
         let queue = self.shared.forwarded.lock().unwrap_or_else(PoisonError::into_inner).clone();
         queue?.try_reserve_owned().ok()
     }

@@ -23,7 +23,7 @@ pub(crate) enum Purpose {
     Describe = 2,
     /// A new node asks to become a member.
     Join = 3,
-    /// The gRPC calls of one client, over HTTP/2.
+    /// The calls that one frontend thread forwards for its clients.
     Calls = 4,
 }
 
@@ -52,29 +52,12 @@ pub(crate) struct Hello {
     /// For [`Purpose::Join`].
     #[prost(string, tag = "9")]
     pub(crate) token: String,
-    /// For [`Purpose::Calls`].
-    #[prost(message, optional, tag = "10")]
-    pub(crate) client: Option<ForwardedClient>,
-}
-
-/// A client whose calls one node forwards to another.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct ForwardedClient {
-    /// Its IP address and port. Empty if it has none.
-    #[prost(string, tag = "1")]
-    pub address: String,
-    /// Whether it uses TLS.
-    #[prost(bool, tag = "2")]
-    pub tls: bool,
-    /// The user that its certificate names, if the node trusts these names.
-    #[prost(string, optional, tag = "3")]
-    pub user: Option<String>,
-    /// Whether the node itself makes the calls. They have all permissions.
-    #[prost(bool, tag = "4")]
-    pub is_member: bool,
-    /// Keyspaces from this id on are newer than its connection.
-    #[prost(uint64, tag = "5")]
-    pub next_keyspace_id: u64,
+    /// Asks the peer to relay the connection to this node. Only for snapshots and calls.
+    #[prost(fixed64, tag = "11")]
+    pub(crate) pass_to: u64,
+    /// The node for which the caller relays the connection.
+    #[prost(fixed64, tag = "12")]
+    pub(crate) passed_from: u64,
 }
 
 /// The response to [`Hello`]. The connection is accepted if `refusal` is empty.

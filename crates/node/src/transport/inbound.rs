@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::hello::{self, DescribedMember, Hello, Purpose, Welcome};
 use super::lobby::{Lobby, Place};
 use super::silence::SilenceLimit;
-use super::{Identity, Inbound, Links, SILENCE_MAX, frame, may_serve_client};
+use super::{Identity, Inbound, Links, SILENCE_MAX, frame, leaves_descriptors, outbound};
 use crate::NodeId;
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
@@ -139,7 +139,7 @@ impl Door {
             self.join(hello, &mut welcome).await;
         } else if self.inbound.was_removed(from) {
             welcome.removed = true;
-        } else if self.is_essential(&hello) || may_serve_client(&stream) {
+        } else if self.links.addresses.listed(from).is_some() || leaves_descriptors(&stream) {
             return Ok(Some((hello, welcome, stream)));
         } else {
             welcome.refusal = "too many files are open".to_owned();
@@ -148,10 +148,20 @@ impl Door {
         Ok(None)
     }
 
-    /// Whether a known member needs the connection for itself. Only these may use the last descriptors.
-    fn is_essential(&self, hello: &Hello) -> bool {
-        self.links.addresses.listed(NodeId(hello.from)).is_some()
-            && hello.client.as_ref().is_none_or(|client| client.is_member)
+    /// Connects a peer with the node that it cannot reach itself, until one of them closes its connection.
+    async fn relay(&self, hello: &Hello, mut welcome: Welcome, mut near: Stream) -> io::Result<()> {
+        let to = NodeId(hello.pass_to);
+        let passed = self.identity.hello(to, hello.purpose(), &self.links);
+        let passed = Hello { passed_from: hello.from, ..passed };
+        let far =
+            outbound::dial_for_welcome(&self.links, &self.links.addresses.of(to), &passed).await;
+        match &far {
+            Ok((_, theirs)) => welcome.is_done = theirs.is_done,
+            Err(error) => welcome.refusal = format!("the relay cannot reach it: {error}"),
+        }
+        hello::answer(&mut near, &welcome).await?;
+        let Ok((mut far, _)) = far else { return Ok(()) };
+        tokio::io::copy_bidirectional(&mut near, &mut far).await.map(drop)
     }
 
     /// Serves the connection of a member that may connect.
@@ -162,12 +172,17 @@ impl Door {
         mut stream: Stream,
     ) -> io::Result<()> {
         let from = NodeId(hello.from);
+        let may_pass = matches!(hello.purpose(), Purpose::Calls | Purpose::Snapshot)
+            && self.links.addresses.listed(from).is_some();
+        if hello.pass_to != 0 {
+            return if may_pass { self.relay(&hello, welcome, stream).await } else { Ok(()) };
+        }
         if hello.purpose() == Purpose::Calls {
             let place = self.links.addresses.listed(from).and_then(|_| self.inbound.frontend());
             welcome.is_done = place.is_some();
             hello::answer(&mut stream, &welcome).await?;
             if let Some(place) = place {
-                place.send((stream, hello.client.unwrap_or_default()));
+                place.send(stream);
             }
             return Ok(());
         }
@@ -183,7 +198,9 @@ impl Door {
         hello::answer(&mut stream, &welcome).await?;
         self.links.addresses.announced(from, &hello.peer_urls);
         if hello.purpose == Purpose::Snapshot as i32 {
-            self.inbound.snapshot(from, stream);
+            let is_relayed = may_pass && hello.passed_from != 0;
+            self.inbound
+                .snapshot(if is_relayed { NodeId(hello.passed_from) } else { from }, stream);
             return Ok(());
         }
         self.receive(from, stream, closed, hello.wants_answers).await

@@ -35,7 +35,7 @@ use net::tls::{Acceptor, Connector, TlsError};
 use net::{Reserved, Stream, Url};
 use prometheus_client::metrics::counter::Counter;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 
 use self::addresses::Addresses;
 use crate::core::{FrameOut, Lane};
@@ -52,8 +52,8 @@ pub(crate) const OUTBOUND_BYTES_MAX: usize = 64 << 20;
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A connection is closed if nothing arrives for this duration. The peer's machine may have failed, and its next
-/// process must be able to connect.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// process must be able to connect. This is as long as requests wait by default, so a pause of the peer fails none early.
+pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(7);
 
 /// How long the connections with a removed member stay open. The member must still receive the commit index that
 /// includes its removal, and the responses to its requests.
@@ -101,7 +101,7 @@ pub(crate) trait Inbound: Send + Sync + 'static {
     ) -> oneshot::Receiver<Result<etcd::Response, etcd::Error>>;
 
     /// Reserves a place for a connection in the queue of the frontend. `None` if the frontend cannot take one.
-    fn frontend(&self) -> Option<mpsc::OwnedPermit<crate::Forwarded>>;
+    fn frontend(&self) -> Option<mpsc::OwnedPermit<Stream>>;
 }
 
 /// The identity that this process presents to its peers.
@@ -126,8 +126,8 @@ pub(crate) struct Links {
     addresses: Addresses,
     /// See [`Config::peer_handshakes_max`](crate::Config).
     handshakes_max: usize,
-    /// Limits the connections for clients that are being opened to each node.
-    dials: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
+    /// For each peer whose link is broken, the node that relays its connections.
+    relays: Mutex<BTreeMap<NodeId, NodeId>>,
 }
 
 impl Links {
@@ -144,14 +144,27 @@ impl Links {
             own_urls: config.advertise_peer_urls.clone(),
             addresses: Addresses::default(),
             handshakes_max: config.peer_handshakes_max,
-            dials: Mutex::default(),
+            relays: Mutex::default(),
         })
     }
 
-    fn dials_to(&self, node: NodeId) -> Arc<Semaphore> {
-        let new = || Arc::new(Semaphore::new(descriptors::dials_max(self.handshakes_max)));
-        let mut dials = self.dials.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(dials.entry(node).or_insert_with(new))
+    pub(crate) fn set_relays(&self, nodes: &[placement::Node]) {
+        let relayed = nodes.iter().filter(|node| node.relay != 0);
+        let relays = relayed.map(|node| (NodeId(node.id), NodeId(node.relay))).collect();
+        *self.relays.lock().unwrap_or_else(PoisonError::into_inner) = relays;
+    }
+
+    /// Opens a connection for a snapshot or for calls, through the relay if the link is broken.
+    async fn dial(
+        &self,
+        identity: Identity,
+        to: NodeId,
+        purpose: hello::Purpose,
+    ) -> Result<(Stream, hello::Welcome), hello::HelloError> {
+        let relay = self.relays.lock().unwrap_or_else(PoisonError::into_inner).get(&to).copied();
+        let (first, pass_to) = relay.map_or((to, 0), |relay| (relay, to.0));
+        let hello = hello::Hello { pass_to, ..identity.hello(first, purpose, self) };
+        outbound::dial_for_welcome(self, &self.addresses.of(first), &hello).await
     }
 
     /// When the certificates for both directions expire.
@@ -252,8 +265,7 @@ impl Transport {
 
     /// Opens a new connection to `to` for a snapshot.
     pub(crate) async fn dial_snapshot(&self, to: NodeId) -> Result<Stream, hello::HelloError> {
-        let hello = self.identity.hello(to, hello::Purpose::Snapshot, &self.links);
-        outbound::dial(&self.links, &self.links.addresses.of(to), &hello).await
+        Ok(self.links.dial(self.identity, to, hello::Purpose::Snapshot).await?.0)
     }
 }
 
@@ -304,24 +316,15 @@ pub(crate) async fn dial_frontend(
     links: &Links,
     identity: Identity,
     to: NodeId,
-    client: hello::ForwardedClient,
 ) -> io::Result<Stream> {
-    let (is_for_client, dials) = (!client.is_member, links.dials_to(to));
-    let _turn = if is_for_client { dials.acquire().await.ok() } else { None };
-    let hello = identity.hello(to, hello::Purpose::Calls, links);
-    let hello = hello::Hello { client: Some(client), ..hello };
-    let dialed = outbound::dial_for_welcome(links, &links.addresses.of(to), &hello).await;
-    match dialed.map_err(io::Error::other)? {
-        (stream, _) if is_for_client && !may_serve_client(&stream) => {
-            Err(io::Error::other("too many files are open"))
-        }
+    match links.dial(identity, to, hello::Purpose::Calls).await.map_err(io::Error::other)? {
         (stream, welcome) if welcome.is_done => Ok(stream),
         _ => Err(io::Error::other("it does not serve clients yet")),
     }
 }
 
-/// Whether a connection that exists for a client leaves enough descriptors. Logs it if not.
-fn may_serve_client(stream: &Stream) -> bool {
+/// Whether the connection of an unknown node leaves enough descriptors. Logs it if not.
+fn leaves_descriptors(stream: &Stream) -> bool {
     let has_room = net::descriptor_of(stream) < descriptors::client_descriptors_max();
     if !has_room {
         tracing::warn!("refused a connection, because too many files are open: raise `ulimit -n`");

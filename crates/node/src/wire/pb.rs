@@ -19,9 +19,9 @@ pub(crate) struct Frame {
     /// Liveness messages between the two stores.
     #[prost(message, repeated, tag = "6")]
     pub(crate) liveness: Vec<Liveness>,
-    /// The last message of a member that stops as planned.
+    /// The answer to a fence, or the last message of a member that stops as planned.
     #[prost(message, optional, tag = "7")]
-    pub(crate) closing: Option<Closing>,
+    pub(crate) missed: Option<Missed>,
     /// The number of the sending process. No earlier process of this member has used it.
     #[prost(uint32, tag = "8")]
     pub(crate) process: u32,
@@ -37,12 +37,58 @@ pub(crate) struct Frame {
     /// The share of its disk space that the sender uses.
     #[prost(uint32, tag = "12")]
     pub(crate) disk_percent: u32,
-    /// The busiest ranges that the sender leads, for the placement controller.
+    /// The busiest and the largest ranges that the sender leads, for the placement controller.
     #[prost(message, repeated, tag = "13")]
     pub(crate) loads: Vec<Load>,
     /// The number of keyspaces whose deletion the sender has applied. Every frame with support for leases reports it.
     #[prost(uint64, tag = "14")]
     pub(crate) deleted_keyspaces: u64,
+    /// The peers that the sender does not hear, and those that do not hear it. Frames that have `disk_full` report this, and
+    /// the next two fields.
+    #[prost(fixed64, repeated, tag = "15")]
+    pub(crate) unheard: Vec<u64>,
+    #[prost(fixed64, repeated, tag = "16")]
+    pub(crate) unreached: Vec<u64>,
+    #[prost(bool, tag = "17")]
+    pub(crate) has_slow_disk: bool,
+    /// Whether the replicas of the sender still lack entries from before its start.
+    #[prost(bool, tag = "18")]
+    pub(crate) is_catching_up: bool,
+    /// Frames between two nodes whose link is broken.
+    #[prost(message, repeated, tag = "19")]
+    pub(crate) relayed: Vec<Relayed>,
+    #[prost(message, repeated, tag = "20")]
+    pub(crate) lease_times: Vec<LeaseTimes>,
+    /// Unless 0, the recipient must no longer accept forwarded requests up to this id, including those of this frame.
+    #[prost(uint64, tag = "21")]
+    pub(crate) fence: u64,
+}
+
+/// A frame on its way to a relay, which has only `to`, or from there, which has only `from`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Relayed {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) from: u64,
+    #[prost(fixed64, tag = "2")]
+    pub(crate) to: u64,
+    #[prost(bool, tag = "3")]
+    pub(crate) is_bulk: bool,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub(crate) frame: Bytes,
+}
+
+/// The remaining time of leases, when the leader of this term has ended its work for a transfer.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct LeaseTimes {
+    #[prost(uint64, tag = "1")]
+    pub(crate) range: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) term: u64,
+    #[prost(sfixed64, repeated, tag = "3")]
+    pub(crate) ids: Vec<i64>,
+    /// For each id, rounded up.
+    #[prost(uint64, repeated, tag = "4")]
+    pub(crate) left_ms: Vec<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -51,13 +97,19 @@ pub(crate) struct Load {
     pub(crate) range: u64,
     #[prost(uint32, tag = "2")]
     pub(crate) requests_per_s: u32,
+    /// The size of the range, if it is large.
+    #[prost(uint64, tag = "3")]
+    pub(crate) bytes: u64,
 }
 
-/// The sending process stops, and will not execute requests that were forwarded to it with higher ids than this.
+/// The sending process has not received the forwarded requests with these ids, and will never execute them.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(crate) struct Closing {
+pub(crate) struct Missed {
     #[prost(uint64, tag = "1")]
-    pub(crate) last_forward: u64,
+    pub(crate) after: u64,
+    /// `u64::MAX` if the process stops.
+    #[prost(uint64, tag = "2")]
+    pub(crate) up_to: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -108,6 +160,9 @@ pub(crate) struct Forward {
     /// The generation of the range that the sender knows.
     #[prost(uint64, tag = "7")]
     pub(crate) generation: u64,
+    /// The last term in which the request may be evaluated.
+    #[prost(uint64, tag = "8")]
+    pub(crate) term: u64,
 }
 
 /// Who has sent a request. The member that forwards it has verified the credentials.

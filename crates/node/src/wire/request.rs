@@ -187,12 +187,11 @@ pub(crate) fn decode_error(error: pb::RemoteError) -> Error {
         return known.clone();
     }
     // Remove the common prefix, because the error adds it again.
-    let beginning = Error::Storage(String::new()).to_string();
-    match error.message.strip_prefix(&beginning) {
-        Some(text) => Error::Storage(text.to_owned()),
-        // The error of a newer version, which may mean that the request was executed.
-        None => Error::Timeout,
-    }
+    let with_text = |kind: fn(String) -> Error| {
+        Some(kind(error.message.strip_prefix(&kind(String::new()).to_string())?.to_owned()))
+    };
+    // Other errors are those of a newer version, and may mean that the request was executed.
+    with_text(Error::Storage).or_else(|| with_text(Error::Unsafe)).unwrap_or(Error::Timeout)
 }
 
 #[cfg(test)]

@@ -62,6 +62,9 @@ pub struct Keyspace {
     /// The id of its range.
     #[prost(uint64, tag = "20")]
     pub range: u64,
+    /// The port on which all nodes serve only this keyspace. 0: none.
+    #[prost(uint32, tag = "21")]
+    pub port: u32,
 }
 /// Where the replicas of a keyspace should be. A filter is "key=value" or "key!=value", and refers to the locality of a node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -112,6 +115,9 @@ pub struct KeyspaceCreateRequest {
     /// A number by which a program recognizes the keyspace that it has restored. 0: a random one.
     #[prost(fixed64, tag = "9")]
     pub origin: u64,
+    /// A port on which all nodes serve only this keyspace. 0: none.
+    #[prost(uint32, tag = "10")]
+    pub port: u32,
 }
 /// Creates a keyspace with data from a snapshot. The only response comes when it is ready.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -165,6 +171,9 @@ pub struct KeyspaceUpdateRequest {
     /// The new rate limit, if it changes. 0: none.
     #[prost(uint32, optional, tag = "4")]
     pub rate_limit: ::core::option::Option<u32>,
+    /// The new port, if it changes. 0: none.
+    #[prost(uint32, optional, tag = "5")]
+    pub port: ::core::option::Option<u32>,
 }
 /// The keyspace is deleted. Members free its disk space afterwards.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -215,6 +224,143 @@ pub struct NodeListResponse {
     /// The keys with the most bytes in their current values.
     #[prost(message, repeated, tag = "10")]
     pub largest_keys: ::prost::alloc::vec::Vec<RankedKey>,
+    /// What is wrong, the most urgent first. Nodes that have not responded may have further problems.
+    #[prost(message, repeated, tag = "11")]
+    pub problems: ::prost::alloc::vec::Vec<Problem>,
+    /// The node that has answered.
+    #[prost(message, optional, tag = "12")]
+    pub observer: ::core::option::Option<Observer>,
+}
+/// The node that has answered a request from its own knowledge.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Observer {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its time, in seconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub time_s: u64,
+    /// For how long it has had no leader of the catalog. Absent if it has one.
+    #[prost(uint64, optional, tag = "3")]
+    pub catalog_age_s: ::core::option::Option<u64>,
+}
+/// Something that an operator should know.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Problem {
+    /// Its kind, such as "no_quorum". The metric quorate_problems has the same names.
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// What distinguishes it from others of this kind, such as the name of a node.
+    #[prost(string, tag = "2")]
+    pub subject: ::prost::alloc::string::String,
+    /// What is wrong.
+    #[prost(string, tag = "3")]
+    pub text: ::prost::alloc::string::String,
+    /// What to do.
+    #[prost(string, tag = "4")]
+    pub remedy: ::prost::alloc::string::String,
+    /// When a node first noticed it, in seconds since 1970.
+    #[prost(uint64, tag = "5")]
+    pub since_s: u64,
+    /// Whether clients fail because of it.
+    #[prost(bool, tag = "6")]
+    pub is_critical: bool,
+}
+/// Lists recent events. This also succeeds without a quorum.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EventListRequest {
+    /// The id after which the list begins. Absent: the last events.
+    #[prost(uint64, optional, tag = "1")]
+    pub after: ::core::option::Option<u64>,
+    /// The maximum number of events, at most 1000.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+}
+/// The events.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct EventListResponse {
+    /// The events, in the order of their ids.
+    #[prost(message, repeated, tag = "1")]
+    pub events: ::prost::alloc::vec::Vec<Event>,
+    /// The node that has answered.
+    #[prost(message, optional, tag = "2")]
+    pub observer: ::core::option::Option<Observer>,
+}
+/// Something that has happened in the cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Event {
+    /// Events have consecutive ids.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// When it has happened, in seconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub time_s: u64,
+    /// "node", "keyspace", "move", "job", "settings", "problem" or "resolved".
+    #[prost(string, tag = "3")]
+    pub kind: ::prost::alloc::string::String,
+    /// What has happened.
+    #[prost(string, tag = "4")]
+    pub text: ::prost::alloc::string::String,
+    /// The name of the node that has observed it. Empty if the catalog itself has changed.
+    #[prost(string, tag = "5")]
+    pub observer: ::prost::alloc::string::String,
+}
+/// The settings of the placement controller. A request changes those that are present, and 0 restores a default. The response
+/// has all. A request without changes also succeeds without a quorum.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlacementSettings {
+    /// Whether no move of a replica begins.
+    #[prost(bool, optional, tag = "1")]
+    pub is_paused: ::core::option::Option<bool>,
+    /// After this time, the replicas of an unreachable node are replaced.
+    #[prost(uint64, optional, tag = "2")]
+    pub dead_after_ms: ::core::option::Option<u64>,
+    /// The same for a range that would lose its quorum with the next failure.
+    #[prost(uint64, optional, tag = "3")]
+    pub endangered_after_ms: ::core::option::Option<u64>,
+    /// After this time without progress, a move is cancelled.
+    #[prost(uint64, optional, tag = "4")]
+    pub stalled_after_ms: ::core::option::Option<u64>,
+}
+/// Names a node.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeRequest {
+    /// Its id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+}
+/// Whether all keyspaces that have a quorum would keep it if the node stopped now.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeCanStopResponse {
+    /// The answer.
+    #[prost(bool, tag = "1")]
+    pub can_stop: bool,
+    /// If not, which keyspaces would lose it, and which other nodes they lack.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+}
+/// What a node contributes to a bug report. It contains no keys, values or secrets.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeDumpResponse {
+    /// Its page /metrics.
+    #[prost(string, tag = "1")]
+    pub metrics: ::prost::alloc::string::String,
+    /// Its settings, each as "name: value".
+    #[prost(string, repeated, tag = "2")]
+    pub settings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The problems that it knows.
+    #[prost(message, repeated, tag = "3")]
+    pub problems: ::prost::alloc::vec::Vec<Problem>,
+}
+/// Begins to move all replicas away from a node. The cluster removes the node when it is empty.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeDecommissionRequest {
+    /// The node.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Whether to continue even if keyspaces will have fewer replicas.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
 }
 /// A node. The fields from version on are empty if it has not responded.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -234,7 +380,7 @@ pub struct Node {
     /// "up", "down", or "dead" if its replicas are being replaced.
     #[prost(string, tag = "5")]
     pub health: ::prost::alloc::string::String,
-    /// Whether it votes in the keyspace "default".
+    /// Whether it votes in the catalog.
     #[prost(bool, tag = "6")]
     pub is_voter: bool,
     /// The number of its replicas, including joining and leaving ones.
@@ -261,6 +407,9 @@ pub struct Node {
     /// The disk space that remains for it.
     #[prost(uint64, tag = "14")]
     pub disk_free_bytes: u64,
+    /// Whether it has joined with a token.
+    #[prost(bool, tag = "15")]
+    pub has_joined: bool,
 }
 /// A key in a ranking.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -281,9 +430,12 @@ pub struct NodeDrainRequest {
     /// The node.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Whether to end the draining.
+    /// Whether to end the draining. This also cancels a removal that is not complete.
     #[prost(bool, tag = "2")]
     pub resume: bool,
+    /// Whether to continue even if keyspaces would have no quorum without the node.
+    #[prost(bool, tag = "3")]
+    pub force: bool,
 }
 /// Creates a token, with which any number of nodes can join.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -460,6 +612,9 @@ pub struct PeerReportResponse {
     /// The largest keys in the ranges that it leads.
     #[prost(message, repeated, tag = "6")]
     pub largest_keys: ::prost::alloc::vec::Vec<RankedKey>,
+    /// The problems that it knows.
+    #[prost(message, repeated, tag = "7")]
+    pub problems: ::prost::alloc::vec::Vec<Problem>,
 }
 /// Lets a node remove the lost replicas of the catalog by force.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use http2::{Connection, Fields, StreamId};
 
 use crate::frontend::Purpose;
-use crate::grpc::metadata::{JSON_STALENESS, KEYSPACE, STALENESS, staleness_value};
+use crate::grpc::metadata::{JSON_STALENESS, STALENESS, staleness_value};
 use crate::grpc::status;
 
 pub(crate) use body::{RequestBody, StreamingBody, Unconsumed};
@@ -102,21 +102,9 @@ impl ConnectionState {
     /// Sends the response of a call with a single message, and its staleness if it is a stale read.
     pub(crate) fn respond(&self, stream: StreamId, message: Bytes, staleness: Option<Duration>) {
         let mut http2 = self.http2.borrow_mut();
-        self.send_grpc_head(&mut http2, stream);
+        http2.send_head(stream, 200, &GRPC_HEAD, false);
         self.send_data(&mut http2, stream, message);
         http2.send_trailers(stream, success(staleness));
-    }
-
-    /// Begins a response. A node that forwards calls cannot check their credentials, so it is told the tenant.
-    fn send_grpc_head(&self, http2: &mut Connection, stream: StreamId) {
-        match self.client.account.tenant().filter(|_| self.client.is_forwarded) {
-            None => http2.send_head(stream, 200, &GRPC_HEAD, false),
-            Some(tenant) => {
-                let grpc = ("content-type", Bytes::from_static(b"application/grpc"));
-                let fields = Fields::Dynamic(vec![grpc, (KEYSPACE, tenant.name.clone().into())]);
-                http2.send_head(stream, 200, &fields, false);
-            }
-        }
     }
 
     /// Ends a call that has sent nothing yet with an error.
@@ -194,7 +182,7 @@ pub(crate) struct Http2Stream {
 impl Http2Stream {
     /// Begins the response.
     pub(crate) fn open(connection: &Rc<ConnectionState>, stream: StreamId) -> Http2Stream {
-        connection.send_grpc_head(&mut connection.http2.borrow_mut(), stream);
+        connection.http2.borrow_mut().send_head(stream, 200, &GRPC_HEAD, false);
         Http2Stream { connection: Rc::clone(connection), stream }
     }
 

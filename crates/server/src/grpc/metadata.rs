@@ -5,7 +5,6 @@ use std::time::Duration;
 use api::{Call, CallHead, CallOptions, Failure};
 use bytes::Bytes;
 use etcd::{Code, Error};
-use http::{HeaderMap, HeaderName, HeaderValue};
 use http2::Head;
 
 use super::frame::Encoding;
@@ -80,27 +79,6 @@ pub(crate) fn read<'a>(
         Err(failure) => (Err(failure), Encoding::Identity, None),
     };
     (CallHead { call, host, keyspace: header(KEYSPACE_NAME), client_version, options }, encoding)
-}
-
-/// The headers with which another node serves a call with these options.
-pub(crate) fn forwarded(options: &CallOptions) -> HeaderMap {
-    let CallOptions { ref token, timeout, require_leader, wants_version, staleness_max } = *options;
-    // The header has at most eight digits. The frontend of the client also enforces longer timeouts.
-    let timeout_ms = timeout.map(|timeout| timeout.as_millis() + 1).filter(|&ms| ms < 100_000_000);
-    let timeout = timeout_ms.map(|ms| format!("{ms}m"));
-    let staleness = staleness_max.map(staleness_value);
-    // A token that is no valid header must still be refused, and not be ignored.
-    let value =
-        |bytes| HeaderValue::from_bytes(bytes).unwrap_or(HeaderValue::from_static("invalid"));
-    let headers = [
-        (TOKEN, token.as_deref()),
-        (TIMEOUT, timeout.as_deref().map(str::as_bytes)),
-        (HAS_LEADER, require_leader.then_some(&b"true"[..])),
-        (SHOW_VERSION, wants_version.then_some(b"true")),
-        (MAX_STALENESS, staleness.as_deref()),
-    ];
-    let name = |index: usize| HeaderName::from_static(KNOWN_HEADERS[index]);
-    headers.into_iter().filter_map(|(index, bytes)| Some((name(index), value(bytes?)))).collect()
 }
 
 /// Whether the request is a gRPC call.

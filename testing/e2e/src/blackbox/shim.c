@@ -7,8 +7,9 @@
  *     8  uint64  0: syncs work
  *                1: fsync and fdatasync fail with EIO and sync nothing
  *                2: fdatasync returns success but syncs nothing, like a disk that loses its cache
+ *                3: fdatasync takes 400 ms longer
  *    16  uint64  counter: reads of the wall clock while it was moved
- *    24  uint64  counter: syncs in mode 1 or 2
+ *    24  uint64  counter: syncs in another mode than 0
  *
  * The monotonic clock does not change.
  */
@@ -103,7 +104,7 @@ time_t time(time_t *into) {
     return now.tv_sec;
 }
 
-enum { SYNC, FAIL, SKIP };
+enum { SYNC, FAIL, SKIP, SLOW };
 
 /* Returns the mode, and counts the call unless it syncs. */
 static uint64_t sync_mode(void) {
@@ -127,6 +128,9 @@ int fdatasync(int file) {
         return fail();
     case SKIP:
         return 0;
+    case SLOW:
+        usleep(400000);
+        return real_fdatasync(file);
     default:
         return real_fdatasync(file);
     }

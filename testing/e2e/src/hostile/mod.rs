@@ -8,7 +8,8 @@
 //! 3. the keyspace stays within its quota;
 //! 4. all nodes start again after they were killed, and then serve the hostile tenant's keyspace.
 //!
-//! The tenant connects only to nodes with a replica.
+//! The tenant connects either to nodes with a replica, or only to nodes without one. The second tenant then shares their
+//! connections to the replica.
 
 mod bystanders;
 mod plan;
@@ -94,11 +95,13 @@ pub struct Testbed {
     files: Files,
     nodes: Nodes,
     rounds: usize,
+    is_forwarded: bool,
 }
 
 impl Testbed {
-    /// Starts the nodes, enables authentication, and creates the keyspace of the second tenant.
-    pub fn start() -> Result<Self> {
+    /// Starts the nodes, enables authentication, and creates the keyspace of the second tenant. If `is_forwarded`, only the first
+    /// node has replicas of the tenants.
+    pub fn start(is_forwarded: bool) -> Result<Self> {
         let files = Files::new()?;
         let flags = files.flags(&format!(
             "--memory-bytes={MEMORY_BYTES} --bcrypt-cost=4 --cert-file=@server.crt --key-file=@server.key \
@@ -107,12 +110,16 @@ impl Testbed {
         let program = quorate()?.with(&flags.iter().map(String::as_str).collect::<Vec<_>>());
         let data = format!("--data={DATA_BYTES_MAX}");
         let program = program.under(&["prlimit", &data, "--nofile=1024", "--core=0", "--"]);
-        let cluster = Cluster::spawn_with(&program, 3, |settings| settings.tls = true)?;
+        let cluster = Cluster::spawn_with(&program, 3, |settings| {
+            settings.tls = true;
+            settings.program.extra.push(format!("--locality=node={}", settings.name));
+        })?;
+
         let urls = cluster.servers.iter().map(|server| server.settings.client_url()).collect();
         let nodes = Nodes { urls, tls: Arc::new(Connector::new(&files.client(None))?) };
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        let testbed = Self { runtime, cluster, files, nodes, rounds: 0 };
+        let testbed = Self { runtime, cluster, files, nodes, rounds: 0, is_forwarded };
         let add = format!("user add root:{PASSWORD}");
         for line in [&add, "user grant-role root root", "auth enable"] {
             testbed.administer(line, false)?;
@@ -131,8 +138,10 @@ impl Testbed {
     }
 
     fn create(&self, name: &str) -> Result<()> {
-        let line =
-            format!("keyspace create {name} --quota={QUOTA_BYTES} --root-password={PASSWORD}");
+        let rules = if self.is_forwarded { " --replicas=1 --constraint=node=m1" } else { "" };
+        let line = format!(
+            "keyspace create {name} --quota={QUOTA_BYTES} --root-password={PASSWORD}{rules}"
+        );
         self.administer(&line, true)
     }
 
@@ -162,9 +171,13 @@ impl Testbed {
 
     /// Returns how the tenant's calls have ended.
     fn attack(&mut self, name: &str, plan: &Plan) -> Result<String> {
-        let tenant = self.runtime.block_on(Tenant::new(&self.nodes, name, plan.data))?;
+        let urls = self.nodes.urls[self.is_forwarded.into()..].to_vec();
+        let nodes = Nodes { urls, ..self.nodes.clone() };
+        let tenant = self.runtime.block_on(Tenant::new(&nodes, name, plan.data))?;
         let mut quota_bytes = QUOTA_BYTES;
         if plan.is_near_quota {
+            // Long keys need more space in the files than in memory, so a checkpoint would enlarge the keyspace without a write.
+            self.administer("defrag", true)?;
             quota_bytes = self.size_bytes(name)? + 20_000;
             self.administer(&format!("keyspace update {name} --quota={quota_bytes}"), true)?;
         }

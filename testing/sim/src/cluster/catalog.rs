@@ -1,7 +1,7 @@
 //! The records of the cluster: which keyspaces exist, which range stores each of them, and where its replicas are.
 
 use catalog::{Catalog as _, KeyspaceId, KeyspacePhase, Placed, RangeRef};
-use multiraft::{NodeId, RangeId};
+use multiraft::RangeId;
 use mvcc::View;
 use node::core::Core;
 
@@ -71,11 +71,12 @@ impl Catalog {
         self.0.descriptor(range).ok().flatten().map_or(range.into(), |found| found.reference())
     }
 
-    /// The nodes that serve the clients of a range. Empty if the range has no placement, or is unknown.
-    pub(crate) fn serving(&self, range: RangeId) -> Result<Vec<NodeId>, Finding> {
-        let record = self.0.descriptor(range).map_err(unreadable)?;
-        let replicas = record.iter().flat_map(|record| record.placement.serving());
-        Ok(replicas.map(|replica| NodeId(replica.node)).collect())
+    /// `None` if the range has no placement, or is unknown.
+    pub(crate) fn placement(
+        &self,
+        range: RangeId,
+    ) -> Result<Option<placement::Placement>, Finding> {
+        Ok(self.0.descriptor(range).map_err(unreadable)?.map(|record| record.placement))
     }
 
     pub(crate) fn placed(&self) -> Result<Vec<Placed>, Finding> {
@@ -89,6 +90,7 @@ impl Catalog {
             rules: keyspace.rules,
             placement: range.placement,
             load: 0,
+            bytes: 0,
         };
         Ok(self.placed()?.into_iter().map(range_of).collect())
     }

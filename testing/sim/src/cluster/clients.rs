@@ -15,7 +15,7 @@ use node::core::{Input, Token};
 use proto::{authpb, etcdserverpb as pb};
 
 use super::catalog::{Catalog, Keyspace};
-use super::frontends::Opener;
+use super::routes::Way;
 use super::{Action, Cluster};
 use crate::check::Finding;
 use crate::judge::record;
@@ -30,9 +30,10 @@ pub(crate) struct Op {
     pub(crate) client: u64,
     /// `None` if the request concerns the cluster.
     keyspace: Option<Keyspace>,
+    /// The node that has the request now, and the process that has received it last.
     pub(crate) at: NodeId,
-    /// The process that has received the request.
-    incarnation: u64,
+    pub(super) incarnation: u64,
+    pub(super) way: Way,
     pub(crate) request: Request,
     pub(crate) invoked: Duration,
     /// The time and the response, if the request has ended. Without a response, the client does not know the outcome.
@@ -42,7 +43,7 @@ pub(crate) struct Op {
 }
 
 impl Op {
-    fn range(&self) -> RangeId {
+    pub(super) fn range(&self) -> RangeId {
         self.keyspace.map_or(Catalog::RANGE, |keyspace| keyspace.range)
     }
 }
@@ -68,6 +69,10 @@ pub(crate) struct Clients {
 impl Clients {
     pub(crate) fn is_over(&self, op: u64) -> bool {
         self.op(op).is_none_or(|op| op.outcome.is_some())
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.ops.len() as u64
     }
 
     pub(crate) fn succeeded(&self, op: u64) -> bool {
@@ -140,11 +145,11 @@ impl Clients {
         self.seen.get(&keyspace).map_or(0, |seen| seen.newest)
     }
 
-    fn op(&self, op: u64) -> Option<&Op> {
+    pub(super) fn op(&self, op: u64) -> Option<&Op> {
         self.ops.get(usize::try_from(op).ok()?)
     }
 
-    fn op_mut(&mut self, op: u64) -> Option<&mut Op> {
+    pub(super) fn op_mut(&mut self, op: u64) -> Option<&mut Op> {
         self.ops.get_mut(usize::try_from(op).ok()?)
     }
 }
@@ -358,7 +363,6 @@ impl Cluster {
         if self.clients.busy.contains(&client) || !self.hosts[&at].is_up() {
             return Ok(None);
         }
-        let at = self.forward(at, keyspace.range)?;
         let unique = format!("c{client}.{}", self.clients.ops.len());
         let seen = self.clients.seen.entry(keyspace).or_default();
         let request = build_request(request, seen, &unique);
@@ -400,6 +404,7 @@ impl Cluster {
             keyspace,
             at,
             incarnation: self.hosts[&at].incarnation,
+            way: Way::new(at, self.plan.profile.election()),
             request,
             invoked: self.now,
             outcome: None,
@@ -415,12 +420,15 @@ impl Cluster {
         self.clients.ops.push(op);
         let timeout = Duration::from_micros(self.plan.profile.request_timeout_us) * 2;
         self.post(self.now + timeout, Action::ClientTimeout(number));
-        self.open(at, range, Opener::Request(number)).map(|()| number)
+        self.enter(number).map(|()| number)
     }
 
     /// Executes a request whose range is open, as a frontend does.
     #[broken::variants]
     pub(super) fn execute_request(&mut self, number: u64) -> Result<(), Finding> {
+        if self.refuses(number) {
+            return Ok(());
+        }
         let Some(op) = self.clients.op(number) else { return Ok(()) };
         let (at, range, request) = (op.at, op.range(), op.request.clone());
         let route = request.route();
@@ -445,7 +453,7 @@ impl Cluster {
     /// Processes a response of a member.
     pub(super) fn replied(&mut self, id: NodeId, token: Token, reply: Result<Response, Error>) {
         if let Some(number) = self.process(id).and_then(|process| process.waiting.remove(&token)) {
-            self.respond(number, reply);
+            self.answered(number, reply);
         }
     }
 
@@ -455,7 +463,7 @@ impl Cluster {
         let Some(number) = process.waiting.remove(&token) else { return };
         match point {
             Ok(()) => self.read(number),
-            Err(error) => self.respond(number, Err(error)),
+            Err(error) => self.answered(number, Err(error)),
         }
     }
 
@@ -466,7 +474,7 @@ impl Cluster {
         let reply = machine.map_or(Err(Error::NoReplica), |machine| {
             etcd::read(&machine.view(), &op.request, &machine.config().limits)
         });
-        self.respond(number, reply);
+        self.answered(number, reply);
     }
 
     pub(super) fn respond(&mut self, number: u64, reply: Result<Response, Error>) {
@@ -538,13 +546,16 @@ impl Cluster {
 
     /// The clients of a member lose their connections, so the outcomes of their requests remain unknown.
     pub(super) fn disconnect(&mut self, id: NodeId) {
-        let waiting: Vec<u64> = (0..self.clients.ops.len() as u64)
-            .filter(|&op| !self.clients.is_over(op))
-            .filter(|&op| self.clients.op(op).is_some_and(|op| op.at == id))
-            .collect();
+        let waiting: Vec<u64> =
+            (0..self.clients.ops.len() as u64).filter(|&op| !self.clients.is_over(op)).collect();
         for number in waiting {
-            self.tally.count("connection lost");
-            self.over(number, None);
+            let Some(op) = self.clients.op(number) else { continue };
+            if op.way.entry == id {
+                self.tally.count("connection lost");
+                self.over(number, None);
+            } else if op.at == id && op.reply.is_none() {
+                self.connection_lost(number);
+            }
         }
     }
 }

@@ -1,13 +1,14 @@
 //! How clients reach a keyspace.
 //!
 //! 1. The node that a client calls looks up the keyspace in its own catalog, which may be outdated. If it does not serve
-//!    the range, it forwards the call to a node that does.
+//!    the range, it forwards the call to a node that does (`routes`).
 //! 2. That node *opens* the range: it asks its core, and then keeps the range awake. It has a [`Frontend`] for each open
 //!    range.
 //! 3. The node closes the range when the replica moves, when the keyspace is deleted, or when no client uses it. The
 //!    watches of a closed range lose their connections.
 //!
-//! Caveat: Forwarding takes no time and never fails.
+//! Caveat: A watch connects to the serving node itself, and resumes at another one as a client of etcd does. In the product, the
+//! forwarding node does that for it.
 
 use std::time::Duration;
 
@@ -60,15 +61,18 @@ impl Cluster {
         Ok(catalog.by_name(&self.keyspace_name(number))?.unwrap_or(Catalog::DEFAULT))
     }
 
-    /// The node that executes a call which arrives at the node `at`.
+    /// The node that serves a watch which arrives at the node `at`.
     pub(super) fn forward(&mut self, at: NodeId, range: RangeId) -> Result<NodeId, Finding> {
-        let Some(catalog) = self.catalog(at) else { return Ok(at) };
-        let mut serving = catalog.serving(range)?;
-        serving.retain(|&id| self.core(id).is_some());
-        if serving.is_empty() || serving.contains(&at) {
+        let placement =
+            self.catalog(at).map(|catalog| catalog.placement(range)).transpose()?.flatten();
+        let mut others = self.candidates(at, range)?;
+        others.retain(|&id| self.core(NodeId(id)).is_some());
+        if others.is_empty()
+            || placement.is_some_and(|own| own.serving().any(|one| one.node == at.0))
+        {
             return Ok(at);
         }
-        Ok(serving[self.pick(serving.len())])
+        Ok(NodeId(others[self.pick(others.len())]))
     }
 
     pub(super) fn frontend(&mut self, id: NodeId, range: RangeId) -> Option<&mut Frontend> {
@@ -125,7 +129,7 @@ impl Cluster {
     /// Ends a call that has not reached its range.
     pub(super) fn refuse(&mut self, opener: Opener) {
         match opener {
-            Opener::Request(number) => self.respond(number, Err(Error::NoReplica)),
+            Opener::Request(number) => self.answered(number, Err(Error::NoReplica)),
             Opener::Watch(number) => self.connect_later(number),
         }
     }

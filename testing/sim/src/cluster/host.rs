@@ -453,6 +453,7 @@ impl Host {
             requests_at_once: 2,
             bytes_at_once: 512,
             // With this limit some simulations give up pins and others do not.
+            move_bytes_per_s: profile.segment_bytes.into(),
             pinned_bytes_max: 2 * profile.segment_bytes as usize,
             process: u32::try_from(self.incarnation).unwrap_or(u32::MAX),
             entry_bytes_max: self.options(profile).entry_bytes_max(),

@@ -11,9 +11,11 @@ mod jobs;
 pub(crate) mod mirror;
 mod moves;
 mod net;
+mod partial;
 mod ranges;
 mod record;
 mod repair;
+mod routes;
 mod turn;
 pub(crate) mod watchers;
 
@@ -77,6 +79,8 @@ pub(crate) enum Action {
     DeliverSnapshot(Box<SnapshotTransfer>),
     /// Starts a process.
     Restart(NodeId),
+    /// A request takes its next step between nodes.
+    Hop(u64, routes::Hop),
     /// Delivers a response to its client.
     DeliverResponse(u64),
     /// A watch connects to a member.
@@ -220,6 +224,10 @@ impl Cluster {
         self.converge()?;
         if self.plan.profile.late_by_hours {
             self.hours_later();
+            self.converge()?;
+        }
+        if self.fail_partially()? {
+            self.heal_all();
             self.converge()?;
         }
         let used: BTreeSet<_> = self.clients.keyspaces().chain(self.watchers.keyspaces()).collect();
@@ -379,6 +387,7 @@ impl Cluster {
             Action::Within(id, incarnation, what) => self.within(id, incarnation, what),
             Action::DeliverSnapshot(transfer) => self.deliver_snapshot(*transfer),
             Action::Restart(id) => self.restart(id),
+            Action::Hop(op, hop) => self.hop(op, hop),
             Action::DeliverResponse(op) => {
                 self.deliver_response(op);
                 Ok(())
@@ -455,7 +464,7 @@ impl Cluster {
     fn heal_all(&mut self) {
         self.trace.story(self.now, format_args!("everything is healed"));
         self.net.heal();
-        self.healed = true;
+        let was_healed = std::mem::replace(&mut self.healed, true);
         let profile = &mut self.plan.profile;
         (profile.loss_one_in, profile.duplicate_one_in, profile.late_one_in) = (0, 0, 0);
         profile.sync_us.1 = profile.sync_us.1.min(10_000);
@@ -466,7 +475,9 @@ impl Cluster {
                 (profile.delay_us.0.min(delay_max), profile.delay_us.1.min(delay_max));
         }
         profile.frontend.read_us = profile.frontend.read_us.min(5_000);
-        self.post(self.now, Action::OperatorStep);
+        if !was_healed {
+            self.post(self.now, Action::OperatorStep);
+        }
         let ids: Vec<NodeId> = self.hosts.keys().copied().collect();
         for id in ids {
             let Some(host) = self.hosts.get_mut(&id) else { continue };

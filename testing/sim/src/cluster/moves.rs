@@ -63,7 +63,7 @@ fn quorums_intersect(old: &Membership, new: &Membership) -> bool {
 }
 
 impl Seen {
-    fn placement(&mut self, placement: &Placement) -> Result<(), Finding> {
+    fn placement(&mut self, placement: &Placement, rules: &Rules) -> Result<(), Finding> {
         for replica in &placement.replicas {
             let (id, node) =
                 (ReplicaId::new(replica.id).expect("ids are not 0"), NodeId(replica.node));
@@ -72,7 +72,12 @@ impl Seen {
             }
             self.erasable.extend((replica.state() == ReplicaState::Removed).then_some(id));
         }
-        let wanted = placement.wanted().filter(|one| !one.is_learner).count();
+        // As in etcd, the removal of a member does not wait until another one has its data.
+        let removes_member =
+            rules.follows_members && placement.with(ReplicaState::Leaving).next().is_some();
+        let voters = placement.wanted().filter(|one| !one.is_learner);
+        let wanted =
+            voters.filter(|one| !removes_member || one.state() == ReplicaState::Active).count();
         self.wanted_min = Some(self.wanted_min.map_or(wanted, |before| before.min(wanted)));
         self.check_erasable()
     }
@@ -165,7 +170,11 @@ impl Cluster {
         let may_join = !self.removes_nodes() && ids.len() < HOSTS_MAX;
         match self.net.draw(12) {
             0 => change(KeyspaceAction::SetLeader).into(),
-            1 if !self.removes_nodes() => NodeChange::new(NodeAction::Drain, node).into(),
+            1 if !self.removes_nodes() => NodeChange {
+                force: self.net.draw(4) > 0,
+                ..NodeChange::new(NodeAction::Drain, node)
+            }
+            .into(),
             2 => NodeChange::new(NodeAction::Resume, node).into(),
             3 if may_join => with_token(NodeAction::AddToken).into(),
             4 if may_join => {
@@ -203,7 +212,7 @@ impl Cluster {
                 seen.ranges
                     .entry(range)
                     .or_default()
-                    .placement(&placed.placement)
+                    .placement(&placed.placement, &placed.rules)
                     .map_err(in_range(id, range))?;
             }
         }
@@ -301,6 +310,11 @@ impl Cluster {
                 Err(in_range(id, range)(("a removed member is no voter", String::new())))
             }
         }
+    }
+
+    /// The nodes of the voters in the latest membership of a range.
+    pub(super) fn voters_of(&self, range: RangeId) -> Vec<NodeId> {
+        self.moves.ranges.get(&range).into_iter().flat_map(Seen::voters).collect()
     }
 
     fn was_deleted(&self, range: RangeId) -> bool {

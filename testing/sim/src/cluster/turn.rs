@@ -397,16 +397,19 @@ impl Cluster {
                 Version::Later => node::versions::later(frame),
             };
             let number = self.next_frame_number();
+            let relayed = node::core::relayed(&frame);
+            self.tally.add("frame relayed", relayed.is_some().into());
+            let (recipient, content) = relayed.unwrap_or((to, frame.clone()));
             let traced =
                 self.trace.wants_data().then(|| node::core::messages(&frame, Catalog::RANGE));
             let messages = traced.unwrap_or_default();
-            if let Err(broken) = self.check_sent(from, &frame) {
+            if let Err(broken) = self.check_sent(from, &content) {
                 self.record_messages(number, (from, to), &messages, None);
                 return Err(broken);
             }
-            for message in node::core::liveness_messages(&frame) {
+            for message in node::core::liveness_messages(&content) {
                 self.tally.count("store promises checked");
-                Rules::sent_liveness(&self.hosts[&from], to, &message)?;
+                Rules::sent_liveness(&self.hosts[&from], recipient, &message)?;
             }
             let once = node::core::asks(&frame);
             let fate = self.net.send(self.now, (from, to), &self.plan.profile, once);
@@ -480,7 +483,7 @@ impl Cluster {
         let ((from, incarnation), to) = (transfer.from, transfer.to);
         let sender = &self.hosts[&from];
         let alive = sender.is_up() && sender.incarnation == incarnation;
-        let connected = alive && self.net.reaches(from, to) && self.net.reaches(to, from);
+        let connected = alive && self.connects(from, to);
         let outcome = match self.offer_snapshot(&mut transfer, connected)? {
             Poll::Pending => {
                 let takes = self.draw_us(OFFER_POLL_US);

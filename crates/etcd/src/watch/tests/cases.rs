@@ -457,3 +457,48 @@ fn a_huge_revision_is_sent_in_fragments_or_ends_the_watch() {
     assert!(end.canceled && end.cancel_reason.contains("revision 3 exceed"), "{end:?}");
     assert_eq!(end.compact_revision, 4);
 }
+
+#[test]
+fn another_hub_continues_a_stream_from_its_bookmarks() {
+    let mut case = Case::new(Limits::default());
+    let stream = case.hub.open(Duration::ZERO);
+    let watch = |key: &'static str| WatchCreateRequest {
+        key: key.into(),
+        prev_kv: true,
+        ..Default::default()
+    };
+    ["a", "b", "c"]
+        .into_iter()
+        .for_each(|key| case.hub.create(stream, &watch(key)).expect("it has space"));
+    case.hub.cancel(stream, 2).expect("it has space");
+    let commit = case.put("a", 1);
+    case.hub.publish(&commit, &case.state.view()).expect("it can be read");
+    assert!(case.hub.bookmarks(stream).is_none(), "the client lacks messages");
+    while case.hub.take(stream).is_some() {}
+    let bookmarks = case.hub.bookmarks(stream).expect("the client has all messages");
+
+    let adopt = |revision| {
+        let config =
+            WatchConfig { cluster_id: 1, member_id: 3, limits: Limits::default(), seed: 5 };
+        let mut hub = Hub::new(config, revision, 3);
+        let stream = hub.open(Duration::ZERO);
+        bookmarks.watches().for_each(|watch| hub.adopt(stream, bookmarks.next_id(), Some(&watch)));
+        hub.progress(stream).expect("it has space");
+        (hub, stream)
+    };
+    let answers_progress =
+        |revision| matches!(adopt(revision), (hub, stream) if hub.usage(stream).buffered_bytes > 0);
+    assert_eq!([commit.revision.previous(), commit.revision].map(answers_progress), [false, true]);
+
+    let (mut hub, stream) = adopt(case.put("b", 1).revision);
+    hub.create(stream, &watch("d")).expect("it has space");
+    while hub.is_behind() {
+        hub.catch_up(&case.view(), 10).expect("it can be read");
+    }
+    let messages =
+        std::iter::from_fn(|| hub.take(stream)).map(|one| (one.watch_id(), one.kind().clone()));
+    assert_eq!(
+        messages.collect::<Vec<_>>(),
+        [(3, Kind::Created), (1, Kind::Events { fragment: false })]
+    );
+}

@@ -170,7 +170,8 @@ pub(super) fn dotted(oid: &[u8]) -> String {
 }
 
 /// A time as in RFC 3339.
-pub(in crate::tls) fn date(time: SystemTime) -> String {
+#[must_use]
+pub fn date(time: SystemTime) -> String {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     der::DateTime::from_unix_duration(since).unwrap_or(der::DateTime::INFINITY).to_string()
 }

@@ -23,7 +23,7 @@ use std::time::SystemTime;
 use self::der::{Elements, INTEGER, SEQUENCE, SET, constructed, primitive};
 use extensions::Extensions;
 
-pub(super) use self::der::date;
+pub use self::der::date;
 pub(super) use chain::{Trusted, Usage};
 pub(super) use refusal::{Reason, Refusal};
 pub(super) use signature::{PublicKey, algorithms};

@@ -7,7 +7,9 @@
 //! The controller also chooses the voters of the system range, removes leaving nodes when they are empty, advances the jobs,
 //! and compacts the catalog.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::{Catalog as _, KeyspacePhase, Placed, RangeChange, RangeStep, Survey};
@@ -32,6 +34,10 @@ const LOAD_AGE_MAX: Duration = Duration::from_secs(30);
 const BUSY_PER_S: u64 = 200;
 const BUSY_RANGES_MAX: usize = 32;
 
+/// The same for large ranges, which are balanced by their size.
+const LARGE_BYTES: u64 = 32 << 20;
+const LARGE_RANGES_MAX: usize = 1024;
+
 /// The client that has asked for a removal can complete it within this time after the node is empty. Otherwise it would
 /// often receive the error that the member does not exist.
 const CLIENT_FIRST: Duration = Duration::from_secs(1);
@@ -45,8 +51,8 @@ pub(in crate::core) struct Controller {
     pub(in crate::core) is_outdated: bool,
     is_planning: bool,
     plans_from: Duration,
-    /// The requests per second of the busy ranges, and when each was reported.
-    loads: BTreeMap<RangeId, (u64, Duration)>,
+    /// The loads of the busy and the large ranges, and when each was reported.
+    loads: BTreeMap<RangeId, (pb::Load, Duration)>,
     /// When to ask for the removal of each empty node.
     removals: BTreeMap<u64, Duration>,
     /// When this member has last measured its load.
@@ -99,39 +105,43 @@ impl Controller {
         empty.iter().copied().filter(is_due).collect()
     }
 
-    /// If a measurement is due, returns the busiest ranges. `requests` yields their numbers since the last one.
-    pub(in crate::core) fn measure(
-        &mut self,
-        now: Duration,
-        requests: impl Iterator<Item = (RangeId, u64)>,
-    ) -> Vec<pb::Load> {
+    /// If a measurement is due, returns the time since the last one.
+    pub(in crate::core) fn begin_measurement(&mut self, now: Duration) -> Option<Duration> {
         let before = self.loads.len();
         self.loads.retain(|_, (_, at)| now < *at + LOAD_AGE_MAX);
         self.is_outdated |= self.loads.len() < before;
-        let elapsed = now.saturating_sub(self.measured_at);
-        if elapsed < LOAD_INTERVAL {
-            return Vec::new();
-        }
-        self.measured_at = now;
-        let busy = requests
-            .map(|(range, count)| (range.0, count / elapsed.as_secs()))
-            .filter(|load| load.1 >= BUSY_PER_S);
-        let load = |(range, per_s): (u64, u64)| pb::Load {
-            range,
-            requests_per_s: per_s.try_into().unwrap_or(u32::MAX),
-        };
-        let mut loads: Vec<_> = busy.map(load).collect();
-        loads.sort_by_key(|load| std::cmp::Reverse(load.requests_per_s));
-        loads.truncate(BUSY_RANGES_MAX);
-        loads
+        let elapsed =
+            Some(now.saturating_sub(self.measured_at)).filter(|&time| time >= LOAD_INTERVAL);
+        elapsed.inspect(|_| self.measured_at = now)
     }
 
     pub(in crate::core) fn loads_reported(&mut self, now: Duration, loads: Vec<pb::Load>) {
-        for load in loads.into_iter().take(BUSY_RANGES_MAX).filter(|_| self.is_active) {
-            self.loads.insert(RangeId(load.range), (load.requests_per_s.into(), now));
-            self.is_outdated = true;
+        let loads = loads.into_iter().take(BUSY_RANGES_MAX + LARGE_RANGES_MAX);
+        for load in loads.filter(|_| self.is_active) {
+            let before = self.loads.insert(RangeId(load.range), (load, now));
+            self.is_outdated |= before.is_none_or(|(before, _)| before != load);
         }
     }
+}
+
+pub(in crate::core) fn is_large(bytes: u64) -> bool {
+    bytes >= LARGE_BYTES
+}
+
+/// The busiest and the largest of these ranges, each of which comes with its requests per second and its size.
+pub(in crate::core) fn notable(mut ranges: Vec<(RangeId, u64, u64)>) -> Vec<pb::Load> {
+    ranges.retain(|&(_, per_s, bytes)| per_s >= BUSY_PER_S || is_large(bytes));
+    ranges.sort_by_key(|&(_, per_s, _)| Reverse(per_s));
+    let load = |(rank, (range, per_s, bytes)): (usize, (RangeId, u64, u64))| {
+        let is_busy = rank < BUSY_RANGES_MAX && per_s >= BUSY_PER_S;
+        let requests_per_s = if is_busy { per_s.try_into().unwrap_or(u32::MAX) } else { 0 };
+        pb::Load { range: range.0, requests_per_s, bytes: if is_large(bytes) { bytes } else { 0 } }
+    };
+    let mut loads: Vec<_> = ranges.into_iter().enumerate().map(load).collect();
+    loads.retain(|load| load.requests_per_s > 0 || load.bytes > 0);
+    loads.sort_by_key(|load| Reverse((load.requests_per_s, load.bytes)));
+    loads.truncate(BUSY_RANGES_MAX + LARGE_RANGES_MAX);
+    loads
 }
 
 /// The result of the worker thread.
@@ -153,13 +163,15 @@ fn only_home(placed: &Placed, nodes: &[Node]) -> Option<u64> {
 fn plan(
     view: &View,
     nodes: &[Node],
-    loads: &BTreeMap<RangeId, (u64, Duration)>,
+    loads: &BTreeMap<RangeId, (pb::Load, Duration)>,
 ) -> Result<Plan, Error> {
     let leaving = nodes.iter().filter(|node| node.duty == Duty::Leaving);
     let empty = leaving.map(|node| node.id).collect();
-    let mut survey = Survey { revision: view.revision().0, empty, ..Survey::default() };
-    let mut ranges = Vec::new();
+    let (revision, last_event) = (view.revision().0, view.counts()?.last_event);
+    let mut survey = Survey { revision, last_event, empty, ..Survey::default() };
+    let (mut ranges, mut dependents) = (Vec::new(), catalog::Dependents::default());
     for placed in view.all_placed()? {
+        dependents.add(&placed);
         let placement = &placed.range.placement;
         let has_quorum = placement.has_quorum(nodes);
         for replica in placement.replicas.iter().filter(|one| one.state() != ReplicaState::Removed)
@@ -176,16 +188,19 @@ fn plan(
             survey.tiers.insert(keyspace.rules.survive.clone());
         }
         if keyspace.phase() <= KeyspacePhase::Replicating && range.recovery.is_none() {
-            let load = loads.get(&range.id()).map_or(0, |&(load, _)| load);
+            let load = loads.get(&range.id()).map(|&(load, _)| load).unwrap_or_default();
             ranges.push(placement::Range {
                 id: range.id().0,
                 rules: keyspace.rules,
                 placement: range.placement,
-                load,
+                load: load.requests_per_s.into(),
+                bytes: load.bytes.min(1 << 50),
             });
         }
     }
-    let changed = placement::plan(nodes, &mut ranges);
+    survey.dependents = Arc::new(dependents);
+    let plan = if view.settings()?.is_paused { placement::plan_leaders } else { placement::plan };
+    let changed = plan(nodes, &mut ranges);
     let change = |at: usize| {
         let placement::Range { id, placement, .. } = std::mem::take(&mut ranges[at]);
         let generation = placement.generation;

@@ -94,6 +94,7 @@ pub(in crate::core) struct CatalogChanges {
     keyspaces: BTreeSet<KeyspaceId>,
     jobs: BTreeSet<u64>,
     nodes: bool,
+    events: bool,
     /// Any record may have changed, after a start or a snapshot.
     pub(in crate::core) is_replaced: bool,
 }
@@ -104,6 +105,7 @@ impl CatalogChanges {
         keyspaces: BTreeSet::new(),
         jobs: BTreeSet::new(),
         nodes: true,
+        events: true,
         is_replaced: true,
     };
 
@@ -112,6 +114,7 @@ impl CatalogChanges {
         for subject in commit.changes.iter().filter_map(|change| Subject::of(&change.key)) {
             match subject {
                 Subject::Node => self.nodes = true,
+                Subject::Event => self.events = true,
                 Subject::Keyspace(id) => drop(self.keyspaces.insert(id)),
                 Subject::Range(id) => drop(self.ranges.insert(id)),
                 Subject::Job(id) => drop(self.jobs.insert(id)),
@@ -153,7 +156,7 @@ impl<E: Engine> Core<E> {
         if self.shared.catalog_changes == CatalogChanges::default() {
             return Ok(());
         }
-        let CatalogChanges { mut ranges, keyspaces, jobs, nodes, is_replaced } =
+        let CatalogChanges { mut ranges, keyspaces, jobs, nodes, events, is_replaced } =
             std::mem::take(&mut self.shared.catalog_changes);
         let view = self.machine().view();
         let counts = view.counts().map_err(state_error)?;
@@ -198,7 +201,10 @@ impl<E: Engine> Core<E> {
         self.jobs
             .follow(now, &view, (!is_replaced).then_some(jobs), &self.shared.config)
             .map_err(state_error)?;
-        self.controller.is_outdated = true;
+        (self.controller.is_outdated, self.problems.is_outdated) = (true, true);
+        if events {
+            self.log_events()?;
+        }
         self.lifecycle.next = counts.last_range + 1;
         let later =
             self.lifecycle.early.split_off(&RangeId(self.lifecycle.next.max(SYSTEM_RANGE.0 + 1)));

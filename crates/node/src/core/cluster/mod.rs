@@ -2,10 +2,12 @@
 //!
 //! | part | decides |
 //! |---|---|
-//! | `nodes` | how healthy each node is |
+//! | `nodes`, `health` | how healthy each node is |
+//! | `catch_up` | when this node has caught up after its start |
 //! | `quorum` | when the log reports that there is no leader |
 //! | `controller` | on the leader of the catalog: where replicas and leaders should be |
 //! | `moves` | on the leader of a range: its next step towards that placement |
+//! | `stalls` | on the same leader: which moves make no progress |
 //! | `recovery` | what a replica does after the loss of its quorum |
 //! | `erase` | when a replica that has moved is erased |
 //! | `lifecycle` | when replicas begin and end, as the catalog changes |
@@ -13,34 +15,38 @@
 //! All parts but the life cycle are closed types or functions, which take facts and return decisions. This module collects the
 //! facts, and applies the decisions.
 
+pub(super) mod catch_up;
 pub(super) mod controller;
 pub(super) mod erase;
+mod health;
 pub(super) mod lifecycle;
 pub(super) mod moves;
 pub(super) mod nodes;
 pub(super) mod quorum;
 pub(super) mod recovery;
+mod stalls;
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use catalog::{
-    Catalog as _, JobAction, JobChange, NodeAction, NodeChange, RangeChange, RangeChanges,
+    Catalog as _, JobAction, JobChange, NodeAction, NodeChange, Placed, RangeChange, RangeChanges,
     RangeDescriptor, RangeStep, SYSTEM_RANGE, Settled, Survey,
 };
 use etcd::{Error, Request};
 use multiraft::{NodeId, RangeId, Replica};
 use mvcc::engine::Engine;
-use placement::{Duty, VoterChange};
-use proto::etcdserverpb::{CompactionRequest, MemberRemoveRequest};
-use raft::{MembershipStep, ReplicaId};
+use placement::{Duty, ReplicaState, VoterChange};
+use proto::etcdserverpb::CompactionRequest;
+use raft::{MembershipStep, PeerFlow, ReplicaId};
 
 use self::controller::Plan;
 use self::moves::Step;
 use self::nodes::peer_urls;
 use self::recovery::{RecoveryStep, must_remove};
+use self::stalls::Progress;
 use crate::core::range::table::state_error;
-use crate::core::{Core, Fatal, Task, TaskKind, Token};
+use crate::core::{Core, Fatal, Problem, ProblemKind, Task, TaskKind, Token};
 
 /// The catalog keeps between one and two times this number of revisions, for its watchers.
 const CATALOG_REVISIONS: i64 = 1000;
@@ -51,9 +57,10 @@ impl<E: Engine> Core<E> {
         let view = self.machine().view();
         let peers = peer_urls(view.members().map_err(state_error)?);
         let own = self.shared.config.node;
-        self.shared
-            .store
-            .set_peers(now, peers.keys().copied().filter(|&node| node != own).collect());
+        let others: Vec<_> = peers.keys().copied().filter(|&node| node != own).collect();
+        self.shared.links.set_peers(now, &others);
+        self.shared.store.set_peers(now, others.into_iter().collect());
+        self.shared.nodes.settings = view.settings().map_err(state_error)?;
         if !peers.is_empty() {
             self.shared.output.peers = Some(peers);
         }
@@ -62,6 +69,12 @@ impl<E: Engine> Core<E> {
         }
         self.shared.set_nodes(now, view.nodes().map_err(state_error)?);
         Ok(())
+    }
+
+    /// All nodes, as this one observes them.
+    #[must_use]
+    pub fn nodes(&self) -> &[placement::Node] {
+        &self.shared.nodes.all
     }
 
     /// Reacts to changes of the nodes, and begins a plan if one is due. The core calls this in each turn.
@@ -73,7 +86,7 @@ impl<E: Engine> Core<E> {
         }
         if std::mem::take(&mut self.shared.nodes.is_changed) {
             self.moves.unsettled.extend(&self.ranges.led);
-            self.controller.is_outdated = true;
+            (self.controller.is_outdated, self.problems.is_outdated) = (true, true);
             self.shared.output.nodes = Some(self.shared.nodes.all.clone());
             self.leave_if_unwanted(now);
         }
@@ -108,7 +121,7 @@ impl<E: Engine> Core<E> {
     /// The duties that are not urgent. The core calls this regularly.
     pub(super) fn control_regularly(&mut self, now: Duration) -> Result<(), Fatal> {
         self.shared.observe_nodes(now);
-        self.measure_load(now);
+        self.measure_load(now)?;
         if !self.system_group().may_propose() {
             return Ok(());
         }
@@ -117,7 +130,7 @@ impl<E: Engine> Core<E> {
             &self.shared.nodes.survey.empty,
             self.shared.config.request_timeout,
         ) {
-            self.ask(now, SYSTEM_RANGE, Request::MemberRemove(MemberRemoveRequest { id }));
+            self.ask(now, SYSTEM_RANGE, NodeChange::new(NodeAction::Remove, id));
         }
         let view = self.machine().view();
         if view.counts().map_err(state_error)?.running_jobs > 0 {
@@ -146,10 +159,11 @@ impl<E: Engine> Core<E> {
         Ok(())
     }
 
-    /// Transfers the leadership of the system range if the operator wants no leaders on this node.
+    /// Transfers the leadership of the system range if the operator wants no leaders on this node, or if its disk is slow.
     fn leave_if_unwanted(&mut self, now: Duration) {
         let duty = self.shared.nodes.get(self.shared.config.node).map(|node| node.duty);
-        if matches!(duty, Some(Duty::Draining | Duty::Leaving)) && self.system_group().may_propose()
+        let is_unwanted = matches!(duty, Some(Duty::Draining | Duty::Leaving));
+        if (is_unwanted || self.shared.nodes.own.has_slow_disk) && self.system_group().may_propose()
         {
             self.turn(SYSTEM_RANGE)
                 .expect("the system range is awake")
@@ -157,22 +171,63 @@ impl<E: Engine> Core<E> {
         }
     }
 
-    /// Reports the busiest ranges that this member leads to the controller.
-    fn measure_load(&mut self, now: Duration) {
-        let counts = self
-            .groups
-            .iter_mut()
-            .map(|(range, group)| (range, std::mem::take(&mut group.requests), group.serving));
-        let mut loads = self.controller.measure(
-            now,
-            counts.filter_map(|(range, count, leads)| leads.then_some((range, count))),
-        );
+    /// Reports the busiest and the largest ranges that this member leads to the controller.
+    fn measure_load(&mut self, now: Duration) -> Result<(), Fatal> {
+        let Some(elapsed) = self.controller.begin_measurement(now) else { return Ok(()) };
+        let mut measured: Vec<_> =
+            self.ranges.led_asleep().map(|(range, bytes)| (range, 0, bytes)).collect();
+        for (range, group) in self.groups.iter_mut() {
+            let requests = std::mem::take(&mut group.requests);
+            if group.serving {
+                let bytes = group.size_bytes_near(controller::is_large).map_err(state_error)?;
+                measured.push((range, requests / elapsed.as_secs(), bytes));
+            }
+        }
+        let mut loads = controller::notable(measured);
         match self.system_group().leader.filter(|_| !loads.is_empty()) {
             Some(leader) if leader != self.shared.config.node => {
                 self.shared.frames.first(leader, 16 * loads.len()).loads.append(&mut loads);
             }
             _ => self.controller.loads_reported(now, loads),
         }
+        Ok(())
+    }
+
+    /// Reports the moves that have made no progress for too long to the catalog. Returns those that are about to, as problems.
+    pub(super) fn cancel_stalled_moves(&mut self, now: Duration) -> Result<Vec<Problem>, Fatal> {
+        let catalog = self.machine().view();
+        let joining = |range, id: ReplicaId| {
+            let Placed { keyspace, range } = catalog.placed(range).ok()??;
+            let own = range.placement.with(ReplicaState::Joining).find(|one| one.id == id.get());
+            own.copied().map(|own| (keyspace, range.placement.generation, own))
+        };
+        let observe = |range, id| {
+            let raft = self.shared.store.replica(range)?.raft();
+            joining(range, id).filter(|_| raft.is_leader())?;
+            let peer = raft.peers().find(|peer| peer.id == id);
+            let matched = peer.as_ref().map(|peer| peer.matched.0).filter(|&index| index > 0);
+            Some(Progress {
+                lag: matched.map_or(u64::MAX, |index| raft.committed().0.saturating_sub(index)),
+                has_snapshot_under_way: peer.is_some_and(|peer| peer.flow == PeerFlow::Snapshot),
+            })
+        };
+        let (limit, mut problems) = (self.shared.patience().stalled_after, Vec::new());
+        let stalls = self.moves.stalls.check(now, observe);
+        for (range, id, lasts) in stalls.into_iter().filter(|stall| stall.2 >= limit / 2) {
+            let Some((keyspace, generation, replica)) = joining(range, id) else { continue };
+            if lasts >= limit && !replica.is_stalled {
+                self.moves.report(range, generation, RangeStep::Stalled(id.get()));
+            }
+            let node = self.shared.nodes.get(NodeId(replica.node)).map(placement::Node::label);
+            let (name, node) = (&keyspace.name, node.unwrap_or_default());
+            let text =
+                format!("the new replica of keyspace {name} on node {node} makes no progress");
+            let remedy = format!(
+                "read the log of {node}. The move is cancelled after {limit:?}, if another node can take it"
+            );
+            problems.push(Problem::new(ProblemKind::StuckMove, name, text, remedy));
+        }
+        Ok(problems)
     }
 
     /// Takes the next steps, if a check is due.
@@ -202,6 +257,12 @@ impl<E: Engine> Core<E> {
         let (Some(replica), placement) = (replica, &placed.range.placement) else {
             return Ok(true);
         };
+        // As in etcd, a new member may take as long as it likes.
+        if !placed.keyspace.rules.follows_members {
+            let joining =
+                placement.with(ReplicaState::Joining).filter_map(|one| ReplicaId::new(one.id));
+            joining.for_each(|id| self.moves.stalls.joins(now, range, id));
+        }
         let damaged = self.groups.get(range).map_or(&[][..], |group| &group.check.damaged);
         match self.moves.next_step(replica, &placed, damaged, &self.shared.nodes) {
             Step::Rest => return Ok(true),

@@ -46,6 +46,7 @@ const LAG_ENTRIES_MAX: u64 = 100;
 pub(in crate::core) struct Moves {
     /// The ranges that this member leads, and that may differ from their placements.
     pub(in crate::core) unsettled: BTreeSet<RangeId>,
+    pub(in crate::core) stalls: super::stalls::Stalls,
     /// The next check begins at this time, and with this range.
     next_check: (Duration, Option<RangeId>),
     /// The ranges that must not begin another transfer before a time.
@@ -303,8 +304,12 @@ impl Leader<'_> {
         let is_drained =
             |&id: &ReplicaId| self.follows_members && !is_serving(raft.id()) && is_serving(id);
         let is_wished = |id: &ReplicaId| is_named(id) && !self.follows_members;
-        let suitable = others
-            .filter(|id| is_wished(id) || is_drained(id) || !self.wanted.contains(&raft.id()));
+        let is_worse =
+            |id| self.nodes.is_worse(node_of(self.replica, id), node_of(self.replica, raft.id()));
+        let suitable = others.filter(|id| {
+            ((is_wished(id) || is_drained(id)) && !is_worse(*id))
+                || !self.wanted.contains(&raft.id())
+        });
         let willing =
             suitable.filter(|&id| self.nodes.accepts_leadership(node_of(self.replica, id)));
         let best = willing.max_by_key(|id| (has_caught_up(raft, *id), is_named(id)));

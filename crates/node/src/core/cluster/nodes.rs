@@ -7,14 +7,18 @@ use multiraft::{NodeId, RangeSet};
 use mvcc::engine::Engine;
 use placement::{Disk, Duty, Health, Node};
 
+use super::health::{History, Seen};
 use crate::core::range::NodeState;
 
 /// The number of election timeouts after which a node counts as steady, or as down.
 const STEADY_AFTER_TIMEOUTS: u32 = 2;
 
-/// A range that would lose its quorum with the next failure waits only for this fraction of
-/// [`CoreConfig::dead_after`](crate::core::CoreConfig).
-const OVERDUE_DIVISOR: u32 = 5;
+/// What a node reports about itself.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::core) struct Condition {
+    pub(in crate::core) has_slow_disk: bool,
+    pub(in crate::core) is_catching_up: bool,
+}
 
 /// The records of the nodes, and their conditions.
 #[derive(Default)]
@@ -25,8 +29,14 @@ pub(in crate::core) struct Nodes {
     pub(in crate::core) is_changed: bool,
     /// Whether all nodes send each other heartbeats. Otherwise a node only hears of those with which it shares a range.
     pub(in crate::core) send_heartbeats: bool,
-    /// Whether each node can be reached, and since when that is so.
-    reachable: BTreeMap<NodeId, (bool, Duration)>,
+    histories: BTreeMap<NodeId, History>,
+    /// The last report of each node, and what this one reports.
+    pub(in crate::core) conditions: BTreeMap<NodeId, Condition>,
+    /// When the last liveness message of each peer has arrived.
+    pub(in crate::core) alive_at: BTreeMap<NodeId, Duration>,
+    has_suspect_disk: bool,
+    pub(in crate::core) own: Condition,
+    pub(in crate::core) settings: catalog::Settings,
     /// The used share of each node's disk space.
     pub(in crate::core) disk_percent: BTreeMap<NodeId, u32>,
     /// The peers that have asked not to receive leaderships.
@@ -58,6 +68,22 @@ impl Nodes {
         self.get(id).is_some_and(|node| node.duty == Duty::Serving)
     }
 
+    fn has_slow_disk(&self, id: NodeId) -> bool {
+        self.conditions.get(&id).is_some_and(|condition| condition.has_slow_disk)
+    }
+
+    /// Whether a leader that may stay should keep its leadership instead of giving it to `to`. A node with a slow disk would
+    /// soon lose it again, so not even a drained node gives it one.
+    pub(in crate::core) fn is_worse(&self, to: NodeId, own: NodeId) -> bool {
+        let is_slower = self.has_slow_disk(to) && !self.own.has_slow_disk;
+        is_slower || (self.is_doubted(to) && self.is_serving(own) && !self.is_doubted(own))
+    }
+
+    /// Whether a node should get no leaders for now. The controller may have wished that before it knew.
+    pub(in crate::core) fn is_doubted(&self, id: NodeId) -> bool {
+        self.has_slow_disk(id) || self.get(id).is_some_and(|node| node.health == Health::Doubted)
+    }
+
     /// Whether a peer could serve requests immediately if it became a leader.
     pub(in crate::core) fn accepts_leadership(&self, id: NodeId) -> bool {
         self.is_up(id) && !self.declining.contains(&id)
@@ -87,7 +113,17 @@ impl<E: Engine> NodeState<E> {
     /// Whether this member asks its peers not to give it leaderships. A new leader serves nothing before it has applied its
     /// whole log.
     pub(in crate::core) fn declines_leadership(&self) -> bool {
-        self.nodes.is_stopping || !self.nodes.behind.is_empty() || self.is_disk_full()
+        let Nodes { is_stopping, behind, has_suspect_disk, .. } = &self.nodes;
+        *is_stopping || !behind.is_empty() || *has_suspect_disk || self.is_disk_full()
+    }
+
+    /// Judges the speed of the own disk. A node whose disk is known to be slow does not decline leaderships, because all
+    /// disks may be.
+    pub(in crate::core) fn observe_latency(&mut self, now: Duration) {
+        let timeout = self.config.replica.election_timeout;
+        self.nodes.own.has_slow_disk = self.latency.is_slow(now, timeout);
+        self.nodes.has_suspect_disk =
+            !self.nodes.own.has_slow_disk && self.latency.is_suspect(now, timeout);
     }
 
     /// The nodes, as far as the leader of the system range may rely on them. A node that was cut off for long takes all
@@ -111,34 +147,47 @@ impl<E: Engine> NodeState<E> {
         self.observe_nodes(now);
     }
 
+    /// The times of the placement controller.
+    pub(in crate::core) fn patience(&self) -> catalog::Patience {
+        self.nodes.settings.patience(self.config.dead_after)
+    }
+
     /// Updates the health and the disks of the nodes. The core calls this regularly.
     pub(in crate::core) fn observe_nodes(&mut self, now: Duration) {
+        let (own, timeout) = (self.config.node, self.config.replica.election_timeout);
+        self.observe_latency(now);
+        self.nodes.conditions.insert(own, self.nodes.own);
         let mut all = std::mem::take(&mut self.nodes.all);
+        let is_cut_off =
+            2 * all.iter().filter(|node| self.reaches(now, NodeId(node.id))).count() <= all.len();
+        let times = (STEADY_AFTER_TIMEOUTS * timeout, self.patience());
         for node in &mut all {
             let id = NodeId(node.id);
-            let condition = (self.health_of(now, id), self.disk_of(id));
-            self.nodes.is_changed |= condition != (node.health, node.disk);
-            (node.health, node.disk) = condition;
+            let Condition { has_slow_disk, is_catching_up } =
+                self.nodes.conditions.get(&id).copied().unwrap_or_default();
+            let is_excused = is_cut_off || node.duty != Duty::Serving;
+            let seen =
+                Seen { is_up: self.reaches(now, id), has_slow_disk, is_catching_up, is_excused };
+            let history = self.nodes.histories.entry(id).or_insert_with(|| History::new(now));
+            let relay = self.links.relays().get(&id).map_or(0, |relay| relay.node.0);
+            let observed = (history.observe(now, seen, times), self.disk_of(id), relay);
+            self.nodes.is_changed |= observed != (node.health, node.disk, node.relay);
+            (node.health, node.disk, node.relay) = observed;
+            if node.unheard != self.links.unheard_by(id) {
+                (node.unheard, self.nodes.is_changed) = (self.links.unheard_by(id).to_vec(), true);
+            }
         }
         self.nodes.all = all;
     }
 
-    fn health_of(&mut self, now: Duration, id: NodeId) -> Health {
-        let is_heard = self.heard_since.contains_key(&id) && !self.store.is_gone(id);
-        let is_up = id == self.config.node || is_heard;
-        let (was_up, since) = self.nodes.reachable.entry(id).or_insert((is_up, now));
-        if std::mem::replace(was_up, is_up) != is_up {
-            *since = now;
-        }
-        let (lasts, dead_after) = (now.saturating_sub(*since), self.config.dead_after);
-        match (is_up, lasts >= STEADY_AFTER_TIMEOUTS * self.config.replica.election_timeout) {
-            (true, true) => Health::Steady,
-            (true, false) => Health::Returned,
-            (false, false) => Health::Silent,
-            (false, true) if lasts >= dead_after => Health::Dead,
-            (false, true) if lasts >= dead_after / OVERDUE_DIVISOR => Health::Overdue,
-            (false, true) => Health::Down,
-        }
+    /// Whether frames pass in both directions, directly or through a relay. So a node is only down if no peer can relay.
+    fn reaches(&self, now: Duration, id: NodeId) -> bool {
+        // With a slow disk, the support of a node lapses again and again. With one that hangs, it sends no liveness messages.
+        let patience = STEADY_AFTER_TIMEOUTS * self.config.replica.election_timeout;
+        let is_late = (self.nodes.has_slow_disk(id) || self.nodes.declining.contains(&id))
+            && self.nodes.alive_at.get(&id).is_some_and(|&at| now < at + patience);
+        let is_heard = self.heard_since.contains_key(&id) && (is_late || !self.store.is_gone(id));
+        id == self.config.node || (is_heard && !self.links.is_deaf(id))
     }
 
     fn disk_of(&self, id: NodeId) -> Disk {

@@ -83,6 +83,10 @@ impl QuorumWatch {
         self.heard.insert(from, now);
     }
 
+    pub(in crate::core) fn leaderless_since(&self) -> Option<Duration> {
+        self.outage.map(|outage| outage.began)
+    }
+
     /// When the next report is due.
     pub(in crate::core) fn next_deadline(&self) -> Option<Duration> {
         self.outage.as_ref().map(Outage::next_report)

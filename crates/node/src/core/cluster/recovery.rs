@@ -50,19 +50,28 @@ pub(in crate::core) fn next_step(
         {
             return RecoveryStep::Wait;
         }
+        let is_lost = |node| nodes.get(node).is_none();
+        let has_leader = raft.leader().is_some_and(|id| !is_lost(node_of(replica, id)))
+            && raft.term_at(raft.applied()) == Some(raft.term());
+        // Only a voter can get its last entries committed.
+        let may_commit =
+            raft.applied() < raft.last().index && raft.membership().is_voter(raft.id());
+        let has_lost = replica.nodes().any(|(_, node)| is_lost(node));
         log = LogEnd {
+            is_provisional: lost.is_none() && has_lost && may_commit && !has_leader,
             term: raft.last().term.0,
             index: raft.last().index.0,
             has_quorum: lost.is_none(),
             ..log
         };
     }
-    let is_known = recovery
-        .logs
-        .get(&own.0)
-        .is_some_and(|known| *known == log || known.has_quorum && log.has_quorum);
+    let is_known = recovery.logs.get(&own.0).is_some_and(|known| {
+        *known == log
+            || known.has_quorum && log.has_quorum && known.is_provisional == log.is_provisional
+    });
     match lost {
         _ if !is_known => RecoveryStep::Report(log),
+        _ if log.is_provisional => RecoveryStep::Wait,
         Some(lost) if recovery.chosen == own.0 => RecoveryStep::RemoveByForce(lost),
         _ => RecoveryStep::Rest,
     }

@@ -15,6 +15,7 @@
 pub(super) mod backlog;
 pub(super) mod budget;
 pub(super) mod checkpoints;
+pub(super) mod latency;
 pub(super) mod log_queue;
 pub(super) mod space;
 pub(super) mod throttle;

@@ -101,9 +101,9 @@ impl Checks {
         self.unclear.remove(&range);
     }
 
-    /// The number of ranges that refuse writes, because their correct copy is unclear.
-    pub(in crate::core) fn ranges_unclear(&self) -> usize {
-        self.unclear.len()
+    /// The ranges that refuse writes, because their correct copy is unclear.
+    pub(in crate::core) fn unclear(&self) -> impl ExactSizeIterator<Item = RangeId> {
+        self.unclear.iter().copied()
     }
 
     /// The number of hashes since the process started.
@@ -188,9 +188,9 @@ mod tests {
         for range in [7, 8, 8] {
             checks.observe(RangeId(range), 101, &unclear, None);
         }
-        assert_eq!(checks.ranges_unclear(), 2);
+        assert_eq!(checks.unclear().len(), 2);
         checks.observe(RangeId(7), 101, &Check::default(), None);
         checks.forget(RangeId(8));
-        assert_eq!(checks.ranges_unclear(), 0);
+        assert_eq!(checks.unclear().len(), 0);
     }
 }

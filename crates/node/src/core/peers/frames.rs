@@ -6,15 +6,17 @@ use multiraft::{Envelope, NodeId};
 use prost::Message as _;
 use raft::Body;
 
+use crate::core::cluster::nodes::Condition;
 use crate::core::output::{FrameOut, Frames, Lane};
+use crate::core::peers::links::{LinkReport, Relay};
 use crate::wire::{self, pb};
 
 /// A frame of this size is full. Thousands of ranges may have messages for one peer at the same time. Without this
 /// limit their frame could exceed what the peer accepts, and would delay everything behind it.
 const FRAME_BYTES: usize = 4 << 20;
 
-/// What each frame reports about the member that sends it.
-#[derive(Clone, Copy, Default)]
+/// What each frame reports about the member that sends it, and which way it takes.
+#[derive(Clone, Default)]
 pub(in crate::core) struct Sender {
     pub(in crate::core) process: u32,
     pub(in crate::core) is_disk_full: bool,
@@ -22,6 +24,22 @@ pub(in crate::core) struct Sender {
     pub(in crate::core) declines_leadership: bool,
     pub(in crate::core) disk_percent: u32,
     pub(in crate::core) deleted_keyspaces: u64,
+    pub(in crate::core) condition: Condition,
+    pub(in crate::core) links: LinkReport,
+    pub(in crate::core) relays: BTreeMap<NodeId, Relay>,
+}
+
+impl Sender {
+    /// A frame that reports nothing, and takes no relay. Without content, it probes a link.
+    pub(in crate::core) fn bare(
+        &self,
+        to: NodeId,
+        lane: Lane,
+        relayed: Vec<pb::Relayed>,
+    ) -> FrameOut {
+        let frame = pb::Frame { process: self.process, relayed, ..pb::Frame::default() };
+        FrameOut { to, lane, bytes: frame.encode_to_vec().into() }
+    }
 }
 
 /// One or more frames for each peer and lane, in the order in which they are sent.
@@ -86,7 +104,7 @@ impl FramesOut {
 
     /// Encodes all frames. Those of the first lane also report on the sender's disk. They are sent regularly and in
     /// order, so the receiver always has a recent report.
-    pub(in crate::core) fn encode(self, sender: Sender) -> Frames {
+    pub(in crate::core) fn encode(self, sender: &Sender) -> Frames {
         let frames = self.0.into_iter();
         let each = frames.flat_map(|(way, frames)| frames.into_iter().map(move |one| (way, one)));
         let out = |((to, lane), one): (_, Building)| {
@@ -97,8 +115,16 @@ impl FramesOut {
                 frame.declines_leadership = sender.declines_leadership;
                 frame.deleted_keyspaces = sender.deleted_keyspaces;
                 frame.disk_percent = sender.disk_percent;
+                frame.has_slow_disk = sender.condition.has_slow_disk;
+                frame.is_catching_up = sender.condition.is_catching_up;
+                frame.unheard.clone_from(&sender.links.unheard);
+                frame.unreached.clone_from(&sender.links.unreached);
             }
-            FrameOut { to, lane, bytes: frame.encode_to_vec().into() }
+            let bytes = frame.encode_to_vec().into();
+            let Some(relay) = sender.relays.get(&to) else { return FrameOut { to, lane, bytes } };
+            let relayed =
+                pb::Relayed { from: 0, to: to.0, is_bulk: lane == Lane::Bulk, frame: bytes };
+            sender.bare(relay.node, lane, vec![relayed])
         };
         each.map(out).collect()
     }
@@ -126,7 +152,7 @@ mod tests {
         }
         let said =
             |out: &FrameOut| (out.lane, crate::core::messages(&out.bytes, RangeId::FIRST).len());
-        let sent: Vec<_> = frames.encode(Sender::default()).iter().map(said).collect();
+        let sent: Vec<_> = frames.encode(&Sender::default()).iter().map(said).collect();
         assert_eq!(sent, [(Lane::First, 1), (Lane::Bulk, 2)]);
     }
 
@@ -140,7 +166,7 @@ mod tests {
         }
         frames.first(NodeId(2), 0).read_indexes.push(pb::ReadIndex { id: 9, ..Default::default() });
         let sent: Vec<_> = frames
-            .encode(Sender::default())
+            .encode(&Sender::default())
             .into_iter()
             .map(|out| {
                 let frame = pb::Frame::decode(out.bytes).unwrap();

@@ -1,6 +1,7 @@
 //! Reads frames for the simulator.
 
-use multiraft::RangeId;
+use bytes::Bytes;
+use multiraft::{NodeId, RangeId};
 use prost::Message as _;
 
 use crate::wire::{self, pb};
@@ -9,7 +10,16 @@ use crate::wire::{self, pb};
 /// connection never duplicates frames. A simulated network uses this function to decide which frames it may duplicate.
 #[must_use]
 pub fn asks(frame: &[u8]) -> bool {
-    pb::Frame::decode(frame).is_ok_and(|frame| !frame.forwards.is_empty())
+    pb::Frame::decode(frame).is_ok_and(|frame| {
+        !frame.forwards.is_empty() || frame.relayed.iter().any(|relayed| asks(&relayed.frame))
+    })
+}
+
+/// The recipient and the content of a frame that its sender has addressed to a relay. `None` for other frames.
+#[must_use]
+pub fn relayed(frame: &Bytes) -> Option<(NodeId, Bytes)> {
+    let relayed = pb::Frame::decode(frame.clone()).ok()?.relayed.pop();
+    relayed.filter(|one| one.to != 0).map(|one| (NodeId(one.to), one.frame))
 }
 
 /// The consensus messages of a range in a frame, without those that cannot be decoded. The simulator compares them

@@ -1,15 +1,19 @@
 //! What a node exchanges with its peers: frames and snapshots.
 //!
 //! `frames` collects the outgoing messages. `outgoing` and `incoming` decide which snapshots are sent and received next, and
-//! `pins` keeps the log for them. This module passes incoming frames to their ranges, and reacts when a peer is lost or stops.
+//! `pins` keeps the log for them. `links` finds a way around a broken link.
+//! This module passes incoming frames to their ranges, and reacts when a peer is lost or stops.
 
 pub(super) mod frames;
 pub(super) mod incoming;
 pub(super) mod inspect;
+pub(super) mod links;
 pub(super) mod outgoing;
 pub(super) mod pins;
+mod received;
 
 use std::collections::BTreeMap;
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,8 +26,11 @@ use mvcc::engine::partition::Partition;
 use prost::Message as _;
 use raft::{Body, LogIndex, PeerFlow, ReplicaId, RoleKind, SendSnapshot, SnapshotOutcome};
 
+use self::links::LinkReport;
+pub(super) use self::received::Received;
 use crate::boot::partitions_of;
-use crate::core::{Core, Fatal, Frames, ImportTarget, Origin, SnapshotOut, Token};
+use crate::core::cluster::nodes::Condition;
+use crate::core::{Core, Fatal, Frames, ImportTarget, Lane, Origin, SnapshotOut, Token};
 use crate::wire::{self, pb};
 
 /// The maximum time that a removed member waits for responses of the leader. The leader keeps the connection for
@@ -32,22 +39,105 @@ const REMOVED_WAIT: Duration = Duration::from_secs(1);
 
 impl<E: Engine> Core<E> {
     pub(super) fn frame(&mut self, now: Duration, from: NodeId, bytes: Bytes) -> Result<(), Fatal> {
-        let frame = match pb::Frame::decode(bytes) {
-            Ok(frame) => frame,
-            Err(error) => {
-                tracing::warn!(peer = format_args!("{:x}", from.0), %error, "malformed frame");
-                return Ok(());
+        let Some(mut frame) = decode(from, bytes) else { return Ok(()) };
+        self.shared.links.heard(now, from);
+        let relayed = take(&mut frame.relayed);
+        self.take_frame(now, from, frame)?;
+        for pb::Relayed { from: origin, to, is_bulk, frame } in relayed {
+            if self.shared.links.has_peer(NodeId(to)) {
+                let lane = if is_bulk { Lane::Bulk } else { Lane::First };
+                let passed = vec![pb::Relayed { from: from.0, to: 0, is_bulk, frame }];
+                let out = self.shared.sender().bare(NodeId(to), lane, passed);
+                self.shared.output.send.push(out);
+            } else if origin != 0
+                // The relay vouches for the origin. A new node does not know its peers before it has the catalog.
+                && origin != self.shared.config.node.0
+                && let Some(frame) = decode(NodeId(origin), frame)
+            {
+                self.shared.links.relayed(now, NodeId(origin), from);
+                self.take_frame(now, NodeId(origin), frame)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Chooses the relays, and probes the broken links. The core calls this in each turn.
+    pub(super) fn check_links(&mut self, now: Duration) {
+        let raft::Config { heartbeat_interval, election_timeout, .. } = self.shared.config.replica;
+        if !self.shared.nodes.send_heartbeats {
+            return;
+        }
+        let times = (heartbeat_interval, (election_timeout / 2).max(3 * heartbeat_interval));
+        for (peer, is_new) in self.shared.links.check(now, self.shared.config.node, times) {
+            let probe = self.shared.sender().bare(peer, Lane::First, Vec::new());
+            self.shared.output.send.push(probe);
+            if is_new {
+                // A forwarded write may have arrived, and may still be answered. The peer says which ones have not.
+                self.shared.frames.bulk(peer, 16).fence = self.shared.next_id - 1;
+                self.requests_lost(now, peer, Duration::ZERO);
+            }
+        }
+    }
+
+    /// The node that relays the frames for a peer. Its snapshots must take the same way.
+    #[must_use]
+    pub fn relay_to(&self, peer: NodeId) -> Option<NodeId> {
+        self.shared.links.relays().get(&peer).map(|relay| relay.node)
+    }
+
+    /// Decides whether the replicas have caught up since the start. The core calls this in each turn.
+    pub(super) fn check_catch_up(&mut self, now: Duration) {
+        if self.catch_up.is_over() {
+            return;
+        }
+        let shared = &self.shared;
+        let raft::Config { heartbeat_interval, election_timeout, .. } = shared.config.replica;
+        let has_called = |node: &placement::Node| match shared.heard_since.get(&NodeId(node.id)) {
+            Some(&since) => now >= since + 3 * heartbeat_interval,
+            None => node.id == shared.config.node.0 || now >= self.began_at + election_timeout,
         };
+        let applied = |range| {
+            let replica = shared.store.replica(range).filter(|_| !shared.is_disk_full())?;
+            let leader = replica.node_of(replica.raft().leader()?)?;
+            shared.heard_since.contains_key(&leader).then(|| replica.raft().applied())
+        };
+        let nodes = &shared.nodes.all;
+        self.catch_up.check(!nodes.is_empty() && nodes.iter().all(has_called), applied);
+        self.shared.nodes.own.is_catching_up = !self.catch_up.is_over();
+    }
+
+    /// Notes what a peer says about itself, if this frame does.
+    fn take_report(&mut self, from: NodeId, frame: &mut pb::Frame) {
+        let Some(is_full) = frame.disk_full else { return };
+        self.shared.space.peer_reports(from, is_full);
+        self.shared.nodes.peer_declines(from, frame.declines_leadership);
+        self.shared.nodes.peer_has_deleted(from, frame.deleted_keyspaces);
+        self.shared.nodes.disk_percent.insert(from, frame.disk_percent);
+        let pb::Frame { has_slow_disk, is_catching_up, .. } = *frame;
+        let before =
+            self.shared.nodes.conditions.insert(from, Condition { has_slow_disk, is_catching_up });
+        self.shared.nodes.is_changed |=
+            before.is_some_and(|before| before.has_slow_disk && !has_slow_disk);
+        let (unheard, unreached) = (take(&mut frame.unheard), take(&mut frame.unreached));
+        self.shared.links.reported(from, LinkReport { unheard, unreached });
+    }
+
+    /// Processes a frame that has arrived on any way.
+    fn take_frame(
+        &mut self,
+        now: Duration,
+        from: NodeId,
+        mut frame: pb::Frame,
+    ) -> Result<(), Fatal> {
         self.shared.heard_since.entry(from).or_insert(now);
         self.shared.processes.insert(from, frame.process);
         self.quorum.heard(now, from);
         self.reachable(now, from);
-        if let Some(is_full) = frame.disk_full {
-            self.shared.space.peer_reports(from, is_full);
-            self.shared.nodes.peer_declines(from, frame.declines_leadership);
-            self.shared.nodes.peer_has_deleted(from, frame.deleted_keyspaces);
-            self.shared.nodes.disk_percent.insert(from, frame.disk_percent);
+        self.take_report(from, &mut frame);
+        for times in frame.lease_times {
+            if let Some(group) = self.groups.get_mut(RangeId(times.range)) {
+                group.lease_times = Some(Box::new((now, times)));
+            }
         }
         self.controller.loads_reported(now, frame.loads);
         if let Some(progress) = frame.checkpoint_progress
@@ -56,6 +146,7 @@ impl<E: Engine> Core<E> {
             self.shared.checkpoints.leader = Some((from, progress));
         }
         for message in frame.liveness {
+            self.shared.nodes.alive_at.insert(from, now);
             match wire::liveness::decode(message) {
                 Ok(message) => self.shared.store.receive_liveness(now, from, message),
                 Err(error) => self.not_understood(from, &error),
@@ -75,12 +166,20 @@ impl<E: Engine> Core<E> {
                     );
                 }
                 Ok(envelope) if has_entries(&envelope) && self.ignores_entries(envelope.range) => {}
-                Ok(envelope) => self.receive(now, from, envelope)?,
+                Ok(envelope) => {
+                    self.catch_up.observe(&envelope);
+                    self.receive(now, from, envelope)?;
+                }
                 Err(error) => self.not_understood(from, &error),
             }
         }
+        if frame.fence > 0 {
+            let received = self.shared.received.entry(from).or_default();
+            self.shared.frames.bulk(from, 32).missed =
+                Some(received.fence(frame.process, frame.fence));
+        }
         for forward in frame.forwards {
-            self.forwarded(now, from, forward)?;
+            self.forwarded(now, (from, frame.process), forward)?;
         }
         for reply in frame.forward_replies {
             if let Some(mut turn) = self.turn_for_request(now, RangeId(reply.range))? {
@@ -97,8 +196,8 @@ impl<E: Engine> Core<E> {
                 turn.read_index_answered(now, from, reply);
             }
         }
-        if let Some(closing) = frame.closing {
-            self.peer_closes(now, from, frame.process, closing);
+        if let Some(missed) = frame.missed {
+            self.peer_has_missed(now, from, frame.process, missed);
         }
         Ok(())
     }
@@ -116,18 +215,21 @@ impl<E: Engine> Core<E> {
     fn forwarded(
         &mut self,
         now: Duration,
-        from: NodeId,
+        (from, process): (NodeId, u32),
         forward: pb::Forward,
     ) -> Result<(), Fatal> {
-        let (range, origin) = (RangeId(forward.range), Origin::Peer(from, forward.id));
+        let range = RangeId(forward.range);
+        let origin = Origin::Peer(from, forward.id, raft::Term(forward.term));
         if ![0, self.shared.config.process].contains(&forward.process) {
             // INVARIANT: A process executes no request that was forwarded to an earlier one. The last message of the
             // earlier process may have reported that it was not received, so the peer may have repeated it.
             self.shared.answer(range, 0, origin, Err(Error::NotLeader));
             return Ok(());
         }
-        let last = self.shared.last_forwards.entry(from).or_default();
-        *last = forward.id.max(*last);
+        if !self.shared.received.entry(from).or_default().admits(process, forward.id) {
+            self.shared.answer(range, 0, origin, Err(Error::NotLeader));
+            return Ok(());
+        }
         // A request that waits must not keep its whole frame in memory.
         let encoded = bytes::Bytes::copy_from_slice(&forward.request);
         match wire::request::decode_request(forward.kind, encoded) {
@@ -151,6 +253,11 @@ impl<E: Engine> Core<E> {
         node: NodeId,
         lost_at: Duration,
     ) -> Result<(), Fatal> {
+        if let Some(relay) = self.shared.links.relays().get(&node) {
+            // The transport still tries the link itself, which only the earlier frames have used.
+            self.requests_lost(now, node, lost_at.min(relay.since));
+            return Ok(());
+        }
         // Report the loss only once. If the peer has sent nothing since the last report, no replica is sending entries
         // to it, and thousands of ranges need not process this event again.
         if self.shared.heard_since.remove(&node).is_some() {
@@ -158,6 +265,12 @@ impl<E: Engine> Core<E> {
         }
         self.shared.unreachable.insert(node);
         self.unpin_lost(now, node)?;
+        self.requests_lost(now, node, lost_at);
+        Ok(())
+    }
+
+    /// The requests that were sent to a peer until `lost_at` may be lost.
+    fn requests_lost(&mut self, now: Duration, node: NodeId, lost_at: Duration) {
         // Only ranges that have sent a request to this peer are affected.
         let asked = self.shared.asked.remove(&node).unwrap_or_default();
         for range in asked {
@@ -165,7 +278,6 @@ impl<E: Engine> Core<E> {
                 turn.peer_lost(now, node, lost_at);
             }
         }
-        Ok(())
     }
 
     /// This member has applied its removal from the cluster, or a peer has reported it.
@@ -218,34 +330,34 @@ impl<E: Engine> Core<E> {
         }
         let peers: Vec<NodeId> = self.shared.heard_since.keys().copied().collect();
         for peer in peers {
-            let last_forward = self.shared.last_forwards.get(&peer).copied().unwrap_or_default();
-            self.shared.frames.bulk(peer, 16).closing = Some(pb::Closing { last_forward });
+            let missed = self.shared.received.remove(&peer).unwrap_or_default().close();
+            self.shared.frames.bulk(peer, 32).missed = Some(missed);
         }
-        std::mem::take(&mut self.shared.frames).encode(self.shared.sender())
+        take(&mut self.shared.frames).encode(&self.shared.sender())
     }
 
-    /// A process of a peer has stopped, and has not received forwarded requests after `closing.last_forward`.
-    pub(super) fn peer_closes(
-        &mut self,
-        now: Duration,
-        peer: NodeId,
-        process: u32,
-        closing: pb::Closing,
-    ) {
-        self.shared.unreachable.insert(peer);
+    /// A process of a peer has not received these forwarded requests, and will never execute them.
+    fn peer_has_missed(&mut self, now: Duration, peer: NodeId, process: u32, missed: pb::Missed) {
+        if missed.up_to == u64::MAX {
+            self.shared.unreachable.insert(peer);
+        }
         for range in self.groups() {
             if let Some(mut turn) = self.turn(range) {
-                let last = closing.last_forward;
-                for id in turn.group.routes.forwarded_after(last, peer, process) {
+                for id in turn.group.routes.not_received_by(missed, peer, process) {
                     turn.not_received(id);
                 }
-                turn.route_waiting_for_other(now, peer);
+                turn.route_waiting(now);
             }
         }
     }
 
     /// This frame was never sent to the peer, because there was no connection. So its requests can be sent again.
-    pub(super) fn undelivered(&mut self, now: Duration, peer: NodeId, forwards: Vec<pb::Forward>) {
+    pub(super) fn undelivered(&mut self, now: Duration, peer: NodeId, frame: Bytes) {
+        let (peer, frame) = inspect::relayed(&frame).unwrap_or((peer, frame));
+        let forwards = pb::Frame::decode(frame).unwrap_or_default().forwards;
+        if forwards.is_empty() && self.relay_to(peer).is_some() {
+            return;
+        }
         self.shared.unreachable.insert(peer);
         let mut ranges: BTreeMap<_, Vec<u64>> = BTreeMap::new();
         for forward in forwards {
@@ -284,7 +396,7 @@ impl<E: Engine> Core<E> {
         for lane in self.outgoing.lanes() {
             while let Some(out) = self.outgoing.next(lane) {
                 self.wake(now, out.range)?;
-                if let Some(view) = self.snapshot_view(&out) {
+                if let Some(view) = self.snapshot_view(now, &out) {
                     return Ok(Some((out, view)));
                 }
                 // The snapshot belongs to an earlier term and is no longer needed.
@@ -305,6 +417,7 @@ impl<E: Engine> Core<E> {
     ) -> Result<(), Fatal> {
         // broken IgnoresFailedSnapshot: if outcome == SnapshotOutcome::Failed { return Ok(()); }
         self.outgoing.free(out.node, out.range);
+        self.moves.stalls.snapshot_ended(out.range, out.send.to);
         if self.awaits(out) {
             self.snapshot_sent(now, out.range, out.send.to, outcome)?;
         }
@@ -339,7 +452,7 @@ impl<E: Engine> Core<E> {
     }
 
     /// Returns the state to send, or `None` if the snapshot is no longer needed. The request may have waited for long.
-    pub(super) fn snapshot_view(&mut self, out: &SnapshotOut) -> Option<mvcc::View> {
+    pub(super) fn snapshot_view(&mut self, now: Duration, out: &SnapshotOut) -> Option<mvcc::View> {
         if !self.awaits(out) {
             return None;
         }
@@ -349,7 +462,7 @@ impl<E: Engine> Core<E> {
             "the log continues the snapshot"
         );
         if !self.shared.is_disk_full() {
-            self.shared.pins.pin(out, LogIndex(view.applied().index));
+            self.shared.pins.pin(now, out, LogIndex(view.applied().index));
         }
         Some(view)
     }
@@ -406,6 +519,7 @@ impl<E: Engine> Core<E> {
         outcome: SnapshotOutcome,
     ) -> Result<(), Fatal> {
         self.raft_input(range, now, raft::Input::SnapshotSent { to, outcome })?;
+        self.shared.pins.snapshot_ended(now, range, to);
         if outcome == SnapshotOutcome::Failed && self.shared.pins.remove(range, to) {
             self.truncate_log(now, range)?;
         }
@@ -469,6 +583,12 @@ impl<E: Engine> Core<E> {
         self.incoming.end(range);
         self.empty_staging(range);
     }
+}
+
+fn decode(from: NodeId, bytes: Bytes) -> Option<pb::Frame> {
+    let log =
+        |error: &_| tracing::warn!(peer = format_args!("{:x}", from.0), %error, "malformed frame");
+    pb::Frame::decode(bytes).inspect_err(log).ok()
 }
 
 fn has_entries(envelope: &Envelope) -> bool {

@@ -11,16 +11,18 @@
 //! - the snapshot fails, or the follower needs a new one;
 //! - the follower is removed, or becomes unreachable after it has received the whole snapshot;
 //! - leadership ends, because the next leader sends a snapshot of its own if it has to;
-//! - the pins of this member keep more than [`CoreConfig::pinned_bytes_max`](crate::core::CoreConfig::pinned_bytes_max)
+//! - the pins of this member keep more than [`CoreConfig::pinned_bytes_max`]
 //!   together (the largest pin ends first), or the disk is full. A follower that never catches up must not fill the
-//!   leader's disk.
+//!   leader's disk. The pin of a move may keep as much more as the move may send in the time of its snapshot. So a move of
+//!   any size ends if clients write at less than half of that rate.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use multiraft::{NodeId, RangeId};
 use raft::{Entry, LogIndex, PeerFlow, Raft, ReplicaId, RoleKind, Term};
 
-use crate::core::SnapshotOut;
+use crate::core::{CoreConfig, SnapshotOut};
 
 /// The part of the log that is kept for one snapshot.
 #[derive(Clone, Copy, Debug)]
@@ -33,9 +35,20 @@ struct Pin {
     position: LogIndex,
     /// Size of the entries that were applied after the state was read for the snapshot.
     bytes: usize,
+    /// For a move: when its snapshot has begun, and when it has ended.
+    sending: Option<(Duration, Option<Duration>)>,
 }
 
 impl Pin {
+    /// The size that counts for the limit of all pins.
+    fn excess_bytes(&self, now: Duration, move_bytes_per_s: u64) -> usize {
+        let time =
+            |(began, ended): (_, Option<Duration>)| ended.unwrap_or(now).saturating_sub(began);
+        let free =
+            self.sending.map(time).unwrap_or_default().as_millis() * u128::from(move_bytes_per_s);
+        self.bytes.saturating_sub(usize::try_from(free / 1000).unwrap_or(usize::MAX))
+    }
+
     /// The index after which the log must be kept, or `None` if the pin has ended. `upto` is the index up to which the
     /// log would be truncated without pins.
     fn holds(&self, to: ReplicaId, raft: &Raft, upto: LogIndex) -> Option<LogIndex> {
@@ -58,10 +71,17 @@ pub(in crate::core) struct Pins(BTreeMap<(RangeId, ReplicaId), Pin>);
 
 impl Pins {
     /// Keeps the log after `position`, at which the state for the snapshot was read.
-    pub(in crate::core) fn pin(&mut self, out: &SnapshotOut, position: LogIndex) {
+    pub(in crate::core) fn pin(&mut self, now: Duration, out: &SnapshotOut, position: LogIndex) {
         let (node, term) = (out.node, out.send.term);
-        let pin = Pin { node, term, position, bytes: 0 };
+        let pin =
+            Pin { node, term, position, bytes: 0, sending: out.is_move.then_some((now, None)) };
         self.0.insert((out.range, out.send.to), pin);
+    }
+
+    pub(in crate::core) fn snapshot_ended(&mut self, now: Duration, range: RangeId, to: ReplicaId) {
+        if let Some(Pin { sending: Some((_, ended)), .. }) = self.0.get_mut(&(range, to)) {
+            *ended = Some(now);
+        }
     }
 
     /// Returns whether there was a pin.
@@ -89,7 +109,13 @@ impl Pins {
     }
 
     /// Adds applied entries to the pins of their range, and ends the largest pins if they keep too much.
-    pub(in crate::core) fn applied(&mut self, range: RangeId, entries: &[Entry], bytes_max: usize) {
+    pub(in crate::core) fn applied(
+        &mut self,
+        now: Duration,
+        range: RangeId,
+        entries: &[Entry],
+        config: &CoreConfig,
+    ) {
         if !self.is_pinned(range) {
             return;
         }
@@ -97,8 +123,9 @@ impl Pins {
         for ((of, _), pin) in &mut self.0 {
             pin.bytes += if *of == range { bytes } else { 0 };
         }
-        while self.0.values().map(|pin| pin.bytes).sum::<usize>() > bytes_max {
-            let most = self.0.iter().max_by_key(|(_, pin)| pin.bytes).map(|(&of, _)| of);
+        let excess = |pin: &Pin| pin.excess_bytes(now, config.move_bytes_per_s);
+        while self.0.values().map(excess).sum::<usize>() > config.pinned_bytes_max {
+            let most = self.0.iter().max_by_key(|(_, pin)| excess(pin)).map(|(&of, _)| of);
             let Some((range, to)) = most else { break };
             tracing::warn!(
                 range = range.0,

@@ -92,6 +92,7 @@ impl<E: Engine> Turn<'_, E> {
     ) {
         let led = self.group.role == RoleKind::Leader && self.group.term == term;
         if !(led && role == RoleKind::Leader) {
+            self.hand_over_leases(now);
             self.retire();
         }
         self.log_leader(term, leader);
@@ -140,8 +141,7 @@ impl<E: Engine> Turn<'_, E> {
         memberships: Option<&BTreeMap<LogIndex, Membership>>,
     ) -> Result<(), Fatal> {
         self.group.used_at = now;
-        let bytes_max = self.shared.config.pinned_bytes_max;
-        self.shared.pins.applied(self.group.range, &entries, bytes_max);
+        self.shared.pins.applied(now, self.group.range, &entries, &self.shared.config);
         for entry in entries {
             let membership = match &entry.payload {
                 Payload::Membership(_) => memberships.and_then(|known| known.get(&entry.index)),
@@ -216,6 +216,7 @@ impl<E: Engine> Turn<'_, E> {
             self.read_check(true)?;
         }
         self.proposal_applied(position.index, position.term);
+        self.repeat_overtaken(now, position);
         Ok(())
     }
 
@@ -297,6 +298,7 @@ impl<E: Engine> Turn<'_, E> {
             let lead = self.group.machine.lead(now, self.group.term.0);
             lead.map_err(|error| Fatal::State(error.to_string()))?;
             self.group.serving = true;
+            self.take_over_leases();
             // With a full disk, the requests that waited for a leader wait until the end of the transfer.
             if !self.hand_over_if_full(now)? {
                 self.route_waiting(now);

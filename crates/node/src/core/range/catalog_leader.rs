@@ -90,6 +90,13 @@ impl<E: Engine> Turn<'_, E> {
                 .collect(),
             matched: raft.peers().map(|peer| (peer.id.get(), peer.matched.0)).collect(),
             last_index: raft.last().index.0,
+            unheard: shared
+                .nodes
+                .all
+                .iter()
+                .filter(|node| !node.unheard.is_empty())
+                .map(|node| (node.id, node.unheard.clone()))
+                .collect(),
             conditions: shared
                 .trusted_nodes(now)
                 .iter()

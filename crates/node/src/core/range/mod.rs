@@ -33,10 +33,12 @@ use self::transfer::HandedOver;
 use crate::core::cluster::lifecycle::CatalogChanges;
 use crate::core::cluster::nodes::Nodes;
 use crate::core::disk::checkpoints::Checkpoints;
+use crate::core::disk::latency::Latency;
 use crate::core::disk::space::Space;
 use crate::core::disk::throttle::Throttle;
 use crate::core::jobs::Checks;
 use crate::core::peers::frames::{FramesOut, Sender};
+use crate::core::peers::links::Links;
 use crate::core::peers::pins::Pins;
 use crate::core::{CoreConfig, Origin, Output, RangeLimits, RangeStatus};
 
@@ -62,6 +64,8 @@ pub(super) struct Group<E: Engine> {
     pub(super) applying: long::Applying,
     /// The last time that this member transferred its leadership because its disk was full.
     pub(super) handed_over: Option<HandedOver>,
+    /// What the previous leader has reported about the leases, and when.
+    pub(super) lease_times: Option<Box<(Duration, crate::wire::pb::LeaseTimes)>>,
     /// The deadline of this group in [`Core::deadlines`](crate::core::Core).
     pub(super) deadline: Option<Duration>,
     /// The share of this range in [`Core::memtable_bytes`](crate::core::Core::memtable_bytes).
@@ -114,6 +118,7 @@ impl<E: Engine> Group<E> {
             busy: None,
             applying: long::Applying::default(),
             handed_over: None,
+            lease_times: None,
             deadline: None,
             memtable_bytes: 0,
             row_bytes: RowBytes::Unknown,
@@ -216,14 +221,16 @@ pub(super) struct NodeState<E: Engine> {
     pub(super) checkpoints: Checkpoints,
     /// For each peer that can be reached, the time since when it has been reachable.
     pub(super) heard_since: BTreeMap<NodeId, Duration>,
+    pub(super) links: Links,
+    pub(super) latency: Latency,
     /// For each peer, the ranges that may wait for its response.
     pub(super) asked: BTreeMap<NodeId, BTreeSet<RangeId>>,
     /// Peers without a connection that have sent nothing since it was lost. Requests for them wait.
     pub(super) unreachable: BTreeSet<NodeId>,
     /// The process of each peer that has sent the last frame.
     pub(super) processes: BTreeMap<NodeId, u32>,
-    /// The highest id of a request that each peer has forwarded to this process.
-    pub(super) last_forwards: BTreeMap<NodeId, u64>,
+    /// The requests that each peer has forwarded to this process.
+    pub(super) received: BTreeMap<NodeId, crate::core::peers::Received>,
     /// The parts of the logs that are kept for snapshots.
     pub(super) pins: Pins,
     /// Frames that have not been sent yet.
@@ -266,6 +273,9 @@ impl<E: Engine> NodeState<E> {
             checkpoint_progress: self.checkpoints.progress,
             declines_leadership: self.declines_leadership(),
             disk_percent: self.nodes.disk_percent.get(&self.config.node).copied().unwrap_or(0),
+            condition: self.nodes.own,
+            links: self.links.report().clone(),
+            relays: self.links.relays().clone(),
         }
     }
 

@@ -170,7 +170,7 @@ impl<E: Engine> Turn<'_, E> {
         from: NodeId,
         point: pb::ReadIndex,
     ) {
-        let origin = Origin::Peer(from, point.id);
+        let origin = Origin::Peer(from, point.id, self.group.term);
         if self.replica_on(from).is_none() {
             return self.answer_read(origin, Err(Error::NoReplica));
         }
@@ -487,7 +487,7 @@ impl<E: Engine> Turn<'_, E> {
     pub(in crate::core) fn answer_read(&mut self, origin: Origin, result: Result<(), Error>) {
         match origin {
             Origin::Local(token) => self.shared.output.ready.push((token, result)),
-            Origin::Peer(node, id) => {
+            Origin::Peer(node, id, _) => {
                 let index = result.is_ok().then(|| self.group.machine.applied().index);
                 let reply = pb::ReadIndexReply { id, index, range: self.group.range.0 };
                 let bytes = reply.encoded_len();

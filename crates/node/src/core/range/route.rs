@@ -8,7 +8,7 @@ use etcd::{Command, Error, Evaluated, Request, Response};
 use multiraft::{NodeId, RangeId};
 use mvcc::engine::Engine;
 use prost::Message as _;
-use raft::{LogIndex, Payload, Term};
+use raft::{LogIndex, LogPosition, Payload, Term};
 
 use crate::core::range::reads::is_scan;
 use crate::core::range::share::Held;
@@ -33,6 +33,8 @@ pub(in crate::core) struct Forwarded {
     leader: NodeId,
     /// The leader's process, or 0 if this member has not received its number.
     process: u32,
+    /// The leader's term, in which alone it evaluates the request, and an index that precedes the entry of the request.
+    after: LogPosition,
     at: Duration,
     deadline: Duration,
     /// The deadline for sending the request again, if the leader has not executed it.
@@ -70,6 +72,8 @@ pub(in crate::core) struct Routes {
     forwarded_bytes: usize,
     /// The sizes of the requests to this leader that have timed out, by id.
     late_bytes: BTreeMap<u64, usize>,
+    /// The term of the last applied entry.
+    applied_term: Term,
     /// Requests to forward when fewer bytes are in flight.
     unsent: Waiting<(Origin, Command)>,
     pub(in crate::core) unrouted: Waiting<Unrouted>,
@@ -128,14 +132,30 @@ impl Routes {
         self.forwarded.insert(id, forwarded);
     }
 
-    /// The ids of all requests after `last` that this process of a leader has not answered.
-    pub(in crate::core) fn forwarded_after(
+    /// Notes an applied entry. Returns the ids of the forwarded requests that can no longer be in the log.
+    ///
+    /// INVARIANT: The terms in a log never decrease. So no entry of an earlier term follows this one.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn overtaken_by(&mut self, applied: LogPosition) -> Vec<u64> {
+        if std::mem::replace(&mut self.applied_term, applied.term) == applied.term {
+            return Vec::new();
+        }
+        let is_overtaken = |after: LogPosition| {
+            // broken RepeatsInNextTerm: return after.term < applied.term;
+            after.term < applied.term && applied.index <= after.index.plus(1)
+        };
+        self.forwarded.iter().filter(|(_, f)| is_overtaken(f.after)).map(|(&id, _)| id).collect()
+    }
+
+    /// The ids of the requests that this process of a leader has neither answered nor received.
+    pub(in crate::core) fn not_received_by(
         &self,
-        last: u64,
+        pb::Missed { after, up_to }: pb::Missed,
         leader: NodeId,
         process: u32,
     ) -> Vec<u64> {
-        let later = self.forwarded.range(last.saturating_add(1)..);
+        let later =
+            self.forwarded.range(after.saturating_add(1)..).take_while(|(id, _)| **id <= up_to);
         let to_process = later.filter(|(_, f)| (f.leader, f.process) == (leader, process));
         to_process.map(|(&id, _)| id).collect()
     }
@@ -239,6 +259,10 @@ impl<E: Engine> Turn<'_, E> {
         command: Command,
         deadline: Duration,
     ) {
+        if matches!(origin, Origin::Peer(.., term) if term < self.group.term) {
+            // INVARIANT: The peer may repeat a request that was not committed in its term.
+            return self.answer(origin, Err(Error::NotLeader));
+        }
         let is_ready = self.group.serving
             && !self.group.is_damaged
             && self.group.transfers.is_empty()
@@ -268,10 +292,13 @@ impl<E: Engine> Turn<'_, E> {
                 let process = self.shared.processes.get(&leader).copied().unwrap_or_default();
                 let (kind, encoded) = wire::request::encode_request(&command.request);
                 let caller = wire::request::encode_caller(&command.caller);
+                let (term, last) = (self.group.term, self.raft().last());
+                let index = if last.term == term { last.index } else { self.raft().applied() };
                 let forwarded = Forwarded {
                     origin,
                     leader,
                     process,
+                    after: LogPosition { index, term },
                     at: now,
                     deadline: now + self.shared.config.request_timeout,
                     route_by: deadline,
@@ -280,9 +307,17 @@ impl<E: Engine> Turn<'_, E> {
                 };
                 self.group.routes.forward(id, forwarded);
                 let range = self.group.range.0;
-                let generation = self.group.generation;
-                let forward =
-                    pb::Forward { id, kind, request: encoded, range, process, caller, generation };
+                let (generation, term) = (self.group.generation, term.0);
+                let forward = pb::Forward {
+                    id,
+                    kind,
+                    request: encoded,
+                    range,
+                    process,
+                    caller,
+                    generation,
+                    term,
+                };
                 self.waits_for(leader);
                 let bytes = forward.encoded_len();
                 self.shared.frames.bulk(leader, bytes).forwards.push(forward);
@@ -512,7 +547,8 @@ impl<E: Engine> Turn<'_, E> {
         while self.group.routes.in_flight.back().is_some_and(|proposal| proposal.index >= first) {
             let overwritten = self.group.routes.in_flight.pop_back().and_then(|p| p.waiting);
             if let Some((origin, _)) = overwritten {
-                self.answer(origin, Err(Error::LeaderChanged));
+                // Another replica may still have the entry, and commit it as a later leader (Raft, figure 8).
+                self.answer(origin, Err(Error::TimeoutDueToLeaderFail));
             }
         }
     }
@@ -539,6 +575,15 @@ impl<E: Engine> Turn<'_, E> {
         }
     }
 
+    /// Repeats the forwarded requests that an earlier leader cannot have committed, as this applied entry proves.
+    pub(in crate::core) fn repeat_overtaken(&mut self, now: Duration, applied: LogPosition) {
+        let overtaken = self.group.routes.overtaken_by(applied);
+        if !overtaken.is_empty() {
+            overtaken.into_iter().for_each(|id| self.not_received(id));
+            self.route_waiting(now);
+        }
+    }
+
     /// Sends a response.
     pub(in crate::core) fn answer(&mut self, origin: Origin, answer: Result<Response, Error>) {
         let (range, applied) = (self.group.range, self.group.machine.applied().index);
@@ -556,7 +601,7 @@ impl<E: Engine> Turn<'_, E> {
             self.group.routes.timed_out_is_answered(reply.id);
             return self.forward_unsent(now);
         }
-        let Some(Forwarded { origin, route_by, command, process, .. }) =
+        let Some(Forwarded { origin, route_by, command, process, after, .. }) =
             self.group.routes.take_forwarded(reply.id)
         else {
             return;
@@ -574,7 +619,8 @@ impl<E: Engine> Turn<'_, E> {
             self.wait_until(route_by, Unrouted::Request(origin, command));
             // If there is a new leader or a new process of the leader already, no further event reports it.
             let is_new_process = self.shared.processes.get(&from) != Some(&process);
-            if self.group.leader.is_some_and(|leader| leader != from || is_new_process) {
+            let is_new = is_new_process || after.term != self.group.term;
+            if self.group.leader.is_some_and(|leader| leader != from || is_new) {
                 self.route_waiting(now);
             }
             return;
@@ -583,11 +629,12 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     /// Fails writes that were forwarded to `node` before `lost_at`, because their outcome is unknown. Other requests
-    /// can be repeated. They wait for the next leader, or for a connection.
+    /// can be repeated at any time. They wait for the next leader, or for a way to this one.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(in crate::core) fn peer_lost(&mut self, now: Duration, node: NodeId, lost_at: Duration) {
         let forwarded = self.group.routes.forwarded.iter();
-        let lost = forwarded.filter(|(_, f)| f.leader == node && f.at <= lost_at);
+        let is_lost = |f: &Forwarded| f.at <= lost_at || f.command.request.may_be_repeated();
+        let lost = forwarded.filter(|(_, f)| f.leader == node && is_lost(f));
         for id in lost.map(|(&id, _)| id).collect::<Vec<_>>() {
             if let Some(lost) = self.group.routes.take_forwarded(id) {
                 if lost.command.request.may_be_repeated() {
@@ -603,7 +650,7 @@ impl<E: Engine> Turn<'_, E> {
         if self.group.routes.has_forwarded() {
             self.waits_for(node);
         }
-        self.forward_unsent(now);
+        self.route_waiting(now);
         self.read_indexes_lost(now, node);
     }
 
@@ -657,7 +704,7 @@ impl<E: Engine> NodeState<E> {
                 self.proposals_failed += u64::from(answer.as_ref().is_err_and(is_failure));
                 self.output.replies.push((token, answer));
             }
-            Origin::Peer(node, id) => {
+            Origin::Peer(node, id, _) => {
                 let (kind, response, error) = match answer {
                     Ok(response) if wire::request::response_len(&response) > ANSWER_BYTES_MAX => {
                         (0, None, Some(wire::request::encode_error(&Error::ResponseTooLong)))

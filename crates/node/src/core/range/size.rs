@@ -49,21 +49,26 @@ impl<E: Engine> Group<E> {
         Ok(rows + state.memtable_bytes() as u64)
     }
 
+    /// The size, or an upper bound if that is cheaper and not `is_large`.
+    pub(in crate::core) fn size_bytes_near(
+        &mut self,
+        is_large: impl Fn(u64) -> bool,
+    ) -> Result<u64, Error> {
+        let memtable_bytes = self.machine.state().memtable_bytes() as u64;
+        match self.row_bytes {
+            RowBytes::AtMost(rows) if !is_large(rows + memtable_bytes) => Ok(rows + memtable_bytes),
+            _ => self.size_bytes(),
+        }
+    }
+
     /// Tells the state machine its size, precisely enough to decide on this request.
     pub(in crate::core) fn observe_size(&mut self, request: &Request) -> Result<(), Error> {
         let limits = &self.machine.config().limits;
         let Some(quota_bytes) = limits.quota_bytes else { return Ok(()) };
         let growth_bytes =
             request.growth_bytes_max(limits).saturating_add(self.machine.in_flight_bytes());
-        let memtable_bytes = self.machine.state().memtable_bytes() as u64;
-        let bytes = match self.row_bytes {
-            RowBytes::AtMost(rows)
-                if rows + memtable_bytes < quota_bytes.saturating_sub(growth_bytes) =>
-            {
-                rows + memtable_bytes
-            }
-            _ => self.size_bytes()?,
-        };
+        let bytes =
+            self.size_bytes_near(|bytes| bytes >= quota_bytes.saturating_sub(growth_bytes))?;
         self.machine.observe_size(bytes);
         Ok(())
     }

@@ -92,6 +92,12 @@ impl Ranges {
         is_elected
     }
 
+    /// The sizes of the sleeping ranges that this member leads.
+    pub(in crate::core) fn led_asleep(&self) -> impl Iterator<Item = (RangeId, u64)> {
+        let sizes = self.contents.iter().map(|(&range, contents)| (range, contents.size_bytes));
+        sizes.filter(|(range, _)| self.led.contains(range))
+    }
+
     /// The ranges that may have data in the engine. A range can occur twice.
     pub(in crate::core) fn on_disk(&self) -> impl Iterator<Item = RangeId> {
         self.partitions.iter().copied().map(range_of)

@@ -5,17 +5,22 @@ use std::time::Duration;
 use etcd::Error;
 use multiraft::NodeId;
 use mvcc::engine::Engine;
+use prost::Message as _;
 use raft::{MembershipChange, MembershipStep, Payload, ReplicaId, RoleKind};
 
 use crate::core::range::table::state_error;
 use crate::core::range::{Group, Turn};
 use crate::core::{Fatal, Origin, Token};
+use crate::wire::pb;
 
 /// A leader with a full disk that is elected again soon after a transfer keeps its leadership for this time, because it
 /// may be the only member that can win an election.
 const KEPT_AT_FIRST: Duration = Duration::from_secs(1);
 /// The time doubles with each transfer, up to this maximum.
 const KEPT_AT_MOST: Duration = Duration::from_secs(30);
+
+/// The number of leases whose remaining time a transfer keeps. The others, which end later, get their whole time again.
+const HANDED_LEASES_MAX: usize = 100_000;
 
 /// A transfer of leadership because of a full disk.
 #[derive(Clone, Copy, Debug)]
@@ -67,6 +72,38 @@ impl<E: Engine> Turn<'_, E> {
         Ok(())
     }
 
+    /// Tells the target of a transfer how long the leases have left. This leader renews none any more.
+    pub(in crate::core) fn hand_over_leases(&mut self, now: Duration) {
+        let Some(&(_, to)) = self.group.transfers.last() else { return };
+        let deadlines = self.group.machine.lease_deadlines().take(HANDED_LEASES_MAX);
+        let left = |(id, deadline): (mvcc::LeaseId, Duration)| {
+            let left_ms = deadline.saturating_sub(now).as_nanos().div_ceil(1_000_000);
+            (id.0, u64::try_from(left_ms).unwrap_or(u64::MAX))
+        };
+        let (ids, left_ms): (Vec<_>, _) = deadlines.map(left).unzip();
+        let node = self.shared.replica(self.group.range).node_of(to);
+        if let Some(node) = node.filter(|_| !ids.is_empty()) {
+            let times =
+                pb::LeaseTimes { range: self.group.range.0, term: self.group.term.0, ids, left_ms };
+            self.shared.frames.first(node, times.encoded_len()).lease_times.push(times);
+        }
+    }
+
+    /// Lets the leases keep the time that they had under the previous leader, if that has reported it in time.
+    ///
+    /// INVARIANT: The report is from the directly preceding term, so no other leader has renewed a lease since.
+    pub(in crate::core) fn take_over_leases(&mut self) {
+        let Some((received, times)) = self.group.lease_times.take().map(|both| *both) else {
+            return;
+        };
+        if times.term.checked_add(1) == Some(self.group.term.0) {
+            for (id, left_ms) in times.ids.into_iter().zip(times.left_ms) {
+                let deadline = received.saturating_add(Duration::from_millis(left_ms));
+                self.group.machine.inherit_lease(mvcc::LeaseId(id), deadline);
+            }
+        }
+    }
+
     /// Continues [`Group::transfer_soon`].
     pub(in crate::core) fn begin_transfer(&mut self, now: Duration) -> Result<(), Fatal> {
         let Group { transfer_waits, reads, .. } = &mut *self.group;
@@ -75,7 +112,7 @@ impl<E: Engine> Turn<'_, E> {
         Ok(self.raft_mut().step(now, raft::Input::TransferLeadership { to })?)
     }
 
-    /// Transfers the leadership, because the operator wants no leaders on this node.
+    /// Transfers the leadership, because the operator wants no leaders on this node, or because its disk is slow.
     pub(in crate::core) fn hand_over_to_serving_node(&mut self, now: Duration) {
         let recently = self.group.handed_over.is_some_and(|before| now < before.at + before.kept);
         let nodes = &self.shared.nodes;
@@ -83,7 +120,10 @@ impl<E: Engine> Turn<'_, E> {
             let is_leaving =
                 |node| nodes.get(node).is_none_or(|node| node.duty == placement::Duty::Leaving);
             let (own, to) = (self.shared.config.node, self.node_of(to));
+            let is_steady = nodes.get(to).is_some_and(|to| to.health == placement::Health::Steady);
             (nodes.is_serving(to) || is_leaving(own) && !is_leaving(to))
+                && (is_steady || !nodes.is_serving(own))
+                && (is_leaving(own) || !nodes.is_worse(to, own))
                 && nodes.accepts_leadership(to)
         };
         if let Some(to) =
@@ -126,8 +166,11 @@ impl<E: Engine> Turn<'_, E> {
         let heard = |id: ReplicaId| self.shared.heard_since.contains_key(&self.node_of(id));
         let peers = raft.peers().filter(|peer| voters.contains(&peer.id) && heard(peer.id));
         let stays = |id: ReplicaId| self.shared.nodes.is_serving(self.node_of(id));
+        let is_trusted = |id: ReplicaId| !self.shared.nodes.is_doubted(self.node_of(id));
         peers
-            .max_by_key(|peer| (stays(peer.id), self.has_space(peer.id), peer.matched))
+            .max_by_key(|peer| {
+                (stays(peer.id), self.has_space(peer.id), is_trusted(peer.id), peer.matched)
+            })
             .map(|peer| peer.id)
     }
 

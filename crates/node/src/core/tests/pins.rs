@@ -92,7 +92,7 @@ impl Behind {
         let priority = core.shared.store.priority(self.range);
         core.outgoing.push(priority, out.clone());
         core.outgoing.next((out.node, priority));
-        let view = core.snapshot_view(&out).unwrap();
+        let view = core.snapshot_view(Duration::ZERO, &out).unwrap();
         assert_eq!(self.pinned(), Some(LogIndex(view.applied().index)));
         (out, view)
     }

@@ -1,0 +1,176 @@
+//! The connections on which one frontend thread forwards calls: at most one for new calls to each node.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::io;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::BytesMut;
+use node::Handle;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::sync::Mutex;
+use tokio::task::spawn_local;
+
+use super::pipes::{Kind, Pipes, Violation};
+use crate::api::Api;
+use crate::backend::Backend;
+
+/// The size of a read. The thread does other work between two reads.
+const READ_BYTES: usize = 64 << 10;
+
+/// How often a connection is checked in each election timeout. Both sides count checks instead of time, so their own pause does
+/// not count against the other.
+pub(super) const CHECKS_PER_TIMEOUT: u32 = 10;
+
+/// The numbers of election timeouts after which a silent connection is doubted, and after which it is closed. A write on it
+/// waits for as long as it would at a follower.
+const DOUBTED_AFTER_TIMEOUTS: u32 = 3;
+const SILENT_TIMEOUTS_MAX: u32 = 8;
+
+/// The number of election timeouts after which a connection without calls is closed.
+const IDLE_TIMEOUTS_MAX: u32 = 60;
+
+/// After a failed attempt to connect, calls fail at once for this time.
+const REDIAL_AFTER: Duration = Duration::from_millis(20);
+
+/// The connection to one node, or when and why the last attempt has failed. Calls wait for the lock while another one connects.
+type Way = Rc<Mutex<Option<Result<Rc<Pipes>, (Instant, String)>>>>;
+
+#[derive(Default)]
+pub(super) struct Connections(RefCell<BTreeMap<u64, Way>>);
+
+impl<B: Backend> Api<B> {
+    /// Returns the connection to a node, which may be this one, and opens it if necessary.
+    pub(super) async fn connection(
+        self: &Rc<Self>,
+        own: &Handle,
+        node: u64,
+    ) -> Result<Rc<Pipes>, String> {
+        let way = Rc::clone(self.forwarder.connections.0.borrow_mut().entry(node).or_default());
+        let mut way = way.lock().await;
+        match &*way {
+            Some(Ok(pipes)) if !pipes.is_closing() => return Ok(Rc::clone(pipes)),
+            Some(Err((at, reason))) if at.elapsed() < REDIAL_AFTER => return Err(reason.clone()),
+            _ => {}
+        }
+        let opened = Box::pin(self.connect(own, node)).await;
+        *way = Some(opened.clone().map_err(|reason| (Instant::now(), reason)));
+        opened
+    }
+
+    async fn connect(self: &Rc<Self>, own: &Handle, node: u64) -> Result<Rc<Pipes>, String> {
+        let (pipes, relay) = (Pipes::new(false), relay_to(own, node).ok_or("it is down")?);
+        if node == own.member_id() {
+            let (near, far) = tokio::io::duplex(READ_BYTES);
+            spawn_local(Rc::clone(self).serve_node(far));
+            spawn_local(forward_on(near, Rc::clone(&pipes), own.clone(), (node, relay)));
+            return Ok(pipes);
+        }
+        let way_changes = async {
+            while relay_to(own, node) == Some(relay) {
+                tokio::time::sleep(own.election_timeout() / CHECKS_PER_TIMEOUT).await;
+            }
+        };
+        let stream = tokio::select! {
+            stream = own.connect(node) => stream.map_err(|error| error.to_string())?,
+            () = way_changes => return Err("it cannot be reached".to_owned()),
+        };
+        spawn_local(forward_on(stream, Rc::clone(&pipes), own.clone(), (node, relay)));
+        Ok(pipes)
+    }
+}
+
+/// The relay for a node, or 0 if it needs none. `None` if the node is down.
+fn relay_to(own: &Handle, id: u64) -> Option<u64> {
+    let known =
+        own.nodes().iter().find(|node| node.id == id && node.is_up()).map(|node| node.relay);
+    known.or((id == own.member_id()).then_some(0))
+}
+
+/// Drives the forwarding side of a connection. A machine that fails or is cut off does not close its connections.
+async fn forward_on(
+    io: impl AsyncRead + AsyncWrite,
+    pipes: Rc<Pipes>,
+    own: Handle,
+    (node, relay): (u64, u64),
+) {
+    let mut idle_checks = 0;
+    let check = |silent_checks| {
+        idle_checks = if pipes.is_idle() { idle_checks + 1 } else { 0 };
+        if relay_to(&own, node) != Some(relay)
+            || silent_checks >= DOUBTED_AFTER_TIMEOUTS * CHECKS_PER_TIMEOUT
+        {
+            pipes.doubt();
+        }
+        let idle_checks_max =
+            if pipes.is_closing() { 1 } else { IDLE_TIMEOUTS_MAX * CHECKS_PER_TIMEOUT };
+        idle_checks < idle_checks_max && silent_checks < SILENT_TIMEOUTS_MAX * CHECKS_PER_TIMEOUT
+    };
+    if let Err(error) =
+        drive(io, &pipes, own.election_timeout(), check, |_, _| Err(Violation)).await
+    {
+        tracing::debug!(node = format_args!("{node:x}"), %error, "lost a connection for forwarded calls");
+    }
+}
+
+/// Passes bytes between a connection and its pipes, until it fails or `check` returns false. `check` receives the number of
+/// checks since bytes have last arrived. For `opened`, see [`Pipes::receive`].
+pub(super) async fn drive(
+    io: impl AsyncRead + AsyncWrite,
+    pipes: &Pipes,
+    election_timeout: Duration,
+    mut check: impl FnMut(u32) -> bool,
+    mut opened: impl FnMut(u64, &[u8]) -> Result<(), Violation>,
+) -> io::Result<()> {
+    /// Also ends the calls if the task is aborted.
+    struct Guard<'a>(&'a Pipes);
+    impl Drop for Guard<'_> {
+        fn drop(&mut self) {
+            self.0.lose();
+        }
+    }
+    let (_guard, silent_checks) = (Guard(pipes), std::cell::Cell::new(0));
+    let (mut reader, mut writer) = tokio::io::split(io);
+    let write = async {
+        loop {
+            writer.write_all(&poll_fn(|context| pipes.poll_output(context)).await).await?;
+            writer.flush().await?;
+        }
+    };
+    let read = async {
+        let mut input = BytesMut::new();
+        loop {
+            input.reserve(READ_BYTES);
+            let bytes = reader.read_buf(&mut input).await?;
+            if bytes == 0 {
+                return Ok(());
+            }
+            silent_checks.set(0);
+            pipes
+                .receive(&mut input, &mut opened)
+                .map_err(|Violation| io::ErrorKind::InvalidData)?;
+            if bytes >= READ_BYTES / 8 {
+                tokio::task::yield_now().await;
+            }
+        }
+    };
+    let checks = async {
+        for number in (0..CHECKS_PER_TIMEOUT).cycle() {
+            tokio::time::sleep(election_timeout / CHECKS_PER_TIMEOUT).await;
+            if !check(silent_checks.replace(silent_checks.get() + 1)) {
+                break;
+            }
+            if number == 0 {
+                pipes.signal(Kind::Ping);
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        outcome = read => outcome,
+        outcome = write => outcome,
+        () = checks => Ok(()),
+    }
+}

@@ -1,0 +1,156 @@
+//! Which keyspaces depend on a node: whether it can stop, and whether it can leave.
+//!
+//! A transaction has no time to read all descriptors. So a worker thread groups them by their nodes, and the transaction
+//! checks the groups against the nodes as it sees them. Two requests at the same time cannot both pass, because the second
+//! one sees the change of the first.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use placement::{Duty, Node, ReplicaState, Rules};
+
+use crate::{KeyspacePhase, Placed, SYSTEM_KEYSPACE};
+
+/// The number of names in a [`Sample`].
+const NAMES_MAX: usize = 5;
+
+/// A number of keyspaces, with the names of some. It is shown as `keyspace a`, or `7 keyspaces (a, b, c, d, e, ...)`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sample {
+    /// The number of keyspaces.
+    pub count: u64,
+    /// The first names, in order.
+    pub names: Vec<String>,
+}
+
+impl Sample {
+    /// Adds a keyspace.
+    pub fn add(&mut self, name: &str) {
+        self.count += 1;
+        self.add_name(name);
+    }
+
+    fn add_name(&mut self, name: &str) {
+        let at = self.names.partition_point(|other| other.as_str() < name);
+        if at < NAMES_MAX {
+            self.names.insert(at, name.to_owned());
+            self.names.truncate(NAMES_MAX);
+        }
+    }
+
+    fn merge(&mut self, other: &Self) {
+        self.count += other.count;
+        other.names.iter().for_each(|name| self.add_name(name));
+    }
+}
+
+impl fmt::Display for Sample {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let more = if self.count > self.names.len() as u64 { ", ..." } else { "" };
+        match self.count {
+            1 => write!(f, "keyspace {}", self.names.join("")),
+            count => write!(f, "{count} keyspaces ({}{more})", self.names.join(", ")),
+        }
+    }
+}
+
+/// What the ranges of a group have in common.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Group {
+    /// The nodes that vote now, and those that should.
+    voters: Vec<u64>,
+    wanted: Vec<u64>,
+    constraints: Vec<String>,
+    target: usize,
+}
+
+/// The ready keyspaces, grouped by their nodes and rules.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Dependents(BTreeMap<Group, Sample>);
+
+impl Dependents {
+    /// Adds a range.
+    pub fn add(&mut self, Placed { keyspace, range }: &Placed) {
+        if keyspace.phase() != KeyspacePhase::Ready {
+            return;
+        }
+        let with = |other: ReplicaState| {
+            let all = range.placement.with(ReplicaState::Active).chain(range.placement.with(other));
+            let mut nodes: Vec<_> = all.filter(|one| !one.is_learner).map(|one| one.node).collect();
+            nodes.sort_unstable();
+            nodes
+        };
+        let group = Group {
+            voters: with(ReplicaState::Leaving),
+            wanted: with(ReplicaState::Joining),
+            constraints: keyspace.rules.constraints.clone(),
+            target: keyspace.rules.target(),
+        };
+        self.0.entry(group).or_default().add(&keyspace.name);
+    }
+
+    /// The keyspaces that need the node `id` for a quorum: as a voter, or as the relay of a broken link. The catalog counts as
+    /// one. Of the other nodes, only those that `will_run` count. A node that is down is not needed.
+    #[must_use]
+    pub fn losing_quorum(&self, nodes: &[Node], id: u64, will_run: fn(&Node) -> bool) -> Sample {
+        let running = |stopped| {
+            nodes.iter().filter(move |node| node.id != stopped && (node.id == id || will_run(node)))
+        };
+        let (before, after) = (reachable(running(0).collect()), reachable(running(id).collect()));
+        let is_quorum = |voters: &[u64], reachable: &BTreeMap<u64, Vec<u64>>| {
+            let count =
+                voters.iter().filter(|&&voter| nodes.iter().any(|node| node.id == voter)).count();
+            let mut leaders = voters.iter().filter_map(|voter| reachable.get(voter));
+            leaders.any(|reached| {
+                2 * voters.iter().filter(|voter| reached.contains(voter)).count() > count
+            })
+        };
+        let is_running = nodes.iter().any(|node| node.id == id && node.is_up());
+        let loses = |voters: &[u64]| {
+            is_running
+                && !is_quorum(voters, &after)
+                && (voters.contains(&id) || is_quorum(voters, &before))
+        };
+        let mut sample = self.sample(|group| loses(&group.voters) || loses(&group.wanted));
+        let voters = nodes.iter().filter(|node| node.is_voter).map(|node| node.id);
+        if loses(&voters.collect::<Vec<_>>()) {
+            sample.add(SYSTEM_KEYSPACE);
+        }
+        sample
+    }
+
+    /// The keyspaces that would have fewer replicas if the node `id` left, together with the nodes that are leaving.
+    #[must_use]
+    pub fn losing_replicas(&self, nodes: &[Node], id: u64) -> Sample {
+        self.sample(|group| {
+            let rules = Rules { constraints: group.constraints.clone(), ..Rules::default() };
+            let has_replica = |node: &Node| group.wanted.contains(&node.id);
+            let can_have = |node: &&Node| match node.duty {
+                Duty::Serving | Duty::Draining if has_replica(node) => true,
+                Duty::Serving => node.is_up() && rules.allow(&node.locality),
+                _ => false,
+            };
+            let before = nodes.iter().filter(can_have);
+            let after = before.clone().filter(|node| node.id != id).count();
+            after < before.count() && after < group.target.min(group.wanted.len())
+        })
+    }
+
+    fn sample(&self, matches: impl Fn(&Group) -> bool) -> Sample {
+        let mut all = Sample::default();
+        self.0.iter().filter(|(group, _)| matches(group)).for_each(|(_, own)| all.merge(own));
+        all
+    }
+}
+
+/// For each of these nodes, those that it reaches directly or through one of the others. That includes itself.
+fn reachable(nodes: Vec<&Node>) -> BTreeMap<u64, Vec<u64>> {
+    let is_whole = |one: &Node, other: &Node| {
+        !one.unheard.contains(&other.id) && !other.unheard.contains(&one.id)
+    };
+    let reaches =
+        |one, other| nodes.iter().any(|relay| is_whole(one, relay) && is_whole(relay, other));
+    let reached =
+        |one| nodes.iter().filter(|other| reaches(one, other)).map(|other| other.id).collect();
+    nodes.iter().map(|&one| (one.id, reached(one))).collect()
+}

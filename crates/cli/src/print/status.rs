@@ -1,0 +1,167 @@
+//! Formats problems, events and the settings of placement.
+
+use std::fmt::Write as _;
+use std::time::{Duration, UNIX_EPOCH};
+
+use proto::quoratepb::{Event, NodeListResponse, Observer, PlacementSettings, Problem};
+
+use super::json::{Json, Object, list};
+use super::node::{name_of, node_object, write_all};
+use super::{Show, Style, text};
+
+/// The output of `quorate status`.
+pub(crate) struct Status(pub(crate) NodeListResponse);
+
+/// Events, one on each line.
+pub(crate) struct EventList(pub(crate) Vec<Event>);
+
+/// For example `2026-05-01T12:00:00Z`.
+fn date(time_s: u64) -> String {
+    net::tls::date(UNIX_EPOCH + Duration::from_secs(time_s.min(1 << 40)))
+}
+
+fn seconds(seconds: u64) -> String {
+    text::duration(Duration::from_secs(seconds))
+}
+
+pub(crate) fn problem_object(problem: &Problem) -> Object {
+    Object::default()
+        .with("kind", problem.kind.as_str())
+        .with("subject", problem.subject.as_str())
+        .with("is_critical", problem.is_critical)
+        .with("text", problem.text.as_str())
+        .with("remedy", problem.remedy.as_str())
+        .with("since", date(problem.since_s).as_str())
+}
+
+/// A sentence if the copy of the catalog on this node may be outdated.
+pub(crate) fn outdated(observer: &Observer) -> Option<String> {
+    let (name, age) = (&observer.name, seconds(observer.catalog_age_s?));
+    Some(format!(
+        "{name} has had no leader of the catalog for {age}, so its list of nodes and keyspaces is that old."
+    ))
+}
+
+/// The problems with their start and their remedy, and what may be missing in the list.
+pub(super) fn write_problems(cluster: &NodeListResponse, out: &mut String) {
+    let observer = cluster.observer.clone().unwrap_or_default();
+    for Problem { text, remedy, since_s, is_critical, .. } in &cluster.problems {
+        let (level, since) = (if *is_critical { "CRITICAL" } else { "warning " }, date(*since_s));
+        let lasts = seconds(observer.time_s.saturating_sub(*since_s));
+        // Writing to a string cannot fail.
+        let _ = writeln!(
+            out,
+            "{level}  {text}\n          since {since} ({lasts})\n          to do: {remedy}\n"
+        );
+    }
+    let silent = cluster.nodes.iter().filter(|node| node.version.is_empty());
+    let silent: Vec<_> = silent.map(|node| name_of(&cluster.nodes, node.id)).collect();
+    if !silent.is_empty() {
+        let _ = writeln!(
+            out,
+            "No report from {}: their disks, links and quotas are unknown.",
+            silent.join(", ")
+        );
+    }
+    if let Some(sentence) = outdated(&observer) {
+        let _ = writeln!(out, "{sentence}");
+    }
+}
+
+impl Status {
+    pub(crate) fn object(&self) -> Object {
+        let (cluster, observer) = (&self.0, self.0.observer.clone().unwrap_or_default());
+        Object::default()
+            .with("observer", observer.name.as_str())
+            .with("time", date(observer.time_s).as_str())
+            .with("catalog_is_current", observer.catalog_age_s.is_none())
+            .with("catalog_age_s", observer.catalog_age_s.unwrap_or(0))
+            .with("keyspaces", cluster.keyspaces)
+            .with("moving", cluster.moving)
+            .with("problems", list(cluster.problems.iter().map(problem_object)))
+            .with("nodes", list(cluster.nodes.iter().map(node_object)))
+    }
+}
+
+impl Show for Status {
+    fn simple(&self, _: Style, out: &mut String) {
+        let NodeListResponse { nodes, keyspaces, moving, problems, observer, .. } = &self.0;
+        let Observer { name, time_s, .. } = observer.clone().unwrap_or_default();
+        let up = nodes.iter().filter(|node| node.health == "up").count();
+        let _ = writeln!(
+            out,
+            "nodes up: {up} of {}  keyspaces: {keyspaces}  moving: {moving}  (seen by {name} at {})\n",
+            nodes.len(),
+            date(time_s)
+        );
+        if problems.is_empty() {
+            *out += "No problems.\n";
+        }
+        write_problems(&self.0, out);
+    }
+
+    fn fields(&self, _: Style, out: &mut String) {
+        write_all(self.0.problems.iter().map(problem_object), out);
+    }
+
+    fn json(&self, _: Style) -> Json {
+        self.object().into()
+    }
+}
+
+pub(crate) fn event_object(event: &Event) -> Object {
+    Object::default()
+        .with("id", event.id)
+        .with("time", date(event.time_s).as_str())
+        .with("kind", event.kind.as_str())
+        .with("text", event.text.as_str())
+        .with("observer", event.observer.as_str())
+}
+
+impl Show for EventList {
+    fn simple(&self, _: Style, out: &mut String) {
+        for Event { time_s, kind, text, observer, .. } in &self.0 {
+            let seen =
+                if observer.is_empty() { String::new() } else { format!(" (seen by {observer})") };
+            let _ = writeln!(out, "{}  {kind:8}  {text}{seen}", date(*time_s));
+        }
+    }
+
+    fn fields(&self, _: Style, out: &mut String) {
+        write_all(self.0.iter().map(event_object), out);
+    }
+
+    fn json(&self, _: Style) -> Json {
+        Object::default().with("events", list(self.0.iter().map(event_object))).into()
+    }
+}
+
+pub(crate) fn placement_object(settings: &PlacementSettings) -> Object {
+    Object::default()
+        .with("is_paused", settings.is_paused())
+        .with("dead_after_ms", settings.dead_after_ms())
+        .with("endangered_after_ms", settings.endangered_after_ms())
+        .with("stalled_after_ms", settings.stalled_after_ms())
+}
+
+impl Show for PlacementSettings {
+    fn simple(&self, _: Style, out: &mut String) {
+        let time = |ms| text::duration(Duration::from_millis(ms));
+        let _ = writeln!(
+            out,
+            "placement         {}\ndead-after        {}\nendangered-after  {}\nstalled-after     {}",
+            if self.is_paused() { "paused" } else { "running" },
+            time(self.dead_after_ms()),
+            time(self.endangered_after_ms()),
+            time(self.stalled_after_ms()),
+        );
+    }
+
+    fn fields(&self, _: Style, out: &mut String) {
+        placement_object(self).write_fields(out);
+    }
+
+    fn json(&self, _: Style) -> Json {
+        placement_object(self).into()
+    }
+}

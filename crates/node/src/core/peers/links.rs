@@ -1,0 +1,198 @@
+//! Finds broken links, and the nodes that can relay frames around them.
+//!
+//! ```text
+//!     a ---x--- b        a hears nothing from b, and c reports that its link to b works.
+//!      \       /         So a sends its frames for b to c, which passes them on.
+//!       `- c -'          Consensus, leases and forwarded requests continue as if the link worked.
+//! ```
+//!
+//! Each node tells its peers whom it does not hear. A link is *broken* if one of its ends does not hear the other. A frame
+//! passes at most one relay. Meanwhile both ends probe their own link, and return to it when it works.
+//!
+//! A relay may lose frames or change their order, like any connection. It never duplicates one.
+//!
+//! Source: Alfatafta et al., *Toward a Generic Fault Tolerance Technique for Partial Network Partitioning*, OSDI 2020, §6.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use multiraft::NodeId;
+
+/// What a node tells its peers about its links. Both lists are usually empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(in crate::core) struct LinkReport {
+    /// The peers from which no frame arrives directly.
+    pub(in crate::core) unheard: Vec<u64>,
+    /// The other peers that report the same about this node.
+    pub(in crate::core) unreached: Vec<u64>,
+}
+
+/// The way around a broken link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::core) struct Relay {
+    pub(in crate::core) node: NodeId,
+    /// Since when the frames take any relay.
+    pub(in crate::core) since: Duration,
+}
+
+struct Link {
+    /// When the last frame has arrived directly.
+    heard_at: Duration,
+    report: LinkReport,
+}
+
+/// The links of this node to its peers.
+#[derive(Default)]
+pub(in crate::core) struct Links {
+    peers: BTreeMap<NodeId, Link>,
+    own: LinkReport,
+    relays: BTreeMap<NodeId, Relay>,
+    next_check: Duration,
+}
+
+impl Links {
+    /// A new peer counts as heard now.
+    pub(in crate::core) fn set_peers(&mut self, now: Duration, peers: &[NodeId]) {
+        self.peers.retain(|peer, _| peers.contains(peer));
+        self.relays.retain(|peer, relay| peers.contains(peer) && peers.contains(&relay.node));
+        for &peer in peers {
+            self.peers.entry(peer).or_insert(Link { heard_at: now, report: LinkReport::default() });
+        }
+    }
+
+    pub(in crate::core) fn has_peer(&self, peer: NodeId) -> bool {
+        self.peers.contains_key(&peer)
+    }
+
+    /// A frame has arrived on the link itself.
+    pub(in crate::core) fn heard(&mut self, now: Duration, peer: NodeId) {
+        match self.peers.get_mut(&peer) {
+            Some(link) => link.heard_at = now,
+            None => drop(self.relays.remove(&peer)),
+        }
+    }
+
+    /// A frame has arrived through a relay. A node that has no peers, because it has no catalog yet, answers on the same way.
+    pub(in crate::core) fn relayed(&mut self, now: Duration, origin: NodeId, relay: NodeId) {
+        if self.peers.is_empty() {
+            self.relays.entry(origin).or_insert(Relay { node: relay, since: now }).node = relay;
+        }
+    }
+
+    /// A report has arrived, on any way.
+    pub(in crate::core) fn reported(&mut self, peer: NodeId, report: LinkReport) {
+        self.peers.entry(peer).and_modify(|link| link.report = report);
+    }
+
+    pub(in crate::core) fn report(&self) -> &LinkReport {
+        &self.own
+    }
+
+    /// The peers that a peer does not hear. For any other id, those that this node does not hear.
+    pub(in crate::core) fn unheard_by(&self, node: NodeId) -> &[u64] {
+        &self.peers.get(&node).map_or(&self.own, |link| &link.report).unheard
+    }
+
+    pub(in crate::core) fn relays(&self) -> &BTreeMap<NodeId, Relay> {
+        &self.relays
+    }
+
+    /// Whether a peer is heard, but receives nothing from this node on any way.
+    pub(in crate::core) fn is_deaf(&self, peer: NodeId) -> bool {
+        self.own.unreached.contains(&peer.0) && !self.relays.contains_key(&peer)
+    }
+
+    /// Chooses the relays, at most once in each `interval`. A link is broken after `silence` without a frame. Returns the peers
+    /// whose link the caller must probe now, and whether their way has changed.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(in crate::core) fn check(
+        &mut self,
+        now: Duration,
+        own: NodeId,
+        (interval, silence): (Duration, Duration),
+    ) -> Vec<(NodeId, bool)> {
+        if now < self.next_check {
+            return Vec::new();
+        }
+        // broken NeverRelays: return Vec::new();
+        self.next_check = now + interval;
+        self.own = LinkReport::default();
+        for (peer, link) in &self.peers {
+            if now >= link.heard_at + silence {
+                self.own.unheard.push(peer.0);
+            } else if link.report.unheard.contains(&own.0) {
+                self.own.unreached.push(peer.0);
+            }
+        }
+        let (before, mut probes) = (std::mem::take(&mut self.relays), Vec::new());
+        for &peer in self.own.unheard.iter().chain(&self.own.unreached) {
+            let can_relay = |(node, link): &(&NodeId, &Link)| {
+                self.own.is_whole(node.0) && link.report.is_whole(peer)
+            };
+            let before = before.get(&NodeId(peer));
+            // The current relay remains. Otherwise the ids spread the links over the relays.
+            let rank = |node: &NodeId| {
+                (before.is_none_or(|relay| relay.node != *node), node.0 ^ peer ^ own.0)
+            };
+            let possible = self.peers.iter().filter(can_relay).map(|(&node, _)| node);
+            let Some(node) = possible.min_by_key(rank) else { continue };
+            let since = before.map_or(now, |relay| relay.since);
+            self.relays.insert(NodeId(peer), Relay { node, since });
+            probes.push((NodeId(peer), before.is_none_or(|relay| relay.node != node)));
+        }
+        probes
+    }
+}
+
+impl LinkReport {
+    fn is_whole(&self, peer: u64) -> bool {
+        !self.unheard.contains(&peer) && !self.unreached.contains(&peer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3));
+
+    /// The links of node 1 after 5 s, in which it has heard only these peers. They report the peers that they do not hear.
+    fn after(heard: &[(u64, &[u64])]) -> Links {
+        let (mut links, now) = (Links::default(), Duration::from_secs(5));
+        links.set_peers(Duration::ZERO, &[2, 3, 4].map(NodeId));
+        for &(peer, unheard) in heard {
+            links.heard(now, NodeId(peer));
+            let report = LinkReport { unheard: unheard.to_vec(), unreached: Vec::new() };
+            links.reported(NodeId(peer), report);
+        }
+        links.check(now, NodeId(1), TIMES);
+        links
+    }
+
+    fn relays(links: &Links) -> Vec<(u64, u64)> {
+        links.relays().iter().map(|(peer, relay)| (peer.0, relay.node.0)).collect()
+    }
+
+    #[test]
+    fn a_relay_reaches_both_ends() {
+        assert_eq!(relays(&after(&[(2, &[]), (3, &[]), (4, &[])])), []);
+        assert_eq!(relays(&after(&[(3, &[2]), (4, &[])])), [(2, 4)]);
+        assert_eq!(relays(&after(&[(3, &[2]), (4, &[2])])), [], "node 2 is down");
+    }
+
+    #[test]
+    fn a_link_is_also_broken_if_only_the_peer_hears_nothing() {
+        let links = after(&[(2, &[1]), (3, &[]), (4, &[2])]);
+        assert_eq!((relays(&links), links.is_deaf(NodeId(2))), (vec![(2, 3)], false));
+        assert!(after(&[(2, &[1]), (3, &[2]), (4, &[2])]).is_deaf(NodeId(2)));
+    }
+
+    #[test]
+    fn a_link_is_probed_until_it_works() {
+        let (mut links, at) = (after(&[(3, &[2]), (4, &[])]), Duration::from_secs);
+        assert_eq!(links.check(at(6), NodeId(1), TIMES), [(NodeId(2), false)]);
+        links.heard(at(7), NodeId(2));
+        assert_eq!(links.check(at(7), NodeId(1), TIMES), []);
+        assert_eq!(relays(&links), []);
+    }
+}

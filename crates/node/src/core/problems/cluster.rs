@@ -1,0 +1,113 @@
+//! The problems that follow from the catalog and the health of the nodes. Every node finds them itself, so no quorum is needed.
+
+use catalog::{Catalog as _, KeyspacePhase, SYSTEM_KEYSPACE, Sample};
+use etcd::Error;
+use mvcc::View;
+use placement::{Health, Node};
+
+use super::{Problem, ProblemKind};
+
+/// The kinds that [`find`] returns.
+pub(super) const KINDS: [ProblemKind; 4] = [
+    ProblemKind::NoQuorum,
+    ProblemKind::NodeDown,
+    ProblemKind::TooFewReplicas,
+    ProblemKind::ViolatedRules,
+];
+
+/// Some keyspaces, and what is wrong with the first one.
+#[derive(Default)]
+struct Affected(Sample, String);
+
+impl Affected {
+    fn add(&mut self, keyspace: &str, problem: &placement::Problem) {
+        if self.0.count == 0 {
+            self.1 = format!("{keyspace}: {problem}");
+        }
+        self.0.add(keyspace);
+    }
+
+    fn problem(self, kind: ProblemKind, what: &str, remedy: &str) -> Option<Problem> {
+        let Self(keyspaces, example) = self;
+        let text = format!("{what} in {keyspaces}. For example, {example}");
+        (keyspaces.count > 0).then(|| Problem::new(kind, "", text, remedy))
+    }
+}
+
+/// Reads all descriptors. A node that has just become silent still counts as up, because that may be a restart.
+pub(super) fn find(catalog: &View, mut nodes: Vec<Node>) -> Result<Vec<Problem>, Error> {
+    for node in nodes.iter_mut().filter(|node| node.health == Health::Silent) {
+        node.health = Health::Returned;
+    }
+    let (mut without_quorum, mut lost) = (Sample::default(), Sample::default());
+    let (mut too_few, mut violated) = (Affected::default(), Affected::default());
+    for placed in catalog.all_placed()? {
+        let (keyspace, placement) = (&placed.keyspace, &placed.range.placement);
+        let found = placement::problems(&keyspace.rules, placement, 0, &nodes);
+        match found.first() {
+            _ if keyspace.phase() != KeyspacePhase::Ready => {}
+            Some(placement::Problem::Lost) => lost.add(&keyspace.name),
+            _ if !placement.has_quorum(&nodes) => without_quorum.add(&keyspace.name),
+            _ => {
+                use placement::Problem::{Damaged, NodeDown, TooFew};
+                let is_missing = |one: &&_| matches!(one, NodeDown(_) | Damaged(_) | TooFew { .. });
+                let (missing, rule) =
+                    (found.iter().find(is_missing), found.iter().find(|one| !is_missing(one)));
+                missing.inspect(|one| too_few.add(&keyspace.name, one));
+                rule.inspect(|one| violated.add(&keyspace.name, one));
+            }
+        }
+    }
+    let mut all = outages(&nodes, &without_quorum, &lost);
+    let needs_recovery = all.iter().any(|problem| problem.subject != "lost");
+    all.extend(
+        nodes.iter().filter(|node| !node.is_up()).map(|node| node_down(node, needs_recovery)),
+    );
+    all.extend(too_few.problem(
+        ProblemKind::TooFewReplicas,
+        "too few working replicas",
+        match needs_recovery {
+            true => "start the nodes that are down",
+            false => "start the nodes that are down, or add nodes; `quorate range list --unsettled` shows the ranges",
+        },
+    ));
+    all.extend(violated.problem(
+        ProblemKind::ViolatedRules,
+        "violated rules",
+        "add nodes with suitable localities, or change the rules with `quorate keyspace update`",
+    ));
+    Ok(all)
+}
+
+fn outages(nodes: &[Node], without_quorum: &Sample, lost: &Sample) -> Vec<Problem> {
+    let mut down: Vec<_> = nodes.iter().filter(|node| !node.is_up()).map(Node::label).collect();
+    down.sort_unstable();
+    let start =
+        format!("start {}. If they are lost for ever, run `quorate recover`", down.join(", "));
+    let voters = nodes.iter().filter(|node| node.is_voter);
+    let up = voters.clone().filter(|node| node.is_up()).count();
+    let catalog = "the catalog has no quorum: replicas do not move, and administration fails";
+    let restore = "restore them from a backup, after deleting them unless it is default";
+    let all = [
+        (without_quorum.count > 0, "", format!("no quorum in {without_quorum}"), &*start),
+        (lost.count > 0, "lost", format!("no replica is left of {lost}"), restore),
+        (
+            !nodes.is_empty() && 2 * up <= voters.count(),
+            SYSTEM_KEYSPACE,
+            catalog.to_owned(),
+            &start,
+        ),
+    ];
+    let problem =
+        |(_, subject, text, remedy)| Problem::new(ProblemKind::NoQuorum, subject, text, remedy);
+    all.into_iter().filter(|one| one.0).map(problem).collect()
+}
+
+fn node_down(node: &Node, needs_recovery: bool) -> Problem {
+    let name = node.label();
+    let what = if node.name.is_empty() { "was added, but has never started" } else { "is down" };
+    let command =
+        if needs_recovery { "recover".to_owned() } else { format!("node replace {name}") };
+    let remedy = format!("start it. If it is lost for ever, run `quorate {command}`");
+    Problem::new(ProblemKind::NodeDown, &name, format!("node {name} {what}"), remedy)
+}

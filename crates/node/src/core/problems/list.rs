@@ -1,0 +1,187 @@
+//! The current problems of a node, with the time at which each began.
+
+use std::collections::BTreeMap;
+
+use catalog::{Event, REPORTED_EVENTS_MAX};
+
+/// The maximum number of problems of one kind. A node lists the first ones.
+pub(in crate::core) const PROBLEMS_OF_KIND_MAX: usize = 100;
+
+macro_rules! kinds {
+    ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
+        /// What is wrong. The kinds are ordered by their urgency.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum ProblemKind {
+            $($(#[$doc])* $kind,)*
+        }
+
+        impl ProblemKind {
+            /// All kinds, in order.
+            pub const ALL: &[Self] = &[$(Self::$kind,)*];
+
+            /// Its name in metrics, in the log and in the API.
+            #[must_use]
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $name,)*
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    /// The catalog or some keyspaces cannot serve requests.
+    NoQuorum = "no_quorum",
+    /// Replicas differ, and no majority has the same data.
+    Corruption = "corruption",
+    /// The disk of this node is full, or almost.
+    FullDisk = "full_disk",
+    /// A node cannot be reached on any way.
+    NodeDown = "node_down",
+    /// Some keyspaces have fewer working replicas than their rules demand.
+    TooFewReplicas = "too_few_replicas",
+    /// The log of this node syncs slowly.
+    SlowDisk = "slow_disk",
+    /// This node reaches another one only through a third.
+    BrokenLink = "broken_link",
+    /// A keyspace that this node leads uses most of its quota.
+    Quota = "quota",
+    /// A new replica of a keyspace that this node leads makes no progress.
+    StuckMove = "stuck_move",
+    /// The nodes do not permit the rules of some keyspaces.
+    ViolatedRules = "violated_rules",
+    /// A certificate of this node expires soon.
+    Certificate = "certificate",
+    /// This node cannot listen on the port of a keyspace.
+    Port = "port",
+    /// An operator has paused the moves of replicas.
+    Paused = "paused",
+}
+
+impl ProblemKind {
+    /// Whether every node sees the problems of this kind. Otherwise only the node that has one does.
+    #[must_use]
+    pub fn is_seen_by_all(self) -> bool {
+        use ProblemKind::{NoQuorum, NodeDown, Paused, TooFewReplicas, ViolatedRules};
+        matches!(self, NoQuorum | NodeDown | TooFewReplicas | ViolatedRules | Paused)
+    }
+
+    /// Whether clients fail now.
+    #[must_use]
+    pub fn is_critical(self) -> bool {
+        self <= Self::Corruption
+    }
+}
+
+/// Something that an operator should know.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Problem {
+    /// Its kind.
+    pub kind: ProblemKind,
+    /// What distinguishes it from others of this kind, such as the name of a node. It may be empty.
+    pub subject: String,
+    /// What is wrong.
+    pub text: String,
+    /// What to do.
+    pub remedy: String,
+    /// When this node has noticed it, in seconds since 1970.
+    pub since_s: u64,
+}
+
+impl Problem {
+    /// A problem that was just found. The list sets its time.
+    pub fn new(kind: ProblemKind, subject: &str, text: String, remedy: impl Into<String>) -> Self {
+        Self { kind, subject: subject.to_owned(), text, remedy: remedy.into(), since_s: 0 }
+    }
+}
+
+/// The problems of a node, and the events that the catalog should record about them.
+#[derive(Default)]
+pub(in crate::core) struct ProblemList {
+    all: BTreeMap<ProblemKind, BTreeMap<String, Problem>>,
+    /// Whether the driver has the current list.
+    is_published: bool,
+    events: Vec<(Problem, Event)>,
+}
+
+impl ProblemList {
+    /// Replaces the problems of one kind, and logs those that begin or end.
+    pub(in crate::core) fn set(&mut self, now_s: u64, kind: ProblemKind, found: Vec<Problem>) {
+        let mut before = self.all.remove(&kind).unwrap_or_default();
+        for mut problem in found.into_iter().take(PROBLEMS_OF_KIND_MAX) {
+            let known = before.remove(&problem.subject);
+            problem.since_s = known.as_ref().map_or(now_s, |known| known.since_s);
+            let is_different = known.as_ref() != Some(&problem);
+            self.is_published &= !is_different;
+            if known.is_none() || (is_different && kind.is_critical()) {
+                let (kind, Problem { text, remedy, .. }) = (kind.name(), &problem);
+                tracing::warn!(kind, problem = text, remedy, "a problem has begun");
+                self.note(now_s, &problem, "problem", text.clone());
+            }
+            self.all.entry(kind).or_default().insert(problem.subject.clone(), problem);
+        }
+        for ended in before.into_values() {
+            self.is_published = false;
+            let (kind, seconds) = (kind.name(), now_s.saturating_sub(ended.since_s));
+            tracing::info!(kind, problem = ended.text, seconds, "a problem has ended");
+            self.note(now_s, &ended, "resolved", ended.text.clone());
+        }
+    }
+
+    fn note(&mut self, time_s: u64, problem: &Problem, kind: &str, text: String) {
+        if self.events.len() < REPORTED_EVENTS_MAX {
+            let event = Event { time_s, kind: kind.to_owned(), text, ..Event::default() };
+            self.events.push((problem.clone(), event));
+        }
+    }
+
+    /// All problems in the order of their urgency, if they have changed since the last call.
+    pub(in crate::core) fn take_changed(&mut self) -> Option<Vec<Problem>> {
+        let all = self.all.values().flat_map(BTreeMap::values).cloned();
+        (!std::mem::replace(&mut self.is_published, true)).then(|| all.collect())
+    }
+
+    /// The events that this node reports, now that the catalog has a leader. That leader reports what all nodes see, because a
+    /// node that was cut off has seen the others fail. But only the survivors know of an outage of the catalog.
+    pub(in crate::core) fn take_events(&mut self, is_leader: bool) -> Vec<Event> {
+        let is_own = |Problem { kind, subject, .. }: &Problem| {
+            let is_outage = *kind == ProblemKind::NoQuorum && subject == catalog::SYSTEM_KEYSPACE;
+            is_leader || is_outage || !kind.is_seen_by_all()
+        };
+        self.events.drain(..).filter(|(of, _)| is_own(of)).map(|(_, event)| event).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_problem_keeps_its_start_and_causes_two_events() {
+        let (mut list, kind) = (ProblemList::default(), ProblemKind::Quota);
+        let found = |text: &str| vec![Problem::new(kind, "a", text.to_owned(), "")];
+        list.set(10, kind, found("91 %"));
+        list.set(20, kind, found("95 %"));
+        assert_eq!(
+            list.take_changed(),
+            Some(vec![Problem { since_s: 10, ..found("95 %").remove(0) }])
+        );
+        list.set(30, kind, found("95 %"));
+        assert_eq!(list.take_changed(), None);
+        list.set(40, kind, Vec::new());
+        assert_eq!(list.take_changed(), Some(Vec::new()));
+        let events = list.take_events(false).into_iter().map(|event| (event.time_s, event.kind));
+        assert_eq!(events.collect::<Vec<_>>(), [(10, "problem".into()), (40, "resolved".into())]);
+    }
+
+    #[test]
+    fn only_the_leader_reports_that_a_node_is_down() {
+        let reported = [false, true].map(|is_leader| {
+            let (mut list, kind) = (ProblemList::default(), ProblemKind::NodeDown);
+            list.set(10, kind, vec![Problem::new(kind, "b", String::new(), "")]);
+            list.take_events(is_leader).len()
+        });
+        assert_eq!(reported, [0, 1]);
+    }
+}

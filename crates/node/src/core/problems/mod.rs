@@ -1,0 +1,246 @@
+//! One list of what is wrong. It feeds `quorate status`, `quorate top`, the metrics, the log and the events.
+//!
+//! Each node keeps its own list, from its copy of the catalog and from what it observes. So the list needs no quorum.
+//! `cluster` finds the problems that all nodes see, and this module those of the node itself.
+
+mod cluster;
+mod list;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use catalog::{Catalog as _, EventReport, SYSTEM_RANGE};
+use etcd::{Request, Response};
+use multiraft::{NodeId, RangeId};
+use mvcc::engine::Engine;
+use placement::{Disk, Node};
+use proto::etcdserverpb::{AlarmRequest, AlarmType};
+
+use self::list::{PROBLEMS_OF_KIND_MAX, ProblemList};
+pub use self::list::{Problem, ProblemKind};
+use crate::core::range::Group;
+use crate::core::range::table::state_error;
+use crate::core::{Core, Fatal, Task, TaskKind};
+
+/// After reading all descriptors, a node pauses this many times as long as that took.
+const PAUSE_PER_SEARCH: u32 = 20;
+
+/// A keyspace is at its quota from this percentage.
+const QUOTA_PERCENT: u64 = 90;
+
+/// A broken link is a problem after this many election timeouts. While a node dies, its links seem broken for a moment.
+const BROKEN_AFTER_TIMEOUTS: u32 = 2;
+
+/// The number of seconds after which an event is too old for the log. A node that catches up applies many of them.
+const LOGGED_WITHIN_S: u64 = 60;
+
+/// The problems, and when to search for them.
+#[derive(Default)]
+pub(in crate::core) struct Problems {
+    pub(in crate::core) list: ProblemList,
+    /// Whether the catalog or a node has changed since the last search began.
+    pub(in crate::core) is_outdated: bool,
+    /// When the next search may begin.
+    search_from: Duration,
+    is_searching: bool,
+    /// The ranges that were at their quota when they were last awake: their sizes, and whether they had the alarm.
+    at_quota: BTreeMap<RangeId, (u64, bool)>,
+    /// The id of the last event of the catalog that this node has seen.
+    logged: u64,
+}
+
+impl Problems {
+    /// Notes whether a range that this node leads is at its quota. The alarm remains after the quota was raised or removed.
+    pub(in crate::core) fn observe_quota<E: Engine>(
+        &mut self,
+        group: &mut Group<E>,
+    ) -> Result<(), etcd::Error> {
+        let limits = &group.machine.config().limits;
+        let quota_bytes = limits.quota_bytes.unwrap_or(0);
+        if !group.serving {
+            return Ok(());
+        }
+        let request =
+            Request::Alarm(AlarmRequest { alarm: AlarmType::Nospace.into(), ..Default::default() });
+        let alarms = etcd::read(&group.machine.view(), &request, limits)?;
+        let has_alarm = matches!(alarms, Response::Alarm(list) if !list.alarms.is_empty());
+        let bytes = match quota_bytes {
+            0 => 0,
+            _ => group.size_bytes_near(|bytes| is_at_quota(bytes, quota_bytes))?,
+        };
+        if has_alarm || is_at_quota(bytes, quota_bytes) {
+            self.at_quota.insert(group.range, (bytes, has_alarm));
+        } else {
+            self.at_quota.remove(&group.range);
+        }
+        Ok(())
+    }
+}
+
+fn is_at_quota(bytes: u64, quota_bytes: u64) -> bool {
+    quota_bytes > 0 && bytes >= quota_bytes / 100 * QUOTA_PERCENT
+}
+
+impl<E: Engine> Core<E> {
+    pub(super) fn set_problems(&mut self, kind: ProblemKind, found: Vec<Problem>) {
+        self.problems.list.set(self.shared.unix_time_s, kind, found);
+    }
+
+    /// Updates the list, and reports its changes to the catalog. The core calls this regularly.
+    pub(super) fn find_problems(&mut self, now: Duration) -> Result<(), Fatal> {
+        let Some(own) = self.shared.nodes.get(self.shared.config.node) else { return Ok(()) };
+        let observer = own.label();
+        let found = [
+            (ProblemKind::FullDisk, self.full_disk_problem(own).into_iter().collect()),
+            (ProblemKind::SlowDisk, self.slow_disk_problem(own).into_iter().collect()),
+            (ProblemKind::BrokenLink, self.link_problems(now, own)),
+            (ProblemKind::Corruption, self.corruption_problems()?),
+            (ProblemKind::Quota, self.quota_problems()?),
+            (ProblemKind::StuckMove, self.cancel_stalled_moves(now)?),
+            (ProblemKind::Paused, self.pause_problem().into_iter().collect()),
+        ];
+        found.into_iter().for_each(|(kind, found)| self.set_problems(kind, found));
+        self.search_descriptors(now);
+        if let Some(leader) = self.system_group().leader {
+            let mut events = self.problems.list.take_events(leader == self.shared.config.node);
+            events.iter_mut().for_each(|event| event.observer.clone_from(&observer));
+            if !events.is_empty() {
+                self.ask(now, SYSTEM_RANGE, EventReport { events });
+            }
+        }
+        Ok(())
+    }
+
+    fn search_descriptors(&mut self, now: Duration) {
+        let Problems { is_outdated, is_searching, search_from, .. } = &mut self.problems;
+        if *is_searching || now < *search_from || !std::mem::take(is_outdated) {
+            return;
+        }
+        *is_searching = true;
+        let (catalog, nodes) = (self.machine().view(), self.shared.nodes.all.clone());
+        self.shared.output.tasks.push(Task::once(TaskKind::Plan, move || {
+            let found = cluster::find(&catalog, nodes);
+            Box::new(move |core, ended| {
+                let pause = PAUSE_PER_SEARCH * ended.saturating_sub(now);
+                let longest = core.shared.config.request_timeout;
+                (core.problems.is_searching, core.problems.search_from) =
+                    (false, ended + pause.min(longest));
+                let mut found = found.map_err(state_error)?;
+                for kind in cluster::KINDS {
+                    core.set_problems(kind, found.extract_if(.., |one| one.kind == kind).collect());
+                }
+                Ok(())
+            })
+        }));
+    }
+
+    fn full_disk_problem(&self, own: &Node) -> Option<Problem> {
+        let what = match own.disk {
+            Disk::Ample | Disk::Scarce => return None,
+            Disk::AlmostFull => "almost full",
+            Disk::Full => "full: it refuses writes that add data",
+        };
+        let text = format!("the disk of node {} is {what}", own.label());
+        let remedy = "enlarge the disk or add a node; or free space with `quorate compact` and `quorate defrag`";
+        Some(Problem::new(ProblemKind::FullDisk, &own.label(), text, remedy))
+    }
+
+    fn slow_disk_problem(&self, own: &Node) -> Option<Problem> {
+        self.shared.nodes.own.has_slow_disk.then(|| {
+            let name = own.label();
+            let remedy =
+                format!("check the disk and its other users, or run `quorate node replace {name}`");
+            let text = format!("the disk of node {name} is slow");
+            Problem::new(ProblemKind::SlowDisk, &name, text, remedy)
+        })
+    }
+
+    fn link_problems(&self, now: Duration, own: &Node) -> Vec<Problem> {
+        let patience = BROKEN_AFTER_TIMEOUTS * self.shared.config.replica.election_timeout;
+        let relays = self.shared.links.relays().iter();
+        let peers =
+            relays.filter(|(_, relay)| now >= relay.since + patience).map(|(&peer, _)| peer);
+        let problem = |peer: NodeId| {
+            let mut names = [own.label(), self.shared.nodes.get(peer)?.label()];
+            names.sort_unstable();
+            let names = names.join(" and ");
+            let text =
+                format!("the link between {names} is broken: another node relays their messages");
+            let remedy = "check routes, firewalls and certificates for the peer URLs in `quorate member list`";
+            Some(Problem::new(ProblemKind::BrokenLink, &names, text, remedy))
+        };
+        peers.filter_map(problem).collect()
+    }
+
+    fn corruption_problems(&self) -> Result<Vec<Problem>, Fatal> {
+        let problem = |range| {
+            let placed = self.placed(range)?;
+            let name = placed.as_ref().map_or(catalog::SYSTEM_KEYSPACE, |one| &one.keyspace.name);
+            let text = format!("the replicas of keyspace {name} differ, so it refuses writes");
+            let remedy = "start its other replicas, or see \"The correct copy is unclear\" in docs/guides/runbooks.md";
+            Ok(Problem::new(ProblemKind::Corruption, name, text, remedy))
+        };
+        self.shared.checks.unclear().take(PROBLEMS_OF_KIND_MAX).map(problem).collect()
+    }
+
+    /// A sleeping range keeps its size, but an operator may have raised its quota.
+    fn quota_problems(&mut self) -> Result<Vec<Problem>, Fatal> {
+        let (mut found, mut ended) = (Vec::new(), Vec::new());
+        let sizes = self.problems.at_quota.iter();
+        let led = sizes.filter(|(range, _)| self.ranges.led.contains(range));
+        for (&range, &(bytes, has_alarm)) in led.take(PROBLEMS_OF_KIND_MAX) {
+            let keyspace = self.placed(range)?.map(|placed| placed.keyspace).unwrap_or_default();
+            let quota_bytes = keyspace.effective_quota(&self.shared.config.machine.limits);
+            if !has_alarm && !is_at_quota(bytes, quota_bytes) {
+                ended.push(range);
+                continue;
+            }
+            let name = &keyspace.name;
+            let remedy = format!(
+                "delete keys and compact, or raise the quota with `quorate keyspace update {name} --quota SIZE`"
+            );
+            let (text, remedy) = match has_alarm {
+                true => (
+                    format!("keyspace {name} has exceeded its quota, and refuses writes"),
+                    format!("{remedy}; then run `quorate --keyspace {name} alarm disarm`"),
+                ),
+                false => (
+                    format!(
+                        "keyspace {name} uses more than {QUOTA_PERCENT} % of its quota of {quota_bytes} bytes"
+                    ),
+                    remedy,
+                ),
+            };
+            found.push(Problem::new(ProblemKind::Quota, name, text, remedy));
+        }
+        let store = &self.shared.store;
+        self.problems
+            .at_quota
+            .retain(|range, _| !ended.contains(range) && store.replica(*range).is_some());
+        Ok(found)
+    }
+
+    fn pause_problem(&self) -> Option<Problem> {
+        self.shared.nodes.settings.is_paused.then(|| {
+            let text = "placement is paused: lost replicas are not replaced".to_owned();
+            Problem::new(ProblemKind::Paused, "", text, "run `quorate placement resume`")
+        })
+    }
+
+    /// Writes the new changes of the catalog to the log. Each node logs its problems itself.
+    pub(super) fn log_events(&mut self) -> Result<(), Fatal> {
+        let now_s = self.shared.unix_time_s;
+        for event in self
+            .machine()
+            .view()
+            .recent_events(self.problems.logged, usize::MAX)
+            .map_err(state_error)?
+        {
+            self.problems.logged = event.id;
+            if event.observer.is_empty() && now_s.abs_diff(event.time_s) < LOGGED_WITHIN_S {
+                tracing::info!(kind = event.kind, event = event.text, "the cluster has changed");
+            }
+        }
+        Ok(())
+    }
+}
