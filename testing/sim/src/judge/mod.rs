@@ -22,8 +22,8 @@ use crate::check::Finding;
 use crate::plan::{self, Event, Plan};
 use crate::tally::Tally;
 
-/// Limits for the search of one key.
-const SEARCH: Bounds = Bounds { steps_max: 2_000_000, memory_bytes_max: 64 << 20 };
+/// Limits for the search of one key. One seed in some thousands needs more than two million steps.
+const SEARCH: Bounds = Bounds { steps_max: 50_000_000, memory_bytes_max: 512 << 20 };
 /// The maximum number of possible final states after a window of one key's history.
 const CONFIGURATIONS_MAX: usize = 4_096;
 /// Keys with more operations of unknown outcome are not searched. The tally counts them.
