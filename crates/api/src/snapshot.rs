@@ -183,7 +183,8 @@ fn write_versions(
         while let Some(record) = next_before(commit.revision.next())? {
             written.insert(record.key(), record.encoded);
         }
-        for (sub, EventKey { key, deleted }) in (commit.offset.cast_signed()..).zip(commit.changes)
+        for (sub, EventKey { key, deleted, .. }) in
+            (commit.offset.cast_signed()..).zip(commit.changes)
         {
             let encoded = match deleted {
                 true => prost::Message::encode_to_vec(&proto::mvccpb::KeyValue {

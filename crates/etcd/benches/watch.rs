@@ -141,7 +141,7 @@ fn run(setup: &mut Setup, case: &Case, buffer: &mut BytesMut) -> (Duration, usiz
         let revision = setup.state.revision().next();
         let key = Bytes::from((case.put)(at));
         let record = Record::new(&key, revision, revision, 1, &[b'v'; VALUE_BYTES], None);
-        let changes = vec![Change { key, record: Some(record) }];
+        let changes = vec![Change { key, record: Some(record), position: 0 }];
         let commit = Arc::new(Commit::new(revision, changes));
         let index = u64::try_from(revision.0).expect("positive");
         let batch = Batch { index, term: 1, commit: Some(Arc::clone(&commit)), ..Batch::default() };

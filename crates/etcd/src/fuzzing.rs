@@ -48,7 +48,7 @@ fn write_batches() -> Vec<WriteBatch> {
     let record = |key: &[u8], created, revision, version, lease| {
         let record =
             Record::new(key, Revision(created), Revision(revision), version, b"value", lease);
-        Change { key: record.key(), record: Some(record) }
+        Change { key: record.key(), record: Some(record), position: 0 }
     };
     let commit = |revision, changes| Some(Arc::new(Commit::new(Revision(revision), changes)));
     let nothing = WriteBatch { term: TERM, commit: None, rows: Vec::new(), compact: None };
@@ -67,7 +67,7 @@ fn write_batches() -> Vec<WriteBatch> {
             commit: commit(
                 3,
                 vec![
-                    Change { key: Bytes::from_static(b"b"), record: None },
+                    Change { key: Bytes::from_static(b"b"), record: None, position: 0 },
                     record(b"a", 2, 3, 2, None),
                 ],
             ),
@@ -187,7 +187,7 @@ pub fn state_stream_samples() -> Vec<Vec<u8>> {
     let sample = |(revision, version, ttl_s, auth_revision): (i64, i64, i64, i64)| {
         let (revision, lease) = (Revision(revision), LeaseId(7));
         let record = Record::new(b"a", Revision(2), revision, version, b"value", Some(lease));
-        let changes = vec![Change { key: record.key(), record: Some(record) }];
+        let changes = vec![Change { key: record.key(), record: Some(record), position: 0 }];
         let user = proto::authpb::User { name: "root".into(), ..Default::default() };
         let rows = [
             restore::lease_row(lease, ttl_s),
@@ -197,7 +197,7 @@ pub fn state_stream_samples() -> Vec<Vec<u8>> {
         ];
         let mut state = State::open(Arc::new(MemEngine::new())).expect("an empty engine opens");
         let first = Record::new(b"a", Revision(2), Revision(2), 1, b"", None);
-        let first = vec![Change { key: first.key(), record: Some(first) }];
+        let first = vec![Change { key: first.key(), record: Some(first), position: 0 }];
         for (index, revision, changes) in [(1, Revision(2), first), (2, revision, changes)] {
             let commit = Some(Arc::new(Commit::new(revision, changes)));
             let meta = rows.clone().map(|(key, value)| (key, Some(value))).into();

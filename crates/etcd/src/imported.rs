@@ -209,7 +209,7 @@ mod tests {
         let revision = Revision(revision);
         let changes = [("free", None), ("k", Some(LEASE))].map(|(key, lease)| {
             let record = Record::new(key.as_bytes(), revision, revision, 1, b"", lease);
-            Change { key: record.key(), record: Some(record) }
+            Change { key: record.key(), record: Some(record), position: 0 }
         });
         let commit = Some(Arc::new(Commit::new(revision, changes.into())));
         let meta = rows.iter().cloned().map(|(key, value)| (key, Some(value))).collect();

@@ -51,7 +51,7 @@ fn batches(keys: &[Bytes], first: i64, version: i64) -> Vec<Batch> {
         let revision = Revision(revision);
         let record = Record::new(key, Revision(2), revision, version, &VALUE, None);
         // Like the layer above, which passes a slice of the encoding as the key.
-        let changes = vec![Change { key: record.key(), record: Some(record) }];
+        let changes = vec![Change { key: record.key(), record: Some(record), position: 0 }];
         let commit = Some(Arc::new(Commit::new(revision, changes)));
         Batch { index: revision.0.unsigned_abs(), term: 1, commit, ..Batch::default() }
     };

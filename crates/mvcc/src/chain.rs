@@ -89,8 +89,8 @@ impl<V> ChainMap<V> {
     }
 
     /// Iterates over all versions of all keys whose stamps are at most `at`, in key order.
-    pub(crate) fn versions(&self, at: u64) -> Versions<'_, V> {
-        Versions(Newest::new(self, &KeySpan::all(), at, false))
+    pub(crate) fn versions(&self, span: &KeySpan, at: u64) -> Versions<'_, V> {
+        Versions(Newest::new(self, span, at, false))
     }
 }
 
@@ -234,7 +234,7 @@ mod tests {
     #[test]
     fn versions_are_iterated_by_key_and_newest_first() {
         let map = map();
-        let mut versions = map.versions(55);
+        let mut versions = map.versions(&KeySpan::all(), 55);
         let mut seen = Vec::new();
         while let Some((key, version)) = versions.head() {
             seen.push((Bytes::copy_from_slice(key), version.stamp));

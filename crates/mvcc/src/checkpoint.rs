@@ -123,7 +123,7 @@ impl<E: Engine> Job<E> {
         };
         for commit in frozen.active.commits() {
             match commit {
-                Listed::Put(revision, key) => writer.push(revision, [(key, false)]),
+                Listed::Put(revision, key) => writer.push(revision, [(key, false, 0)]),
                 Listed::Other(commit) if commit.is_large() => {
                     let mut parts = Events::new(frozen, commit.revision, commit.revision);
                     while let Some(part) = parts.next_keys()? {
@@ -133,7 +133,8 @@ impl<E: Engine> Job<E> {
                 }
                 Listed::Other(commit) => {
                     let changes = commit.changes.iter();
-                    let keys = changes.map(|change| (&change.key[..], change.record.is_none()));
+                    let keys = changes
+                        .map(|change| (&change.key[..], change.record.is_none(), change.position));
                     writer.push(commit.revision, keys);
                 }
             }

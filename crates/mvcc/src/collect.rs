@@ -56,7 +56,7 @@ impl<E: Engine> Job<E> {
             next = EventPosition::after(&part);
             let (revision, count) = (part.revision, part.changes.len());
             changes += count;
-            for (at, EventKey { key, deleted }) in part.changes.into_iter().enumerate() {
+            for (at, EventKey { key, deleted, .. }) in part.changes.into_iter().enumerate() {
                 bytes += key.len();
                 let may_continue = part.continues && at + 1 == count;
                 if self.disk.span.contains(&key) {

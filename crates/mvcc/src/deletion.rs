@@ -26,7 +26,7 @@ use crate::memtable::stamp;
 use crate::meta::MetaScan;
 use crate::scan::Merge;
 use crate::span::SpanSet;
-use crate::types::{Change, Commit, KeySpan, LeaseId, Record, Revision};
+use crate::types::{Change, Commit, DeletedSpan, KeySpan, LeaseId, Record, Revision};
 use crate::view::Levels;
 
 /// The memory that a checkpoint may need for the cursor of one span deletion.
@@ -40,7 +40,7 @@ pub(crate) struct Deletion {
     lease: Option<LeaseId>,
     all: SpanSet,
     /// The spans in the order of the commit, each without the keys of earlier ones.
-    pieces: Vec<(usize, KeySpan)>,
+    pieces: Vec<DeletedSpan>,
 }
 
 impl Deletion {
@@ -48,8 +48,10 @@ impl Deletion {
     pub(crate) fn of(commit: &Arc<Commit>, sequence: u64) -> Option<Self> {
         let deletions = commit.span_deletions.as_ref()?;
         let (mut all, mut pieces) = (SpanSet::default(), Vec::new());
-        for (place, span) in &deletions.spans {
-            pieces.extend(all.insert(span).into_iter().map(|piece| (*place, piece)));
+        for whole in &deletions.spans {
+            pieces.extend(
+                all.insert(&whole.span).into_iter().map(|span| DeletedSpan { span, ..*whole }),
+            );
         }
         Some(Self { commit: Arc::clone(commit), sequence, lease: deletions.lease, all, pieces })
     }
@@ -57,9 +59,12 @@ impl Deletion {
     /// What it adds to the size of the memtable.
     pub(crate) fn bytes(&self) -> usize {
         let deletions = self.commit.span_deletions.iter();
-        let own = deletions.flat_map(|deletions| &deletions.spans).map(|(_, span)| {
-            4 * size_of::<KeySpan>() + span.start.len() + span.end.as_ref().map_or(0, Bytes::len)
-        });
+        let own =
+            deletions.flat_map(|deletions| &deletions.spans).map(|DeletedSpan { span, .. }| {
+                4 * size_of::<KeySpan>()
+                    + span.start.len()
+                    + span.end.as_ref().map_or(0, Bytes::len)
+            });
         let named = self.commit.span_deletions.as_ref().map_or(0, |deletions| deletions.bytes);
         own.sum::<usize>() + usize::try_from(named).unwrap_or(usize::MAX).min(COUNTED_BYTES_MAX)
     }
@@ -91,13 +96,14 @@ impl Deletion {
         loop {
             let named = self.commit.changes.get(place.named);
             match self.pieces.get(place.piece) {
-                Some((before, span)) if *before <= place.named || named.is_none() => {
-                    let mut keys = DeletedKeys::new(levels, self, [span.from(&place.key)].into());
+                Some(piece) if piece.place <= place.named || named.is_none() => {
+                    let mut keys =
+                        DeletedKeys::new(levels, self, [piece.span.from(&place.key)].into());
                     while let Some(key) = keys.next()? {
                         if is_full {
                             return Ok(Some(Place { key, ..place }));
                         }
-                        is_full = !take(Change { key, record: None });
+                        is_full = !take(Change { key, record: None, position: piece.position });
                     }
                     (place.piece, place.key) = (place.piece + 1, Bytes::new());
                 }
@@ -125,7 +131,7 @@ pub(crate) struct Place {
 
 impl From<Change> for EventKey {
     fn from(change: Change) -> Self {
-        Self { deleted: change.record.is_none(), key: change.key }
+        Self { deleted: change.record.is_none(), key: change.key, position: change.position }
     }
 }
 

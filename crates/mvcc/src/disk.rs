@@ -124,9 +124,13 @@ impl Disk {
     }
 
     /// Cursors over all versions up to `at`. Both cursors may return the same version.
-    pub(crate) fn history(self: &Arc<Self>, at: Revision) -> Result<[Cursor; 2], EngineError> {
+    pub(crate) fn history(
+        self: &Arc<Self>,
+        span: &KeySpan,
+        at: Revision,
+    ) -> Result<[Cursor; 2], EngineError> {
         let at = at.min(self.mark.revision);
-        let open = |table, every| Cursor::open(self, table, &KeySpan::all(), at, false, every);
+        let open = |table, every| Cursor::open(self, table, span, at, false, every);
         Ok([open(Table::Latest, false)?, open(Table::Versions, true)?])
     }
 }

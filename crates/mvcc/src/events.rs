@@ -50,7 +50,9 @@ pub struct EventPosition {
 }
 
 impl EventPosition {
-    pub(crate) fn new(revision: Revision, offset: u64) -> Self {
+    /// The position after `offset` changes of a revision. Prefer [`Events::position`], with which a large deletion continues faster.
+    #[must_use]
+    pub fn new(revision: Revision, offset: u64) -> Self {
         Self { revision, offset, place: None }
     }
 
@@ -130,7 +132,11 @@ impl<'a> Events<'a> {
             taken += 1;
             if disk.span.contains(&change.key) {
                 let record = (!change.deleted).then(|| disk.version_of(&change.key, revision));
-                let change = Change { key: change.key.clone(), record: record.transpose()? };
+                let change = Change {
+                    key: change.key.clone(),
+                    record: record.transpose()?,
+                    position: change.position,
+                };
                 bytes += memory_bytes(&change);
                 changes.push(change);
             }

@@ -75,7 +75,10 @@ pub fn state_row_samples() -> Vec<Vec<u8>> {
     let bare = Record::new(b"key", Revision(2), Revision(2), 1, b"", None);
     let mut writer = EventsWriter::new(1000);
     for revision in [5, 6, 400] {
-        writer.push(Revision(revision), [(&b"a"[..], true), (b"", false), (b"longer", false)]);
+        writer.push(
+            Revision(revision),
+            [(&b"a"[..], true, 0), (b"", false, 0), (b"longer", false, 3)],
+        );
     }
     writer.finish();
     let (events_key, events) = writer.take().remove(0);
@@ -158,7 +161,7 @@ fn sample_views() -> Vec<View> {
         let revision = state.revision().next();
         let created = if version == 1 { revision } else { Revision(2) };
         let record = Record::new(key, created, revision, version, b"value", None);
-        let change = Change { key: record.key(), record: Some(record) };
+        let change = Change { key: record.key(), record: Some(record), position: 0 };
         let commit = Some(Arc::new(Commit::new(revision, vec![change])));
         let index = state.applied().index + 1;
         let meta = vec![(Bytes::from_static(b"row"), Some(Bytes::copy_from_slice(key)))];
@@ -166,7 +169,7 @@ fn sample_views() -> Vec<View> {
     }
     views.push(state.view());
     let revision = state.revision().next();
-    let change = Change { key: Bytes::from_static(b"c"), record: None };
+    let change = Change { key: Bytes::from_static(b"c"), record: None, position: 0 };
     let commit = Some(Arc::new(Commit::new(revision, vec![change])));
     let index = state.applied().index + 1;
     let compact = Some(Revision(3));

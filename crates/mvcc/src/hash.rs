@@ -79,7 +79,7 @@ impl View {
             }
             for change in &commit.changes {
                 hasher.bytes(&change.key);
-                hasher.number(u64::from(change.deleted));
+                hasher.number(u64::from(change.position) * 2 + u64::from(change.deleted));
                 self.visit(change.key.len())?;
             }
             pause();

@@ -12,10 +12,44 @@ use crate::disk::{Cursor, Found};
 use crate::engine::EngineError;
 use crate::error::ReadError;
 use crate::memtable::{Slot, record_of, stamp};
-use crate::types::{Record, Revision};
+use crate::types::{KeySpan, Record, Revision};
 use crate::view::{Levels, View};
 
+/// A version or a tombstone of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyVersion {
+    /// The key.
+    pub key: Bytes,
+    /// The revision of the change.
+    pub revision: Revision,
+    /// `None` is a tombstone.
+    pub record: Option<Record>,
+}
+
 impl View {
+    /// The versions and tombstones in `span` that a state at the revision `at` would keep after a compaction at `compacted`: in
+    /// key order, and the newest version of a key first. Both revisions may be above that of the view.
+    ///
+    /// # Errors
+    /// [`ReadError::Compacted`] if `compacted` is below [`View::compacted`]. Those of the engine, also from the iterator; do not
+    /// continue then.
+    pub fn history(
+        &self,
+        span: &KeySpan,
+        compacted: Revision,
+        at: Revision,
+    ) -> Result<impl Iterator<Item = Result<KeyVersion, ReadError>> + use<'_>, ReadError> {
+        if compacted.min(at) < self.compacted() {
+            return Err(ReadError::Compacted { compacted: self.compacted() });
+        }
+        let mut history =
+            History::of_span(self.levels(), span, compacted, at.min(self.revision()))?;
+        let all = std::iter::from_fn(move || history.next().map_err(ReadError::from).transpose());
+        Ok(all.map(|found| {
+            found.map(|Found { key, revision, record }| KeyVersion { key, revision, record })
+        }))
+    }
+
     /// All versions that can be read, without tombstones: in key order, and the newest version of a key first. This reads
     /// each block of the engine once, so it is much faster than reading all [events](View::events).
     ///
@@ -76,9 +110,19 @@ impl<'a> History<'a> {
         compacted: Revision,
         at: Revision,
     ) -> Result<Self, EngineError> {
-        let memtables = levels.memtables().map(|memtable| memtable.versions.versions(stamp(at)));
+        Self::of_span(levels, &KeySpan::all(), compacted, at)
+    }
+
+    fn of_span(
+        levels: &'a Levels,
+        span: &KeySpan,
+        compacted: Revision,
+        at: Revision,
+    ) -> Result<Self, EngineError> {
+        let memtables =
+            levels.memtables().map(|memtable| memtable.versions.versions(span, stamp(at)));
         let mut sources: Vec<_> = memtables.map(Source::Memtable).collect();
-        sources.extend(levels.disk.history(at)?.into_iter().map(Source::Disk));
+        sources.extend(levels.disk.history(span, at)?.into_iter().map(Source::Disk));
         Ok(Self {
             sources,
             compacted,

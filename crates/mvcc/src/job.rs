@@ -193,14 +193,9 @@ pub fn run_together<E: Engine>(jobs: &[Job<Partition<E>>]) -> Result<Vec<Done>, 
     let mut by_number: Vec<_> =
         writes.iter().filter(|last| !matches!(last.job.kind, Kind::Reload)).collect();
     by_number.sort_by_key(|last| last.job.engine.number());
-    let mut by_span = by_number.clone();
-    by_span.sort_by_key(|last| {
-        let extent = last.job.engine.extent();
-        (extent.keyspace, &extent.span.start)
-    });
     if !by_number.is_empty() {
         engine.write_with(&spans, &|sink| {
-            by_span.iter().try_for_each(|last| last.keys(&mut last.job.engine.inward(sink)))?;
+            by_number.iter().try_for_each(|last| last.keys(&mut last.job.engine.inward(sink)))?;
             by_number.iter().try_for_each(|last| last.rest(&mut last.job.engine.inward(sink)))
         })?;
     }

@@ -18,6 +18,8 @@
 //! 2. The revision of its first commit.
 //! 3. For each change, twice the length of the key plus 1 for a put or 2 for a deletion, and the key.
 //! 4. Between two commits, 0 and the difference of their revisions.
+//! 5. Before a change with another [position](crate::Change::position) than the previous one, 0, 0 and the position. Each row
+//!    and each commit begins with the position 0.
 //!
 //! The values of the changes are in `Latest` or `Versions`, under the key and the revision.
 
@@ -35,13 +37,15 @@ pub(crate) const MARK: &[u8] = b"\0mark";
 pub(crate) const PENDING: &[u8] = b"\0pending";
 /// A row that exists while an import is incomplete.
 pub(crate) const IMPORTING: &[u8] = b"\0importing";
-/// The row with the state's [`Extent`]. A state without it has all keys of its own keyspace.
+/// The row with the state's [`Extent`]. A state without it has all keys.
 const EXTENT: &[u8] = b"\0extent";
 
 /// The first byte of the callers' keys in `Meta`.
 const CALLERS: u8 = 1;
 /// The version of this format.
 const FORMAT: u8 = 2;
+/// Precedes a position in a row of `Events`.
+const NEW_POSITION: [u8; 2] = [0, 0];
 
 fn corrupted(what: &str) -> EngineError {
     EngineError::Corrupted(what.to_owned())
@@ -158,6 +162,8 @@ pub(crate) struct EventsWriter {
     /// The last revision, and the number of its changes so far.
     last: Revision,
     changes: u64,
+    /// The position that a reader of the current row assumes for the next change.
+    position: u32,
     complete: Vec<(Bytes, Bytes)>,
 }
 
@@ -165,14 +171,14 @@ impl EventsWriter {
     /// A row ends with the change at which it reaches `row_bytes`.
     pub(crate) fn new(row_bytes: usize) -> Self {
         let (value, complete) = Default::default();
-        Self { row_bytes, value, offset: 0, last: Revision(0), changes: 0, complete }
+        Self { row_bytes, value, offset: 0, last: Revision(0), changes: 0, position: 0, complete }
     }
 
-    /// Adds keys, and whether each was deleted. With the revision of the last call, they continue its commit.
+    /// Adds keys, whether each was deleted, and their positions. With the revision of the last call, they continue its commit.
     pub(crate) fn push<'a>(
         &mut self,
         revision: Revision,
-        changes: impl IntoIterator<Item = (&'a [u8], bool)>,
+        changes: impl IntoIterator<Item = (&'a [u8], bool, u32)>,
     ) {
         assert!(revision >= self.last && revision.0 > 0, "commits are in ascending order");
         if revision > self.last {
@@ -185,12 +191,16 @@ impl EventsWriter {
                 step -= self.last.0;
             }
             put_varint(&mut self.value, step.cast_unsigned());
-            (self.last, self.changes) = (revision, 0);
+            (self.last, self.changes, self.position) = (revision, 0, 0);
         }
-        for (key, deleted) in changes {
+        for (key, deleted, position) in changes {
             if self.value.len() >= self.row_bytes && self.changes > 0 {
                 self.end_row(true);
                 put_varint(&mut self.value, revision.0.cast_unsigned());
+            }
+            if std::mem::replace(&mut self.position, position) != position {
+                self.value.put_slice(&NEW_POSITION);
+                put_varint(&mut self.value, position.into());
             }
             put_len(&mut self.value, key.len() * 2 + 1 + usize::from(deleted));
             self.value.put_slice(key);
@@ -199,7 +209,7 @@ impl EventsWriter {
     }
 
     pub(crate) fn push_part(&mut self, part: &EventCommit) {
-        self.push(part.revision, part.changes.iter().map(|one| (&one.key[..], one.deleted)));
+        self.push(part.revision, part.changes.iter().map(EventKey::fields));
     }
 
     /// Completes the last row, after the last commit.
@@ -219,6 +229,7 @@ impl EventsWriter {
         put_varint(&mut row, self.offset * 2 + u64::from(continues));
         row.put_slice(&self.value);
         self.value.clear();
+        self.position = 0;
         self.offset = if continues { self.changes } else { 0 };
         self.complete.push((events_row(self.last, self.changes), row.freeze()));
     }
@@ -231,6 +242,14 @@ pub struct EventKey {
     pub key: Bytes,
     /// Whether the change is a deletion.
     pub deleted: bool,
+    /// See [`Change::position`](crate::Change::position).
+    pub position: u32,
+}
+
+impl EventKey {
+    pub(crate) fn fields(&self) -> (&[u8], bool, u32) {
+        (&self.key, self.deleted, self.position)
+    }
 }
 
 /// A commit without values, or a part of one, as it is stored in `Events`.
@@ -278,6 +297,15 @@ pub(crate) fn read_events(key: &[u8], value: &Bytes) -> Result<Vec<EventCommit>,
     let first = get_varint(value, &mut at)?;
     let mut part = next_part(&mut at, Revision(0), first / 2)?;
     while at < value.len() {
+        let mut position = part.changes.last().map_or(0, |last| last.position);
+        if value[at..].starts_with(&NEW_POSITION) {
+            at += NEW_POSITION.len();
+            let new = u32::try_from(get_varint(value, &mut at)?).ok();
+            let has_change = value.get(at).is_some_and(|&byte| byte != 0);
+            position = new
+                .filter(|&new| new != position && has_change)
+                .ok_or_else(|| corrupted("row of events has an invalid position"))?;
+        }
         let Some(word) = get_varint(value, &mut at)?.checked_sub(1) else {
             let next = next_part(&mut at, part.revision, 0)?;
             parts.push(std::mem::replace(&mut part, next));
@@ -286,7 +314,7 @@ pub(crate) fn read_events(key: &[u8], value: &Bytes) -> Result<Vec<EventCommit>,
         let len = usize::try_from(word / 2).unwrap_or(usize::MAX);
         let end = at.checked_add(len).filter(|&end| end <= value.len());
         let end = end.ok_or_else(|| corrupted("row of events is cut off"))?;
-        part.changes.push(EventKey { key: value.slice(at..end), deleted: word % 2 == 1 });
+        part.changes.push(EventKey { key: value.slice(at..end), deleted: word % 2 == 1, position });
         at = end;
     }
     part.continues = first % 2 == 1;
@@ -297,18 +325,16 @@ pub(crate) fn read_events(key: &[u8], value: &Bytes) -> Result<Vec<EventCommit>,
     if is_last && !parts.iter().any(is_empty_piece) { Ok(parts) } else { Err(out_of_order()) }
 }
 
-/// The keys that belong to a state. The row contains the keyspace and the length of the start (varints), the start, and
+/// The keys that belong to a state. The row contains the length of the start (a varint), the start, and
 /// the end, if there is one.
 #[derive(Clone, Debug)]
 pub(crate) struct Extent {
-    pub(crate) keyspace: u64,
     pub(crate) span: KeySpan,
 }
 
 impl Extent {
     pub(crate) fn write(&self) -> Write {
         let mut row = BytesMut::new();
-        put_varint(&mut row, self.keyspace);
         put_len(&mut row, self.span.start.len());
         row.put_slice(&self.span.start);
         row.put_slice(self.span.end.as_deref().unwrap_or_default());
@@ -318,12 +344,11 @@ impl Extent {
     pub(crate) fn read(snapshot: &dyn Snapshot) -> Result<Option<Self>, EngineError> {
         let Some(row) = snapshot.get(Table::Meta, EXTENT)? else { return Ok(None) };
         let mut at = 0;
-        let keyspace = get_varint(&row, &mut at)?;
         let len = usize::try_from(get_varint(&row, &mut at)?).unwrap_or(usize::MAX);
         let (start, end) =
             row[at..].split_at_checked(len).ok_or_else(|| corrupted("the extent is cut off"))?;
         let end = (!end.is_empty()).then(|| row.slice_ref(end));
-        Ok(Some(Self { keyspace, span: KeySpan { start: row.slice_ref(start), end } }))
+        Ok(Some(Self { span: KeySpan { start: row.slice_ref(start), end } }))
     }
 }
 
@@ -438,8 +463,8 @@ mod tests {
     fn rows(row_bytes: usize) -> Vec<(Bytes, Bytes)> {
         let mut writer = EventsWriter::new(row_bytes);
         for revision in [5, 6, 400] {
-            writer.push(Revision(revision), [(&b"a"[..], true), (b"", false)]);
-            writer.push(Revision(revision), [(&[7; 200][..], true)]);
+            writer.push(Revision(revision), [(&b"a"[..], true, 0), (b"", false, 300)]);
+            writer.push(Revision(revision), [(&[7; 200][..], true, 300)]);
         }
         writer.finish();
         writer.take()

@@ -32,7 +32,7 @@
 //! let reader = state.reader();
 //! let (key, revision) = (b"name", Revision(2));
 //! let record = Record::new(key, revision, revision, 1, b"value", None);
-//! let changes = vec![Change { key: record.key(), record: Some(record) }];
+//! let changes = vec![Change { key: record.key(), record: Some(record), position: 0 }];
 //! let commit = Some(Arc::new(Commit::new(revision, changes)));
 //! state.apply(Batch { index: 1, term: 1, commit, ..Batch::default() });
 //!
@@ -59,7 +59,7 @@
 //! - `scan`, `events`, `meta`, `history`: merge the levels for `view`
 //! - `job`, `checkpoint`, `collect`: write to the engine, and remove what compaction made obsolete
 //! - `hash`, `export`, `import`: compare states and copy them to other members
-//! - `relocate`: splits a state, and moves an imported one into its keyspace
+//! - `relocate`: splits a state, and moves an imported one into the partition of its range
 //! - `load`: builds a state from the data of another system
 //! - `audit`: checks that an imported or loaded state is possible
 //! - `model`: the main test
@@ -114,6 +114,7 @@ pub use error::ReadError;
 pub use events::{EventPosition, Events, Part};
 pub use export::{CHUNK_BYTES_MAX, Export};
 pub use hash::KvHash;
+pub use history::KeyVersion;
 pub use import::{Import, ImportError, clear};
 pub use insert::{Inserted, Inserter};
 pub use job::{Done, Job, run_together};
@@ -125,5 +126,5 @@ pub use record::RecordError;
 pub use scan::Scan;
 pub use span::SpanSet;
 pub use state::{AppliedMark, Batch, Limits, OpenError, Retired, State};
-pub use types::{Change, Commit, KeySpan, LeaseId, Record, Revision, SpanDeletions};
+pub use types::{Change, Commit, DeletedSpan, KeySpan, LeaseId, Record, Revision, SpanDeletions};
 pub use view::{Page, Reader, View};

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use crate::audit::Audit;
 use crate::engine::{Engine, Table, Write};
 use crate::import::{self, ImportError};
-use crate::layout::{self, EventsWriter, Mark};
+use crate::layout::{self, EventKey, EventsWriter, Mark};
 use crate::state::{AppliedMark, Limits, State};
 use crate::types::{Record, Revision};
 
@@ -76,7 +76,7 @@ impl<E: Engine> Load<E> {
         })
     }
 
-    /// Adds a revision with the keys that it changed, and whether each was deleted, in the order of the changes.
+    /// Adds a revision with the keys that it changed, in the order of the changes.
     /// Revisions must be in ascending order, and a large one may be added in several calls. Those below the compacted revision are ignored.
     ///
     /// # Errors
@@ -84,7 +84,7 @@ impl<E: Engine> Load<E> {
     pub fn commit(
         &mut self,
         revision: Revision,
-        changes: Vec<(Bytes, bool)>,
+        changes: Vec<EventKey>,
     ) -> Result<(), ImportError> {
         if revision < self.last_commit.max(Revision::FIRST) || revision > self.revision {
             return Err(ImportError::Malformed("revisions out of order"));
@@ -93,10 +93,10 @@ impl<E: Engine> Load<E> {
         if revision < self.compacted {
             return Ok(());
         }
-        for (key, deleted) in &changes {
+        for EventKey { key, deleted, .. } in &changes {
             self.audit.event(key, revision, *deleted)?;
         }
-        self.events.push(revision, changes.iter().map(|(key, deleted)| (&key[..], *deleted)));
+        self.events.push(revision, changes.iter().map(EventKey::fields));
         self.put_events()
     }
 

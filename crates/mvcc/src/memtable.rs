@@ -108,7 +108,7 @@ impl Memtable {
             grown += i64::from(record.version == 1);
         }
         let (stored, bytes) = match &commit.changes[..] {
-            [Change { record: Some(record), .. }] if !commit.is_large() => {
+            [Change { record: Some(record), position: 0, .. }] if !commit.is_large() => {
                 let encoded = self.keep(&record.encoded);
                 let key = encoded.slice_ref(record::key_of(&encoded));
                 let (id, added) = self.versions.insert(&key, stamp, Some(encoded));
@@ -116,7 +116,7 @@ impl Memtable {
             }
             changes => {
                 let mut bytes = BUFFER_OVERHEAD_BYTES + size_of_val(changes);
-                for Change { key, record } in changes {
+                for Change { key, record, .. } in changes {
                     let slot = record.as_ref().map(|record| record.encoded.clone());
                     bytes += slot.as_ref().unwrap_or(key).len() + BUFFER_OVERHEAD_BYTES;
                     if slot.is_some()
@@ -173,7 +173,10 @@ impl Memtable {
             Stored::Put(id) => {
                 let record = record_of(&self.versions.all[*id].value).expect("a put has a record");
                 let (revision, key) = (record.mod_revision, record.key());
-                Arc::new(Commit::new(revision, vec![Change { key, record: Some(record) }]))
+                Arc::new(Commit::new(
+                    revision,
+                    vec![Change { key, record: Some(record), position: 0 }],
+                ))
             }
             Stored::Other(commit) => Arc::clone(commit),
         })

@@ -45,7 +45,7 @@ fn every_variant_is_caught() {
         ("CollectsReadableVersion", None),
         ("DeletesLaterVersions", None),
     ] {
-        search.variant(name, mistake, 0..100, |seed| {
+        search.variant(name, mistake, 0..SEEDS, |seed| {
             run(seed);
             Ok(())
         });

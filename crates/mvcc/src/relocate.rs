@@ -21,13 +21,9 @@ impl<E: Engine> State<Partition<E>> {
     /// The span of `target` must contain all keys of this state, and no other state may write to it any more.
     ///
     /// # Panics
-    /// If the state is in the keyspace of `target` already.
+    /// If the state is in the partition of `target` already.
     pub fn move_to(&mut self, target: Partition<E>) -> Option<Job<Partition<E>>> {
-        assert_ne!(
-            self.engine.extent().keyspace,
-            target.extent().keyspace,
-            "the rows do not overlap"
-        );
+        assert_ne!(self.engine.number(), target.number(), "the rows do not overlap");
         let reload = self.reload()?;
         let source = std::mem::replace(&mut self.engine, Arc::new(target));
         let filled = Table::ALL.map(|table| self.engine.replaced(table, Some(&source)));
@@ -57,12 +53,12 @@ impl<E: Engine> State<Partition<E>> {
     ) -> Result<[Partition<E>; 2], ReadError> {
         assert_eq!(self.durable(), self.applied(), "the engine contains the whole state");
         let disk = self.reload().expect("no job is running").disk;
-        let Extent { keyspace, span } = self.engine.extent().clone();
+        let Extent { span } = self.engine.extent().clone();
         assert!(span.start < key && span.contains(&key), "each half has a span");
         let upper = KeySpan { start: key.clone(), end: span.end };
         let live_keys = self.view().count(&upper, self.revision())?;
         let half = |number, span, mark: Mark| {
-            let extent = Extent { keyspace, span };
+            let extent = Extent { span };
             let mut rows =
                 vec![extent.write(), Write::Put(Table::Meta, layout::MARK.into(), mark.encode())];
             rows.extend((disk.newest > mark.revision).then(|| pending_row(disk.newest)));
@@ -74,8 +70,15 @@ impl<E: Engine> State<Partition<E>> {
         let upper = half(number, upper, Mark { applied, live_keys, ..disk.mark });
         let mut halves = [&lower, &upper];
         halves.sort_by_key(|(partition, _)| partition.number());
-        let events = [upper.0.replaced(Table::Events, Some(&lower.0))];
-        self.engine.inner().write_with(&events, &|sink| {
+        let given_up = Partition::with_extent(
+            Arc::clone(self.engine.inner()),
+            self.engine.number(),
+            upper.0.extent().clone(),
+        );
+        let filled = [Table::Latest, Table::Versions, Table::Events]
+            .map(|table| upper.0.replaced(table, Some(&given_up)));
+        let emptied = [Table::Latest, Table::Versions].map(|table| given_up.replaced(table, None));
+        self.engine.inner().write_with(&[&filled[..], &emptied].concat(), &|sink| {
             halves
                 .iter()
                 .try_for_each(|(partition, rows)| Write::all(rows, &mut partition.inward(sink)))

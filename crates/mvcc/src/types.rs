@@ -45,9 +45,12 @@ pub struct Change {
     pub key: Bytes,
     /// The new version; `None` is a deletion (a tombstone).
     pub record: Option<Record>,
+    /// The position of the operation in a transaction over several ranges; otherwise 0. It never decreases within a commit.
+    /// The events of a revision are ordered by position, then by the order of the ranges, then by their order in the range.
+    pub position: u32,
 }
 
-/// All changes of one revision. The position in `changes` is the sub-revision.
+/// All changes of one revision. The index in `changes` is the sub-revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Commit {
     /// The revision.
@@ -82,12 +85,23 @@ impl Commit {
 /// Deletes all keys in some spans that are live before the commit, except those that the commit names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SpanDeletions {
-    /// The spans in the order of the operations, each with the number of named changes before it. They may overlap.
-    pub spans: Vec<(usize, KeySpan)>,
+    /// The spans in the order of the operations. They may overlap.
+    pub spans: Vec<DeletedSpan>,
     /// Deletes only the keys of this lease. The state finds them in the [index of leases](crate::attached).
     pub lease: Option<LeaseId>,
     /// The number of deleted keys. It must be exact.
     pub keys: u64,
     /// The approximate memory that it would take to name them.
     pub bytes: u64,
+}
+
+/// One span of [`SpanDeletions`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeletedSpan {
+    /// The number of named changes before it.
+    pub place: usize,
+    /// The [position](Change::position) of its deletions.
+    pub position: u32,
+    /// The keys.
+    pub span: KeySpan,
 }

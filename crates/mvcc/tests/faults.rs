@@ -20,7 +20,7 @@ fn filled(engine: &Arc<MemEngine>) -> State<MemEngine> {
     let mut state = State::open(Arc::clone(engine)).unwrap();
     apply(&mut state, vec![put(b"a", 2, 2, 1, b"1"), put(b"b", 2, 2, 1, b"1")]);
     apply(&mut state, vec![put(b"a", 2, 3, 2, b"2"), put(b"c", 3, 3, 1, b"1")]);
-    apply(&mut state, vec![Change { key: Bytes::from("b"), record: None }]);
+    apply(&mut state, vec![Change { key: Bytes::from("b"), record: None, position: 0 }]);
     let meta = vec![(Bytes::from("lease"), Some(Bytes::from("x")))];
     let compact = Some(Revision(2));
     let index = state.applied().index + 1;

@@ -15,7 +15,7 @@ fn put(key: &'static str, create: i64, revision: i64, version: i64) -> Change {
 }
 
 fn delete(key: &'static str) -> Change {
-    Change { key: Bytes::from(key), record: None }
+    Change { key: Bytes::from(key), record: None, position: 0 }
 }
 
 #[test]
@@ -130,7 +130,10 @@ fn a_monitor_ends_every_kind_of_read() {
     let mut state = State::open(Arc::new(MemEngine::new())).unwrap();
     let key = |number: i64| format!("{number:04}");
     apply(&mut state, (0..100).map(|n| support::put(key(n).as_bytes(), 2, 2, 1, b"")).collect());
-    apply(&mut state, (0..99).map(|n| Change { key: key(n).into(), record: None }).collect());
+    apply(
+        &mut state,
+        (0..99).map(|n| Change { key: key(n).into(), record: None, position: 0 }).collect(),
+    );
     let (all, at) = (KeySpan::all(), Revision(3));
     for is_on_disk in [false, true] {
         let view = |rows| state.view().monitored(Arc::new(Rows(AtomicI64::new(rows))));

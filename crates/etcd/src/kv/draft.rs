@@ -21,13 +21,17 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mvcc::{Change, Commit, KeySpan, LeaseId, ReadError, Record, Revision, SpanSet, View};
+use mvcc::{
+    Change, Commit, DeletedSpan, KeySpan, LeaseId, ReadError, Record, Revision, SpanSet, View,
+};
 
 use crate::error::Error;
 use crate::kv::budget::{Budget, SEARCH_BYTES, spend_bytes};
 use crate::kv::delete::Deleted;
 use crate::kv::overlay::Overlay;
-use crate::kv::write_batch::{NUMBERS_BYTES, WriteBatch, change_bytes, row_bytes, span_bytes};
+use crate::kv::write_batch::{
+    NUMBERS_BYTES, WriteBatch, change_bytes, position_bytes, row_bytes, span_bytes,
+};
 use crate::limits::Limits;
 use crate::meta;
 
@@ -36,6 +40,7 @@ struct Own {
     /// Whether the key existed before the request.
     existed: bool,
     record: Option<Record>,
+    position: u32,
 }
 
 /// A view together with the changes of the request that is being evaluated.
@@ -52,6 +57,8 @@ pub(crate) struct Draft<'a> {
     own: BTreeMap<Bytes, Own>,
     /// The changed keys, in the order of the changes. A key that was changed twice occurs twice.
     order: Vec<Bytes>,
+    /// The position of the next changes.
+    position: u32,
     pub(super) deleted: Deleted,
     /// The memory up to which deletions name their keys.
     pub(super) named_deletion_bytes: usize,
@@ -97,6 +104,7 @@ impl<'a> Draft<'a> {
             compacted,
             own: BTreeMap::new(),
             order: Vec::new(),
+            position: 0,
             deleted: Deleted::default(),
             named_deletion_bytes: usize::MAX,
             kept_bytes: 0,
@@ -154,6 +162,12 @@ impl<'a> Draft<'a> {
             named_deletion_bytes: limits.named_deletion_bytes(),
             ..self
         }
+    }
+
+    /// Sets the [position](Change::position) of the following changes. It begins at 0.
+    pub(crate) fn set_position(&mut self, position: u32) {
+        assert!(position >= self.position, "positions never decrease within a commit");
+        self.position = position;
     }
 
     fn write_revision(&self) -> Revision {
@@ -417,19 +431,20 @@ impl<'a> Draft<'a> {
     pub(super) fn delete_span(&mut self, span: KeySpan, keys: u64, bytes: u64) {
         assert!(self.overlay.is_none(), "all replicas find these keys in their applied state");
         let Deleted { unnamed, spans, .. } = &mut self.deleted;
-        self.bytes += span_bytes(&span);
+        self.bytes += span_bytes(&span) + position_bytes(self.position);
         spans.insert(&span);
-        unnamed.spans.push((self.order.len(), span));
+        unnamed.spans.push(DeletedSpan { place: self.order.len(), position: self.position, span });
         unnamed.keys += keys;
         unnamed.bytes += bytes;
     }
 
     fn change(&mut self, key: Bytes, existed: bool, record: Option<Record>) {
         let bytes = record.as_ref().map_or(key.len(), |record| record.encoded.len());
-        self.bytes += change_bytes(bytes);
+        // An earlier deletion of the key takes this position, too.
+        self.bytes += change_bytes(bytes) + 2 * position_bytes(self.position);
         self.order.push(key.clone());
         let existed = self.own.get(&key).map_or(existed, |own| own.existed);
-        self.own.insert(key, Own { existed, record });
+        self.own.insert(key, Own { existed, record, position: self.position });
     }
 
     fn attach(&mut self, key: &[u8], from: Option<LeaseId>, to: Option<LeaseId>) {
@@ -474,20 +489,23 @@ impl<'a> Draft<'a> {
         let mut after = Vec::new();
         let mut spans = unnamed.spans.iter().rev().peekable();
         for (place, key) in self.order.into_iter().enumerate().rev() {
-            while spans.next_if(|(before, _)| *before > place).is_some() {
+            while spans.next_if(|span| span.place > place).is_some() {
                 after.push(changes.len());
             }
-            let Some(Own { existed, record }) = self.own.remove(&key) else { continue };
+            let Some(Own { existed, record, position }) = self.own.remove(&key) else { continue };
             let is_created = record.as_ref().is_some_and(|new| new.version == 1);
-            let deletion =
-                (existed && is_created).then(|| Change { key: key.clone(), record: None });
+            let deletion = (existed && is_created).then(|| Change {
+                key: key.clone(),
+                record: None,
+                position,
+            });
             if existed || record.is_some() {
-                changes.push(Change { key, record });
+                changes.push(Change { key, record, position });
             }
             changes.extend(deletion);
         }
         changes.reverse();
-        for (index, (place, _)) in unnamed.spans.iter_mut().rev().enumerate() {
+        for (index, DeletedSpan { place, .. }) in unnamed.spans.iter_mut().rev().enumerate() {
             *place = after.get(index).map_or(0, |after| changes.len() - after);
         }
         let span_deletions = (!unnamed.spans.is_empty()).then(|| Box::new(unnamed));

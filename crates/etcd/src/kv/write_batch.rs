@@ -7,7 +7,7 @@
 //! ```text
 //! 1 term       the term in which the leader evaluated the request; must be that of the log entry
 //! 2 revision   the revision of the commit; absent if no key changes
-//! 3 changes    in order: 1 the encoded version, or 2 the deleted key
+//! 3 changes    in order: 1 the encoded version, or 2 the deleted key; 3 the position, unless it is 0
 //! 4 rows       of the meta table: 1 key, 2 value; no value removes the row
 //! 5 compact    the new compacted revision
 //! 6 format     see below
@@ -17,7 +17,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mvcc::{Batch, Change, Commit, KeySpan, LeaseId, Record, Revision, SpanDeletions};
+use mvcc::{Batch, Change, Commit, DeletedSpan, KeySpan, LeaseId, Record, Revision, SpanDeletions};
 use prost::Message;
 use prost::encoding::{
     DecodeContext, WireType, decode_key, encode_key, encode_varint, int64, skip_field, uint32,
@@ -71,6 +71,8 @@ pub(crate) struct ChangeMessage {
     pub(crate) version: Bytes,
     #[prost(bytes = "bytes", tag = "2")]
     pub(crate) deleted: Bytes,
+    #[prost(uint32, tag = "3")]
+    pub(crate) position: u32,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -91,6 +93,8 @@ struct SpanMessage {
     key: Bytes,
     #[prost(bytes = "bytes", tag = "3")]
     range_end: Bytes,
+    #[prost(uint32, tag = "4")]
+    position: u32,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -141,6 +145,11 @@ pub(crate) const NUMBERS_BYTES: usize = 3 * 11;
 /// The size of a change. `bytes` is the length of the version or of the deleted key.
 pub(crate) fn change_bytes(bytes: usize) -> usize {
     field_bytes(field_bytes(bytes))
+}
+
+/// The most that a position adds to a change or a span: its field, and one byte for each of two enclosing lengths.
+pub(crate) fn position_bytes(position: u32) -> usize {
+    if position == 0 { 0 } else { 6 + 2 }
 }
 
 /// The maximum size of a span deletion, with the numbers that all of them share.
@@ -218,11 +227,14 @@ impl WriteBatch {
 
     /// An upper bound for the length of [`WriteBatch::encode`].
     pub(crate) fn bytes_max(&self) -> usize {
-        let changes = self.changes().iter().map(|change| change_bytes(field_of(change).1.len()));
+        let changes = self
+            .changes()
+            .iter()
+            .map(|change| change_bytes(field_of(change).1.len()) + position_bytes(change.position));
         let rows = self.rows.iter().map(|(key, value)| row_bytes(key, value.as_deref()));
         let spans = self.span_deletions().into_iter().flat_map(|deletions| &deletions.spans);
-        NUMBERS_BYTES
-            + changes.chain(rows).chain(spans.map(|(_, span)| span_bytes(span))).sum::<usize>()
+        let spans = spans.map(|one| span_bytes(&one.span) + position_bytes(one.position));
+        NUMBERS_BYTES + changes.chain(rows).chain(spans).sum::<usize>()
     }
 
     /// Returns the encoding of a [`WriteBatchMessage`], without building the message.
@@ -234,7 +246,10 @@ impl WriteBatch {
             int64::encode(2, &revision.0, &mut out);
         }
         for change in self.changes() {
-            put_message(&mut out, 3, &[field_of(change)]);
+            match change.position {
+                0 => put_message(&mut out, 3, &[field_of(change)]),
+                _ => prost::encoding::message::encode(3, &ChangeMessage::from(change), &mut out),
+            }
         }
         for (key, value) in &self.rows {
             match value {
@@ -315,7 +330,7 @@ impl WriteBatch {
     }
 }
 
-/// The only field of a [`ChangeMessage`] for one key: its tag and its content.
+/// The main field of a [`ChangeMessage`] for one key: its tag and its content.
 fn field_of(change: &Change) -> (u32, &Bytes) {
     change.record.as_ref().map_or((2, &change.key), |record| (1, &record.encoded))
 }
@@ -332,7 +347,8 @@ fn put_message(out: &mut Vec<u8>, tag: u32, fields: &[(u32, &Bytes)]) {
 
 impl From<&SpanDeletions> for SpanDeletionsMessage {
     fn from(deletions: &SpanDeletions) -> Self {
-        let span = |(place, span): &(usize, KeySpan)| SpanMessage {
+        let span = |DeletedSpan { place, position, span }: &DeletedSpan| SpanMessage {
+            position: *position,
             place: u32::try_from(*place).expect("a write batch has far fewer changes"),
             key: span.start.clone(),
             range_end: range_end_of(span),
@@ -345,14 +361,26 @@ impl From<&SpanDeletions> for SpanDeletionsMessage {
 
 impl From<SpanDeletionsMessage> for SpanDeletions {
     fn from(SpanDeletionsMessage { spans, lease, keys, bytes }: SpanDeletionsMessage) -> Self {
-        let span = |span: SpanMessage| {
-            (span.place as usize, Target::new(&span.key, &span.range_end).span())
+        let span = |span: SpanMessage| DeletedSpan {
+            place: span.place as usize,
+            position: span.position,
+            span: Target::new(&span.key, &span.range_end).span(),
         };
         Self {
             spans: spans.into_iter().map(span).collect(),
             lease: lease.map(LeaseId),
             keys,
             bytes,
+        }
+    }
+}
+
+impl From<&Change> for ChangeMessage {
+    fn from(change: &Change) -> Self {
+        let empty = Self { position: change.position, ..Self::default() };
+        match &change.record {
+            Some(record) => Self { version: record.encoded.clone(), ..empty },
+            None => Self { deleted: change.key.clone(), ..empty },
         }
     }
 }
@@ -365,9 +393,11 @@ impl TryFrom<ChangeMessage> for Change {
             (false, true) => {
                 let record =
                     Record::decode(change.version).map_err(|_| MalformedWriteBatch::Change)?;
-                Ok(Self { key: record.key(), record: Some(record) })
+                Ok(Self { key: record.key(), record: Some(record), position: change.position })
             }
-            (true, false) => Ok(Self { key: change.deleted, record: None }),
+            (true, false) => {
+                Ok(Self { key: change.deleted, record: None, position: change.position })
+            }
             _ => Err(MalformedWriteBatch::Change),
         }
     }
@@ -380,11 +410,13 @@ mod tests {
     fn write_batch() -> WriteBatch {
         let record = Record::new(b"a", Revision(5), Revision(7), 3, b"value", Some(LeaseId(-1)));
         let changes = vec![
-            Change { key: Bytes::from_static(b"a"), record: Some(record) },
-            Change { key: Bytes::from_static(b"b"), record: None },
+            Change { key: Bytes::from_static(b"a"), record: Some(record), position: 0 },
+            Change { key: Bytes::from_static(b"b"), record: None, position: u32::MAX },
         ];
         let spans = [KeySpan::one(b"c"), KeySpan::prefix(b"d"), KeySpan::all()];
-        let spans = spans.into_iter().enumerate().collect();
+        let spans = spans.into_iter().zip([0, 1, u32::MAX]).enumerate();
+        let spans =
+            spans.map(|(place, (span, position))| DeletedSpan { place, position, span }).collect();
         let deletions = SpanDeletions { spans, lease: Some(LeaseId(-1)), keys: 3, bytes: 400 };
         let span_deletions = Some(Box::new(deletions));
         WriteBatch {

@@ -326,7 +326,7 @@ fn random_batch(random: &mut Random, state: &State<MemEngine>) -> Batch {
             Some(Record::new(&key, create, revision, version, &value, None))
         }
     };
-    batch.commit = Some(Arc::new(Commit::new(revision, vec![Change { key, record }])));
+    batch.commit = Some(Arc::new(Commit::new(revision, vec![Change { key, record, position: 0 }])));
     if random.below(3) == 0 {
         let key = Bytes::from(random.below(10).to_string());
         batch.meta.push((key, Some(Bytes::from(index.to_string()))));

@@ -1,15 +1,10 @@
 //! Stores the states of many ranges in one engine.
 //!
 //! A store has thousands of ranges, but only one disk. A [`Partition`] is an [`Engine`] that shows the rows of one range
-//! in another engine, where each key has a number as its prefix:
+//! in another engine, where each key has the number of its partition as its prefix. So erasing a partition never touches
+//! another range. A [split](crate::State::split) gives some rows a new prefix, which the engine does without copying them.
 //!
-//! | tables | prefix | rows of a range |
-//! |---|---|---|
-//! | `Latest`, `Versions` | the number of the keyspace | those whose user key lies in the range's span |
-//! | `Events`, `Meta` | the number of the range's partition | all |
-//!
-//! A keyspace has the number of its first partition. Its ranges are neighbouring spans of rows, so a
-//! [split](crate::State::split) moves none. [`run_together`](crate::run_together()) writes the checkpoints of many
+//! [`run_together`](crate::run_together()) writes the checkpoints of many
 //! partitions in one write, and their states share one snapshot afterwards.
 //!
 //! Caveat: a partition keeps its old snapshot, and with it disk space, until it takes a new one
@@ -44,8 +39,8 @@ impl Place {
     fn of(&self, table: Table) -> (u64, &KeySpan) {
         static ALL: KeySpan = KeySpan { start: Bytes::new(), end: None };
         match table {
-            Table::Latest => (self.extent.keyspace, &self.extent.span),
-            Table::Versions => (self.extent.keyspace, &self.versions),
+            Table::Latest => (self.number, &self.extent.span),
+            Table::Versions => (self.number, &self.versions),
             Table::Events | Table::Meta => (self.number, &ALL),
         }
     }
@@ -100,16 +95,16 @@ pub struct Partition<E: Engine> {
 }
 
 impl<E: Engine> Partition<E> {
-    /// Returns partition `number` of `inner`, with all keys of its own keyspace. There may be several instances of one
+    /// Returns partition `number` of `inner`, with all keys. There may be several instances of one
     /// partition, but only one may write at a time.
     ///
     /// # Panics
     /// If `number` is `u64::MAX`, because no key could mark the end of the partition.
     pub fn new(inner: Arc<E>, number: u64) -> Partition<E> {
-        Partition::with_extent(inner, number, Extent { keyspace: number, span: KeySpan::all() })
+        Partition::with_extent(inner, number, Extent { span: KeySpan::all() })
     }
 
-    /// Like [`Partition::new`], but with the keyspace and span that a split has given to the partition, if any.
+    /// Like [`Partition::new`], but with the span that a split has given to the partition, if any.
     ///
     /// # Errors
     /// Those of the engine.
@@ -356,7 +351,7 @@ mod tests {
     fn apply(state: &mut State<Partition<MemEngine>>, key: &'static str) {
         let (index, revision) = (state.applied().index + 1, state.revision().next());
         let record = Record::new(key.as_bytes(), revision, revision, 1, b"value", None);
-        let changes = vec![Change { key: record.key(), record: Some(record) }];
+        let changes = vec![Change { key: record.key(), record: Some(record), position: 0 }];
         let commit = Some(Arc::new(Commit::new(revision, changes)));
         state.apply(Batch { index, term: 1, commit, ..Batch::default() });
     }
@@ -400,6 +395,34 @@ mod tests {
         assert_eq!(Partition::numbers(&*inner).unwrap(), []);
         let none: [crate::Job<Partition<MemEngine>>; 0] = [];
         assert_eq!(run_together(&none).unwrap().len(), 0);
+    }
+
+    #[test]
+    fn erasing_a_range_keeps_its_neighbours() {
+        for erased in 1..=3 {
+            let inner = Arc::new(MemEngine::new());
+            let open = |number| {
+                State::open(Arc::new(Partition::open(Arc::clone(&inner), number).unwrap())).unwrap()
+            };
+            // Range 1 is created separately, and range 3 by a split of range 2.
+            for (number, key) in [(1, "a"), (2, "b"), (2, "c")] {
+                let mut state = open(number);
+                apply(&mut state, key);
+                state.freeze().unwrap().run().unwrap();
+            }
+            open(2).split("c".into(), 3, crate::AppliedMark { index: 1, term: 1 }).unwrap();
+            crate::clear(&Partition::new(Arc::clone(&inner), erased)).unwrap();
+            for (number, key) in (1..).zip(["a", "b", "c"]) {
+                let mut rows = Vec::new();
+                let whole = Partition::new(Arc::clone(&inner), number).snapshot().unwrap();
+                let mut visit = |row: &[u8]| {
+                    rows.push(Bytes::copy_from_slice(row));
+                    ControlFlow::Continue(())
+                };
+                whole.scan_keys(Table::Latest, &[], None, &mut visit).unwrap();
+                assert_eq!(rows, Vec::from_iter((number != erased).then_some(key)), "{erased}");
+            }
+        }
     }
 
     #[test]

@@ -23,10 +23,7 @@ pub(super) fn load(
     let mut versions = BTreeMap::new();
     for commit in oracle.log.iter().filter_map(|batch| batch.commit.as_ref()) {
         let changes = commit.changes.iter();
-        load.commit(
-            commit.revision,
-            changes.map(|change| (change.key.clone(), change.record.is_none())).collect(),
-        )?;
+        load.commit(commit.revision, changes.cloned().map(Into::into).collect())?;
         for change in &commit.changes {
             let encoded = change.record.as_ref().map(|record| record.encoded.clone());
             versions.insert(version_place(&change.key, commit.revision), encoded);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::types::{Change, Commit, KeySpan, LeaseId, Record, Revision};
-use crate::{AppliedMark, Batch, SpanDeletions, attached};
+use crate::{AppliedMark, Batch, KeyVersion, SpanDeletions, attached};
 
 /// The applied entries. A prefix of them is the model of an earlier state.
 #[derive(Clone, Default)]
@@ -64,6 +64,29 @@ impl Oracle {
         commits.map(|commit| Commit::clone(commit)).collect()
     }
 
+    /// See [`View::history`](crate::View::history).
+    pub(super) fn history(
+        &self,
+        span: &KeySpan,
+        compacted: Revision,
+        at: Revision,
+    ) -> Vec<KeyVersion> {
+        let mut all = BTreeMap::new();
+        let kept = self
+            .live(compacted)
+            .into_iter()
+            .map(|(key, record)| (key, record.mod_revision, Some(record)));
+        let later = self.events(compacted.next(), at).into_iter().flat_map(
+            |Commit { revision, changes, .. }| {
+                changes.into_iter().map(move |change| (change.key, revision, change.record))
+            },
+        );
+        for (key, revision, record) in kept.chain(later).filter(|(key, ..)| span.contains(key)) {
+            all.insert(crate::version_place(&key, revision), KeyVersion { key, revision, record });
+        }
+        all.into_values().collect()
+    }
+
     pub(super) fn meta(&self) -> BTreeMap<Bytes, Bytes> {
         let mut meta = BTreeMap::new();
         for (key, value) in self.log.iter().flat_map(|batch| &batch.meta) {
@@ -75,26 +98,34 @@ impl Oracle {
         meta
     }
 
-    /// Builds a commit at the next revision with the semantics of etcd.
-    pub(super) fn commit(&self, puts: &[(Bytes, Bytes)], deletes: &[Bytes]) -> Commit {
-        let revision = self.revision().next();
+    /// Builds a commit at `revision` with the semantics of etcd.
+    pub(super) fn commit(
+        &self,
+        revision: Revision,
+        puts: &[(Bytes, Bytes)],
+        deletes: &[Bytes],
+    ) -> Commit {
         let live = self.live(self.revision());
         let mut changes = Vec::new();
         for (key, value) in puts {
             let old = live.get(key);
             // Sometimes the transaction has deleted the key before.
             let is_recreated = old.is_some() && value.len() % 5 == 0;
-            changes.extend(is_recreated.then(|| Change { key: key.clone(), record: None }));
+            changes.extend(is_recreated.then(|| Change {
+                key: key.clone(),
+                record: None,
+                position: 0,
+            }));
             let old = old.filter(|_| !is_recreated);
             let create = old.map_or(revision, |old| old.create_revision);
             let version = old.map_or(1, |old| old.version + 1);
             let lease = [None, Some(LeaseId(7)), Some(LeaseId(-1))][value.len() % 3];
             let record = Record::new(key, create, revision, version, value, lease);
-            changes.push(Change { key: key.clone(), record: Some(record) });
+            changes.push(Change { key: key.clone(), record: Some(record), position: 0 });
         }
         for key in deletes {
             if live.contains_key(key) && puts.iter().all(|(put, _)| put != key) {
-                changes.push(Change { key: key.clone(), record: None });
+                changes.push(Change { key: key.clone(), record: None, position: 0 });
             }
         }
         Commit::new(revision, changes)
@@ -109,9 +140,13 @@ impl Oracle {
         });
         let mut changes = Vec::new();
         for place in 0..=commit.changes.len() {
-            for (_, span) in deletions.spans.iter().filter(|(before, _)| *before == place) {
-                let deleted = live.extract_if(.., |key, _| span.contains(key));
-                changes.extend(deleted.map(|(key, _)| Change { key, record: None }));
+            for one in deletions.spans.iter().filter(|one| one.place == place) {
+                let deleted = live.extract_if(.., |key, _| one.span.contains(key));
+                changes.extend(deleted.map(|(key, _)| Change {
+                    key,
+                    record: None,
+                    position: one.position,
+                }));
             }
             changes.extend(commit.changes.get(place).cloned());
         }
@@ -122,7 +157,7 @@ impl Oracle {
     /// The changes of the index of leases that belong to `commit`.
     pub(super) fn attached(&self, commit: &Commit) -> Vec<(Bytes, Option<Bytes>)> {
         let (live, mut rows) = (self.live(self.revision()), BTreeMap::new());
-        for Change { key, record } in &commit.changes {
+        for Change { key, record, .. } in &commit.changes {
             let row = |record: Option<&Record>| Some(attached::row(record?.lease?, key));
             rows.extend(row(live.get(key)).map(|row| (row, None)));
             rows.extend(row(record.as_ref()).map(|row| (row, Some(Bytes::new()))));

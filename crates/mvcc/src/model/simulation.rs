@@ -10,8 +10,8 @@ use crate::engine::mem::MemEngine;
 use crate::engine::{Engine, Table, Write};
 use crate::job::Done;
 use crate::{
-    Batch, CHUNK_BYTES_MAX, Commit, Import, ImportError, Inserted, KeySpan, LeaseId, Limits,
-    OpenError, ReadError, Record, Revision, SpanDeletions, State, View, attached,
+    Batch, CHUNK_BYTES_MAX, Commit, DeletedSpan, Import, ImportError, Inserted, KeySpan, LeaseId,
+    Limits, OpenError, ReadError, Record, Revision, SpanDeletions, State, View, attached,
 };
 
 /// SplitMix64, the source of all random decisions.
@@ -237,14 +237,21 @@ impl Simulation {
             batch.meta.push((self.key(), (self.random.below(3) > 0).then_some(value)));
         }
         let oracle = self.oracle_now();
-        let mut commit = oracle.commit(&puts, &deletes);
-        let mut deletions = self.span_deletions(commit.changes.len());
+        // A data range of a split keyspace skips revisions, has positions, and may have commits without changes.
+        let revision = Revision(oracle.revision().0 + [1, 1, 1, 3][self.random.below(4)]);
+        let may_be_empty = self.random.below(2) == 0;
+        let (mut commit, mut position) = (oracle.commit(revision, &puts, &deletes), 0);
+        for change in &mut commit.changes {
+            position += [0, 0, 1, 200][self.random.below(4)];
+            change.position = position;
+        }
+        let mut deletions = self.span_deletions(commit.changes.len(), position + 1);
         let unfolded = oracle.unfold(&commit, &mut deletions);
         self.coverage.keys_in_span_deletions += deletions.keys;
         commit.span_deletions = (!deletions.spans.is_empty()).then(|| Box::new(deletions));
         let with = |commit: Commit| {
             let meta = [batch.meta.clone(), oracle.attached(&commit)].concat();
-            let commit = (commit.change_count() > 0).then(|| Arc::new(commit));
+            let commit = (may_be_empty || commit.change_count() > 0).then(|| Arc::new(commit));
             Batch { meta, commit, ..batch.clone() }
         };
         self.coverage.commits += 1;
@@ -252,16 +259,17 @@ impl Simulation {
     }
 
     /// Usually returns no spans.
-    fn span_deletions(&mut self, changes: usize) -> SpanDeletions {
+    fn span_deletions(&mut self, changes: usize, last_position: u32) -> SpanDeletions {
         let lease = [None, None, Some(LeaseId(7)), Some(LeaseId(-1))][self.random.below(4)];
         let mut spans = Vec::new();
         for _ in 0..self.random.below(12).saturating_sub(8) {
             let (start, end) = (self.key(), self.key());
             let end = (self.random.below(3) > 0).then_some(end);
             // Neighbours may be the deletion and the creation of one key, so the span is before or after all changes.
-            spans.push((changes * self.random.below(2), KeySpan { start, end }));
+            let (place, position) = [(0, 0), (changes, last_position)][self.random.below(2)];
+            spans.push(DeletedSpan { place, position, span: KeySpan { start, end } });
         }
-        spans.sort_by_key(|(place, _)| *place);
+        spans.sort_by_key(|span| span.position);
         SpanDeletions { spans, lease, keys: 0, bytes: 100 }
     }
 
@@ -501,6 +509,10 @@ impl Simulation {
             assert!(matches!(error, ReadError::Future { newest } if newest < at));
             return;
         }
+        let compacted = self.random.between(oracle.compacted(), at);
+        let history: Vec<_> =
+            view.history(span, compacted, at).unwrap().map(Result::unwrap).collect();
+        assert_eq!(history, oracle.history(span, compacted, at), "{span:?}, {compacted} to {at}");
         let live = oracle.live(at);
         for key in KEYS {
             assert_eq!(view.get(key, at).unwrap().as_ref(), live.get(key), "{key:?} at {at}");

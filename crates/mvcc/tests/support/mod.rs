@@ -11,7 +11,7 @@ use mvcc::{Batch, Change, Commit, Record, Revision, State};
 /// A new version of a key.
 pub(crate) fn put(key: &[u8], create: i64, revision: i64, version: i64, value: &[u8]) -> Change {
     let record = Record::new(key, Revision(create), Revision(revision), version, value, None);
-    Change { key: Bytes::copy_from_slice(key), record: Some(record) }
+    Change { key: Bytes::copy_from_slice(key), record: Some(record), position: 0 }
 }
 
 /// Applies the changes at the next revision and the next index.

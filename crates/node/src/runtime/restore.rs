@@ -169,7 +169,8 @@ impl Restore {
         revision: Revision,
         changes: Vec<(Bytes, bool)>,
     ) -> Result<(), RestoreError> {
-        Ok(self.load.commit(revision, changes)?)
+        let event = |(key, deleted)| mvcc::EventKey { key, deleted, position: 0 };
+        Ok(self.load.commit(revision, changes.into_iter().map(event).collect())?)
     }
 
     /// Writes the next version: see [`Load::version`]. Attaches an existing key to its lease.

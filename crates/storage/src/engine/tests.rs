@@ -344,7 +344,11 @@ fn put(state: &mut Range, keys: std::ops::Range<u64>, compact: Option<Revision>)
         let old = view.get(&key, view.revision()).unwrap();
         let (created, version) =
             old.map_or((revision, 1), |old| (old.create_revision, old.version + 1));
-        Change { record: Some(Record::new(&key, created, revision, version, b"value", None)), key }
+        Change {
+            record: Some(Record::new(&key, created, revision, version, b"value", None)),
+            key,
+            position: 0,
+        }
     };
     let commit = Some(Arc::new(Commit::new(revision, keys.map(change).collect())));
     state.apply(Batch { index, term: 1, commit, compact, ..Batch::default() });
@@ -411,7 +415,7 @@ fn a_deletion_fits_on_a_full_disk_when_it_is_compacted() {
     let mut random = SplitMix64::new(8);
     let value: Vec<u8> = (0..20_000).flat_map(|_| random.next_u64().to_le_bytes()).collect();
     let commit = |revision, record| {
-        Some(Arc::new(Commit::new(revision, vec![Change { key: "k".into(), record }])))
+        Some(Arc::new(Commit::new(revision, vec![Change { key: "k".into(), record, position: 0 }])))
     };
     let record = Record::new(b"k", Revision(2), Revision(2), 1, &value, None);
     state.apply(Batch {

@@ -55,7 +55,7 @@ fn directory() -> TempDir {
     for index in 1..=APPLIED {
         let (key, at) = (format!("key-{index:03}"), Revision(index.cast_signed() + 1));
         let record = Record::new(key.as_bytes(), at, at, 1, &[b'v'; 40], None);
-        let changes = vec![Change { key: record.key(), record: Some(record) }];
+        let changes = vec![Change { key: record.key(), record: Some(record), position: 0 }];
         let commit = Some(Arc::new(Commit::new(at, changes)));
         state.apply(Batch { index, term: 2, commit, ..Batch::default() });
     }

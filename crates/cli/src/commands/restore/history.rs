@@ -207,7 +207,7 @@ mod tests {
         let fill = |restore: &mut Restore| convert(versions, 0, compacted, restore).map(drop);
         let view = node::restore_temporarily(dir.path(), revisions, fill).unwrap();
         let changes = view.events(at..=at).unwrap().flat_map(|c| c.unwrap().changes.clone());
-        let text = |mvcc::Change { key, record }| {
+        let text = |mvcc::Change { key, record, .. }| {
             format!("{}{}", key.escape_ascii(), record.map_or(0, |record| record.version))
         };
         changes.map(text).collect::<Vec<_>>().join(" ")

@@ -39,7 +39,7 @@ impl Case {
         let change = |key: &&'static str| {
             let record =
                 Record::new(key.as_bytes(), revision, revision, 1, &vec![b'v'; bytes], None);
-            Change { key: Bytes::from_static(key.as_bytes()), record: Some(record) }
+            Change { key: Bytes::from_static(key.as_bytes()), record: Some(record), position: 0 }
         };
         let commit = Arc::new(Commit::new(revision, keys.iter().map(change).collect()));
         let index = u64::try_from(revision.0).expect("positive");

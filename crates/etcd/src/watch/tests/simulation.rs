@@ -189,7 +189,7 @@ impl Simulation {
                 Some(record)
             };
             events.push(history_event(&key, revision, record.as_ref(), before.as_ref()));
-            changes.insert(key.clone(), Change { key: key.into(), record });
+            changes.insert(key.clone(), Change { key: key.into(), record, position: 0 });
         }
         // In the order of the operations, not of the keys.
         let key_of =
