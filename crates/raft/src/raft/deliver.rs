@@ -20,6 +20,8 @@ pub(super) struct Delivery {
     fetch: Option<FetchId>,
     /// The entries that such a read returned.
     fetched: Vec<Entry>,
+    /// Whether the next batch may exceed the limit.
+    reads_ahead: bool,
 }
 
 impl Delivery {
@@ -30,9 +32,11 @@ impl Delivery {
     fn add(&mut self, last: LogIndex, bytes: usize) {
         self.applying.push_back((last, bytes));
         self.applying_bytes += bytes;
+        self.reads_ahead = false;
     }
 
     fn applied_to(&mut self, index: LogIndex) {
+        self.reads_ahead = false;
         while self.applying.front().is_some_and(|&(last, _)| last <= index) {
             self.applying_bytes -= self.applying.pop_front().map_or(0, |(_, bytes)| bytes);
         }
@@ -45,9 +49,16 @@ impl Delivery {
 }
 
 impl Raft {
+    /// Delivers one more batch of committed entries, even above [`Config::applying_bytes_max`](crate::Config::applying_bytes_max).
+    /// This is for an application that cannot apply an entry before it has seen a later one.
+    pub fn read_ahead(&mut self) {
+        self.delivery.reads_ahead = true;
+    }
+
     /// Delivers the next committed entries, if the application can take more.
     pub(super) fn deliver(&mut self) {
-        let applying_bytes = self.delivery.applying_bytes;
+        let applying_bytes =
+            if self.delivery.reads_ahead { 0 } else { self.delivery.applying_bytes };
         let applying_max = self.config.applying_bytes_max;
         let is_full = applying_bytes >= applying_max && !self.delivery.applying.is_empty();
         if is_full || self.log.delivered() == self.log.committed() {

@@ -97,6 +97,13 @@ impl Raft {
         self.log.commit_to(self.log.last_index());
     }
 
+    /// Becomes a follower `count` terms later. Before [`Raft::remove_by_force`], this keeps new entries from getting the terms
+    /// of entries that only the lost replicas had.
+    pub fn skip_terms(&mut self, now: Duration, count: std::num::NonZeroU32) {
+        self.advance_to(now);
+        self.become_follower(crate::Term(self.term.0 + u64::from(count.get())), None);
+    }
+
     /// The change at `index` is delivered, and takes effect.
     pub(super) fn apply_change(&mut self, index: LogIndex, change: &MembershipChange) {
         assert!(index <= self.log.committed(), "only a committed change takes effect");
