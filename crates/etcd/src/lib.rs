@@ -93,6 +93,7 @@ mod read;
 mod replicas;
 mod request;
 pub mod restore;
+pub mod split;
 mod transaction;
 mod urls;
 pub mod watch;

@@ -110,8 +110,18 @@ pub(crate) fn range(
         response.count = target.count(draft, at)?;
         return Ok(response);
     }
+    let (records, count) = collect(draft, request, &target, at)?;
+    Ok(wire::RangeResponse { header: response.header, ..respond(request, records, count) })
+}
+
+/// Sorts and limits records that are in key order. The response has no header.
+pub(crate) fn respond(
+    request: &pb::RangeRequest,
+    mut records: Vec<Record>,
+    count: i64,
+) -> wire::RangeResponse {
+    let mut response = wire::RangeResponse::default();
     let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
-    let (mut records, count) = collect(draft, request, &target, at)?;
     sort(request, &mut records);
     if let Some(limit) = limit
         && records.len() > limit
@@ -123,7 +133,7 @@ pub(crate) fn range(
     let is_short = request.sort_target() != SortTarget::Value;
     let shorten = |record| if is_short { record } else { as_requested(request, record) };
     response.kvs = records.into_iter().map(|record| shorten(record).encoded).collect();
-    Ok(response)
+    response
 }
 
 /// Returns the records that pass the filters, but not more than needed, and the number of keys in the span. They only

@@ -186,7 +186,7 @@ impl<'r> Branch<'r> {
 
 /// Checks the revision of a read. Here, etcd compares negative revisions with the compacted revision, which is -1
 /// before the first compaction. The read itself treats them as the newest revision.
-fn check_range(draft: &Draft<'_>, request: &pb::RangeRequest) -> Result<(), Error> {
+pub(crate) fn check_range(draft: &Draft<'_>, request: &pb::RangeRequest) -> Result<(), Error> {
     match request.revision {
         0 => Ok(()),
         revision if revision > draft.base().0 => Err(Error::FutureRev),
@@ -199,6 +199,19 @@ fn check_range(draft: &Draft<'_>, request: &pb::RangeRequest) -> Result<(), Erro
 /// Whether a compare holds. If it names a span, it must hold for every key. The version, the revisions and the lease of
 /// a missing key are 0. A missing key has no value, so no compare with a value holds.
 fn holds(draft: &Draft<'_>, compare: &pb::Compare) -> Result<bool, Error> {
+    Ok(holds_for_keys(draft, compare)?.unwrap_or_else(|| holds_without_keys(compare)))
+}
+
+/// Whether a compare holds if none of its keys exists.
+pub(crate) fn holds_without_keys(compare: &pb::Compare) -> bool {
+    compare.target != CompareTarget::Value as i32 && related(compare, &Numbers::default(), b"")
+}
+
+/// Whether a compare holds for all its keys that exist; `None` if there are none.
+pub(crate) fn holds_for_keys(
+    draft: &Draft<'_>,
+    compare: &pb::Compare,
+) -> Result<Option<bool>, Error> {
     let target = Target::new(&compare.key, &compare.range_end);
     let by_value = compare.target == CompareTarget::Value as i32;
     let mut found = false;
@@ -217,18 +230,18 @@ fn holds(draft: &Draft<'_>, compare: &pb::Compare) -> Result<bool, Error> {
     match &target {
         Target::One(key) => {
             if let Some(record) = draft.get(key, at)? {
-                return Ok(check(record));
+                return Ok(Some(check(record)));
             }
         }
         Target::Span(span) => {
             for record in draft.scan(span, at)? {
                 if !check(record?) {
-                    return Ok(false);
+                    return Ok(Some(false));
                 }
             }
         }
     }
-    Ok(found || (!by_value && related(compare, &Numbers::default(), b"")))
+    Ok(found.then_some(true))
 }
 
 /// The properties of a key that a compare can check, except its value.

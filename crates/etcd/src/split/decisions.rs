@@ -1,0 +1,157 @@
+//! The decisions of the root about the writes of one data range.
+//!
+//! Consecutive writes usually get consecutive revisions, so the list stores runs. For example, "the 3 writes from index 7 of
+//! term 2 on have the revisions from 41 on" is one run.
+
+use mvcc::Revision;
+use prost::Message;
+
+/// The log entry of a write. Term and index together identify its content (Raft §5.3). Later writes have greater ids.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct WriteId {
+    /// The term of the entry.
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    /// The index of the entry.
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+}
+
+impl From<mvcc::AppliedMark> for WriteId {
+    fn from(mark: mvcc::AppliedMark) -> Self {
+        Self { term: mark.term, index: mark.index }
+    }
+}
+
+/// What becomes of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Decision {
+    /// It has no effect, and its response is invalid.
+    Void,
+    /// It takes effect directly after this revision. If it changes keys, it has the next one.
+    After(Revision),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+struct Run {
+    #[prost(message, required, tag = "1")]
+    first: WriteId,
+    /// The number of writes after the first.
+    #[prost(uint32, tag = "2")]
+    more: u32,
+    /// The revision before the first write, or 0 if all are void.
+    #[prost(int64, tag = "3")]
+    after: i64,
+    /// Whether the revision increases with each write.
+    #[prost(bool, tag = "4")]
+    increases: bool,
+}
+
+impl Run {
+    fn last(&self) -> WriteId {
+        WriteId { index: self.first.index.saturating_add(self.more.into()), ..self.first }
+    }
+
+    fn after_at(&self, index: u64) -> i64 {
+        self.after.saturating_add_unsigned((index - self.first.index) * u64::from(self.increases))
+    }
+
+    /// The rest after the write `id`.
+    fn beyond(self, id: WriteId) -> Option<Self> {
+        if id < self.first || id >= self.last() {
+            return (id < self.first).then_some(self);
+        }
+        let first = WriteId { index: id.index + 1, ..id };
+        let more = u32::try_from(self.last().index - first.index).ok()?;
+        Some(Self { first, more, after: self.after_at(first.index), ..self })
+    }
+}
+
+/// Decisions in the order of their writes.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Decisions {
+    #[prost(message, repeated, tag = "1")]
+    runs: Vec<Run>,
+}
+
+impl Decisions {
+    /// The last write in the list.
+    #[must_use]
+    pub fn last(&self) -> Option<WriteId> {
+        self.runs.last().map(Run::last)
+    }
+
+    /// The decision about a write, if the list has it.
+    #[must_use]
+    pub fn get(&self, id: WriteId) -> Option<Decision> {
+        let run = self.runs.get(self.runs.partition_point(|run| run.last() < id))?;
+        (run.first..=run.last()).contains(&id).then(|| match run.after {
+            ..=0 => Decision::Void,
+            _ => Decision::After(Revision(run.after_at(id.index))),
+        })
+    }
+
+    /// Adds the decision about a write that follows all others.
+    pub fn push(&mut self, id: WriteId, decision: Decision) {
+        let after = match decision {
+            Decision::Void => 0,
+            Decision::After(revision) => revision.0,
+        };
+        let is_adjacent = |run: &&mut Run| {
+            run.first.term == id.term
+                && run.last().index.checked_add(1) == Some(id.index)
+                && run.more < u32::MAX
+        };
+        if let Some(run) = self.runs.last_mut().filter(is_adjacent) {
+            run.increases |= run.more == 0 && run.after > 0 && after > run.after;
+            if run.after_at(id.index) == after {
+                run.more += 1;
+                return;
+            }
+        }
+        self.runs.push(Run { first: id, more: 0, after, increases: false });
+    }
+
+    /// The decisions about the writes after `id`.
+    #[must_use]
+    pub fn beyond(&self, id: WriteId) -> Self {
+        let first = self.runs.partition_point(|run| run.last() <= id);
+        Self { runs: self.runs[first..].iter().filter_map(|run| run.beyond(id)).collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn runs_return_what_was_pushed() {
+        let decision =
+            |after| if after == 0 { Decision::Void } else { Decision::After(Revision(after)) };
+        let ids = [(1, 3), (1, 4), (1, 5), (1, 6), (2, 7), (2, 9)]
+            .map(|(term, index)| WriteId { term, index });
+        for digits in 0..4_i64.pow(6) {
+            let all: Vec<_> = (0..6).map(|at| decision(digits >> (2 * at) & 3)).collect();
+            let mut list = Decisions::default();
+            ids.iter().zip(&all).for_each(|(&id, &one)| list.push(id, one));
+            for cut in [WriteId::default()].into_iter().chain(ids) {
+                let rest = list.beyond(cut);
+                assert!(
+                    ids.iter()
+                        .zip(&all)
+                        .all(|(&id, &one)| rest.get(id) == (id > cut).then_some(one))
+                );
+            }
+            assert_eq!(list.get(WriteId { term: 1, index: 7 }), None);
+        }
+    }
+
+    #[test]
+    fn a_thousand_puts_are_one_run() {
+        let mut list = Decisions::default();
+        (1..1000).for_each(|index| {
+            list.push(WriteId { term: 1, index }, Decision::After(Revision(index.cast_signed())))
+        });
+        assert_eq!(list.runs.len(), 1);
+    }
+}

@@ -1,0 +1,342 @@
+//! Divides a transaction among data ranges, and combines their results.
+//!
+//! Take `if value(a) = 1 then put a, delete [m, z) else get z`, with a boundary at `n`:
+//!
+//! | | compares | operations, with their positions |
+//! |---|---|---|
+//! | [`Piece`] of the first range | `value(a) = 1` | 0 `put a`, 1 `delete [m, z)` |
+//! | piece of the second range | | 1 `delete [m, z)`, 2 `get z` |
+//!
+//! Each range examines its piece, and returns its [`Findings`]. From all of them, [`Plan::choose`] finds the [`Path`]: the
+//! operations 0 and 1 run. [`Plan::respond`] adds up the two responses to operation 1.
+
+use std::collections::BTreeMap;
+
+use mvcc::Revision;
+use prost::Message;
+use proto::etcdserverpb::request_op::Request as Op;
+use proto::wire::Response as Answer;
+use proto::{etcdserverpb as pb, wire};
+
+use super::{Layout, merge};
+use crate::error::Error;
+use crate::kv::draft::Draft;
+use crate::kv::{LeaseExists, txn};
+use crate::limits::Limits;
+use crate::request::header;
+
+/// What a compare or an operation counts in each of its ranges, in addition to its encoding.
+const ITEM_BYTES: usize = 64;
+
+/// The compares and operations of a transaction that concern one range, from all branches, by their positions.
+#[derive(Clone, PartialEq, Message)]
+pub struct Piece {
+    /// The compares.
+    #[prost(btree_map = "uint32, message", tag = "1")]
+    pub compares: BTreeMap<u32, pb::Compare>,
+    /// The operations. None is a transaction, and each Range is [partial](merge::partial).
+    #[prost(btree_map = "uint32, message", tag = "2")]
+    pub operations: BTreeMap<u32, pb::RequestOp>,
+}
+
+/// What the state of one range says about its piece.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Findings {
+    /// Whether each compare holds for the keys of this range. A compare is missing if it has none here.
+    #[prost(btree_map = "uint32, bool", tag = "1")]
+    pub compares: BTreeMap<u32, bool>,
+    /// The texts of the errors with which operations would fail.
+    #[prost(btree_map = "uint32, string", tag = "2")]
+    pub errors: BTreeMap<u32, String>,
+}
+
+impl Piece {
+    /// Evaluates the compares, and checks the operations.
+    pub(crate) fn examine(
+        &self,
+        draft: &Draft<'_>,
+        lease_exists: LeaseExists<'_>,
+    ) -> Result<Findings, Error> {
+        let mut findings = Findings::default();
+        for (&position, compare) in &self.compares {
+            findings
+                .compares
+                .extend(txn::holds_for_keys(draft, compare)?.map(|holds| (position, holds)));
+        }
+        for (&position, operation) in &self.operations {
+            let checked = match &operation.request {
+                Some(Op::RequestRange(range)) => txn::check_range(draft, range),
+                Some(Op::RequestPut(put)) => txn::check_put(draft, put, lease_exists),
+                _ => Ok(()),
+            };
+            match checked {
+                Err(
+                    error @ (Error::Compacted
+                    | Error::FutureRev
+                    | Error::LeaseNotFound
+                    | Error::KeyNotFound),
+                ) => {
+                    findings.errors.insert(position, error.to_string());
+                }
+                other => other?,
+            }
+        }
+        Ok(findings)
+    }
+}
+
+/// The branches that a transaction takes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Path {
+    /// The results of the transaction and of the inner ones that run, in the order in which they begin.
+    succeeded: Vec<bool>,
+    /// The positions of the operations that run, in ascending order.
+    pub operations: Vec<u32>,
+}
+
+/// A transaction with its pieces.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    txn: pb::TxnRequest,
+    pieces: Vec<(u64, Piece)>,
+}
+
+/// A compare, or an operation that is no transaction.
+#[derive(Clone, Copy)]
+pub(super) enum Item<'a> {
+    Compare(&'a pb::Compare),
+    Operation(&'a Op),
+}
+
+impl Item<'_> {
+    /// The positions of its ranges in the layout.
+    pub(super) fn places(self, layout: &Layout) -> std::ops::Range<usize> {
+        match self {
+            Self::Compare(compare) => layout.places(&compare.key, &compare.range_end),
+            Self::Operation(Op::RequestRange(range)) => layout.places(&range.key, &range.range_end),
+            Self::Operation(Op::RequestPut(put)) => layout.places(&put.key, &[]),
+            Self::Operation(Op::RequestDeleteRange(delete)) => {
+                layout.places(&delete.key, &delete.range_end)
+            }
+            Self::Operation(Op::RequestTxn(_)) => 0..0,
+        }
+    }
+}
+
+/// Visits the items of all branches, in the order of their positions.
+pub(super) fn visit<'a>(txn: &'a pb::TxnRequest, visitor: &mut impl FnMut(Item<'a>)) {
+    txn.compare.iter().for_each(|compare| visitor(Item::Compare(compare)));
+    for operation in txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()) {
+        match operation {
+            Op::RequestTxn(inner) => visit(inner, visitor),
+            _ => visitor(Item::Operation(operation)),
+        }
+    }
+}
+
+/// The positions of the next compare and of the next operation.
+#[derive(Default)]
+struct Cursor {
+    compare: u32,
+    operation: u32,
+}
+
+impl Plan {
+    /// Divides a transaction whose syntax is valid.
+    ///
+    /// # Errors
+    /// [`Error::RequestTooLarge`] if the copies of items that concern several ranges exceed [`Limits::write_batch_bytes_max`].
+    pub fn new(layout: &Layout, txn: pb::TxnRequest, limits: &Limits) -> Result<Self, Error> {
+        let mut copied_bytes = 0;
+        visit(&txn, &mut |item| {
+            let bytes = match item {
+                Item::Compare(compare) => compare.encoded_len(),
+                Item::Operation(operation) => operation.encoded_len(),
+            };
+            copied_bytes += (ITEM_BYTES + bytes) * (item.places(layout).len() - 1);
+        });
+        if copied_bytes > limits.write_batch_bytes_max.max(limits.max_request_bytes) {
+            return Err(Error::RequestTooLarge);
+        }
+        let (mut pieces, mut next) = (BTreeMap::<usize, Piece>::new(), Cursor::default());
+        visit(&txn, &mut |item| match item {
+            Item::Compare(compare) => {
+                for place in item.places(layout) {
+                    pieces.entry(place).or_default().compares.insert(next.compare, compare.clone());
+                }
+                next.compare += 1;
+            }
+            Item::Operation(operation) => {
+                for place in item.places(layout) {
+                    let request = Some(match operation {
+                        Op::RequestRange(range) => Op::RequestRange(merge::partial(range)),
+                        other => other.clone(),
+                    });
+                    pieces
+                        .entry(place)
+                        .or_default()
+                        .operations
+                        .insert(next.operation, pb::RequestOp { request });
+                }
+                next.operation += 1;
+            }
+        });
+        let pieces = pieces.into_iter().map(|(place, piece)| (layout.ranges()[place].id, piece));
+        Ok(Self { txn, pieces: pieces.collect() })
+    }
+
+    /// The ids of the ranges with their pieces, in key order.
+    #[must_use]
+    pub fn pieces(&self) -> &[(u64, Piece)] {
+        &self.pieces
+    }
+
+    /// Chooses the branches from the findings of all ranges.
+    ///
+    /// # Errors
+    /// That of the first operation which would run and fail.
+    pub fn choose<'a>(
+        &self,
+        findings: impl IntoIterator<Item = &'a Findings>,
+    ) -> Result<Path, Error> {
+        let (mut holds, mut errors) = (BTreeMap::new(), BTreeMap::new());
+        for of_range in findings {
+            for (&position, &result) in &of_range.compares {
+                *holds.entry(position).or_insert(true) &= result;
+            }
+            errors.extend(&of_range.errors);
+        }
+        let mut path = Path::default();
+        path.follow(&self.txn, true, &holds, &mut Cursor::default());
+        let error: Option<&&String> =
+            path.operations.iter().find_map(|position| errors.get(position));
+        error.map_or(Ok(path.clone()), |text| Err(Error::with_text(text)))
+    }
+
+    /// Builds the response to a transaction that has run after the revision `base`. `responses` are those of all ranges in key
+    /// order, each with the position of its operation.
+    ///
+    /// # Errors
+    /// [`Error::Storage`] if a response is missing or malformed.
+    pub fn respond(
+        &self,
+        path: &Path,
+        responses: impl IntoIterator<Item = (u32, wire::ResponseOp)>,
+        base: Revision,
+    ) -> Result<wire::TxnResponse, Error> {
+        let mut answers = BTreeMap::<u32, Vec<Answer>>::new();
+        for (position, response) in responses {
+            answers.entry(position).or_default().extend(response.response);
+        }
+        let (succeeded, positions) = (path.succeeded.iter(), path.operations.iter());
+        let mut assembly = Assembly { succeeded, positions, answers, base, revision: base };
+        let response = assembly.txn(&self.txn)?;
+        Ok(wire::TxnResponse { header: header(assembly.revision), ..response })
+    }
+}
+
+impl Path {
+    fn follow(
+        &mut self,
+        txn: &pb::TxnRequest,
+        runs: bool,
+        holds: &BTreeMap<u32, bool>,
+        next: &mut Cursor,
+    ) {
+        let mut succeeded = true;
+        for compare in &txn.compare {
+            succeeded &= holds
+                .get(&next.compare)
+                .copied()
+                .unwrap_or_else(|| txn::holds_without_keys(compare));
+            next.compare += 1;
+        }
+        self.succeeded.extend(runs.then_some(succeeded));
+        for (branch, runs) in
+            [(&txn.success, runs && succeeded), (&txn.failure, runs && !succeeded)]
+        {
+            for operation in branch.iter().filter_map(|op| op.request.as_ref()) {
+                if let Op::RequestTxn(inner) = operation {
+                    self.follow(inner, runs, holds, next);
+                } else {
+                    self.operations.extend(runs.then_some(next.operation));
+                    next.operation += 1;
+                }
+            }
+        }
+    }
+}
+
+/// Builds a response along a path.
+struct Assembly<'a> {
+    succeeded: std::slice::Iter<'a, bool>,
+    positions: std::slice::Iter<'a, u32>,
+    answers: BTreeMap<u32, Vec<Answer>>,
+    base: Revision,
+    /// The revision of the next header. It follows `base` from the first change on.
+    revision: Revision,
+}
+
+fn mismatch() -> Error {
+    Error::Storage("the response of a range does not match its request".into())
+}
+
+impl Assembly<'_> {
+    fn txn(&mut self, txn: &pb::TxnRequest) -> Result<wire::TxnResponse, Error> {
+        let succeeded = *self.succeeded.next().ok_or_else(mismatch)?;
+        let branch = if succeeded { &txn.success } else { &txn.failure };
+        let responses = branch
+            .iter()
+            .filter_map(|op| op.request.as_ref())
+            .map(|operation| Ok(wire::ResponseOp { response: Some(self.operation(operation)?) }))
+            .collect::<Result<_, Error>>()?;
+        Ok(wire::TxnResponse { header: Some(pb::ResponseHeader::default()), succeeded, responses })
+    }
+
+    fn next_answers(&mut self) -> Result<Vec<Answer>, Error> {
+        self.positions
+            .next()
+            .and_then(|position| self.answers.remove(position))
+            .ok_or_else(mismatch)
+    }
+
+    fn operation(&mut self, operation: &Op) -> Result<Answer, Error> {
+        Ok(match operation {
+            Op::RequestTxn(inner) => Answer::ResponseTxn(self.txn(inner)?),
+            Op::RequestPut(_) => {
+                let Some(Answer::ResponsePut(put)) = self.next_answers()?.pop() else {
+                    return Err(mismatch());
+                };
+                self.revision = self.base.next();
+                Answer::ResponsePut(wire::PutResponse { header: header(self.revision), ..put })
+            }
+            Op::RequestDeleteRange(_) => {
+                let mut all = wire::DeleteRangeResponse::default();
+                for answer in self.next_answers()? {
+                    let Answer::ResponseDeleteRange(part) = answer else { return Err(mismatch()) };
+                    all.deleted = all.deleted.saturating_add(part.deleted);
+                    all.prev_kvs.extend(part.prev_kvs);
+                }
+                if all.deleted > 0 {
+                    self.revision = self.base.next();
+                }
+                Answer::ResponseDeleteRange(wire::DeleteRangeResponse {
+                    header: header(self.revision),
+                    ..all
+                })
+            }
+            Op::RequestRange(range) => {
+                let part = |answer| match answer {
+                    Answer::ResponseRange(part) => Ok(part),
+                    _ => Err(mismatch()),
+                };
+                let parts =
+                    self.next_answers()?.into_iter().map(part).collect::<Result<Vec<_>, _>>()?;
+                Answer::ResponseRange(wire::RangeResponse {
+                    header: header(self.revision),
+                    ..merge::merge(range, parts)?
+                })
+            }
+        })
+    }
+}

@@ -1,0 +1,147 @@
+//! The rows of the meta table that only split keyspaces have.
+//!
+//! | key | in | value |
+//! |---|---|---|
+//! | `split/holders/` lease | root | the data ranges that have attached a key to the lease |
+//! | `split/layout` | root | the [`Layout`] |
+//! | `split/range/` id | root | a [`RangeRow`]; absent before the first report of the range |
+//! | `split/span` | data range | its [`DataSpan`] |
+//! | `split/totals` | root | the [`Totals`] |
+
+use bytes::Bytes;
+use mvcc::{LeaseId, View};
+use prost::Message;
+
+use super::layout::LayoutRow;
+use super::{DataSpan, Decisions, Layout, WriteId};
+use crate::error::Error;
+use crate::kv::draft::Draft;
+use crate::restore::Row;
+
+/// The prefix of all these rows.
+pub const PREFIX: &[u8] = b"split/";
+pub(crate) const HOLDERS: &[u8] = b"split/holders/";
+pub(crate) const LAYOUT: &[u8] = b"split/layout";
+pub(crate) const RANGES: &[u8] = b"split/range/";
+pub(crate) const SPAN: &[u8] = b"split/span";
+pub(crate) const TOTALS: &[u8] = b"split/totals";
+
+/// What the root knows about a data range.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct RangeRow {
+    /// The last revision that has changed keys of the range, or 0. A replica with this revision has all its changes.
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    /// The size that the leader of the range has last reported, in bytes.
+    #[prost(uint64, tag = "2")]
+    pub size_bytes: u64,
+    /// The number of keys in that report.
+    #[prost(uint64, tag = "3")]
+    pub keys: u64,
+    /// The compacted revision in that report.
+    #[prost(int64, tag = "4")]
+    pub compacted: i64,
+    /// The epoch of the range is the sum of this number and [`Totals::epoch`].
+    #[prost(uint64, tag = "5")]
+    pub epoch: u64,
+    /// All writes up to this one are decided.
+    #[prost(message, required, tag = "6")]
+    pub decided: WriteId,
+    /// The decisions that are not known to be in the log of the range.
+    #[prost(message, required, tag = "7")]
+    pub unnoted: Decisions,
+    /// Whether the replicas of the range differ, and no majority has the same data.
+    #[prost(bool, tag = "8")]
+    pub is_unclear: bool,
+}
+
+/// What the root knows about all data ranges together.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Totals {
+    /// The sum of [`RangeRow::size_bytes`].
+    #[prost(uint64, tag = "1")]
+    pub size_bytes: u64,
+    /// The sum of [`RangeRow::keys`].
+    #[prost(uint64, tag = "2")]
+    pub keys: u64,
+    /// Increases when users or alarms change.
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+    /// The number of recoveries of the keyspace after which the root has brought the ranges to one revision.
+    #[prost(uint64, tag = "4")]
+    pub recoveries: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct Holders {
+    #[prost(uint64, repeated, tag = "1")]
+    pub(crate) ranges: Vec<u64>,
+}
+
+impl RangeRow {
+    /// The row of a data range in the view of its root.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn of(root: &View, range: u64) -> Result<Self, Error> {
+        decode(root.meta_get(&range_key(range))?.unwrap_or_default())
+    }
+}
+
+impl Totals {
+    /// The totals in the view of a root. All are 0 in other ranges.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn of(root: &View) -> Result<Self, Error> {
+        read(&Draft::new(root, None), TOTALS)
+    }
+}
+
+pub(crate) fn decode<M: Message + Default>(row: Bytes) -> Result<M, Error> {
+    M::decode(row)
+        .map_err(|error| Error::Storage(format!("invalid row of a split keyspace: {error}")))
+}
+
+/// A missing row has the default values.
+pub(crate) fn read<M: Message + Default>(state: &Draft<'_>, key: &[u8]) -> Result<M, Error> {
+    decode(state.meta_get(key)?.unwrap_or_default())
+}
+
+pub(crate) fn range_key(range: u64) -> Bytes {
+    [RANGES, &range.to_be_bytes()].concat().into()
+}
+
+pub(crate) fn holders_key(lease: LeaseId) -> Bytes {
+    [HOLDERS, &lease.0.to_be_bytes()].concat().into()
+}
+
+/// The row that makes a state a root.
+#[must_use]
+pub fn layout_row(layout: &Layout) -> Row {
+    (LAYOUT.into(), LayoutRow { ranges: layout.ranges().to_vec() }.encode_to_vec().into())
+}
+
+/// The row that makes a state a data range.
+#[must_use]
+pub fn span_row(span: &DataSpan) -> Row {
+    (SPAN.into(), span.encode_to_vec().into())
+}
+
+/// The root's row for a data range.
+#[must_use]
+pub fn range_row(range: u64, row: &RangeRow) -> Row {
+    (range_key(range), row.encode_to_vec().into())
+}
+
+/// The root's row with the sums of all [`range_row`]s.
+#[must_use]
+pub fn totals_row(totals: &Totals) -> Row {
+    (TOTALS.into(), totals.encode_to_vec().into())
+}
+
+/// The root's row with the data ranges that may have keys of a lease, in any order.
+#[must_use]
+pub fn holders_row(lease: LeaseId, ranges: Vec<u64>) -> Row {
+    (holders_key(lease), Holders { ranges }.encode_to_vec().into())
+}
