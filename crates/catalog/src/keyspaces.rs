@@ -3,6 +3,7 @@
 //! INVARIANT: An id is never used again. So a keyspace that has the name of a deleted one receives none of its data,
 //! messages or tokens. But certificates and ports refer to names, so a name is used again only on request.
 
+use bytes::Bytes;
 use etcd::{Error, Response, Transaction};
 use multiraft::RangeId;
 use placement::Rules;
@@ -10,7 +11,9 @@ use prost::Message;
 
 use crate::change::Editor;
 use crate::read::{count, record, store};
-use crate::{Catalog as _, Load, events, jobs, keys, ranges, used_names};
+use crate::{
+    Catalog as _, Load, PrefixRules, RangeDescriptor, events, jobs, keys, ranges, spans, used_names,
+};
 
 /// The name of the keyspace that exists from the start, and that clients use unless they select another one.
 pub const DEFAULT_KEYSPACE: &str = "default";
@@ -43,8 +46,9 @@ pub struct Keyspace {
     /// The size from which writes that add data are refused, or 0 if there is no quota.
     #[prost(uint64, tag = "3")]
     pub quota_bytes: u64,
-    #[prost(uint64, repeated, tag = "4")]
-    pub(crate) ranges: Vec<u64>,
+    /// Ids of 8 bytes, big-endian. Each range is read together with this record, so the list must not need a copy.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub(crate) ranges: Bytes,
     /// Whether clients can use it.
     #[prost(enumeration = "KeyspacePhase", tag = "5")]
     pub phase: i32,
@@ -63,6 +67,15 @@ pub struct Keyspace {
     /// The port on which all nodes serve only this keyspace, or 0.
     #[prost(uint32, tag = "10")]
     pub port: u32,
+    /// Increases when a recovery has forced one of its ranges to continue.
+    #[prost(uint64, tag = "11")]
+    pub recoveries: u64,
+    /// The rules for parts of its keys, in the order of the prefixes.
+    #[prost(message, repeated, tag = "12")]
+    pub prefix_rules: Vec<PrefixRules>,
+    /// Its boundaries while it has no ranges. Otherwise the descriptors have them.
+    #[prost(bytes = "bytes", repeated, tag = "13")]
+    pub(crate) split_at: Vec<Bytes>,
 }
 
 impl Keyspace {
@@ -81,9 +94,33 @@ impl Keyspace {
         }
     }
 
-    /// Its ranges, in the order of their spans. A ready keyspace has exactly one, because ranges do not split yet.
-    pub fn ranges(&self) -> impl Iterator<Item = RangeId> {
-        self.ranges.iter().copied().map(RangeId)
+    /// Its only range, or its root and then its data ranges in the order of their spans.
+    pub fn ranges(&self) -> impl ExactSizeIterator<Item = RangeId> + Clone {
+        self.ranges.as_chunks().0.iter().map(|&id| RangeId(u64::from_be_bytes(id)))
+    }
+
+    /// Its data ranges in the order of their spans. It has none unless it is split.
+    pub fn data_ranges(&self) -> impl ExactSizeIterator<Item = RangeId> + Clone {
+        self.ranges().skip(1)
+    }
+
+    /// Whether it consists of a root and data ranges.
+    #[must_use]
+    pub fn is_split(&self) -> bool {
+        self.ranges().len() > 1 || !self.split_at.is_empty()
+    }
+
+    /// The rules for one of its ranges: those of the longest prefix that contains the range, or else its own.
+    #[must_use]
+    pub fn rules_of(&self, range: &RangeDescriptor) -> &Rules {
+        let longest = self.prefix_rules.iter().rfind(|one| range.start.starts_with(&one.prefix));
+        longest.and_then(|one| one.rules.as_ref()).unwrap_or(&self.rules)
+    }
+
+    /// Its own rules, and those of its prefixes.
+    pub fn all_rules(&self) -> impl Iterator<Item = &Rules> {
+        let of_prefixes = self.prefix_rules.iter().filter_map(|one| one.rules.as_ref());
+        std::iter::once(&self.rules).chain(of_prefixes)
     }
 }
 
@@ -134,6 +171,12 @@ pub struct KeyspaceChange {
     /// The new port, if it changes. No other keyspace may have it.
     #[prost(uint32, optional, tag = "11")]
     pub port: Option<u32>,
+    /// The [boundaries](crate::check_boundaries) of a new keyspace. Without any, it has one range.
+    #[prost(bytes = "bytes", repeated, tag = "12")]
+    pub split_at: Vec<Bytes>,
+    /// The prefixes whose rules change. Each must begin and end at a boundary.
+    #[prost(message, repeated, tag = "13")]
+    pub prefix_rules: Vec<PrefixRules>,
 }
 
 /// The kinds of changes.
@@ -215,7 +258,11 @@ pub(crate) fn delete(txn: &mut Transaction<'_>, mut keyspace: Keyspace) -> Resul
     if keyspace.phase() == KeyspacePhase::Ready {
         used_names::add(txn, &keyspace.name)?;
     }
-    count(txn, |counts| counts.keyspaces = counts.keyspaces.saturating_sub(1))?;
+    let data_ranges = keyspace.split_at.len() as u64 + u64::from(keyspace.is_split());
+    count(txn, |counts| {
+        counts.keyspaces = counts.keyspaces.saturating_sub(1);
+        counts.data_ranges = counts.data_ranges.saturating_sub(data_ranges);
+    })?;
     txn.delete(&keys::numbered(keys::KEYSPACES, keyspace.id))?;
     txn.delete(&keys::named(keys::NAMES, &keyspace.name))
 }
@@ -239,6 +286,9 @@ pub(crate) fn change(
         KeyspaceAction::Create | KeyspaceAction::Update => {
             let is_new = |rules: &&Rules| rules.constraints != keyspace.rules.constraints;
             if let Some(rules) = change.rules.as_ref().filter(is_new) {
+                rules.check_nodes(&editor.nodes()?).map_err(Error::Unsafe)?;
+            }
+            for rules in change.prefix_rules.iter().filter_map(|one| one.rules.as_ref()) {
                 rules.check_nodes(&editor.nodes()?).map_err(Error::Unsafe)?;
             }
             update(editor.txn, keyspace, change)?;
@@ -267,17 +317,34 @@ pub(crate) fn update(
     keyspace.quota_bytes = change.quota_bytes.unwrap_or(keyspace.quota_bytes);
     keyspace.rate_limit = change.rate_limit.unwrap_or(keyspace.rate_limit);
     change.port.map_or(Ok(()), |port| set_port(txn, &mut keyspace, port))?;
-    if let Some(rules) = change.rules {
-        keyspace.rules = Rules { follows_members: false, ..rules };
+    if change.rules.is_some() || !change.prefix_rules.is_empty() {
+        let boundaries = txn.boundaries(&keyspace)?;
+        spans::change_prefix_rules(&mut keyspace.prefix_rules, change.prefix_rules, &boundaries)?;
+        let has_followed = keyspace.rules.follows_members;
+        keyspace.rules = Rules { follows_members: false, ..change.rules.unwrap_or(keyspace.rules) };
         for id in keyspace.ranges() {
             let Some(mut range) = txn.descriptor(id)? else { continue };
-            range.placement.stop_following();
+            if has_followed {
+                range.placement.stop_following();
+            }
             // A plan for the old rules must have no effect.
             range.placement.generation += 1;
             ranges::put(txn, &range)?;
         }
     }
     put(txn, &keyspace)
+}
+
+/// Counts the data ranges of a new keyspace.
+fn reserve_ranges(txn: &mut Transaction<'_>, name: &str, ranges: u64) -> Result<(), Error> {
+    if name == DEFAULT_KEYSPACE {
+        return Err(Error::Unsafe("the keyspace default cannot be split".to_owned()));
+    }
+    let max = spans::CLUSTER_RANGES_MAX;
+    if txn.counts()?.data_ranges.saturating_add(ranges) > max {
+        return Err(Error::Unsafe(format!("a cluster can have at most {max} data ranges")));
+    }
+    count(txn, |counts| counts.data_ranges += ranges)
 }
 
 fn create(
@@ -294,6 +361,12 @@ fn create(
         origin: change.origin,
         ..Keyspace::default()
     };
+    spans::check_boundaries(&change.split_at).map_err(Error::Unsafe)?;
+    spans::change_prefix_rules(&mut keyspace.prefix_rules, change.prefix_rules, &change.split_at)?;
+    if !change.split_at.is_empty() {
+        reserve_ranges(editor.txn, &keyspace.name, change.split_at.len() as u64 + 1)?;
+    }
+    keyspace.split_at = change.split_at;
     if let Some(old) = found {
         let is_lost =
             editor.txn.first_range(&old)?.is_none_or(|range| range.placement.is_lost(&nodes));
@@ -309,15 +382,25 @@ fn create(
         add(editor.txn, &mut keyspace)?;
     }
     editor.require_upgrade()?;
-    let placement = placement::first_placement(keyspace.id, &keyspace.rules, &nodes);
-    let placement = placement.ok_or(Error::NoSuitableNode)?;
+    for rules in keyspace.all_rules() {
+        placement::first_placement(keyspace.id, rules, &nodes).ok_or(Error::NoSuitableNode)?;
+    }
     // A backup keeps its rules, even if the new cluster has fewer tiers.
     if !change.load.as_ref().is_some_and(|load| load.is_streamed) {
-        keyspace.rules.check_nodes(&nodes).map_err(Error::Unsafe)?;
+        keyspace
+            .all_rules()
+            .try_for_each(|rules| rules.check_nodes(&nodes))
+            .map_err(Error::Unsafe)?;
     }
     change.port.map_or(Ok(()), |port| set_port(editor.txn, &mut keyspace, port))?;
     match change.load {
         Some(load) => jobs::begin_load(editor, keyspace, load).map(Response::Created),
-        None => ranges::replace_all(editor.txn, &mut keyspace, placement).map(|_| Response::Stored),
+        None => {
+            let id = keyspace.id;
+            let place = |_: &RangeDescriptor, rules: &Rules| {
+                placement::first_placement(id, rules, &nodes).ok_or(Error::NoSuitableNode)
+            };
+            ranges::replace_with(editor.txn, &mut keyspace, place).map(|_| Response::Stored)
+        }
     }
 }

@@ -44,6 +44,7 @@ mod ranges;
 mod read;
 mod safety;
 mod settings;
+mod spans;
 mod used_names;
 
 pub use administrators::{AdministratorsChange, CopiedAdministrators};
@@ -65,3 +66,7 @@ pub use ranges::{
 pub use read::{Catalog, Counts, check_records};
 pub use safety::{Dependents, Sample};
 pub use settings::{Patience, Settings, SettingsChange};
+pub use spans::{
+    BOUNDARY_BYTES_MAX, CLUSTER_RANGES_MAX, KEYSPACE_RANGES_MAX, PREFIX_RULES_MAX, PrefixRules,
+    check_boundaries,
+};

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use etcd::{Error, Transaction};
 use multiraft::RangeId;
-use placement::{Disk, Duty, Node, Placement, ReplicaState};
+use placement::{Disk, Duty, Node, Placement, ReplicaState, Rules};
 use prost::Message;
 
 use crate::change::Editor;
@@ -46,6 +46,8 @@ pub struct RangeDescriptor {
     /// Present while a recovery examines the range.
     #[prost(message, optional, tag = "7")]
     pub recovery: Option<RangeRecovery>,
+    #[prost(uint64, tag = "8")]
+    root: u64,
 }
 
 impl RangeDescriptor {
@@ -59,6 +61,12 @@ impl RangeDescriptor {
     #[must_use]
     pub fn keyspace(&self) -> KeyspaceId {
         KeyspaceId(self.keyspace)
+    }
+
+    /// The root of its keyspace, if this is a data range.
+    #[must_use]
+    pub fn root(&self) -> Option<RangeId> {
+        (self.root != 0).then_some(RangeId(self.root))
     }
 
     /// How requests name it.
@@ -94,10 +102,22 @@ pub struct Placed {
 }
 
 impl Placed {
+    /// The rules of the range.
+    #[must_use]
+    pub fn rules(&self) -> &Rules {
+        self.keyspace.rules_of(&self.range)
+    }
+
+    /// Whether the range is the root of a split keyspace.
+    #[must_use]
+    pub fn is_root(&self) -> bool {
+        self.keyspace.is_split() && self.range.root().is_none()
+    }
+
     /// The number of replicas that the rules want, as far as the reachable nodes permit.
     #[must_use]
     pub fn replicas_possible(&self, nodes: &[Node]) -> usize {
-        let rules = &self.keyspace.rules;
+        let rules = self.rules();
         let is_usable = |node: &&Node| {
             node.is_up()
                 && node.duty == Duty::Serving
@@ -113,13 +133,12 @@ impl Placed {
     #[must_use]
     pub fn is_replicated(&self, nodes: &[Node]) -> bool {
         let placement = &self.range.placement;
-        let is_allowed = |id| {
-            nodes.iter().any(|node| node.id == id && self.keyspace.rules.allow(&node.locality))
-        };
+        let is_allowed =
+            |id| nodes.iter().any(|node| node.id == id && self.rules().allow(&node.locality));
         let allowed = placement.serving().filter(|replica| is_allowed(replica.node)).count();
         !placement.is_moving()
             && allowed >= self.replicas_possible(nodes).max(1)
-            && placement.serving().count() <= allowed.max(self.keyspace.rules.target())
+            && placement.serving().count() <= allowed.max(self.rules().target())
     }
 }
 
@@ -211,28 +230,48 @@ pub(crate) fn put(txn: &mut Transaction<'_>, range: &RangeDescriptor) -> Result<
     store(txn, &keys::numbered(keys::RANGES, range.id), range)
 }
 
-/// Deletes the ranges of a keyspace. The caller stores or deletes the keyspace.
+/// Deletes the ranges of a keyspace, which keeps its boundaries. The caller stores or deletes the keyspace.
 pub(crate) fn delete_all(txn: &mut Transaction<'_>, keyspace: &mut Keyspace) -> Result<(), Error> {
-    keyspace.ranges.drain(..).try_for_each(|id| txn.delete(&keys::numbered(keys::RANGES, id)))
+    keyspace.split_at = txn.boundaries(keyspace)?;
+    keyspace.ranges().try_for_each(|id| txn.delete(&keys::numbered(keys::RANGES, id.0)))?;
+    keyspace.ranges.clear();
+    Ok(())
 }
 
-/// Gives a keyspace one new range for all keys instead of those that it has, and stores both.
+/// Like [`replace_with`], with one placement for all ranges.
 pub(crate) fn replace_all(
     txn: &mut Transaction<'_>,
     keyspace: &mut Keyspace,
     placement: Placement,
 ) -> Result<RangeId, Error> {
+    replace_with(txn, keyspace, |_, _| Ok(placement.clone()))
+}
+
+/// Gives a keyspace new ranges with consecutive ids instead of those that it has, and stores all records. `place` chooses
+/// the nodes of each range, given its rules. Returns the first range.
+pub(crate) fn replace_with(
+    txn: &mut Transaction<'_>,
+    keyspace: &mut Keyspace,
+    mut place: impl FnMut(&RangeDescriptor, &Rules) -> Result<Placement, Error>,
+) -> Result<RangeId, Error> {
     delete_all(txn, keyspace)?;
-    let id = count(txn, |counts| {
-        counts.last_range += 1;
-        counts.last_range
-    })?;
-    keyspace.ranges.push(id);
-    put(
-        txn,
-        &RangeDescriptor { id, keyspace: keyspace.id, placement, ..RangeDescriptor::default() },
-    )?;
-    keyspaces::put(txn, keyspace).map(|()| RangeId(id))
+    let root = txn.counts()?.last_range + 1;
+    let first = RangeDescriptor { id: root, keyspace: keyspace.id, ..RangeDescriptor::default() };
+    let mut ranges = vec![first.clone()];
+    if keyspace.is_split() {
+        let mut start = Bytes::new();
+        for (id, end) in (root + 1..).zip(keyspace.split_at.drain(..).chain([Bytes::new()])) {
+            let start = std::mem::replace(&mut start, end.clone());
+            ranges.push(RangeDescriptor { id, root, start, end, ..first.clone() });
+        }
+    }
+    for range in &mut ranges {
+        range.placement = place(range, keyspace.rules_of(range))?;
+    }
+    count(txn, |counts| counts.last_range += ranges.len() as u64)?;
+    keyspace.ranges = ranges.iter().flat_map(|range| range.id.to_be_bytes()).collect();
+    ranges.iter().try_for_each(|range| put(txn, range))?;
+    keyspaces::put(txn, keyspace).map(|()| RangeId(root))
 }
 
 pub(crate) fn set_leader(
@@ -291,6 +330,9 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
                     |range: &RangeDescriptor| range.recovery.as_ref().map_or(0, |one| one.chosen);
                 let before = chosen(&range);
                 count_log_end(&mut range, log, &nodes);
+                if before != 0 && range.recovery.is_none() {
+                    count_recovery(editor.txn, range.keyspace())?;
+                }
                 if before == 0 && chosen(&range) != 0 {
                     let node = jobs::name_of(&nodes, chosen(&range));
                     let what = format!(
@@ -334,6 +376,11 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
         events::record(editor, "move", format!("{keyspaces}: {described}"))?;
     }
     follow_members(editor.txn)
+}
+
+fn count_recovery(txn: &mut Transaction<'_>, id: KeyspaceId) -> Result<(), Error> {
+    let Some(old) = txn.keyspace(id)? else { return Ok(()) };
+    keyspaces::put(txn, &Keyspace { recoveries: old.recoveries.saturating_add(1), ..old })
 }
 
 /// For example `a replica moves from a to d (balance)`. `None` if the wanted replicas remain the same.

@@ -42,6 +42,9 @@ pub struct Counts {
     /// The id of the last event.
     #[prost(uint64, tag = "8")]
     pub last_event: u64,
+    /// The number of data ranges in all split keyspaces.
+    #[prost(uint64, tag = "9")]
+    pub data_ranges: u64,
 }
 
 impl Counts {
@@ -113,9 +116,23 @@ pub trait Catalog {
         Ok(Some(Placed { keyspace, range }))
     }
 
-    /// The first range of a keyspace. `None` while a job waits for a node that can load the keyspace.
+    /// The only range or the root of a keyspace. `None` while a job waits for a node that can load the keyspace.
     fn first_range(&self, keyspace: &Keyspace) -> Result<Option<RangeDescriptor>, Error> {
         keyspace.ranges().next().map_or(Ok(None), |range| self.descriptor(range))
+    }
+
+    /// The descriptors of a keyspace, in the order of [`Keyspace::ranges`].
+    fn ranges_of(&self, keyspace: &Keyspace) -> Result<Vec<RangeDescriptor>, Error> {
+        let find = |id| self.descriptor(id)?.ok_or_else(|| invalid("a keyspace"));
+        keyspace.ranges().map(find).collect()
+    }
+
+    /// The keys at which a keyspace is split, in order.
+    fn boundaries(&self, keyspace: &Keyspace) -> Result<Vec<Bytes>, Error> {
+        if keyspace.data_ranges().len() == 0 {
+            return Ok(keyspace.split_at.clone());
+        }
+        Ok(self.ranges_of(keyspace)?.into_iter().skip(2).map(|range| range.start).collect())
     }
 
     /// A keyspace with its first range, if both exist.
@@ -290,17 +307,33 @@ pub fn check_records(view: &View) -> Result<(), Error> {
         counts.last_keyspace.max(counts.last_range).max(counts.last_job).max(counts.last_event);
     require(has_room(last) && found.map(|len| len as u64) == counted, "the counts")?;
     require(view.node_records()?.iter().all(|node| node.id != 0), "a node")?;
+    let mut owners = BTreeMap::new();
+    for keyspace in &keyspaces {
+        owners.extend(keyspace.ranges().map(|range| (range, keyspace.id())));
+        require(are_whole(&view.ranges_of(keyspace)?), "a keyspace")?;
+        require(crate::check_boundaries(&view.boundaries(keyspace)?).is_ok(), "a keyspace")?;
+    }
     for Placed { keyspace, range } in view.all_placed()? {
         let placement = &range.placement;
         let replicas = &placement.replicas;
         let is_unique = |one: &placement::Replica| placement.on(one.node) == Some(one);
         let is_valid = SYSTEM_RANGE < range.id()
             && range.id().0 <= counts.last_range
-            && keyspace.ranges().any(|id| id == range.id())
+            && owners.get(&range.id()) == Some(&keyspace.id())
             && has_room(range.generation.max(placement.generation).max(placement.created))
             && placement.founders <= placement.created.min(u16::MAX.into())
             && replicas.iter().all(|replica| replica.id != 0 && is_unique(replica));
         require(is_valid, "a range")?;
     }
     view.administrators().map(drop)
+}
+
+/// Whether the data ranges of a keyspace name its root, and leave no gap.
+fn are_whole(ranges: &[RangeDescriptor]) -> bool {
+    let Some((root, data)) = ranges.split_first() else { return true };
+    root.root().is_none()
+        && root.end.is_empty()
+        && data.iter().all(|range| range.root() == Some(root.id()))
+        && ranges.windows(2).all(|pair| pair[0].end == pair[1].start)
+        && data.last().is_none_or(|last| last.end.is_empty())
 }
