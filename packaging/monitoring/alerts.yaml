@@ -60,6 +60,13 @@ groups:
         annotations:
           summary: "A keyspace uses more than 90 % of its quota, or has exceeded it. See `quorate status`."
           runbook: runbooks.md#a-keyspace-is-at-its-quota
+      - alert: QuorateStalledRange
+        expr: max by (kind) (quorate_problems{job="quorate",kind="stalled_range"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A range of a split keyspace holds up writes or watches. See `quorate status`."
+          runbook: runbooks.md#a-range-is-stalled
       - alert: QuorateStuckMove
         expr: max by (kind) (quorate_problems{job="quorate",kind="stuck_move"}) > 0
         for: 1m

@@ -11,6 +11,8 @@ use crate::{crates, e2e, links, sources};
 
 /// New simulator seeds for each change.
 const SEEDS: u64 = 300;
+/// The same with split keyspaces.
+const SPLIT_SEEDS: u64 = 40;
 
 /// Packages whose tests only run when the lab, or the Raft core that it shows, has changed.
 pub(crate) const LAB: &[&str] = &["lab", "lab-page"];
@@ -173,7 +175,9 @@ fn new_seeds(built: &Built) -> Result<()> {
     let commit = program("git", &["rev-parse", "HEAD"]).output()?;
     let first = first_seed(&commit)?.to_string();
     let simulator = built.program("quorate-sim")?.to_string_lossy().into_owned();
-    program(&simulator, &["run", "--first", &first, "--seeds", &SEEDS.to_string()]).run()
+    program(&simulator, &["run", "--first", &first, "--seeds", &SEEDS.to_string()]).run()?;
+    program(&simulator, &["run", "--split", "--first", &first, "--seeds", &SPLIT_SEEDS.to_string()])
+        .run()
 }
 
 /// The first of the seeds that belong to a commit.

@@ -191,13 +191,18 @@ impl Night {
                 running.into_iter().try_for_each(|part| part.join().map_err(panicked)?)
             })
         };
-        let clusters = |first: u64, count: u64| {
+        let clusters = |options: &[&str], first: u64, count: u64| {
             let (first, count) = (first.to_string(), count.to_string());
-            program(&simulator, &["run", "--first", &first, "--seeds", &count]).run()
+            program(&simulator, &[&["run", "--first", &first, "--seeds", &count], options].concat())
+                .run()
         };
         loop {
             let more = self.batch("seeds of the Raft core", CORE_SEEDS, core)?;
-            let more = self.batch("seeds of whole clusters", CLUSTER_SEEDS, clusters)? || more;
+            let more = self.batch("seeds of whole clusters", CLUSTER_SEEDS, |first, count| {
+                clusters(&[], first, count)
+            })? || more;
+            let split = |first, count| clusters(&["--split"], first, count);
+            let more = self.batch("seeds with split keyspaces", CLUSTER_SEEDS, split)? || more;
             if !more {
                 return Ok(());
             }

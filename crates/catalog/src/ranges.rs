@@ -432,7 +432,15 @@ fn count_log_end(range: &mut RangeDescriptor, log: LogEnd, nodes: &[Node]) {
         if best.term == 0 {
             range.placement.give_up(nodes);
         }
-    } else {
-        recovery.chosen = best.node;
+    } else if std::mem::replace(&mut recovery.chosen, best.node) == 0 && range.root().is_some() {
+        // The others may have applied a write whose decision the chosen replica can no longer learn, or the reverse.
+        let is_other = |one: &&placement::Replica| {
+            one.node != best.node && nodes.iter().any(|node| node.id == one.node)
+        };
+        for id in
+            range.placement.replicas.iter().filter(is_other).map(|one| one.id).collect::<Vec<_>>()
+        {
+            range.placement.mark_damaged(id);
+        }
     }
 }

@@ -33,6 +33,8 @@ pub(crate) enum Refusal {
     InState(Error),
     /// The request would exceed the quota.
     OverQuota,
+    /// The request is admitted, but this root needs data ranges for it.
+    Elsewhere(Box<crate::split::Coordinated>),
 }
 
 impl From<Error> for Refusal {

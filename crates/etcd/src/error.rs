@@ -304,6 +304,8 @@ errors! {
     UpgradeUnfinished: FailedPrecondition, Later, NotApplied, "quorate: the previous version cannot do this: upgrade all members, and run `quorate upgrade finalize`";
     /// The request names an earlier generation of its range. The catalog has the current descriptor.
     RangeChanged: Unavailable, Later, NotApplied, "quorate: the range has changed: try again";
+    /// Other ranges must check permissions for this write. The node sends it to the root, so clients never see this error.
+    NeedsCoordinator: Unavailable, Later, NotApplied, "quorate: the request concerns several ranges";
     /// This node does not serve the keyspace, so its frontend forwards the call. Clients see this error if no node accepts
     /// the call, and at the end of a stream whose replica has moved.
     NoReplica: Unavailable, Later, NotApplied, "quorate: the keyspace has moved to other nodes, or they cannot be reached: try again";

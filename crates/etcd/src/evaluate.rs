@@ -25,6 +25,7 @@ use crate::limits::Limits;
 use crate::long::Long;
 use crate::machine::{Config, Leading, Machine};
 use crate::request::{Command, Part, Request, Response};
+use crate::split::{self, Coordinated, Scope};
 
 /// The result of an evaluation.
 #[derive(Clone, Debug, PartialEq)]
@@ -46,6 +47,8 @@ pub enum Evaluated {
     /// The request needs more than [`Limits::rows_at_once`] or [`Limits::bytes_at_once`]. Nothing has changed;
     /// continue with [`Machine::begin_long`].
     Long(Long),
+    /// This root needs data ranges for the request. Nothing has changed; continue with its [`Coordinator`](split::Coordinator).
+    Coordinate(Box<Coordinated>),
 }
 
 impl<E: Engine> Machine<E> {
@@ -63,7 +66,7 @@ impl<E: Engine> Machine<E> {
         received: Duration,
         command: Command,
     ) -> Evaluated {
-        let view = self.state.view();
+        let (view, scope) = (self.state.view(), self.scope(&command.request));
         let Some(leading) = self.leading.as_mut() else {
             return Evaluated::Refused(Error::NotLeader);
         };
@@ -80,6 +83,7 @@ impl<E: Engine> Machine<E> {
         let leases = leading.keyspace.facts(now, received, request);
         let evaluation = Evaluation {
             view: &view,
+            scope: &scope,
             overlay: Some(&leading.overlay),
             budget: Some(&budget),
             term: leading.term,
@@ -94,7 +98,7 @@ impl<E: Engine> Machine<E> {
         if is_exhausted {
             return Evaluated::Long(Long::Request(Box::new(command)));
         }
-        leading.conclude(now, result, Overlay::push)
+        leading.conclude(now, &mut self.role, result, Overlay::push)
     }
 }
 
@@ -120,6 +124,7 @@ impl Permissions {
 /// What an evaluation reads. It changes nothing, so any thread can run it.
 pub(crate) struct Evaluation<'a> {
     pub(crate) view: &'a View,
+    pub(crate) scope: &'a Scope,
     /// `None` in a long-running operation, like the budget.
     pub(crate) overlay: Option<&'a Overlay>,
     pub(crate) budget: Option<&'a Budget>,
@@ -139,7 +144,20 @@ pub(crate) struct Outcome {
     pub(crate) write_batch: Option<WriteBatch>,
 }
 
+impl Outcome {
+    pub(crate) fn new(response: Result<Response, Error>, write_batch: Option<WriteBatch>) -> Self {
+        Self { response, event: None, write_batch }
+    }
+}
+
 impl<'a> Evaluation<'a> {
+    pub(crate) fn usage(&self) -> Usage {
+        Usage {
+            size_bytes: self.size_bytes + self.overlay.map_or(0, Overlay::bytes) as u64,
+            proposals: self.overlay.map_or(0, Overlay::len),
+        }
+    }
+
     /// Admits and executes a request. The error is never [`Refusal::OverQuota`].
     pub(crate) fn request(
         &self,
@@ -147,13 +165,25 @@ impl<'a> Evaluation<'a> {
         checks: &mut Checks,
         leases: &LeaseFacts,
     ) -> Result<Outcome, Refusal> {
+        let mut usage = self.usage();
+        match self.scope {
+            Scope::Local => {}
+            Scope::Root(_) => {
+                usage.size_bytes =
+                    usage.size_bytes.saturating_add(split::Totals::of(self.view)?.size_bytes)
+            }
+            Scope::Data(Ok(context)) => return context.evaluate(self, command, checks),
+            Scope::Data(Err(error)) => return Err(Refusal::Invalid(error.clone())),
+        }
         let mut draft = self.draft();
-        let usage = Usage {
-            size_bytes: self.size_bytes + self.overlay.map_or(0, Overlay::bytes) as u64,
-            proposals: self.overlay.map_or(0, Overlay::len),
-        };
         let limits = &self.config.limits;
         let result = Admitted::new(command, &draft, checks, usage, limits).and_then(|request| {
+            if let Scope::Root(layout) = self.scope
+                && let Some(work) =
+                    Coordinated::of_request((&draft, layout), command, checks, leases, limits)?
+            {
+                return Err(Refusal::Elsewhere(Box::new(work)));
+            }
             let (response, event) = execute(&mut draft, request, leases, limits)?;
             request.check_growth(&draft)?;
             Ok(self.finish(draft, Ok(response), event)?)
@@ -178,10 +208,13 @@ impl<'a> Evaluation<'a> {
 
     fn finish(
         &self,
-        draft: Draft<'_>,
+        mut draft: Draft<'_>,
         response: Result<Response, Error>,
         event: Option<LeaseEvent>,
     ) -> Result<Outcome, Error> {
+        if let Scope::Root(_) = self.scope {
+            split::end_epochs(&mut draft)?;
+        }
         let write_batch = (!draft.is_clean()).then(|| draft.finish(self.term)).transpose()?;
         Ok(Outcome { response, event, write_batch })
     }
@@ -199,6 +232,7 @@ impl Leading {
     pub(crate) fn conclude(
         &mut self,
         now: Duration,
+        role: &mut split::Role,
         result: Result<Outcome, Refusal>,
         push: impl FnOnce(&mut Overlay, WriteBatch) -> Bytes,
     ) -> Evaluated {
@@ -206,6 +240,7 @@ impl Leading {
             Ok(outcome) => outcome,
             Err(Refusal::Invalid(error)) => return Evaluated::Refused(error),
             Err(Refusal::InState(error)) => return Evaluated::Read(Box::new(Err(error))),
+            Err(Refusal::Elsewhere(work)) => return Evaluated::Coordinate(work),
             Err(Refusal::OverQuota) => unreachable!("the evaluation activates the alarm"),
         };
         let outcome = Box::new(response);
@@ -215,6 +250,9 @@ impl Leading {
         };
         assert_eq!(write_batch.term, self.term, "this leader has evaluated the request");
         self.keyspace.proposed(&write_batch, event);
+        if let (split::Role::Data(data), Some(preamble)) = (role, &write_batch.preamble) {
+            data.proposed(preamble);
+        }
         Evaluated::Propose { write_batch: push(&mut self.overlay, write_batch), outcome }
     }
 }

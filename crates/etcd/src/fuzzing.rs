@@ -51,7 +51,7 @@ fn write_batches() -> Vec<WriteBatch> {
         Change { key: record.key(), record: Some(record), position: 0 }
     };
     let commit = |revision, changes| Some(Arc::new(Commit::new(Revision(revision), changes)));
-    let nothing = WriteBatch { term: TERM, commit: None, rows: Vec::new(), compact: None };
+    let nothing = WriteBatch { term: TERM, ..WriteBatch::default() };
     let ttl = LeaseRow { ttl_s: 60 }.encode_to_vec().into();
     vec![
         WriteBatch { rows: vec![(meta::lease(lease), Some(ttl))], ..nothing.clone() },
@@ -261,7 +261,7 @@ fn complete(machine: &mut Machine<MemEngine>, now: Duration, evaluated: Evaluate
         Evaluated::Propose { write_batch, .. } => {
             apply(machine, now, &write_batch);
         }
-        Evaluated::Refused(_) | Evaluated::Read(_) => {}
+        Evaluated::Refused(_) | Evaluated::Read(_) | Evaluated::Coordinate(_) => {}
     }
 }
 

@@ -32,6 +32,7 @@ use crate::keyspace::{Checks, LeaseFacts};
 use crate::kv::write_batch::{self, MalformedWriteBatch, WriteBatch};
 use crate::machine::{Applied, Machine, batch_of};
 use crate::request::Command;
+use crate::split::Scope;
 
 /// An operation that needs more than [`Limits::rows_at_once`](crate::Limits::rows_at_once) or
 /// [`Limits::bytes_at_once`](crate::Limits::bytes_at_once). It has not changed anything yet.
@@ -96,6 +97,10 @@ impl<E: Engine> Machine<E> {
         now: Duration,
         long: Long,
     ) -> impl FnOnce() -> LongDone + Send + use<E> {
+        let scope = match &long {
+            Long::Request(command) => self.scope(&command.request),
+            Long::End(_) => Scope::Local,
+        };
         let leading = self.leading.as_mut().expect("only a leader evaluates");
         assert_eq!(leading.overlay.len(), 0, "a long-running operation runs alone");
         let facts = match &long {
@@ -109,8 +114,16 @@ impl<E: Engine> Machine<E> {
         let (term, revision) = (leading.term, leading.next_revision(&view));
         move || {
             let (view, config, overlay, budget) = (&view, &config, None, None);
-            let evaluation =
-                Evaluation { view, overlay, budget, term, revision, config, size_bytes };
+            let evaluation = Evaluation {
+                view,
+                scope: &scope,
+                overlay,
+                budget,
+                term,
+                revision,
+                config,
+                size_bytes,
+            };
             let result = match &long {
                 Long::End(id) => evaluation.expiry(*id).map_err(Refusal::from),
                 Long::Request(command) => {
@@ -146,7 +159,7 @@ impl<E: Engine> Machine<E> {
         if let (Long::End(id), Err(_)) = (&done.long, &done.result) {
             leading.keyspace.postpone(now, *id);
         }
-        leading.conclude(now, done.result, |overlay, write_batch| {
+        leading.conclude(now, &mut self.role, done.result, |overlay, write_batch| {
             overlay.push_alone(write_batch, done.encoded.clone());
             done.encoded
         })
@@ -170,10 +183,16 @@ impl<E: Engine> Machine<E> {
         write_batch: Bytes,
         row: Option<(Bytes, Option<Bytes>)>,
     ) -> impl FnOnce() -> InsertionDone + Send + use<E> {
+        let numbering = self.numbering(index, term);
         let (inserter, decoded) = (self.state.inserter(), self.take_decoded(term, &write_batch));
         move || {
-            let batch =
-                batch_of((index, term), &write_batch, decoded, row, inserter.view().revision());
+            let batch = batch_of(
+                (index, term),
+                &write_batch,
+                decoded,
+                row,
+                (inserter.view().revision(), numbering),
+            );
             InsertionDone(batch.map(|(batch, applied)| (inserter.insert(batch), term, applied)))
         }
     }

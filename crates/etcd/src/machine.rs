@@ -40,6 +40,7 @@ use crate::kv::write_batch::{MalformedWriteBatch, WriteBatch};
 use crate::limits::Limits;
 use crate::long::{Long, Running};
 use crate::meta;
+use crate::split::{self, Coordinated, Decision, Role, Scope, WriteId};
 
 /// The configuration of a state machine.
 #[derive(Clone, Debug)]
@@ -66,6 +67,14 @@ pub struct Applied {
     pub changes_users: bool,
     /// Whether the entry had no effect because its write batch was evaluated in another term.
     pub stale: bool,
+    /// In a data range: the decision of the root, if the entry is a write.
+    pub decision: Option<Decision>,
+    /// In a root: the data ranges whose rows have changed.
+    pub ranges: Vec<u64>,
+    /// In a root: whether users or alarms have changed, which concerns all data ranges.
+    pub ends_epochs: bool,
+    /// The revision that the leader has given to the write batch. It is provisional in a data range.
+    proposed: Option<Revision>,
     /// Whether the entry contained a write batch.
     evaluated: bool,
 }
@@ -82,6 +91,16 @@ impl Applied {
     }
 }
 
+/// Where the revision of an entry comes from.
+pub(crate) enum Numbering {
+    /// The entry has the next one.
+    Dense,
+    /// The entry of a root has the last of the revisions that it assigns.
+    Root,
+    /// The root decides on it. The view is the state before the entry.
+    Data(Option<Decision>, View),
+}
+
 /// Converts a log entry to a batch for a state at the revision `newest`. `row` is part of the batch, even if the write
 /// batch has no effect. The write batch may be empty. `decoded` is its content, if the caller knows it.
 pub(crate) fn batch_of(
@@ -89,7 +108,7 @@ pub(crate) fn batch_of(
     write_batch: &Bytes,
     decoded: Option<WriteBatch>,
     row: Option<(Bytes, Option<Bytes>)>,
-    newest: Revision,
+    (newest, numbering): (Revision, Numbering),
 ) -> Result<(Batch, Applied), MalformedWriteBatch> {
     let nothing =
         |row: Option<_>| Batch { index, term, meta: row.into_iter().collect(), ..Batch::default() };
@@ -101,13 +120,27 @@ pub(crate) fn batch_of(
         decoded.is_none() || decoded == decode().ok(),
         "followers apply the same changes"
     );
-    let write_batch = decoded.map_or_else(decode, Ok)?;
+    let mut write_batch = decoded.map_or_else(decode, Ok)?;
     let stale = write_batch.term != term;
     if stale {
         let applied = Applied { stale: true, evaluated: true, ..Applied::default() };
         return Ok((nothing(row), applied));
     }
-    write_batch.check(newest)?;
+    let mut applied =
+        Applied { proposed: write_batch.revision(), evaluated: true, ..Applied::default() };
+    match &numbering {
+        Numbering::Dense => {}
+        Numbering::Root => {
+            applied.ranges =
+                write_batch.rows.iter().filter_map(|row| split::rows::range_of(&row.0)).collect();
+            applied.ends_epochs = write_batch.rows.iter().any(|row| meta::governs_writes(&row.0));
+        }
+        Numbering::Data(decision, view) => {
+            applied.decision = *decision;
+            split::provisional::settle(&mut write_batch, *decision, view)?;
+        }
+    }
+    write_batch.check(newest, !matches!(numbering, Numbering::Dense))?;
     let mut batch = write_batch.into_batch(index, term);
     batch.meta.extend(row);
     let applied = Applied {
@@ -115,8 +148,7 @@ pub(crate) fn batch_of(
         compacted: batch.compact,
         changes_check: batch.commit.is_none() && batch.meta.iter().any(|row| row.0 == meta::CHECK),
         changes_users: batch.meta.iter().any(|row| row.0 == meta::AUTH),
-        stale: false,
-        evaluated: true,
+        ..applied
     };
     Ok((batch, applied))
 }
@@ -128,6 +160,8 @@ pub struct Expired {
     pub write_batches: Vec<Bytes>,
     /// A revocation that takes long; see [`Machine::begin_long`]. There are no write batches then.
     pub long: Option<Long>,
+    /// In a root: the revocations that need data ranges. A later call returns them again if they fail.
+    pub coordinated: Vec<Coordinated>,
 }
 
 /// The state machine.
@@ -137,6 +171,7 @@ pub struct Machine<E: Engine> {
     pub(crate) size_bytes: u64,
     pub(crate) work_bytes: u64,
     pub(crate) leading: Option<Leading>,
+    pub(crate) role: Role,
 }
 
 /// The data that only a leader has.
@@ -151,7 +186,7 @@ impl<E: Engine> Machine<E> {
     /// Creates a state machine for `state`. It starts as a follower.
     #[must_use]
     pub fn open(state: State<E>, config: Config) -> Self {
-        Self { state, config, size_bytes: 0, work_bytes: 0, leading: None }
+        Self { state, config, size_bytes: 0, work_bytes: 0, leading: None, role: Role::Whole }
     }
 
     /// The multi-version state, for reads, checkpoints and snapshots.
@@ -224,6 +259,7 @@ impl<E: Engine> Machine<E> {
         let view = self.state.view();
         let (state, seed) = (Draft::new(&view, None), self.config.seed ^ term);
         let keyspace = keyspace::Leader::new(now, &state, seed, &self.config.limits)?;
+        self.data_range_mut().into_iter().for_each(|data| data.lead(term));
         self.leading = Some(Leading { term, overlay: Overlay::default(), keyspace, long: None });
         Ok(())
     }
@@ -253,6 +289,7 @@ impl<E: Engine> Machine<E> {
     /// # Panics
     /// If there are fewer proposals in flight.
     pub fn retract(&mut self, count: usize) {
+        self.data_range_mut().into_iter().for_each(split::DataRange::retracted);
         let leading = self.leading.as_mut().expect("only a leader has proposals");
         for _ in 0..count {
             leading.overlay.retract();
@@ -297,13 +334,28 @@ impl<E: Engine> Machine<E> {
         row: Option<(Bytes, Option<Bytes>)>,
     ) -> Result<Applied, MalformedWriteBatch> {
         let decoded = self.take_decoded(term, write_batch);
-        let (batch, applied) =
-            batch_of((index, term), write_batch, decoded, row, self.state.revision())?;
+        let (batch, applied) = batch_of(
+            (index, term),
+            write_batch,
+            decoded,
+            row,
+            (self.state.revision(), self.numbering(index, term)),
+        )?;
         self.state.apply_unpublished(batch);
         if applied.is_proposal() {
             self.leader_applied(now, term, &applied);
         }
         Ok(applied)
+    }
+
+    pub(crate) fn numbering(&mut self, index: u64, term: u64) -> Numbering {
+        match &mut self.role {
+            Role::Whole => Numbering::Dense,
+            Role::Root(_) => Numbering::Root,
+            Role::Data(data) => {
+                Numbering::Data(data.take_decision(WriteId { term, index }), self.state.view())
+            }
+        }
     }
 
     /// The content of an entry that this leader has proposed.
@@ -314,8 +366,20 @@ impl<E: Engine> Machine<E> {
 
     /// If this member is the leader of `term`, the entry is its oldest proposal.
     pub(crate) fn leader_applied(&mut self, now: Duration, term: u64, applied: &Applied) {
+        let numbered = applied.decision.and(applied.proposed).zip(applied.commit.as_ref());
+        if let (Role::Data(data), Some((provisional, commit))) = (&mut self.role, numbered) {
+            data.numbered(
+                term,
+                provisional,
+                commit.revision,
+                self.config.limits.max_proposals_in_flight,
+            );
+        }
         if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term) {
-            leading.overlay.applied(applied.commit.as_ref().map(|commit| commit.revision));
+            leading.overlay.applied(applied.proposed);
+            if let Some((provisional, commit)) = numbered.filter(|_| leading.overlay.len() > 0) {
+                leading.overlay.renumber(provisional, commit);
+            }
             leading.keyspace.applied(now);
         }
     }
@@ -353,29 +417,46 @@ impl<E: Engine> Machine<E> {
         let view = self.state.view();
         let Some(leading) = &mut self.leading else { return Ok(expired) };
         let mut bytes = 0;
-        let budget = Budget::new(limits);
-        while expired.write_batches.len() < limits.max_expiries_at_once
+        // A root has no keys, so none of its revocations takes long.
+        let budget = (!matches!(self.role, Role::Root(_))).then(|| Budget::new(limits));
+        while expired.write_batches.len() + expired.coordinated.len() < limits.max_expiries_at_once
             && bytes < limits.write_batch_bytes_max
             && leading.overlay.len() < limits.max_proposals_in_flight
             && let Some(id) = leading.keyspace.next_expired(now)
         {
+            if let Role::Root(layout) = &self.role {
+                match Coordinated::of_expiry(
+                    (&Draft::new(&view, Some(&leading.overlay)), layout),
+                    id,
+                ) {
+                    Ok(None) => {}
+                    Ok(Some(work)) => {
+                        leading.keyspace.check_at(id, now + keyspace::RECHECK_AFTER);
+                        expired.coordinated.push(work);
+                        continue;
+                    }
+                    Err(error) if expired == Expired::default() => return Err(error),
+                    Err(_) => break,
+                }
+            }
             let evaluation = Evaluation {
                 view: &view,
+                scope: &Scope::Local,
                 overlay: Some(&leading.overlay),
-                budget: Some(&budget),
+                budget: budget.as_ref(),
                 term: leading.term,
                 revision: leading.next_revision(&view),
                 config: &self.config,
                 size_bytes: self.size_bytes,
             };
             match evaluation.expiry(id) {
-                _ if budget.is_exhausted() => {
+                _ if budget.as_ref().is_some_and(Budget::is_exhausted) => {
                     expired.long = expired.write_batches.is_empty().then_some(Long::End(id));
                     break;
                 }
                 Ok(outcome) => {
                     let Evaluated::Propose { write_batch, .. } =
-                        leading.conclude(now, Ok(outcome), Overlay::push)
+                        leading.conclude(now, &mut self.role, Ok(outcome), Overlay::push)
                     else {
                         unreachable!("a revocation removes the row of its lease")
                     };

@@ -92,6 +92,11 @@ fn key(prefix: &[u8], parts: &[&[u8]]) -> Bytes {
     key.freeze()
 }
 
+/// Whether a row belongs to the users or the alarms, which decide whether a write is admitted.
+pub(crate) fn governs_writes(key: &[u8]) -> bool {
+    key == AUTH || key.starts_with(ALARMS)
+}
+
 fn ordered(id: LeaseId) -> [u8; 8] {
     (id.0 ^ i64::MIN).to_be_bytes()
 }

@@ -109,6 +109,8 @@ pub enum Request {
     ReportHash(HashReport),
     /// An encoded change of the cluster's catalog.
     Catalog(Bytes),
+    /// A step of a transaction over several ranges.
+    Step(Box<crate::split::Step>),
 }
 
 /// A part of the state machine.
@@ -131,6 +133,7 @@ impl Request {
             | Request::DeleteRange(_)
             | Request::Txn(_)
             | Request::Hash(_)
+            | Request::Step(_)
             | Request::HashKv(_) => Part::Kv,
             Request::Compact(_)
             | Request::LeaseGrant(_)
@@ -171,6 +174,12 @@ impl Request {
     #[must_use]
     pub fn concerns_cluster(&self) -> bool {
         self.part() == Part::Cluster
+    }
+
+    /// Whether the request reads or changes keys directly.
+    #[must_use]
+    pub fn concerns_keys(&self) -> bool {
+        self.part() == Part::Kv
     }
 
     /// Whether the request reads or changes users, roles or the state of authentication.
@@ -222,6 +231,7 @@ impl Request {
             | Request::RoleRevokePermission(_)
             | Request::Catalog(_)
             | Request::Alarm(_) => false,
+            Request::Step(step) => !step.is_part(),
         }
     }
 
@@ -241,6 +251,7 @@ impl Request {
         match self {
             Request::Put(put) => quota::put(put),
             Request::Txn(txn) => quota::txn(txn),
+            Request::Step(step) => step.puts().map(quota::put).sum(),
             Request::LeaseGrant(_) => quota::LEASE_BYTES,
             Request::UserAdd(request) => of_users(request.encoded_len()),
             Request::UserChangePassword(request) => of_users(request.encoded_len()),
@@ -257,6 +268,7 @@ impl Request {
         let keeps_values = match self {
             Request::Put(put) => put.ignore_value,
             Request::Txn(txn) => quota::keeps_values(txn),
+            Request::Step(step) => step.puts().any(|put| put.ignore_value),
             _ => false,
         };
         let kept_bytes = if keeps_values { limits.write_batch_bytes_max as u64 } else { 0 };
@@ -271,6 +283,7 @@ impl Request {
             Request::DeleteRange(_)
                 | Request::Txn(_)
                 | Request::LeaseRevoke(_)
+                | Request::Step(_)
                 | Request::UserRevokeRole(_)
                 | Request::RoleRevokePermission(_)
                 | Request::RoleDelete(_)
@@ -356,6 +369,8 @@ pub enum Response {
     Stored,
     /// To a [`Request::Catalog`] that has created a record with this id
     Created(u64),
+    /// To [`Request::Step`]
+    Step(Box<crate::split::StepResult>),
 }
 
 impl Response {
@@ -397,6 +412,7 @@ impl Response {
             Self::RoleDelete(response) => &mut response.header,
             Self::RoleGrantPermission(response) => &mut response.header,
             Self::RoleRevokePermission(response) => &mut response.header,
+            Self::Step(response) => &mut response.header,
             Self::Stored | Self::Created(_) => return None,
         };
         Some(header.get_or_insert_default())

@@ -21,8 +21,8 @@ pub struct Batch {
     pub jobs: usize,
     /// Whether to continue after a violation.
     pub keep_going: bool,
-    /// See [`Plan::draw_with`].
-    pub always_moves: bool,
+    /// Draws the plan of a seed.
+    pub draw: fn(u64) -> Plan,
 }
 
 /// The results of many seeds.
@@ -60,13 +60,7 @@ pub fn run_batch(batch: Batch, mut report: impl FnMut(&Results)) -> Results {
                         return;
                     }
                     let seed = batch.first.wrapping_add(at);
-                    if done
-                        .send((
-                            seed,
-                            run(&Plan::draw_with(seed, batch.always_moves), Detail::Nothing),
-                        ))
-                        .is_err()
-                    {
+                    if done.send((seed, run(&(batch.draw)(seed), Detail::Nothing))).is_err() {
                         return;
                     }
                 }

@@ -206,8 +206,8 @@ impl Rules {
     }
 
     /// Revisions have no gaps. The first commit after the founding one has revision 2.
-    pub(crate) fn no_gap(&self) -> Result<(), Finding> {
-        for (expected, &revision) in (2..).zip(self.commits.keys()) {
+    pub(crate) fn no_gap(revisions: impl Iterator<Item = i64>) -> Result<(), Finding> {
+        for (expected, revision) in (2..).zip(revisions) {
             if revision != expected {
                 let what = format!("revision {} is followed by {revision}", expected - 1);
                 return Err(("no revision gaps", what));

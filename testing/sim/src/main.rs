@@ -23,6 +23,7 @@ Usage: quorate-sim COMMAND
 
 replay, hash, shrink and trace accept --variant NAME, which activates a known mistake in the members' code.
 All commands accept --moves: then every seed has keyspaces whose replicas move, instead of every fourth.
+With --split, these keyspaces also have several ranges.
 
 A run fails if a rule is violated. It also fails if a kind of event that it should test has never occurred. Runs with
 1,000 seeds or more check this, and runs with 10,000 seeds or more also check for rare events.
@@ -100,11 +101,20 @@ fn number(args: &[String], name: &str, otherwise: u64) -> Result<u64> {
     given.parse().with_context(|| format!("{name} needs a number, not {given:?}"))
 }
 
+/// The option that selects how plans are drawn, after a space, and the function that draws them.
+fn kind_of_plan(args: &[String]) -> (&'static str, fn(u64) -> Plan) {
+    match ["--split", "--moves"].map(|name| args.iter().any(|arg| arg == name)) {
+        [true, _] => (" --split", Plan::draw_split),
+        [_, true] => (" --moves", |seed| Plan::draw_with(seed, true)),
+        _ => ("", Plan::draw),
+    }
+}
+
 /// The plan of the seed, or in the file, that the first argument names.
 fn plan(args: &[String]) -> Result<Plan> {
     let given = args.first().context("the seed or the file with a plan is missing")?;
     match given.parse() {
-        Ok(seed) => Ok(Plan::draw_with(seed, args.iter().any(|arg| arg == "--moves"))),
+        Ok(seed) => Ok(kind_of_plan(args).1(seed)),
         Err(_) => {
             let text = std::fs::read_to_string(given)
                 .with_context(|| format!("{given} is neither a seed nor a readable file"))?;
@@ -130,7 +140,7 @@ fn run(args: &[String]) -> Result<ExitCode> {
         seeds: number(args, "--seeds", 100)?,
         jobs: usize::try_from(number(args, "--jobs", processors as u64)?)?,
         keep_going: args.iter().any(|arg| arg == "--keep-going"),
-        always_moves: args.iter().any(|arg| arg == "--moves"),
+        draw: kind_of_plan(args).1,
     };
     let results = run_batch(batch, |so_far| {
         let Results { seeds, violations, .. } = so_far;
@@ -140,16 +150,19 @@ fn run(args: &[String]) -> Result<ExitCode> {
         });
         eprintln!("{seeds} of {} seeds, {} violations{last}", batch.seeds, violations.len());
     });
-    Ok(if report(&batch, &results) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if report(&batch, &results, kind_of_plan(args).0) {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Prints the results of a run. Returns whether it has succeeded.
-fn report(batch: &Batch, results: &Results) -> bool {
+fn report(batch: &Batch, results: &Results, flag: &str) -> bool {
     for (what, times) in results.tally.iter() {
         println!("{times:>12}  {what}");
     }
     for (seed, violation) in &results.violations {
-        let flag = if batch.always_moves { " --moves" } else { "" };
         println!(
             "seed {seed}: {violation}\nquorate-sim replay {seed}{flag}; quorate-sim shrink {seed}{flag}"
         );
@@ -169,7 +182,7 @@ fn report(batch: &Batch, results: &Results) -> bool {
         println!("these events have not occurred: {}", missing.join(", "));
     }
     // Keyspaces exclude some events, such as those of clusters without the liveness of stores.
-    let required = if batch.always_moves {
+    let required = if !flag.is_empty() {
         Vec::new()
     } else {
         results.tally.missing(&claims::required(batch.seeds))

@@ -350,6 +350,25 @@ impl Plan {
         Self::draw_in(seed, profile)
     }
 
+    /// Like [`Plan::draw`], with keyspaces that have several ranges, whose replicas move.
+    #[must_use]
+    pub fn draw_split(seed: u64) -> Self {
+        let (mut profile, mut rng) = (Profile::draw(seed), SplitMix64::new(seed ^ 0x5_9117));
+        profile.with_keyspaces(1 + rng.below(4) / 3);
+        (profile.boundaries, profile.keys) = (1 + rng.below(4), profile.keys.max(3));
+        profile.applying_bytes_max = (rng.below(3) == 0).then_some(100);
+        let mut plan = Self::draw_in(seed, profile);
+        // Writes must often be in flight together, because they may make each other void.
+        let burst_us = [1, 20_000, 300_000][usize::try_from(rng.below(3)).unwrap_or(0)];
+        for planned in
+            plan.events.iter_mut().filter(|planned| matches!(planned.event, Event::Request { .. }))
+        {
+            planned.at_us -= planned.at_us % burst_us * 19 / 20;
+        }
+        plan.events.sort_by_key(|planned| planned.at_us);
+        plan
+    }
+
     /// Draws a plan with the given parameters.
     #[must_use]
     pub fn draw_in(seed: u64, profile: Profile) -> Self {

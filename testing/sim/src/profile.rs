@@ -105,6 +105,12 @@ pub struct Profile {
     /// The number of names under which clients create and delete keyspaces.
     #[serde(default)]
     pub ranges: u64,
+    /// The maximum number of boundaries at which a created keyspace is split.
+    #[serde(default)]
+    pub boundaries: u64,
+    /// The size of the committed entries that a replica keeps in memory, if it is not the default.
+    #[serde(default)]
+    pub applying_bytes_max: Option<usize>,
     /// The free space below which a disk counts as full. With 0, it is only full when the log refuses entries.
     #[serde(default)]
     pub disk_reserve_bytes: u64,
@@ -482,6 +488,8 @@ impl Profile {
             versions: Versions::draw(seed),
             clocks_stop_in_pauses: false,
             ranges: 0,
+            boundaries: 0,
+            applying_bytes_max: None,
             disk_reserve_bytes: one_of(&mut SplitMix64::new(seed ^ 0xd15c), &[0, 8_000]),
         };
         // Separate random numbers, so that adding this fault did not change the other values of a seed.

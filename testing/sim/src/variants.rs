@@ -47,6 +47,11 @@ fn with_early_death(plan: &mut Plan) {
     plan.events.sort_by_key(|planned| planned.at_us);
 }
 
+/// The keyspaces have several ranges.
+fn with_splits(plan: &mut Plan) {
+    *plan = Plan::draw_split(plan.seed);
+}
+
 /// A quorum confirms reads.
 fn without_leases(Plan { profile, .. }: &mut Plan) {
     profile.support = Support::Timers;
@@ -166,6 +171,9 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "RepeatsAfterLostConnection", mistake: None, prepare: |_| () },
     Variant { name: "RepeatsInNextTerm", mistake: None, prepare: |_| () },
     Variant { name: "NeverRelays", mistake: None, prepare: with_heartbeats },
+    Variant { name: "NeverReadsAhead", mistake: None, prepare: with_splits },
+    Variant { name: "RoutesLostWriteAgain", mistake: None, prepare: with_splits },
+    Variant { name: "AnswersAheadOfRoot", mistake: None, prepare: with_splits },
     // catalog
     Variant { name: "IgnoresNewMembers", mistake: None, prepare: |_| () },
     Variant { name: "WaitsForDeadLoader", mistake: None, prepare: with_early_death },

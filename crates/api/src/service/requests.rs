@@ -236,7 +236,7 @@ macro_rules! encode_kinds {
     ($response:expr, $($kind:ident),*) => {
         match $response {
             $(Response::$kind(message) => encode(message),)*
-            Response::Stored | Response::Created(_) => Err(Failure::internal("an internal response for a client")),
+            Response::Stored | Response::Created(_) | Response::Step(_) => Err(Failure::internal("an internal response for a client")),
         }
     };
 }

@@ -23,7 +23,7 @@ use crate::kv::draft::Draft;
 use crate::meta;
 
 /// The member of the alarm for an unclear result, as in etcd.
-const NO_MEMBER: u64 = 0;
+pub(crate) const NO_MEMBER: u64 = 0;
 
 /// The hash of one replica.
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -16,7 +16,7 @@ use crate::meta;
 use crate::request::{Command, Request};
 
 /// The time until the leader checks a lease again whose revocation is in flight.
-const RECHECK_AFTER: Duration = Duration::from_secs(3);
+pub(crate) const RECHECK_AFTER: Duration = Duration::from_secs(3);
 
 /// The time until the leader proposes revocations again that Raft has rejected, unless another entry is applied first.
 const REPROPOSE_AFTER: Duration = Duration::from_millis(100);
@@ -24,24 +24,29 @@ const REPROPOSE_AFTER: Duration = Duration::from_millis(100);
 /// The deadlines of all leases. Only the leader has them.
 #[derive(Debug, Default)]
 struct Deadlines {
-    by_lease: BTreeMap<LeaseId, Duration>,
+    /// The deadline of each lease, and its time in `by_time`, which is later while its revocation is being coordinated.
+    by_lease: BTreeMap<LeaseId, (Duration, Duration)>,
     by_time: BTreeSet<(Duration, LeaseId)>,
 }
 
 impl Deadlines {
     fn set(&mut self, id: LeaseId, deadline: Duration) {
+        self.schedule(id, deadline, deadline);
+    }
+
+    fn schedule(&mut self, id: LeaseId, deadline: Duration, check_at: Duration) {
         self.remove(id);
-        self.by_lease.insert(id, deadline);
-        self.by_time.insert((deadline, id));
+        self.by_lease.insert(id, (deadline, check_at));
+        self.by_time.insert((check_at, id));
     }
 
     fn get(&self, id: LeaseId) -> Option<Duration> {
-        self.by_lease.get(&id).copied()
+        self.by_lease.get(&id).map(|&(deadline, _)| deadline)
     }
 
     fn remove(&mut self, id: LeaseId) -> Option<Duration> {
-        let deadline = self.by_lease.remove(&id)?;
-        assert!(self.by_time.remove(&(deadline, id)), "a deadline is in both maps");
+        let (deadline, check_at) = self.by_lease.remove(&id)?;
+        assert!(self.by_time.remove(&(check_at, id)), "a deadline is in both maps");
         Some(deadline)
     }
 
@@ -64,7 +69,7 @@ impl Deadlines {
 #[derive(Default)]
 pub(crate) struct LeaseFacts {
     /// Whether a keep-alive was received after the deadline of its lease.
-    pub(super) is_expired: bool,
+    pub(crate) is_expired: bool,
     /// The remaining time of the lease that the request names.
     pub(super) left: Option<Duration>,
     /// The leases in the order of their deadlines, if the request lists them.
@@ -123,6 +128,15 @@ impl Checks {
         if alarms.no_space && grows { Err(Error::NoSpace) } else { Ok(()) }
     }
 
+    /// Whether authentication is enabled, and the caller lacks the role `root`.
+    pub(crate) fn is_restricted(
+        &mut self,
+        state: &Draft<'_>,
+        caller: &crate::Caller,
+    ) -> Result<bool, Error> {
+        self.permissions.get_or_insert_default().is_restricted(state, caller)
+    }
+
     /// Rejects a request if its caller has no permission for it.
     pub(crate) fn authorize(&mut self, state: &Draft<'_>, command: &Command) -> Result<(), Error> {
         self.permissions.get_or_insert_default().authorize_in(state, command)
@@ -162,7 +176,19 @@ impl Leader {
 
     /// The leases in the order of their deadlines.
     pub(crate) fn deadlines(&self) -> impl Iterator<Item = (LeaseId, Duration)> {
-        self.deadlines.by_time.iter().map(|&(deadline, id)| (id, deadline))
+        self.deadlines.by_time.iter().filter_map(|&(_, id)| Some((id, self.deadlines.get(id)?)))
+    }
+
+    /// The remaining time of a lease; `None` if its grant was not applied yet.
+    pub(crate) fn left(&self, id: LeaseId, now: Duration) -> Option<Duration> {
+        self.deadlines.left(id, now)
+    }
+
+    /// Sets when the leader tries to revoke a lease, if it has expired by then. The deadline for keep-alives remains.
+    pub(crate) fn check_at(&mut self, id: LeaseId, at: Duration) {
+        if let Some(deadline) = self.deadlines.get(id) {
+            self.deadlines.schedule(id, deadline, at.max(deadline));
+        }
     }
 
     /// Lets a lease end earlier.
@@ -222,7 +248,7 @@ impl Leader {
         if changes_users {
             self.checks.permissions = None;
         }
-        if write_batch.commit.is_none()
+        if write_batch.changes().is_empty()
             && write_batch.rows.iter().any(|(key, _)| key.starts_with(meta::ALARMS))
         {
             self.checks.alarms = None;

@@ -38,7 +38,9 @@ pub(crate) fn ttl(seconds: i64) -> Duration {
 
 /// The row of a lease.
 pub(crate) fn find(draft: &Draft<'_>, id: LeaseId) -> Result<Option<LeaseRow>, Error> {
-    draft.meta_get(&meta::lease(id))?.map(|row| decode(&row)).transpose()
+    let row = draft.meta_get(&meta::lease(id))?;
+    draft.assume_lease(id, row.is_some());
+    row.map(|row| decode(&row)).transpose()
 }
 
 fn decode(row: &[u8]) -> Result<LeaseRow, Error> {
@@ -67,7 +69,7 @@ pub fn leases(view: &View) -> Result<Vec<(LeaseId, i64)>, Error> {
 }
 
 /// The keys attached to a lease, in key order, for a response.
-fn keys(draft: &Draft<'_>, id: LeaseId) -> Result<Vec<Bytes>, Error> {
+pub(crate) fn keys(draft: &Draft<'_>, id: LeaseId) -> Result<Vec<Bytes>, Error> {
     let key = |row: Result<(Bytes, Bytes), Error>| {
         let key = meta::attached_key(&row?.0);
         if draft.may_return(key.len()) { Ok(key) } else { Err(Error::WriteReturnsTooMuch) }

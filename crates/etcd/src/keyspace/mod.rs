@@ -16,7 +16,7 @@ use bytes::Bytes;
 use mvcc::{LeaseId, Revision};
 use proto::etcdserverpb as pb;
 
-pub(crate) use leader::{Checks, Leader, LeaseEvent, LeaseFacts};
+pub(crate) use leader::{Checks, Leader, LeaseEvent, LeaseFacts, RECHECK_AFTER};
 
 use crate::error::Error;
 use crate::kv::draft::Draft;

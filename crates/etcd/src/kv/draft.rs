@@ -26,6 +26,7 @@ use mvcc::{
 };
 
 use crate::error::Error;
+use crate::kv::basis::Basis;
 use crate::kv::budget::{Budget, SEARCH_BYTES, spend_bytes};
 use crate::kv::delete::Deleted;
 use crate::kv::overlay::Overlay;
@@ -47,6 +48,8 @@ struct Own {
 pub(crate) struct Draft<'a> {
     view: &'a View,
     overlay: Option<&'a Overlay>,
+    /// Present in a data range. All meta rows except those of attached keys are then the root's.
+    basis: Option<&'a Basis>,
     /// The revision before the request.
     base: Revision,
     /// The revision of the changes; `None` if the request changes no keys.
@@ -98,6 +101,7 @@ impl<'a> Draft<'a> {
         Self {
             view,
             overlay,
+            basis: None,
             base,
             write_revision: None,
             compact: None,
@@ -116,6 +120,53 @@ impl<'a> Draft<'a> {
             keep: None,
             response_bytes_left: Cell::new(Some(usize::MAX)),
         }
+    }
+
+    /// Makes this the draft of a write in a data range, if there is a basis.
+    pub(crate) fn based_on(self, basis: Option<&'a Basis>) -> Self {
+        let Some(Basis { root, provisional, .. }) = basis else { return self };
+        Self {
+            basis,
+            base: provisional.previous(),
+            compacted: self.compacted.max(root.compacted()),
+            ..self
+        }
+    }
+
+    /// Checks a revision that the request wants to read. `oldest` is the first one that is not compacted.
+    pub(super) fn check_readable(&self, revision: i64, oldest: i64) -> Result<(), Error> {
+        if self.basis.map_or(revision > self.base.0, |basis| basis.is_future(revision)) {
+            return Err(Error::FutureRev);
+        }
+        if revision < oldest {
+            return Err(Error::Compacted);
+        }
+        self.basis.inspect(|basis| basis.reads_at(revision));
+        Ok(())
+    }
+
+    /// Compares the revision of a record with one that the request names.
+    pub(super) fn compare_revision(&self, stored: Revision, named: i64) -> std::cmp::Ordering {
+        let basis = self.basis.filter(|_| stored > super::basis::REAL_MAX);
+        stored.0.cmp(&basis.map_or(named, |basis| basis.operand(named)))
+    }
+
+    /// The result of the request depends on whether this lease exists.
+    pub(crate) fn assume_lease(&self, id: LeaseId, exists: bool) {
+        if let Some(basis) = self.basis {
+            basis.assumed.borrow_mut().leases.insert(id.0, exists);
+        }
+    }
+
+    /// The state that has a meta row, with its proposals in flight.
+    fn home_of(&self, key: &[u8]) -> (&'a View, Option<&'a Overlay>) {
+        let basis = self.basis.filter(|_| !key.starts_with(meta::ATTACHED));
+        basis.map_or((self.view, self.overlay), |basis| (&basis.root, None))
+    }
+
+    /// The keys of the meta rows that the request has written.
+    pub(crate) fn written_rows(&self) -> impl Iterator<Item = &Bytes> {
+        self.rows.keys()
     }
 
     /// Limits the work of the draft, if there is a budget.
@@ -176,7 +227,7 @@ impl<'a> Draft<'a> {
 
     /// The state without the writes of this request.
     pub(crate) fn before(&self) -> Draft<'a> {
-        Draft::new(self.view, self.overlay)
+        Draft::new(self.view, self.overlay).based_on(self.basis)
     }
 
     /// Fails if the write batch has become too large.
@@ -338,10 +389,11 @@ impl<'a> Draft<'a> {
         if let Some(own) = self.rows.get(key) {
             return Ok(own.clone());
         }
-        if let Some(found) = self.overlay.and_then(|overlay| overlay.meta_get(key)) {
+        let (view, overlay) = self.home_of(key);
+        if let Some(found) = overlay.and_then(|overlay| overlay.meta_get(key)) {
             return Ok(found.cloned());
         }
-        Ok(self.view.meta_get(key)?)
+        Ok(view.meta_get(key)?)
     }
 
     /// The meta rows whose keys start with `prefix`, in key order.
@@ -363,12 +415,13 @@ impl<'a> Draft<'a> {
         span: KeySpan,
     ) -> Result<impl Iterator<Item = Result<(Bytes, Bytes), Error>>, Error> {
         spend_bytes(SEARCH_BYTES)?;
-        let lower = Rows { rows: self.view.meta_span(&span)?, budget: self.budget };
+        let (view, overlay) = self.home_of(&span.start);
+        let lower = Rows { rows: view.meta_span(&span)?, budget: self.budget };
         let mut lower = lower.peekable();
         let end = span.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let own = self.rows.range::<[u8], _>((Bound::Included(&span.start[..]), end));
         let own = own.map(|(key, value)| (key, value.as_ref()));
-        let overlay = self.overlay.map(|overlay| overlay.meta_scan(&span)).into_iter().flatten();
+        let overlay = overlay.map(|overlay| overlay.meta_scan(&span)).into_iter().flatten();
         let mut upper = Merged { first: own.peekable(), second: overlay.peekable() }.peekable();
         Ok(std::iter::from_fn(move || {
             loop {
@@ -412,7 +465,7 @@ impl<'a> Draft<'a> {
         // The commit names the deletion of a key that it creates again, so the span deletion no longer counts it.
         let was_in_span = self.deleted_at(revision).is_some_and(|spans| spans.contains(key))
             && !self.has_written(key)
-            && self.view.get(key, self.base)?.is_some();
+            && self.view.get(key, self.view.revision())?.is_some();
         if was_in_span {
             self.deleted.unnamed.keys -= 1;
             self.bytes += change_bytes(key.len());
@@ -512,7 +565,7 @@ impl<'a> Draft<'a> {
         let commit =
             revision.map(|revision| Arc::new(Commit { revision, changes, span_deletions }));
         let rows = self.rows.into_iter().collect();
-        let write_batch = WriteBatch { term, commit, rows, compact: self.compact };
+        let write_batch = WriteBatch { term, commit, rows, compact: self.compact, preamble: None };
         assert!(write_batch.bytes_max() <= self.bytes, "the draft has counted every write");
         Ok(write_batch)
     }

@@ -6,11 +6,13 @@
 //! - `check`: the syntax of requests
 //! - `draft`: the state as one request sees it, including the proposals in flight (`overlay`)
 //! - `range`, `stream`, `txn`, `delete`: the operations
+//! - `basis`: what a write in a data range assumes about the root of its keyspace
 //! - `budget`: how much of them may run on a shared thread
 //! - `write_batch`: the content of a log entry
 
+pub(crate) mod basis;
 pub(crate) mod budget;
-mod check;
+pub(crate) mod check;
 pub(crate) mod delete;
 pub(crate) mod draft;
 pub(crate) mod overlay;
@@ -60,6 +62,8 @@ pub(crate) fn evaluate(
             Response::Hash(pb::HashResponse { header, hash })
         }
         Request::HashKv(request) => Response::HashKv(hash_kv(draft, *request)?),
+        // Only a data range executes it.
+        Request::Step(_) => return Err(Error::NotCapable),
         _ => unreachable!("the request belongs to another part"),
     })
 }

@@ -158,7 +158,43 @@ impl Overlay {
         // A proposal that runs alone may have many rows, and the overlay does not need them.
         let rows =
             if pending.is_indexed { own.rows.clone() } else { std::mem::take(&mut own.rows) };
-        Some(WriteBatch { rows, commit: own.commit.clone(), ..*own })
+        Some(WriteBatch {
+            rows,
+            commit: own.commit.clone(),
+            preamble: own.preamble.clone(),
+            ..*own
+        })
+    }
+
+    /// The proposals, the oldest first.
+    pub(crate) fn write_batches(&self) -> impl Iterator<Item = &WriteBatch> {
+        self.pending.iter().map(|pending| &pending.write_batch)
+    }
+
+    /// An applied commit had this provisional revision. Later versions of the keys that it has created get the real one.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(crate) fn renumber(&mut self, provisional: Revision, commit: &mvcc::Commit) {
+        // broken KeepsProvisionalRevisionInOverlay: return;
+        for change in commit
+            .changes
+            .iter()
+            .filter(|change| change.record.as_ref().is_some_and(|new| new.version == 1))
+        {
+            let later = self
+                .keys
+                .get_mut(&change.key)
+                .into_iter()
+                .flatten()
+                .filter_map(|version| version.record.as_mut());
+            for record in later.filter(|record| record.create_revision == provisional) {
+                *record = crate::split::provisional::renumbered(
+                    record,
+                    commit.revision,
+                    record.mod_revision,
+                )
+                .expect("real revisions are below provisional ones");
+            }
+        }
     }
 
     /// Removes the oldest proposal, because it was applied with this revision.

@@ -68,9 +68,10 @@ pub(crate) fn has_filters(request: &pb::RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-fn passes(request: &pb::RangeRequest, record: &Record) -> bool {
+fn passes(draft: &Draft<'_>, request: &pb::RangeRequest, record: &Record) -> bool {
     let within = |revision: Revision, min: i64, max: i64| {
-        (min == 0 || revision.0 >= min) && (max == 0 || revision.0 <= max)
+        (min == 0 || draft.compare_revision(revision, min).is_ge())
+            && (max == 0 || draft.compare_revision(revision, max).is_le())
     };
     within(record.mod_revision, request.min_mod_revision, request.max_mod_revision)
         && within(record.create_revision, request.min_create_revision, request.max_create_revision)
@@ -89,12 +90,10 @@ pub fn keys_read_max(request: &pb::RangeRequest) -> usize {
 
 /// Converts the revision of a request. 0 and negative numbers mean the newest revision.
 pub(crate) fn revision(draft: &Draft<'_>, requested: i64) -> Result<Revision, Error> {
-    let newest = draft.revision();
-    if requested > newest.0 {
-        return Err(Error::FutureRev);
+    if requested <= 0 {
+        return Ok(draft.revision());
     }
-    let at = if requested <= 0 { newest } else { Revision(requested) };
-    if at < draft.compacted() { Err(Error::Compacted) } else { Ok(at) }
+    draft.check_readable(requested, draft.compacted().0).map(|()| Revision(requested))
 }
 
 /// Evaluates a request that was checked by [`crate::kv::check::range`].
@@ -153,8 +152,9 @@ fn collect(
         Target::One(key) => {
             let found = draft.get(key, at)?;
             let count = i64::from(found.is_some());
-            let records =
-                Vec::from_iter(found.filter(|record| passes(request, record)).and_then(kept));
+            let records = Vec::from_iter(
+                found.filter(|record| passes(draft, request, record)).and_then(kept),
+            );
             return Ok((records, count));
         }
         Target::Span(span) => span,
@@ -165,7 +165,7 @@ fn collect(
     for record in draft.scan(span, at)? {
         let record = record?;
         count += 1;
-        if passes(request, &record) {
+        if passes(draft, request, &record) {
             passed += 1;
             records.extend(kept(record));
         }

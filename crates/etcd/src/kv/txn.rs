@@ -189,10 +189,8 @@ impl<'r> Branch<'r> {
 pub(crate) fn check_range(draft: &Draft<'_>, request: &pb::RangeRequest) -> Result<(), Error> {
     match request.revision {
         0 => Ok(()),
-        revision if revision > draft.base().0 => Err(Error::FutureRev),
-        revision if revision > 0 && revision >= draft.compacted().0 => Ok(()),
-        revision if revision < 0 && revision >= draft.compact_mark()? => Ok(()),
-        _ => Err(Error::Compacted),
+        revision @ 1.. => draft.check_readable(revision, draft.compacted().0),
+        revision => draft.check_readable(revision, draft.compact_mark()?),
     }
 }
 
@@ -204,7 +202,8 @@ fn holds(draft: &Draft<'_>, compare: &pb::Compare) -> Result<bool, Error> {
 
 /// Whether a compare holds if none of its keys exists.
 pub(crate) fn holds_without_keys(compare: &pb::Compare) -> bool {
-    compare.target != CompareTarget::Value as i32 && related(compare, &Numbers::default(), b"")
+    compare.target != CompareTarget::Value as i32
+        && related(compare, &Numbers::default(), b"", |stored, named| stored.cmp(&named))
 }
 
 /// Whether a compare holds for all its keys that exist; `None` if there are none.
@@ -224,7 +223,9 @@ pub(crate) fn holds_for_keys(
             lease: record.lease.map_or(0, |lease| lease.0),
         };
         let value = if by_value { record.value() } else { Bytes::new() };
-        related(compare, &numbers, &value)
+        related(compare, &numbers, &value, |stored, named| {
+            draft.compare_revision(mvcc::Revision(stored), named)
+        })
     };
     let at = draft.revision();
     match &target {
@@ -255,15 +256,24 @@ struct Numbers {
 
 /// Evaluates a compare for one key. If the compare contains no number or value of the right kind, 0 or an empty value
 /// is used. An unknown target counts as equal, and an unknown relation always holds.
-fn related(compare: &pb::Compare, numbers: &Numbers, value: &[u8]) -> bool {
+fn related(
+    compare: &pb::Compare,
+    numbers: &Numbers,
+    value: &[u8],
+    revisions: impl Fn(i64, i64) -> Ordering,
+) -> bool {
     use CompareTarget as Target;
     let with = compare.target_union.as_ref();
     let order = match (Target::try_from(compare.target), with) {
         (Ok(Target::Version), Some(TargetUnion::Version(with))) => numbers.version.cmp(with),
         (Ok(Target::Version), _) => numbers.version.cmp(&0),
-        (Ok(Target::Create), Some(TargetUnion::CreateRevision(with))) => numbers.create.cmp(with),
+        (Ok(Target::Create), Some(TargetUnion::CreateRevision(with))) => {
+            revisions(numbers.create, *with)
+        }
         (Ok(Target::Create), _) => numbers.create.cmp(&0),
-        (Ok(Target::Mod), Some(TargetUnion::ModRevision(with))) => numbers.modified.cmp(with),
+        (Ok(Target::Mod), Some(TargetUnion::ModRevision(with))) => {
+            revisions(numbers.modified, *with)
+        }
         (Ok(Target::Mod), _) => numbers.modified.cmp(&0),
         (Ok(Target::Lease), Some(TargetUnion::Lease(with))) => numbers.lease.cmp(with),
         (Ok(Target::Lease), _) => numbers.lease.cmp(&0),

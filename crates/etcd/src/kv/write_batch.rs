@@ -12,6 +12,7 @@
 //! 5 compact    the new compacted revision
 //! 6 format     see below
 //! 7 spans      deletions that do not name their keys: 1 the spans, 2 a lease, 3 the number of keys, 4 their size
+//! 8 preamble   only in a data range, and always first: what the root must know, and its earlier decisions
 //! ```
 
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use prost::encoding::{
 
 use crate::kv::range::Target;
 use crate::meta::{self, AuthRow};
+use crate::split::Preamble;
 
 /// Why a write batch cannot be applied. It is damaged, or another program has proposed it. The member must stop, and a
 /// retry fails, too.
@@ -126,6 +128,8 @@ pub(crate) struct WriteBatchMessage {
     format: u32,
     #[prost(message, optional, tag = "7")]
     spans: Option<SpanDeletionsMessage>,
+    #[prost(message, optional, boxed, tag = "8")]
+    preamble: Option<Box<Preamble>>,
 }
 
 /// The newest format. If you add something that members must not ignore, increase it, and store the new format in the
@@ -138,6 +142,7 @@ const AUTHENTICATED: u32 = 2;
 /// The tag of the format, which is absent if it is 0.
 const FORMAT_TAG: u32 = 6;
 const SPANS_TAG: u32 = 7;
+const PREAMBLE_TAG: u32 = 8;
 
 /// The maximum size of a write batch without its changes and rows: three numbers.
 pub(crate) const NUMBERS_BYTES: usize = 3 * 11;
@@ -196,8 +201,9 @@ pub(crate) fn is_longer(write_batch: &Bytes, changes: usize) -> bool {
 }
 
 /// The write batch of one request.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct WriteBatch {
+    pub(crate) preamble: Option<Box<Preamble>>,
     pub(crate) term: u64,
     pub(crate) commit: Option<Arc<Commit>>,
     pub(crate) rows: Vec<(Bytes, Option<Bytes>)>,
@@ -205,6 +211,19 @@ pub(crate) struct WriteBatch {
 }
 
 impl WriteBatch {
+    /// An entry of a data range that changes nothing.
+    pub(crate) fn of_note(term: u64, preamble: Preamble) -> Self {
+        Self { term, preamble: Some(Box::new(preamble)), ..Self::default() }
+    }
+
+    /// Decodes only the preamble.
+    pub(crate) fn preamble_of(mut bytes: &[u8]) -> Result<Option<Preamble>, MalformedWriteBatch> {
+        let has_one =
+            !bytes.is_empty() && decode_key(&mut bytes).is_ok_and(|(tag, _)| tag == PREAMBLE_TAG);
+        let preamble = has_one.then(|| Preamble::decode_length_delimited(bytes)).transpose();
+        preamble.map_err(|error| MalformedWriteBatch::Encoding(error.to_string()))
+    }
+
     /// The changes of users' keys.
     pub(crate) fn changes(&self) -> &[Change] {
         self.commit.as_ref().map_or(&[], |commit| &commit.changes)
@@ -234,13 +253,18 @@ impl WriteBatch {
         let rows = self.rows.iter().map(|(key, value)| row_bytes(key, value.as_deref()));
         let spans = self.span_deletions().into_iter().flat_map(|deletions| &deletions.spans);
         let spans = spans.map(|one| span_bytes(&one.span) + position_bytes(one.position));
-        NUMBERS_BYTES + changes.chain(rows).chain(spans).sum::<usize>()
+        NUMBERS_BYTES
+            + self.preamble.as_ref().map_or(0, |preamble| field_bytes(preamble.encoded_len()))
+            + changes.chain(rows).chain(spans).sum::<usize>()
     }
 
     /// Returns the encoding of a [`WriteBatchMessage`], without building the message.
     pub(crate) fn encode(&self) -> Bytes {
         let bytes_max = self.bytes_max();
         let mut out = Vec::with_capacity(bytes_max);
+        if let Some(preamble) = &self.preamble {
+            prost::encoding::message::encode(PREAMBLE_TAG, preamble, &mut out);
+        }
         uint64::encode(1, &self.term, &mut out);
         if let Some(revision) = self.revision() {
             int64::encode(2, &revision.0, &mut out);
@@ -297,6 +321,7 @@ impl WriteBatch {
         }
         Ok(Self {
             term: message.term,
+            preamble: message.preamble,
             commit: commit.map(Arc::new),
             rows: message.rows.into_iter().map(|row| (row.key, row.value)).collect(),
             compact: message.compact.map(Revision),
@@ -304,11 +329,16 @@ impl WriteBatch {
     }
 
     /// Checks that the write batch can follow the revision `newest`.
-    pub(crate) fn check(&self, newest: Revision) -> Result<(), MalformedWriteBatch> {
+    /// Only the ranges of a split keyspace `may_skip` revisions.
+    pub(crate) fn check(
+        &self,
+        newest: Revision,
+        may_skip: bool,
+    ) -> Result<(), MalformedWriteBatch> {
         let mut reached = newest;
         if let Some(commit) = &self.commit {
             reached = commit.revision;
-            if reached != newest.next() {
+            if reached <= newest || (reached != newest.next() && !may_skip) {
                 return Err(MalformedWriteBatch::Revision { newest, found: reached });
             }
             let mut records = commit.changes.iter().filter_map(|change| change.record.as_ref());
@@ -420,6 +450,7 @@ mod tests {
         let deletions = SpanDeletions { spans, lease: Some(LeaseId(-1)), keys: 3, bytes: 400 };
         let span_deletions = Some(Box::new(deletions));
         WriteBatch {
+            preamble: None,
             term: 9,
             commit: Some(Arc::new(Commit { revision: Revision(7), changes, span_deletions })),
             rows: vec![
@@ -436,7 +467,7 @@ mod tests {
         let message = WriteBatchMessage::decode(write_batch.encode()).unwrap();
         assert_eq!(write_batch.encode(), message.encode_to_vec());
         assert_eq!(WriteBatch::decode(&write_batch.encode()).unwrap(), write_batch);
-        let nothing = WriteBatch { term: 0, commit: None, rows: vec![], compact: None };
+        let nothing = WriteBatch::default();
         assert_eq!(WriteBatch::decode(&nothing.encode()).unwrap(), nothing);
         let empty =
             WriteBatch { commit: Some(Arc::new(Commit::new(Revision(2), vec![]))), ..nothing };
@@ -485,7 +516,7 @@ mod tests {
                 bytes[position] = value;
                 let decoded = WriteBatch::decode(&bytes.into());
                 refused += usize::from(
-                    decoded.and_then(|write_batch| write_batch.check(Revision(6))).is_err(),
+                    decoded.and_then(|write_batch| write_batch.check(Revision(6), false)).is_err(),
                 );
             }
         }
@@ -494,11 +525,14 @@ mod tests {
 
     #[test]
     fn a_write_batch_only_fits_its_revision() {
-        let newest = |revision| write_batch().check(Revision(revision));
+        let newest = |revision| write_batch().check(Revision(revision), false);
         assert_eq!(newest(6), Ok(()));
         assert!(matches!(newest(5), Err(MalformedWriteBatch::Revision { .. })));
         assert!(matches!(newest(7), Err(MalformedWriteBatch::Revision { .. })));
         let early = WriteBatch { compact: Some(Revision(8)), ..write_batch() };
-        assert!(matches!(early.check(Revision(6)), Err(MalformedWriteBatch::Compaction { .. })));
+        assert!(matches!(
+            early.check(Revision(6), false),
+            Err(MalformedWriteBatch::Compaction { .. })
+        ));
     }
 }

@@ -112,6 +112,16 @@ impl Decisions {
         self.runs.push(Run { first: id, more: 0, after, increases: false });
     }
 
+    /// Adds decisions that follow all others.
+    pub(super) fn append(&mut self, later: Self) {
+        self.runs.extend(later.runs);
+    }
+
+    /// The decisions before a write that is not in the list.
+    pub(super) fn before(&self, id: WriteId) -> Self {
+        Self { runs: self.runs.iter().copied().filter(|run| run.last() < id).collect() }
+    }
+
     /// The decisions about the writes after `id`.
     #[must_use]
     pub fn beyond(&self, id: WriteId) -> Self {

@@ -10,13 +10,30 @@
 //!
 //! Source: Ding et al., "Scalog: Seamless Reconfiguration and Total Order in a Scalable Shared Log" (NSDI 2020), §3.
 
+mod coordinator;
+mod data;
 mod decisions;
 mod layout;
 pub mod merge;
+mod messages;
 mod plan;
+pub(crate) mod provisional;
+mod role;
+mod root;
 pub mod rows;
+mod transaction;
+mod unapplied;
+mod write;
 
+pub use coordinator::{Action, Coordinator, Ticket};
+pub use data::{DataRange, LeaderFacts};
 pub use decisions::{Decision, Decisions, WriteId};
 pub use layout::{DataSpan, Layout};
+pub(crate) use messages::Preamble;
+pub use messages::{Report, Step, StepResult};
 pub use plan::{Findings, Path, Piece, Plan};
+pub(crate) use role::{Role, Scope};
+pub use root::Reports;
+pub(crate) use root::end_epochs;
 pub use rows::{RangeRow, Totals};
+pub use transaction::Coordinated;

@@ -27,6 +27,8 @@ use crate::request::header;
 
 /// What a compare or an operation counts in each of its ranges, in addition to its encoding.
 const ITEM_BYTES: usize = 64;
+/// To copy items takes this many times as long as to read their bytes from the state.
+const COPY_COST: usize = 8;
 
 /// The compares and operations of a transaction that concern one range, from all branches, by their positions.
 #[derive(Clone, PartialEq, Message)]
@@ -95,7 +97,7 @@ pub struct Path {
 }
 
 /// A transaction with its pieces.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
     txn: pb::TxnRequest,
     pieces: Vec<(u64, Piece)>,
@@ -158,6 +160,7 @@ impl Plan {
         if copied_bytes > limits.write_batch_bytes_max.max(limits.max_request_bytes) {
             return Err(Error::RequestTooLarge);
         }
+        crate::kv::budget::spend_bytes(COPY_COST * copied_bytes)?;
         let (mut pieces, mut next) = (BTreeMap::<usize, Piece>::new(), Cursor::default());
         visit(&txn, &mut |item| match item {
             Item::Compare(compare) => {

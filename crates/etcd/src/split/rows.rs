@@ -108,6 +108,23 @@ pub(crate) fn read<M: Message + Default>(state: &Draft<'_>, key: &[u8]) -> Resul
     decode(state.meta_get(key)?.unwrap_or_default())
 }
 
+/// The ranges that may have keys of any of these leases.
+pub(crate) fn holders<'a>(
+    state: &Draft<'_>,
+    leases: impl IntoIterator<Item = &'a i64>,
+) -> Result<std::collections::BTreeSet<u64>, Error> {
+    let mut all = std::collections::BTreeSet::new();
+    for &id in leases {
+        all.extend(read::<Holders>(state, &holders_key(LeaseId(id)))?.ranges);
+    }
+    Ok(all)
+}
+
+/// The reverse of [`range_key`].
+pub(crate) fn range_of(key: &[u8]) -> Option<u64> {
+    key.strip_prefix(RANGES)?.try_into().ok().map(u64::from_be_bytes)
+}
+
 pub(crate) fn range_key(range: u64) -> Bytes {
     [RANGES, &range.to_be_bytes()].concat().into()
 }

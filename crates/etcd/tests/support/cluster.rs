@@ -107,7 +107,7 @@ impl Cluster {
             other => other,
         };
         let outcome = match evaluated {
-            Evaluated::Long(_) => panic!("this member is the leader"),
+            Evaluated::Long(_) | Evaluated::Coordinate(_) => panic!("this member is the leader"),
             Evaluated::Refused(error) => Err(error),
             Evaluated::Read(outcome) => *outcome,
             Evaluated::Propose { write_batch, outcome } => {

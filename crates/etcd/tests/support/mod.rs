@@ -79,6 +79,7 @@ impl Leader {
 
     fn outcome(&mut self, evaluated: Evaluated) -> Result<Response, Error> {
         match evaluated {
+            Evaluated::Coordinate(_) => panic!("the keyspace has one range"),
             Evaluated::Long(long) => {
                 self.long += 1;
                 let done = self.machine.begin_long(self.now, long)();

@@ -51,6 +51,7 @@ impl<E: Engine> Core<E> {
         self.shared.output.removed = self.ends_after_removal(now);
         self.shared.output.problems = self.problems.list.take_changed();
         self.shared.turn += 1;
+        self.shared.writes.shares.clear();
         let frames = std::mem::take(&mut self.shared.frames);
         self.shared.output.send.extend(frames.encode(&self.shared.sender()));
         Ok(std::mem::take(&mut self.shared.output))
@@ -80,10 +81,12 @@ impl<E: Engine> Core<E> {
                 if let Some(mut turn) = self.turn(range) {
                     turn.begin_reads(now)?;
                     turn.begin_transfer(now)?;
+                    turn.shared.writes.mark(turn.group);
                 }
                 // Their consequences are output of the store.
                 self.touched.remove(range);
             }
+            self.advance_writes(now)?;
             let output = self.shared.store.flush();
             let idle = output == multiraft::Output::default();
             self.take(now, output)?;
@@ -96,13 +99,15 @@ impl<E: Engine> Core<E> {
 
     /// Whether a group or a replica has had an input whose consequences [`Core::advance`] has not processed.
     fn has_touched_ranges(&self) -> bool {
-        !self.touched.is_empty() || self.shared.store.has_touched_replicas()
+        !self.touched.is_empty()
+            || self.shared.store.has_touched_replicas()
+            || self.shared.writes.has_work()
     }
 
     pub(super) fn take(&mut self, now: Duration, output: multiraft::Output) -> Result<(), Fatal> {
         if let Some(write) = output.write {
             self.shared.latency.begins(now, write.id);
-            self.take_write(write)?;
+            self.take_write(now, write)?;
         }
         self.shared.frames.liveness(output.support);
         self.shared.frames.messages(output.messages);
@@ -161,7 +166,7 @@ impl<E: Engine> Core<E> {
     }
 
     /// Adds a write to the output. One flush may return several writes, in the order of their ids.
-    fn take_write(&mut self, write: multiraft::LogWrite) -> Result<(), Fatal> {
+    fn take_write(&mut self, now: Duration, write: multiraft::LogWrite) -> Result<(), Fatal> {
         for group in &write.groups {
             if let Some(snapshot) = &group.snapshot {
                 self.drop_held(group.range);
@@ -170,6 +175,8 @@ impl<E: Engine> Core<E> {
                     Fatal::State(format!("range {range} installs a snapshot, but is not awake"))
                 })?;
                 turn.install(snapshot)?;
+                let root = turn.group.data.as_ref().map(|data| data.root);
+                self.connect_range(now, group.range, root)?;
             }
         }
         let mut frames = AfterSync::new(FramesOut::default());

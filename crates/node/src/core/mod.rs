@@ -24,6 +24,7 @@
 //! | folder | subject |
 //! |---|---|
 //! | `range` | one replica: routing, reads, applying, snapshots. All ranges use this code, and share the core fairly |
+//! | `writes` | writes to split keyspaces: routing to data ranges, their reports, the decisions of roots |
 //! | `disk` | checkpoints, budgets, free space, the queue of the log |
 //! | `cluster` | nodes, the life cycle of replicas, the placement controller, moves, recovery |
 //! | `jobs` | copies, restores, corruption checks, automatic compaction |
@@ -44,6 +45,7 @@ mod range;
 mod task;
 #[cfg(test)]
 mod tests;
+mod writes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -260,6 +262,7 @@ impl<E: Engine> Core<E> {
         store.add(SYSTEM_RANGE, system, nodes);
         let mut core = Core {
             shared: NodeState {
+                writes: writes::Writes::new(&config),
                 next_id: (u64::from(config.process) << 32) + 1,
                 store,
                 config,
@@ -334,8 +337,9 @@ impl<E: Engine> Core<E> {
     ) -> Result<Option<Turn<'_, E>>, Fatal> {
         self.wake(now, range)?;
         self.budget.clients_active(now);
-        self.shared.contention.request_arrives(now, range);
+
         let Some(turn) = self.turn(range) else { return Ok(None) };
+        turn.shared.contention.request_arrives(now, turn.group.first_range());
         turn.group.used_at = now;
         turn.group.requests += 1;
         Ok(Some(turn))
@@ -496,6 +500,7 @@ impl<E: Engine> Core<E> {
             self.shared.throttle.next_deadline(),
             Some(self.shared.space.measures_at()),
             self.shared.removed_until,
+            self.shared.writes.next_deadline(),
             self.moves.next_deadline(),
             self.controller.next_deadline(),
             self.lifecycle.next_deadline(),
@@ -563,6 +568,7 @@ impl<E: Engine> Core<E> {
                 self.measured(now, found)?;
                 self.control_regularly(now)?;
                 self.run_jobs_regularly(now)?;
+                self.settle_writes_regularly(now)?;
                 self.find_problems(now)?;
                 self.put_idle_ranges_to_sleep(now)?;
             }
@@ -582,8 +588,11 @@ impl<E: Engine> Core<E> {
         command: Command,
     ) -> Result<(), Fatal> {
         match self.admit(now, range, origin)? {
-            Ok(mut turn) if turn.is_crowded() => turn.answer(origin, Err(Error::TooManyRequests)),
-            Ok(mut turn) => turn.request(now, origin, command),
+            Ok(mut turn) => match turn.route_to_data_range(now, origin, command) {
+                Some(_) if turn.is_crowded() => turn.answer(origin, Err(Error::TooManyRequests)),
+                Some(command) => turn.request(now, origin, command),
+                None => {}
+            },
             Err(error) => self.shared.answer(range.id, 0, origin, Err(error)),
         }
         Ok(())

@@ -14,7 +14,7 @@ use crate::core::cluster::quorum::QuorumReport;
 use crate::core::disk::space::FullDisk;
 use crate::core::peers::incoming::ImportTarget;
 
-/// Identifies a request of a local client. The driver chooses the number, below 2^63.
+/// Identifies a request of a local client. The driver chooses the number, below 2^61.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 

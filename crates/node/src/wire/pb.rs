@@ -62,6 +62,8 @@ pub(crate) struct Frame {
     /// Unless 0, the recipient must no longer accept forwarded requests up to this id, including those of this frame.
     #[prost(uint64, tag = "21")]
     pub(crate) fence: u64,
+    #[prost(message, repeated, tag = "30")]
+    pub(crate) write_reports: Vec<WriteReport>,
 }
 
 /// A frame on its way to a relay, which has only `to`, or from there, which has only `from`.
@@ -75,6 +77,15 @@ pub(crate) struct Relayed {
     pub(crate) is_bulk: bool,
     #[prost(bytes = "bytes", tag = "4")]
     pub(crate) frame: Bytes,
+}
+
+/// From the leader of a data range to the leader of its root.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct WriteReport {
+    #[prost(uint64, tag = "1")]
+    pub(crate) root: u64,
+    #[prost(message, required, tag = "2")]
+    pub(crate) report: etcd::split::Report,
 }
 
 /// The remaining time of leases, when the leader of this term has ended its work for a transfer.

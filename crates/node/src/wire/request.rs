@@ -120,6 +120,7 @@ kinds! {
     33 = RoleDelete,
     34 = RoleGrantPermission,
     35 = RoleRevokePermission,
+    40 = Step,
 }
 
 fn decode<M: prost::Message + Default>(bytes: Bytes) -> Result<M, Malformed> {

@@ -52,7 +52,7 @@ impl Raft {
     /// Delivers one more batch of committed entries, even above [`Config::applying_bytes_max`](crate::Config::applying_bytes_max).
     /// This is for an application that cannot apply an entry before it has seen a later one.
     pub fn read_ahead(&mut self) {
-        self.delivery.reads_ahead = true;
+        (self.delivery.reads_ahead, self.is_changed) = (true, true);
     }
 
     /// Delivers the next committed entries, if the application can take more.

@@ -152,7 +152,7 @@ impl Backend for Memory {
             other => other,
         };
         match evaluated {
-            Evaluated::Long(_) => Err(Error::NotLeader),
+            Evaluated::Long(_) | Evaluated::Coordinate(_) => Err(Error::NotLeader),
             Evaluated::Refused(error) => Err(error),
             Evaluated::Read(outcome) => *outcome,
             Evaluated::Propose { write_batch, outcome } => {

@@ -49,7 +49,12 @@ impl Catalog {
 
     /// The keyspaces that clients can use.
     pub(crate) fn keyspaces(&self) -> Result<Vec<Keyspace>, Finding> {
-        Ok(self.placed()?.iter().filter(|one| is_ready(one)).map(Keyspace::of).collect())
+        Ok(self
+            .placed()?
+            .iter()
+            .filter(|one| is_ready(one) && one.range.root().is_none())
+            .map(Keyspace::of)
+            .collect())
     }
 
     /// The keyspace with this name, if clients can use it.

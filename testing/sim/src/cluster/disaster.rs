@@ -14,6 +14,7 @@ use node::core::Input;
 use super::ranges::{placed_replicas, view_of};
 use super::{Action, CONVERGE_WITHIN, Cluster, PROBES, ProcessAction};
 use crate::check::{Finding, unreadable};
+use crate::plan::ClientRequest;
 
 /// One in this many simulations with several keyspaces has a disaster.
 const DISASTER_ONE_IN: u64 = 3;
@@ -40,6 +41,9 @@ impl Cluster {
             self.probe(keyspace, PROBES[0])?;
         }
         self.run_for(self.plan.profile.election())?;
+        if self.plan.profile.boundaries > 0 {
+            self.write_until_disaster(&catalog.keyspaces()?, &remaining)?;
+        }
         self.trace.story(self.now, format_args!("DISASTER: {lost:?} are lost"));
         for &id in &lost {
             self.crash(id, true, None);
@@ -59,6 +63,31 @@ impl Cluster {
             )),
             None => Ok(()),
         }
+    }
+
+    /// Keeps writes in flight, so that ranges and their roots lose different parts of them.
+    fn write_until_disaster(
+        &mut self,
+        keyspaces: &[super::catalog::Keyspace],
+        remaining: &[NodeId],
+    ) -> Result<(), Finding> {
+        if self.net.draw(2) == 0 {
+            remaining.iter().try_for_each(|&id| self.restart(id))?;
+            self.run_for(3 * self.plan.profile.election())?;
+        }
+        self.plan.profile.loss_one_in = 4;
+        for round in 0..self.net.draw(40) {
+            let (key, other) = (self.net.draw(5), self.net.draw(5));
+            let request = match round % 4 {
+                0 => ClientRequest::DeleteRange { from: key, to: Some(other), prev: false },
+                _ => ClientRequest::Put { key, lease: None, prev: false, bytes: 0 },
+            };
+            keyspaces.iter().try_for_each(|&keyspace| self.probe(keyspace, request).map(drop))?;
+            let pause = self.draw_us(self.plan.profile.election_us / 10);
+            self.run_for(pause)?;
+        }
+        self.plan.profile.loss_one_in = 0;
+        Ok(())
     }
 
     fn run_for(&mut self, time: Duration) -> Result<(), Finding> {

@@ -490,7 +490,7 @@ impl Host {
         let limits = etcd::Limits { write_batch_bytes_max, rows_at_once, bytes_at_once, ..limits };
         let machine = etcd::Config { member_id: self.id.0, limits, seed };
         let replica = ReplicaId::new(self.id.0).ok_or("a member with id 0")?;
-        let raft_config = raft::Config {
+        let mut raft_config = raft::Config {
             election_timeout: profile.election(),
             heartbeat_interval: Duration::from_micros(profile.heartbeat_us),
             append_bytes_max: profile.append_bytes_max,
@@ -498,6 +498,9 @@ impl Host {
             uncommitted_bytes_max: profile.uncommitted_bytes_max,
             ..raft::Config::new(replica, seed)
         };
+        if let Some(bytes) = profile.applying_bytes_max {
+            (raft_config.applying_bytes_max, raft_config.committed_bytes_max) = (bytes, bytes);
+        }
         let local = self.clock.monotonic(now);
         let config = self.core_config(profile, machine, raft_config.clone());
         let raft = Raft::new(local, raft_config, restored).map_err(|error| error.to_string())?;

@@ -61,7 +61,10 @@ impl Cluster {
         let (source, kind) = (self.draw_keyspace(id)?, self.net.draw(48));
         let asked = Asked { source, at: self.now, revision: self.clients.newest(source) };
         let mut data = None;
+        change.split_at = self.draw_boundaries();
         match kind {
+            _ if !change.split_at.is_empty() => {}
+
             // A loaded keyspace has a single replica at first.
             _ if self.loses_disks() && self.repair.is_some() => {}
             0 => {
@@ -271,7 +274,7 @@ impl Cluster {
                 format!("revision {revision} of {}", asked.revision),
             ));
         }
-        let commits = &self.rules.entry(asked.source.range).or_default().commits;
+        let commits = self.commits_of(asked.source.range);
         let inherited = commits
             .range(..=revision)
             .map(|(&revision, commit)| (revision, commit.clone()))
@@ -286,7 +289,7 @@ impl Cluster {
         if self.plan.profile.auto_compaction() == node::AutoCompaction::Off {
             return;
         }
-        let commits = &self.rules.entry(keyspace.range).or_default().commits;
+        let commits = self.commits_of(keyspace.range);
         for &revision in self.jobs.compacted.get(&keyspace.range).into_iter().flatten() {
             // The first revision exists from the start, without a commit.
             let first = (revision == mvcc::Revision::FIRST.0).then_some(Duration::ZERO);

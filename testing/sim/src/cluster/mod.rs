@@ -16,6 +16,7 @@ mod ranges;
 mod record;
 mod repair;
 mod routes;
+mod split;
 mod turn;
 pub(crate) mod watchers;
 
@@ -167,6 +168,7 @@ pub(crate) struct Cluster {
     awake: ranges::Awake,
     moves: moves::Observed,
     jobs: jobs::Observed,
+    roots: BTreeMap<RangeId, split::Root>,
     tally: Tally,
     /// Whether a majority was lost. A recovery breaks the rules of Raft.
     is_after_disaster: bool,
@@ -195,6 +197,7 @@ impl Cluster {
             awake: ranges::Awake::new(),
             moves: moves::Observed::default(),
             jobs: jobs::Observed::default(),
+            roots: BTreeMap::new(),
             tally: Tally::default(),
             is_after_disaster: false,
             healed: false,
@@ -240,15 +243,22 @@ impl Cluster {
     /// Checks the history of all requests, watches and commits of a keyspace, even if it was deleted.
     fn judge(&mut self, keyspace: Keyspace) -> Result<(), Finding> {
         self.imply_compactions(keyspace);
-        let rules = self.rules.entry(keyspace.range).or_default();
-        rules.no_gap()?;
-        let commits = rules.commits.values();
+        self.count_shared_revisions(keyspace.range);
+        let (mut commits, end) =
+            (self.commits_of(keyspace.range), self.end_of_known(keyspace.range));
+        commits.retain(|&revision, _| end.is_none_or(|(last, _)| revision <= last));
+        Rules::no_gap(commits.keys().copied())?;
+        let commits = commits.values();
         let commits = commits.map(|(commit, seen)| judge::record::commit(commit, *seen)).collect();
-        let history = History {
+        let mut history = History {
             operations: self.clients.operations(keyspace),
             watches: self.watchers.records(keyspace),
             commits: Commits::of_fresh_store(commits),
         };
+        if let Some((_, at)) = end {
+            self.tally.count("split: deleted with unapplied writes");
+            split::cut(&mut history, at);
+        }
         self.tally.add("judged: created keyspace", u64::from(keyspace != Catalog::DEFAULT));
         judge::check(&history, &self.plan, &mut self.tally)
     }

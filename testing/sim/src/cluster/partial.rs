@@ -102,9 +102,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether a node and a majority of a range's voters all reach each other, and these voters have healthy disks.
+    /// Whether a node and a majority of each range's voters all reach each other, and these voters have healthy disks.
     fn can_be_served(&self, (node, keyspace): (NodeId, Keyspace), slow: Option<NodeId>) -> bool {
-        let voters = self.voters_of(keyspace.range);
+        self.ranges_of(keyspace.range).all(|range| self.reaches_majority(node, range, slow))
+    }
+
+    fn reaches_majority(&self, node: NodeId, range: RangeId, slow: Option<NodeId>) -> bool {
+        let voters = self.voters_of(range);
         let is_linked = |one, other| self.net.reaches(one, other) && self.net.reaches(other, one);
         (0_u32..1 << voters.len()).any(|chosen| {
             let is_chosen = |(at, _): &(usize, _)| chosen >> at & 1 == 1;
@@ -165,8 +169,11 @@ impl Cluster {
         let (end, mut calm_since, mut before) = (self.now + CONVERGE_WITHIN, self.now, Vec::new());
         while self.now < calm_since + SERVED_WITHIN_TIMEOUTS * timeout {
             clients.retain(|&keyspace, &mut node| self.can_be_served((node, keyspace), slow));
-            let states: Vec<_> =
-                clients.keys().map(|keyspace| self.term_and_voters(keyspace.range)).collect();
+            let states: Vec<_> = clients
+                .keys()
+                .flat_map(|keyspace| self.ranges_of(keyspace.range))
+                .map(|range| self.term_and_voters(range))
+                .collect();
             if states != before {
                 (calm_since, before) = (self.now, states);
             }

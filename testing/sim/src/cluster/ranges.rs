@@ -96,7 +96,10 @@ impl Cluster {
         };
         let key = self.net.draw(self.plan.profile.keys.min(5));
         let request = match self.net.draw(DELETE_ONE_IN) {
-            0 => return self.change_catalog(id, change(KeyspaceAction::Delete, None).into()),
+            // A split keyspace needs longer to spread over the nodes.
+            0 if self.plan.profile.boundaries == 0 || self.net.draw(4) == 0 => {
+                return self.change_catalog(id, change(KeyspaceAction::Delete, None).into());
+            }
             39 | 40 => return self.report_wrong_hash(id, keyspace),
             1 | 2 => ClientRequest::Grant { lease: key, ttl_s: 5 },
             3..=10 => {

@@ -295,6 +295,7 @@ impl Cluster {
             self.notify_frontend(id, range, None);
         }
         for (range, commit) in output.published {
+            self.observe_root(id, range)?;
             if let Some(named) = self.with_all_keys((id, range), &commit)? {
                 let rules = self.rules.entry(range).or_default();
                 rules.published(id, &named, self.now).map_err(in_range(id, range))?;

@@ -162,6 +162,15 @@ impl Permissions {
             .map_or(Ok(()), |rights| rights.request(&command.request))
     }
 
+    /// Whether the permissions of the caller depend on the keys.
+    pub(crate) fn is_restricted(
+        &mut self,
+        state: &Draft<'_>,
+        caller: &Caller,
+    ) -> Result<bool, Error> {
+        Ok(self.rights(state, caller)?.is_some_and(|rights| rights.root().is_err()))
+    }
+
     /// Returns `None` if the caller may do everything.
     fn rights<'a>(
         &'a mut self,

@@ -137,6 +137,7 @@ impl<E: Engine> Group<E> {
     pub(in crate::core) fn follow_records(&mut self, placed: &Placed, config: &CoreConfig) {
         let quota_bytes = placed.keyspace.effective_quota(&config.machine.limits);
         self.machine.set_quota(Some(quota_bytes).filter(|&bytes| bytes > 0));
+        self.root.iter_mut().for_each(|root| root.is_unsettled |= placed.keyspace.recoveries > 0);
         self.keyspace.clone_from(&placed.keyspace.name);
         (self.rate_limit, self.generation) = (placed.keyspace.rate_limit, placed.range.generation);
         self.is_damaged |=
@@ -221,6 +222,12 @@ impl<E: Engine> Core<E> {
     fn range_exists(&mut self, now: Duration, placed: &Placed) -> Result<(), Fatal> {
         let (range, placement) = (placed.range.id(), &placed.range.placement);
         self.moves.placement_changed(range);
+        if placed.keyspace.recoveries > 0
+            && placed.keyspace.is_split()
+            && placed.range.root().is_none()
+        {
+            self.wake(now, range)?;
+        }
         let serves = self.serves(placement);
         if let Some(turn) = self.turn(range) {
             turn.group.follow_records(placed, &turn.shared.config);
@@ -458,6 +465,7 @@ impl<E: Engine> Core<E> {
         self.erasures.forget(range);
         self.moves.placement_changed(range);
         self.shared.output.deleted.push(range);
+        self.shared.writes.router.forget(range);
         self.change_log(range, LogChange::Delete);
         self.lifecycle.deleted.insert(range, self.machine().applied().index);
         self.write_soon(SYSTEM_RANGE);

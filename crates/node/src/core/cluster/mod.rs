@@ -364,10 +364,17 @@ impl<E: Engine> Core<E> {
         range: &RangeDescriptor,
     ) -> Result<bool, Fatal> {
         let (id, Some(recovery)) = (range.id(), &range.recovery) else { return Ok(true) };
+        // The writes of a data range get no decisions before it has a leader again.
+        let waiting = self
+            .groups
+            .get(id)
+            .filter(|group| group.applying.lacks_decision())
+            .and_then(|group| group.applying.last());
         match recovery::next_step(
             recovery,
             self.shared.config.node,
             self.replica_with_data(id),
+            waiting,
             &self.shared.nodes,
         ) {
             RecoveryStep::Rest => {}
@@ -375,7 +382,16 @@ impl<E: Engine> Core<E> {
             RecoveryStep::Report(log) => {
                 self.moves.report(id, range.placement.generation, RangeStep::LogEnd(log))
             }
-            RecoveryStep::RemoveByForce(lost) => {
+            RecoveryStep::RemoveByForce(mut lost) => {
+                if range.root().is_some() {
+                    // A data range continues with one replica, and the catalog has marked the others as damaged.
+                    let others = range
+                        .placement
+                        .replicas
+                        .iter()
+                        .filter(|one| one.node != self.shared.config.node.0);
+                    lost.extend(others.filter_map(|one| ReplicaId::new(one.id)));
+                }
                 return self.remove_by_force(now, id, &lost).map(|()| false);
             }
         }
@@ -394,7 +410,11 @@ impl<E: Engine> Core<E> {
         lost: &[ReplicaId],
     ) -> Result<(), Fatal> {
         tracing::warn!(range = range.0, "removing the lost replicas of a range without a quorum");
+        let is_split = self.placed(range)?.is_some_and(|placed| placed.keyspace.is_split());
         let raft = self.shared.store.raft_mut(range).expect("this node has a replica");
+        if is_split {
+            raft.skip_terms(now, recovery::SKIPPED_TERMS);
+        }
         raft.remove_by_force(now, lost, Bytes::new());
         Ok(raft.step(now, raft::Input::Campaign)?)
     }

@@ -10,6 +10,11 @@ use raft::ReplicaId;
 use crate::core::cluster::nodes::Nodes;
 use crate::core::range::replicas::node_of;
 
+/// The ids of writes and attempts in a split keyspace begin with a term. A recovered range skips more terms than the lost replicas
+/// can have used without it.
+pub(crate) const SKIPPED_TERMS: std::num::NonZeroU32 =
+    std::num::NonZeroU32::new(1 << 20).expect("it is not 0");
+
 /// The replicas on lost nodes, or `None` if the others are a quorum.
 pub(in crate::core) fn must_remove(
     replica: &Replica,
@@ -33,29 +38,28 @@ pub(in crate::core) enum RecoveryStep {
     RemoveByForce(Vec<ReplicaId>),
 }
 
-/// `replica` is that of the node `own`, if it has data.
+/// `replica` is that of the node `own`, if it has data. If it waits for a decision, it has `delivered` more entries than it has applied.
 pub(in crate::core) fn next_step(
     recovery: &RangeRecovery,
     own: NodeId,
     replica: Option<&Replica>,
+    delivered: Option<raft::LogIndex>,
     nodes: &Nodes,
 ) -> RecoveryStep {
     let (mut log, mut lost) = (LogEnd { node: own.0, ..LogEnd::default() }, None);
     if let Some(replica) = replica {
         let raft = replica.raft();
+        let applied = delivered.unwrap_or(raft.applied());
         lost = must_remove(replica, |node| nodes.get(node).is_none());
         // A leader without a quorum still appends entries. A crash would undo a removal that is not durable.
-        if (lost.is_some() && raft.is_leader())
-            || raft.durable().min(raft.applied()) < raft.committed()
-        {
+        if (lost.is_some() && raft.is_leader()) || raft.durable().min(applied) < raft.committed() {
             return RecoveryStep::Wait;
         }
         let is_lost = |node| nodes.get(node).is_none();
         let has_leader = raft.leader().is_some_and(|id| !is_lost(node_of(replica, id)))
-            && raft.term_at(raft.applied()) == Some(raft.term());
+            && raft.term_at(applied) == Some(raft.term());
         // Only a voter can get its last entries committed.
-        let may_commit =
-            raft.applied() < raft.last().index && raft.membership().is_voter(raft.id());
+        let may_commit = applied < raft.last().index && raft.membership().is_voter(raft.id());
         let has_lost = replica.nodes().any(|(_, node)| is_lost(node));
         log = LogEnd {
             is_provisional: lost.is_none() && has_lost && may_commit && !has_leader,

@@ -435,6 +435,7 @@ impl<E: Engine> Core<E> {
     /// Closes the state of a range, if it is awake. A running task ends without it.
     pub(in crate::core) fn drop_group(&mut self, range: RangeId) {
         let Some(group) = self.groups.remove(range) else { return };
+        self.disconnect_range(&group);
         self.drop_held(range);
         let backlog = &mut self.backlog;
         for set in

@@ -242,7 +242,7 @@ impl<E: Engine> Core<E> {
         for (range, group) in self.groups.iter_after(self.jobs.visited).take(RANGES_AT_ONCE) {
             visited.push(range);
             let state = group.machine.state();
-            if range != SYSTEM_RANGE {
+            if range != SYSTEM_RANGE && group.data.is_none() {
                 self.jobs.compactor.observe(
                     auto_compaction,
                     range,

@@ -181,8 +181,14 @@ impl<E: Engine> Core<E> {
         for forward in frame.forwards {
             self.forwarded(now, (from, frame.process), forward)?;
         }
+        for pb::WriteReport { root, report } in frame.write_reports {
+            self.receive_report(now, RangeId(root), report)?;
+        }
         for reply in frame.forward_replies {
-            if let Some(mut turn) = self.turn_for_request(now, RangeId(reply.range))? {
+            let router = &mut self.shared.writes.router;
+            if let Some(key) = router.key_of(from, reply.id) {
+                router.answered(now, key, crate::core::range::route::answer_of(reply));
+            } else if let Some(mut turn) = self.turn_for_request(now, RangeId(reply.range))? {
                 turn.forward_answered(now, from, reply);
             }
         }
@@ -271,6 +277,12 @@ impl<E: Engine> Core<E> {
 
     /// The requests that were sent to a peer until `lost_at` may be lost.
     fn requests_lost(&mut self, now: Duration, node: NodeId, lost_at: Duration) {
+        self.shared.writes.router.fail_at(
+            now,
+            node,
+            &Error::TimeoutDueToConnectionLost,
+            |sent, command| sent.at <= lost_at || command.request.may_be_repeated(),
+        );
         // Only ranges that have sent a request to this peer are affected.
         let asked = self.shared.asked.remove(&node).unwrap_or_default();
         for range in asked {
@@ -318,7 +330,10 @@ impl<E: Engine> Core<E> {
     /// Whether this member still waits for proposals, so that it does not know their outcome yet.
     #[must_use]
     pub fn has_proposals_in_flight(&self) -> bool {
-        self.groups.values().any(|group| group.routes.in_flight() > 0)
+        self.groups.values().any(|group| {
+            group.routes.in_flight() > 0
+                || group.root.as_ref().is_some_and(|root| root.coordinator.under_way() > 0)
+        })
     }
 
     /// Ends the work for other members, and returns the last frames for them. The core must not be used after this.
@@ -338,6 +353,9 @@ impl<E: Engine> Core<E> {
 
     /// A process of a peer has not received these forwarded requests, and will never execute them.
     fn peer_has_missed(&mut self, now: Duration, peer: NodeId, process: u32, missed: pb::Missed) {
+        self.shared.writes.router.fail_at(now, peer, &Error::NotLeader, |sent, _| {
+            sent.process == process && missed.after < sent.id && sent.id <= missed.up_to
+        });
         if missed.up_to == u64::MAX {
             self.shared.unreachable.insert(peer);
         }
@@ -361,6 +379,10 @@ impl<E: Engine> Core<E> {
         self.shared.unreachable.insert(peer);
         let mut ranges: BTreeMap<_, Vec<u64>> = BTreeMap::new();
         for forward in forwards {
+            let router = &mut self.shared.writes.router;
+            router
+                .key_of(peer, forward.id)
+                .inspect(|&key| router.answered(now, key, Err(Error::NotLeader)));
             ranges.entry(RangeId(forward.range)).or_default().push(forward.id);
         }
         for (range, ids) in ranges {

@@ -35,6 +35,8 @@ kinds! {
     NoQuorum = "no_quorum",
     /// Replicas differ, and no majority has the same data.
     Corruption = "corruption",
+    /// A data range holds up the writes or the watches of this node.
+    StalledRange = "stalled_range",
     /// The disk of this node is full, or almost.
     FullDisk = "full_disk",
     /// A node cannot be reached on any way.

@@ -57,7 +57,7 @@ impl Problems {
     ) -> Result<(), etcd::Error> {
         let limits = &group.machine.config().limits;
         let quota_bytes = limits.quota_bytes.unwrap_or(0);
-        if !group.serving {
+        if !group.serving || group.data.is_some() {
             return Ok(());
         }
         let request =
@@ -66,6 +66,7 @@ impl Problems {
         let has_alarm = matches!(alarms, Response::Alarm(list) if !list.alarms.is_empty());
         let bytes = match quota_bytes {
             0 => 0,
+            _ if group.root.is_some() => etcd::split::Totals::of(&group.machine.view())?.size_bytes,
             _ => group.size_bytes_near(|bytes| is_at_quota(bytes, quota_bytes))?,
         };
         if has_alarm || is_at_quota(bytes, quota_bytes) {
@@ -95,6 +96,7 @@ impl<E: Engine> Core<E> {
             (ProblemKind::SlowDisk, self.slow_disk_problem(own).into_iter().collect()),
             (ProblemKind::BrokenLink, self.link_problems(now, own)),
             (ProblemKind::Corruption, self.corruption_problems()?),
+            (ProblemKind::StalledRange, self.stalled_writes(now)?),
             (ProblemKind::Quota, self.quota_problems()?),
             (ProblemKind::StuckMove, self.cancel_stalled_moves(now)?),
             (ProblemKind::Paused, self.pause_problem().into_iter().collect()),

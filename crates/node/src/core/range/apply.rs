@@ -11,8 +11,10 @@ use prost::Message as _;
 use raft::{Entry, Event, LogIndex, LogPosition, Membership, Payload, RoleKind};
 
 use crate::core::range::Turn;
+use crate::core::range::table::state_error;
 use crate::core::{Fatal, Origin};
 use crate::wire;
+use etcd::split::WriteId;
 
 /// The row of the state that contains the group's membership as of the applied index.
 pub(crate) const MEMBERSHIP_ROW: &[u8] = b"raft/membership";
@@ -99,6 +101,7 @@ impl<E: Engine> Turn<'_, E> {
         let before = std::mem::replace(&mut self.group.leader, leader);
         self.group.role = role;
         self.group.term = term;
+        self.shared.writes.mark_data_ranges_of(self.group.range);
         if let Some(before) = before.filter(|&before| Some(before) != leader) {
             self.read_indexes_lost(now, before);
         }
@@ -128,6 +131,7 @@ impl<E: Engine> Turn<'_, E> {
         self.postpone_long();
         if std::mem::take(&mut self.group.serving) {
             self.group.machine.follow();
+            self.group.root.iter_mut().for_each(|root| root.follow());
             self.scans_wait();
             self.void_speculative();
         }
@@ -147,6 +151,14 @@ impl<E: Engine> Turn<'_, E> {
                 Payload::Membership(_) => memberships.and_then(|known| known.get(&entry.index)),
                 Payload::Empty | Payload::Data(_) => None,
             };
+            if let Some(writes) = self.group.machine.data_range_mut() {
+                let id = WriteId { term: entry.term.0, index: entry.index.0 };
+                let write_batch =
+                    if let Payload::Data(data) = &entry.payload { data } else { &Bytes::new() };
+                writes
+                    .commit(id, write_batch)
+                    .map_err(|error| Fatal::State(format!("entry {}: {error}", id.index)))?;
+            }
             self.group.applying.push(entry, membership.cloned());
         }
         self.continue_applying(now)
@@ -157,6 +169,10 @@ impl<E: Engine> Turn<'_, E> {
         let turn = self.shared.turn;
         if std::mem::replace(&mut self.group.applying.turn, turn) != turn {
             self.group.applying.left = self.shared.config.apply_at_once;
+        }
+        if let Some(writes) = self.group.machine.data_range_mut() {
+            self.group.applying.undecided =
+                writes.first_undecided().map_err(state_error)?.map(|id| LogIndex(id.index));
         }
         let mut last = None;
         while self.group.applying.left > 0
@@ -189,7 +205,20 @@ impl<E: Engine> Turn<'_, E> {
             self.entry_applied(now, position, membership.is_some(), applied)?;
             last = Some(index);
         }
-        last.map_or(Ok(()), |last| self.applied_up_to(now, last))
+        last.map_or(Ok(()), |last| self.applied_up_to(now, last))?;
+        self.look_for_note();
+        Ok(())
+    }
+
+    /// If the next write has no decision, asks for the committed entries beyond the usual limit. One may have its note (W7).
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn look_for_note(&mut self) {
+        // broken NeverReadsAhead: return;
+        if self.group.applying.lacks_decision()
+            && self.group.applying.last() < Some(self.raft().committed())
+        {
+            self.raft_mut().read_ahead();
+        }
     }
 
     /// Publishes the commit of an applied entry, reports changed members, and answers the request that has proposed it.
@@ -201,6 +230,10 @@ impl<E: Engine> Turn<'_, E> {
         applied: etcd::Applied,
     ) -> Result<(), Fatal> {
         let range = self.group.range;
+        if let Some(root) = &mut self.group.root {
+            root.is_unsettled |= applied.compacted.is_some();
+            self.shared.writes.root_applied(range, &applied);
+        }
         if let Some(commit) = applied.commit {
             if range == catalog::SYSTEM_RANGE {
                 self.shared.catalog_changes.add(&commit, membership);
@@ -215,7 +248,7 @@ impl<E: Engine> Turn<'_, E> {
         if applied.changes_check {
             self.read_check(true)?;
         }
-        self.proposal_applied(position.index, position.term);
+        self.proposal_applied(position.index, position.term, applied.decision);
         self.repeat_overtaken(now, position);
         Ok(())
     }
@@ -225,7 +258,7 @@ impl<E: Engine> Turn<'_, E> {
     pub(in crate::core) fn read_check(&mut self, may_begin: bool) -> Result<(), Fatal> {
         let (range, own, view) =
             (self.group.range, self.raft().id().get(), self.group.machine.view());
-        let mut check = etcd::Check::of(&view).map_err(crate::core::range::table::state_error)?;
+        let mut check = etcd::Check::of(&view).map_err(state_error)?;
         self.shared.checks.observe(range, own, &check, may_begin.then_some(view));
         let (before, hashes) = (&self.group.check, std::mem::take(&mut check.hashes));
         let shown = || {
@@ -294,11 +327,20 @@ impl<E: Engine> Turn<'_, E> {
     pub(in crate::core) fn serve_if_ready(&mut self, now: Duration) -> Result<(), Fatal> {
         let leads = self.group.role == RoleKind::Leader && !self.group.serving;
         let own_term_applied = self.group.machine.applied().term == self.group.term.0;
-        if leads && own_term_applied {
+        let applied = (self.group.term, LogIndex(self.group.machine.applied().index));
+        if leads
+            && own_term_applied
+            && self.group.data.as_ref().is_none_or(|data| data.voiding <= applied)
+        {
             let lead = self.group.machine.lead(now, self.group.term.0);
             lead.map_err(|error| Fatal::State(error.to_string()))?;
             self.group.serving = true;
             self.take_over_leases();
+            if let Some((root, layout)) = self.group.root.as_mut().zip(self.group.machine.layout())
+            {
+                root.lead(layout, self.group.term.0, self.shared.writes.router.calls_begun());
+                self.shared.writes.mark_data_ranges_of(self.group.range);
+            }
             // With a full disk, the requests that waited for a leader wait until the end of the transfer.
             if !self.hand_over_if_full(now)? {
                 self.route_waiting(now);

@@ -66,6 +66,8 @@ pub(in crate::core) struct Applying {
     /// The entry that a worker thread inserts into the memtable: the id of the task, the entry's position, and whether
     /// it changes the membership.
     out: Option<(u64, LogPosition, bool)>,
+    /// In a data range: the first write that waits for its decision.
+    pub(in crate::core) undecided: Option<raft::LogIndex>,
     /// The current turn of the core, and how much may still be applied in it.
     pub(in crate::core) turn: u64,
     pub(in crate::core) left: usize,
@@ -90,7 +92,17 @@ impl Applying {
 
     /// The next entry, unless a worker thread is still inserting the one before it.
     pub(in crate::core) fn next(&mut self) -> Option<(Entry, Option<Membership>)> {
-        if self.out.is_some() { None } else { self.queue.pop_front() }
+        if self.can_continue() { self.queue.pop_front() } else { None }
+    }
+
+    /// Whether the next entry is a write without a decision.
+    pub(in crate::core) fn lacks_decision(&self) -> bool {
+        self.queue.front().is_some_and(|(next, _)| Some(next.index) == self.undecided)
+    }
+
+    /// The last entry that consensus has delivered, if it waits.
+    pub(in crate::core) fn last(&self) -> Option<raft::LogIndex> {
+        self.queue.back().map(|(entry, _)| entry.index)
     }
 
     /// Applies nothing more in this turn of the core.
@@ -104,7 +116,7 @@ impl Applying {
 
     /// Whether there is an entry that may be applied now.
     pub(in crate::core) fn can_continue(&self) -> bool {
-        self.out.is_none() && !self.queue.is_empty()
+        self.out.is_none() && !self.queue.is_empty() && !self.lacks_decision()
     }
 }
 
@@ -210,9 +222,9 @@ impl<E: Engine> Turn<'_, E> {
         match self.group.machine.end_long(now, done) {
             Evaluated::Propose { write_batch, outcome } => {
                 busy.stage = Stage::Proposed;
-                (busy.deadline, busy.command) = (None, None);
+                let again = busy.deadline.take().zip(busy.command.take().map(|command| *command));
                 let payload = raft::Payload::Data(write_batch);
-                self.propose(now, vec![payload], Some((origin, outcome)));
+                self.propose_request(now, payload, (origin, outcome), again);
             }
             // As with short evaluations, an unreadable state stops the member.
             Evaluated::Read(result) if ends_lease => match *result {
@@ -228,6 +240,11 @@ impl<E: Engine> Turn<'_, E> {
                 self.end_long(now);
             }
             Evaluated::Long(_) => self.postpone_long(),
+            Evaluated::Coordinate(work) => {
+                let deadline = busy.deadline;
+                self.coordinate(now, *work, origin, deadline);
+                self.end_long(now);
+            }
         }
         Ok(())
     }

@@ -40,12 +40,16 @@ use crate::core::jobs::Checks;
 use crate::core::peers::frames::{FramesOut, Sender};
 use crate::core::peers::links::Links;
 use crate::core::peers::pins::Pins;
+use crate::core::writes::{DataReplica, RootReplica, Writes};
 use crate::core::{CoreConfig, Origin, Output, RangeLimits, RangeStatus};
 
 /// The state of one range in the core.
 pub(super) struct Group<E: Engine> {
     pub(super) range: RangeId,
     pub(super) machine: Machine<Partition<E>>,
+    /// In a split keyspace, a replica has one of these two. A blank replica of a root has neither.
+    pub(super) data: Option<Box<DataReplica>>,
+    pub(super) root: Option<Box<RootReplica>>,
     pub(super) role: RoleKind,
     pub(super) term: Term,
     pub(super) leader: Option<NodeId>,
@@ -105,6 +109,8 @@ impl<E: Engine> Group<E> {
         Group {
             range,
             machine,
+            data: None,
+            root: None,
             role: raft.role(),
             term: raft.term(),
             leader: raft.leader().map(|id| self::replicas::node_of(replica, id)),
@@ -178,13 +184,23 @@ impl<E: Engine> Group<E> {
 
     /// The number of pending requests and reads.
     pub(super) fn under_way(&self) -> usize {
-        usize::from(self.busy.is_some()) + self.routes.under_way() + self.reads.under_way()
+        let transactions = self.root.as_ref().map_or(0, |root| root.coordinator.under_way());
+        transactions
+            + usize::from(self.busy.is_some())
+            + self.routes.under_way()
+            + self.reads.under_way()
     }
 
     /// Whether the leader may make proposals of its own now, for example for expired leases. During a leadership
     /// transfer, or while a worker thread evaluates a request, they have to wait.
     pub(super) fn may_propose(&self) -> bool {
         self.serving && self.transfers.is_empty() && self.busy.is_none()
+    }
+
+    /// Whether the leader may revoke expired leases now.
+    pub(super) fn may_expire(&self) -> bool {
+        self.may_propose()
+            && self.root.as_ref().is_none_or(|root| root.coordinator.takes_expiries())
     }
 
     /// The next time at which the group must act without an input. Consensus has its own deadlines.
@@ -195,13 +211,22 @@ impl<E: Engine> Group<E> {
         if alone || self.applying.can_continue() || is_queued {
             return Some(Duration::ZERO);
         }
-        let expires = self.may_propose() && !self.routes.expiry_waits;
+        let expires = self.may_expire() && !self.routes.expiry_waits;
+        let report = self.data.as_ref().and_then(|data| data.report_at);
+        let coordinator = self.root.as_ref().and_then(|root| root.coordinator.next_deadline());
         let busy = self.busy.as_ref().and_then(long::Busy::deadline);
         let machine = if expires { self.machine.next_deadline() } else { None };
-        [machine, busy, self.routes.next_deadline(), self.reads.next_deadline()]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            machine,
+            busy,
+            report,
+            coordinator,
+            self.routes.next_deadline(),
+            self.reads.next_deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 }
 
@@ -242,6 +267,7 @@ pub(super) struct NodeState<E: Engine> {
     /// Whether a range with a high priority has applied an entry that has changed its users.
     pub(super) users_changed: bool,
     pub(super) contention: Contention,
+    pub(super) writes: Writes,
     /// When this member was removed from the cluster: the time at which it stops waiting for responses of the leader.
     pub(super) removed_until: Option<Duration>,
     /// See [`MemberStatus`](crate::core::MemberStatus).
@@ -320,6 +346,7 @@ impl<E: Engine> Turn<'_, E> {
         for origin in transfers.map(|(origin, _)| origin).chain(busy) {
             self.answer(origin, Err(error.clone()));
         }
+        self.end_transactions();
         self.fail_requests(error);
         self.answer_without_applying();
         self.fail_reads(error);

@@ -210,6 +210,10 @@ impl<E: Engine> Turn<'_, E> {
         answer: Result<Response, Error>,
     ) {
         assert!(self.group.serving, "only a leader that serves has evaluated requests");
+        if let Ok(Response::Step(_)) = answer {
+            // A verdict needs no confirmation, because the part checks it again.
+            return self.answer(origin, answer);
+        }
         let index = self.raft().last().index;
         let answer = self.group.share.hold(Box::new(answer));
         self.group.reads.gathered.push(Read::Answer {

@@ -13,9 +13,11 @@ use raft::{LogIndex, LogPosition, Payload, Term};
 use crate::core::range::reads::is_scan;
 use crate::core::range::share::Held;
 use crate::core::range::{NodeState, Turn};
+use crate::core::writes::ROUTER_TOKENS;
 use crate::core::{Fatal, Origin, Waiting};
 use crate::transport::{OUTBOUND_BYTES_MAX, frame};
 use crate::wire::{self, pb};
+use etcd::split::Decision;
 
 /// A proposal whose entry is not applied yet.
 pub(in crate::core) struct InFlight {
@@ -24,6 +26,8 @@ pub(in crate::core) struct InFlight {
     deadline: Duration,
     /// `None` if no client waits, or after the request has timed out.
     pub(in crate::core) waiting: Option<(Origin, Held)>,
+    /// In a data range: the deadline and the request, for the case that the write is void.
+    again: Option<Box<(Duration, Command)>>,
 }
 
 /// A request that was forwarded to a leader. If that member answers that it is not the leader, it has not executed the
@@ -52,6 +56,27 @@ const FORWARDED_BYTES_MAX: usize = OUTBOUND_BYTES_MAX / 8;
 /// locks alive with short requests.
 const SHORT_BYTES: usize = 4 << 10;
 const SHORT_FORWARDED_BYTES_MAX: usize = FORWARDED_BYTES_MAX + FORWARDED_BYTES_MAX / 2;
+
+/// This request waits while that many bytes are being forwarded to its leader.
+pub(in crate::core) fn forwarded_bytes_max(request: &Request) -> usize {
+    if wire::request::encoded_len(request) <= SHORT_BYTES {
+        SHORT_FORWARDED_BYTES_MAX
+    } else {
+        FORWARDED_BYTES_MAX
+    }
+}
+
+/// The answer in the reply to a forwarded request.
+pub(in crate::core) fn answer_of(reply: pb::ForwardReply) -> Result<Response, Error> {
+    match (reply.response, reply.error) {
+        // A response of a newer version may be unreadable although the request was executed.
+        (Some(bytes), None) => {
+            wire::request::decode_response(reply.kind, bytes).map_err(|_| Error::Timeout)
+        }
+        (_, Some(error)) => Err(wire::request::decode_error(error)),
+        (None, None) => Err(Error::Timeout),
+    }
+}
 
 /// A request that waits for a leader.
 pub(in crate::core) enum Unrouted {
@@ -104,6 +129,13 @@ impl Routes {
 
     pub(in crate::core) fn in_flight(&self) -> usize {
         self.in_flight.len()
+    }
+
+    /// The deadline of the first proposal after an index.
+    pub(in crate::core) fn deadline_after(&self, index: LogIndex) -> Option<Duration> {
+        self.in_flight
+            .get(self.in_flight.partition_point(|proposal| proposal.index <= index))
+            .map(|proposal| proposal.deadline)
     }
 
     pub(in crate::core) fn has_forwarded(&self) -> bool {
@@ -267,13 +299,22 @@ impl<E: Engine> Turn<'_, E> {
             && !self.group.is_damaged
             && self.group.transfers.is_empty()
             && self.has_time_for(&command.request);
-        if is_ready && !self.is_paused(now, &command.request) {
+        if is_ready
+            && !self.is_paused(now, &command.request)
+            && !self.waits_for_root(now, &command.request)
+        {
             if !self.may_evaluate() {
                 return wait_in(&mut self.group.routes.queued, deadline, (origin, command));
             }
             return self.evaluate(now, origin, command, deadline);
         }
         match (origin, self.group.leader) {
+            // The router chooses the next node itself.
+            (Origin::Local(token), Some(leader))
+                if leader != self.shared.config.node && ROUTER_TOKENS.contains(&token.0) =>
+            {
+                self.answer(origin, Err(Error::NotLeader));
+            }
             (Origin::Local(_) | Origin::None, Some(leader))
                 if self.shared.unreachable.contains(&leader) =>
             {
@@ -282,9 +323,7 @@ impl<E: Engine> Turn<'_, E> {
             (Origin::Local(_) | Origin::None, Some(leader))
                 if leader != self.shared.config.node =>
             {
-                let is_short = wire::request::encoded_len(&command.request) <= SHORT_BYTES;
-                let bytes_max =
-                    if is_short { SHORT_FORWARDED_BYTES_MAX } else { FORWARDED_BYTES_MAX };
+                let bytes_max = forwarded_bytes_max(&command.request);
                 if !self.group.routes.may_forward(Some(leader), bytes_max) {
                     return wait_in(&mut self.group.routes.unsent, deadline, (origin, command));
                 }
@@ -332,7 +371,12 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Whether the request may be evaluated now. During a long evaluation (`long.rs`), only scans are.
     fn has_time_for(&self, request: &Request) -> bool {
-        self.group.busy.is_none() || is_scan(request)
+        self.group.busy.is_none() || self.is_scan(request)
+    }
+
+    /// In a split keyspace, no single state can answer a read.
+    fn is_scan(&self, request: &Request) -> bool {
+        is_scan(request) && !self.group.is_split()
     }
 
     /// Whether the request must wait because the memtables are too large (`throttle.rs`), or because the range has used its
@@ -426,7 +470,7 @@ impl<E: Engine> Turn<'_, E> {
         if let Err(error) = self.check_space(&command.request) {
             return self.answer(origin, Err(error));
         }
-        if is_scan(&command.request) {
+        if self.is_scan(&command.request) {
             return self.scan(now, origin, command);
         }
         assert!(self.group.busy.is_none(), "a long evaluation runs alone");
@@ -444,15 +488,16 @@ impl<E: Engine> Turn<'_, E> {
                 .collect();
         }
         let asked = deadline.saturating_sub(self.shared.config.request_timeout);
+        let again = self.group.data.is_some().then(|| (deadline, command.clone()));
         let evaluated = self.group.machine.evaluate_received(now, asked, command);
         self.count_work();
         match evaluated {
             Evaluated::Refused(error) => self.answer(origin, Err(error)),
             Evaluated::Read(result) => self.answer_when_confirmed(origin, *result),
             Evaluated::Propose { write_batch, outcome } => {
-                let payload = Payload::Data(write_batch);
-                self.propose(now, vec![payload], Some((origin, outcome)));
+                self.propose_request(now, Payload::Data(write_batch), (origin, outcome), again);
             }
+            Evaluated::Coordinate(work) => self.coordinate(now, *work, origin, Some(deadline)),
             Evaluated::Long(long) => self.begin_long(now, origin, long, Some(deadline)),
         }
     }
@@ -500,6 +545,7 @@ impl<E: Engine> Turn<'_, E> {
                         term: proposed.term,
                         deadline,
                         waiting: waiting.take(),
+                        again: None,
                     });
                 }
             }
@@ -509,6 +555,23 @@ impl<E: Engine> Turn<'_, E> {
                     self.answer(origin, Err(refused));
                 }
             }
+        }
+    }
+
+    /// Proposes the result of a client's request. A data range keeps the request with its deadline, to evaluate it `again`.
+    pub(in crate::core) fn propose_request(
+        &mut self,
+        now: Duration,
+        payload: Payload,
+        waiting: (Origin, Box<Result<Response, Error>>),
+        again: Option<(Duration, Command)>,
+    ) {
+        let evaluated = self.group.machine.in_flight();
+        self.propose(now, vec![payload], Some(waiting));
+        let is_write = self.group.data.is_some() && self.group.machine.in_flight() == evaluated;
+        if let Some(proposal) = self.group.routes.in_flight.back_mut().filter(|_| is_write) {
+            proposal.again =
+                again.filter(|(_, command)| command.request.concerns_keys()).map(Box::new);
         }
     }
 
@@ -529,12 +592,15 @@ impl<E: Engine> Turn<'_, E> {
     /// Revokes expired leases.
     pub(in crate::core) fn expire_leases(&mut self, now: Duration) -> Result<(), Fatal> {
         self.group.routes.expiry_waits = self.group.may_propose() && self.holds_back_deletions();
-        if !self.group.may_propose() || self.group.routes.expiry_waits {
+        if !self.group.may_expire() || self.group.routes.expiry_waits {
             return Ok(());
         }
         let expired =
             self.group.machine.expire(now).map_err(|error| Fatal::State(error.to_string()))?;
         self.propose(now, expired.write_batches.into_iter().map(Payload::Data).collect(), None);
+        for work in expired.coordinated {
+            self.coordinate(now, work, Origin::None, None);
+        }
         if let Some(long) = expired.long {
             self.begin_long(now, Origin::None, long, None);
         }
@@ -554,7 +620,12 @@ impl<E: Engine> Turn<'_, E> {
     }
 
     /// Answers the request whose entry has been applied at `index`.
-    pub(in crate::core) fn proposal_applied(&mut self, index: LogIndex, term: Term) {
+    pub(in crate::core) fn proposal_applied(
+        &mut self,
+        index: LogIndex,
+        term: Term,
+        decision: Option<Decision>,
+    ) {
         assert_eq!(index.0, self.group.machine.applied().index, "a client can read its own write");
         while let Some(first) = self.group.routes.in_flight.front() {
             if first.index > index {
@@ -563,7 +634,19 @@ impl<E: Engine> Turn<'_, E> {
             let proposal = self.group.routes.in_flight.pop_front().expect("it is not empty");
             let Some((origin, outcome)) = proposal.waiting else { continue };
             let answer = if proposal.index == index && proposal.term == term {
-                outcome.release()
+                match (proposal.again, decision.zip(self.group.machine.data_range())) {
+                    (None, _) => outcome.release(),
+                    (_, Some((Decision::After(base), writes))) => {
+                        outcome.release().and_then(|response| writes.resolve(response, base))
+                    }
+                    (Some(again), Some((Decision::Void, _))) => {
+                        self.request_waits(origin, again.1, again.0);
+                        self.group.data.iter_mut().for_each(|data| data.has_waiting = true);
+                        continue;
+                    }
+                    // A snapshot does not say whether the write was void.
+                    (Some(_), None) => Err(Error::Timeout),
+                }
             } else if proposal.index == index {
                 // Another leader has replaced the entry, so the request had no effect.
                 Err(Error::LeaderChanged)
@@ -607,14 +690,7 @@ impl<E: Engine> Turn<'_, E> {
             return;
         };
         self.forward_unsent(now);
-        let answer = match (reply.response, reply.error) {
-            // A response of a newer version may be unreadable although the request was executed.
-            (Some(bytes), None) => {
-                wire::request::decode_response(reply.kind, bytes).map_err(|_| Error::Timeout)
-            }
-            (_, Some(error)) => Err(wire::request::decode_error(error)),
-            (None, None) => Err(Error::Timeout),
-        };
+        let (applied, answer) = (LogIndex(reply.applied), answer_of(reply));
         if answer == Err(Error::NotLeader) {
             self.wait_until(route_by, Unrouted::Request(origin, command));
             // If there is a new leader or a new process of the leader already, no further event reports it.
@@ -625,7 +701,7 @@ impl<E: Engine> Turn<'_, E> {
             }
             return;
         }
-        self.answer_when_applied(now, origin, answer, LogIndex(reply.applied));
+        self.answer_when_applied(now, origin, answer, applied);
     }
 
     /// Fails writes that were forwarded to `node` before `lost_at`, because their outcome is unknown. Other requests
@@ -700,6 +776,9 @@ impl<E: Engine> NodeState<E> {
         answer: Result<Response, Error>,
     ) {
         match origin {
+            Origin::Local(token) if ROUTER_TOKENS.contains(&token.0) => {
+                self.writes.answers.push((token.0 - ROUTER_TOKENS.start, answer));
+            }
             Origin::Local(token) => {
                 self.proposals_failed += u64::from(answer.as_ref().is_err_and(is_failure));
                 self.output.replies.push((token, answer));

@@ -8,6 +8,8 @@
 //! A request can be much more work than its size shows. So a range also stops for this turn when its evaluations have read
 //! as many bytes as one request may ([`etcd::Limits::bytes_at_once`]), even if it is alone. Heartbeats leave in time.
 //!
+//! The data ranges of a split keyspace have one share together, but each may process one request in a turn.
+//!
 //! A response can be much larger than its request, too, and waits in the core until it is confirmed. While a range holds
 //! [`HELD_BYTES_MAX`] of them, it evaluates nothing.
 //!
@@ -152,27 +154,39 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Whether the range may evaluate another request in this turn.
     pub(in crate::core) fn may_evaluate(&mut self) -> bool {
+        let (_, work_bytes) = self.share_of_keyspace().map_or((0, 0), |all| *all);
         let share = &mut self.group.share;
         if share.turn != self.shared.turn {
             (share.turn, share.used, share.work_bytes) = (self.shared.turn, 0, 0);
         }
-        share.work_bytes <= self.group.machine.config().limits.bytes_at_once as u64
+        share.work_bytes.max(work_bytes) <= self.group.machine.config().limits.bytes_at_once as u64
             && !share.holds_too_much()
     }
 
     /// Counts the last evaluation for this turn.
     pub(in crate::core) fn count_work(&mut self) {
-        self.group.share.work_bytes += self.group.machine.take_work_bytes();
+        let bytes = self.group.machine.take_work_bytes();
+        self.group.share.work_bytes += bytes;
+        self.share_of_keyspace().into_iter().for_each(|all| all.1 += bytes);
+    }
+
+    /// For a data range: the requests and the work of all data ranges of its keyspace in this turn.
+    fn share_of_keyspace(&mut self) -> Option<&mut (u64, u64)> {
+        Some(self.shared.writes.shares.entry(self.group.data.as_ref()?.root).or_default())
     }
 
     fn has_share(&mut self, now: Duration) -> bool {
+        let (used, _) = self.share_of_keyspace().map_or((0, 0), |all| *all);
         self.may_evaluate()
             && (now >= self.shared.contention.others_until
-                || self.group.share.used < self.shared.config.requests_at_once)
+                || self.group.share.used == 0
+                || self.group.share.used.max(used) < self.shared.config.requests_at_once)
     }
 
     fn admit(&mut self, now: Duration, deadline: Duration, origin: Origin, command: Command) {
-        self.group.share.used += 1 + self.group.growth_bytes(&command.request) / BYTES_PER_REQUEST;
+        let requests = 1 + self.group.growth_bytes(&command.request) / BYTES_PER_REQUEST;
+        self.group.share.used += requests;
+        self.share_of_keyspace().into_iter().for_each(|all| all.0 += requests);
         self.request_until(now, origin, command, deadline);
     }
 }

@@ -67,8 +67,11 @@ impl<E: Engine> Group<E> {
         let Some(quota_bytes) = limits.quota_bytes else { return Ok(()) };
         let growth_bytes =
             request.growth_bytes_max(limits).saturating_add(self.machine.in_flight_bytes());
-        let bytes =
-            self.size_bytes_near(|bytes| bytes >= quota_bytes.saturating_sub(growth_bytes))?;
+        // The sizes of other ranges count, too.
+        let is_split = self.is_split();
+        let bytes = self.size_bytes_near(|bytes| {
+            is_split || bytes >= quota_bytes.saturating_sub(growth_bytes)
+        })?;
         self.machine.observe_size(bytes);
         Ok(())
     }

@@ -119,7 +119,7 @@ impl<E: Engine> Turn<'_, E> {
         self.shared.catalog_changes.is_replaced |= self.group.range == SYSTEM_RANGE;
         self.read_check(false)?;
         self.shared.output.replaced.push(self.group.range);
-        self.proposal_applied(snapshot.position.index, snapshot.position.term);
+        self.proposal_applied(snapshot.position.index, snapshot.position.term, None);
         self.complete_confirmed_reads();
         Ok(())
     }

@@ -56,6 +56,7 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Answers all requests that peers have forwarded. The outcome of a proposal in flight is unknown.
     pub(in crate::core) fn answer_peers(&mut self) {
+        self.end_transactions();
         let routes = &mut self.group.routes;
         let mut answers: Vec<(Origin, Error)> = Vec::new();
         answers.extend(routes.unrouted.drain(..).filter_map(|(_, what)| match what {

@@ -1,6 +1,6 @@
 //! The ranges of a member. There may be thousands, most of them inactive.
 //!
-//! Each keyspace has one range, whose log assigns its revisions (*dense mode*). A request names its range, and takes the
+//! A keyspace has one range, or a root and data ranges (`writes`). A request names its range, and takes the
 //! same path in each: the leader of the range evaluates and proposes it, and all members write it to their shared log and
 //! apply it. Ranges differ only in their priority, which selects their [`RangeLimits`] and the order of their elections
 //! and snapshots. The *system range* contains the catalog. It and the range of `default` have a high priority, and never
@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use catalog::{Catalog as _, SYSTEM_RANGE};
 use etcd::{Error, Machine};
 use multiraft::{NodeId, RangeId};
@@ -218,6 +217,7 @@ impl<E: Engine> Core<E> {
             && state.durable() == state.applied()
             && !state.has_garbage()
             && group.under_way() == 0
+            && self.shared.writes.is_settled(group)
             && group.applying.is_empty()
             && group.transfers.is_empty()
             && !self.backlog.concerns(range)
@@ -305,8 +305,16 @@ impl<E: Engine> Core<E> {
         if machine.applied().index == 0 && raft.applied() >= founded.index {
             let (index, term) = (founded.index.0, founded.term.0);
             let row = founded_with.as_ref().map(membership_row);
-            machine.apply_with(now, index, term, &Bytes::new(), row).map_err(state_error)?;
-            machine.state_mut().publish();
+            let role = placed
+                .as_ref()
+                .map(|placed| crate::core::writes::founding_row(&self.machine().view(), placed));
+            let role = role
+                .transpose()
+                .map_err(state_error)?
+                .flatten()
+                .map(|(key, value)| (key, Some(value)));
+            let meta = row.into_iter().chain(role).collect();
+            machine.state_mut().apply(mvcc::Batch { index, term, meta, ..mvcc::Batch::default() });
         }
         let applied = raft.applied();
         if machine.applied().index < applied.0 {
@@ -316,11 +324,13 @@ impl<E: Engine> Core<E> {
         }
         assert_eq!(machine.applied().index, applied.0, "consensus continues after the state");
         let mut group = Group::new(now, range, machine, replica);
+        let root = placed.as_ref().and_then(|placed| placed.range.root());
         placed.inspect(|placed| group.follow_records(placed, &self.shared.config));
         self.ranges.partitions.insert(partitions_of(range)[0]);
         self.ranges.contents.remove(&range);
         self.backlog.range_wakes();
         self.groups.insert(range, group);
+        self.connect_range(now, range, root)?;
         self.turn(range).map_or(Ok(()), |mut turn| {
             turn.read_check(false).and_then(|()| turn.serve_if_ready(now))
         })

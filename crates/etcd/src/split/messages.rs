@@ -1,0 +1,208 @@
+//! What the root and its data ranges tell each other, and what a data range adds to its log entries.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::Message;
+use proto::etcdserverpb::request_op::Request as Op;
+use proto::{etcdserverpb as pb, wire};
+
+use super::{Decisions, Findings, Piece, WriteId};
+use crate::kv::basis::Assumptions;
+
+/// Numbers an attempt to commit a transaction in several ranges. Later attempts have greater ids (T2).
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub(super) struct AttemptId {
+    /// The term of the root's leader.
+    #[prost(uint64, tag = "1")]
+    pub(super) term: u64,
+    #[prost(uint64, tag = "2")]
+    pub(super) number: u64,
+}
+
+/// All that the root learns about a write. It contains no keys and no values.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct Summary {
+    /// The epoch in which the leader has evaluated the write.
+    #[prost(uint64, tag = "1")]
+    pub(super) epoch: u64,
+    #[prost(bool, tag = "2")]
+    pub(super) changes_keys: bool,
+    #[prost(message, required, tag = "3")]
+    pub(super) assumed: Assumptions,
+    /// The leases to which it attaches keys.
+    #[prost(int64, repeated, tag = "4")]
+    pub(super) attaches: Vec<i64>,
+    /// The caller needs permission for all keys of these leases, and only this range has checked it.
+    #[prost(int64, repeated, tag = "5")]
+    pub(super) checked_leases: Vec<i64>,
+    /// The write has failed, and must activate the alarm NOSPACE.
+    #[prost(bool, tag = "6")]
+    pub(super) exceeds_quota: bool,
+    /// The attempt of which it is a part.
+    #[prost(message, optional, tag = "7")]
+    pub(super) attempt: Option<AttemptId>,
+}
+
+/// The beginning of a log entry of a data range.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct Preamble {
+    /// Present if the entry is a write, which needs a decision.
+    #[prost(message, optional, tag = "1")]
+    pub(super) write: Option<Summary>,
+    /// A copy of the decisions about earlier writes (W7).
+    #[prost(message, required, tag = "2")]
+    pub(super) note: Decisions,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct ReportedWrite {
+    #[prost(message, required, tag = "1")]
+    pub(super) id: WriteId,
+    /// The write before it, unless the leader knows that it is decided.
+    #[prost(message, optional, tag = "2")]
+    pub(super) previous: Option<WriteId>,
+    #[prost(message, required, tag = "3")]
+    pub(super) summary: Summary,
+}
+
+/// The state of a data range on its leader.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(super) struct RangeState {
+    /// The highest revision that the range has received.
+    #[prost(int64, tag = "1")]
+    pub(super) revision: i64,
+    #[prost(int64, tag = "2")]
+    pub(super) compacted: i64,
+    #[prost(uint64, tag = "3")]
+    pub(super) size_bytes: u64,
+    #[prost(uint64, tag = "4")]
+    pub(super) keys: u64,
+    /// Committed notes contain the decisions up to this write.
+    #[prost(message, required, tag = "5")]
+    pub(super) noted: WriteId,
+    #[prost(bool, tag = "6")]
+    pub(super) is_unclear: bool,
+}
+
+/// A message from the leader of a data range to the leader of its root. It may be lost, late or repeated (W8).
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Report {
+    /// The id of the data range.
+    #[prost(uint64, tag = "1")]
+    pub range: u64,
+    #[prost(uint64, tag = "2")]
+    pub(super) term: u64,
+    /// Committed writes without a known decision.
+    #[prost(message, repeated, tag = "3")]
+    pub(super) writes: Vec<ReportedWrite>,
+    #[prost(message, required, tag = "4")]
+    pub(super) state: RangeState,
+    /// The attempts on which the leader works (T4).
+    #[prost(message, repeated, tag = "5")]
+    pub(super) attempts: Vec<AttemptId>,
+}
+
+/// What a transaction does with the keys of leases.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct LeaseWork {
+    /// The caller needs write permission for all keys of these leases.
+    #[prost(int64, repeated, tag = "1")]
+    pub(super) writes: Vec<i64>,
+    /// The caller needs read permission for all keys that have a lease.
+    #[prost(bool, tag = "2")]
+    pub(super) reads_all: bool,
+    /// Returns the keys of this lease.
+    #[prost(int64, optional, tag = "3")]
+    pub(super) lists: Option<i64>,
+    /// Deletes the keys of this lease.
+    #[prost(int64, optional, tag = "4")]
+    pub(super) revokes: Option<i64>,
+}
+
+/// All results in one range that determine what a transaction does.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct Verdict {
+    #[prost(message, required, tag = "1")]
+    pub(super) findings: Findings,
+    /// The text of the error, if the caller lacks a permission.
+    #[prost(string, optional, tag = "2")]
+    pub(super) denial: Option<String>,
+}
+
+/// What a range commits for an attempt.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct Part {
+    /// The range refuses the part if its verdict is no longer this one.
+    #[prost(message, required, tag = "1")]
+    pub(super) expected: Verdict,
+    /// The positions of the operations that run.
+    #[prost(uint32, repeated, tag = "2")]
+    pub(super) operations: Vec<u32>,
+    /// The transaction fails, so the part does nothing.
+    #[prost(bool, tag = "3")]
+    pub(super) fails: bool,
+}
+
+/// A request from the coordinator of a transaction to the leader of a data range.
+///
+/// | attempt | part | the leader |
+/// |---|---|---|
+/// | no | no | returns its verdict (T1) |
+/// | yes | no | holds back other writes, and returns its verdict when the earlier ones are applied (T3) |
+/// | yes | yes | commits the part, and answers when it is applied |
+#[derive(Clone, PartialEq, Message)]
+pub struct Step {
+    #[prost(message, required, tag = "1")]
+    pub(super) piece: Piece,
+    #[prost(message, required, tag = "2")]
+    pub(super) leases: LeaseWork,
+    /// The leader waits until its root has the users of this [epoch](super::Totals::epoch).
+    #[prost(uint64, tag = "3")]
+    pub(super) epoch: u64,
+    #[prost(message, optional, tag = "4")]
+    pub(super) attempt: Option<AttemptId>,
+    #[prost(message, optional, tag = "5")]
+    pub(super) part: Option<Part>,
+}
+
+impl Step {
+    /// Whether the step adds an entry to the log.
+    #[must_use]
+    pub fn is_part(&self) -> bool {
+        self.part.is_some()
+    }
+
+    /// The operations that run, with their positions.
+    pub(super) fn running(&self) -> impl Iterator<Item = (u32, &Op)> {
+        let positions = self.part.iter().flat_map(|part| &part.operations);
+        positions.filter_map(|at| Some((*at, self.piece.operations.get(at)?.request.as_ref()?)))
+    }
+
+    /// The puts that run.
+    pub(crate) fn puts(&self) -> impl Iterator<Item = &pb::PutRequest> {
+        self.running().filter_map(|(_, operation)| match operation {
+            Op::RequestPut(put) => Some(put),
+            _ => None,
+        })
+    }
+}
+
+/// The response to a [`Step`].
+#[derive(Clone, PartialEq, Message)]
+pub struct StepResult {
+    /// Has a revision if the part was accepted.
+    #[prost(message, optional, tag = "1")]
+    pub(crate) header: Option<pb::ResponseHeader>,
+    /// The range has not committed the part, and never will.
+    #[prost(bool, tag = "2")]
+    pub(super) is_refused: bool,
+    #[prost(message, required, tag = "3")]
+    pub(super) verdict: Verdict,
+    /// The responses to the operations, by their positions.
+    #[prost(btree_map = "uint32, message", tag = "4")]
+    pub(super) responses: BTreeMap<u32, wire::ResponseOp>,
+    /// The keys of the listed lease.
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    pub(super) keys: Vec<Bytes>,
+}

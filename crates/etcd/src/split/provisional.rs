@@ -1,0 +1,161 @@
+//! Replaces provisional revisions by real ones, in write batches and in responses (W6).
+//!
+//! Take two puts of a new key that are in flight together, with the provisional revisions P and Q. The second has stored
+//! `create_revision` P, and its response contains the version of the first. The root decides on 41 and 45. Each replica then
+//! stores the first version with 41. For the second, it takes `create_revision` from the first. The leader remembers that P
+//! is 41 until it has sent the second response.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mvcc::{Commit, Record, Revision, View};
+use proto::etcdserverpb::ResponseHeader;
+use proto::wire::{self, Response as Answer};
+
+use super::Decision;
+use crate::kv::basis::REAL_MAX;
+use crate::kv::write_batch::{MalformedWriteBatch, WriteBatch};
+use crate::request::Response;
+
+/// The same version with other revisions. `None` if they are impossible.
+pub(crate) fn renumbered(record: &Record, created: Revision, modified: Revision) -> Option<Record> {
+    let new = || {
+        Record::new(&record.key(), created, modified, record.version, &record.value(), record.lease)
+    };
+    (Revision::FIRST..=modified).contains(&created).then(new)
+}
+
+/// Converts an entry of a data range to the changes that follow the state `view`.
+#[cfg_attr(feature = "broken", broken::variants)]
+pub(crate) fn settle(
+    batch: &mut WriteBatch,
+    decision: Option<Decision>,
+    view: &View,
+) -> Result<(), MalformedWriteBatch> {
+    match (decision, &mut batch.commit) {
+        (Some(Decision::Void), _) => (batch.commit, batch.rows) = (None, Vec::new()),
+        (Some(Decision::After(base)), Some(commit)) if base < REAL_MAX => {
+            let commit = Arc::make_mut(commit);
+            let provisional = std::mem::replace(&mut commit.revision, base.next());
+            for record in commit.changes.iter_mut().filter_map(|change| change.record.as_mut()) {
+                let created = match record.create_revision {
+                    real if real <= REAL_MAX => real,
+                    own if own == provisional => base.next(),
+                    _ => {
+                        let previous = view.get(&record.key(), view.revision());
+                        let previous = previous
+                            .map_err(|error| MalformedWriteBatch::Encoding(error.to_string()))?;
+                        let created = previous.ok_or(MalformedWriteBatch::Change)?.create_revision;
+                        // broken CreatesKeyAgain: let created = base.next();
+                        created.min(base.next())
+                    }
+                };
+                *record =
+                    renumbered(record, created, base.next()).ok_or(MalformedWriteBatch::Change)?;
+            }
+        }
+        (_, Some(_)) => return Err(MalformedWriteBatch::Change),
+        // Other ranges have written the revisions up to the compacted one.
+        (_, None) => {
+            let reached = batch.compact.filter(|&compacted| compacted > view.revision());
+            batch.commit = reached.map(|revision| Arc::new(Commit::new(revision, Vec::new())));
+        }
+    }
+    Ok(())
+}
+
+/// The provisional revisions of one leader.
+#[derive(Default)]
+pub(super) struct Provisional {
+    issued: i64,
+    /// Those of the last accepted writes in ascending order, each with its real revision.
+    real: VecDeque<(Revision, Revision)>,
+}
+
+impl Provisional {
+    /// The revision for the next write. The one before it stands for the state before the write, and no write has it.
+    pub(super) fn issue(&mut self) -> Revision {
+        self.issued += 2;
+        Revision(REAL_MAX.0 + self.issued)
+    }
+
+    /// A response can mention only the writes that were in flight together with its own, which are at most `kept_max`.
+    pub(super) fn accepted(&mut self, provisional: Revision, real: Revision, kept_max: usize) {
+        if self.real.len() > kept_max {
+            self.real.pop_front();
+        }
+        self.real.push_back((provisional, real));
+    }
+
+    /// No response waits any more.
+    pub(super) fn forget(&mut self) {
+        self.real.clear();
+    }
+
+    fn real(&self, revision: Revision) -> Option<Revision> {
+        if revision <= REAL_MAX {
+            return Some(revision);
+        }
+        let at = self.real.binary_search_by_key(&revision, |(provisional, _)| *provisional);
+        at.ok().map(|at| self.real[at].1)
+    }
+
+    /// Completes the response to a write that has taken effect after `base`. `None` if a revision is unknown.
+    pub(super) fn resolve(&self, response: &mut Response, base: Revision) -> Option<()> {
+        match response {
+            Response::Range(range) => self.fields(&mut range.header, &mut range.kvs, base),
+            Response::Put(put) => self.fields(&mut put.header, put.prev_kv.as_mut_slice(), base),
+            Response::DeleteRange(delete) => {
+                self.fields(&mut delete.header, &mut delete.prev_kvs, base)
+            }
+            Response::Txn(txn) => self.txn(txn, base),
+            Response::Step(step) => {
+                self.fields(&mut step.header, &mut [], base)?;
+                step.responses.values_mut().try_for_each(|one| self.operation(one, base))
+            }
+            _ => Some(()),
+        }
+    }
+
+    fn txn(&self, txn: &mut wire::TxnResponse, base: Revision) -> Option<()> {
+        self.fields(&mut txn.header, &mut [], base)?;
+        txn.responses.iter_mut().try_for_each(|one| self.operation(one, base))
+    }
+
+    fn operation(&self, operation: &mut wire::ResponseOp, base: Revision) -> Option<()> {
+        match operation.response.as_mut()? {
+            Answer::ResponseRange(range) => self.fields(&mut range.header, &mut range.kvs, base),
+            Answer::ResponsePut(put) => {
+                self.fields(&mut put.header, put.prev_kv.as_mut_slice(), base)
+            }
+            Answer::ResponseDeleteRange(delete) => {
+                self.fields(&mut delete.header, &mut delete.prev_kvs, base)
+            }
+            Answer::ResponseTxn(txn) => self.txn(txn, base),
+        }
+    }
+
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn fields(
+        &self,
+        header: &mut Option<ResponseHeader>,
+        records: &mut [Bytes],
+        base: Revision,
+    ) -> Option<()> {
+        if let Some(header) = header.as_mut().filter(|header| header.revision > REAL_MAX.0) {
+            let is_own = header.revision % 2 == 0;
+            header.revision = base.0 + i64::from(is_own);
+        }
+        // broken ReturnsProvisionalRevision: return Some(());
+        for encoded in records {
+            let record = Record::decode(encoded.clone()).ok()?;
+            if record.mod_revision > REAL_MAX {
+                let (created, modified) =
+                    (self.real(record.create_revision)?, self.real(record.mod_revision)?);
+                *encoded = renumbered(&record, created, modified)?.encoded;
+            }
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,291 @@
+//! Which ranges a request concerns, and what it does in them and in the root.
+//!
+//! | request | ranges |
+//! |---|---|
+//! | Put, DeleteRange, Txn | those of its keys, in all branches |
+//! | the revocation or expiry of a lease; the list of its keys | the *holders* of the lease: all that have attached a key to it |
+//! | a put with a lease, or a keep-alive, by a user without the role `root` | also the holders, which check the permissions |
+//! | the list of all leases, by such a user | all |
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mvcc::{LeaseId, Revision};
+use proto::etcdserverpb as pb;
+use proto::etcdserverpb::request_op::Request as Op;
+use proto::wire::Response as Answer;
+
+use super::messages::{LeaseWork, Step, StepResult, Verdict};
+use super::plan::{Item, visit};
+use super::{Layout, Path, Plan, Totals, rows};
+use crate::error::Error;
+use crate::keyspace::{Checks, LeaseFacts, lease};
+use crate::kv::draft::Draft;
+use crate::request::{Command, Request, Response, header};
+use crate::{Caller, Limits};
+
+/// A request may name this many leases for each operation that [`Limits::max_txn_ops`] permits. The root checks each of them.
+const LEASES_PER_OPERATION: usize = 8;
+
+impl Layout {
+    /// The data range that executes a request alone. All other requests go to the root.
+    #[must_use]
+    pub fn only_range(&self, request: &Request) -> Option<u64> {
+        let places = match request {
+            Request::Range(range) => self.places(&range.key, &range.range_end),
+            Request::Put(put) => self.places(&put.key, &[]),
+            Request::DeleteRange(delete) => self.places(&delete.key, &delete.range_end),
+            Request::Txn(txn) => {
+                let (mut start, mut end) = (usize::MAX, 0);
+                visit(txn, &mut |item| {
+                    let places = item.places(self);
+                    (start, end) = (start.min(places.start), end.max(places.end));
+                });
+                start..end
+            }
+            _ => return None,
+        };
+        (places.len() == 1).then(|| self.ranges()[places.start].id)
+    }
+}
+
+/// The leases that a request names, if its caller needs write permission for all their keys.
+pub(super) fn guarded_leases(
+    state: &Draft<'_>,
+    command: &Command,
+    checks: &mut Checks,
+    limits: &Limits,
+) -> Result<Vec<i64>, Error> {
+    let mut leases = BTreeSet::new();
+    let mut add = |id| leases.extend((id != 0).then_some(id));
+    match &command.request {
+        Request::Put(put) => add(put.lease),
+        Request::LeaseRevoke(revoke) => add(revoke.id),
+        Request::LeaseKeepAlive(renewal) => add(renewal.id),
+        Request::Txn(txn) => visit(txn, &mut |item| {
+            if let Item::Operation(Op::RequestPut(put)) = item {
+                add(put.lease);
+            }
+        }),
+        _ => {}
+    }
+    if leases.len() > limits.max_txn_ops.saturating_mul(LEASES_PER_OPERATION).max(1) {
+        return Err(Error::TooManyOps);
+    }
+    let is_guarded = !leases.is_empty() && checks.is_restricted(state, &command.caller)?;
+    Ok(leases.into_iter().filter(|_| is_guarded).collect())
+}
+
+/// Why a transaction runs.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Purpose {
+    /// The request of a client takes effect with the parts.
+    Request(Command),
+    /// The ranges only check permissions. Then the root executes the request alone.
+    Permission(Command),
+    Expiry(LeaseId),
+    /// Brings all ranges to one revision after this number of recoveries.
+    Recovery(u64),
+}
+
+/// Work for the [`Coordinator`](super::Coordinator). Its request has passed the admission in the root.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Coordinated {
+    pub(super) purpose: Purpose,
+    plan: Option<Plan>,
+    pub(super) leases: LeaseWork,
+    /// The ids of the ranges, each with the position of its piece in the plan.
+    pub(super) ranges: BTreeMap<u64, Option<usize>>,
+    /// The [epoch](Totals::epoch) of the admission.
+    pub(super) epoch: u64,
+}
+
+/// What the root has contributed to an accepted transaction.
+#[derive(Clone, Debug)]
+pub(super) struct Accepted {
+    /// The revisions before and after it.
+    pub(super) base: Revision,
+    pub(super) revision: Revision,
+    /// The response about a listed lease, without its keys.
+    pub(super) lease: Option<Response>,
+}
+
+impl LeaseWork {
+    /// The ranges that have keys of these leases.
+    pub(super) fn holders(&self, root: &Draft<'_>) -> Result<BTreeSet<u64>, Error> {
+        rows::holders(root, self.writes.iter().chain(&self.lists).chain(&self.revokes))
+    }
+}
+
+impl Coordinated {
+    /// Returns `None` if the root can execute the request alone.
+    pub(crate) fn of_request(
+        (root, layout): (&Draft<'_>, &Layout),
+        command: &Command,
+        checks: &mut Checks,
+        facts: &LeaseFacts,
+        limits: &Limits,
+    ) -> Result<Option<Self>, Error> {
+        let mut leases = LeaseWork {
+            writes: guarded_leases(root, command, checks, limits)?,
+            ..LeaseWork::default()
+        };
+        let single = |operation| pb::TxnRequest {
+            success: vec![pb::RequestOp { request: Some(operation) }],
+            ..Default::default()
+        };
+        let mut txn = None;
+        match &command.request {
+            Request::Range(range) => {
+                txn = Some(single(Op::RequestRange(pb::RangeRequest {
+                    revision: range.revision.max(0),
+                    ..range.clone()
+                })))
+            }
+            Request::Put(put) => txn = Some(single(Op::RequestPut(put.clone()))),
+            Request::DeleteRange(delete) => {
+                txn = Some(single(Op::RequestDeleteRange(delete.clone())))
+            }
+            Request::Txn(request) => txn = Some(request.clone()),
+            Request::LeaseRevoke(revoke) => leases.revokes = Some(revoke.id),
+            Request::LeaseKeepAlive(renewal) => {
+                leases.revokes = facts.is_expired.then_some(renewal.id)
+            }
+            Request::LeaseTimeToLive(get) if get.keys => leases.lists = Some(get.id),
+            Request::LeaseLeases(_) => {
+                leases.reads_all = checks.is_restricted(root, &command.caller)?
+            }
+            _ => return Ok(None),
+        }
+        let plan = txn.map(|txn| Plan::new(layout, txn, limits)).transpose()?;
+        let purpose = match leases.revokes.or(leases.lists) {
+            Some(id) if lease::find(root, LeaseId(id))?.is_none() => return Ok(None),
+            None if plan.is_none() => Purpose::Permission(command.clone()),
+            _ => Purpose::Request(command.clone()),
+        };
+        Self::new((root, layout), purpose, plan, leases)
+    }
+
+    /// Returns `None` if no range has keys of the lease.
+    pub(crate) fn of_expiry(
+        root: (&Draft<'_>, &Layout),
+        id: LeaseId,
+    ) -> Result<Option<Self>, Error> {
+        Self::new(
+            root,
+            Purpose::Expiry(id),
+            None,
+            LeaseWork { revokes: Some(id.0), ..LeaseWork::default() },
+        )
+    }
+
+    pub(super) fn new(
+        (root, layout): (&Draft<'_>, &Layout),
+        purpose: Purpose,
+        plan: Option<Plan>,
+        leases: LeaseWork,
+    ) -> Result<Option<Self>, Error> {
+        let mut ranges: BTreeMap<_, _> =
+            leases.holders(root)?.into_iter().map(|id| (id, None)).collect();
+        if leases.reads_all || matches!(purpose, Purpose::Recovery(_)) {
+            ranges.extend(layout.ranges().iter().map(|range| (range.id, None)));
+        }
+        ranges.extend(
+            plan.iter().flat_map(Plan::pieces).enumerate().map(|(at, (id, _))| (*id, Some(at))),
+        );
+        if ranges.is_empty() {
+            return Ok(None);
+        }
+        let epoch = rows::read::<Totals>(root, rows::TOTALS)?.epoch;
+        Ok(Some(Self { purpose, plan, leases, ranges, epoch }))
+    }
+
+    pub(super) fn caller(&self) -> Caller {
+        match &self.purpose {
+            Purpose::Request(command) | Purpose::Permission(command) => command.caller.clone(),
+            Purpose::Expiry(_) | Purpose::Recovery(_) => Caller::Node,
+        }
+    }
+
+    /// Whether it revokes a lease because of its deadline.
+    pub(super) fn is_expiry(&self) -> bool {
+        matches!(
+            self.purpose,
+            Purpose::Expiry(_)
+                | Purpose::Request(Command { request: Request::LeaseKeepAlive(_), .. })
+        )
+    }
+
+    /// The step that asks one of its ranges for a verdict.
+    pub(super) fn step(&self, range: u64) -> Step {
+        let piece = self.ranges[&range]
+            .zip(self.plan.as_ref())
+            .map(|(at, plan)| plan.pieces()[at].1.clone());
+        Step {
+            piece: piece.unwrap_or_default(),
+            leases: self.leases.clone(),
+            epoch: self.epoch,
+            attempt: None,
+            part: None,
+        }
+    }
+
+    /// The operations that run with these verdicts, or the error for the client.
+    pub(super) fn choose<'a>(
+        &self,
+        verdicts: impl Iterator<Item = &'a Verdict> + Clone,
+    ) -> Result<Path, Error> {
+        match (verdicts.clone().find_map(|verdict| verdict.denial.as_ref()), &self.plan) {
+            (Some(denial), _) => Err(Error::with_text(denial)),
+            (None, Some(plan)) => plan.choose(verdicts.map(|verdict| &verdict.findings)),
+            (None, None) => Ok(Path::default()),
+        }
+    }
+
+    /// The response to the client. `None` if the results do not belong to the request.
+    pub(super) fn respond(
+        &self,
+        path: &Path,
+        accepted: Accepted,
+        mut results: BTreeMap<u64, StepResult>,
+    ) -> Option<Response> {
+        let Purpose::Request(Command { request, .. }) = &self.purpose else {
+            return Some(Response::Stored);
+        };
+        let header = header(accepted.revision);
+        Some(match (request, accepted.lease) {
+            (Request::LeaseRevoke(_), _) => {
+                Response::LeaseRevoke(pb::LeaseRevokeResponse { header })
+            }
+            (Request::LeaseKeepAlive(renewal), _) => {
+                let header = self::header(accepted.base);
+                Response::LeaseKeepAlive(pb::LeaseKeepAliveResponse {
+                    header,
+                    id: renewal.id,
+                    ttl: 0,
+                })
+            }
+            (_, Some(Response::LeaseTimeToLive(lease))) => {
+                let mut keys: Vec<_> =
+                    results.into_values().flat_map(|result| result.keys).collect();
+                keys.sort();
+                Response::LeaseTimeToLive(pb::LeaseTimeToLiveResponse { header, keys, ..lease })
+            }
+            _ => {
+                let plan = self.plan.as_ref()?;
+                let results = plan.pieces().iter().filter_map(|(range, _)| results.remove(range));
+                let mut txn = plan
+                    .respond(path, results.flat_map(|result| result.responses), accepted.base)
+                    .ok()?;
+                if let Request::Txn(_) = request {
+                    return Some(Response::Txn(txn));
+                }
+                match txn.responses.pop()?.response? {
+                    Answer::ResponseRange(range) => Response::Range(range),
+                    Answer::ResponsePut(put) => Response::Put(put),
+                    Answer::ResponseDeleteRange(delete) => Response::DeleteRange(delete),
+                    Answer::ResponseTxn(_) => return None,
+                }
+            }
+        })
+    }
+}

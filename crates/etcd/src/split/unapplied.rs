@@ -1,0 +1,121 @@
+//! The writes that a replica of a data range has committed and not applied (W7).
+//!
+//! A replica learns a decision from the root on its own node, or from a *note* in its own log:
+//!
+//! ```text
+//!     log:    7 put a     8 put b     9 put c, note "7 and 8 follow revision 40"
+//! ```
+//!
+//! A current replica finds the decision about write 7 in its root, before entry 9 exists. When entry 9 is committed, the root
+//! forgets the decision. So a late replica waits at write 7, and reads ahead until it finds the note.
+
+use std::collections::VecDeque;
+
+use super::messages::{Preamble, ReportedWrite, Summary};
+use super::{Decision, Decisions, RangeRow, WriteId};
+
+/// No state of a root has this epoch.
+const VOID_EPOCH: u64 = u64::MAX;
+
+/// The unapplied writes of one replica, and the decisions that its log lacks.
+#[derive(Default)]
+pub(super) struct Unapplied {
+    /// All of these precede the undecided ones.
+    decided: VecDeque<(WriteId, Decision)>,
+    undecided: VecDeque<(WriteId, Summary)>,
+    /// The last committed entry that the replica has seen.
+    pub(super) committed: WriteId,
+    /// The last write that a committed note has mentioned, and the later decisions.
+    pub(super) noted: WriteId,
+    pub(super) unnoted: Decisions,
+    /// The highest revision that a decision has given to a write.
+    pub(super) revision: i64,
+    /// The term and epoch of the last void write that changes keys.
+    voided: Option<(u64, u64)>,
+}
+
+impl Unapplied {
+    pub(super) fn after(applied: WriteId) -> Self {
+        Self { committed: applied, ..Self::default() }
+    }
+
+    /// Adds the next committed entry.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(super) fn commit(&mut self, id: WriteId, preamble: Option<Preamble>) {
+        assert!(id > self.committed, "entries are committed in order");
+        self.committed = id;
+        let Some(Preamble { write, note }) = preamble else { return };
+        // broken IgnoresNotes: let note = Decisions::default();
+        self.decide(&note);
+        if let Some(last) = note.last().filter(|&last| last > self.noted) {
+            (self.noted, self.unnoted) = (last, self.unnoted.beyond(last));
+        }
+        self.undecided.extend(write.map(|summary| (id, summary)));
+    }
+
+    /// Takes the decisions from a state of the root.
+    pub(super) fn learn(&mut self, row: &RangeRow) {
+        let mut unnoted = std::mem::take(&mut self.unnoted);
+        let known = unnoted.last().unwrap_or(self.noted);
+        // A replica that receives no entries must not collect decisions for ever.
+        if known < self.committed {
+            unnoted.append(row.unnoted.beyond(known));
+        }
+        self.decide(&unnoted);
+        self.unnoted = unnoted;
+    }
+
+    fn decide(&mut self, decisions: &Decisions) {
+        while let Some((id, summary)) = self.undecided.front()
+            && let Some(decision) = decisions.get(*id)
+        {
+            match decision {
+                _ if !summary.changes_keys => {}
+                Decision::After(base) => self.revision = base.0.saturating_add(1),
+                Decision::Void => self.voided = Some((id.term, summary.epoch)),
+            }
+            self.decided.push_back((*id, decision));
+            self.undecided.pop_front();
+        }
+    }
+
+    /// The entries before this write can be applied.
+    pub(super) fn first_undecided(&self) -> Option<WriteId> {
+        self.undecided.front().map(|(id, _)| *id)
+    }
+
+    /// The replica applies an entry. Returns its decision if it is a write.
+    pub(super) fn apply(&mut self, id: WriteId) -> Option<Decision> {
+        assert!(
+            self.first_undecided().is_none_or(|first| id < first),
+            "a write waits for its decision"
+        );
+        self.committed = self.committed.max(id);
+        self.decided.front().filter(|(first, _)| *first == id)?;
+        self.decided.pop_front().map(|(_, decision)| decision)
+    }
+
+    /// The undecided writes after `sent`, for the root.
+    pub(super) fn report(&self, sent: WriteId) -> impl Iterator<Item = ReportedWrite> {
+        let first = self.undecided.partition_point(|(id, _)| *id <= sent);
+        (first..self.undecided.len()).map(|at| {
+            let (id, mut summary) = self.undecided[at].clone();
+            // After a recovery, the root may not know that it has ended this epoch.
+            if self.voided == Some((id.term, summary.epoch)) {
+                summary.epoch = VOID_EPOCH;
+            }
+            ReportedWrite {
+                id,
+                previous: at.checked_sub(1).map(|at| self.undecided[at].0),
+                summary,
+            }
+        })
+    }
+
+    /// A note that makes all undecided writes void.
+    pub(super) fn void_all(&self) -> Decisions {
+        let mut note = self.unnoted.before(self.first_undecided().unwrap_or_default());
+        self.undecided.iter().for_each(|(id, _)| note.push(*id, Decision::Void));
+        note
+    }
+}

@@ -1,0 +1,162 @@
+//! Drives the root of a split keyspace: its leader proposes decisions, and coordinates transactions.
+
+use std::time::Duration;
+
+use etcd::split::{Action, Coordinated, Coordinator, Layout, RangeRow, Reports, Ticket, Totals};
+use etcd::{Command, Error};
+use multiraft::RangeId;
+use mvcc::engine::Engine;
+use raft::{LogIndex, Payload};
+
+use super::patience;
+use crate::core::range::table::state_error;
+use crate::core::range::{Group, Turn};
+use crate::core::{CoreConfig, Fatal, Origin};
+
+/// The number of rounds of decisions that a root has in flight. Later reports wait, and share the next round, because each
+/// round costs messages and a sync on all nodes of the keyspace.
+const ROUNDS_MAX: usize = 2;
+/// The maximum number of entries in a round.
+const ROUND_ENTRIES_MAX: usize = 64;
+
+/// What the core keeps for a replica of a root.
+pub(in crate::core) struct RootReplica {
+    /// Each client has the deadline by which its request must be evaluated.
+    pub(in crate::core) coordinator: Coordinator<(Origin, Duration)>,
+    /// Only a leader that serves has any.
+    pub(super) reports: Option<Reports>,
+    /// The last entries of the latest rounds, the oldest first.
+    rounds: [LogIndex; ROUNDS_MAX],
+    /// Whether some data ranges may not have followed a compaction or a recovery. The root does not sleep meanwhile.
+    pub(in crate::core) is_unsettled: bool,
+}
+
+impl RootReplica {
+    pub(super) fn new(config: &CoreConfig) -> Self {
+        let coordinator = Coordinator::new(patience(config), config.machine.limits.clone());
+        Self { coordinator, reports: None, rounds: Default::default(), is_unsettled: true }
+    }
+
+    /// A root may wake several times in a term, so `first` must be at least the number of all earlier attempts.
+    pub(in crate::core) fn lead(&mut self, layout: &Layout, term: u64, first: u64) {
+        (self.reports, self.rounds) = (Some(Reports::new(layout)), Default::default());
+        self.coordinator.lead(term, first);
+    }
+
+    pub(in crate::core) fn follow(&mut self) {
+        self.reports = None;
+        self.coordinator.follow();
+    }
+}
+
+impl<E: Engine> Group<E> {
+    /// The data ranges that have not followed the compaction of this root.
+    pub(super) fn uncompacted(&self) -> Result<Vec<RangeId>, Error> {
+        let (view, mut found) = (self.machine.view(), Vec::new());
+        for span in self.machine.layout().into_iter().flat_map(|layout| layout.ranges()) {
+            found.extend(
+                RangeRow::of(&view, span.id)?
+                    .needs_compaction(view.compacted())
+                    .then_some(RangeId(span.id)),
+            );
+        }
+        Ok(found)
+    }
+}
+
+impl<E: Engine> Turn<'_, E> {
+    /// Begins a transaction over several ranges. Without a deadline, no client waits.
+    pub(in crate::core) fn coordinate(
+        &mut self,
+        now: Duration,
+        work: Coordinated,
+        origin: Origin,
+        deadline: Option<Duration>,
+    ) {
+        let root = self.group.root.as_mut().expect("only a root has transactions");
+        let client = deadline.map(|deadline| (origin, deadline));
+        root.coordinator.begin(
+            now,
+            work,
+            client,
+            deadline.unwrap_or(now + self.shared.config.request_timeout),
+        );
+    }
+
+    /// Brings the ranges to one revision after this number of recoveries. Returns whether that is still to be done.
+    pub(super) fn follow_recoveries(&mut self, now: Duration, count: u64) -> Result<bool, Error> {
+        if let Some(work) = self.group.machine.after_recoveries(count)? {
+            self.coordinate(now, work, Origin::None, None);
+        }
+        Ok(Totals::of(&self.group.machine.view())?.recoveries < count)
+    }
+
+    /// Proposes decisions, and answers the clients of transactions. Returns the steps for data ranges.
+    pub(super) fn advance_root(&mut self, now: Duration) -> Result<Vec<(Ticket, Command)>, Fatal> {
+        let mut steps = Vec::new();
+        // An attempt that ends lets the root decide more, and a decision may let an attempt begin.
+        loop {
+            self.take_actions(now, &mut steps);
+            if !self.decide(now)? {
+                return Ok(steps);
+            }
+        }
+    }
+
+    /// Returns whether there was anything to look at.
+    fn decide(&mut self, now: Duration) -> Result<bool, Fatal> {
+        let may_propose = self.group.may_propose() && !self.group.is_damaged;
+        let Group { root: Some(root), machine, .. } = &mut *self.group else { return Ok(false) };
+        let RootReplica { coordinator, reports: Some(reports), rounds, .. } = &mut **root else {
+            return Ok(false);
+        };
+        if !may_propose || rounds[0].0 > machine.applied().index || !reports.has_news(coordinator) {
+            return Ok(false);
+        }
+        let mut payloads = Vec::new();
+        while reports.has_news(coordinator) && payloads.len() < ROUND_ENTRIES_MAX {
+            payloads.extend(
+                machine.decide(now, reports, coordinator).map_err(state_error)?.map(Payload::Data),
+            );
+        }
+        if !payloads.is_empty() {
+            self.propose(now, payloads, None);
+            let last = self.raft().last().index;
+            let rounds = &mut self.group.root.as_mut().expect("this is a root").rounds;
+            rounds[0] = last;
+            rounds.rotate_left(1);
+        }
+        Ok(true)
+    }
+
+    fn take_actions(&mut self, now: Duration, steps: &mut Vec<(Ticket, Command)>) {
+        let take = |group: &mut Group<E>| Some(group.root.as_mut()?.coordinator.take_actions(now));
+        while let Some(actions) = take(self.group).filter(|actions| !actions.is_empty()) {
+            for action in actions {
+                match action {
+                    Action::Send(ticket, command) => steps.push((ticket, command)),
+                    Action::Answer((origin, _), answer) => self.answer(origin, answer),
+                    Action::Again((origin, deadline), command) => {
+                        self.request_until(now, origin, command, deadline)
+                    }
+                }
+            }
+        }
+    }
+
+    /// Answers the clients of all transactions, because the replica or the process ends.
+    pub(in crate::core) fn end_transactions(&mut self) {
+        let Some(root) = &mut self.group.root else { return };
+        root.follow();
+        root.coordinator.close();
+        for action in root.coordinator.take_actions(Duration::ZERO) {
+            match action {
+                Action::Send(..) => {}
+                Action::Answer((origin, _), answer) => self.answer(origin, answer),
+                Action::Again((origin, deadline), command) => {
+                    self.request_waits(origin, command, deadline)
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,383 @@
+//! Finds the leader of a data range for each write, whether or not this node has a replica of the range.
+//!
+//! For example, node d receives a put for a range on a, b and c. The router tries a, which has answered last time. Node a no
+//! longer leads and refuses, so the router tries b, which answers with revision 41. The router keeps the response until the
+//! root on d has reached 41, so that the headers of d never go back (R3). If all nodes refuse, it pauses and begins again.
+//!
+//! INVARIANT: The router sends a write again only if it has certainly had no effect (W9).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use etcd::{Command, Error, Response};
+use multiraft::{NodeId, RangeId};
+
+/// The first and the longest pause before a call is sent again.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+
+/// A request for a data range. `C` identifies its client.
+pub(super) struct Call<C> {
+    pub(super) client: C,
+    pub(super) root: RangeId,
+    pub(super) range: RangeId,
+    pub(super) command: Command,
+}
+
+/// How a call has left this node.
+#[derive(Clone, Copy)]
+pub(in crate::core) struct Sent {
+    /// The id of the forwarded request.
+    pub(in crate::core) id: u64,
+    /// The process of the peer, or 0.
+    pub(in crate::core) process: u32,
+    pub(in crate::core) at: Duration,
+    pub(super) bytes: usize,
+}
+
+struct Pending<C> {
+    call: Call<C>,
+    began: Duration,
+    /// Its entry in the timers. A replica on this node has a deadline of its own.
+    timer: Option<Duration>,
+    /// The nodes that have refused since the last pause.
+    refused: Vec<NodeId>,
+    place: Place,
+}
+
+enum Place {
+    Unsent,
+    Node(NodeId, Option<Sent>),
+    /// The response waits until the root has this revision.
+    Answered(i64, Box<Response>),
+}
+
+/// The writes that this node has sent to data ranges.
+pub(in crate::core) struct Router<C> {
+    timeout: Duration,
+    last_key: u64,
+    calls: BTreeMap<u64, Pending<C>>,
+    counts: BTreeMap<RangeId, usize>,
+    timers: BTreeSet<(Duration, u64)>,
+    /// The keys of the forwarded calls by peer and id, and their size for each peer.
+    forwarded: BTreeMap<(NodeId, u64), u64>,
+    bytes: BTreeMap<NodeId, usize>,
+    /// The keys of the answered calls by root and revision.
+    answered: BTreeSet<(RangeId, i64, u64)>,
+    /// The node that has last answered for each range.
+    leaders: BTreeMap<RangeId, NodeId>,
+    /// The ranges whose last call was late, and when that was last seen.
+    stalled: BTreeMap<RangeId, Duration>,
+    /// The calls to send now, the roots for which responses have begun to wait, and the calls that have ended.
+    pub(super) unsent: Vec<u64>,
+    pub(super) awaited_roots: BTreeSet<RangeId>,
+    pub(super) ended: Vec<(Call<C>, Result<Response, Error>)>,
+}
+
+impl<C> Router<C> {
+    /// Calls fail after `timeout`.
+    pub(super) fn new(timeout: Duration) -> Self {
+        let (last_key, calls, counts, timers, forwarded, bytes, answered) = Default::default();
+        let (leaders, stalled, unsent, awaited_roots, ended) = Default::default();
+        Self {
+            timeout,
+            last_key,
+            calls,
+            counts,
+            timers,
+            forwarded,
+            bytes,
+            answered,
+            leaders,
+            stalled,
+            unsent,
+            awaited_roots,
+            ended,
+        }
+    }
+
+    /// Adds a call, unless its range has `calls_max` already. So a range that is down leaves room for the others.
+    pub(super) fn begin(&mut self, now: Duration, call: Call<C>, calls_max: usize) {
+        self.last_key += 1;
+        let count = self.counts.entry(call.range).or_default();
+        if *count >= calls_max {
+            return self.ended.push((call, Err(Error::TooManyRequests)));
+        }
+        *count += 1;
+        self.calls.insert(
+            self.last_key,
+            Pending { call, began: now, timer: None, refused: Vec::new(), place: Place::Unsent },
+        );
+        self.unsent.push(self.last_key);
+    }
+
+    /// The number of calls so far. Each attempt of a coordinator causes at least one.
+    pub(in crate::core) fn calls_begun(&self) -> u64 {
+        self.last_key
+    }
+
+    pub(super) fn call(&self, key: u64) -> &Call<C> {
+        &self.calls[&key].call
+    }
+
+    /// The node for an unsent call. `candidates` may repeat nodes, and begins with the most likely one. Without a result, the
+    /// call is unsent again after a pause.
+    pub(super) fn choose(
+        &mut self,
+        now: Duration,
+        key: u64,
+        candidates: impl Iterator<Item = NodeId>,
+        is_usable: impl Fn(NodeId) -> bool,
+        bytes_max: usize,
+    ) -> Option<NodeId> {
+        let pending = self.calls.get_mut(&key).expect("the call is pending");
+        let mut nodes =
+            self.leaders.get(&pending.call.range).copied().into_iter().chain(candidates);
+        let node = nodes.find(|node| !pending.refused.contains(node) && is_usable(*node));
+        if node.is_some_and(|node| self.bytes.get(&node).is_none_or(|&bytes| bytes < bytes_max)) {
+            return node;
+        }
+        pending.refused.clear();
+        let pause = now.saturating_sub(pending.began).clamp(PAUSE_MIN, PAUSE_MAX);
+        self.set_place(key, Place::Unsent, Some(now + pause));
+        None
+    }
+
+    /// A call is at a peer, or without `sent` at the replica of this node.
+    pub(super) fn sent(&mut self, key: u64, node: NodeId, sent: Option<Sent>) {
+        if let Some(sent) = sent {
+            self.forwarded.insert((node, sent.id), key);
+            *self.bytes.entry(node).or_default() += sent.bytes;
+        }
+        self.set_place(key, Place::Node(node, sent), sent.map(|sent| sent.at + self.timeout));
+    }
+
+    /// Returns the previous place, and removes the call from its indexes.
+    fn set_place(&mut self, key: u64, place: Place, timer: Option<Duration>) -> Place {
+        let pending = self.calls.get_mut(&key).expect("the call is pending");
+        std::mem::replace(&mut pending.timer, timer)
+            .map(|before| self.timers.remove(&(before, key)));
+        self.timers.extend(timer.map(|at| (at, key)));
+        let before = std::mem::replace(&mut pending.place, place);
+        match before {
+            Place::Node(node, Some(sent)) => {
+                self.forwarded.remove(&(node, sent.id));
+                *self.bytes.entry(node).or_default() -= sent.bytes;
+            }
+            Place::Answered(revision, _) => {
+                self.answered.remove(&(pending.call.root, revision, key));
+            }
+            Place::Unsent | Place::Node(_, None) => {}
+        }
+        before
+    }
+
+    fn end(&mut self, key: u64, answer: Result<Response, Error>) {
+        self.set_place(key, Place::Unsent, None);
+        let call = self.calls.remove(&key).expect("the call is pending").call;
+        self.counts
+            .get_mut(&call.range)
+            .into_iter()
+            .for_each(|count| *count = count.saturating_sub(1));
+        self.ended.push((call, answer));
+    }
+
+    /// The key of the call that was forwarded to a peer with this id.
+    pub(in crate::core) fn key_of(&self, peer: NodeId, id: u64) -> Option<u64> {
+        self.forwarded.get(&(peer, id)).copied()
+    }
+
+    /// The node that has a call has answered it.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(in crate::core) fn answered(
+        &mut self,
+        now: Duration,
+        key: u64,
+        answer: Result<Response, Error>,
+    ) {
+        let Some(pending @ &mut Pending { place: Place::Node(node, _), .. }) =
+            self.calls.get_mut(&key)
+        else {
+            return;
+        };
+        let Call { root, range, .. } = pending.call;
+        let is_refused = match &answer {
+            Err(
+                Error::NotLeader | Error::NoReplica | Error::LeaderChanged | Error::RangeChanged,
+            ) => true,
+            Err(Error::TimeoutDueToConnectionLost) => {
+                let is_safe = pending.call.command.request.may_be_repeated();
+                // broken RoutesLostWriteAgain: let is_safe = true;
+                is_safe && now < pending.began + self.timeout
+            }
+            _ => false,
+        };
+        if is_refused || answer.as_ref().is_err_and(|error| error.effect() == etcd::Effect::Unknown)
+        {
+            self.leaders.remove(&range);
+        } else {
+            self.leaders.insert(range, node);
+        }
+        match answer {
+            Err(_) if is_refused && now >= pending.began + self.timeout => {
+                self.end(key, Err(Error::Timeout))
+            }
+            Err(_) if is_refused => {
+                pending.refused.push(node);
+                self.set_place(key, Place::Unsent, None);
+                self.unsent.push(key);
+            }
+            Err(error) => self.end(key, Err(error)),
+            Ok(mut response) => {
+                let revision = response.header_mut().map_or(0, |header| header.revision);
+                // broken AnswersAheadOfRoot: let revision = 0;
+                self.stalled.remove(&range);
+                self.set_place(
+                    key,
+                    Place::Answered(revision, Box::new(response)),
+                    Some(now + self.timeout),
+                );
+                self.answered.insert((root, revision, key));
+                self.awaited_roots.insert(root);
+            }
+        }
+    }
+
+    /// Answers those calls at a peer for which `is_affected` holds.
+    pub(in crate::core) fn fail_at(
+        &mut self,
+        now: Duration,
+        peer: NodeId,
+        error: &Error,
+        is_affected: impl Fn(Sent, &Command) -> bool,
+    ) {
+        let keys = self.forwarded.range((peer, 0)..=(peer, u64::MAX)).map(|(_, &key)| key);
+        let affected = keys.filter(|key| {
+            let Pending { place, call, .. } = &self.calls[key];
+            matches!(place, Place::Node(_, Some(sent)) if is_affected(*sent, &call.command))
+        });
+        for key in affected.collect::<Vec<_>>() {
+            self.answered(now, key, Err(error.clone()));
+        }
+    }
+
+    /// Ends the calls whose responses have waited for this revision of a root.
+    pub(super) fn root_reached(&mut self, root: RangeId, revision: i64) {
+        while let Some(&(.., key)) =
+            self.answered.range((root, i64::MIN, 0)..=(root, revision, u64::MAX)).next()
+        {
+            let Place::Answered(_, response) = self.set_place(key, Place::Unsent, None) else {
+                unreachable!("the index has only answered calls")
+            };
+            self.end(key, Ok(*response));
+        }
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        !self.unsent.is_empty() || !self.ended.is_empty() || !self.awaited_roots.is_empty()
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
+        self.timers.first().map(|&(at, _)| at)
+    }
+
+    /// Ends pauses, and fails late calls.
+    pub(super) fn tick(&mut self, now: Duration) {
+        while let Some(&(_, key)) = self.timers.first().filter(|(at, _)| *at <= now) {
+            let (range, deadline) = (self.call(key).range, self.calls[&key].began + self.timeout);
+            if matches!(self.set_place(key, Place::Unsent, None), Place::Unsent) && now < deadline {
+                self.unsent.push(key);
+            } else {
+                self.leaders.remove(&range);
+                self.end(key, Err(Error::Timeout));
+            }
+        }
+    }
+
+    /// The ranges for which a call has recently waited longer than `patience`, and that have not answered one since.
+    pub(super) fn stalled(&mut self, now: Duration, patience: Duration) -> Vec<RangeId> {
+        let late = self.calls.values().take_while(|pending| pending.began + patience <= now);
+        let unanswered = late.filter(|pending| !matches!(pending.place, Place::Answered(..)));
+        self.stalled.extend(unanswered.map(|pending| (pending.call.range, now)));
+        self.stalled.retain(|_, seen| now < *seen + 2 * self.timeout);
+        self.stalled.keys().copied().collect()
+    }
+
+    /// A range was deleted.
+    pub(in crate::core) fn forget(&mut self, range: RangeId) {
+        self.leaders.remove(&range);
+        self.counts.remove(&range);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etcd::Request;
+    use proto::etcdserverpb::{PutRequest, ResponseHeader};
+    use proto::wire::PutResponse;
+
+    use super::*;
+
+    const ROOT: RangeId = RangeId(3);
+    const RANGE: RangeId = RangeId(4);
+    const TIMEOUT: Duration = Duration::from_secs(7);
+    const NOW: Duration = Duration::ZERO;
+
+    fn begin(router: &mut Router<()>) {
+        let command = Request::Put(PutRequest::default()).into();
+        router.begin(NOW, Call { client: (), root: ROOT, range: RANGE, command }, 2);
+    }
+
+    /// Sends the only unsent call to node 1 or 2.
+    fn send(router: &mut Router<()>) -> Option<u64> {
+        let key = router.unsent.pop().unwrap();
+        let node = router.choose(NOW, key, [1, 2].map(NodeId).into_iter(), |_| true, 10)?;
+        router.sent(key, node, Some(Sent { id: key, process: 1, at: NOW, bytes: 10 }));
+        Some(node.0)
+    }
+
+    #[test]
+    fn a_write_finds_the_leader_and_its_response_waits_for_the_root() {
+        let mut router = Router::new(TIMEOUT);
+        begin(&mut router);
+        assert_eq!(send(&mut router), Some(1));
+        router.answered(NOW, 1, Err(Error::NotLeader));
+        assert_eq!(send(&mut router), Some(2));
+        let header = Some(ResponseHeader { revision: 41, ..ResponseHeader::default() });
+        router.answered(NOW, 1, Ok(Response::Put(PutResponse { header, prev_kv: None })));
+        router.root_reached(ROOT, 40);
+        assert!(router.ended.is_empty());
+        router.root_reached(ROOT, 41);
+        assert!(router.ended[0].1.is_ok() && router.next_deadline().is_none());
+        begin(&mut router);
+        assert_eq!(send(&mut router), Some(2));
+    }
+
+    #[test]
+    fn a_write_that_may_have_arrived_is_not_sent_again() {
+        let mut router = Router::new(TIMEOUT);
+        begin(&mut router);
+        send(&mut router);
+        router.fail_at(NOW, NodeId(1), &Error::TimeoutDueToConnectionLost, |_, _| true);
+        assert!(router.unsent.is_empty());
+        assert_eq!(router.ended[0].1, Err(Error::TimeoutDueToConnectionLost));
+    }
+
+    #[test]
+    fn bytes_calls_and_time_are_limited() {
+        let mut router = Router::new(TIMEOUT);
+        for expected in [Some(1), None] {
+            begin(&mut router);
+            assert_eq!(send(&mut router), expected);
+        }
+        begin(&mut router);
+        assert_eq!(router.ended.pop().unwrap().1, Err(Error::TooManyRequests));
+        assert_eq!(router.stalled(TIMEOUT, TIMEOUT), [RANGE]);
+        router.tick(TIMEOUT);
+        assert!(
+            router.ended.len() == 2
+                && router.ended.iter().all(|(_, end)| *end == Err(Error::Timeout))
+        );
+        assert!(router.stalled(3 * TIMEOUT, TIMEOUT).is_empty());
+    }
+}

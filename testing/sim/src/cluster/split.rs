@@ -1,0 +1,136 @@
+//! Creates keyspaces with several ranges, and combines their commits into one history for the judge.
+//!
+//! The simulator observes the commits of each data range separately. It joins those with the same revision itself, so two
+//! writes that have got the same revision appear as one commit that no request explains.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use etcd::split::RangeRow;
+use history::record::History;
+use multiraft::{NodeId, RangeId};
+use mvcc::{Commit, Revision};
+
+use super::Cluster;
+use super::clients::key;
+use crate::check::{Finding, Rules, unreadable};
+use crate::judge::record;
+
+/// What the simulator has observed of a root.
+#[derive(Default)]
+pub(super) struct Root {
+    /// The data ranges in key order.
+    ranges: Vec<RangeId>,
+    /// For some revisions of the root, the last revision of each data range.
+    expected: BTreeMap<i64, Vec<i64>>,
+}
+
+impl Cluster {
+    /// The boundaries of a new keyspace. Most are among the first keys, which all clients use.
+    pub(super) fn draw_boundaries(&mut self) -> Vec<Bytes> {
+        let (count, keys) = (self.plan.profile.boundaries, self.plan.profile.keys);
+        let draw = |number| {
+            key(1 + self.net.draw(if number % 2 == 0 { keys.min(5) } else { keys }.max(2) - 1))
+        };
+        (0..count).map(draw).collect::<std::collections::BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// A node has applied a commit of this range, which may be a root.
+    pub(super) fn observe_root(&mut self, id: NodeId, range: RangeId) -> Result<(), Finding> {
+        let Some(machine) = self.core(id).and_then(|core| core.machine_of(range)) else {
+            return Ok(());
+        };
+        let (Some(layout), view) = (machine.layout().cloned(), machine.view()) else {
+            return Ok(());
+        };
+        let root = self.roots.entry(range).or_default();
+        if !root.expected.contains_key(&view.revision().0) {
+            root.ranges = layout.ranges().iter().map(|span| RangeId(span.id)).collect();
+            let rows = root
+                .ranges
+                .iter()
+                .map(|range| RangeRow::of(&view, range.0).map(|row| row.revision));
+            root.expected
+                .insert(view.revision().0, rows.collect::<Result<_, _>>().map_err(unreadable)?);
+        }
+        Ok(())
+    }
+
+    /// The first range of a keyspace, and the data ranges that it is known to have.
+    pub(super) fn ranges_of(&self, first: RangeId) -> impl Iterator<Item = RangeId> {
+        std::iter::once(first)
+            .chain(self.roots.get(&first).into_iter().flat_map(|root| root.ranges.iter().copied()))
+    }
+
+    /// The commits of all ranges of a keyspace, each with the time at which the first node has applied its revision.
+    pub(super) fn commits_of(&self, first: RangeId) -> BTreeMap<i64, (Arc<Commit>, Duration)> {
+        let mut all = self.rules.get(&first).map(|rules| rules.commits.clone()).unwrap_or_default();
+        for rules in self.ranges_of(first).skip(1).filter_map(|range| self.rules.get(&range)) {
+            for (&revision, (part, at)) in &rules.commits {
+                let decided_at =
+                    all.range(revision..).next().map_or(*at, |(_, (_, later))| *at.min(later));
+                let empty = || (Arc::new(Commit::new(Revision(revision), Vec::new())), decided_at);
+                let changes =
+                    &mut Arc::make_mut(&mut all.entry(revision).or_insert_with(empty).0).changes;
+                changes.extend_from_slice(&part.changes);
+                changes.sort_by_key(|change| change.position);
+            }
+        }
+        all
+    }
+
+    /// A keyspace may be deleted before any replica has applied a decided write. Then the simulator never sees its changes.
+    /// Returns the last revision up to which it has seen all, and the time at which the next one appeared.
+    pub(super) fn end_of_known(&self, first: RangeId) -> Option<(i64, Duration)> {
+        let mut catalogs = self.hosts.keys().filter_map(|&id| self.catalog(id));
+        let root = self
+            .roots
+            .get(&first)
+            .filter(|_| catalogs.any(|catalog| catalog.was_deleted(first)))?;
+        let is_applied =
+            |(range, &revision)| self.rules.get(range).map_or(1, Rules::revision) >= revision;
+        let last = root
+            .expected
+            .iter()
+            .rfind(|(_, revisions)| root.ranges.iter().zip(*revisions).all(is_applied));
+        let last = last.map_or(Revision::FIRST.0, |(&revision, _)| revision);
+        Some((last, self.commits_of(first).range(last + 1..).map(|(_, (_, at))| *at).min()?))
+    }
+
+    /// Counts the revisions that have changed several ranges.
+    pub(super) fn count_shared_revisions(&mut self, first: RangeId) {
+        let mut ranges = BTreeMap::<i64, u64>::new();
+        for rules in self.ranges_of(first).skip(1).filter_map(|range| self.rules.get(&range)) {
+            for (&revision, _) in
+                rules.commits.iter().filter(|(_, (commit, _))| !commit.changes.is_empty())
+            {
+                *ranges.entry(revision).or_default() += 1;
+            }
+        }
+        for count in ranges.into_values() {
+            self.tally.count(if count > 1 {
+                "split: revision in several ranges"
+            } else {
+                "split: revision in one range"
+            });
+        }
+    }
+}
+
+/// Makes a history what it was just before the time `end`.
+pub(super) fn cut(history: &mut History, end: Duration) {
+    let end = record::time(end);
+    history.operations.retain(|op| op.invoked < end);
+    for op in history.operations.iter_mut().filter(|op| op.returned.is_some_and(|at| at >= end)) {
+        (op.returned, op.outcome) = (None, record::outcome(None));
+    }
+    for watch in &mut history.watches {
+        watch.connections.retain(|connection| connection.opened < end);
+        watch
+            .connections
+            .iter_mut()
+            .for_each(|connection| connection.told.retain(|told| told.at < end));
+    }
+}
