@@ -5,6 +5,7 @@ mod cluster;
 mod jobs;
 mod keyspaces;
 mod nodes;
+mod queries;
 mod rate;
 mod served;
 

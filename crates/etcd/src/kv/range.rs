@@ -68,7 +68,7 @@ pub(crate) fn has_filters(request: &pb::RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-fn passes(draft: &Draft<'_>, request: &pb::RangeRequest, record: &Record) -> bool {
+pub(crate) fn passes(draft: &Draft<'_>, request: &pb::RangeRequest, record: &Record) -> bool {
     let within = |revision: Revision, min: i64, max: i64| {
         (min == 0 || draft.compare_revision(revision, min).is_ge())
             && (max == 0 || draft.compare_revision(revision, max).is_le())

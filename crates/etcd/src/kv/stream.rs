@@ -153,6 +153,6 @@ impl RangeStream {
 }
 
 /// The smallest key after `key`.
-fn after(key: &[u8]) -> Bytes {
+pub(crate) fn after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }

@@ -42,6 +42,7 @@ mod output;
 mod peers;
 mod problems;
 mod range;
+mod split;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -110,6 +111,8 @@ pub enum Input<E: Engine> {
     Client(RangeRef, Token, Command),
     /// A local client waits until it may read the newest state of a range.
     ReadIndex(RangeRef, Token),
+    /// A question to any replica of a range, on any node. The result is in [`Output::answers`].
+    Query(RangeId, Token, etcd::split::Query),
     /// A frontend wants to read the state of a range. The answer in [`Output::ready`] comes when the range is awake, and
     /// has a state. See [`Core::keep_open`].
     Open(RangeId, Token),
@@ -218,6 +221,8 @@ pub struct Core<E: Engine> {
     refused: Option<(Duration, Task<E>)>,
     incoming: Incoming,
     outgoing: Outgoing,
+    queries: split::queries::Queries,
+    inquiries: split::inquiries::Inquiries,
     /// Ranges that may have reads to confirm.
     touched: RangeSet,
     /// Ranges that had an event since the last flush. Their deadlines may have changed.
@@ -261,6 +266,8 @@ impl<E: Engine> Core<E> {
         let nodes = range::replicas::of_members(system.membership());
         store.add(SYSTEM_RANGE, system, nodes);
         let mut core = Core {
+            queries: split::queries::Queries::new(config.query_patience()),
+            inquiries: split::inquiries::Inquiries::new(config.query_patience()),
             shared: NodeState {
                 writes: writes::Writes::new(&config),
                 next_id: (u64::from(config.process) << 32) + 1,
@@ -501,6 +508,8 @@ impl<E: Engine> Core<E> {
             Some(self.shared.space.measures_at()),
             self.shared.removed_until,
             self.shared.writes.next_deadline(),
+            self.queries.next_deadline(),
+            self.inquiries.next_deadline(),
             self.moves.next_deadline(),
             self.controller.next_deadline(),
             self.lifecycle.next_deadline(),
@@ -518,6 +527,7 @@ impl<E: Engine> Core<E> {
                 self.request(now, range, Origin::Local(token), request)?;
             }
             Input::ReadIndex(range, token) => self.read_index(now, range, token)?,
+            Input::Query(range, token, query) => self.query(now, range, token, query)?,
             Input::Open(range, token) => {
                 self.follow_catalog(now)?;
                 let is_confirmed = !self.ranges.unconfirmed.contains(&range);

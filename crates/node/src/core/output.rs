@@ -140,6 +140,8 @@ pub struct Output<E: Engine> {
     /// Results of linearizable reads: after `Ok` the client may read the current state or any later one. Also those of
     /// [`Input::Persist`](super::Input::Persist).
     pub ready: Vec<(Token, Result<(), Error>)>,
+    /// The results of [`Input::Query`](super::Input::Query).
+    pub answers: Vec<(Token, Result<etcd::split::Answer, Error>)>,
     /// Answers to [`Input::LoadBegins`](super::Input::LoadBegins). `None` if the job no longer waits for data.
     pub loaders: Vec<(Token, Option<super::Loader<E>>)>,
     /// The applied commits, in order, for watchers.
@@ -183,6 +185,7 @@ impl<E: Engine> Default for Output<E> {
             send: Vec::new(),
             replies: Vec::new(),
             ready: Vec::new(),
+            answers: Vec::new(),
             loaders: Vec::new(),
             published: Vec::new(),
             tasks: Vec::new(),

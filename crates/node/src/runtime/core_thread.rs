@@ -246,6 +246,12 @@ impl CoreThread {
                 _ => {}
             }
         }
+        for (token, answer) in output.answers {
+            if let Some(Reply::Answer(reply)) = self.waiting.remove(&token).map(|asked| asked.reply)
+            {
+                let _ = reply.send(answer);
+            }
+        }
         for (token, answer) in output.imports {
             if let Some(Reply::Import(reply)) = self.waiting.remove(&token).map(|asked| asked.reply)
             {

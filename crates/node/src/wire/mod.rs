@@ -4,6 +4,7 @@
 pub(crate) mod liveness;
 pub(crate) mod message;
 pub(crate) mod pb;
+pub(crate) mod query;
 pub(crate) mod request;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod samples;

@@ -62,6 +62,10 @@ pub(crate) struct Frame {
     /// Unless 0, the recipient must no longer accept forwarded requests up to this id, including those of this frame.
     #[prost(uint64, tag = "21")]
     pub(crate) fence: u64,
+    #[prost(message, repeated, tag = "32")]
+    pub(crate) queries: Vec<super::query::QueryMessage>,
+    #[prost(message, repeated, tag = "31")]
+    pub(crate) query_replies: Vec<super::query::QueryReply>,
     #[prost(message, repeated, tag = "30")]
     pub(crate) write_reports: Vec<WriteReport>,
 }

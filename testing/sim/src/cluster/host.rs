@@ -101,6 +101,7 @@ pub(crate) struct Process {
     pub(crate) flushed_at: Duration,
     tokens: u64,
     pub(crate) waiting: BTreeMap<Token, u64>,
+    pub(crate) queries: BTreeMap<Token, super::queries::Continuation>,
     pub(crate) flush_at: Option<Duration>,
     pub(crate) tick_at: Option<Duration>,
     /// The restores that wait for the id of their job, or for their loader, each with its data.
@@ -522,6 +523,7 @@ impl Host {
             flushed_at: now,
             tokens: 0,
             waiting: BTreeMap::new(),
+            queries: BTreeMap::new(),
             flush_at: None,
             tick_at: None,
             restores: BTreeMap::new(),

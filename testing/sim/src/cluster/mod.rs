@@ -12,6 +12,7 @@ pub(crate) mod mirror;
 mod moves;
 mod net;
 mod partial;
+mod queries;
 mod ranges;
 mod record;
 mod repair;

@@ -331,6 +331,9 @@ impl Cluster {
             self.opened(id, token, &point)?;
             self.read_index(id, token, point);
         }
+        for (token, answer) in output.answers {
+            self.query_answered(id, token, answer)?;
+        }
         for task in output.tasks {
             self.begin_task(id, task)?;
         }

@@ -202,6 +202,7 @@ impl<E: Engine> Core<E> {
                 turn.read_index_answered(now, from, reply);
             }
         }
+        self.receive_queries(now, from, frame.queries, frame.query_replies)?;
         if let Some(missed) = frame.missed {
             self.peer_has_missed(now, from, frame.process, missed);
         }

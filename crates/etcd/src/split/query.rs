@@ -1,0 +1,151 @@
+//! What a node asks any replica of a range, and what the replica answers (R2).
+//!
+//! A [`Query`] changes nothing, so it may be repeated at any replica that has reached the revision [`Query::needs`]. Each
+//! [`Answer`] is a page of about [`Limits::stream_chunk_bytes`] at most, and says where the next query continues.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use mvcc::{Monitor, Revision, View};
+use prost::{Message, Oneof};
+use proto::etcdserverpb as pb;
+
+use super::pages::{self, KeysPage};
+use crate::error::Error;
+use crate::kv::budget::Budget;
+use crate::limits::Limits;
+
+/// The maximum size of a small query, and of its answer.
+pub const SMALL_QUERY_BYTES: usize = 32 << 10;
+
+/// A large row counts once more for each of these numbers of bytes.
+pub const ROW_BYTES: usize = 1 << 10;
+
+/// A question to any replica of a range.
+#[derive(Clone, PartialEq, Message)]
+pub struct Query {
+    /// The revision that the replica must have reached.
+    #[prost(int64, tag = "1")]
+    pub needs: i64,
+    /// The question. `None` if only a later version knows it.
+    #[prost(oneof = "QueryKind", tags = "2")]
+    pub kind: Option<QueryKind>,
+}
+
+/// The kinds of queries.
+#[derive(Clone, PartialEq, Oneof)]
+pub enum QueryKind {
+    /// The first page of a [partial](super::merge::partial) request that names its revision.
+    #[prost(message, tag = "2")]
+    Keys(pb::RangeRequest),
+}
+
+/// The answer to a [`Query`].
+#[derive(Clone, PartialEq, Message)]
+pub struct Answer {
+    /// The rows that the replica has visited, for the rate limit of the keyspace.
+    #[prost(uint64, tag = "1")]
+    pub rows: u64,
+    /// The result.
+    #[prost(oneof = "AnswerKind", tags = "2")]
+    pub kind: Option<AnswerKind>,
+}
+
+/// The result for each [`QueryKind`].
+#[derive(Clone, PartialEq, Oneof)]
+pub enum AnswerKind {
+    /// See [`QueryKind::Keys`].
+    #[prost(message, tag = "2")]
+    Keys(KeysPage),
+}
+
+impl QueryKind {
+    fn evaluate(&self, view: &View, limits: &Limits) -> Result<AnswerKind, Error> {
+        Ok(match self {
+            Self::Keys(request) => AnswerKind::Keys(pages::keys(view, request, limits)?),
+        })
+    }
+
+    /// Whether it is not worth trying [`Query::answer_if_small`].
+    fn is_large(&self) -> bool {
+        self.encoded_len() > SMALL_QUERY_BYTES
+    }
+}
+
+impl Query {
+    /// A query for replicas that have reached the revision `needs`.
+    #[must_use]
+    pub fn new(needs: Revision, kind: QueryKind) -> Self {
+        Self { needs: needs.0, kind: Some(kind) }
+    }
+
+    /// Whether a replica with this revision has all changes that the answer depends on.
+    #[must_use]
+    pub fn is_answerable_at(&self, revision: Revision) -> bool {
+        revision.0 >= self.needs
+    }
+
+    /// Whether the query is known to need a worker thread, or a large frame.
+    #[must_use]
+    pub fn is_large(&self) -> bool {
+        self.kind.as_ref().is_some_and(QueryKind::is_large)
+    }
+
+    /// Answers from the view of a replica. This may take long.
+    ///
+    /// # Errors
+    /// [`Error::Compacted`]; [`Error::TimeoutWaitAppliedIndex`] if the view is too old; errors of the view.
+    pub fn answer(&self, view: &View, limits: &Limits) -> Result<Answer, Error> {
+        self.answer_within(view, limits, usize::MAX)
+    }
+
+    /// Like [`Query::answer`], for a thread that others wait for. Returns `None` if that takes too long, or if the answer exceeds
+    /// [`SMALL_QUERY_BYTES`].
+    #[must_use]
+    pub fn answer_if_small(&self, view: &View, limits: &Limits) -> Option<Result<Answer, Error>> {
+        let budget = Budget::new(limits);
+        match self.answer_within(view, limits, limits.rows_at_once) {
+            _ if budget.is_exhausted() => None,
+            Err(Error::Canceled) => None,
+            Ok(answer) if answer.encoded_len() > SMALL_QUERY_BYTES => None,
+            result => Some(result),
+        }
+    }
+
+    fn answer_within(
+        &self,
+        view: &View,
+        limits: &Limits,
+        rows_max: usize,
+    ) -> Result<Answer, Error> {
+        let counter = Arc::new(RowCounter { rows: 0.into(), rows_max });
+        let kind = self.evaluate(&view.monitored(counter.clone()), limits)?;
+        Ok(Answer { rows: counter.rows.load(Relaxed) as u64, kind: Some(kind) })
+    }
+
+    pub(super) fn evaluate(&self, view: &View, limits: &Limits) -> Result<AnswerKind, Error> {
+        if !self.is_answerable_at(view.revision()) {
+            return Err(Error::TimeoutWaitAppliedIndex);
+        }
+        self.kind.as_ref().ok_or(Error::NotCapable)?.evaluate(view, limits)
+    }
+}
+
+impl Answer {
+    /// The error for an answer of the wrong kind.
+    #[must_use]
+    pub fn mismatch() -> Error {
+        Error::Storage("the answer of a range does not match its query".into())
+    }
+}
+
+struct RowCounter {
+    rows: AtomicUsize,
+    rows_max: usize,
+}
+
+impl Monitor for RowCounter {
+    fn visit(&self, bytes: usize) -> bool {
+        self.rows.fetch_add(1 + bytes / ROW_BYTES, Relaxed) < self.rows_max
+    }
+}

@@ -1,0 +1,116 @@
+//! The queries that the replicas of this node have received, and not answered yet.
+//!
+//! For example, a query needs revision 41, and the replica has 38. The query waits here until the replica has applied 41. If that
+//! takes long, it is dropped without a reply, because its sender has asked other replicas meanwhile. While a worker thread
+//! answers a query, its sender is reminded regularly, and copies of the query are ignored.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use multiraft::{NodeId, RangeId};
+
+use super::queries::{Asked, Patience};
+
+/// The maximum size of the queries that wait for one replica, and for all.
+const RANGE_BYTES_MAX: usize = 4 << 20;
+const ALL_BYTES_MAX: usize = 64 << 20;
+
+/// The maximum number of queries of one keyspace that worker threads have. Each of them pins a view.
+const RUNNING_MAX: usize = 32;
+
+#[derive(Default)]
+struct Waiting {
+    /// With the times of their arrival.
+    queries: Vec<(Duration, NodeId, Asked)>,
+    bytes: usize,
+}
+
+/// See the [module](self).
+pub(in crate::core) struct Inquiries {
+    silence: Duration,
+    waiting: BTreeMap<RangeId, Waiting>,
+    bytes: usize,
+    /// The keyspace of each query that a worker thread has.
+    running: BTreeMap<(NodeId, u64), RangeId>,
+    reminds_at: Duration,
+}
+
+impl Inquiries {
+    pub(in crate::core) fn new(patience: Patience) -> Self {
+        let (waiting, running) = Default::default();
+        Self { silence: patience.silence, waiting, bytes: 0, running, reminds_at: Duration::ZERO }
+    }
+
+    /// Keeps a query until its replica can answer. Returns false if there is no room.
+    pub(super) fn hold(&mut self, now: Duration, from: NodeId, asked: Asked) -> bool {
+        let of_range = self.waiting.entry(asked.range).or_default();
+        let has_room = of_range.bytes < RANGE_BYTES_MAX && self.bytes < ALL_BYTES_MAX;
+        if has_room {
+            of_range.bytes += asked.bytes();
+            self.bytes += asked.bytes();
+            of_range.queries.push((now, from, asked));
+        }
+        has_room
+    }
+
+    /// Returns the queries that need not wait any longer. `revision` is `None` for a replica that has ended or sleeps.
+    pub(super) fn release(
+        &mut self,
+        now: Duration,
+        revision: impl Fn(RangeId) -> Option<mvcc::Revision>,
+    ) -> Vec<(NodeId, Asked)> {
+        let mut released = Vec::new();
+        self.waiting.retain(|&range, of_range| {
+            let revision = revision(range);
+            let is_old = |since: Duration| now >= since + 2 * self.silence;
+            let ends = |(since, _, asked): &mut (Duration, NodeId, Asked)| {
+                is_old(*since) || revision.is_none_or(|own| asked.query.is_answerable_at(own))
+            };
+            for (since, from, asked) in of_range.queries.extract_if(.., ends) {
+                of_range.bytes -= asked.bytes();
+                self.bytes -= asked.bytes();
+                released.extend((!is_old(since)).then_some((from, asked)));
+            }
+            !of_range.queries.is_empty()
+        });
+        released
+    }
+
+    pub(super) fn is_running(&self, from: NodeId, id: u64) -> bool {
+        self.running.contains_key(&(from, id))
+    }
+
+    /// Notes that a worker thread receives a query. Returns false if its keyspace has too many.
+    pub(super) fn begin(
+        &mut self,
+        now: Duration,
+        from: NodeId,
+        id: u64,
+        keyspace: RangeId,
+    ) -> bool {
+        if self.running.is_empty() {
+            self.reminds_at = now + self.silence / 2;
+        }
+        let has_room =
+            self.running.values().filter(|&&other| other == keyspace).count() < RUNNING_MAX;
+        self.running.extend(has_room.then_some(((from, id), keyspace)));
+        has_room
+    }
+
+    pub(super) fn end(&mut self, from: NodeId, id: u64) {
+        assert!(self.running.remove(&(from, id)).is_some(), "the query has begun");
+    }
+
+    /// The queries whose senders must now hear that the work continues.
+    pub(super) fn reminders(&mut self, now: Duration) -> Vec<(NodeId, u64)> {
+        if now < self.reminds_at {
+            return Vec::new();
+        }
+        self.reminds_at = now + self.silence / 2;
+        self.running.keys().copied().collect()
+    }
+
+    pub(in crate::core) fn next_deadline(&self) -> Option<Duration> {
+        (!self.running.is_empty()).then_some(self.reminds_at)
+    }
+}

@@ -1,0 +1,5 @@
+//! What the core does for keyspaces with many ranges. [`etcd::split`] describes the protocol.
+
+mod answers;
+pub(super) mod inquiries;
+pub(super) mod queries;

@@ -1,0 +1,296 @@
+//! Decides which replica receives a query of this node, and when (R2).
+//!
+//! Queries change nothing, so they are simply repeated until any replica answers. For example, node a has no replica of a range:
+//!
+//! 1. It asks b, the nearest replica. That one lags, and stays silent.
+//! 2. After [`Patience::silence`] it asks c. The answer is not small, so c replies [`Reply::Large`].
+//! 3. The query waits for a free place among the large queries to c, and is sent again.
+//! 4. A worker thread of c reads. Meanwhile c repeats [`Reply::Working`], so that a does not give up.
+//!
+//! The two [`Window`]s for each node limit the bytes that are on their way, and the work that waits there. One keyspace gets at
+//! most half of a window.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use etcd::Error;
+use etcd::split::{Answer, Query};
+use multiraft::{NodeId, RangeId};
+use prost::Message as _;
+
+use crate::core::Token;
+
+/// The maximum numbers of small and of large queries that one node has been asked.
+const SMALL_WINDOW: usize = 512;
+const LARGE_WINDOW: usize = 8;
+
+/// The maximum size of the pending queries of one keyspace, and of all. Each counts with [`PENDING_BYTES`] more.
+const KEYSPACE_BYTES_MAX: usize = 16 << 20;
+const ALL_BYTES_MAX: usize = 128 << 20;
+pub(super) const PENDING_BYTES: usize = 512;
+
+/// A query fails after this many timeouts, even if a replica still works on it.
+const WORK_TIMEOUTS: u32 = 16;
+
+/// How long a query waits.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::core) struct Patience {
+    /// For one replica, before it asks the next one.
+    pub(super) silence: Duration,
+    /// For all of them, before it fails.
+    pub(super) timeout: Duration,
+}
+
+/// What a replica says about a query.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Reply {
+    Done(Result<Answer, Error>),
+    /// The node has no sound replica, or too many queries.
+    Refused,
+    /// The query must be sent as a large one.
+    Large,
+    Working,
+}
+
+/// A query on its way to a replica.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Asked {
+    pub(super) id: u64,
+    pub(super) range: RangeId,
+    pub(super) query: Query,
+    pub(super) is_large: bool,
+}
+
+impl Asked {
+    pub(super) fn bytes(&self) -> usize {
+        PENDING_BYTES + self.query.encoded_len()
+    }
+}
+
+struct Pending {
+    asked: Asked,
+    token: Token,
+    keyspace: RangeId,
+    /// The node in whose window the query is, and since when.
+    target: Option<(NodeId, Duration)>,
+    /// The nodes that were chosen since the last pause.
+    tried: Vec<NodeId>,
+    began: Duration,
+    fails_at: Duration,
+    /// Its entry in [`Queries::due`].
+    due: Duration,
+}
+
+/// The queries of one size for one node, by keyspace.
+#[derive(Default)]
+struct Window {
+    shares: BTreeMap<RangeId, Share>,
+    sent: usize,
+}
+
+#[derive(Default)]
+struct Share {
+    waiting: BTreeSet<u64>,
+    sent: usize,
+}
+
+impl Window {
+    /// The keyspace that may send next: the one with the fewest sent queries, and then with the oldest waiting one.
+    fn next(&self, is_large: bool) -> Option<RangeId> {
+        let size = if is_large { LARGE_WINDOW } else { SMALL_WINDOW };
+        let open =
+            self.shares.iter().filter(|(_, share)| self.sent < size && share.sent < size / 2);
+        let ranked = open
+            .filter_map(|(&keyspace, share)| Some((share.sent, share.waiting.first()?, keyspace)));
+        ranked.min().map(|(.., keyspace)| keyspace)
+    }
+
+    fn take(&mut self, is_large: bool) -> Option<u64> {
+        let share = self.shares.get_mut(&self.next(is_large)?)?;
+        (self.sent, share.sent) = (self.sent + 1, share.sent + 1);
+        share.waiting.pop_first()
+    }
+
+    fn remove(&mut self, keyspace: RangeId, id: u64) {
+        let share = self.shares.get_mut(&keyspace).expect("the query is in this window");
+        if !share.waiting.remove(&id) {
+            (self.sent, share.sent) = (self.sent - 1, share.sent - 1);
+        }
+        if share.sent == 0 && share.waiting.is_empty() {
+            self.shares.remove(&keyspace);
+        }
+    }
+}
+
+/// The pending queries of this node. See the [module](self).
+pub(in crate::core) struct Queries {
+    patience: Patience,
+    pending: BTreeMap<u64, Pending>,
+    /// When each query needs another replica.
+    due: BTreeSet<(Duration, u64)>,
+    windows: BTreeMap<(NodeId, bool), Window>,
+    keyspace_bytes: BTreeMap<RangeId, usize>,
+    all_bytes: usize,
+    /// The nodes that have been silent, and until when other replicas are preferred.
+    silent: BTreeMap<NodeId, Duration>,
+    answers: Vec<(Token, Result<Answer, Error>)>,
+}
+
+impl Queries {
+    pub(in crate::core) fn new(patience: Patience) -> Self {
+        let (pending, due, windows, keyspace_bytes, silent, answers) = Default::default();
+        Self { patience, pending, due, windows, keyspace_bytes, all_bytes: 0, silent, answers }
+    }
+
+    /// Adds a query with a new id. `keyspace` is the root of its range.
+    pub(super) fn add(&mut self, now: Duration, token: Token, keyspace: RangeId, asked: Asked) {
+        let used = self.keyspace_bytes.get(&keyspace).copied().unwrap_or(0);
+        if used >= KEYSPACE_BYTES_MAX || self.all_bytes >= ALL_BYTES_MAX {
+            return self.answers.push((token, Err(Error::TooManyRequests)));
+        }
+        self.keyspace_bytes.insert(keyspace, used + asked.bytes());
+        self.all_bytes += asked.bytes();
+        let (id, fails_at) = (asked.id, now + self.patience.timeout);
+        let new = Pending {
+            asked,
+            token,
+            keyspace,
+            target: None,
+            tried: Vec::new(),
+            began: now,
+            fails_at,
+            due: now,
+        };
+        assert!(self.pending.insert(id, new).is_none(), "each query has its own id");
+        self.due.insert((now, id));
+    }
+
+    /// Processes a reply. An answer is also welcome from a replica that was given up.
+    pub(super) fn replied(&mut self, now: Duration, from: NodeId, id: u64, reply: Reply) {
+        let Some(pending) = self.pending.get_mut(&id) else { return };
+        let Patience { silence, timeout } = self.patience;
+        let since = pending.target.filter(|target| target.0 == from).map(|target| target.1);
+        match reply {
+            Reply::Done(result) => self.finish(id, result),
+            Reply::Refused if since.is_some() => {
+                self.leave_window(id);
+                self.set_due(id, now);
+            }
+            Reply::Large if !pending.asked.is_large => {
+                self.leave_window(id);
+                self.get(id).asked.is_large = true;
+                self.enter_window(now, id, from);
+            }
+            Reply::Working => {
+                pending.fails_at = (now + timeout).min(pending.began + WORK_TIMEOUTS * timeout);
+                // A replica whose disk hangs works for ever.
+                if since.is_some_and(|since| now < since + timeout / 2) {
+                    self.set_due(id, now + 2 * silence);
+                }
+            }
+            Reply::Refused | Reply::Large => {}
+        }
+    }
+
+    /// Returns the queries to send now. `replicas` returns the nodes that may have a range, the best one first.
+    pub(super) fn poll(
+        &mut self,
+        now: Duration,
+        mut replicas: impl FnMut(RangeId) -> Result<Vec<NodeId>, Error>,
+    ) -> Vec<(NodeId, Asked)> {
+        self.silent.retain(|_, until| now < *until);
+        while let Some(&(_, id)) = self.due.first().filter(|due| due.0 <= now) {
+            let pending = self.get(id);
+            match replicas(pending.asked.range) {
+                Ok(_) if now >= pending.fails_at => {
+                    self.finish(id, Err(Error::TimeoutWaitAppliedIndex))
+                }
+                Ok(nodes) => self.choose(now, id, nodes),
+                Err(error) => self.finish(id, Err(error)),
+            }
+        }
+        let mut sent = Vec::new();
+        for (&(node, is_large), window) in &mut self.windows {
+            while let Some(id) = window.take(is_large) {
+                sent.push((node, self.pending[&id].asked.clone()));
+            }
+        }
+        for (_, asked) in &sent {
+            self.set_due(asked.id, now + self.patience.silence);
+        }
+        sent
+    }
+
+    /// The results since the last call. Each query has exactly one.
+    pub(super) fn take_answers(&mut self) -> Vec<(Token, Result<Answer, Error>)> {
+        std::mem::take(&mut self.answers)
+    }
+
+    /// When [`Queries::poll`] or [`Queries::take_answers`] has something to do.
+    pub(in crate::core) fn next_deadline(&self) -> Option<Duration> {
+        let may_send = self.windows.iter().any(|(key, window)| window.next(key.1).is_some());
+        if may_send || !self.answers.is_empty() {
+            return Some(Duration::ZERO);
+        }
+        self.due.first().map(|due| due.0)
+    }
+
+    fn get(&mut self, id: u64) -> &mut Pending {
+        self.pending.get_mut(&id).expect("the query is pending")
+    }
+
+    fn choose(&mut self, now: Duration, id: u64, mut nodes: Vec<NodeId>) {
+        let silence = self.patience.silence;
+        if let Some(node) = self.leave_window(id) {
+            self.silent.insert(node, now + 4 * silence);
+        }
+        nodes.sort_by_key(|node| self.silent.contains_key(node));
+        let tried = &mut self.get(id).tried;
+        if let Some(node) = nodes.into_iter().find(|node| !tried.contains(node)) {
+            tried.push(node);
+            self.enter_window(now, id, node);
+        } else {
+            tried.clear();
+            self.set_due(id, now + silence / 4);
+        }
+    }
+
+    fn enter_window(&mut self, now: Duration, id: u64, node: NodeId) {
+        let pending = self.pending.get_mut(&id).expect("the query is pending");
+        assert!(pending.target.replace((node, now)).is_none(), "a query is in one window");
+        let window = self.windows.entry((node, pending.asked.is_large)).or_default();
+        window.shares.entry(pending.keyspace).or_default().waiting.insert(id);
+        self.set_due(id, now + self.patience.silence);
+    }
+
+    fn leave_window(&mut self, id: u64) -> Option<NodeId> {
+        let pending = self.pending.get_mut(&id)?;
+        let key = (pending.target.take()?.0, pending.asked.is_large);
+        let window = self.windows.get_mut(&key).expect("the query is in this window");
+        window.remove(pending.keyspace, id);
+        if window.shares.is_empty() {
+            self.windows.remove(&key);
+        }
+        Some(key.0)
+    }
+
+    fn set_due(&mut self, id: u64, at: Duration) {
+        let pending = self.get(id);
+        let at = at.min(pending.fails_at);
+        let before = std::mem::replace(&mut pending.due, at);
+        assert!(self.due.remove(&(before, id)), "each query has a deadline");
+        self.due.insert((at, id));
+    }
+
+    fn finish(&mut self, id: u64, result: Result<Answer, Error>) {
+        self.leave_window(id);
+        let Pending { asked, token, keyspace, due, .. } =
+            self.pending.remove(&id).expect("the query is pending");
+        self.due.remove(&(due, id));
+        self.all_bytes -= asked.bytes();
+        let left =
+            self.keyspace_bytes.remove(&keyspace).expect("the query was counted") - asked.bytes();
+        self.keyspace_bytes.extend((left > 0).then_some((keyspace, left)));
+        self.answers.push((token, result));
+    }
+}
