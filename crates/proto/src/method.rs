@@ -65,7 +65,7 @@ methods! {
     keyspaces = "quoratepb.Keyspaces" {
         CREATE = "KeyspaceCreate", IMPORT = "KeyspaceImport", GET = "KeyspaceGet",
         LIST = "KeyspaceList", UPDATE = "KeyspaceUpdate", DELETE = "KeyspaceDelete",
-        SNAPSHOT = "KeyspaceSnapshot",
+        SNAPSHOT = "KeyspaceSnapshot", RANGE_LIST = "RangeList", RANGE_MOVE = "RangeMove",
     }
     /// Nodes. Only Quorate has this service.
     nodes = "quoratepb.Nodes" {

@@ -1,13 +1,14 @@
 //! quoratepb.Keyspaces: creates, lists, changes, saves and deletes keyspaces. All calls need a *cluster administrator*: a user of
 //! the keyspace `default` with the role `root`. They run in the catalog, which has a copy of these users.
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::rc::Rc;
 
 use bytes::Bytes;
 use catalog::{
     Catalog as _, DEFAULT_KEYSPACE, KeyspaceAction, KeyspaceChange, KeyspacePhase, Placed,
-    SYSTEM_KEYSPACE, SYSTEM_RANGE,
+    PrefixRules, SYSTEM_KEYSPACE, SYSTEM_RANGE,
 };
 use etcd::{Caller, Code, Error, Need};
 use node::{Access, Handle, LoadError};
@@ -64,6 +65,8 @@ fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
         "anonymous": request.anonymous,
         "reuse_name": request.reuse_name,
         "rules": audited(&request.rules),
+        "boundaries": request.split_at.len(),
+        "prefix_rules": audited_prefixes(&request.prefix_rules),
     })
 }
 
@@ -85,6 +88,29 @@ fn checked(rules: Option<pb::Rules>) -> Result<Option<Rules>, Failure> {
     Ok(Some(rules))
 }
 
+fn audited_prefixes(all: &[pb::PrefixRules]) -> Value {
+    let one = |one: &pb::PrefixRules| json!({ "prefix": mvcc::shown_key(&one.prefix), "rules": audited(&one.rules) });
+    all.iter().take(catalog::PREFIX_RULES_MAX).map(one).collect()
+}
+
+fn checked_prefixes(all: &[pb::PrefixRules]) -> Result<Vec<PrefixRules>, Failure> {
+    let one = |one: &pb::PrefixRules| {
+        Ok(PrefixRules { prefix: one.prefix.clone(), rules: checked(one.rules.clone())? })
+    };
+    all.iter().map(one).collect()
+}
+
+/// Sorts the boundaries of a new keyspace, and adds those that its prefixes need. A later rule replaces an earlier one.
+fn complete_boundaries(change: &mut KeyspaceChange) -> Result<(), Failure> {
+    let last: BTreeMap<_, _> = change.prefix_rules.iter().map(|one| (&one.prefix, one)).collect();
+    change.prefix_rules = last.into_values().filter(|one| one.rules.is_some()).cloned().collect();
+    change.split_at.extend(change.prefix_rules.iter().flat_map(PrefixRules::boundaries));
+    change.split_at.sort_unstable();
+    change.split_at.dedup();
+    catalog::check_boundaries(&change.split_at)
+        .map_err(|problem| Failure::new(Code::InvalidArgument, format!("quorate: {problem}")))
+}
+
 fn checked_port(port: Option<u32>) -> Result<Option<u32>, Failure> {
     let invalid = || Failure::new(Code::InvalidArgument, "quorate: a port is at most 65535");
     if port > Some(u16::MAX.into()) { Err(invalid()) } else { Ok(port) }
@@ -99,6 +125,8 @@ fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceChange, Failu
         rate_limit: Some(request.rate_limit),
         port: checked_port(Some(request.port).filter(|&port| port != 0))?,
         reuse_name: request.reuse_name,
+        split_at: request.split_at.clone(),
+        prefix_rules: checked_prefixes(&request.prefix_rules)?,
         origin: match request.origin {
             0 => RandomState::new().hash_one(()),
             given => given,
@@ -137,7 +165,9 @@ pub(crate) async fn create<B: Backend>(
         source = Some(original.id());
         // Data that is pinned to a region must not leave it by accident.
         change.rules = change.rules.or(Some(original.rules));
+        change.prefix_rules.splice(..0, original.prefix_rules);
     }
+    complete_boundaries(&mut change)?;
     match (source, access(&context, &request).await?) {
         (None, Access::Protected) => Err(Error::KeyspaceUnprotected.into()),
         (None, Access::Unchanged) => {
@@ -162,7 +192,8 @@ pub(crate) async fn import<B: Backend>(
     if !request.copy_of.is_empty() {
         return Err(Failure::new(Code::InvalidArgument, "quorate: an import cannot be a copy"));
     }
-    let change = settings(&request)?;
+    let mut change = settings(&request)?;
+    complete_boundaries(&mut change)?;
     let own = handle
         .nodes()
         .iter()
@@ -237,7 +268,9 @@ pub(crate) async fn get<B: Backend>(
     if request.name == SYSTEM_KEYSPACE {
         return Ok(describe_catalog(&context.api, &handle).await);
     }
-    Ok(describe(&context.api, &handle, vec![find(&handle, &request.name)?]).await.remove(0))
+    let found = find(&handle, &request.name)?;
+    let split_at = handle.view().boundaries(&found.keyspace)?;
+    Ok(pb::Keyspace { split_at, ..describe(&context.api, &handle, vec![found]).await.remove(0) })
 }
 
 pub(crate) async fn list<B: Backend>(
@@ -256,7 +289,7 @@ pub(crate) async fn list<B: Backend>(
 
 pub(crate) async fn update<B: Backend>(
     context: Rc<Context<B>>,
-    pb::KeyspaceUpdateRequest { name, quota_bytes, rules, rate_limit, port }: pb::KeyspaceUpdateRequest,
+    pb::KeyspaceUpdateRequest { name, quota_bytes, rules, rate_limit, port, prefix_rules }: pb::KeyspaceUpdateRequest,
 ) -> Result<pb::Keyspace, Failure> {
     let arguments = json!({
         "keyspace": short(&name),
@@ -264,12 +297,19 @@ pub(crate) async fn update<B: Backend>(
         "rate_limit": rate_limit,
         "port": port,
         "rules": audited(&rules),
+        "prefix_rules": audited_prefixes(&prefix_rules),
     });
     let (handle, caller) = administer(&context, Some(arguments)).await?;
-    let rules = checked(rules)?;
+    let (rules, prefix_rules) = (checked(rules)?, checked_prefixes(&prefix_rules)?);
     let unchanged = KeyspaceChange::new(KeyspaceAction::Update, &name);
-    let change =
-        KeyspaceChange { quota_bytes, rules, rate_limit, port: checked_port(port)?, ..unchanged };
+    let change = KeyspaceChange {
+        quota_bytes,
+        rules,
+        prefix_rules,
+        rate_limit,
+        port: checked_port(port)?,
+        ..unchanged
+    };
     handle.change_keyspace(caller, change).await.map_err(|error| with_name(error, &name))?;
     Ok(describe(&context.api, &handle, vec![find(&handle, &name)?]).await.remove(0))
 }
@@ -371,11 +411,14 @@ fn combine(
 ) -> pb::Keyspace {
     let (id, is_ready) = (keyspace.id().0, keyspace.phase() == KeyspacePhase::Ready);
     let quota_bytes = keyspace.effective_quota(handle.limits());
-    let catalog::Keyspace { name, rules, rate_limit, origin, port, .. } = keyspace;
+    let rules = keyspace.rules_of(&range).clone();
+    let data_ranges = keyspace.data_ranges().len().try_into().unwrap_or(u32::MAX);
+    let catalog::Keyspace { name, prefix_rules, rate_limit, origin, port, .. } = keyspace;
     let placement = &range.placement;
     let problems = placement::problems(&rules, placement, state.leader, &handle.nodes());
     let with = |state| placement.with(state).map(|replica| replica.node).collect();
-    let Rules { replicas, constraints, leader_preferences, survive, follows_members } = rules;
+    let of_prefix =
+        |PrefixRules { prefix, rules }| pb::PrefixRules { prefix, rules: rules.map(shown) };
     pb::Keyspace {
         id,
         range: range.id().0,
@@ -385,17 +428,19 @@ fn combine(
         origin,
         port,
         is_ready,
-        rules: Some(pb::Rules {
-            replicas,
-            constraints,
-            leader_preferences,
-            survive,
-            follows_members,
-        }),
+        rules: Some(shown(rules)),
+        data_ranges,
+        prefix_rules: prefix_rules.into_iter().map(of_prefix).collect(),
+        span: range.root().map(|_| pb::Span { start: range.start.clone(), end: range.end.clone() }),
         problems: problems.iter().map(ToString::to_string).collect(),
         joining: with(ReplicaState::Joining),
         leaving: with(ReplicaState::Leaving),
         move_reason: placement.reason().to_string(),
         ..state
     }
+}
+
+fn shown(rules: Rules) -> pb::Rules {
+    let Rules { replicas, constraints, leader_preferences, survive, follows_members } = rules;
+    pb::Rules { replicas, constraints, leader_preferences, survive, follows_members }
 }

@@ -41,7 +41,7 @@ pub(crate) async fn recover<B: Backend>(
     }
     // A remaining node must respond even if it is down by then, because it may have the most recent replica.
     let remains = |node: &Node| if dry_run { node.is_up() } else { !lost.contains(&node.id) };
-    let system = [(SYSTEM_RANGE.0, SYSTEM_KEYSPACE.to_owned())];
+    let system = [(SYSTEM_RANGE.0, SYSTEM_KEYSPACE, false)];
     let on = |node: &Node| Vec::from_iter(remains(node).then_some(SYSTEM_RANGE.0));
     let mut ranges = without_quorum(&context, &handle, &system, &on).await?;
     let forcing = ranges.first().map(|system| system.node);
@@ -49,8 +49,10 @@ pub(crate) async fn recover<B: Backend>(
     let mut keyspaces = run_blocking(move || catalog.all_placed()).await??;
     keyspaces.retain(|placed| placed.keyspace.phase() != KeyspacePhase::Loading);
     for some in keyspaces.chunks(RANGES_AT_ONCE) {
-        let names: Vec<_> =
-            some.iter().map(|one| (one.range.id().0, one.keyspace.name.clone())).collect();
+        let names: Vec<_> = some
+            .iter()
+            .map(|one| (one.range.id().0, &*one.keyspace.name, one.keyspace.is_split()))
+            .collect();
         let on = |node: &Node| if remains(node) { peer::ranges_on(some, node) } else { Vec::new() };
         ranges.extend(without_quorum(&context, &handle, &names, &on).await?);
     }
@@ -79,21 +81,22 @@ fn check_lost(handle: &Handle, lost: &[u64]) -> Result<(), Failure> {
     Err(Failure::new(Code::FailedPrecondition, format!("quorate: {problem}")))
 }
 
-/// Those of these ranges that have no quorum. Each comes with the name of its keyspace.
+/// Those of these ranges that have no quorum. Each comes with the name of its keyspace, and whether that is split.
 async fn without_quorum<B: Backend>(
     context: &Context<B>,
     handle: &Handle,
-    ranges: &[(u64, String)],
+    ranges: &[(u64, &str, bool)],
     ranges_on: &dyn Fn(&Node) -> Vec<u64>,
 ) -> Result<Vec<pb::Recovery>, Failure> {
     let (mut reports, failure) = peer::ask_for_replicas(&context.api, handle, ranges_on).await;
     failure.map_or(Ok(()), Err)?;
-    let examine = |(range, name): &(u64, String)| {
-        let reports = reports.remove(range).unwrap_or_default().into_iter();
+    let examine = |&(range, name, is_split): &(u64, &str, bool)| {
+        let reports = reports.remove(&range).unwrap_or_default().into_iter();
         let best = reports.max_by_key(|(_, report)| (report.last_term, report.last_index));
         let (node, report) = best.unwrap_or_default();
         let pb::Keyspace { revision, keys, .. } = report.keyspace.unwrap_or_default();
-        (!report.has_quorum).then(|| pb::Recovery { keyspace: name.clone(), node, revision, keys })
+        let (keyspace, range) = (name.to_owned(), if is_split { range } else { 0 });
+        (!report.has_quorum).then_some(pb::Recovery { keyspace, range, node, revision, keys })
     };
     Ok(ranges.iter().filter_map(examine).collect())
 }

@@ -9,6 +9,7 @@ use proto::quoratepb as pb;
 use tokio::task::JoinSet;
 
 use super::backup::restore_all::RestoreAllArgs;
+use super::rules::RuleArgs;
 use super::{Cluster, backup, job, restore};
 use crate::exit::{Exit, Result};
 use crate::print::keyspace::{KeyspaceDetails, KeyspaceList};
@@ -33,6 +34,7 @@ Examples:
   quorate keyspace create team-a --quota 2GiB --rate-limit 1000
   quorate --keyspace team-a put colour red
   quorate keyspace create bank --replicas 5 --survive region --prefer-leader region=eu
+  quorate keyspace create big --split-at g,n,t
   quorate keyspace list
 
 Other clients select a keyspace by its address: see --listen-keyspace-urls and --keyspace-domain
@@ -135,47 +137,11 @@ pub(crate) struct Settings {
     /// if the owner changes. Its clients must connect again
     #[arg(long)]
     reuse_name: bool,
+    /// Divide the keys into ranges that can be on different nodes. Each of these keys begins a range [default: one range]
+    #[arg(long, value_name = "KEY,...", value_delimiter = ',')]
+    split_at: Vec<String>,
     #[command(flatten)]
     rules: RuleArgs,
-}
-
-/// Where the replicas of a keyspace should be.
-#[derive(Debug, Clone, Default, PartialEq, clap::Args)]
-pub(crate) struct RuleArgs {
-    /// The number of replicas [default: 3, or fewer while the cluster has fewer nodes]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    replicas: Option<u32>,
-    /// What the --locality of each node with a replica must have, such as region=eu, or must lack, such as zone!=a
-    #[arg(long, value_name = "FILTER,...", value_delimiter = ',')]
-    constraint: Option<Vec<String>>,
-    /// The same for the leader. The first filter that an available node passes decides
-    #[arg(long, value_name = "FILTER,...", value_delimiter = ',')]
-    prefer_leader: Option<Vec<String>>,
-    /// Keep the quorum if any one zone, region or other tier of --locality fails
-    #[arg(long, value_name = "TIER")]
-    survive: Option<String>,
-}
-
-impl RuleArgs {
-    /// Changes the rules of the keyspace `base`, or the default ones. Returns `None` if there are no changes.
-    async fn apply(&self, client: &Client, base: Option<&str>) -> Result<Option<pb::Rules>> {
-        if *self == Self::default() {
-            return Ok(None);
-        }
-        let old = match base {
-            Some(name) => client.keyspace(name).await?.rules.unwrap_or_default(),
-            None => pb::Rules::default(),
-        };
-        let filters =
-            |list: &Vec<String>| list.iter().filter(|one| !one.is_empty()).cloned().collect();
-        Ok(Some(pb::Rules {
-            replicas: self.replicas.unwrap_or(old.replicas),
-            constraints: self.constraint.as_ref().map_or(old.constraints, filters),
-            leader_preferences: self.prefer_leader.as_ref().map_or(old.leader_preferences, filters),
-            survive: self.survive.clone().unwrap_or(old.survive),
-            follows_members: false,
-        }))
-    }
 }
 
 impl Settings {
@@ -187,10 +153,12 @@ impl Settings {
     ) -> Result<pb::KeyspaceCreateRequest> {
         let (quota_bytes, anonymous) = (self.quota.unwrap_or(0), self.anonymous);
         let root_password = self.root_password.clone().unwrap_or_default();
-        let (rules, copy_of) =
+        let ((rules, prefix_rules), copy_of) =
             (self.rules.apply(client, copy_of.as_deref()).await?, copy_of.unwrap_or_default());
         Ok(pb::KeyspaceCreateRequest {
             origin: 0,
+            split_at: self.split_at.iter().cloned().map(Into::into).collect(),
+            prefix_rules,
             name,
             quota_bytes,
             copy_of,
@@ -237,10 +205,11 @@ impl KeyspaceCommand {
                 ));
             }
             Self::Update { name, quota, rate_limit, port, rules } => {
-                let rules = rules.apply(client, Some(&name)).await?;
+                let (rules, prefix_rules) = rules.apply(client, Some(&name)).await?;
                 let request = pb::KeyspaceUpdateRequest {
                     name,
                     quota_bytes: quota,
+                    prefix_rules,
                     rules,
                     rate_limit,
                     port: port.map(u32::from),

@@ -24,6 +24,7 @@ pub(crate) mod placement;
 pub(crate) mod recover;
 pub(crate) mod replace;
 pub(crate) mod restore;
+mod rules;
 pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod status;
