@@ -8,11 +8,16 @@
 //! older ones. So a compaction does not change it, and members can be compared even if only one of them has compacted.
 //! [`View::hash`] also covers older versions.
 
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+
 use crate::error::ReadError;
 use crate::events::Events;
 use crate::history::History;
 use crate::types::Revision;
 use crate::view::View;
+use crate::{KeySpan, KeyVersion, Record};
 
 /// A hash of the keys at a revision: the response to etcd's `HashKV`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +34,12 @@ struct Hasher {
 }
 
 impl Hasher {
+    fn version(&mut self, key: &[u8], revision: Revision, record: Option<&Record>) {
+        self.bytes(key);
+        self.number(revision.0.cast_unsigned());
+        self.bytes(record.map_or(&[], |record| &record.encoded));
+    }
+
     fn number(&mut self, number: u64) {
         self.sum = crc32c::crc32c_append(self.sum, &number.to_be_bytes());
     }
@@ -93,6 +104,52 @@ impl View {
         Ok(hasher.sum)
     }
 
+    /// Continues the checksum `sum` with the versions from the key `start` on that can be read at `revisions`. Ends after about
+    /// `bytes_max`, and then also returns the next key. For one revision, all steps from 0 together give [`View::hash_kv`].
+    ///
+    /// # Errors
+    /// See [`View::history`].
+    pub fn continue_hash(
+        &self,
+        sum: u32,
+        start: Bytes,
+        revisions: RangeInclusive<Revision>,
+        bytes_max: usize,
+    ) -> Result<(u32, Option<Bytes>), ReadError> {
+        let (mut hasher, mut bytes, mut last) = (Hasher { sum }, 0, Bytes::new());
+        for version in
+            self.history(&KeySpan { start, end: None }, *revisions.start(), *revisions.end())?
+        {
+            let KeyVersion { key, revision, record } = version?;
+            if bytes > bytes_max && key != last {
+                return Ok((hasher.sum, Some(key)));
+            }
+            self.visit(key.len())?;
+            hasher.version(&key, revision, record.as_ref());
+            bytes += record.map_or(key.len(), |record| record.encoded.len());
+            last = key;
+        }
+        Ok((hasher.sum, None))
+    }
+
+    /// Hashes the revisions of the view, and the meta rows whose keys are `included`.
+    ///
+    /// # Errors
+    /// Those of the engine.
+    pub fn hash_meta(&self, included: &dyn Fn(&[u8]) -> bool) -> Result<u32, ReadError> {
+        let mut hasher = Hasher::default();
+        hasher.number(self.revision().0.cast_unsigned());
+        hasher.number(self.compacted().0.cast_unsigned());
+        for row in self.meta_scan(b"")? {
+            let (key, value) = row?;
+            if included(&key) {
+                hasher.bytes(&key);
+                hasher.bytes(&value);
+            }
+        }
+        Ok(hasher.sum)
+    }
+
     /// Hashes all versions that can be read at the revisions from `first` to `last`.
     fn hash_history(
         &self,
@@ -104,9 +161,7 @@ impl View {
         let mut history = History::new(self.levels(), first, last)?;
         while let Some(found) = history.next()? {
             self.visit(found.key.len())?;
-            hasher.bytes(&found.key);
-            hasher.number(found.revision.0.cast_unsigned());
-            hasher.bytes(found.record.as_ref().map_or(&[], |record| &record.encoded));
+            hasher.version(&found.key, found.revision, found.record.as_ref());
             pause();
         }
         Ok(())

@@ -151,6 +151,12 @@ impl View {
         View { published, shared, monitor: Some(monitor) }
     }
 
+    /// The same state, with the monitors of `other` instead of its own.
+    #[must_use]
+    pub fn monitored_like(self, other: &View) -> View {
+        View { monitor: other.monitor.clone(), ..self }
+    }
+
     /// Reports a row to the monitor.
     pub(crate) fn visit(&self, bytes: usize) -> Result<(), ReadError> {
         monitor::visit(self.monitor.as_deref(), bytes)

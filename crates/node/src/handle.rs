@@ -125,9 +125,9 @@ impl Handle {
             Route::Leader => self.execute_as(Command { caller: Caller::Node, request }).await,
             Route::ReadIndex => {
                 let view = self.read_index().await?;
-                etcd::read(&view, &request, &self.shared.limits)
+                self.read(view, &request).await
             }
-            Route::Here => etcd::read(&self.view(), &request, &self.shared.limits),
+            Route::Here => self.read(self.view(), &request).await,
         }
     }
 

@@ -16,6 +16,9 @@ use crate::failure::Failure;
 /// A read may use this much without a reservation. Its reservation grows in such steps, too.
 const STEP_BYTES: usize = 2 << 20;
 
+/// A read may keep this much without a reservation while it waits for other nodes.
+const WAITING_BYTES_MAX: usize = 16 << 10;
+
 /// The memory for a key of a response, in addition to its content.
 const KEY_BYTES: usize = 128;
 
@@ -39,6 +42,26 @@ impl Meter {
             self.is_refused = !all.try_grow(missing.next_multiple_of(STEP_BYTES));
         }
         !self.is_refused
+    }
+
+    /// Reserves all that the read has kept, because it is going to wait. If this returns false, the read must drop its keys.
+    pub(crate) fn reserve_kept(&mut self, account: &Arc<Account>) -> bool {
+        let reserved = self.reservation.as_ref().map_or(0, Reservation::bytes);
+        let missing = self.needed_bytes.saturating_sub(reserved);
+        if missing > WAITING_BYTES_MAX && !self.is_refused {
+            let all =
+                self.reservation.get_or_insert_with(|| Reservation::empty(account, Use::Responses));
+            self.is_refused = !all.try_grow(missing);
+        }
+        if self.is_refused {
+            self.reservation = None;
+        }
+        !self.is_refused
+    }
+
+    /// Whether the read has kept so much that it has a reservation.
+    pub(crate) fn is_large(&self) -> bool {
+        self.needed_bytes > STEP_BYTES
     }
 
     /// Whether the read has not kept all keys. It must then [wait](Meter::wait).

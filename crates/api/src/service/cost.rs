@@ -1,15 +1,19 @@
 //! Finds out what a request to the state machine costs: the rows that it touches, and the memory of its response.
 //!
 //! A read counts its rows while it runs. A write runs on the leader, which may be another node. So if it can touch or return
-//! many keys, the frontend first [previews](etcd::Request::preview) it in its own state.
+//! many keys, the frontend first [previews](etcd::Request::preview) it in its own state, or in the data ranges of a split
+//! keyspace.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+use etcd::split::{ReadStep, Subject};
 use etcd::{Error, Request, Response};
 use mvcc::{Monitor, View};
 use node::{Cost, Handle, Lane};
 
+use super::requests::wrong_response_type;
+use super::split_reads::{Reading, split_of};
 use crate::backend::Backend;
 use crate::budget::Meter;
 use crate::context::Context;
@@ -68,6 +72,27 @@ pub(crate) async fn preview<B: Backend>(
     if !context.is_tenant().await {
         return Ok(Meter::default());
     }
+    let bytes = match split_of(context).filter(|_| !matches!(request, Request::LeaseLeases(_))) {
+        Some(split) => match Reading::new(context, split, Subject::Preview(request), &|_| Ok(()))
+            .next()
+            .await?
+        {
+            (ReadStep::Previewed(bytes), _) => bytes,
+            _ => return Err(wrong_response_type()),
+        },
+        None => preview_here(context, request).await?,
+    };
+    // The leader refuses a larger response. It may also take the other branch of a transaction.
+    let bytes = bytes.min(keyspace.config.limits.response_bytes_max);
+    Meter::expecting(&context.client().account, bytes, keyspace.config.memory_wait_max).await
+}
+
+/// The preview in the state of the keyspace's first range.
+async fn preview_here<B: Backend>(
+    context: &Context<B>,
+    request: &Request,
+) -> Result<usize, Failure> {
+    let keyspace = &context.keyspace;
     let view = || metered(context, keyspace.backend.view());
     let allowance = Allowance::new(keyspace.config.inline_range_keys);
     let mut bytes = request.preview(&view().monitored(Arc::new(allowance)));
@@ -80,9 +105,7 @@ pub(crate) async fn preview<B: Backend>(
         let work = move |view| request.preview(&view);
         bytes = keyspace.pools.read(keyspace.party(), || Ok(view()), work).await?;
     }
-    // The leader refuses a larger response. It may also take the other branch of a transaction.
-    let bytes = bytes?.min(keyspace.config.limits.response_bytes_max);
-    Meter::expecting(&context.client().account, bytes, keyspace.config.memory_wait_max).await
+    Ok(bytes?)
 }
 
 /// Returns the token of a call that has released a lease or a lock.

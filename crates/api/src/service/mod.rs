@@ -17,6 +17,7 @@ pub(crate) mod range_stream;
 pub(crate) mod recovery;
 pub(crate) mod requests;
 mod session;
+mod split_reads;
 pub(crate) mod status;
 mod watch;
 pub(crate) mod watch_route;

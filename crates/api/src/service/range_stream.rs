@@ -6,9 +6,13 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use etcd::{Need, RangeStream};
+use etcd::split::{ReadStep, Subject};
+use etcd::{Need, RangeStream, Response};
 use proto::etcdserverpb as pb;
+use proto::wire;
 
+use super::requests::wrong_response_type;
+use super::split_reads::{Reading, split_of};
 use crate::backend::Backend;
 use crate::budget::Meter;
 use crate::context::Context;
@@ -23,9 +27,20 @@ pub(crate) async fn run<B: Backend>(
     let keyspace = &context.keyspace;
     context.view(!request.serializable).await?;
     let caller = context.caller().await?;
+    let authorize = |view: &mvcc::View| {
+        keyspace.permissions.borrow_mut().check(
+            view,
+            &caller,
+            Need::Read(&request.key, &request.range_end),
+        )
+    };
+    if let Some(split) = split_of(&context) {
+        let reading = Reading::new(&context, split, Subject::Stream(&request), &authorize);
+        return Box::pin(run_split(&context, responses, reading)).await;
+    }
     let (mut stream, header) = {
-        let (view, need) = (keyspace.backend.view(), Need::Read(&request.key, &request.range_end));
-        keyspace.permissions.borrow_mut().check(&view, &caller, need)?;
+        let view = keyspace.backend.view();
+        authorize(&view)?;
         (
             RangeStream::begin(&view, request, &keyspace.config.limits)?,
             keyspace.header(view.revision()),
@@ -58,6 +73,33 @@ pub(crate) async fn run<B: Backend>(
         (stream, meter) = (next, Meter::default());
         if let Some(handle) = context.rate_limited() {
             handle.without_debt().await;
+        }
+    }
+}
+
+/// Sends the pages of the data ranges of a split keyspace.
+async fn run_split<B: Backend>(
+    context: &Context<B>,
+    responses: Rc<dyn ResponseStream>,
+    mut reading: Reading<'_, B>,
+) -> Result<(), Failure> {
+    loop {
+        responses.writable().await;
+        let (ReadStep::Part(mut part) | ReadStep::Done(Response::Range(mut part)), meter) =
+            reading.next().await?
+        else {
+            return Err(wrong_response_type());
+        };
+        let is_last =
+            part.header.as_mut().map(|header| context.keyspace.fill_header(header)).is_some();
+        let bytes = context.encode(&wire::RangeStreamResponse { range_response: Some(part) })?;
+        responses.send(meter.hold(bytes)).await;
+        if is_last {
+            return Ok(());
+        }
+        match context.rate_limited() {
+            Some(handle) => handle.without_debt().await,
+            None => tokio::task::yield_now().await,
         }
     }
 }

@@ -11,11 +11,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use etcd::split::{ReadStep, Subject};
 use etcd::{Caller, Command, Error, Request, Response, Route};
 use mvcc::{KeySpan, Revision, View};
 use proto::etcdserverpb as pb;
 
 use super::cost;
+use super::split_reads::{Reading, Split, split_of};
 use crate::backend::Backend;
 use crate::budget::Meter;
 use crate::context::Context;
@@ -30,7 +32,7 @@ use crate::read_index::linearizable_view;
 const ENCODE_HERE_BYTES_MAX: usize = 2 << 20;
 
 /// The rows for deriving a count from an earlier one: up to a thousand commits, and the previous version of each key.
-const KNOWN_COUNT_ROWS: usize = 2000;
+pub(super) const KNOWN_COUNT_ROWS: usize = 2000;
 
 /// Executes a request with the permissions of the caller.
 pub(crate) async fn execute<B: Backend>(
@@ -98,6 +100,10 @@ async fn run<B: Backend, T: Send + 'static>(
     keyspace.permissions.borrow_mut().authorize(&view, &command, &config.limits)?;
     if account.is_closed() {
         return Err(Error::TooManyRequests.into());
+    }
+    if let Some(split) = split_of(context).filter(|_| command.request.reads_keys()) {
+        drop(view);
+        return Box::pin(read_split(context, split, &command, finish, takes_long)).await;
     }
     let view = cost::metered(context, view);
     let is_one_key = matches!(&command.request, Request::Range(get) if get.range_end.is_empty());
@@ -172,6 +178,29 @@ async fn read_large<B: Backend, T: Send + 'static>(
             Read::Refused(meter) => context.wait_for_memory(meter).await?,
         };
     }
+}
+
+/// Reads the data ranges of a split keyspace.
+async fn read_split<B: Backend, T: Send + 'static>(
+    context: &Context<B>,
+    split: Split<'_>,
+    command: &Command,
+    finish: Finish<T>,
+    takes_long: fn(&Response) -> bool,
+) -> Result<T, Failure> {
+    let keyspace = &context.keyspace;
+    let authorize = |root: &View| {
+        keyspace.permissions.borrow_mut().authorize(root, command, &keyspace.config.limits)
+    };
+    let mut reading = Reading::new(context, split, Subject::Response(&command.request), &authorize);
+    let (ReadStep::Done(response), meter) = reading.next().await? else {
+        return Err(wrong_response_type());
+    };
+    let response = with_header(keyspace, response);
+    if meter.is_large() && takes_long(&response) {
+        return keyspace.pools.run(keyspace.party(), move || finish(response, meter)).await?;
+    }
+    finish(response, meter)
 }
 
 /// The result of a large read.

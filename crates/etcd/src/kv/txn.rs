@@ -211,6 +211,15 @@ pub(crate) fn holds_for_keys(
     draft: &Draft<'_>,
     compare: &pb::Compare,
 ) -> Result<Option<bool>, Error> {
+    holds_for_keys_at(draft, compare, draft.revision())
+}
+
+/// Like [`holds_for_keys`], at an earlier revision.
+pub(crate) fn holds_for_keys_at(
+    draft: &Draft<'_>,
+    compare: &pb::Compare,
+    at: mvcc::Revision,
+) -> Result<Option<bool>, Error> {
     let target = Target::new(&compare.key, &compare.range_end);
     let by_value = compare.target == CompareTarget::Value as i32;
     let mut found = false;
@@ -227,7 +236,6 @@ pub(crate) fn holds_for_keys(
             draft.compare_revision(mvcc::Revision(stored), named)
         })
     };
-    let at = draft.revision();
     match &target {
         Target::One(key) => {
             if let Some(record) = draft.get(key, at)? {

@@ -4,17 +4,25 @@
 //! result. So the pages of a sorted read [merge](super::merge) like the responses of different ranges, and a replica keeps
 //! nothing between two pages.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use mvcc::{KeySpan, Revision, View};
 use prost::Message;
 use proto::{etcdserverpb as pb, wire};
 
 use super::merge::merge;
+use super::{Findings, Piece};
 use crate::error::Error;
 use crate::kv::draft::Draft;
 use crate::kv::range::{self, Target};
 use crate::kv::stream::after;
+use crate::kv::txn;
 use crate::limits::Limits;
+use crate::request::Request;
+
+/// One query hashes as many bytes as this number of pages have.
+const HASHED_PAGES: usize = 16;
 
 /// A part of the response to a Range request.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -31,7 +39,10 @@ pub struct KeysPage {
 }
 
 /// The revision at which a replica has the keys of the keyspace's revision `at`, if it can answer the query at all.
+#[cfg_attr(feature = "broken", broken::variants)]
 fn own_revision(view: &View, at: i64) -> Result<Revision, Error> {
+    // broken ReadsNewestOfReplica: let at = view.revision().0;
+    // broken ReadsPastCompaction: let at = at.max(view.compacted().0);
     if at < view.compacted().0.max(1) {
         return Err(Error::Compacted);
     }
@@ -118,5 +129,97 @@ impl KeysPage {
             *bytes = self.kvs.iter().map(Bytes::len).sum();
         }
         Ok(*bytes)
+    }
+}
+
+/// Asks whether compares hold for the keys of a range.
+#[derive(Clone, PartialEq, Message)]
+pub struct CompareQuery {
+    /// The revision to read.
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    /// See [`Piece::compares`].
+    #[prost(btree_map = "uint32, message", tag = "2")]
+    pub compares: BTreeMap<u32, pb::Compare>,
+}
+
+impl CompareQuery {
+    pub(super) fn answer(&self, view: &View) -> Result<Findings, Error> {
+        let (draft, at) = (Draft::new(view, None), own_revision(view, self.revision)?);
+        let mut findings = Findings::default();
+        for (&position, compare) in &self.compares {
+            let holds = txn::holds_for_keys_at(&draft, compare, at)?;
+            findings.compares.extend(holds.map(|holds| (position, holds)));
+            if holds == Some(false) {
+                break;
+            }
+        }
+        Ok(findings)
+    }
+}
+
+/// Asks a range to continue a hash with its versions.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct HashQuery {
+    /// The oldest revision that the hash covers.
+    #[prost(int64, tag = "1")]
+    pub first: i64,
+    /// The newest one.
+    #[prost(int64, tag = "2")]
+    pub last: i64,
+    /// The previous answer, which may be from another range.
+    #[prost(message, required, tag = "3")]
+    pub after: HashPage,
+}
+
+/// How far a hash has come.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct HashPage {
+    /// The checksum so far.
+    #[prost(fixed32, tag = "1")]
+    pub sum: u32,
+    /// The first key that it does not cover. Empty at the end of a range.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub next: Bytes,
+}
+
+impl HashQuery {
+    pub(super) fn answer(&self, view: &View, limits: &Limits) -> Result<HashPage, Error> {
+        let revisions = Revision(self.first)..=Revision(self.last);
+        let bytes_max = limits.stream_chunk_bytes.saturating_mul(HASHED_PAGES);
+        let (sum, next) =
+            view.continue_hash(self.after.sum, self.after.next.clone(), revisions, bytes_max)?;
+        Ok(HashPage { sum, next: next.unwrap_or_default() })
+    }
+}
+
+/// Asks for the share of a range in the [preview](Request::preview) of a request.
+#[derive(Clone, PartialEq, Message)]
+pub struct PreviewQuery {
+    /// The piece of a transaction. The operations of all its branches count.
+    #[prost(message, optional, tag = "1")]
+    pub piece: Option<Piece>,
+    /// Without a piece: the lease whose keys the request reads.
+    #[prost(int64, tag = "2")]
+    pub lease: i64,
+    /// Whether it also returns them.
+    #[prost(bool, tag = "3")]
+    pub returns_keys: bool,
+}
+
+impl PreviewQuery {
+    pub(super) fn answer(&self, view: &View) -> Result<u64, Error> {
+        let request = match &self.piece {
+            Some(piece) => Request::Txn(pb::TxnRequest {
+                compare: piece.compares.values().cloned().collect(),
+                success: piece.operations.values().cloned().collect(),
+                failure: Vec::new(),
+            }),
+            None if self.returns_keys => {
+                Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: self.lease, keys: true })
+            }
+            None => Request::LeaseRevoke(pb::LeaseRevokeRequest { id: self.lease }),
+        };
+        Ok(request.preview(view)? as u64)
     }
 }

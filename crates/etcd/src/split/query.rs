@@ -10,7 +10,8 @@ use mvcc::{Monitor, Revision, View};
 use prost::{Message, Oneof};
 use proto::etcdserverpb as pb;
 
-use super::pages::{self, KeysPage};
+use super::Findings;
+use super::pages::{self, CompareQuery, HashPage, HashQuery, KeysPage, PreviewQuery};
 use crate::error::Error;
 use crate::kv::budget::Budget;
 use crate::limits::Limits;
@@ -28,7 +29,7 @@ pub struct Query {
     #[prost(int64, tag = "1")]
     pub needs: i64,
     /// The question. `None` if only a later version knows it.
-    #[prost(oneof = "QueryKind", tags = "2")]
+    #[prost(oneof = "QueryKind", tags = "2, 3, 4, 5")]
     pub kind: Option<QueryKind>,
 }
 
@@ -38,6 +39,15 @@ pub enum QueryKind {
     /// The first page of a [partial](super::merge::partial) request that names its revision.
     #[prost(message, tag = "2")]
     Keys(pb::RangeRequest),
+    /// The compares of a transaction that only reads.
+    #[prost(message, tag = "3")]
+    Compares(CompareQuery),
+    /// The next step of a hash.
+    #[prost(message, tag = "4")]
+    Hash(HashQuery),
+    /// The approximate size of the response to a write, in bytes.
+    #[prost(message, tag = "5")]
+    Preview(PreviewQuery),
 }
 
 /// The answer to a [`Query`].
@@ -47,7 +57,7 @@ pub struct Answer {
     #[prost(uint64, tag = "1")]
     pub rows: u64,
     /// The result.
-    #[prost(oneof = "AnswerKind", tags = "2")]
+    #[prost(oneof = "AnswerKind", tags = "2, 3, 4, 5")]
     pub kind: Option<AnswerKind>,
 }
 
@@ -57,12 +67,24 @@ pub enum AnswerKind {
     /// See [`QueryKind::Keys`].
     #[prost(message, tag = "2")]
     Keys(KeysPage),
+    /// See [`QueryKind::Compares`].
+    #[prost(message, tag = "3")]
+    Compares(Findings),
+    /// See [`QueryKind::Hash`].
+    #[prost(message, tag = "4")]
+    Hash(HashPage),
+    /// See [`QueryKind::Preview`].
+    #[prost(uint64, tag = "5")]
+    Preview(u64),
 }
 
 impl QueryKind {
     fn evaluate(&self, view: &View, limits: &Limits) -> Result<AnswerKind, Error> {
         Ok(match self {
             Self::Keys(request) => AnswerKind::Keys(pages::keys(view, request, limits)?),
+            Self::Compares(query) => AnswerKind::Compares(query.answer(view)?),
+            Self::Hash(query) => AnswerKind::Hash(query.answer(view, limits)?),
+            Self::Preview(query) => AnswerKind::Preview(query.answer(view)?),
         })
     }
 

@@ -1,20 +1,115 @@
 //! Reads the data ranges of a split keyspace.
+//!
+//! After a query, the core thread *attaches* the local replica of its range to the root. Frontends then read this replica without
+//! the core. If they do not, it is detached, so that it can sleep.
 
-use etcd::Error;
-use etcd::split::{Answer, Query};
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::task::Poll;
+
+use etcd::split::{Answer, Layout, Query, Read, ReadStep, Subject};
+use etcd::{Error, Request, Response};
 use multiraft::RangeId;
+use mvcc::View;
 
-use super::Handle;
+use super::{Handle, Served};
 use crate::core::Input;
 use crate::runtime::Reply;
 
+/// A replica is detached after this many checks without a read. There are two in a second.
+const IDLE_CHECKS_MAX: u32 = 10;
+
+/// The attached replicas of a root, each with the number of checks since its last read.
+#[derive(Default)]
+pub(crate) struct Attached(RwLock<BTreeMap<RangeId, (Arc<Served>, AtomicU32)>>);
+
+impl Attached {
+    pub(crate) fn view(&self, range: RangeId) -> Option<View> {
+        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let (served, idle) = all.get(&range)?;
+        idle.store(0, Relaxed);
+        Some(served.view()).filter(|_| served.ended().is_none())
+    }
+
+    pub(crate) fn attach(&self, served: Arc<Served>) {
+        self.0
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(served.range, (served, 0.into()));
+    }
+
+    pub(crate) fn detach_unused(&self) {
+        let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, (served, idle)| {
+            served.ended().is_none() && idle.fetch_add(1, Relaxed) < IDLE_CHECKS_MAX
+        });
+    }
+}
+
 impl Handle {
+    /// The data ranges of the keyspace. `None` if it has only one range.
+    #[must_use]
+    pub fn layout(&self) -> Option<&Arc<Layout>> {
+        self.served.layout.get()
+    }
+
+    /// The state of this node's replica of a data range, if it has one that was used recently.
+    #[must_use]
+    pub fn data_view(&self, range: RangeId) -> Option<View> {
+        self.served.attached.view(range)
+    }
+
+    /// Answers a request that needs no leader, in the state `root` or a later one.
+    pub(super) async fn read(&self, root: View, request: &Request) -> Result<Response, Error> {
+        let (subject, limits) = (Subject::Response(request), self.limits());
+        let Some(layout) = self.layout().filter(|_| request.reads_keys()) else {
+            return etcd::read(&root, request, limits);
+        };
+        let mut read = Read::begin(&root, layout, subject, limits)?;
+        drop(root);
+        loop {
+            let step =
+                read.advance(&|range| self.data_view(RangeId(range)), limits, &mut |_| true)?;
+            match step {
+                ReadStep::Ask(queries) => {
+                    for result in self.query_all(queries).await {
+                        read.receive(result, &mut |_| true);
+                    }
+                }
+                ReadStep::Outdated => {
+                    read = read.begin_again(&self.read_index().await?, subject, limits)?
+                }
+                ReadStep::Done(response) => return Ok(response),
+                ReadStep::Part(_) | ReadStep::Previewed(_) => {
+                    unreachable!("the subject is a response")
+                }
+            }
+        }
+    }
+
+    /// Asks several ranges at the same time. Returns the results in the order of their arrival.
+    pub async fn query_all(&self, queries: Vec<(u64, Query)>) -> Vec<Result<Answer, Error>> {
+        let ask = |(range, query)| Box::pin(self.query(RangeId(range), query));
+        let (mut pending, mut results) = (Vec::from_iter(queries.into_iter().map(ask)), Vec::new());
+        poll_fn(|context| {
+            pending.retain_mut(|one| {
+                one.as_mut().poll(context).map(|result| results.push(result)).is_pending()
+            });
+            if pending.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+        results
+    }
+
     /// Asks any replica of a range, on any node.
     ///
     /// # Errors
     /// Those of [`Query::answer`]. [`Error::TimeoutWaitAppliedIndex`] if no replica with the needed revision has answered in time;
     /// [`Error::TooManyRequests`]; [`Error::KeyspaceNotFound`].
     pub async fn query(&self, range: RangeId, query: Query) -> Result<Answer, Error> {
-        self.ask(Reply::Answer, |token| Input::Query(range, token, query)).await
+        let reply = |sender| Reply::Answer { root: self.range(), range, sender };
+        self.ask(reply, |token| Input::Query(range, token, query)).await
     }
 }

@@ -22,6 +22,9 @@ const IN_FLIGHT_MODEST: usize = 128;
 pub(crate) struct Served {
     pub(crate) range: RangeId,
     reader: ArcSwap<Reader>,
+    /// If the range is a root: its data ranges, and those that frontends read on this node.
+    pub(crate) layout: OnceLock<Arc<etcd::split::Layout>>,
+    pub(crate) attached: super::queries::Attached,
     feeds: Mutex<Vec<mpsc::Sender<Arc<Commit>>>>,
     /// The fields of [`RangeStatus`]. They change in every turn, and frontends read them for every call.
     term: AtomicU64,
@@ -48,6 +51,8 @@ impl Served {
         let served = Self {
             range,
             reader: ArcSwap::from_pointee(reader),
+            layout: OnceLock::new(),
+            attached: super::queries::Attached::default(),
             feeds: Mutex::default(),
             term: AtomicU64::default(),
             leader: AtomicU64::default(),

@@ -247,10 +247,7 @@ impl CoreThread {
             }
         }
         for (token, answer) in output.answers {
-            if let Some(Reply::Answer(reply)) = self.waiting.remove(&token).map(|asked| asked.reply)
-            {
-                let _ = reply.send(answer);
-            }
+            self.answer_query(token, answer);
         }
         for (token, answer) in output.imports {
             if let Some(Reply::Import(reply)) = self.waiting.remove(&token).map(|asked| asked.reply)
@@ -343,17 +340,41 @@ impl CoreThread {
         }
     }
 
+    /// Returns the result of a query. From now on, the frontends read a local replica of its range themselves.
+    fn answer_query(&mut self, token: Token, answer: Result<etcd::split::Answer, Error>) {
+        let Some(Reply::Answer { root, range, sender }) =
+            self.waiting.remove(&token).map(|asked| asked.reply)
+        else {
+            return;
+        };
+        if let Some(root) =
+            self.served.get(&root).filter(|root| root.layout.get().is_some()).cloned()
+            && root.range != range
+            && root.attached.view(range).is_none()
+            && self.core.sound_view(range).is_some()
+            && let Ok(served) = self.open(range)
+        {
+            root.attached.attach(served);
+        }
+        let _ = sender.send(answer);
+    }
+
     /// Lets a frontend use a range that the core has woken.
     fn open(&mut self, range: RangeId) -> Result<Arc<Served>, Error> {
         let status = self.core.keep_open(range, true).ok_or(Error::NoReplica)?;
-        let state = self.core.machine_of(range).expect("the range is awake").state();
-        let new = || Served::new(range, state.reader(), status);
-        Ok(Arc::clone(self.served.entry(range).or_insert_with(new)))
+        let machine = self.core.machine_of(range).expect("the range is awake");
+        let new = || Served::new(range, machine.state().reader(), status);
+        let served = self.served.entry(range).or_insert_with(new);
+        if let Some(layout) = machine.layout() {
+            served.layout.get_or_init(|| Arc::clone(layout));
+        }
+        Ok(Arc::clone(served))
     }
 
     /// Lets the ranges sleep that no frontend uses any more.
     fn close_unused(&mut self) {
         self.served.retain(|&range, served| {
+            served.attached.detach_unused();
             let is_used = Arc::strong_count(served) > 1;
             if !is_used {
                 self.core.keep_open(range, false);

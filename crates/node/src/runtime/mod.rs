@@ -62,7 +62,11 @@ const INBOX_PEERS_BYTES_MAX: usize = 256 << 20;
 pub(crate) enum Reply {
     Response(oneshot::Sender<Result<Response, Error>>),
     Ready(oneshot::Sender<Result<(), Error>>),
-    Answer(oneshot::Sender<Result<etcd::split::Answer, Error>>),
+    Answer {
+        root: RangeId,
+        range: RangeId,
+        sender: oneshot::Sender<Result<etcd::split::Answer, Error>>,
+    },
     Open(RangeId, oneshot::Sender<Result<Arc<Served>, Error>>),
     Import(oneshot::Sender<Option<ImportTarget<Engine>>>),
     Loader(oneshot::Sender<Option<Loader<Engine>>>),

@@ -437,8 +437,7 @@ impl Cluster {
         //     other => other,
         // };
         if route == Route::Here {
-            self.read(number);
-            return Ok(());
+            return self.read(number);
         }
         let Some(process) = self.process(at) else { return Ok(()) };
         let (token, range) = (process.next_token(), Catalog::of(&process.core).reference(range));
@@ -458,23 +457,33 @@ impl Cluster {
     }
 
     /// The member has confirmed a linearizable read, so its state may be read.
-    pub(super) fn read_index(&mut self, id: NodeId, token: Token, point: Result<(), Error>) {
-        let Some(process) = self.process(id) else { return };
-        let Some(number) = process.waiting.remove(&token) else { return };
+    pub(super) fn read_index(
+        &mut self,
+        id: NodeId,
+        token: Token,
+        point: Result<(), Error>,
+    ) -> Result<(), Finding> {
+        let Some(process) = self.process(id) else { return Ok(()) };
+        let Some(number) = process.waiting.remove(&token) else { return Ok(()) };
         match point {
-            Ok(()) => self.read(number),
+            Ok(()) => self.read(number)?,
             Err(error) => self.answered(number, Err(error)),
         }
+        Ok(())
     }
 
     /// Answers a request from the current state of its replica.
-    fn read(&mut self, number: u64) {
-        let Some(op) = self.clients.op(number) else { return };
+    fn read(&mut self, number: u64) -> Result<(), Finding> {
+        if self.begin_split_read(number)? {
+            return Ok(());
+        }
+        let Some(op) = self.clients.op(number) else { return Ok(()) };
         let machine = self.core(op.at).and_then(|core| core.machine_of(op.range()));
         let reply = machine.map_or(Err(Error::NoReplica), |machine| {
             etcd::read(&machine.view(), &op.request, &machine.config().limits)
         });
         self.answered(number, reply);
+        Ok(())
     }
 
     pub(super) fn respond(&mut self, number: u64, reply: Result<Response, Error>) {

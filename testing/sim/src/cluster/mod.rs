@@ -18,6 +18,7 @@ mod record;
 mod repair;
 mod routes;
 mod split;
+mod split_reads;
 mod turn;
 pub(crate) mod watchers;
 

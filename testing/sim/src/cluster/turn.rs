@@ -329,7 +329,7 @@ impl Cluster {
         for (token, point) in output.ready {
             self.check_opened(id, token, &point)?;
             self.opened(id, token, &point)?;
-            self.read_index(id, token, point);
+            self.read_index(id, token, point)?;
         }
         for (token, answer) in output.answers {
             self.query_answered(id, token, answer)?;

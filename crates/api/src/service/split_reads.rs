@@ -1,0 +1,175 @@
+//! Drives a [`Read`] of a split keyspace, within the limits for clients.
+//!
+//! The frontend reads local replicas itself: on its own thread while the read is small, and then in the [pool](crate::pool).
+//! The core asks other nodes. Their rows count for the rate limit, too.
+//!
+//! INVARIANT: A read that waits for another node holds no thread, and has reserved the memory of its records.
+
+use std::sync::Arc;
+
+use etcd::split::{Layout, Query, Read, ReadStep as Step, Subject};
+use etcd::{Error, Request};
+use mvcc::View;
+use node::{Cost, Handle, Lane, RangeId, ReadTurn};
+
+use super::cost;
+use super::requests::KNOWN_COUNT_ROWS;
+use crate::backend::Backend;
+use crate::budget::Meter;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::pool::Allowance;
+use crate::read_index::linearizable_view;
+
+/// The node and the layout of a split keyspace.
+pub(crate) type Split<'a> = (&'a Handle, &'a Arc<Layout>);
+
+/// `None` if the keyspace of a call has one range.
+pub(crate) fn split_of<B: Backend>(context: &Context<B>) -> Option<Split<'_>> {
+    let node = context.keyspace.backend.node()?;
+    Some((node, node.layout()?))
+}
+
+/// One read of a call.
+pub(crate) struct Reading<'a, B: Backend> {
+    context: &'a Context<B>,
+    split: Split<'a>,
+    subject: Subject<'a>,
+    /// Checks the permissions in a state of the root.
+    authorize: &'a dyn Fn(&View) -> Result<(), Error>,
+    /// A stream between two parts.
+    paused: Option<Read>,
+    turn: Option<ReadTurn>,
+}
+
+impl<'a, B: Backend> Reading<'a, B> {
+    /// The local root must already be as new as the call requires.
+    pub(crate) fn new(
+        context: &'a Context<B>,
+        split: Split<'a>,
+        subject: Subject<'a>,
+        authorize: &'a dyn Fn(&View) -> Result<(), Error>,
+    ) -> Self {
+        Self { context, split, subject, authorize, paused: None, turn: None }
+    }
+
+    /// Reads up to the next step that has something for the client. Also returns the memory for it.
+    pub(crate) async fn next(&mut self) -> Result<(Step, Meter), Failure> {
+        let mut read = self.paused.take().map_or_else(|| self.begin(None), Ok)?;
+        let mut meter = Meter::default();
+        loop {
+            let mut step = self.advance_here(&mut read, &mut meter);
+            if matches!(step, Err(Error::Canceled)) {
+                (read, meter, step) = Box::pin(self.advance_in_pool(read, meter)).await?;
+            }
+            match step? {
+                Step::Ask(queries) => Box::pin(self.ask(&mut read, &mut meter, queries)).await?,
+                Step::Outdated => {
+                    read.drop_records();
+                    meter = Meter::default();
+                    Box::pin(linearizable_view(&self.context.keyspace)).await?;
+                    read = self.begin(Some(&read))?;
+                }
+                incomplete if meter.is_refused() => {
+                    drop(incomplete);
+                    meter = Box::pin(self.context.wait_for_memory(meter)).await?;
+                    read = self.begin(None)?;
+                }
+                step => {
+                    self.paused = Some(read);
+                    return Ok((step, meter));
+                }
+            }
+        }
+    }
+
+    fn begin(&self, outdated: Option<&Read>) -> Result<Read, Error> {
+        let ((node, layout), limits) = (self.split, &self.context.keyspace.config.limits);
+        let root = node.view();
+        (self.authorize)(&root)?;
+        let root = cost::metered(self.context, root);
+        match outdated {
+            Some(read) => read.begin_again(&root, self.subject, limits),
+            None => Read::begin(&root, layout, self.subject, limits),
+        }
+    }
+
+    fn is_one_key(&self) -> bool {
+        matches!(self.subject, Subject::Response(Request::Range(get)) if get.range_end.is_empty())
+    }
+
+    /// Returns [`Error::Canceled`] if the read must continue in the pool.
+    fn advance_here(&self, read: &mut Read, meter: &mut Meter) -> Result<Step, Error> {
+        let (config, node) = (&self.context.keyspace.config, self.split.0);
+        let rows_max = config.inline_range_keys;
+        let root = cost::metered(self.context, node.view());
+        let root = match self.subject {
+            _ if self.is_one_key() => root,
+            _ if read.is_large(rows_max) => return Err(Error::Canceled),
+            Subject::Response(Request::Range(range)) if etcd::keys_read_max(range) < rows_max => {
+                root.monitored(Arc::new(Allowance::new(rows_max + KNOWN_COUNT_ROWS)))
+            }
+            _ => root.monitored(Arc::new(Allowance::new(rows_max))),
+        };
+        let mut keep = |bytes| meter.keep(&self.context.client().account, bytes);
+        read.advance(&local(node, &root), &config.limits, &mut keep)
+    }
+
+    async fn advance_in_pool(
+        &mut self,
+        mut read: Read,
+        mut meter: Meter,
+    ) -> Result<(Read, Meter, Result<Step, Error>), Failure> {
+        self.prepare_to_wait(&mut read, &mut meter).await?;
+        let (context, keyspace, node) =
+            (self.context, &self.context.keyspace, self.split.0.clone());
+        let (config, account) =
+            (Arc::clone(&keyspace.config), Arc::clone(&context.client().account));
+        let work = move |root: View| {
+            let step = read.advance(&local(&node, &root), &config.limits, &mut |bytes| {
+                meter.keep(&account, bytes)
+            });
+            (read, meter, step)
+        };
+        let root = || Ok(cost::metered(context, keyspace.backend.view()));
+        keyspace.pools.read(keyspace.party(), root, work).await
+    }
+
+    async fn ask(
+        &mut self,
+        read: &mut Read,
+        meter: &mut Meter,
+        queries: Vec<(u64, Query)>,
+    ) -> Result<(), Failure> {
+        self.prepare_to_wait(read, meter).await?;
+        for result in self.split.0.query_all(queries).await {
+            let rows =
+                result.as_ref().map_or(0, |answer| usize::try_from(answer.rows).unwrap_or(0));
+            // The first row is part of the call.
+            self.context.charge_rate(|| Cost::of_rows(rows.saturating_sub(1)));
+            read.receive(result, &mut |bytes| meter.keep(&self.context.client().account, bytes));
+        }
+        Ok(())
+    }
+
+    /// Reserves the memory of the records so far. With a rate limit, a read of unknown cost also needs its turn.
+    async fn prepare_to_wait(&mut self, read: &mut Read, meter: &mut Meter) -> Result<(), Failure> {
+        if !meter.reserve_kept(&self.context.client().account) {
+            read.drop_records();
+        }
+        let needs_turn = match self.subject {
+            Subject::Response(_) => !self.is_one_key(),
+            Subject::Preview(_) => self.context.call.lane() == Some(Lane::Calls),
+            Subject::Stream(_) => false,
+        };
+        if needs_turn && self.turn.is_none() {
+            self.turn = self.context.turn_to_read().await?;
+        }
+        Ok(())
+    }
+}
+
+/// The local replicas, with the monitors of `root`.
+fn local(node: &Handle, root: &View) -> impl Fn(u64) -> Option<View> {
+    |range| Some(node.data_view(RangeId(range))?.monitored_like(root))
+}

@@ -1,0 +1,321 @@
+//! Which queries each kind of [`Read`](super::Read) needs, and how their answers make up its result.
+//!
+//! - A transaction first asks for the results of its compares, and then lists the ranges of its branch, all at one revision.
+//! - A hash passes through the ranges in key order, and each continues the checksum. So it does not depend on the boundaries.
+//! - A preview adds up those of the ranges.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+use mvcc::{LeaseId, View};
+use proto::etcdserverpb::request_op::Request as Op;
+use proto::{etcdserverpb as pb, wire};
+
+use super::listing::Listing;
+use super::pages::{CompareQuery, HashPage, HashQuery, PreviewQuery};
+use super::query::{Answer, AnswerKind, Query, QueryKind};
+use super::read::{Keep, RootState, Step, Subject};
+use super::rows::{self, Holders};
+use super::{Piece, Plan};
+use crate::admission::{self, Admitted};
+use crate::error::Error;
+use crate::kv::draft::Draft;
+use crate::kv::{range, stream::RangeStream, txn};
+use crate::limits::Limits;
+use crate::request::{Request, Response, header};
+
+type Queries = Vec<(u64, Query)>;
+
+/// The partial result of a read.
+pub(super) enum Goal {
+    Range(Listing),
+    Stream(Listing),
+    Txn(Transaction),
+    Hash(Hashing),
+    Preview(usize),
+}
+
+impl Goal {
+    /// Also returns the queries that must be answered before [`Goal::next`].
+    pub(super) fn new(
+        root: &View,
+        state: &mut RootState,
+        subject: Subject<'_>,
+        limits: &Limits,
+    ) -> Result<(Self, Queries), Error> {
+        let goal = match subject {
+            Subject::Response(request) => match Admitted::read(request, limits)?.request() {
+                Request::Range(request) => Self::Range(listing(root, state, request)?),
+                Request::Txn(request) => return Transaction::begin(root, state, request, limits),
+                Request::Hash(_) => Self::Hash(Hashing::new(root, state, None)?),
+                Request::HashKv(request) => {
+                    Self::Hash(Hashing::new(root, state, Some(request.revision))?)
+                }
+                _ => return Err(Error::NotCapable),
+            },
+            Subject::Stream(request) => {
+                RangeStream::check(request)?;
+                let listing = listing(root, state, request)?;
+                if listing.is_in_order() { Self::Stream(listing) } else { Self::Range(listing) }
+            }
+            Subject::Preview(request) => {
+                return Ok((Self::Preview(0), previews(root, state, request, limits)?));
+            }
+        };
+        Ok((goal, Vec::new()))
+    }
+
+    /// The next step when all queries are answered. It may ask any number of them.
+    pub(super) fn next(&mut self, root: &RootState) -> Result<Step, Error> {
+        Ok(match self {
+            Self::Stream(listing) if listing.has_part() => Step::Part(listing.take_part()),
+            Self::Range(listing) | Self::Stream(listing) => match listing.queries(root) {
+                none if none.is_empty() => Step::Done(Response::Range(respond(listing, root)?)),
+                queries => Step::Ask(queries),
+            },
+            Self::Txn(transaction) => transaction.next(root)?,
+            Self::Hash(hashing) => hashing.next(root)?,
+            Self::Preview(bytes) => Step::Previewed(*bytes),
+        })
+    }
+
+    pub(super) fn receive(&mut self, answer: AnswerKind, keep: Keep<'_>) -> Result<(), Error> {
+        match (self, answer) {
+            (Self::Range(listing), AnswerKind::Keys(page)) => listing.receive(page, keep),
+            (Self::Stream(listing), AnswerKind::Keys(page)) => listing.receive(page, &mut |_| true),
+            (Self::Txn(txn), AnswerKind::Keys(page)) => {
+                txn.listings
+                    .get_mut(txn.complete)
+                    .ok_or_else(Answer::mismatch)?
+                    .receive(page, keep);
+            }
+            (Self::Txn(txn), AnswerKind::Compares(findings)) => {
+                for (position, holds) in findings.compares {
+                    *txn.holds.entry(position).or_insert(true) &= holds;
+                }
+            }
+            (Self::Hash(hashing), AnswerKind::Hash(page)) => {
+                hashing.places.start += usize::from(page.next.is_empty());
+                hashing.query.after = page;
+            }
+            (Self::Preview(sum), AnswerKind::Preview(bytes)) => {
+                *sum = sum.saturating_add(usize::try_from(bytes).unwrap_or(usize::MAX));
+            }
+            _ => return Err(Answer::mismatch()),
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_hash(&self) -> bool {
+        matches!(self, Self::Hash(_))
+    }
+
+    pub(super) fn has_part(&self) -> bool {
+        matches!(self, Self::Stream(listing) if listing.has_part())
+    }
+
+    pub(super) fn drop_records(&mut self) {
+        match self {
+            Self::Range(listing) => listing.kvs = Vec::new(),
+            Self::Txn(txn) => txn.listings.iter_mut().for_each(|listing| listing.kvs = Vec::new()),
+            Self::Stream(_) | Self::Hash(_) | Self::Preview(_) => {}
+        }
+    }
+}
+
+fn listing(
+    root: &View,
+    state: &mut RootState,
+    request: &pb::RangeRequest,
+) -> Result<Listing, Error> {
+    let at = range::revision(&Draft::new(root, None), request.revision)?;
+    let places = state.layout.places(&request.key, &request.range_end);
+    Ok(Listing::new(request, at, state.include(root, places)?))
+}
+
+fn respond(listing: &mut Listing, root: &RootState) -> Result<wire::RangeResponse, Error> {
+    Ok(wire::RangeResponse { header: header(root.revision), ..listing.respond()? })
+}
+
+/// Queries at the newest revision, for the ranges with these ids.
+fn ask(
+    root: &View,
+    state: &mut RootState,
+    mut kinds: BTreeMap<u64, QueryKind>,
+) -> Result<Queries, Error> {
+    let mut queries = Vec::new();
+    for place in 0..state.layout.ranges().len() {
+        if let Some(kind) = kinds.remove(&state.layout.ranges()[place].id) {
+            state.include(root, place..place + 1)?;
+            queries.extend(state.query(place, state.revision.0, kind));
+        }
+    }
+    Ok(queries)
+}
+
+/// A transaction whose operations are all Range requests.
+pub(super) struct Transaction {
+    compares: Vec<pb::Compare>,
+    /// The results of the compares that have found keys.
+    holds: BTreeMap<u32, bool>,
+    /// The branches for success and for failure, until one is chosen.
+    branches: Option<[Result<Vec<Listing>, Error>; 2]>,
+    succeeded: bool,
+    listings: Vec<Listing>,
+    /// The number of complete listings.
+    complete: usize,
+}
+
+impl Transaction {
+    fn begin(
+        root: &View,
+        state: &mut RootState,
+        request: &pb::TxnRequest,
+        limits: &Limits,
+    ) -> Result<(Goal, Queries), Error> {
+        let mut operation = |op: &pb::RequestOp| {
+            let Some(Op::RequestRange(range)) = &op.request else { return Err(Error::NotLeader) };
+            txn::check_range(&Draft::new(root, None), range)?;
+            listing(root, state, range)
+        };
+        let branches = Some(
+            [&request.success, &request.failure]
+                .map(|ops| ops.iter().map(&mut operation).collect()),
+        );
+        let (compares, revision) = (request.compare.clone(), state.revision.0);
+        let plan = Plan::new(
+            &state.layout,
+            pb::TxnRequest { compare: compares.clone(), ..Default::default() },
+            limits,
+        )?;
+        let kind = |(id, piece): &(u64, Piece)| {
+            (*id, QueryKind::Compares(CompareQuery { revision, compares: piece.compares.clone() }))
+        };
+        let queries = ask(root, state, plan.pieces().iter().map(kind).collect())?;
+        let (holds, listings) = Default::default();
+        Ok((
+            Goal::Txn(Self { compares, holds, branches, succeeded: false, listings, complete: 0 }),
+            queries,
+        ))
+    }
+
+    fn next(&mut self, root: &RootState) -> Result<Step, Error> {
+        if let Some([success, failure]) = self.branches.take() {
+            let holds = |(position, compare)| {
+                self.holds
+                    .get(&position)
+                    .copied()
+                    .unwrap_or_else(|| txn::holds_without_keys(compare))
+            };
+            self.succeeded = (0..).zip(&self.compares).all(holds);
+            self.listings = if self.succeeded { success } else { failure }?;
+        }
+        while let Some(listing) = self.listings.get_mut(self.complete) {
+            match listing.queries(root) {
+                none if none.is_empty() => self.complete += 1,
+                queries => return Ok(Step::Ask(queries)),
+            }
+        }
+        let response = |listing| {
+            Ok(wire::ResponseOp {
+                response: Some(wire::Response::ResponseRange(respond(listing, root)?)),
+            })
+        };
+        let responses = self.listings.iter_mut().map(response).collect::<Result<_, Error>>()?;
+        Ok(Step::Done(Response::Txn(wire::TxnResponse {
+            header: header(root.revision),
+            succeeded: self.succeeded,
+            responses,
+        })))
+    }
+}
+
+/// A Hash or a HashKV request.
+pub(super) struct Hashing {
+    query: HashQuery,
+    places: Range<usize>,
+    /// For a Hash request: the root, until its leases, users and alarms are hashed.
+    records: Option<View>,
+    /// For a HashKV request: the compacted revision of its response.
+    compact_mark: Option<i64>,
+}
+
+impl Hashing {
+    /// `keys_at` is the revision of a HashKV request.
+    fn new(root: &View, state: &mut RootState, keys_at: Option<i64>) -> Result<Self, Error> {
+        let draft = Draft::new(root, None);
+        let last = range::revision(&draft, keys_at.unwrap_or(0))?.0;
+        let first = if keys_at.is_some() { last } else { root.compacted().0 };
+        Ok(Self {
+            query: HashQuery { first, last, after: HashPage::default() },
+            places: state.include(root, 0..state.layout.ranges().len())?,
+            records: keys_at.is_none().then(|| root.clone()),
+            compact_mark: keys_at.map(|_| draft.compact_mark()).transpose()?,
+        })
+    }
+
+    fn next(&mut self, root: &RootState) -> Result<Step, Error> {
+        if let Some(records) = &self.records {
+            // The other rows change in the background, without a request of a client.
+            self.query.after.sum = records.hash_meta(&|key| !key.starts_with(rows::PREFIX))?;
+            self.records = None;
+        }
+        let query = |place| {
+            Some((place, root.query(place, self.query.last, QueryKind::Hash(self.query.clone()))?))
+        };
+        if let Some((place, query)) = self.places.find_map(query) {
+            self.places.start = place;
+            return Ok(Step::Ask(vec![query]));
+        }
+        let (header, hash) = (header(root.revision), self.query.after.sum);
+        Ok(Step::Done(match self.compact_mark {
+            Some(compact_revision) => Response::HashKv(pb::HashKvResponse {
+                header,
+                hash,
+                compact_revision,
+                hash_revision: self.query.last,
+            }),
+            None => Response::Hash(pb::HashResponse { header, hash }),
+        }))
+    }
+}
+
+/// The queries for a preview. A request that the leader will refuse needs none.
+fn previews(
+    root: &View,
+    state: &mut RootState,
+    request: &Request,
+    limits: &Limits,
+) -> Result<Queries, Error> {
+    let mut of_lease = |lease, returns_keys| {
+        let holders: Holders =
+            rows::read(&Draft::new(root, None), &rows::holders_key(LeaseId(lease)))?;
+        let kind = QueryKind::Preview(PreviewQuery { piece: None, lease, returns_keys });
+        ask(root, state, holders.ranges.into_iter().map(|id| (id, kind.clone())).collect())
+    };
+    let txn = match request {
+        Request::LeaseTimeToLive(get) if get.keys => return of_lease(get.id, true),
+        Request::LeaseRevoke(revoke) => return of_lease(revoke.id, false),
+        _ if admission::check_form(request, limits).is_err() => return Ok(Vec::new()),
+        Request::DeleteRange(delete) => {
+            let success =
+                vec![pb::RequestOp { request: Some(Op::RequestDeleteRange(delete.clone())) }];
+            pb::TxnRequest { success, ..Default::default() }
+        }
+        Request::Txn(txn) => txn.clone(),
+        _ => return Ok(Vec::new()),
+    };
+    let kind = |(id, mut piece): (u64, Piece)| {
+        // Values do not change the preview, so they need not be sent.
+        piece.compares.values_mut().for_each(|compare| compare.target_union = None);
+        for operation in piece.operations.values_mut() {
+            if let Some(Op::RequestPut(put)) = &mut operation.request {
+                put.value = Bytes::new();
+            }
+        }
+        (id, QueryKind::Preview(PreviewQuery { piece: Some(piece), ..Default::default() }))
+    };
+    let Ok(plan) = Plan::new(&state.layout, txn, limits) else { return Ok(Vec::new()) };
+    ask(root, state, plan.pieces().iter().cloned().map(kind).collect())
+}

@@ -1,0 +1,114 @@
+//! Collects the response to one Range request from the data ranges (R4).
+//!
+//! For example, a client wants the first 10 keys of a span that covers four ranges. The first range has 4. The second is asked
+//! for 7, because one more shows that the list continues. The other two only count their keys, at the same time.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use mvcc::Revision;
+use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use proto::{etcdserverpb as pb, wire};
+
+use super::merge::{merge, partial};
+use super::pages::KeysPage;
+use super::query::{Query, QueryKind};
+use super::read::{Keep, RootState};
+use crate::error::Error;
+use crate::kv::range::keys_read_max;
+
+/// One Range request in progress.
+pub(super) struct Listing {
+    request: pb::RangeRequest,
+    /// The positions of the ranges that are not complete, and the first key that no page has covered.
+    places: Range<usize>,
+    next: Bytes,
+    /// The number of records that have arrived, and how many of them have left as parts of a stream.
+    received: usize,
+    streamed: usize,
+    pub(super) kvs: Vec<Bytes>,
+    count: i64,
+}
+
+impl Listing {
+    pub(super) fn new(request: &pb::RangeRequest, at: Revision, places: Range<usize>) -> Self {
+        let (next, request) =
+            (request.key.clone(), pb::RangeRequest { revision: at.0, ..request.clone() });
+        Self { request, places, next, received: 0, streamed: 0, kvs: Vec::new(), count: 0 }
+    }
+
+    fn wanted(&self) -> usize {
+        keys_read_max(&self.request).saturating_sub(self.received)
+    }
+
+    /// The queries that follow when all earlier ones are answered. None if the listing is complete.
+    pub(super) fn queries(&mut self, root: &RootState) -> Vec<(u64, Query)> {
+        let (wanted, mut request) = (self.wanted(), partial(&self.request));
+        request.count_only = wanted == 0;
+        if keys_read_max(&self.request) < usize::MAX {
+            request.limit = i64::try_from(wanted).unwrap_or(i64::MAX);
+        }
+        let query = |place: usize| {
+            // A later range gets the same span for each page of the client, so it finds its count in the cache.
+            let key = (&self.next).max(&root.layout.ranges()[place].start).clone();
+            root.query(
+                place,
+                request.revision,
+                QueryKind::Keys(pb::RangeRequest { key, ..request.clone() }),
+            )
+        };
+        if wanted == 0 {
+            return self.places.by_ref().filter_map(query).collect();
+        }
+        let Some((place, first)) = self.places.find_map(|place| Some((place, query(place)?)))
+        else {
+            return Vec::new();
+        };
+        self.places.start = place;
+        vec![first]
+    }
+
+    pub(super) fn receive(&mut self, page: KeysPage, keep: Keep<'_>) {
+        self.count = self.count.saturating_add(page.count);
+        self.received += page.kvs.len();
+        self.kvs.extend(page.kvs.into_iter().filter(|kv| keep(kv.len())));
+        if page.next.is_empty() {
+            self.places.next();
+        } else {
+            self.next = page.next;
+        }
+    }
+
+    /// Whether the records arrive in the order of the response.
+    pub(super) fn is_in_order(&self) -> bool {
+        self.request.sort_target() == SortTarget::Key
+            && self.request.sort_order() != SortOrder::Descend
+    }
+
+    /// Whether there are records that belong to the response, and others may follow.
+    pub(super) fn has_part(&self) -> bool {
+        !self.kvs.is_empty() && self.wanted() > 0 && !self.places.is_empty()
+    }
+
+    pub(super) fn take_part(&mut self) -> wire::RangeResponse {
+        self.streamed += self.kvs.len();
+        wire::RangeResponse { kvs: std::mem::take(&mut self.kvs), ..Default::default() }
+    }
+
+    /// The response without its header, and without the parts that were taken.
+    pub(super) fn respond(&mut self) -> Result<wire::RangeResponse, Error> {
+        let mut all = wire::RangeResponse {
+            kvs: std::mem::take(&mut self.kvs),
+            count: self.count,
+            ..Default::default()
+        };
+        if !self.is_in_order() {
+            return merge(&self.request, [all]);
+        }
+        if let Some(limit) = usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0) {
+            all.more = self.received > limit;
+            all.kvs.truncate(limit.saturating_sub(self.streamed));
+        }
+        Ok(all)
+    }
+}

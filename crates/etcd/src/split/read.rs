@@ -1,0 +1,257 @@
+//! Reads a split keyspace at one revision (R1 to R4). Frontends and the simulator drive the same [`Read`].
+//!
+//! For example, a client lists `[a, z)`, with a boundary at `n`:
+//!
+//! 1. [`Read::begin`] looks at one state of the local root. Its revision is 50. The first range has last changed at 41, and the
+//!    second at 50.
+//! 2. [`Read::advance`] finds a local replica of the first range, with the revision 41. That is enough, so it reads there.
+//! 3. The local replica of the second range has only 47. So the result is [`Step::Ask`], with a query that needs 50.
+//! 4. A replica with the revision 53 answers with the keys that it had at 50. The driver passes them to [`Read::receive`].
+//! 5. The next step is [`Step::Done`]. The header has the revision 50, which the local root has reached.
+//!
+//! If that replica had been compacted at 52, the step would be [`Step::Outdated`]. So only a root decides whether a client gets
+//! [`Error::Compacted`] or [`Error::FutureRev`].
+//!
+//! Caveat: A stream pins no view, as in a keyspace with one range. A compaction of its revision ends it.
+
+use std::collections::{BTreeMap, VecDeque, btree_map::Entry};
+use std::ops::Range;
+use std::sync::Arc;
+
+use mvcc::{Revision, View};
+use proto::{etcdserverpb as pb, wire};
+
+use super::goal::Goal;
+use super::query::{Answer, AnswerKind, Query, QueryKind};
+use super::{Layout, RangeRow};
+use crate::error::Error;
+use crate::limits::Limits;
+use crate::request::{Request, Response};
+
+/// The maximum number of queries in one [`Step::Ask`].
+const QUERIES_AT_ONCE: usize = 16;
+
+/// How often compactions may overtake a read before it fails.
+const ATTEMPTS_MAX: u32 = 8;
+
+/// Asked before a read keeps a record of this size: see [`read_within`](crate::read_within).
+pub type Keep<'a> = &'a mut dyn FnMut(usize) -> bool;
+
+/// What a read knows about one state of the root.
+pub(super) struct RootState {
+    pub(super) layout: Arc<Layout>,
+    pub(super) revision: Revision,
+    /// [`RangeRow::revision`] of the ranges that the read may need, by their positions in the layout.
+    changed: BTreeMap<usize, i64>,
+    /// The number of ranges, summed over all operations.
+    visits: usize,
+}
+
+impl RootState {
+    /// Looks up the ranges at these positions, and returns the positions.
+    pub(super) fn include(
+        &mut self,
+        root: &View,
+        places: Range<usize>,
+    ) -> Result<Range<usize>, Error> {
+        assert_eq!(root.revision(), self.revision, "a read uses one state of the root");
+        self.visits += places.len();
+        for place in places.clone() {
+            if let Entry::Vacant(entry) = self.changed.entry(place) {
+                entry.insert(RangeRow::of(root, self.layout.ranges()[place].id)?.revision);
+            }
+        }
+        Ok(places)
+    }
+
+    /// The query that reads an included range at the revision `at`. `None` if the range has never had a key.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(super) fn query(&self, place: usize, at: i64, kind: QueryKind) -> Option<(u64, Query)> {
+        let changed = self.changed[&place];
+        let needs = changed.min(at);
+        // broken ReadsLaggingReplica: let needs = 0;
+        (changed > 0).then(|| (self.layout.ranges()[place].id, Query::new(Revision(needs), kind)))
+    }
+}
+
+/// What a client wants to know.
+#[derive(Clone, Copy, Debug)]
+pub enum Subject<'a> {
+    /// The response to a request that [reads keys](Request::reads_keys).
+    Response(&'a Request),
+    /// The response to a Range request in parts, like a [`RangeStream`](crate::RangeStream).
+    Stream(&'a pb::RangeRequest),
+    /// The [preview](Request::preview) of a request for the leader.
+    Preview(&'a Request),
+}
+
+/// What the driver of a read does next.
+#[derive(Debug, PartialEq)]
+pub enum Step {
+    /// Sends these queries to the ranges with these ids, and passes all results to [`Read::receive`], in any order.
+    Ask(Vec<(u64, Query)>),
+    /// Waits for a read index of the root, and calls [`Read::begin_again`].
+    Outdated,
+    /// Sends this part of a stream, and continues.
+    Part(wire::RangeResponse),
+    /// Sends the response, or the last part of a stream.
+    Done(Response),
+    /// Reserves this number of bytes for the response to the previewed request.
+    Previewed(usize),
+}
+
+/// A read of a split keyspace, at one revision. It does no I/O: its driver executes each [`Step`].
+pub struct Read {
+    root: RootState,
+    goal: Goal,
+    /// Queries that do not depend on each other: those that may have a local replica, and those that have none.
+    planned: VecDeque<(u64, Query)>,
+    remote: Vec<(u64, Query)>,
+    /// The number of queries whose results are missing.
+    awaited: usize,
+    failure: Option<Error>,
+    has_sent_part: bool,
+    attempts: u32,
+    /// The number of records for the response so far. Large ones count several times.
+    rows: usize,
+}
+
+impl Request {
+    /// Whether a request that needs no leader reads keys. The root of a split keyspace answers all others alone.
+    #[must_use]
+    pub fn reads_keys(&self) -> bool {
+        matches!(self, Self::Range(_) | Self::Txn(_) | Self::Hash(_) | Self::HashKv(_))
+    }
+}
+
+impl Read {
+    /// Begins a read in a state of the root. It checks no permissions.
+    ///
+    /// # Errors
+    /// Those of the request that do not depend on keys.
+    pub fn begin(
+        root: &View,
+        layout: &Arc<Layout>,
+        subject: Subject<'_>,
+        limits: &Limits,
+    ) -> Result<Self, Error> {
+        let mut state = RootState {
+            layout: Arc::clone(layout),
+            revision: root.revision(),
+            changed: BTreeMap::new(),
+            visits: 0,
+        };
+        let (goal, planned) = Goal::new(root, &mut state, subject, limits)?;
+        Ok(Self {
+            root: state,
+            goal,
+            planned: planned.into(),
+            remote: Vec::new(),
+            awaited: 0,
+            failure: None,
+            has_sent_part: false,
+            attempts: 1,
+            rows: 0,
+        })
+    }
+
+    /// Begins again after [`Step::Outdated`], in a newer state of the root.
+    ///
+    /// # Errors
+    /// Those of [`Read::begin`]; [`Error::TimeoutWaitAppliedIndex`] after too many attempts.
+    pub fn begin_again(
+        &self,
+        root: &View,
+        subject: Subject<'_>,
+        limits: &Limits,
+    ) -> Result<Self, Error> {
+        let next = Self {
+            attempts: self.attempts + 1,
+            ..Self::begin(root, &self.root.layout, subject, limits)?
+        };
+        if next.attempts > ATTEMPTS_MAX { Err(Error::TimeoutWaitAppliedIndex) } else { Ok(next) }
+    }
+
+    /// Whether the next step may take long even if it visits at most `rows_max` rows, for example because it sorts.
+    #[must_use]
+    pub fn is_large(&self, rows_max: usize) -> bool {
+        self.goal.is_hash() || (self.root.visits.max(self.rows) > rows_max && !self.goal.has_part())
+    }
+
+    /// Whether results of the last [`Step::Ask`] are missing.
+    #[must_use]
+    pub fn is_waiting(&self) -> bool {
+        self.awaited > 0
+    }
+
+    /// Frees the records so far. The read can continue to measure its response, which the caller must then discard.
+    pub fn drop_records(&mut self) {
+        self.goal.drop_records();
+    }
+
+    /// Continues as far as local replicas allow. `local` returns the view of a data range, if this node has a sound one.
+    ///
+    /// # Errors
+    /// Those of the request and of its queries. After [`Error::Canceled`] from the monitor of a view, the call may be repeated.
+    ///
+    /// # Panics
+    /// If the read [is waiting](Read::is_waiting).
+    pub fn advance(
+        &mut self,
+        local: &dyn Fn(u64) -> Option<View>,
+        limits: &Limits,
+        keep: Keep<'_>,
+    ) -> Result<Step, Error> {
+        assert!(!self.is_waiting(), "all queries have their results");
+        loop {
+            match &self.failure {
+                Some(Error::Compacted) if !self.has_sent_part => return Ok(Step::Outdated),
+                Some(error) => return Err(error.clone()),
+                None => {}
+            }
+            if let Some((range, query)) =
+                self.planned.front().filter(|_| self.remote.len() < QUERIES_AT_ONCE)
+            {
+                let view = local(*range).filter(|view| query.is_answerable_at(view.revision()));
+                match view.map(|view| query.evaluate(&view, limits)) {
+                    None => self.remote.extend(self.planned.pop_front()),
+                    Some(Err(Error::Canceled)) => return Err(Error::Canceled),
+                    Some(result) => {
+                        self.planned.pop_front();
+                        self.take(result, keep);
+                    }
+                }
+            } else if !self.remote.is_empty() {
+                self.awaited = self.remote.len();
+                return Ok(Step::Ask(std::mem::take(&mut self.remote)));
+            } else {
+                match self.goal.next(&self.root)? {
+                    Step::Ask(queries) => self.planned = queries.into(),
+                    step => {
+                        self.has_sent_part |= matches!(step, Step::Part(_));
+                        return Ok(step);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Takes the result of a query.
+    ///
+    /// # Panics
+    /// Unless the read [is waiting](Read::is_waiting).
+    pub fn receive(&mut self, result: Result<Answer, Error>, keep: Keep<'_>) {
+        self.awaited = self.awaited.checked_sub(1).expect("each query has one result");
+        self.take(result.and_then(|answer| answer.kind.ok_or_else(Answer::mismatch)), keep);
+    }
+
+    fn take(&mut self, result: Result<AnswerKind, Error>, keep: Keep<'_>) {
+        let mut keep = |bytes| {
+            self.rows += 1 + bytes / (16 * super::ROW_BYTES);
+            keep(bytes)
+        };
+        if let Err(error) = result.and_then(|answer| self.goal.receive(answer, &mut keep)) {
+            self.failure.get_or_insert(error);
+        }
+    }
+}
