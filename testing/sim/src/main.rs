@@ -10,6 +10,10 @@ use sim::claims::{self, CLAIMS};
 use sim::variants::{self, VARIANTS, Variant};
 use sim::{Detail, Plan};
 
+/// A simulation spends much of its time on small allocations.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 const HELP: &str = "\
 Usage: quorate-sim COMMAND
 

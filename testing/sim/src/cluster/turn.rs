@@ -1,6 +1,5 @@
 //! Passes events to the cores, and executes their output.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -382,12 +381,18 @@ impl Cluster {
     /// Checks the consensus messages in a frame.
     fn check_sent(&mut self, from: NodeId, frame: &[u8]) -> Result<(), Finding> {
         let host = &self.hosts[&from];
-        let ranges: BTreeSet<RangeId> = host.mirror.ranges().chain(host.ranges()).collect();
-        for range in ranges.into_iter().filter(|_| !self.is_after_disaster) {
-            let (rules, log) = (self.rules.entry(range).or_default(), host.mirror.latest(range));
-            for message in node::core::messages(frame, range) {
-                rules.sent(log, &message).map_err(in_range(from, range))?;
-            }
+        let is_checked = |range| {
+            !self.is_after_disaster
+                && (host.raft_of(range).is_some() || host.mirror.ranges().any(|own| own == range))
+        };
+        for multiraft::Envelope { range, message } in
+            node::core::messages(frame).into_iter().filter(|one| is_checked(one.range))
+        {
+            self.rules
+                .entry(range)
+                .or_default()
+                .sent(host.mirror.latest(range), &message)
+                .map_err(in_range(from, range))?;
         }
         Ok(())
     }
@@ -404,9 +409,9 @@ impl Cluster {
             let relayed = node::core::relayed(&frame);
             self.tally.add("frame relayed", relayed.is_some().into());
             let (recipient, content) = relayed.unwrap_or((to, frame.clone()));
-            let traced =
-                self.trace.wants_data().then(|| node::core::messages(&frame, Catalog::RANGE));
-            let messages = traced.unwrap_or_default();
+            let traced = self.trace.wants_data().then(|| node::core::messages(&frame));
+            let of_catalog = traced.into_iter().flatten().filter(|one| one.range == Catalog::RANGE);
+            let messages: Vec<_> = of_catalog.map(|one| one.message).collect();
             if let Err(broken) = self.check_sent(from, &content) {
                 self.record_messages(number, (from, to), &messages, None);
                 return Err(broken);

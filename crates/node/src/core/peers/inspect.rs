@@ -1,7 +1,7 @@
 //! Reads frames for the simulator.
 
 use bytes::Bytes;
-use multiraft::{NodeId, RangeId};
+use multiraft::NodeId;
 use prost::Message as _;
 
 use crate::wire::{self, pb};
@@ -22,13 +22,12 @@ pub fn relayed(frame: &Bytes) -> Option<(NodeId, Bytes)> {
     relayed.filter(|one| one.to != 0).map(|one| (NodeId(one.to), one.frame))
 }
 
-/// The consensus messages of a range in a frame, without those that cannot be decoded. The simulator compares them
+/// The consensus messages in a frame, without those that cannot be decoded. The simulator compares them
 /// with what the sender has on disk.
 #[must_use]
-pub fn messages(frame: &[u8], range: RangeId) -> Vec<raft::Message> {
+pub fn messages(frame: &[u8]) -> Vec<multiraft::Envelope> {
     let messages = pb::Frame::decode(frame).map(|frame| frame.messages).unwrap_or_default();
-    let decoded = messages.into_iter().filter_map(|message| wire::message::decode(message).ok());
-    decoded.filter(|envelope| envelope.range == range).map(|envelope| envelope.message).collect()
+    messages.into_iter().filter_map(|message| wire::message::decode(message).ok()).collect()
 }
 
 /// The liveness messages between stores in a frame, also for the simulator.

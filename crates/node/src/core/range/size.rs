@@ -72,7 +72,10 @@ impl<E: Engine> Group<E> {
         let bytes = self.size_bytes_near(|bytes| {
             is_split || bytes >= quota_bytes.saturating_sub(growth_bytes)
         })?;
-        self.machine.observe_size(bytes);
+        // The memtable of a root consists mostly of decisions that it has forgotten again.
+        let forgotten =
+            self.root.as_ref().map_or(0, |_| self.machine.state().memtable_bytes() as u64);
+        self.machine.observe_size(bytes - forgotten);
         Ok(())
     }
 }
