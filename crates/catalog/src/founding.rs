@@ -82,7 +82,7 @@ pub fn continue_alone(txn: &mut Transaction<'_>, node: u64) -> Result<(), Error>
         for own in placement.replicas.iter_mut().filter(|own| own.state() != ReplicaState::Removed)
         {
             own.set_state(ReplicaState::Active);
-            (own.is_learner, own.is_damaged) = (false, false);
+            (own.is_learner, own.is_damaged, own.changes_role) = (false, false, false);
         }
         placement.leader = if placement.leader == 0 { 0 } else { node };
         placement.set_reason(placement::Reason::None);

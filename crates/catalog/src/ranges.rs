@@ -5,12 +5,13 @@
 //!
 //! INVARIANT: No replica begins to join a node whose removal has begun.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use etcd::{Error, Transaction};
 use multiraft::RangeId;
-use placement::{Disk, Duty, Node, Placement, ReplicaState, Rules};
+use placement::{Disk, Duty, Node, Placement, Replica, ReplicaState, Role, Rules};
 use prost::Message;
 
 use crate::change::Editor;
@@ -114,6 +115,44 @@ impl Placed {
         self.keyspace.is_split() && self.range.root().is_none()
     }
 
+    /// The replicas to which the rules apply: all except the learners of a root.
+    #[must_use]
+    pub fn ruled(&self) -> Cow<'_, Placement> {
+        let placement = &self.range.placement;
+        if self.is_root() { Cow::Owned(placement.voting()) } else { Cow::Borrowed(placement) }
+    }
+
+    /// Whether it has fewer replicas than are [possible](Self::replicas_possible).
+    #[must_use]
+    pub fn lacks_replicas(&self, nodes: &[Node]) -> bool {
+        self.ruled().serving().count() < self.replicas_possible(nodes)
+    }
+
+    /// See [`placement::problems`].
+    #[must_use]
+    pub fn problems(&self, leader: u64, nodes: &[Node]) -> Vec<placement::Problem> {
+        let (rules, all) = (self.rules(), &self.range.placement);
+        match placement::problems(rules, &self.ruled(), leader, nodes) {
+            // A recovery may have left only the learners of a root.
+            found if found == [placement::Problem::Lost] => {
+                placement::problems(rules, all, leader, nodes)
+            }
+            found => found,
+        }
+    }
+
+    /// The range as the planner sees it, without a load and a size.
+    #[must_use]
+    pub fn for_planner(&self) -> placement::Range {
+        let role = match self.range.root() {
+            Some(root) => Role::Data { root: root.0 },
+            None if self.is_root() => Role::Root,
+            None => Role::Whole,
+        };
+        let (rules, placement) = (self.rules().clone(), self.range.placement.clone());
+        placement::Range { id: self.range.id, rules, placement, role, load: 0, bytes: 0 }
+    }
+
     /// The number of replicas that the rules want, as far as the reachable nodes permit.
     #[must_use]
     pub fn replicas_possible(&self, nodes: &[Node]) -> usize {
@@ -132,7 +171,7 @@ impl Placed {
     /// would have too few without it, because the planner keeps it then.
     #[must_use]
     pub fn is_replicated(&self, nodes: &[Node]) -> bool {
-        let placement = &self.range.placement;
+        let placement = self.ruled();
         let is_allowed =
             |id| nodes.iter().any(|node| node.id == id && self.rules().allow(&node.locality));
         let allowed = placement.serving().filter(|replica| is_allowed(replica.node)).count();
@@ -315,7 +354,7 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
     let mut moves = BTreeMap::<String, Sample>::new();
     let mut note = |editor: &Editor<'_, '_>, range: &RangeDescriptor, what: String| {
         let keyspace = editor.txn.keyspace(range.keyspace())?.unwrap_or_default();
-        moves.entry(what).or_default().add(&keyspace.name);
+        moves.entry(what).or_default().add_range(&keyspace, range);
         Ok::<_, Error>(())
     };
     for RangeChange { range, generation, step } in changes.changes {
@@ -345,11 +384,9 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
             }
             _ if range.recovery.is_some() || !may_plan => continue,
             Some(RangeStep::Plan(planned)) => {
-                let mut new = planned.wanted().filter(|one| !placement.replicas.contains(one));
-                if !new.all(|replica| stays(replica.node)) {
+                if !planned.wanted().all(|one| stays(one.node) || is_kept(placement, one)) {
                     continue;
                 }
-                drop(new);
                 let described = describe_move(editor.txn, placement, &planned)?;
                 *placement = planned;
                 if let Some(described) = described {
@@ -378,12 +415,17 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
     follow_members(editor.txn)
 }
 
+/// Whether a planned replica exists already, and gains no vote.
+fn is_kept(before: &Placement, planned: &Replica) -> bool {
+    before.wanted().any(|old| old == planned || (old.id == planned.id && planned.is_learner))
+}
+
 fn count_recovery(txn: &mut Transaction<'_>, id: KeyspaceId) -> Result<(), Error> {
     let Some(old) = txn.keyspace(id)? else { return Ok(()) };
     keyspaces::put(txn, &Keyspace { recoveries: old.recoveries.saturating_add(1), ..old })
 }
 
-/// For example `a replica moves from a to d (balance)`. `None` if the wanted replicas remain the same.
+/// For example `a replica moves from a to d (balance)`. `None` if the wanted voters remain the same.
 fn describe_move(
     txn: &Transaction<'_>,
     before: &Placement,
@@ -394,6 +436,7 @@ fn describe_move(
         Ok(crate::NodeRecord { id, ..txn.node_record(id)?.unwrap_or_default() }.node().label())
     };
     let only_in = |one: &Placement, other: &Placement| {
+        let (one, other) = (one.voting(), other.voting());
         let only = one.wanted().filter(|own| other.wanted().all(|other| other.node != own.node));
         Ok::<_, Error>(
             only.map(|own| name(own.node)).collect::<Result<Vec<_>, Error>>()?.join(", "),

@@ -4,23 +4,26 @@
 //! checks the groups against the nodes as it sees them. Two requests at the same time cannot both pass, because the second
 //! one sees the change of the first.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use placement::{Duty, Node, ReplicaState, Rules};
 
-use crate::{KeyspacePhase, Placed, SYSTEM_KEYSPACE};
+use crate::{Keyspace, KeyspacePhase, Placed, RangeDescriptor, SYSTEM_KEYSPACE};
 
 /// The number of names in a [`Sample`].
 const NAMES_MAX: usize = 5;
 
-/// A number of keyspaces, with the names of some. It is shown as `keyspace a`, or `7 keyspaces (a, b, c, d, e, ...)`.
+/// A number of keyspaces, with the names of some. It is shown as `keyspace a`, or `7 keyspaces (a, b, c, d, e, ...)`. A split
+/// keyspace is shown with the ranges that are concerned: `keyspace big (ranges 8, 11)`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sample {
     /// The number of keyspaces.
     pub count: u64,
     /// The first names, in order.
     pub names: Vec<String>,
+    /// The ranges of the split keyspaces.
+    ranges: BTreeMap<String, BTreeSet<u64>>,
 }
 
 impl Sample {
@@ -30,9 +33,27 @@ impl Sample {
         self.add_name(name);
     }
 
+    /// Adds the keyspace of a range, unless another of its ranges has added it.
+    pub fn add_range(&mut self, keyspace: &Keyspace, range: &RangeDescriptor) {
+        if !self.ranges.contains_key(&keyspace.name) {
+            self.add(&keyspace.name);
+        }
+        if keyspace.is_split() {
+            self.ranges.entry(keyspace.name.clone()).or_default().insert(range.id().0);
+        }
+    }
+
+    fn label(&self, name: &str) -> String {
+        let Some(ranges) = self.ranges.get(name) else { return name.to_owned() };
+        let ids: Vec<_> = ranges.iter().take(NAMES_MAX).map(u64::to_string).collect();
+        let noun = if ranges.len() == 1 { "range" } else { "ranges" };
+        let more = if ranges.len() > ids.len() { ", ..." } else { "" };
+        format!("{name} ({noun} {}{more})", ids.join(", "))
+    }
+
     fn add_name(&mut self, name: &str) {
         let at = self.names.partition_point(|other| other.as_str() < name);
-        if at < NAMES_MAX {
+        if at < NAMES_MAX && self.names.get(at).is_none_or(|other| other != name) {
             self.names.insert(at, name.to_owned());
             self.names.truncate(NAMES_MAX);
         }
@@ -40,6 +61,10 @@ impl Sample {
 
     fn merge(&mut self, other: &Self) {
         self.count += other.count;
+        for (name, ranges) in &other.ranges {
+            self.count -= u64::from(self.ranges.contains_key(name));
+            self.ranges.entry(name.clone()).or_default().extend(ranges);
+        }
         other.names.iter().for_each(|name| self.add_name(name));
     }
 }
@@ -47,9 +72,10 @@ impl Sample {
 impl fmt::Display for Sample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let more = if self.count > self.names.len() as u64 { ", ..." } else { "" };
+        let names: Vec<_> = self.names.iter().map(|name| self.label(name)).collect();
         match self.count {
-            1 => write!(f, "keyspace {}", self.names.join("")),
-            count => write!(f, "{count} keyspaces ({}{more})", self.names.join(", ")),
+            1 => write!(f, "keyspace {}", names.join("")),
+            count => write!(f, "{count} keyspaces ({}{more})", names.join(", ")),
         }
     }
 }
@@ -70,12 +96,13 @@ pub struct Dependents(BTreeMap<Group, Sample>);
 
 impl Dependents {
     /// Adds a range.
-    pub fn add(&mut self, Placed { keyspace, range }: &Placed) {
+    pub fn add(&mut self, placed: &Placed) {
+        let (Placed { keyspace, range }, placement) = (placed, placed.ruled());
         if keyspace.phase() != KeyspacePhase::Ready {
             return;
         }
         let with = |other: ReplicaState| {
-            let all = range.placement.with(ReplicaState::Active).chain(range.placement.with(other));
+            let all = placement.with(ReplicaState::Active).chain(placement.with(other));
             let mut nodes: Vec<_> = all.filter(|one| !one.is_learner).map(|one| one.node).collect();
             nodes.sort_unstable();
             nodes
@@ -83,10 +110,10 @@ impl Dependents {
         let group = Group {
             voters: with(ReplicaState::Leaving),
             wanted: with(ReplicaState::Joining),
-            constraints: keyspace.rules.constraints.clone(),
-            target: keyspace.rules.target(),
+            constraints: placed.rules().constraints.clone(),
+            target: placed.rules().target(),
         };
-        self.0.entry(group).or_default().add(&keyspace.name);
+        self.0.entry(group).or_default().add_range(keyspace, range);
     }
 
     /// The keyspaces that need the node `id` for a quorum: as a voter, or as the relay of a broken link. The catalog counts as

@@ -32,7 +32,7 @@ const PATIENCE_TIMEOUTS: u32 = 5;
 #[must_use]
 pub fn candidates(placement: &Placement, nodes: &[Node], own: u64, nearest: bool) -> Vec<u64> {
     let node = |id| nodes.iter().find(|node| node.id == id);
-    let voters = placement.serving().filter(|replica| !replica.is_learner);
+    let voters = placement.serving().filter(|one| !one.is_learner || one.changes_role);
     let mut all: Vec<_> =
         voters.filter_map(|one| node(one.node)).filter(|one| one.is_up()).collect();
     all.sort_by_key(|other| {

@@ -14,6 +14,11 @@ pub(crate) struct Misfit {
 }
 
 impl Misfit {
+    /// The part that the rules demand.
+    pub(crate) fn of_rules(self) -> (usize, usize) {
+        (self.crowded, self.leader_rank)
+    }
+
     pub(crate) fn of(rules: &Rules, nodes: &[&Node]) -> Self {
         let pairs = nodes
             .iter()

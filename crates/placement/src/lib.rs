@@ -9,6 +9,7 @@
 //! | [`plan`] | the next changes of all ranges |
 //! | [`plan_leaders`] | the same while an operator has paused the moves of replicas |
 //! | [`plan_voters`] | the next change of the system range, which has a replica on every node |
+//! | [`move_manually`] | the placement that an operator asks for |
 //! | [`problems`] | the rules that a range violates, and what is missing |
 //!
 //! One function decides on all moves, with a fixed order of goals. Two independent balancers could undo each other's
@@ -21,18 +22,22 @@
 //! - Highest random weight: Thaler and Ravishankar, *A Name-Based Mapping Scheme for Rendezvous*, 1996
 
 mod fit;
+mod manual;
 mod node;
 mod plan;
 mod problems;
 mod range;
 mod rules;
+mod split;
 #[cfg(test)]
 mod tests;
 mod voters;
 
+pub use manual::move_manually;
 pub use node::{Disk, Duty, Health, Node};
 pub use plan::{Range, first_placement, plan, plan_leaders};
 pub use problems::{Problem, problems};
 pub use range::{FIRST_REPLICA_ID, Placement, Reason, Replica, ReplicaState};
 pub use rules::{REPLICAS_MAX, Rules, check_locality};
+pub use split::{BUSY_NODE_PER_S, Role};
 pub use voters::{VoterChange, plan_voters};

@@ -5,17 +5,20 @@
 //! 1. No replica is on a node that is dead, leaves, or violates a constraint. The range has enough replicas.
 //! 2. The replicas have the best locations ([`Misfit`]).
 //! 3. No replica is on a node whose disk is almost full.
-//! 4. The nodes have similar amounts of data in large ranges, and similar numbers of replicas.
+//! 4. The nodes have similar amounts of data in large ranges, similar loads in the other data ranges of busy keyspaces, and
+//!    similar numbers of replicas.
 //!
 //! A leader is on a node that is available, is not [doubted](Health::Doubted), and passes the best preference. Among these nodes, the leaders of busy ranges
-//! are balanced by their load, and all others by their number.
+//! are balanced by their load, and all others by their number. The module `split` adds the needs of split keyspaces.
 //!
 //! A move for balance needs a margin, so that the sum of the squares of all counts decreases. So the moves end as long as
 //! nodes and load stay the same.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::fit::{Misfit, exchange, mixed, spare};
+use crate::split::{BUSY_NODE_PER_S, Pressure, Role, plan_learners};
 use crate::{Disk, Duty, Health, Node, Placement, Reason, Replica, ReplicaState, Rules};
 
 /// The maximum number of replicas that join one node at the same time.
@@ -40,6 +43,23 @@ pub struct Range {
     pub load: u64,
     /// Its size, if the range is large. Otherwise 0.
     pub bytes: u64,
+    /// Its part in its keyspace. A plan needs all ranges of a keyspace, or none.
+    pub role: Role,
+}
+
+impl Range {
+    /// The range without the learners that it has as a root.
+    pub(crate) fn voting(&self) -> Cow<'_, Self> {
+        match self.role {
+            Role::Root => Cow::Owned(Self { placement: self.placement.voting(), ..self.clone() }),
+            _ => Cow::Borrowed(self),
+        }
+    }
+
+    /// The whole placement, given a new one for [`Self::voting`].
+    pub(crate) fn with_voting(&self, planned: Placement) -> Placement {
+        if self.role == Role::Root { self.placement.with_voting(&planned) } else { planned }
+    }
 }
 
 /// Chooses the nodes for a new range. Returns `None` if no node passes the constraints.
@@ -81,7 +101,7 @@ pub fn plan(nodes: &[Node], ranges: &mut [Range]) -> Vec<usize> {
     plan_with(nodes, ranges, &passes)
 }
 
-/// Like [`plan`], but moves no replica.
+/// Like [`plan`], but moves no replica. Roots still receive the learners without which their data ranges cannot work.
 pub fn plan_leaders(nodes: &[Node], ranges: &mut [Range]) -> Vec<usize> {
     plan_with(nodes, ranges, &[|p, range| p.lead(range)])
 }
@@ -94,29 +114,48 @@ fn is_doubted(node: &Node) -> bool {
 }
 
 fn plan_with(nodes: &[Node], ranges: &mut [Range], passes: &[Pass]) -> Vec<usize> {
-    let mut planner = Planner { nodes, usage: BTreeMap::new() };
+    let mut planner = Planner { nodes, usage: BTreeMap::new(), splits: BTreeMap::new() };
     ranges.iter().for_each(|range| planner.count(range, 1));
     let mut changed = Vec::new();
     for pass in passes {
         for (at, range) in ranges.iter_mut().enumerate() {
             if changed.len() < CHANGES_MAX
                 && let Some(placement) = planner.without_removed_nodes(range).or_else(|| {
-                    (!range.rules.follows_members).then(|| pass(&planner, range)).flatten()
+                    let planned =
+                        (!range.rules.follows_members).then(|| pass(&planner, &range.voting()));
+                    Some(range.with_voting(planned??))
                 })
             {
                 planner.count(range, -1);
                 range.placement = placement;
                 if !range.rules.follows_members {
-                    range.placement.leader = planner.leader_of(range);
+                    range.placement.leader = planner.leader_of(&range.voting());
                 }
                 planner.count(range, 1);
                 changed.push(at);
             }
         }
     }
+    changed.extend(follow_data_ranges(nodes, ranges).take(CHANGES_MAX));
     changed.sort_unstable();
     changed.dedup();
     changed
+}
+
+/// Adapts the learners of the roots, and yields the position of each root that changes.
+fn follow_data_ranges(nodes: &[Node], ranges: &mut [Range]) -> impl Iterator<Item = usize> {
+    let mut needed = BTreeMap::<u64, BTreeSet<u64>>::new();
+    for Range { role, placement, .. } in &*ranges {
+        if let Role::Data { root } = *role {
+            let listed =
+                placement.replicas.iter().filter(|one| one.state() != ReplicaState::Removed);
+            needed.entry(root).or_default().extend(listed.map(|one| one.node));
+        }
+    }
+    ranges.iter_mut().enumerate().filter_map(move |(at, root)| {
+        root.placement = plan_learners(&root.placement, needed.get(&root.id)?, nodes)?;
+        Some(at)
+    })
 }
 
 /// What a node has, including the moves that are planned or running.
@@ -124,14 +163,44 @@ fn plan_with(nodes: &[Node], ranges: &mut [Range], passes: &[Pass]) -> Vec<usize
 struct Usage {
     replicas: usize,
     joining: usize,
+    /// The ranges that it leads, without data ranges, and the data ranges.
     leaders: usize,
+    data_leaders: usize,
+    /// The load of all ranges that it leads, and that of the roots among them.
     load: u64,
+    root_load: u64,
+    /// The load of all ranges of which it has a replica.
+    replicated_load: u64,
     bytes: u64,
+}
+
+impl Usage {
+    /// The number of leaders and the load with which the leader of such a range is balanced. A root ignores the data ranges,
+    /// because they would follow it from node to node.
+    fn leading(self, role: Role) -> (usize, u64) {
+        match role {
+            Role::Whole => (self.leaders, self.load),
+            Role::Root => (self.leaders, self.root_load),
+            Role::Data { .. } => (self.leaders + self.data_leaders, self.load),
+        }
+    }
+}
+
+/// What the data ranges of a keyspace need to know.
+#[derive(Default)]
+struct Split {
+    root: Placement,
+    /// The load of all data ranges.
+    load: u64,
+    /// The load of the root and the data ranges, by the node of the leader.
+    load_on: BTreeMap<u64, u64>,
 }
 
 struct Planner<'a> {
     nodes: &'a [Node],
     usage: BTreeMap<u64, Usage>,
+    /// By the id of the root.
+    splits: BTreeMap<u64, Split>,
 }
 
 #[cfg_attr(feature = "broken", broken::variants)]
@@ -151,20 +220,60 @@ impl<'a> Planner<'a> {
 
     /// Adds a range to the usage if `sign` is 1, and subtracts it if `sign` is -1.
     fn count(&mut self, range: &Range, sign: isize) {
+        let add = |sum: &mut u64, amount: u64| {
+            *sum = sum.saturating_add_signed(sign as i64 * amount.cast_signed())
+        };
+        let count = |sum: &mut usize| *sum = sum.saturating_add_signed(sign);
         // A range without a quorum cannot move, and must not keep others waiting.
-        let can_move = self.has_quorum(range);
-        for replica in range.placement.wanted() {
+        let (can_move, leader) = (self.has_quorum(range), range.placement.leader);
+        for replica in range.voting().placement.wanted() {
             let usage = self.usage.entry(replica.node).or_default();
-            usage.replicas = usage.replicas.saturating_add_signed(sign);
-            usage.bytes =
-                usage.bytes.saturating_add_signed(sign as i64 * range.bytes.cast_signed());
+            count(&mut usage.replicas);
+            add(&mut usage.bytes, range.bytes);
+            add(&mut usage.replicated_load, range.load);
             if can_move && replica.state() == ReplicaState::Joining {
-                usage.joining = usage.joining.saturating_add_signed(sign);
+                count(&mut usage.joining);
             }
         }
-        let usage = self.usage.entry(range.placement.leader).or_default();
-        usage.leaders = usage.leaders.saturating_add_signed(sign);
-        usage.load = usage.load.saturating_add_signed(sign as i64 * range.load.cast_signed());
+        let usage = self.usage.entry(leader).or_default();
+        add(&mut usage.load, range.load);
+        match range.role {
+            Role::Whole => count(&mut usage.leaders),
+            Role::Root => {
+                count(&mut usage.leaders);
+                add(&mut usage.root_load, range.load);
+                let split = self.splits.entry(range.id).or_default();
+                split.root.clone_from(&range.placement);
+                add(split.load_on.entry(leader).or_default(), range.load);
+            }
+            Role::Data { root } => {
+                count(&mut usage.data_leaders);
+                let split = self.splits.entry(root).or_default();
+                add(&mut split.load, range.load);
+                add(split.load_on.entry(leader).or_default(), range.load);
+            }
+        }
+    }
+
+    /// `None` unless this is a data range.
+    fn split_of(&self, range: &Range) -> Option<&Split> {
+        let Role::Data { root } = range.role else { return None };
+        self.splits.get(&root)
+    }
+
+    fn moves_for_load(&self, range: &Range) -> bool {
+        range.load > 0 && self.split_of(range).is_some_and(|split| split.load >= BUSY_NODE_PER_S)
+    }
+
+    /// The node that leads the root, if it should also lead this data range. The usage lacks the load `uncounted`.
+    fn home_of(&self, range: &Range, uncounted: u64) -> Option<u64> {
+        let Split { root, load, load_on } = self.split_of(range)?;
+        let own = load_on.get(&root.leader).copied().unwrap_or(0);
+        match Pressure::of(self.usage(root.leader).load.saturating_sub(own) + load + uncounted) {
+            Pressure::Calm => Some(root.leader),
+            Pressure::Moderate => Some(root.leader).filter(|&node| node == range.placement.leader),
+            Pressure::Busy => None,
+        }
     }
 
     fn has_quorum(&self, range: &Range) -> bool {
@@ -213,16 +322,25 @@ impl<'a> Planner<'a> {
         best.filter(|(_, node)| !is_busy(node))
     }
 
-    /// The amount by which a range is balanced: bytes for a large one, and the number of replicas for others.
+    /// The amount by which a range is balanced: bytes for a large one, load for a busy data range, and the number of replicas for others.
     fn fullness(&self, range: &Range, node: &Node) -> u64 {
         let usage = self.usage(node.id);
-        if range.bytes > 0 { usage.bytes } else { usage.replicas as u64 }
+        match range.bytes {
+            0 if self.moves_for_load(range) => usage.replicated_load,
+            0 => usage.replicas as u64,
+            _ => usage.bytes,
+        }
     }
 
     /// Whether a move improves the balance by more than the margin, and which one.
     fn balances(&self, range: &Range, old: &Node, new: &Node) -> Option<Reason> {
         let (from, to) = (self.usage(old.id), self.usage(new.id));
         match range.bytes {
+            // A root is small, and its nodes usually need a learner anyway.
+            _ if range.placement.is_manual || range.role == Role::Root => None,
+            0 if self.moves_for_load(range) => (to.replicated_load + range.load
+                < from.replicated_load / 5 * 4)
+                .then_some(Reason::Load),
             0 => is_unbalanced(from.replicas, to.replicas).then_some(Reason::Balance),
             // Sizes vary, so a move must gain a fifth.
             bytes => (to.bytes.saturating_add(bytes) < from.bytes / 5 * 4).then_some(Reason::Size),
@@ -328,7 +446,11 @@ impl<'a> Planner<'a> {
         let moves = wanted.iter().filter_map(|old| {
             let is_steady = |node: &Node| node.health == Health::Steady;
             let (after, new) = self.best_node(range, Some(old.id), is_steady)?;
-            let reason = match after.cmp(&before) {
+            let order = match range.placement.is_manual {
+                true => after.of_rules().cmp(&before.of_rules()),
+                false => after.cmp(&before),
+            };
+            let reason = match order {
                 std::cmp::Ordering::Less => Reason::Locality,
                 std::cmp::Ordering::Greater => return None,
                 _ if new.disk != Disk::Ample => return None,
@@ -356,28 +478,38 @@ impl<'a> Planner<'a> {
     /// The node that should lead instead of the current one. `counted` is how often the usage includes the range.
     fn better_leader(&self, range: &Range, counted: usize) -> Option<u64> {
         let Range { rules, placement, .. } = range;
+        let uncounted = range.load - counted as u64 * range.load;
+        let (split, home) = (self.split_of(range), self.home_of(range, uncounted));
         // Less is better. A joining replica leads only if all others leave.
         let rank = |node: &Node| {
-            let is_joining =
-                placement.on(node.id).map(Replica::state) != Some(ReplicaState::Active);
+            let lacks_root = split.is_some_and(|split| !split.root.is_active_on(node.id));
             let is_unfit = node.duty != Duty::Serving || node.disk == Disk::Full;
-            let need = (node.health >= Health::Down, is_unfit, is_joining);
-            (need, is_doubted(node), rules.leader_rank(node))
+            let need = (
+                node.health >= Health::Down,
+                is_unfit,
+                !placement.is_active_on(node.id),
+                lacks_root,
+            );
+            let is_home = home == Some(node.id)
+                && (node.health == Health::Steady || node.id == placement.leader);
+            (need, is_doubted(node), rules.leader_rank(node), placement.is_manual || !is_home)
         };
+        let leading = |node: &Node| self.usage(node.id).leading(range.role);
         let cost = |node: &Node| match range.load {
-            0 => (self.usage(node.id).leaders as u64, mixed(range.id, node.id)),
-            _ => (self.usage(node.id).load, mixed(range.id, node.id)),
+            0 => (leading(node).0 as u64, mixed(range.id, node.id)),
+            _ => (leading(node).1, mixed(range.id, node.id)),
         };
         let wanted = placement.wanted().filter_map(|replica| self.node(replica.node));
         let new = wanted.clone().min_by_key(|node| (rank(node), node.health, cost(node)))?;
         let Some(old) = wanted.clone().find(|node| node.id == placement.leader) else {
             return Some(new.id);
         };
-        let (from, to) = (self.usage(old.id), self.usage(new.id));
+        let ((from_count, from_load), (to_count, to_load)) = (leading(old), leading(new));
         let is_overloaded = match range.load {
-            0 => is_unbalanced(from.leaders + 1 - counted, to.leaders),
+            _ if placement.is_manual => false,
+            0 => is_unbalanced(from_count + 1 - counted, to_count),
             // Measurements vary, so a move must gain a fifth.
-            load => 5 * (to.load + load) < 4 * (from.load + load - counted as u64 * load),
+            load => 5 * (to_load + load) < 4 * (from_load + uncounted),
         };
         let is_better = rank(new) < rank(old) || (rank(new) == rank(old) && is_overloaded);
         let is_ready = match new.health {

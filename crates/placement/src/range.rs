@@ -41,6 +41,9 @@ pub struct Placement {
     /// Why replicas join or leave.
     #[prost(enumeration = "Reason", tag = "6")]
     pub reason: i32,
+    /// Whether an operator has moved the range. It then moves only for its rules, for failures and for disk space.
+    #[prost(bool, tag = "7")]
+    pub is_manual: bool,
 }
 
 /// A replica in a [`Placement`].
@@ -55,7 +58,8 @@ pub struct Replica {
     /// How far its move has come.
     #[prost(enumeration = "ReplicaState", tag = "3")]
     pub state: i32,
-    /// Whether it should have no vote. Only a range that [follows the members](crate::Rules::follows_members) has learners.
+    /// Whether it should have no vote. Only roots, and ranges that [follow the members](crate::Rules::follows_members), have
+    /// learners.
     #[prost(bool, tag = "4")]
     pub is_learner: bool,
     /// Whether its data differs from that of a majority. It serves no client, and leaves.
@@ -64,6 +68,9 @@ pub struct Replica {
     /// Whether it has made no progress in joining for too long. Another node should take its place.
     #[prost(bool, tag = "6")]
     pub is_stalled: bool,
+    /// Whether this replica of a root is gaining or losing its vote. `is_learner` is its future role.
+    #[prost(bool, tag = "7")]
+    pub changes_role: bool,
 }
 
 /// How far a replica has joined or left its range.
@@ -108,6 +115,12 @@ pub enum Reason {
     Stalled = 11,
     /// A node has more data than another one.
     Size = 12,
+    /// A root needs a replica on exactly the nodes of its data ranges, in addition to its voters.
+    DataReplicas = 13,
+    /// A node replicates more writes than another one.
+    Load = 14,
+    /// An operator has asked for it.
+    Operator = 15,
 }
 
 impl fmt::Display for Reason {
@@ -126,11 +139,21 @@ impl fmt::Display for Reason {
             Self::Members => "members changed",
             Self::Stalled => "move without progress",
             Self::Size => "balance of bytes",
+            Self::DataReplicas => "follows the data ranges",
+            Self::Load => "balance of load",
+            Self::Operator => "operator",
         })
     }
 }
 
 impl Replica {
+    /// Whether it waits for its data, or for its vote.
+    #[must_use]
+    pub fn is_joining(&self) -> bool {
+        let is_promoted = self.is_wanted() && self.changes_role && !self.is_learner;
+        is_promoted || self.state() == ReplicaState::Joining
+    }
+
     /// Whether the range should have this replica.
     #[must_use]
     pub fn is_wanted(&self) -> bool {
@@ -186,6 +209,7 @@ impl Placement {
     /// receiving entries before the list says so.
     pub fn serving(&self) -> impl Iterator<Item = &Replica> {
         let (active, leaving) = (self.with(ReplicaState::Active), self.with(ReplicaState::Leaving));
+        let leaving = leaving.filter(|one| !one.is_learner);
         let are_needed = active.clone().count() <= leaving.clone().count();
         active.chain(leaving.filter(move |one| are_needed && !one.is_damaged))
     }
@@ -195,11 +219,12 @@ impl Placement {
     #[must_use]
     pub fn has_quorum(&self, nodes: &[Node]) -> bool {
         let with_data = self.with(ReplicaState::Active).chain(self.with(ReplicaState::Leaving));
-        let voters = with_data.filter(|replica| !replica.is_learner);
+        let voters = with_data.filter(|replica| replica.is_learner == replica.changes_role);
         let node_of = |replica: &Replica| nodes.iter().find(|node| node.id == replica.node);
         let are_lost = voters.clone().all(|replica| node_of(replica).is_none());
-        let own =
-            voters.chain(self.with(ReplicaState::Joining).filter(|_| are_lost)).filter_map(node_of);
+        let own = voters
+            .chain(self.wanted().filter(|one| are_lost && one.is_joining()))
+            .filter_map(node_of);
         2 * own.clone().filter(|node| node.is_up()).count() > own.count()
     }
 
@@ -220,10 +245,12 @@ impl Placement {
         }
     }
 
-    /// Whether a replica joins or leaves.
+    /// Whether a replica joins, leaves, or changes its role.
     #[must_use]
     pub fn is_moving(&self) -> bool {
-        self.with(ReplicaState::Joining).chain(self.with(ReplicaState::Leaving)).next().is_some()
+        self.replicas.iter().any(|one| {
+            one.changes_role || matches!(one.state(), ReplicaState::Joining | ReplicaState::Leaving)
+        })
     }
 
     /// Lets a replica join on a node, or keeps the one that is leaving there.
@@ -260,14 +287,16 @@ impl Placement {
                 true => ReplicaState::Active,
                 false => ReplicaState::Removed,
             });
-            replica.is_stalled = false;
+            (replica.is_stalled, replica.changes_role) = (false, false);
         }
-        self.set_reason(if self.is_moving() { Reason::Members } else { Reason::None });
+        if !self.is_moving() {
+            self.set_reason(Reason::None);
+        }
     }
 
-    /// Lets a replica with wrong data leave. Returns its node, unless that was known, or the range has no other replica.
+    /// Lets a replica with wrong data leave. Returns its node, unless that was known, or the range has no other voter.
     pub fn mark_damaged(&mut self, id: u64) -> Option<u64> {
-        self.wanted().find(|other| other.id != id)?;
+        self.wanted().find(|other| other.id != id && !other.is_learner)?;
         let is_it = |one: &&mut Replica| one.id == id && one.state() != ReplicaState::Removed;
         let replica = self.replicas.iter_mut().find(is_it).filter(|one| !one.is_damaged)?;
         replica.is_damaged = true;
@@ -279,7 +308,7 @@ impl Placement {
 
     /// Asks the planner to cancel the move of a joining replica. Returns whether that is new.
     pub fn mark_stalled(&mut self, id: u64) -> bool {
-        let is_it = |one: &&mut Replica| one.id == id && one.state() == ReplicaState::Joining;
+        let is_it = |one: &&mut Replica| one.id == id && one.is_joining();
         let replica = self.replicas.iter_mut().find(is_it);
         replica.is_some_and(|replica| !std::mem::replace(&mut replica.is_stalled, true))
     }

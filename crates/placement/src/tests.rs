@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use super::*;
 
+mod split;
+
 fn texts(list: &str) -> Vec<String> {
     list.split(',').filter(|text| !text.is_empty()).map(str::to_owned).collect()
 }

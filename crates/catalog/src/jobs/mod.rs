@@ -309,9 +309,7 @@ fn advance(
                     name_of(nodes, repair.node)
                 ))
             }
-            Some(placed)
-                if placed.range.placement.serving().count() < placed.replicas_possible(nodes) =>
-            {
+            Some(placed) if placed.lacks_replicas(nodes) => {
                 Step::Continues("adding a new replica".to_owned())
             }
             _ => Step::Done,

@@ -114,7 +114,8 @@ pub(super) fn next_step(
         }
         return Ok(Step::Continues(format!("removing node {}", name_of(&nodes, id))));
     }
-    job.total = editor.txn.counts()?.keyspaces;
+    let counts = editor.txn.counts()?;
+    job.total = counts.keyspaces.saturating_add(counts.data_ranges);
     let page = editor.txn.descriptors(RangeId(recovery.next), RANGES_PER_STEP)?;
     let is_last = page.len() < RANGES_PER_STEP;
     for mut range in page {

@@ -118,6 +118,6 @@ pub(super) fn next_step(editor: &mut Editor<'_, '_>, job: &mut Replacement) -> R
     Ok(match survey.under_replicated {
         0 if survey.revision >= job.promoted_at => Step::Done,
         0 => Step::Continues("counting the replicas".to_owned()),
-        count => Step::Continues(format!("keyspaces that lack a replica: {count}")),
+        count => Step::Continues(format!("ranges that lack a replica: {count}")),
     })
 }

@@ -90,14 +90,7 @@ impl Catalog {
 
     /// All ranges that have a placement, as the planner sees them.
     pub(crate) fn placed_ranges(&self) -> Result<Vec<placement::Range>, Finding> {
-        let range_of = |Placed { keyspace, range }| placement::Range {
-            id: range.id().0,
-            rules: keyspace.rules,
-            placement: range.placement,
-            load: 0,
-            bytes: 0,
-        };
-        Ok(self.placed()?.into_iter().map(range_of).collect())
+        Ok(self.placed()?.iter().map(Placed::for_planner).collect())
     }
 
     pub(crate) fn nodes(&self) -> Result<Vec<placement::Node>, Finding> {

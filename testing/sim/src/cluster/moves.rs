@@ -330,7 +330,7 @@ impl Cluster {
         let nodes = catalog.nodes().unwrap_or_default();
         let is_safe = |range: &placement::Range| {
             let seen = self.moves.ranges.get(&RangeId(range.id)).map(|seen| &seen.latest.1);
-            range.placement.serving().filter(|one| !one.is_learner).count() >= 3
+            range.placement.voting().serving().count() >= 3
                 && !(range.rules.follows_members && range.placement.is_moving())
                 && seen.is_some_and(|latest| latest.voters.len() >= 3)
         };

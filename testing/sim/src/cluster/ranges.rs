@@ -244,6 +244,7 @@ impl Cluster {
             placement.on(node.id).is_some_and(|own| own.is_learner == node.is_learner)
         };
         *leader.membership() == wanted
+            && !placement.is_moving()
             && (!rules.follows_members || nodes.iter().all(has_its_role))
             && placement.replicas.iter().all(|replica| {
                 let is_current =

@@ -34,7 +34,10 @@ const LOAD_AGE_MAX: Duration = Duration::from_secs(30);
 const BUSY_PER_S: u64 = 200;
 const BUSY_RANGES_MAX: usize = 32;
 
-/// The same for large ranges, which are balanced by their size.
+/// A data range is reported from this number of requests per second, because many of them add up on the leader of their root.
+const DATA_RANGE_PER_S: u64 = 5;
+
+/// The limits for large ranges, which are balanced by their size.
 const LARGE_BYTES: u64 = 32 << 20;
 const LARGE_RANGES_MAX: usize = 1024;
 
@@ -128,12 +131,14 @@ pub(in crate::core) fn is_large(bytes: u64) -> bool {
     bytes >= LARGE_BYTES
 }
 
-/// The busiest and the largest of these ranges, each of which comes with its requests per second and its size.
-pub(in crate::core) fn notable(mut ranges: Vec<(RangeId, u64, u64)>) -> Vec<pb::Load> {
-    ranges.retain(|&(_, per_s, bytes)| per_s >= BUSY_PER_S || is_large(bytes));
-    ranges.sort_by_key(|&(_, per_s, _)| Reverse(per_s));
-    let load = |(rank, (range, per_s, bytes)): (usize, (RangeId, u64, u64))| {
-        let is_busy = rank < BUSY_RANGES_MAX && per_s >= BUSY_PER_S;
+/// The busiest and the largest of these ranges, each of which comes with its requests per second, its size, and whether it is
+/// a data range.
+pub(in crate::core) fn notable(mut ranges: Vec<(RangeId, u64, u64, bool)>) -> Vec<pb::Load> {
+    ranges.retain(|&(_, per_s, bytes, _)| per_s >= DATA_RANGE_PER_S || is_large(bytes));
+    ranges.sort_by_key(|&(_, per_s, ..)| Reverse(per_s));
+    let load = |(rank, (range, per_s, bytes, is_data)): (usize, (RangeId, u64, u64, bool))| {
+        let is_busy = (rank < BUSY_RANGES_MAX && per_s >= BUSY_PER_S)
+            || (is_data && per_s >= DATA_RANGE_PER_S);
         let requests_per_s = if is_busy { per_s.try_into().unwrap_or(u32::MAX) } else { 0 };
         pb::Load { range: range.0, requests_per_s, bytes: if is_large(bytes) { bytes } else { 0 } }
     };
@@ -152,9 +157,10 @@ pub(in crate::core) struct Plan {
 
 /// The node with the only replica of a range, if no other node could take it.
 fn only_home(placed: &Placed, nodes: &[Node]) -> Option<u64> {
-    let mut serving = placed.range.placement.serving();
+    let placement = placed.ruled();
+    let mut serving = placement.serving();
     let (only, None) = (serving.next()?.node, serving.next()) else { return None };
-    let rules = &placed.keyspace.rules;
+    let rules = placed.rules();
     let could_take =
         |node: &Node| node.id != only && node.duty != Duty::Leaving && rules.allow(&node.locality);
     (!nodes.iter().any(could_take)).then_some(only)
@@ -170,7 +176,10 @@ fn plan(
     let (revision, last_event) = (view.revision().0, view.counts()?.last_event);
     let mut survey = Survey { revision, last_event, empty, ..Survey::default() };
     let (mut ranges, mut dependents) = (Vec::new(), catalog::Dependents::default());
-    for placed in view.all_placed()? {
+    let all = view.all_placed()?;
+    let examined = all.iter().filter(|placed| placed.range.recovery.is_some());
+    let recovering: BTreeSet<_> = examined.map(|placed| placed.keyspace.id()).collect();
+    for placed in all {
         dependents.add(&placed);
         let placement = &placed.range.placement;
         let has_quorum = placement.has_quorum(nodes);
@@ -181,21 +190,15 @@ fn plan(
         }
         survey.indispensable.extend(only_home(&placed, nodes));
         let is_ready = placed.keyspace.phase() == KeyspacePhase::Ready && !placement.is_lost(nodes);
-        survey.under_replicated +=
-            u64::from(is_ready && placement.serving().count() < placed.replicas_possible(nodes));
-        let Placed { keyspace, range } = placed;
-        if !keyspace.rules.survive.is_empty() && !survey.tiers.contains(&keyspace.rules.survive) {
-            survey.tiers.insert(keyspace.rules.survive.clone());
+        survey.under_replicated += u64::from(is_ready && placed.lacks_replicas(nodes));
+        let (Placed { keyspace, range }, tier) = (&placed, &placed.rules().survive);
+        if !tier.is_empty() && !survey.tiers.contains(tier) {
+            survey.tiers.insert(tier.clone());
         }
-        if keyspace.phase() <= KeyspacePhase::Replicating && range.recovery.is_none() {
+        if keyspace.phase() <= KeyspacePhase::Replicating && !recovering.contains(&keyspace.id()) {
             let load = loads.get(&range.id()).map(|&(load, _)| load).unwrap_or_default();
-            ranges.push(placement::Range {
-                id: range.id().0,
-                rules: keyspace.rules,
-                placement: range.placement,
-                load: load.requests_per_s.into(),
-                bytes: load.bytes.min(1 << 50),
-            });
+            let (load, bytes) = (load.requests_per_s.into(), load.bytes.min(1 << 50));
+            ranges.push(placement::Range { load, bytes, ..placed.for_planner() });
         }
     }
     survey.dependents = Arc::new(dependents);

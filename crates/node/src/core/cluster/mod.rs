@@ -36,7 +36,7 @@ use catalog::{
 use etcd::{Error, Request};
 use multiraft::{NodeId, RangeId, Replica};
 use mvcc::engine::Engine;
-use placement::{Duty, ReplicaState, VoterChange};
+use placement::{Duty, VoterChange};
 use proto::etcdserverpb::CompactionRequest;
 use raft::{MembershipStep, PeerFlow, ReplicaId};
 
@@ -175,12 +175,13 @@ impl<E: Engine> Core<E> {
     fn measure_load(&mut self, now: Duration) -> Result<(), Fatal> {
         let Some(elapsed) = self.controller.begin_measurement(now) else { return Ok(()) };
         let mut measured: Vec<_> =
-            self.ranges.led_asleep().map(|(range, bytes)| (range, 0, bytes)).collect();
+            self.ranges.led_asleep().map(|(range, bytes)| (range, 0, bytes, false)).collect();
         for (range, group) in self.groups.iter_mut() {
             let requests = std::mem::take(&mut group.requests);
             if group.serving {
                 let bytes = group.size_bytes_near(controller::is_large).map_err(state_error)?;
-                measured.push((range, requests / elapsed.as_secs(), bytes));
+                let is_data = group.machine.data_range().is_some();
+                measured.push((range, requests / elapsed.as_secs(), bytes, is_data));
             }
         }
         let mut loads = controller::notable(measured);
@@ -198,7 +199,7 @@ impl<E: Engine> Core<E> {
         let catalog = self.machine().view();
         let joining = |range, id: ReplicaId| {
             let Placed { keyspace, range } = catalog.placed(range).ok()??;
-            let own = range.placement.with(ReplicaState::Joining).find(|one| one.id == id.get());
+            let own = range.placement.wanted().find(|one| one.is_joining() && one.id == id.get());
             own.copied().map(|own| (keyspace, range.placement.generation, own))
         };
         let observe = |range, id| {
@@ -259,12 +260,16 @@ impl<E: Engine> Core<E> {
         };
         // As in etcd, a new member may take as long as it likes.
         if !placed.keyspace.rules.follows_members {
-            let joining =
-                placement.with(ReplicaState::Joining).filter_map(|one| ReplicaId::new(one.id));
+            let joining = placement
+                .wanted()
+                .filter(|one| one.is_joining())
+                .filter_map(|one| ReplicaId::new(one.id));
             joining.for_each(|id| self.moves.stalls.joins(now, range, id));
         }
         let damaged = self.groups.get(range).map_or(&[][..], |group| &group.check.damaged);
-        match self.moves.next_step(replica, &placed, damaged, &self.shared.nodes) {
+        let root = placed.range.root().map(|root| self.placed(root)).transpose()?.flatten();
+        let root = root.as_ref().map(|root| &root.range.placement);
+        match self.moves.next_step(replica, &placed, root, damaged, &self.shared.nodes) {
             Step::Rest => return Ok(true),
             Step::Transfer(to) if self.moves.may_transfer(range) => {
                 self.transfer(now, range, to)?

@@ -11,6 +11,8 @@
 //! INVARIANT: The range removes a voter only if it keeps as many as the placement wants, and if the leader can reach a
 //! quorum of them.
 //!
+//! INVARIANT: A data replica receives its vote only when its node has the root, without which it could not serve as leader.
+//!
 //! INVARIANT: The range stores the generation of the placement before its leader reports it. Later leaders refuse to act
 //! on older placements, which may still want the erased replica.
 
@@ -120,11 +122,13 @@ impl Moves {
             .collect()
     }
 
-    /// Decides what the leader of a range does next. A corruption check has found the `damaged` replicas.
+    /// Decides what the leader of a range does next. A corruption check has found the `damaged` replicas. A data range
+    /// comes with the placement of its `root`.
     pub(in crate::core) fn next_step(
         &mut self,
         replica: &Replica,
         placed: &Placed,
+        root: Option<&Placement>,
         damaged: &[u64],
         nodes: &Nodes,
     ) -> Step {
@@ -139,6 +143,7 @@ impl Moves {
         let leader = Leader {
             replica,
             placement,
+            root,
             wanted: with_role(false),
             learners: with_role(true),
             follows_members,
@@ -187,6 +192,7 @@ pub(in crate::core) enum Step {
 struct Leader<'a> {
     replica: &'a Replica,
     placement: &'a Placement,
+    root: Option<&'a Placement>,
     /// The replicas that should vote.
     wanted: BTreeSet<ReplicaId>,
     /// The replicas that should remain learners.
@@ -197,6 +203,10 @@ struct Leader<'a> {
 }
 
 impl Leader<'_> {
+    fn has_root(&self, id: ReplicaId) -> bool {
+        self.root.is_none_or(|root| root.is_active_on(node_of(self.replica, id).0))
+    }
+
     fn is_up(&self, id: ReplicaId) -> bool {
         self.nodes.is_up(node_of(self.replica, id))
     }
@@ -226,7 +236,7 @@ impl Leader<'_> {
         let mut joining =
             membership.learners.intersection(&self.wanted).copied().filter(|&id| self.is_up(id));
         let is_joining = joining.clone().next().is_some();
-        let new = joining.find(|&id| has_caught_up(raft, id));
+        let new = joining.find(|&id| has_caught_up(raft, id) && self.has_root(id));
         let is_surplus = membership.voters.len() > self.wanted.len() || self.follows_members;
         // broken RemovesVoterFirst: let is_surplus = true;
         let old = self.removable(new).filter(|_| new.is_some() || is_surplus);
@@ -236,15 +246,24 @@ impl Leader<'_> {
         let is_settled = membership.voters == self.wanted;
         // broken ReportsMoveTooEarly: let is_settled = true;
         let with = |state| self.placement.with(state).filter_map(|one| ReplicaId::new(one.id));
-        let is_behind =
-            |&id: &ReplicaId| self.follows_members && id != raft.id() && !has_caught_up(raft, id);
+        let is_behind = |&id: &ReplicaId| {
+            (self.follows_members || self.learners.contains(&id))
+                && id != raft.id()
+                && !has_caught_up(raft, id)
+        };
         let (behind, ready): (Vec<_>, Vec<_>) = with(ReplicaState::Joining).partition(is_behind);
-        if is_settled && (!ready.is_empty() || with(ReplicaState::Leaving).next().is_some()) {
+        let changes_roles = self.placement.replicas.iter().any(|one| one.changes_role);
+        if is_settled
+            && (changes_roles || !ready.is_empty() || with(ReplicaState::Leaving).next().is_some())
+        {
             Step::Report(behind.into_iter().map(ReplicaId::get).collect())
         } else if !steps.is_empty() {
             Step::Change(steps)
         } else if let Some(&id) = voters.first() {
             Step::Change(vec![MembershipStep::AddVoter(id)])
+        } else if !self.follows_members && !is_joining && transfer != Step::Rest {
+            // A slow learner of a root must not keep the leader on a draining node.
+            transfer
         } else if is_joining || behind.iter().any(|&id| self.is_up(id)) {
             Step::Wait
         } else {
@@ -261,8 +280,9 @@ impl Leader<'_> {
         if !own.is_damaged || is_changing || matches!(self.transfer(), Step::Transfer(_)) {
             return None;
         }
-        let leaving = self.placement.with(ReplicaState::Leaving);
-        let healthy = leaving.filter(|one| !one.is_damaged && !one.is_learner);
+        let voting = self.placement.voting();
+        let leaving = voting.with(ReplicaState::Leaving);
+        let healthy = leaving.filter(|one| !one.is_damaged);
         let successor = healthy
             .filter_map(|one| ReplicaId::new(one.id))
             .filter(|&id| self.nodes.accepts_leadership(node_of(self.replica, id)))

@@ -1,6 +1,6 @@
 //! The problems that follow from the catalog and the health of the nodes. Every node finds them itself, so no quorum is needed.
 
-use catalog::{Catalog as _, KeyspacePhase, SYSTEM_KEYSPACE, Sample};
+use catalog::{Catalog as _, KeyspacePhase, Placed, SYSTEM_KEYSPACE, Sample};
 use etcd::Error;
 use mvcc::View;
 use placement::{Health, Node};
@@ -20,11 +20,11 @@ pub(super) const KINDS: [ProblemKind; 4] = [
 struct Affected(Sample, String);
 
 impl Affected {
-    fn add(&mut self, keyspace: &str, problem: &placement::Problem) {
+    fn add(&mut self, Placed { keyspace, range }: &Placed, problem: &placement::Problem) {
         if self.0.count == 0 {
-            self.1 = format!("{keyspace}: {problem}");
+            self.1 = format!("{}: {problem}", keyspace.name);
         }
-        self.0.add(keyspace);
+        self.0.add_range(keyspace, range);
     }
 
     fn problem(self, kind: ProblemKind, what: &str, remedy: &str) -> Option<Problem> {
@@ -43,18 +43,18 @@ pub(super) fn find(catalog: &View, mut nodes: Vec<Node>) -> Result<Vec<Problem>,
     let (mut too_few, mut violated) = (Affected::default(), Affected::default());
     for placed in catalog.all_placed()? {
         let (keyspace, placement) = (&placed.keyspace, &placed.range.placement);
-        let found = placement::problems(&keyspace.rules, placement, 0, &nodes);
+        let found = placed.problems(0, &nodes);
         match found.first() {
             _ if keyspace.phase() != KeyspacePhase::Ready => {}
-            Some(placement::Problem::Lost) => lost.add(&keyspace.name),
-            _ if !placement.has_quorum(&nodes) => without_quorum.add(&keyspace.name),
+            Some(placement::Problem::Lost) => lost.add_range(keyspace, &placed.range),
+            _ if !placement.has_quorum(&nodes) => without_quorum.add_range(keyspace, &placed.range),
             _ => {
                 use placement::Problem::{Damaged, NodeDown, TooFew};
                 let is_missing = |one: &&_| matches!(one, NodeDown(_) | Damaged(_) | TooFew { .. });
                 let (missing, rule) =
                     (found.iter().find(is_missing), found.iter().find(|one| !is_missing(one)));
-                missing.inspect(|one| too_few.add(&keyspace.name, one));
-                rule.inspect(|one| violated.add(&keyspace.name, one));
+                missing.inspect(|one| too_few.add(&placed, one));
+                rule.inspect(|one| violated.add(&placed, one));
             }
         }
     }

@@ -1,0 +1,168 @@
+//! Split keyspaces, and moves by an operator. The first range of each model is the root.
+
+use super::*;
+use crate::fit::mixed;
+
+fn founded(nodes: Vec<Node>, data_ranges: u64) -> Model {
+    let placement = first_placement(0, &Rules::default(), &nodes).unwrap();
+    let role = |id| if id == 0 { Role::Root } else { Role::Data { root: 0 } };
+    let range = |id| Range { id, role: role(id), placement: placement.clone(), ..Range::default() };
+    Model { nodes, ranges: (0..=data_ranges).map(range).collect() }
+}
+
+fn rested(nodes: u64, data_ranges: u64) -> Model {
+    let mut model = founded((1..=nodes).map(|id| node(id, "")).collect(), data_ranges);
+    model.rest();
+    model
+}
+
+impl Model {
+    fn root(&self) -> &Placement {
+        &self.ranges[0].placement
+    }
+
+    fn assert_root_follows(&self) {
+        for node in &self.nodes {
+            let has_data = self.ranges[1..].iter().any(|one| one.placement.on(node.id).is_some());
+            match self.root().wanted().find(|one| one.node == node.id) {
+                Some(own) => assert!(has_data || !own.is_learner, "{:?}", self.ranges),
+                None => assert!(!has_data, "{:?}", self.ranges),
+            }
+        }
+        assert_eq!(self.root().voting().wanted().count(), 3);
+    }
+
+    fn move_manually(&mut self, at: usize, from: u64, to: u64) -> Result<(), String> {
+        let node = |id| self.nodes.iter().find(|node| node.id == id);
+        self.ranges[at].placement =
+            move_manually(&self.ranges[at], node(from), node(to).unwrap(), &self.nodes)?;
+        Ok(())
+    }
+}
+
+#[test]
+fn the_root_has_a_learner_from_the_first_step_of_a_move_until_the_last() {
+    let mut model = rested(3, 1);
+    model.nodes.extend([node(4, ""), node(5, "")]);
+    for (from, to) in [(3, 4), (4, 5)] {
+        model.move_manually(1, from, to).unwrap();
+        plan_leaders(&model.nodes, &mut model.ranges);
+        model.assert_root_follows();
+        model.ranges.iter_mut().for_each(|range| range.placement.settle(&[]));
+        model.rest();
+    }
+    assert_eq!((model.replicas(4), model.replicas(5)), (0, 2));
+}
+
+#[test]
+fn a_thousand_ranges_spread_over_all_nodes() {
+    let model = rested(9, 1000);
+    model.assert_even(Model::replicas);
+    model.assert_root_follows();
+}
+
+#[test]
+fn replicas_of_the_root_serve_while_they_change_roles() {
+    let mut model = rested(6, 12);
+    let (before, old) = (model.root().clone(), model.root().leader);
+    let new = before.wanted().find(|one| one.is_learner).unwrap().node;
+    model.move_manually(0, old, new).unwrap();
+    assert!(model.root().is_moving());
+    assert_eq!(model.root().serving().count(), 6);
+    model.rest();
+    assert_eq!(model.root().created, before.created);
+    assert_eq!([old, new].map(|id| model.root().on(id).unwrap().is_learner), [true, false]);
+}
+
+#[test]
+fn a_node_with_a_damaged_root_leads_nothing_until_it_has_a_new_one() {
+    let mut model = rested(6, 12);
+    for old in model.root().replicas.clone() {
+        model.ranges[0].placement.mark_damaged(old.id).unwrap();
+        plan(&model.nodes, &mut model.ranges);
+        assert_eq!(model.leaders(old.node), 0);
+        model.ranges[0].placement.settle(&[]);
+        model.ranges[0].placement.replicas.retain(Replica::is_wanted);
+        model.rest();
+        model.assert_root_follows();
+        assert_ne!(model.root().on(old.node).unwrap().id, old.id);
+    }
+}
+
+#[test]
+fn the_learners_of_a_root_replace_its_lost_voters() {
+    let mut model = rested(6, 12);
+    let voters = model.root().voting();
+    model.nodes.retain(|node| voters.on(node.id).is_none());
+    model.rest();
+    assert!(model.nodes.iter().all(|node| model.root().voting().is_active_on(node.id)));
+}
+
+#[test]
+fn data_leaders_stay_with_the_root_until_its_node_is_busy() {
+    let mut model = rested(3, 10);
+    let home = model.root().leader;
+    model.ranges[0].load = 200;
+    for (percent, are_together) in [(0, true), (90, true), (110, false), (60, false), (40, true)] {
+        model.ranges[1..].iter_mut().for_each(|one| one.load = BUSY_NODE_PER_S * percent / 1000);
+        model.rest();
+        assert_eq!(
+            (model.root().leader, model.leaders(home) == 11),
+            (home, are_together),
+            "{percent}"
+        );
+    }
+}
+
+#[test]
+fn busy_or_large_data_ranges_move_apart() {
+    for (load, bytes) in [(BUSY_NODE_PER_S, 0), (0, 1 << 30)] {
+        let mut model = rested(9, 30);
+        let together = model.ranges[1..].iter_mut().filter(|one| one.placement.on(1).is_some());
+        together.take(3).for_each(|one| (one.load, one.bytes) = (load, bytes));
+        model.rest();
+        let heavy = model.ranges.iter().filter(|one| one.load + one.bytes > 0);
+        let nodes = heavy.flat_map(|one| one.placement.wanted()).map(|one| one.node);
+        assert_eq!(nodes.collect::<BTreeSet<_>>().len(), 9);
+    }
+}
+
+#[test]
+fn a_manual_move_remains_but_cannot_violate_rules() {
+    let mut model = founded(world(), 4);
+    model.ranges[1].rules.constraints = texts("region=eu");
+    model.ranges[2].rules.survive = "region".to_owned();
+    model.rest();
+    assert!(model.move_manually(1, 1, 4).unwrap_err().contains("constraints"));
+    for (at, is_allowed) in [(2, false), (3, true)] {
+        let has = |id: &u64| model.ranges[at].placement.on(*id).is_some();
+        let (from, to) = ((1..=3).find(has).unwrap(), (4..=6).find(|id| !has(id)).unwrap());
+        assert_eq!(model.move_manually(at, from, to).is_ok(), is_allowed);
+        model.ranges[at].placement.settle(&[]);
+        model.rest();
+        assert_eq!(model.move_manually(at, 0, to).is_ok(), is_allowed);
+        model.rest();
+        assert_eq!(model.ranges[at].placement.leader == to, is_allowed);
+    }
+}
+
+#[test]
+fn the_moves_of_several_split_keyspaces_end_with_any_load() {
+    for seed in 0..200 {
+        let mut model = rested(4 + seed % 5, 19);
+        for range in &mut model.ranges {
+            let (root, drawn) = (range.id / 5 * 5, mixed(seed, range.id));
+            range.role = match range.id {
+                15.. => Role::Whole,
+                id if id == root => Role::Root,
+                _ => Role::Data { root },
+            };
+            range.load = drawn % 3 * (drawn % (100 + 5 * seed));
+            range.bytes = u64::from(drawn % 7 == 0) << 30;
+        }
+        model.rest();
+        model.nodes[0].duty = Duty::Leaving;
+        model.rest();
+        assert_eq!(model.replicas(1), 0);
+    }
+}
