@@ -32,6 +32,7 @@ const END_TO_END: &[&str] = &[
     "catalog",
     "status",
     "corrupt_check",
+    "split_reads",
     "pools",
     "backups",
 ];

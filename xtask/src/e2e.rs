@@ -129,15 +129,21 @@ pub(crate) fn failover(args: &[String]) -> Result<()> {
 }
 
 pub(crate) fn differential(args: &[String]) -> Result<()> {
-    let options = options(args, &["requests", "seed", "replay", "users"])?;
+    let options = options(args, &["requests", "seed", "replay", "users", "ranges"])?;
     let users = options.iter().find(|(name, _)| name == "users");
     let test = match users.map(|(_, kind)| kind.as_str()) {
-        None => "random_requests_without_users",
-        Some("simple") => "random_requests_with_simple_tokens",
-        Some("jwt") => "random_requests_with_jwt_tokens",
+        None => "without_users",
+        Some("simple") => "with_simple_tokens",
+        Some("jwt") => "with_jwt_tokens",
         Some(other) => bail!("--users {other}: use simple or jwt"),
     };
-    one("differential", test, &options)
+    let ranges = options.iter().find(|(name, _)| name == "ranges");
+    let prefix = match ranges.map(|(_, count)| count.as_str()) {
+        None | Some("one") => "random_requests",
+        Some("many") => "split_keyspace",
+        Some(other) => bail!("--ranges {other}: use one or many"),
+    };
+    one("differential", &format!("{prefix}_{test}"), &options)
 }
 
 /// Runs a program of the package `e2e` that measures or judges instead of testing.

@@ -10,7 +10,7 @@ use e2e::differential::variants::Variant;
 use e2e::differential::{Plan, replay, run};
 use e2e::tools::{self, Program, subject};
 
-/// The default number of requests in all tests together. They take one or two minutes.
+/// The default number of requests in all tests of `default` together. They take one or two minutes.
 const REQUESTS: u64 = 20_000;
 
 fn variable<T: std::str::FromStr>(name: &str, default: T) -> T {
@@ -25,7 +25,7 @@ fn oracle() -> Program {
 }
 
 /// Runs the plan from the environment, or replays a part of it. Checks that it has covered enough.
-fn compare(tokens: Option<Tokens>, requests: u64, kinds: usize, errors_min: usize) {
+fn compare(tokens: Option<Tokens>, is_split: bool, requests: u64, kinds: usize, errors_min: usize) {
     let subject = subject().unwrap();
     let plan = Plan {
         requests: variable("QUORATE_REQUESTS", requests),
@@ -33,6 +33,7 @@ fn compare(tokens: Option<Tokens>, requests: u64, kinds: usize, errors_min: usiz
         shrink: Duration::from_secs(120),
         variant: None,
         tokens,
+        is_split,
     };
     if let Ok(text) = std::env::var("QUORATE_REPLAY") {
         let (seed, numbers) = text.split_once(':').expect("SEED:NUMBER,NUMBER,...");
@@ -53,20 +54,39 @@ fn compare(tokens: Option<Tokens>, requests: u64, kinds: usize, errors_min: usiz
 #[test]
 #[ignore = "needs a real etcd: cargo xtask e2e"]
 fn random_requests_without_users() {
-    compare(None, REQUESTS / 2, 18, 10);
+    compare(None, false, REQUESTS / 2, 18, 10);
 }
 
 /// In addition, there are the 17 calls of the service Auth.
 #[test]
 #[ignore = "needs a real etcd: cargo xtask e2e"]
 fn random_requests_with_simple_tokens() {
-    compare(Some(Tokens::Simple), REQUESTS / 4, 18 + 17, 25);
+    compare(Some(Tokens::Simple), false, REQUESTS / 4, 18 + 17, 25);
 }
 
 #[test]
 #[ignore = "needs a real etcd: cargo xtask e2e"]
 fn random_requests_with_jwt_tokens() {
-    compare(Some(Tokens::Jwt), REQUESTS / 4, 18 + 17, 25);
+    compare(Some(Tokens::Jwt), false, REQUESTS / 4, 18 + 17, 25);
+}
+
+/// There are no calls for members.
+#[test]
+#[ignore = "needs a real etcd: cargo xtask e2e"]
+fn split_keyspace_without_users() {
+    compare(None, true, REQUESTS / 4, 17, 10);
+}
+
+#[test]
+#[ignore = "needs a real etcd: cargo xtask e2e"]
+fn split_keyspace_with_simple_tokens() {
+    compare(Some(Tokens::Simple), true, REQUESTS / 4, 17 + 17, 25);
+}
+
+#[test]
+#[ignore = "needs a real etcd: cargo xtask e2e"]
+fn split_keyspace_with_jwt_tokens() {
+    compare(Some(Tokens::Jwt), true, REQUESTS / 20, 17 + 17, 25);
 }
 
 /// Compares two real etcds. There must be no difference, unless the responses of one are changed to contain a
@@ -80,6 +100,7 @@ fn every_mistake_in_a_response_is_detected() {
         shrink: Duration::from_secs(8),
         variant: None,
         tokens: None,
+        is_split: false,
     };
     e2e::rpc::block_on(run(&oracle(), &oracle(), &plan)).expect("two etcds are equal");
     for variant in Variant::ALL {

@@ -113,3 +113,21 @@ fn at_night_a_whole_quota_is_deleted() {
 fn at_night_random_plans_through_nodes_without_a_replica() {
     check((|| run_on(Testbed::start(true)?, seeds(10, 16)?))());
 }
+
+fn run_split(plans: impl IntoIterator<Item = (String, Plan)>) -> Result<()> {
+    let mut testbed = Testbed::start(setting("QUORATE_FORWARDED", 0)? != 0)?;
+    testbed.is_split = true;
+    run_on(testbed, plans)
+}
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_few_plans_against_many_ranges() {
+    check(seeds(2, 20).and_then(run_split));
+}
+
+#[test]
+#[ignore = "takes minutes: cargo xtask night"]
+fn at_night_random_plans_against_many_ranges() {
+    check(seeds(15, 100).and_then(run_split));
+}

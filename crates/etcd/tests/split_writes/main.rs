@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a failed test panics")]
 
 mod keyspace;
+mod reads;
 #[path = "../support/mod.rs"]
 mod support;
 mod traps;

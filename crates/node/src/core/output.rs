@@ -111,6 +111,8 @@ pub struct RangeReport {
     pub revision: i64,
     /// The number of keys.
     pub keys: u64,
+    /// In a root: the bytes and the keys of all its data ranges, as their leaders have last reported them.
+    pub in_data_ranges: (u64, u64),
 }
 
 /// A snapshot to send to a peer.

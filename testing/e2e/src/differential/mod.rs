@@ -80,6 +80,24 @@ pub enum Step {
 }
 
 impl Step {
+    /// Whether only the keyspace `default` answers like an etcd.
+    fn concerns_cluster(&self) -> bool {
+        use proto::method::maintenance::{DEFRAGMENT, DOWNGRADE};
+        use services::Request::{
+            AddMember, AddMemberAgain, ListMembers, PromoteMember, RemoveMember, UpdateMember,
+        };
+        match self.request() {
+            Self::Other(
+                AddMember(_) | AddMemberAgain | RemoveMember(_) | UpdateMember(..)
+                | PromoteMember(_) | ListMembers,
+            ) => true,
+            Self::Auth(request) => {
+                [DEFRAGMENT, DOWNGRADE].iter().any(|path| path.ends_with(request.method()))
+            }
+            _ => false,
+        }
+    }
+
     /// The request without its form of transport and its credentials.
     #[must_use]
     pub fn request(&self) -> &Self {
@@ -100,14 +118,17 @@ pub struct Plan {
     pub variant: Option<Variant>,
     /// If set, the servers have [`users`], and issue this kind of tokens.
     pub tokens: Option<users::Tokens>,
+    /// Whether the server under test serves a keyspace with several ranges, instead of `default`.
+    pub is_split: bool,
 }
 
 impl Plan {
     fn step(&self, number: u64) -> Step {
-        match self.tokens {
-            Some(_) => users::step(self.seed, number),
-            None => generate::step(self.seed, number),
-        }
+        let draw = if self.tokens.is_some() { users::step } else { generate::step };
+        let mut steps = (0..u64::MAX).map(|attempt| draw(self.seed ^ (attempt << 48), number));
+        steps
+            .find(|step| !(self.is_split && step.concerns_cluster()))
+            .expect("few steps concern the cluster")
     }
 }
 
@@ -196,7 +217,8 @@ async fn report(
     let users = plan.tokens.map(|tokens| format!(" --users {tokens:?}").to_lowercase());
     let _infallible = writeln!(
         text,
-        "to repeat them: cargo xtask differential{} --replay {}:{}",
+        "to repeat them: cargo xtask differential{}{} --replay {}:{}",
+        if plan.is_split { " --ranges many" } else { "" },
         users.unwrap_or_default(),
         plan.seed,
         numbers.join(",")

@@ -23,6 +23,9 @@ use crate::ports;
 use crate::rpc::{Client, RpcError};
 use crate::tools::Program;
 
+/// The boundaries of a split keyspace. Some are keys of the steps and some are not. The last one divides the queue of a lock.
+const BOUNDARIES: &str = "a/10,a/25,b,b/1,d,of2/1";
+
 /// Two responses to the same request that should be equal.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Difference {
@@ -58,15 +61,34 @@ struct Side {
 }
 
 impl Side {
-    fn start(program: &Program, files: &Arc<Files>, plan: &Plan) -> Result<Self> {
-        let tls_port = ports::free()?;
+    fn start(program: &Program, files: &Arc<Files>, plan: &Plan, is_split: bool) -> Result<Self> {
+        let (default_tls_port, split_port) = (ports::free()?, ports::free()?);
+        let tls_port = if is_split { ports::free()? } else { default_tls_port };
         let mut cluster = Cluster::spawn_with(program, 1, |settings| {
-            settings.program.extra.extend(tls::flags(files, settings.client_port, tls_port));
+            settings.program.extra.extend(tls::flags(
+                files,
+                settings.client_port,
+                default_tls_port,
+            ));
+            let urls =
+                format!("split=http://127.0.0.1:{split_port},split=https://127.0.0.1:{tls_port}");
+            settings
+                .program
+                .extra
+                .extend(is_split.then(|| format!("--listen-keyspace-urls={urls}")));
             settings.program.extra.extend(plan.tokens.iter().flat_map(|kind| kind.flags(files)));
         })?;
         cluster.wait_ready()?;
-        let client = Client::new(&cluster.endpoints())?;
-        let gateway = Gateway::new(&cluster.endpoints());
+        let mut endpoint = cluster.endpoints();
+        if is_split {
+            crate::shell::run(
+                &endpoint,
+                &format!("keyspace create split --split-at={BOUNDARIES}"),
+            )?;
+            endpoint = format!("127.0.0.1:{split_port}");
+        }
+        let client = Client::new(&endpoint)?;
+        let gateway = Gateway::new(&endpoint);
         let ids = ServerIds::of(&pb::ResponseHeader::default());
         Ok(Self {
             cluster,
@@ -191,8 +213,8 @@ impl Pair {
     pub async fn start(oracle: &Program, subject: &Program, plan: &Plan) -> Result<Self> {
         let files = Arc::new(Files::new()?);
         let mut pair = Self {
-            oracle: Side::start(oracle, &files, plan)?,
-            subject: Side::start(subject, &files, plan)?,
+            oracle: Side::start(oracle, &files, plan, false)?,
+            subject: Side::start(subject, &files, plan, plan.is_split)?,
             faulty: plan.variant.map(Faulty::new),
             current: 1,
             compacted: 0,

@@ -96,6 +96,8 @@ pub struct Testbed {
     nodes: Nodes,
     rounds: usize,
     is_forwarded: bool,
+    /// Whether the keyspaces of the following rounds have many ranges.
+    pub is_split: bool,
 }
 
 impl Testbed {
@@ -119,12 +121,13 @@ impl Testbed {
         let nodes = Nodes { urls, tls: Arc::new(Connector::new(&files.client(None))?) };
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        let testbed = Self { runtime, cluster, files, nodes, rounds: 0, is_forwarded };
+        let testbed =
+            Self { runtime, cluster, files, nodes, rounds: 0, is_forwarded, is_split: false };
         let add = format!("user add root:{PASSWORD}");
         for line in [&add, "user grant-role root root", "auth enable"] {
             testbed.administer(line, false)?;
         }
-        testbed.create(bystanders::KEYSPACE)?;
+        testbed.create(bystanders::KEYSPACE, "")?;
         testbed.runtime.block_on(bystanders::prepare(&testbed.nodes))?;
         Ok(testbed)
     }
@@ -137,10 +140,10 @@ impl Testbed {
         wait_for(&line, TIMEOUT, || run().ok()).or_else(|_| run())
     }
 
-    fn create(&self, name: &str) -> Result<()> {
+    fn create(&self, name: &str, options: &str) -> Result<()> {
         let rules = if self.is_forwarded { " --replicas=1 --constraint=node=m1" } else { "" };
         let line = format!(
-            "keyspace create {name} --quota={QUOTA_BYTES} --root-password={PASSWORD}{rules}"
+            "keyspace create {name} --quota={QUOTA_BYTES} --root-password={PASSWORD}{rules}{options}"
         );
         self.administer(&line, true)
     }
@@ -149,7 +152,9 @@ impl Testbed {
     pub fn run(&mut self, plan: &Plan) -> Result<()> {
         self.rounds += 1;
         let (name, began) = (format!("hostile-{}", self.rounds), Instant::now());
-        self.create(&name)?;
+        let split =
+            self.is_split.then(|| format!(" --split-at={}", plan.data.boundaries().join(",")));
+        self.create(&name, &split.unwrap_or_default())?;
         let bystanders = self.runtime.block_on(Bystanders::start(&self.nodes))?;
         let attacked = self.attack(&name, plan);
         if !plan.is_killed_early {

@@ -39,6 +39,12 @@ impl Data {
         }
     }
 
+    /// Keys that divide the data into up to 16 ranges, and give the other keys their own ranges.
+    pub(super) fn boundaries(&self) -> Vec<String> {
+        let of_data = (0..self.keys).step_by(self.keys.div_ceil(16).max(1)).map(Self::prefix);
+        of_data.chain([LARGE_KEY, LEASED_KEY].map(String::from)).collect()
+    }
+
     /// A short key that sorts before key `number` and after the earlier ones.
     fn prefix(number: usize) -> String {
         format!("{FIRST}{number:09}")

@@ -489,7 +489,14 @@ impl Host {
             profile.write_batch_bytes_max.unwrap_or(limits.write_batch_bytes_max);
         let rows_at_once = profile.workers.rows_at_once;
         let bytes_at_once = if rows_at_once == 3 { 6_000 } else { limits.bytes_at_once };
-        let limits = etcd::Limits { write_batch_bytes_max, rows_at_once, bytes_at_once, ..limits };
+        let stream_chunk_bytes = if rows_at_once == 1 { 100 } else { limits.stream_chunk_bytes };
+        let limits = etcd::Limits {
+            stream_chunk_bytes,
+            write_batch_bytes_max,
+            rows_at_once,
+            bytes_at_once,
+            ..limits
+        };
         let machine = etcd::Config { member_id: self.id.0, limits, seed };
         let replica = ReplicaId::new(self.id.0).ok_or("a member with id 0")?;
         let mut raft_config = raft::Config {

@@ -114,3 +114,42 @@ impl Inquiries {
         (!self.running.is_empty()).then_some(self.reminds_at)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use etcd::split::Query;
+    use mvcc::Revision;
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const PATIENCE: Patience = Patience { silence: SECOND, timeout: Duration::MAX };
+    const PEER: NodeId = NodeId(1);
+
+    fn asked(range: u64, needs: i64) -> Asked {
+        Asked { id: 1, range: RangeId(range), query: Query { needs, kind: None }, is_large: false }
+    }
+
+    #[test]
+    fn queries_wait_for_their_revision_within_limits() {
+        let mut all = Inquiries::new(PATIENCE);
+        assert!((0..100_000).any(|_| !all.hold(SECOND, PEER, asked(1, 50))));
+        assert!(all.hold(SECOND, PEER, asked(2, 41)));
+        assert_eq!(all.release(SECOND, |_| Some(Revision(40))), []);
+        assert_eq!(all.release(SECOND, |_| Some(Revision(41))), [(PEER, asked(2, 41))]);
+        assert_eq!(all.release(3 * SECOND, |_| Some(Revision(41))), []);
+        assert_eq!((all.bytes, all.waiting.len()), (0, 0));
+    }
+
+    #[test]
+    fn the_senders_of_running_queries_are_reminded() {
+        let mut all = Inquiries::new(PATIENCE);
+        let begun: Vec<u64> =
+            (0..100).filter(|&id| all.begin(SECOND, PEER, id, RangeId(1))).collect();
+        assert_eq!(begun.len(), RUNNING_MAX);
+        assert!(all.begin(SECOND, PEER, 100, RangeId(2)));
+        begun.into_iter().for_each(|id| all.end(PEER, id));
+        assert_eq!(all.reminders(SECOND), []);
+        assert_eq!(all.reminders(all.next_deadline().unwrap()), [(PEER, 100)]);
+    }
+}

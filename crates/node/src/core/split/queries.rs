@@ -294,3 +294,96 @@ impl Queries {
         self.answers.push((token, result));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    /// Adds queries of these keyspaces, with the ids 0, 1 and so on.
+    fn queries(keyspaces: impl IntoIterator<Item = u64>, is_large: bool) -> Queries {
+        let mut queries = Queries::new(Patience { silence: ms(100), timeout: ms(1000) });
+        (0..).zip(keyspaces).for_each(|(id, keyspace)| {
+            queries.add(ms(0), Token(id), RangeId(keyspace), asked(id, is_large))
+        });
+        queries
+    }
+
+    fn asked(id: u64, is_large: bool) -> Asked {
+        Asked { id, range: RangeId(9), query: Query::default(), is_large }
+    }
+
+    /// The nodes and ids of the sent queries. The nodes 1 and 2 have replicas.
+    fn poll(queries: &mut Queries, now_ms: u64) -> Vec<(u64, u64)> {
+        let sent = queries.poll(ms(now_ms), |_| Ok(vec![NodeId(1), NodeId(2)]));
+        sent.into_iter().map(|(node, asked)| (node.0, asked.id)).collect()
+    }
+
+    fn done() -> Reply {
+        Reply::Done(Ok(Answer::default()))
+    }
+
+    #[test]
+    fn a_silent_replica_is_avoided_but_its_late_answer_counts_once() {
+        let queries = &mut queries([1], false);
+        assert_eq!(
+            [0, 99, 100].map(|now| poll(queries, now)),
+            [vec![(1, 0)], vec![], vec![(2, 0)]]
+        );
+        queries.replied(ms(110), NodeId(1), 0, done());
+        queries.replied(ms(110), NodeId(2), 0, Reply::Done(Err(Error::Compacted)));
+        assert_eq!(queries.take_answers(), [(Token(0), Ok(Answer::default()))]);
+        assert_eq!(
+            (queries.next_deadline(), queries.all_bytes, queries.windows.len()),
+            (None, 0, 0)
+        );
+        queries.add(ms(120), Token(1), RangeId(1), asked(1, false));
+        assert_eq!(poll(queries, 120), [(2, 1)]);
+    }
+
+    #[test]
+    fn refusals_lead_to_the_next_replica_then_to_a_pause_and_then_to_an_error() {
+        let queries = &mut queries([1], false);
+        for node in [1, 2] {
+            assert_eq!(poll(queries, 0), [(node, 0)]);
+            queries.replied(ms(0), NodeId(node), 0, Reply::Refused);
+        }
+        assert_eq!([0, 25, 1000].map(|now| poll(queries, now)), [vec![], vec![(1, 0)], vec![]]);
+        assert_eq!(queries.take_answers(), [(Token(0), Err(Error::TimeoutWaitAppliedIndex))]);
+    }
+
+    #[test]
+    fn long_work_outlasts_the_timeout_but_not_for_ever() {
+        let queries = &mut queries([1], false);
+        poll(queries, 0);
+        queries.replied(ms(0), NodeId(1), 0, Reply::Large);
+        assert_eq!(queries.poll(ms(0), |_| unreachable!()), [(NodeId(1), asked(0, true))]);
+        let ended = (0..20_000).step_by(50).find(|&now| {
+            queries.replied(ms(now), NodeId(1), 0, Reply::Working);
+            assert!(poll(queries, now).is_empty() || now > 500, "the work is not repeated at once");
+            !queries.take_answers().is_empty()
+        });
+        assert_eq!(ended, Some(16_000));
+    }
+
+    #[test]
+    fn keyspaces_share_a_window() {
+        assert_eq!(poll(&mut queries([1; 20], true), 0).len(), LARGE_WINDOW / 2);
+        let queries = &mut queries([[1; 20], [2; 20]].concat(), true);
+        assert_eq!(poll(queries, 0).len(), LARGE_WINDOW);
+        queries.add(ms(1), Token(40), RangeId(3), asked(40, true));
+        assert_eq!(poll(queries, 1), []);
+        queries.replied(ms(2), NodeId(1), 0, done());
+        assert_eq!(poll(queries, 2), [(1, 40)]);
+    }
+
+    #[test]
+    fn only_the_keyspace_with_too_many_queries_is_refused() {
+        let most = KEYSPACE_BYTES_MAX / PENDING_BYTES;
+        let mut queries = queries(std::iter::repeat_n(1, most + 1).chain([2]), false);
+        assert_eq!(queries.take_answers(), [(Token(most as u64), Err(Error::TooManyRequests))]);
+    }
+}
