@@ -791,7 +791,7 @@ async fn dispatch_both_stream<B: Backend>(
             }
         }
         Call::KeyspaceImport => {
-            cx.stream(open, |cx, out| keyspaces::import(cx, out, messages)).await
+            cx.stream(open, |cx, out| crate::service::import::import(cx, out, messages)).await
         }
         other => Err(Failure::unimplemented(unknown(other.path()))),
     }

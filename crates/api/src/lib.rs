@@ -76,4 +76,5 @@ pub use read_index::confirmed_view;
 pub use scratch::clear as clear_snapshot_dir;
 pub use service::maintenance::alarms;
 pub use service::status::why_not_stop;
+pub use snapshot::snapshot_from_pages;
 pub use version::{COMMIT, VERSION, version};

@@ -70,6 +70,7 @@ pub fn found_keyspace(
 pub fn continue_alone(txn: &mut Transaction<'_>, node: u64) -> Result<(), Error> {
     let NodeRecord { name, peer_urls, client_urls, feature_level, locality, .. } =
         nodes::existing(txn, node)?;
+    let has_others = txn.nodes()?.iter().any(|other| other.id != node);
     for other in txn.node_records()? {
         nodes::put(txn, &other.removed())?;
     }
@@ -89,6 +90,9 @@ pub fn continue_alone(txn: &mut Transaction<'_>, node: u64) -> Result<(), Error>
         placement.skip_lost_changes();
         (range.generation, range.recovery) = (range.generation + 1, None);
         ranges::put(txn, &range)?;
+        if has_others && range.root().is_none() {
+            ranges::count_recovery(txn, range.keyspace())?;
+        }
     }
     Ok(())
 }

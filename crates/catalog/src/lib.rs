@@ -51,7 +51,9 @@ pub use administrators::{AdministratorsChange, CopiedAdministrators};
 pub use change::{Change, Facts, Limits, Outcome, Survey, VoteChange, evaluate};
 pub use events::{Event, EventReport, REPORTED_EVENTS_MAX};
 pub use founding::{FoundingMember, continue_alone, found_cluster, found_keyspace};
-pub use jobs::{Job, JobAction, JobChange, JobState, Load, Recovery, Repair, Replacement, Work};
+pub use jobs::{
+    Job, JobAction, JobChange, JobState, Load, LoadedState, Recovery, Repair, Replacement, Work,
+};
 pub use keys::Subject;
 pub use keyspaces::{
     DEFAULT_KEYSPACE, Keyspace, KeyspaceAction, KeyspaceChange, KeyspaceId, KeyspacePhase,

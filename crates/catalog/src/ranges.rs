@@ -420,7 +420,7 @@ fn is_kept(before: &Placement, planned: &Replica) -> bool {
     before.wanted().any(|old| old == planned || (old.id == planned.id && planned.is_learner))
 }
 
-fn count_recovery(txn: &mut Transaction<'_>, id: KeyspaceId) -> Result<(), Error> {
+pub(crate) fn count_recovery(txn: &mut Transaction<'_>, id: KeyspaceId) -> Result<(), Error> {
     let Some(old) = txn.keyspace(id)? else { return Ok(()) };
     keyspaces::put(txn, &Keyspace { recoveries: old.recoveries.saturating_add(1), ..old })
 }

@@ -84,7 +84,16 @@ impl Client {
     /// # Errors
     /// The errors of a read.
     pub async fn keyspace_snapshot(&self, name: &str) -> crate::Result<Snapshot> {
-        let request = pb::KeyspaceRequest { name: name.to_owned() };
+        let request = pb::KeyspaceSnapshotRequest { name: name.to_owned(), as_pages: false };
+        Ok(Snapshot::new(self.server_stream(method::SNAPSHOT, &request).await?))
+    }
+
+    /// Like [`Client::keyspace_snapshot`], in an internal format for which the node needs no disk space.
+    ///
+    /// # Errors
+    /// The errors of a read.
+    pub async fn keyspace_pages(&self, name: &str) -> crate::Result<Snapshot> {
+        let request = pb::KeyspaceSnapshotRequest { name: name.to_owned(), as_pages: true };
         Ok(Snapshot::new(self.server_stream(method::SNAPSHOT, &request).await?))
     }
 

@@ -7,6 +7,8 @@
 //! INVARIANT: A state that has passed the check for any [`Origin`] passes the one for [`Origin::Cluster`] after any number of
 //! requests. Otherwise its replicas could not move. Therefore the limits for data from outside are lower.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use mvcc::{KeySpan, LeaseId, ReadError, View, shown_key};
 use prost::Message;
@@ -15,6 +17,7 @@ use proto::authpb;
 use crate::keyspace::check::Check;
 use crate::limits::Limits;
 use crate::meta::{self, AuthRow, LeaseRow, UserRow};
+use crate::split::{DataSpan, Layout, RangeRow, Totals, rows};
 
 /// The highest revision or auth revision of data from outside. It leaves 2^61 writes until [`mvcc::NUMBER_MAX`].
 pub const IMPORTED_REVISION_MAX: i64 = 1 << 62;
@@ -135,6 +138,8 @@ impl Checker<'_> {
             named("user", name, &user.name)
         } else if let Some(name) = key.strip_prefix(meta::ROLES) {
             named("role", name, &decode::<authpb::Role>(key, value)?.name)
+        } else if key.starts_with(rows::PREFIX) && self.expected.origin == Origin::Cluster {
+            self.split(key, value)
         } else if key == meta::CHECK {
             self.number("the number of checks", decode::<Check>(key, value)?.number)
         } else if key == meta::GENERATION {
@@ -144,6 +149,34 @@ impl Checker<'_> {
             require(is_known || self.expected.origin == Origin::Cluster, || {
                 format!("the row {} is unknown", shown_key(key))
             })
+        }
+    }
+
+    /// Checks a row of a split keyspace. Data from outside has none: the node that loads it adds them.
+    fn split(&self, key: &Bytes, value: Bytes) -> Result<(), StateError> {
+        if key == rows::LAYOUT {
+            let layout = Layout::of(self.view).map_err(|_| malformed(key))?;
+            let mut ids = BTreeSet::new();
+            layout.iter().flat_map(Layout::ranges).try_for_each(|range| {
+                require(ids.insert(range.id), || format!("the range {} is repeated", range.id))?;
+                self.number("the id of a range", range.id)
+            })
+        } else if key == rows::SPAN {
+            let span: DataSpan = decode(key, value)?;
+            let is_root = self.view.meta_get(rows::LAYOUT)?.is_some();
+            require(!is_root && !span.keys().is_empty(), || "its span is impossible".to_owned())
+        } else if key == rows::TOTALS {
+            self.number("the epoch", decode::<Totals>(key, value)?.epoch)
+        } else if key.starts_with(rows::RANGES) {
+            let RangeRow { revision, epoch, decided, .. } = decode(key, value)?;
+            self.number(
+                "a number of a data range",
+                revision.cast_unsigned().max(epoch).max(decided.index),
+            )
+        } else if key.starts_with(rows::HOLDERS) {
+            decode::<rows::Holders>(key, value).map(drop)
+        } else {
+            Ok(())
         }
     }
 
@@ -267,6 +300,11 @@ mod tests {
             (garbage(&meta::role(b"r")), "malformed"),
             (row(meta::CHECK, &Check { number: u64::MAX, ..Check::default() }), "no room"),
             (row(meta::GENERATION, &u64::MAX), "no room"),
+            (row(rows::LAYOUT, &()), "malformed"),
+            (rows::span_row(&DataSpan { id: 3, start: "b".into(), end: "a".into() }), "impossible"),
+            (rows::totals_row(&Totals { epoch: u64::MAX, ..Totals::default() }), "no room"),
+            (rows::range_row(3, &RangeRow { revision: -1, ..RangeRow::default() }), "no room"),
+            (garbage(&rows::holders_key(LEASE)), "malformed"),
         ] {
             for origin in [Origin::Cluster, Origin::Outside] {
                 let error = check(origin, 2, std::slice::from_ref(&row));
@@ -282,6 +320,12 @@ mod tests {
         for (revision, rows, reason) in [
             (IMPORTED_REVISION_MAX + 1, vec![], "no room"),
             (2, vec![row("later", &())], "unknown"),
+            (2, vec![rows::span_row(&DataSpan::default())], "unknown"),
+            (
+                2,
+                vec![rows::layout_row(&Layout::new(vec![DataSpan::default()]).unwrap())],
+                "unknown",
+            ),
             (2, (0..=ALARMS_MAX as u64).map(|id| restore::alarm_row(1, id)).collect(), "alarms"),
             (2, vec![lease.clone()], "not attached"),
             (2, vec![lease.clone(), restore::attached_row(LEASE, b"free")], "belong together"),

@@ -22,7 +22,7 @@ use prometheus_client::registry::Registry;
 use tokio::sync::{mpsc, oneshot};
 
 pub(crate) use calls::Calls;
-pub use jobs::Access;
+pub use jobs::{Access, Chunks};
 pub use rate::{Cost, Lane, ReadTurn};
 pub(crate) use served::Served;
 

@@ -31,14 +31,14 @@ pub use core::{
 };
 pub use descriptors::{client_descriptors_max, connections_to_displace, scratch_descriptors_max};
 pub use env::DiskFile;
-pub use handle::{Access, FEED_COMMITS_MAX, Handle};
+pub use handle::{Access, Chunks, FEED_COMMITS_MAX, Handle};
 pub use handle::{Cost, Lane, ReadTurn};
 pub use imported::check_imported;
 pub use memory::Memory;
 pub use multiraft::{NodeId, RangeId};
 pub use runtime::{
     Node, Outcome, Priority, Restore, RestoreError, RestoredRevisions, StartError, Stopped,
-    restore, restore_temporarily,
+    divide_temporarily, restore, restore_temporarily,
 };
 pub use state_engine::StateEngineError;
 pub use storage::{Pacer, Unpaced, free_gradually};

@@ -36,7 +36,7 @@ mod server;
 
 pub use api::{
     API_VERSION, ApiConfig, AuditLog, AuditRecord, AuthConfig, Backend, COMMIT, FeatureGate, Jwt,
-    PoolLimits, VERSION, version,
+    PoolLimits, VERSION, snapshot_from_pages, version,
 };
 pub use config::ServerConfig;
 pub use gateway::access::{ANY, Access};

@@ -219,3 +219,130 @@ fn a_certificate_for_root_recovers_a_cluster_without_a_quorum() {
         secure.check_users()
     })());
 }
+
+/// The lease that has the keys `b`, `p` and `y` after [`Secure::add_history`].
+struct Lease(String);
+
+impl Secure<'_> {
+    /// Writes a history whose order of events is not that of the keys. `scope` is the option that selects a keyspace, or empty.
+    fn add_history(&self, scope: &str) -> Result<Lease> {
+        let run = |line: &str| self.run(format!("{line} {scope}").trim());
+        let granted = run("lease grant 3000")?;
+        let lease = granted.split(' ').nth(1).context("no lease")?;
+        for key in ["y", "b", "p"] {
+            run(&format!("put {key} {} --lease {lease}", key.repeat(100_000)))?;
+        }
+        std::fs::write(
+            self.files.path("txn"),
+            "\nput z 1\nput a 1\nput o 1\nput h 1\nput c 1\n\n\n",
+        )?;
+        for _ in 0..2 {
+            let mut txn = self.command(format!("txn {scope}").trim())?;
+            ensure!(
+                txn.stdin(std::fs::File::open(self.files.path("txn"))?).output()?.status.success()
+            );
+            run("del c i")?;
+        }
+        // One key has more versions than fit into a page.
+        (0..7).try_for_each(|_| run(&format!("put m {}", "m".repeat(100_000))).map(drop))?;
+        Ok(Lease(lease.to_owned()))
+    }
+
+    fn hash_kv(&self, scope: &str) -> Result<String> {
+        let scope =
+            format!("--endpoints {} {scope}", self.cluster.servers[0].settings.client_url());
+        self.run(format!("get k {scope}").trim())?;
+        let hash = &json(self.run(format!("endpoint hashkv -w json {scope}").trim()))?[0]["HashKV"]
+            ["hash"];
+        ensure!(hash.is_number(), "{hash}");
+        Ok(hash.to_string())
+    }
+
+    /// The revocation must find the keys in all ranges.
+    fn check_lease(&self, Lease(id): &Lease, keyspace: &str) -> Result<()> {
+        self.run(&format!("lease revoke {id} --keyspace {keyspace}"))?;
+        let keys = self.run(&format!("get a --from-key --keys-only --keyspace {keyspace}"))?;
+        ensure!(keys.split_whitespace().eq(["a", "k", "m", "o", "z"]), "{keyspace}: {keys}");
+        Ok(())
+    }
+}
+
+/// All versions in a snapshot, with their revisions and their order within each revision.
+fn versions(file: &Path) -> Result<Vec<bolt::etcd::Version>> {
+    let snapshot = bolt::etcd::Snapshot::open(std::fs::File::open(file)?, bolt::Limits::default())?;
+    Ok(snapshot.versions()?.collect::<Result<_, _>>()?)
+}
+
+#[test]
+#[ignore = "needs the server's binary and a real etcd: cargo xtask e2e"]
+fn an_etcd_moves_into_many_ranges_and_back() {
+    check((|| {
+        let (files, theirs) = (Files::new()?, etcd(Version::V37)?);
+        let first = Secure::start(&files, theirs.clone(), 1, None)?;
+        first.add_users()?;
+        let lease = first.add_history("")?;
+        first.run("compaction 4 --physical; snapshot save @etcd.db")?;
+        let (hash, original) = (first.hash_kv("")?, versions(&files.path("etcd.db"))?);
+        drop(first);
+
+        let ours = Secure::start(&files, quorate()?, 4, None)?;
+        ours.add_users()?;
+        ours.run(
+            "keyspace restore whole @etcd.db; keyspace restore split @etcd.db --split-at g,n,t",
+        )?;
+        ours.run("keyspace copy whole divided --split-at c,p; keyspace copy split other --split-at b,h,i,x")?;
+        ours.run("keyspace copy other joined; keyspace backup @backup")?;
+        let url = ours.cluster.servers[0].settings.client_url();
+        ours.run(&format!("snapshot save @saved.db --keyspace other --endpoints {url}"))?;
+        ensure!(versions(&files.path("saved.db"))? == original);
+        for name in ["split", "divided", "other", "joined"] {
+            ensure!(versions(&files.path(&format!("backup/{name}.db")))? == original, "{name}");
+            assert_eq!(
+                ours.hash_kv(&format!("--keyspace {name}"))?,
+                ours.hash_kv("--keyspace whole")?
+            );
+            refused(
+                ours.run(&format!("put k w --keyspace {name} --user=app:secret")),
+                "permission denied",
+            )?;
+            ours.check_lease(&lease, name)?;
+        }
+        drop(ours);
+
+        let (etcdutl, file) = (etcd_tool(Version::V37, "etcdutl")?, files.path("backup/other.db"));
+        let last = Secure::start(&files, theirs, 1, Some((&etcdutl, &file)))?;
+        assert_eq!(last.hash_kv("")?, hash);
+        last.check_users()
+    })());
+}
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_split_keyspace_is_restored_with_its_boundaries_and_survives_on_one_node() {
+    check((|| {
+        let files = Files::new()?;
+        let mut secure = Secure::start(&files, quorate()?, 3, None)?;
+        secure.add_users()?;
+        secure.run(
+            "keyspace create a --split-at g,n,t --root-password admin; put k v --keyspace a",
+        )?;
+        let lease = secure.add_history("--keyspace a")?;
+        let boundaries =
+            || json(secure.run("keyspace show a -w json")).map(|a| a["split_at"].clone());
+        let before = (boundaries()?, secure.hash_kv("--keyspace a")?);
+        ensure!(before.0.as_array().is_some_and(|keys| keys.len() == 3), "{before:?}");
+        secure.run("keyspace backup @backup; keyspace delete a --yes; keyspace restore-all @backup --reuse-names")?;
+        assert_eq!((boundaries()?, secure.hash_kv("--keyspace a")?), before);
+
+        let url = secure.cluster.servers[0].settings.client_url();
+        secure.run(&format!("put z last --keyspace a; get z --keyspace a --endpoints {url}"))?;
+        secure.cluster.servers.iter_mut().rev().try_for_each(|server| server.kill())?;
+        secure.cluster.servers[0].settings.program.extra.push("--force-new-cluster".into());
+        secure.cluster.servers[0].restart()?;
+        secure.eventually("put a new --keyspace a")?;
+        assert_eq!(secure.run("get z --keyspace a")?, "z\nlast");
+        let is_compacted = || refused(secure.run("get z --rev 3 --keyspace a"), "compacted").ok();
+        wait_for("the compaction after a recovery", TIMEOUT, is_compacted)?;
+        secure.check_lease(&lease, "a")
+    })());
+}

@@ -15,7 +15,6 @@ use node::{Access, Handle, LoadError};
 use placement::{Node, ReplicaState, Rules};
 use proto::quoratepb as pb;
 use serde_json::{Value, json};
-use tokio::sync::mpsc;
 
 use super::peer::{self, RANGES_AT_ONCE};
 use crate::api::Api;
@@ -26,11 +25,8 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::forward::{Outgoing, Route, Target};
 use crate::keyspace::with_name;
-use crate::protocol::{RequestStream, ResponseStream};
+use crate::protocol::ResponseStream;
 use crate::read_index::linearizable_view;
-
-/// The number of received chunks that wait for the disk.
-const CHUNKS_QUEUE_LEN: usize = 4;
 
 /// Checks the caller against the newest users and roles. `arguments` are those for the audit log.
 pub(super) async fn administer<B: Backend>(
@@ -54,7 +50,7 @@ pub(super) async fn administer_locally<B: Backend>(
     Ok(handle.clone())
 }
 
-fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
+pub(super) fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
     let (name, copy_of) = (short(&request.name), short(&request.copy_of));
     json!({
         "keyspace": name,
@@ -101,7 +97,7 @@ fn checked_prefixes(all: &[pb::PrefixRules]) -> Result<Vec<PrefixRules>, Failure
 }
 
 /// Sorts the boundaries of a new keyspace, and adds those that its prefixes need. A later rule replaces an earlier one.
-fn complete_boundaries(change: &mut KeyspaceChange) -> Result<(), Failure> {
+pub(super) fn complete_boundaries(change: &mut KeyspaceChange) -> Result<(), Failure> {
     let last: BTreeMap<_, _> = change.prefix_rules.iter().map(|one| (&one.prefix, one)).collect();
     change.prefix_rules = last.into_values().filter(|one| one.rules.is_some()).cloned().collect();
     change.split_at.extend(change.prefix_rules.iter().flat_map(PrefixRules::boundaries));
@@ -117,7 +113,7 @@ fn checked_port(port: Option<u32>) -> Result<Option<u32>, Failure> {
 }
 
 /// The name and the settings of a new keyspace.
-fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceChange, Failure> {
+pub(super) fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceChange, Failure> {
     let (quota_bytes, rules) = (Some(request.quota_bytes), checked(request.rules.clone())?);
     Ok(KeyspaceChange {
         quota_bytes,
@@ -136,7 +132,7 @@ fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceChange, Failu
 }
 
 /// A cluster with authentication must not become open to everyone by accident.
-async fn access<B: Backend>(
+pub(super) async fn access<B: Backend>(
     context: &Context<B>,
     request: &pb::KeyspaceCreateRequest,
 ) -> Result<Access, Failure> {
@@ -181,73 +177,8 @@ pub(crate) async fn create<B: Backend>(
     }
 }
 
-pub(crate) async fn import<B: Backend>(
-    context: Rc<Context<B>>,
-    responses: Rc<dyn ResponseStream>,
-    mut messages: Box<dyn RequestStream>,
-) -> Result<(), Failure> {
-    let first: pb::KeyspaceImportRequest = context.next(&mut *messages).await?.unwrap_or_default();
-    let request = first.create.unwrap_or_default();
-    let (handle, caller) = administer(&context, Some(arguments(&request))).await?;
-    if !request.copy_of.is_empty() {
-        return Err(Failure::new(Code::InvalidArgument, "quorate: an import cannot be a copy"));
-    }
-    let mut change = settings(&request)?;
-    complete_boundaries(&mut change)?;
-    let own = handle
-        .nodes()
-        .iter()
-        .find(|node| node.id == handle.member_id())
-        .cloned()
-        .unwrap_or_default();
-    if change.rules.as_ref().is_some_and(|rules| !rules.allow(&own.locality)) {
-        let text = "quorate: this node would store the data, but violates the constraints: use the endpoint of another one";
-        return Err(Failure::new(Code::FailedPrecondition, text));
-    }
-    let access = access(&context, &request).await?;
-    if first.replace_incomplete {
-        remove_incomplete(&handle, caller.clone(), &request.name).await?;
-    }
-    let (sender, mut chunks) = mpsc::channel::<Bytes>(CHUNKS_QUEUE_LEN);
-    let receive = async {
-        let (sender, mut chunk) = (sender, first.chunk);
-        while !chunk.is_empty() && sender.send(chunk).await.is_ok() {
-            let next: Option<pb::KeyspaceImportRequest> = context.next(&mut *messages).await?;
-            chunk = next.unwrap_or_default().chunk;
-        }
-        Ok(())
-    };
-    let chunks = std::iter::from_fn(move || chunks.blocking_recv().map(Ok));
-    // The job needs this node to begin the load, even if the client disconnects meanwhile.
-    let node = handle.clone();
-    let restore =
-        async move { node.restore_keyspace(caller, change, Box::new(chunks), access).await };
-    let task = tokio::task::spawn_local(restore);
-    let loading = async {
-        let loaded = task.await.map_err(|error| Failure::internal(error.to_string()))?;
-        describe_loaded(&context.api, &handle, &request.name, loaded).await
-    };
-    let ((), created) = tokio::try_join!(receive, loading)?;
-    responses.send(context.encode(&created)?).await;
-    Ok(())
-}
-
-/// Deletes the keyspace with this name, unless it is ready by the time that the leader decides.
-async fn remove_incomplete(handle: &Handle, caller: Caller, name: &str) -> Result<(), Failure> {
-    let found = handle.view().keyspace_named(name)?;
-    let Some(found) = found.filter(|found| found.phase() != KeyspacePhase::Ready) else {
-        return Ok(());
-    };
-    let abort =
-        KeyspaceChange { id: found.id().0, ..KeyspaceChange::new(KeyspaceAction::Abort, name) };
-    match handle.change_keyspace(caller, abort).await {
-        Ok(()) | Err(Error::KeyspaceNotFound) => Ok(()),
-        Err(error) => Err(with_name(error, name)),
-    }
-}
-
 /// The response to a copy or an import.
-async fn describe_loaded<B: Backend>(
+pub(super) async fn describe_loaded<B: Backend>(
     api: &Rc<Api<B>>,
     handle: &Handle,
     name: &str,
@@ -318,14 +249,15 @@ pub(crate) async fn update<B: Backend>(
 pub(crate) async fn snapshot<B: Backend>(
     context: Rc<Context<B>>,
     responses: Rc<dyn ResponseStream>,
-    pb::KeyspaceRequest { name }: pb::KeyspaceRequest,
+    pb::KeyspaceSnapshotRequest { name, as_pages }: pb::KeyspaceSnapshotRequest,
 ) -> Result<(), Failure> {
     let (handle, _) = administer(&context, Some(json!({ "keyspace": short(&name) }))).await?;
     find(&handle, &name)?;
     let client = context.api.own_client();
     let outgoing = Outgoing::new(&client, Target::Keyspace(&name), Call::Snapshot);
     let open = || Rc::clone(&responses);
-    Route::new(&context.api, &outgoing)?.stream(Bytes::new(), &open).await.map(drop)
+    let request = prost::Message::encode_to_vec(&crate::snapshot::SnapshotRequest { as_pages });
+    Route::new(&context.api, &outgoing)?.stream(Bytes::from(request), &open).await.map(drop)
 }
 
 pub(crate) async fn delete<B: Backend>(

@@ -216,7 +216,7 @@ fn minor_version(text: &str) -> Option<(u32, u32)> {
 pub(crate) async fn snapshot<B: Backend>(
     context: Rc<Context<B>>,
     responses: Rc<dyn ResponseStream>,
-    _: pb::SnapshotRequest,
+    request: snapshot::SnapshotRequest,
 ) -> Result<(), Failure> {
     administer(&context, json!({})).await?;
     let keyspace = &context.keyspace;
@@ -229,6 +229,14 @@ pub(crate) async fn snapshot<B: Backend>(
     let (_cancel, view) = CancelOnDrop::new(&keyspace.backend.view());
     let header = keyspace.header(view.revision());
     let members = context.api.keyspaces.catalog().backend.view().members()?;
+    let description = snapshot::Description {
+        members,
+        cluster_version: status.cluster_version,
+        size_bytes: status.db_in_use_bytes,
+    };
+    let ranges = snapshot::Ranges::hold(keyspace.backend.node(), &view).await?;
+    let source = snapshot::HistorySource { view, ranges };
+    let as_pages = request.as_pages && context.client().is_node;
     let config = std::sync::Arc::clone(&keyspace.config);
     let metrics = std::sync::Arc::clone(&keyspace.metrics);
     let (call, pacer) = (context.call, keyspace.backend.pacer());
@@ -242,11 +250,7 @@ pub(crate) async fn snapshot<B: Backend>(
             pacer: &*pacer,
         };
         let chunk_bytes = config.snapshot_chunk_bytes;
-        let chunks = snapshot::chunks(&view, &members, &status, chunk_bytes, scratch)?;
-        // The view prevents the state engine from freeing disk space.
-        drop(view);
-        for chunk in chunks {
-            let chunk = chunk.map_err(snapshot::SnapshotError::from)?;
+        let mut send = |chunk: bolt::etcd::Chunk| {
             let bytes = encode(&pb::SnapshotResponse {
                 header,
                 remaining_bytes: chunk.remaining_bytes,
@@ -258,12 +262,18 @@ pub(crate) async fn snapshot<B: Backend>(
                 handle.charge(node::Lane::Calls, node::Cost::of_bytes(bytes.len()))
             });
             pacer.pause();
-            if sender.send(bytes).is_err() {
-                return Ok(());
-            }
+            sender.send(bytes).map_err(|_| Error::Canceled)?;
             pacer.resume();
+            Ok(())
+        };
+        let pages = source.pages(&*pacer)?;
+        if as_pages {
+            return snapshot::page_chunks(&source.view, pages, description, chunk_bytes, &mut send);
         }
-        Ok(())
+        let mut chunks = snapshot::chunks(&source.view, pages, description, chunk_bytes, scratch)?;
+        // The views prevent the state engines from freeing disk space.
+        drop(source);
+        chunks.try_for_each(|chunk| send(chunk.map_err(snapshot::SnapshotError::from)?))
     };
     let (queue_len, stall_max) =
         (keyspace.config.stream_queue_len, keyspace.config.pools.snapshot_stall_max);

@@ -5,6 +5,7 @@ pub(crate) mod auth;
 mod cost;
 pub(crate) mod election;
 pub(crate) mod health;
+pub(crate) mod import;
 pub(crate) mod jobs;
 pub(crate) mod keyspaces;
 pub(crate) mod lease;

@@ -4,19 +4,25 @@
 //! 2. A process of the node *claims* the range, writes the data, and reports that.
 //! 3. The placement controller adds the other replicas. Then the keyspace is ready.
 //!
-//! If the node fails before the end, the next *attempt* begins with step 1. A restore has only one, because its data comes
+//! In a split keyspace, step 1 spreads the data ranges over the nodes that their rules allow. Step 2 then runs for one range after
+//! the other, the root first. So no node needs space for the whole keyspace.
+//!
+//! If a node fails before the end, the next *attempt* begins with step 1. A restore has only one, because its data comes
 //! from a client.
 //!
 //! INVARIANT: One process writes the data of a range. After a restart, a node sees old records again while it replays its
 //! log. Without the claim, it could overwrite a range that is already running.
 
 use etcd::Error;
-use placement::{Disk, Duty, Health, Node, Placement};
+use etcd::split::history::Cut;
+use placement::{Disk, Duty, Health, Node, Placement, Rules};
 use prost::Message;
 
 use super::{Job, JobAction, JobChange, JobState, Step, Work, name_of};
 use crate::change::Editor;
-use crate::{Catalog as _, Keyspace, KeyspaceId, KeyspacePhase, Placed, keyspaces, ranges};
+use crate::{
+    Catalog as _, Keyspace, KeyspaceId, KeyspacePhase, Placed, RangeDescriptor, keyspaces, ranges,
+};
 
 /// A job gives up after this many attempts, because its data may be what stops the nodes.
 const ATTEMPTS_MAX: u32 = 10;
@@ -39,13 +45,13 @@ pub struct Load {
     /// Whether to refuse data in which authentication is disabled.
     #[prost(bool, tag = "4")]
     pub is_protected: bool,
-    /// The node of the current attempt, or 0 between two attempts.
+    /// The node that writes `range`, or 0 between two attempts.
     #[prost(fixed64, tag = "5")]
     pub node: u64,
-    /// The process that has claimed the attempt.
+    /// The process that has claimed `range`.
     #[prost(uint32, optional, tag = "6")]
     pub process: Option<u32>,
-    /// The range of the attempt. The catalog sets this field and the following ones.
+    /// The range that the attempt writes now, or its last one. The catalog sets this field and the following ones.
     #[prost(uint64, tag = "7")]
     pub range: u64,
     /// The id of the new keyspace.
@@ -57,6 +63,32 @@ pub struct Load {
     /// Whether the attempt has written all data.
     #[prost(bool, tag = "10")]
     pub is_loaded: bool,
+    /// The node for each range of the attempt, in the order of [`Keyspace::ranges`].
+    #[prost(fixed64, repeated, tag = "11")]
+    pub loaders: Vec<u64>,
+    /// The number of ranges before `range`.
+    #[prost(uint32, tag = "12")]
+    pub written: u32,
+    /// Their size.
+    #[prost(uint64, tag = "13")]
+    pub written_bytes: u64,
+    /// What the node of the first range has reported, if the new keyspace or its source is split.
+    #[prost(message, optional, tag = "14")]
+    pub state: Option<LoadedState>,
+    /// Identifies the history of the source at the beginning of the attempt.
+    #[prost(uint64, tag = "15")]
+    pub source_version: u64,
+}
+
+/// The state that all ranges of an attempt load.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct LoadedState {
+    /// Its revisions. The replicas of the source keep this history readable.
+    #[prost(message, required, tag = "1")]
+    pub cut: Cut,
+    /// For each range with keys of the source, in key order: the revision at which a replica has all changes of the cut.
+    #[prost(int64, repeated, tag = "2")]
+    pub needs: Vec<i64>,
 }
 
 pub(crate) fn begin_load(
@@ -77,7 +109,8 @@ pub(crate) fn begin_load(
     keyspace.job = job.id;
     let step = if load.is_streamed {
         let node = nodes.iter().find(|node| node.id == load.node && node.duty != Duty::Leaving);
-        begin_attempt(editor, &mut keyspace, &mut load, node.ok_or(Error::MemberNotFound)?)?
+        let node = node.ok_or(Error::MemberNotFound)?;
+        begin_attempt(editor, &mut keyspace, &mut load, node, &nodes)?
     } else {
         end_attempt(editor, keyspace, &mut load)?;
         next_step(editor, &mut job, &mut load, &nodes)?
@@ -91,20 +124,60 @@ fn begin_attempt(
     keyspace: &mut Keyspace,
     load: &mut Load,
     node: &Node,
+    nodes: &[Node],
 ) -> Result<Step, Error> {
     keyspace.set_phase(KeyspacePhase::Loading);
-    load.range = ranges::replace_all(editor.txn, keyspace, Placement::founded(&[node.id]))?.0;
+    let mut loaders = Vec::new();
+    let place = |range: &RangeDescriptor, rules: &Rules| {
+        let ranges_on = |node: &Node| loaders.iter().skip(1).filter(|&&id| id == node.id).count();
+        let rank =
+            |node: &&Node| (node.disk == Disk::Full, node.duty != Duty::Serving, ranges_on(node));
+        let loader = match range.root() {
+            None => node,
+            Some(_) => allowed(rules, nodes).min_by_key(rank).ok_or(Error::NoSuitableNode)?,
+        };
+        loaders.push(loader.id);
+        Ok(Placement::founded(&[loader.id]))
+    };
+    load.range = ranges::replace_with(editor.txn, keyspace, place)?.0;
+    (load.loaders, load.written, load.written_bytes, load.state) = (loaders, 0, 0, None);
+    load.source_version = source_version(editor, load)?;
     (load.node, load.attempts) = (node.id, load.attempts + 1);
     Ok(Step::Continues(format!("loading on {}", node.name)))
 }
 
-/// Deletes the range, so that its node erases the data.
+fn can_load(node: &Node) -> bool {
+    node.is_up() && matches!(node.duty, Duty::Serving | Duty::Draining)
+}
+
+fn allowed<'a>(rules: &Rules, nodes: &'a [Node]) -> impl Iterator<Item = &'a Node> {
+    nodes.iter().filter(|node| can_load(node) && rules.allow(&node.locality))
+}
+
+fn source_ranges(editor: &Editor<'_, '_>, load: &Load) -> Result<Vec<RangeDescriptor>, Error> {
+    let source = editor.txn.keyspace(KeyspaceId(load.source))?;
+    source.map_or(Ok(Vec::new()), |source| editor.txn.ranges_of(&source))
+}
+
+/// Changes when a range of the source is replaced, and before and after a recovery forces one. Its revisions may then mean other writes.
+fn source_version(editor: &Editor<'_, '_>, load: &Load) -> Result<u64, Error> {
+    let mut version = 0_u64;
+    for range in source_ranges(editor, load)? {
+        let is_forced = range.recovery.as_ref().is_some_and(|recovery| recovery.chosen != 0);
+        let own = range.id().0.rotate_left(32) ^ (range.generation << 1) ^ u64::from(is_forced);
+        version = version.wrapping_add(own);
+    }
+    Ok(version)
+}
+
+/// Deletes the ranges, so that their nodes erase the data.
 fn end_attempt(
     editor: &mut Editor<'_, '_>,
     mut keyspace: Keyspace,
     load: &mut Load,
 ) -> Result<(), Error> {
     (load.node, load.process, load.range, load.is_loaded) = (0, None, 0, false);
+    load.state = None;
     keyspace.set_phase(KeyspacePhase::Loading);
     ranges::delete_all(editor.txn, &mut keyspace)?;
     keyspaces::put(editor.txn, &keyspace)
@@ -133,25 +206,32 @@ pub(super) fn next_step(
     let Some(mut keyspace) = keyspace else {
         return Ok(Step::Failed(Error::KeyspaceNotFound.to_string()));
     };
-    let Some(range) = editor.txn.first_range(&keyspace)? else {
+    let ranges = editor.txn.ranges_of(&keyspace)?;
+    if ranges.is_empty() {
         (job.done, job.total) = (0, 0);
         return choose_node(editor, &mut keyspace, load, nodes);
-    };
+    }
     // The data of a restore cannot be loaded again, so the job waits for longer.
     let gone = if load.is_streamed && load.is_loaded { Health::Dead } else { Health::Down };
-    let node = nodes.iter().find(|node| node.id == load.node);
-    let is_gone = node.is_none_or(|node| node.health >= gone);
-    // broken WaitsForDeadLoader: let is_gone = false;
-    if is_gone && !range.placement.has_quorum(nodes) {
-        return retry(editor, keyspace, load, Error::LoadInterrupted.to_string());
+    for (range, loader) in ranges.iter().zip(load.loaders.clone()) {
+        let is_gone =
+            nodes.iter().find(|node| node.id == loader).is_none_or(|node| node.health >= gone);
+        // broken WaitsForDeadLoader: let is_gone = false;
+        if is_gone && !range.placement.has_quorum(nodes) {
+            return retry(editor, keyspace, load, Error::LoadInterrupted.to_string());
+        }
     }
     if !load.is_loaded {
-        return Ok(Step::Continues(format!("loading on {}", name_of(nodes, load.node))));
+        return Ok(loading(load, nodes));
     }
-    let placed = Placed { keyspace, range };
-    if !placed.is_replicated(nodes) || !placed.range.placement.has_quorum(nodes) {
-        let (has, needs) =
-            (placed.range.placement.serving().count(), placed.replicas_possible(nodes));
+    let (mut has, mut needs, mut is_ready) = (0, 0, true);
+    for range in ranges {
+        let placed = Placed { keyspace: keyspace.clone(), range };
+        let (placement, possible) = (&placed.range.placement, placed.replicas_possible(nodes));
+        is_ready &= placed.is_replicated(nodes) && placement.has_quorum(nodes);
+        (has, needs) = (has + placement.serving().count().min(possible), needs + possible);
+    }
+    if !is_ready {
         return Ok(Step::Continues(match needs {
             0 => "waiting for a node that passes the constraints, and is not drained".to_owned(),
             _ => format!("replicating: {has} of {needs} replicas"),
@@ -159,31 +239,47 @@ pub(super) fn next_step(
     }
     keyspaces::put(
         editor.txn,
-        &Keyspace { phase: KeyspacePhase::Ready.into(), job: 0, ..placed.keyspace },
+        &Keyspace { phase: KeyspacePhase::Ready.into(), job: 0, ..keyspace },
     )?;
     Ok(Step::Done)
 }
 
-/// A copy needs a node with a replica of its source. Later attempts prefer other nodes.
+fn loading(load: &Load, nodes: &[Node]) -> Step {
+    let node = name_of(nodes, load.node);
+    Step::Continues(match load.written {
+        0 => format!("loading on {node}"),
+        place => {
+            format!("loading range {place} of {} on {node}", load.loaders.len().saturating_sub(1))
+        }
+    })
+}
+
+/// A copy needs a node with a replica of the first range of its source. Later attempts prefer other nodes.
 fn choose_node(
     editor: &mut Editor<'_, '_>,
     keyspace: &mut Keyspace,
     load: &mut Load,
     nodes: &[Node],
 ) -> Result<Step, Error> {
-    let source = editor.txn.placed_keyspace(KeyspaceId(load.source))?;
-    let source = source.map(|source| source.range.placement);
-    if load.source != 0 && source.as_ref().is_none_or(|source| source.is_lost(nodes)) {
+    let sources = source_ranges(editor, load)?;
+    let source = sources.first().map(|first| &first.placement);
+    if load.source != 0
+        && (source.is_none() || sources.iter().any(|one| one.placement.is_lost(nodes)))
+    {
         return Ok(Step::Failed(Error::KeyspaceNotFound.to_string()));
     }
+    if keyspace.is_split()
+        && keyspace.all_rules().any(|rules| allowed(rules, nodes).next().is_none())
+    {
+        return Ok(Step::Continues("waiting for a node that passes the constraints".to_owned()));
+    }
+    let has_quorum = sources.iter().all(|one| one.placement.has_quorum(nodes));
     let is_possible = |node: &&Node| {
         let has_data = match &source {
-            Some(source) => {
-                source.has_quorum(nodes) && source.serving().any(|one| one.node == node.id)
-            }
+            Some(source) => has_quorum && source.serving().any(|one| one.node == node.id),
             None => keyspace.rules.allow(&node.locality),
         };
-        has_data && node.is_up() && matches!(node.duty, Duty::Serving | Duty::Draining)
+        has_data && can_load(node)
     };
     let rank = |node: &&Node| {
         (node.disk == Disk::Full, !keyspace.rules.allow(&node.locality), node.duty != Duty::Serving)
@@ -193,7 +289,7 @@ fn choose_node(
     possible.retain(|node| Some(rank(node)) == best);
     let turn = usize::try_from(keyspace.id + u64::from(load.attempts)).unwrap_or(0);
     match turn.checked_rem(possible.len()) {
-        Some(at) => begin_attempt(editor, keyspace, load, possible[at]),
+        Some(at) => begin_attempt(editor, keyspace, load, possible[at], nodes),
         None if load.source == 0 => {
             Ok(Step::Continues("waiting for a node that passes the constraints".to_owned()))
         }
@@ -215,18 +311,34 @@ pub(super) fn report(editor: &mut Editor<'_, '_>, change: JobChange) -> Result<(
     };
     let error = change.error.chars().take(ERROR_CHARS_MAX).collect();
     let mut step = Step::Continues(job.status.clone());
-    match change.action() {
+    let (action, done) = (change.action(), load.written_bytes.saturating_add(change.done));
+    if load.process == Some(change.process) && load.state.is_none() {
+        load.state = change.state;
+    }
+    match action {
         JobAction::Claim => load.process = load.process.or(Some(change.process)),
         JobAction::Retry => step = retry(editor, keyspace, &mut load, error)?,
         _ if load.process != Some(change.process) => {}
         JobAction::Fail => step = Step::Failed(error),
+        JobAction::Loaded if load.loaders.len() > load.written as usize + 1 => {
+            (load.written, load.written_bytes, job.done) = (load.written + 1, done, done);
+            (load.range, load.node, load.process) =
+                (load.range + 1, load.loaders[load.written as usize], None);
+            job.total = job.total.max(change.total);
+            step = loading(&load, &editor.nodes()?);
+        }
+        JobAction::Loaded
+            if load.state.is_some() && load.source_version != source_version(editor, &load)? =>
+        {
+            step = retry(editor, keyspace, &mut load, Error::RangeChanged.to_string())?;
+        }
         JobAction::Loaded => {
-            (load.is_loaded, job.done, job.total) = (true, change.done, change.done);
+            (load.is_loaded, job.done, job.total) = (true, done, done);
             keyspace.set_phase(KeyspacePhase::Replicating);
             keyspaces::put(editor.txn, &keyspace)?;
             step = next_step(editor, &mut job, &mut load, &editor.nodes()?)?;
         }
-        _ => (job.done, job.total) = (job.done.max(change.done), change.total),
+        _ => (job.done, job.total) = (job.done.max(done), job.total.max(change.total)),
     }
     super::save(editor, Job { work: Some(Work::Load(load)), ..job }, step)
 }

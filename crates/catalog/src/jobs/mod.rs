@@ -10,8 +10,8 @@ mod replacement;
 use etcd::{Error, Response, Transaction};
 use prost::Message;
 
-pub use load::Load;
 pub(crate) use load::begin_load;
+pub use load::{Load, LoadedState};
 pub use recovery::Recovery;
 pub(crate) use recovery::{notice_forced_removals, ranges_may_move};
 pub use replacement::Replacement;
@@ -142,6 +142,9 @@ pub struct JobChange {
     /// The arguments of [`JobAction::Replace`].
     #[prost(message, optional, tag = "9")]
     pub replacement: Option<Replacement>,
+    /// See [`Load::state`].
+    #[prost(message, optional, tag = "10")]
+    pub state: Option<LoadedState>,
 }
 
 /// The kinds of requests. Those that begin a job return its id.
@@ -233,6 +236,7 @@ fn save(editor: &mut Editor<'_, '_>, job: Job, step: Step) -> Result<(), Error> 
 fn end(editor: &mut Editor<'_, '_>, mut job: Job, state: JobState) -> Result<(), Error> {
     if let Some(Work::Load(load)) = &mut job.work {
         load.root_hash.clear();
+        (load.loaders, load.state) = (Vec::new(), None);
         let incomplete =
             editor.txn.keyspace(KeyspaceId(load.keyspace))?.filter(|_| state != JobState::Done);
         incomplete.map_or(Ok(()), |keyspace| keyspaces::delete(editor.txn, keyspace))?;

@@ -146,3 +146,50 @@ fn only_the_process_that_has_claimed_the_current_attempt_completes_a_load() {
     report(&mut leader, JobAction::Loaded, id, (second, 2));
     assert_eq!(job(&leader, id).state(), JobState::Done);
 }
+
+fn begin_split_load(leader: &mut Leader, load: Load) -> u64 {
+    let (load, split_at) = (Some(load), ["e", "j", "o", "t", "y"].map(Bytes::from).into());
+    leader
+        .begin(KeyspaceChange {
+            load,
+            split_at,
+            ..KeyspaceChange::new(KeyspaceAction::Create, "a")
+        })
+        .unwrap()
+}
+
+#[test]
+fn the_ranges_of_a_split_keyspace_are_loaded_in_order_on_different_nodes() {
+    let mut leader = cluster(&THREE, Limits::default());
+    let id = begin_split_load(&mut leader, Load::default());
+    let keyspace = |leader: &Leader| leader.view().keyspace_named("a").unwrap().unwrap();
+    let mut nodes = Vec::new();
+    for range in leader.view().ranges_of(&keyspace(&leader)).unwrap() {
+        assert_eq!(keyspace(&leader).phase(), catalog::KeyspacePhase::Loading);
+        let current = load(&leader, id);
+        assert_eq!((current.range, current.process), (range.id().0, None));
+        assert!(range.placement.on(current.node).is_some());
+        nodes.extend(range.root().map(|_| current.node));
+        complete_load(&mut leader, id);
+        // The node repeats its report, or restarts and sees the old record.
+        report(&mut leader, JobAction::Loaded, id, (current.range, 1));
+        report(&mut leader, JobAction::Retry, id, (current.range, 2));
+    }
+    assert_eq!(keyspace(&leader).phase(), catalog::KeyspacePhase::Replicating);
+    assert_eq!(THREE.map(|id| nodes.iter().filter(|&&node| node == id).count()), [2, 2, 2]);
+}
+
+#[test]
+fn a_split_load_begins_again_if_the_node_of_any_range_fails() {
+    for written in 0..=7 {
+        let mut leader = cluster(&THREE, Limits::default());
+        let id = begin_split_load(&mut leader, Load::default());
+        (0..written).for_each(|_| complete_load(&mut leader, id));
+        observe(&mut leader, &[LEADER, 8]);
+        advance(&mut leader);
+        advance(&mut leader);
+        let next = load(&leader, id);
+        assert_eq!((next.attempts, next.written, next.loaders.len()), (2, 0, 7), "{written}");
+        assert!(!next.loaders.contains(&9));
+    }
+}

@@ -6,6 +6,7 @@
 mod manifest;
 pub(super) mod restore_all;
 
+use std::io::{Seek as _, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
@@ -65,7 +66,7 @@ async fn save(client: &Client, keyspace: pb::Keyspace, dir: &Path) -> Option<Ent
         "it is incomplete: its copy or restore is running, or was interrupted".to_owned();
     for _ in (0..ATTEMPTS).filter(|_| keyspace.is_ready) {
         match attempt(client, name, dir).await {
-            Ok(revision) => return Some(Entry::new(keyspace, Content::Saved { revision })),
+            Ok((saved, revision)) => return Some(Entry::new(saved, Content::Saved { revision })),
             Err(error) => reason = error.to_string(),
         }
     }
@@ -76,13 +77,42 @@ async fn save(client: &Client, keyspace: pb::Keyspace, dir: &Path) -> Option<Ent
     Some(Entry::new(keyspace, Content::LeftOut { reason }))
 }
 
-/// Saves a snapshot, reads it again, and returns its revision.
-async fn attempt(client: &Client, name: &str, dir: &Path) -> Result<i64> {
-    let path = snapshot_file(dir, name);
-    snapshot::write(client.keyspace_snapshot(name).await?, &path).await?;
+/// Saves a snapshot, reads it again, and returns its keyspace and its revision.
+async fn attempt(client: &Client, name: &str, dir: &Path) -> Result<(pb::Keyspace, i64)> {
+    // The list of keyspaces has no boundaries.
+    let keyspace = client.keyspace(name).await?;
+    let path = snapshot_file(dir, &keyspace.name);
+    if keyspace.data_ranges == 0 {
+        snapshot::write(client.keyspace_snapshot(&keyspace.name).await?, &path).await?;
+    } else {
+        write_from_pages(client.keyspace_pages(&keyspace.name).await?, dir, &path).await?;
+    }
     // The other snapshots must continue meanwhile.
     let verified = tokio::task::spawn_blocking(move || restore::verified_revision(&path));
-    verified.await.map_err(Exit::failed)?
+    Ok((keyspace, verified.await.map_err(Exit::failed)??))
+}
+
+/// A split keyspace may not fit on any node, so this command writes the database. It appears only when it is complete.
+async fn write_from_pages(
+    mut stream: client::maintenance::Snapshot,
+    dir: &Path,
+    path: &Path,
+) -> Result<()> {
+    let failed = |error: std::io::Error| Exit::io(format!("{}: {error}", path.display()));
+    let mut pages = tempfile::tempfile_in(dir).map_err(failed)?;
+    while let Some(chunk) = stream.chunk().await? {
+        pages.write_all(&chunk).map_err(failed)?;
+    }
+    let (dir, path) = (dir.to_owned(), path.to_owned());
+    let convert = move || {
+        let mut file = tempfile::NamedTempFile::new_in(&dir)?;
+        pages.rewind()?;
+        server::snapshot_from_pages(pages, &mut file, &dir)?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        std::fs::File::open(dir)?.sync_all()
+    };
+    tokio::task::spawn_blocking(convert).await.map_err(Exit::failed)?.map_err(failed)
 }
 
 fn is_not_found(error: &client::Error) -> bool {

@@ -120,7 +120,12 @@ fn keyspaces(inspector: &Inspector, replicas: &BTreeMap<u64, Replica>) -> BTreeM
     let checkpoint = replicas.get(&system).and_then(|replica| replica.checkpoint);
     let view = checkpoint.and_then(|checkpoint| inspector.view(system, &checkpoint));
     let placed = view.and_then(|view| view.all_placed().ok()).unwrap_or_default();
-    let names = placed.into_iter().map(|one| (one.range.id().0, one.keyspace.name));
+    let name = |one: &catalog::Placed| match one.range.root() {
+        Some(_) => format!("{} (from {})", one.keyspace.name, mvcc::shown_key(&one.range.start)),
+        None if one.is_root() => format!("{} (root)", one.keyspace.name),
+        None => one.keyspace.name.clone(),
+    };
+    let names = placed.iter().map(|one| (one.range.id().0, name(one)));
     names.chain([(system, catalog::SYSTEM_KEYSPACE.to_owned())]).collect()
 }
 

@@ -360,6 +360,17 @@ async fn import(
         .await
 }
 
+/// The boundaries that the cluster gives a new keyspace.
+fn boundaries(request: &pb::KeyspaceCreateRequest) -> Vec<bytes::Bytes> {
+    let prefixes = request.prefix_rules.iter().filter(|one| one.rules.is_some());
+    let added = prefixes.flat_map(|one| {
+        catalog::PrefixRules { prefix: one.prefix.clone(), rules: None }.boundaries()
+    });
+    let all: std::collections::BTreeSet<_> =
+        request.split_at.iter().cloned().chain(added).collect();
+    all.into_iter().collect()
+}
+
 /// Imports a state. `first` is the first message without its chunk.
 pub(super) async fn send(
     client: &Client,
@@ -370,21 +381,32 @@ pub(super) async fn send(
         stream_queue_max: CHUNKS_QUEUE_LEN,
         ..client.config().clone()
     });
-    let mut chunks = view.export().map(|chunk| chunk.map_err(Exit::io));
-    first.chunk = chunks.next().transpose()?.unwrap_or_default();
-    let import = client.keyspace_import(&first).await?;
-    let (mut sent, mut reported) = (0, Instant::now());
-    for chunk in chunks {
-        let chunk = chunk?;
+    let split_at = first.create.as_ref().map(boundaries).unwrap_or_default();
+    let (sender, mut chunks) = tokio::sync::mpsc::channel(CHUNKS_QUEUE_LEN);
+    // Dividing the state takes long, and the connection must stay alive meanwhile.
+    let view = view.clone();
+    let export = tokio::task::spawn_blocking(move || {
+        restore::export(&view, &split_at, &|chunk| sender.blocking_send(chunk).is_ok())
+    });
+    let (mut import, mut sent, mut reported) = (None, 0, Instant::now());
+    while let Some(chunk) = chunks.recv().await {
         sent += chunk.len() as u64;
-        if !import.send(chunk).await {
-            break;
+        match &import {
+            None => {
+                first.chunk = chunk;
+                import = Some(client.keyspace_import(&first).await?);
+            }
+            Some(import) if import.send(chunk.clone()).await => {}
+            Some(_) => break,
         }
         if reported.elapsed() >= PROGRESS_INTERVAL {
             eprintln!("sent: {}", text::size(sent));
             reported = Instant::now();
         }
     }
+    drop(chunks);
+    export.await.map_err(Exit::failed)??;
+    let import = import.expect("an export has a chunk");
     let name = first.create.map(|create| create.name).unwrap_or_default();
     Ok(job::with_progress(&client, &name, import.finish()).await?)
 }

@@ -142,6 +142,36 @@ pub(super) fn temporarily(
     node::restore_temporarily(dir, revisions, fill)
 }
 
+/// Passes the chunks of a restored state to `send`, until that returns false. With boundaries, these are the states of the root and of
+/// the data ranges, with an empty chunk between two. The temporary directory has one of them at a time.
+///
+/// # Errors
+/// If the boundaries are invalid, or a temporary file cannot be used.
+pub(super) fn export(
+    whole: &mvcc::View,
+    split_at: &[bytes::Bytes],
+    send: &dyn Fn(bytes::Bytes) -> bool,
+) -> Result<()> {
+    let send_all = |view: &mvcc::View| {
+        let refused =
+            view.export().map(|chunk| chunk.map(send)).find(|sent| !matches!(sent, Ok(true)));
+        refused.unwrap_or(Ok(true)).map_err(Exit::io)
+    };
+    if split_at.is_empty() {
+        return send_all(whole).map(drop);
+    }
+    catalog::check_boundaries(split_at).map_err(Exit::bad_args)?;
+    let layout = etcd::split::history::planned_layout(split_at).map_err(Exit::bad_args)?;
+    for span in std::iter::once(None).chain(layout.ranges().iter().map(Some)) {
+        let dir = tempfile::tempdir().map_err(Exit::io)?;
+        let is_open = span.is_none() || send(bytes::Bytes::new());
+        if !is_open || !send_all(&node::divide_temporarily(dir.path(), whole, &layout, span)?)? {
+            break;
+        }
+    }
+    Ok(())
+}
+
 /// Verifies the checksum of a snapshot, and returns its revision.
 ///
 /// # Errors

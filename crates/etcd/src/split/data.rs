@@ -254,6 +254,16 @@ impl DataRange {
         self.unapplied.first_undecided().is_none() && self.unapplied.unnoted.last().is_none()
     }
 
+    /// For a replica that continues without the others, after its last entry: makes all writes void that have no known decision.
+    ///
+    /// # Errors
+    /// If the root cannot be read.
+    pub fn void_undecided(&mut self) -> Result<(), Error> {
+        self.read_root()?;
+        self.unapplied.decide(&self.unapplied.void_all());
+        Ok(())
+    }
+
     /// For the leader of `term`: an entry that makes all undecided writes void, if the first of them can never get its
     /// decision. The root has forgotten it, and a recovery has lost its note.
     #[must_use]

@@ -14,6 +14,7 @@ mod coordinator;
 mod data;
 mod decisions;
 mod goal;
+pub mod history;
 mod layout;
 mod listing;
 pub mod merge;

@@ -11,6 +11,7 @@ use prost::{Message, Oneof};
 use proto::etcdserverpb as pb;
 
 use super::Findings;
+use super::history::{HistoryPage, HistoryQuery, HoldQuery};
 use super::pages::{self, CompareQuery, HashPage, HashQuery, KeysPage, PreviewQuery};
 use crate::error::Error;
 use crate::kv::budget::Budget;
@@ -29,7 +30,7 @@ pub struct Query {
     #[prost(int64, tag = "1")]
     pub needs: i64,
     /// The question. `None` if only a later version knows it.
-    #[prost(oneof = "QueryKind", tags = "2, 3, 4, 5")]
+    #[prost(oneof = "QueryKind", tags = "2, 3, 4, 5, 20, 21")]
     pub kind: Option<QueryKind>,
 }
 
@@ -48,6 +49,12 @@ pub enum QueryKind {
     /// The approximate size of the response to a write, in bytes.
     #[prost(message, tag = "5")]
     Preview(PreviewQuery),
+    /// A page for a snapshot or a copy.
+    #[prost(message, tag = "20")]
+    History(HistoryQuery),
+    /// Keeps such pages readable. The node of the replica does this.
+    #[prost(message, tag = "21")]
+    Hold(HoldQuery),
 }
 
 /// The answer to a [`Query`].
@@ -57,7 +64,7 @@ pub struct Answer {
     #[prost(uint64, tag = "1")]
     pub rows: u64,
     /// The result.
-    #[prost(oneof = "AnswerKind", tags = "2, 3, 4, 5")]
+    #[prost(oneof = "AnswerKind", tags = "2, 3, 4, 5, 20")]
     pub kind: Option<AnswerKind>,
 }
 
@@ -76,6 +83,9 @@ pub enum AnswerKind {
     /// See [`QueryKind::Preview`].
     #[prost(uint64, tag = "5")]
     Preview(u64),
+    /// See [`QueryKind::History`].
+    #[prost(message, tag = "20")]
+    History(HistoryPage),
 }
 
 impl QueryKind {
@@ -85,12 +95,14 @@ impl QueryKind {
             Self::Compares(query) => AnswerKind::Compares(query.answer(view)?),
             Self::Hash(query) => AnswerKind::Hash(query.answer(view, limits)?),
             Self::Preview(query) => AnswerKind::Preview(query.answer(view)?),
+            Self::History(query) => AnswerKind::History(query.answer(view)?),
+            Self::Hold(_) => AnswerKind::History(HistoryPage::default()),
         })
     }
 
     /// Whether it is not worth trying [`Query::answer_if_small`].
     fn is_large(&self) -> bool {
-        self.encoded_len() > SMALL_QUERY_BYTES
+        matches!(self, Self::History(_)) || self.encoded_len() > SMALL_QUERY_BYTES
     }
 }
 

@@ -65,7 +65,7 @@ impl Unapplied {
         self.unnoted = unnoted;
     }
 
-    fn decide(&mut self, decisions: &Decisions) {
+    pub(super) fn decide(&mut self, decisions: &Decisions) {
         while let Some((id, summary)) = self.undecided.front()
             && let Some(decision) = decisions.get(*id)
         {

@@ -62,6 +62,7 @@ use raft::{FetchId, LogIndex, SnapshotOutcome, Stopped};
 
 pub(crate) use cluster::nodes::{parse_urls, peer_urls};
 pub use cluster::quorum::{MissingMember, QuorumReport};
+pub(crate) use cluster::recovery::SKIPPED_TERMS;
 pub use config::{CoreConfig, Reads};
 pub use disk::checkpoints::CheckpointConfig;
 pub use disk::log_queue::{Appended, LogQueue};
@@ -80,6 +81,7 @@ pub(crate) use range::replicas::founders;
 pub use range::snapshot::snapshot_message;
 pub use range::table::RangeLimits;
 pub use task::{Task, TaskKind};
+pub(crate) use writes::founding_row;
 
 use cluster::catch_up::CatchUp;
 use cluster::controller::Controller;
@@ -212,6 +214,8 @@ pub struct Core<E: Engine> {
     moves: Moves,
     controller: Controller,
     jobs: Jobs,
+    /// The ranges of copies that wait for the answer to a query.
+    copies: BTreeMap<RangeId, jobs::RangeCopy<E>>,
     /// Whether [`Core::begin`] was called.
     has_begun: bool,
     backlog: Backlog,
@@ -293,6 +297,7 @@ impl<E: Engine> Core<E> {
                 nodes: Nodes::default(),
                 catalog_changes: CatalogChanges::ALL,
                 checks: jobs::Checks::default(),
+                holds: etcd::split::history::Holds::default(),
                 users_changed: false,
                 contention: Contention::default(),
                 proposals_failed: 0,
@@ -307,6 +312,7 @@ impl<E: Engine> Core<E> {
             moves: Moves::default(),
             controller: Controller::default(),
             jobs: Jobs::default(),
+            copies: BTreeMap::new(),
             has_begun: false,
             backlog: Backlog::default(),
             budget: Budget::default(),

@@ -3,13 +3,16 @@
 use bytes::Bytes;
 use catalog::{
     Catalog as _, Job, JobChange, JobState, KeyspaceAction, KeyspaceChange, KeyspaceId, Load,
-    Placed,
+    Placed, Work,
 };
 use etcd::{Caller, Command, Error, Origin, Request, Response};
 
 use super::Handle;
 use crate::core::{Input, LoadError};
 use crate::runtime::{Reply, guard};
+
+/// The chunks of an [exported](mvcc::View::export) state.
+pub type Chunks = Box<dyn Iterator<Item = Result<Bytes, Error>> + Send>;
 
 /// Who may use a new keyspace.
 pub enum Access {
@@ -82,9 +85,24 @@ impl Handle {
         &self,
         caller: Caller,
         change: KeyspaceChange,
-        mut chunks: Box<dyn Iterator<Item = Result<Bytes, Error>> + Send>,
+        chunks: Chunks,
         access: Access,
     ) -> Result<Placed, LoadError> {
+        self.loaded(self.begin_restore(caller, change, chunks, access).await?).await
+    }
+
+    /// Like [`Handle::restore_keyspace`], but returns the id of the job at once. In a split keyspace, the chunks are those of the
+    /// root, and the job then waits for [each data range](Handle::loader_of).
+    ///
+    /// # Errors
+    /// Those of [`Handle::change_keyspace`].
+    pub async fn begin_restore(
+        &self,
+        caller: Caller,
+        change: KeyspaceChange,
+        chunks: Chunks,
+        access: Access,
+    ) -> Result<u64, Error> {
         let load = Load {
             is_streamed: true,
             node: self.member_id(),
@@ -92,6 +110,32 @@ impl Handle {
             ..access.into()
         };
         let job = self.begin_load(caller, change, load).await?;
+        self.restore_range(job, chunks).map(|()| job)
+    }
+
+    /// Waits until a restore has written `place` ranges, and returns the node that is ready for the [next one](Handle::restore_range).
+    /// Returns `None` if the job needs no more data.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`].
+    pub async fn loader_of(&self, job: u64, place: u32) -> Result<Option<u64>, Error> {
+        let found = self.wait_for_catalog(|catalog| {
+            let running = catalog.job(job)?.filter(|job| job.state() == JobState::Running);
+            Ok(match running.and_then(|job| job.work) {
+                Some(Work::Load(load)) if !load.is_loaded && load.written <= place => {
+                    (load.written == place && load.process.is_some()).then_some(Some(load.node))
+                }
+                _ => (job <= catalog.counts()?.last_job).then_some(None),
+            })
+        });
+        found.await
+    }
+
+    /// Begins to write the range that a restore has assigned to this node. The job receives the result.
+    ///
+    /// # Errors
+    /// If no thread can be started.
+    pub fn restore_range(&self, job: u64, mut chunks: Chunks) -> Result<(), Error> {
         let (inbox, pacer) = (self.inbox.clone(), self.pacer());
         let write = move || {
             let loader =
@@ -107,8 +151,7 @@ impl Handle {
             ));
         };
         let thread = std::thread::Builder::new().name("load".to_owned());
-        thread.spawn(write).map_err(|error| Error::Storage(error.to_string()))?;
-        self.loaded(job).await
+        thread.spawn(write).map(drop).map_err(|error| Error::Storage(error.to_string()))
     }
 
     async fn begin_load(
@@ -122,7 +165,11 @@ impl Handle {
         self.job_for(caller, change.into()).await
     }
 
-    async fn loaded(&self, job: u64) -> Result<Placed, LoadError> {
+    /// Waits until clients can use the keyspace of a job.
+    ///
+    /// # Errors
+    /// Why the job has failed.
+    pub async fn loaded(&self, job: u64) -> Result<Placed, LoadError> {
         let job = self.job_end(job).await?;
         if job.state() == JobState::Done {
             return Ok(self.created(&job.keyspace).await?.ok_or(Error::KeyspaceNotFound)?);

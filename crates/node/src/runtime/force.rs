@@ -8,7 +8,8 @@
 //! 1. The state is written, including the removal. It is now ahead of the log.
 //! 2. The log is reset to the same position. If the process crashes before, the next start does this.
 //!
-//! Then the member does the same for the range of each keyspace.
+//! Then the member does the same for each range of each keyspace. A data range follows its root, and drops the writes that this has
+//! not decided. When the node runs, the root brings all ranges to one revision, as after any recovery.
 //!
 //! Another start with the flag finds no other members, and changes nothing.
 //!
@@ -24,6 +25,7 @@ use bytes::Bytes;
 use catalog::{Catalog as _, KeyspacePhase, Placed, SYSTEM_RANGE};
 use env::RealDisk;
 use etcd::Detached;
+use etcd::split::WriteId;
 use multiraft::{NodeId, RangeId};
 use mvcc::engine::EngineError;
 use mvcc::engine::partition::Partition;
@@ -33,7 +35,7 @@ use storage::Log;
 use super::start::StartError;
 use crate::Engine;
 use crate::boot::{self, Recovered};
-use crate::core::{founders, membership_row};
+use crate::core::{SKIPPED_TERMS, founders, founding_row, membership_row};
 
 /// The amount of log that is read at once.
 const READ_BYTES: usize = 4 << 20;
@@ -99,8 +101,8 @@ pub(super) fn keyspaces_alone(
 ) -> Result<(), StartError> {
     let node = NodeId(system.config().member_id);
     for keyspaces in system.view().all_placed().map_err(damaged)?.chunks(KEYSPACES_AT_ONCE) {
-        let mut unwritten = Vec::new();
-        for Placed { keyspace, range } in
+        let (mut unwritten, mut roots) = (Vec::new(), BTreeMap::new());
+        for placed @ Placed { keyspace, range } in
             keyspaces.iter().filter(|one| one.keyspace.phase() != KeyspacePhase::Loading)
         {
             let own = range.placement.wanted().find(|own| own.node == node.0);
@@ -116,6 +118,7 @@ pub(super) fn keyspaces_alone(
             let Some(own) = own.filter(|_| restored.applied > LogIndex(0)) else {
                 tracing::error!(
                     keyspace = keyspace.name,
+                    range = range.0,
                     "--force-new-cluster: this member has no replica of a keyspace, which remains unavailable; \
                      restore it from a snapshot, after deleting it unless it is default"
                 );
@@ -124,21 +127,48 @@ pub(super) fn keyspaces_alone(
             if is_alone(&restored, own) && recovered.contains_key(&range) {
                 continue;
             }
-            let state = boot::open_range(system.state().engine().inner(), range, limits);
-            let mut machine = Machine::open(state.map_err(damaged)?, system.config().clone());
-            if machine.applied().index == 0 {
-                machine.skip(Restored::FOUNDED_AT.index.0, Restored::FOUNDED_AT.term.0);
+            let mut machine = open(system, placed, &roots, limits)?;
+            let mut position = replay(log, range.group(), &restored, &mut machine)?;
+            if keyspace.is_split() {
+                position.term.0 += u64::from(SKIPPED_TERMS.get());
             }
-            let position = replay(log, range.group(), &restored, &mut machine)?;
             let write_batch =
                 machine.detach(position.term.0, Detached::SameKeyspace).map_err(damaged)?;
             unwritten.push(remove_others(range, position, &mut machine, &write_batch, own)?);
+            roots.extend(placed.is_root().then(|| (range, machine.state().reader())));
             let restored = boot::beginning_at(position, Membership::of_voters([own]));
             recovered.insert(range, Recovered::Replica(Box::new(restored)));
         }
         write(log, unwritten)?;
     }
     Ok(())
+}
+
+/// Opens the state of a range. `roots` are those whose last entries are not in the engine yet.
+fn open(
+    system: &Machine,
+    placed: &Placed,
+    roots: &BTreeMap<RangeId, mvcc::Reader>,
+    limits: mvcc::Limits,
+) -> Result<Machine, StartError> {
+    let stored =
+        |range| boot::open_range(system.state().engine().inner(), range, limits).map_err(damaged);
+    let mut machine = Machine::open(stored(placed.range.id())?, system.config().clone());
+    if machine.applied().index == 0 {
+        let LogPosition { index, term } = Restored::FOUNDED_AT;
+        let row = founding_row(&system.view(), placed)
+            .map_err(damaged)?
+            .map(|(key, value)| (key, Some(value)));
+        machine.apply_with(Duration::ZERO, index.0, term.0, &Bytes::new(), row).map_err(damaged)?;
+    }
+    machine.read_role().map_err(damaged)?;
+    if let Some((writes, root)) = machine.data_range_mut().zip(placed.range.root()) {
+        writes.set_root(Some(match roots.get(&root) {
+            Some(reader) => reader.clone(),
+            None => stored(root)?.reader(),
+        }));
+    }
+    Ok(machine)
 }
 
 fn is_alone(restored: &Restored, own: ReplicaId) -> bool {
@@ -189,7 +219,29 @@ fn replay(
     machine: &mut Machine,
 ) -> Result<LogPosition, StartError> {
     let applied = machine.applied();
-    let mut last = LogPosition::new(applied.index, applied.term);
+    let applied = LogPosition::new(applied.index, applied.term);
+    if let Some(writes) = machine.data_range_mut() {
+        // A later entry may have the note with the decision about a write.
+        read_entries(log, group, restored, applied, |at, write_batch| {
+            writes.commit(WriteId { term: at.term.0, index: at.index.0 }, write_batch)
+        })?;
+        writes.void_undecided().map_err(damaged)?;
+    }
+    let last = read_entries(log, group, restored, applied, |at, write_batch| {
+        machine.apply_with(Duration::ZERO, at.index.0, at.term.0, write_batch, None).map(drop)
+    })?;
+    let term = Term(last.term.max(restored.hard_state.term).0 + 1);
+    Ok(LogPosition { index: last.index.next(), term })
+}
+
+/// Visits the write batches of the entries after `last`, and returns the position of the last one.
+fn read_entries(
+    log: &Log<RealDisk>,
+    group: GroupId,
+    restored: &Restored,
+    mut last: LogPosition,
+    mut visit: impl FnMut(LogPosition, &Bytes) -> Result<(), etcd::MalformedWriteBatch>,
+) -> Result<LogPosition, StartError> {
     let reader = log.reader();
     while last.index < restored.last_index {
         let entries = reader
@@ -202,11 +254,8 @@ fn replay(
                 Payload::Data(write_batch) => write_batch.clone(),
                 Payload::Membership(change) => change.context.clone(),
             };
-            machine
-                .apply_with(Duration::ZERO, last.index.0, last.term.0, &write_batch, None)
-                .map_err(|error| damaged(format!("entry {last}: {error}")))?;
+            visit(last, &write_batch).map_err(|error| damaged(format!("entry {last}: {error}")))?;
         }
     }
-    let term = Term(last.term.max(restored.hard_state.term).0 + 1);
-    Ok(LogPosition { index: last.index.next(), term })
+    Ok(last)
 }

@@ -42,7 +42,9 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 
 pub use guard::Priority;
-pub use restore::{Restore, RestoreError, RestoredRevisions, restore, restore_temporarily};
+pub use restore::{
+    Restore, RestoreError, RestoredRevisions, divide_temporarily, restore, restore_temporarily,
+};
 pub use start::{Node, Outcome, StartError};
 pub use stopped::Stopped;
 

@@ -26,6 +26,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use env::{Disk as _, RealDisk};
+use etcd::split::history::Builder;
+use etcd::split::{DataSpan, Layout};
 use mvcc::engine::partition::Partition;
 use mvcc::{AppliedMark, ImportError, LeaseId, Load, Revision};
 use raft::{LogIndex, LogPosition, Restored};
@@ -79,6 +81,9 @@ pub enum RestoreError {
     /// The leases, users or alarms are invalid.
     #[error(transparent)]
     State(#[from] etcd::StateError),
+    /// The restored state could not be read again.
+    #[error(transparent)]
+    Read(#[from] etcd::Error),
     /// An error of the log.
     #[error("the log cannot be created: {0}")]
     Log(String),
@@ -240,6 +245,22 @@ pub fn restore_temporarily<X: From<RestoreError>>(
     let mut restore = Restore::begin(&dir.join("state"), dir, revisions)?;
     fill(&mut restore)?;
     Ok(restore.finish()?)
+}
+
+/// Builds one range of `layout` from a [restored](restore_temporarily) state, in the empty directory `dir`: the data range with this
+/// `span`, or else the root. The caller must delete the directory.
+///
+/// # Errors
+/// If a state cannot be read or written.
+pub fn divide_temporarily(
+    dir: &Path,
+    whole: &mvcc::View,
+    layout: &Layout,
+    span: Option<&DataSpan>,
+) -> Result<mvcc::View, RestoreError> {
+    let engine = state_engine::open_or_create(&dir.join("state"), EngineOptions::default())?;
+    Ok(Builder::divide::<RestoreError>(Arc::new(Partition::new(engine, 0)), whole, layout, span)?
+        .view())
 }
 
 /// Checks that the directory is empty or does not exist. Returns whether it exists.

@@ -168,11 +168,28 @@ pub struct KeyspaceImportRequest {
     #[prost(message, optional, tag = "1")]
     pub create: ::core::option::Option<KeyspaceCreateRequest>,
     /// The next part of a state, in the format in which members send snapshots to each other. An empty part ends the state.
+    /// A split keyspace has a state for its root, and then one for each data range, in key order.
     #[prost(bytes = "bytes", tag = "2")]
     pub chunk: ::prost::bytes::Bytes,
     /// Replaces a keyspace with this name that is not ready, and ends its copy or import. Only the first message has this field.
     #[prost(bool, tag = "3")]
     pub replace_incomplete: bool,
+    /// Only for nodes, instead of create: the job for which this call has the state of one data range.
+    #[prost(uint64, tag = "4")]
+    pub job: u64,
+    /// The number of ranges that the job has written before this one.
+    #[prost(uint32, tag = "5")]
+    pub place: u32,
+}
+/// Asks for the snapshot of a keyspace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceSnapshotRequest {
+    /// The name of the keyspace.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Sends an internal format, for which the node needs no disk space. `quorate keyspace backup` converts it to that of etcd.
+    #[prost(bool, tag = "2")]
+    pub as_pages: bool,
 }
 /// Names a keyspace.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

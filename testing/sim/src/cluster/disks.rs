@@ -155,7 +155,7 @@ impl Cluster {
         // After all faults have ended, tasks are fast, so that the member can catch up.
         let slowest = if self.healed { 1_000 } else { u64::MAX };
         let usual = if task.kind == TaskKind::Load {
-            LOAD_TAKES_US
+            self.load_takes_us()
         } else {
             self.plan.profile.workers.takes_us
         };

@@ -7,8 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catalog::{Catalog as _, JobAction, JobChange, JobState, KeyspaceChange, Load, Work};
+use etcd::split::history::{Builder, planned_layout};
+use etcd::split::{DataSpan, Layout};
 use etcd::{Check, Error, HashReport, Origin, Request, Response};
 use multiraft::{NodeId, RangeId};
+use mvcc::View;
+use mvcc::engine::mem::MemEngine;
 use node::core::{Input, Loader, Token};
 use raft::{RoleKind, Term};
 
@@ -41,6 +45,8 @@ pub(crate) struct Observed {
     /// The ranges that have run on any node.
     started: BTreeSet<RangeId>,
     ended: BTreeSet<u64>,
+    /// The data of restores, for the data ranges whose nodes have not asked for it yet.
+    unsent: BTreeMap<RangeId, View>,
     /// The latest revision of the catalog in which the ended jobs were counted.
     counted_at: i64,
     /// The compacted revisions that any replica of a range has had.
@@ -63,8 +69,6 @@ impl Cluster {
         let mut data = None;
         change.split_at = self.draw_boundaries();
         match kind {
-            _ if !change.split_at.is_empty() => {}
-
             // A loaded keyspace has a single replica at first.
             _ if self.loses_disks() && self.repair.is_some() => {}
             0 => {
@@ -82,6 +86,8 @@ impl Cluster {
                     self.rules.get(&source.range).map_or(0, |rules| rules.max_committed());
                 let mut views = self.hosts.keys().filter_map(|&node| self.view(node, source.range));
                 data = views.find(|view| view.applied().index >= committed.max(1));
+                // A client restores a snapshot, which has no boundaries.
+                data.take_if(|view| Layout::of(view) != Ok(None));
                 let process = self.core(id).map(node::core::Core::process);
                 change.load = data.as_ref().map(|_| Load {
                     is_streamed: true,
@@ -93,6 +99,9 @@ impl Cluster {
             _ => {}
         }
         if change.load.as_ref().is_some_and(|load| load.is_streamed || load.source != 0) {
+            if !change.split_at.is_empty() && self.net.draw(3) == 0 {
+                change.split_at.clear();
+            }
             self.jobs.asked.push(asked);
             change.origin = self.jobs.asked.len() as u64;
         }
@@ -128,14 +137,63 @@ impl Cluster {
     ) {
         let view = self.process(id).and_then(|process| process.restores.remove(&token));
         let Some((view, loader)) = view.zip(loader) else { return };
+        let Some(view) = self.divide(id, loader.range(), view) else {
+            let ended = ProcessAction::LoadEnded(loader.range(), Err(Error::JobCancelled.into()));
+            return self.post_within(id, self.now, ended);
+        };
         let (range, chunks) = (loader.range(), if self.net.draw(8) == 0 { 0 } else { usize::MAX });
         let result = loader.load(
             &mut view.export().take(chunks).map(|chunk| Ok(chunk?)),
             Origin::Outside,
             &|| {},
         );
-        let at = self.now + self.draw_us(LOAD_TAKES_US);
+        let at = self.now + self.draw_us(self.load_takes_us());
         self.post_within(id, at, ProcessAction::LoadEnded(range, result));
+    }
+
+    /// The longest time for one task of a load. A split keyspace needs several tasks for each of its ranges.
+    pub(super) fn load_takes_us(&self) -> u64 {
+        if self.plan.profile.boundaries == 0 { LOAD_TAKES_US } else { LOAD_TAKES_US / 40 }
+    }
+
+    /// Returns the state for a restored range. For a root, also prepares those of its data ranges. `None` if the range was deleted.
+    fn divide(&mut self, id: NodeId, range: RangeId, view: View) -> Option<View> {
+        let catalog = self.catalog(id)?;
+        let placed = catalog.records().placed(range).ok()??;
+        if !placed.is_root() {
+            return Some(view);
+        }
+        let layout = planned_layout(&catalog.records().boundaries(&placed.keyspace).ok()?).ok()?;
+        let part = |span| {
+            Builder::divide::<node::LoadError>(MemEngine::new().into(), &view, &layout, span)
+                .ok()
+                .map(|state| state.view())
+        };
+        for (range, span) in placed.keyspace.data_ranges().zip(layout.ranges()) {
+            self.jobs.unsent.insert(range, part(Some(span))?);
+        }
+        part(None)
+    }
+
+    /// Asks for the loaders of the data ranges that a node has claimed for restores.
+    fn continue_restores(&mut self, id: NodeId, catalog: &Catalog) -> Result<(), Finding> {
+        self.jobs.unsent.retain(|&range, _| !catalog.was_deleted(range));
+        if self.jobs.unsent.is_empty() {
+            return Ok(());
+        }
+        for job in catalog.running_jobs()? {
+            if let Some(Work::Load(load)) = job.work
+                && load.node == id.0
+                && load.process.is_some()
+                && let Some(view) = self.jobs.unsent.remove(&RangeId(load.range))
+                && let Some(process) = self.process(id)
+            {
+                let token = process.next_token();
+                process.restores.insert(token, view);
+                self.post_within(id, self.now, ProcessAction::LoadBegins(job.id, token));
+            }
+        }
+        Ok(())
     }
 
     /// Makes a replica seem damaged, so that a job repairs it. Really damaged data would break all other rules.
@@ -194,11 +252,11 @@ impl Cluster {
             let Some(view) = self.view(id, range) else { continue };
             self.jobs.compacted.entry(range).or_default().insert(view.compacted().0);
             if view.applied().index > 0 && self.jobs.started.insert(range) {
-                self.check_loaded(&catalog, range, view.revision().0)
-                    .map_err(in_range(id, range))?;
+                self.check_loaded(&catalog, range, &view).map_err(in_range(id, range))?;
             }
         }
         self.check_loaders(id, &catalog)?;
+        self.continue_restores(id, &catalog)?;
         if catalog.records().revision().0 <= self.jobs.counted_at {
             return Ok(());
         }
@@ -253,12 +311,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// The first replica of a range has started with this revision.
+    /// The first replica of a range has started with this state.
     fn check_loaded(
         &mut self,
         catalog: &Catalog,
         range: RangeId,
-        revision: i64,
+        view: &View,
     ) -> Result<(), Finding> {
         let Some(placed) = catalog.records().placed(range).map_err(unreadable)? else {
             return Ok(());
@@ -268,6 +326,7 @@ impl Cluster {
         let Some(&asked) = place.and_then(|place| self.jobs.asked.get(place)) else {
             return Ok(());
         };
+        let revision = view.revision().0;
         if revision < asked.revision {
             return Err((
                 "a copy contains all acknowledged writes",
@@ -275,6 +334,26 @@ impl Cluster {
             ));
         }
         let commits = self.commits_of(asked.source.range);
+        let is_source_split = self.ranges_of(asked.source.range).nth(1).is_some();
+        if !placed.is_root() && (placed.keyspace.is_split() || is_source_split) {
+            check_events(
+                view,
+                commits.range(view.compacted().0..=revision).map(|(_, (commit, _))| &**commit),
+            )?;
+            self.tally.count(match (is_source_split, placed.keyspace.is_split()) {
+                (true, true) => "split: range loaded from many",
+                (true, false) => "split: ranges joined",
+                (false, _) => "split: range loaded from one",
+            });
+        }
+        if placed.range.root().is_some() {
+            // The root inherits the changes.
+            let empty = |(_, at): &(_, Duration)| {
+                (revision, (mvcc::Commit::new(view.revision(), Vec::new()).into(), *at))
+            };
+            self.rules.entry(range).or_default().commits.extend(commits.get(&revision).map(empty));
+            return Ok(());
+        }
         let inherited = commits
             .range(..=revision)
             .map(|(&revision, commit)| (revision, commit.clone()))
@@ -298,5 +377,33 @@ impl Cluster {
                 self.clients.imply_compaction(keyspace, revision, applied_at);
             }
         }
+    }
+}
+
+/// A loaded range must have the changes of its span in the `commits` of its source, in their order.
+fn check_events<'a>(
+    view: &View,
+    commits: impl Iterator<Item = &'a mvcc::Commit>,
+) -> Result<(), Finding> {
+    let span = DataSpan::of(view).map_err(unreadable)?.unwrap_or_default().keys();
+    let changes = |commit: &mvcc::Commit| -> Vec<_> {
+        commit
+            .changes
+            .iter()
+            .map(|one| (commit.revision, one.key.clone(), one.record.clone()))
+            .collect()
+    };
+    let expected: Vec<_> =
+        commits.flat_map(changes).filter(|(_, key, _)| span.contains(key)).collect();
+    let mut found = Vec::new();
+    for part in view.events(view.compacted()..=view.revision()).map_err(unreadable)? {
+        found.extend(changes(&part.map_err(unreadable)?.commit));
+    }
+    match (0..found.len().max(expected.len())).find(|&at| found.get(at) != expected.get(at)) {
+        Some(at) => Err((
+            "a copy has the history of its source",
+            format!("{:?} instead of {:?}", found.get(at), expected.get(at)),
+        )),
+        None => Ok(()),
     }
 }

@@ -115,6 +115,8 @@ pub(crate) enum ProcessAction {
     Fetched(RangeId, FetchRequest),
     TaskDone(Box<node::core::Task<host::Engine>>),
     LoadEnded(RangeId, Result<(), node::LoadError>),
+    /// The client of a restore begins to send the next range for this job.
+    LoadBegins(u64, node::core::Token),
     SnapshotSent(SnapshotOut, SnapshotOutcome),
     Unreachable(NodeId),
     /// There is no connection to a member, so the transport returns a frame.

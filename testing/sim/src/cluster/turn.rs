@@ -82,6 +82,7 @@ impl Cluster {
             ProcessAction::JobEnds => self.job_ends(id),
             ProcessAction::Fetched(range, fetch) => self.fetched(id, range, fetch),
             ProcessAction::TaskDone(task) => self.step(id, Input::TaskDone(*task)),
+            ProcessAction::LoadBegins(job, token) => self.step(id, Input::LoadBegins(job, token)),
             ProcessAction::LoadEnded(range, result) => {
                 self.step(id, Input::LoadEnded(range, result))
             }

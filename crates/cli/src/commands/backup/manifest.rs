@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use proto::quoratepb as pb;
 use serde::{Deserialize, Serialize};
 
@@ -31,10 +32,65 @@ pub(super) struct Entry {
     origin: u64,
     quota_bytes: u64,
     rate_limit: u32,
+    #[serde(flatten)]
+    rules: Rules,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    split_at: Vec<Key>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    prefix_rules: Vec<PrefixRules>,
+}
+
+/// A key is text if it can be, and otherwise a list of bytes.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Key {
+    Text(String),
+    Binary(Vec<u8>),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct PrefixRules {
+    prefix: Key,
+    #[serde(flatten)]
+    rules: Rules,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Rules {
     replicas: u32,
     constraints: Vec<String>,
     leader_preferences: Vec<String>,
     survive: String,
+}
+
+impl From<Bytes> for Key {
+    fn from(key: Bytes) -> Self {
+        String::from_utf8(key.into())
+            .map_or_else(|error| Self::Binary(error.into_bytes()), Self::Text)
+    }
+}
+
+impl From<Key> for Bytes {
+    fn from(key: Key) -> Self {
+        match key {
+            Key::Text(text) => text.into(),
+            Key::Binary(bytes) => bytes.into(),
+        }
+    }
+}
+
+impl From<pb::Rules> for Rules {
+    fn from(
+        pb::Rules { replicas, constraints, leader_preferences, survive, .. }: pb::Rules,
+    ) -> Self {
+        Self { replicas, constraints, leader_preferences, survive }
+    }
+}
+
+impl From<Rules> for pb::Rules {
+    fn from(Rules { replicas, constraints, leader_preferences, survive }: Rules) -> Self {
+        Self { replicas, constraints, leader_preferences, survive, follows_members: false }
+    }
 }
 
 /// What the backup has of a keyspace.
@@ -54,19 +110,29 @@ pub(super) fn snapshot_file(dir: &Path, name: &str) -> PathBuf {
 
 impl Entry {
     pub(super) fn new(keyspace: pb::Keyspace, content: Content) -> Self {
-        let pb::Keyspace { name, quota_bytes, rate_limit, rules, origin, .. } = keyspace;
-        let pb::Rules { replicas, constraints, leader_preferences, survive, .. } =
-            rules.unwrap_or_default();
+        let pb::Keyspace {
+            name,
+            quota_bytes,
+            rate_limit,
+            rules,
+            origin,
+            split_at,
+            prefix_rules,
+            ..
+        } = keyspace;
+        let of_prefix = |pb::PrefixRules { prefix, rules }| PrefixRules {
+            prefix: prefix.into(),
+            rules: rules.unwrap_or_default().into(),
+        };
         Self {
             name,
             content,
             origin,
             quota_bytes,
             rate_limit,
-            replicas,
-            constraints,
-            leader_preferences,
-            survive,
+            rules: rules.unwrap_or_default().into(),
+            split_at: split_at.into_iter().map(Key::from).collect(),
+            prefix_rules: prefix_rules.into_iter().map(of_prefix).collect(),
         }
     }
 
@@ -85,18 +151,17 @@ impl Entry {
 
     /// The request that creates the keyspace again. It keeps its users, or their absence.
     pub(super) fn request(&self) -> pb::KeyspaceCreateRequest {
-        let rules = pb::Rules {
-            replicas: self.replicas,
-            constraints: self.constraints.clone(),
-            leader_preferences: self.leader_preferences.clone(),
-            survive: self.survive.clone(),
-            follows_members: false,
+        let of_prefix = |PrefixRules { prefix, rules }| pb::PrefixRules {
+            prefix: prefix.into(),
+            rules: Some(rules.into()),
         };
         pb::KeyspaceCreateRequest {
             name: self.name.clone(),
             quota_bytes: self.quota_bytes,
             rate_limit: self.rate_limit,
-            rules: Some(rules),
+            rules: Some(self.rules.clone().into()),
+            split_at: self.split_at.iter().cloned().map(Bytes::from).collect(),
+            prefix_rules: self.prefix_rules.iter().cloned().map(of_prefix).collect(),
             anonymous: true,
             origin: self.restored_origin(),
             ..Default::default()
@@ -144,5 +209,22 @@ impl Manifest {
                 .map_err(|error| failed(format!("{name:?}: {error}")))?;
         }
         Ok(manifest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn boundaries_and_the_rules_of_prefixes_survive() {
+        let rules = Some(pb::Rules { constraints: vec!["region=eu".into()], ..Default::default() });
+        let prefix_rules = vec![pb::PrefixRules { prefix: "/eu/".into(), rules }];
+        let split_at = vec!["/eu/".into(), "/eu0".into(), Bytes::from_static(b"\xff\0")];
+        let saved = pb::Keyspace { split_at, prefix_rules, ..Default::default() };
+        let text =
+            serde_json::to_string(&Entry::new(saved.clone(), Content::Saved { revision: 1 }));
+        let request = serde_json::from_str::<Entry>(&text.unwrap()).unwrap().request();
+        assert_eq!((request.split_at, request.prefix_rules), (saved.split_at, saved.prefix_rules));
     }
 }

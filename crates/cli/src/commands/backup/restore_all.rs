@@ -30,7 +30,7 @@ const POLL: Duration = Duration::from_millis(250);
 
 /// Restore all keyspaces of a backup that the cluster does not have
 ///
-/// Each keyspace gets its data, users, quota, rate limit and rules. The command continues after an error, and succeeds only
+/// Each keyspace gets its data, users, quota, rate limit, boundaries and rules. The command continues after an error, and succeeds only
 /// if the cluster has every keyspace of the backup in the end. You can repeat it: it replaces incomplete keyspaces, and never
 /// changes one that clients can use.
 #[derive(Debug, Clone, clap::Args)]
@@ -120,7 +120,8 @@ impl RestoreAllArgs {
         let view = convert(snapshot_file(&self.dir, &entry.name), revision, scratch.path()).await?;
         let mut create =
             pb::KeyspaceCreateRequest { reuse_name: self.reuse_names, ..entry.request() };
-        if let Some(rules) = create.rules.as_mut().filter(|_| self.drop_constraints) {
+        let of_prefixes = create.prefix_rules.iter_mut().flat_map(|one| &mut one.rules);
+        for rules in of_prefixes.chain(&mut create.rules).filter(|_| self.drop_constraints) {
             (rules.constraints, rules.leader_preferences) = (Vec::new(), Vec::new());
         }
         let mut attempts_left = ATTEMPTS;

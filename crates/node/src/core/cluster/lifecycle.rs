@@ -200,7 +200,13 @@ impl<E: Engine> Core<E> {
             }
         }
         self.jobs
-            .follow(now, &view, (!is_replaced).then_some(jobs), &self.shared.config)
+            .follow(
+                now,
+                &view,
+                (!is_replaced).then_some(jobs),
+                &self.shared.config,
+                &mut self.shared.holds,
+            )
             .map_err(state_error)?;
         (self.controller.is_outdated, self.problems.is_outdated) = (true, true);
         if events {
@@ -398,6 +404,7 @@ impl<E: Engine> Core<E> {
         self.shared.nodes.behind.remove(range);
         self.ranges.forget(range);
         self.shared.checks.forget(range);
+        self.shared.holds.forget(range.0);
         self.jobs.compactor.forget(range);
         self.lifecycle.recovered.remove(&range);
         self.shared.output.truncate.retain(|&(other, _)| other != range);

@@ -4,11 +4,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catalog::LoadedState;
+use etcd::split::history::{self, Cut};
+use etcd::split::{DataSpan, Layout, rows};
 use etcd::{Detached, Error, Machine, Origin, Permissions, StateError};
 use multiraft::RangeId;
 use mvcc::engine::partition::Partition;
 use mvcc::engine::{Engine, EngineError};
-use mvcc::{ImportError, State};
+use mvcc::{Batch, ImportError, State};
 use raft::{Membership, ReplicaId, Restored};
 
 use super::loads::Permit;
@@ -26,6 +29,9 @@ pub enum LoadError {
     /// The chunks are not a complete state.
     #[error("quorate: the data for the keyspace is invalid: {0}")]
     Invalid(String),
+    /// A range of the keyspace to copy has not answered.
+    #[error(transparent)]
+    Source(Error),
 }
 
 impl From<EngineError> for LoadError {
@@ -55,12 +61,20 @@ impl From<StateError> for LoadError {
     }
 }
 
+/// What a loaded range is in its keyspace.
+pub(super) enum NewRange {
+    Whole,
+    Root(Layout),
+    Data(DataSpan),
+}
+
 /// The permission to write the data of a new keyspace. A driver that has received one must send the result with
 /// [`Input::LoadEnded`](crate::core::Input::LoadEnded).
 pub struct Loader<E: Engine> {
     pub(super) target: ImportTarget<E>,
     pub(super) limits: etcd::Limits,
     pub(super) permit: Permit,
+    pub(super) role: NewRange,
 }
 
 impl<E: Engine> Loader<E> {
@@ -83,15 +97,22 @@ impl<E: Engine> Loader<E> {
     ) -> Result<(), LoadError> {
         let mut import = mvcc::Import::begin(self.target.partition.clone(), self.target.limits);
         for chunk in chunks {
-            if self.permit.progress.is_cancelled.load(Relaxed) {
-                return Err(Error::JobCancelled.into());
-            }
             let chunk = chunk?;
+            self.count(chunk.len())?;
             import.push(&chunk)?;
-            self.permit.progress.bytes.fetch_add(chunk.len() as u64, Relaxed);
             pause();
         }
         self.finish(import.finish()?, origin, pause)
+    }
+
+    /// Adds to the progress of the job. Fails if the job has ended.
+    pub(super) fn count(&self, bytes: usize) -> Result<(), LoadError> {
+        self.permit.progress.bytes.fetch_add(bytes as u64, Relaxed);
+        if self.permit.progress.is_cancelled.load(Relaxed) {
+            Err(Error::JobCancelled.into())
+        } else {
+            Ok(())
+        }
     }
 
     /// Writes a state that has only the first user.
@@ -103,9 +124,34 @@ impl<E: Engine> Loader<E> {
         self.finish(state, Origin::Cluster, &|| {})
     }
 
-    fn finish(
+    /// Checks that a state fits the role of the range, and returns the rows that give it this role.
+    fn role_rows(
+        &self,
+        state: &mut State<Partition<E>>,
+    ) -> Result<Vec<etcd::restore::Row>, LoadError> {
+        let view = state.view();
+        Ok(match &self.role {
+            NewRange::Whole => Vec::new(),
+            NewRange::Root(layout) => {
+                let (markers, rows) = history::root_rows(&view, layout)?;
+                write_rows(state, markers.into_iter().map(|key| (key, None)).collect());
+                self.permit
+                    .progress
+                    .state
+                    .get_or_init(|| LoadedState { cut: Cut::of(&view), needs: Vec::new() });
+                rows
+            }
+            NewRange::Data(span) => {
+                let cut = self.permit.load.state.as_ref().map(|state| state.cut);
+                history::check_data_range(&view, cut.unwrap_or_default(), span)?;
+                vec![rows::span_row(span)]
+            }
+        })
+    }
+
+    pub(super) fn finish(
         self,
-        state: State<Partition<E>>,
+        mut state: State<Partition<E>>,
         origin: Origin,
         pause: &dyn Fn(),
     ) -> Result<(), LoadError> {
@@ -114,6 +160,8 @@ impl<E: Engine> Loader<E> {
         if applied.index.max(applied.term) > POSITION_MAX {
             return Err(LoadError::Invalid(format!("its position in the log is {applied:?}")));
         }
+        let role_rows = self.role_rows(&mut state)?;
+        let (applied, has_users) = (state.applied(), !matches!(self.role, NewRange::Data(_)));
         let mut machine =
             Machine::open(state, etcd::Config { member_id: 0, limits: self.limits, seed: 0 });
         // Other replicas must not take the state for that of an empty keyspace.
@@ -123,14 +171,17 @@ impl<E: Engine> Loader<E> {
         let root = Some(load.root_hash.as_str()).filter(|hash| !hash.is_empty());
         let invalid = |error: &dyn ToString| LoadError::Invalid(error.to_string());
         let write_batch = machine
-            .detach(term, Detached::NewKeyspace { root })
+            .detach(
+                term,
+                if has_users { Detached::NewKeyspace { root } } else { Detached::SameKeyspace },
+            )
             .map_err(|error| invalid(&error))?;
         machine
             .apply_with(Duration::ZERO, index, term, &write_batch, Some(row))
             .map_err(|error| invalid(&error))?;
         let view = machine.view();
         crate::check_imported(&view, origin, pause)?;
-        if load.is_protected && !Permissions::default().is_enabled(&view)? {
+        if has_users && load.is_protected && !Permissions::default().is_enabled(&view)? {
             return Err(Error::KeyspaceUnprotected.into());
         }
         if let Some(user) = etcd::user_with_costly_password(&view, cost_max)? {
@@ -140,8 +191,25 @@ impl<E: Engine> Loader<E> {
                 Error::PasswordCostTooHigh
             )));
         }
+        write_rows(
+            machine.state_mut(),
+            role_rows.into_iter().map(|(key, row)| (key, Some(row))).collect(),
+        );
         let job = machine.state_mut().freeze().expect("the state has a new entry");
         job.in_one_write().run()?;
         Ok(())
+    }
+}
+
+/// Applies one more entry, unless there are no rows.
+fn write_rows<E: Engine>(state: &mut State<E>, meta: Vec<(Bytes, Option<Bytes>)>) {
+    let applied = state.applied();
+    if !meta.is_empty() {
+        state.apply(Batch {
+            index: applied.index + 1,
+            term: applied.term,
+            meta,
+            ..Batch::default()
+        });
     }
 }

@@ -4,14 +4,14 @@
 //! Claiming ---> Waiting ---> (a copy: Reading) ---> Writing ---> Ended
 //! ```
 //!
-//! The node repeats the report for its stage until the record of the job shows the effect, or names another attempt.
+//! The node repeats the report for its stage until the record of the job shows the effect, or names another range.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use catalog::{Job, JobAction, JobChange, JobState, KeyspaceId, Load, Work};
+use catalog::{Job, JobAction, JobChange, JobState, KeyspaceId, Load, LoadedState, Work};
 use etcd::Error;
 use multiraft::{NodeId, RangeId};
 
@@ -25,6 +25,8 @@ const LOADS_AT_ONCE: usize = 4;
 pub(super) struct Progress {
     pub(super) bytes: AtomicU64,
     pub(super) is_cancelled: AtomicBool,
+    /// What the other ranges of the job, and the replicas of its source, must know.
+    pub(super) state: OnceLock<LoadedState>,
 }
 
 /// Allows one thread to write the data of a range.
@@ -119,13 +121,13 @@ impl Loads {
         waiting.map(|(&id, _)| id).take(LOADS_AT_ONCE.saturating_sub(running)).collect()
     }
 
-    /// The jobs that should obtain a read index for their sources.
-    pub(super) fn next_copies(&mut self) -> Vec<(u64, KeyspaceId)> {
+    /// The jobs that should obtain a read index for their sources. A data range needs none, because its root has had one.
+    pub(super) fn next_copies(&mut self) -> Vec<(u64, Option<KeyspaceId>)> {
         let next = self.next(true);
         let read = |id| {
             let attempt = self.attempts.get_mut(&id)?;
             attempt.stage = Stage::Reading;
-            Some((id, KeyspaceId(attempt.load.source)))
+            Some((id, self.source(id)))
         };
         next.into_iter().filter_map(read).collect()
     }
@@ -135,8 +137,12 @@ impl Loads {
         self.next(false)
     }
 
+    /// The keyspace whose first range a job must read on this node.
     pub(super) fn source(&self, job: u64) -> Option<KeyspaceId> {
-        self.attempts.get(&job).map(|attempt| KeyspaceId(attempt.load.source))
+        self.attempts
+            .get(&job)
+            .filter(|attempt| attempt.load.written == 0)
+            .map(|attempt| KeyspaceId(attempt.load.source))
     }
 
     pub(super) fn source_failed(&mut self, job: u64, error: &Error) {
@@ -155,6 +161,7 @@ impl Loads {
             _ => return None,
         }
         (attempt.stage, attempt.total_bytes) = (Stage::Writing, total_bytes);
+        attempt.report_at = Duration::ZERO;
         let range = RangeId(attempt.load.range);
         let is_new = self.written.insert(range);
         assert!(is_new, "one thread writes a range");
@@ -169,9 +176,10 @@ impl Loads {
         };
         match result {
             Ok(()) => attempt.end(JobAction::Loaded, ""),
-            Err(error @ LoadError::Cluster(Error::NoSpace | Error::Storage(_))) => {
-                attempt.end(JobAction::Retry, error)
-            }
+            Err(
+                error @ (LoadError::Cluster(Error::NoSpace | Error::Storage(_))
+                | LoadError::Source(_)),
+            ) => attempt.end(JobAction::Retry, error),
             Err(error) => attempt.end(JobAction::Fail, error),
         }
     }
@@ -194,15 +202,24 @@ impl Loads {
     ) -> Vec<JobChange> {
         let report = |(&job, attempt): (&u64, &mut Attempt)| {
             let done = attempt.progress.bytes.load(Relaxed);
+            let state = attempt.progress.state.get().cloned();
             let (action, error) = match &attempt.stage {
                 Stage::Claiming => (JobAction::Claim, ""),
-                Stage::Writing if done > 0 => (JobAction::Progress, ""),
+                Stage::Writing if done > 0 || state.is_some() => (JobAction::Progress, ""),
                 Stage::Ended(action, error) => (*action, error.as_str()),
                 _ => return None,
             };
             attempt.report_at = now + pause;
             let (range, total, error) = (attempt.load.range, attempt.total_bytes, error.to_owned());
-            Some(JobChange { range, process, done, total, error, ..JobChange::new(action, job) })
+            Some(JobChange {
+                range,
+                process,
+                done,
+                total,
+                error,
+                state,
+                ..JobChange::new(action, job)
+            })
         };
         self.attempts
             .iter_mut()
@@ -236,7 +253,7 @@ mod tests {
         loads.observe(NOW, 5, job(9, Some(76)), OWN);
         assert_eq!((actions(&mut loads), loads.next_copies()), (vec![JobAction::Retry], vec![]));
         loads.observe(NOW, 5, job(10, Some(77)), OWN);
-        assert_eq!(loads.next_copies(), [(5, KeyspaceId(2))]);
+        assert_eq!(loads.next_copies(), [(5, Some(KeyspaceId(2)))]);
         assert_eq!(loads.begin(5, 0).unwrap().range, RangeId(10));
         loads.ended(RangeId(10), Ok(()));
         assert_eq!(actions(&mut loads), [JobAction::Loaded]);

@@ -3,6 +3,7 @@
 //! | part | work |
 //! |---|---|
 //! | `loads`, `loader` | writes the data of new keyspaces: copies, restores, and the first user |
+//! | `copies` | reads the data of a copy from the ranges of other nodes |
 //! | `checks` | begins corruption checks, and hashes states for them |
 //! | `compactor` | compacts the histories of keyspaces |
 //! | `upkeep` | keeps the node's description, and the administrators of `default`, in the catalog |
@@ -11,6 +12,7 @@
 
 mod checks;
 mod compactor;
+mod copies;
 mod loader;
 mod loads;
 mod upkeep;
@@ -19,9 +21,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use catalog::{
-    AdministratorsChange, Catalog as _, CopiedAdministrators, KeyspaceId, Publish, RangeRef,
-    SYSTEM_RANGE,
+    AdministratorsChange, Catalog as _, CopiedAdministrators, JobState, KeyspaceId, LoadedState,
+    Publish, RangeRef, SYSTEM_RANGE, Work,
 };
+use etcd::split::history::{Cut, Holds, Source};
+use etcd::split::{DataSpan, Layout, Totals};
 use etcd::{Administrators, Error, Origin, Request};
 use multiraft::RangeId;
 use mvcc::View;
@@ -31,6 +35,7 @@ use proto::etcdserverpb::CompactionRequest;
 pub use checks::CheckSchedule;
 pub(super) use checks::Checks;
 pub use compactor::AutoCompaction;
+pub(super) use copies::RangeCopy;
 pub use loader::{LoadError, Loader};
 
 use super::{Core, CoreConfig, Fatal, Task, TaskKind, Token};
@@ -38,10 +43,12 @@ use crate::boot::partitions_of;
 use crate::core::disk::backlog::RANGES_AT_ONCE;
 use crate::core::range::table::state_error;
 use compactor::Compactor;
+use copies::key_ranges;
+use loader::NewRange;
 use loads::{Loads, Permit};
 use upkeep::Upkeep;
 
-/// The tokens from this one on belong to loads that wait for a read index. The rest of a token is the id of the job.
+/// The tokens from this one on belong to loads. The rest of a token is the job for a read index, and the new range for a query.
 const FIRST_LOAD_TOKEN: u64 = 1 << 63;
 
 /// The parts that no single range needs.
@@ -64,17 +71,37 @@ impl Jobs {
         catalog: &View,
         changed: Option<BTreeSet<u64>>,
         config: &CoreConfig,
+        holds: &mut Holds,
     ) -> Result<(), Error> {
         let all = || {
             Ok::<_, Error>(
-                catalog.running_jobs()?.iter().map(|job| job.id).chain(self.loads.jobs()).collect(),
+                catalog
+                    .running_jobs()?
+                    .iter()
+                    .map(|job| job.id)
+                    .chain(self.loads.jobs())
+                    .chain(holds.jobs())
+                    .collect(),
             )
         };
         for id in changed.map_or_else(all, Ok)? {
-            self.loads.observe(now, id, catalog.job(id)?, (config.node, config.process));
+            let job = catalog.job(id)?;
+            holds.set_job(id, held_by(catalog, job.as_ref())?);
+            self.loads.observe(now, id, job, (config.node, config.process));
         }
         Ok(())
     }
+}
+
+/// The history that a job still needs, and the ranges that have it.
+fn held_by(catalog: &View, job: Option<&catalog::Job>) -> Result<Option<(Cut, Vec<u64>)>, Error> {
+    let running = job.filter(|job| job.state() == JobState::Running);
+    let Some(Work::Load(load)) = running.and_then(|job| job.work.as_ref()) else { return Ok(None) };
+    let Some(state) = load.state.as_ref().filter(|_| !load.is_loaded) else { return Ok(None) };
+    let source = catalog.keyspace(KeyspaceId(load.source))?;
+    Ok(source.map(|source| {
+        (state.cut, source.ranges().skip(source.is_split().into()).map(|id| id.0).collect())
+    }))
 }
 
 impl<E: Engine> Core<E> {
@@ -82,6 +109,10 @@ impl<E: Engine> Core<E> {
     pub(super) fn run_jobs(&mut self, now: Duration) -> Result<(), Fatal> {
         let pause = self.shared.config.replica.election_timeout;
         for (job, source) in self.jobs.loads.next_copies() {
+            let Some(source) = source else {
+                self.start_load(job, None)?;
+                continue;
+            };
             let token = Token(FIRST_LOAD_TOKEN + job);
             match self.machine().view().placed_keyspace(source).map_err(state_error)? {
                 Some(source) => self.read_index(now, source.range.reference(), token)?,
@@ -106,13 +137,14 @@ impl<E: Engine> Core<E> {
         for (token, result) in self.shared.output.ready.extract_if(.., is_own).collect::<Vec<_>>() {
             let job = token.0 - FIRST_LOAD_TOKEN;
             match result.and_then(|()| self.source_of(job)) {
-                Ok(source) => self.start_load(job, Some(source)),
+                Ok(source) => self.start_load(job, Some(source))?,
                 Err(error) => self.jobs.loads.source_failed(job, &error),
             }
         }
         for job in self.jobs.loads.next_empty() {
-            self.start_load(job, None);
+            self.start_load(job, None)?;
         }
+        self.continue_copies();
         let Some((range, mut report, view)) = self.shared.checks.next_hash(now) else {
             return Ok(());
         };
@@ -133,19 +165,39 @@ impl<E: Engine> Core<E> {
         let source =
             self.machine().view().placed_keyspace(source)?.ok_or(Error::KeyspaceNotFound)?;
         let group = self.groups.get_mut(source.range.id()).ok_or(Error::NoReplica)?;
-        Ok((group.machine.view(), group.size_bytes()?))
+        let view = group.machine.view();
+        let size_bytes = group.size_bytes()?.max(Totals::of(&view)?.size_bytes);
+        Ok((view, size_bytes))
     }
 
-    fn start_load(&mut self, job: u64, source: Option<(View, u64)>) {
+    fn start_load(&mut self, job: u64, source: Option<(View, u64)>) -> Result<(), Fatal> {
         let Some(permit) = self.jobs.loads.begin(job, source.as_ref().map_or(0, |source| source.1))
         else {
-            return;
+            return Ok(());
         };
-        let loader = self.loader(permit);
+        let Some(loader) = self.loader(permit) else { return Ok(()) };
+        let (source, mut is_split) =
+            (source.map(|(view, _)| view), !matches!(loader.role, NewRange::Whole));
+        if let Some(view) = &source {
+            let needs: Vec<_> =
+                Source::all(view, 0).map_err(state_error)?.iter().map(|one| one.needs).collect();
+            is_split |= Layout::of(view).map_err(state_error)?.is_some();
+            if is_split {
+                loader
+                    .permit
+                    .progress
+                    .state
+                    .get_or_init(|| LoadedState { cut: Cut::of(view), needs });
+            }
+        }
+        if is_split && loader.permit.load.source != 0 {
+            self.begin_copy(loader, source);
+            return Ok(());
+        }
         self.shared.output.tasks.push(Task::paced(TaskKind::Load, move |pause| {
             let range = loader.range();
             let result = match source {
-                Some((view, _)) => {
+                Some(view) => {
                     loader.load(&mut view.export().map(|chunk| Ok(chunk?)), Origin::Cluster, pause)
                 }
                 None => loader.load_nothing(),
@@ -155,11 +207,32 @@ impl<E: Engine> Core<E> {
                 Ok(())
             })
         }));
+        Ok(())
     }
 
-    fn loader(&mut self, permit: Permit) -> Loader<E> {
+    fn role_of(&self, range: RangeId) -> Result<NewRange, Error> {
+        let catalog = self.machine().view();
+        let catalog::Placed { keyspace, range } =
+            catalog.placed(range)?.ok_or(Error::JobCancelled)?;
+        Ok(match range.root() {
+            Some(_) => {
+                NewRange::Data(DataSpan { id: range.id().0, start: range.start, end: range.end })
+            }
+            None if keyspace.is_split() => {
+                NewRange::Root(Layout::new(key_ranges(&catalog, keyspace.id().0)?)?)
+            }
+            None => NewRange::Whole,
+        })
+    }
+
+    /// Ends the load instead if its range no longer exists.
+    fn loader(&mut self, permit: Permit) -> Option<Loader<E>> {
+        let role = self
+            .role_of(permit.range)
+            .map_err(|error| self.load_ended(permit.range, Err(error.into())))
+            .ok()?;
         let target = self.import_target(permit.range, partitions_of(permit.range)[0]);
-        Loader { target, limits: self.shared.config.machine.limits.clone(), permit }
+        Some(Loader { target, limits: self.shared.config.machine.limits.clone(), permit, role })
     }
 
     pub(super) fn hand_out_loader(
@@ -169,7 +242,7 @@ impl<E: Engine> Core<E> {
         token: Token,
     ) -> Result<(), Fatal> {
         self.follow_catalog(now)?;
-        let loader = self.jobs.loads.begin(job, 0).map(|permit| self.loader(permit));
+        let loader = self.jobs.loads.begin(job, 0).and_then(|permit| self.loader(permit));
         self.shared.output.loaders.push((token, loader));
         Ok(())
     }
@@ -237,6 +310,7 @@ impl<E: Engine> Core<E> {
         self.keep_published(now)?;
         self.copy_administrators(now)?;
         let CoreConfig { auto_compaction, checks, request_timeout, .. } = self.shared.config;
+        self.shared.holds.expire(now);
         self.jobs.loads.expire(now, request_timeout);
         let (mut visited, mut due, unix_time_s) = (Vec::new(), Vec::new(), self.shared.unix_time_s);
         for (range, group) in self.groups.iter_after(self.jobs.visited).take(RANGES_AT_ONCE) {

@@ -192,6 +192,7 @@ impl<E: Engine> Turn<'_, E> {
             };
             let row = membership.as_ref().map(membership_row);
             let machine = &mut self.group.machine;
+            self.shared.holds.offer(self.group.range.0, || machine.view());
             if machine.is_long(&write_batch) {
                 let insertion = machine.begin_apply(index.0, term.0, write_batch, row);
                 self.insert(position, insertion, membership.is_some());

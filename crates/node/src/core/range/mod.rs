@@ -264,6 +264,7 @@ pub(super) struct NodeState<E: Engine> {
     pub(super) nodes: Nodes,
     pub(super) catalog_changes: CatalogChanges,
     pub(super) checks: Checks,
+    pub(super) holds: etcd::split::history::Holds,
     /// Whether a range with a high priority has applied an entry that has changed its users.
     pub(super) users_changed: bool,
     pub(super) contention: Contention,

@@ -114,7 +114,10 @@ impl<E: Engine> Core<E> {
     fn inquire(&mut self, now: Duration, from: NodeId, asked: Asked) -> Result<(), Fatal> {
         let (id, range) = (asked.id, asked.range);
         self.turn_for_new(now, range)?;
-        let reply = match self.sound_view(range) {
+        let view = self
+            .sound_view(range)
+            .map(|view| self.shared.holds.receive(now, range.0, &asked.query, view));
+        let reply = match view {
             _ if self.inquiries.is_running(from, id) => Some(Reply::Working),
             None => Some(Reply::Refused),
             Some(view) if !asked.query.is_answerable_at(view.revision()) => {

@@ -131,7 +131,7 @@ impl Writes {
 }
 
 /// The row that makes the first state of a range a root or a data range.
-pub(super) fn founding_row(
+pub(crate) fn founding_row(
     catalog: &View,
     placed: &Placed,
 ) -> Result<Option<(Bytes, Bytes)>, Error> {

@@ -3,20 +3,30 @@
 //! The whole file is written before its first byte is sent. This is necessary because every message of the stream
 //! contains the number of remaining bytes, and the size of the B+ tree is only known at the end. The file is temporary:
 //! see [`crate::scratch`].
+//!
+//! The history comes from a `source`: the local replica, or the data ranges of a split keyspace. Such a keyspace may not fit on any
+//! node. So a backup receives the `pages` of its history, and the client writes the database.
+
+mod pages;
+mod source;
 
 use std::collections::BTreeMap;
 use std::io::BufWriter;
+use std::iter::Peekable;
 
 use bolt::WriteError;
 use bolt::etcd::{Auth, Chunks, Member, Meta, Named, RevisionKey, SnapshotWriter, Version};
 use bolt::sort::{Sorted, Sorter};
 use bytes::Bytes;
 use etcd::Error;
-use mvcc::{EventKey, ReadError, Record, Revision, View};
+use etcd::split::history::{HistoryEvent, HistoryPage};
+use mvcc::{ReadError, Record, Revision, View};
 use prost::Message as _;
 use proto::etcdserverpb as pb;
 
-use crate::backend::BackendStatus;
+pub(crate) use self::pages::page_chunks;
+pub use self::pages::snapshot_from_pages;
+pub(crate) use self::source::{HistorySource, Ranges};
 use crate::failure::Failure;
 use crate::scratch::{Scratch, ScratchFile};
 
@@ -26,6 +36,29 @@ pub(crate) const STORAGE_VERSION: &str = "3.6.0";
 
 /// The memory for sorting versions by revision.
 const SORT_BYTES: usize = 16 << 20;
+
+/// The history of a snapshot. All versions precede all events.
+type Pages<'a> = Box<dyn Iterator<Item = Result<HistoryPage, Error>> + 'a>;
+
+/// etcd's request for a snapshot has no fields. This one has a field that only nodes may use.
+#[derive(Clone, Copy, prost::Message)]
+pub(crate) struct SnapshotRequest {
+    /// See [`page_chunks`].
+    #[prost(bool, tag = "1000")]
+    pub(crate) as_pages: bool,
+}
+
+/// What a snapshot needs besides the state of its keyspace.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Description {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) members: Vec<pb::Member>,
+    #[prost(string, optional, tag = "2")]
+    pub(crate) cluster_version: Option<String>,
+    /// The estimated size of the database.
+    #[prost(uint64, tag = "3")]
+    pub(crate) size_bytes: u64,
+}
 
 /// Why a snapshot failed.
 #[derive(Debug, thiserror::Error)]
@@ -54,29 +87,30 @@ impl From<SnapshotError> for Failure {
     }
 }
 
-/// Writes a view as an etcd database, and returns it as the chunks of the snapshot stream. Blocks.
+/// Writes the rows of a view and a history as an etcd database, and returns it as the chunks of the snapshot stream. Blocks.
 ///
 /// # Errors
 /// If the state cannot be read, or the file cannot be written. Also from the iterator.
 pub(crate) fn chunks<'a>(
     view: &View,
-    members: &[pb::Member],
-    status: &BackendStatus,
+    pages: Pages<'_>,
+    Description { members, cluster_version, size_bytes }: Description,
     chunk_bytes: usize,
     scratch: Scratch<'a>,
 ) -> Result<Chunks<ScratchFile<'a>>, SnapshotError> {
     // The sorted versions need as much space as the database.
-    let file = scratch.file(2 * status.db_in_use_bytes)?;
-    let sorted = by_revision(view, scratch)?;
+    let file = scratch.file(size_bytes.saturating_mul(2))?;
+    let mut pages = pages.peekable();
+    let sorted = by_revision(&mut pages, scratch)?;
     let mut writer = SnapshotWriter::create(BufWriter::new(file))?;
     write_alarms(&mut writer, view)?;
     write_accounts(&mut writer, view)?;
-    if let Some(version) = &status.cluster_version {
+    if let Some(version) = &cluster_version {
         writer.cluster_version(version)?;
     }
     writer.versions(|put| {
         let mut last = view.compacted().max(Revision::FIRST).0;
-        write_versions(view, sorted, &mut |version| {
+        write_versions(view, sorted, pages, &mut |version| {
             last = last.max(version.revision.main);
             put(version)
         })?;
@@ -156,6 +190,7 @@ fn write_alarms(
 fn write_versions(
     view: &View,
     sorted: Sorted<ScratchFile<'_>>,
+    events: Peekable<Pages<'_>>,
     put: &mut dyn FnMut(&Version) -> Result<(), WriteError>,
 ) -> Result<(), SnapshotError> {
     let decode =
@@ -173,25 +208,21 @@ fn write_versions(
         main = mod_revision.0;
         put(&Version { revision: RevisionKey { main, sub, tombstone: false }, encoded })?;
     }
-    let mut commits = view.events(view.compacted().max(Revision(1))..=view.revision())?;
     let mut written = BTreeMap::new();
-    while let Some(commit) = commits.next_keys().map_err(ReadError::from)? {
-        let main = commit.revision.0;
-        if commit.offset == 0 {
-            written.clear();
-        }
-        while let Some(record) = next_before(commit.revision.next())? {
-            written.insert(record.key(), record.encoded);
-        }
-        for (sub, EventKey { key, deleted, .. }) in
-            (commit.offset.cast_signed()..).zip(commit.changes)
-        {
+    for page in events {
+        for HistoryEvent { revision, deleted, key, .. } in page?.events {
+            sub += 1;
+            if std::mem::replace(&mut main, revision) != revision {
+                sub = 0;
+                written.clear();
+                while let Some(record) = next_before(Revision(main.saturating_add(1)))? {
+                    written.insert(record.key(), record.encoded);
+                }
+            }
             let encoded = match deleted {
-                true => prost::Message::encode_to_vec(&proto::mvccpb::KeyValue {
-                    key,
-                    ..Default::default()
-                })
-                .into(),
+                true => {
+                    proto::mvccpb::KeyValue { key, ..Default::default() }.encode_to_vec().into()
+                }
                 false => written
                     .get(&key)
                     .cloned()
@@ -205,14 +236,17 @@ fn write_versions(
 
 /// Sorts all versions by revision. Looking them up in this order would decompress a whole block for each of them.
 fn by_revision<'a>(
-    view: &View,
+    pages: &mut Peekable<Pages<'_>>,
     scratch: Scratch<'a>,
 ) -> Result<Sorted<ScratchFile<'a>>, SnapshotError> {
     let mut sorter = Sorter::new(SORT_BYTES, || scratch.file(0));
-    for record in view.versions()? {
-        let record = record?;
-        sorter.push(&record.mod_revision.0.to_be_bytes(), &record.encoded)?;
-        scratch.pacer.pause();
+    while let Some(page) =
+        pages.next_if(|page| !page.as_ref().is_ok_and(|page| !page.events.is_empty()))
+    {
+        for version in page?.versions.iter().filter(|version| !version.deleted) {
+            sorter.push(&version.revision.to_be_bytes(), &version.content)?;
+            scratch.pacer.pause();
+        }
     }
     Ok(sorter.finish()?)
 }

@@ -1,0 +1,129 @@
+//! Reads the history for a snapshot, from the local replica or from the data ranges of a split keyspace.
+
+use std::hash::{BuildHasher as _, RandomState};
+
+use catalog::Catalog as _;
+use etcd::Error;
+use etcd::split::history::{
+    Cut, HOLD_TIME, HistoryEvent, HistoryPage, HistoryVersion, HoldQuery, Reader, Source,
+};
+use etcd::split::{DataSpan, Layout, Query};
+use mvcc::{EventCommit, EventKey, ReadError, Record, View};
+use node::{Handle, Pacer, RangeId};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+use super::Pages;
+
+/// The number of ranges that a snapshot asks for their holds at the same time.
+const HOLDS_AT_ONCE: usize = 16;
+
+/// The state of a snapshot.
+pub(crate) struct HistorySource {
+    /// The only range, or the root.
+    pub(crate) view: View,
+    pub(crate) ranges: Option<Ranges>,
+}
+
+/// The data ranges of a split keyspace. They hold the history of a cut until this value is dropped.
+pub(crate) struct Ranges {
+    handle: Handle,
+    runtime: tokio::runtime::Handle,
+    sources: Vec<Source>,
+    recoveries: Option<u64>,
+    _holds: oneshot::Sender<()>,
+}
+
+impl Ranges {
+    /// Returns `None` unless the view shows a root.
+    pub(crate) async fn hold(handle: Option<&Handle>, root: &View) -> Result<Option<Self>, Error> {
+        let Some((handle, _)) = handle.zip(Layout::of(root)?) else { return Ok(None) };
+        let (sources, recoveries) = (Source::all(root, handle.range().0)?, recoveries(handle)?);
+        let query = HoldQuery { reader: RandomState::new().hash_one(()), cut: Some(Cut::of(root)) };
+        let ((holds, mut dropped), node, all) =
+            (oneshot::channel(), handle.clone(), sources.clone());
+        tokio::spawn(async move {
+            // If a hold fails, so may a later query of the snapshot, which reports that.
+            while tokio::time::timeout(HOLD_TIME / 4, &mut dropped).await.is_err() {
+                let _ = ask_all(&node, &all, query).await;
+            }
+            let _ = ask_all(&node, &all, HoldQuery { cut: None, ..query }).await;
+        });
+        ask_all(handle, &sources, query).await?;
+        let runtime = tokio::runtime::Handle::current();
+        Ok(Some(Self { handle: handle.clone(), runtime, sources, recoveries, _holds: holds }))
+    }
+
+    /// Blocks.
+    fn ask(&self, source: &Source, query: Query) -> Result<HistoryPage, Error> {
+        let (handle, range, (sender, answer)) =
+            (self.handle.clone(), RangeId(source.span.id), oneshot::channel());
+        self.runtime.spawn(async move { drop(sender.send(handle.query(range, query).await)) });
+        let page = answer.blocking_recv().unwrap_or(Err(Error::Stopped))?.try_into()?;
+        // A recovery may have removed writes of the cut.
+        if recoveries(&self.handle)? == self.recoveries {
+            Ok(page)
+        } else {
+            Err(Error::RangeChanged)
+        }
+    }
+}
+
+fn recoveries(handle: &Handle) -> Result<Option<u64>, Error> {
+    Ok(handle.catalog().view().keyspace(handle.keyspace_id())?.map(|keyspace| keyspace.recoveries))
+}
+
+/// Returns the first error, after all ranges were asked.
+async fn ask_all(handle: &Handle, sources: &[Source], query: HoldQuery) -> Result<(), Error> {
+    let mut result = Ok(());
+    for some in sources.chunks(HOLDS_AT_ONCE) {
+        let ask = |source: &Source| {
+            let (handle, range, query) =
+                (handle.clone(), RangeId(source.span.id), source.hold(query));
+            async move { handle.query(range, query).await.map(drop) }
+        };
+        let answers = some.iter().map(ask).collect::<JoinSet<_>>().join_all().await;
+        result = result.and(answers.into_iter().collect());
+    }
+    result
+}
+
+impl HistorySource {
+    /// The iterator blocks.
+    pub(crate) fn pages<'a>(&'a self, pacer: &'a dyn Pacer) -> Result<Pages<'a>, Error> {
+        let Some(ranges) = &self.ranges else { return local_pages(&self.view) };
+        let reader = Reader::new(Cut::of(&self.view), ranges.sources.clone(), DataSpan::default());
+        Ok(Box::new(reader.pages(move |source, query| {
+            pacer.pause();
+            ranges.ask(source, source.query(query)).inspect(|_| pacer.resume())
+        })))
+    }
+}
+
+/// Unlike queries, this needs no search for the start of each page. It leaves out the tombstones, which a database takes from the events.
+fn local_pages(view: &View) -> Result<Pages<'_>, Error> {
+    let versions = view.versions()?.map(|record| {
+        let Record { mod_revision, encoded, .. } = record?;
+        let mut page = HistoryPage::default();
+        page.versions.push(HistoryVersion {
+            revision: mod_revision.0,
+            deleted: false,
+            content: encoded,
+        });
+        Ok(page)
+    });
+    let mut parts = view.events(view.compacted()..=view.revision())?;
+    let events = std::iter::from_fn(move || parts.next_keys().transpose()).map(|part| {
+        let EventCommit { revision, changes, .. } = part.map_err(ReadError::from)?;
+        let event = |EventKey { key, deleted, position }| HistoryEvent {
+            revision: revision.0,
+            deleted,
+            key,
+            position,
+        };
+        let mut page = HistoryPage::default();
+        page.events.extend(changes.into_iter().map(event));
+        Ok(page)
+    });
+    Ok(Box::new(versions.chain(events)))
+}

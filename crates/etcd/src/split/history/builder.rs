@@ -1,0 +1,226 @@
+//! Builds the states of new ranges.
+//!
+//! A built state has no rows of the protocol, because a client that restores a keyspace does not know the ids of its ranges. The
+//! node that loads the state checks it, and adds these rows. Until then, a root has a *marker* for each lease and each range that
+//! may have keys of it: a row of the index of leases, with the start of the range as its key.
+//!
+//! All ranges of a new keyspace begin at the revision of the cut.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mvcc::engine::Engine;
+use mvcc::{
+    AppliedMark, EventKey, ImportError, KeySpan, LeaseId, Load, ReadError, Record, Revision, State,
+    View, attached,
+};
+
+use super::{Cut, HistoryEvent, HistoryPage, HistoryVersion, Reader};
+use crate::error::Error;
+use crate::imported::StateError;
+use crate::meta;
+use crate::restore::{self, Row};
+use crate::split::{DataSpan, Layout, RangeRow, rows};
+
+/// Writes the state of one range.
+pub struct Builder<E: Engine> {
+    load: Load<E>,
+    keeps_positions: bool,
+}
+
+impl<E: Engine> Builder<E> {
+    /// Empties `engine`. Only a data range has a `span`.
+    ///
+    /// # Errors
+    /// Those of [`Load::begin`].
+    pub fn begin(
+        engine: Arc<E>,
+        limits: mvcc::Limits,
+        cut: Cut,
+        span: Option<&DataSpan>,
+    ) -> Result<Self, ImportError> {
+        let load = Load::begin(engine, limits, Revision(cut.revision), Revision(cut.compacted))?;
+        Ok(Self { load, keeps_positions: span.is_some() })
+    }
+
+    /// Adds one of the [`keyspace_rows`].
+    ///
+    /// # Errors
+    /// Those of the engine.
+    pub fn row(&mut self, (key, value): Row) -> Result<(), ImportError> {
+        self.load.meta(&key, value)
+    }
+
+    /// Adds everything that the root of `layout` needs from `source`: another root, or a keyspace with one range.
+    ///
+    /// # Errors
+    /// Those of both engines.
+    pub fn root<X: From<Error> + From<ImportError>>(
+        &mut self,
+        source: &View,
+        layout: &Layout,
+    ) -> Result<(), X> {
+        for row in keyspace_rows(source)? {
+            self.row(row?)?;
+        }
+        let mut last = None;
+        for held in held_spans(source)? {
+            let (lease, spans) = held?;
+            for range in spans.iter().flat_map(|span| layout.overlapping(span)) {
+                if last.replace((lease, range.id)) != last {
+                    self.row(restore::attached_row(lease, &range.start))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the next page of a [`Reader`].
+    ///
+    /// # Errors
+    /// If the page is invalid, or the engine fails.
+    pub fn page(&mut self, page: HistoryPage) -> Result<(), ImportError> {
+        for HistoryVersion { revision, deleted, content } in page.versions {
+            let key =
+                if deleted { content.clone() } else { Record::decode(content.clone())?.key() };
+            let place = mvcc::version_place(&key, Revision(revision));
+            let live = self.load.version(place, (!deleted).then_some(content))?;
+            if let Some(lease) = live.and_then(|live| live.lease) {
+                self.row(restore::attached_row(lease, &key))?;
+            }
+        }
+        for commit in page.events.chunk_by(|a, b| a.revision == b.revision) {
+            let event = |&HistoryEvent { ref key, deleted, position, .. }| EventKey {
+                key: key.clone(),
+                deleted,
+                position: if self.keeps_positions { position } else { 0 },
+            };
+            self.load.commit(Revision(commit[0].revision), commit.iter().map(event).collect())?;
+        }
+        Ok(())
+    }
+
+    /// Completes the state.
+    ///
+    /// # Errors
+    /// If the pages were not a complete history, or the engine fails.
+    pub fn finish(self) -> Result<State<E>, ImportError> {
+        self.load.finish(AppliedMark { index: 1, term: 1 })
+    }
+
+    /// Builds one range of `layout` from a keyspace with one range: the data range with this `span`, or else the root.
+    ///
+    /// # Errors
+    /// Those of both engines.
+    pub fn divide<X: From<Error> + From<ImportError>>(
+        engine: Arc<E>,
+        whole: &View,
+        layout: &Layout,
+        span: Option<&DataSpan>,
+    ) -> Result<State<E>, X> {
+        let mut builder = Self::begin(engine, mvcc::Limits::default(), Cut::of(whole), span)?;
+        match span {
+            None => builder.root::<X>(whole, layout)?,
+            Some(span) => {
+                for page in Reader::pages_of(whole, span.clone()) {
+                    builder.page(page?)?;
+                }
+            }
+        }
+        Ok(builder.finish()?)
+    }
+}
+
+/// The rows that belong to the keyspace and not to one of its ranges, in key order: alarms, users, roles, the compacted revision and leases.
+///
+/// # Errors
+/// If the state cannot be read. The iterator returns such errors, too.
+pub fn keyspace_rows(view: &View) -> Result<impl Iterator<Item = Result<Row, Error>>, Error> {
+    let prefixes =
+        [meta::ALARMS, meta::ROLES, meta::AUTH, meta::USERS, meta::COMPACTED, meta::LEASES];
+    let scans: Result<Vec<_>, _> = prefixes.iter().map(|prefix| view.meta_scan(prefix)).collect();
+    Ok(scans?.into_iter().flatten().map(|row| Ok(row?)))
+}
+
+type Held = (LeaseId, Vec<KeySpan>);
+
+/// The spans that may have keys of each lease, by lease and key.
+fn held_spans(view: &View) -> Result<impl Iterator<Item = Result<Held, Error>>, Error> {
+    let layout = Layout::of(view)?;
+    let spans: BTreeMap<_, _> =
+        layout.iter().flat_map(Layout::ranges).map(|range| (range.id, range.keys())).collect();
+    Ok(view.meta_scan(meta::ATTACHED)?.chain(view.meta_scan(rows::HOLDERS)?).map(move |row| {
+        let (row, value) = row?;
+        if let Some((lease, key)) = attached::parse(&row) {
+            return Ok((lease, vec![KeySpan::one(key)]));
+        }
+        let lease = row.strip_prefix(rows::HOLDERS).and_then(|id| id.try_into().ok());
+        let lease = lease.ok_or_else(|| Error::Storage("invalid row of a lease".into()))?;
+        let holders = rows::decode::<rows::Holders>(value)?.ranges;
+        let mut held: Vec<_> = holders.iter().filter_map(|id| spans.get(id).cloned()).collect();
+        held.sort_by(|a, b| a.start.cmp(&b.start));
+        Ok((LeaseId(i64::from_be_bytes(lease)), held))
+    }))
+}
+
+/// For the built state of a root: the keys of its markers, and the rows of the protocol that replace them.
+///
+/// # Errors
+/// If the state has keys, or cannot be read.
+pub fn root_rows(view: &View, layout: &Layout) -> Result<(Vec<Bytes>, Vec<Row>), StateError> {
+    check_span(view, &KeySpan::new(Bytes::new(), Bytes::new()))?;
+    let (mut markers, mut holders) = (Vec::new(), BTreeMap::<_, Vec<u64>>::new());
+    for row in view.meta_scan(meta::ATTACHED)? {
+        let (row, _) = row?;
+        let marker = attached::parse(&row).filter(|&(_, key)| layout.locate(key).start == key);
+        let (lease, key) = marker.ok_or_else(|| invalid("a lease has keys in an unknown range"))?;
+        holders.entry(lease).or_default().push(layout.locate(key).id);
+        markers.push(row);
+    }
+    let Cut { revision, compacted } = Cut::of(view);
+    let revision = if revision > Revision::FIRST.0 { revision } else { 0 };
+    let row = RangeRow { revision, compacted, ..RangeRow::default() };
+    let ranges = layout.ranges().iter().map(|range| rows::range_row(range.id, &row));
+    let holders = holders.into_iter().map(|(lease, ranges)| rows::holders_row(lease, ranges));
+    Ok((markers, ranges.chain(holders).chain([rows::layout_row(layout)]).collect()))
+}
+
+/// Checks that a built state can be the data range with this span, in a keyspace whose root has this cut.
+///
+/// # Errors
+/// The first problem.
+pub fn check_data_range(view: &View, cut: Cut, span: &DataSpan) -> Result<(), StateError> {
+    if Cut::of(view) != cut {
+        return Err(invalid("its ranges have different revisions"));
+    }
+    for others in outside(&KeySpan::prefix(meta::ATTACHED)) {
+        if view.meta_span(&others)?.next().transpose()?.is_some() {
+            return Err(invalid("a data range has rows of the whole keyspace"));
+        }
+    }
+    check_span(view, &span.keys())
+}
+
+fn check_span(view: &View, span: &KeySpan) -> Result<(), StateError> {
+    let (compacted, mut is_inside) = (view.compacted(), true);
+    for others in outside(span) {
+        is_inside &=
+            view.history(&others, compacted, view.revision())?.next().transpose()?.is_none();
+    }
+    // Only the deletions at the compacted revision have no versions.
+    let mut parts = view.events(compacted..=compacted)?;
+    while let Some(part) = parts.next_keys().map_err(ReadError::from)? {
+        is_inside &= part.changes.iter().all(|change| span.contains(&change.key));
+    }
+    if is_inside { Ok(()) } else { Err(invalid("a range has keys of another one")) }
+}
+
+fn outside(span: &KeySpan) -> impl Iterator<Item = KeySpan> + use<> {
+    let after = span.end.clone().map(|start| KeySpan { start, end: None });
+    std::iter::once(KeySpan::new(Bytes::new(), span.start.clone())).chain(after)
+}
+
+fn invalid(problem: &str) -> StateError {
+    StateError::Invalid(problem.to_owned())
+}

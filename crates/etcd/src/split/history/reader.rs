@@ -1,0 +1,154 @@
+//! Decides which page to ask for next, and merges the events of the ranges. The [parent module](super) has an example.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use mvcc::View;
+
+use super::page::{Cursor, ITEM_BYTES, PAGE_BYTES_MAX};
+use super::{Cut, HistoryEvent, HistoryPage, HistoryQuery, Source};
+use crate::error::Error;
+use crate::split::DataSpan;
+
+/// The events that wait for the merge have the size of at most this many full pages, and one more event for each range.
+const BUFFERED_PAGES_MAX: usize = 32;
+
+/// How often the reader asks for one page. Each query tries all replicas, until the request timeout.
+const ATTEMPTS_MAX: u32 = 3;
+
+/// What the user of a [`Reader`] must do next.
+#[derive(Debug)]
+pub enum Step {
+    /// Send this query, and pass its result to [`Reader::receive`].
+    Ask(Source, HistoryQuery),
+    /// Use this page. All versions precede all events.
+    Page(HistoryPage),
+    /// The history is complete.
+    End,
+}
+
+struct Stream {
+    source: Source,
+    /// Present if the range has more pages of the current kind.
+    after: Option<Cursor>,
+    events: VecDeque<HistoryEvent>,
+}
+
+/// Reads the history of a span from the ranges that have its keys, with one query at a time.
+pub struct Reader {
+    cut: Cut,
+    span: DataSpan,
+    streams: Vec<Stream>,
+    /// The pages that are needed before the merge can continue: whether of events, and from which stream.
+    wanted: VecDeque<(bool, usize)>,
+    /// The revision, the position and the stream of each first event.
+    heads: BTreeSet<(i64, u32, usize)>,
+    versions: Option<HistoryPage>,
+    failures: u32,
+}
+
+impl Reader {
+    /// Reads the keys of `span` from `sources`, which are in key order. The default span has all keys.
+    #[must_use]
+    pub fn new(cut: Cut, sources: Vec<Source>, span: DataSpan) -> Self {
+        let overlaps = |one: &Source| {
+            one.span.keys().contains(&span.start) || span.keys().contains(&one.span.start)
+        };
+        let stream = |source| Stream { source, after: None, events: VecDeque::new() };
+        let streams: Vec<_> = sources.into_iter().filter(overlaps).map(stream).collect();
+        let of_all = |kind| (0..streams.len()).map(move |at| (kind, at));
+        let wanted = of_all(false).chain(of_all(true)).collect();
+        Self { cut, span, streams, wanted, heads: BTreeSet::new(), versions: None, failures: 0 }
+    }
+
+    /// The next step. It repeats a query until it has received the answer.
+    pub fn step(&mut self) -> Step {
+        if let Some(page) = self.versions.take() {
+            return Step::Page(page);
+        }
+        let Some(&(wants_events, at)) = self.wanted.front() else {
+            return if self.heads.is_empty() { Step::End } else { Step::Page(self.merge()) };
+        };
+        let shares = if wants_events { self.streams.len().div_ceil(BUFFERED_PAGES_MAX) } else { 1 };
+        let shares = shares.try_into().unwrap_or(u32::MAX);
+        let Stream { source, after, .. } = &self.streams[at];
+        let (span, after) = (self.span.clone(), after.clone());
+        Step::Ask(source.clone(), HistoryQuery { cut: self.cut, span, wants_events, after, shares })
+    }
+
+    /// Takes the result of the last [`Step::Ask`].
+    ///
+    /// # Errors
+    /// The error of the query, if the reader gives up.
+    ///
+    /// # Panics
+    /// If the last step was no query.
+    pub fn receive(&mut self, result: Result<HistoryPage, Error>) -> Result<(), Error> {
+        let &(wants_events, at) = self.wanted.front().expect("the reader has asked");
+        self.failures = if result.is_ok() { 0 } else { self.failures + 1 };
+        let HistoryPage { versions, events, last } = match result {
+            Err(_) if self.failures < ATTEMPTS_MAX => return Ok(()),
+            result => result?,
+        };
+        self.wanted.pop_front();
+        self.streams[at].after = last;
+        match wants_events {
+            true => self.streams[at].events = events.into(),
+            false => self.versions = Some(HistoryPage { versions, ..HistoryPage::default() }),
+        }
+        self.advance(wants_events, at);
+        Ok(())
+    }
+
+    /// Returns all pages, for a caller that can wait for `ask`. Do not continue after an error.
+    pub fn pages(
+        mut self,
+        mut ask: impl FnMut(&Source, HistoryQuery) -> Result<HistoryPage, Error>,
+    ) -> impl Iterator<Item = Result<HistoryPage, Error>> {
+        std::iter::from_fn(move || {
+            loop {
+                match self.step() {
+                    Step::Ask(source, query) => {
+                        if let Err(error) = self.receive(ask(&source, query)) {
+                            return Some(Err(error));
+                        }
+                    }
+                    Step::Page(page) => return Some(Ok(page)),
+                    Step::End => return None,
+                }
+            }
+        })
+    }
+
+    /// The pages of a span of a keyspace that has one range.
+    pub fn pages_of(
+        view: &View,
+        span: DataSpan,
+    ) -> impl Iterator<Item = Result<HistoryPage, Error>> {
+        let source = Source { span: DataSpan::default(), needs: view.revision().0 };
+        Self::new(Cut::of(view), vec![source], span).pages(|_, query| query.answer(view))
+    }
+
+    fn advance(&mut self, wants_events: bool, at: usize) {
+        let stream = &self.streams[at];
+        if let Some(first) = stream.events.front() {
+            self.heads.insert((first.revision, first.position, at));
+        } else if stream.after.is_some() {
+            self.wanted.push_front((wants_events, at));
+        }
+    }
+
+    /// Merges events until a range must be asked again, because its next event may precede all others.
+    fn merge(&mut self) -> HistoryPage {
+        let (mut page, mut bytes) = (HistoryPage::default(), 0);
+        while self.wanted.is_empty()
+            && bytes < PAGE_BYTES_MAX
+            && let Some((.., at)) = self.heads.pop_first()
+        {
+            let event = self.streams[at].events.pop_front().expect("a head is an event");
+            bytes += ITEM_BYTES + event.key.len();
+            page.events.push(event);
+            self.advance(true, at);
+        }
+        page
+    }
+}

@@ -1,0 +1,237 @@
+//! Divides random histories, divides them again at other keys, and joins them. Nothing may change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mvcc::engine::mem::MemEngine;
+use mvcc::{Batch, Change, Commit, KeySpan, LeaseId, Record, Revision, attached};
+
+use super::*;
+use crate::restore;
+use crate::split::rows;
+
+type State = mvcc::State<MemEngine>;
+type Failure = Box<dyn std::error::Error>;
+
+const KEYS: [&str; 8] = ["a", "a\0", "b", "c", "d", "e", "f", "g"];
+
+struct Random(u64);
+
+impl Random {
+    fn below(&mut self, bound: usize) -> usize {
+        self.0 =
+            self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.0 >> 33) as usize % bound
+    }
+
+    fn layout(&mut self) -> Layout {
+        let keys = KEYS.into_iter().filter(|_| self.below(3) == 0);
+        planned_layout(&keys.map(Bytes::from).collect::<Vec<_>>()).unwrap()
+    }
+
+    /// Applies a transaction whose keys are in any order.
+    fn write(&mut self, state: &mut State) {
+        let (view, revision, mut keys) = (state.view(), state.revision().next(), KEYS.to_vec());
+        let (mut changes, mut meta) = (Vec::new(), BTreeMap::new());
+        for _ in 0..=self.below(KEYS.len()) {
+            let key = Bytes::from(keys.swap_remove(self.below(keys.len())));
+            let mut old = view.get(&key, view.revision()).unwrap();
+            meta.extend(old.iter().filter_map(|old| Some((attached::row(old.lease?, &key), None))));
+            if old.take_if(|_| self.below(3) == 0).is_some() {
+                changes.push(Change { key: key.clone(), record: None, position: 0 });
+                if self.below(3) > 0 {
+                    continue;
+                }
+            }
+            let (created, version) =
+                old.map_or((revision, 1), |old| (old.create_revision, old.version + 1));
+            let lease = [None, Some(LeaseId(7)), Some(LeaseId(-1))][self.below(3)];
+            meta.extend(lease.map(|lease| (attached::row(lease, &key), Some(Bytes::new()))));
+            let record = Some(Record::new(&key, created, revision, version, b"v", lease));
+            changes.push(Change { key, record, position: 0 });
+        }
+        let commit = Some(Arc::new(Commit::new(revision, changes)));
+        apply(state, Batch { commit, meta: meta.into_iter().collect(), ..Batch::default() });
+        if self.below(8) == 0 {
+            let done = state.freeze().unwrap().run().unwrap();
+            drop(state.finish(done));
+        }
+    }
+
+    fn keyspace(&mut self) -> State {
+        let mut state = State::open(engine()).unwrap();
+        let rows = [
+            restore::lease_row(LeaseId(7), 5),
+            restore::auth_row(true, 3),
+            restore::alarm_row(2, 1),
+        ];
+        apply(
+            &mut state,
+            Batch { meta: rows.map(|(key, value)| (key, Some(value))).into(), ..Batch::default() },
+        );
+        (0..20).for_each(|_| self.write(&mut state));
+        compact(&mut state, self.below(20).try_into().unwrap());
+        state
+    }
+}
+
+fn engine() -> Arc<MemEngine> {
+    Arc::new(MemEngine::new())
+}
+
+fn apply(state: &mut State, batch: Batch) {
+    state.apply(Batch { index: state.applied().index + 1, term: 1, ..batch });
+}
+
+fn compact(state: &mut State, revision: i64) {
+    apply(state, Batch { compact: Some(Revision(revision)), ..Batch::default() });
+}
+
+/// Copies a data range, or the whole keyspace. The id of a range is its place in `data`.
+fn copy(root: &View, data: &[View], span: Option<&DataSpan>) -> Result<View, Failure> {
+    let mut builder = Builder::begin(engine(), mvcc::Limits::default(), Cut::of(root), span)?;
+    for row in keyspace_rows(root)?.filter(|_| span.is_none()) {
+        builder.row(row?)?;
+    }
+    let reader =
+        Reader::new(Cut::of(root), Source::all(root, 0)?, span.cloned().unwrap_or_default());
+    let mut is_lost = false;
+    let ask = |source: &Source, query: HistoryQuery| {
+        is_lost = !is_lost;
+        let view = &data[usize::try_from(source.span.id).unwrap()];
+        query.answer(view).and_then(|page| if is_lost { Err(Error::Timeout) } else { Ok(page) })
+    };
+    for page in reader.pages(ask) {
+        builder.page(page?)?;
+    }
+    Ok(builder.finish()?.view())
+}
+
+fn divide_and_join(seed: u64) {
+    let mut random = Random(seed);
+    let mut whole = random.keyspace();
+    let original = whole.view();
+    random.write(&mut whole);
+    let (mut root, mut data) = (original.clone(), vec![whole.view()]);
+    for layout in [random.layout(), random.layout(), random.layout()] {
+        data = layout.ranges().iter().map(|span| copy(&root, &data, Some(span)).unwrap()).collect();
+        let mut built = Builder::divide::<Failure>(engine(), &root, &layout, None).unwrap();
+        let (markers, added) = root_rows(&built.view(), &layout).unwrap();
+        let added = added.into_iter().map(|(key, value)| (key, Some(value)));
+        let meta = markers.into_iter().map(|key| (key, None)).chain(added).collect();
+        apply(&mut built, Batch { meta, ..Batch::default() });
+        root = built.view();
+        for (span, view) in layout.ranges().iter().zip(&data) {
+            check_data_range(view, Cut::of(&original), span).unwrap();
+            for lease in view
+                .scan(&KeySpan::all(), view.revision())
+                .unwrap()
+                .filter_map(|record| record.unwrap().lease)
+            {
+                let row = root.meta_get(&rows::holders_key(lease)).unwrap().unwrap();
+                assert!(rows::decode::<rows::Holders>(row).unwrap().ranges.contains(&span.id));
+            }
+        }
+        assert_eq!(
+            copy(&root, &data, None).unwrap().hash().unwrap(),
+            original.hash().unwrap(),
+            "seed {seed}"
+        );
+    }
+}
+
+#[test]
+fn a_history_does_not_depend_on_boundaries() {
+    (0..200).for_each(divide_and_join);
+}
+
+fn compact_during_snapshot(seed: u64) {
+    let mut whole = Random(seed).keyspace();
+    let root = whole.view();
+    compact(&mut whole, root.compacted().0 + 1);
+    let reader = Reader::new(Cut::of(&root), Source::all(&root, 0).unwrap(), DataSpan::default());
+    assert_eq!(
+        reader.pages(|_, query| query.answer(&whole.view())).find_map(Result::err),
+        Some(Error::Compacted)
+    );
+}
+
+#[test]
+fn a_compaction_causes_no_wrong_snapshot() {
+    (0..10).for_each(compact_during_snapshot);
+}
+
+#[test]
+fn every_variant_is_caught() {
+    let mut search = broken::Search::new("snapshots");
+    for name in ["DividesWithoutPositions", "CopiesCompactedHistory"] {
+        search.variant(name, None, 0..20, |seed| {
+            divide_and_join(seed);
+            compact_during_snapshot(seed);
+            Ok(())
+        });
+    }
+    search.end();
+}
+
+#[test]
+fn a_hold_keeps_the_history_until_it_ends() {
+    let ends: [fn(&mut Holds, HoldQuery); 4] = [
+        |holds, _| holds.expire(2 * HOLD_TIME),
+        |holds, _| holds.forget(5),
+        |holds, query| holds.request(HOLD_TIME, 5, HoldQuery { cut: None, ..query }),
+        |holds, query| {
+            (1..100)
+                .for_each(|reader| holds.request(2 * HOLD_TIME, 5, HoldQuery { reader, ..query }))
+        },
+    ];
+    for end in ends {
+        let (mut whole, mut holds) = (Random(1).keyspace(), Holds::default());
+        let (root, cut, needs) = (whole.view(), Cut::of(&whole.view()), whole.revision());
+        let query = HoldQuery { reader: 0, cut: Some(cut) };
+        holds.request(Duration::ZERO, 5, query);
+        holds.set_job(9, Some((cut, vec![6])));
+        for revision in [20, 21] {
+            [5, 6].into_iter().for_each(|range| holds.offer(range, || whole.view()));
+            compact(&mut whole, revision);
+        }
+        holds.request(HOLD_TIME, 5, query);
+        holds.expire(HOLD_TIME);
+        let readable = |holds: &Holds, needs| {
+            [5, 6].map(|range| {
+                copy(&root, &[holds.view_for(range, cut, needs, whole.view())], None).is_ok()
+            })
+        };
+        assert_eq!(readable(&holds, needs), [true, true]);
+        assert_eq!(readable(&holds, needs.next()), [false, false], "the kept views are too old");
+        end(&mut holds, query);
+        assert_eq!(readable(&holds, needs), [false, true]);
+        assert_eq!(holds.jobs().collect::<BTreeSet<_>>(), [9].into());
+        holds.set_job(9, None);
+        assert_eq!(readable(&holds, needs), [false, false]);
+    }
+}
+
+#[test]
+fn a_state_that_does_not_fit_its_range_is_refused() {
+    let (whole, layout) = (Random(1).keyspace().view(), planned_layout(&["d".into()]).unwrap());
+    let (cut, [lower, upper]) = (Cut::of(&whole), layout.ranges()) else { panic!("two ranges") };
+    let part = |span| Builder::divide::<Failure>(engine(), &whole, &layout, span).unwrap().view();
+    for (result, reason) in [
+        (check_data_range(&part(Some(lower)), cut, upper), "keys of another"),
+        (check_data_range(&part(Some(upper)), cut, lower), "keys of another"),
+        (
+            check_data_range(&part(Some(lower)), Cut { revision: 99, ..cut }, lower),
+            "different revisions",
+        ),
+        (check_data_range(&part(None), cut, lower), "whole keyspace"),
+        (root_rows(&whole, &layout).map(drop), "keys of another"),
+        (
+            root_rows(&part(None), &planned_layout(&["c".into()]).unwrap()).map(drop),
+            "unknown range",
+        ),
+    ] {
+        assert!(result.unwrap_err().to_string().contains(reason), "{reason}");
+    }
+}
