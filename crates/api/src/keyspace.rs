@@ -140,6 +140,7 @@ impl<B: Backend> Keyspaces<B> {
             self.catalog().check_leader();
             self.others.borrow_mut().retain(|_, open| {
                 open.keyspace.check_leader();
+                open.keyspace.watches.signal_starved();
                 open.is_needed()
             });
         }
@@ -170,7 +171,10 @@ impl<B: Backend> Open<B> {
         let watch_config = etcd::watch::WatchConfig {
             cluster_id: raft_status.cluster_id,
             member_id: raft_status.member_id,
-            limits: resources.config.watch_limits,
+            limits: etcd::watch::Limits {
+                silence: resources.config.election_timeout / 2,
+                ..resources.config.watch_limits
+            },
             seed,
         };
         let (revision, slow) = (backend.view().revision(), resources.metrics.slow_watchers.clone());

@@ -7,6 +7,8 @@
 //! A stream may buffer [`UNRESERVED_BYTES`] of messages, which are only charged to its connection. For more it needs a
 //! reservation. If it gets none at once, its task waits for one, and its watchers read the missed events afterwards.
 //!
+//! In a split keyspace, the commits of the root only wake the hub. It asks the data ranges for their events, through the core.
+//!
 //! Caveat: old events are read on the frontend thread. If the disk is slow, this delays all clients of the thread.
 
 use std::cell::{Cell, RefCell, RefMut};
@@ -19,9 +21,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use etcd::watch::{Bookmarks, Hub, Memory, Message, RequestError, StreamId, Usage};
+use etcd::split::{Answer, EventsQuery};
+use etcd::watch::{Bookmarks, Hub, Memory, Message, QueryId, RequestError, StreamId, Usage};
 use mvcc::{Commit, ReadError, Revision};
-use node::{Cost, Lane};
+use node::{Cost, Lane, RangeId};
 use prometheus_client::metrics::gauge::Gauge;
 use proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use tokio::sync::Notify;
@@ -61,6 +64,8 @@ struct Signals {
     message: Signal,
     /// The hub may accept another request of the stream.
     capacity: Signal,
+    /// See [`Hub::starved_streams`].
+    starved: Signal,
 }
 
 impl Memory for Signals {
@@ -185,6 +190,7 @@ impl Watches {
             is_granted: Cell::new(false),
             message: Signal::default(),
             capacity: Signal::default(),
+            starved: Signal::default(),
         });
         let memory = Rc::<Signals>::clone(&signals);
         let id = watches.hub.borrow_mut().open_with(watches.now(), Some(memory));
@@ -223,10 +229,11 @@ impl Watches {
         let newest = commits.back().map(|commit| commit.revision);
         assert!(newest <= Some(view.revision()), "a watcher can read what its event reports");
         let watches = &keyspace.watches;
-        let (mut hub, mut work, mut published) = (watches.hub.borrow_mut(), 0, Ok(()));
+        let (mut hub, mut work) = (watches.hub.borrow_mut(), 0);
+        let mut published = hub.observe(&view);
         for _ in 0..COMMITS_AT_ONCE {
             let Some(commit) = commits.pop_front() else { break };
-            published = hub.publish(&commit, &view);
+            published = published.and_then(|()| hub.publish(&commit, &view));
             work += hub.take_work();
             if published.is_err() || work >= hub.limits().step_work_max {
                 break;
@@ -239,10 +246,17 @@ impl Watches {
 
     /// Must be called when some commits may be missing in the feed. Watchers read the missed changes from the state.
     pub(crate) fn skip_to_current<B: Backend>(keyspace: &Keyspace<B>) {
-        let revision = keyspace.backend.view().revision();
-        let watches = &keyspace.watches;
-        watches.hub.borrow_mut().jump(revision);
-        watches.notify(keyspace, Ok(()));
+        let (view, watches) = (keyspace.backend.view(), &keyspace.watches);
+        let observed = watches.hub.borrow_mut().observe(&view);
+        watches.hub.borrow_mut().jump(view.revision());
+        watches.notify(keyspace, observed);
+    }
+
+    /// Signals the streams that have waited too long for a data range.
+    pub(crate) fn signal_starved(&self) {
+        let (starved, signals) =
+            (self.hub.borrow().starved_streams(self.now()), self.signals.borrow());
+        starved.iter().filter_map(|id| signals.get(id)).for_each(|one| one.starved.set());
     }
 
     /// Signals the streams that have messages. If the state could not be read, replaces the hub and ends all streams.
@@ -317,18 +331,18 @@ pub(crate) async fn drive<B: Backend>(keyspace: Rc<Keyspace<B>>) {
             watches.hub.borrow_mut().tick(watches.now());
             watches.notify(&keyspace, Ok(()));
         }
-        let read = if behind {
+        let has_worked = behind && {
             let view = keyspace.backend.view();
-            let commits = watches.config.limits.window_commits_max;
-            let read = watches.hub.borrow_mut().catch_up(&view, commits);
+            let read = watches.hub.borrow_mut().step(watches.now(), &view);
             charge_work(&keyspace, watches.hub.borrow_mut().take_work());
-            let done = *read.as_ref().unwrap_or(&0);
+            let done = *read.as_ref().unwrap_or(&false);
             watches.notify(&keyspace, read);
             done
-        } else {
-            0
         };
-        if read > 0 || due {
+        while let Some(query) = watches.hub.borrow_mut().next_query() {
+            tokio::task::spawn_local(ask(Rc::clone(&keyspace), watches.generation.get(), query));
+        }
+        if has_worked || due {
             tokio::task::yield_now().await;
             continue;
         }
@@ -345,6 +359,23 @@ pub(crate) async fn drive<B: Backend>(keyspace: Rc<Keyspace<B>>) {
             () = watches.wake.notified() => {}
             () = time => {}
         }
+    }
+}
+
+/// Passes a query of the hub to its data range, and the answer to the hub.
+async fn ask<B: Backend>(
+    keyspace: Rc<Keyspace<B>>,
+    generation: u64,
+    (id, range, query): (QueryId, u64, EventsQuery),
+) {
+    let (Some(node), watches) = (keyspace.backend.node(), &keyspace.watches) else { return };
+    // The hub repeats a failed query, and the core reports a range that keeps failing.
+    let answer = node.query(RangeId(range), query.into()).await.ok();
+    let rows = answer.as_ref().and_then(|answer| usize::try_from(answer.rows).ok());
+    node.charge(Lane::Calls, Cost::of_rows(rows.unwrap_or(0)));
+    if generation == watches.generation.get() {
+        watches.hub.borrow_mut().answer(watches.now(), id, answer.and_then(Answer::into_events));
+        watches.wake.notify_one();
     }
 }
 
@@ -368,6 +399,20 @@ impl<B: Backend> Stream<B> {
         }
     }
 
+    /// Shows the hub the newest state, which the client may know already.
+    fn observe(&self) -> Result<(), HubReset> {
+        let Keyspace { watches, backend, .. } = &*self.keyspace;
+        let observed = watches.hub.borrow_mut().observe(&backend.view());
+        // This also sets the term, which can change without a commit.
+        watches.notify(&self.keyspace, observed);
+        self.check()
+    }
+
+    /// Waits until a data range has held up a watch of the stream for too long.
+    pub(crate) async fn starved(&self) {
+        self.signals.starved.wait().await;
+    }
+
     /// Waits until the hub can accept a request.
     pub(crate) async fn accepts(&self) -> Result<(), HubReset> {
         loop {
@@ -381,11 +426,9 @@ impl<B: Backend> Stream<B> {
 
     /// Passes a request to the hub, or the reason to refuse it. The caller must have waited for [`Stream::accepts`].
     pub(crate) fn request(&self, request: Result<WatchRequest, String>) -> Result<(), HubReset> {
-        self.check()?;
+        self.observe()?;
         let watches = &self.keyspace.watches;
         let mut hub = watches.hub.borrow_mut();
-        // The term can also change without a commit.
-        hub.set_term(self.keyspace.backend.raft_status().term);
         let taken = match request {
             Ok(request) => hub.request(self.id, request),
             Err(reason) => hub.refuse(self.id, reason),
@@ -403,7 +446,7 @@ impl<B: Backend> Stream<B> {
         next_id: i64,
         watch: Option<&WatchCreateRequest>,
     ) -> Result<(), HubReset> {
-        self.check()?;
+        self.observe()?;
         let mut hub = self.keyspace.watches.hub.borrow_mut();
         hub.adopt(self.id, next_id, watch);
         self.signals.update(hub.usage(self.id));

@@ -84,6 +84,13 @@ impl Deletion {
         self.lease.map_or_else(|| KeySpan::prefix(attached::PREFIX), of_lease)
     }
 
+    /// The place of a key that the commit changes. `None` if the commit names the key.
+    pub(crate) fn place_of(&self, key: &Bytes) -> Option<Place> {
+        let piece = self.pieces.iter().position(|piece| piece.span.contains(key))?;
+        let is_named = self.commit.changes.iter().any(|change| change.key == key);
+        (!is_named).then(|| Place { named: self.pieces[piece].place, piece, key: key.clone() })
+    }
+
     /// Passes the changes of the commit from `place` on to `take`, until that returns false. Returns the place of the next
     /// change; `None` after the last one.
     pub(crate) fn unfold(

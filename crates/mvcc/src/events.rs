@@ -107,6 +107,15 @@ impl<'a> Events<'a> {
         &self.next
     }
 
+    /// Tells the iterator the key of its next change. Then it need not count the earlier keys of a large deletion.
+    #[must_use]
+    pub fn at_key(mut self, key: &Bytes) -> Self {
+        let deletion =
+            self.levels.deletions().find(|one| one.commit.revision == self.next.revision);
+        self.next.place = deletion.and_then(|deletion| deletion.place_of(key));
+        self
+    }
+
     /// The next part without the values.
     ///
     /// # Errors

@@ -158,7 +158,10 @@ impl View {
     }
 
     /// Reports a row to the monitor.
-    pub(crate) fn visit(&self, bytes: usize) -> Result<(), ReadError> {
+    ///
+    /// # Errors
+    /// [`ReadError::Interrupted`] if the monitor ends the read.
+    pub fn visit(&self, bytes: usize) -> Result<(), ReadError> {
         monitor::visit(self.monitor.as_deref(), bytes)
     }
 

@@ -152,7 +152,10 @@ pub(crate) fn key_of(kv: Bytes) -> Result<Bytes, Failure> {
 }
 
 /// A watch that a call uses itself.
-pub(crate) struct Watch<B: Backend>(Stream<B>);
+pub(crate) struct Watch<B: Backend> {
+    stream: Stream<B>,
+    require_leader: bool,
+}
 
 impl<B: Backend> Watch<B> {
     /// Watches the changes after the response with this header.
@@ -166,13 +169,17 @@ impl<B: Backend> Watch<B> {
             RequestUnion::CreateRequest(pb::WatchCreateRequest { start_revision, ..request });
         let stream = Watches::open(&context.keyspace, &context.client().account);
         stream.request(Ok(pb::WatchRequest { request_union: Some(create) }))?;
-        Ok(Self(stream))
+        Ok(Self { stream, require_leader: context.options.require_leader })
     }
 
     /// Waits until there are events, or the watch has ended, for example by a compaction.
     pub(crate) async fn changed(&self) -> Result<etcd::watch::Message, Failure> {
         loop {
-            let (message, _) = self.0.next().await?;
+            let (message, _) = tokio::select! {
+                biased;
+                next = self.stream.next() => next?,
+                () = self.stream.starved(), if self.require_leader => return Err(Error::NoLeader.into()),
+            };
             if *message.kind() != etcd::watch::Kind::Created {
                 return Ok(message);
             }

@@ -66,6 +66,7 @@ pub(super) async fn serve<B: Backend>(session: &Session<'_, B>, stop: Stop<'_>) 
         Err(failure) = send(session, &stream, &watchers) => return failure,
         Err(failure) = receive(session, &stream) => return failure,
         failure = keyspace.interrupted(context.options.require_leader) => failure,
+        () = stream.starved(), if context.options.require_leader => Error::NoLeader.into(),
         () = stranded => Failure::of_refusal(Refusal::NoLeader),
         () = stop => context.stopped(),
         never = Box::pin(tell_progress), if is_forwarded => never,

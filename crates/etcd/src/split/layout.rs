@@ -95,6 +95,11 @@ impl Layout {
         self.places_up_to(key, Some(range_end).filter(|end| *end != [0]))
     }
 
+    /// The positions of the [overlapping](Self::overlapping) ranges.
+    pub(crate) fn places_of(&self, span: &KeySpan) -> std::ops::Range<usize> {
+        self.places_up_to(&span.start, span.end.as_deref())
+    }
+
     fn places_up_to(&self, start: &[u8], end: Option<&[u8]>) -> std::ops::Range<usize> {
         let first = self.place(start);
         let later = &self.ranges[first + 1..];

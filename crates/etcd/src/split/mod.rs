@@ -13,6 +13,7 @@
 mod coordinator;
 mod data;
 mod decisions;
+mod events;
 mod goal;
 pub mod history;
 mod layout;
@@ -34,6 +35,8 @@ mod write;
 pub use coordinator::{Action, Coordinator, Ticket};
 pub use data::{DataRange, LeaderFacts};
 pub use decisions::{Decision, Decisions, WriteId};
+pub(crate) use events::HINT_BYTES_MAX;
+pub use events::{EventCursor, EventPage, EventsQuery, PageEvent};
 pub use layout::{DataSpan, Layout};
 pub(crate) use messages::Preamble;
 pub use messages::{Report, Step, StepResult};

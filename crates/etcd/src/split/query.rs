@@ -11,6 +11,7 @@ use prost::{Message, Oneof};
 use proto::etcdserverpb as pb;
 
 use super::Findings;
+use super::events::{EventPage, EventsQuery};
 use super::history::{HistoryPage, HistoryQuery, HoldQuery};
 use super::pages::{self, CompareQuery, HashPage, HashQuery, KeysPage, PreviewQuery};
 use crate::error::Error;
@@ -30,7 +31,7 @@ pub struct Query {
     #[prost(int64, tag = "1")]
     pub needs: i64,
     /// The question. `None` if only a later version knows it.
-    #[prost(oneof = "QueryKind", tags = "2, 3, 4, 5, 20, 21")]
+    #[prost(oneof = "QueryKind", tags = "2, 3, 4, 5, 10, 20, 21")]
     pub kind: Option<QueryKind>,
 }
 
@@ -55,6 +56,9 @@ pub enum QueryKind {
     /// Keeps such pages readable. The node of the replica does this.
     #[prost(message, tag = "21")]
     Hold(HoldQuery),
+    /// A page of events for watches.
+    #[prost(message, tag = "10")]
+    Events(EventsQuery),
 }
 
 /// The answer to a [`Query`].
@@ -64,7 +68,7 @@ pub struct Answer {
     #[prost(uint64, tag = "1")]
     pub rows: u64,
     /// The result.
-    #[prost(oneof = "AnswerKind", tags = "2, 3, 4, 5, 20")]
+    #[prost(oneof = "AnswerKind", tags = "2, 3, 4, 5, 10, 20")]
     pub kind: Option<AnswerKind>,
 }
 
@@ -86,11 +90,15 @@ pub enum AnswerKind {
     /// See [`QueryKind::History`].
     #[prost(message, tag = "20")]
     History(HistoryPage),
+    /// See [`QueryKind::Events`].
+    #[prost(message, tag = "10")]
+    Events(EventPage),
 }
 
 impl QueryKind {
     fn evaluate(&self, view: &View, limits: &Limits) -> Result<AnswerKind, Error> {
         Ok(match self {
+            Self::Events(query) => AnswerKind::Events(query.answer(view)?),
             Self::Keys(request) => AnswerKind::Keys(pages::keys(view, request, limits)?),
             Self::Compares(query) => AnswerKind::Compares(query.answer(view)?),
             Self::Hash(query) => AnswerKind::Hash(query.answer(view, limits)?),
@@ -102,7 +110,9 @@ impl QueryKind {
 
     /// Whether it is not worth trying [`Query::answer_if_small`].
     fn is_large(&self) -> bool {
-        matches!(self, Self::History(_)) || self.encoded_len() > SMALL_QUERY_BYTES
+        matches!(self, Self::History(_))
+            || self.encoded_len() > SMALL_QUERY_BYTES
+            || matches!(self, Self::Events(query) if query.from.offset > 0)
     }
 }
 

@@ -28,33 +28,50 @@ pub(super) enum Reading {
     Fragment(Fragment),
 }
 
+impl Reading {
+    /// Some of them may have ended meanwhile.
+    pub(super) fn watchers(&self) -> Vec<WatcherKey> {
+        match self {
+            Self::Window(all) => all.shares.iter().flat_map(|one| &one.watchers).copied().collect(),
+            Self::Fragment(fragment) => vec![fragment.watcher],
+        }
+    }
+}
+
 /// The read that the next step continues. Its watchers are behind at `from`, but in no cohort.
 pub(super) struct Current {
-    from: Revision,
-    history: History,
-    reading: Reading,
+    pub(super) from: Revision,
+    pub(super) history: History,
+    pub(super) reading: Reading,
 }
 
 impl Hub {
-    /// Whether any watcher must read history with [`Hub::catch_up`].
+    /// Whether [`Hub::step`] has work. Watchers that wait for a data range do not count.
     #[must_use]
     pub fn is_behind(&self) -> bool {
-        !self.cohorts.is_empty() || self.current.is_some()
+        match &self.ranges {
+            Some(ranges) => ranges.is_due || (self.current.is_none() && !self.cohorts.is_empty()),
+            None => !self.cohorts.is_empty() || self.current.is_some(),
+        }
     }
 
     /// Reads about `commits` commits of history for watchers that are behind, or less if this is more than a step of work.
-    /// Returns the number of commits, but at least 1 if it has done anything. Does nothing if the view is older than the hub.
+    /// Returns the number of commits, but at least 1 if it has done anything. Does nothing if the view is older than the hub,
+    /// or if the keyspace is split.
     ///
     /// # Errors
     /// Those of the engine. Drop the hub then, because some watchers may have missed events.
     pub fn catch_up(&mut self, view: &View, commits: usize) -> Result<usize, ReadError> {
-        if view.revision() < self.revision {
+        if view.revision() < self.revision || self.ranges.is_some() {
             return Ok(0);
         }
         let (mut read, mut work) = (0, Work::new(self.config.limits.step_work_max));
         while read < commits && self.is_behind() && !work.is_used_up() {
-            let current = self.current.take();
-            read += match current.or_else(|| self.next_cohort(view, commits - read, &mut work)) {
+            let current = match self.current.take() {
+                Some(current) => Some(current),
+                None => self.next_cohort(view, commits - read, &mut work)?,
+            };
+            read += match current {
                 Some(current) => self.advance(current, view, &mut work)?.max(1),
                 None => 1,
             };
@@ -64,16 +81,25 @@ impl Hub {
     }
 
     /// Begins to read for the cohort whose turn it is. `None` if its watchers cannot receive events.
-    fn next_cohort(&mut self, view: &View, commits: usize, work: &mut Work) -> Option<Current> {
+    pub(super) fn next_cohort(
+        &mut self,
+        view: &View,
+        commits: usize,
+        work: &mut Work,
+    ) -> Result<Option<Current>, ReadError> {
         let from_cursor = self.cohorts.range(self.cursor..).next();
-        let from = *from_cursor.or_else(|| self.cohorts.first_key_value())?.0;
+        let Some((&from, _)) = from_cursor.or_else(|| self.cohorts.first_key_value()) else {
+            return Ok(None);
+        };
         assert!(from <= self.revision, "a cohort is behind the hub");
         self.cursor = from.next();
-        let cohort: Vec<_> = self.cohorts[&from].iter().copied().take(READERS_MAX).collect();
+        let mut cohort: Vec<_> = self.cohorts[&from].iter().copied().take(READERS_MAX).collect();
         work.add(cohort.len() * Work::MESSAGE);
-        if from < view.compacted() {
+        if self.ranges.is_some() {
+            cohort = self.able_to_read(cohort, from, view)?;
+        } else if from < view.compacted() {
             self.end_compacted(cohort, from, view.compacted());
-            return None;
+            return Ok(None);
         }
         let mut members: BTreeMap<TopicKey, Vec<WatcherKey>> = BTreeMap::new();
         let mut unfinished = None;
@@ -87,10 +113,10 @@ impl Hub {
         }
         // The other watchers leave the cohort first, so a long response does not delay them.
         if members.is_empty() {
-            let unfinished = unfinished?;
+            let Some(unfinished) = unfinished else { return Ok(None) };
             self.leave_cohort(unfinished.watcher, from);
             let (history, reading) = self.read_fragment(unfinished);
-            return Some(Current { from, history, reading });
+            return Ok(Some(Current { from, history, reading }));
         }
         let mut window = Window::first(&self.config.limits, commits, self.config.seed);
         for (topic, watchers) in members {
@@ -103,7 +129,7 @@ impl Hub {
         let end = other.map_or(self.revision.next(), |(other, _)| *other);
         let end = self.barrier.filter(|barrier| *barrier > from).map_or(end, |at| at.min(end));
         let history = History::new(Position::first_of(from), end);
-        Some(Current { from, history, reading: Reading::Window(window) })
+        Ok(Some(Current { from, history, reading: Reading::Window(window) }))
     }
 
     /// Continues a read. Returns the number of commits if it has ended.
@@ -115,11 +141,7 @@ impl Hub {
     ) -> Result<usize, ReadError> {
         let Current { from, history, reading } = &mut current;
         if *from < view.compacted() {
-            let watchers = match current.reading {
-                Reading::Window(all) => all.shares.into_iter().flat_map(|s| s.watchers).collect(),
-                Reading::Fragment(fragment) => vec![fragment.watcher],
-            };
-            self.end_compacted(watchers, current.from, view.compacted());
+            self.end_compacted(reading.watchers(), *from, view.compacted());
             return Ok(0);
         }
         let stop = match reading {
@@ -130,6 +152,11 @@ impl Hub {
             self.current = Some(current);
             return Ok(0);
         }
+        Ok(self.finish(current, stop))
+    }
+
+    /// Sends the events of a read that has ended, or begins its second pass. Returns the number of commits.
+    pub(super) fn finish(&mut self, current: Current, stop: Stop) -> usize {
         let Current { from, history, reading } = current;
         match reading {
             Reading::Fragment(fragment) => self.send_fragment(fragment, from, &history, stop),
@@ -142,10 +169,10 @@ impl Hub {
                     Pass::Measure => self.reserve_for(window, from, end),
                     Pass::Keep | Pass::Fill => self.send_window(window, from, end),
                 }
-                return Ok(commits);
+                return commits;
             }
         }
-        Ok(0)
+        0
     }
 
     /// Begins the second pass, for the watchers whose streams can reserve memory for their events.
@@ -223,7 +250,7 @@ impl Hub {
         }
     }
 
-    fn forget_promises(&mut self) {
+    pub(super) fn forget_promises(&mut self) {
         while let Some(key) = self.promises.pop() {
             if let Some(stream) = self.streams.get_mut(key) {
                 stream.promised_bytes = 0;
@@ -233,7 +260,12 @@ impl Hub {
         }
     }
 
-    fn end_compacted(&mut self, watchers: Vec<WatcherKey>, from: Revision, compacted: Revision) {
+    pub(super) fn end_compacted(
+        &mut self,
+        watchers: Vec<WatcherKey>,
+        from: Revision,
+        compacted: Revision,
+    ) {
         self.forget_promises();
         for key in watchers {
             let Some(watcher) = self.watchers.get(key) else { continue };
@@ -244,7 +276,7 @@ impl Hub {
         }
     }
 
-    fn end_watch(&mut self, key: WatcherKey, kind: Kind) {
+    pub(super) fn end_watch(&mut self, key: WatcherKey, kind: Kind) {
         let (stream, id) = (self.watchers[key].stream, self.watchers[key].id);
         self.remove(key);
         // The header contains no revision, like in etcd, because the client cannot resume.

@@ -31,6 +31,14 @@ impl EventFilter {
     }
 }
 
+/// Where the previous version of a changed key is.
+#[derive(Clone, Copy)]
+pub(super) enum Previous<'a> {
+    In(&'a View),
+    /// A data range has sent it together with the change.
+    Known(Option<&'a Bytes>),
+}
+
 /// The event of one change. It is encoded at most once with and once without the previous version.
 #[derive(Clone, Default)]
 pub(super) struct Encoded {
@@ -41,7 +49,7 @@ pub(super) struct Encoded {
 impl Encoded {
     pub(super) fn event(
         &mut self,
-        view: &View,
+        source: Previous<'_>,
         change: &Change,
         revision: Revision,
         filter: EventFilter,
@@ -54,7 +62,10 @@ impl Encoded {
         let mut previous = None;
         if needs_previous(change, filter) {
             work.add(Work::READ);
-            previous = view.previous(&change.key, revision)?.map(|record| record.encoded);
+            previous = match source {
+                Previous::In(view) => view.previous(&change.key, revision)?.map(|old| old.encoded),
+                Previous::Known(known) => known.cloned(),
+            };
         }
         let event = encode(change, revision, previous);
         work.copy(event.len());
@@ -69,20 +80,20 @@ impl Encoded {
 /// Encodes the events of one commit.
 pub(super) struct Encoder<'a> {
     commit: &'a Commit,
-    view: &'a View,
     /// Empty until the first event, because many commits have no watcher.
     done: Vec<Encoded>,
 }
 
 impl<'a> Encoder<'a> {
-    pub(super) fn new(commit: &'a Commit, view: &'a View) -> Self {
-        Self { commit, view, done: Vec::new() }
+    pub(super) fn new(commit: &'a Commit) -> Self {
+        Self { commit, done: Vec::new() }
     }
 
     /// Encodes the events of some changes, and returns their size. `None` if this is too much work.
     pub(super) fn measure(
         &mut self,
         which: &[usize],
+        previous: impl Fn(usize) -> Previous<'a>,
         filter: EventFilter,
         work: &mut Work,
     ) -> Result<Option<usize>, ReadError> {
@@ -93,7 +104,7 @@ impl<'a> Encoder<'a> {
             if work.is_used_up() {
                 return Ok(None);
             }
-            let event = self.done[at].event(self.view, &changes[at], *revision, filter, work)?;
+            let event = self.done[at].event(previous(at), &changes[at], *revision, filter, work)?;
             bytes += event.len();
             // This is the work of `join`.
             work.copy(if which.len() > 1 { event.len() } else { 0 });

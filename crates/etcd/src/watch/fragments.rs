@@ -4,10 +4,10 @@
 
 use std::ops::ControlFlow;
 
-use mvcc::{Change, ReadError, Revision, View};
+use mvcc::{Change, ReadError, Revision};
 
 use super::catch_up::Reading;
-use super::encode::{Encoded, EventFilter};
+use super::encode::{Encoded, EventFilter, Previous};
 use super::history::{History, Position, Stop, Visitor};
 use super::hub::{Hub, WatcherKey};
 use super::index::Keys;
@@ -37,14 +37,14 @@ pub(super) struct Fragment {
 impl Visitor for Fragment {
     fn change(
         &mut self,
-        view: &View,
+        previous: Previous<'_>,
         change: &Change,
         revision: Revision,
         work: &mut Work,
     ) -> Result<ControlFlow<()>, ReadError> {
         if self.filter.matches(change) && self.keys.contains(&change.key) {
             let mut encoded = Encoded::default();
-            let event = encoded.event(view, change, revision, self.filter, work)?;
+            let event = encoded.event(previous, change, revision, self.filter, work)?;
             if !self.events.is_empty() && self.events.len() + event.len() >= self.bytes_max {
                 return Ok(ControlFlow::Break(()));
             }

@@ -5,6 +5,8 @@ use std::ops::ControlFlow;
 
 use mvcc::{Change, EventPosition, Part, ReadError, Revision, View};
 
+use super::encode::Previous;
+use super::ranges::Cursors;
 use super::work::Work;
 
 /// The position of a change. It is valid in later views, too, which may divide its revision into other parts.
@@ -13,11 +15,13 @@ pub(super) struct Position {
     /// The beginning of a part, and the number of changes between it and the position.
     start: EventPosition,
     skipped: usize,
+    /// The position within its revision, in a split keyspace.
+    pub(super) cursors: Cursors,
 }
 
 impl Position {
     pub(super) fn first_of(revision: Revision) -> Self {
-        Self { start: revision.into(), skipped: 0 }
+        Self { start: revision.into(), skipped: 0, cursors: Cursors::default() }
     }
 
     /// All changes of earlier revisions are before the position.
@@ -31,7 +35,7 @@ pub(super) trait Visitor {
     /// After a break, this change is the next one again.
     fn change(
         &mut self,
-        view: &View,
+        previous: Previous<'_>,
         change: &Change,
         revision: Revision,
         work: &mut Work,
@@ -102,19 +106,21 @@ impl History {
         while let Some(change) = part.changes.get(self.next.skipped) {
             work.add(Work::READ);
             work.copy(size(change));
-            let stop = if visitor.change(view, change, part.revision, work)?.is_break() {
-                Stop::Break
-            } else {
-                self.next.skipped += 1;
-                if !work.is_used_up() {
-                    continue;
-                }
-                Stop::Pause
-            };
+            let stop =
+                if visitor.change(Previous::In(view), change, part.revision, work)?.is_break() {
+                    Stop::Break
+                } else {
+                    self.next.skipped += 1;
+                    if !work.is_used_up() {
+                        continue;
+                    }
+                    Stop::Pause
+                };
             self.part = Some((part, after));
             return Ok(Some(stop));
         }
-        self.next = Position { start: after, skipped: self.next.skipped - part.changes.len() };
+        self.next.start = after;
+        self.next.skipped -= part.changes.len();
         Ok((!part.continues && visitor.revision_ended().is_break()).then_some(Stop::Break))
     }
 }

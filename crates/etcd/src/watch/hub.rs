@@ -9,7 +9,7 @@ use bytes::Bytes;
 use mvcc::Revision;
 use proto::etcdserverpb::watch_create_request::FilterType;
 use proto::etcdserverpb::watch_request::RequestUnion;
-use proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest};
+use proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest};
 
 use crate::error::Error;
 
@@ -19,6 +19,7 @@ use super::encode::EventFilter;
 use super::index::{Index, Keys};
 use super::interval::mix;
 use super::message::{Kind, Message, NO_WATCH};
+use super::ranges::Ranges;
 use super::slab::{Key, Slab};
 use super::stream::{Memory, Stream, StreamId, Usage};
 use super::{Limits, WatchConfig};
@@ -68,8 +69,10 @@ pub(super) struct Watcher {
     pub(super) id: i64,
     pub(super) topic: TopicKey,
     pub(super) state: WatcherState,
-    /// The requested start; `Revision(0)` means the next commit.
+    /// The requested start, or else the newest revision at its creation. It gets no progress notification below that.
     pub(super) start: Revision,
+    /// In a split keyspace, the root's compacted revision at its creation.
+    pub(super) compacted: Revision,
     pub(super) fragment: bool,
     /// Its approximate memory.
     pub(super) bytes: usize,
@@ -122,6 +125,10 @@ pub struct Hub {
     pub(super) deadlines: BTreeSet<(Duration, StreamKey)>,
     /// The number of watchers that are not synced.
     pub(super) behind: usize,
+    /// `None` unless the keyspace is split.
+    pub(super) ranges: Option<Box<Ranges>>,
+    /// Whether the keyspace is known to have one range.
+    pub(super) is_unsplit: bool,
     ready: VecDeque<StreamKey>,
     opened: u64,
 }
@@ -147,6 +154,8 @@ impl Hub {
             work: 0,
             deadlines: BTreeSet::new(),
             behind: 0,
+            ranges: None,
+            is_unsplit: false,
             ready: VecDeque::new(),
             opened: 0,
         }
@@ -156,6 +165,11 @@ impl Hub {
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.revision
+    }
+
+    /// The newest revision that a client of this node may know.
+    pub(super) fn newest(&self) -> Revision {
+        self.ranges.as_ref().map_or(self.revision, |ranges| ranges.revision)
     }
 
     /// The limits.
@@ -212,6 +226,9 @@ impl Hub {
         for watcher in watchers {
             self.remove(watcher);
         }
+        if let Some(ranges) = &mut self.ranges {
+            ranges.progress_requests.remove(&key);
+        }
         self.deadlines.remove(&at);
         self.streams.remove(key);
     }
@@ -264,11 +281,17 @@ impl Hub {
             Ok(valid) => valid,
             Err(reason) => return self.refuse(stream, reason),
         };
-        let start = Revision(request.start_revision);
-        let next = if start == Revision(0) { self.revision.next() } else { start };
+        let (start, next) = match request.start_revision {
+            0 => (self.newest(), self.newest().next()),
+            start => (Revision(start), Revision(start)),
+        };
         let watcher = self.insert(key, request, (keys, id), (start, next));
         let revision = self.received_up_to(watcher);
         self.send(key, self.message(revision, id, Kind::Created, Bytes::new()));
+        let compacted = self.watchers[watcher].compacted;
+        if next < compacted {
+            self.end_watch(watcher, Kind::Compacted { compacted });
+        }
         Ok(())
     }
 
@@ -292,6 +315,10 @@ impl Hub {
     /// The state of a stream from which all messages were taken. `None` if it is in the middle of a response.
     #[must_use]
     pub fn bookmarks(&self, stream: StreamId) -> Option<Bookmarks> {
+        let awaits_progress = self
+            .ranges
+            .as_ref()
+            .is_some_and(|all| all.progress_requests.contains_key(&stream.into()));
         let stream = self.streams.get(stream.into())?;
         let describe = |&key: &WatcherKey| {
             let watcher = &self.watchers[key];
@@ -321,8 +348,13 @@ impl Hub {
         };
         let header = self.message(self.revision, NO_WATCH, Kind::Progress, Bytes::new()).header;
         let is_complete = stream.bytes() == 0 && stream.unfinished.is_none();
-        is_complete
-            .then(|| Bookmarks::new(header, stream.next_id, stream.watchers.values().map(describe)))
+        is_complete.then(|| {
+            let watches = stream.watchers.values().map(describe);
+            let mut bookmarks = Bookmarks::new(header, stream.next_id, watches);
+            let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
+            bookmarks.sent(WatchRequest { request_union: awaits_progress.then_some(progress) });
+            bookmarks
+        })
     }
 
     /// Adds a watcher that was asked for at `start`, and needs the revision `next`.
@@ -348,6 +380,7 @@ impl Hub {
             topic,
             state: WatcherState::Synced { slot: usize::MAX, from: Revision(0) },
             start,
+            compacted: self.ranges.as_ref().map_or(Revision(0), |ranges| ranges.compacted),
             fragment: request.fragment,
             bytes,
             progress_due: request.progress_notify.then_some(true),
@@ -399,7 +432,7 @@ impl Hub {
     ) -> Result<(), RequestError> {
         let stream = self.writable(stream)?;
         let kind = Kind::Refused { reason: reason.into() };
-        self.send(stream, self.message(self.revision, NO_WATCH, kind, Bytes::new()));
+        self.send(stream, self.message(self.newest(), NO_WATCH, kind, Bytes::new()));
         Ok(())
     }
 
@@ -418,12 +451,18 @@ impl Hub {
     }
 
     /// Sends a progress notification for the whole stream. Sends nothing if the stream has no watchers, or if one of
-    /// them is behind or has not started yet.
+    /// them is behind or has not started yet. In a split keyspace, the notification waits for watchers that are behind.
     ///
     /// # Errors
     /// See [`RequestError`].
     pub fn progress(&mut self, stream: StreamId) -> Result<(), RequestError> {
-        self.progress_for(stream, NO_WATCH)
+        let key = self.writable(stream)?;
+        if self.ranges.is_some() {
+            self.request_progress(key);
+        } else {
+            self.send_progress(key, NO_WATCH);
+        }
+        Ok(())
     }
 
     /// The same for the [`Bookmarks`] of the node that forwards the stream. That node does not pass it on.
@@ -431,33 +470,41 @@ impl Hub {
     /// # Errors
     /// See [`RequestError`].
     pub fn progress_for_bookmarks(&mut self, stream: StreamId) -> Result<(), RequestError> {
-        self.progress_for(stream, FOR_BOOKMARKS)
+        self.send_progress(self.writable(stream)?, FOR_BOOKMARKS);
+        Ok(())
     }
 
-    fn progress_for(&mut self, stream: StreamId, id: i64) -> Result<(), RequestError> {
-        let key = self.writable(stream)?;
+    /// Returns whether the stream was ready for the notification.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(super) fn send_progress(&mut self, key: StreamKey, id: i64) -> bool {
         let revision = self.revision;
+        // broken ReportsRootRevisionAsProgress: let revision = self.newest();
         let stream = &mut self.streams[key];
         while stream.future.first().is_some_and(|(start, _)| *start <= revision) {
             stream.future.pop_first();
         }
         // A bookmark never moves back, so a watch that has not begun keeps its own.
         let have_begun = stream.future.is_empty() || id == FOR_BOOKMARKS;
-        if stream.behind == 0 && have_begun && !stream.watchers.is_empty() {
+        let is_ready = stream.behind == 0 && have_begun && !stream.watchers.is_empty();
+        if is_ready {
             self.send(key, self.message(revision, id, Kind::Progress, Bytes::new()));
         }
-        Ok(())
+        is_ready
     }
 
     /// The time at which [`Hub::tick`] must be called next.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
-        self.deadlines.first().map(|(at, _)| *at)
+        let ranges = self.ranges.as_ref().and_then(|ranges| ranges.next_deadline());
+        self.deadlines.first().map(|(at, _)| *at).into_iter().chain(ranges).min()
     }
 
     /// Sends progress notifications to all watchers that have requested them and have received nothing else since the
-    /// last deadline of their stream.
+    /// last deadline of their stream. Stops waiting for silent ranges, and repeats failed [queries](Hub::next_query).
     pub fn tick(&mut self, now: Duration) {
+        if let Some(ranges) = &mut self.ranges {
+            ranges.tick(now);
+        }
         while let Some((at, key)) = self.deadlines.first().copied()
             && at <= now
         {
@@ -567,7 +614,9 @@ impl Hub {
     /// The last revision of which the watcher has received all events.
     pub(super) fn received_up_to(&self, watcher: WatcherKey) -> Revision {
         match self.watchers[watcher].state {
-            WatcherState::Synced { .. } => self.revision,
+            WatcherState::Synced { from, .. } => {
+                from.previous().min(self.newest()).max(self.revision)
+            }
             WatcherState::Behind { next } | WatcherState::Stalled { next } => next.previous(),
         }
     }
@@ -580,6 +629,9 @@ impl Hub {
             let topic = Topic { keys: keys.clone(), filter, synced: Vec::new(), watchers: 0 };
             let key = self.topics.insert(topic);
             self.index.insert(&keys, key);
+            if let Some(ranges) = &mut self.ranges {
+                ranges.topic_added(key, &self.topics[key]);
+            }
             key
         });
         self.topics[key].watchers += 1;

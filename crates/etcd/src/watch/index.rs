@@ -29,6 +29,13 @@ impl Keys {
         }
     }
 
+    pub(super) fn span(&self) -> KeySpan {
+        match self {
+            Self::One(key) => KeySpan::one(key),
+            Self::Span(span) => span.clone(),
+        }
+    }
+
     pub(super) fn contains(&self, key: &[u8]) -> bool {
         match self {
             Self::One(one) => one == key,

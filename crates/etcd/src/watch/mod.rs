@@ -6,9 +6,11 @@
 //! ```text
 //!   requests ----> Hub ----> next_ready() the next stream with new messages
 //!   commits  ----> Hub ----> take(stream) the next message, ready to be sent
-//!   views    ----> Hub.catch_up() reads history, in small steps
+//!   views    ----> Hub.step() reads history, in small steps
 //!   time     ----> Hub.tick(), at next_deadline()
 //! ```
+//!
+//! In a split keyspace, the hub gets its events from [queries](Hub::next_query) instead. `ranges/mod.rs` explains this.
 //!
 //! # Synced watchers and watchers that are behind
 //!
@@ -75,6 +77,7 @@ mod index;
 mod interval;
 mod message;
 mod publish;
+mod ranges;
 mod schedule;
 mod slab;
 mod stream;
@@ -88,6 +91,7 @@ use std::time::Duration;
 pub use bookmarks::Bookmarks;
 pub use hub::{Counts, Hub, RequestError};
 pub use message::{Kind, Message};
+pub use ranges::QueryId;
 pub use stream::{Memory, StreamId, Usage};
 
 /// The limits of a hub.
@@ -112,6 +116,8 @@ pub struct Limits {
     /// The time between progress notifications while there are no events. Each stream adds a different delay of up to a
     /// tenth.
     pub progress_interval: Duration,
+    /// How long the hub waits for a data range before it continues without the watchers of that range: half an election timeout.
+    pub silence: Duration,
 }
 
 impl Default for Limits {
@@ -125,6 +131,7 @@ impl Default for Limits {
             step_work_max: 50_000,
             fragment_bytes: 2 << 20,
             progress_interval: Duration::from_secs(600),
+            silence: Duration::from_millis(500),
         }
     }
 }

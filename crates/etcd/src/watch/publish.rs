@@ -2,7 +2,7 @@
 
 use mvcc::{Commit, ReadError, Revision, View};
 
-use super::encode::Encoder;
+use super::encode::{Encoder, Previous};
 use super::hub::{Hub, TopicKey, WatcherState};
 use super::work::Work;
 
@@ -14,7 +14,7 @@ impl Hub {
     /// # Errors
     /// Those of the engine. Drop the hub then, because some watchers may have missed events.
     pub fn publish(&mut self, commit: &Commit, view: &View) -> Result<(), ReadError> {
-        if commit.revision <= self.revision {
+        if commit.revision <= self.revision || self.ranges.is_some() {
             return Ok(());
         }
         let mut work = Work::new(self.config.limits.step_work_max);
@@ -26,10 +26,23 @@ impl Hub {
             return Ok(());
         };
         self.revision = commit.revision;
-        let mut encoder = Encoder::new(commit, view);
+        self.send_commit(commit, topics, |_| Previous::In(view), &mut work)?;
+        self.work += work.done();
+        Ok(())
+    }
+
+    /// Sends the commit with the revision of the hub to the synced watchers of its topics.
+    pub(super) fn send_commit<'a>(
+        &mut self,
+        commit: &'a Commit,
+        topics: Vec<(TopicKey, Vec<usize>)>,
+        previous: impl Fn(usize) -> Previous<'a>,
+        work: &mut Work,
+    ) -> Result<(), ReadError> {
+        let mut encoder = Encoder::new(commit);
         for (topic, changes) in topics {
             let filter = self.topics[topic].filter;
-            let bytes = encoder.measure(&changes, filter, &mut work)?;
+            let bytes = encoder.measure(&changes, &previous, filter, work)?;
             let mut events = None;
             let mut slot = 0;
             // A watcher that falls behind is removed from the list, and the last one moves to its slot.
@@ -50,13 +63,12 @@ impl Hub {
                 }
             }
         }
-        self.work += work.done();
         Ok(())
     }
 
     /// The topics with synced watchers that want events of the commit, with the positions of these changes. `None` if
     /// finding them is too much work.
-    fn matching_topics(
+    pub(super) fn matching_topics(
         &self,
         commit: &Commit,
         work: &mut Work,
@@ -90,6 +102,12 @@ impl Hub {
     /// snapshot. All watchers that should have received them fall behind. Does nothing if the hub is already at
     /// `revision` or later.
     pub fn jump(&mut self, revision: Revision) {
+        if self.ranges.is_none() {
+            self.skip_to(revision);
+        }
+    }
+
+    pub(super) fn skip_to(&mut self, revision: Revision) {
         if revision <= self.revision {
             return;
         }

@@ -131,11 +131,17 @@ impl Hub {
         stream.unfinished.take_if(|unfinished| unfinished.watcher == key);
         stream.notify.remove(&key);
         stream.future.remove(&(watcher.start, key));
+        if let Some(ranges) = &mut self.ranges {
+            ranges.watcher_removed(key, watcher.stream);
+        }
         let topic = &mut self.topics[watcher.topic];
         topic.watchers -= 1;
         if topic.watchers == 0 {
             let topic = self.topics.remove(watcher.topic).expect("the watcher exists");
             self.index.remove(&topic.keys, watcher.topic);
+            if let Some(ranges) = &mut self.ranges {
+                ranges.topic_removed(watcher.topic, &topic);
+            }
         }
     }
 }

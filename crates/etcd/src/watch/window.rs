@@ -3,10 +3,10 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use mvcc::{Change, ReadError, Revision, View};
+use mvcc::{Change, ReadError, Revision};
 
 use super::Limits;
-use super::encode::{Encoded, EventFilter};
+use super::encode::{Encoded, EventFilter, Previous};
 use super::history::{Visitor, size};
 use super::hub::{Topic, WatcherKey};
 use super::index::Index;
@@ -85,7 +85,7 @@ impl Share {
 impl Visitor for Window {
     fn change(
         &mut self,
-        view: &View,
+        previous: Previous<'_>,
         change: &Change,
         revision: Revision,
         work: &mut Work,
@@ -98,7 +98,7 @@ impl Visitor for Window {
             if outcome.is_err() || !share.filter.matches(change) {
                 return;
             }
-            outcome = encoded.event(view, change, revision, share.filter, work).map(|event| {
+            outcome = encoded.event(previous, change, revision, share.filter, work).map(|event| {
                 share.bytes += event.len();
                 self.bytes += event.len();
                 if self.pass == Pass::Keep && self.bytes > KEPT_WINDOWS_MAX * self.bytes_max {

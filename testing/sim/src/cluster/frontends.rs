@@ -104,7 +104,7 @@ impl Cluster {
         token: Token,
         answer: &Result<(), Error>,
     ) -> Result<(), Finding> {
-        let (profile, seed) = (&self.plan.profile.frontend, self.plan.seed ^ token.0);
+        let (profile, seed) = (&self.plan.profile, self.plan.seed ^ token.0);
         let process = self.hosts.get_mut(&id).and_then(|host| host.process.as_mut());
         let Some(process) = process else { return Ok(()) };
         let Some((range, opener)) = process.opening.remove(&token) else { return Ok(()) };

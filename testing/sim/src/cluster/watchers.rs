@@ -2,7 +2,8 @@
 //!
 //! The frontend of an open range uses the watch hub in the same way as a real frontend thread. It processes commits some
 //! time after they were applied, with a view that may be newer. It reads the history for watches that are behind, one
-//! window at a time. If too many commits are waiting, the hub continues from the history.
+//! window at a time. If too many commits are waiting, the hub continues from the history. In a split keyspace, the frontend
+//! passes the queries of the hub to the core.
 //!
 //! A watch belongs to a client, which receives messages at its own speed. If the client loses its connection, it
 //! connects to another member and resumes after the last revision that it has received. All messages are recorded for
@@ -12,7 +13,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd::watch::{Hub, StreamId};
+use etcd::split::{Answer, EventsQuery};
+use etcd::watch::{Hub, QueryId, StreamId};
 use history::record::{
     Connection, Filters, Incarnation, Revision, Span, Watch, WatchContent, WatchMessage,
 };
@@ -28,7 +30,7 @@ use super::{Action, Cluster, ProcessAction};
 use crate::check::{Finding, Rules};
 use crate::judge::record;
 use crate::plan::{MemberIndex, WatchRequest};
-use crate::profile::FrontendProfile;
+use crate::profile::Profile;
 
 /// The maximum number of commits that wait for a frontend. If there are more, they are dropped, and the hub continues
 /// from the history.
@@ -47,6 +49,8 @@ pub(crate) struct Frontend {
     /// When the last request or watch has arrived.
     pub(super) used_at: Duration,
     hub: Hub,
+    /// Differs from that of earlier frontends of the process, whose queries may still be answered.
+    seed: u64,
     news: VecDeque<News>,
     /// The time of its next turn.
     turn_at: Option<Duration>,
@@ -56,22 +60,30 @@ pub(crate) struct Frontend {
 
 impl Frontend {
     pub(crate) fn new(
-        frontend: &FrontendProfile,
+        profile: &Profile,
         member: NodeId,
         seed: u64,
         revision: mvcc::Revision,
     ) -> Self {
-        let limits = etcd::watch::Limits {
+        let frontend = &profile.frontend;
+        let mut limits = etcd::watch::Limits {
             stream_bytes_max: frontend.stream_bytes,
             window_commits_max: frontend.window_commits,
             fragment_bytes: frontend.fragment_bytes,
             progress_interval: Duration::from_micros(frontend.progress_us.max(1)),
+            silence: profile.election() / 2,
             ..etcd::watch::Limits::default()
         };
+        if profile.boundaries > 0 {
+            // Each window takes a round trip. Small pages end within revisions.
+            limits.window_commits_max *= 16;
+            limits.window_bytes_max >>= seed % 2 * 8;
+        }
         let config = etcd::watch::WatchConfig { cluster_id: 1, member_id: member.0, limits, seed };
         Self {
             used_at: Duration::ZERO,
             hub: Hub::new(config, revision, 0),
+            seed,
             news: VecDeque::new(),
             turn_at: None,
             streams: Vec::new(),
@@ -134,6 +146,10 @@ fn small(wide: u64) -> u32 {
     u32::try_from(wide & 0xffff_ffff).unwrap_or(u32::MAX)
 }
 
+fn broken(error: impl std::error::Error) -> Finding {
+    ("the watch hub can read", error.to_string())
+}
+
 impl Cluster {
     /// A client of the plan creates a watch.
     pub(super) fn watch(&mut self, at: MemberIndex, request: WatchRequest) -> Result<(), Finding> {
@@ -193,6 +209,7 @@ impl Cluster {
         let (range, request, start) = (watcher.keyspace.range, watcher.request, watcher.next);
         let local = self.hosts[&at].clock.monotonic(self.now);
         let incarnation = self.hosts[&at].incarnation;
+        self.show_state(at, range)?;
         let Some(frontend) = self.frontend(at, range) else { return Ok(()) };
         let stream = frontend.hub.open(local);
         frontend.streams.push((stream, number));
@@ -261,8 +278,6 @@ impl Cluster {
 
     /// Executes a turn of a frontend.
     pub(super) fn frontend_turn(&mut self, id: NodeId, range: RangeId) -> Result<(), Finding> {
-        let broken =
-            |error: mvcc::ReadError| -> Finding { ("the watch hub can read", error.to_string()) };
         let Some(host) = self.hosts.get_mut(&id) else { return Ok(()) };
         let local = host.clock.monotonic(self.now);
         let term = host.raft_of(range).map(raft::Raft::term);
@@ -273,6 +288,7 @@ impl Cluster {
         let Some((machine, term)) = process.core.machine_of(range).zip(term) else { return Ok(()) };
         let view = machine.view();
         frontend.hub.set_term(term.0);
+        frontend.hub.observe(&view).map_err(broken)?;
         for news in frontend.news.drain(..) {
             match news {
                 News::Commit(commit) => frontend.hub.publish(&commit, &view).map_err(broken)?,
@@ -282,17 +298,17 @@ impl Cluster {
         if frontend.hub.next_deadline().is_some_and(|deadline| deadline <= local) {
             frontend.hub.tick(local);
         }
-        let mut read = 0;
-        if frontend.hub.is_behind() {
-            let window = frontend.hub.limits().window_commits_max;
-            read = frontend.hub.catch_up(&view, window).map_err(broken)?;
+        let has_read = frontend.hub.step(local, &view).map_err(broken)?;
+        let queries: Vec<_> = std::iter::from_fn(|| frontend.hub.next_query()).collect();
+        if frontend.hub.parked() > 0 {
+            self.tally.count("watch: waits for a silent range");
         }
         let mut ready = Vec::new();
         while let Some(stream) = frontend.hub.next_ready() {
             ready.extend(frontend.streams.iter().find(|(id, _)| *id == stream).map(|(_, w)| *w));
         }
         let deadline = frontend.hub.next_deadline().map(|deadline| host.clock.when(deadline));
-        if read > 0 {
+        if has_read {
             self.tally.count("watch: history read");
             let at = self.now + Duration::from_micros(1) + self.draw_us(1_000);
             self.wake_frontend(id, range, at);
@@ -303,7 +319,33 @@ impl Cluster {
         for number in ready {
             self.schedule_watch_message(number);
         }
-        Ok(())
+        queries.into_iter().try_for_each(|query| self.ask_for_events(id, range, query))
+    }
+
+    /// Shows a hub the newest state of its range, before the request of a client.
+    fn show_state(&mut self, id: NodeId, range: RangeId) -> Result<(), Finding> {
+        let view = self.core(id).and_then(|core| Some(core.machine_of(range)?.view()));
+        let Some((frontend, view)) = self.frontend(id, range).zip(view) else { return Ok(()) };
+        frontend.hub.observe(&view).map_err(broken)
+    }
+
+    fn ask_for_events(
+        &mut self,
+        id: NodeId,
+        root: RangeId,
+        (number, range, query): (QueryId, u64, EventsQuery),
+    ) -> Result<(), Finding> {
+        let seed = self.frontend(id, root).map(|frontend| frontend.seed);
+        self.tally.count("watch: page requested");
+        self.query(id, RangeId(range), query.into(), move |cluster, answer| {
+            let local = cluster.local(id);
+            if let Some(frontend) = cluster.frontend(id, root).filter(|one| Some(one.seed) == seed)
+            {
+                frontend.hub.answer(local, number, answer.ok().and_then(Answer::into_events));
+                cluster.wake_frontend(id, root, cluster.now);
+            }
+            Ok(())
+        })
     }
 
     /// A message is ready. The client receives it after some time.
@@ -460,6 +502,7 @@ impl Cluster {
     fn request_progress(&mut self, number: usize) -> Result<(), Finding> {
         let Some(line) = self.watchers.0[number].line else { return Ok(()) };
         let range = self.watchers.0[number].keyspace.range;
+        self.show_state(line.node, range)?;
         let Some(frontend) = self.frontend(line.node, range) else { return Ok(()) };
         if frontend.hub.accepts(line.stream) {
             let asked = frontend.hub.progress(line.stream);

@@ -3,6 +3,8 @@
 mod cases;
 mod client;
 mod simulation;
+mod split;
+mod split_cases;
 
 use broken::Search;
 
@@ -18,7 +20,16 @@ fn clients_receive_the_complete_history() {
         coverage.add(&Simulation::new(seed).run(STEPS));
     }
     // An event that never occurred was not tested.
-    coverage.check();
+    coverage.check(&["fell behind", "jump"]);
+}
+
+#[test]
+fn clients_of_a_split_keyspace_receive_the_complete_history() {
+    let mut coverage = Coverage::default();
+    for seed in 0..300 {
+        coverage.add(&Simulation::split(seed).run(STEPS));
+    }
+    coverage.check(&["parked", "page within a revision"]);
 }
 
 #[test]
@@ -30,6 +41,22 @@ fn every_variant_is_caught() {
             Ok(())
         });
     }
+    for name in [
+        "OrdersEventsByRangeOnly",
+        "TakesChangedRangeForIdle",
+        "SkipsEventsOfSilentRange",
+        "TrustsQueriesFromBeforeWatch",
+        "ReportsRootRevisionAsProgress",
+    ] {
+        search.variant(name, None, 0..100, |seed| {
+            Simulation::split(seed).run(STEPS);
+            Ok(())
+        });
+    }
+    search.variant("OutrunsWatchersThatCatchUp", None, 0..1, |_| {
+        split_cases::request_progress_during_catch_up();
+        Ok(())
+    });
     search.end();
 }
 

@@ -16,6 +16,7 @@ use proto::mvccpb::{Event, KeyValue};
 use super::super::interval::mix;
 use super::super::{Hub, Limits, Memory, RequestError, WatchConfig};
 use super::client::{Client, History, HistoryEvent, WatchOptions};
+use super::split::Split;
 
 const LIMITS: Limits = Limits {
     stream_bytes_max: 1500,
@@ -26,11 +27,14 @@ const LIMITS: Limits = Limits {
     step_work_max: 1000,
     fragment_bytes: 160,
     progress_interval: Duration::from_secs(10),
+    silence: Duration::from_secs(5),
 };
 
 pub(super) struct Simulation {
     random: u64,
     state: State<MemEngine>,
+    /// The same history in several ranges. If there are some, the hub never sees `state`.
+    split: Option<Split>,
     index: u64,
     hub: Hub,
     now: Duration,
@@ -71,8 +75,8 @@ impl Coverage {
         }
     }
 
-    pub(super) fn check(&self) {
-        for what in [
+    pub(super) fn check(&self, special: &[&str]) {
+        let common = [
             "created",
             "rejected because of its start",
             "rejected because of its range",
@@ -85,12 +89,11 @@ impl Coverage {
             "fragment",
             "last fragment",
             "stream full",
-            "fell behind",
-            "jump",
             "waited for memory",
             "read in fragments",
             "resumed",
-        ] {
+        ];
+        for &what in common.iter().chain(special) {
             let times = self.counts.get(what).copied().unwrap_or(0);
             assert!(times >= 50, "{what} occurred only {times} times: {:?}", self.counts);
         }
@@ -109,6 +112,7 @@ impl Simulation {
             random: mix(seed),
             hub: Hub::new(config, state.revision(), 3),
             state,
+            split: None,
             index: 0,
             now: Duration::ZERO,
             history: Vec::new(),
@@ -118,6 +122,56 @@ impl Simulation {
             memory: Rc::default(),
             coverage: Coverage::default(),
         }
+    }
+
+    pub(super) fn split(seed: u64) -> Self {
+        let mut simulation = Self { split: Some(Split::new(["ac", "b", "cb"])), ..Self::new(seed) };
+        simulation.hub.config.limits.window_bytes_max *= if seed.is_multiple_of(3) { 3 } else { 1 };
+        simulation
+    }
+
+    /// Lets the hub of a split keyspace work, and answers its queries in any order. Ranges fail and come back.
+    fn exchange(&mut self) {
+        let Some(mut split) = self.split.take() else { return };
+        match self.below(100) {
+            0 => _ = split.down.insert(self.below(4)),
+            1..=8 => split.down.clear(),
+            9..=12 => split.follow_compaction(self.below(4)),
+            13..=40 => self.hub.tick(self.now),
+            _ => {}
+        }
+        for _ in 0..self.below(12) {
+            split.step(&mut self.hub, self.now);
+            let number = usize::try_from(self.below(split.queries.len() as u64 + 1)).expect("few");
+            if let Some((.., query)) = split.queries.get(number) {
+                self.coverage.count(if query.from.offset > 0 {
+                    "page within a revision"
+                } else {
+                    "page"
+                });
+                split.answer(&mut self.hub, self.now, number);
+            }
+        }
+        if self.hub.parked() > 0 {
+            self.coverage.count("parked");
+        }
+        self.split = Some(split);
+    }
+
+    /// Lets all ranges answer. Returns whether there was anything to do.
+    fn exchange_without_faults(&mut self) -> bool {
+        let Some(split) = &mut self.split else { return false };
+        split.down.clear();
+        let is_busy = split.step(&mut self.hub, self.now) || !split.queries.is_empty();
+        while !split.queries.is_empty() {
+            split.answer(&mut self.hub, self.now, 0);
+        }
+        let retry = self.hub.ranges.as_ref().and_then(|ranges| ranges.next_deadline());
+        if let Some(at) = retry.filter(|_| !is_busy) {
+            self.now = self.now.max(at);
+            self.hub.tick(self.now);
+        }
+        is_busy || retry.is_some()
     }
 
     fn below(&mut self, limit: u64) -> u64 {
@@ -145,8 +199,12 @@ impl Simulation {
         self.now += Duration::from_millis(self.random % 500);
         let is_scarce = self.chance(5);
         self.memory.0.set(is_scarce);
+        if let Some(split) = &self.split {
+            self.hub.observe(&split.root.view()).expect("memory does not fail");
+        }
         match self.below(100) {
             0..=29 => self.commit(),
+            30..=54 if self.split.is_some() => self.exchange(),
             30..=54 => self.publish(),
             55..=63 => self.catch_up(),
             64..=79 => self.read(),
@@ -202,6 +260,13 @@ impl Simulation {
     }
 
     fn apply(&mut self, batch: Batch) {
+        match (&mut self.split, &batch.commit) {
+            (Some(split), Some(commit)) => split.commit(commit),
+            (Some(split), None) => {
+                split.apply(None, Batch { compact: batch.compact, ..Batch::default() })
+            }
+            (None, _) => {}
+        }
         self.index += 1;
         self.state.apply(Batch { index: self.index, term: 1, ..batch });
     }
@@ -230,6 +295,7 @@ impl Simulation {
     }
 
     fn catch_up(&mut self) {
+        self.exchange();
         let commits = usize::try_from(self.below(12)).expect("small");
         for _ in 0..if self.hub.limits().step_work_max < 100 { 10 } else { 1 } {
             self.hub.catch_up(&self.state.view(), commits).expect("memory does not fail");
@@ -364,13 +430,16 @@ impl Simulation {
     }
 
     fn maintain(&mut self) {
-        if let Some(job) = self.state.freeze() {
-            let done = job.run().expect("memory does not fail");
-            drop(self.state.finish(done));
-        }
-        if let Some(job) = self.state.collect() {
-            let done = job.run().expect("memory does not fail");
-            drop(self.state.finish(done));
+        let ranges = self.split.iter_mut().flat_map(|split| split.data.values_mut());
+        for state in ranges.chain([&mut self.state]) {
+            if let Some(job) = state.freeze() {
+                let done = job.run().expect("memory does not fail");
+                drop(state.finish(done));
+            }
+            if let Some(job) = state.collect() {
+                let done = job.run().expect("memory does not fail");
+                drop(state.finish(done));
+            }
         }
     }
 
@@ -394,11 +463,14 @@ impl Simulation {
     /// Publishes and delivers all events. Then every watch must have received everything.
     fn deliver_everything(&mut self) {
         self.memory.0.set(false);
-        while let Some(commit) = self.commit_at(self.hub.revision().0 + 1) {
+        while self.split.is_none()
+            && let Some(commit) = self.commit_at(self.hub.revision().0 + 1)
+        {
             self.hub.publish(&commit, &self.state.view()).expect("memory does not fail");
         }
         for _ in 0..1_000_000 {
             let read = self.hub.catch_up(&self.state.view(), 3).expect("memory does not fail");
+            let read = read + usize::from(self.exchange_without_faults());
             let took = (0..self.clients.len()).filter(|client| self.take(*client)).count();
             if read + took == 0 && !self.hub.is_behind() {
                 break;
@@ -409,6 +481,7 @@ impl Simulation {
             "some watchers are still behind"
         );
         let revision = self.hub.revision().0;
+        assert_eq!(revision, self.state.revision().0);
         for at in 0..self.clients.len() {
             let stream = self.clients[at].stream;
             assert!(!self.clients[at].is_waiting(), "a request has no response");

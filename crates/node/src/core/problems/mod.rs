@@ -96,7 +96,7 @@ impl<E: Engine> Core<E> {
             (ProblemKind::SlowDisk, self.slow_disk_problem(own).into_iter().collect()),
             (ProblemKind::BrokenLink, self.link_problems(now, own)),
             (ProblemKind::Corruption, self.corruption_problems()?),
-            (ProblemKind::StalledRange, self.stalled_writes(now)?),
+            (ProblemKind::StalledRange, self.stalled_ranges(now)?),
             (ProblemKind::Quota, self.quota_problems()?),
             (ProblemKind::StuckMove, self.cancel_stalled_moves(now)?),
             (ProblemKind::Paused, self.pause_problem().into_iter().collect()),

@@ -14,10 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use etcd::Error;
-use etcd::split::{Answer, Query};
+use etcd::split::{Answer, Query, QueryKind};
 use multiraft::{NodeId, RangeId};
 use prost::Message as _;
 
+use super::held_watches::HeldWatches;
 use crate::core::Token;
 
 /// The maximum numbers of small and of large queries that one node has been asked.
@@ -62,6 +63,10 @@ pub(super) struct Asked {
 }
 
 impl Asked {
+    fn is_for_watches(&self) -> bool {
+        matches!(self.query.kind, Some(QueryKind::Events(_)))
+    }
+
     pub(super) fn bytes(&self) -> usize {
         PENDING_BYTES + self.query.encoded_len()
     }
@@ -134,12 +139,23 @@ pub(in crate::core) struct Queries {
     /// The nodes that have been silent, and until when other replicas are preferred.
     silent: BTreeMap<NodeId, Duration>,
     answers: Vec<(Token, Result<Answer, Error>)>,
+    watches: HeldWatches,
 }
 
 impl Queries {
     pub(in crate::core) fn new(patience: Patience) -> Self {
-        let (pending, due, windows, keyspace_bytes, silent, answers) = Default::default();
-        Self { patience, pending, due, windows, keyspace_bytes, all_bytes: 0, silent, answers }
+        let (pending, due, windows, keyspace_bytes, silent, answers, watches) = Default::default();
+        Self {
+            patience,
+            pending,
+            due,
+            windows,
+            keyspace_bytes,
+            all_bytes: 0,
+            silent,
+            answers,
+            watches,
+        }
     }
 
     /// Adds a query with a new id. `keyspace` is the root of its range.
@@ -150,6 +166,9 @@ impl Queries {
         }
         self.keyspace_bytes.insert(keyspace, used + asked.bytes());
         self.all_bytes += asked.bytes();
+        if asked.is_for_watches() {
+            self.watches.asked(now, asked.range);
+        }
         let (id, fails_at) = (asked.id, now + self.patience.timeout);
         let new = Pending {
             asked,
@@ -235,6 +254,15 @@ impl Queries {
         self.due.first().map(|due| due.0)
     }
 
+    /// The ranges for whose events the watches of this node have waited for `patience`.
+    pub(in crate::core) fn holding_up_watches(
+        &mut self,
+        now: Duration,
+        patience: Duration,
+    ) -> Vec<RangeId> {
+        self.watches.ranges(now, patience, self.patience.timeout)
+    }
+
     fn get(&mut self, id: u64) -> &mut Pending {
         self.pending.get_mut(&id).expect("the query is pending")
     }
@@ -288,6 +316,9 @@ impl Queries {
             self.pending.remove(&id).expect("the query is pending");
         self.due.remove(&(due, id));
         self.all_bytes -= asked.bytes();
+        if asked.is_for_watches() && result.is_ok() {
+            self.watches.answered(asked.range);
+        }
         let left =
             self.keyspace_bytes.remove(&keyspace).expect("the query was counted") - asked.bytes();
         self.keyspace_bytes.extend((left > 0).then_some((keyspace, left)));

@@ -402,12 +402,15 @@ impl<E: Engine> Core<E> {
         Ok(())
     }
 
-    /// The data ranges that hold up the writes of this node, although their root has a leader.
-    pub(super) fn stalled_writes(&mut self, now: Duration) -> Result<Vec<Problem>, Fatal> {
+    /// The data ranges that hold up the writes or the watches of this node, although their root has a leader.
+    pub(super) fn stalled_ranges(&mut self, now: Duration) -> Result<Vec<Problem>, Fatal> {
         let (patience, mut found) =
             (STALLED_AFTER_TIMEOUTS * self.shared.config.replica.election_timeout, Vec::new());
         for range in self.shared.writes.router.stalled(now, patience) {
             found.extend(self.stalled_range(range, "writes")?);
+        }
+        for range in self.queries.holding_up_watches(now, patience) {
+            found.extend(self.stalled_range(range, "watches")?);
         }
         Ok(found)
     }
