@@ -29,6 +29,7 @@ const END_TO_END: &[&str] = &[
     "gateway",
     "keyspaces",
     "nodes",
+    "ranges",
     "catalog",
     "status",
     "corrupt_check",

@@ -29,7 +29,7 @@
 //!   waits for one response. Only the workloads with a fixed rate compare latencies under the same load.
 
 pub(crate) mod auth;
-mod chart;
+pub(crate) mod chart;
 mod cluster;
 pub(crate) mod footprint;
 mod machine;

@@ -38,7 +38,7 @@ Checks and tests:
   variants [--write]           whether our checkers catch known mistakes (--write: docs/internals/verification.md)
   fuzz [TARGET...] [--seconds N] [--keep]
                                every decoder under libFuzzer (--help)
-  blackbox [--seed S] [--minutes M] [--members 3..5] [--keyspace yes] | blackbox regions | blackbox judge FILE...
+  blackbox [--seed S] [--minutes M] [--members 3..6] [--keyspace yes] [--ranges N] | blackbox regions | blackbox judge FILE...
                                real processes under real faults; needs root (--help)
   differential [--requests N] [--seed S] [--users simple|jwt] [--ranges one|many] [--replay STEPS]
                                random requests to a real etcd and to Quorate; all responses are compared
@@ -53,6 +53,7 @@ Measurements:
   auth-cost [OPTION VALUE]...  throughput and CPU time with 1,000 users, next to a real etcd (--help)
   large [OPTION VALUE]...      one member with 10 GiB: restart, memory, lists (--help)
   ranges [OPTION VALUE]...     the cost of many ranges on three members (--help)
+  split [OPTION VALUE]...      latency, and throughput over nodes, of a keyspace in many ranges; needs root (--help)
   failover [--rounds N] [--server ours|etcd]
                                how long clients wait when the leader is killed (--help)
   lab-speed [OPTION VALUE]...  frames per second of the lab's page in a browser (--help)
@@ -103,6 +104,7 @@ fn dispatch() -> Result<()> {
         "auth-cost" => compare::auth::run(rest),
         "large" => large::run(rest),
         "ranges" => ranges::run(rest),
+        "split" => ranges::split::run(rest),
         "fuzz" => fuzz::run(rest),
         "help" | "--help" | "-h" => {
             print!("{HELP}");

@@ -116,6 +116,11 @@ impl Night {
             let args = ["--minutes", FAULTS_MINUTES, "--members", "5", "--keyspace", "yes"];
             e2e::program_with("blackbox", &args.map(str::to_owned), &night.server)?;
             Ok(format!("{FAULTS_MINUTES} minutes with 5 nodes"))
+        })?;
+        self.job("faults in a split keyspace", |night| {
+            let args = ["--minutes", FAULTS_MINUTES, "--members", "6", "--ranges", "12"];
+            e2e::program_with("blackbox", &args.map(str::to_owned), &night.server)?;
+            Ok(format!("{FAULTS_MINUTES} minutes with 12 ranges on 6 nodes"))
         })
     }
 

@@ -154,6 +154,8 @@ calls! {
     KeyspaceUpdate = keyspaces::UPDATE, Unary;
     KeyspaceDelete = keyspaces::DELETE, Unary;
     KeyspaceSnapshot = keyspaces::SNAPSHOT, ServerStream;
+    RangeList = keyspaces::RANGE_LIST, Unary;
+    RangeMove = keyspaces::RANGE_MOVE, Unary;
     NodeList = nodes::LIST, Unary;
     NodeDrain = nodes::DRAIN, Unary;
     NodeToken = nodes::TOKEN, Unary;

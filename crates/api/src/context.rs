@@ -695,6 +695,8 @@ async fn dispatch_rare<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Resul
         Call::KeyspaceList => unary(cx, message, keyspaces::list).await,
         Call::KeyspaceUpdate => unary(cx, message, keyspaces::update).await,
         Call::KeyspaceDelete => unary(cx, message, keyspaces::delete).await,
+        Call::RangeList => unary(cx, message, crate::service::ranges::list).await,
+        Call::RangeMove => unary(cx, message, crate::service::ranges::begin_move).await,
         Call::NodeList => unary(cx, message, nodes::list).await,
         Call::NodeDrain => unary(cx, message, nodes::drain).await,
         Call::NodeToken => unary(cx, message, nodes::token).await,

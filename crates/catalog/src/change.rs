@@ -11,8 +11,8 @@ use proto::etcdserverpb as pb;
 
 use crate::{
     AdministratorsChange, Catalog as _, Dependents, EventReport, JobChange, KeyspaceChange,
-    NodeChange, NodeRecord, Publish, RangeChanges, SettingsChange, administrators, events, jobs,
-    keyspaces, members, nodes, ranges, settings,
+    NodeChange, NodeRecord, Publish, RangeChanges, RangeMove, SettingsChange, administrators,
+    events, jobs, keyspaces, manual, members, nodes, ranges, settings,
 };
 
 /// A change that etcd's API does not have.
@@ -42,11 +42,14 @@ pub enum Change {
     /// Records what a node has observed.
     #[prost(message, tag = "8")]
     Events(EventReport),
+    /// An operator moves a range.
+    #[prost(message, tag = "9")]
+    Move(RangeMove),
 }
 
 #[derive(Clone, PartialEq, Message)]
 struct Encoded {
-    #[prost(oneof = "Change", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     change: Option<Change>,
 }
 
@@ -75,6 +78,7 @@ requests! {
     AdministratorsChange => Administrators,
     SettingsChange => Settings,
     EventReport => Events,
+    RangeMove => Move,
 }
 
 /// The limits of a cluster. Those of the catalog's leader apply.
@@ -240,6 +244,7 @@ fn change_records(editor: &mut Editor<'_, '_>, change: Change) -> Result<Option<
         Change::Node(change) => nodes::change(editor, &change)?,
         Change::Keyspace(change) => return keyspaces::change(editor, *change).map(Some),
         Change::Ranges(changes) => ranges::change(editor, changes)?,
+        Change::Move(request) => manual::begin(editor, request)?,
         Change::Job(change) => return jobs::change(editor, change).map(Some),
         Change::Settings(change) => settings::change(editor, change)?,
         Change::Events(report) => events::report(editor, report)?,

@@ -38,6 +38,7 @@ mod founding;
 mod jobs;
 mod keys;
 mod keyspaces;
+mod manual;
 mod members;
 mod nodes;
 mod ranges;
@@ -59,6 +60,7 @@ pub use keyspaces::{
     DEFAULT_KEYSPACE, Keyspace, KeyspaceAction, KeyspaceChange, KeyspaceId, KeyspacePhase,
     SYSTEM_KEYSPACE, check_keyspace_name,
 };
+pub use manual::RangeMove;
 pub use members::{cluster_id, member_id};
 pub use nodes::{FEATURE_LEVEL, NodeAction, NodeChange, NodeRecord, Publish};
 pub use ranges::{

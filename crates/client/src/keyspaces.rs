@@ -97,6 +97,32 @@ impl Client {
         Ok(Snapshot::new(self.server_stream(method::SNAPSHOT, &request).await?))
     }
 
+    /// Describes the ranges of a keyspace, beginning with its root if it is split. With a `key`, only the range of this key.
+    ///
+    /// # Errors
+    /// The errors of a read.
+    pub async fn ranges(&self, name: &str, key: Option<Bytes>) -> crate::Result<Vec<pb::Keyspace>> {
+        let (name, key) = (name.to_owned(), key.unwrap_or_default());
+        let (mut all, mut request) = (Vec::new(), pb::RangeListRequest { name, key, skip: 0 });
+        loop {
+            let page: pb::RangeListResponse =
+                self.call(Safety::Read, method::RANGE_LIST, &request).await?;
+            all.extend(page.ranges);
+            if page.next <= request.skip {
+                return Ok(all);
+            }
+            request.skip = page.next;
+        }
+    }
+
+    /// Begins to move a replica or the leader of a range, and describes the range.
+    ///
+    /// # Errors
+    /// The errors of a write. The call is rejected if the move would violate a rule.
+    pub async fn range_move(&self, request: &pb::RangeMoveRequest) -> crate::Result<pb::Keyspace> {
+        self.call(Safety::Write, method::RANGE_MOVE, request).await
+    }
+
     /// Deletes a keyspace with all its data.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! The chart of README.md, as SVG: one pair of bars for each workload, and one for the memory of ten control planes.
+//! Charts with pairs of bars, as SVG. README.md has one that compares etcd and Quorate.
 
 /// Sizes in pixels.
 const WIDTH: f64 = 760.0;
@@ -6,23 +6,23 @@ const BARS_LEFT: f64 = 290.0;
 const BAR_MAX: f64 = 380.0;
 const ROW: f64 = 40.0;
 
-/// The colours of etcd and of Quorate.
+/// The colours of the two bars.
 const COLOURS: [&str; 2] = ["#9aa4b1", "#1f6feb"];
 
 /// Bars with the same scale.
-pub(super) struct Panel {
-    pub(super) title: &'static str,
-    pub(super) rows: Vec<Row>,
+pub(crate) struct Panel {
+    pub(crate) title: &'static str,
+    pub(crate) rows: Vec<Row>,
 }
 
-/// The bars of etcd and of Quorate, each with its value and its label.
-pub(super) struct Row {
-    pub(super) name: &'static str,
-    pub(super) bars: [(f64, String); 2],
+/// Two bars, each with its value and its label.
+pub(crate) struct Row {
+    pub(crate) name: &'static str,
+    pub(crate) bars: [(f64, String); 2],
 }
 
 /// Draws the panels one below the other. Texts must not contain markup.
-pub(super) fn draw(panels: &[Panel]) -> String {
+pub(crate) fn draw(legend: [&str; 2], panels: &[Panel]) -> String {
     let (mut body, mut y) = (String::new(), 30.0);
     let mut add = |element: String| body.extend([&element, "\n"]);
     let bar = |x: f64, y: f64, width: f64, colour: &str, label: &str| {
@@ -31,8 +31,8 @@ pub(super) fn draw(panels: &[Panel]) -> String {
             r#"<rect x="{x}" y="{y}" width="{width:.1}" height="13" rx="2" fill="{colour}"/><text x="{text_x:.1}" y="{text_y}">{label}</text>"#
         )
     };
-    add(bar(WIDTH - 160.0, y - 11.0, 13.0, COLOURS[0], "etcd"));
-    add(bar(WIDTH - 96.0, y - 11.0, 13.0, COLOURS[1], "Quorate"));
+    add(bar(WIDTH - 160.0, y - 11.0, 13.0, COLOURS[0], legend[0]));
+    add(bar(WIDTH - 96.0, y - 11.0, 13.0, COLOURS[1], legend[1]));
     for Panel { title, rows } in panels {
         add(format!(r#"<text x="20" y="{y}" font-size="15" font-weight="bold">{title}</text>"#));
         y += 16.0;
@@ -63,7 +63,7 @@ mod tests {
     #[test]
     fn bars_are_proportional_to_their_values() {
         let row = Row { name: "put", bars: [(1.0, "1x".into()), (4.0, "4x".into())] };
-        let chart = draw(&[Panel { title: "title", rows: vec![row] }]);
+        let chart = draw(["a", "b"], &[Panel { title: "title", rows: vec![row] }]);
         assert!(chart.contains(r#"width="95.0""#) && chart.contains(r#"width="380.0""#), "{chart}");
     }
 }

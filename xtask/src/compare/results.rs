@@ -174,16 +174,19 @@ impl Results {
             name: "10 clusters, or 10 keyspaces in one",
             bars: both.map(|all| Spread::of(all).median).map(|mib| (mib, format!("{mib:.0} MiB"))),
         });
-        chart::draw(&[
-            Panel {
-                title: "Throughput of three members (more is better)",
-                rows: WORKLOADS.iter().filter_map(throughput).collect(),
-            },
-            Panel {
-                title: "Memory for ten Kubernetes control planes (less is better)",
-                rows: Vec::from_iter(memory),
-            },
-        ])
+        chart::draw(
+            ["etcd", "Quorate"],
+            &[
+                Panel {
+                    title: "Throughput of three members (more is better)",
+                    rows: WORKLOADS.iter().filter_map(throughput).collect(),
+                },
+                Panel {
+                    title: "Memory for ten Kubernetes control planes (less is better)",
+                    rows: Vec::from_iter(memory),
+                },
+            ],
+        )
     }
 
     /// A description of the run, and a table with the values of all rounds.

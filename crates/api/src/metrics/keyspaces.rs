@@ -28,14 +28,12 @@ struct Row {
 type Definition = (&'static str, &'static str, fn(&Row) -> u64);
 
 const GAUGES: [Definition; 11] = [
-    ("size_bytes", "The size that counts for the quota", |row| {
-        row.report.size_bytes + row.report.in_data_ranges.0
-    }),
+    ("size_bytes", "The size that counts for the quota", |row| row.report.size_bytes),
     ("quota_bytes", "The quota, or 0", |row| row.quota_bytes),
     ("rate_limit", "The calls per second that this replica may serve, or 0", |row| {
         row.rate_limit.into()
     }),
-    ("keys", "The number of keys", |row| row.report.keys + row.report.in_data_ranges.1),
+    ("keys", "The number of keys", |row| row.report.keys),
     ("revision", "The newest revision of this replica", |row| row.report.revision.unsigned_abs()),
     ("has_leader", "Whether this replica knows a leader", |row| row.report.leader.is_some().into()),
     ("is_leader", "Whether this replica leads", |row| row.is_leader.into()),
@@ -53,6 +51,7 @@ pub async fn text(node: &Handle, budget: &Budget) -> Result<String, Error> {
     let catalog = node.catalog().view();
     let read = tokio::task::spawn_blocking(move || catalog.all_placed());
     let mut keyspaces = read.await.map_err(|_| Error::Stopped)??;
+    // A root reports the size and the keys of its data ranges.
     keyspaces
         .retain(|placed| placed.range.root().is_none() && placed.range.placement.on(own).is_some());
     let ranges: Vec<RangeId> = keyspaces.iter().map(|placed| placed.range.id()).collect();

@@ -8,15 +8,16 @@ use std::rc::Rc;
 use bytes::Bytes;
 use catalog::{
     Catalog as _, DEFAULT_KEYSPACE, KeyspaceAction, KeyspaceChange, KeyspacePhase, Placed,
-    PrefixRules, SYSTEM_KEYSPACE, SYSTEM_RANGE,
+    PrefixRules, SYSTEM_KEYSPACE,
 };
 use etcd::{Caller, Code, Error, Need};
 use node::{Access, Handle, LoadError};
-use placement::{Node, ReplicaState, Rules};
+use placement::Rules;
 use proto::quoratepb as pb;
 use serde_json::{Value, json};
 
-use super::peer::{self, RANGES_AT_ONCE};
+use super::peer::RANGES_AT_ONCE;
+use super::ranges::{as_planned, describe_catalog, describe_keyspaces as describe};
 use crate::api::Api;
 use crate::audit::short;
 use crate::backend::Backend;
@@ -271,7 +272,7 @@ pub(crate) async fn delete<B: Backend>(
 }
 
 /// The records of a keyspace. `handle` is that of the catalog.
-fn find(handle: &Handle, name: &str) -> Result<Placed, Failure> {
+pub(super) fn find(handle: &Handle, name: &str) -> Result<Placed, Failure> {
     catalog::check_keyspace_name(name)?;
     if name == SYSTEM_KEYSPACE {
         return Err(Error::CatalogIsReadOnly.into());
@@ -283,96 +284,4 @@ fn find(handle: &Handle, name: &str) -> Result<Placed, Failure> {
 /// A keyspace that waits for its data gets a descriptor without replicas.
 fn with_range(handle: &Handle, keyspace: catalog::Keyspace) -> Result<Placed, Failure> {
     Ok(Placed { range: handle.view().first_range(&keyspace)?.unwrap_or_default(), keyspace })
-}
-
-/// Describes a keyspace that was just created, from its record alone.
-fn as_planned(handle: &Handle, keyspace: Placed) -> pb::Keyspace {
-    let mut voters: Vec<u64> =
-        keyspace.range.placement.wanted().map(|replica| replica.node).collect();
-    voters.sort_unstable();
-    let state = pb::Keyspace {
-        leader: keyspace.range.placement.leader,
-        voters,
-        revision: 1,
-        ..Default::default()
-    };
-    combine(keyspace, state, handle)
-}
-
-/// Combines the records of keyspaces with what their most recent replicas report.
-pub(super) async fn describe<B: Backend>(
-    api: &Rc<Api<B>>,
-    handle: &Handle,
-    keyspaces: Vec<Placed>,
-) -> Vec<pb::Keyspace> {
-    let ranges_on =
-        |node: &Node| if node.is_up() { peer::ranges_on(&keyspaces, node) } else { Vec::new() };
-    let (mut reports, _) = peer::ask_for_replicas(api, handle, &ranges_on).await;
-    let describe = |keyspace: Placed| {
-        let state = most_recent(reports.remove(&keyspace.range.id().0).unwrap_or_default());
-        combine(keyspace, state, handle)
-    };
-    keyspaces.into_iter().map(describe).collect()
-}
-
-/// The catalog has no record of itself. Every node has a replica of it.
-async fn describe_catalog<B: Backend>(api: &Rc<Api<B>>, handle: &Handle) -> pb::Keyspace {
-    let ranges_on = |node: &Node| Vec::from_iter(node.is_up().then_some(SYSTEM_RANGE.0));
-    let (mut reports, _) = peer::ask_for_replicas(api, handle, &ranges_on).await;
-    let state = most_recent(reports.remove(&SYSTEM_RANGE.0).unwrap_or_default());
-    pb::Keyspace { name: SYSTEM_KEYSPACE.to_owned(), is_ready: true, ..state }
-}
-
-/// The state of the most recent replica of a range, with the load of all. Each report comes with its node.
-fn most_recent(reports: Vec<(u64, pb::ReplicaReport)>) -> pb::Keyspace {
-    let states: Vec<_> = reports
-        .into_iter()
-        .map(|(node, one)| (node, one.last_term, one.keyspace.unwrap_or_default()))
-        .collect();
-    let calls_per_s = states.iter().map(|(.., state)| state.calls_per_s).sum();
-    let best = states
-        .into_iter()
-        .max_by_key(|(node, term, state)| (*term, state.leader == *node, state.revision));
-    pb::Keyspace { calls_per_s, ..best.unwrap_or_default().2 }
-}
-
-fn combine(
-    Placed { keyspace, range }: Placed,
-    state: pb::Keyspace,
-    handle: &Handle,
-) -> pb::Keyspace {
-    let (id, is_ready) = (keyspace.id().0, keyspace.phase() == KeyspacePhase::Ready);
-    let quota_bytes = keyspace.effective_quota(handle.limits());
-    let rules = keyspace.rules_of(&range).clone();
-    let data_ranges = keyspace.data_ranges().len().try_into().unwrap_or(u32::MAX);
-    let catalog::Keyspace { name, prefix_rules, rate_limit, origin, port, .. } = keyspace;
-    let placement = &range.placement;
-    let problems = placement::problems(&rules, placement, state.leader, &handle.nodes());
-    let with = |state| placement.with(state).map(|replica| replica.node).collect();
-    let of_prefix =
-        |PrefixRules { prefix, rules }| pb::PrefixRules { prefix, rules: rules.map(shown) };
-    pb::Keyspace {
-        id,
-        range: range.id().0,
-        name,
-        quota_bytes,
-        rate_limit,
-        origin,
-        port,
-        is_ready,
-        rules: Some(shown(rules)),
-        data_ranges,
-        prefix_rules: prefix_rules.into_iter().map(of_prefix).collect(),
-        span: range.root().map(|_| pb::Span { start: range.start.clone(), end: range.end.clone() }),
-        problems: problems.iter().map(ToString::to_string).collect(),
-        joining: with(ReplicaState::Joining),
-        leaving: with(ReplicaState::Leaving),
-        move_reason: placement.reason().to_string(),
-        ..state
-    }
-}
-
-fn shown(rules: Rules) -> pb::Rules {
-    let Rules { replicas, constraints, leader_preferences, survive, follows_members } = rules;
-    pb::Rules { replicas, constraints, leader_preferences, survive, follows_members }
 }

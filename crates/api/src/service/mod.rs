@@ -15,6 +15,7 @@ pub(crate) mod members;
 pub(crate) mod nodes;
 pub(crate) mod peer;
 pub(crate) mod range_stream;
+pub(crate) mod ranges;
 pub(crate) mod recovery;
 pub(crate) mod requests;
 mod session;

@@ -13,7 +13,7 @@ use proto::quoratepb as pb;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::json;
 
-use super::keyspaces::{self, administer, administer_locally};
+use super::keyspaces::{administer, administer_locally};
 use super::peer::{self, REPORT_TIMEOUT, keep_top};
 use super::status;
 use crate::audit;
@@ -47,20 +47,18 @@ struct Survey {
 fn survey(view: &View, nodes: &[Node], top: usize) -> Result<Survey, Error> {
     let mut survey = Survey::default();
     for placed in view.all_placed()? {
-        let (rules, placement) = (&placed.keyspace.rules, &placed.range.placement);
+        let placement = &placed.range.placement;
         for replica in placement.replicas.iter().filter(|one| one.state() != ReplicaState::Removed)
         {
             *survey.replicas.entry(replica.node).or_default() += 1;
         }
-        let possible = placed.replicas_possible(nodes);
         let is_ready = placed.keyspace.phase() == KeyspacePhase::Ready;
-        let is_troubled =
-            !placement::problems(rules, placement, placement.leader, nodes).is_empty();
+        let is_troubled = !placed.problems(placement.leader, nodes).is_empty();
         let counts = &mut survey.counts;
-        counts.keyspaces += 1;
+        counts.keyspaces += u64::from(placed.range.root().is_none());
         counts.moving += u64::from(placement.is_moving());
         counts.troubled += u64::from(is_troubled);
-        counts.under_replicated += u64::from(is_ready && placement.serving().count() < possible);
+        counts.under_replicated += u64::from(is_ready && placed.lacks_replicas(nodes));
         if placement.is_moving() || is_troubled {
             survey.unsettled.push(placed);
         }
@@ -124,7 +122,7 @@ pub(crate) async fn list<B: Backend>(
         nodes,
         problems: status::merge_problems(status::own_problems(&handle), problems),
         observer: Some(status::observer(&handle)),
-        unsettled: keyspaces::describe(&context.api, &handle, unsettled).await,
+        unsettled: super::ranges::describe(&context.api, &handle, unsettled).await,
         largest: rank_keyspaces(&context, &handle, ranking(sizes, top)).await,
         busiest: rank_keyspaces(&context, &handle, ranking(rates, top)).await,
         busiest_keys: rank_keys(reports.values().flat_map(|report| &report.busiest_keys), top),
@@ -154,7 +152,8 @@ async fn rank_keyspaces<B: Backend>(
     ranges: Vec<(u64, u64)>,
 ) -> Vec<pb::Keyspace> {
     let find = |(range, _)| handle.view().placed(RangeId(range)).ok().flatten();
-    keyspaces::describe(&context.api, handle, ranges.into_iter().filter_map(find).collect()).await
+    super::ranges::describe(&context.api, handle, ranges.into_iter().filter_map(find).collect())
+        .await
 }
 
 pub(crate) async fn drain<B: Backend>(

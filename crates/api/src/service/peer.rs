@@ -181,6 +181,8 @@ pub(crate) async fn report<B: Backend>(
     };
     let mut busiest_keys: Vec<_> = handle.busy_keys().into_iter().filter_map(ranked).collect();
     keep_top(&mut busiest_keys, top, |key| key.amount);
+    // The size of a root includes its data ranges.
+    let is_first = |&(range, _): &(u64, u64)| matches!(handle.view().descriptor(RangeId(range)), Ok(Some(found)) if found.root().is_none());
     let searched = if request.largest_keys { &sizes[..] } else { &[] };
     Ok(pb::PeerReportResponse {
         node: Some(node),
@@ -189,7 +191,7 @@ pub(crate) async fn report<B: Backend>(
         calls_per_s: rates.into_iter().collect(),
         busiest_keys,
         largest_keys: largest_keys(handle, searched, top).await?,
-        size_bytes: sizes.into_iter().take(top).collect(),
+        size_bytes: sizes.into_iter().filter(is_first).take(top).collect(),
     })
 }
 
@@ -207,12 +209,28 @@ async fn largest_keys(
         let Some(name) = name_of(handle, range) else { continue };
         // The keyspace may have moved meanwhile.
         let Ok(keyspace) = handle.keyspace(&name).await else { continue };
-        let (view, pacer) = (keyspace.view(), handle.pacer());
+        let Some(view) = view_of(&keyspace, range).await else { continue };
+        let pacer = handle.pacer();
         let search = move || rank_keys(&view, &name, (ranking, top), &*pacer);
         ranking =
             run_blocking(search).await?.map_err(|error| Failure::internal(error.to_string()))?;
     }
     Ok(ranking)
+}
+
+/// The state of this node's replica of a range with keys.
+async fn view_of(keyspace: &Handle, range: u64) -> Option<View> {
+    let Some(layout) = keyspace.layout() else { return Some(keyspace.view()) };
+    // A read opens the replica. No key is empty.
+    let key = layout.ranges().iter().find(|span| span.id == range)?.start.clone().max("\0".into());
+    let read = proto::etcdserverpb::RangeRequest {
+        key,
+        serializable: true,
+        keys_only: true,
+        ..Default::default()
+    };
+    keyspace.execute(etcd::Request::Range(read)).await.ok()?;
+    keyspace.data_view(RangeId(range))
 }
 
 /// The amount that a key must exceed to enter a ranking.

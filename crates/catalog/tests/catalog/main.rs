@@ -7,6 +7,7 @@ mod keyspaces;
 mod members;
 mod ranges;
 mod safety;
+mod spans;
 
 use std::sync::Arc;
 use std::time::Duration;

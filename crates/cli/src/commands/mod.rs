@@ -21,6 +21,7 @@ pub(crate) mod missing;
 pub(crate) mod node;
 mod password;
 pub(crate) mod placement;
+pub(crate) mod range;
 pub(crate) mod recover;
 pub(crate) mod replace;
 pub(crate) mod restore;

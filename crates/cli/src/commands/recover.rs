@@ -1,5 +1,7 @@
 //! `quorate recover` and `quorate upgrade`: changes of the whole cluster that cannot be undone.
 
+use std::collections::BTreeSet;
+
 use proto::quoratepb as pb;
 
 use super::{Cluster, node, waiting};
@@ -44,7 +46,12 @@ impl RecoverArgs {
             if node.name.is_empty() { format!("{:x}", node.id) } else { node.name.clone() }
         };
         let down = down.map(name).collect::<Vec<_>>().join(",");
-        let (count, gone) = (ranges.len(), ranges.iter().filter(|range| range.node == 0).count());
+        let keyspaces = |counts: fn(&&pb::Recovery) -> bool| {
+            ranges.iter().filter(counts).map(|one| &one.keyspace).collect::<BTreeSet<_>>().len()
+        };
+        let (count, gone) = (keyspaces(|_| true), keyspaces(|range| range.node == 0));
+        let forced = keyspaces(|range| range.node != 0);
+        let is_partial = ranges.iter().any(|one| one.node == 0 && one.range != 0);
         print(&RecoveryList { ranges, nodes }, *style)?;
         match (request.dry_run, count) {
             (true, 0) => eprintln!("All keyspaces have a quorum, so there is nothing to recover."),
@@ -56,14 +63,18 @@ impl RecoverArgs {
                 "Keyspaces without a quorum: {count}. If the unreachable nodes are lost for ever, run `quorate recover \
                  --lost {down}`. Writes that only they had will be lost."
             ),
-            (false, _) if count == gone => {
+            (false, _) if forced == 0 => {
                 eprintln!("No keyspace had to continue from a single replica.")
             }
             (false, _) => eprintln!(
-                "Recovered keyspaces: {}. They receive new replicas now: see `quorate top`. Restart clients that cache \
-                 their data.",
-                count - gone
+                "Recovered keyspaces: {forced}. They receive new replicas now: see `quorate top`. Restart clients that cache \
+                 their data."
             ),
+        }
+        if is_partial {
+            eprintln!(
+                "A split keyspace has lost a whole range. Read what you need from its other ranges before you delete it."
+            );
         }
         if gone > 0 && !request.dry_run {
             return Err(Exit::failed(format!(

@@ -221,10 +221,8 @@ pub(super) async fn wait_for_keyspaces(client: &Client) -> Result<()> {
         // A cluster of etcd has no keyspaces.
         Err(error) if is_unimplemented(&error) => Ok(()),
         _ => {
-            node::wait_for(client, "Keyspaces that lack a replica", |cluster| {
-                cluster.under_replicated
-            })
-            .await
+            node::wait_for(client, "Ranges that lack a replica", |cluster| cluster.under_replicated)
+                .await
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `quorate top` and `quorate range`: where the data and the load are.
+//! `quorate top`: where the data and the load are.
 
 use std::io::IsTerminal as _;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use proto::quoratepb as pb;
 
 use super::Cluster;
 use crate::exit::Result;
-use crate::print::node::{Overview, RangeList};
+use crate::print::node::Overview;
 use crate::print::{Format, print, print_text, render};
 
 /// How often `top` updates the screen. The nodes measure their rates in the same interval.
@@ -59,44 +59,5 @@ impl TopArgs {
             print_text(&format!("{CLEAR}{screen}"))?;
             tokio::time::sleep(REFRESH_INTERVAL).await;
         }
-    }
-}
-
-/// Show ranges: the Raft groups of the keyspaces
-#[derive(Debug, Clone, clap::Subcommand)]
-pub(crate) enum RangeCommand {
-    /// List all ranges with their leaders, replicas, load and running moves
-    List {
-        /// Only those with a replica on the node with this name or id
-        #[arg(long)]
-        node: Option<String>,
-        /// Only those that are moving, have no leader, or violate a rule
-        #[arg(long)]
-        unsettled: bool,
-    },
-}
-
-impl RangeCommand {
-    /// Runs the command.
-    ///
-    /// # Errors
-    /// If a request fails.
-    pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
-        let Self::List { node, unsettled } = self;
-        let (nodes, mut keyspaces) =
-            (super::node::list(client).await?.nodes, client.keyspaces().await?);
-        keyspaces.insert(0, client.keyspace(catalog::SYSTEM_KEYSPACE).await?);
-        if let Some(name) = node {
-            let id = super::node::find_in(&nodes, &name)?.id;
-            keyspaces.retain(|one| {
-                [&one.voters, &one.learners, &one.joining].iter().any(|ids| ids.contains(&id))
-            });
-        }
-        if unsettled {
-            keyspaces.retain(|one| {
-                one.leader == 0 || !one.move_reason.is_empty() || !one.problems.is_empty()
-            });
-        }
-        print(&RangeList { keyspaces, nodes }, *style)
     }
 }

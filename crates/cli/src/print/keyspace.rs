@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use proto::quoratepb::{Keyspace, Node};
+use proto::quoratepb::{Keyspace, Node, PrefixRules, Rules, Span};
 
 use super::json::{Json, Object, list};
 use super::node::{name_of, running_move};
@@ -43,14 +43,35 @@ fn row(keyspace: &Keyspace) -> Vec<String> {
     ]
 }
 
-pub(crate) fn object(keyspace: &Keyspace) -> Object {
-    let rules = keyspace.rules.clone().unwrap_or_default();
-    let texts = |texts: &[String]| list(texts.iter().map(String::as_str));
-    let rules = Object::default()
+fn texts(texts: &[String]) -> Json {
+    list(texts.iter().map(String::as_str))
+}
+
+fn rules_object(rules: Option<Rules>) -> Object {
+    let rules = rules.unwrap_or_default();
+    Object::default()
         .with("replicas", u64::from(rules.replicas))
         .with("constraints", texts(&rules.constraints))
         .with("leader_preferences", texts(&rules.leader_preferences))
-        .with("survive", rules.survive.as_str());
+        .with("survive", rules.survive.as_str())
+}
+
+/// The rules of a prefix, with the options that set them.
+fn place(PrefixRules { prefix, rules }: &PrefixRules) -> String {
+    let rules = rules.clone().unwrap_or_default();
+    let options = [
+        ("replicas", if rules.replicas == 0 { String::new() } else { rules.replicas.to_string() }),
+        ("constraint", rules.constraints.join(",")),
+        ("prefer-leader", rules.leader_preferences.join(",")),
+        ("survive", rules.survive),
+    ];
+    let given = options.into_iter().filter(|(_, value)| !value.is_empty());
+    given.fold(text::quoted(prefix), |all, (name, value)| format!("{all} --{name} {value}"))
+}
+
+pub(crate) fn object(keyspace: &Keyspace) -> Object {
+    let span = |span: &Span| Object::default().with("start", &span.start).with("end", &span.end);
+    let of_prefix = |one: &PrefixRules| rules_object(one.rules.clone()).with("prefix", &one.prefix);
     Object::default()
         .with("name", keyspace.name.as_str())
         .with("id", keyspace.id)
@@ -66,7 +87,12 @@ pub(crate) fn object(keyspace: &Keyspace) -> Object {
         .with("learners", list(keyspace.learners.iter().copied()))
         .with("calls_per_s", keyspace.calls_per_s)
         .with("lag_entries", keyspace.lag_entries)
-        .with("rules", rules)
+        .with("rules", rules_object(keyspace.rules.clone()))
+        .with("prefix_rules", list(keyspace.prefix_rules.iter().map(of_prefix)))
+        .with("range", keyspace.range)
+        .with("data_ranges", u64::from(keyspace.data_ranges))
+        .with_nonzero("span", keyspace.span.as_ref().map(span))
+        .with("is_manual", keyspace.is_manual)
         .with("joining", list(keyspace.joining.iter().copied()))
         .with("leaving", list(keyspace.leaving.iter().copied()))
         .with("move_reason", keyspace.move_reason.as_str())
@@ -108,15 +134,17 @@ impl Show for KeyspaceDetails {
         let settings = [
             ("limit", unless_zero(keyspace.rate_limit, " calls/s at each replica")),
             ("port", unless_zero(keyspace.port, "")),
+            ("ranges", unless_zero(keyspace.data_ranges, ", and a root on the nodes below")),
             ("replicas", unless_zero(rules.replicas, "")),
             ("only in", rules.constraints.join(",")),
             ("leader in", rules.leader_preferences.join(", or else ")),
             ("survives", rules.survive),
             ("moving", running_move(keyspace, nodes)),
         ];
+        let places = keyspace.prefix_rules.iter().map(|one| ("place", place(one)));
         let problems = keyspace.problems.iter().map(|problem| ("problem", problem.clone()));
         for (heading, text) in
-            settings.into_iter().chain(problems).filter(|(_, text)| !text.is_empty())
+            settings.into_iter().chain(places).chain(problems).filter(|(_, text)| !text.is_empty())
         {
             let _ = writeln!(out, "{heading:10}{text}");
         }

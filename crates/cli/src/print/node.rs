@@ -11,8 +11,9 @@ const NODE_HEADINGS: &[&str] = &[
     "NAME", "ID", "STATE", "LOCALITY", "VOTER", "REPLICAS", "LEADERS", "CALLS/S", "LAG", "USED",
     "FREE", "VERSION",
 ];
-const RANGE_HEADINGS: &[&str] =
-    &["RANGE", "KEYSPACE", "LEADER", "VOTERS", "SIZE", "CALLS/S", "LAG", "MOVE", "PROBLEMS"];
+const RANGE_HEADINGS: &[&str] = &[
+    "RANGE", "KEYSPACE", "LEADER", "VOTERS", "SIZE", "CALLS/S", "LAG", "SPAN", "MOVE", "PROBLEMS",
+];
 const RECOVERY_HEADINGS: &[&str] = &["KEYSPACE", "MOST RECENT REPLICA", "REVISION", "KEYS"];
 
 type Rows = Vec<Vec<String>>;
@@ -96,16 +97,25 @@ pub(super) fn node_object(node: &Node) -> Object {
         .with("version", node.version.as_str())
 }
 
-/// For example `a -> d (balance)`. Empty if no replica moves.
+/// For example `a -> d (balance)`. If no replica moves: `manual` after `range move`, and otherwise empty.
 pub(super) fn running_move(keyspace: &Keyspace, nodes: &[Node]) -> String {
     let [from, to] = [&keyspace.leaving, &keyspace.joining].map(|ids| names_of(nodes, ids));
     let what = match (from.is_empty(), to.is_empty()) {
-        (true, true) => return String::new(),
+        (true, true) => return if keyspace.is_manual { "manual" } else { "" }.to_owned(),
         (true, false) => format!("add {to}"),
         (false, true) => format!("remove {from}"),
         (false, false) => format!("{from} -> {to}"),
     };
     format!("{what} ({})", keyspace.move_reason)
+}
+
+/// For example `"g".."n"`, which excludes `n`.
+fn span(range: &Keyspace) -> String {
+    let bound = |key: &[u8]| if key.is_empty() { String::new() } else { text::quoted(key) };
+    match &range.span {
+        Some(span) => format!("{}..{}", bound(&span.start), bound(&span.end)),
+        None => if range.data_ranges > 0 { "root" } else { "all" }.to_owned(),
+    }
 }
 
 fn range_rows(keyspaces: &[Keyspace], nodes: &[Node]) -> Rows {
@@ -116,8 +126,10 @@ fn range_rows(keyspaces: &[Keyspace], nodes: &[Node]) -> Rows {
             if keyspace.leader == 0 { String::new() } else { name_of(nodes, keyspace.leader) },
             names_of(nodes, &keyspace.voters),
             text::size(keyspace.size_bytes),
-            keyspace.calls_per_s.to_string(),
+            // The root counts the calls of its data ranges.
+            if keyspace.span.is_some() { String::new() } else { keyspace.calls_per_s.to_string() },
             keyspace.lag_entries.to_string(),
+            span(keyspace),
             running_move(keyspace, nodes),
             keyspace.problems.join("; "),
         ];
@@ -171,11 +183,15 @@ impl Show for RangeList {
 
 impl RecoveryList {
     fn rows(&self) -> Rows {
+        let name = |one: &Recovery| match one.range {
+            0 => one.keyspace.clone(),
+            id => format!("{} (range {id})", one.keyspace),
+        };
         let row = |range: &Recovery| match range.node {
-            0 => [range.keyspace.as_str(), "none is left", "-", "-"].map(str::to_owned).to_vec(),
+            0 => [&*name(range), "none is left", "-", "-"].map(str::to_owned).to_vec(),
             node => {
                 let (revision, keys) = (range.revision.to_string(), range.keys.to_string());
-                vec![range.keyspace.clone(), name_of(&self.nodes, node), revision, keys]
+                vec![name(range), name_of(&self.nodes, node), revision, keys]
             }
         };
         self.ranges.iter().map(row).collect()
@@ -185,6 +201,7 @@ impl RecoveryList {
         self.ranges.iter().map(|range| {
             let object = Object::default()
                 .with("keyspace", range.keyspace.as_str())
+                .with_nonzero("range", range.range)
                 .with("node", range.node);
             object.with("revision", range.revision).with("keys", range.keys)
         })

@@ -94,6 +94,8 @@ const PATHS: &[(&str, &str)] = &[
     ("keyspace/list", proto::method::keyspaces::LIST),
     ("keyspace/update", proto::method::keyspaces::UPDATE),
     ("keyspace/delete", proto::method::keyspaces::DELETE),
+    ("range/list", proto::method::keyspaces::RANGE_LIST),
+    ("range/move", proto::method::keyspaces::RANGE_MOVE),
     ("node/list", proto::method::nodes::LIST),
     ("node/drain", proto::method::nodes::DRAIN),
     ("node/token", proto::method::nodes::TOKEN),

@@ -10,8 +10,8 @@ use e2e::rpc::block_on;
 use e2e::tools::subject;
 
 const HELP: &str = "\
-Usage: cargo xtask blackbox [--seed S] [--minutes M] [--members 3..5] [--out DIR] [--keep yes]
-                            [--only KIND] [--lie yes] [--compare no] [--keyspace yes]
+Usage: cargo xtask blackbox [--seed S] [--minutes M] [--members 3..6] [--out DIR] [--keep yes]
+                            [--only KIND] [--lie yes] [--compare no] [--keyspace yes] [--ranges N]
        cargo xtask blackbox regions
        cargo xtask blackbox judge FILE...
 
@@ -26,6 +26,7 @@ history of an earlier run again. `regions` measures keyspaces with placement rul
   --only KIND   inject only this kind of fault; the table at the end of a run contains the names
   --compare no  start members without --initial-corrupt-check, which detects flipped bits in the pages of the state
   --keyspace yes  let the clients use a keyspace with three replicas, and let new nodes join with a token
+  --ranges N    the same, with a keyspace of 2 to 100 data ranges
   --lie yes     let fdatasync return success without syncing; such a run must fail
 
 Needs root, iproute2, iptables, e2fsprogs, util-linux and a C compiler.
@@ -93,7 +94,7 @@ fn options(args: &[String]) -> Result<Options> {
         kinds: Kind::ALL.to_vec(),
         lie: false,
         compare: true,
-        keyspace: false,
+        ranges: 0,
     };
     let mut args = args.iter();
     while let Some(name) = args.next() {
@@ -110,13 +111,15 @@ fn options(args: &[String]) -> Result<Options> {
                 options.kinds = vec![kind];
             }
             "--compare" => options.compare = value != "no",
-            "--keyspace" => options.keyspace = value == "yes",
+            "--keyspace" => options.ranges = options.ranges.max((value == "yes").into()),
+            "--ranges" => options.ranges = value.parse().context("--ranges")?,
             "--lie" => options.lie = value == "yes",
             "--keep" => options.keep = value == "yes",
             _ => bail!("there is no option {name:?}\n\n{HELP}"),
         }
     }
-    ensure!((3..=5).contains(&options.members), "--members must be from 3 to 5");
+    ensure!((3..=6).contains(&options.members), "--members must be from 3 to 6");
+    ensure!(options.ranges <= 100, "--ranges must be at most 100");
     let bounded = options.minutes > 0.0 && options.minutes <= 24.0 * 60.0;
     ensure!(bounded, "--minutes must be more than 0 and at most a day");
     Ok(options)

@@ -197,6 +197,15 @@ impl Keys {
         self.groups.iter().enumerate().flat_map(of).collect()
     }
 
+    /// Returns keys that each divide a group, so that its transactions cross ranges. Groups get new keys during a run, so the
+    /// boundaries are in different generations.
+    #[must_use]
+    pub fn boundaries(&self, count: usize) -> Vec<bytes::Bytes> {
+        let key =
+            |nth: usize| format!("g{:02}.{}/{}", nth % self.groups(), nth / 2, KEYS_PER_GROUP / 2);
+        (0..count).map(|nth| key(nth).into()).collect()
+    }
+
     /// Counts an unknown outcome for the group that contains the key.
     pub fn unknown(&self, key: &[u8]) {
         let key = String::from_utf8_lossy(key);

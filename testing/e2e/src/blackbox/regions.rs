@@ -31,7 +31,7 @@ pub async fn run(program: &Program) -> Result<()> {
     let in_region =
         |slot| program.clone().with(&[&format!("--locality=region={}", REGIONS[region_of(slot)])]);
     let programs: Vec<Program> = (1..=REGIONS.len() * NODES_PER_REGION).map(in_region).collect();
-    let mut testbed = Testbed::build(&programs, directory.path(), false, 0).await?;
+    let mut testbed = Testbed::build(&programs, directory.path(), 0, 0).await?;
     for from in testbed.slots() {
         for to in testbed.slots() {
             let round_trip = ROUND_TRIP_MS[region_of(from)][region_of(to)];
@@ -57,7 +57,7 @@ async fn measure(testbed: &mut Testbed) -> Result<()> {
     for (name, rules, round_trip) in
         [("pinned", pinned, ROUND_TRIP_MS[0][0]), ("global", global, ROUND_TRIP_MS[0][1])]
     {
-        testbed.create_keyspace(name, rules).await?;
+        testbed.create_keyspace(name, rules, 1).await?;
         let leader = leader_in_first_region(testbed, name).await?;
         print_latencies(testbed, name, &leader, Duration::from_millis(round_trip)).await?;
     }

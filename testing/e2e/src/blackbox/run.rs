@@ -55,8 +55,8 @@ pub struct Options {
     pub lie: bool,
     /// Starts the members with `--initial-corrupt-check`.
     pub compare: bool,
-    /// The clients use a keyspace whose replicas move, and new members join with a token.
-    pub keyspace: bool,
+    /// Unless this is 0, the clients use a keyspace with so many ranges for its keys, and new members join with a token.
+    pub ranges: usize,
 }
 
 /// Executes a run inside of the namespaces of [`super::host::enter`]. Returns everything that failed as one error.
@@ -69,7 +69,7 @@ pub async fn run(program: &Program, options: &Options) -> Result<()> {
     let Options { seed, minutes, members, .. } = options;
     println!("blackbox: seed {seed}, {minutes} minutes, {members} members");
     let testbed =
-        Testbed::build(&vec![program.clone(); *members], directory.path(), options.keyspace, *seed)
+        Testbed::build(&vec![program.clone(); *members], directory.path(), options.ranges, *seed)
             .await;
     let mut testbed = testbed.with_context(|| logs_in(&directory))?;
     let outcome = tokio::select! {

@@ -68,14 +68,14 @@ pub struct Testbed {
 
 impl Testbed {
     /// Creates network, disks and proxies, starts the members, and waits until they serve. Each member has its own program.
-    /// With `has_keyspace`, the clients use [`net::KEYSPACE`], of which only three members have a replica.
+    /// Unless `ranges` is 0, the clients use [`net::KEYSPACE`], whose keys are in so many ranges with three replicas each.
     pub async fn build(
         programs: &[Program],
         directory: &Path,
-        has_keyspace: bool,
+        ranges: usize,
         seed: u64,
     ) -> Result<Self> {
-        let members = programs.len();
+        let (members, has_keyspace) = (programs.len(), ranges > 0);
         let helpers = Helpers::build(directory)?;
         net::build(members)?;
         let proxies = Proxies::start(members, seed).await?;
@@ -119,14 +119,19 @@ impl Testbed {
             member.start()?;
         }
         if has_keyspace {
-            testbed.create_keyspace(net::KEYSPACE, quoratepb::Rules::default()).await?;
+            testbed.create_keyspace(net::KEYSPACE, quoratepb::Rules::default(), ranges).await?;
         }
         testbed.wait_serving(Instant::now() + RECOVERY).await?;
         Ok(testbed)
     }
 
-    /// Waits until all members have started, and creates a keyspace.
-    pub async fn create_keyspace(&self, name: &str, rules: quoratepb::Rules) -> Result<()> {
+    /// Waits until all members have started, and creates a keyspace with its keys in so many ranges.
+    pub async fn create_keyspace(
+        &self,
+        name: &str,
+        rules: quoratepb::Rules,
+        ranges: usize,
+    ) -> Result<()> {
         let end = Instant::now() + RECOVERY;
         while self.list(None).await?.iter().any(|member| member.client_urls.is_empty()) {
             ensure!(Instant::now() < end, "a member has not started");
@@ -135,6 +140,7 @@ impl Testbed {
         let request = quoratepb::KeyspaceCreateRequest {
             name: name.to_owned(),
             rules: Some(rules),
+            split_at: self.shared.keys.boundaries(ranges - 1),
             ..Default::default()
         };
         self.call_any("keyspace create", None, method::keyspaces::CREATE, &request, &[]).await

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use catalog::{KeyspaceAction, KeyspaceChange, NodeAction, NodeChange};
+use catalog::{KeyspaceAction, KeyspaceChange, NodeAction, NodeChange, RangeMove};
 use etcd::{Error, Request};
 use multiraft::{NodeId, RangeId, Replica};
 use node::core::{Input, Token};
@@ -167,6 +167,9 @@ impl Cluster {
             ttl_s: u64::MAX,
             ..NodeChange::new(action, node)
         };
+        if let Some(request) = self.draw_manual_move(keyspace, NodeId(node)) {
+            return request.into();
+        }
         let may_join = !self.removes_nodes() && ids.len() < HOSTS_MAX;
         match self.net.draw(12) {
             0 => change(KeyspaceAction::SetLeader).into(),
@@ -191,6 +194,20 @@ impl Cluster {
                 KeyspaceChange { rules, ..KeyspaceChange::new(KeyspaceAction::Update, name) }.into()
             }
         }
+    }
+
+    /// Sometimes moves one range of a split keyspace to a node, so that the root needs other learners.
+    fn draw_manual_move(&mut self, keyspace: &str, to: NodeId) -> Option<RangeMove> {
+        let mut all = self.catalog(to)?.placed().ok()?;
+        all.retain(|one| one.keyspace.is_split() && one.keyspace.name == keyspace);
+        if all.is_empty() || self.net.draw(3) != 0 {
+            return None;
+        }
+        let placed = &all[self.pick(all.len())];
+        let voters = placed.ruled();
+        let from = voters.replicas.get(self.pick(voters.replicas.len()))?.node;
+        let from = if voters.on(to.0).is_some() { 0 } else { from };
+        Some(RangeMove { range: placed.range.id().0, from, to: to.0 })
     }
 
     /// Checks the list and the replicas of a member after a flush.

@@ -52,6 +52,20 @@ pub(super) fn view_of(core: &Core<Engine>, range: RangeId) -> Result<View, Findi
         .map_err(unreadable)
 }
 
+/// After all moves, a root has a replica on each node with one of its data ranges, and no other learner.
+fn check_learners(ranges: &[placement::Range]) -> Result<(), Finding> {
+    for root in ranges.iter().filter(|range| range.role == placement::Role::Root) {
+        let data = ranges.iter().filter(|one| one.role == placement::Role::Data { root: root.id });
+        let voters = root.placement.wanted().filter(|one| !one.is_learner);
+        let needed = data.flat_map(|one| &one.placement.replicas).chain(voters);
+        let needed: BTreeSet<u64> = needed.map(|one| one.node).collect();
+        if needed != root.placement.wanted().map(|one| one.node).collect() {
+            return Err(("a root follows its data ranges", format!("{needed:?}: {root:?}")));
+        }
+    }
+    Ok(())
+}
+
 impl Cluster {
     pub(super) fn core(&self, id: NodeId) -> Option<&Core<Engine>> {
         Some(&self.hosts.get(&id)?.process.as_ref()?.core)
@@ -195,6 +209,7 @@ impl Cluster {
                 return Ok(false);
             }
         }
+        check_learners(&ranges)?;
         self.check_identical(Catalog::RANGE, &cores)?;
         for placement::Range { id, placement, .. } in ranges {
             let nodes = placement.replicas.iter().map(|replica| NodeId(replica.node));

@@ -197,7 +197,9 @@ fn plan(
         }
         if keyspace.phase() <= KeyspacePhase::Replicating && !recovering.contains(&keyspace.id()) {
             let load = loads.get(&range.id()).map(|&(load, _)| load).unwrap_or_default();
-            let (load, bytes) = (load.requests_per_s.into(), load.bytes.min(1 << 50));
+            // A sleeping root reports the size of its data ranges.
+            let bytes = if placed.is_root() { 0 } else { load.bytes.min(1 << 50) };
+            let load = load.requests_per_s.into();
             ranges.push(placement::Range { load, bytes, ..placed.for_planner() });
         }
     }

@@ -1,0 +1,191 @@
+//! Describes, lists and moves ranges. A description combines the records of the catalog with the reports of the replicas, and
+//! wakes no range.
+
+use std::rc::Rc;
+
+use catalog::{
+    Catalog as _, KeyspacePhase, Placed, PrefixRules, RangeMove, SYSTEM_KEYSPACE, SYSTEM_RANGE,
+};
+use etcd::{Command, Error};
+use mvcc::View;
+use node::{Handle, RangeId};
+use placement::{Node, ReplicaState, Rules};
+use proto::quoratepb as pb;
+use serde_json::json;
+
+use super::keyspaces::{administer, find};
+use super::peer::{self, RANGES_AT_ONCE};
+use crate::api::Api;
+use crate::audit;
+use crate::backend::Backend;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::pool::run_blocking;
+
+/// The description of a keyspace has at most this many problems of its data ranges.
+const DATA_PROBLEMS_MAX: usize = 5;
+
+pub(crate) async fn list<B: Backend>(
+    context: Rc<Context<B>>,
+    pb::RangeListRequest { name, key, skip }: pb::RangeListRequest,
+) -> Result<pb::RangeListResponse, Failure> {
+    let (handle, _) = administer(&context, None).await?;
+    if name == SYSTEM_KEYSPACE {
+        let ranges = vec![describe_catalog(&context.api, &handle).await];
+        return Ok(pb::RangeListResponse { ranges, next: 0 });
+    }
+    let (view, keyspace) = (handle.view(), find(&handle, &name)?.keyspace);
+    let keyspace = view.keyspace(keyspace.id())?.ok_or(Error::KeyspaceNotFound)?;
+    let mut all = view.ranges_of(&keyspace)?;
+    if !key.is_empty() {
+        all = Vec::from_iter(all.into_iter().rfind(|range| range.start <= key));
+    }
+    let end = Some((skip as usize).saturating_add(RANGES_AT_ONCE)).filter(|&end| end < all.len());
+    let page = all.into_iter().skip(skip as usize).take(RANGES_AT_ONCE);
+    let page = page.map(|range| Placed { keyspace: keyspace.clone(), range }).collect();
+    let next = end.and_then(|end| end.try_into().ok()).unwrap_or(0);
+    Ok(pb::RangeListResponse { ranges: describe(&context.api, &handle, page).await, next })
+}
+
+pub(crate) async fn begin_move<B: Backend>(
+    context: Rc<Context<B>>,
+    pb::RangeMoveRequest { range, from, to }: pb::RangeMoveRequest,
+) -> Result<pb::Keyspace, Failure> {
+    let arguments = json!({ "range": range, "from": audit::member(from), "to": audit::member(to) });
+    let (handle, caller) = administer(&context, Some(arguments)).await?;
+    handle.execute_as(Command { caller, request: RangeMove { range, from, to }.into() }).await?;
+    let placed = handle.view().placed(RangeId(range))?.ok_or(Error::KeyspaceNotFound)?;
+    Ok(describe(&context.api, &handle, vec![placed]).await.remove(0))
+}
+
+/// Describes the first ranges of keyspaces, together with the problems of their data ranges.
+pub(super) async fn describe_keyspaces<B: Backend>(
+    api: &Rc<Api<B>>,
+    handle: &Handle,
+    keyspaces: Vec<Placed>,
+) -> Vec<pb::Keyspace> {
+    let mut all = describe(api, handle, keyspaces).await;
+    for one in all.iter_mut().filter(|one| one.data_ranges > 0) {
+        let (view, nodes, root) = (handle.view(), handle.nodes(), RangeId(one.range));
+        let found = run_blocking(move || data_problems(&view, root, &nodes)).await;
+        let unread = || vec!["the records of its ranges cannot be read".to_owned()];
+        one.problems.extend(found.ok().and_then(Result::ok).unwrap_or_else(unread));
+    }
+    all
+}
+
+fn data_problems(view: &View, root: RangeId, nodes: &[Node]) -> Result<Vec<String>, Error> {
+    let Some(Placed { keyspace, .. }) = view.placed(root)? else { return Ok(Vec::new()) };
+    let mut ranges = view.ranges_of(&keyspace)?;
+    ranges.retain(|range| range.root().is_some());
+    ranges.sort_by_cached_key(|range| range.placement.has_quorum(nodes));
+    let problems = ranges.iter().flat_map(|range| {
+        let found = placement::problems(
+            keyspace.rules_of(range),
+            &range.placement,
+            range.placement.leader,
+            nodes,
+        );
+        found.into_iter().map(|problem| format!("range {}: {problem}", range.id().0))
+    });
+    Ok(problems.take(DATA_PROBLEMS_MAX).collect())
+}
+
+/// Describes a keyspace that was just created, from its record alone.
+pub(super) fn as_planned(handle: &Handle, keyspace: Placed) -> pb::Keyspace {
+    let mut voters: Vec<u64> =
+        keyspace.range.placement.wanted().map(|replica| replica.node).collect();
+    voters.sort_unstable();
+    let state = pb::Keyspace {
+        leader: keyspace.range.placement.leader,
+        voters,
+        revision: 1,
+        ..Default::default()
+    };
+    combine(keyspace, state, handle)
+}
+
+/// Combines the records of ranges with what their most recent replicas report.
+pub(super) async fn describe<B: Backend>(
+    api: &Rc<Api<B>>,
+    handle: &Handle,
+    keyspaces: Vec<Placed>,
+) -> Vec<pb::Keyspace> {
+    let ranges_on =
+        |node: &Node| if node.is_up() { peer::ranges_on(&keyspaces, node) } else { Vec::new() };
+    let (mut reports, _) = peer::ask_for_replicas(api, handle, &ranges_on).await;
+    let describe = |keyspace: Placed| {
+        let state = most_recent(reports.remove(&keyspace.range.id().0).unwrap_or_default());
+        combine(keyspace, state, handle)
+    };
+    keyspaces.into_iter().map(describe).collect()
+}
+
+/// The catalog has no record of itself. Every node has a replica of it.
+pub(super) async fn describe_catalog<B: Backend>(
+    api: &Rc<Api<B>>,
+    handle: &Handle,
+) -> pb::Keyspace {
+    let ranges_on = |node: &Node| Vec::from_iter(node.is_up().then_some(SYSTEM_RANGE.0));
+    let (mut reports, _) = peer::ask_for_replicas(api, handle, &ranges_on).await;
+    let state = most_recent(reports.remove(&SYSTEM_RANGE.0).unwrap_or_default());
+    pb::Keyspace { name: SYSTEM_KEYSPACE.to_owned(), is_ready: true, ..state }
+}
+
+/// The state of the most recent replica of a range, with the load of all. Each report comes with its node.
+fn most_recent(reports: Vec<(u64, pb::ReplicaReport)>) -> pb::Keyspace {
+    let states: Vec<_> = reports
+        .into_iter()
+        .map(|(node, one)| (node, one.last_term, one.keyspace.unwrap_or_default()))
+        .collect();
+    let calls_per_s = states.iter().map(|(.., state)| state.calls_per_s).sum();
+    let best = states
+        .into_iter()
+        .max_by_key(|(node, term, state)| (*term, state.leader == *node, state.revision));
+    pb::Keyspace { calls_per_s, ..best.unwrap_or_default().2 }
+}
+
+fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> pb::Keyspace {
+    let problems = placed.problems(state.leader, &handle.nodes());
+    // A root shows the moves of its learners only while its voters remain.
+    let ruled = Some(placed.ruled().into_owned()).filter(placement::Placement::is_moving);
+    let Placed { keyspace, range } = placed;
+    let (id, is_ready) = (keyspace.id().0, keyspace.phase() == KeyspacePhase::Ready);
+    let quota_bytes = keyspace.effective_quota(handle.limits());
+    let rules = keyspace.rules_of(&range).clone();
+    let data_ranges = keyspace.data_ranges().len().try_into().unwrap_or(u32::MAX);
+    let catalog::Keyspace { name, prefix_rules, rate_limit, origin, port, .. } = keyspace;
+    let placement = ruled.as_ref().unwrap_or(&range.placement);
+    let with = |state| placement.with(state).map(|replica| replica.node).collect();
+    let of_prefix =
+        |PrefixRules { prefix, rules }| pb::PrefixRules { prefix, rules: rules.map(shown) };
+    pb::Keyspace {
+        id,
+        range: range.id().0,
+        name,
+        quota_bytes,
+        rate_limit,
+        origin,
+        port,
+        is_ready,
+        rules: Some(shown(rules)),
+        data_ranges,
+        is_manual: placement.is_manual,
+        prefix_rules: prefix_rules
+            .into_iter()
+            .filter(|_| range.root().is_none())
+            .map(of_prefix)
+            .collect(),
+        span: range.root().map(|_| pb::Span { start: range.start.clone(), end: range.end.clone() }),
+        problems: problems.iter().map(ToString::to_string).collect(),
+        joining: with(ReplicaState::Joining),
+        leaving: with(ReplicaState::Leaving),
+        move_reason: placement.reason().to_string(),
+        ..state
+    }
+}
+
+fn shown(rules: Rules) -> pb::Rules {
+    let Rules { replicas, constraints, leader_preferences, survive, follows_members } = rules;
+    pb::Rules { replicas, constraints, leader_preferences, survive, follows_members }
+}

@@ -1,0 +1,149 @@
+//! `quorate range`: lists, finds and moves ranges.
+
+use std::time::{Duration, Instant};
+
+use client::Client;
+use proto::quoratepb as pb;
+
+use super::node::{self, find_in};
+use super::{Cluster, waiting};
+use crate::exit::{Exit, Result};
+use crate::print::node::RangeList;
+use crate::print::print;
+
+/// How often `range move` checks its range.
+const POLL: Duration = Duration::from_millis(100);
+
+/// It gives up if the range has neither moved nor arrived for this time. A move itself takes as long as its data needs.
+const STALL_MAX: Duration = Duration::from_secs(30);
+
+/// Show and move ranges: the Raft groups of the keyspaces
+#[derive(Debug, Clone, clap::Subcommand)]
+#[command(after_help = "\
+Examples:
+  quorate range list --keyspace big
+  quorate range locate /eu/orders/7 --keyspace big
+  quorate range move 9 --from a --to d
+  quorate range move 9 --leader d
+  quorate range move 9 --auto")]
+pub(crate) enum RangeCommand {
+    /// List all ranges, or those of --keyspace, with their leaders, replicas, load, keys and running moves
+    List {
+        /// Only those with a replica on the node with this name or id
+        #[arg(long)]
+        node: Option<String>,
+        /// Only those that are moving, have no leader, or violate a rule
+        #[arg(long)]
+        unsettled: bool,
+    },
+    /// Show the range of --keyspace that has a key, or would have it
+    Locate {
+        /// The key
+        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        key: String,
+    },
+    /// Move a replica or the leader of a range, and wait for the result. The range then no longer moves for balance
+    #[command(group = clap::ArgGroup::new("goal").required(true).args(["to", "leader", "auto"]))]
+    Move {
+        /// The id of the range
+        range: u64,
+        /// The node that loses its replica
+        #[arg(long, value_name = "NODE", requires = "to", conflicts_with_all = ["leader", "auto"])]
+        from: Option<String>,
+        /// The node that receives this replica
+        #[arg(long, value_name = "NODE", requires = "from")]
+        to: Option<String>,
+        /// The node that should lead. It must have a voter
+        #[arg(long, value_name = "NODE")]
+        leader: Option<String>,
+        /// Let the range move for balance again
+        #[arg(long)]
+        auto: bool,
+    },
+}
+
+impl RangeCommand {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// If a request fails, or the cluster cancels a move.
+    pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
+        // The caller is an administrator of the cluster, and not a user of the selected keyspace.
+        let selected = client.config().keyspace.as_deref();
+        let client = &Client::new(client::Config { keyspace: None, ..client.config().clone() });
+        let nodes = node::list(client).await?.nodes;
+        let id_of = |name: Option<String>| {
+            name.map_or(Ok(0), |name| find_in(&nodes, &name).map(|node| node.id))
+        };
+        let ranges = match self {
+            Self::List { node, unsettled } => {
+                let (id, mut ranges) = (id_of(node)?, list(client, selected).await?);
+                ranges.retain(|one| {
+                    id == 0
+                        || [&one.voters, &one.learners, &one.joining]
+                            .iter()
+                            .any(|ids| ids.contains(&id))
+                });
+                ranges.retain(|one| {
+                    !unsettled
+                        || one.leader == 0
+                        || !one.move_reason.is_empty()
+                        || !one.problems.is_empty()
+                });
+                ranges
+            }
+            Self::Locate { key } => {
+                let name = selected.unwrap_or(catalog::DEFAULT_KEYSPACE);
+                client.ranges(name, Some(key.into())).await?
+            }
+            Self::Move { range, from, to, leader, .. } => {
+                let request =
+                    pb::RangeMoveRequest { range, from: id_of(from)?, to: id_of(to.or(leader))? };
+                vec![waiting("moving", move_range(client, request)).await?]
+            }
+        };
+        print(&RangeList { keyspaces: ranges, nodes }, *style)
+    }
+}
+
+async fn list(client: &Client, selected: Option<&str>) -> client::Result<Vec<pb::Keyspace>> {
+    let mut all = client.ranges(selected.unwrap_or(catalog::SYSTEM_KEYSPACE), None).await?;
+    if selected.is_none() {
+        for keyspace in client.keyspaces().await? {
+            match keyspace.data_ranges {
+                0 => all.push(keyspace),
+                _ => all.extend(client.ranges(&keyspace.name, None).await?),
+            }
+        }
+    }
+    Ok(all)
+}
+
+async fn move_range(client: &Client, request: pb::RangeMoveRequest) -> Result<pb::Keyspace> {
+    let pb::RangeMoveRequest { range: id, from, to } = request;
+    let (mut range, mut moved_at) = (client.range_move(&request).await?, Instant::now());
+    // No key is empty, so the first data range begins with the byte 0.
+    let key = range.span.clone().map(|span| span.start.max("\0".into()));
+    loop {
+        let is_moving = range.joining.contains(&to) || range.leaving.contains(&from);
+        let has_arrived = match from {
+            0 => to == 0 || range.leader == to,
+            _ => !is_moving && range.voters.contains(&to) && !range.voters.contains(&from),
+        };
+        if has_arrived {
+            return Ok(range);
+        }
+        if is_moving && range.leader != 0 {
+            moved_at = Instant::now();
+        }
+        if moved_at.elapsed() >= STALL_MAX {
+            return Err(Exit::failed(format!(
+                "the move of range {id} was cancelled, or cannot continue: see `quorate events` and `quorate status`"
+            )));
+        }
+        tokio::time::sleep(POLL).await;
+        let found =
+            client.ranges(&range.name, key.clone()).await?.into_iter().find(|one| one.range == id);
+        range = found.ok_or_else(|| Exit::failed(format!("range {id} was deleted")))?;
+    }
+}
