@@ -226,7 +226,10 @@ fn request_progress_during_writes() {
             answers.push(sent);
         }
     }
-    assert!(matches!(answers[..], [6.., 22..]), "the progress notifications are {answers:?}");
+    assert!(
+        matches!(answers[..], [first, second] if first >= 6 && second >= 22),
+        "the progress notifications are {answers:?}"
+    );
 }
 
 #[test]
