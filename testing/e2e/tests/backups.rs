@@ -327,12 +327,12 @@ fn a_split_keyspace_is_restored_with_its_boundaries_and_survives_on_one_node() {
             "keyspace create a --split-at g,n,t --root-password admin; put k v --keyspace a",
         )?;
         let lease = secure.add_history("--keyspace a")?;
-        let boundaries =
-            || json(secure.run("keyspace show a -w json")).map(|a| a["split_at"].clone());
-        let before = (boundaries()?, secure.hash_kv("--keyspace a")?);
-        ensure!(before.0.as_array().is_some_and(|keys| keys.len() == 3), "{before:?}");
+        let hash = secure.hash_kv("--keyspace a")?;
         secure.run("keyspace backup @backup; keyspace delete a --yes; keyspace restore-all @backup --reuse-names")?;
-        assert_eq!((boundaries()?, secure.hash_kv("--keyspace a")?), before);
+        assert_eq!(secure.hash_kv("--keyspace a")?, hash);
+        secure.run("keyspace backup @again")?;
+        let manifest = json(Ok(std::fs::read_to_string(files.path("again/backup.json"))?))?;
+        assert_eq!(manifest["keyspaces"][0]["split_at"].to_string(), r#"["g","n","t"]"#);
 
         let url = secure.cluster.servers[0].settings.client_url();
         secure.run(&format!("put z last --keyspace a; get z --keyspace a --endpoints {url}"))?;
@@ -344,5 +344,29 @@ fn a_split_keyspace_is_restored_with_its_boundaries_and_survives_on_one_node() {
         let is_compacted = || refused(secure.run("get z --rev 3 --keyspace a"), "compacted").ok();
         wait_for("the compaction after a recovery", TIMEOUT, is_compacted)?;
         secure.check_lease(&lease, "a")
+    })());
+}
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_compaction_does_not_disturb_a_copy_into_many_ranges() {
+    check((|| {
+        let files = Files::new()?;
+        let secure = Secure::start(&files, quorate()?, 3, None)?;
+        secure.run("put z old; put z new")?;
+        let boundaries: Vec<_> = (10..50).map(|key| key.to_string()).collect();
+        let line =
+            format!("keyspace copy default a --replicas 1 --split-at {}", boundaries.join(","));
+        let mut copy = secure.command(&line)?.stdout(Stdio::null()).spawn()?;
+        wait_for("the first data range", TIMEOUT, || {
+            let has_begun = secure.run("job list").ok()?.contains("loading range");
+            (has_begun || copy.try_wait().ok()?.is_some()).then_some(())
+        })?;
+        secure.run("put z later; compaction 4 --physical")?;
+        ensure!(copy.wait()?.success());
+        // A second attempt would have copied the compacted state.
+        assert_eq!(secure.run("get z --rev 2 --keyspace a")?, "z\nold");
+        assert_eq!(secure.run("get z --keyspace a")?, "z\nnew");
+        Ok(())
     })());
 }

@@ -11,7 +11,6 @@ use etcd::split::{DataSpan, Layout, Query};
 use mvcc::{EventCommit, EventKey, ReadError, Record, View};
 use node::{Handle, Pacer, RangeId};
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
 
 use super::Pages;
 
@@ -77,13 +76,10 @@ fn recoveries(handle: &Handle) -> Result<Option<u64>, Error> {
 async fn ask_all(handle: &Handle, sources: &[Source], query: HoldQuery) -> Result<(), Error> {
     let mut result = Ok(());
     for some in sources.chunks(HOLDS_AT_ONCE) {
-        let ask = |source: &Source| {
-            let (handle, range, query) =
-                (handle.clone(), RangeId(source.span.id), source.hold(query));
-            async move { handle.query(range, query).await.map(drop) }
-        };
-        let answers = some.iter().map(ask).collect::<JoinSet<_>>().join_all().await;
-        result = result.and(answers.into_iter().collect());
+        let queries = some.iter().map(|source| (source.span.id, source.hold(query))).collect();
+        result = result.and(
+            handle.query_all(queries).await.into_iter().try_for_each(|answer| answer.map(drop)),
+        );
     }
     result
 }

@@ -225,11 +225,15 @@ pub(super) fn next_step(
         return Ok(loading(load, nodes));
     }
     let (mut has, mut needs, mut is_ready) = (0, 0, true);
+    let first = ranges[0].placement.clone();
     for range in ranges {
         let placed = Placed { keyspace: keyspace.clone(), range };
         let (placement, possible) = (&placed.range.placement, placed.replicas_possible(nodes));
         is_ready &= placed.is_replicated(nodes) && placement.has_quorum(nodes);
-        (has, needs) = (has + placement.serving().count().min(possible), needs + possible);
+        // A data replica can apply no write before its node has the root.
+        is_ready &=
+            placement.serving().all(|one| first.serving().any(|root| root.node == one.node));
+        (has, needs) = (has + placed.ruled().serving().count().min(possible), needs + possible);
     }
     if !is_ready {
         return Ok(Step::Continues(match needs {

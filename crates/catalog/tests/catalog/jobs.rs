@@ -185,7 +185,7 @@ fn a_split_load_begins_again_if_the_node_of_any_range_fails() {
         let mut leader = cluster(&THREE, Limits::default());
         let id = begin_split_load(&mut leader, Load::default());
         (0..written).for_each(|_| complete_load(&mut leader, id));
-        observe(&mut leader, &[LEADER, 8]);
+        leader.facts.conditions.insert(9, (Health::Down, Disk::Ample));
         advance(&mut leader);
         advance(&mut leader);
         let next = load(&leader, id);
