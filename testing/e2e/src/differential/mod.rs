@@ -124,6 +124,21 @@ pub struct Plan {
 
 impl Plan {
     fn step(&self, number: u64) -> Step {
+        if self.is_split && Rng::new(!self.seed, number).one_in(40) {
+            // Few of the other watches receive the events of one transaction from several ranges.
+            let (key, range_end, start_revision) = ("\0".into(), "\0".into(), CURRENT - 8);
+            let all = pb::WatchCreateRequest {
+                key,
+                range_end,
+                start_revision,
+                prev_kv: true,
+                ..Default::default()
+            };
+            return Step::As(
+                users::Caller::Current("root"),
+                Box::new(Step::Other(services::Request::Watch(all))),
+            );
+        }
         let draw = if self.tokens.is_some() { users::step } else { generate::step };
         let mut steps = (0..u64::MAX).map(|attempt| draw(self.seed ^ (attempt << 48), number));
         steps
