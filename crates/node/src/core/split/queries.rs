@@ -33,6 +33,10 @@ pub(super) const PENDING_BYTES: usize = 512;
 /// A query fails after this many timeouts, even if a replica still works on it.
 const WORK_TIMEOUTS: u32 = 16;
 
+/// A large query waits this many times longer for a replica, and longer with each repeat. Its answer may be on a slow link, which
+/// copies of it would block.
+const LARGE_SILENCES: u32 = 4;
+
 /// How long a query waits.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::core) struct Patience {
@@ -80,6 +84,8 @@ struct Pending {
     target: Option<(NodeId, Duration)>,
     /// The nodes that were chosen since the last pause.
     tried: Vec<NodeId>,
+    /// How often it was sent as a large query.
+    large_sends: u32,
     began: Duration,
     fails_at: Duration,
     /// Its entry in [`Queries::due`].
@@ -176,6 +182,7 @@ impl Queries {
             keyspace,
             target: None,
             tried: Vec::new(),
+            large_sends: 0,
             began: now,
             fails_at,
             due: now,
@@ -204,7 +211,8 @@ impl Queries {
                 pending.fails_at = (now + timeout).min(pending.began + WORK_TIMEOUTS * timeout);
                 // A replica whose disk hangs works for ever.
                 if since.is_some_and(|since| now < since + timeout / 2) {
-                    self.set_due(id, now + 2 * silence);
+                    let due = pending.due.max(now + LARGE_SILENCES * silence);
+                    self.set_due(id, due);
                 }
             }
             Reply::Refused | Reply::Large => {}
@@ -235,7 +243,10 @@ impl Queries {
             }
         }
         for (_, asked) in &sent {
-            self.set_due(asked.id, now + self.patience.silence);
+            let pending = self.get(asked.id);
+            pending.large_sends += u32::from(asked.is_large);
+            let silences = (LARGE_SILENCES * pending.large_sends).max(1);
+            self.set_due(asked.id, now + silences * self.patience.silence);
         }
         sent
     }
@@ -398,6 +409,12 @@ mod tests {
             !queries.take_answers().is_empty()
         });
         assert_eq!(ended, Some(16_000));
+    }
+
+    #[test]
+    fn a_large_answer_has_time_to_cross_a_slow_link() {
+        let queries = &mut queries([1], true);
+        assert!((0..1000).filter(|&now| !poll(queries, now).is_empty()).eq([0, 400]));
     }
 
     #[test]
