@@ -303,6 +303,10 @@ impl<E: Engine> Core<E> {
         config.seed ^= self.shared.wakes.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.shared.wakes += 1;
         let placed = self.placed(range)?;
+        if placed.is_none() && range != SYSTEM_RANGE {
+            // The catalog has just applied its deletion, so the replica ends in this turn.
+            return Ok(());
+        }
         // This is right for the system range, which has no record.
         config.limits.quota_bytes = None;
         let founded_with = placed.as_ref().map(|placed| founders(&placed.range.placement));
