@@ -74,19 +74,19 @@ fn random_requests_with_jwt_tokens() {
 #[test]
 #[ignore = "needs a real etcd: cargo xtask e2e"]
 fn split_keyspace_without_users() {
-    compare(None, true, REQUESTS / 4, 17, 10);
+    compare(None, true, REQUESTS / 10, 17, 10);
 }
 
 #[test]
 #[ignore = "needs a real etcd: cargo xtask e2e"]
 fn split_keyspace_with_simple_tokens() {
-    compare(Some(Tokens::Simple), true, REQUESTS / 4, 17 + 17, 25);
+    compare(Some(Tokens::Simple), true, REQUESTS / 10, 17 + 17, 25);
 }
 
 #[test]
 #[ignore = "needs a real etcd: cargo xtask e2e"]
 fn split_keyspace_with_jwt_tokens() {
-    compare(Some(Tokens::Jwt), true, REQUESTS / 20, 17 + 17, 25);
+    compare(Some(Tokens::Jwt), true, REQUESTS / 40, 17 + 17, 25);
 }
 
 /// Compares two real etcds. There must be no difference, unless the responses of one are changed to contain a

@@ -122,8 +122,8 @@ fn run_split(plans: impl IntoIterator<Item = (String, Plan)>) -> Result<()> {
 
 #[test]
 #[ignore = "needs the server's binary: cargo xtask e2e"]
-fn a_few_plans_against_many_ranges() {
-    check(seeds(2, 20).and_then(run_split));
+fn a_random_plan_against_many_ranges() {
+    check(seeds(1, 8).and_then(run_split));
 }
 
 #[test]

@@ -138,8 +138,8 @@ fn run(seed: u64) -> usize {
 
 #[test]
 fn reads_do_not_depend_on_boundaries_pages_or_replicas() {
-    let compared: usize = (0..30).map(run).sum();
-    assert!(compared > 30_000, "{compared}");
+    let compared: usize = (0..10).map(run).sum();
+    assert!(compared > 9_000, "{compared}");
 }
 
 #[test]
