@@ -20,6 +20,18 @@ use prost::Message as _;
 /// Panics if the bytes are not a frame.
 #[must_use]
 pub fn later(frame: Bytes) -> Bytes {
+    let (messages, forwards, forward_replies, read_indexes, read_index_replies, liveness) =
+        Default::default();
+    let whole = crate::wire::pb::Frame::decode(frame.clone()).expect("a frame of this version");
+    let rest = crate::wire::pb::Frame {
+        messages,
+        forwards,
+        forward_replies,
+        read_indexes,
+        read_index_replies,
+        liveness,
+        ..whole
+    };
     let mut frame = Parts::decode(frame).expect("a frame of this version");
     let Parts {
         messages,
@@ -38,10 +50,10 @@ pub fn later(frame: Bytes) -> Bytes {
     frame.messages.insert(0, unknown.encode_to_vec().into());
     frame.liveness.insert(0, unknown.encode_to_vec().into());
     frame.more = unknown.says;
-    frame.encode_to_vec().into()
+    [frame.encode_to_vec(), rest.encode_to_vec()].concat().into()
 }
 
-/// A frame whose messages are not decoded.
+/// The messages of a frame that get additional fields. They are not decoded.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Parts {
     #[prost(bytes = "bytes", repeated, tag = "1")]
@@ -56,34 +68,6 @@ struct Parts {
     read_index_replies: Vec<Bytes>,
     #[prost(bytes = "bytes", repeated, tag = "6")]
     liveness: Vec<Bytes>,
-    #[prost(bytes = "bytes", optional, tag = "7")]
-    closing: Option<Bytes>,
-    #[prost(uint32, tag = "8")]
-    process: u32,
-    #[prost(bool, optional, tag = "9")]
-    disk_full: Option<bool>,
-    #[prost(uint32, optional, tag = "10")]
-    checkpoint_progress: Option<u32>,
-    #[prost(bool, tag = "11")]
-    declines_leadership: bool,
-    #[prost(uint32, tag = "12")]
-    disk_percent: u32,
-    #[prost(bytes = "bytes", repeated, tag = "13")]
-    loads: Vec<Bytes>,
-    #[prost(uint64, tag = "14")]
-    deleted_keyspaces: u64,
-    #[prost(fixed64, repeated, tag = "15")]
-    unheard: Vec<u64>,
-    #[prost(fixed64, repeated, tag = "16")]
-    unreached: Vec<u64>,
-    #[prost(bool, tag = "17")]
-    has_slow_disk: bool,
-    #[prost(bool, tag = "18")]
-    is_catching_up: bool,
-    #[prost(bytes = "bytes", repeated, tag = "19")]
-    relayed: Vec<Bytes>,
-    #[prost(bytes = "bytes", repeated, tag = "20")]
-    lease_times: Vec<Bytes>,
     #[prost(string, tag = "1000")]
     more: String,
 }
