@@ -8,6 +8,7 @@
 pub(super) mod apply;
 pub(super) mod catalog_leader;
 pub(super) mod long;
+pub(super) mod propose;
 pub(super) mod reads;
 pub(super) mod replicas;
 pub(super) mod route;
