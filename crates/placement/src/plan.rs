@@ -423,7 +423,9 @@ impl<'a> Planner<'a> {
         }
         let is_surplus = count > range.rules.target();
         let new = self.best_node(range, Some(old.node), |_| !is_surplus).map(|(_, node)| node);
-        let is_final = reason == Reason::NodeLeaves && self.candidates(range).next().is_none();
+        // The only candidate may have a damaged replica, which it cannot erase while the range wants a removed node.
+        let is_final = self.node(old.node).is_none()
+            || (reason == Reason::NodeLeaves && self.candidates(range).next().is_none());
         let may_shrink =
             count > 1 && (is_surplus || (is_joining && reason != Reason::Stalled) || is_final);
         (new.is_some() || may_shrink).then(|| changed(range, Some(old.node), new, reason))

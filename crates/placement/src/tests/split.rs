@@ -166,3 +166,17 @@ fn the_moves_of_several_split_keyspaces_end_with_any_load() {
         assert_eq!(model.replicas(1), 0);
     }
 }
+
+/// A recovery keeps one replica of a data range, and marks the other survivors as damaged. They are erased only when the range has
+/// settled, which it cannot do with voters on removed nodes.
+#[test]
+fn lost_replicas_leave_although_the_only_other_node_has_a_damaged_one() {
+    let mut model = rested(3, 1);
+    let damaged = model.ranges[1].placement.on(2).unwrap().id;
+    model.ranges[1].placement.mark_damaged(damaged);
+    model.nodes.pop();
+    plan(&model.nodes, &mut model.ranges);
+    assert!(model.ranges[1].placement.wanted().map(|one| one.node).eq([1]));
+    model.rest();
+    assert_eq!(model.replicas(2), 2);
+}
