@@ -70,9 +70,16 @@ struct Checked {
     membership: Membership,
     /// The index up to which its committed entries have been checked.
     commit: u64,
+    /// The next check has nothing to do while this is the same.
+    inputs: Option<Inputs>,
 }
 
+/// All that the check of a replica depends on: its term, vote and role, the ends of its log, its commit index, the index of its
+/// membership, and the number of membership changes in all logs.
+type Inputs = (Term, Option<ReplicaId>, RoleKind, [LogPosition; 2], [LogIndex; 2], usize);
+
 /// What a replica has done since its last check.
+#[derive(Default)]
 pub(crate) struct Progress {
     pub(crate) has_voted: bool,
     pub(crate) has_committed_as_leader: bool,
@@ -223,7 +230,16 @@ impl Rules {
         (host, range): (&Host, RangeId),
         raft: &Raft,
     ) -> Result<Progress, Finding> {
-        let id = raft.id();
+        let (id, ends) = (raft.id(), [raft.truncated(), raft.last()]);
+        let indexes = [raft.committed(), raft.membership_index()];
+        let inputs =
+            Some((raft.term(), raft.vote(), raft.role(), ends, indexes, self.changes.len()));
+        let is_same = |last: &Checked| {
+            (last.node, last.incarnation, last.inputs) == (host.id, host.incarnation, inputs)
+        };
+        if self.replicas.get(&id).is_some_and(is_same) {
+            return Ok(Progress::default());
+        }
         // A new process continues with what is durable. No other replica has received a promise that was not.
         let started = |commit| Checked {
             node: host.id,
@@ -231,6 +247,7 @@ impl Rules {
             hard_state: host.mirror.current(range).hard_state,
             membership: raft.membership().clone(),
             commit,
+            inputs,
         };
         let mut checked = match self.replicas.remove(&id) {
             Some(checked) if checked.node != host.id => {
@@ -262,6 +279,7 @@ impl Rules {
             is_on_quorum(at, &holders, [&checked.membership, raft.membership()])?;
         }
         (checked.hard_state, checked.commit) = (seen, commit.0.max(checked.commit));
+        checked.inputs = inputs;
         if checked.membership != *raft.membership() {
             checked.membership = raft.membership().clone();
         }

@@ -357,6 +357,12 @@ impl Plan {
         profile.with_keyspaces(1 + rng.below(4) / 3);
         (profile.boundaries, profile.keys) = (1 + rng.below(4), profile.keys.max(3));
         profile.applying_bytes_max = (rng.below(3) == 0).then_some(100);
+        // Idle heartbeats take most of the time of a simulation. So most seeds have their requests and faults in less
+        // time, and the longest interval that a node accepts.
+        if rng.below(8) > 0 {
+            (profile.seconds, profile.heartbeat_us) =
+                (3 + profile.seconds / 4, profile.election_us / 5);
+        }
         let mut plan = Self::draw_in(seed, profile);
         // Writes must often be in flight together, because they may make each other void.
         let burst_us = [1, 20_000, 300_000][usize::try_from(rng.below(3)).unwrap_or(0)];

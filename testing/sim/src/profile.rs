@@ -251,7 +251,7 @@ impl FrontendProfile {
 }
 
 /// Faults at critical moments. Each occurs once in so many opportunities, or never if the number is 0.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TargetedFaults {
     /// A power failure after a member has voted.

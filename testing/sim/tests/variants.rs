@@ -12,7 +12,7 @@ use broken::Search;
 use sim::{Detail, Plan, variants};
 
 /// A broken variant, and the seeds with which the simulator must reveal it.
-const VARIANTS: [(&str, RangeInclusive<u64>); 36] = [
+const VARIANTS: [(&str, RangeInclusive<u64>); 40] = [
     ("AcknowledgesBeforeSync", 1..=10),
     ("StoresTermWithoutVote", 1..=10),
     ("KeepsLeadingInHigherTerm", 1..=10),
@@ -49,6 +49,10 @@ const VARIANTS: [(&str, RangeInclusive<u64>); 36] = [
     ("RecoversFromAnyReplica", 1..=100),
     ("SkipsReadIndexOutsideDefault", 1..=20),
     ("WatchesMovedReplica", 1..=60),
+    ("NeverReadsAhead", 1..=200),
+    ("RoutesLostWriteAgain", 1..=200),
+    ("AnswersAheadOfRoot", 1..=200),
+    ("ReadsLaggingReplica", 1..=200),
 ];
 
 fn run(seed: u64, variant: &variants::Variant) -> Result<(), String> {

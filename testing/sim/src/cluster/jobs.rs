@@ -55,6 +55,8 @@ pub(crate) struct Observed {
     misled: BTreeMap<RangeId, u64>,
     /// For each range whose loader has no process: the term of the catalog, and since when its leader could have reacted.
     orphaned: BTreeMap<RangeId, (Term, Duration)>,
+    /// The node and the applied index at which the running jobs were last read, and these jobs.
+    running: (Option<(NodeId, u64)>, Vec<catalog::Job>),
 }
 
 impl Cluster {
@@ -293,8 +295,11 @@ impl Cluster {
             || self.core(id).is_some_and(|core| !core.full_disks().is_empty());
         let patience = NOTICE_TIMEOUTS * self.plan.profile.election() + STEP_TAKES;
         let before = std::mem::take(&mut self.jobs.orphaned);
-        for job in catalog.running_jobs()? {
-            let Some(Work::Load(load)) = job.work else { continue };
+        if self.jobs.running.0 != Some((id, catalog.applied())) {
+            self.jobs.running = (Some((id, catalog.applied())), catalog.running_jobs()?);
+        }
+        for job in &self.jobs.running.1 {
+            let Some(Work::Load(load)) = &job.work else { continue };
             let is_down = self.hosts.get(&NodeId(load.node)).is_some_and(|host| !host.is_up());
             if load.is_loaded || !is_down {
                 continue;

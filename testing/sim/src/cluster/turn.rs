@@ -135,7 +135,7 @@ impl Cluster {
         let Some(raft) = host.raft_of(range) else { return Ok(()) };
         let rules = self.rules.entry(range).or_default();
         let progress = rules.after_event(&self.hosts, (host, range), raft)?;
-        let targeted = self.plan.profile.targeted_faults.clone();
+        let targeted = self.plan.profile.targeted_faults;
         if progress.has_voted {
             self.maybe_target(targeted.vote_one_in, id, "targeted: power failure after a vote");
         }
