@@ -1,6 +1,6 @@
 //! Runs commands as an operator would, and adds nodes with them.
 
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -12,6 +12,15 @@ use crate::tools::{Version, etcd_tool, quorate};
 
 /// How long a test waits for a condition.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A process that ends with the test.
+pub struct Running(pub Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _may_have_ended = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
 
 /// Panics with the causes of an error.
 pub fn check(outcome: Result<()>) {

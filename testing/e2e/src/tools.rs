@@ -102,6 +102,14 @@ pub fn clients() -> Result<PathBuf> {
     installed("clients-").pop().context("the clients are missing: run .ci/install night")
 }
 
+/// Returns the API server of Kubernetes.
+pub fn kube_apiserver() -> Result<PathBuf> {
+    let found = installed("kubernetes-").pop();
+    Ok(found
+        .context("kube-apiserver is missing: run .ci/install night")?
+        .join("bin/kube-apiserver"))
+}
+
 /// Returns a real etcd.
 pub fn etcd(version: Version) -> Result<Program> {
     Ok(Program { extra: quiet(version), ..Program::new(etcd_tool(version, "etcd")?, true) })

@@ -1,13 +1,13 @@
 //! One keyspace in many ranges on six nodes, with TLS and users, as operators use it.
 
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::certificates::Files;
 use e2e::cluster::Cluster;
 use e2e::server::wait_for;
-use e2e::shell::{TIMEOUT, check, command, json, refused, run};
+use e2e::shell::{Running, TIMEOUT, check, command, json, refused, run};
 use e2e::tools::quorate;
 
 const ADMIN: &str = "--user=root:admin";
@@ -26,15 +26,6 @@ struct Row {
     id: String,
     leader: String,
     voters: String,
-}
-
-/// A process that ends with the test.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _may_have_ended = self.0.kill().and_then(|()| self.0.wait());
-    }
 }
 
 impl World {
