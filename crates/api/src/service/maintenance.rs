@@ -79,8 +79,7 @@ async fn status_of<B: Backend>(keyspace: &Keyspace<B>) -> Result<BackendStatus, 
     };
     status.quota_bytes = Some(record.effective_quota(handle.limits())).filter(|&bytes| bytes > 0);
     if !record.rules.follows_members {
-        let own = handle.describe(vec![handle.range()]).await?.remove(0);
-        let bytes = own.size_bytes + own.in_data_ranges.0;
+        let bytes = handle.describe(vec![handle.range()]).await?.remove(0).size_bytes;
         (status.db_size_bytes, status.db_in_use_bytes) = (bytes, bytes);
     }
     Ok(status)

@@ -105,14 +105,12 @@ pub struct RangeReport {
     pub calls: u64,
     /// Their recent rate.
     pub calls_per_s: u64,
-    /// The size that counts for the quota, in bytes.
+    /// The size that counts for the quota, in bytes. A root includes its data ranges, as their leaders have last reported them.
     pub size_bytes: u64,
     /// The newest revision.
     pub revision: i64,
-    /// The number of keys.
+    /// The number of keys. A root counts those of its data ranges.
     pub keys: u64,
-    /// In a root: the bytes and the keys of all its data ranges, as their leaders have last reported them.
-    pub in_data_ranges: (u64, u64),
 }
 
 /// A snapshot to send to a peer.

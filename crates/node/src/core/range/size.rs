@@ -72,10 +72,13 @@ impl<E: Engine> Group<E> {
         let bytes = self.size_bytes_near(|bytes| {
             is_split || bytes >= quota_bytes.saturating_sub(growth_bytes)
         })?;
-        // The memtable of a root consists mostly of decisions that it has forgotten again.
-        let forgotten =
-            self.root.as_ref().map_or(0, |_| self.machine.state().memtable_bytes() as u64);
-        self.machine.observe_size(bytes - forgotten);
+        self.machine.observe_size(bytes - self.uncounted_bytes());
         Ok(())
+    }
+
+    /// The part of the size that does not count for the quota. The memtable of a root consists mostly of decisions that it has
+    /// forgotten again.
+    pub(in crate::core) fn uncounted_bytes(&self) -> u64 {
+        self.root.as_ref().map_or(0, |_| self.machine.state().memtable_bytes() as u64)
     }
 }

@@ -64,24 +64,20 @@ struct Contents {
     size_bytes: u64,
     revision: mvcc::Revision,
     keys: u64,
-    /// See [`RangeReport::in_data_ranges`].
-    in_data_ranges: (u64, u64),
 }
 
 impl Contents {
-    const EMPTY: Self =
-        Self { size_bytes: 0, revision: mvcc::Revision::FIRST, keys: 0, in_data_ranges: (0, 0) };
+    const EMPTY: Self = Self { size_bytes: 0, revision: mvcc::Revision::FIRST, keys: 0 };
 
     fn of<E: Engine>(group: &mut Group<E>) -> Result<Self, Error> {
-        let (size_bytes, state) = (group.size_bytes()?, group.machine.state());
-        let totals = group
-            .machine
-            .layout()
-            .map(|_| etcd::split::Totals::of(&state.view()))
-            .transpose()?
-            .unwrap_or_default();
-        let in_data_ranges = (totals.size_bytes, totals.keys);
-        Ok(Self { size_bytes, revision: state.revision(), keys: state.live_keys(), in_data_ranges })
+        let (own_bytes, state) = (group.size_bytes()?, group.machine.state());
+        let totals = group.root.as_ref().map(|_| etcd::split::Totals::of(&state.view()));
+        let totals = totals.transpose()?.unwrap_or_default();
+        Ok(Self {
+            size_bytes: (own_bytes - group.uncounted_bytes()).saturating_add(totals.size_bytes),
+            revision: state.revision(),
+            keys: state.live_keys().saturating_add(totals.keys),
+        })
     }
 }
 
@@ -169,11 +165,10 @@ impl<E: Engine> Core<E> {
         let Some(replica) = replica else {
             return Ok(RangeReport::default());
         };
-        let Contents { size_bytes, revision, keys, in_data_ranges } =
-            match self.groups.get_mut(range) {
-                Some(group) => Contents::of(group)?,
-                None => self.ranges.contents.get(&range).copied().unwrap_or(Contents::EMPTY),
-            };
+        let Contents { size_bytes, revision, keys } = match self.groups.get_mut(range) {
+            Some(group) => Contents::of(group)?,
+            None => self.ranges.contents.get(&range).copied().unwrap_or(Contents::EMPTY),
+        };
         let (raft, node) = (replica.raft(), |&id| node_of(replica, id));
         let lag = |peer: raft::PeerStatus| {
             (node_of(replica, peer.id), raft.committed().0.saturating_sub(peer.matched.0))
@@ -188,7 +183,6 @@ impl<E: Engine> Core<E> {
             size_bytes,
             revision: revision.0,
             keys,
-            in_data_ranges,
             ..RangeReport::default()
         })
     }
