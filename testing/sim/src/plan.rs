@@ -107,6 +107,12 @@ pub enum ClientRequest {
         other: u64,
         version: i64,
     },
+    /// A transaction that changes two different keys in both of its branches.
+    Pair {
+        key: u64,
+        other: u64,
+        version: i64,
+    },
     Compact {
         back: i64,
     },
@@ -355,8 +361,12 @@ impl Plan {
     pub fn draw_split(seed: u64) -> Self {
         let (mut profile, mut rng) = (Profile::draw(seed), SplitMix64::new(seed ^ 0x5_9117));
         profile.with_keyspaces(1 + rng.below(4) / 3);
-        (profile.boundaries, profile.keys) = (1 + rng.below(4), profile.keys.max(3));
+        (profile.boundaries, profile.keys) = (1 + rng.below(4), profile.keys.clamp(3, 12));
         profile.applying_bytes_max = (rng.below(3) == 0).then_some(100);
+        // A client that waits for a response skips its next requests.
+        profile.clients = profile.clients.clamp(6, 16);
+        let RequestWeights { delete_range, grant, revoke, .. } = &mut profile.request_weights;
+        (*delete_range, *grant, *revoke) = (*delete_range + 1, *grant + 2, *revoke + 1);
         // Idle heartbeats take most of the time of a simulation. So most seeds have their requests and faults in less
         // time, and the longest interval that a node accepts.
         if rng.below(8) > 0 {
@@ -366,10 +376,13 @@ impl Plan {
         let mut plan = Self::draw_in(seed, profile);
         // Writes must often be in flight together, because they may make each other void.
         let burst_us = [1, 20_000, 300_000][usize::try_from(rng.below(3)).unwrap_or(0)];
-        for planned in
-            plan.events.iter_mut().filter(|planned| matches!(planned.event, Event::Request { .. }))
-        {
-            planned.at_us -= planned.at_us % burst_us * 19 / 20;
+        for Planned { at_us, event } in &mut plan.events {
+            let Event::Request { request, .. } = event else { continue };
+            *at_us -= *at_us % burst_us * 19 / 20;
+            let (key, other) = (rng.below(plan.profile.keys), rng.below(plan.profile.keys));
+            if key != other && rng.below(4) == 0 {
+                *request = ClientRequest::Pair { key, other, version: signed(&mut rng, 0, 3) };
+            }
         }
         plan.events.sort_by_key(|planned| planned.at_us);
         plan

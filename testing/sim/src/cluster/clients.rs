@@ -230,7 +230,7 @@ fn build_request(request: ClientRequest, seen: &Seen, unique: &str) -> Option<Re
                 prev_kv: prev,
             })
         }
-        ClientRequest::Cas { .. } | ClientRequest::Txn { .. } => {
+        ClientRequest::Cas { .. } | ClientRequest::Txn { .. } | ClientRequest::Pair { .. } => {
             Request::Txn(txn(request, seen, unique)?)
         }
         ClientRequest::Compact { back: ago } => {
@@ -305,6 +305,20 @@ fn txn(request: ClientRequest, seen: &Seen, unique: &str) -> Option<pb::TxnReque
                 compare: vec![compare(key(number), pb::compare::CompareTarget::Version, target)],
                 success,
                 failure: vec![op(pb::request_op::Request::RequestRange(get(key(other))))],
+            })
+        }
+        ClientRequest::Pair { key: first, other, version } => {
+            let write =
+                |number, tag| op(pb::request_op::Request::RequestPut(put(key(number), tag)));
+            let delete = pb::DeleteRangeRequest { key: key(other), ..Default::default() };
+            let target = pb::compare::TargetUnion::Version(version);
+            Some(pb::TxnRequest {
+                compare: vec![compare(key(other), pb::compare::CompareTarget::Version, target)],
+                success: vec![
+                    write(first, "first"),
+                    op(pb::request_op::Request::RequestDeleteRange(delete)),
+                ],
+                failure: vec![write(other, "other"), write(first, "first")],
             })
         }
         _ => None,

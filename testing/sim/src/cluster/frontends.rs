@@ -52,7 +52,7 @@ impl Cluster {
         }
         let busiest = env::SplitMix64::new(self.plan.seed ^ 0xb5_1e57).below(names);
         // `default` is never split.
-        let busiest = busiest.max(self.plan.profile.boundaries.min(1));
+        let busiest = if self.plan.profile.boundaries > 0 { 1 } else { busiest };
         let (first, second) = BUSIEST_SHARES;
         let number = match self.net.draw(16) {
             share if share < first => busiest,

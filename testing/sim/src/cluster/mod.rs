@@ -218,12 +218,13 @@ impl Cluster {
 
     fn run_plan(&mut self) -> Result<(), Finding> {
         self.start_founders()?;
+        self.wait_for_split_keyspace()?;
         for (at, planned) in self.plan.events.iter().enumerate() {
-            let key = (Duration::from_micros(planned.at_us), self.next);
+            let key = (self.now + Duration::from_micros(planned.at_us), self.next);
             self.next += 1;
             self.agenda.insert(key, Action::Planned(at));
         }
-        let end = Duration::from_secs(self.plan.profile.seconds);
+        let end = self.now + Duration::from_secs(self.plan.profile.seconds);
         while self.agenda.first_key_value().is_some_and(|(&(at, _), _)| at < end) {
             self.next_event()?;
         }

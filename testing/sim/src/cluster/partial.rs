@@ -95,7 +95,7 @@ impl Cluster {
         slow
     }
 
-    fn run_until(&mut self, end: Duration) -> Result<(), Finding> {
+    pub(super) fn run_until(&mut self, end: Duration) -> Result<(), Finding> {
         while self.now < end {
             self.next_event()?;
         }

@@ -27,7 +27,26 @@ pub(super) struct Root {
     expected: BTreeMap<i64, Vec<i64>>,
 }
 
+/// A plan begins after this time at the latest.
+const CREATION_WITHIN: Duration = Duration::from_secs(10);
+
 impl Cluster {
+    /// Delays most plans until a split keyspace is ready. Otherwise early faults would often leave their clients only `default`.
+    pub(super) fn wait_for_split_keyspace(&mut self) -> Result<(), Finding> {
+        if self.plan.profile.boundaries == 0 || self.net.draw(8) == 0 {
+            return Ok(());
+        }
+        while self.now < CREATION_WITHIN {
+            self.run_until(self.now + self.plan.profile.election() / 4)?;
+            let catalog = self.leader().and_then(|id| self.catalog(id));
+            let found = catalog.map(|catalog| catalog.by_name(&self.keyspace_name(1)));
+            if found.transpose()?.flatten().is_some() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// The boundaries of a new keyspace. Most are among the first keys, which all clients use.
     pub(super) fn draw_boundaries(&mut self) -> Vec<Bytes> {
         let (count, keys) = (self.plan.profile.boundaries, self.plan.profile.keys);
