@@ -43,12 +43,10 @@ pub(crate) struct Frame {
     /// The number of keyspaces whose deletion the sender has applied. Every frame with support for leases reports it.
     #[prost(uint64, tag = "14")]
     pub(crate) deleted_keyspaces: u64,
-    /// The peers that the sender does not hear, and those that do not hear it. Frames that have `disk_full` report this, and
-    /// the next two fields.
-    #[prost(fixed64, repeated, tag = "15")]
-    pub(crate) unheard: Vec<u64>,
-    #[prost(fixed64, repeated, tag = "16")]
-    pub(crate) unreached: Vec<u64>,
+    /// Probes and frames that have `disk_full` report this.
+    #[prost(message, optional, tag = "15")]
+    pub(crate) links: Option<LinkReport>,
+    /// Frames that have `disk_full` report this, and the next field.
     #[prost(bool, tag = "17")]
     pub(crate) has_slow_disk: bool,
     /// Whether the replicas of the sender still lack entries from before its start.
@@ -476,4 +474,15 @@ pub(crate) struct InstallSnapshot {
     pub(crate) position: Option<Position>,
     #[prost(message, optional, tag = "3")]
     pub(crate) membership: Option<Membership>,
+}
+
+/// What a node tells its peers about its links. Both lists are usually empty.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct LinkReport {
+    /// The peers from which no frame arrives directly.
+    #[prost(fixed64, repeated, tag = "1")]
+    pub(crate) unheard: Vec<u64>,
+    /// The other peers that report the same about this node.
+    #[prost(fixed64, repeated, tag = "2")]
+    pub(crate) unreached: Vec<u64>,
 }

@@ -8,7 +8,7 @@ use raft::Body;
 
 use crate::core::cluster::nodes::Condition;
 use crate::core::output::{FrameOut, Frames, Lane};
-use crate::core::peers::links::{LinkReport, Relay};
+use crate::core::peers::links::Relay;
 use crate::wire::{self, pb};
 
 /// A frame of this size is full. Thousands of ranges may have messages for one peer at the same time. Without this
@@ -25,12 +25,19 @@ pub(in crate::core) struct Sender {
     pub(in crate::core) disk_percent: u32,
     pub(in crate::core) deleted_keyspaces: u64,
     pub(in crate::core) condition: Condition,
-    pub(in crate::core) links: LinkReport,
+    pub(in crate::core) links: pb::LinkReport,
     pub(in crate::core) relays: BTreeMap<NodeId, Relay>,
 }
 
 impl Sender {
-    /// A frame that reports nothing, and takes no relay. Without content, it probes a link.
+    /// A frame that takes no relay, and reports only the links.
+    pub(in crate::core) fn probe(&self, to: NodeId) -> FrameOut {
+        let links = Some(self.links.clone());
+        let frame = pb::Frame { process: self.process, links, ..pb::Frame::default() };
+        FrameOut { to, lane: Lane::First, bytes: frame.encode_to_vec().into() }
+    }
+
+    /// A frame that reports nothing, and takes no relay.
     pub(in crate::core) fn bare(
         &self,
         to: NodeId,
@@ -117,8 +124,7 @@ impl FramesOut {
                 frame.disk_percent = sender.disk_percent;
                 frame.has_slow_disk = sender.condition.has_slow_disk;
                 frame.is_catching_up = sender.condition.is_catching_up;
-                frame.unheard.clone_from(&sender.links.unheard);
-                frame.unreached.clone_from(&sender.links.unreached);
+                frame.links = Some(sender.links.clone());
             }
             let bytes = frame.encode_to_vec().into();
             let Some(relay) = sender.relays.get(&to) else { return FrameOut { to, lane, bytes } };

@@ -9,6 +9,9 @@
 //! Each node tells its peers whom it does not hear. A link is *broken* if one of its ends does not hear the other. A frame
 //! passes at most one relay. Meanwhile both ends probe their own link, and return to it when it works.
 //!
+//! A probe carries the report, too. Otherwise two nodes could each choose a relay that does not work, and the reports that
+//! would tell them so would be lost on the same ways.
+//!
 //! A relay may lose frames or change their order, like any connection. It never duplicates one.
 //!
 //! Source: Alfatafta et al., *Toward a Generic Fault Tolerance Technique for Partial Network Partitioning*, OSDI 2020, §6.
@@ -18,14 +21,7 @@ use std::time::Duration;
 
 use multiraft::NodeId;
 
-/// What a node tells its peers about its links. Both lists are usually empty.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::core) struct LinkReport {
-    /// The peers from which no frame arrives directly.
-    pub(in crate::core) unheard: Vec<u64>,
-    /// The other peers that report the same about this node.
-    pub(in crate::core) unreached: Vec<u64>,
-}
+use crate::wire::pb::LinkReport;
 
 /// The way around a broken link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -26,7 +26,6 @@ use mvcc::engine::partition::Partition;
 use prost::Message as _;
 use raft::{Body, LogIndex, PeerFlow, ReplicaId, RoleKind, SendSnapshot, SnapshotOutcome};
 
-use self::links::LinkReport;
 pub(super) use self::received::Received;
 use crate::boot::partitions_of;
 use crate::core::cluster::nodes::Condition;
@@ -69,7 +68,7 @@ impl<E: Engine> Core<E> {
         }
         let times = (heartbeat_interval, (election_timeout / 2).max(3 * heartbeat_interval));
         for (peer, is_new) in self.shared.links.check(now, self.shared.config.node, times) {
-            let probe = self.shared.sender().bare(peer, Lane::First, Vec::new());
+            let probe = self.shared.sender().probe(peer);
             self.shared.output.send.push(probe);
             if is_new {
                 // A forwarded write may have arrived, and may still be answered. The peer says which ones have not.
@@ -108,6 +107,9 @@ impl<E: Engine> Core<E> {
 
     /// Notes what a peer says about itself, if this frame does.
     fn take_report(&mut self, from: NodeId, frame: &mut pb::Frame) {
+        if let Some(report) = frame.links.take() {
+            self.shared.links.reported(from, report);
+        }
         let Some(is_full) = frame.disk_full else { return };
         self.shared.space.peer_reports(from, is_full);
         self.shared.nodes.peer_declines(from, frame.declines_leadership);
@@ -118,8 +120,6 @@ impl<E: Engine> Core<E> {
             self.shared.nodes.conditions.insert(from, Condition { has_slow_disk, is_catching_up });
         self.shared.nodes.is_changed |=
             before.is_some_and(|before| before.has_slow_disk && !has_slow_disk);
-        let (unheard, unreached) = (take(&mut frame.unheard), take(&mut frame.unreached));
-        self.shared.links.reported(from, LinkReport { unheard, unreached });
     }
 
     /// Processes a frame that has arrived on any way.
