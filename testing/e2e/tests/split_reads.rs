@@ -7,7 +7,8 @@ use e2e::server::{http_get, wait_for};
 use e2e::shell::{TIMEOUT, check, command, json, output, run};
 use e2e::tools::quorate;
 use prost::Message;
-use proto::method::{election, kv, lease, lock, maintenance};
+use proto::etcdserverpb::watch_request::RequestUnion;
+use proto::method::{election, kv, lease, lock, maintenance, watch};
 use proto::{etcdserverpb as pb, v3electionpb as el, v3lockpb as lk};
 
 /// Three nodes with the keyspace `split`. Only the second has the keys under `k/2`, and only the third those under `k/3`.
@@ -231,6 +232,46 @@ fn locks_and_elections_keep_their_order_across_boundaries() {
                 clients[2].call::<_, ()>(lease::REVOKE, &pb::LeaseRevokeRequest { id }).await?;
             }
         }
+        Ok(())
+    }));
+}
+
+/// The node has all replicas, so its metric counts every range that wakes.
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_progress_request_wakes_none_of_a_thousand_ranges() {
+    check(block_on(async {
+        let cluster = Cluster::start(&quorate()?, 1)?;
+        let keys: Vec<_> = (0..1000).map(|number| format!("k/{number:03}")).collect();
+        let create = format!("keyspace create split --split-at={}", keys[1..].join(","));
+        run(&cluster.endpoints(), &create)?;
+        let client = Client::new(&cluster.endpoints())?.with_keyspace("split");
+        for key in keys {
+            client
+                .call::<_, ()>(kv::PUT, &pb::PutRequest { key: key.into(), ..Default::default() })
+                .await?;
+        }
+        let (requests, receiver) = tokio::sync::mpsc::channel(1);
+        let send = |one| {
+            requests.send(pb::WatchRequest { request_union: Some(one) }.encode_to_vec().into())
+        };
+        let create =
+            pb::WatchCreateRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        send(RequestUnion::CreateRequest(create)).await?;
+        let mut responses = client.stream(watch::WATCH, receiver).await?;
+        responses.message().await?;
+        let awake = || {
+            let page =
+                http_get(cluster.servers[0].settings.client_port, "/metrics", TIMEOUT).ok()?;
+            page.lines()
+                .find_map(|line| line.strip_prefix("quorate_ranges_awake ")?.parse::<u64>().ok())
+        };
+        // The catalog, `default` and the root stay awake.
+        wait_for("sleeping ranges", 3 * TIMEOUT, || awake().filter(|&count| count == 3))?;
+        send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await?;
+        let progress = tokio::time::timeout(TIMEOUT, responses.message()).await??;
+        let header = pb::WatchResponse::decode(progress.context("no progress")?)?.header;
+        assert_eq!((header.map(|header| header.revision), awake()), (Some(1001), Some(3)));
         Ok(())
     }));
 }
