@@ -37,6 +37,8 @@ use crate::{Caller, Limits};
 const EXPIRIES_MAX: usize = 256;
 /// After silence, the next attempt waits twice as long, up to this factor. The ranges may only be slow.
 const PATIENCE_FACTOR_MAX: u32 = 4;
+/// Transactions that need a silent range may use one in this many steps, so that the others continue.
+const SILENT_SHARE: usize = 4;
 /// How often the coordinator checks the deadlines during its patience.
 const CHECKS_PER_PATIENCE: u32 = 4;
 
@@ -92,15 +94,15 @@ pub struct Coordinator<C> {
     limits: Limits,
     running: BTreeMap<u64, Running<C>>,
     last_id: u64,
-    /// The sum of the ranges of all transactions.
-    steps: usize,
+    /// The sum of the ranges of all transactions: the ordinary and the [urgent](Coordinated::is_urgent) ones. Each has its own limit.
+    steps: [usize; 2],
     queue: VecDeque<u64>,
     last_attempt: AttemptId,
     attempts: BTreeMap<AttemptId, u64>,
     /// The ranges that have attempts: their number, and whether one runs alone.
     used: BTreeMap<u64, (usize, bool)>,
     expiring: BTreeSet<LeaseId>,
-    /// No expiry begins in these ranges before the time, because they have not answered.
+    /// The ranges that have not answered, and until when they count as silent. No expiry begins in them.
     silent: BTreeMap<u64, Duration>,
     check_at: Duration,
     actions: Vec<Action<C>>,
@@ -181,11 +183,10 @@ impl<C> Coordinator<C> {
         deadline: Duration,
     ) {
         let is_silent = |range| self.silent.get(range).is_some_and(|&until| now < until);
-        let is_refused = self.steps >= self.limits.max_proposals_in_flight
+        let needs_silent = work.ranges.keys().any(is_silent);
+        let is_refused = self.steps[usize::from(work.is_urgent())] >= self.steps_max(needs_silent)
             || match work.purpose {
-                Purpose::Expiry(lease) => {
-                    work.ranges.keys().any(is_silent) || !self.expiring.insert(lease)
-                }
+                Purpose::Expiry(lease) => needs_silent || !self.expiring.insert(lease),
                 Purpose::Recovery(_) => {
                     self.running.values().any(|other| other.work.purpose == work.purpose)
                 }
@@ -196,7 +197,8 @@ impl<C> Coordinator<C> {
                 .actions
                 .extend(client.map(|client| Action::Answer(client, Err(Error::TooManyRequests))));
         }
-        (self.last_id, self.steps) = (self.last_id + 1, self.steps + work.ranges.len());
+        self.last_id += 1;
+        self.steps[usize::from(work.is_urgent())] += work.ranges.len();
         let (round, is_alone, awaited, results, result_bytes) = Default::default();
         let (stage, patience, path) = (Stage::Asks, self.patience, Ok(Path::default()));
         self.running.insert(
@@ -216,6 +218,10 @@ impl<C> Coordinator<C> {
             },
         );
         self.send(now, self.last_id, Stage::Asks);
+    }
+
+    fn steps_max(&self, needs_silent: bool) -> usize {
+        self.limits.max_proposals_in_flight.div_ceil(if needs_silent { SILENT_SHARE } else { 1 })
     }
 
     fn get(&mut self, id: u64) -> &mut Running<C> {
@@ -341,6 +347,7 @@ impl<C> Coordinator<C> {
 
     fn check_deadlines(&mut self, now: Duration) {
         self.check_at = now + self.patience / CHECKS_PER_PATIENCE;
+        let silent_steps_max = self.steps_max(true);
         for id in self.running.keys().copied().collect::<Vec<_>>() {
             let txn = self.running.get_mut(&id).expect("the transaction is running");
             let longest = self.patience * PATIENCE_FACTOR_MAX;
@@ -355,10 +362,15 @@ impl<C> Coordinator<C> {
                     txn.patience = longest.min(2 * txn.patience);
                     self.retry(now, id);
                 }
-                // The leases of this range must not keep those of other ranges from expiring.
-                (Stage::Asks, Some(range)) if matches!(txn.work.purpose, Purpose::Expiry(_)) => {
+                // What waits for this range must leave room for the transactions and expiries of other ranges.
+                (Stage::Asks, Some(range)) => {
                     self.silent.insert(range, now + longest);
-                    self.finish(id, Err(Error::Timeout));
+                    let others =
+                        self.steps[usize::from(txn.work.is_urgent())] - txn.work.ranges.len();
+                    let is_expiry = matches!(txn.work.purpose, Purpose::Expiry(_));
+                    if is_expiry || others >= silent_steps_max || now >= txn.deadline {
+                        self.finish(id, Err(Error::Timeout));
+                    }
                 }
                 _ if now < txn.deadline => {}
                 (Stage::Commits(_), _) => {
@@ -429,7 +441,7 @@ impl<C> Coordinator<C> {
     fn remove(&mut self, id: u64) -> Running<C> {
         self.end_attempt(id);
         let txn = self.running.remove(&id).expect("the transaction is running");
-        self.steps -= txn.work.ranges.len();
+        self.steps[usize::from(txn.work.is_urgent())] -= txn.work.ranges.len();
         if let Purpose::Expiry(lease) = txn.work.purpose {
             self.expiring.remove(&lease);
         }

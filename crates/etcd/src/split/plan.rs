@@ -30,6 +30,17 @@ const ITEM_BYTES: usize = 64;
 /// To copy items takes this many times as long as to read their bytes from the state.
 const COPY_COST: usize = 8;
 
+/// A request may need this many copies of its items for each operation that [`Limits::max_txn_ops`] permits, or would by default.
+const COPIES_PER_OPERATION: usize = 128;
+
+/// Checks how often the compares, operations or leases of a request must be sent to further ranges. The root's leader handles
+/// each copy several times, on the thread that all keyspaces share.
+pub(super) fn check_copies(copies: usize, limits: &Limits) -> Result<(), Error> {
+    let operations = limits.max_txn_ops.max(Limits::default().max_txn_ops);
+    let is_allowed = copies <= operations.saturating_mul(COPIES_PER_OPERATION);
+    if is_allowed { Ok(()) } else { Err(Error::TooManyOps) }
+}
+
 /// The compares and operations of a transaction that concern one range, from all branches, by their positions.
 #[derive(Clone, PartialEq, Message)]
 pub struct Piece {
@@ -148,15 +159,19 @@ impl Plan {
     ///
     /// # Errors
     /// [`Error::RequestTooLarge`] if the copies of items that concern several ranges exceed [`Limits::write_batch_bytes_max`].
+    /// [`Error::TooManyOps`] if there are more than 128 times [`Limits::max_txn_ops`] of them.
     pub fn new(layout: &Layout, txn: pb::TxnRequest, limits: &Limits) -> Result<Self, Error> {
-        let mut copied_bytes = 0;
+        let (mut copies, mut copied_bytes) = (0, 0);
         visit(&txn, &mut |item| {
             let bytes = match item {
                 Item::Compare(compare) => compare.encoded_len(),
                 Item::Operation(operation) => operation.encoded_len(),
             };
-            copied_bytes += (ITEM_BYTES + bytes) * (item.places(layout).len() - 1);
+            let further = item.places(layout).len() - 1;
+            (copies, copied_bytes) =
+                (copies + further, copied_bytes + (ITEM_BYTES + bytes) * further);
         });
+        check_copies(copies, limits)?;
         if copied_bytes > limits.write_batch_bytes_max.max(limits.max_request_bytes) {
             return Err(Error::RequestTooLarge);
         }

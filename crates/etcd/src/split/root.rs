@@ -331,27 +331,28 @@ impl<C> Round<'_, C> {
 
     /// Lets writes of different ranges take effect together.
     fn accept(&mut self, writes: &[(u64, ReportedWrite)]) -> Result<(), Error> {
-        let base = self.revision;
+        let (base, mut attached) = (self.revision, BTreeMap::<i64, Vec<u64>>::new());
         for (range, ReportedWrite { id, summary, .. }) in writes {
             let row = self.record(*range, *id, Decision::After(base))?;
             if summary.changes_keys {
                 row.revision = base.next().0;
                 self.revision = base.next();
             }
-            for lease in &summary.attaches {
-                let mut holders = rows::holders(&self.draft, [lease])?;
-                self.work += holders.len() / 16;
-                if holders.insert(*range) {
-                    set(
-                        &mut self.draft,
-                        rows::holders_row(LeaseId(*lease), holders.into_iter().collect()),
-                    );
-                }
-            }
+            summary.attaches.iter().for_each(|&id| attached.entry(id).or_default().push(*range));
             if summary.exceeds_quota && !alarm::active(&self.draft)?.no_space {
                 alarm::activate(&mut self.draft, self.member_id, AlarmType::Nospace as i32)?;
                 self.totals.epoch += 1;
             }
+        }
+        attached.into_iter().try_for_each(|(lease, ranges)| self.add_holders(lease, ranges))
+    }
+
+    fn add_holders(&mut self, lease: i64, mut ranges: Vec<u64>) -> Result<(), Error> {
+        let before = rows::holders(&self.draft, [&lease])?;
+        ranges.retain(|range| before.binary_search(range).is_err());
+        self.work += (before.len() + ranges.len()) / 16;
+        if !ranges.is_empty() {
+            set(&mut self.draft, rows::holders_row(LeaseId(lease), [before, ranges].concat()));
         }
         Ok(())
     }

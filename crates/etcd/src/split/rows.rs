@@ -108,15 +108,17 @@ pub(crate) fn read<M: Message + Default>(state: &Draft<'_>, key: &[u8]) -> Resul
     decode(state.meta_get(key)?.unwrap_or_default())
 }
 
-/// The ranges that may have keys of any of these leases.
+/// The ranges that may have keys of any of these leases, in ascending order.
 pub(crate) fn holders<'a>(
     state: &Draft<'_>,
     leases: impl IntoIterator<Item = &'a i64>,
-) -> Result<std::collections::BTreeSet<u64>, Error> {
-    let mut all = std::collections::BTreeSet::new();
+) -> Result<Vec<u64>, Error> {
+    let mut all = Vec::new();
     for &id in leases {
         all.extend(read::<Holders>(state, &holders_key(LeaseId(id)))?.ranges);
     }
+    all.sort();
+    all.dedup();
     Ok(all)
 }
 

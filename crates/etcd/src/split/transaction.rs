@@ -15,7 +15,7 @@ use proto::etcdserverpb::request_op::Request as Op;
 use proto::wire::Response as Answer;
 
 use super::messages::{LeaseWork, Step, StepResult, Verdict};
-use super::plan::{Item, visit};
+use super::plan::{Item, check_copies, visit};
 use super::{Layout, Path, Plan, Totals, rows};
 use crate::error::Error;
 use crate::keyspace::{Checks, LeaseFacts, lease};
@@ -111,7 +111,7 @@ pub(super) struct Accepted {
 
 impl LeaseWork {
     /// The ranges that have keys of these leases.
-    pub(super) fn holders(&self, root: &Draft<'_>) -> Result<BTreeSet<u64>, Error> {
+    pub(super) fn holders(&self, root: &Draft<'_>) -> Result<Vec<u64>, Error> {
         rows::holders(root, self.writes.iter().chain(&self.lists).chain(&self.revokes))
     }
 }
@@ -162,7 +162,10 @@ impl Coordinated {
             None if plan.is_none() => Purpose::Permission(command.clone()),
             _ => Purpose::Request(command.clone()),
         };
-        Self::new((root, layout), purpose, plan, leases)
+        let work = Self::new((root, layout), purpose, plan, leases)?;
+        let copies =
+            work.as_ref().map_or(0, |work| work.leases.writes.len() * (work.ranges.len() - 1));
+        check_copies(copies, limits).map(|()| work)
     }
 
     /// Returns `None` if no range has keys of the lease.
@@ -204,6 +207,15 @@ impl Coordinated {
             Purpose::Request(command) | Purpose::Permission(command) => command.caller.clone(),
             Purpose::Expiry(_) | Purpose::Recovery(_) => Caller::Node,
         }
+    }
+
+    /// Whether it decides for how long a lease lives.
+    pub(super) fn is_urgent(&self) -> bool {
+        self.is_expiry()
+            || matches!(
+                self.purpose,
+                Purpose::Permission(Command { request: Request::LeaseKeepAlive(_), .. })
+            )
     }
 
     /// Whether it revokes a lease because of its deadline.

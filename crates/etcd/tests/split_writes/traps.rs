@@ -489,3 +489,43 @@ fn each_range_checks_the_keys_of_a_lease() {
         assert_eq!(keyspace.request(by("alice", request)), Err(Error::PermissionDenied));
     }
 }
+
+/// Range C is down, and clients keep asking for it.
+#[test]
+fn transactions_that_wait_for_a_silent_range_leave_room_for_others() {
+    let keyspace = &mut with_alice();
+    keyspace.request(by("alice", leased("a"))).unwrap();
+    let finish = |keyspace: &mut Keyspace, command| {
+        let number = keyspace.send(command);
+        keyspace.settle_only(&[ROOT, A, B]);
+        keyspace.answers[number].clone().expect("it does not wait for C").map(drop)
+    };
+    let flood = |keyspace: &mut Keyspace| {
+        for _ in 0..Limits::default().max_proposals_in_flight / 2 {
+            keyspace.send(by("root", put_both("")));
+        }
+        keyspace.settle_only(&[ROOT, A, B]);
+    };
+    let healthy = by("root", Request::Txn(then(vec![put_op("a", ""), put_op("c", "")])));
+    flood(keyspace);
+    assert_eq!(finish(keyspace, healthy.clone()), Err(Error::TooManyRequests));
+    assert_eq!(finish(keyspace, by("alice", keep_alive())), Ok(()));
+    keyspace.now += 4 * PATIENCE;
+    keyspace.settle_only(&[ROOT, A, B]);
+    flood(keyspace);
+    assert_eq!(finish(keyspace, healthy), Ok(()));
+}
+
+#[test]
+fn the_copies_of_operations_for_further_ranges_are_limited() {
+    let list = op(Op::RequestRange(support::span("\0", "\0")));
+    let nest = |inner, count| op(Op::RequestTxn(then(vec![inner; count])));
+    let lists = |count| {
+        let inner = nest(nest(list.clone(), 32), 32);
+        Request::Txn(then([vec![inner; count], vec![put_op("a", "")]].concat()))
+    };
+    // Each list has two copies.
+    let keyspace = &mut Keyspace::new();
+    assert_eq!(keyspace.request(lists(8)).map(drop), Ok(()));
+    assert_eq!(keyspace.request(lists(9)), Err(Error::TooManyOps));
+}
