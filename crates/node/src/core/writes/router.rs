@@ -16,6 +16,44 @@ use multiraft::{NodeId, RangeId};
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
+/// The calls of one keyspace, and all calls at one peer, may exceed the limit for a peer by these factors. Together with the
+/// entries of Raft, they fit into the queue of the transport.
+const KEYSPACE_FACTOR: usize = 2;
+const PEER_FACTOR: usize = 3;
+
+/// The size of the calls that one peer has not answered.
+#[derive(Default)]
+struct Unanswered {
+    all: usize,
+    /// By data range, and by root.
+    of: BTreeMap<RangeId, usize>,
+}
+
+impl Unanswered {
+    /// A range without a quorum keeps its calls until their timeout. So a range gets half of the limit, and beyond the limit
+    /// each other range can still send one call at a time.
+    fn has_room(&self, [root, range]: [RangeId; 2], bytes_max: usize) -> bool {
+        let of = |range| self.of.get(&range).copied().unwrap_or(0);
+        match of(range) {
+            0 => of(root) < KEYSPACE_FACTOR * bytes_max && self.all < PEER_FACTOR * bytes_max,
+            bytes => bytes < bytes_max / 2 && self.all < bytes_max,
+        }
+    }
+
+    fn add(&mut self, ranges: [RangeId; 2], bytes: usize) {
+        self.all += bytes;
+        ranges.into_iter().for_each(|range| *self.of.entry(range).or_default() += bytes);
+    }
+
+    fn remove(&mut self, ranges: [RangeId; 2], bytes: usize) {
+        self.all -= bytes;
+        for range in ranges {
+            let left = self.of.remove(&range).expect("the call was added") - bytes;
+            self.of.extend((left > 0).then_some((range, left)));
+        }
+    }
+}
+
 /// A request for a data range. `C` identifies its client.
 pub(super) struct Call<C> {
     pub(super) client: C,
@@ -61,7 +99,7 @@ pub(in crate::core) struct Router<C> {
     timers: BTreeSet<(Duration, u64)>,
     /// The keys of the forwarded calls by peer and id, and their size for each peer.
     forwarded: BTreeMap<(NodeId, u64), u64>,
-    bytes: BTreeMap<NodeId, usize>,
+    bytes: BTreeMap<NodeId, Unanswered>,
     /// The keys of the answered calls by root and revision.
     answered: BTreeSet<(RangeId, i64, u64)>,
     /// The node that has last answered for each range.
@@ -134,7 +172,9 @@ impl<C> Router<C> {
         let mut nodes =
             self.leaders.get(&pending.call.range).copied().into_iter().chain(candidates);
         let node = nodes.find(|node| !pending.refused.contains(node) && is_usable(*node));
-        if node.is_some_and(|node| self.bytes.get(&node).is_none_or(|&bytes| bytes < bytes_max)) {
+        let has_room =
+            |sent: &Unanswered| sent.has_room([pending.call.root, pending.call.range], bytes_max);
+        if node.is_some_and(|node| self.bytes.get(&node).is_none_or(has_room)) {
             return node;
         }
         pending.refused.clear();
@@ -147,7 +187,8 @@ impl<C> Router<C> {
     pub(super) fn sent(&mut self, key: u64, node: NodeId, sent: Option<Sent>) {
         if let Some(sent) = sent {
             self.forwarded.insert((node, sent.id), key);
-            *self.bytes.entry(node).or_default() += sent.bytes;
+            let Call { root, range, .. } = *self.call(key);
+            self.bytes.entry(node).or_default().add([root, range], sent.bytes);
         }
         self.set_place(key, Place::Node(node, sent), sent.map(|sent| sent.at + self.timeout));
     }
@@ -162,7 +203,8 @@ impl<C> Router<C> {
         match before {
             Place::Node(node, Some(sent)) => {
                 self.forwarded.remove(&(node, sent.id));
-                *self.bytes.entry(node).or_default() -= sent.bytes;
+                let Call { root, range, .. } = pending.call;
+                self.bytes.entry(node).or_default().remove([root, range], sent.bytes);
             }
             Place::Answered(revision, _) => {
                 self.answered.remove(&(pending.call.root, revision, key));
@@ -361,6 +403,19 @@ mod tests {
         router.fail_at(NOW, NodeId(1), &Error::TimeoutDueToConnectionLost, |_, _| true);
         assert!(router.unsent.is_empty());
         assert_eq!(router.ended[0].1, Err(Error::TimeoutDueToConnectionLost));
+    }
+
+    #[test]
+    fn ranges_without_a_quorum_leave_room_for_other_ranges_and_keyspaces() {
+        let mut sent = Unanswered::default();
+        let mut fill = |root, range| {
+            let ranges = [RangeId(root), RangeId(range)];
+            std::iter::from_fn(|| sent.has_room(ranges, 8).then(|| sent.add(ranges, 2))).count()
+        };
+        assert!((11..=17).map(|range| fill(10, range)).eq([2, 2, 1, 1, 1, 1, 0]));
+        assert_eq!(fill(20, 21), 1);
+        sent.remove([RangeId(20), RangeId(21)], 2);
+        assert_eq!((sent.all, sent.of.len()), (16, 7));
     }
 
     #[test]
