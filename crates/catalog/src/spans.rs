@@ -88,7 +88,7 @@ pub(crate) fn change_prefix_rules(
         }
         if let Some(key) = change.boundaries().find(|key| boundaries.binary_search(key).is_err()) {
             return Err(Error::Unsafe(format!(
-                "rules for the prefix {prefix} need a boundary at {}: `quorate keyspace copy` can set one",
+                "rules for the prefix {prefix} need a boundary at {}: `quorate keyspace copy` can create a keyspace with one",
                 shown_key(&key)
             )));
         }

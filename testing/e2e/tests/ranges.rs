@@ -191,6 +191,8 @@ fn a_range_without_a_quorum_stops_only_its_own_keys_until_it_is_recovered() {
         let mut watch = command(&world.url(3), &world.line(OWNER, "watch n zz --rev=1"))?;
         let _watch =
             Running(watch.stdin(Stdio::null()).stdout(std::fs::File::create(&events)?).spawn()?);
+        let port = e2e::ports::free()?;
+        world.administer(&format!("keyspace update big --port {port}; keyspace backup @backup"))?;
         world.cluster.servers[5].kill()?;
         world.shows(0, ADMIN, "node can-stop m5", &format!("big (range {eu})"))?;
         world.cluster.servers[4].kill()?;
@@ -222,7 +224,13 @@ fn a_range_without_a_quorum_stops_only_its_own_keys_until_it_is_recovered() {
             &format!("no replica is left of keyspace big (range {eu})"),
         )?;
         ensure!(world.run(0, OWNER, "put p 6; get n --from-key --print-value-only")? == "6\n4");
-        Ok(())
+        let restore = "keyspace restore-all @backup --except default --reuse-names";
+        refused(world.administer(restore), &format!("range {eu}: "))?;
+        world.administer("keyspace delete big --yes")?;
+        refused(world.administer(restore), "passes the constraints region=eu")?;
+        world.administer(&format!("{restore} --drop-constraints"))?;
+        ensure!(json(world.administer("keyspace show big -w json"))?["port"] == port);
+        world.has_values(0, "1 2 3 4")
     })());
 }
 

@@ -275,3 +275,25 @@ fn a_progress_request_wakes_none_of_a_thousand_ranges() {
         Ok(())
     }));
 }
+
+/// The regular checkpoint, which also frees the space, is only due after 30 s.
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn all_ranges_share_the_quota_and_a_compaction_frees_it() {
+    check(block_on(async {
+        let cluster = Cluster::start(&quorate()?, 1)?;
+        let tenant = |line: &str| run(&cluster.endpoints(), &format!("{line} --keyspace=split"));
+        run(&cluster.endpoints(), "keyspace create split --split-at=k/2,k/3,k/4 --quota=350kB")?;
+        let client = Client::new(&cluster.endpoints())?.with_keyspace("split");
+        let refusal = fill(&client, 4).await.err().context("the fourth value exceeds the quota")?;
+        ensure!(refusal.to_string().contains("database space exceeded"), "{refusal}");
+        ensure!(tenant("del k --prefix")? == "3");
+        tenant("compaction 5")?;
+        wait_for("free space", TIMEOUT / 6, || {
+            let status = json(tenant("endpoint status -w json")).ok()?;
+            status[0]["Status"]["dbSize"].as_u64().filter(|&bytes| bytes < 40_000)
+        })?;
+        tenant("alarm disarm")?;
+        fill(&client, 3).await
+    }));
+}

@@ -78,7 +78,9 @@ fn data_problems(view: &View, root: RangeId, nodes: &[Node]) -> Result<Vec<Strin
     let Some(Placed { keyspace, .. }) = view.placed(root)? else { return Ok(Vec::new()) };
     let mut ranges = view.ranges_of(&keyspace)?;
     ranges.retain(|range| range.root().is_some());
-    ranges.sort_by_cached_key(|range| range.placement.has_quorum(nodes));
+    ranges.sort_by_cached_key(|range| {
+        (!range.placement.is_lost(nodes), range.placement.has_quorum(nodes))
+    });
     let problems = ranges.iter().flat_map(|range| {
         let found = placement::problems(
             keyspace.rules_of(range),
@@ -88,7 +90,12 @@ fn data_problems(view: &View, root: RangeId, nodes: &[Node]) -> Result<Vec<Strin
         );
         found.into_iter().map(|problem| format!("range {}: {problem}", range.id().0))
     });
-    Ok(problems.take(DATA_PROBLEMS_MAX).collect())
+    let mut problems: Vec<_> = problems.collect();
+    if problems.len() > DATA_PROBLEMS_MAX {
+        let more = problems.split_off(DATA_PROBLEMS_MAX).len();
+        problems.push(format!("{more} more: see `quorate range list --unsettled`"));
+    }
+    Ok(problems)
 }
 
 /// Describes a keyspace that was just created, from its record alone.

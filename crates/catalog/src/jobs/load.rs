@@ -272,10 +272,12 @@ fn choose_node(
     {
         return Ok(Step::Failed(Error::KeyspaceNotFound.to_string()));
     }
-    if keyspace.is_split()
-        && keyspace.all_rules().any(|rules| allowed(rules, nodes).next().is_none())
-    {
-        return Ok(Step::Continues("waiting for a node that passes the constraints".to_owned()));
+    let unmet = keyspace.all_rules().find(|rules| allowed(rules, nodes).next().is_none());
+    if let Some(rules) = unmet.filter(|_| keyspace.is_split()) {
+        let constraints = rules.constraints.join(",");
+        return Ok(Step::Continues(format!(
+            "waiting for a node that passes the constraints {constraints}"
+        )));
     }
     let has_quorum = sources.iter().all(|one| one.placement.has_quorum(nodes));
     let is_possible = |node: &&Node| {

@@ -235,6 +235,12 @@ fn save(editor: &mut Editor<'_, '_>, job: Job, step: Step) -> Result<(), Error> 
 
 fn end(editor: &mut Editor<'_, '_>, mut job: Job, state: JobState) -> Result<(), Error> {
     if let Some(Work::Load(load)) = &mut job.work {
+        if load.source != 0
+            && editor.txn.keyspace(KeyspaceId(load.source))?.is_none()
+            && state == JobState::Failed
+        {
+            "the keyspace to copy was deleted".clone_into(&mut job.status);
+        }
         load.root_hash.clear();
         (load.loaders, load.state) = (Vec::new(), None);
         let incomplete =

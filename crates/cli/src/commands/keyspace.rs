@@ -137,9 +137,10 @@ pub(crate) struct Settings {
     /// if the owner changes. Its clients must connect again
     #[arg(long)]
     reuse_name: bool,
-    /// Divide the keys into ranges that can be on different nodes. Each of these keys begins a range [default: one range]
-    #[arg(long, value_name = "KEY,...", value_delimiter = ',')]
-    split_at: Vec<String>,
+    /// Divide the keys into ranges that can be on different nodes. Each of these keys begins a range. Write a comma as
+    /// \x2c, a backslash as \x5c, and any other byte in the same way [default: one range]
+    #[arg(long, value_name = "KEY,...", value_delimiter = ',', value_parser = parse_boundary)]
+    split_at: Vec<bytes::Bytes>,
     #[command(flatten)]
     rules: RuleArgs,
 }
@@ -157,7 +158,7 @@ impl Settings {
             (self.rules.apply(client, copy_of.as_deref()).await?, copy_of.unwrap_or_default());
         Ok(pb::KeyspaceCreateRequest {
             origin: 0,
-            split_at: self.split_at.iter().cloned().map(Into::into).collect(),
+            split_at: self.split_at.clone(),
             prefix_rules,
             name,
             quota_bytes,
@@ -314,19 +315,30 @@ pub(super) async fn allowed_endpoints(
     client: &Client,
     request: &pb::KeyspaceCreateRequest,
 ) -> Result<Client> {
-    let constraints = request.rules.clone().unwrap_or_default().constraints;
-    if constraints.is_empty() {
+    let constraints_of = |rules: &Option<pb::Rules>| placement::Rules {
+        constraints: rules.clone().unwrap_or_default().constraints,
+        ..placement::Rules::default()
+    };
+    let rules = constraints_of(&request.rules);
+    let of_prefixes = request.prefix_rules.iter().map(|one| constraints_of(&one.rules));
+    let mut all = of_prefixes.chain([rules.clone()]);
+    if all.clone().all(|rules| rules.constraints.is_empty()) {
         return Ok(client.clone());
     }
-    let rules = placement::Rules { constraints, ..placement::Rules::default() };
     let nodes = super::node::list(client).await?.nodes;
     let is_allowed = |node: &pb::Node| rules.allow(&node.locality);
-    if !nodes.iter().any(|node| node.health == "up" && is_allowed(node)) {
+    let is_met = |rules: &placement::Rules| {
+        nodes.iter().any(|node| node.health == "up" && rules.allow(&node.locality))
+    };
+    if let Some(rules) = all.find(|rules| !is_met(rules)) {
         return Err(Exit::failed(format!(
             "no running node passes the constraints {}. Add such a node, or restore without them (restore-all: \
              --drop-constraints)",
             rules.constraints.join(",")
         )));
+    }
+    if rules.constraints.is_empty() {
+        return Ok(client.clone());
     }
     let mut endpoints = Vec::new();
     // `default` may be the keyspace that is lost.
@@ -411,6 +423,21 @@ pub(super) async fn send(
     Ok(job::with_progress(&client, &name, import.finish()).await?)
 }
 
+/// Parses a key in which `\xNN` stands for one byte.
+fn parse_boundary(text: &str) -> std::result::Result<bytes::Bytes, String> {
+    let mut parts = text.split('\\');
+    let mut key = parts.next().unwrap_or_default().as_bytes().to_vec();
+    for part in parts {
+        let escape = part.strip_prefix('x').and_then(|rest| rest.split_at_checked(2));
+        let byte =
+            escape.and_then(|(digits, rest)| Some((u8::from_str_radix(digits, 16).ok()?, rest)));
+        let (byte, rest) = byte.ok_or("a backslash must begin a byte such as \\x2c")?;
+        key.push(byte);
+        key.extend_from_slice(rest.as_bytes());
+    }
+    Ok(key.into())
+}
+
 /// Parses a number of bytes with an optional decimal or binary unit.
 fn parse_size(text: &str) -> std::result::Result<u64, String> {
     let (number, unit) =
@@ -430,6 +457,12 @@ fn parse_size(text: &str) -> std::result::Result<u64, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn boundaries_can_have_any_byte() {
+        assert_eq!(parse_boundary(r"a\x2cb\xff\x5cx").unwrap(), b"a,b\xff\\x"[..]);
+        assert!([r"a\", r"\n", r"\x2", r"\xä0"].iter().all(|text| parse_boundary(text).is_err()));
+    }
 
     #[test]
     fn sizes_have_decimal_or_binary_units() {

@@ -50,7 +50,7 @@ pub(crate) enum RangeCommand {
         /// The node that loses its replica
         #[arg(long, value_name = "NODE", requires = "to", conflicts_with_all = ["leader", "auto"])]
         from: Option<String>,
-        /// The node that receives this replica
+        /// The node that receives this replica; needs --from
         #[arg(long, value_name = "NODE", requires = "from")]
         to: Option<String>,
         /// The node that should lead. It must have a voter

@@ -139,7 +139,7 @@ impl Show for KeyspaceDetails {
             ("only in", rules.constraints.join(",")),
             ("leader in", rules.leader_preferences.join(", or else ")),
             ("survives", rules.survive),
-            ("moving", running_move(keyspace, nodes)),
+            ("move", running_move(keyspace, nodes)),
         ];
         let places = keyspace.prefix_rules.iter().map(|one| ("place", place(one)));
         let problems = keyspace.problems.iter().map(|problem| ("problem", problem.clone()));

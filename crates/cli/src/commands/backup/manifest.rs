@@ -32,6 +32,8 @@ pub(super) struct Entry {
     origin: u64,
     quota_bytes: u64,
     rate_limit: u32,
+    #[serde(default)]
+    pub(super) port: u32,
     #[serde(flatten)]
     rules: Rules,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -114,6 +116,7 @@ impl Entry {
             name,
             quota_bytes,
             rate_limit,
+            port,
             rules,
             origin,
             split_at,
@@ -130,6 +133,7 @@ impl Entry {
             origin,
             quota_bytes,
             rate_limit,
+            port,
             rules: rules.unwrap_or_default().into(),
             split_at: split_at.into_iter().map(Key::from).collect(),
             prefix_rules: prefix_rules.into_iter().map(of_prefix).collect(),

@@ -8,7 +8,7 @@
 //! | absent, or `default` without any replica | restores it |
 //! | incomplete | replaces it. No client has used it; the cluster refuses the replacement if it has become ready meanwhile |
 //! | ready, with the history of the backup | keeps it |
-//! | ready, but with another origin, at an earlier revision, or without a replica that responds | keeps it, and counts it as missing |
+//! | ready, but with another origin, at an earlier revision, without a replica that responds, or with a lost range | keeps it, and counts it as missing |
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -30,7 +30,7 @@ const POLL: Duration = Duration::from_millis(250);
 
 /// Restore all keyspaces of a backup that the cluster does not have
 ///
-/// Each keyspace gets its data, users, quota, rate limit, boundaries and rules. The command continues after an error, and succeeds only
+/// Each keyspace gets its data, users, quota, rate limit, port, boundaries and rules. The command continues after an error, and succeeds only
 /// if the cluster has every keyspace of the backup in the end. You can repeat it: it replaces incomplete keyspaces, and never
 /// changes one that clients can use.
 #[derive(Debug, Clone, clap::Args)]
@@ -82,6 +82,7 @@ impl RestoreAllArgs {
             match self.ensure(client, entry).await {
                 Ok(Outcome::Restored) => {
                     eprintln!("Restored {}", entry.name);
+                    restore_port(client, entry).await;
                     restored += 1;
                 }
                 Ok(Outcome::Existed) => existing += 1,
@@ -151,6 +152,19 @@ impl RestoreAllArgs {
     }
 }
 
+/// Another keyspace may have the port by now. That must not prevent the restore of the data.
+async fn restore_port(client: &Client, Entry { name, port, .. }: &Entry) {
+    let update =
+        pb::KeyspaceUpdateRequest { name: name.clone(), port: Some(*port), ..Default::default() };
+    if *port != 0
+        && let Err(error) = client.keyspace_update(&update).await
+    {
+        eprintln!(
+            "{name} lacks its port {port}: {error}. Set one with `quorate keyspace update {name} --port PORT`"
+        );
+    }
+}
+
 /// Converts a snapshot on another thread, so that the connections stay alive.
 async fn convert(file: PathBuf, revision: i64, scratch: &Path) -> Result<mvcc::View> {
     let scratch = scratch.to_owned();
@@ -191,6 +205,14 @@ async fn is_present(client: &Client, entry: &Entry) -> Result<bool> {
                     "another keyspace has this name. To replace it by the backup, delete it and add --reuse-names"
                 }
             }));
+        }
+        // The revision is that of the root, which may have survived a data range.
+        let is_lost = |problem: &&String| problem.ends_with(&format!(": {}", Problem::Lost));
+        if let Some(lost) = keyspace.problems.iter().find(is_lost).filter(|_| keyspace.is_ready) {
+            return Err(Exit::failed(format!(
+                "{lost}. To replace the keyspace by the backup, read what you need from its other ranges, delete it, and add \
+                 --reuse-names"
+            )));
         }
         if !keyspace.is_ready || keyspace.revision >= saved {
             return Ok(keyspace.is_ready);

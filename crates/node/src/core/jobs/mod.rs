@@ -335,6 +335,7 @@ impl<E: Engine> Core<E> {
         for &range in &visited {
             let group = self.groups.get_mut(range).expect("the range is awake");
             self.problems.observe_quota(group).map_err(state_error)?;
+            self.free_compacted_space(range).map_err(state_error)?;
         }
         self.jobs.visited = visited.get(RANGES_AT_ONCE - 1).copied();
         for range in due.into_iter().take(self.shared.checks.free_places(now)) {

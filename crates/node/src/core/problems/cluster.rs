@@ -87,7 +87,8 @@ fn outages(nodes: &[Node], without_quorum: &Sample, lost: &Sample) -> Vec<Proble
     let voters = nodes.iter().filter(|node| node.is_voter);
     let up = voters.clone().filter(|node| node.is_up()).count();
     let catalog = "the catalog has no quorum: replicas do not move, and administration fails";
-    let restore = "restore them from a backup, after deleting them unless it is default";
+    let restore = "restore them from a backup, after deleting them unless it is default. From a split keyspace, first read what \
+                   you need from its other ranges";
     let all = [
         (without_quorum.count > 0, "", format!("no quorum in {without_quorum}"), &*start),
         (lost.count > 0, "lost", format!("no replica is left of {lost}"), restore),

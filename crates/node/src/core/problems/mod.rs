@@ -204,7 +204,9 @@ impl<E: Engine> Core<E> {
             let (text, remedy) = match has_alarm {
                 true => (
                     format!("keyspace {name} has exceeded its quota, and refuses writes"),
-                    format!("{remedy}; then run `quorate --keyspace {name} alarm disarm`"),
+                    format!(
+                        "{remedy}. When `quorate keyspace show {name}` shows room, run `quorate --keyspace {name} alarm disarm`"
+                    ),
                 ),
                 false => (
                     format!(

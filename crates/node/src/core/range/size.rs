@@ -4,12 +4,14 @@
 //! checkpoint of a thousand ranges. So it keeps an upper bound, and measures only when the bound reaches the quota, or
 //! when an operator asks.
 
+use etcd::split::Totals;
 use etcd::{Error, Request};
+use multiraft::RangeId;
 use mvcc::State;
 use mvcc::engine::Engine;
 
-use crate::core::ENGINE_BYTES_A_BYTE;
 use crate::core::range::Group;
+use crate::core::{Core, ENGINE_BYTES_A_BYTE};
 
 /// The size of a range's rows in the state engine, without compression.
 #[derive(Clone, Copy, Debug, Default)]
@@ -80,5 +82,27 @@ impl<E: Engine> Group<E> {
     /// forgotten again.
     pub(in crate::core) fn uncounted_bytes(&self) -> u64 {
         self.root.as_ref().map_or(0, |_| self.machine.state().memtable_bytes() as u64)
+    }
+}
+
+impl<E: Engine> Core<E> {
+    /// A compaction frees space only after the next checkpoint. Begins one now if the keyspace uses half of its quota, because its
+    /// clients may be waiting for that space. The core calls this regularly for each awake range.
+    pub(in crate::core) fn free_compacted_space(&mut self, range: RangeId) -> Result<(), Error> {
+        let group = &self.groups[range];
+        let (state, quota_bytes) =
+            (group.machine.state(), group.machine.config().limits.quota_bytes);
+        let is_unwritten = state.collected() < state.compacted() && !state.has_garbage();
+        let Some(quota_bytes) = quota_bytes.filter(|_| is_unwritten) else { return Ok(()) };
+        let root = self.groups.get(group.first_range()).filter(|root| root.root.is_some());
+        let in_data_ranges = root.map(|root| Totals::of(&root.machine.view())).transpose()?;
+        let is_large = |bytes| bytes >= quota_bytes / 2;
+        let group = self.groups.get_mut(range).expect("the range is awake");
+        if in_data_ranges.is_some_and(|all| is_large(all.size_bytes))
+            || is_large(group.size_bytes_near(is_large)?)
+        {
+            self.write_soon(range);
+        }
+        Ok(())
     }
 }

@@ -107,7 +107,9 @@ impl<E: Engine> Turn<'_, E> {
         if self.group.role != RoleKind::Leader {
             return Ok(Vec::new());
         }
-        let size_bytes = self.group.size_bytes().map_err(state_error)?;
+        // With the writes in flight, the root knows the new size as soon as it has decided them.
+        let size_bytes =
+            self.group.size_bytes().map_err(state_error)? + self.group.machine.in_flight_bytes();
         let facts = LeaderFacts {
             term: self.group.term.0,
             size_bytes,

@@ -402,33 +402,52 @@ impl<E: Engine> Core<E> {
         Ok(())
     }
 
-    /// The data ranges that hold up the writes or the watches of this node, although their root has a leader.
+    /// The data ranges that hold up the writes or the watches of this node.
     pub(super) fn stalled_ranges(&mut self, now: Duration) -> Result<Vec<Problem>, Fatal> {
-        let (patience, mut found) =
-            (STALLED_AFTER_TIMEOUTS * self.shared.config.replica.election_timeout, Vec::new());
-        for range in self.shared.writes.router.stalled(now, patience) {
-            found.extend(self.stalled_range(range, "writes")?);
-        }
-        for range in self.queries.holding_up_watches(now, patience) {
-            found.extend(self.stalled_range(range, "watches")?);
-        }
+        let patience = STALLED_AFTER_TIMEOUTS * self.shared.config.replica.election_timeout;
+        let writes = self.shared.writes.router.stalled(now, patience);
+        let watches = self.queries.holding_up_watches(now, patience);
+        let mut found = self.describe_stalled(writes, "writes")?;
+        found.extend(self.describe_stalled(watches, "watches")?);
         Ok(found)
     }
 
-    /// The problem that a data range holds up `what`. `None` if the root has no leader, which stops all its ranges.
-    pub(super) fn stalled_range(
-        &self,
-        range: RangeId,
-        what: &str,
-    ) -> Result<Option<Problem>, Fatal> {
+    /// One problem for each keyspace whose data ranges hold up `what`. There is none if the root has no leader, which stops
+    /// all its ranges, or for a range that was lost.
+    fn describe_stalled(&self, ranges: Vec<RangeId>, what: &str) -> Result<Vec<Problem>, Fatal> {
         let has_leader =
             |root| self.shared.store.replica(root).is_some_and(|own| own.raft().leader().is_some());
-        Ok(self.placed(range)?.filter(|placed| placed.range.root().is_some_and(has_leader)).map(|placed| {
-            let (id, name, start) = (range.0, &placed.keyspace.name, mvcc::shown_key(&placed.range.start));
-            let text = format!("range {id} of keyspace {name}, with the keys from {start} on, holds up {what}");
+        let (catalog, mut by_root) = (self.machine().view(), BTreeMap::<_, Vec<_>>::new());
+        for range in ranges {
+            if let Some(range) = catalog.descriptor(range).map_err(state_error)?
+                && let Some(root) = range.root().filter(|&root| has_leader(root))
+                && !range.placement.is_lost(&self.shared.nodes.all)
+            {
+                by_root.entry(root).or_default().push(range);
+            }
+        }
+        let bound = |key: &Bytes| if key.is_empty() { String::new() } else { mvcc::shown_key(key) };
+        let mut found = Vec::new();
+        for (root, ranges) in by_root {
+            let Some(Placed { keyspace, .. }) = self.placed(root)? else { continue };
+            let (name, first) = (&keyspace.name, &ranges[0]);
+            let (id, start, end) = (first.id().0, bound(&first.start), bound(&first.end));
+            let others = match ranges.len() - 1 {
+                0 => String::new(),
+                count => format!(", like {count} more"),
+            };
+            let text = format!(
+                "range {id} of keyspace {name}, with the keys {start}..{end}, holds up {what}{others}"
+            );
             let remedy = "`quorate range list` shows its nodes: start those that are down, and check their disks and load";
-            Problem::new(ProblemKind::StalledRange, &format!("{name}/{id}/{what}"), text, remedy)
-        }))
+            found.push(Problem::new(
+                ProblemKind::StalledRange,
+                &format!("{name}/{what}"),
+                text,
+                remedy,
+            ));
+        }
+        Ok(found)
     }
 }
 
