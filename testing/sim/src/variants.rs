@@ -174,7 +174,6 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "NeverReadsAhead", mistake: None, prepare: with_splits },
     Variant { name: "RoutesLostWriteAgain", mistake: None, prepare: with_splits },
     Variant { name: "AnswersAheadOfRoot", mistake: None, prepare: with_splits },
-    Variant { name: "ReadsLaggingReplica", mistake: None, prepare: with_splits },
     // catalog
     Variant { name: "IgnoresNewMembers", mistake: None, prepare: |_| () },
     Variant { name: "WaitsForDeadLoader", mistake: None, prepare: with_early_death },

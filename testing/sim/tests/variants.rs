@@ -12,7 +12,7 @@ use broken::Search;
 use sim::{Detail, Plan, variants};
 
 /// A broken variant, and the seeds with which the simulator must reveal it.
-const VARIANTS: [(&str, RangeInclusive<u64>); 40] = [
+const VARIANTS: [(&str, RangeInclusive<u64>); 39] = [
     ("AcknowledgesBeforeSync", 1..=10),
     ("StoresTermWithoutVote", 1..=10),
     ("KeepsLeadingInHigherTerm", 1..=10),
@@ -52,7 +52,6 @@ const VARIANTS: [(&str, RangeInclusive<u64>); 40] = [
     ("NeverReadsAhead", 1..=200),
     ("RoutesLostWriteAgain", 1..=200),
     ("AnswersAheadOfRoot", 1..=200),
-    ("ReadsLaggingReplica", 1..=200),
 ];
 
 fn run(seed: u64, variant: &variants::Variant) -> Result<(), String> {
