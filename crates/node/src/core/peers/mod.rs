@@ -110,6 +110,11 @@ impl<E: Engine> Core<E> {
         if let Some(report) = frame.links.take() {
             self.shared.links.reported(from, report);
         }
+        if let Some(progress) = frame.checkpoint_progress
+            && self.system_group().leader == Some(from)
+        {
+            self.shared.checkpoints.leader = Some((from, progress));
+        }
         let Some(is_full) = frame.disk_full else { return };
         self.shared.space.peer_reports(from, is_full);
         self.shared.nodes.peer_declines(from, frame.declines_leadership);
@@ -140,11 +145,6 @@ impl<E: Engine> Core<E> {
             }
         }
         self.controller.loads_reported(now, frame.loads);
-        if let Some(progress) = frame.checkpoint_progress
-            && self.system_group().leader == Some(from)
-        {
-            self.shared.checkpoints.leader = Some((from, progress));
-        }
         for message in frame.liveness {
             self.shared.nodes.alive_at.insert(from, now);
             match wire::liveness::decode(message) {

@@ -396,6 +396,16 @@ mod tests {
     }
 
     #[test]
+    fn every_variant_is_caught() {
+        let mut search = broken::Search::new("router");
+        search.variant("AnswersAheadOfRoot", None, [0], |_| {
+            a_write_finds_the_leader_and_its_response_waits_for_the_root();
+            Ok(())
+        });
+        search.end();
+    }
+
+    #[test]
     fn a_write_that_may_have_arrived_is_not_sent_again() {
         let mut router = Router::new(TIMEOUT);
         begin(&mut router);
