@@ -514,7 +514,7 @@ impl Host {
         let config = self.core_config(profile, machine, raft_config.clone());
         let raft = Raft::new(local, raft_config, restored).map_err(|error| error.to_string())?;
         let revision = state.revision();
-        let frontend = Frontend::new(&profile, self.id, seed, revision);
+        let frontend = Frontend::new(profile, self.id, seed, revision);
         let store = Store::open(local, self.id, profile.store(), record)?;
         let core = Core::new(local, config, store, Arc::clone(&self.engine), raft, keyspaces);
         let mut core = core.map_err(|error| error.to_string())?;
