@@ -66,7 +66,9 @@ impl<E: Engine> Core<E> {
                 note_deadline(&mut self.deadlines, group);
                 self.backlog.observe(group);
                 let unapplied = replica.raft().committed().0 - replica.raft().applied().0;
-                let is_behind = unapplied > self.shared.config.apply_at_once as u64;
+                // Writes without a decision do not count. They may wait until this node takes over their root.
+                let is_behind = unapplied > self.shared.config.apply_at_once as u64
+                    && !group.applying.lacks_decision();
                 let status = group.is_open.then(|| (range, group.status(replica)));
                 self.shared.output.statuses.extend(status);
                 self.shared.nodes.behind.set(range, is_behind);
