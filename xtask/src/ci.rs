@@ -11,7 +11,7 @@ use crate::{crates, e2e, links, sources};
 
 /// New simulator seeds for each change.
 const SEEDS: u64 = 300;
-/// The same with split keyspaces.
+/// New seeds with keyspaces whose ranges split and merge.
 const SPLIT_SEEDS: u64 = 40;
 
 /// Packages whose tests only run when the lab, or the Raft core that it shows, has changed.
@@ -34,6 +34,7 @@ const END_TO_END: &[&str] = &[
     "status",
     "corrupt_check",
     "split_reads",
+    "resizes",
     "pools",
     "backups",
 ];
@@ -60,18 +61,18 @@ pub(crate) fn run() -> Result<()> {
             cargo(&doc).env("RUSTDOCFLAGS", "--deny warnings").run()
         })?;
         steps.run("generated code", generated_code)?;
+        let briefly = ["--skip", "at_night"].map(str::to_owned);
         steps.run("end to end", || {
             let selected = runner::select(&built.tests, END_TO_END)?;
             let mut environment = e2e::programs(&built)?;
             // `.ci/install night` installs the older versions.
             environment.push(("QUORATE_ETCDCTL", "3.7".into()));
-            count.add(e2e::run(selected, &[], environment, END_TO_END_AT_ONCE)?);
+            count.add(e2e::run(selected, &briefly, environment, END_TO_END_AT_ONCE)?);
             Ok(())
         })?;
         // It saturates the machine, so it runs alone.
         steps.run("a hostile tenant", || {
             let selected = runner::select(&built.tests, &["hostile"])?;
-            let briefly = ["--skip", "at_night"].map(str::to_owned);
             count.add(e2e::run(selected, &briefly, e2e::programs(&built)?, 1)?);
             Ok(())
         })?;
@@ -178,8 +179,11 @@ fn new_seeds(built: &Built) -> Result<()> {
     let first = first_seed(&commit)?.to_string();
     let simulator = built.program("quorate-sim")?.to_string_lossy().into_owned();
     program(&simulator, &["run", "--first", &first, "--seeds", &SEEDS.to_string()]).run()?;
-    program(&simulator, &["run", "--split", "--first", &first, "--seeds", &SPLIT_SEEDS.to_string()])
-        .run()
+    program(
+        &simulator,
+        &["run", "--resize", "--first", &first, "--seeds", &SPLIT_SEEDS.to_string()],
+    )
+    .run()
 }
 
 /// The first of the seeds that belong to a commit.

@@ -141,7 +141,8 @@ pub(crate) fn differential(args: &[String]) -> Result<()> {
     let prefix = match ranges.map(|(_, count)| count.as_str()) {
         None | Some("one") => "random_requests",
         Some("many") => "split_keyspace",
-        Some(other) => bail!("--ranges {other}: use one or many"),
+        Some("changing") => "changing_ranges",
+        Some(other) => bail!("--ranges {other}: use one, many or changing"),
     };
     one("differential", &format!("{prefix}_{test}"), &options)
 }

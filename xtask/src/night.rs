@@ -208,6 +208,8 @@ impl Night {
             })? || more;
             let split = |first, count| clusters(&["--split"], first, count);
             let more = self.batch("seeds with split keyspaces", CLUSTER_SEEDS, split)? || more;
+            let resized = |first, count| clusters(&["--resize"], first, count);
+            let more = self.batch("seeds with splits and merges", CLUSTER_SEEDS, resized)? || more;
             if !more {
                 return Ok(());
             }

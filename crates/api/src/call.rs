@@ -156,6 +156,8 @@ calls! {
     KeyspaceSnapshot = keyspaces::SNAPSHOT, ServerStream;
     RangeList = keyspaces::RANGE_LIST, Unary;
     RangeMove = keyspaces::RANGE_MOVE, Unary;
+    RangeSplit = keyspaces::RANGE_SPLIT, Unary;
+    RangeMerge = keyspaces::RANGE_MERGE, Unary;
     NodeList = nodes::LIST, Unary;
     NodeDrain = nodes::DRAIN, Unary;
     NodeToken = nodes::TOKEN, Unary;

@@ -28,7 +28,7 @@ use crate::client::Client;
 use crate::failure::{Failure, code_name};
 use crate::forward::{Attempt, Outgoing, Route, Target};
 use crate::keyspace::Keyspace;
-use crate::message::{decode, encode};
+use crate::message::{ReadRequest, decode, encode, state_request_of};
 use crate::protocol::{RequestStream, Requests, Responder, ResponseStream};
 use crate::read_index::{linearizable_view, wait_for_staleness};
 use crate::service::{
@@ -632,49 +632,6 @@ async fn rare_request<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Result
     if cx.may_forward(&failure) { cx.forward_unary(message).await } else { Err(failure) }
 }
 
-/// Decodes the message of a call that is a request to the state machine.
-type ReadRequest = fn(Bytes) -> Result<EtcdRequest, Failure>;
-
-fn state_request_of(call: Call) -> Option<ReadRequest> {
-    let read: ReadRequest = match call {
-        Call::Range => |message| decode(message).map(EtcdRequest::Range),
-        Call::Put => |message| decode(message).map(EtcdRequest::Put),
-        Call::Txn => |message| decode(message).map(EtcdRequest::Txn),
-        Call::DeleteRange => |message| decode(message).map(EtcdRequest::DeleteRange),
-        Call::Compact => |message| decode(message).map(EtcdRequest::Compact),
-        Call::LeaseGrant => |message| decode(message).map(EtcdRequest::LeaseGrant),
-        Call::LeaseRevoke => |message| decode(message).map(EtcdRequest::LeaseRevoke),
-        Call::LeaseTimeToLive => |message| decode(message).map(EtcdRequest::LeaseTimeToLive),
-        Call::LeaseLeases => |message| decode(message).map(EtcdRequest::LeaseLeases),
-        Call::MemberAdd => |message| decode(message).map(EtcdRequest::MemberAdd),
-        Call::MemberRemove => |message| decode(message).map(EtcdRequest::MemberRemove),
-        Call::MemberUpdate => |message| decode(message).map(EtcdRequest::MemberUpdate),
-        Call::MemberPromote => |message| decode(message).map(EtcdRequest::MemberPromote),
-        Call::Hash => |message| decode(message).map(EtcdRequest::Hash),
-        Call::HashKv => |message| decode(message).map(EtcdRequest::HashKv),
-        Call::AuthStatus => |message| decode(message).map(EtcdRequest::AuthStatus),
-        Call::AuthEnable => |message| decode(message).map(EtcdRequest::AuthEnable),
-        Call::AuthDisable => |message| decode(message).map(EtcdRequest::AuthDisable),
-        Call::UserGet => |message| decode(message).map(EtcdRequest::UserGet),
-        Call::UserList => |message| decode(message).map(EtcdRequest::UserList),
-        Call::UserDelete => |message| decode(message).map(EtcdRequest::UserDelete),
-        Call::UserGrantRole => |message| decode(message).map(EtcdRequest::UserGrantRole),
-        Call::UserRevokeRole => |message| decode(message).map(EtcdRequest::UserRevokeRole),
-        Call::RoleAdd => |message| decode(message).map(EtcdRequest::RoleAdd),
-        Call::RoleGet => |message| decode(message).map(EtcdRequest::RoleGet),
-        Call::RoleList => |message| decode(message).map(EtcdRequest::RoleList),
-        Call::RoleDelete => |message| decode(message).map(EtcdRequest::RoleDelete),
-        Call::RoleGrantPermission => {
-            |message| decode(message).map(EtcdRequest::RoleGrantPermission)
-        }
-        Call::RoleRevokePermission => {
-            |message| decode(message).map(EtcdRequest::RoleRevokePermission)
-        }
-        _ => return None,
-    };
-    Some(read)
-}
-
 async fn dispatch_rare<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Result<Bytes, Failure> {
     match cx.call {
         Call::Alarm => unary(cx, message, maintenance::alarm).await,
@@ -696,6 +653,8 @@ async fn dispatch_rare<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Resul
         Call::KeyspaceUpdate => unary(cx, message, keyspaces::update).await,
         Call::KeyspaceDelete => unary(cx, message, keyspaces::delete).await,
         Call::RangeList => unary(cx, message, crate::service::ranges::list).await,
+        Call::RangeSplit => unary(cx, message, crate::service::ranges::resize::<B, false>).await,
+        Call::RangeMerge => unary(cx, message, crate::service::ranges::resize::<B, true>).await,
         Call::RangeMove => unary(cx, message, crate::service::ranges::begin_move).await,
         Call::NodeList => unary(cx, message, nodes::list).await,
         Call::NodeDrain => unary(cx, message, nodes::drain).await,

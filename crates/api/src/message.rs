@@ -7,9 +7,10 @@
 //! several responses, and gRPC can send it without a copy.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use etcd::Code;
+use etcd::{Code, Request as EtcdRequest};
 use prost::Message;
 
+use crate::call::Call;
 use crate::failure::Failure;
 
 /// The size of the prefix of each message.
@@ -63,4 +64,47 @@ pub fn encode(message: &impl Message) -> Result<Bytes, Failure> {
 pub fn first_len(bytes: &[u8]) -> Option<usize> {
     let &[_, a, b, c, d] = bytes.first_chunk()?;
     Some(PREFIX_BYTES + u32::from_be_bytes([a, b, c, d]) as usize)
+}
+
+/// Decodes the message of a call that is a request to the state machine.
+pub(crate) type ReadRequest = fn(Bytes) -> Result<EtcdRequest, Failure>;
+
+pub(crate) fn state_request_of(call: Call) -> Option<ReadRequest> {
+    let read: ReadRequest = match call {
+        Call::Range => |message| decode(message).map(EtcdRequest::Range),
+        Call::Put => |message| decode(message).map(EtcdRequest::Put),
+        Call::Txn => |message| decode(message).map(EtcdRequest::Txn),
+        Call::DeleteRange => |message| decode(message).map(EtcdRequest::DeleteRange),
+        Call::Compact => |message| decode(message).map(EtcdRequest::Compact),
+        Call::LeaseGrant => |message| decode(message).map(EtcdRequest::LeaseGrant),
+        Call::LeaseRevoke => |message| decode(message).map(EtcdRequest::LeaseRevoke),
+        Call::LeaseTimeToLive => |message| decode(message).map(EtcdRequest::LeaseTimeToLive),
+        Call::LeaseLeases => |message| decode(message).map(EtcdRequest::LeaseLeases),
+        Call::MemberAdd => |message| decode(message).map(EtcdRequest::MemberAdd),
+        Call::MemberRemove => |message| decode(message).map(EtcdRequest::MemberRemove),
+        Call::MemberUpdate => |message| decode(message).map(EtcdRequest::MemberUpdate),
+        Call::MemberPromote => |message| decode(message).map(EtcdRequest::MemberPromote),
+        Call::Hash => |message| decode(message).map(EtcdRequest::Hash),
+        Call::HashKv => |message| decode(message).map(EtcdRequest::HashKv),
+        Call::AuthStatus => |message| decode(message).map(EtcdRequest::AuthStatus),
+        Call::AuthEnable => |message| decode(message).map(EtcdRequest::AuthEnable),
+        Call::AuthDisable => |message| decode(message).map(EtcdRequest::AuthDisable),
+        Call::UserGet => |message| decode(message).map(EtcdRequest::UserGet),
+        Call::UserList => |message| decode(message).map(EtcdRequest::UserList),
+        Call::UserDelete => |message| decode(message).map(EtcdRequest::UserDelete),
+        Call::UserGrantRole => |message| decode(message).map(EtcdRequest::UserGrantRole),
+        Call::UserRevokeRole => |message| decode(message).map(EtcdRequest::UserRevokeRole),
+        Call::RoleAdd => |message| decode(message).map(EtcdRequest::RoleAdd),
+        Call::RoleGet => |message| decode(message).map(EtcdRequest::RoleGet),
+        Call::RoleList => |message| decode(message).map(EtcdRequest::RoleList),
+        Call::RoleDelete => |message| decode(message).map(EtcdRequest::RoleDelete),
+        Call::RoleGrantPermission => {
+            |message| decode(message).map(EtcdRequest::RoleGrantPermission)
+        }
+        Call::RoleRevokePermission => {
+            |message| decode(message).map(EtcdRequest::RoleRevokePermission)
+        }
+        _ => return None,
+    };
+    Some(read)
 }

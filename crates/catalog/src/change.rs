@@ -9,6 +9,7 @@ use placement::{Disk, Health, Node};
 use prost::Message;
 use proto::etcdserverpb as pb;
 
+use crate::resizes::{self, ResizeRequest};
 use crate::{
     AdministratorsChange, Catalog as _, Dependents, EventReport, JobChange, KeyspaceChange,
     NodeChange, NodeRecord, Publish, RangeChanges, RangeMove, SettingsChange, administrators,
@@ -45,11 +46,14 @@ pub enum Change {
     /// An operator moves a range.
     #[prost(message, tag = "9")]
     Move(RangeMove),
+    /// Queues a split or a merge.
+    #[prost(message, tag = "10")]
+    Resize(ResizeRequest),
 }
 
 #[derive(Clone, PartialEq, Message)]
 struct Encoded {
-    #[prost(oneof = "Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     change: Option<Change>,
 }
 
@@ -79,6 +83,7 @@ requests! {
     SettingsChange => Settings,
     EventReport => Events,
     RangeMove => Move,
+    ResizeRequest => Resize,
 }
 
 /// The limits of a cluster. Those of the catalog's leader apply.
@@ -158,6 +163,8 @@ pub struct Survey {
     pub under_replicated: u64,
     /// The tiers whose loss any keyspace must survive.
     pub tiers: BTreeSet<String>,
+    /// The requests per second that each node replicates for busy ranges.
+    pub loads: BTreeMap<u64, u64>,
 }
 
 /// A change of the replicas of the system range. They have the ids of their nodes.
@@ -245,6 +252,7 @@ fn change_records(editor: &mut Editor<'_, '_>, change: Change) -> Result<Option<
         Change::Keyspace(change) => return keyspaces::change(editor, *change).map(Some),
         Change::Ranges(changes) => ranges::change(editor, changes)?,
         Change::Move(request) => manual::begin(editor, request)?,
+        Change::Resize(request) => resizes::request(editor, request)?,
         Change::Job(change) => return jobs::change(editor, change).map(Some),
         Change::Settings(change) => settings::change(editor, change)?,
         Change::Events(report) => events::report(editor, report)?,

@@ -88,8 +88,12 @@ pub fn continue_alone(txn: &mut Transaction<'_>, node: u64) -> Result<(), Error>
         placement.leader = if placement.leader == 0 { 0 } else { node };
         placement.set_reason(placement::Reason::None);
         placement.skip_lost_changes();
-        (range.generation, range.recovery) = (range.generation + 1, None);
+        // This node may not have applied the split that has created the range.
+        let is_examined = range.heirs > 0 && placement.wanted().next().is_some();
+        (range.generation, range.recovery) =
+            (range.generation + 1, is_examined.then(Default::default));
         ranges::put(txn, &range)?;
+        crate::resizes::recovery::begins(txn, &range)?;
         if has_others && range.root().is_none() {
             ranges::count_recovery(txn, range.keyspace())?;
         }

@@ -11,6 +11,7 @@ use prost::Message;
 
 use crate::change::Editor;
 use crate::read::{count, record, store};
+use crate::resizes::{self, ResizeReason, ResizeRequest, Resizes, SplitMode};
 use crate::{
     Catalog as _, Load, PrefixRules, RangeDescriptor, events, jobs, keys, ranges, spans, used_names,
 };
@@ -76,6 +77,12 @@ pub struct Keyspace {
     /// Its boundaries while it has no ranges. Otherwise the descriptors have them.
     #[prost(bytes = "bytes", repeated, tag = "13")]
     pub(crate) split_at: Vec<Bytes>,
+    /// How its boundaries change.
+    #[prost(message, required, tag = "14")]
+    pub resizes: Resizes,
+    /// The positions of the [automatic](RangeDescriptor::is_automatic) boundaries in `split_at`.
+    #[prost(uint64, repeated, tag = "15")]
+    pub(crate) automatic: Vec<u64>,
 }
 
 impl Keyspace {
@@ -102,6 +109,19 @@ impl Keyspace {
     /// Its data ranges in the order of their spans. It has none unless it is split.
     pub fn data_ranges(&self) -> impl ExactSizeIterator<Item = RangeId> + Clone {
         self.ranges().skip(1)
+    }
+
+    /// The left neighbour of a data range. That of the first one is the root.
+    #[must_use]
+    pub fn range_before(&self, range: RangeId) -> Option<RangeId> {
+        match self.resizes.running.as_ref().filter(|change| change.right == range.0) {
+            Some(change) => Some(RangeId(change.left)),
+            None => self
+                .ranges()
+                .zip(self.data_ranges())
+                .find(|pair| pair.1 == range)
+                .map(|pair| pair.0),
+        }
     }
 
     /// Whether it consists of a root and data ranges.
@@ -174,9 +194,18 @@ pub struct KeyspaceChange {
     /// The [boundaries](crate::check_boundaries) of a new keyspace. Without any, it has one range.
     #[prost(bytes = "bytes", repeated, tag = "12")]
     pub split_at: Vec<Bytes>,
-    /// The prefixes whose rules change. Each must begin and end at a boundary.
+    /// The prefixes whose rules change. A new keyspace must have their boundaries, and an existing one splits there.
     #[prost(message, repeated, tag = "13")]
     pub prefix_rules: Vec<PrefixRules>,
+    /// When ranges split by themselves, if that changes.
+    #[prost(enumeration = "SplitMode", optional, tag = "14")]
+    pub split: Option<i32>,
+    /// The size from which they do, if it changes. 0 is the default.
+    #[prost(uint64, optional, tag = "15")]
+    pub range_bytes: Option<u64>,
+    /// The boundaries of a new keyspace that an automatic merge may remove.
+    #[prost(bytes = "bytes", repeated, tag = "16")]
+    pub automatic: Vec<Bytes>,
 }
 
 /// The kinds of changes.
@@ -247,8 +276,28 @@ fn set_port(txn: &mut Transaction<'_>, keyspace: &mut Keyspace, port: u32) -> Re
     if port == 0 { Ok(()) } else { store(txn, &key(port), &keyspace.name) }
 }
 
+/// The caller stores the keyspace.
+fn set_splitting(
+    keyspace: &mut Keyspace,
+    mode: Option<i32>,
+    range_bytes: Option<u64>,
+) -> Result<(), Error> {
+    if keyspace.name == DEFAULT_KEYSPACE && mode == Some(SplitMode::Always.into()) {
+        return Err(Error::Unsafe("the keyspace default cannot be split".to_owned()));
+    }
+    keyspace.resizes.mode = mode.unwrap_or(keyspace.resizes.mode);
+    keyspace.resizes.range_bytes = range_bytes.unwrap_or(keyspace.resizes.range_bytes);
+    Ok(())
+}
+
 /// Deletes a keyspace with its ranges. `default` keeps its record, so that it can be restored.
 pub(crate) fn delete(txn: &mut Transaction<'_>, mut keyspace: Keyspace) -> Result<(), Error> {
+    let data_ranges = keyspace
+        .data_ranges()
+        .len()
+        .max(keyspace.split_at.len() + usize::from(keyspace.is_split()))
+        as u64;
+    resizes::cancel(txn, &mut keyspace)?;
     ranges::delete_all(txn, &mut keyspace)?;
     set_port(txn, &mut keyspace, 0)?;
     if keyspace.id() == KeyspaceId::DEFAULT {
@@ -258,7 +307,6 @@ pub(crate) fn delete(txn: &mut Transaction<'_>, mut keyspace: Keyspace) -> Resul
     if keyspace.phase() == KeyspacePhase::Ready {
         used_names::add(txn, &keyspace.name)?;
     }
-    let data_ranges = keyspace.split_at.len() as u64 + u64::from(keyspace.is_split());
     count(txn, |counts| {
         counts.keyspaces = counts.keyspaces.saturating_sub(1);
         counts.data_ranges = counts.data_ranges.saturating_sub(data_ranges);
@@ -317,9 +365,19 @@ pub(crate) fn update(
     keyspace.quota_bytes = change.quota_bytes.unwrap_or(keyspace.quota_bytes);
     keyspace.rate_limit = change.rate_limit.unwrap_or(keyspace.rate_limit);
     change.port.map_or(Ok(()), |port| set_port(txn, &mut keyspace, port))?;
+    set_splitting(&mut keyspace, change.split, change.range_bytes)?;
     if change.rules.is_some() || !change.prefix_rules.is_empty() {
-        let boundaries = txn.boundaries(&keyspace)?;
-        spans::change_prefix_rules(&mut keyspace.prefix_rules, change.prefix_rules, &boundaries)?;
+        let added = change.prefix_rules.iter().filter(|one| one.rules.is_some());
+        // The end of a prefix comes first, so that its rules do not apply to later keys meanwhile.
+        for key in added.flat_map(PrefixRules::boundaries).collect::<Vec<_>>().into_iter().rev() {
+            let reason = ResizeReason::Rule.into();
+            resizes::enqueue(
+                txn,
+                &mut keyspace,
+                ResizeRequest { key, reason, ..ResizeRequest::default() },
+            )?;
+        }
+        spans::change_prefix_rules(&mut keyspace.prefix_rules, change.prefix_rules)?;
         let has_followed = keyspace.rules.follows_members;
         keyspace.rules = Rules { follows_members: false, ..change.rules.unwrap_or(keyspace.rules) };
         for id in keyspace.ranges() {
@@ -362,10 +420,32 @@ fn create(
         ..Keyspace::default()
     };
     spans::check_boundaries(&change.split_at).map_err(Error::Unsafe)?;
-    spans::change_prefix_rules(&mut keyspace.prefix_rules, change.prefix_rules, &change.split_at)?;
+    spans::change_prefix_rules(&mut keyspace.prefix_rules, change.prefix_rules)?;
+    let is_missing = |key: &Bytes| change.split_at.binary_search(key).is_err();
+    if let Some(key) =
+        keyspace.prefix_rules.iter().flat_map(PrefixRules::boundaries).find(is_missing)
+    {
+        return Err(Error::Unsafe(format!(
+            "the rules of a prefix need a boundary at {}",
+            mvcc::shown_key(&key)
+        )));
+    }
+    set_splitting(&mut keyspace, change.split, change.range_bytes)?;
     if !change.split_at.is_empty() {
         reserve_ranges(editor.txn, &keyspace.name, change.split_at.len() as u64 + 1)?;
     }
+    let mut automatic: std::collections::BTreeSet<_> =
+        change.automatic.into_iter().take(spans::KEYSPACE_RANGES_MAX).collect();
+    keyspace
+        .prefix_rules
+        .iter()
+        .flat_map(PrefixRules::boundaries)
+        .for_each(|key| _ = automatic.remove(&key));
+    keyspace.automatic = (0..)
+        .zip(&change.split_at)
+        .filter(|(_, key)| automatic.contains(*key))
+        .map(|(at, _)| at)
+        .collect();
     keyspace.split_at = change.split_at;
     if let Some(old) = found {
         let is_lost =

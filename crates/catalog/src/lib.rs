@@ -15,6 +15,7 @@
 //! | `administrators` | the [`CopiedAdministrators`] |
 //! | `counts` | the [`Counts`] |
 //! | `events/` id | one of the recent [`Event`]s |
+//! | `founding-rows/` id | the [first row](Catalog::founding_row) of a range whose span or layout has changed since |
 //! | `jobs/running/` id, `jobs/ended/` id | a [`Job`] |
 //! | `keyspaces/` id | a [`Keyspace`] |
 //! | `names/` name | the id of a keyspace |
@@ -43,6 +44,7 @@ mod members;
 mod nodes;
 mod ranges;
 mod read;
+mod resizes;
 mod safety;
 mod settings;
 mod spans;
@@ -68,6 +70,9 @@ pub use ranges::{
     RangeRef, RangeStep, SYSTEM_RANGE, Settled,
 };
 pub use read::{Catalog, Counts, check_records};
+pub use resizes::{
+    DEFAULT_RANGE_BYTES, ResizeReason, ResizeReport, ResizeRequest, Resizes, SplitMode,
+};
 pub use safety::{Dependents, Sample};
 pub use settings::{Patience, Settings, SettingsChange};
 pub use spans::{

@@ -9,6 +9,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use etcd::split::DataSpan;
 use etcd::{Error, Transaction};
 use multiraft::RangeId;
 use placement::{Disk, Duty, Node, Placement, Replica, ReplicaState, Role, Rules};
@@ -16,6 +17,7 @@ use prost::Message;
 
 use crate::change::Editor;
 use crate::read::{count, store};
+use crate::resizes::{self, ResizeReport};
 use crate::{Catalog as _, Keyspace, KeyspaceId, Sample, events, jobs, keys, keyspaces};
 
 /// The range of the catalog. Its replicas have the ids of their nodes, and it has no descriptor.
@@ -28,9 +30,9 @@ pub const FIRST_DEFAULT_RANGE: RangeId = RangeId(2);
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RangeDescriptor {
     #[prost(uint64, tag = "1")]
-    id: u64,
+    pub(crate) id: u64,
     #[prost(uint64, tag = "2")]
-    keyspace: u64,
+    pub(crate) keyspace: u64,
     /// The first key of its span.
     #[prost(bytes = "bytes", tag = "3")]
     pub start: Bytes,
@@ -48,10 +50,35 @@ pub struct RangeDescriptor {
     #[prost(message, optional, tag = "7")]
     pub recovery: Option<RangeRecovery>,
     #[prost(uint64, tag = "8")]
-    root: u64,
+    pub(crate) root: u64,
+    /// The number of the last split or merge that has changed its span, or 0.
+    #[prost(uint64, tag = "9")]
+    pub span_version: u64,
+    /// If a split has created it: the number of its first replicas. They begin blank, and inherit their keys on their own nodes.
+    #[prost(uint64, tag = "10")]
+    pub heirs: u64,
+    /// Whether an automatic merge may remove the boundary at its start.
+    #[prost(bool, tag = "11")]
+    pub is_automatic: bool,
 }
 
 impl RangeDescriptor {
+    /// Its keys.
+    #[must_use]
+    pub fn span(&self) -> DataSpan {
+        DataSpan {
+            id: self.id,
+            start: self.start.clone(),
+            end: self.end.clone(),
+            version: self.span_version,
+        }
+    }
+
+    /// The ids of the replicas that inherit their keys.
+    #[must_use]
+    pub fn heir_ids(&self) -> std::ops::Range<u64> {
+        placement::FIRST_REPLICA_ID..placement::FIRST_REPLICA_ID + self.heirs
+    }
     /// The id of the range.
     #[must_use]
     pub fn id(&self) -> RangeId {
@@ -210,6 +237,9 @@ pub struct LogEnd {
     /// Whether that may still change: its last entries may move the votes to lost nodes, as soon as a leader commits them.
     #[prost(bool, tag = "5")]
     pub is_provisional: bool,
+    /// Whether the replica has no data, but the left neighbour on its node has its keys from before a split.
+    #[prost(bool, tag = "6")]
+    pub is_covered: bool,
 }
 
 /// Changes of several ranges. Those that are out of date have no effect, and cause no error.
@@ -230,7 +260,7 @@ pub struct RangeChange {
     #[prost(uint64, tag = "2")]
     pub generation: u64,
     /// What to do.
-    #[prost(oneof = "RangeStep", tags = "3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "RangeStep", tags = "3, 4, 5, 6, 7, 8, 9")]
     pub step: Option<RangeStep>,
 }
 
@@ -255,6 +285,9 @@ pub enum RangeStep {
     /// The leader of the range reports that the joining replica with this id makes no progress.
     #[prost(uint64, tag = "8")]
     Stalled(u64),
+    /// A node reports on a split or a merge in the keyspace of the range. The generation does not matter.
+    #[prost(message, tag = "9")]
+    Resize(ResizeReport),
 }
 
 /// The details of [`RangeStep::Settled`].
@@ -269,10 +302,17 @@ pub(crate) fn put(txn: &mut Transaction<'_>, range: &RangeDescriptor) -> Result<
     store(txn, &keys::numbered(keys::RANGES, range.id), range)
 }
 
+pub(crate) fn delete(txn: &mut Transaction<'_>, range: RangeId) -> Result<(), Error> {
+    txn.delete(&keys::numbered(keys::FOUNDING_ROWS, range.0))?;
+    txn.delete(&keys::numbered(keys::RANGES, range.0))
+}
+
 /// Deletes the ranges of a keyspace, which keeps its boundaries. The caller stores or deletes the keyspace.
 pub(crate) fn delete_all(txn: &mut Transaction<'_>, keyspace: &mut Keyspace) -> Result<(), Error> {
     keyspace.split_at = txn.boundaries(keyspace)?;
-    keyspace.ranges().try_for_each(|id| txn.delete(&keys::numbered(keys::RANGES, id.0)))?;
+    let later = (0..).zip(txn.ranges_of(keyspace)?.into_iter().skip(2));
+    keyspace.automatic.extend(later.filter(|(_, range)| range.is_automatic).map(|(at, _)| at));
+    keyspace.ranges().try_for_each(|id| delete(txn, id))?;
     keyspace.ranges.clear();
     Ok(())
 }
@@ -303,6 +343,10 @@ pub(crate) fn replace_with(
             let start = std::mem::replace(&mut start, end.clone());
             ranges.push(RangeDescriptor { id, root, start, end, ..first.clone() });
         }
+    }
+    let automatic = std::mem::take(&mut keyspace.automatic);
+    for (at, range) in (0..).zip(ranges.iter_mut().skip(2)) {
+        range.is_automatic = automatic.binary_search(&at).is_ok();
     }
     for range in &mut ranges {
         range.placement = place(range, keyspace.rules_of(range))?;
@@ -358,6 +402,10 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
         Ok::<_, Error>(())
     };
     for RangeChange { range, generation, step } in changes.changes {
+        if let Some(RangeStep::Resize(report)) = step {
+            resizes::report(editor, RangeId(range), report)?;
+            continue;
+        }
         let found = editor.txn.descriptor(RangeId(range))?;
         let Some(mut range) = found.filter(|found| found.placement.generation == generation) else {
             continue;
@@ -365,26 +413,17 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
         let placement = &mut range.placement;
         match step {
             Some(RangeStep::LogEnd(log)) => {
-                let chosen =
-                    |range: &RangeDescriptor| range.recovery.as_ref().map_or(0, |one| one.chosen);
-                let before = chosen(&range);
-                count_log_end(&mut range, log, &nodes);
-                if before != 0 && range.recovery.is_none() {
-                    count_recovery(editor.txn, range.keyspace())?;
-                }
-                if before == 0 && chosen(&range) != 0 {
-                    let node = jobs::name_of(&nodes, chosen(&range));
-                    let what = format!(
-                        "the replica on {node} continues by force, so the last writes may be lost"
-                    );
+                if let Some(what) = examine(editor, &mut range, log, &nodes)? {
                     note(editor, &range, what)?;
                 }
-                put(editor.txn, &range)?;
                 continue;
             }
             _ if range.recovery.is_some() || !may_plan => continue,
             Some(RangeStep::Plan(planned)) => {
-                if !planned.wanted().all(|one| stays(one.node) || is_kept(placement, one)) {
+                let keyspace = editor.txn.keyspace(KeyspaceId(range.keyspace))?.unwrap_or_default();
+                if keyspace.resizes.concerns(RangeId(range.id))
+                    || !planned.wanted().all(|one| stays(one.node) || is_kept(placement, one))
+                {
                     continue;
                 }
                 let described = describe_move(editor.txn, placement, &planned)?;
@@ -404,7 +443,7 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
                 jobs::begin_repair(editor, &range, id, node)?;
             }
             Some(RangeStep::Stalled(id)) if placement.mark_stalled(id) => {}
-            Some(RangeStep::Stalled(_)) | None => continue,
+            Some(RangeStep::Stalled(_) | RangeStep::Resize(_)) | None => continue,
         }
         range.placement.generation = generation + 1;
         put(editor.txn, &range)?;
@@ -413,6 +452,40 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
         events::record(editor, "move", format!("{keyspaces}: {described}"))?;
     }
     follow_members(editor.txn)
+}
+
+/// Evaluates a report for a recovery, and stores the range. Returns an event if the recovery has chosen a replica.
+fn examine(
+    editor: &mut Editor<'_, '_>,
+    range: &mut RangeDescriptor,
+    log: LogEnd,
+    nodes: &[Node],
+) -> Result<Option<String>, Error> {
+    let Some(RangeRecovery { mut logs, chosen: before }) = range.recovery.clone() else {
+        return Ok(None);
+    };
+    count_log_end(range, log, nodes);
+    put(editor.txn, range)?;
+    if let Some(RangeRecovery { chosen, .. }) = range.recovery {
+        let node = (chosen != before).then(|| jobs::name_of(nodes, chosen));
+        return Ok(node.map(|node| {
+            format!("the replica on {node} continues by force, so the last writes may be lost")
+        }));
+    }
+    if before != 0 {
+        count_recovery(editor.txn, range.keyspace())?;
+    }
+    if range.heirs > 0 {
+        logs.insert(log.node, log);
+        let is_empty = logs.values().all(|log| log.term == 0 && !log.has_quorum);
+        resizes::recovery::ends(
+            editor,
+            range.clone(),
+            is_empty,
+            logs.values().any(|log| log.is_covered),
+        )?;
+    }
+    Ok(None)
 }
 
 /// Whether a planned replica exists already, and gains no vote.

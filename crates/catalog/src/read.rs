@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use etcd::split::{Layout, rows};
 use etcd::{Error, Transaction};
 use multiraft::RangeId;
 use mvcc::{KeySpan, View};
@@ -10,6 +11,7 @@ use placement::Node;
 use prost::Message;
 use proto::etcdserverpb as pb;
 
+use crate::resizes::FoundingRow;
 use crate::{
     CopiedAdministrators, Event, Job, Keyspace, KeyspaceId, NodeRecord, Placed, RangeDescriptor,
     SYSTEM_RANGE, Settings, keys, used_names,
@@ -125,6 +127,31 @@ pub trait Catalog {
     fn ranges_of(&self, keyspace: &Keyspace) -> Result<Vec<RangeDescriptor>, Error> {
         let find = |id| self.descriptor(id)?.ok_or_else(|| invalid("a keyspace"));
         keyspace.ranges().map(find).collect()
+    }
+
+    /// The spans of the data ranges of a split keyspace.
+    fn layout(&self, keyspace: &Keyspace) -> Result<Layout, Error> {
+        Layout::new(self.ranges_of(keyspace)?.iter().skip(1).map(RangeDescriptor::span).collect())
+    }
+
+    /// The range of a keyspace that has a key. `None` if the keyspace has no ranges.
+    fn locate(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<RangeDescriptor>, Error> {
+        let all: Vec<_> = keyspace.ranges().collect();
+        let (mut rest, mut found) = (&all[..], None);
+        while let (before, [middle, after @ ..]) = rest.split_at(rest.len() / 2) {
+            let range = self.descriptor(*middle)?.ok_or_else(|| invalid("a keyspace"))?;
+            (rest, found) = if range.start <= key { (after, Some(range)) } else { (before, found) };
+        }
+        Ok(found)
+    }
+
+    /// The meta row that makes the first state of a range a root or a data range.
+    fn founding_row(&self, placed: &Placed) -> Result<Option<(Bytes, Bytes)>, Error> {
+        Ok(match record(self, &keys::numbered(keys::FOUNDING_ROWS, placed.range.id))? {
+            Some(FoundingRow { key, value }) => (!key.is_empty()).then_some((key, value)),
+            None if placed.is_root() => Some(rows::layout_row(&self.layout(&placed.keyspace)?)),
+            None => placed.range.root().map(|_| rows::span_row(&placed.range.span())),
+        })
     }
 
     /// The keys at which a keyspace is split, in order.
@@ -309,7 +336,13 @@ pub fn check_records(view: &View) -> Result<(), Error> {
     require(view.node_records()?.iter().all(|node| node.id != 0), "a node")?;
     let mut owners = BTreeMap::new();
     for keyspace in &keyspaces {
-        owners.extend(keyspace.ranges().map(|range| (range, keyspace.id())));
+        require(has_room(keyspace.resizes.last_begun), "a keyspace")?;
+        owners.extend(
+            keyspace
+                .ranges()
+                .chain(keyspace.resizes.reserved())
+                .map(|range| (range, keyspace.id())),
+        );
         require(are_whole(&view.ranges_of(keyspace)?), "a keyspace")?;
         require(crate::check_boundaries(&view.boundaries(keyspace)?).is_ok(), "a keyspace")?;
     }
@@ -321,7 +354,7 @@ pub fn check_records(view: &View) -> Result<(), Error> {
             && range.id().0 <= counts.last_range
             && owners.get(&range.id()) == Some(&keyspace.id())
             && has_room(range.generation.max(placement.generation).max(placement.created))
-            && placement.founders <= placement.created.min(u16::MAX.into())
+            && placement.founders.max(range.heirs) <= placement.created.min(u16::MAX.into())
             && replicas.iter().all(|replica| replica.id != 0 && is_unique(replica));
         require(is_valid, "a range")?;
     }

@@ -8,7 +8,8 @@
 //!     rules                 |--- of the prefix /eu/ -|             all others: those of the keyspace
 //! ```
 //!
-//! INVARIANT: A prefix with rules begins and ends at a boundary. So all keys of a range have the same rules.
+//! INVARIANT: A prefix with rules begins and ends at a boundary, or the splits there are queued. So all keys of a range get the
+//! same rules.
 
 use bytes::Bytes;
 use etcd::Error;
@@ -76,7 +77,6 @@ pub fn check_boundaries(boundaries: &[Bytes]) -> Result<(), String> {
 pub(crate) fn change_prefix_rules(
     all: &mut Vec<PrefixRules>,
     changes: Vec<PrefixRules>,
-    boundaries: &[Bytes],
 ) -> Result<(), Error> {
     for mut change in changes {
         let (prefix, before) = (shown_key(&change.prefix), all.len());
@@ -85,12 +85,6 @@ pub(crate) fn change_prefix_rules(
             Some(rules) => rules.follows_members = false,
             None if all.len() < before => continue,
             None => return Err(Error::Unsafe(format!("the prefix {prefix} has no rules"))),
-        }
-        if let Some(key) = change.boundaries().find(|key| boundaries.binary_search(key).is_err()) {
-            return Err(Error::Unsafe(format!(
-                "rules for the prefix {prefix} need a boundary at {}: `quorate keyspace copy` can create a keyspace with one",
-                shown_key(&key)
-            )));
         }
         if all.len() >= PREFIX_RULES_MAX {
             return Err(Error::Unsafe(format!(

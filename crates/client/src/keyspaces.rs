@@ -123,6 +123,33 @@ impl Client {
         self.call(Safety::Write, method::RANGE_MOVE, request).await
     }
 
+    /// Queues a split at `key`. It is complete when [`Client::keyspace`] no longer lists the key as queued.
+    ///
+    /// # Errors
+    /// The errors of a write. The call is rejected if the key is empty or too long, or if there are too many ranges.
+    pub async fn range_split(&self, name: &str, key: bytes::Bytes) -> crate::Result<pb::Keyspace> {
+        self.call(
+            Safety::Write,
+            method::RANGE_SPLIT,
+            &pb::BoundaryRequest { name: name.to_owned(), key },
+        )
+        .await
+    }
+
+    /// Queues the merge of the range that begins at `key` into the one before it. The boundary remains unless that range is small
+    /// and idle.
+    ///
+    /// # Errors
+    /// The errors of a write. The call is rejected if no range begins there, or if a rule needs the boundary.
+    pub async fn range_merge(&self, name: &str, key: bytes::Bytes) -> crate::Result<pb::Keyspace> {
+        self.call(
+            Safety::Write,
+            method::RANGE_MERGE,
+            &pb::BoundaryRequest { name: name.to_owned(), key },
+        )
+        .await
+    }
+
     /// Deletes a keyspace with all its data.
     ///
     /// # Errors

@@ -70,6 +70,9 @@ pub fn check_state(
     expected: Expected<'_>,
     pause: &dyn Fn(),
 ) -> Result<(), StateError> {
+    let is_resized = view.span_version() > 0;
+    let has_role = view.meta_get(rows::LAYOUT)?.or(view.meta_get(rows::SPAN)?).is_some();
+    require(!is_resized || has_role, || "it has a version of a span, but no span".to_owned())?;
     let mut checker = Checker { view, expected, auth_revision: 0, alarms: 0, attached: 0 };
     checker.number("the revision", view.revision().0.cast_unsigned())?;
     // Looking up millions of attached keys would take longer than the sender of a snapshot waits.
@@ -166,7 +169,9 @@ impl Checker<'_> {
             let is_root = self.view.meta_get(rows::LAYOUT)?.is_some();
             require(!is_root && !span.keys().is_empty(), || "its span is impossible".to_owned())
         } else if key == rows::TOTALS {
-            self.number("the epoch", decode::<Totals>(key, value)?.epoch)
+            let Totals { epoch, layout_version, .. } = decode(key, value)?;
+            self.number("the version of the layout", layout_version)?;
+            self.number("the epoch", epoch)
         } else if key.starts_with(rows::RANGES) {
             let RangeRow { revision, epoch, decided, .. } = decode(key, value)?;
             self.number(
@@ -301,7 +306,10 @@ mod tests {
             (row(meta::CHECK, &Check { number: u64::MAX, ..Check::default() }), "no room"),
             (row(meta::GENERATION, &u64::MAX), "no room"),
             (row(rows::LAYOUT, &()), "malformed"),
-            (rows::span_row(&DataSpan { id: 3, start: "b".into(), end: "a".into() }), "impossible"),
+            (
+                rows::span_row(&DataSpan { id: 3, start: "b".into(), end: "a".into(), version: 0 }),
+                "impossible",
+            ),
             (rows::totals_row(&Totals { epoch: u64::MAX, ..Totals::default() }), "no room"),
             (rows::range_row(3, &RangeRow { revision: -1, ..RangeRow::default() }), "no room"),
             (garbage(&rows::holders_key(LEASE)), "malformed"),

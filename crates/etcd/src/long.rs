@@ -214,7 +214,7 @@ impl<E: Engine> Machine<E> {
             return Ok(None);
         }
         if applied.is_proposal() {
-            self.leader_applied(now, term, &applied);
+            self.entry_applied(now, term, &applied);
         }
         Ok(Some(applied))
     }

@@ -73,6 +73,8 @@ pub struct Applied {
     pub ranges: Vec<u64>,
     /// In a root: whether users or alarms have changed, which concerns all data ranges.
     pub ends_epochs: bool,
+    /// In a root: the new layout.
+    layout: Option<Arc<split::Layout>>,
     /// The revision that the leader has given to the write batch. It is provisional in a data range.
     proposed: Option<Revision>,
     /// Whether the entry contained a write batch.
@@ -134,6 +136,11 @@ pub(crate) fn batch_of(
             applied.ranges =
                 write_batch.rows.iter().filter_map(|row| split::rows::range_of(&row.0)).collect();
             applied.ends_epochs = write_batch.rows.iter().any(|row| meta::governs_writes(&row.0));
+            let row = write_batch.rows.iter().find(|row| row.0 == split::rows::LAYOUT);
+            let layout = row.and_then(|row| row.1.clone()).map(split::Layout::decode).transpose();
+            applied.layout = layout
+                .map_err(|error| MalformedWriteBatch::Encoding(error.to_string()))?
+                .map(Arc::new);
         }
         Numbering::Data(decision, view) => {
             applied.decision = *decision;
@@ -343,7 +350,7 @@ impl<E: Engine> Machine<E> {
         )?;
         self.state.apply_unpublished(batch);
         if applied.is_proposal() {
-            self.leader_applied(now, term, &applied);
+            self.entry_applied(now, term, &applied);
         }
         Ok(applied)
     }
@@ -364,8 +371,11 @@ impl<E: Engine> Machine<E> {
         leading.overlay.take_decoded(payload)
     }
 
-    /// If this member is the leader of `term`, the entry is its oldest proposal.
-    pub(crate) fn leader_applied(&mut self, now: Duration, term: u64, applied: &Applied) {
+    /// Updates what is kept apart from the state. If this member is the leader of `term`, the entry is its oldest proposal.
+    pub(crate) fn entry_applied(&mut self, now: Duration, term: u64, applied: &Applied) {
+        if let Some(layout) = &applied.layout {
+            self.role = Role::Root(Arc::clone(layout));
+        }
         let numbered = applied.decision.and(applied.proposed).zip(applied.commit.as_ref());
         if let (Role::Data(data), Some((provisional, commit))) = (&mut self.role, numbered) {
             data.numbered(

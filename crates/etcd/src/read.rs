@@ -54,7 +54,8 @@ impl Request {
 /// term. It checks no permissions: see [`Permissions::authorize`](crate::Permissions::authorize).
 ///
 /// # Errors
-/// Those of the request; [`Error::NotLeader`] if only a leader can answer it.
+/// Those of the request; [`Error::NotLeader`] if only a leader can answer it; [`Error::RangeChanged`] if the first split has
+/// taken the keys, so that the request needs a [`Read`](crate::split::Read).
 pub fn read(view: &View, request: &Request, limits: &Limits) -> Result<Response, Error> {
     read_within(view, request, limits, &mut |_| true)
 }
@@ -70,6 +71,9 @@ pub fn read_within(
     limits: &Limits,
     keep: &mut dyn FnMut(usize) -> bool,
 ) -> Result<Response, Error> {
+    if view.span_version() > 0 && request.reads_keys() {
+        return Err(Error::RangeChanged);
+    }
     let request = Admitted::read(request, limits)?;
     let keep = RefCell::new(keep);
     let keep = |bytes| keep.borrow_mut()(bytes);

@@ -59,9 +59,7 @@ impl<E: Engine> Job<E> {
             for (at, EventKey { key, deleted, .. }) in part.changes.into_iter().enumerate() {
                 bytes += key.len();
                 let may_continue = part.continues && at + 1 == count;
-                if self.disk.span.contains(&key) {
-                    keys.insert(key, LastChange { revision, deleted, may_continue });
-                }
+                keys.insert(key, LastChange { revision, deleted, may_continue });
             }
         }
         Ok((keys, next))

@@ -3,7 +3,7 @@
 //! The response to a paginated list contains the total number of keys. For the next page, the client sends the same
 //! revision and the same end of the span, and the total is the previous one minus the keys of the previous page. The
 //! number of keys in a span at one revision never changes, so a cached count is valid for as long as the revision can
-//! be read, in every view.
+//! be read, in every view with the same span.
 //!
 //! The count at a later revision follows from a cached one and the changes since then.
 //!
@@ -24,6 +24,7 @@ const KEPT_MAX: usize = 256;
 const SPAN_BYTES_MAX: usize = 2 << 10;
 
 struct Known {
+    span_version: u64,
     at: Revision,
     span: KeySpan,
     count: u64,
@@ -35,24 +36,33 @@ pub(crate) struct Counts {
 }
 
 impl Counts {
-    pub(crate) fn get(&self, span: &KeySpan, at: Revision) -> Option<u64> {
+    pub(crate) fn get(&self, span_version: u64, span: &KeySpan, at: Revision) -> Option<u64> {
         self.with(|known| {
-            let same = |known: &&Known| known.at == at && known.span == *span;
+            let same = |known: &&Known| {
+                known.at == at && known.span == *span && known.span_version == span_version
+            };
             known.iter().rev().find(same).map(|known| known.count)
         })
         .flatten()
     }
 
     /// The count at the newest cached revision before `at`.
-    pub(crate) fn newest_before(&self, span: &KeySpan, at: Revision) -> Option<(Revision, u64)> {
+    pub(crate) fn newest_before(
+        &self,
+        span_version: u64,
+        span: &KeySpan,
+        at: Revision,
+    ) -> Option<(Revision, u64)> {
         self.with(|known| {
-            let earlier = known.iter().filter(|known| known.at < at && known.span == *span);
+            let earlier = known.iter().filter(|known| {
+                known.at < at && known.span == *span && known.span_version == span_version
+            });
             earlier.map(|known| (known.at, known.count)).max()
         })
         .flatten()
     }
 
-    pub(crate) fn put(&self, span: KeySpan, at: Revision, count: u64) {
+    pub(crate) fn put(&self, span_version: u64, span: KeySpan, at: Revision, count: u64) {
         if span.start.len() + span.end.as_ref().map_or(0, Bytes::len) > SPAN_BYTES_MAX {
             return;
         }
@@ -63,7 +73,7 @@ impl Counts {
             if known.len() == KEPT_MAX {
                 known.pop_front();
             }
-            known.push_back(Known { at, span, count });
+            known.push_back(Known { span_version, at, span, count });
         });
     }
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::engine::{EngineError, Snapshot, Table};
-use crate::layout::{self, Extent, Mark};
+use crate::layout::{self, Mark};
 use crate::types::{KeySpan, Record, Revision};
 
 /// The number of rows that a cursor prefetches at first, and the maximum.
@@ -32,8 +32,6 @@ pub(crate) struct Disk {
     pub(crate) mark: Mark,
     /// The newest revision that the tables may contain versions of.
     pub(crate) newest: Revision,
-    /// The keys of the state. Events from before a split also name other keys.
-    pub(crate) span: KeySpan,
 }
 
 /// A version that a cursor has found; without a record it is a tombstone.
@@ -55,8 +53,7 @@ impl Disk {
             Some(row) => layout::read_revision(&row)?,
             None => mark.revision,
         };
-        let span = Extent::read(&*snapshot)?.map_or_else(KeySpan::all, |extent| extent.span);
-        Ok(Self { snapshot, mark, newest: pending.max(mark.revision), span })
+        Ok(Self { snapshot, mark, newest: pending.max(mark.revision) })
     }
 
     /// Whether a read at `at` only needs `Latest`.

@@ -122,14 +122,13 @@ impl<'a> Events<'a> {
     /// Those of the engine.
     pub fn next_keys(&mut self) -> Result<Option<EventCommit>, EngineError> {
         let offset = self.next.offset;
-        let Some(mut part) = self.next_on_disk()? else {
+        let Some(part) = self.next_on_disk()? else {
             return Ok(self.next_in_memtables()?.map(|Part { commit, continues }| {
                 let changes = commit.changes.iter().cloned().map(Into::into).collect();
                 EventCommit { revision: commit.revision, offset, continues, changes }
             }));
         };
         self.next = EventPosition::after(&part);
-        part.changes.retain(|change| self.levels.disk.span.contains(&change.key));
         Ok(Some(part))
     }
 
@@ -139,16 +138,14 @@ impl<'a> Events<'a> {
         let (mut changes, mut bytes, mut taken) = (Vec::new(), 0, 0);
         while let Some(change) = part.changes.get(taken).filter(|_| bytes < PART_BYTES) {
             taken += 1;
-            if disk.span.contains(&change.key) {
-                let record = (!change.deleted).then(|| disk.version_of(&change.key, revision));
-                let change = Change {
-                    key: change.key.clone(),
-                    record: record.transpose()?,
-                    position: change.position,
-                };
-                bytes += memory_bytes(&change);
-                changes.push(change);
-            }
+            let record = (!change.deleted).then(|| disk.version_of(&change.key, revision));
+            let change = Change {
+                key: change.key.clone(),
+                record: record.transpose()?,
+                position: change.position,
+            };
+            bytes += memory_bytes(&change);
+            changes.push(change);
         }
         if taken < part.changes.len() {
             self.row.push_front(part.split_off(taken));
@@ -230,8 +227,7 @@ impl Iterator for Events<'_> {
     }
 }
 
-/// The first part at or after `from` in the engine. `row` holds the rest of the last row that was read. The part may
-/// contain keys of other states, if it is from before a split.
+/// The first part at or after `from` in the engine. `row` holds the rest of the last row that was read.
 pub(crate) fn next_on_disk(
     disk: &Disk,
     row: &mut VecDeque<EventCommit>,
@@ -256,10 +252,7 @@ pub(crate) fn next_on_disk(
                 _ => return Err(EngineError::Corrupted("a row of events is missing".to_owned())),
             };
             from = EventPosition::after(&part);
-            let is_whole = part.offset == 0 && !part.continues && !part.changes.is_empty();
-            let is_foreign =
-                is_whole && !part.changes.iter().any(|change| disk.span.contains(&change.key));
-            row.extend((part.revision <= disk.mark.revision && !is_foreign).then_some(part));
+            row.extend((part.revision <= disk.mark.revision).then_some(part));
         }
     }
     Ok(row.pop_front())

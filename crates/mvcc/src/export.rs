@@ -173,6 +173,7 @@ impl Export<'_> {
             collected: self.view.compacted(),
             collected_changes: 0,
             live_keys: self.view.live_keys(),
+            span_version: self.view.span_version(),
         }
     }
 

@@ -83,6 +83,7 @@ pub fn state_row_samples() -> Vec<Vec<u8>> {
     writer.finish();
     let (events_key, events) = writer.take().remove(0);
     let mark = Mark {
+        span_version: 0,
         applied: AppliedMark { index: 9, term: 3 },
         revision: Revision(7),
         compacted: Revision(5),

@@ -34,8 +34,8 @@ pub(crate) enum Kind {
     Collect,
     /// Writes nothing.
     Reload,
-    /// Replaces these spans of the shared engine, and writes the extent (module `relocate`).
-    Move(Vec<Replace>, Write),
+    /// Replaces these spans of the shared engine. See the module `relocate`.
+    Move(Vec<Replace>),
 }
 
 /// The result of a job. Pass it to [`State::finish`](crate::State::finish).
@@ -128,8 +128,7 @@ impl<E: Engine> Job<E> {
                 self.write_parts(&self.levels(frozen)).map(|()| (Vec::new(), self.mark))?
             }
             Kind::Collect => self.collect()?,
-            Kind::Move(_, extent) => (vec![extent.clone()], self.mark),
-            Kind::Reload => (Vec::new(), self.mark),
+            Kind::Move(_) | Kind::Reload => (Vec::new(), self.mark),
         };
         let rest = keys.split_off(keys.partition_point(|write| write.place().0 < Table::Events));
         Ok(LastWrite { job: self, keys, rest, mark })
@@ -186,7 +185,7 @@ pub fn run_together<E: Engine>(jobs: &[Job<Partition<E>>]) -> Result<Vec<Done>, 
     for job in jobs {
         assert!(Arc::ptr_eq(job.engine.inner(), engine), "the states share one engine");
         writes.push(job.all_but_last_write()?);
-        if let Kind::Move(moved, _) = &job.kind {
+        if let Kind::Move(moved) = &job.kind {
             spans.extend_from_slice(moved);
         }
     }

@@ -6,7 +6,7 @@
 //! | `Versions` | escaped key, `00 00`, complement of the revision (8 bytes, big endian) | the encoded record, or nothing for a tombstone |
 //! | `Events` | the last revision of the row, and the number of its changes up to the end of the row (8 bytes each, big endian) | see below |
 //! | `Meta` | `01`, the caller's key | the caller's value |
-//! | `Meta` | `00`, a name | data of this crate: see [`MARK`], [`PENDING`], [`IMPORTING`], [`EXTENT`] |
+//! | `Meta` | `00`, a name | data of this crate: see [`MARK`], [`PENDING`], [`IMPORTING`] |
 //!
 //! Escaping replaces each `00` byte of a key by `00 ff`, so that `00 00` marks the end, and escaped keys have the same
 //! order as the keys. The complement sorts the newest version of a key first.
@@ -25,10 +25,10 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::engine::{EngineError, Snapshot, Table, Write};
+use crate::engine::EngineError;
 use crate::record::{get_varint, put_len, put_varint};
 use crate::state::AppliedMark;
-use crate::types::{KeySpan, Revision};
+use crate::types::Revision;
 
 /// The row with the state's [`Mark`].
 pub(crate) const MARK: &[u8] = b"\0mark";
@@ -37,9 +37,6 @@ pub(crate) const MARK: &[u8] = b"\0mark";
 pub(crate) const PENDING: &[u8] = b"\0pending";
 /// A row that exists while an import is incomplete.
 pub(crate) const IMPORTING: &[u8] = b"\0importing";
-/// The row with the state's [`Extent`]. A state without it has all keys.
-const EXTENT: &[u8] = b"\0extent";
-
 /// The first byte of the callers' keys in `Meta`.
 const CALLERS: u8 = 1;
 /// The version of this format.
@@ -325,33 +322,6 @@ pub(crate) fn read_events(key: &[u8], value: &Bytes) -> Result<Vec<EventCommit>,
     if is_last && !parts.iter().any(is_empty_piece) { Ok(parts) } else { Err(out_of_order()) }
 }
 
-/// The keys that belong to a state. The row contains the length of the start (a varint), the start, and
-/// the end, if there is one.
-#[derive(Clone, Debug)]
-pub(crate) struct Extent {
-    pub(crate) span: KeySpan,
-}
-
-impl Extent {
-    pub(crate) fn write(&self) -> Write {
-        let mut row = BytesMut::new();
-        put_len(&mut row, self.span.start.len());
-        row.put_slice(&self.span.start);
-        row.put_slice(self.span.end.as_deref().unwrap_or_default());
-        Write::Put(Table::Meta, EXTENT.into(), row.freeze())
-    }
-
-    pub(crate) fn read(snapshot: &dyn Snapshot) -> Result<Option<Self>, EngineError> {
-        let Some(row) = snapshot.get(Table::Meta, EXTENT)? else { return Ok(None) };
-        let mut at = 0;
-        let len = usize::try_from(get_varint(&row, &mut at)?).unwrap_or(usize::MAX);
-        let (start, end) =
-            row[at..].split_at_checked(len).ok_or_else(|| corrupted("the extent is cut off"))?;
-        let end = (!end.is_empty()).then(|| row.slice_ref(end));
-        Ok(Some(Self { span: KeySpan { start: row.slice_ref(start), end } }))
-    }
-}
-
 /// Describes what the tables contain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mark {
@@ -367,6 +337,8 @@ pub(crate) struct Mark {
     pub(crate) collected_changes: u64,
     /// The number of live keys at `revision`.
     pub(crate) live_keys: u64,
+    /// See [`View::span_version`](crate::View::span_version).
+    pub(crate) span_version: u64,
 }
 
 impl Mark {
@@ -378,11 +350,12 @@ impl Mark {
         collected: Revision(0),
         collected_changes: 0,
         live_keys: 0,
+        span_version: 0,
     };
 
     pub(crate) fn encode(&self) -> Bytes {
         self.check().expect("an applied state has a valid mark");
-        let mut row = BytesMut::with_capacity(1 + 7 * 8);
+        let mut row = BytesMut::with_capacity(1 + 8 * 8);
         row.put_u8(FORMAT);
         row.put_u64(self.applied.index);
         row.put_u64(self.applied.term);
@@ -391,6 +364,7 @@ impl Mark {
         }
         row.put_u64(self.collected_changes);
         row.put_u64(self.live_keys);
+        row.put_u64(self.span_version);
         row.freeze()
     }
 
@@ -401,7 +375,16 @@ impl Mark {
         let (words, []) = rest.as_chunks::<8>() else {
             return Err(corrupted("the mark has an unknown length"));
         };
-        let &[index, term, revision, compacted, collected, collected_changes, live_keys] = words
+        let &[
+            index,
+            term,
+            revision,
+            compacted,
+            collected,
+            collected_changes,
+            live_keys,
+            span_version,
+        ] = words
         else {
             return Err(corrupted("the mark has an unknown length"));
         };
@@ -415,6 +398,7 @@ impl Mark {
             collected: Revision(i64::from_be_bytes(collected)),
             collected_changes: u64::from_be_bytes(collected_changes),
             live_keys: u64::from_be_bytes(live_keys),
+            span_version: u64::from_be_bytes(span_version),
         };
         mark.check()?;
         Ok(mark)
@@ -498,6 +482,7 @@ mod tests {
     #[test]
     fn a_mark_survives_encoding_and_damage_is_detected() {
         let mark = Mark {
+            span_version: 7,
             applied: AppliedMark { index: 9, term: 3 },
             revision: Revision(7),
             compacted: Revision(5),

@@ -59,7 +59,8 @@
 //! - `scan`, `events`, `meta`, `history`: merge the levels for `view`
 //! - `job`, `checkpoint`, `collect`: write to the engine, and remove what compaction made obsolete
 //! - `hash`, `export`, `import`: compare states and copy them to other members
-//! - `relocate`: splits a state, and moves an imported one into the partition of its range
+//! - `relocate`: moves an imported state into the partition of its range
+//! - `resize`: splits and merges
 //! - `load`: builds a state from the data of another system
 //! - `audit`: checks that an imported or loaded state is possible
 //! - `model`: the main test
@@ -103,6 +104,7 @@ mod monitor;
 mod name;
 mod record;
 mod relocate;
+mod resize;
 mod scan;
 mod span;
 mod state;
@@ -123,6 +125,7 @@ pub use load::{Load, version_place};
 pub use meta::MetaScan;
 pub use monitor::{Cancellation, Monitor};
 pub use record::RecordError;
+pub use resize::{Heir, MovedKeys, Resize, Resizer};
 pub use scan::Scan;
 pub use span::SpanSet;
 pub use state::{AppliedMark, Batch, Limits, OpenError, Retired, State};

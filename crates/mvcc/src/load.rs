@@ -160,6 +160,7 @@ impl<E: Engine> Load<E> {
             collected: self.compacted,
             collected_changes: 0,
             live_keys: self.audit.live_keys(),
+            span_version: 0,
         };
         self.audit.finish(&mark)?;
         self.engine.write(&import::last_rows(&mark))?;

@@ -362,6 +362,22 @@ impl<E: Engine> State<E> {
         retired
     }
 
+    /// Publishes the entry that a [`Resizer`](crate::Resizer) has written. Returns `None` if it belongs to a state that this one
+    /// has replaced.
+    ///
+    /// # Panics
+    /// If the state has applied another entry meanwhile.
+    pub fn resized(&mut self, done: Done) -> Option<Retired> {
+        self.job.take_if(|ticket| *ticket == done.ticket)?;
+        assert_eq!(self.durable(), self.applied(), "no entry overtakes a resize");
+        let Mark { applied, revision, compacted, live_keys, .. } = done.disk.mark;
+        let retired = Retired { levels: Some(Arc::clone(&self.now.levels)) };
+        let active = Arc::clone(&self.now.levels.active);
+        let levels = Arc::new(Levels { active, frozen: None, disk: Arc::new(done.disk) });
+        self.replace(Published { levels, revision, compacted, applied, live_keys, ..*self.now });
+        Some(retired)
+    }
+
     fn begin(&mut self, kind: Kind, mark: Mark) -> Job<E> {
         let ticket = Ticket(Arc::new(()));
         let running = self.job.replace(ticket.clone());

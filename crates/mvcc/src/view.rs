@@ -255,7 +255,7 @@ impl View {
     /// Caches a count that the caller has computed, for example of the rest of a span after its first page. It must be
     /// exact.
     pub fn remember_count(&self, span: KeySpan, at: Revision, count: u64) {
-        self.shared.counts.put(span, at, count);
+        self.shared.counts.put(self.span_version(), span, at, count);
     }
 
     /// The number of keys in `span` that are live at `at`.
@@ -264,7 +264,7 @@ impl View {
     /// See [`View::get`].
     pub fn count(&self, span: &KeySpan, at: Revision) -> Result<u64, ReadError> {
         self.check(at)?;
-        if let Some(count) = self.shared.counts.get(span, at) {
+        if let Some(count) = self.shared.counts.get(self.span_version(), span, at) {
             return Ok(count);
         }
         let count = match self.count_since(span, at)? {
@@ -285,14 +285,16 @@ impl View {
         let recent = |before: Revision| {
             before >= self.compacted() && at.0 - before.0 <= CHANGES_SINCE_COUNT_MAX as i64
         };
-        counts.get(span, at).is_some()
-            || counts.newest_before(span, at).is_some_and(|(before, _)| recent(before))
+        counts.get(self.span_version(), span, at).is_some()
+            || counts
+                .newest_before(self.span_version(), span, at)
+                .is_some_and(|(before, _)| recent(before))
     }
 
     /// Derives the number of keys from the one at an earlier revision, if the cache contains it. API servers of Kubernetes
     /// ask for the number of all objects again and again, while a few of them change.
     fn count_since(&self, span: &KeySpan, at: Revision) -> Result<Option<u64>, ReadError> {
-        let known = self.shared.counts.newest_before(span, at);
+        let known = self.shared.counts.newest_before(self.span_version(), span, at);
         let Some((before, mut count)) = known.filter(|(before, _)| *before >= self.compacted())
         else {
             return Ok(None);

@@ -278,7 +278,7 @@ pub fn open_range<E: Engine>(
 ) -> Result<mvcc::State<Partition<E>>, OpenError> {
     let mut furthest: Option<mvcc::State<Partition<E>>> = None;
     for number in partitions_of(range) {
-        let partition = Arc::new(Partition::open(Arc::clone(engine), number)?);
+        let partition = Arc::new(Partition::new(Arc::clone(engine), number));
         match mvcc::State::open_with(partition, limits) {
             Ok(state) => {
                 if furthest.as_ref().is_none_or(|other| other.applied() < state.applied()) {

@@ -66,6 +66,7 @@ methods! {
         CREATE = "KeyspaceCreate", IMPORT = "KeyspaceImport", GET = "KeyspaceGet",
         LIST = "KeyspaceList", UPDATE = "KeyspaceUpdate", DELETE = "KeyspaceDelete",
         SNAPSHOT = "KeyspaceSnapshot", RANGE_LIST = "RangeList", RANGE_MOVE = "RangeMove",
+        RANGE_SPLIT = "RangeSplit", RANGE_MERGE = "RangeMerge",
     }
     /// Nodes. Only Quorate has this service.
     nodes = "quoratepb.Nodes" {

@@ -12,7 +12,7 @@ use std::task::{Context, Poll, ready};
 use api::{Backend, Call, Client, Failure, Keyspace, Outgoing, Target};
 use bytes::Bytes;
 use catalog::{Catalog as _, KeyspaceId};
-use etcd::{Error, Need, Request as EtcdRequest, Response as EtcdResponse};
+use etcd::{Error, Need};
 use http::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE, HOST, ORIGIN};
 use http::request::Parts;
 use http::uri::PathAndQuery;
@@ -164,11 +164,7 @@ async fn can_stop<B: Backend>(frontend: &Frontend<B>, purpose: Purpose) -> Respo
 async fn read_one<B: Backend>(keyspace: &Rc<Keyspace<B>>, serializable: bool) -> Result<(), Error> {
     let view =
         if serializable { keyspace.backend.view() } else { api::confirmed_view(keyspace).await? };
-    let range = pb::RangeRequest { key: Bytes::from_static(b"health"), ..Default::default() };
-    match etcd::read(&view, &EtcdRequest::Range(range), &keyspace.config.limits)? {
-        EtcdResponse::Range(_) => Ok(()),
-        _ => Err(Error::Storage("wrong type of response".to_owned())),
-    }
+    Ok(view.get(b"health", view.revision()).map(drop)?)
 }
 
 /// The body of a response.

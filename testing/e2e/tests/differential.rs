@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use e2e::differential::Ranges;
 use e2e::differential::users::Tokens;
 use e2e::differential::variants::Variant;
 use e2e::differential::{Plan, replay, run};
@@ -25,7 +26,7 @@ fn oracle() -> Program {
 }
 
 /// Runs the plan from the environment, or replays a part of it. Checks that it has covered enough.
-fn compare(tokens: Option<Tokens>, is_split: bool, requests: u64, kinds: usize, errors_min: usize) {
+fn compare(tokens: Option<Tokens>, ranges: Ranges, requests: u64, kinds: usize, errors_min: usize) {
     let subject = subject().unwrap();
     let plan = Plan {
         requests: variable("QUORATE_REQUESTS", requests),
@@ -33,7 +34,7 @@ fn compare(tokens: Option<Tokens>, is_split: bool, requests: u64, kinds: usize, 
         shrink: Duration::from_secs(120),
         variant: None,
         tokens,
-        is_split,
+        ranges,
     };
     if let Ok(text) = std::env::var("QUORATE_REPLAY") {
         let (seed, numbers) = text.split_once(':').expect("SEED:NUMBER,NUMBER,...");
@@ -54,39 +55,57 @@ fn compare(tokens: Option<Tokens>, is_split: bool, requests: u64, kinds: usize, 
 #[test]
 #[ignore = "needs a real etcd: cargo xtask e2e"]
 fn random_requests_without_users() {
-    compare(None, false, REQUESTS / 2, 18, 10);
+    compare(None, Ranges::One, REQUESTS / 2, 18, 10);
 }
 
 /// In addition, there are the 17 calls of the service Auth.
 #[test]
 #[ignore = "needs a real etcd: cargo xtask e2e"]
 fn random_requests_with_simple_tokens() {
-    compare(Some(Tokens::Simple), false, REQUESTS / 4, 18 + 17, 25);
+    compare(Some(Tokens::Simple), Ranges::One, REQUESTS / 4, 18 + 17, 25);
 }
 
 #[test]
 #[ignore = "needs a real etcd: cargo xtask e2e"]
 fn random_requests_with_jwt_tokens() {
-    compare(Some(Tokens::Jwt), false, REQUESTS / 4, 18 + 17, 25);
+    compare(Some(Tokens::Jwt), Ranges::One, REQUESTS / 4, 18 + 17, 25);
 }
 
 /// There are no calls for members.
 #[test]
 #[ignore = "needs a real etcd: cargo xtask e2e"]
 fn split_keyspace_without_users() {
-    compare(None, true, REQUESTS / 10, 17, 10);
+    compare(None, Ranges::Many, REQUESTS / 10, 17, 10);
 }
 
 #[test]
 #[ignore = "needs a real etcd: cargo xtask e2e"]
 fn split_keyspace_with_simple_tokens() {
-    compare(Some(Tokens::Simple), true, REQUESTS / 10, 17 + 17, 25);
+    compare(Some(Tokens::Simple), Ranges::Many, REQUESTS / 10, 17 + 17, 25);
 }
 
 #[test]
 #[ignore = "needs a real etcd: cargo xtask e2e"]
 fn split_keyspace_with_jwt_tokens() {
-    compare(Some(Tokens::Jwt), true, REQUESTS / 40, 17 + 17, 25);
+    compare(Some(Tokens::Jwt), Ranges::Many, REQUESTS / 40, 17 + 17, 25);
+}
+
+#[test]
+#[ignore = "needs a real etcd: cargo xtask e2e"]
+fn changing_ranges_without_users() {
+    compare(None, Ranges::Changing, REQUESTS / 20, 17, 10);
+}
+
+#[test]
+#[ignore = "needs a real etcd: cargo xtask e2e"]
+fn changing_ranges_with_simple_tokens() {
+    compare(Some(Tokens::Simple), Ranges::Changing, REQUESTS / 20, 17 + 17, 25);
+}
+
+#[test]
+#[ignore = "needs a real etcd: cargo xtask e2e"]
+fn changing_ranges_with_jwt_tokens() {
+    compare(Some(Tokens::Jwt), Ranges::Changing, REQUESTS / 100, 17 + 17, 25);
 }
 
 /// Compares two real etcds. There must be no difference, unless the responses of one are changed to contain a
@@ -100,7 +119,7 @@ fn every_mistake_in_a_response_is_detected() {
         shrink: Duration::from_secs(8),
         variant: None,
         tokens: None,
-        is_split: false,
+        ranges: Ranges::One,
     };
     e2e::rpc::block_on(run(&oracle(), &oracle(), &plan)).expect("two etcds are equal");
     for variant in Variant::ALL {

@@ -1,4 +1,4 @@
-//! Two real API servers of Kubernetes use a split keyspace with TLS and a user, while its nodes are killed.
+//! Two real API servers of Kubernetes use a split keyspace with TLS and a user, while its nodes are killed or its ranges split.
 //!
 //! The first server answers lists and watches from its cache. The second has no cache, and passes them to the nodes. Clients change
 //! pods in four namespaces, each of which has its own range. In the end, the test requires:
@@ -6,7 +6,7 @@
 //! - Both servers have sent the same events, in the order of their revisions, and among them each acknowledged write.
 //! - Each list is at least as new as the writes that were acknowledged before it, and equals the events up to its revision.
 //!
-//! `QUORATE_ROUNDS` is the number of kills.
+//! `QUORATE_ROUNDS` is the number of kills or splits. During splits, no call may fail, and no cache may be rebuilt.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -229,7 +229,7 @@ struct Store {
 }
 
 impl Store {
-    fn start() -> Result<Self> {
+    fn start(options: &str) -> Result<Self> {
         let files = Files::new()?;
         files.issue("root", &[])?;
         files.issue_for_keyspace("apiserver", "prod")?;
@@ -248,7 +248,7 @@ impl Store {
         let store = Self { files, cluster, endpoints: urls.join(",") };
         wait_for("the cluster", TIMEOUT, || store.administer("put k v").ok())?;
         store.administer(&format!(
-            "user add root:admin; user grant-role root root; auth enable; keyspace create prod --anonymous --split-at {BOUNDARIES}"
+            "user add root:admin; user grant-role root root; auth enable; keyspace create prod --anonymous {options}"
         ))?;
         for line in [
             "user add root:owner",
@@ -286,6 +286,20 @@ impl Store {
         }
     }
 
+    /// Most splits move pods that clients are changing to the new range.
+    fn split_ranges(&self, rounds: usize, seen: &Mutex<Seen>) -> Result<()> {
+        let count = || seen.lock().expect("no client panics").writes.len();
+        for round in 0..rounds {
+            let goal = count() + NAMESPACES.len();
+            wait_for("writes", TIMEOUT, || (count() >= goal).then_some(()))?;
+            let (namespace, pod, suffix) = (NAMESPACES[round % 4], round / 4 % 5, round / 20);
+            self.administer(&format!(
+                "range split /registry/pods/{namespace}/p{pod}{suffix} --keyspace=prod"
+            ))?;
+        }
+        Ok(())
+    }
+
     fn kill_nodes(&mut self, rounds: usize, seen: &Mutex<Seen>) -> Result<()> {
         let count = || seen.lock().expect("no client panics").writes.len();
         let progress = || {
@@ -307,45 +321,69 @@ impl Store {
 #[test]
 #[ignore = "needs kube-apiserver: .ci/install night"]
 fn no_event_is_lost_and_no_list_is_stale_while_nodes_are_killed() {
-    check((|| {
-        let rounds = std::env::var("QUORATE_ROUNDS").map_or(Ok(10), |text| text.parse())?;
-        let mut store = Store::start()?;
-        let start = |has_cache| ApiServer::start(&store.files, &store.endpoints, has_cache);
-        let servers = [start(true)?, start(false)?];
-        for namespace in NAMESPACES {
-            servers[0].send(
-                "POST",
-                "/api/v1/namespaces",
-                &json!({ "metadata": { "name": namespace } }),
-            )?;
-        }
-        let (first, _) = servers[0].list(0)?;
-        let watches = [Watch::start(&servers[0], first)?, Watch::start(&servers[1], first)?];
-        let (seen, is_over) = (Mutex::default(), AtomicBool::new(false));
-        std::thread::scope(|scope| {
-            for namespace in NAMESPACES {
-                scope.spawn(|| work(&servers, namespace, &seen, &is_over));
-            }
-            let killed = store.kill_nodes(rounds, &seen);
-            is_over.store(true, Ordering::Relaxed);
-            killed
-        })?;
+    check(run_clients(false));
+}
 
-        let last =
-            revision(&servers[0].send("POST", "/api/v1/namespaces/a/pods", &new_pod("last"))?)?;
-        let events = watches[0].events_up_to(last).with_context(|| servers[0].log())?;
-        let uncached = watches[1].events_up_to(last).with_context(|| servers[1].log())?;
-        ensure!(events == uncached, "the API servers have sent different events");
-        let seen = seen.into_inner()?;
-        judge(&seen, &events)?;
-        println!("{}", store.administer("range list --keyspace=prod")?);
-        let (writes, lists, failures) = (seen.writes.len(), seen.lists.len(), seen.failures);
-        println!(
-            "{rounds} kills, {writes} writes, {} events, {lists} lists, {failures} failed calls",
-            events.len()
-        );
-        Ok(())
-    })());
+#[test]
+#[ignore = "needs kube-apiserver: .ci/install night"]
+fn no_call_fails_and_no_cache_is_rebuilt_while_ranges_split() {
+    check(run_clients(true));
+}
+
+fn run_clients(splits: bool) -> Result<()> {
+    let (what, rounds, options) = match splits {
+        true => ("splits", 100, "--split=never".to_owned()),
+        false => ("kills", 10, format!("--split-at={BOUNDARIES}")),
+    };
+    let rounds = std::env::var("QUORATE_ROUNDS").map_or(Ok(rounds), |text| text.parse())?;
+    let mut store = Store::start(&options)?;
+    let start = |has_cache| ApiServer::start(&store.files, &store.endpoints, has_cache);
+    let servers = [start(true)?, start(false)?];
+    for namespace in NAMESPACES {
+        servers[0].send(
+            "POST",
+            "/api/v1/namespaces",
+            &json!({ "metadata": { "name": namespace } }),
+        )?;
+    }
+    let (first, _) = servers[0].list(0)?;
+    let watches = [Watch::start(&servers[0], first)?, Watch::start(&servers[1], first)?];
+    let (seen, is_over) = (Mutex::default(), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        for namespace in NAMESPACES {
+            scope.spawn(|| work(&servers, namespace, &seen, &is_over));
+        }
+        let done = if splits {
+            store.split_ranges(rounds, &seen)
+        } else {
+            store.kill_nodes(rounds, &seen)
+        };
+        is_over.store(true, Ordering::Relaxed);
+        done
+    })?;
+
+    let last =
+        revision(&servers[0].send("POST", "/api/v1/namespaces/a/pods", &new_pod("last"))?)?;
+    let events = watches[0].events_up_to(last).with_context(|| servers[0].log())?;
+    let uncached = watches[1].events_up_to(last).with_context(|| servers[1].log())?;
+    ensure!(events == uncached, "the API servers have sent different events");
+    let seen = seen.into_inner()?;
+    judge(&seen, &events)?;
+    println!("{}", store.administer("range list --keyspace=prod")?);
+    let (writes, lists, failures) = (seen.writes.len(), seen.lists.len(), seen.failures);
+    println!(
+        "{rounds} {what}, {writes} writes, {} events, {lists} lists, {failures} failed calls",
+        events.len()
+    );
+    let metrics = output(&mut servers[0].curl("/metrics"))?;
+    let caches: Vec<_> = metrics
+        .lines()
+        .filter(|line| line.starts_with("apiserver_watch_cache_initializations_total"))
+        .collect();
+    let is_undisturbed =
+        failures == 0 && !caches.is_empty() && caches.iter().all(|line| line.ends_with(" 1"));
+    ensure!(is_undisturbed || !splits, "{caches:#?}\n{}", servers[0].log());
+    Ok(())
 }
 
 #[test]

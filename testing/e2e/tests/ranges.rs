@@ -151,7 +151,6 @@ fn ranges_follow_their_rules_and_the_operator_and_any_node_serves_them() {
             world.administer(&format!("range move {} --from m4 --to m1", eu.id)),
             "violates the constraints",
         )?;
-        refused(world.place("x/ --replicas 1"), "need a boundary")?;
 
         // The root loses its learners when no data is left in eu.
         world.place("eu/")?;

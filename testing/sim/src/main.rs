@@ -27,7 +27,7 @@ Usage: quorate-sim COMMAND
 
 replay, hash, shrink and trace accept --variant NAME, which activates a known mistake in the members' code.
 All commands accept --moves: then every seed has keyspaces whose replicas move, instead of every fourth.
-With --split, these keyspaces also have several ranges.
+With --split, these keyspaces also have several ranges. With --resize, these ranges also split and merge.
 
 A run fails if a rule is violated. It also fails if a kind of event that it should test has never occurred. Runs with
 1,000 seeds or more check this, and runs with 10,000 seeds or more also check for rare events.
@@ -107,9 +107,10 @@ fn number(args: &[String], name: &str, otherwise: u64) -> Result<u64> {
 
 /// The option that selects how plans are drawn, after a space, and the function that draws them.
 fn kind_of_plan(args: &[String]) -> (&'static str, fn(u64) -> Plan) {
-    match ["--split", "--moves"].map(|name| args.iter().any(|arg| arg == name)) {
-        [true, _] => (" --split", Plan::draw_split),
-        [_, true] => (" --moves", |seed| Plan::draw_with(seed, true)),
+    match ["--resize", "--split", "--moves"].map(|name| args.iter().any(|arg| arg == name)) {
+        [true, ..] => (" --resize", Plan::draw_resized),
+        [_, true, _] => (" --split", Plan::draw_split),
+        [.., true] => (" --moves", |seed| Plan::draw_with(seed, true)),
         _ => ("", Plan::draw),
     }
 }

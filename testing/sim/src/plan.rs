@@ -388,6 +388,14 @@ impl Plan {
         plan
     }
 
+    /// Like [`Plan::draw_split`], and the ranges split and merge.
+    #[must_use]
+    pub fn draw_resized(seed: u64) -> Self {
+        let mut plan = Self::draw_split(seed);
+        plan.profile.resizes = true;
+        plan
+    }
+
     /// Draws a plan with the given parameters.
     #[must_use]
     pub fn draw_in(seed: u64, profile: Profile) -> Self {

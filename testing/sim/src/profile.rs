@@ -108,6 +108,9 @@ pub struct Profile {
     /// The maximum number of boundaries at which a created keyspace is split.
     #[serde(default)]
     pub boundaries: u64,
+    /// Whether ranges split and merge.
+    #[serde(default)]
+    pub resizes: bool,
     /// The size of the committed entries that a replica keeps in memory, if it is not the default.
     #[serde(default)]
     pub applying_bytes_max: Option<usize>,
@@ -489,6 +492,7 @@ impl Profile {
             clocks_stop_in_pauses: false,
             ranges: 0,
             boundaries: 0,
+            resizes: false,
             applying_bytes_max: None,
             disk_reserve_bytes: one_of(&mut SplitMix64::new(seed ^ 0xd15c), &[0, 8_000]),
         };

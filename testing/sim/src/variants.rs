@@ -52,6 +52,11 @@ fn with_splits(plan: &mut Plan) {
     *plan = Plan::draw_split(plan.seed);
 }
 
+/// Their ranges split and merge.
+fn with_resizes(plan: &mut Plan) {
+    *plan = Plan::draw_resized(plan.seed);
+}
+
 /// A quorum confirms reads.
 fn without_leases(Plan { profile, .. }: &mut Plan) {
     profile.support = Support::Timers;
@@ -174,6 +179,10 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "NeverReadsAhead", mistake: None, prepare: with_splits },
     Variant { name: "RoutesLostWriteAgain", mistake: None, prepare: with_splits },
     Variant { name: "AnswersAheadOfRoot", mistake: None, prepare: with_splits },
+    Variant { name: "WritesDuringFirstSplit", mistake: None, prepare: with_resizes },
+    Variant { name: "OverwritesNewerHeir", mistake: None, prepare: with_resizes },
+    Variant { name: "SendsSnapshotDuringSplit", mistake: None, prepare: with_resizes },
+    Variant { name: "FoundsWithLatestSpan", mistake: None, prepare: with_resizes },
     // catalog
     Variant { name: "IgnoresNewMembers", mistake: None, prepare: |_| () },
     Variant { name: "WaitsForDeadLoader", mistake: None, prepare: with_early_death },

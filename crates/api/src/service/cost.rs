@@ -72,7 +72,8 @@ pub(crate) async fn preview<B: Backend>(
     if !context.is_tenant().await {
         return Ok(Meter::default());
     }
-    let bytes = match split_of(context).filter(|_| !matches!(request, Request::LeaseLeases(_))) {
+    let split = split_of(context, &keyspace.backend.view());
+    let bytes = match split.filter(|_| !matches!(request, Request::LeaseLeases(_))) {
         Some(split) => match Reading::new(context, split, Subject::Preview(request), &|_| Ok(()))
             .next()
             .await?

@@ -58,6 +58,8 @@ pub(super) fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
         "quota_bytes": request.quota_bytes,
         "rate_limit": request.rate_limit,
         "port": request.port,
+        "split": request.split().as_str_name(),
+        "range_bytes": request.range_bytes,
         "copy_of": copy_of,
         "anonymous": request.anonymous,
         "reuse_name": request.reuse_name,
@@ -108,6 +110,18 @@ pub(super) fn complete_boundaries(change: &mut KeyspaceChange) -> Result<(), Fai
         .map_err(|problem| Failure::new(Code::InvalidArgument, format!("quorate: {problem}")))
 }
 
+fn checked_range_bytes(bytes: Option<u64>) -> Result<Option<u64>, Failure> {
+    /// An empty range already has a few kilobytes.
+    const RANGE_BYTES_MIN: u64 = 64 << 10;
+    let invalid =
+        || Failure::new(Code::InvalidArgument, "quorate: the size of a range is at least 64 KiB");
+    if bytes.is_some_and(|bytes| (1..RANGE_BYTES_MIN).contains(&bytes)) {
+        Err(invalid())
+    } else {
+        Ok(bytes)
+    }
+}
+
 fn checked_port(port: Option<u32>) -> Result<Option<u32>, Failure> {
     let invalid = || Failure::new(Code::InvalidArgument, "quorate: a port is at most 65535");
     if port > Some(u16::MAX.into()) { Err(invalid()) } else { Ok(port) }
@@ -123,6 +137,9 @@ pub(super) fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceCh
         port: checked_port(Some(request.port).filter(|&port| port != 0))?,
         reuse_name: request.reuse_name,
         split_at: request.split_at.clone(),
+        automatic: request.automatic_boundaries.clone(),
+        split: Some(request.split),
+        range_bytes: checked_range_bytes(Some(request.range_bytes))?,
         prefix_rules: checked_prefixes(&request.prefix_rules)?,
         origin: match request.origin {
             0 => RandomState::new().hash_one(()),
@@ -200,9 +217,7 @@ pub(crate) async fn get<B: Backend>(
     if request.name == SYSTEM_KEYSPACE {
         return Ok(describe_catalog(&context.api, &handle).await);
     }
-    let found = find(&handle, &request.name)?;
-    let split_at = handle.view().boundaries(&found.keyspace)?;
-    Ok(pb::Keyspace { split_at, ..describe(&context.api, &handle, vec![found]).await.remove(0) })
+    super::ranges::describe_boundaries(&context.api, &handle, &request.name).await
 }
 
 pub(crate) async fn list<B: Backend>(
@@ -221,13 +236,26 @@ pub(crate) async fn list<B: Backend>(
 
 pub(crate) async fn update<B: Backend>(
     context: Rc<Context<B>>,
-    pb::KeyspaceUpdateRequest { name, quota_bytes, rules, rate_limit, port, prefix_rules }: pb::KeyspaceUpdateRequest,
+    request: pb::KeyspaceUpdateRequest,
 ) -> Result<pb::Keyspace, Failure> {
+    let mode = request.split.map(|_| request.split().as_str_name());
+    let pb::KeyspaceUpdateRequest {
+        name,
+        quota_bytes,
+        rules,
+        rate_limit,
+        port,
+        prefix_rules,
+        split,
+        range_bytes,
+    } = request;
     let arguments = json!({
         "keyspace": short(&name),
         "quota_bytes": quota_bytes,
         "rate_limit": rate_limit,
         "port": port,
+        "split": mode,
+        "range_bytes": range_bytes,
         "rules": audited(&rules),
         "prefix_rules": audited_prefixes(&prefix_rules),
     });
@@ -240,6 +268,8 @@ pub(crate) async fn update<B: Backend>(
         prefix_rules,
         rate_limit,
         port: checked_port(port)?,
+        split,
+        range_bytes: checked_range_bytes(range_bytes)?,
         ..unchanged
     };
     handle.change_keyspace(caller, change).await.map_err(|error| with_name(error, &name))?;

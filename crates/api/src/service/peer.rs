@@ -220,9 +220,10 @@ async fn largest_keys(
 
 /// The state of this node's replica of a range with keys.
 async fn view_of(keyspace: &Handle, range: u64) -> Option<View> {
-    let Some(layout) = keyspace.layout() else { return Some(keyspace.view()) };
+    let view = keyspace.view();
+    let Ok(layout) = keyspace.layout(&view) else { return Some(view) };
     // A read opens the replica. No key is empty.
-    let key = layout.ranges().iter().find(|span| span.id == range)?.start.clone().max("\0".into());
+    let key = layout.range(range)?.start.clone().max("\0".into());
     let read = proto::etcdserverpb::RangeRequest {
         key,
         serializable: true,

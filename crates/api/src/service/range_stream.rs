@@ -34,18 +34,16 @@ pub(crate) async fn run<B: Backend>(
             Need::Read(&request.key, &request.range_end),
         )
     };
-    if let Some(split) = split_of(&context) {
+    let view = keyspace.backend.view();
+    if let Some(split) = split_of(&context, &view) {
+        drop(view);
         let reading = Reading::new(&context, split, Subject::Stream(&request), &authorize);
         return Box::pin(run_split(&context, responses, reading)).await;
     }
-    let (mut stream, header) = {
-        let view = keyspace.backend.view();
-        authorize(&view)?;
-        (
-            RangeStream::begin(&view, request, &keyspace.config.limits)?,
-            keyspace.header(view.revision()),
-        )
-    };
+    authorize(&view)?;
+    let mut stream = RangeStream::begin(&view, request.clone(), &keyspace.config.limits)?;
+    let header = keyspace.header(view.revision());
+    drop(view);
     let mut meter = Meter::default();
     loop {
         responses.writable().await;
@@ -61,6 +59,11 @@ pub(crate) async fn run<B: Backend>(
             drop(part);
             meter = context.wait_for_memory(used).await?;
             continue;
+        }
+        if let (Err(etcd::Error::RangeChanged), Some(node)) = (&part, keyspace.backend.node()) {
+            drop(used);
+            let reading = Reading::new(&context, node, Subject::Rest(&stream), &authorize);
+            return Box::pin(run_split(&context, responses, reading)).await;
         }
         let Some(mut part) = part? else { return Ok(()) };
         // Only the last part has a header. It lacks the fields that describe the node.

@@ -58,6 +58,45 @@ pub(crate) async fn begin_move<B: Backend>(
     Ok(describe(&context.api, &handle, vec![placed]).await.remove(0))
 }
 
+/// Queues a split or a merge.
+pub(crate) async fn resize<B: Backend, const IS_MERGE: bool>(
+    context: Rc<Context<B>>,
+    pb::BoundaryRequest { name, key }: pb::BoundaryRequest,
+) -> Result<pb::Keyspace, Failure> {
+    let arguments = json!({ "keyspace": audit::short(&name), "key": mvcc::shown_key(&key) });
+    let (handle, caller) = administer(&context, Some(arguments)).await?;
+    let keyspace = find(&handle, &name)?.keyspace.id().0;
+    let request =
+        catalog::ResizeRequest { keyspace, key, is_merge: IS_MERGE, ..Default::default() };
+    handle.execute_as(Command { caller, request: request.into() }).await?;
+    describe_boundaries(&context.api, &handle, &name).await
+}
+
+/// Describes a keyspace with its present and its queued boundaries.
+pub(super) async fn describe_boundaries<B: Backend>(
+    api: &Rc<Api<B>>,
+    handle: &Handle,
+    name: &str,
+) -> Result<pb::Keyspace, Failure> {
+    let (id, view) = (find(handle, name)?.keyspace.id(), handle.view());
+    let found = view.placed_keyspace(id)?.ok_or(Error::KeyspaceNotFound)?;
+    let keyspace = &found.keyspace;
+    let automatic =
+        view.ranges_of(keyspace)?.into_iter().skip(2).filter(|range| range.is_automatic);
+    Ok(pb::Keyspace {
+        split_at: view.boundaries(keyspace)?,
+        automatic_boundaries: automatic.map(|range| range.start).collect(),
+        queued_boundaries: keyspace
+            .resizes
+            .queue
+            .iter()
+            .map(|request| request.key.clone())
+            .collect(),
+        queue_waits_for: keyspace.resize_waits_for(&view, &handle.nodes())?.unwrap_or_default(),
+        ..describe_keyspaces(api, handle, vec![found]).await.remove(0)
+    })
+}
+
 /// Describes the first ranges of keyspaces, together with the problems of their data ranges.
 pub(super) async fn describe_keyspaces<B: Backend>(
     api: &Rc<Api<B>>,
@@ -161,7 +200,7 @@ fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> pb::Keyspace
     let quota_bytes = keyspace.effective_quota(handle.limits());
     let rules = keyspace.rules_of(&range).clone();
     let data_ranges = keyspace.data_ranges().len().try_into().unwrap_or(u32::MAX);
-    let catalog::Keyspace { name, prefix_rules, rate_limit, origin, port, .. } = keyspace;
+    let catalog::Keyspace { name, prefix_rules, rate_limit, origin, port, resizes, .. } = keyspace;
     let placement = ruled.as_ref().unwrap_or(&range.placement);
     let with = |state| placement.with(state).map(|replica| replica.node).collect();
     let of_prefix =
@@ -178,6 +217,8 @@ fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> pb::Keyspace
         rules: Some(shown(rules)),
         data_ranges,
         is_manual: placement.is_manual,
+        split: resizes.mode,
+        range_bytes: resizes.range_bytes(),
         prefix_rules: prefix_rules
             .into_iter()
             .filter(|_| range.root().is_none())

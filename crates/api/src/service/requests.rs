@@ -17,7 +17,7 @@ use mvcc::{KeySpan, Revision, View};
 use proto::etcdserverpb as pb;
 
 use super::cost;
-use super::split_reads::{Reading, Split, split_of};
+use super::split_reads::{Reading, split_of};
 use crate::backend::Backend;
 use crate::budget::Meter;
 use crate::context::Context;
@@ -101,7 +101,7 @@ async fn run<B: Backend, T: Send + 'static>(
     if account.is_closed() {
         return Err(Error::TooManyRequests.into());
     }
-    if let Some(split) = split_of(context).filter(|_| command.request.reads_keys()) {
+    if let Some(split) = split_of(context, &view).filter(|_| command.request.reads_keys()) {
         drop(view);
         return Box::pin(read_split(context, split, &command, finish, takes_long)).await;
     }
@@ -150,14 +150,18 @@ async fn read_large<B: Backend, T: Send + 'static>(
     takes_long: fn(&Response) -> bool,
 ) -> Result<T, Failure> {
     let keyspace = &context.keyspace;
-    let (_turn, mut meter) = (context.turn_to_read().await?, Meter::default());
+    let (turn, mut meter) = (context.turn_to_read().await?, Meter::default());
     loop {
         let (config, account) =
             (Arc::clone(&keyspace.config), Arc::clone(&context.client().account));
         let (asked, own) = (Arc::clone(&command), keyspace.header(Revision(0)).unwrap_or_default());
         let work = move |view: View| {
             let mut keep = |bytes| meter.keep(&account, bytes);
-            let mut response = etcd::read_within(&view, &asked.request, &config.limits, &mut keep)?;
+            let mut response =
+                match etcd::read_within(&view, &asked.request, &config.limits, &mut keep) {
+                    Err(Error::RangeChanged) => return Ok(Read::Split),
+                    response => response?,
+                };
             if let Some(header) = response.header_mut() {
                 *header = pb::ResponseHeader { revision: header.revision, ..own };
             }
@@ -174,6 +178,11 @@ async fn read_large<B: Backend, T: Send + 'static>(
         };
         meter = match keyspace.pools.read(keyspace.party(), view, work).await?? {
             Read::Finished(result) => return Ok(result),
+            Read::Split => {
+                drop(turn);
+                let node = keyspace.backend.node().ok_or(Error::RangeChanged)?;
+                return Box::pin(read_split(context, node, &command, finish, takes_long)).await;
+            }
             Read::Complete(response, meter) => return finish(response, meter),
             Read::Refused(meter) => context.wait_for_memory(meter).await?,
         };
@@ -183,7 +192,7 @@ async fn read_large<B: Backend, T: Send + 'static>(
 /// Reads the data ranges of a split keyspace.
 async fn read_split<B: Backend, T: Send + 'static>(
     context: &Context<B>,
-    split: Split<'_>,
+    split: &node::Handle,
     command: &Command,
     finish: Finish<T>,
     takes_long: fn(&Response) -> bool,
@@ -208,6 +217,8 @@ enum Read<T> {
     Finished(T),
     Complete(Response, Meter),
     Refused(Meter),
+    /// The first split has taken the keys meanwhile.
+    Split,
 }
 
 /// Adds the caller to a request. As in etcd, an invalid request is reported before an invalid token.

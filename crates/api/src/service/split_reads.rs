@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use etcd::split::{Layout, Query, Read, ReadStep as Step, Subject};
+use etcd::split::{Query, Read, ReadStep as Step, Subject};
 use etcd::{Error, Request};
 use mvcc::View;
 use node::{Cost, Handle, Lane, RangeId, ReadTurn};
@@ -21,19 +21,15 @@ use crate::failure::Failure;
 use crate::pool::Allowance;
 use crate::read_index::linearizable_view;
 
-/// The node and the layout of a split keyspace.
-pub(crate) type Split<'a> = (&'a Handle, &'a Arc<Layout>);
-
-/// `None` if the keyspace of a call has one range.
-pub(crate) fn split_of<B: Backend>(context: &Context<B>) -> Option<Split<'_>> {
-    let node = context.keyspace.backend.node()?;
-    Some((node, node.layout()?))
+/// The node of a split keyspace. `None` if the keyspace of a call has all its keys in this view.
+pub(crate) fn split_of<'a, B: Backend>(context: &'a Context<B>, view: &View) -> Option<&'a Handle> {
+    context.keyspace.backend.node().filter(|node| node.is_split(view))
 }
 
 /// One read of a call.
 pub(crate) struct Reading<'a, B: Backend> {
     context: &'a Context<B>,
-    split: Split<'a>,
+    node: &'a Handle,
     subject: Subject<'a>,
     /// Checks the permissions in a state of the root.
     authorize: &'a dyn Fn(&View) -> Result<(), Error>,
@@ -46,11 +42,11 @@ impl<'a, B: Backend> Reading<'a, B> {
     /// The local root must already be as new as the call requires.
     pub(crate) fn new(
         context: &'a Context<B>,
-        split: Split<'a>,
+        node: &'a Handle,
         subject: Subject<'a>,
         authorize: &'a dyn Fn(&View) -> Result<(), Error>,
     ) -> Self {
-        Self { context, split, subject, authorize, paused: None, turn: None }
+        Self { context, node, subject, authorize, paused: None, turn: None }
     }
 
     /// Reads up to the next step that has something for the client. Also returns the memory for it.
@@ -84,13 +80,13 @@ impl<'a, B: Backend> Reading<'a, B> {
     }
 
     fn begin(&self, outdated: Option<&Read>) -> Result<Read, Error> {
-        let ((node, layout), limits) = (self.split, &self.context.keyspace.config.limits);
+        let (node, limits) = (self.node, &self.context.keyspace.config.limits);
         let root = node.view();
         (self.authorize)(&root)?;
         let root = cost::metered(self.context, root);
         match outdated {
             Some(read) => read.begin_again(&root, self.subject, limits),
-            None => Read::begin(&root, layout, self.subject, limits),
+            None => Read::begin(&root, &node.layout(&root)?, self.subject, limits),
         }
     }
 
@@ -100,7 +96,7 @@ impl<'a, B: Backend> Reading<'a, B> {
 
     /// Returns [`Error::Canceled`] if the read must continue in the pool.
     fn advance_here(&self, read: &mut Read, meter: &mut Meter) -> Result<Step, Error> {
-        let (config, node) = (&self.context.keyspace.config, self.split.0);
+        let (config, node) = (&self.context.keyspace.config, self.node);
         let rows_max = config.inline_range_keys;
         let root = cost::metered(self.context, node.view());
         let root = match self.subject {
@@ -121,8 +117,7 @@ impl<'a, B: Backend> Reading<'a, B> {
         mut meter: Meter,
     ) -> Result<(Read, Meter, Result<Step, Error>), Failure> {
         self.prepare_to_wait(&mut read, &mut meter).await?;
-        let (context, keyspace, node) =
-            (self.context, &self.context.keyspace, self.split.0.clone());
+        let (context, keyspace, node) = (self.context, &self.context.keyspace, self.node.clone());
         let (config, account) =
             (Arc::clone(&keyspace.config), Arc::clone(&context.client().account));
         let work = move |root: View| {
@@ -142,7 +137,7 @@ impl<'a, B: Backend> Reading<'a, B> {
         queries: Vec<(u64, Query)>,
     ) -> Result<(), Failure> {
         self.prepare_to_wait(read, meter).await?;
-        for result in self.split.0.query_all(queries).await {
+        for result in self.node.query_all(queries).await {
             let rows =
                 result.as_ref().map_or(0, |answer| usize::try_from(answer.rows).unwrap_or(0));
             // The first row is part of the call.
@@ -160,7 +155,7 @@ impl<'a, B: Backend> Reading<'a, B> {
         let needs_turn = match self.subject {
             Subject::Response(_) => !self.is_one_key(),
             Subject::Preview(_) => self.context.call.lane() == Some(Lane::Calls),
-            Subject::Stream(_) => false,
+            Subject::Stream(_) | Subject::Rest(_) => false,
         };
         if needs_turn && self.turn.is_none() {
             self.turn = self.context.turn_to_read().await?;

@@ -10,7 +10,7 @@ use etcd::split::history::{
 use etcd::split::{DataSpan, Layout, Query};
 use mvcc::{EventCommit, EventKey, ReadError, Record, View};
 use node::{Handle, Pacer, RangeId};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::Pages;
 
@@ -30,7 +30,8 @@ pub(crate) struct Ranges {
     runtime: tokio::runtime::Handle,
     sources: Vec<Source>,
     recoveries: Option<u64>,
-    _holds: oneshot::Sender<()>,
+    /// Tells the task that renews the holds of ranges that splits and merges have created.
+    holds: watch::Sender<Vec<Source>>,
 }
 
 impl Ranges {
@@ -39,18 +40,29 @@ impl Ranges {
         let Some((handle, _)) = handle.zip(Layout::of(root)?) else { return Ok(None) };
         let (sources, recoveries) = (Source::all(root, handle.range().0)?, recoveries(handle)?);
         let query = HoldQuery { reader: RandomState::new().hash_one(()), cut: Some(Cut::of(root)) };
-        let ((holds, mut dropped), node, all) =
-            (oneshot::channel(), handle.clone(), sources.clone());
+        let ((holds, mut wanted), node, mut all) =
+            (watch::channel(sources.clone()), handle.clone(), sources.clone());
         tokio::spawn(async move {
             // If a hold fails, so may a later query of the snapshot, which reports that.
-            while tokio::time::timeout(HOLD_TIME / 4, &mut dropped).await.is_err() {
+            while !matches!(tokio::time::timeout(HOLD_TIME / 4, wanted.changed()).await, Ok(Err(_)))
+            {
+                all.clone_from(&wanted.borrow());
                 let _ = ask_all(&node, &all, query).await;
             }
             let _ = ask_all(&node, &all, HoldQuery { cut: None, ..query }).await;
         });
         ask_all(handle, &sources, query).await?;
         let runtime = tokio::runtime::Handle::current();
-        Ok(Some(Self { handle: handle.clone(), runtime, sources, recoveries, _holds: holds }))
+        Ok(Some(Self { handle: handle.clone(), runtime, sources, recoveries, holds }))
+    }
+
+    /// The ranges that have the keys now. Blocks.
+    fn current(&self) -> Option<Vec<Source>> {
+        let (handle, (sender, root)) = (self.handle.clone(), oneshot::channel());
+        self.runtime.spawn(async move { drop(sender.send(handle.read_index().await)) });
+        let sources = Source::all(&root.blocking_recv().ok()?.ok()?, self.handle.range().0).ok()?;
+        self.holds.send_replace(sources.clone());
+        Some(sources)
     }
 
     /// Blocks.
@@ -77,9 +89,13 @@ async fn ask_all(handle: &Handle, sources: &[Source], query: HoldQuery) -> Resul
     let mut result = Ok(());
     for some in sources.chunks(HOLDS_AT_ONCE) {
         let queries = some.iter().map(|source| (source.span.id, source.hold(query))).collect();
-        result = result.and(
-            handle.query_all(queries).await.into_iter().try_for_each(|answer| answer.map(drop)),
-        );
+        result = result.and(handle.query_all(queries).await.into_iter().try_for_each(|answer| {
+            match answer {
+                // The reader finds the ranges that have these keys now.
+                Err(Error::RangeChanged | Error::KeyspaceNotFound) => Ok(()),
+                answer => answer.map(drop),
+            }
+        }));
     }
     result
 }
@@ -89,10 +105,13 @@ impl HistorySource {
     pub(crate) fn pages<'a>(&'a self, pacer: &'a dyn Pacer) -> Result<Pages<'a>, Error> {
         let Some(ranges) = &self.ranges else { return local_pages(&self.view) };
         let reader = Reader::new(Cut::of(&self.view), ranges.sources.clone(), DataSpan::default());
-        Ok(Box::new(reader.pages(move |source, query| {
-            pacer.pause();
-            ranges.ask(source, source.query(query)).inspect(|_| pacer.resume())
-        })))
+        Ok(Box::new(reader.pages(
+            move |source, query| {
+                pacer.pause();
+                ranges.ask(source, source.query(query)).inspect(|_| pacer.resume())
+            },
+            || ranges.current(),
+        )))
     }
 }
 

@@ -279,6 +279,16 @@ fn choose_node(
             "waiting for a node that passes the constraints {constraints}"
         )));
     }
+    // No other one begins before the job has read the source.
+    if editor
+        .txn
+        .keyspace(KeyspaceId(load.source))?
+        .is_some_and(|one| one.resizes.running.is_some())
+    {
+        return Ok(Step::Continues(
+            "waiting for a split or a merge of the keyspace to copy".to_owned(),
+        ));
+    }
     let has_quorum = sources.iter().all(|one| one.placement.has_quorum(nodes));
     let is_possible = |node: &&Node| {
         let has_data = match &source {

@@ -128,6 +128,7 @@ pub(super) fn next_step(
             range.recovery =
                 is_needed.then(|| RangeRecovery { chosen, ..RangeRecovery::default() });
             ranges::put(editor.txn, &range)?;
+            crate::resizes::recovery::begins(editor.txn, &range)?;
         } else if let Some(RangeRecovery { logs, chosen }) = &range.recovery {
             let listed =
                 range.placement.replicas.iter().filter(|one| one.state() != ReplicaState::Removed);

@@ -6,6 +6,7 @@ mod jobs;
 mod keyspaces;
 mod members;
 mod ranges;
+mod resizes;
 mod safety;
 mod spans;
 

@@ -70,6 +70,7 @@ fn a_recovery_skips_the_generations_and_replica_ids_of_lost_changes() {
     assert_eq!(leader.request(cancel), Err(Error::JobCannotBeCancelled));
     let log = |has_quorum| {
         RangeStep::LogEnd(LogEnd {
+            is_covered: false,
             node: LEADER,
             term: 2,
             index: 5,

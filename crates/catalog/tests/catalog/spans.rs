@@ -46,13 +46,23 @@ fn a_range_has_the_rules_of_the_longest_prefix() {
         prefix_rules: vec![one],
         ..KeyspaceChange::new(KeyspaceAction::Update, "a")
     };
-    for wrong in
-        [prefix(b"f", Some(1)), prefix(b"d", Some(1)), prefix(b"", Some(1)), prefix(b"f", None)]
-    {
+    for wrong in [prefix(b"", Some(1)), prefix(b"f", None)] {
         assert!(matches!(leader.request(update(wrong)), Err(Error::Unsafe(_))));
     }
     leader.request(update(prefix(b"eu", None))).unwrap();
     assert!(all(&leader).map(|one| one.rules().target()).eq([3, 3, 2, 2, 2, 3]));
+    leader.request(update(prefix(b"x", Some(1)))).unwrap();
+    assert!(
+        all(&leader)
+            .next()
+            .unwrap()
+            .keyspace
+            .resizes
+            .queue
+            .iter()
+            .map(|one| &one.key)
+            .eq(["y", "x"])
+    );
     assert!(prefix(b"a\xff", None).boundaries().eq([&b"a\xff"[..], b"b"]));
     assert_eq!(prefix(b"\xff", None).boundaries().count(), 1);
 }

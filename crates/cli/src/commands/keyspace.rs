@@ -35,6 +35,7 @@ Examples:
   quorate --keyspace team-a put colour red
   quorate keyspace create bank --replicas 5 --survive region --prefer-leader region=eu
   quorate keyspace create big --split-at g,n,t
+  quorate keyspace create growing --split always --range-bytes 64MiB
   quorate keyspace list
 
 Other clients select a keyspace by its address: see --listen-keyspace-urls and --keyspace-domain
@@ -68,6 +69,8 @@ pub(crate) enum KeyspaceCommand {
         /// A port on which every node serves only this keyspace; 0 closes it. Open connections continue
         #[arg(long, value_name = "N")]
         port: Option<u16>,
+        #[command(flatten)]
+        splitting: Splitting,
         #[command(flatten)]
         rules: RuleArgs,
     },
@@ -142,7 +145,30 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "KEY,...", value_delimiter = ',', value_parser = parse_boundary)]
     split_at: Vec<bytes::Bytes>,
     #[command(flatten)]
+    splitting: Splitting,
+    #[command(flatten)]
     rules: RuleArgs,
+}
+
+/// When the ranges of a keyspace split by themselves.
+#[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
+pub(crate) struct Splitting {
+    /// When ranges split and merge by themselves [default for a new keyspace: on-demand]
+    #[arg(long, value_name = "WHEN")]
+    split: Option<SplitMode>,
+    /// The size from which a range splits, with its history [default for a new keyspace: 512MiB]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    range_bytes: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum SplitMode {
+    /// Only `quorate range split` and the rules for prefixes add boundaries
+    Never = pb::SplitMode::Never as isize,
+    /// Keep one range until it fills a quarter of a disk, and there are twice as many nodes as replicas
+    OnDemand = pb::SplitMode::OnDemand as isize,
+    /// Split by size and by load. Writes then take about twice as long
+    Always = pb::SplitMode::Always as isize,
 }
 
 impl Settings {
@@ -158,6 +184,9 @@ impl Settings {
             (self.rules.apply(client, copy_of.as_deref()).await?, copy_of.unwrap_or_default());
         Ok(pb::KeyspaceCreateRequest {
             origin: 0,
+            split: self.splitting.split.unwrap_or(SplitMode::OnDemand) as i32,
+            range_bytes: self.splitting.range_bytes.unwrap_or(0),
+            automatic_boundaries: Vec::new(),
             split_at: self.split_at.clone(),
             prefix_rules,
             name,
@@ -198,14 +227,14 @@ impl KeyspaceCommand {
                 };
                 ("created", for_each(names, CALLS_AT_ONCE, create).await?)
             }
-            Self::Update { quota: None, rate_limit: None, port: None, rules, .. }
-                if rules == RuleArgs::default() =>
-            {
+            Self::Update {
+                quota: None, rate_limit: None, port: None, splitting, rules, ..
+            } if rules == RuleArgs::default() && splitting == Splitting::default() => {
                 return Err(Exit::bad_args(
                     "nothing to change: see `quorate keyspace update --help`",
                 ));
             }
-            Self::Update { name, quota, rate_limit, port, rules } => {
+            Self::Update { name, quota, rate_limit, port, splitting, rules } => {
                 let (rules, prefix_rules) = rules.apply(client, Some(&name)).await?;
                 let request = pb::KeyspaceUpdateRequest {
                     name,
@@ -214,8 +243,10 @@ impl KeyspaceCommand {
                     rules,
                     rate_limit,
                     port: port.map(u32::from),
+                    split: splitting.split.map(|mode| mode as i32),
+                    range_bytes: splitting.range_bytes,
                 };
-                ("updated", vec![client.keyspace_update(&request).await?])
+                ("updated", vec![update(client, &request).await?])
             }
             Self::Copy { from, to, settings } => {
                 let request = settings.request(client, to, Some(from)).await?;
@@ -243,6 +274,26 @@ impl KeyspaceCommand {
             _ => print(&KeyspaceList(keyspaces), *style),
         }
     }
+}
+
+/// Also waits for the boundaries that new rules need.
+async fn update(client: &Client, request: &pb::KeyspaceUpdateRequest) -> Result<pb::Keyspace> {
+    let (updated, keys) = (
+        client.keyspace_update(request).await?,
+        Vec::from_iter(boundaries_of(&request.prefix_rules)),
+    );
+    if keys.is_empty() {
+        return Ok(updated);
+    }
+    let queued = client.keyspace(&request.name).await?;
+    super::waiting("splitting", super::range::add_boundaries(client, queued, &keys)).await
+}
+
+fn boundaries_of(rules: &[pb::PrefixRules]) -> impl Iterator<Item = bytes::Bytes> {
+    let added = rules.iter().filter(|one| one.rules.is_some());
+    added.flat_map(|one| {
+        catalog::PrefixRules { prefix: one.prefix.clone(), rules: None }.boundaries()
+    })
 }
 
 /// Makes one call for each name, several at the same time. After an error, it begins no further ones.
@@ -374,10 +425,7 @@ async fn import(
 
 /// The boundaries that the cluster gives a new keyspace.
 fn boundaries(request: &pb::KeyspaceCreateRequest) -> Vec<bytes::Bytes> {
-    let prefixes = request.prefix_rules.iter().filter(|one| one.rules.is_some());
-    let added = prefixes.flat_map(|one| {
-        catalog::PrefixRules { prefix: one.prefix.clone(), rules: None }.boundaries()
-    });
+    let added = boundaries_of(&request.prefix_rules);
     let all: std::collections::BTreeSet<_> =
         request.split_at.iter().cloned().chain(added).collect();
     all.into_iter().collect()
@@ -424,7 +472,7 @@ pub(super) async fn send(
 }
 
 /// Parses a key in which `\xNN` stands for one byte.
-fn parse_boundary(text: &str) -> std::result::Result<bytes::Bytes, String> {
+pub(super) fn parse_boundary(text: &str) -> std::result::Result<bytes::Bytes, String> {
     let mut parts = text.split('\\');
     let mut key = parts.next().unwrap_or_default().as_bytes().to_vec();
     for part in parts {

@@ -1,28 +1,34 @@
-//! `quorate range`: lists, finds and moves ranges.
+//! `quorate range`: lists, finds, splits, merges and moves ranges.
 
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use client::Client;
 use proto::quoratepb as pb;
 
+use super::keyspace::parse_boundary;
 use super::node::{self, find_in};
 use super::{Cluster, waiting};
 use crate::exit::{Exit, Result};
 use crate::print::node::RangeList;
 use crate::print::print;
 
-/// How often `range move` checks its range.
+/// How often a command checks its range.
 const POLL: Duration = Duration::from_millis(100);
 
 /// It gives up if the range has neither moved nor arrived for this time. A move itself takes as long as its data needs.
 const STALL_MAX: Duration = Duration::from_secs(30);
+/// A data range follows a compaction only after an election timeout. So `range merge` asks again after one and two seconds.
+const MERGE_ATTEMPTS: u64 = 3;
 
-/// Show and move ranges: the Raft groups of the keyspaces
+/// Show, split, merge and move ranges: the Raft groups of the keyspaces
 #[derive(Debug, Clone, clap::Subcommand)]
 #[command(after_help = "\
 Examples:
   quorate range list --keyspace big
   quorate range locate /eu/orders/7 --keyspace big
+  quorate range split /eu/ --keyspace big
+  quorate range merge /eu/ --keyspace big
   quorate range move 9 --from a --to d
   quorate range move 9 --leader d
   quorate range move 9 --auto")]
@@ -41,6 +47,24 @@ pub(crate) enum RangeCommand {
         /// The key
         #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
         key: String,
+    },
+    /// Let a new range of --keyspace begin at a key, while clients run
+    ///
+    /// No automatic merge removes this boundary. After the first split, each write of the keyspace takes two commits; only
+    /// `quorate keyspace copy` can undo that.
+    Split {
+        /// The key. Write a backslash as \x5c, and any other byte in the same way
+        #[arg(value_parser = parse_boundary)]
+        key: Bytes,
+    },
+    /// Merge the range of --keyspace that begins at a key into the one before it
+    ///
+    /// The range must have at most 256 KiB of keys and values, and the keyspace must be compacted at a later revision than that of
+    /// its last write.
+    Merge {
+        /// The first key of the range, as in `quorate range list`
+        #[arg(value_parser = parse_boundary)]
+        key: Bytes,
     },
     /// Move a replica or the leader of a range, and wait for the result. The range then no longer moves for balance
     #[command(group = clap::ArgGroup::new("goal").required(true).args(["to", "leader", "auto"]))]
@@ -75,6 +99,7 @@ impl RangeCommand {
         let id_of = |name: Option<String>| {
             name.map_or(Ok(0), |name| find_in(&nodes, &name).map(|node| node.id))
         };
+        let name = selected.unwrap_or(catalog::DEFAULT_KEYSPACE);
         let ranges = match self {
             Self::List { node, unsettled } => {
                 let (id, mut ranges) = (id_of(node)?, list(client, selected).await?);
@@ -92,10 +117,9 @@ impl RangeCommand {
                 });
                 ranges
             }
-            Self::Locate { key } => {
-                let name = selected.unwrap_or(catalog::DEFAULT_KEYSPACE);
-                client.ranges(name, Some(key.into())).await?
-            }
+            Self::Locate { key } => client.ranges(name, Some(key.into())).await?,
+            Self::Split { key } => waiting("splitting", split(client, name, key)).await?,
+            Self::Merge { key } => waiting("merging", merge(client, name, key)).await?,
             Self::Move { range, from, to, leader, .. } => {
                 let request =
                     pb::RangeMoveRequest { range, from: id_of(from)?, to: id_of(to.or(leader))? };
@@ -117,6 +141,78 @@ async fn list(client: &Client, selected: Option<&str>) -> client::Result<Vec<pb:
         }
     }
     Ok(all)
+}
+
+/// Returns the ranges before and after the boundary.
+async fn split(client: &Client, name: &str, key: Bytes) -> Result<Vec<pb::Keyspace>> {
+    add_boundaries(
+        client,
+        client.range_split(name, key.clone()).await?,
+        std::slice::from_ref(&key),
+    )
+    .await?;
+    let mut ranges = client.ranges(name, None).await?;
+    ranges.retain(|one| one.span.as_ref().is_some_and(|span| span.start == key || span.end == key));
+    Ok(ranges)
+}
+
+async fn merge(client: &Client, name: &str, key: Bytes) -> Result<Vec<pb::Keyspace>> {
+    for attempt in 0..MERGE_ATTEMPTS {
+        tokio::time::sleep(Duration::from_secs(attempt)).await;
+        let queued = client.range_merge(name, key.clone()).await?;
+        if !follow_queue(client, queued, std::slice::from_ref(&key)).await?.split_at.contains(&key)
+        {
+            return Ok(client.ranges(name, Some(key)).await?);
+        }
+    }
+    Err(Exit::failed(format!(
+        "the range at {} is not small and idle. It may have {} KiB of keys and values, and the keyspace must be compacted at a \
+         later revision than that of its last write",
+        mvcc::shown_key(&key),
+        etcd::split::MERGED_BYTES_MAX >> 10
+    )))
+}
+
+/// Waits until a keyspace has the boundaries for which splits were queued.
+pub(super) async fn add_boundaries(
+    client: &Client,
+    queued: pb::Keyspace,
+    keys: &[Bytes],
+) -> Result<pb::Keyspace> {
+    let keyspace = follow_queue(client, queued, keys).await?;
+    match keys.iter().find(|key| !keyspace.split_at.contains(key)) {
+        Some(key) => Err(Exit::failed(format!(
+            "the split at {} was dropped: see `quorate events`",
+            mvcc::shown_key(key)
+        ))),
+        None => Ok(keyspace),
+    }
+}
+
+/// Waits until none of these boundaries is queued, as long as the queue advances.
+async fn follow_queue(
+    client: &Client,
+    mut keyspace: pb::Keyspace,
+    keys: &[Bytes],
+) -> Result<pb::Keyspace> {
+    let mut advanced_at = Instant::now();
+    while let Some(key) = keys.iter().find(|key| keyspace.queued_boundaries.contains(key)) {
+        if advanced_at.elapsed() >= STALL_MAX && !keyspace.queue_waits_for.is_empty() {
+            return Err(Exit::failed(format!(
+                "the change at {} waits for {}. It remains queued: see `quorate keyspace show {}`",
+                mvcc::shown_key(key),
+                keyspace.queue_waits_for,
+                keyspace.name
+            )));
+        }
+        tokio::time::sleep(POLL).await;
+        let next = client.keyspace(&keyspace.name).await?;
+        if next.split_at != keyspace.split_at {
+            advanced_at = Instant::now();
+        }
+        keyspace = next;
+    }
+    Ok(keyspace)
 }
 
 async fn move_range(client: &Client, request: pb::RangeMoveRequest) -> Result<pb::Keyspace> {

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use proto::quoratepb::SplitMode;
 use proto::quoratepb::{Keyspace, Node, PrefixRules, Rules, Span};
 
 use super::json::{Json, Object, list};
@@ -91,6 +92,8 @@ pub(crate) fn object(keyspace: &Keyspace) -> Object {
         .with("prefix_rules", list(keyspace.prefix_rules.iter().map(of_prefix)))
         .with("range", keyspace.range)
         .with("data_ranges", u64::from(keyspace.data_ranges))
+        .with("split", split_mode(keyspace))
+        .with("range_bytes", keyspace.range_bytes)
         .with_nonzero("span", keyspace.span.as_ref().map(span))
         .with("is_manual", keyspace.is_manual)
         .with("joining", list(keyspace.joining.iter().copied()))
@@ -135,6 +138,8 @@ impl Show for KeyspaceDetails {
             ("limit", unless_zero(keyspace.rate_limit, " calls/s at each replica")),
             ("port", unless_zero(keyspace.port, "")),
             ("ranges", unless_zero(keyspace.data_ranges, ", and a root on the nodes below")),
+            ("split", splitting(keyspace)),
+            ("queued", queued(keyspace)),
             ("replicas", unless_zero(rules.replicas, "")),
             ("only in", rules.constraints.join(",")),
             ("leader in", rules.leader_preferences.join(", or else ")),
@@ -169,5 +174,35 @@ impl Show for KeyspaceDetails {
 
     fn table(&self) -> Option<(&'static [&'static str], Vec<Vec<String>>)> {
         Some((HEADINGS, vec![row(&self.keyspace)]))
+    }
+}
+
+fn split_mode(keyspace: &Keyspace) -> &'static str {
+    match keyspace.split() {
+        SplitMode::OnDemand => "on-demand",
+        SplitMode::Never => "never",
+        SplitMode::Always => "always",
+    }
+}
+
+/// Empty for the default settings.
+fn splitting(keyspace: &Keyspace) -> String {
+    match (keyspace.split(), keyspace.range_bytes) {
+        (SplitMode::OnDemand, 0 | catalog::DEFAULT_RANGE_BYTES) => String::new(),
+        (SplitMode::Never, _) => split_mode(keyspace).to_owned(),
+        (_, bytes) => format!("{}, at {}", split_mode(keyspace), super::text::size(bytes)),
+    }
+}
+
+fn queued(keyspace: &Keyspace) -> String {
+    let change = |key: &bytes::Bytes| {
+        let kind = if keyspace.split_at.contains(key) { "merge" } else { "split" };
+        format!("{kind} at {}", mvcc::shown_key(key))
+    };
+    let all = keyspace.queued_boundaries.iter().map(change).collect::<Vec<_>>().join(", ");
+    if keyspace.queue_waits_for.is_empty() {
+        all
+    } else {
+        format!("{all}; waiting for {}", keyspace.queue_waits_for)
     }
 }

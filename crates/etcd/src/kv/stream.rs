@@ -32,14 +32,14 @@ pub struct RangeStream {
     request: pb::RangeRequest,
     chunk_bytes: usize,
     /// The newest revision when the stream started, for the header.
-    newest: Revision,
+    pub(crate) newest: Revision,
     /// The revision of all reads.
     at: Revision,
     /// The keys that were not sent yet; `None` after the last part.
     rest: Option<KeySpan>,
     /// The number of keys that the limit still allows.
     allowance: usize,
-    sent: i64,
+    pub(crate) sent: i64,
 }
 
 impl RangeStream {
@@ -65,29 +65,44 @@ impl RangeStream {
         limits: &Limits,
     ) -> Result<Self, Error> {
         Self::check(&request)?;
-        let at = range::revision(&Draft::new(view, None), request.revision)?;
-        request.revision = at.0;
+        request.revision = range::revision(&Draft::new(view, None), request.revision)?.0;
+        Ok(Self::after(request, view.revision(), 0, limits.stream_chunk_bytes))
+    }
+
+    /// A stream that has `sent` some records before the first key of the request, which names its revision.
+    pub(crate) fn after(
+        request: pb::RangeRequest,
+        newest: Revision,
+        sent: usize,
+        chunk_bytes: usize,
+    ) -> Self {
         let rest = match Target::new(&request.key, &request.range_end) {
             Target::One(key) => KeySpan::one(key),
             Target::Span(span) => span,
         };
         let allowance = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
-        Ok(Self {
-            chunk_bytes: limits.stream_chunk_bytes,
-            newest: view.revision(),
-            at,
+        Self {
+            chunk_bytes,
+            newest,
+            at: Revision(request.revision),
             rest: Some(rest),
-            allowance: allowance.unwrap_or(usize::MAX),
-            sent: 0,
+            allowance: allowance.unwrap_or(usize::MAX).saturating_sub(sent),
+            sent: i64::try_from(sent).unwrap_or(i64::MAX),
             request,
-        })
+        }
+    }
+
+    /// The request, beginning with the first key that was not sent.
+    pub(crate) fn unsent(&self) -> pb::RangeRequest {
+        let key = self.rest.as_ref().map_or(&self.request.key, |rest| &rest.start).clone();
+        pb::RangeRequest { key, ..self.request.clone() }
     }
 
     /// Reads the next part from `view`, which must not be older than the view that the stream started with. Returns
     /// `None` after the last part.
     ///
     /// # Errors
-    /// [`Error::Compacted`] if the revision was compacted meanwhile; errors of the engine.
+    /// [`Error::Compacted`] if the revision was compacted meanwhile; [`Error::RangeChanged`] after the first split; errors of the engine.
     pub fn next(&mut self, view: &View) -> Result<Option<wire::RangeStreamResponse>, Error> {
         self.next_within(view, &mut |_| true)
     }
@@ -103,6 +118,9 @@ impl RangeStream {
         keep: &mut dyn FnMut(usize) -> bool,
     ) -> Result<Option<wire::RangeStreamResponse>, Error> {
         let Some(rest) = self.rest.take() else { return Ok(None) };
+        if view.span_version() > 0 {
+            return Err(Error::RangeChanged);
+        }
         if self.at < view.compacted() {
             return Err(Error::Compacted);
         }

@@ -78,7 +78,7 @@ struct Running<C> {
     deadline: Duration,
     stage: Stage,
     round: u64,
-    /// Whether an attempt has failed.
+    /// Whether an attempt has failed, or this is a merge.
     is_alone: bool,
     patience: Duration,
     /// The ranges that have not answered in this round, and when each was last heard.
@@ -168,6 +168,14 @@ impl<C> Coordinator<C> {
         self.running.len()
     }
 
+    /// Whether a split, a merge or the transaction after a recovery is running. Only one of them does at a time.
+    #[must_use]
+    pub fn changes_layout(&self) -> bool {
+        self.running
+            .values()
+            .any(|txn| matches!(txn.work.purpose, Purpose::Recovery(_) | Purpose::Resize(..)))
+    }
+
     /// Whether the root should look for expired leases.
     #[must_use]
     pub fn takes_expiries(&self) -> bool {
@@ -187,9 +195,7 @@ impl<C> Coordinator<C> {
         let is_refused = self.steps[usize::from(work.is_urgent())] >= self.steps_max(needs_silent)
             || match work.purpose {
                 Purpose::Expiry(lease) => needs_silent || !self.expiring.insert(lease),
-                Purpose::Recovery(_) => {
-                    self.running.values().any(|other| other.work.purpose == work.purpose)
-                }
+                Purpose::Recovery(_) | Purpose::Resize(..) => self.changes_layout(),
                 Purpose::Request(_) | Purpose::Permission(_) => false,
             };
         if is_refused {
@@ -199,7 +205,8 @@ impl<C> Coordinator<C> {
         }
         self.last_id += 1;
         self.steps[usize::from(work.is_urgent())] += work.ranges.len();
-        let (round, is_alone, awaited, results, result_bytes) = Default::default();
+        let (is_alone, (round, awaited, results, result_bytes)) =
+            (work.is_merge(), Default::default());
         let (stage, patience, path) = (Stage::Asks, self.patience, Ok(Path::default()));
         self.running.insert(
             self.last_id,
@@ -232,6 +239,7 @@ impl<C> Coordinator<C> {
     fn send(&mut self, now: Duration, id: u64, stage: Stage) {
         let txn = self.running.get_mut(&id).expect("the transaction is running");
         let mut verdicts = std::mem::take(&mut txn.results);
+        let merged = verdicts.values().find_map(|result| result.verdict.contents.clone());
         (txn.stage, txn.round, txn.result_bytes) = (stage, txn.round + 1, 0);
         txn.awaited = txn.work.ranges.keys().map(|&range| (range, now)).collect();
         for &range in txn.work.ranges.keys() {
@@ -246,6 +254,9 @@ impl<C> Coordinator<C> {
                 let operations = step.piece.operations.keys().copied().filter(runs).collect();
                 let expected = verdicts.remove(&range).expect("each range has answered").verdict;
                 step.part = Some(Part { expected, operations, fails: txn.path.is_err() });
+                if let Some(resize) = step.resize.as_mut().filter(|_| !step.is_merged) {
+                    resize.merged.clone_from(&merged);
+                }
             }
             let command =
                 Command { caller: txn.work.caller(), request: Request::Step(Box::new(step)) };
@@ -278,6 +289,7 @@ impl<C> Coordinator<C> {
             // The committed part was void, so the entry with the decision was lost.
             Ok(Response::Step(_)) if is_decided => self.hand_back(id),
             _ if is_decided => self.finish(id, Err(Error::Timeout)),
+            Err(Error::RangeChanged) => self.hand_back(id),
             // A long part continues without its client, as in a keyspace with one range.
             Err(Error::Timeout) if matches!(txn.stage, Stage::Commits(_)) => {}
             Err(error) if error.effect() == Effect::NotApplied => self.finish(id, Err(error)),

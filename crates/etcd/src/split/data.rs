@@ -15,6 +15,7 @@
 //! - Evaluate a request only if [`Machine::must_wait`] is false.
 //! - Pass the response to a write through [`DataRange::resolve`]. If the write is void, evaluate its request again (W9).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,7 +27,7 @@ use super::messages::{AttemptId, Preamble, RangeState, Report};
 use super::provisional::Provisional;
 use super::unapplied::Unapplied;
 use super::write::WriteContext;
-use super::{Decision, RangeRow, Role, Totals, WriteId};
+use super::{DataSpan, Decision, RangeRow, Role, Totals, WriteId};
 use crate::error::Error;
 use crate::keyspace::Checks;
 use crate::kv::basis::Basis;
@@ -39,7 +40,7 @@ const REPORT_BYTES: usize = 64 << 10;
 
 /// What a replica of a data range keeps in addition to its state.
 pub struct DataRange {
-    id: u64,
+    pub(super) span: Arc<DataSpan>,
     root: Option<Reader>,
     /// The last state of the root that was read, and its rows.
     seen: AppliedMark,
@@ -68,6 +69,8 @@ struct DataLeader {
     evaluated: Option<AttemptId>,
     /// A compacted revision of the root, and when the range follows it.
     compaction: Option<(Revision, Duration)>,
+    /// Whether a write in flight may change the span.
+    is_resizing: bool,
 }
 
 /// What the caller knows about the leader of a data range.
@@ -82,10 +85,10 @@ pub struct LeaderFacts {
 }
 
 impl DataRange {
-    pub(crate) fn new(id: u64, applied: AppliedMark) -> Self {
+    pub(crate) fn new(span: DataSpan, applied: AppliedMark) -> Self {
         let (root, seen, row, totals, provisional, leader, sent, waited) = Default::default();
         Self {
-            id,
+            span: span.into(),
             root,
             seen,
             row,
@@ -107,7 +110,7 @@ impl DataRange {
     fn read_root(&mut self) -> Result<Option<View>, Error> {
         let Some(root) = self.root.as_ref().map(Reader::view) else { return Ok(None) };
         if root.applied() != self.seen {
-            (self.row, self.totals) = (RangeRow::of(&root, self.id)?, Totals::of(&root)?);
+            (self.row, self.totals) = (RangeRow::of(&root, self.span.id)?, Totals::of(&root)?);
             self.seen = root.applied();
         }
         self.unapplied.learn(&self.row);
@@ -135,6 +138,10 @@ impl DataRange {
     /// If the root cannot be read.
     pub fn first_undecided(&mut self) -> Result<Option<WriteId>, Error> {
         self.read_root().map(|_| self.unapplied.first_undecided())
+    }
+
+    pub(super) fn is_resized_by(&self, id: WriteId) -> bool {
+        self.unapplied.is_resize(id)
     }
 
     pub(crate) fn take_decision(&mut self, id: WriteId) -> Option<Decision> {
@@ -186,7 +193,7 @@ impl DataRange {
         let (reached, provisional) =
             (root.revision().max(view.revision()), self.provisional.issue());
         Ok(WriteContext {
-            range: self.id,
+            span: Arc::clone(&self.span),
             basis: Basis { root, reached, provisional, assumed: Default::default() },
             epoch,
             other_bytes: self.totals.size_bytes.saturating_sub(self.row.size_bytes),
@@ -197,6 +204,7 @@ impl DataRange {
 
     /// An entry with this preamble is in flight from now on.
     pub(crate) fn proposed(&mut self, preamble: &Preamble) {
+        self.leader.is_resizing |= preamble.resize.is_some();
         self.leader.noted = preamble.note.last().unwrap_or(self.leader.noted);
         if let Some(attempt) = preamble.write.as_ref().and_then(|write| write.attempt) {
             let next = AttemptId { number: attempt.number.saturating_add(1), ..attempt };
@@ -235,7 +243,7 @@ impl DataRange {
         let writes: Vec<_> = self.unapplied.report(self.sent).take_while(fits).collect();
         self.sent = writes.last()?.id;
         Some(Report {
-            range: self.id,
+            range: self.span.id,
             term: facts.term,
             writes,
             state: self.state(view, facts),
@@ -270,8 +278,11 @@ impl DataRange {
     pub fn void_lost_writes(&self, term: u64) -> Option<Bytes> {
         let first = self.unapplied.first_undecided().filter(|first| first.term < term)?;
         (self.unapplied.committed.term == term && first <= self.row.decided).then(|| {
-            WriteBatch::of_note(term, Preamble { write: None, note: self.unapplied.void_all() })
-                .encode()
+            WriteBatch::of_note(
+                term,
+                Preamble { write: None, resize: None, note: self.unapplied.void_all() },
+            )
+            .encode()
         })
     }
 }
@@ -292,11 +303,21 @@ impl<E: Engine> Machine<E> {
         let (Role::Data(data), Some(leading)) = (&mut self.role, &self.leading) else {
             return false;
         };
-        if !request.concerns_keys() {
+        if !request.concerns_keys() || data.span.refuses(request) {
             return false;
         }
         let (has_root, is_alone) =
             (matches!(data.read_root(), Ok(Some(_))), leading.overlay.len() == 0);
+        data.leader.is_resizing &= !is_alone;
+        let is_resizing = data.leader.is_resizing;
+        // broken WritesDuringResize: let is_resizing = false;
+        let own = data.span.version;
+        let planned = if let Request::Step(step) = request { step.span_version } else { Some(own) };
+        if is_resizing
+            || planned.is_some_and(|planned| planned != own || data.row.span_version != own)
+        {
+            return true;
+        }
         let is_behind = data.row.decided > self.state.applied().into();
         // broken EvaluatesBeforeApplying: let is_behind = false;
         let sees_void_writes = !is_alone && data.epoch() != data.leader.epoch;
@@ -355,7 +376,7 @@ impl<E: Engine> Machine<E> {
             parts.chain(others.into_iter().flatten()).collect(),
             data.state(&self.state.view(), facts),
         );
-        Some(Report { range: data.id, term: facts.term, writes: Vec::new(), state, attempts })
+        Some(Report { range: data.span.id, term: facts.term, writes: Vec::new(), state, attempts })
     }
 
     /// A write batch for the leader of a data range to propose, if it has decisions to note or a compaction to follow. It follows
@@ -375,8 +396,11 @@ impl<E: Engine> Machine<E> {
         // INVARIANT: All writes up to the compacted revision are decided, so they precede this entry in the log.
         let compact =
             data.leader.compaction.take_if(|(_, at)| *at <= now).map(|(revision, _)| revision);
-        let preamble =
-            Preamble { write: None, note: data.unapplied.unnoted.beyond(data.leader.noted) };
+        let preamble = Preamble {
+            write: None,
+            resize: None,
+            note: data.unapplied.unnoted.beyond(data.leader.noted),
+        };
         if compact.is_none() && preamble.note.last().is_none() {
             return Ok(None);
         }

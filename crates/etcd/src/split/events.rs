@@ -66,6 +66,9 @@ pub struct EventsQuery {
     /// See [`EventPage::next_key`].
     #[prost(bytes = "bytes", optional, tag = "8")]
     pub from_key: Option<Bytes>,
+    /// See [`Query::span_version`].
+    #[prost(uint64, tag = "9")]
+    pub span_version: u64,
 }
 
 /// A change of one key.
@@ -112,7 +115,7 @@ pub struct EventPage {
 
 impl From<EventsQuery> for Query {
     fn from(query: EventsQuery) -> Self {
-        Self::new(Revision(query.to), QueryKind::Events(query))
+        Self::new(query.span_version, Revision(query.to), QueryKind::Events(query))
     }
 }
 

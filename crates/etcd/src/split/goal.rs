@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
-use mvcc::{LeaseId, View};
+use mvcc::View;
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::{etcdserverpb as pb, wire};
 
@@ -16,7 +16,7 @@ use super::listing::Listing;
 use super::pages::{CompareQuery, HashPage, HashQuery, PreviewQuery};
 use super::query::{Answer, AnswerKind, Query, QueryKind};
 use super::read::{Keep, RootState, Step, Subject};
-use super::rows::{self, Holders};
+use super::rows::{self};
 use super::{Piece, Plan};
 use crate::admission::{self, Admitted};
 use crate::error::Error;
@@ -57,6 +57,12 @@ impl Goal {
             Subject::Stream(request) => {
                 RangeStream::check(request)?;
                 let listing = listing(root, state, request)?;
+                if listing.is_in_order() { Self::Stream(listing) } else { Self::Range(listing) }
+            }
+            Subject::Rest(stream) => {
+                let mut listing = listing(root, state, &stream.unsent())?;
+                listing.add_sent(stream.sent);
+                state.revision = stream.newest;
                 if listing.is_in_order() { Self::Stream(listing) } else { Self::Range(listing) }
             }
             Subject::Preview(request) => {
@@ -105,6 +111,11 @@ impl Goal {
             _ => return Err(Answer::mismatch()),
         }
         Ok(())
+    }
+
+    /// What a stream has not sent yet. Its header has the revision `newest`.
+    pub(super) fn rest(&self, newest: mvcc::Revision) -> Option<RangeStream> {
+        if let Self::Stream(listing) = self { Some(listing.rest(newest)) } else { None }
     }
 
     pub(super) fn is_hash(&self) -> bool {
@@ -289,10 +300,9 @@ fn previews(
     limits: &Limits,
 ) -> Result<Queries, Error> {
     let mut of_lease = |lease, returns_keys| {
-        let holders: Holders =
-            rows::read(&Draft::new(root, None), &rows::holders_key(LeaseId(lease)))?;
+        let holders = state.layout.holders(&Draft::new(root, None), [&lease])?;
         let kind = QueryKind::Preview(PreviewQuery { piece: None, lease, returns_keys });
-        ask(root, state, holders.ranges.into_iter().map(|id| (id, kind.clone())).collect())
+        ask(root, state, holders.into_iter().map(|id| (id, kind.clone())).collect())
     };
     let txn = match request {
         Request::LeaseTimeToLive(get) if get.keys => return of_lease(get.id, true),

@@ -1,11 +1,15 @@
 //! Which data range has which keys.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use bytes::Bytes;
 use mvcc::{KeySpan, View};
 use prost::Message;
 
-use super::rows;
+use super::{LayoutChange, Totals, rows};
 use crate::error::Error;
+use crate::kv::draft::Draft;
 
 /// A data range and its keys.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -19,6 +23,9 @@ pub struct DataSpan {
     /// The first key after the span. Empty in the last range.
     #[prost(bytes = "bytes", tag = "3")]
     pub end: Bytes,
+    /// The number of the last [change](LayoutChange) of the span, or 0.
+    #[prost(uint64, tag = "4")]
+    pub version: u64,
 }
 
 impl DataSpan {
@@ -36,18 +43,30 @@ impl DataSpan {
         let end = Some(self.end.clone()).filter(|end| !end.is_empty());
         KeySpan { start: self.start.clone(), end }
     }
+
+    /// Whether it has all keys from `start` to `end`. An empty span must begin in it.
+    pub(super) fn covers(&self, start: &[u8], end: Option<&[u8]>) -> bool {
+        self.start <= start
+            && (self.end.is_empty() || (start < self.end && end.is_some_and(|end| end <= self.end)))
+    }
 }
 
 /// The data ranges of a keyspace. They contain each key exactly once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layout {
     ranges: Vec<DataSpan>,
+    /// The position of each id in `ranges`.
+    places: BTreeMap<u64, usize>,
+    /// See [`Totals::layout_version`].
+    pub(super) version: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct LayoutRow {
     #[prost(message, repeated, tag = "1")]
     pub(super) ranges: Vec<DataSpan>,
+    #[prost(uint64, tag = "2")]
+    pub(super) version: u64,
 }
 
 impl Layout {
@@ -60,7 +79,17 @@ impl Layout {
             && ranges.last().is_some_and(|last| last.end.is_empty())
             && ranges.windows(2).all(|two| two[0].start < two[0].end && two[0].end == two[1].start);
         let invalid = || Error::Storage("the ranges do not cover their keyspace".into());
-        is_valid.then_some(Self { ranges }).ok_or_else(invalid)
+        let places = ranges.iter().enumerate().map(|(place, range)| (range.id, place)).collect();
+        is_valid.then_some(Self { ranges, places, version: 0 }).ok_or_else(invalid)
+    }
+
+    pub(crate) fn with_version(self, version: u64) -> Self {
+        Self { version, ..self }
+    }
+
+    pub(crate) fn decode(row: Bytes) -> Result<Self, Error> {
+        let LayoutRow { ranges, version } = rows::decode(row)?;
+        Ok(Self::new(ranges)?.with_version(version))
     }
 
     /// The layout in the view of a root. `None` for other ranges. This takes linear time, so keep the result.
@@ -68,8 +97,66 @@ impl Layout {
     /// # Errors
     /// If the state cannot be read.
     pub fn of(view: &View) -> Result<Option<Self>, Error> {
-        let decode = |row| Self::new(rows::decode::<LayoutRow>(row)?.ranges);
-        view.meta_get(rows::LAYOUT)?.map(decode).transpose()
+        view.meta_get(rows::LAYOUT)?.map(Self::decode).transpose()
+    }
+
+    /// The layout in another view of the same root, if it differs from this one. Otherwise this takes constant time.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn replaced_in(&self, root: &View) -> Result<Option<Self>, Error> {
+        if Totals::of(root)?.layout_version == self.version { Ok(None) } else { Self::of(root) }
+    }
+
+    /// The layout after the proposals in flight.
+    pub(super) fn latest(
+        self: &Arc<Self>,
+        root: &Draft<'_>,
+        totals: &Totals,
+    ) -> Result<Arc<Self>, Error> {
+        if totals.layout_version == self.version {
+            return Ok(Arc::clone(self));
+        }
+        Self::decode(root.meta_get(rows::LAYOUT)?.unwrap_or_default()).map(Arc::new)
+    }
+
+    /// The layout after a change. `None` if the change does not fit.
+    #[must_use]
+    pub fn after(&self, change: &LayoutChange) -> Option<Self> {
+        let (place, mut ranges) = (*self.places.get(&change.left)?, self.ranges.clone());
+        let (key, version) = (change.key.clone(), change.number);
+        match self.places.get(&change.right) {
+            Some(&right) if change.is_merge && right == place + 1 => {
+                ranges[place].end = ranges.remove(right).end
+            }
+            None if !change.is_merge => {
+                let end = std::mem::replace(&mut ranges[place].end, key.clone());
+                ranges.insert(place + 1, DataSpan { id: change.right, start: key, end, version });
+            }
+            _ => return None,
+        }
+        ranges[place].version = version;
+        Self::new(ranges).ok()
+    }
+
+    /// The range with this id.
+    #[must_use]
+    pub fn range(&self, id: u64) -> Option<&DataSpan> {
+        self.places.get(&id).map(|&place| &self.ranges[place])
+    }
+
+    /// The ids of the ranges that may have keys of any of these leases, in ascending order.
+    pub(super) fn holders<'a>(
+        &self,
+        root: &Draft<'_>,
+        leases: impl IntoIterator<Item = &'a i64>,
+    ) -> Result<Vec<u64>, Error> {
+        let held = rows::held(root, leases)?;
+        let mut ids: Vec<_> =
+            held.iter().flat_map(|span| self.overlapping(span)).map(|range| range.id).collect();
+        ids.sort_unstable();
+        ids.dedup();
+        Ok(ids)
     }
 
     /// All data ranges, in key order. There is at least one.
@@ -120,6 +207,7 @@ mod tests {
             id,
             start: start.into(),
             end: end.into(),
+            version: 0,
         };
         Layout::new((0..).zip(spans).map(span).collect())
     }

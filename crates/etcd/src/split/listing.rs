@@ -14,6 +14,7 @@ use super::merge::{merge, partial};
 use super::pages::KeysPage;
 use super::query::{Query, QueryKind};
 use super::read::{Keep, RootState};
+use crate::RangeStream;
 use crate::error::Error;
 use crate::kv::range::keys_read_max;
 
@@ -26,6 +27,8 @@ pub(super) struct Listing {
     /// The number of records that have arrived, and how many of them have left as parts of a stream.
     received: usize,
     streamed: usize,
+    /// The first key after those parts.
+    unsent: Bytes,
     pub(super) kvs: Vec<Bytes>,
     count: i64,
 }
@@ -34,7 +37,27 @@ impl Listing {
     pub(super) fn new(request: &pb::RangeRequest, at: Revision, places: Range<usize>) -> Self {
         let (next, request) =
             (request.key.clone(), pb::RangeRequest { revision: at.0, ..request.clone() });
-        Self { request, places, next, received: 0, streamed: 0, kvs: Vec::new(), count: 0 }
+        Self {
+            request,
+            places,
+            unsent: next.clone(),
+            next,
+            received: 0,
+            streamed: 0,
+            kvs: Vec::new(),
+            count: 0,
+        }
+    }
+
+    /// Counts the records that a stream has sent before the first key of the request.
+    pub(super) fn add_sent(&mut self, count: i64) {
+        let sent = usize::try_from(count).unwrap_or(0);
+        (self.received, self.streamed, self.count) = (sent, sent, count);
+    }
+
+    pub(super) fn rest(&self, newest: Revision) -> RangeStream {
+        let request = pb::RangeRequest { key: self.unsent.clone(), ..self.request.clone() };
+        RangeStream::after(request, newest, self.streamed, usize::MAX)
     }
 
     fn wanted(&self) -> usize {
@@ -92,6 +115,13 @@ impl Listing {
 
     pub(super) fn take_part(&mut self) -> wire::RangeResponse {
         self.streamed += self.kvs.len();
+        if let Some(last) = self
+            .kvs
+            .last()
+            .and_then(|kv| <proto::mvccpb::KeyValue as prost::Message>::decode(kv.clone()).ok())
+        {
+            self.unsent = crate::kv::stream::after(&last.key);
+        }
         wire::RangeResponse { kvs: std::mem::take(&mut self.kvs), ..Default::default() }
     }
 

@@ -7,6 +7,7 @@ use prost::Message;
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::{etcdserverpb as pb, wire};
 
+use super::resize::{Contents, Resize};
 use super::{Decisions, Findings, Piece, WriteId};
 use crate::kv::basis::Assumptions;
 
@@ -53,6 +54,9 @@ pub(crate) struct Preamble {
     /// A copy of the decisions about earlier writes (W7).
     #[prost(message, required, tag = "2")]
     pub(super) note: Decisions,
+    /// What the write does to the span. A keyspace's only range has a preamble for its first split, too.
+    #[prost(message, optional, boxed, tag = "3")]
+    pub(super) resize: Option<Box<Resize>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -128,6 +132,9 @@ pub(super) struct Verdict {
     /// The text of the error, if the caller lacks a permission.
     #[prost(string, optional, tag = "2")]
     pub(super) denial: Option<String>,
+    /// The keys of a range that is merged into another one, if it is small and idle.
+    #[prost(message, optional, tag = "3")]
+    pub(super) contents: Option<Contents>,
 }
 
 /// What a range commits for an attempt.
@@ -164,6 +171,18 @@ pub struct Step {
     pub(super) attempt: Option<AttemptId>,
     #[prost(message, optional, tag = "5")]
     pub(super) part: Option<Part>,
+    /// The version of the span for which the step was planned. After a recovery, the range may have any.
+    #[prost(uint64, optional, tag = "6")]
+    pub span_version: Option<u64>,
+    /// What the part does to the span.
+    #[prost(message, optional, boxed, tag = "7")]
+    pub resize: Option<Box<Resize>>,
+    /// Whether the range is merged into another one.
+    #[prost(bool, tag = "8")]
+    pub(super) is_merged: bool,
+    /// After a recovery: a span with a later version than this is from a running split, and remains.
+    #[prost(uint64, tag = "9")]
+    pub(super) last_change: u64,
 }
 
 impl Step {

@@ -121,17 +121,35 @@ pub(super) enum Item<'a> {
     Operation(&'a Op),
 }
 
-impl Item<'_> {
+impl<'a> Item<'a> {
+    /// Its `key` and its `range_end`.
+    fn keys(self) -> Option<(&'a [u8], &'a [u8])> {
+        Some(match self {
+            Self::Compare(compare) => (&compare.key, &compare.range_end),
+            Self::Operation(Op::RequestRange(range)) => (&range.key, &range.range_end),
+            Self::Operation(Op::RequestPut(put)) => (&put.key, &[]),
+            Self::Operation(Op::RequestDeleteRange(delete)) => (&delete.key, &delete.range_end),
+            Self::Operation(Op::RequestTxn(_)) => return None,
+        })
+    }
+
     /// The positions of its ranges in the layout.
-    pub(super) fn places(self, layout: &Layout) -> std::ops::Range<usize> {
+    fn places(self, layout: &Layout) -> std::ops::Range<usize> {
+        self.keys().map_or(0..0, |(key, range_end)| layout.places(key, range_end))
+    }
+}
+
+impl crate::Request {
+    /// Calls `visitor` with each `key` and `range_end` of a request of the service KV, in all its branches.
+    pub fn visit_keys<'a>(&'a self, mut visitor: impl FnMut(&'a [u8], &'a [u8])) {
         match self {
-            Self::Compare(compare) => layout.places(&compare.key, &compare.range_end),
-            Self::Operation(Op::RequestRange(range)) => layout.places(&range.key, &range.range_end),
-            Self::Operation(Op::RequestPut(put)) => layout.places(&put.key, &[]),
-            Self::Operation(Op::RequestDeleteRange(delete)) => {
-                layout.places(&delete.key, &delete.range_end)
-            }
-            Self::Operation(Op::RequestTxn(_)) => 0..0,
+            Self::Range(range) => visitor(&range.key, &range.range_end),
+            Self::Put(put) => visitor(&put.key, &[]),
+            Self::DeleteRange(delete) => visitor(&delete.key, &delete.range_end),
+            Self::Txn(txn) => visit(txn, &mut |item| {
+                item.keys().into_iter().for_each(|(key, end)| visitor(key, end))
+            }),
+            _ => {}
         }
     }
 }

@@ -30,6 +30,9 @@ pub struct Query {
     /// The revision that the replica must have reached.
     #[prost(int64, tag = "1")]
     pub needs: i64,
+    /// The [version](super::DataSpan::version) of the span that the sender expects.
+    #[prost(uint64, tag = "6")]
+    pub span_version: u64,
     /// The question. `None` if only a later version knows it.
     #[prost(oneof = "QueryKind", tags = "2, 3, 4, 5, 10, 20, 21")]
     pub kind: Option<QueryKind>,
@@ -117,16 +120,16 @@ impl QueryKind {
 }
 
 impl Query {
-    /// A query for replicas that have reached the revision `needs`.
+    /// A query for replicas that have this version of their span, and have reached the revision `needs`.
     #[must_use]
-    pub fn new(needs: Revision, kind: QueryKind) -> Self {
-        Self { needs: needs.0, kind: Some(kind) }
+    pub fn new(span_version: u64, needs: Revision, kind: QueryKind) -> Self {
+        Self { needs: needs.0, span_version, kind: Some(kind) }
     }
 
-    /// Whether a replica with this revision has all changes that the answer depends on.
+    /// Whether a replica with this state need not wait: it has all changes that the answer depends on, or a later span.
     #[must_use]
-    pub fn is_answerable_at(&self, revision: Revision) -> bool {
-        revision.0 >= self.needs
+    pub fn is_answerable_in(&self, view: &View) -> bool {
+        (view.span_version(), view.revision().0) >= (self.span_version, self.needs)
     }
 
     /// Whether the query is known to need a worker thread, or a large frame.
@@ -138,7 +141,8 @@ impl Query {
     /// Answers from the view of a replica. This may take long.
     ///
     /// # Errors
-    /// [`Error::Compacted`]; [`Error::TimeoutWaitAppliedIndex`] if the view is too old; errors of the view.
+    /// [`Error::Compacted`]; [`Error::TimeoutWaitAppliedIndex`] if the view is too old; [`Error::RangeChanged`] after a split or
+    /// a merge; errors of the view.
     pub fn answer(&self, view: &View, limits: &Limits) -> Result<Answer, Error> {
         self.answer_within(view, limits, usize::MAX)
     }
@@ -167,8 +171,14 @@ impl Query {
         Ok(Answer { rows: counter.rows.load(Relaxed) as u64, kind: Some(kind) })
     }
 
+    #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn evaluate(&self, view: &View, limits: &Limits) -> Result<AnswerKind, Error> {
-        if !self.is_answerable_at(view.revision()) {
+        let is_resized = view.span_version() > self.span_version;
+        // broken AnswersForOldSpan: let is_resized = false;
+        if is_resized {
+            return Err(Error::RangeChanged);
+        }
+        if !self.is_answerable_in(view) {
             return Err(Error::TimeoutWaitAppliedIndex);
         }
         self.kind.as_ref().ok_or(Error::NotCapable)?.evaluate(view, limits)

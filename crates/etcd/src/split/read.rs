@@ -31,7 +31,7 @@ use crate::request::{Request, Response};
 /// The maximum number of queries in one [`Step::Ask`].
 const QUERIES_AT_ONCE: usize = 16;
 
-/// How often compactions may overtake a read before it fails.
+/// How often compactions, splits and merges may overtake a read before it fails.
 const ATTEMPTS_MAX: u32 = 8;
 
 /// Asked before a read keeps a record of this size: see [`read_within`](crate::read_within).
@@ -70,7 +70,8 @@ impl RootState {
         let changed = self.changed[&place];
         let needs = changed.min(at);
         // broken ReadsLaggingReplica: let needs = 0;
-        (changed > 0).then(|| (self.layout.ranges()[place].id, Query::new(Revision(needs), kind)))
+        let range = &self.layout.ranges()[place];
+        (changed > 0).then(|| (range.id, Query::new(range.version, Revision(needs), kind)))
     }
 }
 
@@ -81,6 +82,8 @@ pub enum Subject<'a> {
     Response(&'a Request),
     /// The response to a Range request in parts, like a [`RangeStream`](crate::RangeStream).
     Stream(&'a pb::RangeRequest),
+    /// The parts that a stream has not sent before the first split.
+    Rest(&'a crate::RangeStream),
     /// The [preview](Request::preview) of a request for the leader.
     Preview(&'a Request),
 }
@@ -149,13 +152,13 @@ impl Read {
             remote: Vec::new(),
             awaited: 0,
             failure: None,
-            has_sent_part: false,
+            has_sent_part: matches!(subject, Subject::Rest(_)),
             attempts: 1,
             rows: 0,
         })
     }
 
-    /// Begins again after [`Step::Outdated`], in a newer state of the root.
+    /// Begins again after [`Step::Outdated`], in a newer state of the root. A stream continues after its last part.
     ///
     /// # Errors
     /// Those of [`Read::begin`]; [`Error::TimeoutWaitAppliedIndex`] after too many attempts.
@@ -165,10 +168,15 @@ impl Read {
         subject: Subject<'_>,
         limits: &Limits,
     ) -> Result<Self, Error> {
-        let next = Self {
-            attempts: self.attempts + 1,
-            ..Self::begin(root, &self.root.layout, subject, limits)?
-        };
+        let layout = self
+            .root
+            .layout
+            .replaced_in(root)?
+            .map_or_else(|| Arc::clone(&self.root.layout), Arc::new);
+        let rest = self.goal.rest(self.root.revision).filter(|_| self.has_sent_part);
+        let subject = rest.as_ref().map_or(subject, Subject::Rest);
+        let next =
+            Self { attempts: self.attempts + 1, ..Self::begin(root, &layout, subject, limits)? };
         if next.attempts > ATTEMPTS_MAX { Err(Error::TimeoutWaitAppliedIndex) } else { Ok(next) }
     }
 
@@ -206,13 +214,15 @@ impl Read {
         loop {
             match &self.failure {
                 Some(Error::Compacted) if !self.has_sent_part => return Ok(Step::Outdated),
+                // A range that was merged into another one no longer exists.
+                Some(Error::RangeChanged | Error::KeyspaceNotFound) => return Ok(Step::Outdated),
                 Some(error) => return Err(error.clone()),
                 None => {}
             }
             if let Some((range, query)) =
                 self.planned.front().filter(|_| self.remote.len() < QUERIES_AT_ONCE)
             {
-                let view = local(*range).filter(|view| query.is_answerable_at(view.revision()));
+                let view = local(*range).filter(|view| query.is_answerable_in(view));
                 match view.map(|view| query.evaluate(&view, limits)) {
                     None => self.remote.extend(self.planned.pop_front()),
                     Some(Err(Error::Canceled)) => return Err(Error::Canceled),
@@ -229,6 +239,7 @@ impl Read {
                     Step::Ask(queries) => self.planned = queries.into(),
                     step => {
                         self.has_sent_part |= matches!(step, Step::Part(_));
+                        self.attempts = 1;
                         return Ok(step);
                     }
                 }

@@ -35,7 +35,7 @@ impl<E: Engine> Machine<E> {
         let view = self.view();
         self.role = match (Layout::of(&view)?, DataSpan::of(&view)?) {
             (Some(layout), _) => Role::Root(Arc::new(layout)),
-            (None, Some(span)) => Role::Data(Box::new(DataRange::new(span.id, view.applied()))),
+            (None, Some(span)) => Role::Data(Box::new(DataRange::new(span, view.applied()))),
             (None, None) => Role::Whole,
         };
         Ok(())
@@ -61,6 +61,9 @@ impl<E: Engine> Machine<E> {
     pub(crate) fn scope(&mut self, request: &Request) -> Scope {
         match (&mut self.role, &mut self.leading) {
             (Role::Root(layout), _) => Scope::Root(Arc::clone(layout)),
+            (Role::Data(data), _) if data.span.refuses(request) => {
+                Scope::Data(Err(Error::RangeChanged))
+            }
             (Role::Data(data), Some(leading)) if request.concerns_keys() => {
                 Scope::Data(data.context(
                     &self.state.view(),

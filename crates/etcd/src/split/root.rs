@@ -19,12 +19,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mvcc::engine::Engine;
-use mvcc::{Commit, LeaseId, Revision};
+use mvcc::{Commit, KeySpan, LeaseId, Revision};
 use proto::etcdserverpb::{AlarmType, LeaseTimeToLiveRequest};
 
 use super::messages::{AttemptId, LeaseWork, RangeState, Report, ReportedWrite, Summary};
 use super::transaction::{Accepted, Purpose};
-use super::{Coordinated, Coordinator, Decision, Layout, RangeRow, Role, Totals, WriteId, rows};
+use super::{
+    Coordinated, Coordinator, Decision, Layout, LayoutChange, RangeRow, Role, Totals, WriteId, rows,
+};
 use crate::error::Error;
 use crate::keyspace::{self, LeaseEvent, alarm, check, lease};
 use crate::kv::draft::Draft;
@@ -39,6 +41,10 @@ const WAITING_MAX: usize = 1 << 14;
 
 /// The reports that the leader of a root has received and not decided yet. They may be dropped at any time.
 pub struct Reports {
+    /// The layout after the proposals in flight.
+    layout: Arc<Layout>,
+    /// The layout and the last change that the root must take over from the catalog.
+    restored: Option<(Layout, u64)>,
     ranges: BTreeMap<u64, Reported>,
     /// The ranges that may have something to decide, and the last one that had its turn.
     changed: BTreeSet<u64>,
@@ -55,9 +61,28 @@ struct Reported {
 impl Reports {
     /// Accepts reports from the ranges of this layout.
     #[must_use]
-    pub fn new(layout: &Layout) -> Self {
+    pub fn new(layout: &Arc<Layout>) -> Self {
         let ranges = layout.ranges().iter().map(|range| (range.id, Reported::default())).collect();
-        Self { ranges, changed: BTreeSet::new(), last: 0 }
+        Self {
+            layout: Arc::clone(layout),
+            restored: None,
+            ranges,
+            changed: BTreeSet::new(),
+            last: 0,
+        }
+    }
+
+    fn follow(&mut self, layout: Arc<Layout>) {
+        if !Arc::ptr_eq(&self.layout, &layout) {
+            let mut known = |id| (id, self.ranges.remove(&id).unwrap_or_default());
+            self.ranges = layout.ranges().iter().map(|range| known(range.id)).collect();
+            self.layout = layout;
+        }
+    }
+
+    /// Lets the next decision replace the layout, because a recovery has lost or undone changes up to the number `last_change`.
+    pub fn restore_layout(&mut self, layout: Layout, last_change: u64) {
+        self.restored = Some((layout, last_change));
     }
 
     /// Adds a report. Ignores it if a later leader of its range has sent one.
@@ -86,7 +111,7 @@ impl Reports {
     /// Whether [`Machine::decide`] has anything to look at.
     #[must_use]
     pub fn has_news<C>(&self, coordinator: &Coordinator<C>) -> bool {
-        !self.changed.is_empty() || !coordinator.released.is_empty()
+        !self.changed.is_empty() || !coordinator.released.is_empty() || self.restored.is_some()
     }
 
     fn next_range(&mut self) -> Option<u64> {
@@ -141,6 +166,7 @@ impl<E: Engine> Machine<E> {
         let (view, leading) = (self.state.view(), self.leading.as_mut().ok_or(Error::NotLeader)?);
         let draft = Draft::new(&view, Some(&leading.overlay));
         let (revision, totals) = (draft.base(), rows::read(&draft, rows::TOTALS)?);
+        reports.follow(reports.layout.latest(&draft, &totals)?);
         let (member_id, leases) = (self.config.member_id, &mut leading.keyspace);
         let (rows, work, revoked, compact) = Default::default();
         let mut round = Round {
@@ -157,6 +183,10 @@ impl<E: Engine> Machine<E> {
             revoked,
             compact,
         };
+        if let Some((layout, last_change)) = round.reports.restored.take() {
+            round.set_layout(layout)?;
+            round.totals.last_change = last_change;
+        }
         while !round.is_complete() {
             round.reports.changed.extend(std::mem::take(&mut round.coordinator.released));
             let Some(range) = round.reports.next_range() else { break };
@@ -184,6 +214,26 @@ impl<E: Engine> Machine<E> {
             return Ok(None);
         }
         Coordinated::new((&draft, layout), Purpose::Recovery(count), None, LeaseWork::default())
+    }
+
+    /// On the leader of a root: the transaction for a split or a merge, unless the root has decided on it.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn change_layout(&self, change: &LayoutChange) -> Result<Option<Coordinated>, Error> {
+        let (Role::Root(layout), Some(leading), view) = (&self.role, &self.leading, self.view())
+        else {
+            return Ok(None);
+        };
+        let draft = Draft::new(&view, Some(&leading.overlay));
+        let is_new = rows::read::<Totals>(&draft, rows::TOTALS)?.last_change < change.number;
+        let Some(after) = is_new.then(|| layout.after(change)).flatten() else { return Ok(None) };
+        Coordinated::new(
+            (&draft, layout),
+            Purpose::Resize(change.clone(), after.into()),
+            None,
+            LeaseWork::default(),
+        )
     }
 }
 
@@ -288,7 +338,7 @@ impl<C> Round<'_, C> {
         }
         // broken TrustsAssumedLeases: let has_leases = true;
         let is_only_holder =
-            rows::holders(&self.draft, checked_leases)?.iter().all(|&id| id == range);
+            self.reports.layout.holders(&self.draft, checked_leases)?.iter().all(|&id| id == range);
         // broken TrustsPermissionOfOneRange: let is_only_holder = true;
         let is_early = assumed.revision_max.is_none_or(|max| self.revision.0 <= max);
         // broken TrustsAssumedFuture: let is_early = true;
@@ -344,16 +394,53 @@ impl<C> Round<'_, C> {
                 self.totals.epoch += 1;
             }
         }
-        attached.into_iter().try_for_each(|(lease, ranges)| self.add_holders(lease, ranges))
+        attached.into_iter().try_for_each(|(lease, ranges)| self.add_holders(lease, &ranges))
     }
 
-    fn add_holders(&mut self, lease: i64, mut ranges: Vec<u64>) -> Result<(), Error> {
-        let before = rows::holders(&self.draft, [&lease])?;
-        ranges.retain(|range| before.binary_search(range).is_err());
-        self.work += (before.len() + ranges.len()) / 16;
-        if !ranges.is_empty() {
-            set(&mut self.draft, rows::holders_row(LeaseId(lease), [before, ranges].concat()));
+    fn add_holders(&mut self, lease: i64, ranges: &[u64]) -> Result<(), Error> {
+        let before = rows::held(&self.draft, [&lease])?;
+        let is_new = |span: &KeySpan| {
+            let earlier = &before[..before.partition_point(|held| held.start <= span.start)];
+            !earlier.last().is_some_and(|held| {
+                held.end.is_none() || (span.end.is_some() && span.end <= held.end)
+            })
+        };
+        let spans = ranges.iter().filter_map(|&id| Some(self.reports.layout.range(id)?.keys()));
+        let added: Vec<_> = spans.filter(is_new).collect();
+        self.work += (before.len() + added.len()) / 4;
+        if !added.is_empty() {
+            set(&mut self.draft, rows::holders_row(LeaseId(lease), [before, added].concat()));
         }
+        Ok(())
+    }
+
+    /// Replaces the layout. A range whose span changes begins a new epoch, and takes the last revision of the keys that it gets.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn set_layout(&mut self, new: Layout) -> Result<(), Error> {
+        let old = Arc::clone(&self.reports.layout);
+        for span in new.ranges().iter().filter(|span| old.range(span.id) != Some(span)) {
+            let mut revision = 0;
+            for source in old.overlapping(&span.keys()) {
+                // broken ResizeForgetsLastRevision: break;
+                revision = revision.max(self.row(source.id)?.revision);
+            }
+            let row = self.row(span.id)?;
+            (row.revision, row.epoch, row.span_version) =
+                (row.revision.max(revision), row.epoch + 1, span.version);
+        }
+        for span in old.ranges().iter().filter(|span| new.range(span.id).is_none()) {
+            let RangeRow { size_bytes, keys, .. } = *self.row(span.id)?;
+            // The range that has the keys now counts them until its next report.
+            let successor = self.row(new.locate(&span.start).id)?;
+            successor.size_bytes = successor.size_bytes.saturating_add(size_bytes);
+            successor.keys = successor.keys.saturating_add(keys);
+            self.rows.remove(&span.id);
+            self.draft.set(rows::range_key(span.id), None);
+        }
+        self.totals.layout_version += 1;
+        self.reports.follow(new.with_version(self.totals.layout_version).into());
+        set(&mut self.draft, rows::layout_row(&self.reports.layout));
+        self.work += WORK_MAX;
         Ok(())
     }
 
@@ -367,6 +454,11 @@ impl<C> Round<'_, C> {
         }
         let recoveries =
             if let Purpose::Recovery(count) = work.purpose { Some(count) } else { None };
+        let resize = if let Purpose::Resize(change, after) = &work.purpose {
+            Some((change.number, Arc::clone(after)))
+        } else {
+            None
+        };
         let (LeaseWork { lists, revokes, .. }, mut parts) = (work.leases.clone(), Vec::new());
         for range in work.ranges.keys().copied().collect::<Vec<_>>() {
             match self.next_write(range)?.filter(|write| write.summary.attempt == Some(attempt)) {
@@ -398,6 +490,12 @@ impl<C> Round<'_, C> {
             (self.totals.recoveries, self.revision) = (count, self.revision.next());
             self.compact = Some(self.revision);
         }
+        if let Some((number, after)) = resize {
+            self.totals.last_change = number;
+            if succeeds {
+                self.set_layout(Layout::clone(&after))?;
+            }
+        }
         Ok(())
     }
 
@@ -413,8 +511,15 @@ impl<C> Round<'_, C> {
                 return Ok(false);
             }
         }
-        let has_holders =
-            work.leases.holders(&self.draft)?.iter().all(|id| work.ranges.contains_key(id));
+        let is_replaced = work.layout.version != self.totals.layout_version;
+        if is_replaced && matches!(work.purpose, Purpose::Recovery(_) | Purpose::Resize(..)) {
+            return Ok(false);
+        }
+        let has_holders = work
+            .leases
+            .holders(&self.draft, &self.reports.layout)?
+            .iter()
+            .all(|id| work.ranges.contains_key(id));
         // broken IgnoresNewHolders: let has_holders = true;
         Ok(has_holders && work.epoch == self.totals.epoch)
     }

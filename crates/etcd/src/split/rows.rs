@@ -2,14 +2,14 @@
 //!
 //! | key | in | value |
 //! |---|---|---|
-//! | `split/holders/` lease | root | the data ranges that have attached a key to the lease |
+//! | `split/holders/` lease | root | the spans of the data ranges that have attached a key to the lease |
 //! | `split/layout` | root | the [`Layout`] |
 //! | `split/range/` id | root | a [`RangeRow`]; absent before the first report of the range |
 //! | `split/span` | data range | its [`DataSpan`] |
 //! | `split/totals` | root | the [`Totals`] |
 
 use bytes::Bytes;
-use mvcc::{LeaseId, View};
+use mvcc::{KeySpan, LeaseId, SpanSet, View};
 use prost::Message;
 
 use super::layout::LayoutRow;
@@ -53,6 +53,9 @@ pub struct RangeRow {
     /// Whether the replicas of the range differ, and no majority has the same data.
     #[prost(bool, tag = "8")]
     pub is_unclear: bool,
+    /// The [version](DataSpan::version) of its span in the layout.
+    #[prost(uint64, tag = "9")]
+    pub span_version: u64,
 }
 
 /// What the root knows about all data ranges together.
@@ -70,12 +73,19 @@ pub struct Totals {
     /// The number of recoveries of the keyspace after which the root has brought the ranges to one revision.
     #[prost(uint64, tag = "4")]
     pub recoveries: u64,
+    /// Increases when the [`Layout`] changes.
+    #[prost(uint64, tag = "5")]
+    pub layout_version: u64,
+    /// The number of the last [change](super::LayoutChange) that the root has accepted or refused.
+    #[prost(uint64, tag = "6")]
+    pub last_change: u64,
 }
 
+/// The holders of a lease are spans without ids, so that a split or a merge need not change the row of each lease.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Holders {
-    #[prost(uint64, repeated, tag = "1")]
-    pub(crate) ranges: Vec<u64>,
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) spans: Vec<DataSpan>,
 }
 
 impl RangeRow {
@@ -108,18 +118,18 @@ pub(crate) fn read<M: Message + Default>(state: &Draft<'_>, key: &[u8]) -> Resul
     decode(state.meta_get(key)?.unwrap_or_default())
 }
 
-/// The ranges that may have keys of any of these leases, in ascending order.
-pub(crate) fn holders<'a>(
+/// The spans that may have keys of any of these leases, in key order.
+pub(crate) fn held<'a>(
     state: &Draft<'_>,
     leases: impl IntoIterator<Item = &'a i64>,
-) -> Result<Vec<u64>, Error> {
-    let mut all = Vec::new();
+) -> Result<Vec<KeySpan>, Error> {
+    let mut all = SpanSet::default();
     for &id in leases {
-        all.extend(read::<Holders>(state, &holders_key(LeaseId(id)))?.ranges);
+        for span in read::<Holders>(state, &holders_key(LeaseId(id)))?.spans {
+            all.insert(&span.keys());
+        }
     }
-    all.sort();
-    all.dedup();
-    Ok(all)
+    Ok(all.spans().collect())
 }
 
 /// The reverse of [`range_key`].
@@ -138,7 +148,8 @@ pub(crate) fn holders_key(lease: LeaseId) -> Bytes {
 /// The row that makes a state a root.
 #[must_use]
 pub fn layout_row(layout: &Layout) -> Row {
-    (LAYOUT.into(), LayoutRow { ranges: layout.ranges().to_vec() }.encode_to_vec().into())
+    let row = LayoutRow { ranges: layout.ranges().to_vec(), version: layout.version };
+    (LAYOUT.into(), row.encode_to_vec().into())
 }
 
 /// The row that makes a state a data range.
@@ -159,8 +170,17 @@ pub fn totals_row(totals: &Totals) -> Row {
     (TOTALS.into(), totals.encode_to_vec().into())
 }
 
-/// The root's row with the data ranges that may have keys of a lease, in any order.
+/// The root's row with the spans that may have keys of a lease, in any order.
 #[must_use]
-pub fn holders_row(lease: LeaseId, ranges: Vec<u64>) -> Row {
-    (holders_key(lease), Holders { ranges }.encode_to_vec().into())
+pub fn holders_row(lease: LeaseId, spans: impl IntoIterator<Item = KeySpan>) -> Row {
+    let mut all = SpanSet::default();
+    for span in spans {
+        all.insert(&span);
+    }
+    let span = |KeySpan { start, end }| DataSpan {
+        start,
+        end: end.unwrap_or_default(),
+        ..DataSpan::default()
+    };
+    (holders_key(lease), Holders { spans: all.spans().map(span).collect() }.encode_to_vec().into())
 }

@@ -8,6 +8,7 @@
 //! | the list of all leases, by such a user | all |
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use mvcc::{LeaseId, Revision};
 use proto::etcdserverpb as pb;
@@ -16,6 +17,7 @@ use proto::wire::Response as Answer;
 
 use super::messages::{LeaseWork, Step, StepResult, Verdict};
 use super::plan::{Item, check_copies, visit};
+use super::{DataSpan, LayoutChange, Resize};
 use super::{Layout, Path, Plan, Totals, rows};
 use crate::error::Error;
 use crate::keyspace::{Checks, LeaseFacts, lease};
@@ -30,21 +32,29 @@ impl Layout {
     /// The data range that executes a request alone. All other requests go to the root.
     #[must_use]
     pub fn only_range(&self, request: &Request) -> Option<u64> {
-        let places = match request {
-            Request::Range(range) => self.places(&range.key, &range.range_end),
-            Request::Put(put) => self.places(&put.key, &[]),
-            Request::DeleteRange(delete) => self.places(&delete.key, &delete.range_end),
-            Request::Txn(txn) => {
-                let (mut start, mut end) = (usize::MAX, 0);
-                visit(txn, &mut |item| {
-                    let places = item.places(self);
-                    (start, end) = (start.min(places.start), end.max(places.end));
-                });
-                start..end
-            }
-            _ => return None,
-        };
-        (places.len() == 1).then(|| self.ranges()[places.start].id)
+        let (mut start, mut end) = (usize::MAX, 0);
+        request.visit_keys(|key, range_end| {
+            let places = self.places(key, range_end);
+            (start, end) = (start.min(places.start), end.max(places.end));
+        });
+        ((start..end).len() == 1).then(|| self.ranges()[start].id)
+    }
+}
+
+impl DataSpan {
+    /// Whether a request was meant for another span of this range.
+    #[must_use]
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub fn refuses(&self, request: &Request) -> bool {
+        // broken IgnoresNewSpan: return false;
+        if let Request::Step(step) = request {
+            return step.span_version.is_some_and(|planned| planned < self.version);
+        }
+        let mut has_all = true;
+        request.visit_keys(|key, end| {
+            has_all &= self.covers(key, Some(end).filter(|end| *end != [0]))
+        });
+        !has_all
     }
 }
 
@@ -83,8 +93,10 @@ pub(super) enum Purpose {
     /// The ranges only check permissions. Then the root executes the request alone.
     Permission(Command),
     Expiry(LeaseId),
-    /// Brings all ranges to one revision after this number of recoveries.
+    /// Brings all ranges to one revision, and to their spans in the layout, after this number of recoveries.
     Recovery(u64),
+    /// A split or a merge, and the layout after it.
+    Resize(LayoutChange, Arc<Layout>),
 }
 
 /// Work for the [`Coordinator`](super::Coordinator). Its request has passed the admission in the root.
@@ -97,6 +109,9 @@ pub struct Coordinated {
     pub(super) ranges: BTreeMap<u64, Option<usize>>,
     /// The [epoch](Totals::epoch) of the admission.
     pub(super) epoch: u64,
+    /// The layout for which it was planned, and its [last change](Totals::last_change).
+    pub(super) layout: Arc<Layout>,
+    last_change: u64,
 }
 
 /// What the root has contributed to an accepted transaction.
@@ -111,15 +126,15 @@ pub(super) struct Accepted {
 
 impl LeaseWork {
     /// The ranges that have keys of these leases.
-    pub(super) fn holders(&self, root: &Draft<'_>) -> Result<Vec<u64>, Error> {
-        rows::holders(root, self.writes.iter().chain(&self.lists).chain(&self.revokes))
+    pub(super) fn holders(&self, root: &Draft<'_>, layout: &Layout) -> Result<Vec<u64>, Error> {
+        layout.holders(root, self.writes.iter().chain(&self.lists).chain(&self.revokes))
     }
 }
 
 impl Coordinated {
     /// Returns `None` if the root can execute the request alone.
     pub(crate) fn of_request(
-        (root, layout): (&Draft<'_>, &Layout),
+        (root, layout): (&Draft<'_>, &Arc<Layout>),
         command: &Command,
         checks: &mut Checks,
         facts: &LeaseFacts,
@@ -170,7 +185,7 @@ impl Coordinated {
 
     /// Returns `None` if no range has keys of the lease.
     pub(crate) fn of_expiry(
-        root: (&Draft<'_>, &Layout),
+        root: (&Draft<'_>, &Arc<Layout>),
         id: LeaseId,
     ) -> Result<Option<Self>, Error> {
         Self::new(
@@ -182,30 +197,42 @@ impl Coordinated {
     }
 
     pub(super) fn new(
-        (root, layout): (&Draft<'_>, &Layout),
+        (root, layout): (&Draft<'_>, &Arc<Layout>),
         purpose: Purpose,
         plan: Option<Plan>,
         leases: LeaseWork,
     ) -> Result<Option<Self>, Error> {
         let mut ranges: BTreeMap<_, _> =
-            leases.holders(root)?.into_iter().map(|id| (id, None)).collect();
+            leases.holders(root, layout)?.into_iter().map(|id| (id, None)).collect();
         if leases.reads_all || matches!(purpose, Purpose::Recovery(_)) {
             ranges.extend(layout.ranges().iter().map(|range| (range.id, None)));
         }
         ranges.extend(
             plan.iter().flat_map(Plan::pieces).enumerate().map(|(at, (id, _))| (*id, Some(at))),
         );
+        if let Purpose::Resize(change, _) = &purpose {
+            ranges.insert(change.left, None);
+            ranges.extend(change.is_merge.then_some((change.right, None)));
+        }
         if ranges.is_empty() {
             return Ok(None);
         }
-        let epoch = rows::read::<Totals>(root, rows::TOTALS)?.epoch;
-        Ok(Some(Self { purpose, plan, leases, ranges, epoch }))
+        let Totals { epoch, last_change, .. } = rows::read(root, rows::TOTALS)?;
+        Ok(Some(Self {
+            purpose,
+            plan,
+            leases,
+            ranges,
+            epoch,
+            layout: Arc::clone(layout),
+            last_change,
+        }))
     }
 
     pub(super) fn caller(&self) -> Caller {
         match &self.purpose {
             Purpose::Request(command) | Purpose::Permission(command) => command.caller.clone(),
-            Purpose::Expiry(_) | Purpose::Recovery(_) => Caller::Node,
+            Purpose::Expiry(_) | Purpose::Recovery(_) | Purpose::Resize(..) => Caller::Node,
         }
     }
 
@@ -232,13 +259,34 @@ impl Coordinated {
         let piece = self.ranges[&range]
             .zip(self.plan.as_ref())
             .map(|(at, plan)| plan.pieces()[at].1.clone());
-        Step {
+        let own = self.layout.range(range).expect("the transaction was planned for this layout");
+        let mut step = Step {
             piece: piece.unwrap_or_default(),
             leases: self.leases.clone(),
             epoch: self.epoch,
-            attempt: None,
-            part: None,
+            span_version: Some(own.version),
+            ..Step::default()
+        };
+        let resize = |span: &DataSpan, heir| {
+            Some(Box::new(Resize { span: span.clone(), heir, merged: None }))
+        };
+        match &self.purpose {
+            Purpose::Recovery(_) => {
+                (step.span_version, step.resize, step.last_change) =
+                    (None, resize(own, None), self.last_change)
+            }
+            Purpose::Resize(change, after) => {
+                step.is_merged = range == change.right;
+                step.resize =
+                    resize(after.range(range).unwrap_or(own), after.range(change.right).cloned());
+            }
+            _ => {}
         }
+        step
+    }
+
+    pub(super) fn is_merge(&self) -> bool {
+        matches!(&self.purpose, Purpose::Resize(change, _) if change.is_merge)
     }
 
     /// The operations that run with these verdicts, or the error for the client.
@@ -246,6 +294,9 @@ impl Coordinated {
         &self,
         verdicts: impl Iterator<Item = &'a Verdict> + Clone,
     ) -> Result<Path, Error> {
+        if self.is_merge() && verdicts.clone().all(|verdict| verdict.contents.is_none()) {
+            return Err(Error::RequestTooLarge);
+        }
         match (verdicts.clone().find_map(|verdict| verdict.denial.as_ref()), &self.plan) {
             (Some(denial), _) => Err(Error::with_text(denial)),
             (None, Some(plan)) => plan.choose(verdicts.map(|verdict| &verdict.findings)),

@@ -32,6 +32,8 @@ pub(super) struct Unapplied {
     pub(super) revision: i64,
     /// The term and epoch of the last void write that changes keys.
     voided: Option<(u64, u64)>,
+    /// The writes that change the span.
+    resizes: VecDeque<WriteId>,
 }
 
 impl Unapplied {
@@ -44,7 +46,8 @@ impl Unapplied {
     pub(super) fn commit(&mut self, id: WriteId, preamble: Option<Preamble>) {
         assert!(id > self.committed, "entries are committed in order");
         self.committed = id;
-        let Some(Preamble { write, note }) = preamble else { return };
+        let Some(Preamble { write, note, resize }) = preamble else { return };
+        self.resizes.extend(resize.map(|_| id));
         // broken IgnoresNotes: let note = Decisions::default();
         self.decide(&note);
         if let Some(last) = note.last().filter(|&last| last > self.noted) {
@@ -84,6 +87,15 @@ impl Unapplied {
         self.undecided.front().map(|(id, _)| *id)
     }
 
+    /// Whether the next entry is an accepted write that changes the span.
+    pub(super) fn is_resize(&self, id: WriteId) -> bool {
+        self.resizes.front() == Some(&id)
+            && self
+                .decided
+                .front()
+                .is_some_and(|&(first, decision)| first == id && decision != Decision::Void)
+    }
+
     /// The replica applies an entry. Returns its decision if it is a write.
     pub(super) fn apply(&mut self, id: WriteId) -> Option<Decision> {
         assert!(
@@ -91,6 +103,7 @@ impl Unapplied {
             "a write waits for its decision"
         );
         self.committed = self.committed.max(id);
+        self.resizes.retain(|&later| later > id);
         self.decided.front().filter(|(first, _)| *first == id)?;
         self.decided.pop_front().map(|(_, decision)| decision)
     }

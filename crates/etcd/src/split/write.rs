@@ -5,6 +5,7 @@
 //! the root checks the assumptions and gives it a place in the order.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use mvcc::LeaseId;
 use proto::etcdserverpb as pb;
@@ -12,7 +13,8 @@ use proto::etcdserverpb::request_op::Request as Op;
 use proto::wire::{self, Response as Answer};
 
 use super::messages::{AttemptId, LeaseWork, Preamble, Step, StepResult, Summary, Verdict};
-use super::{Decisions, rows, transaction};
+use super::resize::{Contents, Resize};
+use super::{DataSpan, Decisions, rows, transaction};
 use crate::admission::{Admitted, Refusal};
 use crate::error::Error;
 use crate::evaluate::{Evaluation, Outcome, execute};
@@ -24,7 +26,7 @@ use crate::request::{Command, Request, Response, header};
 
 /// What an evaluation in a data range needs in addition to the state of the range.
 pub(crate) struct WriteContext {
-    pub(super) range: u64,
+    pub(super) span: Arc<DataSpan>,
     pub(super) basis: Basis,
     pub(super) epoch: u64,
     /// The size of the other ranges, which counts for the quota.
@@ -52,7 +54,8 @@ impl WriteContext {
         let mut summary = Summary::default();
         let result = Admitted::new(command, &draft, checks, usage, limits).and_then(|request| {
             summary.checked_leases = transaction::guarded_leases(&draft, command, checks, limits)?;
-            if !rows::holders(&draft, &summary.checked_leases)?.iter().all(|&id| id == self.range) {
+            let held = rows::held(&draft, &summary.checked_leases)?;
+            if !held.iter().all(|keys| self.span.covers(&keys.start, keys.end.as_deref())) {
                 return Err(Refusal::Invalid(Error::NeedsCoordinator));
             }
             let (response, _) = execute(&mut draft, request, &LeaseFacts::default(), limits)?;
@@ -94,8 +97,11 @@ impl WriteContext {
             attaches: attaches.into_iter().collect(),
             ..summary
         };
-        write_batch.preamble =
-            Some(Box::new(Preamble { write: Some(summary), note: self.note.clone() }));
+        write_batch.preamble = Some(Box::new(Preamble {
+            write: Some(summary),
+            note: self.note.clone(),
+            resize: None,
+        }));
         Ok(Outcome::new(response, Some(write_batch)))
     }
 
@@ -112,7 +118,15 @@ impl WriteContext {
         let records = draft.before();
         let findings =
             step.piece.examine(&draft, &|id| Ok(lease::find(&records, id)?.is_some()))?;
-        let verdict = Verdict { findings, denial: denial(&draft, command, &step.leases, checks)? };
+        let denial = denial(&draft, command, &step.leases, checks)?;
+        // The root forgets the decisions of a merged range, so even a write without changes would lose its response.
+        let is_idle = on.usage().proposals == 0;
+        // broken MergesDespiteWrite: let is_idle = true;
+        let contents = match step.is_merged && is_idle {
+            true => Contents::of(&Draft::new(on.view, None).with_budget(on.budget))?,
+            false => None,
+        };
+        let verdict = Verdict { findings, denial, contents };
         let Some((part, attempt)) = step.part.as_ref().zip(step.attempt) else {
             return answer(StepResult { verdict, ..StepResult::default() });
         };
@@ -142,7 +156,26 @@ impl WriteContext {
             return self.finish(on, self.draft(on), Err(Error::NoSpace), summary);
         }
         result.header = header(draft.revision());
-        self.finish(on, draft, Ok(Response::Step(Box::new(result))), summary)
+        let resize = if part.fails { None } else { self.resize(step, &draft)? };
+        let mut outcome = self.finish(on, draft, Ok(Response::Step(Box::new(result))), summary)?;
+        if let Some(preamble) =
+            outcome.write_batch.as_mut().and_then(|batch| batch.preamble.as_mut())
+        {
+            preamble.resize = resize;
+        }
+        Ok(outcome)
+    }
+
+    /// What a part does to the span.
+    fn resize(&self, step: &Step, draft: &Draft<'_>) -> Result<Option<Box<Resize>>, Error> {
+        let Some(resize) = &step.resize else { return Ok(None) };
+        if step.span_version.is_none()
+            && (resize.span == *self.span || step.last_change < self.span.version)
+        {
+            return Ok(None);
+        }
+        let is_valid = draft.is_clean() && resize.moved_keys(&self.span, None).is_some();
+        if is_valid { Ok(Some(resize.clone())) } else { Err(Error::NotCapable) }
     }
 }
 

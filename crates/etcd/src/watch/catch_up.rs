@@ -190,9 +190,8 @@ impl Hub {
                     self.stall(key, from);
                 } else if watcher.fragment && bytes > limits.stream_bytes_max {
                     if self.streams[stream].promised_bytes == 0 {
-                        let next = Position::first_of(from);
                         self.streams[stream].unfinished =
-                            Some(Box::new(Unfinished { watcher: key, next, end }));
+                            Some(Box::new(Unfinished::new(key, from, end)));
                     }
                     self.reschedule(key, from);
                 } else if bytes > limits.message_bytes_max {

@@ -1,15 +1,18 @@
 //! A split keyspace whose every step a test chooses: a root, a replica of it that lags, and three data ranges that read this replica.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use etcd::split::LayoutChange;
 use etcd::split::{
     Action, Coordinator, DataSpan, Decision, Layout, LeaderFacts, Report, Reports, Ticket, WriteId,
     rows,
 };
 use etcd::{Command, Error, Evaluated, Limits, Machine, Request, Response};
 use mvcc::engine::mem::MemEngine;
+use mvcc::engine::partition::Partition;
 
 use crate::support::random::Random;
 use crate::support::{apply, machine};
@@ -22,6 +25,7 @@ pub(crate) const A: usize = 1;
 pub(crate) const B: usize = 2;
 pub(crate) const C: usize = 3;
 
+type Replica = Machine<Partition<MemEngine>>;
 type Answer = Result<Response, Error>;
 
 #[derive(Clone, Copy)]
@@ -32,11 +36,13 @@ pub(crate) enum Client {
 
 /// The leader of a range. Entry `i` is `log[i]`.
 pub(crate) struct Range {
-    pub(crate) machine: Machine<MemEngine>,
+    pub(crate) machine: Replica,
     pub(crate) log: Vec<(u64, Bytes)>,
     committed: usize,
     term: u64,
     serves: bool,
+    /// False before a split has created the range, and after a merge has removed it.
+    exists: bool,
     /// The proposal of a long-running operation is in flight.
     is_busy: bool,
     pub(crate) waiting: VecDeque<(Client, Command)>,
@@ -45,9 +51,11 @@ pub(crate) struct Range {
 
 pub(crate) struct Keyspace {
     pub(crate) ranges: Vec<Range>,
-    pub(crate) local_root: Machine<MemEngine>,
+    pub(crate) local_root: Replica,
     coordinator: Coordinator<usize>,
     reports: Reports,
+    /// The latest split or merge.
+    change: LayoutChange,
     pub(crate) network: Vec<Report>,
     pub(crate) answers: Vec<Option<Answer>>,
     /// The time for attempts, and that for leases.
@@ -60,18 +68,48 @@ pub(crate) struct Keyspace {
 fn layout() -> Layout {
     let spans = [(1, "", "b\0"), (2, "b\0", "d"), (3, "d", "")];
     Layout::new(
-        spans.map(|(id, start, end)| DataSpan { id, start: start.into(), end: end.into() }).into(),
+        spans
+            .map(|(id, start, end)| DataSpan {
+                id,
+                start: start.into(),
+                end: end.into(),
+                version: 0,
+            })
+            .into(),
     )
     .unwrap()
 }
 
-pub(crate) fn replica(range: usize, limits: &Limits) -> Machine<MemEngine> {
+fn open(engine: Arc<MemEngine>, range: usize, limits: &Limits) -> Replica {
+    let config =
+        machine(Limits { lease_extension: Duration::ZERO, ..limits.clone() }).config().clone();
+    let mut new = Machine::open(
+        mvcc::State::open(Partition::new(engine, range as u64).into()).unwrap(),
+        config,
+    );
+    new.read_role().unwrap();
+    new
+}
+
+impl Range {
+    fn new(mut machine: Replica, root: &Replica) -> Self {
+        machine
+            .data_range_mut()
+            .into_iter()
+            .for_each(|data| data.set_root(Some(root.state().reader())));
+        let (log, exists, (serves, is_busy, waiting, in_flight)) =
+            (vec![(1, Bytes::new()); 3], machine.applied().index > 0, Default::default());
+        Self { machine, log, committed: 1, term: 1, serves, exists, is_busy, waiting, in_flight }
+    }
+}
+
+pub(crate) fn replica(range: usize, limits: &Limits) -> Replica {
     let (key, value) = if range == ROOT {
         rows::layout_row(&layout())
     } else {
         rows::span_row(&layout().ranges()[range - 1])
     };
-    let mut new = machine(Limits { lease_extension: Duration::ZERO, ..limits.clone() });
+    let mut new = open(MemEngine::new().into(), range, limits);
     new.state_mut().apply(mvcc::Batch {
         index: 1,
         term: 1,
@@ -82,22 +120,31 @@ pub(crate) fn replica(range: usize, limits: &Limits) -> Machine<MemEngine> {
     new
 }
 
-fn next_index(machine: &Machine<MemEngine>) -> usize {
+fn next_index(machine: &Replica) -> usize {
     usize::try_from(machine.applied().index).unwrap() + 1
 }
 
 /// Applies the next of these committed entries, if it may.
-fn apply_next(
-    machine: &mut Machine<MemEngine>,
-    now: Duration,
-    log: &[(u64, Bytes)],
-) -> Option<etcd::Applied> {
+fn apply_next(machine: &mut Replica, now: Duration, log: &[(u64, Bytes)]) -> Option<etcd::Applied> {
     let index = next_index(machine);
     let (term, payload) = log.get(index)?;
     let undecided = machine.data_range_mut().and_then(|data| data.first_undecided().unwrap());
-    undecided
-        .is_none_or(|id| id.index > index as u64)
-        .then(|| apply(machine, now, (index as u64, *term), payload))
+    undecided.is_none_or(|id| id.index > index as u64).then_some(())?;
+    let id = WriteId { term: *term, index: index as u64 };
+    let Some(resize) = machine.resize_in(id, payload).unwrap() else {
+        return Some(apply(machine, now, (id.index, id.term), payload));
+    };
+    if let Some(checkpoint) = machine.state_mut().freeze() {
+        drop(machine.state_mut().finish(checkpoint.run().unwrap()));
+    }
+    let applied = mvcc::AppliedMark { index: 1, term: 1 };
+    let heir = resize.heir.as_ref().map(|heir| mvcc::Heir {
+        partition: heir.id,
+        applied,
+        meta: Vec::new(),
+    });
+    let done = machine.begin_resize(id, *resize, heir).unwrap()().unwrap();
+    Some(machine.end_resize(now, done).unwrap().unwrap().0)
 }
 
 impl Keyspace {
@@ -106,25 +153,21 @@ impl Keyspace {
     }
 
     pub(crate) fn with(limits: &Limits) -> Self {
-        let local_root = replica(ROOT, limits);
-        let range = |range| {
-            let (mut machine, (waiting, in_flight)) = (replica(range, limits), Default::default());
-            machine
-                .data_range_mut()
-                .into_iter()
-                .for_each(|data| data.set_root(Some(local_root.state().reader())));
-            Range {
-                machine,
-                log: vec![(1, Bytes::new()); 3],
-                committed: 1,
-                term: 1,
-                serves: false,
-                is_busy: false,
-                waiting,
-                in_flight,
-            }
-        };
-        let (ranges, reports) = ((ROOT..=C).map(range).collect(), Reports::new(&layout()));
+        Self::of(C, limits, |range| replica(range, limits))
+    }
+
+    /// A keyspace with one range.
+    pub(crate) fn unsplit() -> Self {
+        Self::of(ROOT, &Limits::default(), |range| {
+            let mut new = open(MemEngine::new().into(), range, &Limits::default());
+            new.skip(1, 1);
+            new
+        })
+    }
+
+    fn of(last: usize, limits: &Limits, replica: impl Fn(usize) -> Replica) -> Self {
+        let (local_root, reports) = (replica(ROOT), Reports::new(&layout().into()));
+        let ranges = (ROOT..=last).map(|range| Range::new(replica(range), &local_root)).collect();
         let (network, answers, now, lease_time, void_writes, parts_sent) = Default::default();
         let coordinator = Coordinator::new(PATIENCE, limits.clone());
         let mut new = Self {
@@ -133,6 +176,7 @@ impl Keyspace {
             coordinator,
             reports,
             network,
+            change: LayoutChange::default(),
             answers,
             now,
             lease_time,
@@ -146,11 +190,72 @@ impl Keyspace {
     /// Sends a request to its range, and returns its number.
     pub(crate) fn send(&mut self, command: impl Into<Command>) -> usize {
         let (command, number) = (command.into(), self.answers.len());
-        let range =
-            layout().only_range(&command.request).map_or(ROOT, |id| usize::try_from(id).unwrap());
-        self.ranges[range].waiting.push_back((Client::Test(number), command));
+        self.route(Client::Test(number), command);
         self.answers.push(None);
         number
+    }
+
+    fn route(&mut self, client: Client, command: Command) {
+        let range = self.local_root.layout().and_then(|layout| layout.only_range(&command.request));
+        self.ranges[range.map_or(ROOT, |id| usize::try_from(id).unwrap())]
+            .waiting
+            .push_back((client, command));
+    }
+
+    pub(crate) fn layout(&self) -> Arc<Layout> {
+        Arc::clone(self.ranges[ROOT].machine.layout().unwrap())
+    }
+
+    fn reserve(&mut self) -> u64 {
+        self.ranges.push(Range::new(
+            open(MemEngine::new().into(), 0, &Limits::default()),
+            &self.local_root,
+        ));
+        self.ranges.len() as u64 - 1
+    }
+
+    /// Plans a merge if a range begins at the key, and otherwise a split. The previous change must have ended.
+    pub(crate) fn toggle_boundary(&mut self, key: &str) {
+        let (layout, key) = (self.layout(), Bytes::copy_from_slice(key.as_bytes()));
+        let (left, own) = (
+            layout.ranges().iter().rfind(|range| range.start < key).unwrap().id,
+            layout.locate(&key).id,
+        );
+        let right = if own == left { self.reserve() } else { own };
+        self.change = LayoutChange {
+            number: self.change.number + 1,
+            left,
+            right,
+            key,
+            is_merge: own != left,
+        };
+    }
+
+    pub(crate) fn split_first(&mut self) {
+        self.change = LayoutChange { number: 1, right: self.reserve(), ..LayoutChange::default() };
+        let root = &mut self.ranges[ROOT];
+        root.log.push((root.term, root.machine.first_split(1, self.change.right).unwrap()));
+        root.is_busy = true;
+    }
+
+    /// Starts the heir of a split, or ends the range that was merged.
+    fn follow_change(&mut self) {
+        let [left, right] =
+            [self.change.left, self.change.right].map(|id| usize::try_from(id).unwrap());
+        let (machine, is_merge) = (&self.ranges[left].machine, self.change.is_merge);
+        if machine.view().span_version() == self.change.number
+            && self.ranges[right].exists == is_merge
+        {
+            let heir = Range::new(
+                open(Arc::clone(machine.state().engine().inner()), right, &machine.config().limits),
+                &self.local_root,
+            );
+            let range = &mut self.ranges[right];
+            match is_merge {
+                true => range.exists = false,
+                false => *range = Range { waiting: std::mem::take(&mut range.waiting), ..heir },
+            }
+        }
     }
 
     /// Runs all ranges until nothing happens, and returns the answer to a request. No time passes.
@@ -174,7 +279,11 @@ impl Keyspace {
     /// Evaluates the waiting requests of a range, as far as it may.
     pub(crate) fn evaluate(&mut self, at: usize) {
         for (client, command) in std::mem::take(&mut self.ranges[at].waiting) {
-            let Range { machine, waiting, serves, is_busy, .. } = &mut self.ranges[at];
+            let Range { machine, waiting, serves, is_busy, exists, .. } = &mut self.ranges[at];
+            if !*exists && machine.data_range().is_some() {
+                self.refuse(client, command);
+                continue;
+            }
             *is_busy &= machine.in_flight() > 0;
             if !*serves || *is_busy || machine.must_wait(self.now, &command.request, PATIENCE) {
                 waiting.push_back((client, command));
@@ -193,6 +302,7 @@ impl Keyspace {
                 (Evaluated::Refused(Error::NeedsCoordinator), _) => {
                     self.ranges[ROOT].waiting.push_back((client, command))
                 }
+                (Evaluated::Refused(Error::RangeChanged), _) => self.refuse(client, command),
                 (Evaluated::Refused(error), _) => self.answer(client, Err(error)),
                 (Evaluated::Read(answer), _) => self.answer(client, *answer),
                 (Evaluated::Coordinate(work), Client::Test(number)) => {
@@ -205,6 +315,14 @@ impl Keyspace {
                     range.log.push((range.term, write_batch));
                 }
             }
+        }
+    }
+
+    /// The keys of a request have another range.
+    fn refuse(&mut self, client: Client, command: Command) {
+        match client {
+            Client::Test(_) => self.route(client, command),
+            Client::Coordinator(_) => self.answer(client, Err(Error::RangeChanged)),
         }
     }
 
@@ -222,8 +340,12 @@ impl Keyspace {
 
     /// Applies one entry, if the leader may.
     pub(crate) fn apply(&mut self, at: usize) -> bool {
+        self.follow_change();
         let range = &mut self.ranges[at];
         let index = next_index(&range.machine);
+        if index == 1 {
+            return false;
+        }
         let Some(applied) =
             apply_next(&mut range.machine, self.lease_time, &range.log[..=range.committed])
         else {
@@ -232,6 +354,7 @@ impl Keyspace {
         if range.log[index].0 == range.term && !std::mem::replace(&mut range.serves, true) {
             range.machine.lead(self.lease_time, range.term).unwrap();
             (at == ROOT).then(|| self.coordinator.lead(range.term, 0));
+            range.machine.layout().inspect(|layout| self.reports = Reports::new(layout));
         }
         let Some((client, command, answer)) = range.in_flight.remove(&index) else { return true };
         match applied.decision {
@@ -295,6 +418,11 @@ impl Keyspace {
             .drain(..)
             .for_each(|report| self.reports.receive(self.now, report, &mut self.coordinator));
         let root = &mut self.ranges[ROOT];
+        if !self.coordinator.changes_layout()
+            && let Some(work) = root.machine.change_layout(&self.change).unwrap()
+        {
+            self.coordinator.begin(self.now, work, None, Duration::MAX);
+        }
         while root.serves
             && !(root.is_busy && root.machine.in_flight() > 0)
             && self.reports.has_news(&self.coordinator)
@@ -343,7 +471,7 @@ impl Keyspace {
         range.waiting.extend(lost.into_values().map(|(client, command, _)| (client, command)));
         if at == ROOT {
             self.coordinator.follow();
-            self.reports = Reports::new(&layout());
+            self.reports = Reports::new(&self.layout());
         }
     }
 
@@ -359,7 +487,7 @@ impl Keyspace {
     }
 
     pub(crate) fn settle(&mut self) {
-        self.settle_only(&[ROOT, A, B, C]);
+        self.settle_only(&Vec::from_iter(0..self.ranges.len()));
     }
 
     pub(crate) fn settle_only(&mut self, ranges: &[usize]) {
@@ -379,7 +507,7 @@ impl Keyspace {
     }
 
     pub(crate) fn take_random_step(&mut self, random: &mut Random) {
-        let at = random.below(4);
+        let at = random.below(self.ranges.len());
         match random.below(100) {
             0..20 => self.evaluate(at),
             20..35 => self.commit(at),
@@ -401,8 +529,8 @@ impl Keyspace {
     }
 
     /// A replica without a root applies the rest of the log, and must reach the state of the leader.
-    pub(crate) fn assert_catches_up(&self, at: usize, mut late: Machine<MemEngine>) {
-        let Range { log, machine, .. } = &self.ranges[at];
+    pub(crate) fn assert_catches_up(&self, at: usize, mut late: Replica) {
+        let Range { log, machine, exists: true, .. } = &self.ranges[at] else { return };
         for (index, (term, payload)) in (0..).zip(log).skip(next_index(&late)) {
             late.data_range_mut().unwrap().commit(WriteId { term: *term, index }, payload).unwrap();
             while apply_next(&mut late, self.now, &log[..=usize::try_from(index).unwrap()])

@@ -4,6 +4,7 @@
 
 mod keyspace;
 mod reads;
+mod resizes;
 #[path = "../support/mod.rs"]
 mod support;
 mod traps;
@@ -13,6 +14,9 @@ use etcd::{Error, Limits, Request};
 use keyspace::{A, C, Keyspace, PATIENCE, ROOT, replica};
 use support::model::{ApiResponse, Model};
 use support::random::{self, Random};
+
+/// The boundaries that random splits and merges add and remove. No request uses the keys from `x` on.
+const BOUNDARIES: [&str; 6] = ["b", "b\0", "c", "c4", "d", "x"];
 
 type Call = (Request, Result<ApiResponse, Error>);
 
@@ -40,6 +44,9 @@ fn run(seed: u64) -> (usize, usize) {
         (Keyspace::with(&limits), Model::new(), &mut Random(seed));
     for _ in 0..25 {
         let mut sent = Vec::new();
+        if seed % 2 == 1 && random.one_in(2) {
+            keyspace.toggle_boundary(random.pick(&BOUNDARIES));
+        }
         for _ in 0..6 {
             let request = random::request(random, model.revision() + 1);
             sent.push((keyspace.send(request.clone()), request));
@@ -78,7 +85,7 @@ fn every_variant_is_caught() {
             Ok(())
         });
     }
-    for (name, trap) in traps::VARIANTS {
+    for (name, trap) in traps::VARIANTS.iter().chain(resizes::VARIANTS) {
         search.variant(name, None, [0], |_| {
             trap();
             Ok(())

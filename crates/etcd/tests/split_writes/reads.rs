@@ -51,18 +51,19 @@ impl Twins {
             stream_chunk_bytes: self.random.pick(&[1, 1, 30, 1 << 20]),
             ..Limits::default()
         };
-        let view =
-            |state: usize, range| self.states[state].1[usize::try_from(range).unwrap()].clone();
+        let view = |state: usize, range| {
+            self.states[state].1.get(usize::try_from(range).unwrap()).cloned()
+        };
         loop {
             let (local, remote) =
                 (self.random.below(2 * self.states.len()), self.random.below(self.states.len()));
-            let local = |range| (local < self.states.len()).then(|| view(local, range));
+            let local = |range| (local < self.states.len()).then(|| view(local, range)).flatten();
             match read.advance(&local, &limits, &mut |_| true) {
                 Ok(ReadStep::Ask(queries)) => {
                     for (range, query) in queries.into_iter().rev() {
                         let replica = (remote..)
-                            .map(|state| view(state, range))
-                            .find(|view| query.is_answerable_at(view.revision()));
+                            .filter_map(|state| view(state, range))
+                            .find(|view| query.is_answerable_in(view));
                         read.receive(query.answer(&replica.unwrap(), &limits), &mut |_| true);
                     }
                 }
@@ -71,17 +72,28 @@ impl Twins {
                     last.kvs.splice(0..0, sent);
                     return Ok(ReadStep::Done(Response::Range(last)));
                 }
+                Ok(ReadStep::Outdated) if !sent.is_empty() => {
+                    match read.begin_again(&self.split.local_root.view(), subject, &limits) {
+                        Err(Error::Compacted) => return Ok(ReadStep::Outdated),
+                        rest => read = rest?,
+                    }
+                }
                 Err(Error::Compacted) if !sent.is_empty() => return Ok(ReadStep::Outdated),
                 other => return other,
             }
         }
     }
 
-    /// Returns false if a later compaction has overtaken the read.
+    /// Returns false if a later compaction, split or merge has overtaken the read.
     fn compare(&mut self, state: usize, request: &Request, subject: Subject<'_>) -> bool {
         let (found, whole) = (self.read(state, subject), &self.states[state].0);
         if found == Ok(ReadStep::Outdated) {
-            assert!(self.whole.machine.view().compacted() > whole.compacted(), "{subject:?}");
+            let is_resized = Layout::of(&self.states[state].1[ROOT]).unwrap().as_ref()
+                != Some(&self.split.layout());
+            assert!(
+                is_resized || self.whole.machine.view().compacted() > whole.compacted(),
+                "{subject:?}"
+            );
             return false;
         }
         assert_eq!(
@@ -119,6 +131,9 @@ fn random_read(random: &mut Random, newest: i64) -> Request {
 fn run(seed: u64) -> usize {
     let (mut twins, random, mut compared) = (Twins::new(seed), &mut Random(!seed), 0);
     for _ in 0..60 {
+        if seed % 2 == 1 && random.one_in(3) {
+            twins.split.toggle_boundary(random.pick(&crate::BOUNDARIES));
+        }
         twins.write(random::request(random, twins.whole.revision()));
         let key = format!("{}{}", random.pick(&["a", "c", "e"]), random.below(8));
         let last = twins.write(Request::Put(put(&key, &random.below(5).to_string())));
@@ -165,6 +180,21 @@ fn old_root_state_gets_no_wrong_answer() {
     assert_eq!(step(&mut again(&read).unwrap(), compacted), expected(compacted));
     let endless = (0..100).try_fold(read, |read, _| again(&read));
     assert_eq!(endless.err(), Some(Error::TimeoutWaitAppliedIndex));
+    twins.write(Request::Put(put("e", "")));
+    let mut before =
+        twins.write(Request::Compact(pb::CompactionRequest { revision: 4, physical: false }));
+    for ranges in [4, 3] {
+        twins.split.toggle_boundary("a");
+        let after = twins.write(Request::Put(put("e", "")));
+        assert_eq!(twins.split.layout().ranges().len(), ranges);
+        let list = Request::Range(span("\0", "b"));
+        let mut read = twins.begin(before, Subject::Response(&list)).unwrap();
+        assert_eq!(
+            read.advance(&|_| Some(twins.states[after].1[A].clone()), &limits, &mut |_| true),
+            Ok(ReadStep::Outdated)
+        );
+        before = after;
+    }
 }
 
 /// The response to the put has waited for the local root, but not for the local replica of its range.
@@ -227,7 +257,9 @@ fn previews_and_memory_cover_all_ranges() {
 #[test]
 fn every_variant_is_caught() {
     let mut search = broken::Search::new("split reads");
-    for name in ["ReadsLaggingReplica", "ReadsNewestOfReplica", "ReadsPastCompaction"] {
+    for name in
+        ["ReadsLaggingReplica", "ReadsNewestOfReplica", "ReadsPastCompaction", "AnswersForOldSpan"]
+    {
         search.variant(name, None, 0..30, |seed| {
             run(seed);
             Ok(())

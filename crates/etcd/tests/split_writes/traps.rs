@@ -38,15 +38,15 @@ pub(crate) const VARIANTS: &[(&str, fn())] = &[
     ("TrustsPermissionOfOneRange", each_range_checks_the_keys_of_a_lease),
 ];
 
-fn put(key: &str, value: &str) -> Request {
+pub(crate) fn put(key: &str, value: &str) -> Request {
     Request::Put(support::put(key, value))
 }
 
-fn leased(key: &str) -> Request {
+pub(crate) fn leased(key: &str) -> Request {
     Request::Put(pb::PutRequest { lease: 1, ..support::put(key, "") })
 }
 
-fn grant() -> Request {
+pub(crate) fn grant() -> Request {
     Request::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 5 })
 }
 
@@ -75,7 +75,7 @@ fn equals(target: CompareTarget, with: TargetUnion) -> Vec<pb::Compare> {
 }
 
 /// All keys, each as `key=value@revision`.
-fn list(keyspace: &mut Keyspace) -> String {
+pub(crate) fn list(keyspace: &mut Keyspace) -> String {
     let Ok(Response::Range(all)) = keyspace.request(Request::Range(support::span("\0", "\0")))
     else {
         panic!()
@@ -404,8 +404,9 @@ fn snapshot_keeps_undecided_writes() {
     keyspace.send(put("a", "2"));
     keyspace.run(&[A]);
     let leader = &keyspace.ranges[A].machine;
-    let mut import =
-        mvcc::Import::begin(Arc::new(mvcc::engine::mem::MemEngine::new()), mvcc::Limits::default());
+    let partition =
+        mvcc::engine::partition::Partition::new(mvcc::engine::mem::MemEngine::new().into(), 0);
+    let mut import = mvcc::Import::begin(Arc::new(partition), mvcc::Limits::default());
     leader.view().export().for_each(|chunk| import.push(&chunk.unwrap()).unwrap());
     let mut late = Machine::open(import.finish().unwrap(), leader.config().clone());
     late.read_role().unwrap();

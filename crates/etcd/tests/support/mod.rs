@@ -41,7 +41,7 @@ pub struct Leader {
 
 /// Applies an entry. A large one needs two steps.
 pub fn apply(
-    machine: &mut Machine<MemEngine>,
+    machine: &mut Machine<impl mvcc::engine::Engine>,
     now: Duration,
     (index, term): (u64, u64),
     write_batch: &Bytes,

@@ -2,7 +2,7 @@
 //!
 //! A store has thousands of ranges, but only one disk. A [`Partition`] is an [`Engine`] that shows the rows of one range
 //! in another engine, where each key has the number of its partition as its prefix. So erasing a partition never touches
-//! another range. A [split](crate::State::split) gives some rows a new prefix, which the engine does without copying them.
+//! another range. A [split](crate::Resize) gives some rows a new prefix, which the engine does without copying them.
 //!
 //! [`run_together`](crate::run_together()) writes the checkpoints of many
 //! partitions in one write, and their states share one snapshot afterwards.
@@ -17,7 +17,6 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{Engine, EngineError, Fill, Replace, Sink, Snapshot, Table, Visit, Write};
-use crate::layout::{self, Extent};
 use crate::types::KeySpan;
 
 /// The length of the number that comes first in each key. It is big endian, so that the rows are ordered by it.
@@ -26,54 +25,29 @@ const NUMBER_BYTES: usize = 8;
 /// Longer keys are copied to the heap to read them.
 const SHORT_KEY_BYTES: usize = 248;
 
-/// Which rows of the inner engine belong to a partition.
-struct Place {
-    number: u64,
-    extent: Extent,
-    /// The span of the extent, as rows of `Versions`.
-    versions: KeySpan,
-}
-
-impl Place {
-    /// The prefix of the rows in a table, and their span without it.
-    fn of(&self, table: Table) -> (u64, &KeySpan) {
-        static ALL: KeySpan = KeySpan { start: Bytes::new(), end: None };
-        match table {
-            Table::Latest => (self.number, &self.extent.span),
-            Table::Versions => (self.number, &self.versions),
-            Table::Events | Table::Meta => (self.number, &ALL),
-        }
-    }
-
-    /// The part of a span that belongs to the partition, as keys of the inner engine.
-    fn span(&self, table: Table, start: &[u8], end: Option<&[u8]>) -> (Bytes, Bytes) {
-        let (prefix, own) = self.of(table);
-        let end = end.into_iter().chain(own.end.as_deref()).min();
-        let end = end.map_or_else(|| row(prefix + 1, &[]), |end| row(prefix, end));
-        (row(prefix, start.max(&own.start)), end)
-    }
+/// A span of a partition, as keys of the inner engine.
+fn inner_span(number: u64, start: &[u8], end: Option<&[u8]>) -> (Bytes, Bytes) {
+    (row(number, start), end.map_or_else(|| row(number + 1, &[]), |end| row(number, end)))
 }
 
 /// Converts rows of a partition to rows of the inner engine.
 pub(crate) struct Inward<'a> {
-    place: &'a Place,
+    number: u64,
     inner: &'a mut dyn Sink,
     row: Vec<u8>,
 }
 
 impl Inward<'_> {
-    fn convert(&mut self, table: Table, key: &[u8]) {
-        let (prefix, own) = self.place.of(table);
-        assert!(own.contains(key), "a range only writes the keys of its span");
+    fn convert(&mut self, key: &[u8]) {
         self.row.clear();
-        self.row.put_u64(prefix);
+        self.row.put_u64(self.number);
         self.row.put_slice(key);
     }
 }
 
 impl Sink for Inward<'_> {
     fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<(), EngineError> {
-        self.convert(table, key);
+        self.convert(key);
         self.inner.set(table, &self.row, value)
     }
 
@@ -83,7 +57,7 @@ impl Sink for Inward<'_> {
         key: &[u8],
         value: Option<&[u8]>,
     ) -> Result<Option<Bytes>, EngineError> {
-        self.convert(table, key);
+        self.convert(key);
         self.inner.swap(table, &self.row, value)
     }
 }
@@ -91,47 +65,24 @@ impl Sink for Inward<'_> {
 /// An engine inside another engine. See the [module](self).
 pub struct Partition<E: Engine> {
     inner: Arc<E>,
-    place: Arc<Place>,
+    number: u64,
 }
 
 impl<E: Engine> Partition<E> {
-    /// Returns partition `number` of `inner`, with all keys. There may be several instances of one
+    /// Returns partition `number` of `inner`. There may be several instances of one
     /// partition, but only one may write at a time.
     ///
     /// # Panics
     /// If `number` is `u64::MAX`, because no key could mark the end of the partition.
     pub fn new(inner: Arc<E>, number: u64) -> Partition<E> {
-        Partition::with_extent(inner, number, Extent { span: KeySpan::all() })
-    }
-
-    /// Like [`Partition::new`], but with the span that a split has given to the partition, if any.
-    ///
-    /// # Errors
-    /// Those of the engine.
-    pub fn open(inner: Arc<E>, number: u64) -> Result<Partition<E>, EngineError> {
-        let whole = Partition::new(inner, number);
-        Ok(match Extent::read(&whole.snapshot()?)? {
-            Some(extent) => Partition::with_extent(whole.inner, number, extent),
-            None => whole,
-        })
-    }
-
-    pub(crate) fn with_extent(inner: Arc<E>, number: u64, extent: Extent) -> Partition<E> {
         assert!(number < u64::MAX, "there must be a number after the last partition");
-        let start = layout::versions_start(&extent.span.start);
-        let versions =
-            KeySpan { start, end: extent.span.end.as_deref().map(layout::versions_start) };
-        Partition { inner, place: Arc::new(Place { number, extent, versions }) }
+        Partition { inner, number }
     }
 
-    pub(crate) fn extent(&self) -> &Extent {
-        &self.place.extent
-    }
-
-    /// Replaces this partition's rows of a table by those of `source`, or by nothing. The result is for the inner engine.
-    pub(crate) fn replaced(&self, table: Table, source: Option<&Self>) -> Replace {
-        let (start, end) = self.place.span(table, &[], None);
-        let source = source.map(|source| source.place.of(table).0);
+    /// Replaces the rows of a table from `start` on by those of `source`, or by nothing. The result is for the inner engine.
+    pub(crate) fn replaced(&self, table: Table, start: &[u8], source: Option<&Self>) -> Replace {
+        let (start, end) = inner_span(self.number, start, None);
+        let source = source.map(Self::number);
         Replace { table, span: KeySpan::new(start, end), source }
     }
 
@@ -144,7 +95,7 @@ impl<E: Engine> Partition<E> {
     /// The number of the partition.
     #[must_use]
     pub fn number(&self) -> u64 {
-        self.place.number
+        self.number
     }
 
     /// The numbers of all partitions of `inner` that contain data, in order.
@@ -172,12 +123,12 @@ impl<E: Engine> Partition<E> {
 
     /// This partition's part of a snapshot of the inner engine.
     pub(crate) fn view_of(&self, inner: &Arc<E::Snapshot>) -> PartitionSnapshot<E::Snapshot> {
-        PartitionSnapshot { inner: Arc::clone(inner), place: Arc::clone(&self.place) }
+        PartitionSnapshot { inner: Arc::clone(inner), number: self.number }
     }
 
     /// A sink for rows of this partition that passes them to a sink of the inner engine.
     pub(crate) fn inward<'a>(&'a self, inner: &'a mut dyn Sink) -> Inward<'a> {
-        Inward { place: &self.place, inner, row: Vec::new() }
+        Inward { number: self.number, inner, row: Vec::new() }
     }
 }
 
@@ -215,7 +166,7 @@ impl<E: Engine> Engine for Partition<E> {
 
     fn write_with(&self, spans: &[Replace], fill: Fill<'_>) -> Result<(), EngineError> {
         let inner = |&Replace { table, ref span, source }| {
-            let (start, end) = self.place.span(table, &span.start, span.end.as_deref());
+            let (start, end) = inner_span(self.number, &span.start, span.end.as_deref());
             Replace { table, span: KeySpan::new(start, end), source }
         };
         let spans: Vec<Replace> = spans.iter().map(inner).collect();
@@ -243,15 +194,12 @@ impl<E: Engine> Engine for Partition<E> {
 /// A snapshot of a partition.
 pub struct PartitionSnapshot<S: Snapshot> {
     inner: Arc<S>,
-    place: Arc<Place>,
+    number: u64,
 }
 
 impl<S: Snapshot> Snapshot for PartitionSnapshot<S> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let (prefix, own) = self.place.of(table);
-        if !own.contains(key) {
-            return Ok(None);
-        }
+        let prefix = self.number;
         // Usually without an allocation, because each read of a key calls this.
         let mut short = [0; NUMBER_BYTES + SHORT_KEY_BYTES];
         let Some(place) = short.get_mut(NUMBER_BYTES..NUMBER_BYTES + key.len()) else {
@@ -269,7 +217,7 @@ impl<S: Snapshot> Snapshot for PartitionSnapshot<S> {
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), EngineError> {
-        let (start, end) = self.place.span(table, start, end);
+        let (start, end) = inner_span(self.number, start, end);
         self.inner
             .scan(table, &start, Some(&end), &mut |key, value| visit(&key[NUMBER_BYTES..], value))
     }
@@ -281,7 +229,7 @@ impl<S: Snapshot> Snapshot for PartitionSnapshot<S> {
         end: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8], Bytes) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
-        let (start, end) = self.place.span(table, start, end);
+        let (start, end) = inner_span(self.number, start, end);
         self.inner.scan_shared(table, &start, Some(&end), &mut |key, value| {
             visit(&key[NUMBER_BYTES..], value)
         })
@@ -294,7 +242,7 @@ impl<S: Snapshot> Snapshot for PartitionSnapshot<S> {
         end: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
-        let (start, end) = self.place.span(table, start, end);
+        let (start, end) = inner_span(self.number, start, end);
         self.inner.scan_keys(table, &start, Some(&end), &mut |key| visit(&key[NUMBER_BYTES..]))
     }
 
@@ -304,7 +252,7 @@ impl<S: Snapshot> Snapshot for PartitionSnapshot<S> {
         start: &[u8],
         end: Option<&[u8]>,
     ) -> Result<u64, EngineError> {
-        let (start, end) = self.place.span(table, start, end);
+        let (start, end) = inner_span(self.number, start, end);
         self.inner.row_bytes(table, &start, Some(&end))
     }
 
@@ -315,7 +263,7 @@ impl<S: Snapshot> Snapshot for PartitionSnapshot<S> {
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), EngineError> {
-        let (start, end) = self.place.span(table, start, end);
+        let (start, end) = inner_span(self.number, start, end);
         self.inner.scan_back(table, &start, Some(&end), &mut |key, value| {
             visit(&key[NUMBER_BYTES..], value)
         })
@@ -401,16 +349,19 @@ mod tests {
     fn erasing_a_range_keeps_its_neighbours() {
         for erased in 1..=3 {
             let inner = Arc::new(MemEngine::new());
-            let open = |number| {
-                State::open(Arc::new(Partition::open(Arc::clone(&inner), number).unwrap())).unwrap()
-            };
+            let open =
+                |number| State::open(Arc::new(Partition::new(Arc::clone(&inner), number))).unwrap();
             // Range 1 is created separately, and range 3 by a split of range 2.
             for (number, key) in [(1, "a"), (2, "b"), (2, "c")] {
                 let mut state = open(number);
                 apply(&mut state, key);
                 state.freeze().unwrap().run().unwrap();
             }
-            open(2).split("c".into(), 3, crate::AppliedMark { index: 1, term: 1 }).unwrap();
+            let applied = crate::AppliedMark { index: 9, term: 1 };
+            let heir = crate::Heir { partition: 3, applied, meta: Vec::new() };
+            let keys = crate::MovedKeys::Out("c".into(), Some(heir));
+            let split = crate::Resize { applied, span_version: 1, meta: Vec::new(), keys };
+            open(2).resizer().unwrap().run(&split).unwrap();
             crate::clear(&Partition::new(Arc::clone(&inner), erased)).unwrap();
             for (number, key) in (1..).zip(["a", "b", "c"]) {
                 let mut rows = Vec::new();

@@ -37,6 +37,7 @@ impl<E: Engine> Core<E> {
         self.follow_catalog(now)?;
         self.control(now);
         self.move_replicas(now)?;
+        self.wake_heirs(now)?;
         self.run_queries(now)?;
         self.run_jobs(now)?;
         if self.has_touched_ranges() || !self.lifecycle.log_changes.is_empty() {

@@ -25,6 +25,7 @@
 //! |---|---|
 //! | `range` | one replica: routing, reads, applying, snapshots. All ranges use this code, and share the core fairly |
 //! | `writes` | writes to split keyspaces: routing to data ranges, their reports, the decisions of roots |
+//! | `resize` | splits and merges of ranges |
 //! | `disk` | checkpoints, budgets, free space, the queue of the log |
 //! | `cluster` | nodes, the life cycle of replicas, the placement controller, moves, recovery |
 //! | `jobs` | copies, restores, corruption checks, automatic compaction |
@@ -42,6 +43,7 @@ mod output;
 mod peers;
 mod problems;
 mod range;
+mod resize;
 mod split;
 mod task;
 #[cfg(test)]
@@ -80,8 +82,8 @@ pub(crate) use range::apply::{MEMBERSHIP_ROW, membership_row};
 pub(crate) use range::replicas::founders;
 pub use range::snapshot::snapshot_message;
 pub use range::table::RangeLimits;
+pub(crate) use resize::heir_state;
 pub use task::{Task, TaskKind};
-pub(crate) use writes::founding_row;
 
 use cluster::catch_up::CatchUp;
 use cluster::controller::Controller;
@@ -274,6 +276,7 @@ impl<E: Engine> Core<E> {
             inquiries: split::inquiries::Inquiries::new(config.query_patience()),
             shared: NodeState {
                 writes: writes::Writes::new(&config),
+                resizing: resize::Resizing::default(),
                 next_id: (u64::from(config.process) << 32) + 1,
                 store,
                 config,
@@ -585,6 +588,7 @@ impl<E: Engine> Core<E> {
                 self.control_regularly(now)?;
                 self.run_jobs_regularly(now)?;
                 self.settle_writes_regularly(now)?;
+                self.request_resizes(now, found.state_bytes)?;
                 self.find_problems(now)?;
                 self.put_idle_ranges_to_sleep(now)?;
             }

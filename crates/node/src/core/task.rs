@@ -30,6 +30,8 @@ pub enum TaskKind {
     Collect,
     /// Moves received snapshots to the spans of their ranges.
     Move,
+    /// Applies an entry that splits or merges a range. Later entries of the range wait.
+    Resize,
     /// Merges files of the state engine.
     Merge,
     /// Replaces old snapshots of the state engine.

@@ -49,10 +49,26 @@ impl Attached {
 }
 
 impl Handle {
-    /// The data ranges of the keyspace. `None` if it has only one range.
+    /// Whether the keyspace consists of a root and data ranges in all views from now on. Otherwise `view` has its keys.
     #[must_use]
-    pub fn layout(&self) -> Option<&Arc<Layout>> {
-        self.served.layout.get()
+    pub fn is_split(&self, view: &View) -> bool {
+        view.span_version() > 0 || self.served.layout.load().is_some()
+    }
+
+    /// The data ranges in a view of the root.
+    ///
+    /// # Errors
+    /// [`Error::RangeChanged`] if the view shows no root; those of the view.
+    pub fn layout(&self, root: &View) -> Result<Arc<Layout>, Error> {
+        let layout = Arc::new(match self.served.layout.load_full() {
+            Some(known) => match known.replaced_in(root)? {
+                Some(new) => new,
+                None => return Ok(known),
+            },
+            None => Layout::of(root)?.ok_or(Error::RangeChanged)?,
+        });
+        self.served.layout.store(Some(Arc::clone(&layout)));
+        Ok(layout)
     }
 
     /// The state of this node's replica of a data range, if it has one that was used recently.
@@ -64,10 +80,12 @@ impl Handle {
     /// Answers a request that needs no leader, in the state `root` or a later one.
     pub(super) async fn read(&self, root: View, request: &Request) -> Result<Response, Error> {
         let (subject, limits) = (Subject::Response(request), self.limits());
-        let Some(layout) = self.layout().filter(|_| request.reads_keys()) else {
+        if !self.is_split(&root) || !request.reads_keys() {
             return etcd::read(&root, request, limits);
-        };
-        let mut read = Read::begin(&root, layout, subject, limits)?;
+        }
+        drop(root);
+        let root = self.view();
+        let mut read = Read::begin(&root, &self.layout(&root)?, subject, limits)?;
         drop(root);
         loop {
             let step =

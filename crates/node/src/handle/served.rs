@@ -22,8 +22,8 @@ const IN_FLIGHT_MODEST: usize = 128;
 pub(crate) struct Served {
     pub(crate) range: RangeId,
     reader: ArcSwap<Reader>,
-    /// If the range is a root: its data ranges, and those that frontends read on this node.
-    pub(crate) layout: OnceLock<Arc<etcd::split::Layout>>,
+    /// If the range is a root: the last layout that was read, and the data ranges that frontends read on this node.
+    pub(crate) layout: arc_swap::ArcSwapOption<etcd::split::Layout>,
     pub(crate) attached: super::queries::Attached,
     feeds: Mutex<Vec<mpsc::Sender<Arc<Commit>>>>,
     /// The fields of [`RangeStatus`]. They change in every turn, and frontends read them for every call.
@@ -51,7 +51,7 @@ impl Served {
         let served = Self {
             range,
             reader: ArcSwap::from_pointee(reader),
-            layout: OnceLock::new(),
+            layout: None.into(),
             attached: super::queries::Attached::default(),
             feeds: Mutex::default(),
             term: AtomicU64::default(),

@@ -348,7 +348,7 @@ impl CoreThread {
             return;
         };
         if let Some(root) =
-            self.served.get(&root).filter(|root| root.layout.get().is_some()).cloned()
+            self.served.get(&root).filter(|root| root.layout.load().is_some()).cloned()
             && root.range != range
             && root.attached.view(range).is_none()
             && self.core.sound_view(range).is_some()
@@ -365,9 +365,7 @@ impl CoreThread {
         let machine = self.core.machine_of(range).expect("the range is awake");
         let new = || Served::new(range, machine.state().reader(), status);
         let served = self.served.entry(range).or_insert_with(new);
-        if let Some(layout) = machine.layout() {
-            served.layout.get_or_init(|| Arc::clone(layout));
-        }
+        served.layout.store(machine.layout().cloned());
         Ok(Arc::clone(served))
     }
 

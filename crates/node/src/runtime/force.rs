@@ -35,7 +35,7 @@ use storage::Log;
 use super::start::StartError;
 use crate::Engine;
 use crate::boot::{self, Recovered};
-use crate::core::{SKIPPED_TERMS, founders, founding_row, membership_row};
+use crate::core::{SKIPPED_TERMS, founders, heir_state, membership_row};
 
 /// The amount of log that is read at once.
 const READ_BYTES: usize = 4 << 20;
@@ -66,7 +66,7 @@ pub(super) fn alone(
         tracing::warn!("--force-new-cluster: this member already is the only one; remove the flag");
         return Ok(restored);
     }
-    let mut position = replay(log, SYSTEM_RANGE.group(), &restored, machine)?;
+    let mut position = replay(log, SYSTEM_RANGE.group(), &restored, machine, |_| None)?;
     let detached = machine.detach(position.term.0, Detached::SameKeyspace).map_err(damaged)?;
     machine.apply(Duration::ZERO, position.index.0, position.term.0, &detached).map_err(damaged)?;
     position.index = position.index.next();
@@ -128,20 +128,41 @@ pub(super) fn keyspaces_alone(
                 continue;
             }
             let mut machine = open(system, placed, &roots, limits)?;
-            let mut position = replay(log, range.group(), &restored, &mut machine)?;
-            if keyspace.is_split() {
+            let heir = |id| inherit(system, recovered, id);
+            let mut position = replay(log, range.group(), &restored, &mut machine, heir)?;
+            if keyspace.is_split() || keyspace.resizes.running.is_some() {
                 position.term.0 += u64::from(SKIPPED_TERMS.get());
             }
             let write_batch =
                 machine.detach(position.term.0, Detached::SameKeyspace).map_err(damaged)?;
             unwritten.push(remove_others(range, position, &mut machine, &write_batch, own)?);
-            roots.extend(placed.is_root().then(|| (range, machine.state().reader())));
+            roots.extend(machine.layout().map(|_| (range, machine.state().reader())));
             let restored = boot::beginning_at(position, Membership::of_voters([own]));
             recovered.insert(range, Recovered::Replica(Box::new(restored)));
         }
         write(log, unwritten)?;
     }
     Ok(())
+}
+
+/// Where a split puts its keys, unless the heir needs none on this node. The heir has a higher id, so its turn comes later.
+fn inherit(
+    system: &Machine,
+    recovered: &mut BTreeMap<RangeId, Recovered>,
+    heir: RangeId,
+) -> Option<mvcc::Heir> {
+    let range = system.view().descriptor(heir).ok()??;
+    range.placement.wanted().next()?;
+    let mut restored = Restored::founding(Membership::default());
+    match recovered.get(&heir) {
+        Some(Recovered::Replica(blank)) if blank.applied == LogIndex(0) => {
+            restored.hard_state.term = restored.hard_state.term.max(blank.hard_state.term)
+        }
+        Some(_) => return None,
+        None => {}
+    }
+    recovered.insert(heir, Recovered::Replica(Box::new(restored)));
+    Some(heir_state(&range))
 }
 
 /// Opens the state of a range. `roots` are those whose last entries are not in the engine yet.
@@ -156,7 +177,9 @@ fn open(
     let mut machine = Machine::open(stored(placed.range.id())?, system.config().clone());
     if machine.applied().index == 0 {
         let LogPosition { index, term } = Restored::FOUNDED_AT;
-        let row = founding_row(&system.view(), placed)
+        let row = system
+            .view()
+            .founding_row(placed)
             .map_err(damaged)?
             .map(|(key, value)| (key, Some(value)));
         machine.apply_with(Duration::ZERO, index.0, term.0, &Bytes::new(), row).map_err(damaged)?;
@@ -217,18 +240,30 @@ fn replay(
     group: GroupId,
     restored: &Restored,
     machine: &mut Machine,
+    mut heir: impl FnMut(RangeId) -> Option<mvcc::Heir>,
 ) -> Result<LogPosition, StartError> {
     let applied = machine.applied();
     let applied = LogPosition::new(applied.index, applied.term);
     if let Some(writes) = machine.data_range_mut() {
         // A later entry may have the note with the decision about a write.
         read_entries(log, group, restored, applied, |at, write_batch| {
-            writes.commit(WriteId { term: at.term.0, index: at.index.0 }, write_batch)
+            Ok(writes.commit(WriteId { term: at.term.0, index: at.index.0 }, write_batch)?)
         })?;
         writes.void_undecided().map_err(damaged)?;
     }
     let last = read_entries(log, group, restored, applied, |at, write_batch| {
-        machine.apply_with(Duration::ZERO, at.index.0, at.term.0, write_batch, None).map(drop)
+        let id = WriteId { term: at.term.0, index: at.index.0 };
+        let Some(resize) = machine.resize_in(id, write_batch)? else {
+            return Ok(machine
+                .apply_with(Duration::ZERO, id.index, id.term, write_batch, None)
+                .map(drop)?);
+        };
+        if let Some(checkpoint) = machine.state_mut().freeze() {
+            drop(machine.state_mut().finish(checkpoint.in_one_write().run()?));
+        }
+        let heir = resize.heir.as_ref().and_then(|span| heir(RangeId(span.id)));
+        let write = machine.begin_resize(id, *resize, heir).expect("the state is in the engine");
+        Ok(machine.end_resize(Duration::ZERO, write()?).map(drop)?)
     })?;
     let term = Term(last.term.max(restored.hard_state.term).0 + 1);
     Ok(LogPosition { index: last.index.next(), term })
@@ -240,7 +275,7 @@ fn read_entries(
     group: GroupId,
     restored: &Restored,
     mut last: LogPosition,
-    mut visit: impl FnMut(LogPosition, &Bytes) -> Result<(), etcd::MalformedWriteBatch>,
+    mut visit: impl FnMut(LogPosition, &Bytes) -> Result<(), Box<dyn std::error::Error>>,
 ) -> Result<LogPosition, StartError> {
     let reader = log.reader();
     while last.index < restored.last_index {

@@ -65,6 +65,7 @@ impl Workers {
             TaskKind::Checkpoint
             | TaskKind::Collect
             | TaskKind::Move
+            | TaskKind::Resize
             | TaskKind::Merge
             | TaskKind::Reload
             | TaskKind::Free => &self.engine,

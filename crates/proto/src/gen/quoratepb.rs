@@ -81,6 +81,31 @@ pub struct Keyspace {
     /// Whether an operator has placed the range, so that it does not move for balance.
     #[prost(bool, tag = "26")]
     pub is_manual: bool,
+    /// When its ranges split and merge by themselves.
+    #[prost(enumeration = "SplitMode", tag = "27")]
+    pub split: i32,
+    /// The size from which a range splits.
+    #[prost(uint64, tag = "28")]
+    pub range_bytes: u64,
+    /// The boundaries that are waiting to be added or removed. Only KeyspaceGet returns this field and the following ones.
+    #[prost(bytes = "bytes", repeated, tag = "29")]
+    pub queued_boundaries: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// What the first of them waits for.
+    #[prost(string, tag = "30")]
+    pub queue_waits_for: ::prost::alloc::string::String,
+    /// Those of its boundaries that an automatic merge may remove.
+    #[prost(bytes = "bytes", repeated, tag = "31")]
+    pub automatic_boundaries: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// Queues a split or a merge. It has ended when KeyspaceGet no longer lists the key as queued, and split_at then shows the result.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BoundaryRequest {
+    /// The name of the keyspace.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The key at which a range should begin, or no longer begin. 1 to 512 bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
 }
 /// The keys of a data range.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -160,6 +185,15 @@ pub struct KeyspaceCreateRequest {
     /// Rules in addition to those of copy_of. Each prefix adds a boundary at its beginning, and one at its end.
     #[prost(message, repeated, tag = "12")]
     pub prefix_rules: ::prost::alloc::vec::Vec<PrefixRules>,
+    /// When its ranges split and merge by themselves.
+    #[prost(enumeration = "SplitMode", tag = "13")]
+    pub split: i32,
+    /// The size from which a range splits, at least 64 KiB. 0: 512 MiB.
+    #[prost(uint64, tag = "14")]
+    pub range_bytes: u64,
+    /// The keys in split_at that an automatic merge may remove.
+    #[prost(bytes = "bytes", repeated, tag = "15")]
+    pub automatic_boundaries: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// Creates a keyspace with data from a snapshot. The only response comes when it is ready.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -233,9 +267,15 @@ pub struct KeyspaceUpdateRequest {
     /// The new port, if it changes. 0: none.
     #[prost(uint32, optional, tag = "5")]
     pub port: ::core::option::Option<u32>,
-    /// The prefixes whose rules change. Each must begin and end at a boundary.
+    /// The prefixes whose rules change. Splits are queued at the beginning and the end of each.
     #[prost(message, repeated, tag = "6")]
     pub prefix_rules: ::prost::alloc::vec::Vec<PrefixRules>,
+    /// When ranges split and merge by themselves, if that changes.
+    #[prost(enumeration = "SplitMode", optional, tag = "7")]
+    pub split: ::core::option::Option<i32>,
+    /// The size from which a range splits, if it changes. At least 64 KiB. 0: 512 MiB.
+    #[prost(uint64, optional, tag = "8")]
+    pub range_bytes: ::core::option::Option<u64>,
 }
 /// The keyspace is deleted. Members free its disk space afterwards.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -276,6 +316,39 @@ pub struct RangeMoveRequest {
     /// The node that receives the replica or the leadership.
     #[prost(uint64, tag = "3")]
     pub to: u64,
+}
+/// When the ranges of a keyspace split and merge by themselves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SplitMode {
+    /// The only range splits when it fills a quarter of a disk, and there are twice as many nodes as replicas. Then like ALWAYS.
+    OnDemand = 0,
+    /// Only an operator or a rule changes the boundaries.
+    Never = 1,
+    /// Ranges split by size and by load, and merge when they are small and idle.
+    Always = 2,
+}
+impl SplitMode {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::OnDemand => "ON_DEMAND",
+            Self::Never => "NEVER",
+            Self::Always => "ALWAYS",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ON_DEMAND" => Some(Self::OnDemand),
+            "NEVER" => Some(Self::Never),
+            "ALWAYS" => Some(Self::Always),
+            _ => None,
+        }
+    }
 }
 /// The call has succeeded.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -96,6 +96,8 @@ const PATHS: &[(&str, &str)] = &[
     ("keyspace/delete", proto::method::keyspaces::DELETE),
     ("range/list", proto::method::keyspaces::RANGE_LIST),
     ("range/move", proto::method::keyspaces::RANGE_MOVE),
+    ("range/split", proto::method::keyspaces::RANGE_SPLIT),
+    ("range/merge", proto::method::keyspaces::RANGE_MERGE),
     ("node/list", proto::method::nodes::LIST),
     ("node/drain", proto::method::nodes::DRAIN),
     ("node/token", proto::method::nodes::TOKEN),

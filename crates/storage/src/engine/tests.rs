@@ -368,16 +368,22 @@ fn events(state: &Range) -> Vec<(i64, usize)> {
 #[test]
 fn a_split_and_the_move_of_a_snapshot_copy_no_rows() {
     let engine = Arc::new(open(&SimDisk::new(7)).unwrap());
-    let partition = |number| Partition::open(Arc::clone(&engine), number).unwrap();
+    let partition = |number| Partition::new(Arc::clone(&engine), number);
     let range = |number| State::open(Arc::new(partition(number))).unwrap();
-    // Without `Meta`, which receives the new spans.
+    // The tables with values.
     let newest_file =
-        || run::files(engine.current().0.tables[..3].iter().flatten()).into_keys().max();
+        || run::files(engine.current().0.tables[..2].iter().flatten()).into_keys().max();
     let mut parent = range(2);
     [0..1000, 0..10, 390..420, 900..905].into_iter().for_each(|keys| put(&mut parent, keys, None));
 
     let before = newest_file();
-    parent.split(key(0, 400), 4, AppliedMark { index: 1, term: 1 }).unwrap();
+    let (middle, _) = parent.view().middle_key(100).unwrap().unwrap();
+    assert!((key(0, 330)..key(0, 430)).contains(&middle));
+    let applied = AppliedMark { index: parent.applied().index + 1, term: 1 };
+    let heir = mvcc::Heir { partition: 4, applied, meta: Vec::new() };
+    let keys = mvcc::MovedKeys::Out(key(0, 400), Some(heir));
+    let split = mvcc::Resize { applied, span_version: 1, meta: Vec::new(), keys };
+    parent.resizer().unwrap().run(&split).unwrap();
     assert_eq!(newest_file(), before);
     let (mut lower, mut upper) = (range(2), range(4));
     assert_eq!((lower.live_keys(), upper.live_keys()), (400, 600));

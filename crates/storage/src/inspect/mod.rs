@@ -221,7 +221,7 @@ impl Inspector {
     pub fn view(&self, range: u64, checkpoint: &Checkpoint) -> Option<mvcc::View> {
         let engine = Arc::new(engine::inspect::open(&self.engine_dir).ok()?);
         let open = |number| {
-            let partition = Partition::open(Arc::clone(&engine), number).ok()?;
+            let partition = Partition::new(Arc::clone(&engine), number);
             State::open_with(Arc::new(partition), mvcc::Limits::default()).ok()
         };
         let mut states = [2 * range, 2 * range + 1].into_iter().filter_map(open);
@@ -266,7 +266,7 @@ impl Inspector {
 
 fn checkpoint(engine: &Arc<LsmEngine<ReadOnlyDisk>>, number: u64) -> Result<Checkpoint, OpenError> {
     let limits = mvcc::Limits { memtable_root_bits: 1, ..mvcc::Limits::default() };
-    let state = State::open_with(Arc::new(Partition::open(Arc::clone(engine), number)?), limits)?;
+    let state = State::open_with(Arc::new(Partition::new(Arc::clone(engine), number)), limits)?;
     Ok(Checkpoint {
         applied: state.applied(),
         revision: state.revision(),

@@ -17,6 +17,7 @@
 pub mod gateway;
 pub mod generate;
 pub mod normalize;
+mod operator;
 pub mod pair;
 pub mod services;
 pub mod shrink;
@@ -118,13 +119,24 @@ pub struct Plan {
     pub variant: Option<Variant>,
     /// If set, the servers have [`users`], and issue this kind of tokens.
     pub tokens: Option<users::Tokens>,
-    /// Whether the server under test serves a keyspace with several ranges, instead of `default`.
-    pub is_split: bool,
+    /// The ranges of the server under test.
+    pub ranges: Ranges,
+}
+
+/// Which keyspace the server under test serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ranges {
+    /// `default`.
+    One,
+    /// One with fixed boundaries.
+    Many,
+    /// One whose ranges split, merge, and move between two nodes. It begins with one range.
+    Changing,
 }
 
 impl Plan {
     fn step(&self, number: u64) -> Step {
-        if self.is_split && Rng::new(!self.seed, number).one_in(40) {
+        if self.ranges != Ranges::One && Rng::new(!self.seed, number).one_in(40) {
             // Few of the other watches receive the events of one transaction from several ranges.
             let (key, range_end, start_revision) = ("\0".into(), "\0".into(), CURRENT - 8);
             let all = pb::WatchCreateRequest {
@@ -142,7 +154,7 @@ impl Plan {
         let draw = if self.tokens.is_some() { users::step } else { generate::step };
         let mut steps = (0..u64::MAX).map(|attempt| draw(self.seed ^ (attempt << 48), number));
         steps
-            .find(|step| !(self.is_split && step.concerns_cluster()))
+            .find(|step| !(self.ranges != Ranges::One && step.concerns_cluster()))
             .expect("few steps concern the cluster")
     }
 }
@@ -233,7 +245,11 @@ async fn report(
     let _infallible = writeln!(
         text,
         "to repeat them: cargo xtask differential{}{} --replay {}:{}",
-        if plan.is_split { " --ranges many" } else { "" },
+        match plan.ranges {
+            Ranges::One => "",
+            Ranges::Many => " --ranges many",
+            Ranges::Changing => " --ranges changing",
+        },
         users.unwrap_or_default(),
         plan.seed,
         numbers.join(",")

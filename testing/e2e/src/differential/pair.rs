@@ -11,8 +11,10 @@ use proto::etcdserverpb::request_op::Request;
 use proto::method::{kv, lease};
 use tonic::Code;
 
+use super::Ranges;
 use super::gateway::Gateway;
 use super::normalize::{Response, ServerIds, equal, normalize_ties};
+use super::operator::Operator;
 use super::services::{self, Known};
 use super::users::{self, Logins};
 use super::variants::Faulty;
@@ -25,6 +27,8 @@ use crate::tools::Program;
 
 /// The boundaries of a split keyspace. Some are keys of the steps and some are not. The last one divides the queue of a lock.
 const BOUNDARIES: &str = "a/10,a/25,b,b/1,d,of2/1";
+/// Only ranges without recent writes merge, so some of these have few keys between them, or none.
+const CHANGING_BOUNDARIES: &str = "a/10,a/10+,a/11,a/25,a/25+,a/26,b,b+,b/1,d,of2/1";
 
 /// Two responses to the same request that should be equal.
 #[derive(Debug, Clone, PartialEq)]
@@ -48,6 +52,8 @@ impl fmt::Display for Difference {
 
 /// One of the two servers.
 struct Side {
+    /// It ends before the cluster.
+    _operator: Option<Operator>,
     cluster: Cluster,
     client: Client,
     gateway: Gateway,
@@ -61,7 +67,8 @@ struct Side {
 }
 
 impl Side {
-    fn start(program: &Program, files: &Arc<Files>, plan: &Plan, is_split: bool) -> Result<Self> {
+    fn start(program: &Program, files: &Arc<Files>, plan: &Plan, ranges: Ranges) -> Result<Self> {
+        let is_split = ranges != Ranges::One;
         let (default_tls_port, split_port) = (ports::free()?, ports::free()?);
         let tls_port = if is_split { ports::free()? } else { default_tls_port };
         let mut cluster = Cluster::spawn_with(program, 1, |settings| {
@@ -80,17 +87,36 @@ impl Side {
         })?;
         cluster.wait_ready()?;
         let mut endpoint = cluster.endpoints();
-        if is_split {
-            crate::shell::run(
+        let operator = match ranges {
+            Ranges::One => None,
+            Ranges::Many => crate::shell::run(
                 &endpoint,
                 &format!("keyspace create split --split-at={BOUNDARIES}"),
-            )?;
+            )
+            .map(|_| None)?,
+            Ranges::Changing => {
+                crate::shell::run(
+                    &endpoint,
+                    "keyspace create split --replicas=1; range move 3 --leader=m1",
+                )?;
+                let token = format!("--token={}", crate::shell::run(&endpoint, "node token")?);
+                let mut second = cluster.joining_node("m2", &[&token])?;
+                second
+                    .program
+                    .extra
+                    .retain(|flag| !cluster.servers[0].settings.program.extra.contains(flag));
+                cluster.join(second)?.wait_ready()?;
+                Some(Operator::start(endpoint.clone(), CHANGING_BOUNDARIES, plan.seed))
+            }
+        };
+        if is_split {
             endpoint = format!("127.0.0.1:{split_port}");
         }
         let client = Client::new(&endpoint)?;
         let gateway = Gateway::new(&endpoint);
         let ids = ServerIds::of(&pb::ResponseHeader::default());
         Ok(Self {
+            _operator: operator,
             cluster,
             client,
             gateway,
@@ -213,8 +239,8 @@ impl Pair {
     pub async fn start(oracle: &Program, subject: &Program, plan: &Plan) -> Result<Self> {
         let files = Arc::new(Files::new()?);
         let mut pair = Self {
-            oracle: Side::start(oracle, &files, plan, false)?,
-            subject: Side::start(subject, &files, plan, plan.is_split)?,
+            oracle: Side::start(oracle, &files, plan, Ranges::One)?,
+            subject: Side::start(subject, &files, plan, plan.ranges)?,
             faulty: plan.variant.map(Faulty::new),
             current: 1,
             compacted: 0,

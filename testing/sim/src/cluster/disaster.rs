@@ -83,6 +83,10 @@ impl Cluster {
                 _ => ClientRequest::Put { key, lease: None, prev: false, bytes: 0 },
             };
             keyspaces.iter().try_for_each(|&keyspace| self.probe(keyspace, request).map(drop))?;
+            if let Some(id) = self.leader().filter(|_| self.plan.profile.resizes && round % 4 == 0)
+            {
+                keyspaces.iter().try_for_each(|&keyspace| self.resize(id, keyspace))?;
+            }
             let pause = self.draw_us(self.plan.profile.election_us / 10);
             self.run_for(pause)?;
         }

@@ -146,6 +146,10 @@ impl Cluster {
             | TaskKind::Reload => {
                 return self.queue_job(id, task);
             }
+            TaskKind::Resize => {
+                self.target_resize(id, "targeted: power failure before the write of a resize");
+                return self.queue_job(id, task);
+            }
             TaskKind::Evaluate => self.tally.count("long evaluation"),
             TaskKind::Apply => self.tally.count("long application"),
             TaskKind::Scan | TaskKind::Plan | TaskKind::Free | TaskKind::Hash | TaskKind::Load => {}
@@ -239,9 +243,16 @@ impl Cluster {
             TaskKind::Collect => "collection",
             TaskKind::Move => "move of a snapshot",
             TaskKind::Merge => "merge",
+            TaskKind::Resize => "resize: written",
             _ => "reload",
         });
-        self.step(id, Input::TaskDone(task))
+        let is_resize = task.kind == TaskKind::Resize;
+        self.step(id, Input::TaskDone(task))?;
+        if is_resize {
+            self.target_resize(id, "targeted: power failure after the write of a resize");
+            self.observe_resized(id)?;
+        }
+        Ok(())
     }
 }
 

@@ -70,6 +70,7 @@ impl Cluster {
         let asked = Asked { source, at: self.now, revision: self.clients.newest(source) };
         let mut data = None;
         change.split_at = self.draw_boundaries();
+        self.draw_splitting(&mut change);
         match kind {
             // A loaded keyspace has a single replica at first.
             _ if self.loses_disks() && self.repair.is_some() => {}
@@ -253,7 +254,10 @@ impl Cluster {
         for range in self.hosts[&id].ranges() {
             let Some(view) = self.view(id, range) else { continue };
             self.jobs.compacted.entry(range).or_default().insert(view.compacted().0);
-            if view.applied().index > 0 && self.jobs.started.insert(range) {
+            if view.applied().index > 0
+                && self.jobs.started.insert(range)
+                && view.span_version() == 0
+            {
                 self.check_loaded(&catalog, range, &view).map_err(in_range(id, range))?;
             }
         }

@@ -16,6 +16,7 @@ mod queries;
 mod ranges;
 mod record;
 mod repair;
+mod resizes;
 mod routes;
 mod split;
 mod split_reads;
@@ -173,6 +174,8 @@ pub(crate) struct Cluster {
     moves: moves::Observed,
     jobs: jobs::Observed,
     roots: BTreeMap<RangeId, split::Root>,
+    /// The last event of the catalog that the tally has counted.
+    last_event: u64,
     tally: Tally,
     /// Whether a majority was lost. A recovery breaks the rules of Raft.
     is_after_disaster: bool,
@@ -202,6 +205,7 @@ impl Cluster {
             moves: moves::Observed::default(),
             jobs: jobs::Observed::default(),
             roots: BTreeMap::new(),
+            last_event: 0,
             tally: Tally::default(),
             is_after_disaster: false,
             healed: false,

@@ -108,6 +108,9 @@ impl Cluster {
             let rules = self.draw_rules();
             return self.create_keyspace(id, change(KeyspaceAction::Create, Some(rules)));
         };
+        if self.plan.profile.resizes && self.net.draw(3) == 0 {
+            return self.resize(id, keyspace);
+        }
         let key = self.net.draw(self.plan.profile.keys.min(5));
         let request = match self.net.draw(DELETE_ONE_IN) {
             // A split keyspace needs longer to spread over the nodes.
@@ -187,6 +190,7 @@ impl Cluster {
         if nodes.iter().any(|node| node.duty == Duty::Leaving)
             || placement::plan_voters(&nodes, leader, &tiers).is_some()
             || !catalog.running_jobs()?.is_empty()
+            || !self.have_spans_converged(&catalog)?
             || !placement::plan(&nodes, &mut ranges).is_empty()
             || !ranges.iter().all(|range| self.is_settled(range, &nodes))
         {

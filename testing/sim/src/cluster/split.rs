@@ -21,10 +21,10 @@ use crate::judge::record;
 /// What the simulator has observed of a root.
 #[derive(Default)]
 pub(super) struct Root {
-    /// The data ranges in key order.
-    ranges: Vec<RangeId>,
+    /// All data ranges that it has ever had, by their first keys, which never change.
+    ranges: std::collections::BTreeSet<(Bytes, RangeId)>,
     /// For some revisions of the root, the last revision of each data range.
-    expected: BTreeMap<i64, Vec<i64>>,
+    expected: BTreeMap<i64, Vec<(RangeId, i64)>>,
 }
 
 /// A plan begins after this time at the latest.
@@ -65,22 +65,27 @@ impl Cluster {
             return Ok(());
         };
         let root = self.roots.entry(range).or_default();
-        if !root.expected.contains_key(&view.revision().0) {
-            root.ranges = layout.ranges().iter().map(|span| RangeId(span.id)).collect();
-            let rows = root
-                .ranges
-                .iter()
-                .map(|range| RangeRow::of(&view, range.0).map(|row| row.revision));
-            root.expected
-                .insert(view.revision().0, rows.collect::<Result<_, _>>().map_err(unreadable)?);
+        root.ranges
+            .extend(layout.ranges().iter().map(|span| (span.start.clone(), RangeId(span.id))));
+        if let std::collections::btree_map::Entry::Vacant(place) =
+            root.expected.entry(view.revision().0)
+        {
+            let rows = layout.ranges().iter().map(|span| {
+                RangeRow::of(&view, span.id).map(|row| (RangeId(span.id), row.revision))
+            });
+            place.insert(rows.collect::<Result<_, _>>().map_err(unreadable)?);
         }
         Ok(())
     }
 
     /// The first range of a keyspace, and the data ranges that it is known to have.
     pub(super) fn ranges_of(&self, first: RangeId) -> impl Iterator<Item = RangeId> {
-        std::iter::once(first)
-            .chain(self.roots.get(&first).into_iter().flat_map(|root| root.ranges.iter().copied()))
+        std::iter::once(first).chain(
+            self.roots
+                .get(&first)
+                .into_iter()
+                .flat_map(|root| root.ranges.iter().map(|(_, range)| *range)),
+        )
     }
 
     /// The commits of all ranges of a keyspace, each with the time at which the first node has applied its revision.
@@ -108,12 +113,10 @@ impl Cluster {
             .roots
             .get(&first)
             .filter(|_| catalogs.any(|catalog| catalog.was_deleted(first)))?;
-        let is_applied =
-            |(range, &revision)| self.rules.get(range).map_or(1, Rules::revision) >= revision;
-        let last = root
-            .expected
-            .iter()
-            .rfind(|(_, revisions)| root.ranges.iter().zip(*revisions).all(is_applied));
+        let is_applied = |&(range, revision): &(RangeId, i64)| {
+            self.rules.get(&range).map_or(1, Rules::revision) >= revision
+        };
+        let last = root.expected.iter().rfind(|(_, revisions)| revisions.iter().all(is_applied));
         let last = last.map_or(Revision::FIRST.0, |(&revision, _)| revision);
         Some((last, self.commits_of(first).range(last + 1..).map(|(_, (_, at))| *at).min()?))
     }

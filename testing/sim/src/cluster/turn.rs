@@ -290,6 +290,9 @@ impl Cluster {
 
     fn execute_output(&mut self, id: NodeId, output: Output<Engine>) -> Result<(), Finding> {
         self.check_jobs(id)?;
+        if output.published.iter().any(|(range, _)| *range == Catalog::RANGE) {
+            self.check_descriptors(id)?;
+        }
         for range in output.replaced {
             self.tally.count("snapshot installed");
             self.notify_frontend(id, range, None);
@@ -464,6 +467,7 @@ impl Cluster {
         while let Some(process) = self.process(id) {
             let next = process.core.next_snapshot(local).map_err(|error| fatal(id, &error))?;
             let Some((out, view)) = next else { break };
+            self.check_snapshot(id, out.range, &view)?;
             self.send_snapshot(id, out, view);
         }
         Ok(())

@@ -39,6 +39,10 @@ pub(super) struct Entry {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     split_at: Vec<Key>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    automatic_boundaries: Vec<Key>,
+    split: String,
+    range_bytes: u64,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     prefix_rules: Vec<PrefixRules>,
 }
 
@@ -112,8 +116,11 @@ pub(super) fn snapshot_file(dir: &Path, name: &str) -> PathBuf {
 
 impl Entry {
     pub(super) fn new(keyspace: pb::Keyspace, content: Content) -> Self {
+        let split = keyspace.split().as_str_name().to_owned();
         let pb::Keyspace {
             name,
+            range_bytes,
+            automatic_boundaries,
             quota_bytes,
             rate_limit,
             port,
@@ -136,6 +143,9 @@ impl Entry {
             port,
             rules: rules.unwrap_or_default().into(),
             split_at: split_at.into_iter().map(Key::from).collect(),
+            automatic_boundaries: automatic_boundaries.into_iter().map(Key::from).collect(),
+            split,
+            range_bytes,
             prefix_rules: prefix_rules.into_iter().map(of_prefix).collect(),
         }
     }
@@ -166,6 +176,14 @@ impl Entry {
             rules: Some(self.rules.clone().into()),
             split_at: self.split_at.iter().cloned().map(Bytes::from).collect(),
             prefix_rules: self.prefix_rules.iter().cloned().map(of_prefix).collect(),
+            automatic_boundaries: self
+                .automatic_boundaries
+                .iter()
+                .cloned()
+                .map(Bytes::from)
+                .collect(),
+            split: pb::SplitMode::from_str_name(&self.split).unwrap_or_default().into(),
+            range_bytes: self.range_bytes,
             anonymous: true,
             origin: self.restored_origin(),
             ..Default::default()

@@ -147,9 +147,6 @@ type Held = (LeaseId, Vec<KeySpan>);
 
 /// The spans that may have keys of each lease, by lease and key.
 fn held_spans(view: &View) -> Result<impl Iterator<Item = Result<Held, Error>>, Error> {
-    let layout = Layout::of(view)?;
-    let spans: BTreeMap<_, _> =
-        layout.iter().flat_map(Layout::ranges).map(|range| (range.id, range.keys())).collect();
     Ok(view.meta_scan(meta::ATTACHED)?.chain(view.meta_scan(rows::HOLDERS)?).map(move |row| {
         let (row, value) = row?;
         if let Some((lease, key)) = attached::parse(&row) {
@@ -157,9 +154,7 @@ fn held_spans(view: &View) -> Result<impl Iterator<Item = Result<Held, Error>>, 
         }
         let lease = row.strip_prefix(rows::HOLDERS).and_then(|id| id.try_into().ok());
         let lease = lease.ok_or_else(|| Error::Storage("invalid row of a lease".into()))?;
-        let holders = rows::decode::<rows::Holders>(value)?.ranges;
-        let mut held: Vec<_> = holders.iter().filter_map(|id| spans.get(id).cloned()).collect();
-        held.sort_by(|a, b| a.start.cmp(&b.start));
+        let held = rows::decode::<rows::Holders>(value)?.spans.iter().map(DataSpan::keys).collect();
         Ok((LeaseId(i64::from_be_bytes(lease)), held))
     }))
 }
@@ -170,12 +165,12 @@ fn held_spans(view: &View) -> Result<impl Iterator<Item = Result<Held, Error>>, 
 /// If the state has keys, or cannot be read.
 pub fn root_rows(view: &View, layout: &Layout) -> Result<(Vec<Bytes>, Vec<Row>), StateError> {
     check_span(view, &KeySpan::new(Bytes::new(), Bytes::new()))?;
-    let (mut markers, mut holders) = (Vec::new(), BTreeMap::<_, Vec<u64>>::new());
+    let (mut markers, mut holders) = (Vec::new(), BTreeMap::<_, Vec<KeySpan>>::new());
     for row in view.meta_scan(meta::ATTACHED)? {
         let (row, _) = row?;
         let marker = attached::parse(&row).filter(|&(_, key)| layout.locate(key).start == key);
         let (lease, key) = marker.ok_or_else(|| invalid("a lease has keys in an unknown range"))?;
-        holders.entry(lease).or_default().push(layout.locate(key).id);
+        holders.entry(lease).or_default().push(layout.locate(key).keys());
         markers.push(row);
     }
     let Cut { revision, compacted } = Cut::of(view);

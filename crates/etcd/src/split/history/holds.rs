@@ -4,14 +4,15 @@
 //! the hold keeps the last one that has revision 40. When a client compacts at 90, A refuses other reads below 90 as usual. The
 //! queries of the snapshot use the kept view.
 //!
-//! The kept view has all changes of the cut, because a range applies the writes that precede a compaction first.
+//! The kept view has all changes of the cut, because a range applies the writes that precede a compaction first. In the same way,
+//! a reader's hold keeps the last view before a split or a merge.
 //!
 //! Caveat: holds are in memory. If no replica with a hold remains after a compaction, the reader fails.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mvcc::{Revision, View};
+use mvcc::View;
 
 use super::{Cut, HoldQuery};
 use crate::split::{Query, QueryKind};
@@ -33,6 +34,8 @@ enum Holder {
 
 struct Hold {
     cut: Cut,
+    /// The latest span that the holder can read.
+    span_version: u64,
     until: Option<Duration>,
     view: Option<View>,
 }
@@ -49,7 +52,7 @@ impl Holds {
         let (cut, ranges) = wanted.unzip();
         self.retain(|holder, hold| holder != Holder::Job(job) || Some(hold.cut) == cut);
         for (range, cut) in ranges.into_iter().flatten().zip(cut.into_iter().cycle()) {
-            let hold = Hold { cut, until: None, view: None };
+            let hold = Hold { cut, span_version: u64::MAX, until: None, view: None };
             self.ranges.entry(range).or_default().entry(Holder::Job(job)).or_insert(hold);
         }
     }
@@ -65,16 +68,22 @@ impl Holds {
     pub fn receive(&mut self, now: Duration, range: u64, query: &Query, current: View) -> View {
         match &query.kind {
             Some(QueryKind::History(page)) => {
-                return self.view_for(range, page.cut, Revision(query.needs), current);
+                return self.view_for(range, page.cut, query, current);
             }
-            Some(QueryKind::Hold(hold)) => self.request(now, range, *hold),
+            Some(QueryKind::Hold(hold)) => self.request(now, range, query.span_version, *hold),
             _ => {}
         }
         current
     }
 
     /// Begins, renews or ends the hold of a reader.
-    pub(super) fn request(&mut self, now: Duration, range: u64, query: HoldQuery) {
+    pub(super) fn request(
+        &mut self,
+        now: Duration,
+        range: u64,
+        span_version: u64,
+        query: HoldQuery,
+    ) {
         let (holds, holder) = (self.ranges.entry(range).or_default(), Holder::Reader(query.reader));
         let view = holds.remove(&holder).and_then(|old| old.view);
         let Some(cut) = query.cut else { return };
@@ -82,7 +91,7 @@ impl Holds {
         if let Some((_, first)) = readers.clone().min().filter(|_| readers.count() >= READERS_MAX) {
             holds.remove(&first);
         }
-        holds.insert(holder, Hold { cut, until: Some(now + HOLD_TIME), view });
+        holds.insert(holder, Hold { cut, span_version, until: Some(now + HOLD_TIME), view });
     }
 
     /// Ends the holds that were not renewed.
@@ -94,7 +103,9 @@ impl Holds {
     pub fn offer(&mut self, range: u64, view: impl FnOnce() -> View) {
         let Some(holds) = self.ranges.get_mut(&range) else { return };
         let view = view();
-        for hold in holds.values_mut().filter(|hold| view.compacted().0 <= hold.cut.compacted) {
+        for hold in holds.values_mut().filter(|hold| {
+            view.compacted().0 <= hold.cut.compacted && view.span_version() <= hold.span_version
+        }) {
             hold.view = Some(view.clone());
         }
     }
@@ -104,16 +115,19 @@ impl Holds {
         self.ranges.get_mut(&range).into_iter().flatten().for_each(|(_, hold)| hold.view = None);
     }
 
-    /// The view for a query that `needs` a revision: the `current` one, unless only a kept one has the cut.
-    pub(super) fn view_for(&self, range: u64, cut: Cut, needs: Revision, current: View) -> View {
+    /// The view for a query: the `current` one, unless only a kept one has the cut.
+    pub(super) fn view_for(&self, range: u64, cut: Cut, query: &Query, current: View) -> View {
         let kept = self
             .ranges
             .get(&range)
             .into_iter()
             .flatten()
             .filter_map(|(_, hold)| hold.view.as_ref());
-        let has_cut =
-            |view: &&View| view.compacted().0 <= cut.compacted && view.revision() >= needs;
+        let has_cut = |view: &&View| {
+            view.compacted().0 <= cut.compacted
+                && view.span_version() == query.span_version
+                && query.is_answerable_in(view)
+        };
         std::iter::once(&current).chain(kept).find(has_cut).cloned().unwrap_or(current)
     }
 

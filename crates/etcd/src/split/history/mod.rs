@@ -85,13 +85,13 @@ impl Source {
     /// The query for a page of this range.
     #[must_use]
     pub fn query(&self, query: HistoryQuery) -> Query {
-        Query::new(Revision(self.needs), QueryKind::History(query))
+        Query::new(self.span.version, Revision(self.needs), QueryKind::History(query))
     }
 
     /// The query for a hold in this range.
     #[must_use]
     pub fn hold(&self, query: HoldQuery) -> Query {
-        Query::new(Revision(self.needs), QueryKind::Hold(query))
+        Query::new(self.span.version, Revision(self.needs), QueryKind::Hold(query))
     }
 }
 
@@ -113,7 +113,11 @@ impl TryFrom<Answer> for HistoryPage {
 /// If the boundaries are empty keys, or not in ascending order.
 pub fn planned_layout(split_at: &[Bytes]) -> Result<Layout, Error> {
     let bounds = [&[Bytes::new()], split_at, &[Bytes::new()]].concat();
-    let span =
-        |(id, two): (u64, &[Bytes])| DataSpan { id, start: two[0].clone(), end: two[1].clone() };
+    let span = |(id, two): (u64, &[Bytes])| DataSpan {
+        id,
+        start: two[0].clone(),
+        end: two[1].clone(),
+        version: 0,
+    };
     Layout::new((0..).zip(bounds.windows(2)).map(span).collect())
 }

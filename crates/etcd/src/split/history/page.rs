@@ -53,7 +53,7 @@ pub(super) struct Cursor {
     revision: i64,
     /// Of a version.
     #[prost(bytes = "bytes", tag = "2")]
-    key: Bytes,
+    pub(super) key: Bytes,
     /// Of an event: the number of earlier ones in its commit, and the amount by which its position was raised.
     #[prost(uint64, tag = "3")]
     offset: u64,

@@ -44,6 +44,12 @@ pub struct Reader {
     heads: BTreeSet<(i64, u32, usize)>,
     versions: Option<HistoryPage>,
     failures: u32,
+    /// The revision of the last merged event, and the number of merged events with this revision.
+    merged: (i64, usize),
+    /// The number of events that the streams repeat after [`Reader::follow`].
+    repeated: usize,
+    /// The versions before this key were read from earlier sources.
+    unread: bytes::Bytes,
 }
 
 impl Reader {
@@ -55,9 +61,45 @@ impl Reader {
         };
         let stream = |source| Stream { source, after: None, events: VecDeque::new() };
         let streams: Vec<_> = sources.into_iter().filter(overlaps).map(stream).collect();
+        let unread = span.start.clone();
         let of_all = |kind| (0..streams.len()).map(move |at| (kind, at));
         let wanted = of_all(false).chain(of_all(true)).collect();
-        Self { cut, span, streams, wanted, heads: BTreeSet::new(), versions: None, failures: 0 }
+        Self {
+            cut,
+            span,
+            streams,
+            wanted,
+            heads: BTreeSet::new(),
+            versions: None,
+            failures: 0,
+            merged: (cut.compacted, 0),
+            repeated: 0,
+            unread,
+        }
+    }
+
+    /// Continues with other sources instead of receiving a result, because ranges were split or merged.
+    ///
+    /// # Panics
+    /// If the last step was no query.
+    pub fn follow(&mut self, mut sources: Vec<Source>) {
+        let &(wants_events, at) = self.wanted.front().expect("the reader has asked");
+        sources.iter_mut().for_each(|source| source.needs = source.needs.min(self.cut.revision));
+        let mut next = Self::new(self.cut, sources, self.span.clone());
+        let Stream { source, after, .. } = &self.streams[at];
+        if wants_events {
+            next.wanted.retain(|&(of_events, _)| of_events);
+            (next.cut.compacted, next.merged.0) = (self.merged.0, self.merged.0);
+            (next.merged.1, next.repeated) = (self.merged.1, self.merged.1);
+        } else {
+            next.unread = (&source.span.start).max(&self.unread).clone();
+            let key = after.as_ref().map_or(&next.unread, |after| &after.key);
+            let first =
+                next.streams.partition_point(|one| one.source.span.start <= key).saturating_sub(1);
+            next.wanted.drain(..first);
+            next.streams[first].after.clone_from(after);
+        }
+        *self = next;
     }
 
     /// The next step. It repeats a query until it has received the answer.
@@ -71,7 +113,8 @@ impl Reader {
         let shares = if wants_events { self.streams.len().div_ceil(BUFFERED_PAGES_MAX) } else { 1 };
         let shares = shares.try_into().unwrap_or(u32::MAX);
         let Stream { source, after, .. } = &self.streams[at];
-        let (span, after) = (self.span.clone(), after.clone());
+        let start = if wants_events { &self.span.start } else { &self.unread }.clone();
+        let (span, after) = (DataSpan { start, ..self.span.clone() }, after.clone());
         Step::Ask(source.clone(), HistoryQuery { cut: self.cut, span, wants_events, after, shares })
     }
 
@@ -99,16 +142,25 @@ impl Reader {
         Ok(())
     }
 
-    /// Returns all pages, for a caller that can wait for `ask`. Do not continue after an error.
+    /// Returns all pages, for a caller that can wait for `ask`. If a range has changed, `current` returns the new sources. Do not
+    /// continue after an error.
     pub fn pages(
         mut self,
         mut ask: impl FnMut(&Source, HistoryQuery) -> Result<HistoryPage, Error>,
+        mut current: impl FnMut() -> Option<Vec<Source>>,
     ) -> impl Iterator<Item = Result<HistoryPage, Error>> {
         std::iter::from_fn(move || {
             loop {
                 match self.step() {
                     Step::Ask(source, query) => {
-                        if let Err(error) = self.receive(ask(&source, query)) {
+                        let result = ask(&source, query);
+                        let is_replaced =
+                            |all: &Vec<Source>| all.iter().all(|one| one.span != source.span);
+                        if matches!(result, Err(Error::RangeChanged | Error::KeyspaceNotFound))
+                            && let Some(sources) = current().filter(is_replaced)
+                        {
+                            self.follow(sources);
+                        } else if let Err(error) = self.receive(result) {
                             return Some(Err(error));
                         }
                     }
@@ -125,7 +177,7 @@ impl Reader {
         span: DataSpan,
     ) -> impl Iterator<Item = Result<HistoryPage, Error>> {
         let source = Source { span: DataSpan::default(), needs: view.revision().0 };
-        Self::new(Cut::of(view), vec![source], span).pages(|_, query| query.answer(view))
+        Self::new(Cut::of(view), vec![source], span).pages(|_, query| query.answer(view), || None)
     }
 
     fn advance(&mut self, wants_events: bool, at: usize) {
@@ -146,7 +198,13 @@ impl Reader {
         {
             let event = self.streams[at].events.pop_front().expect("a head is an event");
             bytes += ITEM_BYTES + event.key.len();
-            page.events.push(event);
+            if self.repeated > 0 {
+                self.repeated -= 1;
+            } else {
+                let earlier = if event.revision == self.merged.0 { self.merged.1 } else { 0 };
+                self.merged = (event.revision, earlier + 1);
+                page.events.push(event);
+            }
             self.advance(true, at);
         }
         page

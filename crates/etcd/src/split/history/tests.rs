@@ -102,7 +102,7 @@ fn copy(root: &View, data: &[View], span: Option<&DataSpan>) -> Result<View, Fai
         let view = &data[usize::try_from(source.span.id).unwrap()];
         query.answer(view).and_then(|page| if is_lost { Err(Error::Timeout) } else { Ok(page) })
     };
-    for page in reader.pages(ask) {
+    for page in reader.pages(ask, || None) {
         builder.page(page?)?;
     }
     Ok(builder.finish()?.view())
@@ -130,7 +130,10 @@ fn divide_and_join(seed: u64) {
                 .filter_map(|record| record.unwrap().lease)
             {
                 let row = root.meta_get(&rows::holders_key(lease)).unwrap().unwrap();
-                assert!(rows::decode::<rows::Holders>(row).unwrap().ranges.contains(&span.id));
+                let held = rows::decode::<rows::Holders>(row).unwrap().spans;
+                assert!(
+                    held.iter().any(|held| held.covers(&span.start, span.keys().end.as_deref()))
+                );
             }
         }
         assert_eq!(
@@ -146,13 +149,78 @@ fn a_history_does_not_depend_on_boundaries() {
     (0..200).for_each(divide_and_join);
 }
 
+/// Splits a copy of a state in place, and returns the ranges.
+fn split(whole: &View, layout: &Layout) -> Vec<View> {
+    let (engine, applied) = (engine(), whole.applied());
+    let partition =
+        |number| Arc::new(mvcc::engine::partition::Partition::new(Arc::clone(&engine), number));
+    let open = |number| mvcc::State::open(partition(number)).unwrap();
+    let mut import = mvcc::Import::begin(partition(0), mvcc::Limits::default());
+    whole.export().for_each(|chunk| import.push(&chunk.unwrap()).unwrap());
+    import.finish().unwrap();
+    for span in &layout.ranges()[1..] {
+        let keys = mvcc::MovedKeys::Out(
+            span.start.clone(),
+            Some(mvcc::Heir { partition: span.id, applied, meta: Vec::new() }),
+        );
+        open(span.id - 1)
+            .resizer()
+            .unwrap()
+            .run(&mvcc::Resize { applied, span_version: 1, meta: Vec::new(), keys })
+            .unwrap();
+    }
+    layout.ranges().iter().map(|span| open(span.id).view()).collect()
+}
+
+/// The boundaries change between any two pages.
+fn resize_during_snapshot(seed: u64) {
+    let mut random = Random(seed);
+    let whole = random.keyspace().view();
+    let mut builder =
+        Builder::begin(engine(), mvcc::Limits::default(), Cut::of(&whole), None).unwrap();
+    keyspace_rows(&whole).unwrap().for_each(|row| builder.row(row.unwrap()).unwrap());
+    let mut reader =
+        Reader::new(Cut::of(&whole), Source::all(&whole, 0).unwrap(), DataSpan::default());
+    let mut data = vec![whole.clone()];
+    loop {
+        match reader.step() {
+            Step::Ask(..) if random.below(8) == 0 => {
+                let layout = random.layout();
+                data = split(&whole, &layout);
+                reader.follow(
+                    layout
+                        .ranges()
+                        .iter()
+                        .map(|span| Source { span: span.clone(), needs: 0 })
+                        .collect(),
+                );
+            }
+            Step::Ask(source, query) => reader
+                .receive(query.answer(&data[usize::try_from(source.span.id).unwrap()]))
+                .unwrap(),
+            Step::Page(page) => builder.page(page).unwrap(),
+            Step::End => break,
+        }
+    }
+    assert_eq!(
+        builder.finish().unwrap().view().hash().unwrap(),
+        whole.hash().unwrap(),
+        "seed {seed}"
+    );
+}
+
+#[test]
+fn a_snapshot_follows_splits_and_merges() {
+    (0..100).for_each(resize_during_snapshot);
+}
+
 fn compact_during_snapshot(seed: u64) {
     let mut whole = Random(seed).keyspace();
     let root = whole.view();
     compact(&mut whole, root.compacted().0 + 1);
     let reader = Reader::new(Cut::of(&root), Source::all(&root, 0).unwrap(), DataSpan::default());
     assert_eq!(
-        reader.pages(|_, query| query.answer(&whole.view())).find_map(Result::err),
+        reader.pages(|_, query| query.answer(&whole.view()), || None).find_map(Result::err),
         Some(Error::Compacted)
     );
 }
@@ -165,9 +233,10 @@ fn a_compaction_causes_no_wrong_snapshot() {
 #[test]
 fn every_variant_is_caught() {
     let mut search = broken::Search::new("snapshots");
-    for name in ["DividesWithoutPositions", "CopiesCompactedHistory"] {
+    for name in ["DividesWithoutPositions", "CopiesCompactedHistory", "SplitsWithoutPositions"] {
         search.variant(name, None, 0..20, |seed| {
             divide_and_join(seed);
+            resize_during_snapshot(seed);
             compact_during_snapshot(seed);
             Ok(())
         });
@@ -180,25 +249,27 @@ fn a_hold_keeps_the_history_until_it_ends() {
     let ends: [fn(&mut Holds, HoldQuery); 4] = [
         |holds, _| holds.expire(2 * HOLD_TIME),
         |holds, _| holds.forget(5),
-        |holds, query| holds.request(HOLD_TIME, 5, HoldQuery { cut: None, ..query }),
+        |holds, query| holds.request(HOLD_TIME, 5, 0, HoldQuery { cut: None, ..query }),
         |holds, query| {
-            (1..100)
-                .for_each(|reader| holds.request(2 * HOLD_TIME, 5, HoldQuery { reader, ..query }))
+            (1..100).for_each(|reader| {
+                holds.request(2 * HOLD_TIME, 5, 0, HoldQuery { reader, ..query })
+            })
         },
     ];
     for end in ends {
         let (mut whole, mut holds) = (Random(1).keyspace(), Holds::default());
         let (root, cut, needs) = (whole.view(), Cut::of(&whole.view()), whole.revision());
         let query = HoldQuery { reader: 0, cut: Some(cut) };
-        holds.request(Duration::ZERO, 5, query);
+        holds.request(Duration::ZERO, 5, 0, query);
         holds.set_job(9, Some((cut, vec![6])));
         for revision in [20, 21] {
             [5, 6].into_iter().for_each(|range| holds.offer(range, || whole.view()));
             compact(&mut whole, revision);
         }
-        holds.request(HOLD_TIME, 5, query);
+        holds.request(HOLD_TIME, 5, 0, query);
         holds.expire(HOLD_TIME);
         let readable = |holds: &Holds, needs| {
+            let needs = &crate::split::Query::new(0, needs, crate::split::QueryKind::Hold(query));
             [5, 6].map(|range| {
                 copy(&root, &[holds.view_for(range, cut, needs, whole.view())], None).is_ok()
             })

@@ -28,6 +28,7 @@ pub(in crate::watch) struct Cursors(BTreeMap<Place, (EventCursor, Option<Bytes>)
 
 /// A range that may have events.
 struct Source {
+    span_version: u64,
     interest: Interest,
     /// The last revision to read.
     to: Revision,
@@ -91,7 +92,11 @@ impl Merge {
                 unasked.extend(known.is_none().then_some(place));
                 let (next, next_key) = known.cloned().unwrap_or((revisions.start.into(), None));
                 let (events, interest) = (VecDeque::new(), interest.clone());
-                sources.insert(place, Source { interest, to, events, next, next_key, asked: None });
+                let span_version = layout.ranges()[place].version;
+                sources.insert(
+                    place,
+                    Source { span_version, interest, to, events, next, next_key, asked: None },
+                );
             }
         }
         Ok(Self {
@@ -161,6 +166,7 @@ impl Merge {
                 end: source.interest.keys.end.clone(),
                 wants_previous: source.interest.with_previous > 0,
                 bytes_max: share.max(free) as u64,
+                span_version: source.span_version,
                 must_advance,
             };
             source.asked = Some(queries.ask(now, place, query, is_patient));

@@ -23,6 +23,10 @@
 //! Under constant writes, the hub would move on while a cohort waits for its last pages, and the cohort would never be synced. So
 //! a round waits for a window that can reach the hub.
 //!
+//! # Splits and merges
+//!
+//! With a new layout, the hub drops its pages, and asks the new ranges from the same revision on. Synced watchers remain so.
+//!
 //! # Compaction
 //!
 //! Data ranges follow a compaction later than the root. Only a new watch is checked against the root. A running watch continues,
@@ -130,14 +134,19 @@ impl Hub {
     /// # Errors
     /// Those of the engine. Drop the hub then.
     pub fn observe(&mut self, view: &View) -> Result<(), ReadError> {
-        if self.ranges.is_none() && !self.is_unsplit {
+        if self.ranges.is_none() && (!self.is_unsplit || view.span_version() > 0) {
             match Layout::of(view).map_err(unreadable)? {
                 Some(layout) => self.split(layout, view)?,
-                // A root has its layout before its first revision.
+                // A keyspace that was created with boundaries has its layout before its first revision.
                 None => self.is_unsplit = view.revision() > Revision::FIRST,
             }
         }
-        let Some(ranges) = &mut self.ranges else { return Ok(()) };
+        let Some(ranges) = &self.ranges else { return Ok(()) };
+        if let Some(layout) = ranges.layout.replaced_in(view).map_err(unreadable)? {
+            self.ranges_mut().layout = layout;
+            self.follow_layout();
+        }
+        let ranges = self.ranges_mut();
         ranges.is_due |= view.revision() > ranges.revision && ranges.round.is_none();
         ranges.revision = ranges.revision.max(view.revision());
         if view.compacted() > ranges.compacted {
@@ -154,7 +163,7 @@ impl Hub {
     }
 
     fn split(&mut self, layout: Layout, root: &View) -> Result<(), ReadError> {
-        let mut ranges = Ranges {
+        let ranges = Ranges {
             layout,
             revision: self.revision,
             compacted: root.compacted(),
@@ -167,9 +176,30 @@ impl Hub {
             progress_requests: BTreeMap::new(),
             is_due: true,
         };
-        self.topics.iter().for_each(|(key, topic)| ranges.topic_added(key, topic));
         self.ranges = Some(Box::new(ranges));
+        self.follow_layout();
         Ok(())
+    }
+
+    /// Drops everything that depends on the previous layout.
+    fn follow_layout(&mut self) {
+        let Some(ranges) = &mut self.ranges else { return };
+        (ranges.watched, ranges.round, ranges.replay, ranges.is_due) =
+            (Interests::default(), None, None, true);
+        ranges.queries.reset();
+        self.topics.iter().for_each(|(key, topic)| ranges.topic_added(key, topic));
+        for key in self.streams.iter().map(|(key, _)| key).collect::<Vec<_>>() {
+            self.streams[key].unfinished.iter_mut().for_each(|response| response.read_again());
+        }
+        if let Some(current) = self.current.take() {
+            self.forget_promises();
+            for key in current.reading.watchers() {
+                if self.watchers.get(key).is_some() {
+                    self.reschedule(key, current.from);
+                }
+            }
+        }
+        self.unpark(|_| true);
     }
 
     /// A recovery may have dropped changes that watchers have received. So its compaction also ends the running watches.
@@ -213,6 +243,8 @@ impl Hub {
     /// Receives the answer to a query, or `None` if the query has failed.
     pub fn answer(&mut self, now: Duration, id: QueryId, page: Option<EventPage>) {
         let Some(ranges) = &mut self.ranges else { return };
+        // The next step may find that the range has changed.
+        ranges.is_due |= page.is_none();
         let silent = ranges.queries.silent().len();
         let Some((place, outcome)) = ranges.queries.answered(now, id, page) else { return };
         ranges.deliver(id, place, outcome);

@@ -73,6 +73,11 @@ impl Queries {
         }
     }
 
+    /// Forgets all queries and ranges, because the layout has changed. Late answers are ignored.
+    pub(super) fn reset(&mut self) {
+        *self = Self { last_id: self.last_id, ..Self::new(self.silence) };
+    }
+
     pub(super) fn silent(&self) -> &BTreeMap<Place, Duration> {
         &self.silent
     }

@@ -137,7 +137,12 @@ impl Simulation {
             0 => _ = split.down.insert(self.below(4)),
             1..=8 => split.down.clear(),
             9..=12 => split.follow_compaction(self.below(4)),
-            13..=40 => self.hub.tick(self.now),
+            13 => {
+                split = split.with_boundaries(
+                    [["ab", "bb", "c"], ["ac", "b", "cb"]][usize::from(self.below(2) == 0)],
+                )
+            }
+            14..=40 => self.hub.tick(self.now),
             _ => {}
         }
         for _ in 0..self.below(12) {

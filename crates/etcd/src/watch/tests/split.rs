@@ -21,6 +21,7 @@ pub(super) struct Split {
     pub(super) down: BTreeSet<u64>,
     pub(super) queries: Vec<(QueryId, u64, EventsQuery)>,
     index: u64,
+    commits: Vec<Commit>,
 }
 
 impl Split {
@@ -32,6 +33,7 @@ impl Split {
             id,
             start: two[0].clone(),
             end: two[1].clone(),
+            version: 0,
         };
         let layout = Layout::new((0..).zip(edges.windows(2)).map(span).collect()).expect("sorted");
         let data = layout.ranges().iter().map(|span| (span.id, open())).collect();
@@ -43,6 +45,7 @@ impl Split {
             down: BTreeSet::new(),
             queries: Vec::new(),
             index: 0,
+            commits: Vec::new(),
         };
         split.set_row(row);
         split
@@ -61,6 +64,7 @@ impl Split {
 
     /// Divides a commit among the ranges. Each change is one operation of the transaction.
     pub(super) fn commit(&mut self, commit: &Commit) {
+        self.commits.push(commit.clone());
         let mut parts = BTreeMap::<u64, Vec<Change>>::new();
         for (position, change) in (0..).zip(&commit.changes) {
             let part = parts.entry(self.layout.locate(&change.key).id).or_default();
@@ -80,6 +84,18 @@ impl Split {
             ));
         }
         self.apply(None, batch(Commit::new(revision, Vec::new())));
+    }
+
+    /// The same history in other ranges, as after splits and merges. The queries under way are lost.
+    pub(super) fn with_boundaries(&self, boundaries: [&'static str; 3]) -> Self {
+        let mut new = Self::new(boundaries);
+        self.commits.iter().for_each(|commit| new.commit(commit));
+        new.apply(None, Batch { compact: Some(self.root.compacted()), ..Batch::default() });
+        let mut totals = crate::split::Totals::of(&self.root.view()).expect("memory does not fail");
+        totals.layout_version += 1;
+        new.set_row(rows::layout_row(&new.layout.clone().with_version(totals.layout_version)));
+        new.set_row(rows::totals_row(&totals));
+        new
     }
 
     /// Lets a data range follow the compaction of the root.

@@ -179,8 +179,13 @@ fn plan(
     let all = view.all_placed()?;
     let examined = all.iter().filter(|placed| placed.range.recovery.is_some());
     let recovering: BTreeSet<_> = examined.map(|placed| placed.keyspace.id()).collect();
+    let (mut changes, mut resized) = (Vec::new(), BTreeSet::new());
     for placed in all {
         dependents.add(&placed);
+        changes.extend(advance_resizes(view, &placed, nodes)?);
+        resized.extend(
+            placed.keyspace.resizes.concerns(placed.range.id()).then_some(placed.range.id().0),
+        );
         let placement = &placed.range.placement;
         let has_quorum = placement.has_quorum(nodes);
         for replica in placement.replicas.iter().filter(|one| one.state() != ReplicaState::Removed)
@@ -195,11 +200,17 @@ fn plan(
         if !tier.is_empty() && !survey.tiers.contains(tier) {
             survey.tiers.insert(tier.clone());
         }
-        if keyspace.phase() <= KeyspacePhase::Replicating && !recovering.contains(&keyspace.id()) {
+        if keyspace.phase() <= KeyspacePhase::Replicating
+            && keyspace.resizes.reserved() != Some(range.id())
+            && !recovering.contains(&keyspace.id())
+        {
             let load = loads.get(&range.id()).map(|&(load, _)| load).unwrap_or_default();
             // A sleeping root reports the size of its data ranges.
             let bytes = if placed.is_root() { 0 } else { load.bytes.min(1 << 50) };
             let load = load.requests_per_s.into();
+            for replica in placement.wanted().filter(|_| load > 0 && !placed.is_root()) {
+                *survey.loads.entry(replica.node).or_default() += load;
+            }
             ranges.push(placement::Range { load, bytes, ..placed.for_planner() });
         }
     }
@@ -211,5 +222,19 @@ fn plan(
         let generation = placement.generation;
         RangeChange { range: id, generation, step: Some(RangeStep::Plan(placement)) }
     };
-    Ok(Plan { changes: changed.into_iter().map(change).collect(), survey })
+    changes.extend(changed.into_iter().map(change).filter(|one| !resized.contains(&one.range)));
+    Ok(Plan { changes, survey })
+}
+
+/// For the first range of a keyspace: the report that lets a queued split or merge begin, if nothing holds it up any more.
+fn advance_resizes(
+    view: &View,
+    Placed { keyspace, range }: &Placed,
+    nodes: &[Node],
+) -> Result<Option<RangeChange>, Error> {
+    let is_due = range.root().is_none()
+        && !keyspace.resizes.queue.is_empty()
+        && keyspace.resize_waits_for(view, nodes)?.is_none();
+    let step = Some(RangeStep::Resize(catalog::ResizeReport::default()));
+    Ok(is_due.then_some(RangeChange { range: range.id().0, generation: 0, step }))
 }

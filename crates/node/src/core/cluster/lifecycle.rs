@@ -137,7 +137,8 @@ impl<E: Engine> Group<E> {
     pub(in crate::core) fn follow_records(&mut self, placed: &Placed, config: &CoreConfig) {
         let quota_bytes = placed.keyspace.effective_quota(&config.machine.limits);
         self.machine.set_quota(Some(quota_bytes).filter(|&bytes| bytes > 0));
-        self.root.iter_mut().for_each(|root| root.is_unsettled |= placed.keyspace.recoveries > 0);
+        self.planned_span = crate::core::resize::PlannedSpan::of(placed);
+        self.demand.follow(placed);
         self.keyspace.clone_from(&placed.keyspace.name);
         (self.rate_limit, self.generation) = (placed.keyspace.rate_limit, placed.range.generation);
         self.is_damaged |=
@@ -176,7 +177,10 @@ impl<E: Engine> Core<E> {
         }
         for id in keyspaces {
             ranges.extend(
-                view.keyspace(id).map_err(state_error)?.iter().flat_map(|one| one.ranges()),
+                view.keyspace(id)
+                    .map_err(state_error)?
+                    .iter()
+                    .flat_map(|one| one.ranges().chain(one.resizes.reserved())),
             );
         }
         if is_replaced {
@@ -228,12 +232,6 @@ impl<E: Engine> Core<E> {
     fn range_exists(&mut self, now: Duration, placed: &Placed) -> Result<(), Fatal> {
         let (range, placement) = (placed.range.id(), &placed.range.placement);
         self.moves.placement_changed(range);
-        if placed.keyspace.recoveries > 0
-            && placed.keyspace.is_split()
-            && placed.range.root().is_none()
-        {
-            self.wake(now, range)?;
-        }
         let serves = self.serves(placement);
         if let Some(turn) = self.turn(range) {
             turn.group.follow_records(placed, &turn.shared.config);
@@ -254,6 +252,7 @@ impl<E: Engine> Core<E> {
         if has_none {
             return Ok(());
         }
+        self.follow_resizes(now, placed)?;
         self.erasures.forget(range);
         let id = ReplicaId::new(own.id).ok_or_else(|| state_error("a replica has the id 0"))?;
         let is_founder = placement.founder_ids().contains(&own.id);
@@ -352,6 +351,9 @@ impl<E: Engine> Core<E> {
             None if is_founded => self.begin_founder(range, founders)?,
             None => Restored::blank(),
         };
+        if restored.applied.0 == 0 && placed.range.heir_ids().contains(&id.get()) {
+            self.shared.resizing.heirs.add(range);
+        }
         // A leader that the placement no longer lists was erased, so it has no lease.
         restored.hard_state.leader_support.take_if(|support| !nodes.contains_key(&support.leader));
         let template = match priority {
@@ -405,6 +407,7 @@ impl<E: Engine> Core<E> {
         self.ranges.forget(range);
         self.shared.checks.forget(range);
         self.shared.holds.forget(range.0);
+        self.shared.resizing.heirs.release(range);
         self.jobs.compactor.forget(range);
         self.lifecycle.recovered.remove(&range);
         self.shared.output.truncate.retain(|&(other, _)| other != range);
@@ -528,6 +531,12 @@ impl<E: Engine> Core<E> {
         from: NodeId,
         envelope: Envelope,
     ) -> Result<(), Fatal> {
+        let is_splitting = self.awaited_heirs().any(|heir| heir == envelope.range);
+        let (heirs, timeout) =
+            (&mut self.shared.resizing.heirs, self.shared.config.replica.election_timeout);
+        let Some(envelope) = heirs.intercept(now, (from, envelope), is_splitting, timeout) else {
+            return Ok(());
+        };
         let (range, store) = (envelope.range, &mut self.shared.store);
         let committed =
             |store: &multiraft::Store| store.replica(range).map(|own| own.raft().committed());

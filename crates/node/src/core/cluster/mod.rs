@@ -31,7 +31,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use catalog::{
     Catalog as _, JobAction, JobChange, NodeAction, NodeChange, Placed, RangeChange, RangeChanges,
-    RangeDescriptor, RangeStep, SYSTEM_RANGE, Settled, Survey,
+    RangeStep, SYSTEM_RANGE, Settled, Survey,
 };
 use etcd::{Error, Request};
 use multiraft::{NodeId, RangeId, Replica};
@@ -174,6 +174,7 @@ impl<E: Engine> Core<E> {
     /// Reports the busiest and the largest ranges that this member leads to the controller.
     fn measure_load(&mut self, now: Duration) -> Result<(), Fatal> {
         let Some(elapsed) = self.controller.begin_measurement(now) else { return Ok(()) };
+        self.split_hot_ranges(now, elapsed)?;
         let mut measured: Vec<_> =
             self.ranges.led_asleep().map(|(range, bytes)| (range, 0, bytes, false)).collect();
         for (range, group) in self.groups.iter_mut() {
@@ -252,8 +253,13 @@ impl<E: Engine> Core<E> {
     fn take_step(&mut self, now: Duration, range: RangeId) -> Result<bool, Fatal> {
         let Some(placed) = self.placed(range)? else { return Ok(true) };
         if placed.range.recovery.is_some() {
-            return self.recover_range(now, &placed.range);
+            return self.recover_range(now, &placed);
         }
+        Ok(self.take_resize_step(now, &placed)? & self.take_move_step(now, &placed)?)
+    }
+
+    fn take_move_step(&mut self, now: Duration, placed: &Placed) -> Result<bool, Fatal> {
+        let range = placed.range.id();
         let replica = self.shared.store.replica(range).filter(|own| own.raft().is_leader());
         let (Some(replica), placement) = (replica, &placed.range.placement) else {
             return Ok(true);
@@ -269,7 +275,7 @@ impl<E: Engine> Core<E> {
         let damaged = self.groups.get(range).map_or(&[][..], |group| &group.check.damaged);
         let root = placed.range.root().map(|root| self.placed(root)).transpose()?.flatten();
         let root = root.as_ref().map(|root| &root.range.placement);
-        match self.moves.next_step(replica, &placed, root, damaged, &self.shared.nodes) {
+        match self.moves.next_step(replica, placed, root, damaged, &self.shared.nodes) {
             Step::Rest => return Ok(true),
             Step::Transfer(to) if self.moves.may_transfer(range) => {
                 self.transfer(now, range, to)?
@@ -363,12 +369,16 @@ impl<E: Engine> Core<E> {
 
     /// Reports the end of this node's log, or removes the lost replicas if the catalog has chosen this node. Returns whether
     /// the range needs no further check before its descriptor changes.
-    pub(super) fn recover_range(
-        &mut self,
-        now: Duration,
-        range: &RangeDescriptor,
-    ) -> Result<bool, Fatal> {
+    pub(super) fn recover_range(&mut self, now: Duration, placed: &Placed) -> Result<bool, Fatal> {
+        let range = &placed.range;
         let (id, Some(recovery)) = (range.id(), &range.recovery) else { return Ok(true) };
+        if range.heirs > 0 && self.replica_with_data(id).is_none() {
+            let Some(log) = self.blank_heir(now, placed)? else { return Ok(false) };
+            if recovery.logs.get(&log.node) != Some(&log) {
+                self.moves.report(id, range.placement.generation, RangeStep::LogEnd(log));
+            }
+            return Ok(true);
+        }
         // The writes of a data range get no decisions before it has a leader again.
         let waiting = self
             .groups
@@ -415,7 +425,9 @@ impl<E: Engine> Core<E> {
         lost: &[ReplicaId],
     ) -> Result<(), Fatal> {
         tracing::warn!(range = range.0, "removing the lost replicas of a range without a quorum");
-        let is_split = self.placed(range)?.is_some_and(|placed| placed.keyspace.is_split());
+        let is_split = self.placed(range)?.is_some_and(|placed| {
+            placed.keyspace.is_split() || placed.keyspace.resizes.running.is_some()
+        });
         let raft = self.shared.store.raft_mut(range).expect("this node has a replica");
         if is_split {
             raft.skip_terms(now, recovery::SKIPPED_TERMS);

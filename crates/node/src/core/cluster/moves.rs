@@ -55,8 +55,9 @@ pub(in crate::core) struct Moves {
     transferred: BTreeMap<RangeId, Duration>,
     /// The number of transfers that the current check may still begin.
     transfers_left: usize,
-    /// Reports that the system range has not applied yet, each with the time at which to send it.
-    reports: BTreeMap<RangeId, (Duration, RangeChange)>,
+    /// Reports that the system range has not applied yet, each with the time at which to send it. A range can have one
+    /// on its placement, and one on a split or a merge.
+    reports: BTreeMap<(RangeId, bool), (Duration, RangeChange)>,
 }
 
 impl Moves {
@@ -163,15 +164,17 @@ impl Moves {
 
     /// Sends a report again and again, until the placement changes.
     pub(in crate::core) fn report(&mut self, range: RangeId, generation: u64, step: RangeStep) {
+        let key = (range, matches!(step, RangeStep::Resize(_)));
         let change = RangeChange { range: range.0, generation, step: Some(step) };
-        if self.reports.get(&range).is_none_or(|(_, before)| *before != change) {
-            self.reports.insert(range, (Duration::ZERO, change));
+        if self.reports.get(&key).is_none_or(|(_, before)| *before != change) {
+            self.reports.insert(key, (Duration::ZERO, change));
         }
     }
 
     /// The placement of a range has changed, so a report would have no effect.
     pub(in crate::core) fn placement_changed(&mut self, range: RangeId) {
-        self.reports.remove(&range);
+        self.reports.remove(&(range, false));
+        self.reports.remove(&(range, true));
     }
 }
 

@@ -1,7 +1,7 @@
 //! Decides what is written to the state engine next.
 //!
 //! All ranges share one engine. So one task combines the jobs of many ranges, and only one such task runs at a time.
-//! These are the jobs, the most urgent first:
+//! A split or a merge precedes them all, because its range waits. These are the jobs, the most urgent first:
 //!
 //! 1. Checkpoints. When they are due ([`checkpoints`](crate::core::checkpoints)), or a client waits for them, a *round*
 //!    begins, in which every range with new data writes it.
@@ -32,7 +32,6 @@ use raft::LogIndex;
 use crate::boot::{partitions_of, range_of};
 use crate::core::disk::checkpoints::INTERVAL_IF_FULL;
 use crate::core::range::Group;
-use crate::core::range::table::state_error;
 use crate::core::task::Then;
 use crate::core::{Core, Fatal, Task, TaskKind, Token};
 
@@ -164,6 +163,9 @@ impl<E: Engine> Core<E> {
         }
         let repeated = self.refused.take_if(|(at, _)| *at <= now);
         self.shared.output.tasks.extend(repeated.map(|(_, task)| task));
+        if self.backlog.busy.is_empty() {
+            self.schedule_resize()?;
+        }
         let has_time =
             self.memtable_bytes() < self.shared.config.checkpoints.memtable_bytes_max / 2;
         if self.backlog.last_task == Some(TaskKind::Checkpoint) && has_time {
@@ -212,7 +214,7 @@ impl<E: Engine> Core<E> {
         {
             let [own, staging] = partitions_of(range);
             assert_eq!(self.partition_in_use(range), Some(staging), "only a move ends the staging");
-            let target = Partition::open(Arc::clone(&self.engine), own).map_err(state_error)?;
+            let target = Partition::new(Arc::clone(&self.engine), own);
             jobs.push(
                 self.job_of(range, |state| state.move_to(target)).expect("no job is running"),
             );
@@ -376,7 +378,7 @@ impl<E: Engine> Core<E> {
     }
 
     /// Publishes the results of a task, and truncates the logs. The partitions `cleared` are empty now.
-    fn jobs_done(
+    pub(in crate::core) fn jobs_done(
         &mut self,
         now: Duration,
         done: Vec<(RangeId, Done)>,
@@ -430,6 +432,24 @@ impl<E: Engine> Core<E> {
     /// Writes a checkpoint of a range as soon as possible, if it has new entries.
     pub(in crate::core) fn write_soon(&mut self, range: RangeId) {
         self.backlog.round.insert(range);
+    }
+
+    /// Begins a checkpoint of one range, ahead of the round. The engine must be free.
+    pub(in crate::core) fn write_now(&mut self, range: RangeId) {
+        self.held =
+            self.job_of(range, State::freeze).map(|job| Held { jobs: vec![job], durable: 0 });
+    }
+
+    /// Starts a task that writes these partitions, and ends with [`Core::jobs_done`].
+    pub(in crate::core) fn start_write(
+        &mut self,
+        task: Task<E>,
+        partitions: impl Iterator<Item = u64>,
+    ) {
+        assert!(self.backlog.busy.is_empty(), "one task runs at a time");
+        self.backlog.busy.extend(partitions);
+        self.engine_changes();
+        self.shared.output.tasks.push(task);
     }
 
     /// Closes the state of a range, if it is awake. A running task ends without it.

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | clients are active | [`CoreConfig::background_percent`](crate::core::CoreConfig::background_percent) |
 //! | no client is active | unlimited |
-//! | checkpoints fall behind, or the disk is full | unlimited, because clients would soon wait for this work |
+//! | checkpoints fall behind, the disk is full, or a range splits | unlimited, because clients would soon wait for this work |
 //!
 //! INVARIANT: The budget is unlimited before this member slows down writes (`throttle`).
 
@@ -46,12 +46,12 @@ impl Budget {
         &mut self,
         now: Duration,
         memtables: usize,
-        is_disk_full: bool,
+        is_urgent: bool,
         percent: u32,
     ) {
         let is_behind = memtables >= CHECKPOINTS_BEHIND;
         // broken PacesLateCheckpoints: let is_behind = false;
         self.percent =
-            (self.are_clients_active(now) && !is_behind && !is_disk_full).then_some(percent);
+            (self.are_clients_active(now) && !is_behind && !is_urgent).then_some(percent);
     }
 }

@@ -101,7 +101,7 @@ impl<E: Engine> Core<E> {
         self.budget.decide(
             now,
             checkpoints,
-            facts.is_disk_full,
+            facts.is_disk_full || !self.shared.resizing.applying.is_empty(),
             self.shared.config.background_percent,
         );
         assert!(

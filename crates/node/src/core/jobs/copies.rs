@@ -88,10 +88,7 @@ impl<E: Engine> RangeCopy<E> {
 /// The ranges that have the keys of a keyspace, in key order.
 pub(super) fn key_ranges(catalog: &View, keyspace: u64) -> Result<Vec<DataSpan>, Error> {
     let Some(keyspace) = catalog.keyspace(KeyspaceId(keyspace))? else { return Ok(Vec::new()) };
-    let span = |id: RangeId| {
-        let range = catalog.descriptor(id)?.ok_or(Error::KeyspaceNotFound)?;
-        Ok(DataSpan { id: id.0, start: range.start, end: range.end })
-    };
+    let span = |id| Ok(catalog.descriptor(id)?.ok_or(Error::KeyspaceNotFound)?.span());
     keyspace.ranges().skip(keyspace.is_split().into()).map(span).collect()
 }
 

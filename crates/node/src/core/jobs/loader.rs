@@ -118,7 +118,7 @@ impl<E: Engine> Loader<E> {
     /// Writes a state that has only the first user.
     pub(super) fn load_nothing(self) -> Result<(), LoadError> {
         let partition =
-            Partition::open(self.target.partition.inner().clone(), self.target.partition.number())?;
+            Partition::new(self.target.partition.inner().clone(), self.target.partition.number());
         let state =
             State::open_with(partition.into(), self.target.limits).map_err(ImportError::from)?;
         self.finish(state, Origin::Cluster, &|| {})

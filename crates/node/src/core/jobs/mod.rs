@@ -25,7 +25,7 @@ use catalog::{
     Publish, RangeRef, SYSTEM_RANGE, Work,
 };
 use etcd::split::history::{Cut, Holds, Source};
-use etcd::split::{DataSpan, Layout, Totals};
+use etcd::split::{Layout, Totals};
 use etcd::{Administrators, Error, Origin, Request};
 use multiraft::RangeId;
 use mvcc::View;
@@ -43,7 +43,6 @@ use crate::boot::partitions_of;
 use crate::core::disk::backlog::RANGES_AT_ONCE;
 use crate::core::range::table::state_error;
 use compactor::Compactor;
-use copies::key_ranges;
 use loader::NewRange;
 use loads::{Loads, Permit};
 use upkeep::Upkeep;
@@ -215,12 +214,8 @@ impl<E: Engine> Core<E> {
         let catalog::Placed { keyspace, range } =
             catalog.placed(range)?.ok_or(Error::JobCancelled)?;
         Ok(match range.root() {
-            Some(_) => {
-                NewRange::Data(DataSpan { id: range.id().0, start: range.start, end: range.end })
-            }
-            None if keyspace.is_split() => {
-                NewRange::Root(Layout::new(key_ranges(&catalog, keyspace.id().0)?)?)
-            }
+            Some(_) => NewRange::Data(range.span()),
+            None if keyspace.is_split() => NewRange::Root(catalog.layout(&keyspace)?),
             None => NewRange::Whole,
         })
     }

@@ -480,6 +480,9 @@ impl<E: Engine> Core<E> {
             return None;
         }
         let view = self.groups.get(out.range).filter(|group| !group.is_damaged)?.machine.view();
+        if self.has_incomplete_split(out.range, &view) {
+            return None;
+        }
         assert!(
             view.applied().index >= self.raft_of(out.range).truncated().index.0,
             "the log continues the snapshot"

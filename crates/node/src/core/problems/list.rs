@@ -49,7 +49,7 @@ kinds! {
     BrokenLink = "broken_link",
     /// A keyspace that this node leads uses most of its quota.
     Quota = "quota",
-    /// A new replica of a keyspace that this node leads makes no progress.
+    /// A new replica, a split or a merge of a keyspace that this node leads makes no progress.
     StuckMove = "stuck_move",
     /// The nodes do not permit the rules of some keyspaces.
     ViolatedRules = "violated_rules",

@@ -98,7 +98,10 @@ impl<E: Engine> Core<E> {
             (ProblemKind::Corruption, self.corruption_problems()?),
             (ProblemKind::StalledRange, self.stalled_ranges(now)?),
             (ProblemKind::Quota, self.quota_problems()?),
-            (ProblemKind::StuckMove, self.cancel_stalled_moves(now)?),
+            (
+                ProblemKind::StuckMove,
+                [self.cancel_stalled_moves(now)?, self.stuck_resizes(now)?].concat(),
+            ),
             (ProblemKind::Paused, self.pause_problem().into_iter().collect()),
         ];
         found.into_iter().for_each(|(kind, found)| self.set_problems(kind, found));

@@ -193,6 +193,12 @@ impl<E: Engine> Turn<'_, E> {
             let row = membership.as_ref().map(membership_row);
             let machine = &mut self.group.machine;
             self.shared.holds.offer(self.group.range.0, || machine.view());
+            let id = WriteId { term: term.0, index: index.0 };
+            if let Some(resize) = machine.resize_in(id, &write_batch).map_err(state_error)? {
+                self.group.applying.resize = Some((position, resize));
+                self.shared.resizing.applying.insert(self.group.range);
+                break;
+            }
             if machine.is_long(&write_batch) {
                 let insertion = machine.begin_apply(index.0, term.0, write_batch, row);
                 self.insert(position, insertion, membership.is_some());
@@ -337,11 +343,7 @@ impl<E: Engine> Turn<'_, E> {
             lead.map_err(|error| Fatal::State(error.to_string()))?;
             self.group.serving = true;
             self.take_over_leases();
-            if let Some((root, layout)) = self.group.root.as_mut().zip(self.group.machine.layout())
-            {
-                root.lead(layout, self.group.term.0, self.shared.writes.router.calls_begun());
-                self.shared.writes.mark_data_ranges_of(self.group.range);
-            }
+            self.lead_root();
             // With a full disk, the requests that waited for a leader wait until the end of the transfer.
             if !self.hand_over_if_full(now)? {
                 self.route_waiting(now);

@@ -66,6 +66,8 @@ pub(in crate::core) struct Applying {
     /// The entry that a worker thread inserts into the memtable: the id of the task, the entry's position, and whether
     /// it changes the membership.
     out: Option<(u64, LogPosition, bool)>,
+    /// The entry that waits for the engine, because it changes the span.
+    pub(in crate::core) resize: Option<(LogPosition, Box<etcd::split::Resize>)>,
     /// In a data range: the first write that waits for its decision.
     pub(in crate::core) undecided: Option<raft::LogIndex>,
     /// The current turn of the core, and how much may still be applied in it.
@@ -111,12 +113,15 @@ impl Applying {
     }
 
     pub(in crate::core) fn is_empty(&self) -> bool {
-        self.out.is_none() && self.queue.is_empty()
+        self.out.is_none() && self.resize.is_none() && self.queue.is_empty()
     }
 
     /// Whether there is an entry that may be applied now.
     pub(in crate::core) fn can_continue(&self) -> bool {
-        self.out.is_none() && !self.queue.is_empty() && !self.lacks_decision()
+        self.out.is_none()
+            && self.resize.is_none()
+            && !self.queue.is_empty()
+            && !self.lacks_decision()
     }
 }
 
@@ -137,6 +142,19 @@ impl<E: Engine> Turn<'_, E> {
         let stage = Stage::Waits(long);
         self.group.busy = Some(Busy { origin, command, deadline, stage });
         self.continue_long(now);
+    }
+
+    /// Proposes a write batch, and evaluates nothing more until it is applied.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(in crate::core) fn propose_alone(&mut self, now: Duration, write_batch: bytes::Bytes) {
+        self.propose(now, vec![raft::Payload::Data(write_batch)], None);
+        // broken WritesDuringFirstSplit: return;
+        self.group.busy = Some(Busy {
+            origin: Origin::None,
+            command: None,
+            deadline: None,
+            stage: Stage::Proposed,
+        });
     }
 
     /// Continues the long evaluation if no proposal is in flight any more.

@@ -41,6 +41,7 @@ use crate::core::jobs::Checks;
 use crate::core::peers::frames::{FramesOut, Sender};
 use crate::core::peers::links::Links;
 use crate::core::peers::pins::Pins;
+use crate::core::resize::{Demand, PlannedSpan, Resizing};
 use crate::core::writes::{DataReplica, RootReplica, Writes};
 use crate::core::{CoreConfig, Origin, Output, RangeLimits, RangeStatus};
 
@@ -81,6 +82,8 @@ pub(super) struct Group<E: Engine> {
     pub(super) keyspace: String,
     /// See [`catalog::RangeDescriptor::generation`].
     pub(super) generation: u64,
+    pub(super) planned_span: PlannedSpan,
+    pub(super) demand: Demand,
     /// The latest corruption check, without its hashes.
     pub(super) check: etcd::Check,
     /// Whether a check has found wrong data in this replica. It then evaluates no request, and sends no snapshot.
@@ -132,6 +135,8 @@ impl<E: Engine> Group<E> {
             share: Share::default(),
             keyspace: catalog::SYSTEM_KEYSPACE.to_owned(),
             generation: 0,
+            planned_span: PlannedSpan::default(),
+            demand: Demand::default(),
             check: etcd::Check::default(),
             is_damaged: false,
             rate_limit: 0,
@@ -270,6 +275,7 @@ pub(super) struct NodeState<E: Engine> {
     pub(super) users_changed: bool,
     pub(super) contention: Contention,
     pub(super) writes: Writes,
+    pub(super) resizing: Resizing,
     /// When this member was removed from the cluster: the time at which it stops waiting for responses of the leader.
     pub(super) removed_until: Option<Duration>,
     /// See [`MemberStatus`](crate::core::MemberStatus).

@@ -54,6 +54,7 @@ impl<E: Engine> Turn<'_, E> {
                 .collect();
         }
         let asked = deadline.saturating_sub(self.shared.config.request_timeout);
+        self.group.demand.count(&command.request);
         let again = self.group.data.is_some().then(|| (deadline, command.clone()));
         let evaluated = self.group.machine.evaluate_received(now, asked, command);
         self.count_work();

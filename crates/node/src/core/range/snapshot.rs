@@ -92,8 +92,18 @@ impl<E: Engine> Turn<'_, E> {
         state: Box<mvcc::State<Partition<E>>>,
     ) -> bool {
         let Body::InstallSnapshot { snapshot, .. } = &envelope.message.body else { return false };
-        self.group.staged = Some(Staged { position: snapshot.position, state });
+        self.shared.resizing.heirs.release(self.group.range);
+        self.stage_at(snapshot.position, state);
         true
+    }
+
+    /// Keeps a state until consensus reports a snapshot at its position.
+    pub(in crate::core) fn stage_at(
+        &mut self,
+        position: LogPosition,
+        state: Box<mvcc::State<Partition<E>>>,
+    ) {
+        self.group.staged = Some(Staged { position, state });
     }
 
     /// Replaces the state with that of a snapshot, because consensus has accepted it.
@@ -115,6 +125,7 @@ impl<E: Engine> Turn<'_, E> {
         // The snapshot contains all committed entries that are not applied yet.
         self.group.applying = Applying::default();
         self.group.row_bytes = RowBytes::Unknown;
+        self.group.demand.forget();
         self.set_nodes(&snapshot.membership);
         self.shared.catalog_changes.is_replaced |= self.group.range == SYSTEM_RANGE;
         self.read_check(false)?;

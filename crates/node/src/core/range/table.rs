@@ -103,6 +103,11 @@ impl Ranges {
         sizes.filter(|(range, _)| self.led.contains(range))
     }
 
+    /// The size of a range that sleeps, and was awake before.
+    pub(in crate::core) fn size_asleep(&self, range: RangeId) -> Option<u64> {
+        self.contents.get(&range).map(|contents| contents.size_bytes)
+    }
+
     /// The ranges that may have data in the engine. A range can occur twice.
     pub(in crate::core) fn on_disk(&self) -> impl Iterator<Item = RangeId> {
         self.partitions.iter().copied().map(range_of)
@@ -315,9 +320,7 @@ impl<E: Engine> Core<E> {
         if machine.applied().index == 0 && raft.applied() >= founded.index {
             let (index, term) = (founded.index.0, founded.term.0);
             let row = founded_with.as_ref().map(membership_row);
-            let role = placed
-                .as_ref()
-                .map(|placed| crate::core::writes::founding_row(&self.machine().view(), placed));
+            let role = placed.as_ref().map(|placed| self.machine().view().founding_row(placed));
             let role = role
                 .transpose()
                 .map_err(state_error)?

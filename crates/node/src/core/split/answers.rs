@@ -44,8 +44,8 @@ impl<E: Engine> Core<E> {
 
     /// Sends and answers the queries that can continue. The core calls this in each turn.
     pub(in crate::core) fn run_queries(&mut self, now: Duration) -> Result<(), Fatal> {
-        let revision = |range| Some(self.groups.get(range)?.machine.state().revision());
-        for (from, asked) in self.inquiries.release(now, revision) {
+        let view = |range| Some(self.groups.get(range)?.machine.view());
+        for (from, asked) in self.inquiries.release(now, view) {
             self.inquire(now, from, asked)?;
         }
         for (from, id) in self.inquiries.reminders(now) {
@@ -119,8 +119,12 @@ impl<E: Engine> Core<E> {
             .map(|view| self.shared.holds.receive(now, range.0, &asked.query, view));
         let reply = match view {
             _ if self.inquiries.is_running(from, id) => Some(Reply::Working),
+            // A blank replica is about to inherit its keys.
+            None if self.awaited_heirs().any(|heir| heir == range) => {
+                (!self.inquiries.hold(now, from, asked)).then_some(Reply::Refused)
+            }
             None => Some(Reply::Refused),
-            Some(view) if !asked.query.is_answerable_at(view.revision()) => {
+            Some(view) if !asked.query.is_answerable_in(&view) => {
                 (!self.inquiries.hold(now, from, asked)).then_some(Reply::Refused)
             }
             Some(view) if asked.is_large => self.answer_aside(now, from, asked, view)?,

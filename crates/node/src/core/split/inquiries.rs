@@ -53,18 +53,18 @@ impl Inquiries {
         has_room
     }
 
-    /// Returns the queries that need not wait any longer. `revision` is `None` for a replica that has ended or sleeps.
+    /// Returns the queries that need not wait any longer. `view` is `None` for a replica that has ended or sleeps.
     pub(super) fn release(
         &mut self,
         now: Duration,
-        revision: impl Fn(RangeId) -> Option<mvcc::Revision>,
+        view: impl Fn(RangeId) -> Option<mvcc::View>,
     ) -> Vec<(NodeId, Asked)> {
         let mut released = Vec::new();
         self.waiting.retain(|&range, of_range| {
-            let revision = revision(range);
+            let view = view(range);
             let is_old = |since: Duration| now >= since + 2 * self.silence;
             let ends = |(since, _, asked): &mut (Duration, NodeId, Asked)| {
-                is_old(*since) || revision.is_none_or(|own| asked.query.is_answerable_at(own))
+                is_old(*since) || view.as_ref().is_none_or(|own| asked.query.is_answerable_in(own))
             };
             for (since, from, asked) in of_range.queries.extract_if(.., ends) {
                 of_range.bytes -= asked.bytes();
@@ -127,7 +127,19 @@ mod tests {
     const PEER: NodeId = NodeId(1);
 
     fn asked(range: u64, needs: i64) -> Asked {
-        Asked { id: 1, range: RangeId(range), query: Query { needs, kind: None }, is_large: false }
+        Asked {
+            id: 1,
+            range: RangeId(range),
+            query: Query { needs, ..Query::default() },
+            is_large: false,
+        }
+    }
+
+    fn state_at(revision: i64) -> mvcc::View {
+        let mut state = mvcc::State::open(mvcc::engine::mem::MemEngine::new().into()).unwrap();
+        let commit = Some(mvcc::Commit::new(Revision(revision), Vec::new()).into());
+        state.apply(mvcc::Batch { index: 1, commit, ..Default::default() });
+        state.view()
     }
 
     #[test]
@@ -135,9 +147,9 @@ mod tests {
         let mut all = Inquiries::new(PATIENCE);
         assert!((0..100_000).any(|_| !all.hold(SECOND, PEER, asked(1, 50))));
         assert!(all.hold(SECOND, PEER, asked(2, 41)));
-        assert_eq!(all.release(SECOND, |_| Some(Revision(40))), []);
-        assert_eq!(all.release(SECOND, |_| Some(Revision(41))), [(PEER, asked(2, 41))]);
-        assert_eq!(all.release(3 * SECOND, |_| Some(Revision(41))), []);
+        assert_eq!(all.release(SECOND, |_| Some(state_at(40))), []);
+        assert_eq!(all.release(SECOND, |_| Some(state_at(41))), [(PEER, asked(2, 41))]);
+        assert_eq!(all.release(3 * SECOND, |_| Some(state_at(41))), []);
         assert_eq!((all.bytes, all.waiting.len()), (0, 0));
     }
 

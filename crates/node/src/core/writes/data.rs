@@ -74,10 +74,12 @@ impl<E: Engine> Group<E> {
 impl<E: Engine> Turn<'_, E> {
     /// Whether the leader of a data range must evaluate this request later.
     pub(in crate::core) fn waits_for_root(&mut self, now: Duration, request: &Request) -> bool {
+        let waits = self.group.waits_for_span(request);
         if self.group.data.is_none() {
-            return false;
+            return waits;
         }
-        let waits = (matches!(request, Request::Step(_)) && self.is_stuck(now))
+        let waits = waits
+            || (matches!(request, Request::Step(_)) && self.is_stuck(now))
             || self.group.machine.must_wait(now, request, patience(&self.shared.config));
         self.group.data_mut().has_waiting |= waits;
         waits

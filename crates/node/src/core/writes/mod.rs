@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catalog::{Catalog as _, Placed, RangeDescriptor, RangeRef};
-use etcd::split::{DataSpan, Layout, Report, Ticket, rows};
+use etcd::split::{Report, Ticket};
 use etcd::{Command, Error, Response};
 use multiraft::{NodeId, RangeId};
 use mvcc::View;
@@ -130,26 +130,6 @@ impl Writes {
     }
 }
 
-/// The row that makes the first state of a range a root or a data range.
-pub(crate) fn founding_row(
-    catalog: &View,
-    placed: &Placed,
-) -> Result<Option<(Bytes, Bytes)>, Error> {
-    let span = |range: &RangeDescriptor| DataSpan {
-        id: range.id().0,
-        start: range.start.clone(),
-        end: range.end.clone(),
-    };
-    if placed.range.root().is_some() || !placed.keyspace.is_split() {
-        return Ok(placed.range.root().map(|_| rows::span_row(&span(&placed.range))));
-    }
-    let spans = placed
-        .keyspace
-        .data_ranges()
-        .map(|id| Ok(span(&catalog.descriptor(id)?.ok_or(Error::KeyspaceNotFound)?)));
-    Ok(Some(rows::layout_row(&Layout::new(spans.collect::<Result<_, Error>>()?)?)))
-}
-
 impl<E: Engine> Core<E> {
     /// Connects a state that was just opened or installed with the other ranges of its keyspace. A data range has a `root`.
     pub(super) fn connect_range(
@@ -209,7 +189,7 @@ impl<E: Engine> Core<E> {
         while let Some(range) = self.shared.writes.due_data.pop_first() {
             self.advance_data(now, range)?;
         }
-        self.take_answers(now);
+        self.take_answers(now)?;
         while let Some(root) = self.shared.writes.due_roots.pop_first() {
             for (ticket, command) in self.complete_turn(now, root, |turn| turn.advance_root(now))? {
                 let call = Call {
@@ -292,7 +272,7 @@ impl<E: Engine> Core<E> {
     }
 
     /// Passes the answers of data ranges through the router, to clients and coordinators.
-    fn take_answers(&mut self, now: Duration) {
+    fn take_answers(&mut self, now: Duration) -> Result<(), Fatal> {
         let Writes { router, answers, due_roots, .. } = &mut self.shared.writes;
         answers.drain(..).for_each(|(key, answer)| router.answered(now, key, answer));
         for root in
@@ -314,6 +294,14 @@ impl<E: Engine> Core<E> {
                         self.shared.answer(root, 0, Origin::Local(token), Err(Error::NoReplica))
                     }
                 },
+                (Client::Local(token), Err(Error::RangeChanged)) => {
+                    self.request(
+                        now,
+                        RangeRef { id: root, generation: u64::MAX },
+                        Origin::Local(token),
+                        command,
+                    )?;
+                }
                 (Client::Local(token), answer) => {
                     self.shared.answer(root, 0, Origin::Local(token), answer)
                 }
@@ -328,9 +316,26 @@ impl<E: Engine> Core<E> {
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Why a call that has had no effect must not be sent: its keys have another range now, or its root has ended.
+    fn outdated(&self, Call { root, range, command, .. }: &Call<Client>) -> Option<Error> {
+        let Some(layout) = self.machine_of(*root).and_then(etcd::Machine::layout) else {
+            return Some(self.absent(*root, Origin::None));
+        };
+        layout
+            .range(range.0)
+            .is_none_or(|span| span.refuses(&command.request))
+            .then_some(Error::RangeChanged)
     }
 
     fn send_call(&mut self, now: Duration, key: u64) -> Result<(), Fatal> {
+        self.wake(now, self.shared.writes.router.call(key).root)?;
+        if let Some(error) = self.outdated(self.shared.writes.router.call(key)) {
+            self.shared.writes.router.end(key, Err(error));
+            return Ok(());
+        }
         let (catalog, shared) = (&self.groups[catalog::SYSTEM_RANGE].machine, &mut self.shared);
         let (own, Call { range, command, .. }) =
             (shared.config.node, shared.writes.router.call(key));
@@ -339,11 +344,9 @@ impl<E: Engine> Core<E> {
             .store
             .replica(range)
             .and_then(|replica| replica.node_of(replica.raft().leader()?));
-        // The replica of this node also tells a call that its keyspace was deleted.
         let candidates = known
             .into_iter()
-            .chain(std::iter::once_with(|| placed_on(&catalog.view(), range)).flatten())
-            .chain([own]);
+            .chain(std::iter::once_with(|| placed_on(&catalog.view(), range)).flatten());
         let is_usable = |node| node == own || !shared.unreachable.contains(&node);
         let Some(node) = shared.writes.router.choose(now, key, candidates, is_usable, bytes_max)
         else {
@@ -383,18 +386,15 @@ impl<E: Engine> Core<E> {
         Ok(())
     }
 
-    /// Lets leaders report new sizes, and follow compactions and recoveries. The core calls this regularly.
+    /// Lets leaders report new sizes, and follow compactions. The core calls this regularly.
     pub(super) fn settle_writes_regularly(&mut self, now: Duration) -> Result<(), Fatal> {
         for (root, range) in self.shared.writes.awake.clone() {
             if range != root {
                 self.shared.writes.due_data.extend(self.ranges.led.get(&range));
             } else if self.groups[root].root.as_ref().is_some_and(|root| root.is_unsettled) {
-                let recoveries = self.placed(root)?.map_or(0, |placed| placed.keyspace.recoveries);
-                let mut turn = self.turn(root).expect("the root is awake");
-                let mut ranges = turn.group.uncompacted().map_err(state_error)?;
-                let is_unsettled = turn.follow_recoveries(now, recoveries).map_err(state_error)?
-                    || !ranges.is_empty();
-                turn.group.root.iter_mut().for_each(|root| root.is_unsettled = is_unsettled);
+                let group = self.groups.get_mut(root).expect("the root is awake");
+                let mut ranges = group.uncompacted().map_err(state_error)?;
+                group.root.iter_mut().for_each(|root| root.is_unsettled = !ranges.is_empty());
                 ranges.retain(|range| self.ranges.led.contains(range));
                 ranges.into_iter().try_for_each(|range| self.wake(now, range))?;
             }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use etcd::split::{Action, Coordinated, Coordinator, Layout, RangeRow, Reports, Ticket, Totals};
+use etcd::split::{Action, Coordinated, Coordinator, Layout, RangeRow, Reports, Ticket};
 use etcd::{Command, Error};
 use multiraft::RangeId;
 use mvcc::engine::Engine;
@@ -27,7 +27,7 @@ pub(in crate::core) struct RootReplica {
     pub(super) reports: Option<Reports>,
     /// The last entries of the latest rounds, the oldest first.
     rounds: [LogIndex; ROUNDS_MAX],
-    /// Whether some data ranges may not have followed a compaction or a recovery. The root does not sleep meanwhile.
+    /// Whether some data ranges may not have followed a compaction. The root does not sleep meanwhile.
     pub(in crate::core) is_unsettled: bool,
 }
 
@@ -37,10 +37,11 @@ impl RootReplica {
         Self { coordinator, reports: None, rounds: Default::default(), is_unsettled: true }
     }
 
-    /// A root may wake several times in a term, so `first` must be at least the number of all earlier attempts.
-    pub(in crate::core) fn lead(&mut self, layout: &Layout, term: u64, first: u64) {
-        (self.reports, self.rounds) = (Some(Reports::new(layout)), Default::default());
-        self.coordinator.lead(term, first);
+    /// See [`Reports::restore_layout`].
+    pub(in crate::core) fn restore_layout(&mut self, layout: Layout, last_change: u64) {
+        if let Some(reports) = &mut self.reports {
+            reports.restore_layout(layout, last_change);
+        }
     }
 
     pub(in crate::core) fn follow(&mut self) {
@@ -83,12 +84,15 @@ impl<E: Engine> Turn<'_, E> {
         );
     }
 
-    /// Brings the ranges to one revision after this number of recoveries. Returns whether that is still to be done.
-    pub(super) fn follow_recoveries(&mut self, now: Duration, count: u64) -> Result<bool, Error> {
-        if let Some(work) = self.group.machine.after_recoveries(count)? {
-            self.coordinate(now, work, Origin::None, None);
-        }
-        Ok(Totals::of(&self.group.machine.view())?.recoveries < count)
+    /// Begins to decide and to coordinate, if this is a root.
+    pub(in crate::core) fn lead_root(&mut self) {
+        let Some((root, layout)) = self.group.root.as_mut().zip(self.group.machine.layout()) else {
+            return;
+        };
+        (root.reports, root.rounds) = (Some(Reports::new(layout)), Default::default());
+        // A root may wake several times in a term, and each earlier attempt has caused a call.
+        root.coordinator.lead(self.group.term.0, self.shared.writes.router.calls_begun());
+        self.shared.writes.mark_data_ranges_of(self.group.range);
     }
 
     /// Proposes decisions, and answers the clients of transactions. Returns the steps for data ranges.

@@ -214,7 +214,7 @@ impl<C> Router<C> {
         before
     }
 
-    fn end(&mut self, key: u64, answer: Result<Response, Error>) {
+    pub(super) fn end(&mut self, key: u64, answer: Result<Response, Error>) {
         self.set_place(key, Place::Unsent, None);
         let call = self.calls.remove(&key).expect("the call is pending").call;
         self.counts
@@ -245,7 +245,11 @@ impl<C> Router<C> {
         let Call { root, range, .. } = pending.call;
         let is_refused = match &answer {
             Err(
-                Error::NotLeader | Error::NoReplica | Error::LeaderChanged | Error::RangeChanged,
+                Error::NotLeader
+                | Error::NoReplica
+                | Error::LeaderChanged
+                | Error::RangeChanged
+                | Error::KeyspaceNotFound,
             ) => true,
             Err(Error::TimeoutDueToConnectionLost) => {
                 let is_safe = pending.call.command.request.may_be_repeated();

@@ -1,0 +1,263 @@
+//! Splits and merges (P3 to P6). Both *resize* a range: its end changes, and its start never does.
+//!
+//! The catalog plans one [`LayoutChange`] at a time, and the coordinator of the root runs it as a transaction. Take range A with the
+//! keys `[a, z)`, and the change number 7, which splits it at `n`:
+//!
+//! 1. A commits a part with a [`Resize`] to `[a, n)`, and evaluates nothing more until it is applied.
+//! 2. The root accepts the part. The same entry gives the layout the *heir* B with `[n, z)`. Both spans have the version 7.
+//! 3. Each replica of A applies the part, which gives the blank replica of B on its node the keys.
+//!
+//! A merge of B into A has two parts. The verdict of B has its [`Contents`], and A commits them. The root then removes B, which never
+//! learns the decision about its part, and so never writes again.
+//!
+//! The *first split* has no root yet. The only range commits a [`Resize`] that gives all keys to the heir, and becomes the root.
+//!
+//! INVARIANT: Steps and queries name the version of a span. A replica with a later version refuses them, and one with an earlier
+//! version waits.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use mvcc::engine::partition::Partition;
+use mvcc::engine::{Engine, EngineError};
+use mvcc::{AppliedMark, Done, Heir, KeySpan, LeaseId, MovedKeys, Record, Retired, Revision, View};
+use prost::Message;
+
+use super::{DataSpan, HINT_BYTES_MAX, Layout, Preamble, RangeRow, Role, Totals, WriteId, rows};
+use crate::error::Error;
+use crate::kv::draft::Draft;
+use crate::kv::write_batch::{MalformedWriteBatch, WriteBatch};
+use crate::machine::{Applied, Machine};
+use crate::restore::Row;
+
+/// The maximum size of the keys and values that a merge moves. They are one log entry.
+pub const MERGED_BYTES_MAX: usize = 256 << 10;
+
+/// A split or a merge.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct LayoutChange {
+    /// Increases with each change in the keyspace. It becomes the [version](DataSpan::version) of the resized spans.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// The id of the range before the boundary. In the first split, this is the future root.
+    #[prost(uint64, tag = "2")]
+    pub left: u64,
+    /// The id of the range that begins at the boundary.
+    #[prost(uint64, tag = "3")]
+    pub right: u64,
+    /// The boundary. It is empty in the first split.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub key: Bytes,
+    /// Whether the boundary is removed.
+    #[prost(bool, tag = "5")]
+    pub is_merge: bool,
+}
+
+/// What a log entry does to the span of its range.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Resize {
+    /// The new span. In the first split, only its version counts.
+    #[prost(message, required, tag = "1")]
+    pub(super) span: DataSpan,
+    /// The range that receives the keys after the new span.
+    #[prost(message, optional, tag = "2")]
+    pub heir: Option<DataSpan>,
+    #[prost(message, optional, tag = "3")]
+    pub(super) merged: Option<Contents>,
+}
+
+/// All keys of a range without a history.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct Contents {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    records: Vec<Bytes>,
+    #[prost(int64, tag = "2")]
+    revision: i64,
+    #[prost(int64, tag = "3")]
+    compacted: i64,
+}
+
+impl Contents {
+    /// `None` if the range has events, or is too large.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(super) fn of(state: &Draft<'_>) -> Result<Option<Self>, Error> {
+        let (compacted, revision) = (state.view().compacted(), state.view().revision());
+        let mut events = state.view().events(compacted..=revision)?;
+        while let Some(part) = events.next_keys().map_err(mvcc::ReadError::from)? {
+            // broken MergesRangeWithHistory: break;
+            if !part.changes.is_empty() {
+                return Ok(None);
+            }
+        }
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        for record in state.scan(&KeySpan::all(), revision)? {
+            let encoded = record?.encoded;
+            bytes += encoded.len();
+            if bytes > MERGED_BYTES_MAX {
+                return Ok(None);
+            }
+            records.push(encoded);
+        }
+        Ok(Some(Self { records, revision: revision.0, compacted: compacted.0 }))
+    }
+
+    /// `None` unless a range with these keys can have the contents.
+    fn decode(&self, span: &KeySpan) -> Option<MovedKeys> {
+        let (revision, compacted) = (Revision(self.revision), Revision(self.compacted));
+        let records = self.records.iter().map(|encoded| Record::decode(encoded.clone()).ok());
+        let records: Vec<_> = records.collect::<Option<_>>()?;
+        let is_valid = (self.compacted..=mvcc::NUMBER_MAX).contains(&self.revision)
+            && records.is_sorted_by(|one, next| one.key() < next.key())
+            && records.iter().all(|one| one.mod_revision < compacted && span.contains(&one.key()));
+        is_valid.then_some(MovedKeys::In { records, revision, compacted })
+    }
+}
+
+impl Resize {
+    /// What happens to the keys of a data range with the span `old`. `None` if this is impossible.
+    pub(super) fn moved_keys(&self, old: &DataSpan, heir: Option<Heir>) -> Option<MovedKeys> {
+        let new = &self.span;
+        if (old.id, &old.start) != (new.id, &new.start) || new.keys().is_empty() {
+            return None;
+        }
+        if !new.end.is_empty() && old.keys().contains(&new.end) {
+            return Some(MovedKeys::Out(new.end.clone(), heir));
+        }
+        let gained = KeySpan { start: old.end.clone(), ..new.keys() };
+        let merged = self.merged.clone().filter(|_| !old.end.is_empty());
+        merged.unwrap_or_default().decode(&gained).filter(|_| self.heir.is_none())
+    }
+
+    /// The changes to the state `view`.
+    fn changes(
+        &self,
+        view: &View,
+        applied: AppliedMark,
+        heir: Option<Heir>,
+    ) -> Result<mvcc::Resize, Error> {
+        let impossible = || Error::Storage("an entry has an impossible span".into());
+        let heir = heir.zip(self.heir.as_ref()).map(|(mut heir, span)| {
+            heir.meta.push(rows::span_row(span));
+            heir.meta.sort();
+            heir
+        });
+        let (keys, mut meta) = match DataSpan::of(view)? {
+            Some(old) => (
+                self.moved_keys(&old, heir).ok_or_else(impossible)?,
+                vec![rows::span_row(&self.span)],
+            ),
+            None => (
+                MovedKeys::Out(Bytes::new(), heir),
+                first_root_rows(view, self.heir.as_ref().ok_or_else(impossible)?)?,
+            ),
+        };
+        meta.sort();
+        Ok(mvcc::Resize { applied, span_version: self.span.version, meta, keys })
+    }
+}
+
+/// The rows that turn the only range of a keyspace into the root of `heir`.
+#[cfg_attr(feature = "broken", broken::variants)]
+fn first_root_rows(view: &View, heir: &DataSpan) -> Result<Vec<Row>, Error> {
+    let mut held: Vec<(LeaseId, KeySpan)> = Vec::new();
+    for row in view.meta_scan(mvcc::attached::PREFIX)? {
+        // broken FirstSplitForgetsHolders: break;
+        let (row, _) = row?;
+        let Some((lease, key)) = mvcc::attached::parse(&row) else { continue };
+        let span = key.get(..HINT_BYTES_MAX).map_or_else(|| KeySpan::one(key), KeySpan::prefix);
+        match held.last_mut().filter(|(last, _)| *last == lease) {
+            Some((_, all)) => all.end = span.end,
+            None => held.push((lease, span)),
+        }
+    }
+    let revision = if view.revision() > Revision::FIRST { view.revision().0 } else { 0 };
+    let (keys, compacted) = (view.live_keys(), view.compacted().0);
+    let row =
+        RangeRow { revision, compacted, keys, span_version: heir.version, ..RangeRow::default() };
+    let layout = Layout::new(vec![heir.clone()])?.with_version(1);
+    let totals = Totals { keys, layout_version: 1, last_change: heir.version, ..Totals::default() };
+    let holders = held.into_iter().map(|(lease, span)| rows::holders_row(lease, [span]));
+    Ok(holders
+        .chain([
+            rows::layout_row(&layout),
+            rows::range_row(heir.id, &row),
+            rows::totals_row(&totals),
+        ])
+        .collect())
+}
+
+impl<E: Engine> Machine<E> {
+    /// On the leader of a keyspace's only range: the write batch of the first split, with the number of the change. Evaluate
+    /// nothing more until it is applied. Returns `None` on any other replica.
+    pub fn first_split(&mut self, number: u64, heir: u64) -> Option<Bytes> {
+        let leading = self.leading.as_mut().filter(|_| matches!(self.role, Role::Whole))?;
+        let span = DataSpan { id: heir, version: number, ..DataSpan::default() };
+        let resize = Some(Box::new(Resize { heir: Some(span.clone()), span, merged: None }));
+        Some(
+            leading.propose(WriteBatch::of_note(
+                leading.term,
+                Preamble { resize, ..Preamble::default() },
+            )),
+        )
+    }
+
+    /// What the next entry does to the span. Such an entry needs [`Machine::begin_resize`] instead of [`Machine::apply`].
+    ///
+    /// # Errors
+    /// If the entry is invalid. The node must stop.
+    pub fn resize_in(
+        &self,
+        id: WriteId,
+        write_batch: &Bytes,
+    ) -> Result<Option<Box<Resize>>, MalformedWriteBatch> {
+        let is_possible = match &self.role {
+            Role::Whole => true,
+            Role::Root(_) => false,
+            Role::Data(data) => data.is_resized_by(id),
+        };
+        Ok(if is_possible {
+            WriteBatch::preamble_of(write_batch)?.and_then(|one| one.resize)
+        } else {
+            None
+        })
+    }
+
+    /// Completes [`Machine::begin_resize`]. Returns `None` if a snapshot has replaced the state meanwhile.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn end_resize(
+        &mut self,
+        now: Duration,
+        done: Done,
+    ) -> Result<Option<(Applied, Retired)>, Error> {
+        let Some(retired) = self.state.resized(done) else { return Ok(None) };
+        let (id, mut applied) = (WriteId::from(self.applied()), Applied::default());
+        match (DataSpan::of(&self.view())?, &mut self.role) {
+            (Some(span), Role::Data(data)) => {
+                (data.span, applied.decision) = (span.into(), data.take_decision(id))
+            }
+            _ => self.read_role()?,
+        }
+        self.entry_applied(now, id.term, &applied);
+        Ok(Some((applied, retired)))
+    }
+}
+
+impl<E: Engine> Machine<Partition<E>> {
+    /// The work for another thread that applies the next entry. `heir` is where the keys go, if this node needs them. Returns `None`
+    /// if the state has a job, or needs a checkpoint first.
+    pub fn begin_resize(
+        &mut self,
+        id: WriteId,
+        resize: Resize,
+        heir: Option<Heir>,
+    ) -> Option<impl Fn() -> Result<Done, EngineError> + use<E>> {
+        let (resizer, applied) =
+            (self.state.resizer()?, AppliedMark { index: id.index, term: id.term });
+        Some(move || {
+            let changes = resize.changes(resizer.view(), applied, heir.clone());
+            resizer.run(&changes.map_err(|error| EngineError::Corrupted(error.to_string()))?)
+        })
+    }
+}

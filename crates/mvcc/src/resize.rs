@@ -1,0 +1,304 @@
+//! Applies a log entry that changes which keys a state has: a split or a merge of its range.
+//!
+//! A [`Resizer`] does this with one atomic write, after a checkpoint. Take a split of `[a, z)` at `n`:
+//!
+//! | table | rows from `n` on |
+//! |---|---|
+//! | `Latest`, `Versions` | get the partition of the *heir*, which the engine does without copying them |
+//! | `Events` | are written again for each half, because one row names many keys. They contain no values |
+//! | `Meta` | only the [`attached`] rows move |
+//!
+//! Views from before the entry keep all their keys. [`View::span_version`] tells them from later ones.
+
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::disk::Disk;
+use crate::engine::partition::Partition;
+use crate::engine::{Engine, EngineError, Replace, Sink, Table};
+use crate::events::next_on_disk;
+use crate::layout::{self, EventsWriter, Mark};
+use crate::{
+    AppliedMark, Done, EventPosition, Job, KeySpan, Record, Revision, State, View, attached,
+};
+
+/// [`View::middle_key`] chooses among one to two times this number of keys from each table.
+const SAMPLES: usize = 256;
+
+/// The changes of such an entry.
+#[derive(Clone, Debug)]
+pub struct Resize {
+    /// The entry.
+    pub applied: AppliedMark,
+    /// The new [`View::span_version`], also of the heir.
+    pub span_version: u64,
+    /// New meta rows, in key order. All must follow the [`attached`] rows.
+    pub meta: Vec<(Bytes, Bytes)>,
+    /// The keys that leave or arrive.
+    pub keys: MovedKeys,
+}
+
+/// The direction of a [`Resize`].
+#[derive(Clone, Debug)]
+pub enum MovedKeys {
+    /// The keys from this one on leave with their history. Without an heir, they are dropped.
+    Out(Bytes, Option<Heir>),
+    /// Keys without a history arrive.
+    In {
+        /// Their versions in key order, all older than `compacted`. The state must have none of these keys.
+        records: Vec<Record>,
+        /// The state has at least this revision afterwards.
+        revision: Revision,
+        /// It is compacted at least here. This must not exceed `revision`.
+        compacted: Revision,
+    },
+}
+
+/// The new state that receives keys.
+#[derive(Clone, Debug)]
+pub struct Heir {
+    /// An empty partition with a higher number than that of the old state.
+    pub partition: u64,
+    /// The entry at which it begins.
+    pub applied: AppliedMark,
+    /// Like [`Resize::meta`].
+    pub meta: Vec<(Bytes, Bytes)>,
+}
+
+/// Writes one [`Resize`], on any thread. See [`State::resizer`].
+pub struct Resizer<E: Engine> {
+    job: Job<Partition<E>>,
+    view: View,
+}
+
+impl<E: Engine> State<Partition<E>> {
+    /// Begins to apply a [`Resize`]. Apply nothing else until [`State::resized`]. Returns `None` if a job is running, or if the
+    /// state needs a checkpoint first.
+    pub fn resizer(&mut self) -> Option<Resizer<E>> {
+        let view = (self.durable() == self.applied()).then(|| self.view())?;
+        Some(Resizer { job: self.reload()?, view })
+    }
+}
+
+impl<E: Engine> Resizer<E> {
+    /// The state before the entry.
+    #[must_use]
+    pub fn view(&self) -> &View {
+        &self.view
+    }
+
+    /// Returns when the entry is durable. The time depends on the number of keys and events, but not on their values.
+    ///
+    /// # Errors
+    /// Those of the engine. Nothing has changed then, and the call may be repeated.
+    pub fn run(&self, resize: &Resize) -> Result<Done, EngineError> {
+        let (applied, span_version) = (resize.applied, resize.span_version);
+        let mark = Mark { applied, span_version, ..self.job.mark };
+        match &resize.keys {
+            MovedKeys::Out(from, heir) => self.give(mark, &resize.meta, from, heir.as_ref())?,
+            MovedKeys::In { records, revision, compacted } => {
+                let mark = Mark {
+                    revision: mark.revision.max(*revision),
+                    compacted: mark.compacted.max(*compacted),
+                    live_keys: mark.live_keys + records.len() as u64,
+                    ..mark
+                };
+                self.take(mark, &resize.meta, records)?;
+            }
+        }
+        let disk = Disk::load(Box::new(self.job.engine.snapshot()?))?;
+        Ok(Done { ticket: self.job.ticket.clone(), disk })
+    }
+
+    fn take(
+        &self,
+        mark: Mark,
+        meta: &[(Bytes, Bytes)],
+        records: &[Record],
+    ) -> Result<(), EngineError> {
+        let row =
+            |record: &Record| Some((attached::row(record.lease?, &record.key()), Bytes::new()));
+        let mut rows: Vec<_> = records.iter().filter_map(row).chain(meta.iter().cloned()).collect();
+        rows.sort();
+        self.job.engine.write_with(&[], &|sink| {
+            for record in records {
+                sink.set(Table::Latest, &record.key(), Some(&record.encoded))?;
+            }
+            sink.set(Table::Meta, layout::MARK, Some(&mark.encode()))?;
+            write_meta(&rows, sink)
+        })
+    }
+
+    fn give(
+        &self,
+        mark: Mark,
+        meta: &[(Bytes, Bytes)],
+        from: &Bytes,
+        heir: Option<&Heir>,
+    ) -> Result<(), EngineError> {
+        let own = &*self.job.engine;
+        let heir = heir.map(|heir| (Partition::new(Arc::clone(own.inner()), heir.partition), heir));
+        let starts = [
+            (Table::Latest, from.clone()),
+            (Table::Versions, layout::versions_start(from)),
+            (Table::Events, Bytes::new()),
+        ];
+        let mut spans: Vec<Replace> = Vec::new();
+        if let Some((partition, _)) = &heir {
+            let renumbered =
+                starts.iter().filter(|(table, _)| *table != Table::Events || from.is_empty());
+            spans.extend(
+                renumbered.map(|(table, start)| partition.replaced(*table, start, Some(own))),
+            );
+        }
+        spans.extend(starts.iter().map(|(table, start)| own.replaced(*table, start, None)));
+        // The collection repeats its current revision, whose changes have other offsets now.
+        let kept = Mark { live_keys: self.count_before(from)?, collected_changes: 0, ..mark };
+        own.inner().write_with(&spans, &|inner| {
+            let sink = &mut own.inward(inner);
+            self.write_events(from, false, sink)?;
+            sink.set(Table::Meta, layout::MARK, Some(&kept.encode()))?;
+            self.write_attached(from, None, sink)?;
+            write_meta(meta, sink)?;
+            let Some((partition, heir)) = &heir else { return Ok(()) };
+            let sink = &mut partition.inward(inner);
+            let live_keys = mark.live_keys.saturating_sub(kept.live_keys);
+            self.write_events(from, true, sink)?;
+            sink.set(
+                Table::Meta,
+                layout::MARK,
+                Some(&Mark { applied: heir.applied, live_keys, ..kept }.encode()),
+            )?;
+            self.write_attached(from, Some(&[]), sink)?;
+            write_meta(&heir.meta, sink)
+        })
+    }
+
+    fn count_before(&self, end: &[u8]) -> Result<u64, EngineError> {
+        let mut count = 0;
+        self.job.disk.snapshot.scan_keys(Table::Latest, &[], Some(end), &mut |_| {
+            count += 1;
+            ControlFlow::Continue(())
+        })?;
+        Ok(count)
+    }
+
+    /// Writes the events of one half. If all keys leave, so do the rows as they are.
+    ///
+    /// A transaction within one range stores no positions. So this raises the position wherever a key precedes the previous one.
+    /// A reader of both halves then finds the original order.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn write_events(
+        &self,
+        from: &Bytes,
+        is_upper: bool,
+        sink: &mut dyn Sink,
+    ) -> Result<(), EngineError> {
+        let mut writer = EventsWriter::new(self.job.limits.events_row_bytes);
+        let mut flush = |writer: &mut EventsWriter| {
+            writer.take().iter().try_for_each(|(key, row)| sink.set(Table::Events, key, Some(row)))
+        };
+        let Mark { collected, compacted, .. } = self.job.mark;
+        let (mut next, mut row) =
+            (EventPosition::from(collected.next().min(compacted)), VecDeque::new());
+        let (mut raised, mut previous) = (0_u32, None::<crate::EventKey>);
+        while !from.is_empty()
+            && let Some(part) = next_on_disk(&self.job.disk, &mut row, &next)?
+        {
+            next = EventPosition::after(&part);
+            if part.offset == 0 {
+                (raised, previous) = (0, None);
+            }
+            for event in part.changes {
+                let descends = previous
+                    .is_some_and(|one| one.position == event.position && event.key < one.key);
+                // broken SplitsWithoutPositions: let descends = false;
+                raised = raised.saturating_add(descends.into());
+                if (event.key >= from) == is_upper {
+                    writer.push(
+                        part.revision,
+                        [(&event.key[..], event.deleted, event.position.saturating_add(raised))],
+                    );
+                }
+                previous = Some(event);
+            }
+            flush(&mut writer)?;
+        }
+        writer.finish();
+        flush(&mut writer)
+    }
+
+    /// Writes or removes the rows that attach the keys from `from` on.
+    fn write_attached(
+        &self,
+        from: &[u8],
+        value: Option<&[u8]>,
+        sink: &mut dyn Sink,
+    ) -> Result<(), EngineError> {
+        let mut rows = self.view.meta_rows(&KeySpan::prefix(attached::PREFIX))?;
+        while let Some((row, _)) = rows.next_row()? {
+            if attached::parse(&row).is_some_and(|(_, key)| key >= from) {
+                sink.set(Table::Meta, &layout::meta_row(&row), value)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn write_meta(rows: &[(Bytes, Bytes)], sink: &mut dyn Sink) -> Result<(), EngineError> {
+    rows.iter()
+        .try_for_each(|(key, value)| sink.set(Table::Meta, &layout::meta_row(key), Some(value)))
+}
+
+impl View {
+    /// The version from the last [`Resize`] of this state or of the one that it was split from. It is 0 without any.
+    #[must_use]
+    pub fn span_version(&self) -> u64 {
+        self.levels().disk.mark.span_version
+    }
+
+    /// The key of at most `key_bytes_max` bytes that divides the versions in the engine most evenly, and the size of the smaller
+    /// half in bytes. This reads all keys, but no values, and ignores the memtables. `None` if there are no keys.
+    ///
+    /// # Errors
+    /// Those of the engine.
+    pub fn middle_key(&self, key_bytes_max: usize) -> Result<Option<(Bytes, u64)>, EngineError> {
+        let snapshot = &self.levels().disk.snapshot;
+        let mut keys = Vec::new();
+        for table in [Table::Latest, Table::Versions] {
+            let (mut samples, mut stride, mut seen) = (Vec::new(), 1, 0_u64);
+            snapshot.scan_keys(table, &[], None, &mut |row| {
+                if seen % stride == 0 {
+                    let short =
+                        |key: &[u8]| Bytes::copy_from_slice(&key[..key.len().min(key_bytes_max)]);
+                    samples.extend(match table {
+                        Table::Latest => Some(short(row)),
+                        _ => layout::read_version_row(row).ok().map(|(key, _)| short(&key)),
+                    });
+                }
+                if samples.len() == 2 * SAMPLES {
+                    (samples, stride) = (samples.drain(..).step_by(2).collect(), 2 * stride);
+                }
+                seen += 1;
+                ControlFlow::Continue(())
+            })?;
+            keys.append(&mut samples);
+        }
+        keys.sort();
+        let bytes_from = |key: &[u8]| {
+            let versions =
+                snapshot.row_bytes(Table::Versions, &layout::versions_start(key), None)?;
+            Ok::<_, EngineError>(snapshot.row_bytes(Table::Latest, key, None)? + versions)
+        };
+        let (all, mut rest, mut best) = (bytes_from(&[])?, &keys[..], None);
+        while let (before, [key, after @ ..]) = rest.split_at(rest.len() / 2) {
+            let upper = bytes_from(key)?.min(all);
+            best = best.max(Some((upper.min(all - upper), key)));
+            rest = if 2 * upper > all { after } else { before };
+        }
+        Ok(best.map(|(bytes, key)| (key.clone(), bytes)))
+    }
+}

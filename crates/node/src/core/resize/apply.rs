@@ -1,0 +1,187 @@
+//! Applies an entry that changes the span of its range (P4, P5).
+//!
+//! 1. The range stops before the entry. Reads continue.
+//! 2. As soon as the engine is free, it writes a checkpoint of the range, and then the entry, both without a budget.
+//! 3. The blank replica of the heir receives its state like a snapshot. If this node leads the old range, it campaigns at once.
+//!
+//! INVARIANT: One write takes the keys from the old range and gives them to the heir. So no crash separates the two.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use catalog::{Catalog as _, RangeDescriptor};
+use etcd::split::WriteId;
+use multiraft::RangeId;
+use mvcc::engine::Engine;
+use mvcc::engine::partition::Partition;
+use mvcc::{AppliedMark, Done, Heir, State};
+use raft::{LogIndex, LogPosition, Membership, ReplicaId, Restored};
+
+use crate::boot::partitions_of;
+use crate::core::range::size::RowBytes;
+use crate::core::range::table::state_error;
+use crate::core::task::Then;
+use crate::core::{Core, Fatal, Task, TaskKind, membership_row, stored_membership};
+
+/// No range has this id.
+pub(super) const NO_HEIR: RangeId = RangeId(0);
+
+/// Where the first replicas of a range begin that a split has created.
+pub(crate) fn heir_state(range: &RangeDescriptor) -> Heir {
+    let (key, value) =
+        membership_row(&Membership::of_voters(range.heir_ids().filter_map(ReplicaId::new)));
+    let LogPosition { index, term } = Restored::FOUNDED_AT;
+    Heir {
+        partition: partitions_of(range.id())[0],
+        applied: AppliedMark { index: index.0, term: term.0 },
+        meta: vec![(key, value.unwrap_or_default())],
+    }
+}
+
+/// Where the keys go that a range gives away.
+enum Destination {
+    /// The replica of the heir does not exist yet.
+    Unknown,
+    Nowhere,
+    Heir(Box<RangeDescriptor>),
+}
+
+impl<E: Engine> Core<E> {
+    /// The heirs of the entries that wait.
+    pub(in crate::core) fn awaited_heirs(&self) -> impl Iterator<Item = RangeId> {
+        self.shared.resizing.applying.iter().filter_map(|&range| self.heir_of(range))
+    }
+
+    fn heir_of(&self, range: RangeId) -> Option<RangeId> {
+        let (_, resize) = self.groups.get(range)?.applying.resize.as_ref()?;
+        resize.heir.as_ref().map(|heir| RangeId(heir.id)).filter(|&heir| heir != NO_HEIR)
+    }
+
+    /// Wakes those heirs, because they must not open their states during the write. The core calls this in each turn.
+    pub(in crate::core) fn wake_heirs(&mut self, now: Duration) -> Result<(), Fatal> {
+        self.awaited_heirs()
+            .collect::<Vec<_>>()
+            .into_iter()
+            .try_for_each(|heir| self.wake(now, heir))
+    }
+
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn destination(&self, range: RangeId) -> Result<Destination, etcd::Error> {
+        let heir = self.heir_of(range).filter(|_| !self.groups[range].is_damaged);
+        let (Some(id), catalog) = (heir, self.machine().view()) else {
+            return Ok(Destination::Nowhere);
+        };
+        let Some(heir) = catalog.descriptor(id)? else {
+            return Ok(if catalog.was_deleted(id)? {
+                Destination::Nowhere
+            } else {
+                Destination::Unknown
+            });
+        };
+        let own = heir.placement.on(self.shared.config.node.0);
+        let inherits = own.is_some_and(|own| {
+            heir.heir_ids().contains(&own.id) && own.state() != placement::ReplicaState::Removed
+        });
+        if !inherits
+            || self.erasures.is_running(id)
+            || heir.root() != Some(self.groups[range].first_range())
+        {
+            return Ok(Destination::Nowhere);
+        }
+        if !self.groups.contains(id) {
+            return Ok(Destination::Unknown);
+        }
+        let is_blank = self.raft_of(id).last().index == LogIndex(0);
+        // broken OverwritesNewerHeir: let is_blank = true;
+        Ok(if is_blank { Destination::Heir(heir.into()) } else { Destination::Nowhere })
+    }
+
+    /// Starts the checkpoint or the write for one waiting entry. The engine must be free.
+    pub(in crate::core) fn schedule_resize(&mut self) -> Result<(), Fatal> {
+        for range in self.shared.resizing.applying.clone() {
+            let Some((entry, resize)) =
+                self.groups.get(range).and_then(|group| group.applying.resize.clone())
+            else {
+                self.shared.resizing.applying.remove(&range);
+                continue;
+            };
+            let heir = match self.destination(range).map_err(state_error)? {
+                Destination::Unknown => continue,
+                Destination::Nowhere => None,
+                Destination::Heir(heir) => Some(heir),
+            };
+            let machine = &mut self.groups.get_mut(range).expect("the range is awake").machine;
+            let (id, own) = (
+                WriteId { term: entry.term.0, index: entry.index.0 },
+                machine.state().engine().number(),
+            );
+            let Some(write) = machine.begin_resize(id, *resize, heir.as_deref().map(heir_state))
+            else {
+                self.write_now(range);
+                break;
+            };
+            let heir = heir.map(|heir| heir.id());
+            let task = Task::new(TaskKind::Resize, move || {
+                let done = write()?;
+                Ok(Box::new(move |core: &mut Core<E>, now| {
+                    core.jobs_done(now, Vec::new(), &[])?;
+                    core.resized(now, range, done)?;
+                    heir.map_or(Ok(()), |heir| core.found_heir(now, range, heir))
+                }) as Then<E>)
+            });
+            self.start_write(
+                task,
+                heir.map(|heir| partitions_of(heir)[0]).into_iter().chain([own]),
+            );
+            break;
+        }
+        Ok(())
+    }
+
+    fn resized(&mut self, now: Duration, range: RangeId, done: Done) -> Result<(), Fatal> {
+        let Some(group) = self.groups.get_mut(range) else { return Ok(()) };
+        let Some((applied, retired)) = group.machine.end_resize(now, done).map_err(state_error)?
+        else {
+            return Ok(());
+        };
+        let (entry, _) = group.applying.resize.take().expect("the range has waited for the write");
+        (group.row_bytes, group.used_at) = (RowBytes::Unknown, now);
+        group.demand.forget();
+        self.shared.resizing.applying.remove(&range);
+        self.shared.output.tasks.push(Task::free(retired));
+        let is_first = group.data.is_none();
+        if is_first {
+            self.connect_range(now, range, None)?;
+        }
+        let mut turn = self.turn(range).expect("the range is awake");
+        if is_first && turn.group.serving {
+            turn.lead_root();
+        }
+        turn.entry_applied(now, entry, false, applied)?;
+        turn.applied_up_to(now, entry.index)
+    }
+
+    fn found_heir(&mut self, now: Duration, parent: RangeId, heir: RangeId) -> Result<(), Fatal> {
+        let partition = Partition::new(Arc::clone(&self.engine), partitions_of(heir)[0]);
+        let leads = self.ranges.led.contains(&parent);
+        // A snapshot may have arrived during the write. It then replaces these rows.
+        let Some(mut turn) = self.turn(heir).filter(|turn| turn.raft().last().index == LogIndex(0))
+        else {
+            return Ok(());
+        };
+        let state = State::open_with(partition.into(), turn.shared.limits(heir).state)
+            .map_err(state_error)?;
+        let membership = stored_membership(&state.view()).map_err(Fatal::State)?;
+        turn.stage_at(Restored::FOUNDED_AT, state.into());
+        turn.raft_mut().found(now, membership);
+        turn.group.used_at = now;
+        let output = self.shared.store.flush();
+        self.take(now, output)?;
+        let early = self.shared.resizing.heirs.release(heir);
+        if leads && early.is_empty() {
+            self.raft_input(heir, now, raft::Input::Campaign)?;
+        }
+        self.moves.unsettled.insert(heir);
+        early.into_iter().try_for_each(|(from, envelope)| self.receive(now, from, envelope))
+    }
+}

@@ -1,0 +1,145 @@
+//! Asks the catalog for automatic splits and merges. A request may be lost or ignored, so leaders repeat it while its reason remains.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use catalog::{BOUNDARY_BYTES_MAX, Catalog as _, ResizeReason, ResizeRequest, SYSTEM_RANGE};
+use etcd::Error;
+use etcd::split::{DataSpan, MERGED_BYTES_MAX, RangeRow};
+use multiraft::RangeId;
+use mvcc::engine::Engine;
+
+use super::demand::SizeStep;
+use crate::core::range::table::state_error;
+use crate::core::{Core, Fatal, Origin, TaskKind};
+
+/// A range is hot if its node leads this many requests per second, and a quarter of them are its own. Otherwise moves suffice.
+const HOT_NODE_PER_S: u64 = placement::BUSY_NODE_PER_S / 2;
+/// The maximum number of merges that a root asks for at a time.
+const MERGES_AT_ONCE: usize = 8;
+
+impl<E: Engine> Core<E> {
+    /// Checks the sizes of the ranges that this node leads. The core calls this regularly, with the free space of the engine's disk.
+    pub(in crate::core) fn request_resizes(
+        &mut self,
+        now: Duration,
+        free_bytes: u64,
+    ) -> Result<(), Fatal> {
+        let disk_bytes = free_bytes.saturating_add(self.shared.checkpoints.state_bytes);
+        let due =
+            self.groups.iter().filter(|(_, group)| group.serving && group.demand.asks_at <= now);
+        let limits: Vec<_> = due
+            .filter_map(|(range, group)| Some((range, group.demand.bytes_max(disk_bytes)?)))
+            .collect();
+        for (range, bytes_max) in limits {
+            if self.groups[range].root.is_some() {
+                for span in self.idle_ranges(range, bytes_max).map_err(state_error)? {
+                    self.request_resize(
+                        now,
+                        range,
+                        (span.start, span.version),
+                        ResizeReason::Idle,
+                    )?;
+                }
+            } else {
+                self.check_size(now, range, bytes_max)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_size(&mut self, now: Duration, range: RangeId, bytes_max: u64) -> Result<(), Fatal> {
+        let group = self.groups.get_mut(range).expect("the range is awake");
+        let bytes = group.size_bytes_near(|bytes| bytes > bytes_max).map_err(state_error)?;
+        // A compaction may be about to make the range small again.
+        if bytes <= bytes_max || (group.machine.state().has_garbage() && bytes / 2 <= bytes_max) {
+            return Ok(());
+        }
+        let (state, memtable_bytes) =
+            (group.machine.view(), group.machine.state().memtable_bytes() as u64);
+        let version = state.span_version();
+        match group.demand.size_step(bytes - memtable_bytes) {
+            SizeStep::Write if memtable_bytes > bytes_max / 8 => self.write_soon(range),
+            SizeStep::Rest | SizeStep::Write => {}
+            SizeStep::Split(key) => {
+                self.request_resize(now, range, (key, version), ResizeReason::Size)?
+            }
+            SizeStep::Search => {
+                group.used_at = now;
+                let search = move || state.middle_key(BOUNDARY_BYTES_MAX);
+                let mut turn = self.turn(range).expect("the range is awake");
+                turn.spawn(TaskKind::Scan, Origin::None, search, move |turn, _, middle| {
+                    if turn.group.machine.view().span_version() == version {
+                        turn.group.demand.found(middle.map_err(state_error)?);
+                    }
+                    Ok(())
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Some data ranges that their left neighbours can take (P6). The result must be too small to split again soon.
+    fn idle_ranges(&self, root: RangeId, bytes_max: u64) -> Result<Vec<DataSpan>, Error> {
+        let (machine, catalog) = (&self.groups[root].machine, self.machine().view());
+        let (state, mut found, mut left_bytes) = (machine.view(), Vec::new(), u64::MAX);
+        for span in machine.layout().into_iter().flat_map(|layout| layout.ranges()) {
+            let RangeRow { revision, compacted, size_bytes, keys, .. } =
+                RangeRow::of(&state, span.id)?;
+            let together =
+                std::mem::replace(&mut left_bytes, size_bytes).saturating_add(size_bytes);
+            let is_small =
+                keys == 0 || (size_bytes <= MERGED_BYTES_MAX as u64 && together <= bytes_max / 2);
+            if is_small
+                && revision < compacted
+                && !span.start.is_empty()
+                && found.len() < MERGES_AT_ONCE
+                && catalog.descriptor(RangeId(span.id))?.is_some_and(|range| range.is_automatic)
+            {
+                found.push(span.clone());
+                left_bytes = together;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Ends an interval of the load measurement, before the counts of requests are reset.
+    pub(in crate::core) fn split_hot_ranges(
+        &mut self,
+        now: Duration,
+        elapsed: Duration,
+    ) -> Result<(), Fatal> {
+        let all: u64 =
+            self.groups.values().filter(|group| group.serving).map(|group| group.requests).sum();
+        let (is_busy, mut hot) = (all >= HOT_NODE_PER_S * elapsed.as_secs(), Vec::new());
+        for (range, group) in self.groups.iter_mut() {
+            let is_hot =
+                is_busy && group.serving && group.root.is_none() && 4 * group.requests >= all;
+            let key = group.demand.end_interval(group.requests, is_hot);
+            hot.extend(key.map(|key| (range, (key, group.machine.view().span_version()))));
+        }
+        hot.into_iter()
+            .try_for_each(|(range, at)| self.request_resize(now, range, at, ResizeReason::Load))
+    }
+
+    fn request_resize(
+        &mut self,
+        now: Duration,
+        range: RangeId,
+        (key, span_version): (Bytes, u64),
+        reason: ResizeReason,
+    ) -> Result<(), Fatal> {
+        let Some((placed, group)) = self.placed(range)?.zip(self.groups.get_mut(range)) else {
+            return Ok(());
+        };
+        (group.used_at, group.demand.asks_at) =
+            (now, now + self.shared.config.replica.election_timeout);
+        let (keyspace, is_merge) = (placed.keyspace.id().0, reason == ResizeReason::Idle);
+        self.ask(
+            now,
+            SYSTEM_RANGE,
+            ResizeRequest { keyspace, key, is_merge, reason: reason.into(), span_version },
+        );
+        Ok(())
+    }
+}

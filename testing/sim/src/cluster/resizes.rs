@@ -1,0 +1,178 @@
+//! Splits and merges ranges while clients run, and lets the power fail at each of their steps.
+
+use catalog::{Catalog as _, KeyspaceChange, ResizeRequest, SplitMode};
+use etcd::Request;
+use etcd::split::{DataSpan, Layout};
+use multiraft::{NodeId, RangeId};
+
+use super::Cluster;
+use super::catalog::{Catalog, Keyspace};
+use super::ranges::view_of;
+use crate::check::{Finding, unreadable};
+
+/// The power fails after one in this many steps.
+const FAILURE_ONE_IN: u64 = 12;
+
+impl Cluster {
+    /// Lets half of the new keyspaces begin with one range, and a third split by themselves.
+    pub(super) fn draw_splitting(&mut self, change: &mut KeyspaceChange) {
+        if !self.plan.profile.resizes {
+            return;
+        }
+        if self.net.draw(2) == 0 {
+            change.split_at.clear();
+        }
+        if self.net.draw(3) == 0 {
+            (change.split, change.range_bytes) =
+                (Some(SplitMode::Always.into()), Some(500 << self.net.draw(4)));
+            change.automatic.clone_from(&change.split_at);
+        }
+    }
+
+    /// Asks for a split or a merge. Sometimes compacts instead, because only ranges without a history merge.
+    pub(super) fn resize(&mut self, id: NodeId, keyspace: Keyspace) -> Result<(), Finding> {
+        let Some(catalog) = self.catalog(id) else { return Ok(()) };
+        let record = catalog
+            .records()
+            .keyspace(catalog::KeyspaceId(keyspace.id))
+            .map_err(unreadable)?
+            .unwrap_or_default();
+        let boundaries = catalog.records().boundaries(&record).map_err(unreadable)?;
+        let (key, is_merge) = match boundaries.get(self.pick(boundaries.len() + 1)) {
+            Some(_) if self.net.draw(3) == 0 => {
+                return self
+                    .probe(keyspace, crate::plan::ClientRequest::Compact { back: 0 })
+                    .map(drop);
+            }
+            Some(key) => (key.clone(), true),
+            None if boundaries.len() > 5 => return Ok(()),
+            None => {
+                // No client uses the keys between a boundary with a suffix and the next key.
+                let key = super::clients::key(self.net.draw(self.plan.profile.keys));
+                ([&key[..], &b"+"[..self.pick(2)]].concat().into(), false)
+            }
+        };
+        self.change_catalog(
+            id,
+            Request::from(ResizeRequest {
+                keyspace: keyspace.id,
+                key,
+                is_merge,
+                ..Default::default()
+            }),
+        )
+    }
+
+    /// A node has applied new records. The descriptors must cover each keyspace exactly once.
+    pub(super) fn check_descriptors(&mut self, id: NodeId) -> Result<(), Finding> {
+        let Some(catalog) = self.catalog(id).filter(|_| self.plan.profile.resizes) else {
+            return Ok(());
+        };
+        let invalid = |error| {
+            ("descriptors cover their keyspace exactly once", format!("n{:x}: {error}", id.0))
+        };
+        catalog::check_records(catalog.records()).map_err(invalid)?;
+        for event in
+            catalog.records().recent_events(self.last_event, usize::MAX).map_err(unreadable)?
+        {
+            self.last_event = event.id;
+            for (_, name) in OUTCOMES.iter().filter(|(text, _)| event.text.contains(text)) {
+                self.tally.count(name);
+            }
+        }
+        if catalog.placed()?.iter().any(|one| one.keyspace.resizes.running.is_some()) {
+            self.maybe_target(
+                4 * FAILURE_ONE_IN,
+                id,
+                "targeted: power failure during a split or a merge",
+            );
+        }
+        Ok(())
+    }
+
+    /// A node is about to write the entry of a split or a merge, or has just done so.
+    pub(super) fn target_resize(&mut self, id: NodeId, what: &'static str) {
+        self.maybe_target(FAILURE_ONE_IN, id, what);
+    }
+
+    /// A snapshot erases the keys that its range has given away. Their heir must have committed an entry before.
+    pub(super) fn check_snapshot(
+        &self,
+        id: NodeId,
+        range: RangeId,
+        state: &mvcc::View,
+    ) -> Result<(), Finding> {
+        let catalog =
+            self.catalog(id).filter(|_| state.span_version() > 0 && !self.is_after_disaster);
+        let placed = catalog.map(|catalog| catalog.placed()).transpose()?.unwrap_or_default();
+        let change =
+            placed.iter().filter_map(|one| one.keyspace.resizes.running.as_ref()).find(|change| {
+                (change.left, change.number, change.is_merge)
+                    == (range.0, state.span_version(), false)
+            });
+        match change.filter(|change| {
+            self.rules.get(&RangeId(change.right)).is_none_or(|heir| heir.max_committed() < 2)
+        }) {
+            Some(change) => {
+                Err(("a quorum keeps the keys of a split", format!("n{:x} sends {change:?}", id.0)))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Whether no split or merge is left, and all states have the spans of the catalog.
+    pub(super) fn have_spans_converged(&self, catalog: &Catalog) -> Result<bool, Finding> {
+        for placed in catalog.placed()? {
+            if !placed.keyspace.resizes.queue.is_empty() {
+                return Ok(false);
+            }
+            let Some(core) = self.core(NodeId(placed.range.placement.leader)) else { continue };
+            let view = view_of(core, placed.range.id())?;
+            let listed = placed
+                .is_root()
+                .then(|| catalog.records().layout(&placed.keyspace))
+                .transpose()
+                .map_err(unreadable)?;
+            let (layout, span) =
+                (Layout::of(&view).map_err(unreadable)?, DataSpan::of(&view).map_err(unreadable)?);
+            let agrees = layout.as_ref().map(Layout::ranges) == listed.as_ref().map(Layout::ranges)
+                && span == placed.range.root().map(|_| placed.range.span());
+            if view.applied().index > 0 && !agrees {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// A split or a merge gives a range a revision without a commit.
+    pub(super) fn observe_resized(&mut self, id: NodeId) -> Result<(), Finding> {
+        let ranges: Vec<RangeId> = self
+            .core(id)
+            .into_iter()
+            .flat_map(super::ranges::placed_replicas)
+            .map(|(range, _)| range)
+            .collect();
+        for range in ranges {
+            self.observe_root(id, range)?;
+            let revision = self
+                .view(id, range)
+                .filter(|view| view.span_version() > 0)
+                .map(|view| view.revision().0);
+            revision.inspect(|&revision| {
+                self.rules.entry(range).or_default().applied_revision(revision)
+            });
+        }
+        Ok(())
+    }
+}
+
+/// Words in the events of the catalog, and their names in the tally.
+const OUTCOMES: [(&str, &str); 7] = [
+    ("becomes the root", "resize: first split"),
+    ("splits at", "resize: split"),
+    ("is merged", "resize: merge"),
+    ("is not merged", "resize: merge refused"),
+    ("(size)", "resize: by size"),
+    ("(small and idle)", "resize: by idleness"),
+    ("is undone", "resize: undone by a recovery"),
+];
