@@ -214,6 +214,8 @@ pub enum Operation {
         keys: u64,
         /// The number of keys per page.
         page: i64,
+        /// Whether the pages lack the values.
+        keys_only: bool,
         /// Whether the member may respond without contacting the leader.
         serializable: bool,
     },
@@ -351,9 +353,9 @@ impl User {
                 let end = kv::prefix_end(&self.data.keys.prefix());
                 read(&client, Get::range(first, end).limit(keys), serializable, expected).await
             }
-            Operation::List { keys, page, serializable } => {
+            Operation::List { keys, page, keys_only, serializable } => {
                 let first = self.data.first_of(number, keys);
-                self.list(&client, first, keys, page, serializable).await
+                self.list(&client, first, keys, page, keys_only, serializable).await
             }
             Operation::Update => self.update(&client, number, key).await,
             Operation::Mixed { reads, serializable } => {
@@ -387,6 +389,7 @@ impl User {
         first: Bytes,
         keys: u64,
         page: i64,
+        keys_only: bool,
         serializable: bool,
     ) -> Result<Completed, RequestError> {
         let end = kv::prefix_end(&self.data.keys.prefix());
@@ -394,6 +397,7 @@ impl User {
         while done.keys < keys {
             let rest = i64::try_from(keys - done.keys).unwrap_or(i64::MAX);
             let mut get = Get::range(next, end.clone()).limit(page.min(rest));
+            get.0.keys_only = keys_only;
             if let Some(revision) = revision {
                 get = get.revision(revision);
             }

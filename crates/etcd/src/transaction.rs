@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use mvcc::Values;
 use mvcc::engine::Engine;
 use mvcc::{KeySpan, Revision, View};
 
@@ -33,7 +34,7 @@ impl<'a> Transaction<'a> {
     fn finish(self) -> Result<Draft<'a>, Error> {
         let Self { mut draft, written } = self;
         for (key, value) in written {
-            match (draft.latest(&key)?, value) {
+            match (draft.latest(&key, Values::Read)?, value) {
                 (Some(previous), Some(value)) if previous.value() == value => {}
                 (previous, Some(value)) => draft.put(&key, previous.as_ref(), &value, None)?,
                 (Some(previous), None) => draft.delete(key, previous.lease),
@@ -53,7 +54,7 @@ impl<'a> Transaction<'a> {
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         match self.written.get(key) {
             Some(value) => Ok(value.clone()),
-            None => Ok(self.draft.latest(key)?.map(|record| record.value())),
+            None => Ok(self.draft.latest(key, Values::Read)?.map(|record| record.value())),
         }
     }
 
@@ -64,7 +65,7 @@ impl<'a> Transaction<'a> {
         let mut found = BTreeMap::new();
         for record in self
             .draft
-            .scan(span, self.draft.revision())?
+            .scan(span, self.draft.revision(), Values::Read)?
             .take(limit.saturating_add(written.clone().count()))
         {
             let record = record?;

@@ -28,6 +28,7 @@ use crate::scan::Merge;
 use crate::span::SpanSet;
 use crate::types::{Change, Commit, DeletedSpan, KeySpan, LeaseId, Record, Revision};
 use crate::view::Levels;
+use crate::view::Values;
 
 /// The memory that a checkpoint may need for the cursor of one span deletion.
 const COUNTED_BYTES_MAX: usize = 4 << 20;
@@ -233,9 +234,12 @@ impl<'a> DeletedKeys<'a> {
             let Some(span) = self.spans.pop_front() else { return Ok(None) };
             let Deletion { commit, sequence, lease, .. } = self.deletion;
             self.before = Some(match lease {
-                None => {
-                    Before::Keys(self.levels.merge(&span, commit.revision.previous(), false)?)
-                }
+                None => Before::Keys(self.levels.merge(
+                    &span,
+                    commit.revision.previous(),
+                    false,
+                    Values::Skip,
+                )?),
                 Some(lease) => {
                     let rows = attached::rows(*lease, &span);
                     Before::Attached(MetaScan::new(self.levels, &rows, sequence - 1, None)?)

@@ -12,11 +12,13 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use crate::engine::{EngineError, Snapshot, Table};
 use crate::layout::{self, Mark};
+use crate::record::from_summary;
 use crate::types::{KeySpan, Record, Revision};
+use crate::view::Values;
 
 /// The number of rows that a cursor prefetches at first, and the maximum.
 const AHEAD_ROWS_MIN: usize = 16;
@@ -25,6 +27,8 @@ const AHEAD_ROWS_MAX: usize = 1024;
 const AHEAD_BYTES: usize = 256 * 1024;
 /// The number of versions of one key that a cursor skips one by one before it seeks to the next row that it needs.
 const WALK_MAX: usize = 32;
+/// Records without values share allocations of this size.
+const SUMMARIES_BYTES: usize = 4096;
 
 /// A snapshot of the engine with its mark.
 pub(crate) struct Disk {
@@ -62,10 +66,15 @@ impl Disk {
     }
 
     /// The version of `key` that is live at `at`, or at the mark if `at` is later.
-    pub(crate) fn get(&self, key: &[u8], at: Revision) -> Result<Option<Record>, EngineError> {
+    pub(crate) fn get(
+        &self,
+        key: &[u8],
+        at: Revision,
+        values: Values,
+    ) -> Result<Option<Record>, EngineError> {
         let suffices = self.latest_suffices(at);
         let at = at.min(self.mark.revision);
-        if let Some(record) = self.latest(key)?
+        if let Some(record) = self.latest(key, values)?
             && record.mod_revision <= at
         {
             return Ok(Some(record));
@@ -74,8 +83,14 @@ impl Disk {
     }
 
     /// The version of `key` in `Latest`.
-    fn latest(&self, key: &[u8]) -> Result<Option<Record>, EngineError> {
-        let row = self.snapshot.get(Table::Latest, key)?;
+    fn latest(&self, key: &[u8], values: Values) -> Result<Option<Record>, EngineError> {
+        let row = match values {
+            Values::Read => self.snapshot.get(Table::Latest, key)?,
+            Values::Skip => self
+                .snapshot
+                .get_summary(key)?
+                .map(|summary| from_summary(key, &summary, &mut BytesMut::new())),
+        };
         row.map(|row| read_record(key, row)).transpose()
     }
 
@@ -96,7 +111,7 @@ impl Disk {
         let record =
             match self.snapshot.get(Table::Versions, &layout::version_row(key, revision))? {
                 Some(row) if !row.is_empty() => Some(read_record(key, row)?),
-                _ => self.latest(key)?,
+                _ => self.latest(key, Values::Read)?,
             };
         let record = record.filter(|record| record.mod_revision == revision);
         record.ok_or_else(|| {
@@ -110,12 +125,14 @@ impl Disk {
         span: &KeySpan,
         at: Revision,
         back: bool,
+        values: Values,
     ) -> Result<Vec<Cursor>, EngineError> {
         let suffices = self.latest_suffices(at);
         let at = at.min(self.mark.revision);
-        let mut cursors = vec![Cursor::new(self, Table::Latest, span, at, back)?];
+        let open = |table| Cursor { back, values, ..Cursor::new(self, table, span, at) }.open();
+        let mut cursors = vec![open(Table::Latest)?];
         if !suffices {
-            cursors.push(Cursor::new(self, Table::Versions, span, at, back)?);
+            cursors.push(open(Table::Versions)?);
         }
         Ok(cursors)
     }
@@ -127,7 +144,7 @@ impl Disk {
         at: Revision,
     ) -> Result<[Cursor; 2], EngineError> {
         let at = at.min(self.mark.revision);
-        let open = |table, every| Cursor::open(self, table, span, at, false, every);
+        let open = |table, every| Cursor { every, ..Cursor::new(self, table, span, at) }.open();
         Ok([open(Table::Latest, false)?, open(Table::Versions, true)?])
     }
 }
@@ -170,6 +187,7 @@ pub(crate) struct Cursor {
     table: Table,
     at: Revision,
     back: bool,
+    values: Values,
     /// Whether to return all versions of a key instead of the newest.
     every: bool,
     /// The rows that were not read yet: from `start` to `end`.
@@ -182,24 +200,7 @@ pub(crate) struct Cursor {
 }
 
 impl Cursor {
-    fn new(
-        disk: &Arc<Disk>,
-        table: Table,
-        span: &KeySpan,
-        at: Revision,
-        back: bool,
-    ) -> Result<Self, EngineError> {
-        Self::open(disk, table, span, at, back, false)
-    }
-
-    fn open(
-        disk: &Arc<Disk>,
-        table: Table,
-        span: &KeySpan,
-        at: Revision,
-        back: bool,
-        every: bool,
-    ) -> Result<Self, EngineError> {
+    fn new(disk: &Arc<Disk>, table: Table, span: &KeySpan, at: Revision) -> Self {
         let (start, end) = match table {
             Table::Latest => (span.start.clone(), span.end.clone()),
             _ => (
@@ -207,20 +208,24 @@ impl Cursor {
                 span.end.as_ref().map(|end| layout::versions_start(end)),
             ),
         };
-        let mut cursor = Self {
+        Self {
             disk: Arc::clone(disk),
             table,
             at,
-            back,
-            every,
+            back: false,
+            values: Values::Read,
+            every: false,
             start,
             end,
             over: span.is_empty(),
             ahead_rows: AHEAD_ROWS_MIN,
             ahead: Vec::new(),
-        };
-        cursor.fill()?;
-        Ok(cursor)
+        }
+    }
+
+    /// Moves a new cursor to its first version.
+    fn open(mut self) -> Result<Self, EngineError> {
+        self.fill().map(|()| self)
     }
 
     /// The current version; `None` at the end.
@@ -267,6 +272,11 @@ impl Cursor {
         if self.back {
             snapshot.scan_back(Table::Latest, start, end, &mut |row, value| {
                 visit(row, Bytes::copy_from_slice(value))
+            })?;
+        } else if self.values == Values::Skip {
+            let mut buffer = BytesMut::with_capacity(SUMMARIES_BYTES);
+            snapshot.scan_summaries(start, end, &mut |row, summary| {
+                visit(row, from_summary(row, summary, &mut buffer))
             })?;
         } else {
             snapshot.scan_shared(Table::Latest, start, end, &mut visit)?;

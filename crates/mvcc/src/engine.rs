@@ -12,6 +12,8 @@ use bytes::Bytes;
 
 use crate::types::KeySpan;
 pub use limit::ReadLimit;
+
+pub use crate::record::summary;
 use partition::{number_of, shifted};
 
 /// The tables of the engine. The keys of each table are ordered bytewise.
@@ -272,6 +274,21 @@ pub trait Snapshot: Send + Sync + 'static {
         visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
         self.scan(table, start, end, &mut |key, _| visit(key))
+    }
+
+    /// The [`summary`] of a row of [`Table::Latest`]. An engine may store it with the key, and then reads no value.
+    fn get_summary(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+        Ok(self.get(Table::Latest, key)?.map(|value| summary(&value).concat()))
+    }
+
+    /// Scans [`Table::Latest`], and passes the [`summary`] of each row instead of its value.
+    fn scan_summaries(
+        &self,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), EngineError> {
+        self.scan(Table::Latest, start, end, &mut |key, value| visit(key, &summary(value).concat()))
     }
 
     /// The uncompressed size of the rows with `start <= key < end`. An engine may add a few bytes for each row.

@@ -130,4 +130,4 @@ pub use scan::Scan;
 pub use span::SpanSet;
 pub use state::{AppliedMark, Batch, Limits, OpenError, Retired, State};
 pub use types::{Change, Commit, DeletedSpan, KeySpan, LeaseId, Record, Revision, SpanDeletions};
-pub use view::{Page, Reader, View};
+pub use view::{Page, Reader, Values, View};

@@ -108,9 +108,34 @@ impl Record {
         self.encoded.slice(start..end)
     }
 
+    /// Whether the value is empty, or was [skipped](crate::Values::Skip).
+    #[must_use]
+    pub fn has_no_value(&self) -> bool {
+        let (start, end) = self.fields().value;
+        start == end
+    }
+
     fn fields(&self) -> Fields {
         Fields::read(&self.encoded).expect("a record is valid")
     }
+}
+
+/// The *summary* of an encoded record, in two pieces: all fields except the key and the value. It has at most 41 bytes, and is
+/// empty if `encoded` is not a record.
+pub fn summary(encoded: &[u8]) -> [&[u8]; 2] {
+    let Ok(Fields { value: (start, end), .. }) = Fields::read(encoded) else { return [&[], &[]] };
+    let numbers = slice_len(key_of(encoded).len())..end - slice_len(end - start);
+    [&encoded[numbers], &encoded[end..]]
+}
+
+/// Encodes a record without a value. The result shares the memory of `buffer`, which must be empty.
+pub(crate) fn from_summary(key: &[u8], summary: &[u8], buffer: &mut BytesMut) -> Bytes {
+    buffer.reserve(slice_len(key.len()) + summary.len());
+    buffer.put_u8(TAG_KEY);
+    put_len(buffer, key.len());
+    buffer.put_slice(key);
+    buffer.put_slice(summary);
+    buffer.split().freeze()
 }
 
 /// The key of a valid encoded version.

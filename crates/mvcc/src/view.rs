@@ -34,6 +34,22 @@ const WORTH_REMEMBERING: u64 = if cfg!(test) { 1 } else { 1000 };
 /// With more changes since a cached count, the keys are counted again.
 const CHANGES_SINCE_COUNT_MAX: usize = 1000;
 
+/// Whether a reader needs the values of records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Values {
+    /// All records are complete.
+    Read,
+    /// A record may have an empty value instead of its own. That saves reading and decompressing it.
+    Skip,
+}
+
+impl Values {
+    /// `Read` if the values are needed.
+    pub fn read_if(are_needed: bool) -> Self {
+        if are_needed { Self::Read } else { Self::Skip }
+    }
+}
+
 /// The places of the versions, newest first.
 pub(crate) struct Levels {
     pub(crate) active: Arc<Memtable>,
@@ -61,9 +77,10 @@ impl Levels {
         span: &KeySpan,
         at: Revision,
         back: bool,
+        values: Values,
     ) -> Result<Merge<'_>, EngineError> {
         let mut sources = self.memtable_sources(span, at, back);
-        sources.extend(self.disk.cursors(span, at, back)?.into_iter().map(Source::Disk));
+        sources.extend(self.disk.cursors(span, at, back, values)?.into_iter().map(Source::Disk));
         Ok(Merge::new(sources, Deletions::at(self, at), back))
     }
 
@@ -195,18 +212,36 @@ impl View {
     /// [`ReadError::Compacted`] or [`ReadError::Future`] if `at` is not between [`View::compacted`] and
     /// [`View::revision`]; errors of the engine.
     pub fn get(&self, key: &[u8], at: Revision) -> Result<Option<Record>, ReadError> {
+        self.get_with(key, at, Values::Read)
+    }
+
+    /// Like [`View::get`], for a reader that may not need the value.
+    ///
+    /// # Errors
+    /// See [`View::get`].
+    pub fn get_with(
+        &self,
+        key: &[u8],
+        at: Revision,
+        values: Values,
+    ) -> Result<Option<Record>, ReadError> {
         self.check(at)?;
-        let found = self.find(key, at)?;
+        let found = self.find(key, at, values)?;
         self.visit(found.as_ref().map_or(0, |record| record.encoded.len()))?;
         Ok(found)
     }
 
-    fn find(&self, key: &[u8], at: Revision) -> Result<Option<Record>, EngineError> {
+    fn find(
+        &self,
+        key: &[u8],
+        at: Revision,
+        values: Values,
+    ) -> Result<Option<Record>, EngineError> {
         let levels = self.levels();
         let found = levels.memtables().find_map(|memtable| memtable.versions.get(key, stamp(at)));
         let record = match found {
             Some(found) => record_of(&found.value),
-            None => levels.disk.get(key, at)?,
+            None => levels.disk.get(key, at, values)?,
         };
         Ok(Deletions::at(levels, at).keep(record))
     }
@@ -216,7 +251,20 @@ impl View {
     /// # Errors
     /// See [`View::get`]. The iterator returns them, too.
     pub fn scan(&self, span: &KeySpan, at: Revision) -> Result<Scan<'_>, ReadError> {
-        Ok(Scan::new(self.merge(span, at, false)?, self.monitor.as_deref()))
+        self.scan_with(span, at, Values::Read)
+    }
+
+    /// Like [`View::scan`], for a reader that may not need the values.
+    ///
+    /// # Errors
+    /// See [`View::scan`].
+    pub fn scan_with(
+        &self,
+        span: &KeySpan,
+        at: Revision,
+        values: Values,
+    ) -> Result<Scan<'_>, ReadError> {
+        Ok(Scan::new(self.merge(span, at, false, values)?, self.monitor.as_deref()))
     }
 
     /// Like [`View::scan`], in reverse order.
@@ -224,7 +272,7 @@ impl View {
     /// # Errors
     /// See [`View::scan`].
     pub fn scan_back(&self, span: &KeySpan, at: Revision) -> Result<Scan<'_>, ReadError> {
-        Ok(Scan::new(self.merge(span, at, true)?, self.monitor.as_deref()))
+        Ok(Scan::new(self.merge(span, at, true, Values::Read)?, self.monitor.as_deref()))
     }
 
     /// The first `limit` records of `span` at `at`, and the total number of records. The count for the next page is
@@ -327,7 +375,7 @@ impl View {
         if levels.disk.latest_suffices(at) && Deletions::at(levels, at).is_empty() {
             return self.count_latest(span, at);
         }
-        let mut merge = self.merge(span, at, false)?;
+        let mut merge = self.merge(span, at, false, Values::Skip)?;
         let mut count = 0;
         while let Some((key, is_live)) = merge.head() {
             self.visit(key.len())?;
@@ -426,10 +474,16 @@ impl View {
         }
     }
 
-    fn merge(&self, span: &KeySpan, at: Revision, back: bool) -> Result<Merge<'_>, ReadError> {
+    fn merge(
+        &self,
+        span: &KeySpan,
+        at: Revision,
+        back: bool,
+        values: Values,
+    ) -> Result<Merge<'_>, ReadError> {
         self.check(at)?;
         self.visit(0)?;
-        Ok(self.levels().merge(span, at, back)?)
+        Ok(self.levels().merge(span, at, back, values)?)
     }
 
     /// Counts the rows of `Latest` without copying them, and corrects the count by the keys in the memtables.

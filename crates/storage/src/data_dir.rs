@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! quorate data directory
-//! format 6
+//! format 7
 //! cluster 00c0ffee00c0ffee
 //! member 0000000000000001
 //! checksum 5d1f9a77
@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use env::{Disk, DiskFile};
 
 /// The format of the directory that this program reads and writes.
-pub const FORMAT: u32 = 6;
+pub const FORMAT: u32 = 7;
 
 /// The name of the file that is locked while the directory is in use.
 pub const LOCK: &str = "lock";
@@ -360,9 +360,9 @@ mod tests {
 
     #[test]
     fn another_format_is_refused() {
-        let text = format!("{TITLE}\nformat 7\nsomething new\n");
+        let text = format!("{TITLE}\nformat 99\nsomething new\n");
         let text = format!("{text}checksum {:08x}\n", crc32c::crc32c(text.as_bytes()));
-        assert_eq!(decode(text.as_bytes()), Err(Wrong::Format(7)));
+        assert_eq!(decode(text.as_bytes()), Err(Wrong::Format(99)));
         assert_eq!(decode(encode(OURS, 4).as_bytes()), Err(Wrong::Format(4)));
     }
 }

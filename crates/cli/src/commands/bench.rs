@@ -57,6 +57,9 @@ enum BenchCommand {
         /// Keys per page
         #[arg(long, value_name = "N", default_value_t = 500)]
         page: i64,
+        /// Read no values
+        #[arg(long)]
+        keys_only: bool,
     },
     /// Update keys like Kubernetes: write a key if its revision is unchanged, otherwise try again with the current one
     Txn(Load),
@@ -258,9 +261,9 @@ impl BenchArgs {
             BenchCommand::Range { reading: Reading { load, serializable }, range_keys: keys } => {
                 load.run("range", Operation::Range { keys, serializable }, global)
             }
-            BenchCommand::List { reading, list_keys: keys, page } => {
+            BenchCommand::List { reading, list_keys: keys, page, keys_only } => {
                 let Reading { load, serializable } = reading;
-                load.run("list", Operation::List { keys, page, serializable }, global)
+                load.run("list", Operation::List { keys, page, keys_only, serializable }, global)
             }
             BenchCommand::Mixed { reading: Reading { load, serializable }, reads } => {
                 load.run("mixed", Operation::Mixed { reads, serializable }, global)

@@ -7,6 +7,7 @@
 //! Only a long-running operation creates span deletions, and it runs while no other proposal is in flight.
 
 use bytes::Bytes;
+use mvcc::Values;
 use mvcc::{KeySpan, LeaseId, Record, SpanDeletions, SpanSet};
 
 use crate::error::Error;
@@ -86,8 +87,10 @@ pub(crate) fn keys(
         found.add(draft, &record.key(), record.lease).map(|()| visit(draft, record))
     };
     match target {
-        Target::One(key) => draft.get(key, at)?.map_or(Ok(()), add)?,
-        Target::Span(span) => draft.scan(span, at)?.try_for_each(|record| add(record?))?,
+        Target::One(key) => draft.get(key, at, Values::Read)?.map_or(Ok(()), add)?,
+        Target::Span(span) => {
+            draft.scan(span, at, Values::Read)?.try_for_each(|record| add(record?))?
+        }
     }
     found.delete(draft, || target.span())
 }
@@ -99,7 +102,7 @@ pub(crate) fn attached(draft: &mut Draft<'_>, lease: LeaseId) -> Result<(), Erro
         found.add(draft, &meta::attached_key(&row?.0), Some(lease))?;
     }
     for (key, _) in &found.named {
-        if draft.latest(key)?.is_none_or(|record| record.lease != Some(lease)) {
+        if draft.latest(key, Values::Read)?.is_none_or(|record| record.lease != Some(lease)) {
             return Err(Error::Storage(format!("key {key:?} has another lease")));
         }
     }

@@ -21,6 +21,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mvcc::Values;
 use mvcc::{
     Change, Commit, DeletedSpan, KeySpan, LeaseId, ReadError, Record, Revision, SpanSet, View,
 };
@@ -284,14 +285,19 @@ impl<'a> Draft<'a> {
     }
 
     /// The version of `key` at `at`, which must not be compacted.
-    pub(crate) fn get(&self, key: &[u8], at: Revision) -> Result<Option<Record>, Error> {
-        let record = self.find(key, at)?;
+    pub(crate) fn get(
+        &self,
+        key: &[u8],
+        at: Revision,
+        values: Values,
+    ) -> Result<Option<Record>, Error> {
+        let record = self.find(key, at, values)?;
         spend_bytes(SEARCH_BYTES + record.as_ref().map_or(0, |record| record.encoded.len()))?;
         Ok(record)
     }
 
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn find(&self, key: &[u8], at: Revision) -> Result<Option<Record>, Error> {
+    fn find(&self, key: &[u8], at: Revision, values: Values) -> Result<Option<Record>, Error> {
         if at > self.base
             && let Some(own) = self.own.get(key)
         {
@@ -306,24 +312,30 @@ impl<'a> Draft<'a> {
             return Ok(found.cloned());
         }
         if at < self.view.revision() || self.write_revision.is_none() {
-            return Ok(self.view.get(key, at.min(self.view.revision()))?);
+            return Ok(self.view.get_with(key, at.min(self.view.revision()), values)?);
         }
         let mut last_read = self.last_read.borrow_mut();
-        if last_read.as_ref().is_none_or(|record| record.key() != key) {
-            *last_read = self.view.get(key, self.view.revision())?;
+        let lacks_value = |record: &Record| values == Values::Read && record.has_no_value();
+        if last_read.as_ref().is_none_or(|record| record.key() != key || lacks_value(record)) {
+            *last_read = self.view.get_with(key, self.view.revision(), values)?;
         }
         Ok(last_read.clone())
     }
 
     /// The newest version of `key` that the request sees.
-    pub(crate) fn latest(&self, key: &[u8]) -> Result<Option<Record>, Error> {
-        self.get(key, self.revision())
+    pub(crate) fn latest(&self, key: &[u8], values: Values) -> Result<Option<Record>, Error> {
+        self.get(key, self.revision(), values)
     }
 
     /// The records of `span` at `at`, in key order.
-    pub(crate) fn scan(&self, span: &KeySpan, at: Revision) -> Result<Scan<'_>, Error> {
+    pub(crate) fn scan(
+        &self,
+        span: &KeySpan,
+        at: Revision,
+        values: Values,
+    ) -> Result<Scan<'_>, Error> {
         spend_bytes(SEARCH_BYTES)?;
-        let mut lower = self.view.scan(span, at.min(self.view.revision()))?;
+        let mut lower = self.view.scan_with(span, at.min(self.view.revision()), values)?;
         if let Some(budget) = self.budget {
             // The number of rows that a read in the past must skip is not known in advance.
             if at < self.view.revision() {
@@ -338,7 +350,9 @@ impl<'a> Draft<'a> {
     /// The number of keys in `span` at `at`.
     pub(crate) fn count(&self, span: &KeySpan, at: Revision) -> Result<i64, Error> {
         if self.budget.is_some() || self.deleted_at(at).is_some() {
-            return self.scan(span, at)?.try_fold(0, |count, record| record.map(|_| count + 1));
+            return self
+                .scan(span, at, Values::Skip)?
+                .try_fold(0, |count, record| record.map(|_| count + 1));
         }
         let applied = at.min(self.view.revision());
         let mut count = self.view.count(span, applied)?;

@@ -15,6 +15,7 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
+use mvcc::Values;
 use mvcc::{KeySpan, Record, Revision};
 use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use proto::{etcdserverpb as pb, wire};
@@ -48,7 +49,7 @@ impl<'a> Target<'a> {
 
     fn count(&self, draft: &Draft<'_>, at: Revision) -> Result<i64, Error> {
         match self {
-            Self::One(key) => Ok(i64::from(draft.get(key, at)?.is_some())),
+            Self::One(key) => Ok(i64::from(draft.get(key, at, Values::Skip)?.is_some())),
             Self::Span(span) => draft.count(span, at),
         }
     }
@@ -150,7 +151,7 @@ fn collect(
     };
     let span = match target {
         Target::One(key) => {
-            let found = draft.get(key, at)?;
+            let found = draft.get(key, at, values(request))?;
             let count = i64::from(found.is_some());
             let records = Vec::from_iter(
                 found.filter(|record| passes(draft, request, record)).and_then(kept),
@@ -162,7 +163,7 @@ fn collect(
     let enough = keys_read_max(request);
     let mut records = Vec::new();
     let (mut count, mut passed) = (0, 0);
-    for record in draft.scan(span, at)? {
+    for record in draft.scan(span, at, values(request))? {
         let record = record?;
         count += 1;
         if passes(draft, request, &record) {
@@ -208,9 +209,14 @@ fn sort(request: &pb::RangeRequest, records: &mut [Record]) {
     }
 }
 
+/// Whether the response or the sort needs values.
+pub(crate) fn values(request: &pb::RangeRequest) -> Values {
+    Values::read_if(!request.keys_only || request.sort_target() == SortTarget::Value)
+}
+
 /// The record, as the response contains it.
 pub(crate) fn as_requested(request: &pb::RangeRequest, record: Record) -> Record {
-    if !request.keys_only {
+    if !request.keys_only || record.lease.is_none() && record.has_no_value() {
         return record;
     }
     let lease = record.lease.filter(|_| request.sort_target() == SortTarget::Value);

@@ -142,7 +142,7 @@ impl RangeStream {
         let mut bytes = 0;
         let mut last = Bytes::new();
         let mut next = None;
-        for record in draft.scan(&span, self.at)? {
+        for record in draft.scan(&span, self.at, range::values(&self.request))? {
             let record = record?;
             if bytes >= self.chunk_bytes || kvs.len() == self.allowance {
                 next = Some(KeySpan { start: after(&last), end: span.end.clone() });

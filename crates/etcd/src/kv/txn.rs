@@ -16,6 +16,7 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 use mvcc::LeaseId;
+use mvcc::Values;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::wire::Response as Answer;
@@ -43,7 +44,9 @@ pub(crate) fn check_put(
     {
         return Err(Error::LeaseNotFound);
     }
-    if (request.ignore_value || request.ignore_lease) && draft.latest(&request.key)?.is_none() {
+    if (request.ignore_value || request.ignore_lease)
+        && draft.latest(&request.key, Values::Skip)?.is_none()
+    {
         return Err(Error::KeyNotFound);
     }
     Ok(())
@@ -54,7 +57,8 @@ pub(crate) fn put(
     draft: &mut Draft<'_>,
     request: &pb::PutRequest,
 ) -> Result<wire::PutResponse, Error> {
-    let previous = draft.latest(&request.key)?;
+    let previous =
+        draft.latest(&request.key, Values::read_if(request.prev_kv || request.ignore_value))?;
     let kept = previous.as_ref();
     let value = match kept.filter(|_| request.ignore_value) {
         Some(previous) => previous.value(),
@@ -238,12 +242,12 @@ pub(crate) fn holds_for_keys_at(
     };
     match &target {
         Target::One(key) => {
-            if let Some(record) = draft.get(key, at)? {
+            if let Some(record) = draft.get(key, at, Values::read_if(by_value))? {
                 return Ok(Some(check(record)));
             }
         }
         Target::Span(span) => {
-            for record in draft.scan(span, at)? {
+            for record in draft.scan(span, at, Values::read_if(by_value))? {
                 if !check(record?) {
                     return Ok(Some(false));
                 }

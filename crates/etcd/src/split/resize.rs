@@ -90,7 +90,7 @@ impl Contents {
             }
         }
         let (mut records, mut bytes) = (Vec::new(), 0);
-        for record in state.scan(&KeySpan::all(), revision)? {
+        for record in state.scan(&KeySpan::all(), revision, mvcc::Values::Read)? {
             let encoded = record?.encoded;
             bytes += encoded.len();
             if bytes > MERGED_BYTES_MAX {

@@ -12,6 +12,8 @@ use bytes::Bytes;
 
 use super::{Engine, Snapshot, Table, Write};
 use crate::engine::mem::MemEngine;
+use crate::types::KeySpan;
+use crate::view::{Values, View};
 use crate::{Batch, Change, Commit, Record, Revision, State};
 
 type Rows = Vec<(Bytes, Bytes)>;
@@ -299,9 +301,25 @@ fn a_state_matches_one_in_memory<E: Engine>(engine: E, reopen: &mut impl FnMut(E
         }
         let (view, expected) = (state.view(), reference.view());
         assert_eq!(view.hash().expect("readable"), expected.hash().expect("readable"));
+        check_summaries(&view);
         drop((state, view));
         let engine_again = Arc::into_inner(shared).expect("nothing else holds the engine");
         engine = Some(reopen(engine_again));
+    }
+}
+
+/// Readers that skip values get all other fields.
+pub(crate) fn check_summaries(view: &View) {
+    let fields =
+        |one: Record| (one.key(), one.create_revision, one.mod_revision, one.version, one.lease);
+    let list = |values| {
+        let scan = view.scan_with(&KeySpan::all(), view.revision(), values).expect("readable");
+        Vec::from_iter(scan.map(|record| fields(record.expect("readable"))))
+    };
+    assert_eq!(list(Values::Skip), list(Values::Read));
+    for expected in list(Values::Read) {
+        let found = view.get_with(&expected.0, view.revision(), Values::Skip).expect("readable");
+        assert_eq!(found.map(fields), Some(expected));
     }
 }
 

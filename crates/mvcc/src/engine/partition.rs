@@ -197,17 +197,36 @@ pub struct PartitionSnapshot<S: Snapshot> {
     number: u64,
 }
 
+/// Passes the key of a row to `read`. Usually this needs no allocation.
+fn with_row<T>(number: u64, key: &[u8], read: impl FnOnce(&[u8]) -> T) -> T {
+    let mut short = [0; NUMBER_BYTES + SHORT_KEY_BYTES];
+    let Some(place) = short.get_mut(NUMBER_BYTES..NUMBER_BYTES + key.len()) else {
+        return read(&row(number, key));
+    };
+    place.copy_from_slice(key);
+    short[..NUMBER_BYTES].copy_from_slice(&number.to_be_bytes());
+    read(&short[..NUMBER_BYTES + key.len()])
+}
+
 impl<S: Snapshot> Snapshot for PartitionSnapshot<S> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let prefix = self.number;
-        // Usually without an allocation, because each read of a key calls this.
-        let mut short = [0; NUMBER_BYTES + SHORT_KEY_BYTES];
-        let Some(place) = short.get_mut(NUMBER_BYTES..NUMBER_BYTES + key.len()) else {
-            return self.inner.get(table, &row(prefix, key));
-        };
-        place.copy_from_slice(key);
-        short[..NUMBER_BYTES].copy_from_slice(&prefix.to_be_bytes());
-        self.inner.get(table, &short[..NUMBER_BYTES + key.len()])
+        with_row(self.number, key, |row| self.inner.get(table, row))
+    }
+
+    fn get_summary(&self, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+        with_row(self.number, key, |row| self.inner.get_summary(row))
+    }
+
+    fn scan_summaries(
+        &self,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), EngineError> {
+        let (start, end) = inner_span(self.number, start, end);
+        self.inner.scan_summaries(&start, Some(&end), &mut |key, summary| {
+            visit(&key[NUMBER_BYTES..], summary)
+        })
     }
 
     fn scan(

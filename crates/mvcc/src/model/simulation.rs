@@ -520,6 +520,7 @@ impl Simulation {
         let mut expected: Vec<_> = oracle.in_span(span, at);
         assert_eq!(collect(view.scan(span, at).unwrap()), expected, "{span:?} at {at}");
         assert_eq!(view.count(span, at).unwrap(), expected.len() as u64, "{span:?} at {at}");
+        crate::engine::conformance::check_summaries(view);
         let rows = self.random.below(8);
         check_bounded(view.scan(span, at).unwrap(), &expected, rows);
         self.check_pages(view, &expected, span, at);

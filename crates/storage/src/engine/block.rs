@@ -72,8 +72,8 @@ impl Sum for Sizes {
 /// A row in a leaf, or a child in an inner node. The key of a child is its last one.
 pub(super) struct Entry {
     key: Range<usize>,
-    /// The filter follows the key. Only children that are leaves have one.
-    filter_end: usize,
+    /// The *note* follows the key: the filter of a child that is a leaf, or the [summary](mvcc::engine::summary) of a row.
+    note_end: usize,
     /// The value block of a row, or the key block of a child.
     pub block: Address,
     /// Where the value begins in its block, plus 1. 0 for tombstones and children.
@@ -95,7 +95,7 @@ pub(super) struct Node {
     /// 0 for a leaf.
     pub height: usize,
     pub entries: Vec<Entry>,
-    /// The keys and filters of the entries.
+    /// The keys and notes of the entries.
     pub data: Vec<u8>,
     /// The length of the prefix that all keys share, and the [`head`] of the rest of each. So a search mostly compares
     /// numbers that are next to each other in memory.
@@ -137,11 +137,18 @@ impl Node {
     }
 
     /// Adds a row. The caller sets its block when that is written.
-    pub(super) fn push_row(&mut self, key: &[u8], value_at: Option<usize>, sizes: Sizes) {
+    pub(super) fn push_row(
+        &mut self,
+        key: &[u8],
+        summary: [&[u8]; 2],
+        value_at: Option<usize>,
+        sizes: Sizes,
+    ) {
         assert_eq!(self.height, 0, "only a leaf has rows");
         let key = self.push_key(key);
         let (block, value_at) = (Address::default(), value_at.map_or(0, |at| at + 1));
-        self.entries.push(Entry { filter_end: key.end, key, block, value_at, sizes });
+        summary.iter().for_each(|piece| self.data.extend_from_slice(piece));
+        self.entries.push(Entry { note_end: self.data.len(), key, block, value_at, sizes });
     }
 
     pub(super) fn push_child(&mut self, child: &Node, block: Address) {
@@ -158,8 +165,8 @@ impl Node {
                 self.data[key.end + byte] |= mask;
             }
         }
-        let (filter_end, sizes) = (self.data.len(), child.sizes(count));
-        self.entries.push(Entry { key, filter_end, block, value_at: 0, sizes });
+        let (note_end, sizes) = (self.data.len(), child.sizes(count));
+        self.entries.push(Entry { key, note_end, block, value_at: 0, sizes });
     }
 
     fn push_key(&mut self, key: &[u8]) -> Range<usize> {
@@ -167,10 +174,14 @@ impl Node {
         self.data.len() - key.len()..self.data.len()
     }
 
+    pub(super) fn note(&self, index: usize) -> &[u8] {
+        let entry = &self.entries[index];
+        &self.data[entry.key.end..entry.note_end]
+    }
+
     /// Returns false only if the child at `index` does not contain the key.
     pub(super) fn may_contain(&self, index: usize, key: &[u8]) -> bool {
-        let entry = &self.entries[index];
-        let filter = &self.data[entry.key.end..entry.filter_end];
+        let filter = if self.height == 0 { &[] } else { self.note(index) };
         filter.is_empty() || probes(key, filter.len()).all(|(byte, mask)| filter[byte] & mask != 0)
     }
 
@@ -182,8 +193,8 @@ impl Node {
             assert!(entry.block.len > 0, "a block is written before the node that refers to it");
             let key = &self.data[entry.key.clone()];
             let shared = shared_len(key, previous);
-            put_numbers(out, [shared, key.len() - shared, entry.filter_end - entry.key.end]);
-            out.extend_from_slice(&self.data[entry.key.start + shared..entry.filter_end]);
+            put_numbers(out, [shared, key.len() - shared, entry.note_end - entry.key.end]);
+            out.extend_from_slice(&self.data[entry.key.start + shared..entry.note_end]);
             put_numbers(out, [entry.value_at, entry.sizes.stored, entry.sizes.obsolete]);
             match entry.block == block {
                 true => put_numbers(out, [0]),
@@ -201,8 +212,8 @@ impl Node {
         node.data.try_reserve_exact(data_len).ok()?;
         let (mut previous, mut block) = (0..0, Address::default());
         for _ in 0..count {
-            let [shared, rest, filter] = numbers(&mut input)?;
-            let own = input.split_off(..rest.checked_add(filter)?)?;
+            let [shared, rest, note] = numbers(&mut input)?;
+            let own = input.split_off(..rest.checked_add(note)?)?;
             let [value_at, stored, obsolete, len] = numbers(&mut input)?;
             if len > 0 {
                 block = Address { offset: numbers::<1>(&mut input)?[0], len };
@@ -220,8 +231,8 @@ impl Node {
             node.data.extend_from_within(previous.start..previous.start + shared);
             node.data.extend_from_slice(own);
             previous = key.clone();
-            let (filter_end, sizes) = (node.data.len(), Sizes { stored, obsolete });
-            node.entries.push(Entry { key, filter_end, block, value_at, sizes });
+            let (note_end, sizes) = (node.data.len(), Sizes { stored, obsolete });
+            node.entries.push(Entry { key, note_end, block, value_at, sizes });
         }
         node.prefix_len = shared_len(node.key(count.checked_sub(1)?), node.key(0));
         let rest = |index| node.key(index).get(node.prefix_len..).unwrap_or_default();
@@ -310,7 +321,7 @@ mod tests {
     fn leaf(keys: &[&str]) -> Node {
         let mut node = Node::new(0);
         for key in keys.iter().map(|key| key.as_bytes()) {
-            node.push_row(key, Some(0), Sizes::of_row(key, Some(b""), 0));
+            node.push_row(key, [b"", b""], Some(0), Sizes::of_row(key, Some(b""), 0));
         }
         node.entries.iter_mut().for_each(|row| row.block = Address { offset: 0, len: 12 });
         node

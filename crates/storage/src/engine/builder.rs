@@ -33,6 +33,7 @@ pub(super) struct Builder<'a> {
     number: u64,
     file: Box<dyn DiskFile>,
     options: &'a EngineOptions,
+    table: Table,
     value_block_bytes: usize,
     compression_level: i32,
     uncompressed_left: u32,
@@ -69,6 +70,7 @@ impl<'a> Builder<'a> {
             number,
             file,
             options,
+            table,
             value_block_bytes: factor * options.block_bytes,
             compression_level: options.compression_levels[usize::from(is_thorough)],
             uncompressed_left: 0,
@@ -105,7 +107,8 @@ impl<'a> Builder<'a> {
         self.first.get_or_insert_with(|| Bound::of(key));
         self.key_bytes_max = self.key_bytes_max.max(key.len());
         let value_at = value.map(|_| self.piece.len() - self.block_start);
-        self.nodes[0].push_row(key, value_at, sizes);
+        let summary = value.filter(|_| self.table == Table::Latest).map(mvcc::engine::summary);
+        self.nodes[0].push_row(key, summary.unwrap_or_default(), value_at, sizes);
         self.piece.extend_from_slice(value.unwrap_or_default());
         self.sizes = self.sizes + sizes;
         Ok(())

@@ -115,6 +115,10 @@ impl<'a> Cursor<'a> {
         *self.order.last().expect("the cursor is at a row")
     }
 
+    pub(super) fn summary(&self) -> &[u8] {
+        self.runs[self.current()].row.summary()
+    }
+
     pub(super) fn is_tombstone(&self) -> bool {
         self.runs[self.current()].row.entry().value().is_none()
     }

@@ -252,6 +252,10 @@ impl FileCursor<'_> {
         self.node.key(self.index)
     }
 
+    pub(super) fn summary(&self) -> &[u8] {
+        self.node.note(self.index)
+    }
+
     pub(super) fn entry(&self) -> &Entry {
         &self.node.entries[self.index]
     }

@@ -293,6 +293,12 @@ impl<'a> Finder<'a> {
         Ok(found.row()?.1.map(Bytes::copy_from_slice))
     }
 
+    /// The summary of the row that readers see.
+    pub(super) fn summary(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        let row = self.find(key)?.filter(|row| row.entry().value().is_some());
+        Ok(row.map(|row| row.summary().to_vec()))
+    }
+
     /// The value of a row that is about to be replaced. Its block is not added to the cache.
     pub(super) fn get_once(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
         let Some(found) = self.find(key)? else { return Ok(None) };

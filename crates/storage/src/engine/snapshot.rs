@@ -121,6 +121,16 @@ impl Snapshot for LsmSnapshot {
         self.each(table, (start, end), false, |cursor| Ok(visit(cursor.key().unwrap_or_default())))
     }
 
+    fn get_summary(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        Finder::new(&self.0.tables[Table::Latest as usize]).summary(key)
+    }
+
+    fn scan_summaries(&self, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<()> {
+        self.each(Table::Latest, (start, end), false, |cursor| {
+            Ok(visit(cursor.key().unwrap_or_default(), cursor.summary()))
+        })
+    }
+
     fn row_bytes(&self, table: Table, start: &[u8], end: Option<&[u8]>) -> Result<u64> {
         let mut sizes = Sizes::default();
         for run in &self.0.tables[table as usize] {
