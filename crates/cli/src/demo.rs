@@ -1,12 +1,13 @@
-//! `demo`: runs a cluster of real processes in one terminal. Keys stop and restart its members.
+//! `demo`: runs a cluster of real processes in one terminal. Keys stop, restart and add members.
 //!
 //! Each member is a separate `quorate start` process. It listens on loopback and stores its data in a temporary
 //! directory. Clients write to the cluster all the time. The demo requests the status of all members a few times per
 //! second and shows it. If stdout is not a terminal, it prints lines of text instead.
 //!
 //! [`members`] starts and stops the processes. [`watcher`] sends the writes and status requests. [`view`] formats the
-//! results, without I/O. [`screen`] controls the terminal.
+//! results, without I/O. [`screen`] controls the terminal. [`growth`] fills a keyspace whose ranges split.
 
+mod growth;
 mod members;
 mod screen;
 mod view;
@@ -34,20 +35,23 @@ const REDRAW: Duration = Duration::from_millis(200);
 /// How often the plain text is printed.
 const PLAIN_EVERY: Duration = Duration::from_secs(1);
 
-/// Run several members in one terminal, and stop them to see how the others react
+/// Run several members in one terminal: see ranges split, and stop or add members
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
 Examples:
   quorate demo                  press 1 and k to kill the first member; another one takes over
-  quorate demo --nodes 5
+  quorate demo --nodes 3        press a to add a member; ranges move to it
   quorate demo --for 10s | cat  print plain text for ten seconds")]
 pub(crate) struct DemoArgs {
     /// Number of members, from 1 to 9
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=9))]
     nodes: u8,
     /// Number of clients that write; 0 for none
     #[arg(long, value_name = "N", default_value_t = 4)]
     writers: usize,
+    /// Add a member after this time, like the key a
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    add_after: Option<Duration>,
     /// End after this time
     #[arg(long = "for", value_name = "TIME", value_parser = parse_duration)]
     limit: Option<Duration>,
@@ -70,17 +74,18 @@ impl DemoArgs {
             None => std::env::current_exe().map_err(Exit::io)?,
         };
         let mut members = Members::start(&program, self.nodes)?;
-        let watcher = Watcher::start(&members.endpoints(), self.writers)?;
+        let mut watcher = Watcher::start(&members.endpoints(), self.writers)?;
         let mut history = History::new(Instant::now());
         let deadline = self.limit.map(|limit| Instant::now() + limit);
+        let add_at = self.add_after.map(|after| Instant::now() + after);
         let plain = self.plain || !std::io::stdout().is_terminal();
         let shown = tokio::select! {
-            shown = show(&mut members, &watcher, &mut history, plain) => shown,
+            shown = show(&mut members, &mut watcher, &mut history, plain, add_at) => shown,
             () = stop_signal() => Ok(()),
             () = until(deadline) => Ok(()),
         };
         // `show` has dropped the screen, so the terminal is in its normal state again.
-        let text = format!("stopping {} members\n", self.nodes);
+        let text = format!("stopping {} members\n", members.len());
         let printed = if plain { Ok(()) } else { print_text(&text) };
         members.end().await;
         shown.and(printed)
@@ -97,9 +102,10 @@ async fn until(deadline: Option<Instant>) {
 /// Shows the state of the cluster until the user quits.
 async fn show(
     members: &mut Members,
-    watcher: &Watcher,
+    watcher: &mut Watcher,
     history: &mut History,
     plain: bool,
+    mut add_at: Option<Instant>,
 ) -> Result<()> {
     let mut screen = if plain { None } else { Some(Screen::open().map_err(Exit::io)?) };
     let every = if plain { PLAIN_EVERY } else { REDRAW };
@@ -115,9 +121,16 @@ async fn show(
                 Key::Down => selected = (selected + 1) % members.len(),
                 Key::Kill => members.kill(selected),
                 Key::Pause => members.pause_or_continue(selected),
+                Key::Add => add_at = Some(Instant::now()),
                 Key::Restart => members.restart(selected)?,
             }
             next = Instant::now();
+        }
+        if let Some(token) = watcher.token()
+            && add_at.take_if(|at| *at <= Instant::now()).is_some()
+        {
+            members.add(token)?;
+            watcher.follow(&members.endpoints())?;
         }
         if Instant::now() >= next {
             next = Instant::now() + every;

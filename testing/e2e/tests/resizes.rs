@@ -206,3 +206,22 @@ fn at_night_a_keyspace_grows_over_six_nodes_by_itself() {
         Ok(())
     })());
 }
+
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn the_demo_splits_its_keyspace_and_gives_ranges_to_a_new_member() {
+    check((|| {
+        let mut demo = command("unused:1", "demo --writers=0 --add-after=5s --for=600s")?;
+        let mut demo = demo.stdout(std::process::Stdio::piped()).spawn()?;
+        let lines = std::io::BufRead::lines(std::io::BufReader::new(
+            demo.stdout.take().context("no pipe")?,
+        ));
+        let has_ranges =
+            |line: String| line.contains(" n6 ") && line.matches(['●', '○']).count() > 1;
+        let is_shown = lines.map_while(Result::ok).any(has_ranges);
+        // The demo ends when it cannot print.
+        demo.wait()?;
+        ensure!(is_shown);
+        Ok(())
+    })());
+}

@@ -17,6 +17,9 @@ use crate::exit::{Exit, Result};
 /// How long the demo waits for a member to shut down before it kills it.
 const GRACE: Duration = Duration::from_secs(3);
 
+/// A digit selects a member.
+const MEMBERS_MAX: usize = 9;
+
 /// The state of a member's process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Process {
@@ -41,6 +44,8 @@ struct Member {
     name: String,
     client_port: u16,
     peer_port: u16,
+    /// The token with which it joins, unless it is an initial member.
+    token: Option<String>,
     child: Child,
     process: Process,
 }
@@ -66,20 +71,47 @@ impl Members {
             dir,
         };
         for (name, client_port, peer_port) in named {
-            let child = this.spawn(&name, client_port, peer_port)?;
+            let child = this.spawn(&name, client_port, peer_port, None)?;
             let process = Process::Running;
-            this.members.push(Member { name, client_port, peer_port, child, process });
+            this.members.push(Member { name, client_port, peer_port, token: None, child, process });
         }
         Ok(this)
     }
 
-    fn spawn(&self, name: &str, client_port: u16, peer_port: u16) -> Result<Child> {
+    /// Starts one more member, unless there are nine.
+    ///
+    /// # Errors
+    /// If there is no free port, or the process cannot be created.
+    pub(crate) fn add(&mut self, token: &str) -> Result<()> {
+        if self.len() < MEMBERS_MAX {
+            let (name, ports) = (format!("n{}", self.len() + 1), free_ports(2)?);
+            let (client_port, peer_port) = (ports[0], ports[1]);
+            let child = self.spawn(&name, client_port, peer_port, Some(token))?;
+            let (token, process) = (Some(token.to_owned()), Process::Running);
+            self.members.push(Member { name, client_port, peer_port, token, child, process });
+        }
+        Ok(())
+    }
+
+    fn spawn(
+        &self,
+        name: &str,
+        client_port: u16,
+        peer_port: u16,
+        token: Option<&str>,
+    ) -> Result<Child> {
         let failed = |e: std::io::Error| Exit::failed(format!("{}: {e}", self.program.display()));
         let log = File::options().create(true).append(true).open(self.log(name)).map_err(failed)?;
         let mut command = Command::new(&self.program);
         if self.program.file_name().is_none_or(|file| file != "etcd") {
             command.arg("start");
         }
+        let others = self.members.iter().filter(|member| member.name != name);
+        let others: Vec<_> = others.map(|member| url(member.peer_port)).collect();
+        match token {
+            Some(token) => command.args(["--join", &others.join(",")]).env("QUORATE_TOKEN", token),
+            None => command.args(["--initial-cluster", &self.initial_cluster]),
+        };
         command
             .args(["--name", name])
             .arg("--data-dir")
@@ -88,8 +120,6 @@ impl Members {
             .args(["--advertise-client-urls", &url(client_port)])
             .args(["--listen-peer-urls", &url(peer_port)])
             .args(["--initial-advertise-peer-urls", &url(peer_port)])
-            .args(["--initial-cluster", &self.initial_cluster])
-            .args(["--initial-cluster-state", "new"])
             .env(PARENT_VARIABLE, std::process::id().to_string())
             .stdin(Stdio::null())
             .stdout(log.try_clone().map_err(failed)?)
@@ -167,8 +197,8 @@ impl Members {
     /// If the process cannot be created.
     pub(crate) fn restart(&mut self, index: usize) -> Result<()> {
         self.kill(index);
-        let Member { name, client_port, peer_port, .. } = &self.members[index];
-        let child = self.spawn(name, *client_port, *peer_port)?;
+        let Member { name, client_port, peer_port, token, .. } = &self.members[index];
+        let child = self.spawn(name, *client_port, *peer_port, token.as_deref())?;
         let member = &mut self.members[index];
         (member.child, member.process) = (child, Process::Running);
         Ok(())

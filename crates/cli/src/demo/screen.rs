@@ -24,6 +24,7 @@ pub(crate) enum Key {
     Kill,
     Pause,
     Restart,
+    Add,
 }
 
 /// The terminal during the demo.
@@ -107,6 +108,7 @@ fn parse_key(code: KeyCode, modifiers: KeyModifiers) -> Option<Key> {
         KeyCode::Char('k') => Some(Key::Kill),
         KeyCode::Char('p') => Some(Key::Pause),
         KeyCode::Char('r') => Some(Key::Restart),
+        KeyCode::Char('a') => Some(Key::Add),
         KeyCode::Up => Some(Key::Up),
         KeyCode::Down => Some(Key::Down),
         KeyCode::Char(digit @ '1'..='9') => {

@@ -7,7 +7,9 @@ use std::time::Duration;
 use proto::etcdserverpb as pb;
 use tokio::time::Instant;
 
+use super::growth::{KEYSPACE, Map};
 use super::members::Process;
+use crate::print::text::size;
 
 /// The number of recent changes on the screen.
 const CHANGES_MAX: usize = 8;
@@ -34,6 +36,7 @@ pub(crate) struct Sample {
     pub(crate) selected: usize,
     pub(crate) rows: Vec<Row>,
     pub(crate) endpoints: Vec<String>,
+    pub(crate) map: Map,
     pub(crate) written: u64,
     pub(crate) rejected: u64,
     pub(crate) unknown: u64,
@@ -198,9 +201,9 @@ pub(crate) fn lines(sample: &Sample, history: &History) -> Vec<Line> {
         (LineKind::Plain, counts),
         (LineKind::Plain, String::new()),
     ]);
-    lines.extend(history.changes.iter().map(|change| (LineKind::Plain, format!("  {change}"))));
+    lines.extend(map_lines(sample));
     let keys = format!(
-        "   1-{} select   k kill -9   p pause / continue   r restart   q quit",
+        "   1-{} select   k kill -9   p pause   r restart   a add a member   q quit",
         sample.rows.len()
     );
     let hint = format!(
@@ -212,7 +215,26 @@ pub(crate) fn lines(sample: &Sample, history: &History) -> Vec<Line> {
         (LineKind::Title, keys),
         (LineKind::Dimmed, hint),
     ]);
+    // A small terminal cuts off the oldest ones.
+    lines.extend(
+        history.changes.iter().rev().map(|change| (LineKind::Plain, format!("  {change}"))),
+    );
     lines
+}
+
+/// A picture with a line for each member, and a column for each range.
+fn map_lines(Sample { map, rows, .. }: &Sample) -> Vec<Line> {
+    let (count, size) = (map.ranges.len(), size(map.size_bytes()));
+    let noun = if count == 1 { "range" } else { "ranges" };
+    let heading = format!(
+        "   keyspace {KEYSPACE}: {size} in {count} {noun}   ● leader  ○ follower  + arriving"
+    );
+    let line = |row: &Row| {
+        let kind = if row.status.is_some() { LineKind::Plain } else { LineKind::Problem };
+        let roles = String::from_iter(map.roles(&row.name).chars().flat_map(|role| [' ', role]));
+        (kind, format!("     {:<3}{roles}", row.name))
+    };
+    [(LineKind::Dimmed, heading)].into_iter().chain(rows.iter().map(line)).collect()
 }
 
 fn member_line(index: usize, row: &Row, address: &str, selected: bool, newest: u64) -> Line {
@@ -284,6 +306,7 @@ pub(crate) fn plain(sample: &Sample, history: &History) -> String {
             (None, _) => writeln!(out, " role=no-reply"),
         };
     }
+    out.extend(map_lines(sample).into_iter().map(|(_, line)| line + "\n"));
     out
 }
 
@@ -317,6 +340,7 @@ mod tests {
                 .enumerate()
                 .map(|(index, (process, status))| Row { name: name(index), process, status })
                 .collect(),
+            map: Map::default(),
             written,
             rejected: 1,
             unknown: 2,

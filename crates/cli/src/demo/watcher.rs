@@ -1,13 +1,14 @@
 //! Sends writes to the cluster, and requests the status of each member.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use client::{Client, Config, Error, Prefer, Put};
 use proto::etcdserverpb as pb;
 use tokio::time::Instant;
 
+use super::growth::{self, Map};
 use super::members::{Members, Process, endpoint};
 use super::view::{Row, Sample};
 use crate::exit::{Exit, Result};
@@ -22,6 +23,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 const WRITE_PAUSE: Duration = Duration::from_millis(2);
 /// The number of keys that the clients write.
 const KEYS: u64 = 1000;
+/// How long members can be added.
+const TOKEN_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The outcomes of all writes.
 #[derive(Debug, Default)]
@@ -39,6 +42,9 @@ pub(crate) struct Watcher {
     statuses: Arc<Mutex<Vec<LatestStatus>>>,
     counts: Arc<Counts>,
     started: Instant,
+    config: Config,
+    map: tokio::sync::watch::Receiver<Map>,
+    token: Arc<OnceLock<String>>,
 }
 
 impl Watcher {
@@ -47,8 +53,6 @@ impl Watcher {
     /// # Errors
     /// Never for the endpoints of [`Members`].
     pub(crate) fn start(endpoints: &[String], writers: usize) -> Result<Self> {
-        let statuses: Arc<Mutex<Vec<LatestStatus>>> =
-            Arc::new(Mutex::new(vec![None; endpoints.len()]));
         let counts = Arc::new(Counts::default());
         let started = Instant::now();
         let mut config = Config::new(endpoints).map_err(Exit::failed)?;
@@ -59,13 +63,30 @@ impl Watcher {
         for number in 0..writers {
             tokio::spawn(write(writer.clone(), number as u64, Arc::clone(&counts)));
         }
+        let (map, token) = (growth::start(config.clone()), Arc::default());
+        tokio::spawn(request_token(writer, Arc::clone(&token)));
         config.request_timeout = STATUS_TIMEOUT;
-        let status_client = Client::new(config);
-        for (index, text) in endpoints.iter().enumerate() {
-            let one = status_client.only(&endpoint(text)?);
-            tokio::spawn(request_status(one, index, started, Arc::clone(&statuses)));
+        let mut this = Self { statuses: Arc::default(), counts, started, config, map, token };
+        this.follow(endpoints).map(|()| this)
+    }
+
+    /// Starts the status requests to the members that were added.
+    ///
+    /// # Errors
+    /// Never for the endpoints of [`Members`].
+    pub(crate) fn follow(&mut self, endpoints: &[String]) -> Result<()> {
+        let mut statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
+        for (index, text) in endpoints.iter().enumerate().skip(statuses.len()) {
+            let one = Client::new(self.config.clone()).only(&endpoint(text)?);
+            statuses.push(None);
+            tokio::spawn(request_status(one, index, self.started, Arc::clone(&self.statuses)));
         }
-        Ok(Self { statuses, counts, started })
+        Ok(())
+    }
+
+    /// The token with which members join, once the cluster has created it.
+    pub(crate) fn token(&self) -> Option<&String> {
+        self.token.get()
     }
 
     /// Returns the current state of the cluster.
@@ -92,6 +113,7 @@ impl Watcher {
             selected,
             rows,
             endpoints: members.endpoints(),
+            map: self.map.borrow().clone(),
             written: self.counts.written.load(Ordering::Relaxed),
             rejected: self.counts.rejected.load(Ordering::Relaxed),
             unknown: self.counts.unknown.load(Ordering::Relaxed),
@@ -114,6 +136,15 @@ async fn request_status(
         if let Ok(Ok(status)) = tokio::time::timeout(STATUS_TIMEOUT, one.status()).await {
             let mut statuses = statuses.lock().unwrap_or_else(PoisonError::into_inner);
             statuses[index] = Some((Instant::now(), status));
+        }
+    }
+}
+
+async fn request_token(client: Client, token: Arc<OnceLock<String>>) {
+    while token.get().is_none() {
+        tokio::time::sleep(STATUS_INTERVAL).await;
+        if let Ok(new) = client.node_token(Some(TOKEN_TTL)).await {
+            token.get_or_init(|| new);
         }
     }
 }

@@ -1,0 +1,93 @@
+//! The keyspace that fills and splits: creates it, writes its keys, and follows its ranges.
+
+use std::time::Duration;
+
+use client::{Client, Config, Put};
+use proto::quoratepb as pb;
+use tokio::sync::watch;
+
+/// The name of the keyspace.
+pub(crate) const KEYSPACE: &str = "grow";
+/// Its ranges split at this size.
+const RANGE_BYTES: u64 = 1 << 20;
+/// The keyspace is full at 16 MiB, after about a minute.
+const KEYS: u32 = 4096;
+const VALUE_BYTES: usize = 4096;
+const WRITE_PAUSE: Duration = Duration::from_millis(10);
+/// The time between two requests for the ranges.
+const POLL: Duration = Duration::from_millis(500);
+
+/// Where the ranges of the keyspace are.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Map {
+    pub(crate) nodes: Vec<pb::Node>,
+    /// The ranges that have keys, in key order.
+    pub(crate) ranges: Vec<pb::Keyspace>,
+}
+
+impl Map {
+    pub(crate) fn size_bytes(&self) -> u64 {
+        self.ranges.iter().map(|range| range.size_bytes).sum()
+    }
+
+    /// One character for each range, which shows the role of the node with this name.
+    pub(crate) fn roles(&self, name: &str) -> String {
+        let id = self.nodes.iter().find(|node| node.name == name).map(|node| node.id);
+        let role = |range: &pb::Keyspace| match id {
+            Some(id) if range.leader == id => '●',
+            Some(id) if range.voters.contains(&id) => '○',
+            Some(id) if range.joining.contains(&id) || range.learners.contains(&id) => '+',
+            _ => '·',
+        };
+        self.ranges.iter().map(role).collect()
+    }
+}
+
+/// Starts the tasks, which end with the runtime. The map is empty until the keyspace exists.
+pub(crate) fn start(config: Config) -> watch::Receiver<Map> {
+    let (sender, receiver) = watch::channel(Map::default());
+    let admin = Client::new(config.clone());
+    tokio::spawn(async move {
+        create(&admin).await;
+        tokio::spawn(fill(Client::new(Config { keyspace: Some(KEYSPACE.into()), ..config })));
+        loop {
+            if let Ok(map) = read_map(&admin).await {
+                sender.send_replace(map);
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    });
+    receiver
+}
+
+async fn create(admin: &Client) {
+    let request = pb::KeyspaceCreateRequest {
+        name: KEYSPACE.into(),
+        split: pb::SplitMode::Always.into(),
+        range_bytes: RANGE_BYTES,
+        ..Default::default()
+    };
+    // An attempt without a response may have succeeded.
+    while admin.keyspace_create(&request).await.is_err() && admin.keyspace(KEYSPACE).await.is_err()
+    {
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+async fn fill(client: Client) {
+    let mut written = 0;
+    while written < KEYS {
+        // Reversed bits spread the keys evenly over the ranges.
+        let put = Put::new(format!("{:08x}", written.reverse_bits()), "x".repeat(VALUE_BYTES));
+        written += u32::from(client.put(put).await.is_ok());
+        tokio::time::sleep(WRITE_PAUSE).await;
+    }
+}
+
+async fn read_map(admin: &Client) -> client::Result<Map> {
+    let mut ranges = admin.ranges(KEYSPACE, None).await?;
+    if ranges.len() > 1 {
+        ranges.retain(|range| range.span.is_some());
+    }
+    Ok(Map { nodes: admin.nodes(pb::NodeListRequest::default()).await?.nodes, ranges })
+}
