@@ -12,7 +12,7 @@ use broken::Search;
 use sim::{Detail, Plan, variants};
 
 /// A broken variant, and the seeds with which the simulator must reveal it. To save time, many begin with a seed that has done so.
-const VARIANTS: [(&str, RangeInclusive<u64>); 38] = [
+const VARIANTS: [(&str, RangeInclusive<u64>); 40] = [
     ("AcknowledgesBeforeSync", 1..=10),
     ("StoresTermWithoutVote", 1..=10),
     ("KeepsLeadingInHigherTerm", 1..=10),
@@ -28,7 +28,7 @@ const VARIANTS: [(&str, RangeInclusive<u64>); 38] = [
     ("NeverReportsLogSpace", 1..=60),
     ("NeverRepeatsCheckpoint", 1..=60),
     ("IgnoresFailedSnapshot", 1..=60),
-    ("IgnoresFailedImport", 5..=64),
+    ("IgnoresFailedImport", 10..=69),
     ("LeavesSnapshotInStaging", 1..=60),
     ("ConfusesReplicaAndNode", 1..=60),
     ("ForgetsReplicaTooEarly", 107..=206),
@@ -37,7 +37,7 @@ const VARIANTS: [(&str, RangeInclusive<u64>); 38] = [
     ("SleepsWithLeases", 1..=60),
     ("AddsReplicaTooEarly", 9..=64),
     ("BalancesWithoutMargin", 1..=60),
-    ("ErasesReplicaTooEarly", 61..=160),
+    ("ErasesReplicaTooEarly", 102..=201),
     ("RemovesVoterFirst", 1..=60),
     ("ReportsMoveTooEarly", 1..=60),
     ("ReusesReplicaId", 13..=67),
@@ -51,6 +51,8 @@ const VARIANTS: [(&str, RangeInclusive<u64>); 38] = [
     ("WatchesMovedReplica", 1..=60),
     ("NeverReadsAhead", 1..=200),
     ("RoutesLostWriteAgain", 1..=200),
+    ("WritesDuringFirstSplit", 7..=106),
+    ("SendsSnapshotDuringSplit", 8..=207),
 ];
 
 fn run(seed: u64, variant: &variants::Variant) -> Result<(), String> {
@@ -70,6 +72,20 @@ fn every_variant_is_caught() {
         search.variant(name, variant.mistake, seeds, |seed| run(seed, variant));
     }
     search.end();
+}
+
+/// A node misses a split, receives a snapshot of the heir, and applies the split afterwards. If that overwrites the heir, its next
+/// checkpoint notices it with an assertion.
+#[test]
+fn late_split_keeps_newer_replica() {
+    let violation = |seed| sim::run(&Plan::draw_resized(seed), Detail::Nothing).violation;
+    let (mut search, last) = (Search::new("late split"), std::cell::Cell::new(0));
+    search.variant("OverwritesNewerHeir", None, 19..=218, |seed| {
+        last.set(seed);
+        violation(seed).map_or(Ok(()), |violation| Err(violation.to_string()))
+    });
+    search.end();
+    assert_eq!(violation(last.get()).map(|violation| violation.to_string()), None);
 }
 
 /// Adds the names of all variants in the sources below `directory`.

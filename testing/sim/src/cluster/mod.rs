@@ -176,6 +176,8 @@ pub(crate) struct Cluster {
     roots: BTreeMap<RangeId, split::Root>,
     /// The last event of the catalog that the tally has counted.
     last_event: u64,
+    /// Until when a node receives no frames with messages of a range.
+    deaf_until: BTreeMap<(NodeId, RangeId), Duration>,
     tally: Tally,
     /// Whether a majority was lost. A recovery breaks the rules of Raft.
     is_after_disaster: bool,
@@ -206,6 +208,7 @@ impl Cluster {
             jobs: jobs::Observed::default(),
             roots: BTreeMap::new(),
             last_event: 0,
+            deaf_until: BTreeMap::new(),
             tally: Tally::default(),
             is_after_disaster: false,
             healed: false,

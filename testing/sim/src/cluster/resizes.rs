@@ -1,5 +1,7 @@
 //! Splits and merges ranges while clients run, and lets the power fail at each of their steps.
 
+use std::time::Duration;
+
 use catalog::{Catalog as _, KeyspaceChange, ResizeRequest, SplitMode};
 use etcd::Request;
 use etcd::split::{DataSpan, Layout};
@@ -12,6 +14,8 @@ use crate::check::{Finding, unreadable};
 
 /// The power fails after one in this many steps.
 const FAILURE_ONE_IN: u64 = 12;
+/// A node that misses a change receives no messages of its range for this many election timeouts.
+const DEAF_TIMEOUTS: u64 = 6;
 
 impl Cluster {
     /// Lets half of the new keyspaces begin with one range, and a third split by themselves.
@@ -65,7 +69,8 @@ impl Cluster {
 
     /// A node has applied new records. The descriptors must cover each keyspace exactly once.
     pub(super) fn check_descriptors(&mut self, id: NodeId) -> Result<(), Finding> {
-        let Some(catalog) = self.catalog(id).filter(|_| self.plan.profile.resizes) else {
+        self.observe_resized(id)?;
+        let Some(catalog) = self.catalog(id) else {
             return Ok(());
         };
         let invalid = |error| {
@@ -80,7 +85,10 @@ impl Cluster {
                 self.tally.count(name);
             }
         }
-        if catalog.placed()?.iter().any(|one| one.keyspace.resizes.running.is_some()) {
+        if let Some(change) =
+            catalog.placed()?.into_iter().find_map(|one| one.keyspace.resizes.running)
+        {
+            self.maybe_miss(id, &change);
             self.maybe_target(
                 4 * FAILURE_ONE_IN,
                 id,
@@ -88,6 +96,31 @@ impl Cluster {
             );
         }
         Ok(())
+    }
+
+    /// Sometimes lets a node miss a change, so that a snapshot of one of the two ranges arrives first.
+    fn maybe_miss(&mut self, id: NodeId, change: &etcd::split::LayoutChange) {
+        if self.healed || !self.deaf_until.is_empty() || self.net.draw(4 * FAILURE_ONE_IN) > 0 {
+            return;
+        }
+        self.tally.count("targeted: a node misses a split or a merge");
+        let pause = Duration::from_micros(DEAF_TIMEOUTS * self.plan.profile.election_us);
+        self.deaf_until.insert((id, RangeId(change.left)), self.now + pause);
+        if self.net.draw(4) == 0 {
+            let all = self
+                .hosts
+                .keys()
+                .map(|&node| ((node, RangeId(change.right)), self.now + pause * 3 / 2));
+            self.deaf_until.extend(all);
+        }
+    }
+
+    /// Whether a frame is lost for that reason.
+    pub(super) fn is_deaf(&mut self, id: NodeId, frame: &bytes::Bytes) -> bool {
+        self.deaf_until.retain(|_, until| self.now < *until && !self.healed);
+        self.deaf_until.keys().any(|&(node, range)| {
+            node == id && node::core::messages(frame).into_iter().any(|one| one.range == range)
+        })
     }
 
     /// A node is about to write the entry of a split or a merge, or has just done so.

@@ -290,9 +290,7 @@ impl Cluster {
 
     fn execute_output(&mut self, id: NodeId, output: Output<Engine>) -> Result<(), Finding> {
         self.check_jobs(id)?;
-        if output.published.iter().any(|(range, _)| *range == Catalog::RANGE) {
-            self.check_descriptors(id)?;
-        }
+        let has_new_records = output.published.iter().any(|(range, _)| *range == Catalog::RANGE);
         for range in output.replaced {
             self.tally.count("snapshot installed");
             self.notify_frontend(id, range, None);
@@ -305,6 +303,9 @@ impl Cluster {
             }
             self.rules.entry(range).or_default().applied_revision(commit.revision.0);
             self.notify_frontend(id, range, Some(commit));
+        }
+        if has_new_records && self.plan.profile.resizes {
+            self.check_descriptors(id)?;
         }
         for range in output.moved {
             self.close_moved(id, range);
@@ -424,6 +425,10 @@ impl Cluster {
                 self.tally.count("store promises checked");
                 Rules::sent_liveness(&self.hosts[&from], recipient, &message)?;
             }
+            if self.is_deaf(recipient, &content) {
+                self.record_messages(number, (from, to), &messages, None);
+                continue;
+            }
             let once = node::core::asks(&frame);
             let fate = self.net.send(self.now, (from, to), &self.plan.profile, once);
             self.record_messages(number, (from, to), &messages, Some(&fate));
@@ -498,6 +503,8 @@ impl Cluster {
         let sender = &self.hosts[&from];
         let alive = sender.is_up() && sender.incarnation == incarnation;
         let connected = alive && self.connects(from, to);
+        let old = self.view(to, transfer.out.range).filter(|old| old.applied().index > 0);
+        let skips = old.is_some_and(|old| old.span_version() < transfer.view.span_version());
         let outcome = match self.offer_snapshot(&mut transfer, connected)? {
             Poll::Pending => {
                 let takes = self.draw_us(OFFER_POLL_US);
@@ -508,7 +515,9 @@ impl Cluster {
             Poll::Ready(Some(target)) => self.receive_snapshot(&transfer, target, connected)?,
             Poll::Ready(None) => SnapshotOutcome::Failed,
         };
-        self.record_arrival(transfer.number, matches!(outcome, SnapshotOutcome::Delivered(_)));
+        let is_delivered = matches!(outcome, SnapshotOutcome::Delivered(_));
+        self.record_arrival(transfer.number, is_delivered);
+        self.tally.add("resize: skipped by a snapshot", (skips && is_delivered).into());
         if alive {
             self.check_pin(from, &transfer.out)?;
             let takes = self.draw_us(self.plan.profile.delay_us.1);
