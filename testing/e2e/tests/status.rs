@@ -101,9 +101,11 @@ fn an_outage_is_shown_without_a_quorum_and_remembered_afterwards() {
         wait_for_page(port, "/readyz", "[-]forwarding failed")?;
         (1..5).try_for_each(|at| cluster.servers[at].restart())?;
         wait_for_text(&first, "status", &["No problems."])?;
+        // The keyspaces may have been balanced from the start.
+        run(&first, "keyspace update k0 --replicas 5")?;
         let texts = [
             "node m4 has joined",
-            "a replica moves from",
+            "move      keyspace k0: ",
             "problem   the catalog has no",
             "resolved  the catalog has no",
         ];
