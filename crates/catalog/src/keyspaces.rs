@@ -133,7 +133,11 @@ impl Keyspace {
     /// The rules for one of its ranges: those of the longest prefix that contains the range, or else its own.
     #[must_use]
     pub fn rules_of(&self, range: &RangeDescriptor) -> &Rules {
-        let longest = self.prefix_rules.iter().rfind(|one| range.start.starts_with(&one.prefix));
+        // The split at the end of a new prefix may still be queued.
+        let ends_by = |end: Bytes| !range.end.is_empty() && range.end <= end;
+        let longest = self.prefix_rules.iter().rfind(|one| {
+            range.start.starts_with(&one.prefix) && one.boundaries().skip(1).all(ends_by)
+        });
         longest.and_then(|one| one.rules.as_ref()).unwrap_or(&self.rules)
     }
 
@@ -368,8 +372,7 @@ pub(crate) fn update(
     set_splitting(&mut keyspace, change.split, change.range_bytes)?;
     if change.rules.is_some() || !change.prefix_rules.is_empty() {
         let added = change.prefix_rules.iter().filter(|one| one.rules.is_some());
-        // The end of a prefix comes first, so that its rules do not apply to later keys meanwhile.
-        for key in added.flat_map(PrefixRules::boundaries).collect::<Vec<_>>().into_iter().rev() {
+        for key in added.flat_map(PrefixRules::boundaries) {
             let reason = ResizeReason::Rule.into();
             resizes::enqueue(
                 txn,

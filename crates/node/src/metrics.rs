@@ -34,6 +34,7 @@ pub(crate) struct Metrics {
     pub(crate) checkpoint_seconds: Histogram,
     slow_applies: Counter,
     late_heartbeats: Counter,
+    resizes: Counter,
     leader_changes: Counter,
     proposals_pending: Gauge,
     proposals_failed: Counter,
@@ -165,6 +166,7 @@ impl Metrics {
             checkpoint_seconds: seconds(),
             slow_applies: Counter::default(),
             late_heartbeats: Counter::default(),
+            resizes: Counter::default(),
             leader_changes: Counter::default(),
             proposals_pending: Gauge::default(),
             proposals_failed: Counter::default(),
@@ -215,6 +217,7 @@ impl Metrics {
         for (counter, count) in [
             (&self.leader_changes, status.leader_changes),
             (&self.late_heartbeats, status.late_heartbeats),
+            (&self.resizes, status.resizes),
             (&self.proposals_failed, status.proposals_failed),
             (&self.confirmed_by_lease, status.confirmed_by_lease),
             (&self.confirmed_by_quorum, status.confirmed_by_quorum),
@@ -264,11 +267,7 @@ impl Metrics {
                 &self.proposals_pending,
             ),
             ("quorate_ranges_led", "Ranges that this member leads", &self.ranges_led),
-            (
-                "quorate_ranges",
-                "Ranges with a replica on this member, one for each keyspace",
-                &self.ranges,
-            ),
+            ("quorate_ranges", "Ranges with a replica on this member", &self.ranges),
             ("quorate_ranges_awake", "Ranges whose state is open", &self.ranges_awake),
             (
                 "quorate_ranges_unsettled",
@@ -331,6 +330,11 @@ impl Metrics {
 
     fn register_counters(&self, registry: &mut Registry) {
         for (name, help, counter) in [
+            (
+                "quorate_range_resizes",
+                "Splits and merges that this member has applied",
+                &self.resizes,
+            ),
             (
                 "etcd_server_slow_apply",
                 "How often committed entries took more than 100 ms to become visible",

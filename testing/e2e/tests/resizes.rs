@@ -78,6 +78,13 @@ fn clients_notice_neither_splits_nor_merges() {
         }
         refused(big(&cluster, "range merge ~/"), "not small and idle")?;
         refused(big(&cluster, "range merge x"), "no range begins")?;
+        let bundle = tempfile::NamedTempFile::new()?;
+        run(&cluster.endpoints(), &format!("debug bundle {}", bundle.path().display()))?;
+        let bundle = std::fs::read_to_string(bundle.path())?;
+        ensure!(
+            bundle.contains("splits at") && !bundle.contains("~/"),
+            "a boundary may be a client's key"
+        );
         big(&cluster, "compaction 3")?;
         wait_for("the merge", TIMEOUT, || big(&cluster, "range merge ~/").ok())?;
         big(&cluster, "range merge !")?;

@@ -140,8 +140,7 @@ fn obstacle(
         if let Some(node) = unfit(range.placement.wanted().map(|one| one.node), nodes) {
             return Ok(Some(format!("node {node}, which is down, full or leaving")));
         }
-        if range.placement.is_moving() || range.placement.is_lost(nodes) || range.recovery.is_some()
-        {
+        if range.placement.is_moving() || range.recovery.is_some() {
             return Ok(Some(format!("the move of range {}", range.id)));
         }
     }
@@ -183,6 +182,9 @@ impl Keyspace {
         let mut first = None;
         for request in queue {
             let ranges = request.ranges(catalog, self)?;
+            if ranges.iter().any(|range| range.placement.is_lost(nodes)) {
+                return Ok(None);
+            }
             let Some(found) = obstacle(catalog, self, &ranges, nodes)? else { return Ok(None) };
             first.get_or_insert(found);
         }
@@ -249,7 +251,11 @@ fn begin(
             root: left.root().unwrap_or(left.id()).0,
             start: key.clone(),
             generation: 0,
-            placement: Placement { founders: 0, ..Placement::founded(&nodes) },
+            placement: Placement {
+                founders: 0,
+                is_manual: left.placement.is_manual,
+                ..Placement::founded(&nodes)
+            },
             span_version: number,
             heirs: nodes.len() as u64,
             is_automatic: request.reason().is_automatic(),

@@ -109,8 +109,11 @@ impl ResizeRequest {
         keyspace: &Keyspace,
     ) -> Result<Option<String>, Error> {
         let needs_it = |rules: &&PrefixRules| rules.boundaries().any(|key| key == self.key);
+        let (ranges, nodes) = (self.ranges(catalog, keyspace)?, catalog.nodes()?);
         Ok(if let Err(problem) = crate::check_boundaries(std::slice::from_ref(&self.key)) {
             Some(problem)
+        } else if let Some(lost) = ranges.iter().find(|range| range.placement.is_lost(&nodes)) {
+            Some(format!("range {} has lost all its replicas", lost.id))
         } else if self.is_merge {
             let rules = keyspace.prefix_rules.iter().find(needs_it);
             rules.map(|rules| {
@@ -118,7 +121,7 @@ impl ResizeRequest {
             })
         } else if keyspace.id() == KeyspaceId::DEFAULT {
             Some("the keyspace default cannot be split: use `quorate keyspace copy`, or select another with --keyspace".to_owned())
-        } else if self.ranges(catalog, keyspace)?.is_empty() {
+        } else if ranges.is_empty() {
             None
         } else if keyspace.data_ranges().len() >= KEYSPACE_RANGES_MAX {
             Some(format!("a keyspace can have at most {KEYSPACE_RANGES_MAX} data ranges"))

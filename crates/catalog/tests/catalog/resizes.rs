@@ -85,6 +85,30 @@ fn a_change_is_cancelled_only_before_all_nodes_are_prepared() {
 }
 
 #[test]
+fn the_rules_of_a_new_prefix_wait_for_the_split_at_its_end() {
+    let mut leader = with_keyspace(&THREE, SplitMode::Never);
+    leader.resize("eu/5", false, ResizeReason::Operator).unwrap();
+    leader.complete_resizes();
+    let rules = Some(placement::Rules { replicas: 1, ..Default::default() });
+    let prefix_rules = vec![catalog::PrefixRules { prefix: "eu/".into(), rules }];
+    leader
+        .request(KeyspaceChange {
+            prefix_rules,
+            ..KeyspaceChange::new(KeyspaceAction::Update, "a")
+        })
+        .unwrap();
+    let replicas = |leader: &Leader| {
+        ["eu/7", "us/1"].map(|key| {
+            let range = leader.view().locate(&leader.keyspace(), key.as_bytes()).unwrap().unwrap();
+            leader.keyspace().rules_of(&range).target()
+        })
+    };
+    assert_eq!(replicas(&leader), [3, 3]);
+    leader.complete_resizes();
+    assert_eq!(replicas(&leader), [1, 3]);
+}
+
+#[test]
 fn automatic_merges_remove_only_automatic_boundaries() {
     let mut leader = with_keyspace(&THREE, SplitMode::Always);
     for (key, reason) in
@@ -121,4 +145,14 @@ fn automatic_splits_need_a_mode_and_nodes_that_make_them_useful() {
             leader.range("a").placement.wanted().map(|one| (one.node, 5000)).collect();
         assert_eq!(leader.resize("g", false, reason), Ok(expected), "{nodes} {mode:?} {reason}");
     }
+}
+
+#[test]
+fn every_variant_is_caught() {
+    let mut search = broken::Search::new("resizes");
+    search.variant("FoundsWithLatestSpan", None, 0..1, |_| {
+        automatic_merges_remove_only_automatic_boundaries();
+        Ok(())
+    });
+    search.end();
 }

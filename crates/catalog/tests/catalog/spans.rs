@@ -61,7 +61,7 @@ fn a_range_has_the_rules_of_the_longest_prefix() {
             .queue
             .iter()
             .map(|one| &one.key)
-            .eq(["y", "x"])
+            .eq(["x", "y"])
     );
     assert!(prefix(b"a\xff", None).boundaries().eq([&b"a\xff"[..], b"b"]));
     assert_eq!(prefix(b"\xff", None).boundaries().count(), 1);

@@ -156,7 +156,7 @@ pub(crate) struct Splitting {
     /// When ranges split and merge by themselves [default for a new keyspace: on-demand]
     #[arg(long, value_name = "WHEN")]
     split: Option<SplitMode>,
-    /// The size from which a range splits, with its history [default for a new keyspace: 512MiB]
+    /// The size from which a range splits, with its history; at least 64KiB [default for a new keyspace: 512MiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     range_bytes: Option<u64>,
 }
@@ -249,7 +249,13 @@ impl KeyspaceCommand {
                 ("updated", vec![update(client, &request).await?])
             }
             Self::Copy { from, to, settings } => {
-                let request = settings.request(client, to, Some(from)).await?;
+                let (original, Splitting { split, range_bytes }) =
+                    (client.keyspace(&from).await?, &settings.splitting);
+                let request = pb::KeyspaceCreateRequest {
+                    split: split.map_or(original.split, |mode| mode as i32),
+                    range_bytes: range_bytes.unwrap_or(original.range_bytes),
+                    ..settings.request(client, to, Some(from)).await?
+                };
                 let copy = client.keyspace_create(&request);
                 ("created", vec![job::with_progress(client, &request.name, copy).await?])
             }

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use clap::builder::TypedValueParser as _;
 use client::Client;
 use proto::quoratepb as pb;
 
@@ -44,9 +45,9 @@ pub(crate) enum RangeCommand {
     },
     /// Show the range of --keyspace that has a key, or would have it
     Locate {
-        /// The key
-        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
-        key: String,
+        /// The key. Write a backslash as \x5c, and any other byte in the same way
+        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new().try_map(|text| parse_boundary(&text)))]
+        key: Bytes,
     },
     /// Let a new range of --keyspace begin at a key, while clients run
     ///
@@ -117,7 +118,7 @@ impl RangeCommand {
                 });
                 ranges
             }
-            Self::Locate { key } => client.ranges(name, Some(key.into())).await?,
+            Self::Locate { key } => client.ranges(name, Some(key)).await?,
             Self::Split { key } => waiting("splitting", split(client, name, key)).await?,
             Self::Merge { key } => waiting("merging", merge(client, name, key)).await?,
             Self::Move { range, from, to, leader, .. } => {
@@ -166,8 +167,8 @@ async fn merge(client: &Client, name: &str, key: Bytes) -> Result<Vec<pb::Keyspa
         }
     }
     Err(Exit::failed(format!(
-        "the range at {} is not small and idle. It may have {} KiB of keys and values, and the keyspace must be compacted at a \
-         later revision than that of its last write",
+        "the range at {} is not small and idle. A merge needs at most {} KiB of keys and values, and a compaction at a later \
+         revision than that of the range's last write. If it is small, put a key into another range, and compact at that revision",
         mvcc::shown_key(&key),
         etcd::split::MERGED_BYTES_MAX >> 10
     )))
@@ -182,7 +183,7 @@ pub(super) async fn add_boundaries(
     let keyspace = follow_queue(client, queued, keys).await?;
     match keys.iter().find(|key| !keyspace.split_at.contains(key)) {
         Some(key) => Err(Exit::failed(format!(
-            "the split at {} was dropped: see `quorate events`",
+            "the split at {} was withdrawn by a merge, or dropped for a reason in `quorate events`",
             mvcc::shown_key(key)
         ))),
         None => Ok(keyspace),

@@ -59,7 +59,7 @@ fn parse_place(text: &str) -> std::result::Result<Place, String> {
 pub(crate) struct RuleArgs {
     #[command(flatten)]
     rules: Rules,
-    /// Other rules for the keys with a prefix, such as '/eu/ --constraint region=eu'. A new keyspace is split around the
+    /// Other rules for the keys with a prefix, such as '/eu/ --constraint region=eu'. The keyspace is split around the
     /// prefix. A prefix without options loses its rules. Can be repeated
     #[arg(long, value_name = "'PREFIX OPTIONS'", value_parser = parse_place)]
     place: Vec<Place>,

@@ -43,7 +43,7 @@ impl StatusArgs {
     }
 }
 
-/// Show what has happened: joins, failures, drains, moves, lost quorums and jobs
+/// Show what has happened: joins, failures, drains, moves, splits, merges, lost quorums and jobs
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
 The cluster keeps the last 1000 events. The command also works without a quorum.
@@ -111,8 +111,19 @@ fn part<T>(what: &str, result: client::Result<T>, convert: impl FnOnce(T) -> Jso
     })
 }
 
+/// Removes all text between double quotes, which is how messages show keys. An automatic boundary is a key of a client.
+fn hide_keys(text: &mut String) {
+    let (mut is_quoted, mut is_escaped) = (false, false);
+    text.retain(|one| {
+        let is_quote = one == '"' && !is_escaped;
+        (is_quoted, is_escaped) = (is_quoted != is_quote, one == '\\' && !is_escaped);
+        is_quote || !is_quoted
+    });
+}
+
 async fn dump(client: &Client, node: &pb::Node) -> Object {
-    let convert = |dump: pb::NodeDumpResponse| {
+    let convert = |mut dump: pb::NodeDumpResponse| {
+        dump.problems.iter_mut().for_each(|one| hide_keys(&mut one.text));
         Object::default()
             .with("problems", list(dump.problems.iter().map(problem_object)))
             .with("settings", list(dump.settings.iter().map(String::as_str)))
@@ -130,18 +141,21 @@ impl DebugCommand {
     /// If no node responds, or the file cannot be written.
     pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
         let Self::Bundle { file } = self;
-        let status = Status(super::node::list(client).await?);
+        let mut status = Status(super::node::list(client).await?);
+        status.0.problems.iter_mut().for_each(|one| hide_keys(&mut one.text));
         let mut nodes = Vec::new();
         for node in &status.0.nodes {
             nodes.push(dump(client, node).await);
         }
         let unchanged = pb::PlacementSettings::default();
-        let (events, placement, jobs, ranges) = tokio::join!(
+        let (mut events, placement, jobs, mut ranges) = tokio::join!(
             client.events(None, EVENTS_MAX),
             client.placement(&unchanged),
             client.jobs(pb::JobListRequest { ended: true, id: 0 }),
             client.keyspaces(),
         );
+        events.iter_mut().flat_map(|all| &mut all.events).for_each(|one| hide_keys(&mut one.text));
+        ranges.iter_mut().flatten().flat_map(|one| &mut one.problems).for_each(hide_keys);
         let bundle = Object::default()
             .with("status", status.object())
             .with("events", part("events", events, |all| list(all.events.iter().map(event_object))))

@@ -461,6 +461,7 @@ impl<E: Engine> Core<E> {
             hashes_computed: self.shared.checks.hashes_computed(),
             proposals_failed: self.shared.proposals_failed,
             late_heartbeats: self.shared.store.late_heartbeats(),
+            resizes: self.shared.resizing.applied,
             confirmed_by_lease: self.shared.confirmed_by_lease,
             confirmed_by_quorum: self.shared.confirmed_by_quorum,
         }

@@ -252,6 +252,8 @@ pub struct MemberStatus {
     pub proposals_failed: u64,
     /// The number of heartbeats that were sent late ([`multiraft::Store::late_heartbeats`]).
     pub late_heartbeats: u64,
+    /// The number of splits and merges that this node has applied since it started.
+    pub resizes: u64,
     /// How often a range lease confirmed leadership for reads.
     pub confirmed_by_lease: u64,
     /// How often a quorum confirmed leadership for reads.

@@ -147,6 +147,7 @@ impl<E: Engine> Core<E> {
         let (entry, _) = group.applying.resize.take().expect("the range has waited for the write");
         (group.row_bytes, group.used_at) = (RowBytes::Unknown, now);
         group.demand.forget();
+        self.shared.resizing.applied += 1;
         self.shared.resizing.applying.remove(&range);
         self.shared.output.tasks.push(Task::free(retired));
         let is_first = group.data.is_none();

@@ -37,6 +37,8 @@ const STUCK_AFTER_TIMEOUTS: u32 = 30;
 pub(super) struct Resizing {
     /// The ranges whose next entry changes their span.
     pub(super) applying: BTreeSet<RangeId>,
+    /// The number of such entries that this process has applied.
+    pub(super) applied: u64,
     pub(super) heirs: heirs::Heirs,
     /// For the first range of each keyspace with a queue: the last complete change, and since when the queue waits.
     queued: BTreeMap<RangeId, (u64, Duration)>,
@@ -265,6 +267,14 @@ impl<E: Engine> Turn<'_, E> {
             } else if let Some(change) =
                 resizes.permitted().filter(|change| totals.last_change < change.number)
             {
+                for id in [change.left, change.right].into_iter().filter(|_| change.is_merge) {
+                    let range = catalog.descriptor(RangeId(id))?;
+                    if range.is_some_and(|range| range.placement.is_lost(&self.shared.nodes.all)) {
+                        // This refuses the merge.
+                        root.restore_layout((**layout).clone(), change.number);
+                        return Ok(Progress::Waits);
+                    }
+                }
                 self.group.machine.change_layout(change)?
             } else {
                 return Ok(Progress::Rests);

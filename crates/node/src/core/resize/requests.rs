@@ -13,8 +13,6 @@ use super::demand::SizeStep;
 use crate::core::range::table::state_error;
 use crate::core::{Core, Fatal, Origin, TaskKind};
 
-/// A range is hot if its node leads this many requests per second, and a quarter of them are its own. Otherwise moves suffice.
-const HOT_NODE_PER_S: u64 = placement::BUSY_NODE_PER_S / 2;
 /// The maximum number of merges that a root asks for at a time.
 const MERGES_AT_ONCE: usize = 8;
 
@@ -104,6 +102,9 @@ impl<E: Engine> Core<E> {
     }
 
     /// Ends an interval of the load measurement, before the counts of requests are reset.
+    ///
+    /// A range is hot if its node is busy, and a quarter of the requests are its own. Otherwise moves suffice. Half of that load is enough
+    /// if its leader has already moved away from that of the root.
     pub(in crate::core) fn split_hot_ranges(
         &mut self,
         now: Duration,
@@ -111,8 +112,10 @@ impl<E: Engine> Core<E> {
     ) -> Result<(), Fatal> {
         let all: u64 =
             self.groups.values().filter(|group| group.serving).map(|group| group.requests).sum();
-        let (is_busy, mut hot) = (all >= HOT_NODE_PER_S * elapsed.as_secs(), Vec::new());
+        let (busy, mut hot) = (placement::BUSY_NODE_PER_S * elapsed.as_secs(), Vec::new());
         for (range, group) in self.groups.iter_mut() {
+            let is_busy =
+                all >= busy || (2 * all >= busy && !self.ranges.led.contains(&group.first_range()));
             let is_hot =
                 is_busy && group.serving && group.root.is_none() && 4 * group.requests >= all;
             let key = group.demand.end_interval(group.requests, is_hot);
