@@ -555,6 +555,8 @@ impl Cluster {
         let Some(process) = self.process(from) else { return Ok(()) };
         let pinned = process.core.pinned(out.range, out.send.to);
         let raft = process.core.store().replica(out.range).map(multiraft::Replica::raft);
+        // A pin ends with its leadership, even if the core still lists it.
+        let raft = raft.filter(|raft| raft.is_leader() && raft.term() == out.send.term);
         let (Some(position), Some(raft)) = (pinned, raft) else {
             self.tally.count("snapshot without a pin");
             return Ok(());
