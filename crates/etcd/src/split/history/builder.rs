@@ -19,6 +19,7 @@ use mvcc::{
 use super::{Cut, HistoryEvent, HistoryPage, HistoryVersion, Reader};
 use crate::error::Error;
 use crate::imported::StateError;
+use crate::keyspace::check::{Check, NO_MEMBER};
 use crate::meta;
 use crate::restore::{self, Row};
 use crate::split::{DataSpan, Layout, RangeRow, rows};
@@ -61,9 +62,7 @@ impl<E: Engine> Builder<E> {
         source: &View,
         layout: &Layout,
     ) -> Result<(), X> {
-        for row in keyspace_rows(source)? {
-            self.row(row?)?;
-        }
+        self.copy_rows::<X>(source)?;
         let mut last = None;
         for held in held_spans(source)? {
             let (lease, spans) = held?;
@@ -129,6 +128,25 @@ impl<E: Engine> Builder<E> {
             }
         }
         Ok(builder.finish()?)
+    }
+
+    /// Adds the [`keyspace_rows`] of a state, except for the alarm of an unclear corruption check. No check of the copy would end it.
+    ///
+    /// # Errors
+    /// Those of both engines.
+    pub fn copy_rows<X: From<Error> + From<ImportError>>(
+        &mut self,
+        source: &View,
+    ) -> Result<(), X> {
+        let alarm = meta::alarm(proto::etcdserverpb::AlarmType::Corrupt.into(), NO_MEMBER);
+        let is_unclear = Check::of(source)?.is_unclear;
+        for row in keyspace_rows(source)? {
+            let row = row?;
+            if !is_unclear || row.0 != alarm {
+                self.row(row)?;
+            }
+        }
+        Ok(())
     }
 }
 

@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use catalog::{Catalog as _, KeyspaceId, Load, LoadedState};
 use etcd::split::DataSpan;
-use etcd::split::history::{
-    Builder, HistoryPage, HistoryQuery, Reader, Source, Step, keyspace_rows,
-};
+use etcd::split::history::{Builder, HistoryPage, HistoryQuery, Reader, Source, Step};
 use etcd::{Error, Origin};
 use multiraft::RangeId;
 use mvcc::View;
@@ -52,11 +50,7 @@ impl<E: Engine> RangeCopy<E> {
                 builder.root::<LoadError>(first, layout)?;
                 sources.clear();
             }
-            (Some(first), _) => {
-                for row in keyspace_rows(first)? {
-                    builder.row(row?)?;
-                }
-            }
+            (Some(first), _) => builder.copy_rows::<LoadError>(first)?,
             (None, _) => {}
         }
         let reader = Reader::new(state.cut, sources, span.cloned().unwrap_or_default());
