@@ -110,6 +110,17 @@ fn seeds_with_moves_that_have_failed_are_clean() {
     }
 }
 
+/// In seed 4708, a keyspace is copied while its corruption check is unclear. In seed 5162, the only other voter of a data range needs
+/// a snapshot, while an undecided write keeps the leader from applying the latest membership.
+#[test]
+fn seeds_with_several_ranges_that_have_failed_are_clean() {
+    for seed in [4708, 5162] {
+        if let Some(violation) = sim::run(&Plan::draw_split(seed), Detail::Nothing).violation {
+            panic!("seed {seed}: {violation}");
+        }
+    }
+}
+
 /// The check of a move wakes a leader whose disk is full, so it hands over its range at the very end of a turn.
 #[test]
 fn a_leader_may_step_down_when_it_wakes() {

@@ -23,17 +23,18 @@ pub(in crate::core) struct Staged<E: Engine> {
 /// Returns the position of a snapshot of `view`, and the message that precedes its data.
 ///
 /// # Errors
-/// Returns an error message if the view is older than requested or cannot be read.
+/// Returns an error message if the view is from before the recipient became a member, or cannot be read.
 pub fn snapshot_message(
     out: &SnapshotOut,
     view: &mvcc::View,
 ) -> Result<(LogPosition, Envelope), String> {
     let applied = view.applied();
     let position = LogPosition::new(applied.index, applied.term);
-    if position.index < out.send.at_least {
+    let membership = stored_membership(view)?;
+    // Consensus asks for the latest membership. But an undecided write before it may wait for a quorum that includes the recipient.
+    if position.index < out.send.at_least && !membership.contains(out.send.to) {
         return Err(format!("the state is at {position}, but {} is needed", out.send.at_least));
     }
-    let membership = stored_membership(view)?;
     let snapshot = Box::new(SnapshotMeta { position, membership });
     let message = Message {
         from: out.from,
