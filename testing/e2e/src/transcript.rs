@@ -4,7 +4,7 @@
 //! directory of the cluster, and times. The values of some JSON fields are also removed. Everything else stays as it
 //! was printed, in particular revisions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 /// The JSON fields whose numbers may differ between two correct servers.
@@ -98,25 +98,20 @@ impl Names {
         if let Some(time) = duration(word) {
             return time.to_owned();
         }
-        if digits
-            && DECIMAL_DIGITS.contains(&word.len())
-            && let Ok(id) = word.parse::<u64>()
-        {
-            return self.name_of(id);
-        }
-        let hex = word.chars().all(|c| c.is_ascii_digit() || ('a'..='f').contains(&c));
-        if hex
-            && HEX_DIGITS.contains(&word.len())
-            && let Ok(id) = u64::from_str_radix(word, 16)
-        {
-            return self.name_of(id);
-        }
-        word.to_owned()
+        // A word of 16 digits may be either, so both its values get the name.
+        let decimal = word.parse().ok().filter(|_| digits && DECIMAL_DIGITS.contains(&word.len()));
+        let is_hex = HEX_DIGITS.contains(&word.len())
+            && word.chars().all(|c| matches!(c, '0'..='9' | 'a'..='f'));
+        let ids = decimal.into_iter().chain(u64::from_str_radix(word, 16).ok().filter(|_| is_hex));
+        self.name_of(&ids.collect::<Vec<_>>()).unwrap_or_else(|| word.to_owned())
     }
 
-    fn name_of(&mut self, id: u64) -> String {
-        let next = self.ids.len() + 1;
-        self.ids.entry(id).or_insert_with(|| format!("<id {next}>")).clone()
+    fn name_of(&mut self, ids: &[u64]) -> Option<String> {
+        if !ids.iter().any(|id| self.ids.contains_key(id)) {
+            let next = self.ids.values().collect::<BTreeSet<_>>().len() + 1;
+            self.ids.extend(ids.iter().map(|&id| (id, format!("<id {next}>"))));
+        }
+        ids.iter().find_map(|id| self.ids.get(id)).cloned()
     }
 }
 
@@ -182,6 +177,14 @@ mod tests {
         assert_eq!(names.apply("694d8f5c0e3b7a10"), "<id 1>");
         let decimal = 0x694d_8f5c_0e3b_7a10_u64.to_string();
         assert_eq!(names.apply(&decimal), "<id 1>");
+    }
+
+    #[test]
+    fn an_id_of_16_digits_may_be_decimal_or_hexadecimal() {
+        for id in [0x1234_5678_9012_3456_u64, 1_234_567_890_123_456] {
+            let text = format!("{id:016x} {id} 694d8f5c0e3b7a10");
+            assert_eq!(Names::default().apply(&text), "<id 1> <id 1> <id 2>");
+        }
     }
 
     #[test]
