@@ -116,7 +116,11 @@ impl Store {
             // The other store is up and receives messages from this one.
             self.heard_of(node);
         }
+        let is_support = matches!(message, liveness::Message::Support { .. });
         self.step_liveness(liveness::Input::Receive(node, message));
+        if is_support && self.gone.contains_key(&node) {
+            self.waves.tell(News::Late(node));
+        }
     }
 
     /// The support that `node` has promised to this store.
@@ -368,6 +372,19 @@ impl Store {
                     }
                     None => {}
                 }
+            }
+            News::Late(node) => {
+                // Without heartbeats, the leader would never notice that an append was lost.
+                let mut lagging = raft
+                    .peers()
+                    .filter(|peer| peer.matched < raft.last().index)
+                    .map(|peer| peer.id);
+                let Some(id) = lagging.find(|&id| replica.node_of(id) == Some(node)) else {
+                    return false;
+                };
+                drop(lagging);
+                quietly(replica.raft.step(now, Input::PeerLate(id)));
+                self.touched.insert(range);
             }
             News::Lapsed(node) | News::Gained(node, _) => {
                 let ids: Vec<ReplicaId> = replica.on(node).collect();

@@ -39,20 +39,26 @@ pub(crate) enum News {
     Lapsed(NodeId),
     /// The node supports this store in this epoch.
     Gained(NodeId, Epoch),
+    /// The node sends support that expires before it arrives, for example because its disk is slow.
+    Late(NodeId),
 }
 
 impl News {
     /// Whether this change makes `older` obsolete.
     fn replaces(self, older: News) -> bool {
         match (self, older) {
-            (News::Withdrawn(node, _), News::Withdrawn(other, _)) => node == other,
-            (News::Withdrawn(..), _) | (_, News::Withdrawn(..)) => false,
+            (News::Withdrawn(node, _), News::Withdrawn(other, _))
+            | (News::Late(node), News::Late(other)) => node == other,
+            (News::Withdrawn(..) | News::Late(_), _) | (_, News::Withdrawn(..)) => false,
             _ => self.node() == older.node(),
         }
     }
 
     fn node(self) -> NodeId {
-        let (News::Withdrawn(node, _) | News::Lapsed(node) | News::Gained(node, _)) = self;
+        let (News::Withdrawn(node, _)
+        | News::Lapsed(node)
+        | News::Gained(node, _)
+        | News::Late(node)) = self;
         node
     }
 }

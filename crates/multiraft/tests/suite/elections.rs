@@ -45,6 +45,8 @@ struct Cluster {
     /// The connections that lose all messages, as (sender, receiver).
     blocked: BTreeSet<(u64, u64)>,
     releases_are_lost: bool,
+    /// The store whose support has always expired when it arrives.
+    late: Option<u64>,
     /// The stores whose processes are down.
     down: BTreeSet<u64>,
     /// The number of messages that ranges have sent.
@@ -76,6 +78,7 @@ impl Cluster {
             messages: BTreeMap::new(),
             blocked: BTreeSet::new(),
             releases_are_lost: false,
+            late: None,
             down: BTreeSet::new(),
             sent: 0,
             pre_votes: 0,
@@ -142,7 +145,12 @@ impl Cluster {
         }
     }
 
-    fn post(&mut self, from: u64, to: u64, what: Sent) {
+    fn post(&mut self, from: u64, to: u64, mut what: Sent) {
+        if let Sent::Liveness(liveness::Message::Support { stamp, .. }) = &mut what
+            && self.late == Some(from)
+        {
+            *stamp -= ms(2_000);
+        }
         if let Sent::Raft(envelope) = &what {
             self.sent += 1;
             match envelope.message.body {
@@ -275,6 +283,22 @@ fn a_leader_that_receives_nothing_repeats_a_lost_release() {
         cluster.leader().is_some(),
         "two of three stores are connected, but there is no leader"
     );
+}
+
+/// The follower supports its leader and sends nothing, while the leader assumes that it is down.
+#[test]
+fn a_follower_whose_support_is_always_late_gets_a_lost_append() {
+    let mut cluster = Cluster::new();
+    let (leader, [slow, _]) = cluster.roles();
+    cluster.late = Some(slow);
+    cluster.run(ms(5_000));
+    cluster.blocked.insert((leader, slow));
+    let raft = cluster.stores.get_mut(&leader).unwrap().raft_mut(RANGE).unwrap();
+    let _ = raft.propose(cluster.now, vec![raft::Payload::Data("lost".into())]).unwrap();
+    cluster.flush(leader);
+    cluster.blocked.clear();
+    cluster.run(ms(1_000));
+    assert_eq!(cluster.raft(slow).committed(), cluster.raft(leader).last().index);
 }
 
 /// When all stores start at the same time, leaders are distributed evenly, and there are no competing candidates.

@@ -327,6 +327,13 @@ impl Raft {
         }
     }
 
+    pub(super) fn on_peer_late(&mut self, id: ReplicaId) {
+        let now = self.now;
+        if let Some(peer) = self.peer_mut(id) {
+            peer.on_message(now);
+        }
+    }
+
     pub(super) fn on_peer_present(&mut self, id: ReplicaId, epoch: Epoch) {
         if let Some(peer) = self.peer_mut(id) {
             peer.on_store_present(epoch);

@@ -248,6 +248,7 @@ impl Raft {
             Input::Supported { term, leader, epoch } => self.on_supported(term, leader, epoch),
             Input::SupportWithdrawn { epoch } => self.on_support_withdrawn(epoch),
             Input::PeerAbsent(id) => self.on_peer_absent(id),
+            Input::PeerLate(id) => self.on_peer_late(id),
             Input::PeerPresent { id, epoch } => self.on_peer_present(id, epoch),
             Input::Receive(_) | Input::Fetched { .. } => unreachable!("`step` processes these"),
         }

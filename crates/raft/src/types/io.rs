@@ -176,6 +176,9 @@ pub enum Input {
     /// The store of this peer no longer supports this replica's store. The leader assumes that the peer is down. It
     /// sends no heartbeats to the peer until the support returns or a message from the peer arrives.
     PeerAbsent(ReplicaId),
+    /// The store of an absent peer has sent support that had already expired, so it is running. The peer relies on that support
+    /// and sends nothing by itself. The leader treats this input like a message from the peer.
+    PeerLate(ReplicaId),
     /// The store of this peer supports this replica's store in this epoch.
     PeerPresent {
         /// The peer.
