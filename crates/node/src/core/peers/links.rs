@@ -98,6 +98,11 @@ impl Links {
         self.own.unreached.contains(&peer.0) && !self.relays.contains_key(&peer)
     }
 
+    /// Whether the link to a peer is broken, and no node can relay. The transport may not have noticed that yet.
+    pub(in crate::core) fn is_cut_off(&self, peer: NodeId) -> bool {
+        !self.own.is_whole(peer.0) && !self.relays.contains_key(&peer)
+    }
+
     /// Chooses the relays, at most once in each `interval`. A link is broken after `silence` without a frame. Returns the peers
     /// whose link the caller must probe now, and whether their way has changed.
     #[cfg_attr(feature = "broken", broken::variants)]

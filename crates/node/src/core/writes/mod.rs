@@ -347,7 +347,9 @@ impl<E: Engine> Core<E> {
         let candidates = known
             .into_iter()
             .chain(std::iter::once_with(|| placed_on(&catalog.view(), range)).flatten());
-        let is_usable = |node| node == own || !shared.unreachable.contains(&node);
+        let is_usable = |node| {
+            node == own || !(shared.unreachable.contains(&node) || shared.links.is_cut_off(node))
+        };
         let Some(node) = shared.writes.router.choose(now, key, candidates, is_usable, bytes_max)
         else {
             return Ok(());
