@@ -114,7 +114,7 @@ fn seeds_with_moves_that_have_failed_are_clean() {
 /// a snapshot, while an undecided write keeps the leader from applying the latest membership.
 #[test]
 fn seeds_with_several_ranges_that_have_failed_are_clean() {
-    for seed in [4708, 5162] {
+    for seed in [401, 4708, 5162, 9641, 9702] {
         if let Some(violation) = sim::run(&Plan::draw_split(seed), Detail::Nothing).violation {
             panic!("seed {seed}: {violation}");
         }

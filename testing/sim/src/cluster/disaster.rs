@@ -51,6 +51,7 @@ impl Cluster {
         }
         self.is_after_disaster = true;
         self.rules.clear();
+        self.jobs.forget_sources();
         let applied = self.revisions(&remaining)?;
         self.post(self.now + Duration::from_secs(1), Action::Restart(behind));
         self.recover(&lost, &remaining)?;

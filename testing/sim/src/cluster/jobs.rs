@@ -59,6 +59,13 @@ pub(crate) struct Observed {
     running: (Option<(NodeId, u64)>, Vec<catalog::Job>),
 }
 
+impl Observed {
+    /// A recovery may lose writes of a source, so the history of a running copy is no longer known.
+    pub(super) fn forget_sources(&mut self) {
+        self.asked.clear();
+    }
+}
+
 impl Cluster {
     /// Creates an empty keyspace, a copy, or a restored one. Or cancels a job, which may be loading this keyspace.
     pub(super) fn create_keyspace(
