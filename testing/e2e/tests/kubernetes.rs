@@ -79,6 +79,13 @@ impl ApiServer {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
+    fn cache_initializations(&self) -> Result<Vec<String>> {
+        let metrics = output(&mut self.curl("/metrics"))?;
+        let is_wanted =
+            |line: &&str| line.starts_with("apiserver_watch_cache_initializations_total");
+        Ok(metrics.lines().filter(is_wanted).map(str::to_owned).collect())
+    }
+
     fn curl(&self, path: &str) -> Command {
         let mut command = Command::new("curl");
         command.args([
@@ -346,6 +353,7 @@ fn run_clients(splits: bool) -> Result<()> {
             &json!({ "metadata": { "name": namespace } }),
         )?;
     }
+    let caches = servers[0].cache_initializations()?;
     let (first, _) = servers[0].list(0)?;
     let watches = [Watch::start(&servers[0], first)?, Watch::start(&servers[1], first)?];
     let (seen, is_over) = (Mutex::default(), AtomicBool::new(false));
@@ -375,14 +383,11 @@ fn run_clients(splits: bool) -> Result<()> {
         "{rounds} {what}, {writes} writes, {} events, {lists} lists, {failures} failed calls",
         events.len()
     );
-    let metrics = output(&mut servers[0].curl("/metrics"))?;
-    let caches: Vec<_> = metrics
-        .lines()
-        .filter(|line| line.starts_with("apiserver_watch_cache_initializations_total"))
-        .collect();
-    let is_undisturbed =
-        failures == 0 && !caches.is_empty() && caches.iter().all(|line| line.ends_with(" 1"));
-    ensure!(is_undisturbed || !splits, "{caches:#?}\n{}", servers[0].log());
+    let mut rebuilt = servers[0].cache_initializations()?;
+    // A cache may be slow to begin, and service accounts have two.
+    rebuilt.retain(|line| !line.ends_with(" 1") && !caches.contains(line));
+    let is_undisturbed = failures == 0 && !caches.is_empty() && rebuilt.is_empty();
+    ensure!(is_undisturbed || !splits, "{rebuilt:#?}\n{}", servers[0].log());
     Ok(())
 }
 
