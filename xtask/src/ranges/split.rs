@@ -3,6 +3,7 @@
 //! 1. The median latency of one client, on three nodes without limits. It calls the node that leads all ranges.
 //! 2. The puts per second with one range on three nodes, and with as many data ranges as nodes on 3, 6 and 9 nodes. A
 //!    control group limits the CPU time of each node, so that more nodes have more of it, although they share a machine.
+//! 3. The puts per second of a keyspace that splits by itself, before and after six such nodes join three.
 //!
 //! The clusters take turns, and all figures are the medians of the rounds. The planner places all replicas and leaders.
 //!
@@ -13,6 +14,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use launch::cluster::Cluster;
@@ -27,6 +29,7 @@ use crate::process::cpu_seconds;
 const HELP: &str = "\
 Usage: cargo xtask split [OPTION VALUE]...
 
+  --only STEP         latency, throughput or growth [default: all]
   --rounds N          [default: 3]
   --seconds N         length of each load under the limit; loads for latency take a quarter [default: 12]
   --warm-seconds N    length of the first load, during which leaders spread [default: 20]
@@ -43,6 +46,8 @@ Needs root, for control groups of version 1 or 2.
 /// The clusters with a split keyspace.
 const SIZES: [(u64, &str); 3] = [(3, "3 nodes"), (6, "6 nodes"), (9, "9 nodes")];
 const KEYS: u64 = 9000;
+/// For how long the step `growth` runs its load with three nodes, and with nine, in seconds.
+const GROWTH_SECONDS: [u64; 2] = [60, 120];
 const PERIOD_US: u64 = 100_000;
 
 struct Options {
@@ -75,7 +80,13 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         dir: given.path("--dir", std::env::temp_dir),
     };
     let files = [given.take("--out"), given.take("--chart")];
+    let only = given.take("--only");
     given.finish()?;
+    ensure!(
+        matches!(only, None | Some("latency" | "throughput" | "growth")),
+        "no such step\n{HELP}"
+    );
+    let runs = |step| only.is_none_or(|only| only == step);
     ensure!(options.rounds > 0, "--rounds must be 1 or more");
     let mut table = Table(String::new());
     let cores = to_f64(options.millicores) / 1e3;
@@ -83,10 +94,15 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "Medians of {} rounds; for puts/s, each node has {cores} cores",
         options.rounds
     ));
-    latencies(&options, &mut table)?;
-    let chart = throughput(&options, &mut table)?;
+    if runs("latency") {
+        latencies(&options, &mut table)?;
+    }
+    let chart = runs("throughput").then(|| throughput(&options, &mut table)).transpose()?;
+    if runs("growth") {
+        growth(&options, &mut table)?;
+    }
     print!("{}", table.0);
-    for (file, text) in files.into_iter().zip([table.0, chart]) {
+    for (file, text) in files.into_iter().zip([table.0].into_iter().chain(chart)) {
         file.map(|file| std::fs::write(file, text).with_context(|| file.to_owned())).transpose()?;
     }
     Ok(())
@@ -140,9 +156,7 @@ fn throughput(options: &Options, table: &mut Table) -> Result<String> {
     let mut beds = Vec::new();
     for (nodes, ranges) in shapes.clone() {
         let mut bed = Testbed::start(options, nodes, ranges)?;
-        for server in &bed.cluster.servers {
-            bed.limits.push(CpuLimit::new(pid(server)?, options.millicores)?);
-        }
+        bed.limit_new_nodes()?;
         bed.puts(options.warm_seconds)?;
         // Otherwise the leaders would return to the root while the other clusters have their turns.
         bed.wait_settled()?;
@@ -171,6 +185,33 @@ fn throughput(options: &Options, table: &mut Table) -> Result<String> {
         rows.map(|(&(_, name), figures)| Row { name, bars: [bar(one), bar(figures[0])] }).collect();
     let title = "Puts per second: one range on 3 nodes, or a range for each node";
     Ok(chart::draw(["one", "many"], &[Panel { title, rows }]))
+}
+
+/// Each figure is the median of the last rounds before the time is over. Only the joins need commands.
+fn growth(options: &Options, table: &mut Table) -> Result<()> {
+    let mut bed = Testbed::start(options, 3, 1)?;
+    bed.administer("keyspace update bench --split always")?;
+    let token = format!("--token={}", bed.administer("node token")?.trim());
+    let mut rates = Vec::new();
+    for (nodes, seconds) in [3, 9].into_iter().zip(GROWTH_SECONDS) {
+        let began = Instant::now();
+        for number in bed.cluster.servers.len()..nodes {
+            let settings = bed.cluster.joining_node(&format!("new{number}"), &[&token])?;
+            bed.cluster.join(settings)?.wait_ready()?;
+        }
+        bed.limit_new_nodes()?;
+        let mut all = vec![bed.puts(options.seconds)?[0]];
+        while began.elapsed().as_secs() + options.seconds <= seconds {
+            all.insert(0, bed.puts(options.seconds)?[0]);
+        }
+        all.truncate(options.rounds);
+        all.sort_by(f64::total_cmp);
+        rates.push(all[all.len() / 2]);
+        eprintln!("{}", bed.administer("range list --keyspace bench")?);
+    }
+    table.row("automatic splits: puts/s on 3 nodes, after 6 more have joined", &rates, 0);
+    table.row("  relative to 3 nodes", &[rates[1] / rates[0]], 2);
+    Ok(())
 }
 
 fn number(report: &Value, pointer: &str) -> Result<f64> {
@@ -205,6 +246,13 @@ impl<'a> Testbed<'a> {
         };
         wait_for("a replica on each node", LEADERS_TIMEOUT, has_spread)?;
         bed.wait_settled().map(|()| bed)
+    }
+
+    fn limit_new_nodes(&mut self) -> Result<()> {
+        for server in &self.cluster.servers[self.limits.len()..] {
+            self.limits.push(CpuLimit::new(pid(server)?, self.options.millicores)?);
+        }
+        Ok(())
     }
 
     fn wait_settled(&self) -> Result<()> {
