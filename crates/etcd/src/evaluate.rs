@@ -60,6 +60,7 @@ impl<E: Engine> Machine<E> {
 
     /// Like [`Machine::evaluate`], for a request that has waited since `received`. A keep-alive is in time if it was
     /// received before the lease expired.
+    #[cfg_attr(feature = "broken", broken::variants)]
     pub fn evaluate_received(
         &mut self,
         now: Duration,
@@ -67,6 +68,9 @@ impl<E: Engine> Machine<E> {
         command: Command,
     ) -> Evaluated {
         let (view, scope) = (self.state.view(), self.scope(&command.request));
+        // The cache of a data range has the users and alarms of its root. Its own state has none, and would permit everything.
+        let bypasses_cache = self.data_range().is_some() && matches!(scope, Scope::Local);
+        // broken CachesUsersOfDataRange: let bypasses_cache = false;
         let Some(leading) = self.leading.as_mut() else {
             return Evaluated::Refused(Error::NotLeader);
         };
@@ -91,7 +95,9 @@ impl<E: Engine> Machine<E> {
             config: &self.config,
             size_bytes: self.size_bytes,
         };
-        let result = evaluation.request(&command, &mut leading.keyspace.checks, &leases);
+        let checks =
+            if bypasses_cache { &mut Checks::default() } else { &mut leading.keyspace.checks };
+        let result = evaluation.request(&command, checks, &leases);
         self.work_bytes += budget.used_bytes();
         let is_exhausted = budget.is_exhausted();
         drop(budget);

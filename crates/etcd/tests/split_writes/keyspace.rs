@@ -195,6 +195,15 @@ impl Keyspace {
         number
     }
 
+    /// Sends a request of the node itself to one range.
+    pub(crate) fn send_to(&mut self, at: usize, request: etcd::Request) -> usize {
+        let (command, number) =
+            (Command { caller: etcd::Caller::Node, request }, self.answers.len());
+        self.ranges[at].waiting.push_back((Client::Test(number), command));
+        self.answers.push(None);
+        number
+    }
+
     fn route(&mut self, client: Client, command: Command) {
         let range = self.local_root.layout().and_then(|layout| layout.only_range(&command.request));
         self.ranges[range.map_or(ROOT, |id| usize::try_from(id).unwrap())]

@@ -20,6 +20,7 @@ pub(crate) const VARIANTS: &[(&str, fn())] = &[
     ("KeepsEpochAfterVoidWrite", no_write_builds_on_a_void_one),
     ("TrustsAssumedLeases", no_write_builds_on_a_void_one),
     ("ComparesProvisionalRevision", no_provisional_revision_escapes),
+    ("CachesUsersOfDataRange", own_requests_of_a_data_range_do_not_end_authentication),
     ("CreatesKeyAgain", no_provisional_revision_escapes),
     ("EvaluatesBeforeApplying", an_old_revision_contains_decided_writes),
     ("ExpiresRenewedLease", a_keep_alive_in_time_stops_an_expiry),
@@ -469,6 +470,19 @@ fn a_write_in_flight_loses_its_permission() {
         .send(by("root", Request::RoleDelete(pb::AuthRoleDeleteRequest { role: "alice".into() })));
     keyspace.run(&[ROOT]);
     assert_eq!(keyspace.request(by("alice", put("a", ""))), Err(Error::PermissionDenied));
+}
+
+#[test]
+fn own_requests_of_a_data_range_do_not_end_authentication() {
+    let keyspace = &mut with_alice();
+    let compaction = Request::Compact(pb::CompactionRequest { revision: 1, physical: false });
+    for own in [Request::BeginCheck(1), compaction] {
+        keyspace.fail_over(C);
+        keyspace.request(by("root", put_both(""))).unwrap();
+        let number = keyspace.send_to(C, own);
+        keyspace.finish(number).unwrap();
+        assert_eq!(keyspace.request(by("alice", put("z", ""))), Err(Error::PermissionDenied));
+    }
 }
 
 #[test]
