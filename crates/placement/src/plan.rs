@@ -29,6 +29,8 @@ const CHANGES_MAX: usize = 512;
 
 /// Two counts are balanced if they differ by at most 1 plus the higher count divided by this number.
 const MARGIN_DIVISOR: usize = 20;
+/// Below this size, a data range of a busy keyspace is balanced only by its load. Moves for its bytes would undo that.
+const BUSY_RANGE_BYTES_MAX: u64 = 256 << 20;
 
 /// A range, as the plan sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -113,8 +115,23 @@ fn is_doubted(node: &Node) -> bool {
     node.health == Health::Doubted
 }
 
+fn busy_roots(ranges: &[Range]) -> BTreeSet<u64> {
+    let mut loads = BTreeMap::<u64, u64>::new();
+    for range in ranges {
+        if let Role::Data { root } = range.role {
+            *loads.entry(root).or_default() += range.load;
+        }
+    }
+    loads.into_iter().filter(|&(_, load)| load >= BUSY_NODE_PER_S).map(|(root, _)| root).collect()
+}
+
 fn plan_with(nodes: &[Node], ranges: &mut [Range], passes: &[Pass]) -> Vec<usize> {
-    let mut planner = Planner { nodes, usage: BTreeMap::new(), splits: BTreeMap::new() };
+    let mut planner = Planner {
+        nodes,
+        usage: BTreeMap::new(),
+        splits: BTreeMap::new(),
+        busy: busy_roots(ranges),
+    };
     ranges.iter().for_each(|range| planner.count(range, 1));
     let mut changed = Vec::new();
     for pass in passes {
@@ -201,6 +218,8 @@ struct Planner<'a> {
     usage: BTreeMap<u64, Usage>,
     /// By the id of the root.
     splits: BTreeMap<u64, Split>,
+    /// The roots whose data ranges together would make a node busy.
+    busy: BTreeSet<u64>,
 }
 
 #[cfg_attr(feature = "broken", broken::variants)]
@@ -226,10 +245,11 @@ impl<'a> Planner<'a> {
         let count = |sum: &mut usize| *sum = sum.saturating_add_signed(sign);
         // A range without a quorum cannot move, and must not keep others waiting.
         let (can_move, leader) = (self.has_quorum(range), range.placement.leader);
+        let bytes = self.balanced_bytes(range);
         for replica in range.voting().placement.wanted() {
             let usage = self.usage.entry(replica.node).or_default();
             count(&mut usage.replicas);
-            add(&mut usage.bytes, range.bytes);
+            add(&mut usage.bytes, bytes);
             add(&mut usage.replicated_load, range.load);
             if can_move && replica.state() == ReplicaState::Joining {
                 count(&mut usage.joining);
@@ -262,7 +282,15 @@ impl<'a> Planner<'a> {
     }
 
     fn moves_for_load(&self, range: &Range) -> bool {
-        range.load > 0 && self.split_of(range).is_some_and(|split| split.load >= BUSY_NODE_PER_S)
+        range.load > 0 && matches!(range.role, Role::Data { root } if self.busy.contains(&root))
+    }
+
+    fn balanced_bytes(&self, range: &Range) -> u64 {
+        if self.moves_for_load(range) && range.bytes < BUSY_RANGE_BYTES_MAX {
+            0
+        } else {
+            range.bytes
+        }
     }
 
     /// The node that leads the root, if it should also lead this data range. The usage lacks the load `uncounted`.
@@ -325,7 +353,7 @@ impl<'a> Planner<'a> {
     /// The amount by which a range is balanced: bytes for a large one, load for a busy data range, and the number of replicas for others.
     fn fullness(&self, range: &Range, node: &Node) -> u64 {
         let usage = self.usage(node.id);
-        match range.bytes {
+        match self.balanced_bytes(range) {
             0 if self.moves_for_load(range) => usage.replicated_load,
             0 => usage.replicas as u64,
             _ => usage.bytes,
@@ -335,7 +363,7 @@ impl<'a> Planner<'a> {
     /// Whether a move improves the balance by more than the margin, and which one.
     fn balances(&self, range: &Range, old: &Node, new: &Node) -> Option<Reason> {
         let (from, to) = (self.usage(old.id), self.usage(new.id));
-        match range.bytes {
+        match self.balanced_bytes(range) {
             // A root is small, and its nodes usually need a learner anyway.
             _ if range.placement.is_manual || range.role == Role::Root => None,
             0 if self.moves_for_load(range) => (to.replicated_load + range.load

@@ -128,6 +128,16 @@ fn busy_or_large_data_ranges_move_apart() {
 }
 
 #[test]
+fn busy_data_ranges_that_grow_stay_where_their_load_has_put_them() {
+    let mut model = rested(9, 12);
+    model.ranges[1..].iter_mut().for_each(|one| one.load = BUSY_NODE_PER_S);
+    model.rest();
+    let together = model.ranges[1..].iter_mut().filter(|one| one.placement.on(1).is_some());
+    together.for_each(|one| one.bytes = 64 << 20);
+    assert!(crate::plan(&model.nodes, &mut model.ranges).is_empty());
+}
+
+#[test]
 fn a_manual_move_remains_but_cannot_violate_rules() {
     let mut model = founded(world(), 4);
     model.ranges[1].rules.constraints = texts("region=eu");
