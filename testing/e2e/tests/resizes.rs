@@ -153,7 +153,12 @@ fn a_queue_keeps_few_ranges_and_the_boundary_of_its_operator() {
         }
         let events = run(&cluster.endpoints(), "events")?;
         ensure!(events.contains("(size)") && events.contains("(small and idle)"), "{events}");
-        ensure!(big(&cluster, "range locate q")?.contains("\"p\".."));
+        ensure!(big(&cluster, "range locate \\x71")?.contains("\"p\".."));
+        let port = cluster.servers[0].settings.client_port;
+        let metrics = e2e::server::http_get(port, "/metrics", TIMEOUT)?;
+        let count =
+            metrics.lines().find_map(|line| line.strip_prefix("quorate_range_resizes_total "));
+        ensure!(count.is_some_and(|count| count != "0"), "{count:?}");
         Ok(())
     })());
 }
