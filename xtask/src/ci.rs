@@ -37,6 +37,7 @@ const END_TO_END: &[&str] = &[
     "resizes",
     "pools",
     "backups",
+    "console",
 ];
 
 /// There are eight blocks of ports.

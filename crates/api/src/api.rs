@@ -23,6 +23,7 @@ use crate::failure::Failure;
 use crate::forward::{ForwardedClient, Forwarder, Outgoing, Target};
 use crate::keyspace::Keyspaces;
 use crate::metrics::Metrics;
+use crate::monitor::Monitor;
 use crate::pool::{Party, Pools};
 use crate::reuse::Age;
 
@@ -36,6 +37,7 @@ pub struct ApiResources {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) authenticator: Arc<Authenticator>,
     pub(crate) pools: Arc<Pools>,
+    monitor: Arc<Monitor>,
     /// The memory of all clients.
     pub budget: Arc<Budget>,
     /// Whether the node stops.
@@ -58,7 +60,13 @@ impl ApiResources {
         let pools = Arc::new(Pools::new(config.pools, threads, &mut registry));
         let metrics = Arc::new(Metrics::new(registry, config.extensive_metrics));
         let authenticator = Arc::new(Authenticator::new(&config, pools.waiting_logins.clone()));
-        Self { config: Arc::new(config), metrics, authenticator, pools, budget, drain }
+        let monitor = Arc::new(Monitor::new(config.history_retention));
+        Self { config: Arc::new(config), metrics, authenticator, pools, monitor, budget, drain }
+    }
+
+    /// Records the history of the node for the console. One thread must run this future, which never ends.
+    pub fn record_history(&self, node: node::Handle) -> impl Future<Output = ()> + use<> {
+        Arc::clone(&self.monitor).record(node)
     }
 }
 
@@ -70,6 +78,7 @@ pub struct Api<B> {
     pub metrics: Arc<Metrics>,
     pub(crate) config: Arc<ApiConfig>,
     pub(crate) forwarder: Forwarder,
+    pub(crate) monitor: Arc<Monitor>,
     pub(crate) drain: Drain,
     budget: Arc<Budget>,
     own_client: RefCell<Option<Rc<Client>>>,
@@ -78,12 +87,20 @@ pub struct Api<B> {
 impl<B: Backend> Api<B> {
     /// Starts the API on the local runtime of this thread. `backend` is that of the catalog.
     pub fn start(backend: B, resources: ApiResources, seed: u64) -> Rc<Self> {
-        let ApiResources { config, metrics, budget, drain, .. } = resources.clone();
+        let ApiResources { config, metrics, monitor, budget, drain, .. } = resources.clone();
         let (keyspaces, own_client) =
             (Keyspaces::new(backend, resources, seed), RefCell::default());
         let forwarder = Forwarder::default();
-        let api =
-            Rc::new(Self { keyspaces, metrics, config, forwarder, drain, budget, own_client });
+        let api = Rc::new(Self {
+            keyspaces,
+            metrics,
+            config,
+            forwarder,
+            monitor,
+            drain,
+            budget,
+            own_client,
+        });
         let maintained = Rc::clone(&api);
         tokio::task::spawn_local(async move { maintained.keyspaces.maintain().await });
         api

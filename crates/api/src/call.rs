@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use node::Lane;
 use proto::method::{
-    auth, cluster, election, health, keyspaces, kv, lease, lock, maintenance, nodes, peer, watch,
+    auth, cluster, election, health, keyspaces, kv, lease, lock, maintenance, monitor, nodes, peer,
+    peer_monitor, watch,
 };
 
 use crate::failure::Failure;
@@ -168,14 +169,21 @@ calls! {
     Replace = nodes::REPLACE, Unary;
     NodeDecommission = nodes::DECOMMISSION, Unary;
     NodeCanStop = nodes::CAN_STOP, Unary;
-    NodeDump = nodes::DUMP, Unary;
     EventList = nodes::EVENT_LIST, Unary;
     Placement = nodes::PLACEMENT, Unary;
+    Overview = monitor::OVERVIEW, Unary;
+    RangeSearch = monitor::RANGE_SEARCH, Unary;
+    Preview = monitor::PREVIEW, Unary;
+    Bundle = monitor::BUNDLE, Unary;
+    PeerCensus = peer_monitor::CENSUS, Unary;
+    PeerSamples = peer_monitor::SAMPLES, Unary;
     PeerDump = peer::DUMP, Unary;
     PeerReplicas = peer::REPLICAS, Unary;
     PeerReport = peer::REPORT, Unary;
     PeerRecover = peer::RECOVER, Unary;
     PeerFinalize = peer::FINALIZE, Unary;
+    Activity = monitor::ACTIVITY, Unary;
+    PrefixList = monitor::PREFIX_LIST, Unary;
     HealthCheck = health::CHECK, Unary;
     HealthWatch = health::WATCH, ServerStream;
 }
@@ -213,7 +221,12 @@ impl Call {
         ) || self.is_for_catalog()
     }
 
-    /// Whether this is one of Quorate's own calls. They run in the catalog, which every node has.
+    /// Whether etcd lacks this method.
+    pub fn is_extension(self) -> bool {
+        self.is_for_catalog() || matches!(self, Call::Activity | Call::PrefixList)
+    }
+
+    /// Whether this call always runs in the catalog, which every node has.
     pub(crate) fn is_for_catalog(self) -> bool {
         (Call::KeyspaceCreate as usize..=Call::PeerFinalize as usize).contains(&(self as usize))
     }
@@ -249,6 +262,7 @@ impl Call {
             self,
             LeaseKeepAlive | LeaseTimeToLive | LeaseLeases | Authenticate | AuthStatus
         ) || matches!(self, UserGet | UserList | RoleGet | RoleList | PeerReplicas | PeerReport)
+            || matches!(self, Activity | PrefixList | PeerCensus | PeerSamples)
     }
 
     /// Whether this call may wait for other clients without a time limit.

@@ -57,6 +57,8 @@ pub struct ApiConfig {
     pub session_ttl_s: i64,
     /// Whether to measure the duration of calls for each method (`--metrics extensive`).
     pub extensive_metrics: bool,
+    /// For how long the node keeps the charts and the samples of the console in memory.
+    pub history_retention: Duration,
     /// The feature gates that the metrics report, and whether each is enabled.
     pub feature_gates: Vec<(crate::FeatureGate, bool)>,
 }
@@ -84,6 +86,7 @@ impl Default for ApiConfig {
             snapshot_reserve_bytes: 128 << 20,
             session_ttl_s: 60,
             extensive_metrics: false,
+            history_retention: Duration::from_secs(3600),
             feature_gates: Vec::new(),
         }
     }

@@ -31,6 +31,7 @@ use crate::keyspace::Keyspace;
 use crate::message::{ReadRequest, decode, encode, state_request_of};
 use crate::protocol::{RequestStream, Requests, Responder, ResponseStream};
 use crate::read_index::{linearizable_view, wait_for_staleness};
+use crate::service::{activity, bundle, overview, prefixes, preview};
 use crate::service::{
     auth, election, health, jobs, keyspaces, lease, lock, maintenance, members, nodes, peer,
     range_stream, recovery, requests, status, watch_route,
@@ -443,6 +444,9 @@ impl<B: Backend> Context<B> {
         self.is_finished.set(true);
         let took = self.began.get().elapsed();
         self.api.metrics.handled(self.call, failed, took);
+        if !(self.client.is_forwarded || self.call.may_wait() || self.call.is_extension()) {
+            self.api.monitor.calls.count(took, failed.is_some());
+        }
         if let (Some(record), Some(log)) = (self.audit.take(), &self.api.config.audit) {
             let code = code_name(failed.map(|failure| failure.code));
             let error = failed.map(|failure| failure.message.to_string());
@@ -666,10 +670,18 @@ async fn dispatch_rare<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Resul
         Call::Replace => unary(cx, message, jobs::replace).await,
         Call::NodeDecommission => unary(cx, message, nodes::decommission).await,
         Call::NodeCanStop => unary(cx, message, status::can_stop).await,
-        Call::NodeDump => unary(cx, message, status::dump).await,
+
         Call::EventList => unary(cx, message, status::events).await,
         Call::Placement => unary(cx, message, nodes::placement).await,
-        Call::PeerDump => unary(cx, message, status::dump_own).await,
+        Call::Overview => unary(cx, message, overview::overview).await,
+        Call::RangeSearch => unary(cx, message, overview::search).await,
+        Call::Preview => Box::pin(unary(cx, message, preview::preview)).await,
+        Call::Bundle => Box::pin(unary(cx, message, bundle::bundle)).await,
+        Call::Activity => Box::pin(unary(cx, message, activity::activity)).await,
+        Call::PrefixList => Box::pin(unary(cx, message, prefixes::list)).await,
+        Call::PeerCensus => unary(cx, message, overview::report).await,
+        Call::PeerSamples => unary(cx, message, activity::own_samples).await,
+        Call::PeerDump => unary(cx, message, bundle::dump).await,
         Call::PeerReplicas => unary(cx, message, peer::replicas).await,
         Call::PeerReport => unary(cx, message, peer::report).await,
         Call::PeerRecover => unary(cx, message, peer::recover).await,

@@ -26,6 +26,7 @@ use crate::budget::Tenant;
 use crate::config::ApiConfig;
 use crate::failure::Failure;
 use crate::metrics::Metrics;
+use crate::monitor::samples::Countdown;
 use crate::pool::{Party, Pools};
 use crate::read_index::ReadIndexBatch;
 use crate::renewals::Renewals;
@@ -55,6 +56,8 @@ pub struct Keyspace<B> {
     pub(crate) pools: Arc<Pools>,
     pub(crate) tenant: Arc<Tenant>,
     pub(crate) renewals: RefCell<Renewals>,
+    pub(crate) next_sample: Countdown,
+    pub(crate) activity_turn: tokio::sync::Mutex<()>,
     /// Starts the task that follows the commits. See [`Keyspace::follow`].
     first_feed: Cell<Option<oneshot::Sender<Feed>>>,
     /// Notified when the keyspace is deleted or moves away, or has had no leader for too long.
@@ -192,6 +195,8 @@ impl<B: Backend> Open<B> {
             pools: Arc::clone(&resources.pools),
             tenant,
             renewals: RefCell::default(),
+            next_sample: Countdown::default(),
+            activity_turn: Default::default(),
             first_feed: Cell::new(Some(first_feed)),
             interruption: Notify::new(),
             stranded: Notify::new(),

@@ -16,6 +16,7 @@
 //! - `select` determines the keyspace of a call, and `keyspace` is what a frontend thread keeps for each.
 //! - `forward` sends a call to another node if this one cannot serve it, and serves the calls of other nodes.
 //! - `auth` finds out who has sent a call, and `audit` records administrative calls.
+//! - `monitor` keeps the history that the console shows.
 //! - `pool` shares the threads for long work between keyspaces.
 //! - [`budget`] limits the memory that clients hold. `admission` applies it and the limits of a keyspace to each call.
 //!
@@ -43,6 +44,7 @@ mod handle;
 mod keyspace;
 pub mod message;
 pub mod metrics;
+mod monitor;
 mod operations;
 mod pool;
 pub mod process;

@@ -6,7 +6,9 @@
 //!
 //! [`members`] starts and stops the processes. [`watcher`] sends the writes and status requests. [`view`] formats the
 //! results, without I/O. [`screen`] controls the terminal. [`growth`] fills a keyspace whose ranges split.
+//! [`console`] shows the cluster in a browser.
 
+mod console;
 mod growth;
 mod members;
 mod screen;
@@ -19,6 +21,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use self::console::Console;
 use crate::commands::session::stop_signal;
 use crate::exit::{Exit, Result};
 use crate::print::print_text;
@@ -35,7 +38,7 @@ const REDRAW: Duration = Duration::from_millis(200);
 /// How often the plain text is printed.
 const PLAIN_EVERY: Duration = Duration::from_secs(1);
 
-/// Run several members in one terminal: see ranges split, and stop or add members
+/// Run several members and open their console: see ranges split, and stop or add members
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -58,6 +61,10 @@ pub(crate) struct DemoArgs {
     /// Print plain text even if stdout is a terminal
     #[arg(long)]
     plain: bool,
+
+    /// Only show the address of the console, and open no browser
+    #[arg(long)]
+    no_browser: bool,
     /// The program to run as a member: `quorate`, or another program with the options of etcd
     #[arg(long, value_name = "PATH", hide = true)]
     program: Option<PathBuf>,
@@ -75,12 +82,12 @@ impl DemoArgs {
         };
         let mut members = Members::start(&program, self.nodes)?;
         let mut watcher = Watcher::start(&members.endpoints(), self.writers)?;
-        let mut history = History::new(Instant::now());
+        let console = Console::start().await.map_err(Exit::io)?;
         let deadline = self.limit.map(|limit| Instant::now() + limit);
         let add_at = self.add_after.map(|after| Instant::now() + after);
         let plain = self.plain || !std::io::stdout().is_terminal();
         let shown = tokio::select! {
-            shown = show(&mut members, &mut watcher, &mut history, plain, add_at) => shown,
+            shown = show(&mut members, &mut watcher, console, (plain, !plain && !self.no_browser), add_at) => shown,
             () = stop_signal() => Ok(()),
             () = until(deadline) => Ok(()),
         };
@@ -103,17 +110,26 @@ async fn until(deadline: Option<Instant>) {
 async fn show(
     members: &mut Members,
     watcher: &mut Watcher,
-    history: &mut History,
-    plain: bool,
+    mut console: Console,
+    (plain, mut opens_browser): (bool, bool),
     mut add_at: Option<Instant>,
 ) -> Result<()> {
+    let (history, address) =
+        (&mut History::new(Instant::now()), format!("console: {}", console.url));
+    if plain {
+        eprintln!("{address}");
+    }
     let mut screen = if plain { None } else { Some(Screen::open().map_err(Exit::io)?) };
     let every = if plain { PLAIN_EVERY } else { REDRAW };
     let mut selected = 0;
     let mut next = Instant::now();
     loop {
         members.reap();
+        let mut keys = console.actions.try_recv().unwrap_or_default();
         while let Some(key) = screen.as_mut().map_or(Ok(None), Screen::key).map_err(Exit::io)? {
+            keys.push(key);
+        }
+        for key in keys {
             match key {
                 Key::Quit => return Ok(()),
                 Key::Select(index) => selected = index.min(members.len() - 1),
@@ -126,6 +142,10 @@ async fn show(
             }
             next = Instant::now();
         }
+        console.running.send_replace(members.running_endpoints());
+        if watcher.token().is_some() && std::mem::take(&mut opens_browser) {
+            console.open_browser();
+        }
         if let Some(token) = watcher.token()
             && add_at.take_if(|at| *at <= Instant::now()).is_some()
         {
@@ -137,7 +157,11 @@ async fn show(
             let sample = watcher.sample(members, selected);
             history.record(&sample);
             match &mut screen {
-                Some(screen) => screen.draw(&view::lines(&sample, history)).map_err(Exit::io)?,
+                Some(screen) => {
+                    let mut lines = view::lines(&sample, history);
+                    lines[1].1 = format!(" {address}");
+                    screen.draw(&lines).map_err(Exit::io)?;
+                }
                 None => print_text(&view::plain(&sample, history))?,
             }
         }

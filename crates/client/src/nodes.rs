@@ -57,12 +57,12 @@ impl Client {
         self.call(Safety::Read, method::CAN_STOP, &pb::NodeRequest { id }).await
     }
 
-    /// The metrics, settings and problems of a node. This works without a quorum.
+    /// The material for a bug report. This works without a quorum.
     ///
     /// # Errors
-    /// The errors of a write, because the call is not repeated for a node that is down.
-    pub async fn node_dump(&self, id: u64) -> crate::Result<pb::NodeDumpResponse> {
-        self.call(Safety::Write, method::DUMP, &pb::NodeRequest { id }).await
+    /// The errors of a read.
+    pub async fn bundle(&self) -> crate::Result<pb::BundleResponse> {
+        self.call(Safety::Read, proto::method::monitor::BUNDLE, &pb::BundleRequest {}).await
     }
 
     /// Up to `limit` events after the id `after`, or the last ones. This works without a quorum.

@@ -17,6 +17,7 @@ use node::AutoCompaction;
 
 use self::limits::{Limits, limits};
 use super::auth::Auth;
+use super::console::ConsoleSettings;
 use super::discovery::Discovery;
 use super::feature_gates::FeatureGates;
 use super::flags::{Flags, go_bool};
@@ -137,6 +138,7 @@ pub struct StartConfig {
     pub(crate) metrics_on_client_urls: bool,
     /// Whether `/version` never needs credentials.
     pub(crate) public_version: bool,
+    pub(crate) console: ConsoleSettings,
     pub(crate) heartbeat_interval: Duration,
     pub(crate) election_timeout: Duration,
     pub(crate) auto_compaction: AutoCompaction,
@@ -290,6 +292,7 @@ impl StartConfig {
             extensive_metrics: extensive_metrics(flags)?,
             json_gateway: flags.enable_grpc_gateway.unwrap_or(true),
             access: access(flags),
+            console: ConsoleSettings::read(flags)?,
             warnings,
             name,
         })
@@ -578,7 +581,8 @@ fn access(flags: &Flags) -> server::Access {
         let text = given.as_deref().unwrap_or(server::ANY);
         text.split(',').map(|part| part.trim().to_owned()).filter(|part| !part.is_empty()).collect()
     };
-    server::Access { hosts: list(&flags.host_whitelist), origins: list(&flags.cors) }
+    let (hosts, origins) = (list(&flags.host_whitelist), list(&flags.cors));
+    server::Access { hosts, origins, own_hosts: Vec::new() }
 }
 
 fn extensive_metrics(flags: &Flags) -> std::result::Result<bool, String> {

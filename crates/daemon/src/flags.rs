@@ -106,6 +106,8 @@ flags! {
             token: "token" "QUORATE_TOKEN" "TEXT";
             /// Where this node is, the widest tier first, such as region=eu,zone=b
             locality: "locality" "QUORATE_LOCALITY" "KEY=VALUE,...";
+            /// For how long this node keeps the data of the console's charts in memory, at most 24h [default: 1h]
+            console_history: "console-history" "QUORATE_CONSOLE_HISTORY" "TIME";
             /// Time after which the cluster replaces the replicas of an unreachable node. Use the same value on all
             /// nodes, or `quorate placement set` [default: 5m]
             dead_after: "dead-after" "QUORATE_DEAD_AFTER" "TIME";
@@ -327,6 +329,8 @@ flags! {
             metrics_on_client_urls: "metrics-on-client-urls" "QUORATE_METRICS_ON_CLIENT_URLS";
             /// Serve /version without credentials even while authentication is enabled, as etcd does. Patroni needs this
             public_version: "public-version" "QUORATE_PUBLIC_VERSION";
+            /// Serve the web console under /console/ of the client URLs [default: true if they are all on loopback]
+            console: "console" "QUORATE_CONSOLE";
             /// Rename the log file when it is full, and start a new one
             enable_log_rotation: "enable-log-rotation" "ETCD_ENABLE_LOG_ROTATION";
             /// Compare the data with other members before serving clients, and exit if it differs

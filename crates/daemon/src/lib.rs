@@ -7,6 +7,7 @@ mod advertise;
 pub mod as_etcd;
 mod auth;
 mod config;
+mod console;
 mod corrupt_check;
 mod discovery;
 mod error;

@@ -12,6 +12,7 @@ use node::{Handle, InitialState, Node, Outcome};
 use server::{Server, Sockets};
 
 use super::config::ClusterState;
+use super::console::{self, is_local};
 use super::log::audit::AuditFile;
 use super::log::{self, Repeats};
 use super::signals::Signals;
@@ -188,6 +189,7 @@ async fn serve(
     end: impl Future<Output = Result<Outcome>>,
     repeats: &Repeats,
 ) -> Result<Outcome> {
+    console::announce(config);
     tokio::spawn(repeats.clone().report_regularly());
     let publish = tokio::spawn(publish(config.clone(), before, node.handle().clone()));
     let outcome = tokio::select! {
@@ -200,8 +202,6 @@ async fn serve(
 
 /// Warns once if authentication is enabled, but anyone who reaches a peer URL can act as a node. Never returns.
 async fn warn_about_open_peer_urls(config: &StartConfig, handle: &Handle) {
-    let is_local =
-        |url: &Url| url.name().is_none_or(|name| ["localhost", "127.0.0.1", "::1"].contains(&name));
     let is_open =
         |url: &&Url| !(is_local(url) || url.tls && config.peer_tls.requires_certificates());
     if let Some(url) = config.listen_peer_urls.iter().find(is_open) {
@@ -372,7 +372,8 @@ fn server_config(config: &StartConfig) -> Result<server::ServerConfig> {
         keepalive_interval: config.limits.ping_after,
         keepalive_timeout: config.limits.ping_timeout,
         json_gateway: config.json_gateway,
-        access: config.access.clone(),
+        console: console::is_on(config),
+        access: server::Access { own_hosts: console::own_hosts(config), ..config.access.clone() },
         api: server::ApiConfig {
             auth: config.auth.load(config.limits.bcrypt_threads.unwrap_or(threads))?,
             client_memory_bytes: config.limits.memory.client_bytes,
@@ -390,6 +391,7 @@ fn server_config(config: &StartConfig) -> Result<server::ServerConfig> {
                 ..etcd::watch::Limits::default()
             },
             extensive_metrics: config.extensive_metrics,
+            history_retention: config.console.history,
             feature_gates: feature_gates::effective(config.corrupt_check),
             snapshot_dir: config.snapshot_dir.clone(),
             snapshot_reserve_bytes: 2 * node_config(config).disk_reserve_bytes,

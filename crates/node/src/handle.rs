@@ -67,7 +67,7 @@ pub(crate) struct NodeResources {
     pub(crate) peers: (Arc<Links>, Identity),
     pub(crate) forwarded: Mutex<Option<mpsc::Sender<net::Stream>>>,
     pub(crate) calls: Mutex<calls::Calls>,
-    pub(crate) samples: Mutex<calls::Samples>,
+    pub(crate) catalog_limits: catalog::Limits,
     pub(crate) data_dir: Mutex<std::path::PathBuf>,
     /// Whether the data directory has the newest format.
     pub(crate) is_upgraded: std::sync::atomic::AtomicBool,

@@ -1,6 +1,7 @@
 //! The metrics of a node. They have the names of etcd's metrics if they have the same meaning.
 
 use std::fmt::Write as _;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -102,6 +103,7 @@ pub(crate) struct Sent {
     bytes_to: Family<To, Counter>,
     failures_to: Family<To, Counter>,
     round_trip_seconds_to: Family<To, Histogram, fn() -> Histogram>,
+    last_round_trip_to: Family<To, Gauge<f64, AtomicU64>>,
 }
 
 /// What this member sends to one peer.
@@ -113,7 +115,8 @@ pub(crate) struct SentTo {
     /// Frames that were dropped, and attempts to connect that have failed.
     pub(crate) failures: Counter,
     /// The time until the peer answers an empty frame.
-    pub(crate) round_trip_seconds: Histogram,
+    round_trip_seconds: Histogram,
+    last_round_trip: Gauge<f64, AtomicU64>,
 }
 
 impl Sent {
@@ -124,7 +127,13 @@ impl Sent {
             bytes_to: Family::default(),
             failures_to: Family::default(),
             round_trip_seconds_to: Family::new_with_constructor(seconds),
+            last_round_trip_to: Family::default(),
         }
+    }
+
+    pub(crate) fn last_round_trip(&self, peer: NodeId) -> Option<Duration> {
+        let seconds = self.last_round_trip_to.get(&To { To: Member(peer.0) })?.get();
+        (seconds > 0.0).then(|| Duration::from_secs_f64(seconds))
     }
 
     /// The metrics for a peer. They exist from now on, so that their first change is visible.
@@ -136,11 +145,16 @@ impl Sent {
             bytes_to: self.bytes_to.get_or_create_owned(&to),
             failures: self.failures_to.get_or_create_owned(&to),
             round_trip_seconds: self.round_trip_seconds_to.get_or_create_owned(&to),
+            last_round_trip: self.last_round_trip_to.get_or_create_owned(&to),
         }
     }
 }
 
 impl SentTo {
+    pub(crate) fn observe_round_trip(&self, took: Duration) {
+        self.round_trip_seconds.observe(took.as_secs_f64());
+        self.last_round_trip.set(took.as_secs_f64());
+    }
     /// Counts a frame.
     pub(crate) fn frame(&self, bytes: usize) {
         self.frames.inc();

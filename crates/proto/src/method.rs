@@ -73,13 +73,20 @@ methods! {
         LIST = "NodeList", DRAIN = "NodeDrain", TOKEN = "NodeToken", RECOVER = "Recover",
         UPGRADE_FINALIZE = "UpgradeFinalize", JOB_LIST = "JobList", JOB_CANCEL = "JobCancel",
         REPLACE = "Replace", DECOMMISSION = "NodeDecommission", CAN_STOP = "NodeCanStop",
-        DUMP = "NodeDump", EVENT_LIST = "EventList", PLACEMENT = "Placement",
+        EVENT_LIST = "EventList", PLACEMENT = "Placement",
     }
     /// The calls of one node of Quorate to another.
     peer = "quoratepb.Peer" {
         REPLICAS = "PeerReplicas", REPORT = "PeerReport", RECOVER = "PeerRecover",
         DUMP = "PeerDump", FINALIZE = "PeerFinalize",
     }
+    /// What the console shows. Only Quorate has this service.
+    monitor = "quoratepb.Monitor" {
+        OVERVIEW = "Overview", RANGE_SEARCH = "RangeSearch", PREVIEW = "Preview",
+        BUNDLE = "Bundle", ACTIVITY = "Activity", PREFIX_LIST = "PrefixList",
+    }
+    /// The calls with which a node collects that from the others.
+    peer_monitor = "quoratepb.PeerMonitor" { CENSUS = "PeerCensus", SAMPLES = "PeerSamples", }
     /// Health.
     health = "grpc.health.v1.Health" { CHECK = "Check", WATCH = "Watch", }
 }

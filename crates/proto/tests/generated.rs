@@ -24,6 +24,7 @@ const FILES: &[&str] = &[
     "lease.proto",
     "lock.proto",
     "maintenance.proto",
+    "monitor.proto",
     "mvcc.proto",
     "nodes.proto",
     "watch.proto",

@@ -41,6 +41,8 @@ pub struct ServerConfig {
     pub cert_expiry_warning: Duration,
     /// Whether to serve the API as JSON, too.
     pub json_gateway: bool,
+    /// Whether to serve the web console.
+    pub console: bool,
     /// The hosts and origins that may use plain HTTP.
     pub access: Access,
     /// The number of frontend threads. Each serves a part of the connections.
@@ -79,6 +81,7 @@ impl Default for ServerConfig {
             read_bytes_per_s_min: 512 << 10,
             tls: None,
             json_gateway: true,
+            console: false,
             access: Access::default(),
             frontend_threads: NonZeroUsize::MIN,
             max_concurrent_streams: u32::MAX,

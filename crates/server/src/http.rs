@@ -240,14 +240,16 @@ pub(crate) async fn serve<B: Backend>(
     {
         return refused.map(Body::Whole);
     }
-    let is_json = frontend.config.json_gateway && gateway::is_json(target);
+    if purpose != Purpose::Metrics && target.starts_with("/console") {
+        return Box::pin(crate::console::serve(frontend, client, &head, body)).await;
+    }
+    let json_name = gateway::name_of(head.uri.path()).filter(|_| frontend.config.json_gateway);
     let mut response = if purpose == Purpose::Metrics {
         page_or_error(frontend, client, purpose, &head, target).await.map(Body::Whole)
     } else if head.method == Method::OPTIONS {
         Response::new(Body::Whole(Bytes::new()))
-    } else if is_json {
-        let is_post = head.method == Method::POST;
-        gateway::serve(frontend, client, is_post, target, &head.headers, body).await
+    } else if let Some(name) = json_name {
+        gateway::serve(frontend, client, name, &head, body).await
     } else {
         // Read the whole request first, because an error may occur at its end.
         while body.chunk().await.is_some() {}
@@ -585,7 +587,7 @@ fn variables<B: Backend>(keyspace: &Rc<Keyspace<B>>) -> Response<Bytes> {
 const NOSNIFF: (HeaderName, HeaderValue) =
     (HeaderName::from_static("x-content-type-options"), HeaderValue::from_static("nosniff"));
 
-fn page(content: &'static str, text: impl Into<Bytes>) -> Response<Bytes> {
+pub(crate) fn page(content: &'static str, text: impl Into<Bytes>) -> Response<Bytes> {
     let mut response = Response::new(text.into());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content));
     response

@@ -12,6 +12,7 @@
 //! - `frontend` is a frontend thread, and `connection` an HTTP/2 connection with its calls.
 //! - `request` passes a gRPC call to the API, and `grpc` implements the protocol.
 //! - `gateway` passes a call with JSON to the API.
+//! - `console` serves the web console, whose files are in the folder `console` of this crate.
 //! - `http` serves health checks, version and metrics over plain HTTP.
 //!
 //! # Architecture invariants
@@ -22,6 +23,7 @@
 mod certificates;
 mod config;
 mod connection;
+mod console;
 mod frontend;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
@@ -39,6 +41,7 @@ pub use api::{
     PoolLimits, VERSION, snapshot_from_pages, version,
 };
 pub use config::ServerConfig;
+pub use console::CONSOLE_PATH;
 pub use gateway::access::{ANY, Access};
 pub use listen::{ListenError, Sockets};
 pub use server::{Server, StartError};

@@ -247,11 +247,12 @@ impl Acceptor {
             );
             let frontends = Frontends { all: frontends, budget: Arc::clone(&resources.api.budget) };
             tokio::task::spawn_local(guard_memory(resources.clone()));
-            tokio::task::spawn_local(close_slow_clients(resources));
+            tokio::task::spawn_local(close_slow_clients(resources.clone()));
             if let Some(forwarded) = forwarded {
                 tokio::task::spawn_local(accept_forwarded(forwarded, frontends.clone()));
             }
             if let Some(node) = node {
+                tokio::task::spawn_local(resources.api.record_history(node.clone()));
                 let (frontends, drain) = (frontends.clone(), drain.clone());
                 let accept = move |port| accept(port, frontends.clone(), drain.clone());
                 tokio::task::spawn_local(crate::ports::follow(node, client_urls, accept));

@@ -24,6 +24,11 @@ const POLL: Duration = Duration::from_millis(50);
 /// The Enter key, for [`Browser::keys`].
 pub const ENTER: &str = "\u{e007}";
 
+/// The Tab key.
+pub const TAB: &str = "\u{e004}";
+/// The Escape key.
+pub const ESCAPE: &str = "\u{e00c}";
+
 /// A browser with one window. Dropping it ends the browser.
 #[derive(Debug)]
 pub struct Browser {
@@ -64,6 +69,7 @@ impl Browser {
         ];
         let wanted = json!({ "capabilities": { "alwaysMatch": {
             "browserName": "chrome",
+            "acceptInsecureCerts": true,
             "goog:chromeOptions": { "args": args },
             "goog:loggingPrefs": { "browser": "ALL" },
         } } });

@@ -203,7 +203,7 @@ pub(super) async fn describe_loaded<B: Backend>(
     loaded: Result<Placed, LoadError>,
 ) -> Result<pb::Keyspace, Failure> {
     match loaded {
-        Ok(created) => Ok(describe(api, handle, vec![created]).await.remove(0)),
+        Ok(created) => Ok(describe(api, handle, vec![created]).await?.remove(0)),
         Err(LoadError::Cluster(error)) => Err(with_name(error, name)),
         Err(invalid) => Err(Failure::new(Code::InvalidArgument, invalid.to_string())),
     }
@@ -231,7 +231,7 @@ pub(crate) async fn list<B: Backend>(
     let first = request.after.is_empty().then(|| find(&handle, DEFAULT_KEYSPACE));
     let others = page.into_iter().map(|keyspace| with_range(&handle, keyspace));
     let page = first.into_iter().chain(others).collect::<Result<_, _>>()?;
-    Ok(pb::KeyspaceListResponse { keyspaces: describe(&context.api, &handle, page).await, next })
+    Ok(pb::KeyspaceListResponse { keyspaces: describe(&context.api, &handle, page).await?, next })
 }
 
 pub(crate) async fn update<B: Backend>(
@@ -246,9 +246,9 @@ pub(crate) async fn update<B: Backend>(
         rate_limit,
         port,
         prefix_rules,
-        split,
         range_bytes,
-    } = request;
+        ..
+    } = request.clone();
     let arguments = json!({
         "keyspace": short(&name),
         "quota_bytes": quota_bytes,
@@ -260,20 +260,22 @@ pub(crate) async fn update<B: Backend>(
         "prefix_rules": audited_prefixes(&prefix_rules),
     });
     let (handle, caller) = administer(&context, Some(arguments)).await?;
-    let (rules, prefix_rules) = (checked(rules)?, checked_prefixes(&prefix_rules)?);
-    let unchanged = KeyspaceChange::new(KeyspaceAction::Update, &name);
-    let change = KeyspaceChange {
-        quota_bytes,
-        rules,
-        prefix_rules,
-        rate_limit,
-        port: checked_port(port)?,
-        split,
-        range_bytes: checked_range_bytes(range_bytes)?,
-        ..unchanged
-    };
+    let change = new_settings(&request)?;
     handle.change_keyspace(caller, change).await.map_err(|error| with_name(error, &name))?;
-    Ok(describe(&context.api, &handle, vec![find(&handle, &name)?]).await.remove(0))
+    Ok(describe(&context.api, &handle, vec![find(&handle, &name)?]).await?.remove(0))
+}
+
+pub(super) fn new_settings(request: &pb::KeyspaceUpdateRequest) -> Result<KeyspaceChange, Failure> {
+    Ok(KeyspaceChange {
+        quota_bytes: request.quota_bytes,
+        rules: checked(request.rules.clone())?,
+        prefix_rules: checked_prefixes(&request.prefix_rules)?,
+        rate_limit: request.rate_limit,
+        port: checked_port(request.port)?,
+        split: request.split,
+        range_bytes: checked_range_bytes(request.range_bytes)?,
+        ..KeyspaceChange::new(KeyspaceAction::Update, &request.name)
+    })
 }
 
 /// Sends the snapshot of any keyspace, with all writes before the call. The administrator needs no user in that keyspace.

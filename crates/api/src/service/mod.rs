@@ -1,7 +1,9 @@
 //! The handlers of the methods. `requests` executes requests to the state machine. `session` contains the queues
 //! of locks and elections. The other modules implement one service or method each.
 
+pub(crate) mod activity;
 pub(crate) mod auth;
+pub(crate) mod bundle;
 mod cost;
 pub(crate) mod election;
 pub(crate) mod health;
@@ -13,7 +15,10 @@ pub(crate) mod lock;
 pub(crate) mod maintenance;
 pub(crate) mod members;
 pub(crate) mod nodes;
+pub(crate) mod overview;
 pub(crate) mod peer;
+pub(crate) mod prefixes;
+pub(crate) mod preview;
 pub(crate) mod range_stream;
 pub(crate) mod ranges;
 pub(crate) mod recovery;

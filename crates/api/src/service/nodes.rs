@@ -67,7 +67,7 @@ fn survey(view: &View, nodes: &[Node], top: usize) -> Result<Survey, Error> {
     Ok(survey)
 }
 
-fn describe_node(node: &Node, own: pb::Node) -> pb::Node {
+pub(super) fn describe_node(node: &Node, own: pb::Node) -> pb::Node {
     let duty = match node.duty {
         Duty::Serving => "serving",
         Duty::Draining => "draining",
@@ -156,14 +156,22 @@ async fn rank_keyspaces<B: Backend>(
         .await
 }
 
+pub(super) fn drain_change(
+    pb::NodeDrainRequest { id, resume, force }: pb::NodeDrainRequest,
+) -> NodeChange {
+    NodeChange {
+        force,
+        ..NodeChange::new(if resume { NodeAction::Resume } else { NodeAction::Drain }, id)
+    }
+}
+
 pub(crate) async fn drain<B: Backend>(
     context: Rc<Context<B>>,
-    pb::NodeDrainRequest { id, resume, force }: pb::NodeDrainRequest,
+    request @ pb::NodeDrainRequest { id, resume, force }: pb::NodeDrainRequest,
 ) -> Result<pb::Done, Failure> {
     let arguments = json!({ "member": audit::member(id), "resume": resume, "force": force });
     let (handle, caller) = administer(&context, Some(arguments)).await?;
-    let change = NodeChange::new(if resume { NodeAction::Resume } else { NodeAction::Drain }, id);
-    handle.execute_as(Command { caller, request: NodeChange { force, ..change }.into() }).await?;
+    handle.execute_as(Command { caller, request: drain_change(request).into() }).await?;
     Ok(pb::Done {})
 }
 

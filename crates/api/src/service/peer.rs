@@ -19,6 +19,7 @@ use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::forward::{Outgoing, Target};
+use crate::monitor::{Monitor, heat, unix_time};
 use crate::pool::run_blocking;
 
 /// The number of replicas that the core describes between two turns.
@@ -166,33 +167,49 @@ pub(crate) async fn report<B: Backend>(
     sizes.sort_by_key(|&(_, bytes)| Reverse(bytes));
     let mut rates: Vec<_> =
         handle.busy_ranges().iter().map(|&(range, rate)| (range.0, rate)).collect();
-    let (disk_used_bytes, disk_free_bytes) = handle.disk_bytes();
-    let node = pb::Node {
-        version: crate::VERSION.to_owned(),
-        leaders,
-        calls_per_s: rates.iter().map(|&(_, rate)| rate).sum(),
-        disk_used_bytes,
-        disk_free_bytes,
-        ..pb::Node::default()
-    };
+
     keep_top(&mut rates, top, |&(_, rate)| rate);
-    let ranked = |((range, key), amount): ((RangeId, Bytes), u64)| {
-        Some(pb::RankedKey { keyspace: name_of(handle, range.0)?, key, amount })
-    };
-    let mut busiest_keys: Vec<_> = handle.busy_keys().into_iter().filter_map(ranked).collect();
-    keep_top(&mut busiest_keys, top, |key| key.amount);
+
     // The size of a root includes its data ranges.
     let is_first = |&(range, _): &(u64, u64)| matches!(handle.view().descriptor(RangeId(range)), Ok(Some(found)) if found.root().is_none());
     let searched = if request.largest_keys { &sizes[..] } else { &[] };
     Ok(pb::PeerReportResponse {
-        node: Some(node),
+        node: Some(pb::Node { leaders, ..own_node(handle) }),
         problems: super::status::own_problems(handle),
         lag_entries,
         calls_per_s: rates.into_iter().collect(),
-        busiest_keys,
+        busiest_keys: busiest_keys(handle, &context.api.monitor, top),
         largest_keys: largest_keys(handle, searched, top).await?,
         size_bytes: sizes.into_iter().filter(is_first).take(top).collect(),
     })
+}
+
+/// The fields of this node that only it knows.
+pub(super) fn own_node(handle: &Handle) -> pb::Node {
+    let (disk_used_bytes, disk_free_bytes) = handle.disk_bytes();
+    pb::Node {
+        version: crate::VERSION.to_owned(),
+        calls_per_s: handle.busy_ranges().iter().map(|&(_, rate)| rate).sum(),
+        disk_used_bytes,
+        disk_free_bytes,
+        ..pb::Node::default()
+    }
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "the ranking has whole numbers")]
+fn busiest_keys(handle: &Handle, monitor: &Monitor, top: usize) -> Vec<pb::RankedKey> {
+    let (now, mut all) = (unix_time(), Vec::new());
+    let samples = monitor.samples().since(heat::recent_s(now));
+    for (id, samples) in samples {
+        let rates = heat::rank(&samples, now, top, |sample| &sample.key).into_iter();
+        all.extend(rates.map(|rate| (id, rate.name, rate.calls_per_s as u64)));
+    }
+    keep_top(&mut all, top, |&(.., amount)| amount);
+    let ranked = |(id, key, amount)| {
+        let keyspace = handle.view().keyspace(catalog::KeyspaceId(id)).ok()??.name;
+        (amount > 1).then_some(pb::RankedKey { keyspace, key, amount })
+    };
+    all.into_iter().filter_map(ranked).collect()
 }
 
 /// Reads the ranges, the largest first, until the next one is smaller than all keys in the ranking.

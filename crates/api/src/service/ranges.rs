@@ -93,7 +93,7 @@ pub(super) async fn describe_boundaries<B: Backend>(
             .map(|request| request.key.clone())
             .collect(),
         queue_waits_for: keyspace.resize_waits_for(&view, &handle.nodes())?.unwrap_or_default(),
-        ..describe_keyspaces(api, handle, vec![found]).await.remove(0)
+        ..describe_keyspaces(api, handle, vec![found]).await?.remove(0)
     })
 }
 
@@ -102,15 +102,22 @@ pub(super) async fn describe_keyspaces<B: Backend>(
     api: &Rc<Api<B>>,
     handle: &Handle,
     keyspaces: Vec<Placed>,
-) -> Vec<pb::Keyspace> {
-    let mut all = describe(api, handle, keyspaces).await;
-    for one in all.iter_mut().filter(|one| one.data_ranges > 0) {
-        let (view, nodes, root) = (handle.view(), handle.nodes(), RangeId(one.range));
-        let found = run_blocking(move || data_problems(&view, root, &nodes)).await;
-        let unread = || vec!["the records of its ranges cannot be read".to_owned()];
-        one.problems.extend(found.ok().and_then(Result::ok).unwrap_or_else(unread));
+) -> Result<Vec<pb::Keyspace>, Failure> {
+    let (mut all, handle) = (describe(api, handle, keyspaces).await, handle.clone());
+    run_blocking(move || {
+        all.iter_mut().for_each(|one| add_data_problems(&handle, one));
+        all
+    })
+    .await
+}
+
+/// This reads the descriptors of all data ranges.
+pub(super) fn add_data_problems(handle: &Handle, first: &mut pb::Keyspace) {
+    if first.data_ranges > 0 {
+        let found = data_problems(&handle.view(), RangeId(first.range), &handle.nodes());
+        let unread = |_| vec!["the records of its ranges cannot be read".to_owned()];
+        first.problems.extend(found.unwrap_or_else(unread));
     }
-    all
 }
 
 fn data_problems(view: &View, root: RangeId, nodes: &[Node]) -> Result<Vec<String>, Error> {
@@ -191,7 +198,7 @@ fn most_recent(reports: Vec<(u64, pb::ReplicaReport)>) -> pb::Keyspace {
     pb::Keyspace { calls_per_s, ..best.unwrap_or_default().2 }
 }
 
-fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> pb::Keyspace {
+pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> pb::Keyspace {
     let problems = placed.problems(state.leader, &handle.nodes());
     // A root shows the moves of its learners only while its voters remain.
     let ruled = Some(placed.ruled().into_owned()).filter(placement::Placement::is_moving);

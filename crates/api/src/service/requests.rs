@@ -72,9 +72,10 @@ async fn run<B: Backend, T: Send + 'static>(
     let keyspace = &context.keyspace;
     let route = route(context, &request)?;
     if let Some(node) = keyspace.backend.node() {
-        node.count_call(|| first_key(&request));
+        node.count_call();
     }
     let command = command(context, request).await?;
+    super::activity::count(context, &command.caller, &command.request);
     let view = match route {
         Route::Leader => {
             if command.caller == Caller::Anonymous && keyspace.is_auth_enabled()? {
@@ -121,18 +122,6 @@ async fn run<B: Backend, T: Send + 'static>(
         }
     }
     Box::pin(read_large(context, Arc::new(command), finish, takes_long)).await
-}
-
-/// The key by which operators recognize a request.
-fn first_key(request: &Request) -> Option<&[u8]> {
-    let key = match request {
-        Request::Range(range) => &range.key,
-        Request::Put(put) => &put.key,
-        Request::DeleteRange(delete) => &delete.key,
-        Request::Txn(txn) => &txn.compare.first()?.key,
-        _ => return None,
-    };
-    Some(key)
 }
 
 /// Keeps the requests of strangers away from the leader. A few compressed bytes can be a large request.

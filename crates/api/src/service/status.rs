@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use catalog::{Catalog as _, Dependents};
 use etcd::Error;
@@ -11,9 +10,7 @@ use placement::{Duty, Health, Node};
 use proto::quoratepb as pb;
 
 use super::keyspaces::administer_locally;
-use super::peer::{REPORT_TIMEOUT, ask, node_of};
 use crate::backend::Backend;
-use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::pool::run_blocking;
@@ -58,7 +55,7 @@ pub(super) fn observer(handle: &Handle) -> pb::Observer {
     let lost_at = handle.status().catalog_lost_at;
     pb::Observer {
         name: handle.label(),
-        time_s: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
+        time_s: crate::monitor::unix_time().as_secs(),
         catalog_age_s: lost_at.map(|at| handle.now().saturating_sub(at).as_secs()),
     }
 }
@@ -118,51 +115,4 @@ pub(crate) async fn can_stop<B: Backend>(
 ) -> Result<pb::NodeCanStopResponse, Failure> {
     let reason = why_not_stop(&administer_locally(&context, None).await?, id).await?;
     Ok(pb::NodeCanStopResponse { can_stop: reason.is_none(), reason: reason.unwrap_or_default() })
-}
-
-pub(crate) async fn dump<B: Backend>(
-    context: Rc<Context<B>>,
-    request: pb::NodeRequest,
-) -> Result<pb::NodeDumpResponse, Failure> {
-    let handle = administer_locally(&context, None).await?;
-    handle.nodes().iter().find(|node| node.id == request.id).ok_or(Error::MemberNotFound)?;
-    let mut responses =
-        ask(&context.api, (Call::PeerDump, REPORT_TIMEOUT), [(request.id, request)]).await;
-    responses.remove(&request.id).unwrap_or(Err(Error::MemberNotFound.into()))
-}
-
-pub(crate) async fn dump_own<B: Backend>(
-    context: Rc<Context<B>>,
-    _: pb::NodeRequest,
-) -> Result<pb::NodeDumpResponse, Failure> {
-    let problems = own_problems(node_of(&context)?);
-    let default = context.api.keyspaces.get(catalog::DEFAULT_KEYSPACE);
-    let metrics = crate::metrics::text(default.as_ref().unwrap_or(&context.keyspace));
-    Ok(pb::NodeDumpResponse {
-        metrics,
-        settings: context.api.config.shown_settings.clone(),
-        problems,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn other_nodes_add_only_their_own_problems() {
-        let problem = |kind: &str, subject: &str, since_s| pb::Problem {
-            kind: kind.to_owned(),
-            subject: subject.to_owned(),
-            since_s,
-            ..pb::Problem::default()
-        };
-        let others = [
-            problem("node_down", "c", 5),
-            problem("node_down", "a", 5),
-            problem("full_disk", "b", 7),
-        ];
-        let merged = merge_problems(vec![problem("node_down", "c", 9)], others.iter());
-        assert_eq!(merged, [problem("full_disk", "b", 7), problem("node_down", "c", 5)]);
-    }
 }

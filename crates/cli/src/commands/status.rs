@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use client::Client;
 use proto::quoratepb as pb;
 
 use super::Cluster;
@@ -93,7 +92,7 @@ pub(crate) enum DebugCommand {
     /// Save the status, events, jobs, ranges, metrics and settings of all reachable nodes in one JSON file
     ///
     /// The file contains names and addresses of nodes, names of keyspaces and paths of files. It contains no keys, values,
-    /// passwords or tokens. A part that the cluster cannot provide now has an error instead.
+    /// passwords or tokens. A node that does not respond has an error instead.
     Bundle {
         /// The file to create
         #[arg(default_value = "quorate-bundle.json")]
@@ -101,37 +100,17 @@ pub(crate) enum DebugCommand {
     },
 }
 
-/// A part of the bundle, or why it is missing.
-fn part<T>(what: &str, result: client::Result<T>, convert: impl FnOnce(T) -> Json) -> Json {
-    result.map(convert).unwrap_or_else(|error| {
-        let error =
-            error.status().map_or_else(|| error.to_string(), |status| status.message.clone());
-        eprintln!("Missing: {what}: {error}");
-        Object::default().with("error", error.as_str()).into()
-    })
-}
-
-/// Removes all text between double quotes, which is how messages show keys. An automatic boundary is a key of a client.
-fn hide_keys(text: &mut String) {
-    let (mut is_quoted, mut is_escaped) = (false, false);
-    text.retain(|one| {
-        let is_quote = one == '"' && !is_escaped;
-        (is_quoted, is_escaped) = (is_quoted != is_quote, one == '\\' && !is_escaped);
-        is_quote || !is_quoted
-    });
-}
-
-async fn dump(client: &Client, node: &pb::Node) -> Object {
-    let convert = |mut dump: pb::NodeDumpResponse| {
-        dump.problems.iter_mut().for_each(|one| hide_keys(&mut one.text));
+fn dump_object((node, dump): (&pb::Node, &pb::NodeDumpResponse)) -> Object {
+    let content = if dump.error.is_empty() {
         Object::default()
             .with("problems", list(dump.problems.iter().map(problem_object)))
             .with("settings", list(dump.settings.iter().map(String::as_str)))
             .with("metrics", list(dump.metrics.lines().filter(|line| !line.starts_with('#'))))
-            .into()
+    } else {
+        eprintln!("Missing: node {}: {}", node.name, dump.error);
+        Object::default().with("error", dump.error.as_str())
     };
-    let dump = part(&format!("node {}", node.name), client.node_dump(node.id).await, convert);
-    Object::default().with("name", node.name.as_str()).with("id", node.id).with("dump", dump)
+    Object::default().with("name", node.name.as_str()).with("id", node.id).with("dump", content)
 }
 
 impl DebugCommand {
@@ -141,31 +120,16 @@ impl DebugCommand {
     /// If no node responds, or the file cannot be written.
     pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
         let Self::Bundle { file } = self;
-        let mut status = Status(super::node::list(client).await?);
-        status.0.problems.iter_mut().for_each(|one| hide_keys(&mut one.text));
-        let mut nodes = Vec::new();
-        for node in &status.0.nodes {
-            nodes.push(dump(client, node).await);
-        }
-        let unchanged = pb::PlacementSettings::default();
-        let (mut events, placement, jobs, mut ranges) = tokio::join!(
-            client.events(None, EVENTS_MAX),
-            client.placement(&unchanged),
-            client.jobs(pb::JobListRequest { ended: true, id: 0 }),
-            client.keyspaces(),
-        );
-        events.iter_mut().flat_map(|all| &mut all.events).for_each(|one| hide_keys(&mut one.text));
-        ranges.iter_mut().flatten().flat_map(|one| &mut one.problems).for_each(hide_keys);
+        let pb::BundleResponse { status, events, placement, jobs, ranges, dumps } =
+            client.bundle().await?;
+        let status = Status(status.unwrap_or_default());
         let bundle = Object::default()
             .with("status", status.object())
-            .with("events", part("events", events, |all| list(all.events.iter().map(event_object))))
-            .with("placement", part("placement", placement, |one| placement_object(&one).into()))
-            .with(
-                "jobs",
-                part("jobs", jobs, |all| JobList(all, status.0.nodes.clone()).json(*style)),
-            )
-            .with("ranges", part("ranges", ranges, |all| list(all.iter().map(keyspace::object))))
-            .with("nodes", list(nodes));
+            .with("events", list(events.iter().map(event_object)))
+            .with("placement", placement_object(&placement.unwrap_or_default()))
+            .with("jobs", JobList(jobs, status.0.nodes.clone()).json(*style))
+            .with("ranges", list(ranges.iter().map(keyspace::object)))
+            .with("nodes", list(status.0.nodes.iter().zip(&dumps).map(dump_object)));
         let failed = |error| Exit::failed(format!("{}: {error}", file.display()));
         std::fs::write(&file, Json::from(bundle).to_line().map_err(Exit::failed)?)
             .map_err(failed)?;

@@ -74,12 +74,23 @@ async fn create(admin: &Client) {
     }
 }
 
+/// Reversed bits spread the keys evenly over the ranges.
+fn key(number: u32) -> String {
+    let kinds = ["carts", "orders", "orders", "orders", "products", "users", "users"];
+    format!("/{}/{:03x}", kinds[number as usize % kinds.len()], number.reverse_bits() >> 20)
+}
+
+/// When the keyspace is full, only the reads continue. A few keys receive a quarter of them.
 async fn fill(client: Client) {
     let mut written = 0;
-    while written < KEYS {
-        // Reversed bits spread the keys evenly over the ranges.
-        let put = Put::new(format!("{:08x}", written.reverse_bits()), "x".repeat(VALUE_BYTES));
-        written += u32::from(client.put(put).await.is_ok());
+    for number in (0..KEYS).cycle() {
+        if written < KEYS {
+            let value = format!(r#"{{"id":{written},"padding":"{}"}}"#, "x".repeat(VALUE_BYTES));
+            written += u32::from(client.put(Put::new(key(written), value)).await.is_ok());
+        }
+        let _may_fail = client
+            .get(client::Get::key(key(if number % 4 == 0 { number % 5 } else { number })))
+            .await;
         tokio::time::sleep(WRITE_PAUSE).await;
     }
 }

@@ -106,6 +106,8 @@ impl Members {
         if self.program.file_name().is_none_or(|file| file != "etcd") {
             command.arg("start");
         }
+        let index = self.members.iter().take_while(|member| member.name != name).count();
+        command.env("QUORATE_LOCALITY", ["zone=a", "zone=b", "zone=c"][index % 3]);
         let others = self.members.iter().filter(|member| member.name != name);
         let others: Vec<_> = others.map(|member| url(member.peer_port)).collect();
         match token {
@@ -140,6 +142,14 @@ impl Members {
     /// The client addresses of the members, in order.
     pub(crate) fn endpoints(&self) -> Vec<String> {
         self.members.iter().map(|member| format!("127.0.0.1:{}", member.client_port)).collect()
+    }
+
+    /// The client addresses of the members that run.
+    pub(crate) fn running_endpoints(&self) -> Vec<String> {
+        let all = self.endpoints().into_iter().zip(&self.members);
+        all.filter(|(_, member)| member.process == Process::Running)
+            .map(|(address, _)| address)
+            .collect()
     }
 
     /// The names and process states of the members, in order.

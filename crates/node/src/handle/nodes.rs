@@ -49,6 +49,18 @@ impl Handle {
         self.shared.dead_after
     }
 
+    /// The limits with which this node would change the catalog.
+    #[must_use]
+    pub fn catalog_limits(&self) -> catalog::Limits {
+        self.shared.catalog_limits
+    }
+
+    /// The last round trip on the direct connection to another node, if one was measured.
+    #[must_use]
+    pub fn round_trip(&self, node: u64) -> Option<std::time::Duration> {
+        self.shared.metrics.sent.last_round_trip(NodeId(node))
+    }
+
     /// The number of the catalog's last applied entry. Routes remain valid while it stays the same.
     #[must_use]
     pub fn catalog_version(&self) -> u64 {

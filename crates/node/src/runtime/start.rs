@@ -503,7 +503,7 @@ fn shared(
         peers: (links, identity),
         forwarded: Mutex::default(),
         calls: Mutex::default(),
-        samples: Mutex::default(),
+        catalog_limits: config.catalog_limits,
         data_dir: Mutex::new(config.data_dir.clone()),
         is_upgraded: is_upgraded.into(),
     }

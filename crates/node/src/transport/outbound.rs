@@ -300,7 +300,7 @@ async fn pump(stream: Stream, frames: &mut Queue, sent: &SentTo, measures: bool)
                 Ok(0) => break Err(io::ErrorKind::ConnectionReset.into()),
                 Ok(count) => {
                     if let Some(took) = pings.answered(Instant::now(), count) {
-                        sent.round_trip_seconds.observe(took.as_secs_f64());
+                        sent.observe_round_trip(took);
                     }
                 }
                 Err(error) => break Err(error),

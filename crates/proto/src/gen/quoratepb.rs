@@ -523,6 +523,9 @@ pub struct NodeDumpResponse {
     /// The problems that it knows.
     #[prost(message, repeated, tag = "3")]
     pub problems: ::prost::alloc::vec::Vec<Problem>,
+    /// Why the node has not responded. The other fields are empty then.
+    #[prost(string, tag = "4")]
+    pub error: ::prost::alloc::string::String,
 }
 /// Begins to move all replicas away from a node. The cluster removes the node when it is empty.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -797,4 +800,422 @@ pub struct PeerRecoverRequest {
     /// The lost nodes.
     #[prost(uint64, repeated, tag = "1")]
     pub lost: ::prost::alloc::vec::Vec<u64>,
+}
+/// Asks for the state of the cluster. Needs a cluster administrator.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OverviewRequest {
+    /// The length of the history in the response. 0: none.
+    #[prost(uint32, tag = "1")]
+    pub window_s: u32,
+    /// Whether to include the links between the nodes.
+    #[prost(bool, tag = "2")]
+    pub links: bool,
+}
+/// The state of the cluster, from the last report of each node.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OverviewResponse {
+    /// The node that has answered.
+    #[prost(message, optional, tag = "1")]
+    pub observer: ::core::option::Option<Observer>,
+    /// What is wrong, the most urgent first.
+    #[prost(message, repeated, tag = "2")]
+    pub problems: ::prost::alloc::vec::Vec<Problem>,
+    /// All nodes, in the order of their names.
+    #[prost(message, repeated, tag = "3")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeOverview>,
+    /// The number of keyspaces.
+    #[prost(uint32, tag = "4")]
+    pub keyspaces: u32,
+    /// The number of their ranges.
+    #[prost(uint32, tag = "5")]
+    pub ranges: u32,
+    /// How many of these are moving replicas.
+    #[prost(uint32, tag = "6")]
+    pub moving: u32,
+    /// About 150 points at most, the oldest first. They combine the nodes that have reported.
+    #[prost(message, repeated, tag = "7")]
+    pub history: ::prost::alloc::vec::Vec<Point>,
+    /// The time between two points, unless some are missing.
+    #[prost(uint32, tag = "8")]
+    pub step_s: u32,
+}
+/// A node, and the age of its numbers.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeOverview {
+    /// The node, without peer_urls and lag_entries.
+    #[prost(message, optional, tag = "1")]
+    pub node: ::core::option::Option<Node>,
+    /// The age of its last report. Absent if the observer has none.
+    #[prost(uint32, optional, tag = "2")]
+    pub age_s: ::core::option::Option<u32>,
+    /// Whether it has failed to send a newer report.
+    #[prost(bool, tag = "3")]
+    pub is_stale: bool,
+    /// Its links to the other nodes.
+    #[prost(message, repeated, tag = "4")]
+    pub links: ::prost::alloc::vec::Vec<Link>,
+}
+/// The direct connection to another node.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Link {
+    /// The id of that node.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// The last round trip. 0: none was measured.
+    #[prost(uint32, tag = "2")]
+    pub round_trip_us: u32,
+    /// Whether nothing arrives from that node directly.
+    #[prost(bool, tag = "3")]
+    pub is_broken: bool,
+}
+/// The calls of clients in one interval. Streams, waits for locks and Quorate's own calls are not included.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct Point {
+    /// The end of the interval, in seconds since 1970.
+    #[prost(uint64, tag = "1")]
+    pub time_s: u64,
+    /// The calls that have ended.
+    #[prost(double, tag = "2")]
+    pub calls_per_s: f64,
+    /// Those of them that have failed.
+    #[prost(double, tag = "3")]
+    pub failures_per_s: f64,
+    /// Their median duration, rounded up by at most a quarter. For several nodes or intervals, the mean by their calls.
+    #[prost(double, tag = "4")]
+    pub p50_us: f64,
+    /// The duration that 99 % of them have not exceeded. For several nodes or intervals, the highest.
+    #[prost(double, tag = "5")]
+    pub p99_us: f64,
+    /// The disk space of the states. A node that has stopped reporting counts with its last value.
+    #[prost(uint64, tag = "6")]
+    pub disk_used_bytes: u64,
+}
+/// Lists keyspaces or ranges without waking them. Needs a cluster administrator.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RangeSearchRequest {
+    /// A part of the names of the keyspaces.
+    #[prost(string, tag = "1")]
+    pub text: ::prost::alloc::string::String,
+    /// Whether to include data ranges. Otherwise each keyspace has one entry.
+    #[prost(bool, tag = "2")]
+    pub data_ranges: bool,
+    /// The order of the entries.
+    #[prost(enumeration = "RangeOrder", tag = "3")]
+    pub order: i32,
+    /// The number of entries to leave out.
+    #[prost(uint32, tag = "4")]
+    pub skip: u32,
+    /// The maximum number of entries, at most 256. 0: 256.
+    #[prost(uint32, tag = "5")]
+    pub limit: u32,
+}
+/// A page of the list.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RangeSearchResponse {
+    /// The entries. Their voters and learners come from the catalog. The revision 0 says that no node has reported a size.
+    #[prost(message, repeated, tag = "1")]
+    pub ranges: ::prost::alloc::vec::Vec<Keyspace>,
+    /// The number of all entries that match.
+    #[prost(uint32, tag = "2")]
+    pub total: u32,
+}
+/// Asks what a change would do, and fails if the cluster would refuse it. Needs a cluster administrator.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PreviewRequest {
+    /// The change.
+    #[prost(oneof = "preview_request::Change", tags = "1, 2, 3, 4, 5")]
+    pub change: ::core::option::Option<preview_request::Change>,
+}
+/// Nested message and enum types in `PreviewRequest`.
+pub mod preview_request {
+    /// The change.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Change {
+        /// A new keyspace, but no copy.
+        #[prost(message, tag = "1")]
+        Create(super::KeyspaceCreateRequest),
+        /// New settings of a keyspace.
+        #[prost(message, tag = "2")]
+        Update(super::KeyspaceUpdateRequest),
+        /// The beginning or the end of a drain.
+        #[prost(message, tag = "3")]
+        Drain(super::NodeDrainRequest),
+        /// A move of a leader or a replica.
+        #[prost(message, tag = "4")]
+        Move(super::RangeMoveRequest),
+        /// A split.
+        #[prost(message, tag = "5")]
+        Split(super::BoundaryRequest),
+    }
+}
+/// What would happen if nothing else changed meanwhile.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PreviewResponse {
+    /// Sentences for an operator.
+    #[prost(string, repeated, tag = "1")]
+    pub consequences: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The consequences that harm clients, or violate a rule.
+    #[prost(string, repeated, tag = "2")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Asks for the material for a bug report. Needs a cluster administrator.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BundleRequest {}
+/// It contains no keys, values or secrets.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BundleResponse {
+    /// The nodes and the problems.
+    #[prost(message, optional, tag = "1")]
+    pub status: ::core::option::Option<NodeListResponse>,
+    /// The last events.
+    #[prost(message, repeated, tag = "2")]
+    pub events: ::prost::alloc::vec::Vec<Event>,
+    /// The settings of the placement controller.
+    #[prost(message, optional, tag = "3")]
+    pub placement: ::core::option::Option<PlacementSettings>,
+    /// Running and ended jobs.
+    #[prost(message, repeated, tag = "4")]
+    pub jobs: ::prost::alloc::vec::Vec<Job>,
+    /// The first range of each keyspace.
+    #[prost(message, repeated, tag = "5")]
+    pub ranges: ::prost::alloc::vec::Vec<Keyspace>,
+    /// One for each node of the status, in the same order.
+    #[prost(message, repeated, tag = "6")]
+    pub dumps: ::prost::alloc::vec::Vec<NodeDumpResponse>,
+}
+/// Asks how clients use a keyspace. Needs the role root in the keyspace of the call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ActivityRequest {
+    /// Another keyspace than that of the call, which must then be "system".
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The length of the heat map. 0: only the last seconds.
+    #[prost(uint32, tag = "2")]
+    pub window_s: u32,
+    /// The number of data ranges to leave out.
+    #[prost(uint32, tag = "3")]
+    pub skip: u32,
+}
+/// A keyspace and its load. Rates are estimates from samples of the first key of each call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ActivityResponse {
+    /// The keyspace, with its first range.
+    #[prost(message, optional, tag = "1")]
+    pub keyspace: ::core::option::Option<Keyspace>,
+    /// Up to 256 data ranges, in the order of their keys.
+    #[prost(message, repeated, tag = "2")]
+    pub ranges: ::prost::alloc::vec::Vec<Keyspace>,
+    /// The ids and the names of the nodes of these ranges.
+    #[prost(message, repeated, tag = "3")]
+    pub nodes: ::prost::alloc::vec::Vec<Node>,
+    /// The ids of the nodes whose samples are missing.
+    #[prost(uint64, repeated, tag = "4")]
+    pub missing: ::prost::alloc::vec::Vec<u64>,
+    /// The keys with the most calls in the last 15 to 30 seconds.
+    #[prost(message, repeated, tag = "5")]
+    pub busiest_keys: ::prost::alloc::vec::Vec<Rate>,
+    /// The clients with the most calls in this time, as "address" or "user@address".
+    #[prost(message, repeated, tag = "6")]
+    pub busiest_clients: ::prost::alloc::vec::Vec<Rate>,
+    /// Up to 24 spans of keys, in order.
+    #[prost(message, repeated, tag = "7")]
+    pub heat: ::prost::alloc::vec::Vec<HeatRow>,
+    /// The beginning of their first interval, in seconds since 1970.
+    #[prost(uint64, tag = "8")]
+    pub start_s: u64,
+    /// The length of an interval.
+    #[prost(uint32, tag = "9")]
+    pub step_s: u32,
+}
+/// A key or a client in a ranking.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Rate {
+    /// Its first 256 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: ::prost::bytes::Bytes,
+    /// Its calls.
+    #[prost(double, tag = "2")]
+    pub calls_per_s: f64,
+}
+/// The load of the keys up to the next row.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HeatRow {
+    /// The first sampled key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    /// One number for each interval, the oldest first.
+    #[prost(double, repeated, tag = "2")]
+    pub calls_per_s: ::prost::alloc::vec::Vec<f64>,
+}
+/// Lists one level of the tree that slashes form in keys. The caller must be able to read the span. The reads are serializable.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PrefixListRequest {
+    /// Another keyspace than that of the call. The call must then come from an administrator in "system".
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The beginning of all listed keys.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Only keys from this one on.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub start: ::prost::bytes::Bytes,
+    /// Only keys before this one. Empty: no such limit.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub end: ::prost::bytes::Bytes,
+}
+/// A page of the list.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PrefixListResponse {
+    /// Up to 200 entries, in order.
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<PrefixEntry>,
+    /// The start of the next page. Empty if this is the last one.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub next: ::prost::bytes::Bytes,
+}
+/// One key, or all keys with a longer prefix.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PrefixEntry {
+    /// The key, or the prefix up to its next slash.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// Whether it is a prefix.
+    #[prost(bool, tag = "2")]
+    pub is_prefix: bool,
+    /// The number of keys.
+    #[prost(uint64, tag = "3")]
+    pub keys: u64,
+    /// The size of the keys and their current values.
+    #[prost(uint64, tag = "4")]
+    pub size_bytes: u64,
+    /// Whether the size is projected from the first keys.
+    #[prost(bool, tag = "5")]
+    pub is_estimate: bool,
+}
+/// Asks a node for its report.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeerCensusRequest {
+    /// The time of the last point that the caller has.
+    #[prost(uint64, tag = "1")]
+    pub after_s: u64,
+    /// The ranges of which the node should have a replica.
+    #[prost(uint64, repeated, tag = "2")]
+    pub ranges: ::prost::alloc::vec::Vec<u64>,
+}
+/// The report of a node.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PeerCensusResponse {
+    /// The fields of the node that only it knows.
+    #[prost(message, optional, tag = "1")]
+    pub node: ::core::option::Option<Node>,
+    /// The problems that it knows.
+    #[prost(message, repeated, tag = "2")]
+    pub problems: ::prost::alloc::vec::Vec<Problem>,
+    /// Its links.
+    #[prost(message, repeated, tag = "3")]
+    pub links: ::prost::alloc::vec::Vec<Link>,
+    /// The new points of its history.
+    #[prost(message, repeated, tag = "4")]
+    pub history: ::prost::alloc::vec::Vec<Point>,
+    /// Its replicas that lead, know no leader, or serve calls.
+    #[prost(message, repeated, tag = "5")]
+    pub replicas: ::prost::alloc::vec::Vec<ReplicaFigures>,
+}
+/// The numbers of one replica.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicaFigures {
+    /// The id of its range.
+    #[prost(uint64, tag = "1")]
+    pub range: u64,
+    /// The term of its last entry if it leads, otherwise 0.
+    #[prost(uint64, tag = "2")]
+    pub led_term: u64,
+    /// Its newest revision.
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    /// The size that counts for the quota.
+    #[prost(uint64, tag = "4")]
+    pub size_bytes: u64,
+    /// The number of keys.
+    #[prost(uint64, tag = "5")]
+    pub keys: u64,
+    /// The calls that it serves.
+    #[prost(uint64, tag = "6")]
+    pub calls_per_s: u64,
+    /// The number of committed entries that its slowest follower lacks.
+    #[prost(uint64, tag = "7")]
+    pub lag_entries: u64,
+}
+/// Asks a node for the samples of a keyspace.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeerSamplesRequest {
+    /// The id of the keyspace.
+    #[prost(uint64, tag = "1")]
+    pub keyspace: u64,
+    /// The time of the oldest sample, in seconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub start_s: u64,
+    /// About the maximum number of samples.
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+}
+/// The samples.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PeerSamplesResponse {
+    /// The samples, the oldest first.
+    #[prost(message, repeated, tag = "1")]
+    pub samples: ::prost::alloc::vec::Vec<Sample>,
+}
+/// One call that stands for several.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Sample {
+    /// When it has begun, in seconds since 1970.
+    #[prost(uint64, tag = "1")]
+    pub time_s: u64,
+    /// The first 256 bytes of its first key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// Its client.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub client: ::prost::bytes::Bytes,
+    /// The number of calls.
+    #[prost(uint32, tag = "4")]
+    pub weight: u32,
+}
+/// An order of ranges. Ties are in the order of names and keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RangeOrder {
+    /// By the name of the keyspace.
+    Name = 0,
+    /// The largest first.
+    Size = 1,
+    /// The busiest first.
+    Load = 2,
+    /// First those without a leader, then moving ones, and then those of split keyspaces.
+    Change = 3,
+}
+impl RangeOrder {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Name => "NAME",
+            Self::Size => "SIZE",
+            Self::Load => "LOAD",
+            Self::Change => "CHANGE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "NAME" => Some(Self::Name),
+            "SIZE" => Some(Self::Size),
+            "LOAD" => Some(Self::Load),
+            "CHANGE" => Some(Self::Change),
+            _ => None,
+        }
+    }
 }

@@ -154,7 +154,7 @@ fn page_fields(headers: &http::HeaderMap) -> Vec<(&'static str, Bytes)> {
     // The pages set no other headers.
     const NAMES: [&str; 8] = [
         "content-type",
-        "x-content-type-options",
+        "location",
         "allow",
         "grpc-metadata-content-type",
         JSON_STALENESS,
@@ -163,7 +163,8 @@ fn page_fields(headers: &http::HeaderMap) -> Vec<(&'static str, Bytes)> {
         "access-control-allow-headers",
     ];
     let value = |name| headers.get(name).map(|value| Bytes::copy_from_slice(value.as_bytes()));
-    NAMES.into_iter().filter_map(|name| Some((name, value(name)?))).collect()
+    let names = NAMES.into_iter().chain(crate::console::HEADERS.map(|(name, _)| name));
+    names.filter_map(|name| Some((name, value(name)?))).collect()
 }
 
 /// The trailers of a successful call.

@@ -19,11 +19,14 @@ pub struct Access {
     pub hosts: Vec<String>,
     /// The origins of web pages that may read responses.
     pub origins: Vec<String>,
+    /// The names under which the console works without TLS, in addition to addresses, `localhost` and the names in `hosts`. One that
+    /// begins with a dot stands for all names below it.
+    pub own_hosts: Vec<String>,
 }
 
 impl Default for Access {
     fn default() -> Access {
-        Access { hosts: vec![ANY.to_owned()], origins: vec![ANY.to_owned()] }
+        Access { hosts: vec![ANY.to_owned()], origins: vec![ANY.to_owned()], own_hosts: Vec::new() }
     }
 }
 
@@ -31,24 +34,68 @@ fn contains(list: &[String], value: &str) -> bool {
     list.iter().any(|known| known == ANY || known == value)
 }
 
+/// A host without its port and its brackets.
+fn name_of(host: &str) -> &str {
+    let without_port = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        _ => host,
+    };
+    without_port.trim_start_matches('[').trim_end_matches(']')
+}
+
+fn unknown_host(name: &str) -> Response<Bytes> {
+    tracing::warn!(host = name, "refused a request because of its Host header");
+    let text = format!(
+        "This member does not know the host {name:?}. Use TLS, or start the member with \
+         --host-whitelist={name}"
+    );
+    error_page(StatusCode::MISDIRECTED_REQUEST, &text)
+}
+
 impl Access {
     /// Returns the response to a request that must be refused because of its host.
     pub(crate) fn refuse(&self, host: Option<&str>) -> Option<Response<Bytes>> {
-        let host = host.unwrap_or_default();
-        let without_port = match host.rsplit_once(':') {
-            Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
-            _ => host,
+        let name = name_of(host.unwrap_or_default());
+        (!self.hosts.is_empty() && !contains(&self.hosts, name)).then(|| unknown_host(name))
+    }
+
+    /// Whether a request comes from a web page that `origins` does not name. [`ANY`] names none.
+    pub(crate) fn has_unnamed_origin(&self, headers: &HeaderMap) -> bool {
+        headers
+            .get(header::ORIGIN)
+            .is_some_and(|origin| self.origins.iter().all(|known| origin != known))
+    }
+
+    /// Refuses the requests of other web pages, also if they use a name of their own for this node. With TLS, the browser has
+    /// checked the name. [`ANY`] has no effect here.
+    pub(crate) fn refuse_other_sites(
+        &self,
+        tls: bool,
+        headers: &HeaderMap,
+    ) -> Option<Response<Bytes>> {
+        let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+        let host = text(header::HOST).unwrap_or_default();
+        let name = name_of(host);
+        let matches = |known: &String| {
+            (known != ANY && known.eq_ignore_ascii_case(name))
+                || (known.starts_with('.') && name.ends_with(known))
         };
-        let name = without_port.trim_start_matches('[').trim_end_matches(']');
-        if self.hosts.is_empty() || contains(&self.hosts, name) {
-            return None;
+        let is_literal = name == "localhost" || name.parse::<std::net::IpAddr>().is_ok();
+        if !(tls || is_literal || self.hosts.iter().chain(&self.own_hosts).any(matches)) {
+            return Some(unknown_host(name));
         }
-        tracing::warn!(host, "refused a request because of its Host header");
-        let text = format!(
-            "This member does not know the host {name:?}. Use TLS, or start the member with \
-             --host-whitelist={name}"
-        );
-        Some(error_page(StatusCode::MISDIRECTED_REQUEST, &text))
+        // A proxy may have ended TLS.
+        let is_own = |origin: &str| {
+            origin.strip_prefix("https://").or(origin.strip_prefix("http://").filter(|_| !tls))
+                == Some(host)
+        };
+        let is_foreign = !text(header::ORIGIN).is_none_or(is_own);
+        is_foreign.then(|| {
+            error_page(
+                StatusCode::FORBIDDEN,
+                "the request comes from another site; a proxy must pass on the header Host",
+            )
+        })
     }
 
     /// Adds the headers that allow web pages to read the response.

@@ -25,6 +25,7 @@ use api::{Backend, Call, CallHead, Client, Failure, Kind};
 use bytes::Bytes;
 use etcd::Code;
 use http::header::{CONTENT_TYPE, HOST};
+use http::request::Parts;
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use proto::method::{auth, cluster, election, kv, lease, lock, maintenance, watch};
@@ -101,6 +102,14 @@ const PATHS: &[(&str, &str)] = &[
     ("node/list", proto::method::nodes::LIST),
     ("node/drain", proto::method::nodes::DRAIN),
     ("node/token", proto::method::nodes::TOKEN),
+    ("event/list", proto::method::nodes::EVENT_LIST),
+    ("job/list", proto::method::nodes::JOB_LIST),
+    ("monitor/overview", proto::method::monitor::OVERVIEW),
+    ("monitor/ranges", proto::method::monitor::RANGE_SEARCH),
+    ("monitor/preview", proto::method::monitor::PREVIEW),
+    ("monitor/bundle", proto::method::monitor::BUNDLE),
+    ("monitor/activity", proto::method::monitor::ACTIVITY),
+    ("monitor/prefixes", proto::method::monitor::PREFIX_LIST),
     ("lock/lock", lock::LOCK),
     ("lock/unlock", lock::UNLOCK),
     ("election/campaign", election::CAMPAIGN),
@@ -148,20 +157,32 @@ impl<S: Source> Source for Charged<S> {
     }
 }
 
-/// Whether the gateway serves this path.
-pub(crate) fn is_json(path: &str) -> bool {
-    path.starts_with(PREFIX) || path.starts_with(BETA_PREFIX)
+/// The part of a path after the prefix of the gateway.
+pub(crate) fn name_of(path: &str) -> Option<&str> {
+    path.strip_prefix(PREFIX).or_else(|| path.strip_prefix(BETA_PREFIX))
 }
 
-/// Serves a request.
+fn call_named(name: &str) -> Option<Call> {
+    Call::of(PATHS.iter().find(|(known, _)| *known == name)?.1)
+}
+
+/// Serves a request that may come from any web page.
 pub(crate) async fn serve<B: Backend>(
     frontend: &Rc<Frontend<B>>,
     client: &Rc<Client>,
-    is_post: bool,
-    path: &str,
-    headers: &HeaderMap,
+    name: &str,
+    request: &Parts,
     body: impl Source + 'static,
 ) -> Response<Body> {
+    let (headers, access) = (&request.headers, &frontend.config.access);
+    // By default, etcd serves all web pages. Quorate's own methods do not.
+    if access.has_unnamed_origin(headers)
+        && call_named(name).is_some_and(Call::is_extension)
+        && let Some(refusal) = access.refuse_other_sites(client.tls, headers)
+    {
+        discard(body).await;
+        return refusal.map(Body::Whole);
+    }
     let has_name = client.certificate.as_ref().is_some_and(|user| !user.name.is_empty());
     if has_name {
         let is_enabled =
@@ -176,12 +197,23 @@ pub(crate) async fn serve<B: Backend>(
         }
     }
     let client = if client.certificate.is_some() { client.without_certificate() } else { client };
-    let answer = answer(frontend, client, is_post, path, headers, body).await;
+    call(frontend, client, name, request, body).await
+}
+
+/// Serves a request whose origin was checked.
+pub(crate) async fn call<B: Backend>(
+    frontend: &Rc<Frontend<B>>,
+    client: &Rc<Client>,
+    name: &str,
+    request: &Parts,
+    body: impl Source + 'static,
+) -> Response<Body> {
+    let answer = answer(frontend, client, name, request, body).await;
     answer.unwrap_or_else(|failure| failure_page(&failure))
 }
 
 /// Receives a short body before a refusal. Otherwise the stream is reset, and curl may not show the reason.
-async fn discard(mut body: impl Source) {
+pub(crate) async fn discard(mut body: impl Source) {
     let mut left: usize = 16 << 10;
     while left > 0
         && let Some(Ok(part)) = body.chunk().await
@@ -194,19 +226,15 @@ async fn discard(mut body: impl Source) {
 async fn answer<B: Backend>(
     frontend: &Rc<Frontend<B>>,
     client: &Rc<Client>,
-    is_post: bool,
-    path: &str,
-    headers: &HeaderMap,
+    name: &str,
+    Parts { method, headers, .. }: &Parts,
     body: impl Source + 'static,
 ) -> Result<Response<Body>, Failure> {
-    let path = path.split('?').next().unwrap_or_default();
-    let name = path.strip_prefix(PREFIX).or_else(|| path.strip_prefix(BETA_PREFIX));
-    let method = name.and_then(|name| PATHS.iter().find(|(known, _)| *known == name));
-    let call = method.and_then(|(_, method)| Call::of(method));
-    let Some((call, types)) = call.and_then(|call| Some((call, Types::of(call)?))) else {
+    let Some((call, types)) = call_named(name).and_then(|call| Some((call, Types::of(call)?)))
+    else {
         return Err(Failure::new(Code::NotFound, "Not Found"));
     };
-    if !is_post {
+    if method != http::Method::POST {
         return Err(Failure::new(Code::Unimplemented, "Method Not Allowed"));
     }
     check_timeout(headers)?;
@@ -219,7 +247,10 @@ async fn answer<B: Backend>(
         if call.kind() != Kind::BothStream {
             requests.receive_only().await?;
         }
-        if frontend.turns_clients_away() {
+        // An administrator must still be able to see why.
+        let is_for_catalog =
+            || headers.get(KEYSPACE).is_some_and(|name| name == catalog::SYSTEM_KEYSPACE);
+        if frontend.turns_clients_away() && !is_for_catalog() {
             return Err(Failure::new(
                 Code::Unavailable,
                 "quorate: this node falls behind: use another one",

@@ -1,0 +1,77 @@
+//! What a node remembers for the console. All of it is in bounded memory, so it needs neither a quorum nor a disk.
+//!
+//! | part | content |
+//! |---|---|
+//! | `history` | the rate and the latency of this node's calls |
+//! | `samples` | the keys and the clients of some calls, from which `heat` computes rankings and heat maps |
+//! | `census` | the last report of each node. A node only collects them while a client asks |
+
+pub(crate) mod census;
+pub(crate) mod heat;
+pub(crate) mod history;
+pub(crate) mod samples;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use node::Handle;
+
+use self::census::Census;
+use self::history::{CallTimes, History, STEP_S};
+use self::samples::Samples;
+
+/// The parts, which all frontend threads share.
+pub(crate) struct Monitor {
+    pub(crate) calls: CallTimes,
+    history: Mutex<History>,
+    samples: Mutex<Samples>,
+    census: Mutex<Census>,
+    /// Held by the call that renews the census, so that others wait for its result.
+    pub(crate) census_turn: Arc<tokio::sync::Mutex<()>>,
+    /// Held by the call of a tenant that collects samples from other nodes.
+    pub(crate) tenant_turn: tokio::sync::Mutex<()>,
+}
+
+impl Monitor {
+    pub(crate) fn new(retention: Duration) -> Self {
+        Self {
+            calls: CallTimes::default(),
+            history: History::new(retention).into(),
+            samples: Samples::new(retention).into(),
+            census: Census::new(retention).into(),
+            census_turn: Default::default(),
+            tenant_turn: Default::default(),
+        }
+    }
+
+    pub(crate) fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn samples(&self) -> MutexGuard<'_, Samples> {
+        self.samples.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn census(&self) -> MutexGuard<'_, Census> {
+        self.census.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds a point to the history at each multiple of [`STEP_S`], so that the points of all nodes have the same times.
+    pub(crate) async fn record(self: Arc<Self>, node: Handle) {
+        let mut began = Instant::now();
+        loop {
+            let now = unix_time();
+            let time_s = (now.as_secs() + 1).next_multiple_of(STEP_S);
+            tokio::time::sleep(Duration::from_secs(time_s) - now).await;
+            let elapsed = std::mem::replace(&mut began, Instant::now()).elapsed();
+            let point = self.calls.take_point(time_s, elapsed, node.disk_bytes().0);
+            self.history().extend([point]);
+            self.census().free_if_unused(began);
+        }
+    }
+}
+
+/// The time since 1970.
+pub(crate) fn unix_time() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
+}

@@ -1,0 +1,76 @@
+//! Monitor.Bundle: the material for a bug report, without keys, values or secrets.
+
+use std::rc::Rc;
+
+use proto::quoratepb as pb;
+
+use super::keyspaces::administer_locally;
+use super::peer::{REPORT_TIMEOUT, ask, node_of};
+use super::{jobs, nodes, overview, status};
+use crate::backend::Backend;
+use crate::call::Call;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::pool::run_blocking;
+
+pub(crate) async fn bundle<B: Backend>(
+    context: Rc<Context<B>>,
+    _: pb::BundleRequest,
+) -> Result<pb::BundleResponse, Failure> {
+    let (handle, own) = (administer_locally(&context, None).await?, || Rc::clone(&context));
+    let all = handle.nodes();
+    let requests = all
+        .iter()
+        .filter(|node| node.is_up())
+        .map(|node| (node.id, pb::NodeRequest { id: node.id }));
+    let (status, census, mut dumps) = tokio::join!(
+        nodes::list(own(), Default::default()),
+        overview::census(&context.api, &handle),
+        ask(&context.api, (Call::PeerDump, REPORT_TIMEOUT), requests),
+    );
+    let (mut status, census) = (status?, census?);
+    let missing =
+        |error: &str| pb::NodeDumpResponse { error: error.to_owned(), ..Default::default() };
+    let dump = |node: &pb::Node| match dumps.remove(&node.id) {
+        Some(dump) => dump.unwrap_or_else(|failure| missing(&failure.message)),
+        None => missing("the node is down"),
+    };
+    let mut dumps: Vec<_> = status.nodes.iter().map(dump).collect();
+    let mut events =
+        status::events(own(), pb::EventListRequest { after: None, limit: u32::MAX }).await?.events;
+    let describe = move || {
+        let first = overview::select(&handle, &census, |one| one.range.root().is_none());
+        first.iter().map(|one| overview::describe(&handle, one)).collect::<Vec<_>>()
+    };
+    let mut ranges = run_blocking(describe).await?;
+
+    let problems =
+        status.problems.iter_mut().chain(dumps.iter_mut().flat_map(|one| &mut one.problems));
+    problems.for_each(|one| hide_keys(&mut one.text));
+    events.iter_mut().for_each(|one| hide_keys(&mut one.text));
+    ranges.iter_mut().flat_map(|one| &mut one.problems).for_each(hide_keys);
+    let placement = Some(nodes::placement(own(), Default::default()).await?);
+    let jobs = jobs::list(own(), pb::JobListRequest { ended: true, id: 0 }).await?.jobs;
+    Ok(pb::BundleResponse { status: Some(status), events, placement, jobs, ranges, dumps })
+}
+
+/// Removes all text between double quotes, which is how messages show keys. An automatic boundary is a key of a client.
+fn hide_keys(text: &mut String) {
+    let (mut is_quoted, mut is_escaped) = (false, false);
+    text.retain(|one| {
+        let is_quote = one == '"' && !is_escaped;
+        (is_quoted, is_escaped) = (is_quoted != is_quote, one == '\\' && !is_escaped);
+        is_quote || !is_quoted
+    });
+}
+
+pub(crate) async fn dump<B: Backend>(
+    context: Rc<Context<B>>,
+    _: pb::NodeRequest,
+) -> Result<pb::NodeDumpResponse, Failure> {
+    let problems = status::own_problems(node_of(&context)?);
+    let default = context.api.keyspaces.get(catalog::DEFAULT_KEYSPACE);
+    let metrics = crate::metrics::text(default.as_ref().unwrap_or(&context.keyspace));
+    let settings = context.api.config.shown_settings.clone();
+    Ok(pb::NodeDumpResponse { metrics, settings, problems, error: String::new() })
+}

@@ -1,0 +1,89 @@
+// Calls the JSON API of the node that has served the page, and keeps the logins of this tab.
+
+/** Cluster administrators log in to the catalog, which needs no quorum for that. */
+export const SYSTEM = 'system';
+
+const TIMEOUT_MS = 20000;
+const [PERMISSION_DENIED, UNAVAILABLE, UNAUTHENTICATED] = [7, 14, 16];
+
+/** `keyspace` is the one that the address selects. */
+export const settings = await (await fetch('settings.json')).json();
+
+/** The user and the token for each keyspace. They survive a reload, in contrast to the passwords that renew them. */
+export const logins = new Map(JSON.parse(sessionStorage.getItem('logins') ?? '[]'));
+const passwords = new Map();
+
+class CallError extends Error {
+  constructor({ code, message }) {
+    super(message.replace(/^(etcdserver|quorate): /, ''));
+    this.needsLogin = code === UNAUTHENTICATED || /^(user name is empty|revision of auth store is old)$/.test(this.message);
+    this.isDenied = this.needsLogin || code === PERMISSION_DENIED;
+  }
+}
+
+function lost() {
+  throw new CallError({ code: UNAVAILABLE, message: `${location.host} does not answer` });
+}
+
+async function post(keyspace, path, body, signal) {
+  const token = logins.get(keyspace)?.token;
+  const headers = { 'quorate-keyspace': encodeURIComponent(keyspace), ...(token && { authorization: token }) };
+  const response = await fetch(`api/${path}`, { method: 'POST', headers, body, signal }).catch(lost);
+  if (response.ok) return response;
+  const text = await response.text();
+  const failure = text.startsWith('{') ? JSON.parse(text) : { message: text.trim() };
+  throw new CallError(failure.error ?? failure);
+}
+
+async function callOnce(keyspace, path, request, signal) {
+  const signals = AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), signal].filter(Boolean));
+  return (await post(keyspace, path, JSON.stringify(request), signals)).json().catch(lost);
+}
+
+/** Makes a call. It is only repeated if its token had expired. */
+export async function call(keyspace, path, request = {}, signal = null) {
+  try {
+    return await callOnce(keyspace, path, request, signal);
+  } catch (error) {
+    const password = passwords.get(keyspace);
+    if (!error.needsLogin || !passwords.delete(keyspace)) throw error;
+    await logIn(keyspace, logins.get(keyspace).user, password).catch(() => {});
+    return callOnce(keyspace, path, request, signal);
+  }
+}
+
+export const administer = (path, request, signal) => call(SYSTEM, path, request, signal);
+
+export async function logIn(keyspace, user, password) {
+  const { token } = await callOnce(keyspace, 'auth/authenticate', { name: user, password });
+  logins.set(keyspace, { user, token });
+  passwords.set(keyspace, password);
+  sessionStorage.setItem('logins', JSON.stringify([...logins]));
+}
+
+export function logOut() {
+  sessionStorage.clear();
+  location.replace(location.pathname);
+}
+
+/** Yields the responses of a watch stream with these requests. Ends after `bytesMax`. */
+export async function* watch(keyspace, requests, bytesMax, signal) {
+  const body = requests.map((request) => JSON.stringify({ create_request: { ...request, fragment: true } })).join('');
+  const reader = (await post(keyspace, 'watch', body, signal)).body.pipeThrough(new TextDecoderStream()).getReader();
+  try {
+    for (let [rest, bytes] = ['', 0]; bytes < bytesMax; ) {
+      const { value, done } = await reader.read().catch(lost);
+      if (done) lost();
+      const lines = (rest + value).split('\n');
+      rest = lines.pop();
+      for (const line of lines) {
+        const { result, error } = JSON.parse(line);
+        if (error || result.canceled) throw new CallError(error ?? { message: result.cancel_reason ?? 'the watch has ended' });
+        bytes += line.length;
+        yield result;
+      }
+    }
+  } finally {
+    reader.cancel().catch(() => {});
+  }
+}

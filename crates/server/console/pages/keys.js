@@ -1,0 +1,175 @@
+// The tree of keys, with their changes. Its reads are serializable, so it also works without a quorum.
+
+import { administer, call, logins, watch } from '../api.js';
+import { fromWire, parseKey, prefixEnd, showKey, spanRequest, toWire } from '../bytes.js';
+import { count, cut, number, size } from '../format.js';
+import { Badge, Card, Heading, Pending, Table, html, link, sleep, submitted, usePoll, useRef, useState, useTask } from '../ui.js';
+import { Editor, KeyView, keyLink } from './key.js';
+import { Login } from './login.js';
+
+const CHANGES_SHOWN = 12;
+/** After this much data, the page pauses its watch and skips what happens meanwhile. */
+const [WATCH_BYTES_MAX, WATCH_PAUSE_MS] = [1 << 20, 2000];
+/** A level is read again after a change, or else after this time. Its rows are marked for a while after a change. */
+const [LEVEL_AGE_MAX_MS, MARKED_MS] = [60000, 3000];
+/** The tree opens single prefixes down to this depth. */
+const OPENED_DEPTH_MAX = 4;
+
+export const entrySize = (entry) => `${entry.is_estimate ? '≈ ' : ''}${size(entry.size_bytes)}`;
+
+/** The spans that the visitor may read, as sorted pairs without overlaps. The node checks each read anyway. */
+async function readableSpans(keyspace, signal) {
+  const everything = [['', '']];
+  const denial = await call(keyspace, 'monitor/prefixes', {}, signal).then(() => null, (error) => error);
+  if (!denial) return everything;
+  if (!denial.isDenied || denial.needsLogin || !logins.has(keyspace)) throw denial;
+  const [spans, merged] = [[], []];
+  for (const role of (await call(keyspace, 'auth/user/get', { name: logins.get(keyspace).user }, signal)).roles ?? []) {
+    for (const { permType, key, range_end: end } of (await call(keyspace, 'auth/role/get', { role }, signal)).perm ?? []) {
+      if (permType !== 'WRITE') spans.push([fromWire(key), end ? fromWire(end).replace(/^\0$/, '') : `${fromWire(key)}\0`]);
+    }
+  }
+  for (const [start, end] of spans.sort(([a], [b]) => (a < b ? -1 : 1))) {
+    const last = merged.at(-1);
+    if (!last || (last[1] && last[1] < start)) merged.push([start, end]);
+    else if (last[1] && (!end || end > last[1])) last[1] = end;
+  }
+  return merged;
+}
+
+/** The parts of the spans that have a prefix, and do not precede `from`. */
+function within(spans, prefix, from = '') {
+  const clip = ([start, end]) => [[start, prefix, from].sort().at(-1), [end, prefixEnd(prefix)].filter(Boolean).sort()[0] ?? ''];
+  return spans.map(clip).filter(([start, end]) => !end || start < end);
+}
+
+/** Lets an administrator open this page for another keyspace. */
+export function KeyspacePicker({ page, keyspace }) {
+  const [text, setText] = useState('');
+  const { data } = usePoll((signal) => administer('monitor/ranges', { text, limit: 20 }, signal), [text], 60000);
+  const open = (name) => name && location.assign(link(page, { keyspace: name.trim() }));
+  return html`<input list="names" aria-label="Open another keyspace than ${keyspace}" placeholder="Other keyspace" value=${text}
+      onInput=${(event) => setText(event.target.value)} onChange=${(event) => open(event.target.value)} />
+    <datalist id="names">${data?.ranges?.map(({ name }) => html`<option value=${name} />`)}</datalist>`;
+}
+
+export function KeysPage({ cluster, keyspace, prefix = '', selected }) {
+  const [isCreating, setCreating] = useState(false);
+  const access = usePoll(async (signal, known) => known ?? readableSpans(keyspace, signal), []);
+  return html`
+    <${Heading} title="Keys of ${keyspace}">
+      ${cluster && html`<${KeyspacePicker} page="keys" keyspace=${keyspace} />`}
+      ${access.data && html`<button class="primary" onClick=${() => setCreating(true)}>New key…</button>`}
+    <//>
+    ${access.error?.isDenied ? html`<${Login} keyspace=${keyspace} />` : html`<${Pending} poll=${access} />`}
+    ${access.data && html`<${Browser} keyspace=${keyspace} spans=${access.data} root=${parseKey(prefix)} selected=${selected && parseKey(selected)} />`}
+    ${isCreating && html`<${Editor} keyspace=${keyspace} name=${parseKey(prefix)} onClose=${() => setCreating(false)} />`}`;
+}
+
+/** Follows the spans. `changes` has the last events, `times` the last change of each prefix that a level has registered. */
+function useChanges(keyspace, spans) {
+  const feed = useRef({ changes: [], times: new Map() }).current;
+  const touch = (isChanged) => feed.times.forEach((_, prefix) => isChanged(prefix) && feed.times.set(prefix, Date.now()));
+  useTask(async (signal) => {
+    while (!signal.aborted && spans.length > 0) {
+      try {
+        for await (const { created, events = [] } of watch(keyspace, spans.map((span) => spanRequest(...span)), WATCH_BYTES_MAX, signal)) {
+          const changes = events.map(({ type, kv }) => ({ key: fromWire(kv.key), revision: kv.mod_revision, type, at: Date.now() }));
+          Object.assign(feed, { error: null, changes: [...changes.reverse(), ...feed.changes].slice(0, CHANGES_SHOWN) });
+          touch((prefix) => created || changes.some(({ key }) => key.startsWith(prefix)));
+        }
+        feed.hasGaps = true;
+      } catch (error) {
+        if (!signal.aborted) Object.assign(feed, { error, hasGaps: true });
+      }
+      await sleep(WATCH_PAUSE_MS);
+    }
+  }, [JSON.stringify(spans)]);
+  // Draws at a steady rate, however many events arrive.
+  usePoll(async () => null, [], 500);
+  return feed;
+}
+
+function Browser({ keyspace, spans, root, selected }) {
+  const feed = useChanges(keyspace, within(spans, root));
+  const tree = { keyspace, spans, root, selected, feed };
+  const filter = html`<form class="tools" onSubmit=${submitted(({ prefix }) => location.assign(link('keys', { keyspace, prefix })))}>
+    ${root && html`<a href=${link('keys', { keyspace })}>All keys</a>`}
+    <input key=${root} type="search" name="prefix" aria-label="Go to a prefix" placeholder="Go to a prefix" defaultValue=${showKey(root)} />
+  </form>`;
+  return html`<div class="columns">
+    <${Card} title=${spans[0]?.join('') === '' ? 'Tree' : 'The keys that you may read'} tools=${filter}>
+      <div class="tree scroll"><table>
+        <thead><tr><th class="wide">Key or prefix</th><th class="number">Keys</th><th class="number">Size</th></tr></thead>
+        <tbody><${Level} key=${root} tree=${tree} prefix=${root} depth=${0} /></tbody>
+      </table></div>
+    <//>
+    <div class="stack ${selected ? 'first-on-phone' : ''}">
+      ${selected && html`<${KeyView} key=${selected} keyspace=${keyspace} name=${selected} />`}
+      <${Card} title="Live changes" tools=${feed.hasGaps && html`<small>Some were skipped.</small>`}>
+        ${feed.error && html`<${Pending} poll=${feed} />`}
+        <${Table} rows=${feed.changes} empty="No key has changed since you opened this page." columns=${[
+          ['Revision', (change) => change.revision, 'tight soft'],
+          ['Change', ({ type }) => html`<${Badge} kind=${type && 'bad'}>${type ? 'delete' : 'put'}<//>`, 'tight'],
+          ['Key', (change) => keyLink(keyspace, change.key, root), 'wide'],
+        ]} />
+      <//>
+    </div>
+  </div>`;
+}
+
+/** One page of the entries below a prefix, from all readable spans. */
+async function readLevel({ keyspace, spans }, prefix, from, signal) {
+  const level = { entries: [], at: Date.now() };
+  for (const [start, end] of within(spans, prefix, from)) {
+    const page = await call(keyspace, 'monitor/prefixes', { prefix: toWire(prefix), start: toWire(start), end: toWire(end) }, signal);
+    for (const entry of page.entries ?? []) {
+      const part = level.entries.at(-1)?.key === entry.key ? level.entries.pop() : {};
+      level.entries.push({ ...part, ...entry, keys: number(part.keys) + number(entry.keys), size_bytes: number(part.size_bytes) + number(entry.size_bytes) });
+    }
+    if (page.next) return { ...level, next: fromWire(page.next) };
+  }
+  return level;
+}
+
+function Level({ tree, prefix, from, depth }) {
+  const { keyspace, root, selected, feed } = tree;
+  const [toggled, setToggled] = useState({});
+  const [continues, setContinues] = useState(false);
+  const opened = useRef(new Set()).current;
+  const poll = usePoll(async (signal, known) => {
+    if (!feed.times.has(prefix)) feed.times.set(prefix, 0);
+    const isCurrent = known?.at > Math.max(feed.times.get(prefix), Date.now() - LEVEL_AGE_MAX_MS);
+    return isCurrent ? known : readLevel(tree, prefix, from, signal);
+  }, [], 1000, Infinity);
+  const { entries = [], next } = poll.data ?? {};
+  const indent = { marginLeft: `${14 * Math.min(depth, 10)}px` };
+  const wholeRow = (content) => html`<tr><td colspan="3">${content}</td></tr>`;
+
+  const row = (entry) => {
+    const key = fromWire(entry.key);
+    const contains = (other) => (entry.is_prefix ? other?.startsWith(key) : other === key);
+    if (depth < OPENED_DEPTH_MAX && (entries.length === 1 || contains(selected))) opened.add(key);
+    const isOpen = Boolean(entry.is_prefix) && (toggled[entry.key] ?? opened.has(key));
+    const isChanged = feed.changes.some((change) => contains(change.key) && Date.now() - change.at < MARKED_MS);
+    const label = (depth > 0 && key.slice(prefix.length)) || key;
+    return [
+      html`<tr key=${entry.key} class="${key === selected ? 'selected' : ''} ${isChanged ? 'changed' : ''}">
+        <td><div class="branch" style=${indent}>${entry.is_prefix
+          ? html`<button class="key plain" aria-expanded=${isOpen} onClick=${() => setToggled({ ...toggled, [entry.key]: !isOpen })}>${cut(showKey(label))}</button>`
+          : keyLink(keyspace, key, root, label)}</div></td>
+        <td class="number">${entry.is_prefix && count(entry.keys)}</td>
+        <td class="number soft">${entrySize(entry)}</td>
+      </tr>`,
+      isOpen && html`<${Level} key=${`below ${entry.key}`} tree=${tree} prefix=${key} depth=${depth + 1} />`,
+    ];
+  };
+  if (poll.error?.needsLogin && depth === 0) return wholeRow(html`<${Login} keyspace=${keyspace} />`);
+  return html`
+    ${(!poll.data || poll.error) && wholeRow(html`<${Pending} poll=${poll} />`)}
+    ${poll.data && !entries.length && wholeRow(html`<p class="empty">No keys${root ? ' have this prefix' : ' yet'}.</p>`)}
+    ${entries.flatMap(row).filter(Boolean)}
+    ${next && (continues
+      ? html`<${Level} key=${next} tree=${tree} prefix=${prefix} from=${next} depth=${depth} />`
+      : wholeRow(html`<button class="small" style=${indent} onClick=${() => setContinues(true)}>Show more</button>`))}`;
+}

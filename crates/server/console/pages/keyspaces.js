@@ -1,0 +1,52 @@
+// The list of keyspaces. The node searches and sorts it.
+
+import { createKeyspace } from '../actions.js';
+import { administer } from '../api.js';
+import { count, namer, number, rate, size } from '../format.js';
+import { Badge, Bar, Card, Choice, Heading, Pager, Pending, Search, Table, html, link, usePoll, useState } from '../ui.js';
+
+const PAGE_LENGTH = 50;
+
+export function RangeState({ range: { is_ready: isReady, leader, problems, joining, leaving, move_reason: reason }, nameOf }) {
+  const state = (kind, name, text) => html`<${Badge} kind=${kind}>${name}<//> <small>${text}</small>`;
+  const names = (word, ids) => (ids ? `${word} ${ids.map(nameOf).join(', ')} ` : '');
+  if (!isReady) return state('', 'loading');
+  if (!leader) return state('bad', 'no leader', problems?.join('; '));
+  if (problems) return state('warn', 'problem', problems.join('; '));
+  return joining || leaving ? state('', 'moving', `${names('from', leaving)}${names('to', joining)}(${reason})`) : state('good', 'ready');
+}
+
+/** A figure that is only known if a replica has reported. */
+export const reported = (format, field) => (range) => (range.revision ? format(range[field]) : '–');
+
+export function quota({ quota_bytes: bytes, size_bytes: used }) {
+  const share = number(used) / bytes;
+  return bytes ? html`${size(bytes)}<${Bar} share=${share} kind=${share >= 1 ? 'bad' : ''} />` : 'none';
+}
+
+export function KeyspacesPage({ cluster, act }) {
+  const [query, setQuery] = useState({ text: '', order: 'NAME', skip: 0 });
+  const poll = usePoll((signal) => administer('monitor/ranges', { ...query, text: query.text.trim().toLowerCase(), limit: PAGE_LENGTH }, signal), [query]);
+  const change = (field) => (value) => setQuery({ ...query, skip: 0, [field]: value });
+  const nameOf = namer((cluster.nodes ?? []).map(({ node }) => node));
+  return html`
+    <${Heading} title="Keyspaces">
+      <${Search} label="Search names" value=${query.text} onChange=${change('text')} />
+      <${Choice} label="Order" options=${[['NAME', 'By name'], ['SIZE', 'Largest'], ['LOAD', 'Busiest']]} value=${query.order} onChange=${change('order')} />
+      <button class="primary" onClick=${() => act(createKeyspace())}>Create…</button>
+    <//>
+    <${Card}>
+      <${Pending} poll=${poll} />
+      ${poll.data && html`<${Table} rows=${poll.data.ranges} rowKey=${(one) => one.id} empty="No keyspace has such a name." columns=${[
+        ['Name', ({ name }) => html`<a href=${link('keyspace', { keyspace: name })}>${name}</a>`],
+        ['State', (range) => html`<${RangeState} range=${range} nameOf=${nameOf} />`],
+        ['Ranges', (one) => count(1 + number(one.data_ranges)), 'number optional'],
+        ['Keys', reported(count, 'keys'), 'number optional'],
+        ['Size', reported(size, 'size_bytes'), 'number'],
+        ['Quota', quota, 'number optional'],
+        ['Requests', (one) => rate(one.calls_per_s), 'number'],
+      ]} />`}
+      <${Pager} skip=${query.skip} length=${PAGE_LENGTH} total=${number(poll.data?.total)} onChange=${change('skip')} />
+    <//>
+    <p class="soft">Each keyspace is a complete etcd, with its own revisions, users and quota. Its size includes old versions until they are compacted.</p>`;
+}

@@ -1,0 +1,78 @@
+// Leases, locks and elections.
+//
+// In etcd, each contender for a lock or an election has the key NAME/LEASE, and the oldest of these keys wins. In an election,
+// its value names the candidate.
+
+import { call } from '../api.js';
+import { fromWire, parentOf, parseKey, prefixEnd, showKey, spanRequest } from '../bytes.js';
+import { count, cut, duration, hexId, number } from '../format.js';
+import { Badge, Bar, Card, Heading, Pager, Pending, Search, Table, html, usePoll, useState } from '../ui.js';
+import { keyLink } from './key.js';
+import { KeyspacePicker } from './keys.js';
+import { Login } from './login.js';
+
+const [PAGE_LENGTH, KEYS_SHOWN, QUEUES_SHOWN, CONTENDERS_SHOWN] = [25, 3, 10, 20];
+
+/** The first contenders below a prefix, in the order in which they win. */
+async function readQueue(keyspace, prefix, signal) {
+  const order = { sort_target: 'CREATE', sort_order: 'ASCEND', limit: CONTENDERS_SHOWN, serializable: true };
+  return { prefix, ...(await call(keyspace, 'kv/range', { ...spanRequest(prefix, prefixEnd(prefix)), ...order }, signal)) };
+}
+
+const unlessDenied = (error) => (error.isDenied && !error.needsLogin ? null : Promise.reject(error));
+
+async function readLeases(keyspace, { text, skip }, signal) {
+  const listed = await call(keyspace, 'lease/leases', {}, signal).catch(unlessDenied);
+  const named = /^[0-9a-f]{1,16}$/.test(text) ? [{ ID: BigInt.asIntN(64, BigInt(`0x${text}`)).toString() }] : [];
+  const ids = (listed ? listed.leases ?? [] : named).map(({ ID }) => ID).filter((id) => hexId(id).includes(text)).sort();
+  const [leases, prefixes, queues] = [[], new Set(), []];
+  for (const ID of ids.slice(skip, skip + PAGE_LENGTH)) {
+    const lease = await call(keyspace, 'lease/timetolive', { ID, keys: true }, signal).catch(unlessDenied);
+    if (!lease || lease.TTL < 0) continue;
+    const [keys, suffix] = [(lease.keys ?? []).map(fromWire), `/${hexId(ID)}`];
+    leases.push({ ...lease, keys });
+    keys.filter((key) => key.endsWith(suffix)).forEach((key) => prefixes.add(parentOf(key)));
+  }
+  for (const prefix of [...prefixes].sort().slice(0, QUEUES_SHOWN)) queues.push(await readQueue(keyspace, prefix, signal).catch(unlessDenied));
+  return { total: ids.length, isListed: Boolean(listed), leases, queues: queues.filter(Boolean) };
+}
+
+export function LeasesPage({ cluster, keyspace, lease = '' }) {
+  const [query, setQuery] = useState({ text: lease, skip: 0 });
+  const [name, setName] = useState('');
+  const poll = usePoll((signal) => readLeases(keyspace, query, signal), [query], 3000);
+  const named = usePoll(async (signal) => ({ queues: name ? [await readQueue(keyspace, parseKey(name).replace(/\/?$/, '/'), signal)] : [] }), [name]);
+  const heading = html`<${Heading} title="Leases of ${keyspace}">${cluster && html`<${KeyspacePicker} page="leases" keyspace=${keyspace} />`}<//>`;
+  if (poll.error?.needsLogin) return html`${heading}<${Login} keyspace=${keyspace} />`;
+  const queues = (name ? named : poll).data?.queues;
+  const { leases, total = 0, isListed } = poll.data ?? {};
+  return html`${heading}
+    <${Card} title="Locks and elections" tools=${html`<${Search} label="Name of a lock" value=${name} onChange=${setName} />`}>
+      ${name ? html`<${Pending} poll=${named} />` : !queues?.length && html`<p class="empty">Those of the leases below appear here. You can also enter a name.</p>`}
+      ${queues?.map((queue) => html`<${Queue} keyspace=${keyspace} ...${queue} />`)}
+    <//>
+    <${Card} title="Leases" tools=${html`<${Search} label="Id of a lease" value=${query.text} onChange=${(text) => setQuery({ text, skip: 0 })} />`}>
+      <${Pending} poll=${poll} />
+      ${leases && html`<${Table} rows=${leases} empty=${isListed ? 'No leases.' : 'You may not list all leases. Enter an id.'} columns=${[
+        ['Lease', ({ ID }) => html`<code>${hexId(ID)}</code>`, 'tight'],
+        ['Time left', ({ TTL, grantedTTL }) => html`${duration(number(TTL))}<${Bar} share=${number(TTL) / grantedTTL} />`, 'tight'],
+        ['Keys', ({ keys }) => html`${keys.slice(0, KEYS_SHOWN).map((key) => html`<div>${keyLink(keyspace, key)}</div>`)}
+          ${keys.length > KEYS_SHOWN && html`<small>and ${count(keys.length - KEYS_SHOWN)} more</small>`}`, 'wide'],
+      ]} />`}
+      <${Pager} skip=${query.skip} length=${PAGE_LENGTH} total=${total} onChange=${(skip) => setQuery({ ...query, skip })} />
+    <//>`;
+}
+
+function Queue({ keyspace, prefix, kvs = [], count: total }) {
+  const isElection = kvs.some((kv) => kv.value);
+  const place = (kv) => (kv === kvs[0] ? html`<${Badge} kind="good">${isElection ? 'leads' : 'holds'}<//>` : html`<${Badge}>waits<//>`);
+  return html`<div class="queue">
+    <h3>${isElection ? 'Election' : 'Lock'} <span class="key">${cut(showKey(prefix.slice(0, -1)))}</span></h3>
+    <${Table} rows=${kvs} empty="It is free." columns=${[
+      ['State', place, 'tight'],
+      [isElection ? 'Candidate' : 'Lease', (kv) => keyLink(keyspace, fromWire(kv.key), '', fromWire(kv.value).slice(0, 200) || hexId(kv.lease)), 'wide'],
+      ['Since revision', (kv) => kv.create_revision, 'number'],
+    ]} />
+    ${total > kvs.length && html`<small>${count(total - kvs.length)} more are waiting.</small>`}
+  </div>`;
+}

@@ -1,0 +1,115 @@
+//! The web console under `/console/`: its files, which are part of the binary, and its calls.
+//!
+//! `/console/api/` has the paths of the JSON gateway. In contrast to `/v3/`, it serves no page of another origin, so it can
+//! accept the certificate of a browser as a user. The page keeps its tokens itself: there are no cookies and no sessions.
+
+use std::rc::Rc;
+
+use api::{Backend, Client};
+use bytes::Bytes;
+use http::header::{HeaderName, HeaderValue, LOCATION};
+use http::request::Parts;
+use http::{Method, Response, StatusCode};
+
+use crate::frontend::Frontend;
+use crate::gateway;
+use crate::grpc::frame::Source;
+use crate::http::{Body, error_page, page};
+
+/// The path of the console's page.
+pub const CONSOLE_PATH: &str = "/console/";
+
+/// The headers of every response. The policy permits only the console's own files, and no HTML from strings.
+/// Its hash is that of the import map in `index.html`.
+pub(crate) const HEADERS: [(&str, &str); 6] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self' 'sha256-Ao66DfrfdS0cW6akrmUnW9M06KFg9rhJJjQMhxUeo5s='; \
+         style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
+         form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
+    ),
+    ("x-content-type-options", "nosniff"),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("referrer-policy", "same-origin"),
+    ("cache-control", "no-store"),
+];
+
+macro_rules! files {
+    ($($name:literal)*) => { &[$(($name, include_str!(concat!("../console/", $name))),)*] };
+}
+
+const FILES: &[(&str, &str)] = files! {
+    "index.html" "icon.svg" "style.css" "app.js" "api.js" "actions.js" "bytes.js" "format.js" "ui.js" "values.js"
+    "pages/cluster.js" "pages/events.js" "pages/key.js" "pages/keys.js" "pages/keyspace.js" "pages/keyspaces.js"
+    "pages/leases.js" "pages/login.js" "pages/overview.js"
+    "parts/chart.js" "parts/heat.js" "parts/html.js" "parts/map.js" "parts/map.css"
+    "vendor/preact.js" "vendor/hooks.js" "vendor/htm.js" "vendor/LICENSE-htm" "vendor/LICENSE-preact"
+};
+
+/// Serves a request whose path begins with `/console`.
+pub(crate) async fn serve<B: Backend>(
+    frontend: &Rc<Frontend<B>>,
+    client: &Rc<Client>,
+    head: &Parts,
+    body: impl Source + 'static,
+) -> Response<Body> {
+    let path = head.uri.path().strip_prefix(CONSOLE_PATH);
+    let refusal = match frontend.config.console {
+        true => frontend.config.access.refuse_other_sites(client.tls, &head.headers),
+        false => Some(error_page(
+            StatusCode::NOT_FOUND,
+            "the console is off: start this node with --console",
+        )),
+    };
+    let mut response = match (refusal, path.and_then(|path| path.strip_prefix("api/"))) {
+        (None, Some(name)) => gateway::call(frontend, client, name, head, body).await,
+        (refusal, _) => {
+            gateway::discard(body).await;
+            refusal.unwrap_or_else(|| file(frontend, client, head, path)).map(Body::Whole)
+        }
+    };
+    let header = |(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value));
+    for (name, value) in HEADERS.map(header) {
+        response.headers_mut().insert(name, value);
+    }
+    response
+}
+
+fn file<B: Backend>(
+    frontend: &Frontend<B>,
+    client: &Client,
+    head: &Parts,
+    path: Option<&str>,
+) -> Response<Bytes> {
+    let name = match path {
+        _ if head.method != Method::GET => {
+            return error_page(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+        }
+        None => {
+            let mut moved = error_page(StatusCode::FOUND, CONSOLE_PATH);
+            moved.headers_mut().insert(LOCATION, HeaderValue::from_static(CONSOLE_PATH));
+            return moved;
+        }
+        Some("settings.json") => {
+            let keyspace = frontend.select(client, &head.headers).ok();
+            return page(
+                "application/json",
+                serde_json::json!({ "keyspace": keyspace }).to_string(),
+            );
+        }
+        Some("") => "index.html",
+        Some(name) => name,
+    };
+    let kind = match name.rsplit('.').next() {
+        Some("html") => "text/html; charset=utf-8",
+        Some("js") => "text/javascript; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        Some("svg") => "image/svg+xml",
+        _ => "text/plain; charset=utf-8",
+    };
+    match FILES.iter().find(|(known, _)| *known == name) {
+        Some(&(_, content)) => page(kind, content),
+        None => error_page(StatusCode::NOT_FOUND, "404 page not found"),
+    }
+}
