@@ -98,8 +98,8 @@ impl Store {
     /// Sets the other stores to exchange support with.
     pub fn set_peers(&mut self, now: Duration, peers: BTreeSet<NodeId>) {
         self.now = self.now.max(now);
-        self.gone.retain(|node, _| peers.contains(node));
         self.step_liveness(liveness::Input::Peers(peers.clone()));
+        self.gone.retain(|node, _| peers.contains(node));
         // A new store is not gone before it had some time to send a message.
         for node in peers {
             if self.support_from(node).is_none() {

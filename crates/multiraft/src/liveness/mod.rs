@@ -426,6 +426,9 @@ impl Liveness {
         if self.peers.is_empty() {
             self.next_heartbeat = self.now;
         }
+        // Otherwise a leader would rely on the support of a removed store for ever.
+        let ended = self.asked.iter().filter(|(node, asked)| asked.live && !peers.contains(node));
+        self.events.extend(ended.map(|(&node, _)| Event::Lapsed(node)));
         self.asked.retain(|node, _| peers.contains(node));
         self.waiting.retain(|node, _| peers.contains(node));
         // Ask new peers immediately.

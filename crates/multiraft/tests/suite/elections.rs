@@ -301,6 +301,17 @@ fn a_follower_whose_support_is_always_late_gets_a_lost_append() {
     assert_eq!(cluster.raft(slow).committed(), cluster.raft(leader).last().index);
 }
 
+/// A recovery can remove lost stores before their support has expired.
+#[test]
+fn an_idle_leader_steps_down_when_its_supporters_are_removed() {
+    let mut cluster = Cluster::new();
+    let (leader, others) = cluster.roles();
+    cluster.down.extend(others);
+    cluster.stores.get_mut(&leader).unwrap().set_peers(cluster.now, BTreeSet::new());
+    cluster.run(ms(5_000));
+    assert_eq!(cluster.leader(), None);
+}
+
 /// When all stores start at the same time, leaders are distributed evenly, and there are no competing candidates.
 #[test]
 fn leaders_are_distributed_evenly_after_a_start() {
