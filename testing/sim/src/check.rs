@@ -106,7 +106,7 @@ pub(crate) struct Rules {
     /// The positions of all membership changes in any log.
     changes: BTreeSet<LogPosition>,
     /// The hash of the state at each applied index, and the member that has reported it.
-    hashes: BTreeMap<u64, (u32, NodeId)>,
+    hashes: BTreeMap<(u64, Option<mvcc::Revision>), (u32, NodeId)>,
     pub(crate) states_compared: u64,
     /// The number of entries that were overwritten.
     pub(crate) overwritten: u64,
@@ -161,6 +161,11 @@ impl Rules {
         Ok(())
     }
 
+    /// A crash can undo a forced removal together with its term. The next attempt then has the same positions.
+    pub(crate) fn forget_membership_entries(&mut self) {
+        self.written.retain(|position, _| !self.changes.contains(position));
+    }
+
     /// All members must apply the same commit at the same revision.
     pub(crate) fn published(
         &mut self,
@@ -181,10 +186,18 @@ impl Rules {
     }
 
     /// Members that have applied the same entries must have identical states.
-    pub(crate) fn state(&mut self, id: NodeId, view: &mvcc::View) -> Result<(), Finding> {
+    ///
+    /// If disks fill, a compaction may take effect before its entry ([`mvcc::Job::omit_compacted`]). Such a state is compared when it
+    /// has reached that entry, and at the end.
+    pub(crate) fn state(
+        &mut self,
+        id: NodeId,
+        view: &mvcc::View,
+        disks_fill: bool,
+    ) -> Result<(), Finding> {
         let applied = view.applied().index;
         let hash = view.hash().map_err(unreadable)?;
-        match self.hashes.insert(applied, (hash, id)) {
+        match self.hashes.insert((applied, disks_fill.then(|| view.compacted())), (hash, id)) {
             Some((other, whose)) if other != hash => {
                 let what = format!("{} and {} differ at applied index {applied}", id.0, whose.0);
                 Err(("identical states", what))

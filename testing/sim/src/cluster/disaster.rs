@@ -162,6 +162,7 @@ impl Cluster {
                 );
                 self.run_for(pause)?;
                 self.crash(id, true, None);
+                self.rules.values_mut().for_each(crate::check::Rules::forget_membership_entries);
                 self.post(self.now + pause, Action::Restart(id));
             }
         }

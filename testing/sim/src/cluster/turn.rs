@@ -377,7 +377,8 @@ impl Cluster {
             if *compared != applied && (wanted || applied % COMPARED_EVERY == 0) {
                 *compared = applied;
                 let rules = self.rules.entry(range).or_default();
-                rules.state(id, &machine.view()).map_err(in_range(id, range))?;
+                let disks_fill = self.plan.profile.fault_weights.full_disk > 0;
+                rules.state(id, &machine.view(), disks_fill).map_err(in_range(id, range))?;
             }
         }
         Ok(())

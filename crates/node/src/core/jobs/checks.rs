@@ -79,7 +79,8 @@ impl Checks {
         self.waiting.retain(|(other, report, _)| *other != range || is_needed(report));
         let begins =
             check.number > 0 && check.hashes.is_empty() && self.waiting.len() < WAITING_MAX;
-        if let Some(view) = state.filter(|_| begins) {
+        // After a full disk, a later compaction may already be in effect: see `mvcc::Job::omit_compacted`.
+        if let Some(view) = state.filter(|view| begins && view.compacted().0 <= check.compacted) {
             self.waiting.push_back((
                 range,
                 HashReport { check: check.number, replica, ..HashReport::default() },
