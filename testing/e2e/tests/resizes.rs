@@ -210,7 +210,8 @@ fn at_night_a_keyspace_grows_over_six_nodes_by_itself() {
         println!("{bytes} bytes in {} ranges; the nodes have {percent:?} %", ranges.len());
         ensure!(percent.len() == 6);
         let expected = hash(&cluster)?;
-        run(&cluster.endpoints(), &format!("keyspace backup {}", backup.path().display()))?;
+        run(&cluster.endpoints(), &format!("keyspace backup {}", backup.path().display()))
+            .with_context(|| cluster.servers.iter().map(|one| one.log_end()).collect::<String>())?;
         drop(cluster);
         let other = Cluster::start(&quorate()?, 1)?;
         run(&other.endpoints(), &format!("keyspace restore-all {}", backup.path().display()))?;

@@ -318,12 +318,14 @@ impl<'a, B: Backend> Route<'a, B> {
     ) -> Result<Option<Duration>, Failure> {
         let mut has_sent = false;
         loop {
-            let ((node, call), mut out) = (self.send(&request).await?, None);
+            let ((node, mut call), mut out) = (self.send(&request).await?, None);
             let refusal = loop {
                 match call.receive().await? {
                     Received::Accepted => out = Some(open()),
                     Received::Message(response) => {
                         has_sent = true;
+                        // A snapshot that cannot continue elsewhere must outlast a short silence of its node.
+                        call.is_repeatable &= self.outgoing.call == Call::Observe;
                         out.get_or_insert_with(open).send(response).await;
                     }
                     Received::Done(staleness) => return Ok(staleness),
