@@ -445,7 +445,11 @@ impl<B: Backend> Context<B> {
         let took = self.began.get().elapsed();
         self.api.metrics.handled(self.call, failed, took);
         if !(self.client.is_forwarded || self.call.may_wait() || self.call.is_extension()) {
-            self.api.monitor.calls.count(took, failed.is_some());
+            // A client with a short timeout disconnects before the call fails.
+            let is_late = took > self.api.config.slow_request;
+            let is_error =
+                |one: &Failure| one.is_of_server() || (one.code == Code::Canceled && is_late);
+            self.api.monitor.calls.count(took, failed.is_some_and(is_error));
         }
         if let (Some(record), Some(log)) = (self.audit.take(), &self.api.config.audit) {
             let code = code_name(failed.map(|failure| failure.code));

@@ -50,6 +50,15 @@ impl Failure {
         [Refusal::Absent, Refusal::NoLeader].into_iter().find(|&one| *self == Self::of_refusal(one))
     }
 
+    /// Whether the cluster was unable to serve a call, in contrast to a mistake of its client.
+    pub(crate) fn is_of_server(&self) -> bool {
+        use Code::{DataLoss, DeadlineExceeded, Internal, ResourceExhausted, Unavailable};
+        matches!(
+            self.code,
+            DataLoss | DeadlineExceeded | Internal | ResourceExhausted | Unavailable
+        )
+    }
+
     /// Whether this or another node has failed with `error`.
     pub(crate) fn is(&self, error: etcd::Error) -> bool {
         self.code == error.code() && *self == error.into()

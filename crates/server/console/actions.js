@@ -70,7 +70,8 @@ export const drainNode = ({ id, name }, resume) => ({
   path: 'node/drain',
   async waitsFor() {
     const node = (await administer('node/list')).nodes.find((one) => one.id === id);
-    if (resume || node?.health !== 'up') return null;
+    if (resume) return null;
+    if (node?.health !== 'up') throw new Error(`node ${name} is down. It remains drained when it returns`);
     return node.version ? number(node.leaders) > 0 && `${plural(node.leaders, 'leader')} to move` : `an answer of ${name}`;
   },
   done: resume ? `Node ${name} receives leaders again.` : `Node ${name} leads no range.`,
@@ -91,6 +92,14 @@ export const moveLeader = (range, nameOf) => ({
   done: 'The leader has moved.',
 });
 
+export const unpinRange = ({ range }) => ({
+  title: `Unpin range ${range}`,
+  request: () => ({ range }),
+  change: 'move',
+  path: 'range/move',
+  done: 'The range is no longer pinned.',
+});
+
 export const splitRange = (name) => ({
   title: `Split a range of ${name}`,
   fields: html`<${Field} label="First key of the new range" name="boundary" required hint=${'It need not exist. Write other bytes like \\x00.'} />`,
@@ -106,11 +115,12 @@ export const splitRange = (name) => ({
   done: 'The range is split.',
 });
 
-export function ActionDialog({ action, onClose }) {
+export function ActionDialog({ action, hasQuorum, onClose }) {
   const [{ request, preview, isSent }, setStep] = useState({});
   const [run, { isBusy, error }] = useWork();
   const form = useRef();
   const review = (values) => run(async () => {
+    if (!hasQuorum) throw new Error('changes need a quorum of the cluster. The overview says how to get it back');
     const next = action.request(values);
     setStep({ request: next, preview: await administer('monitor/preview', { [action.change]: next }) });
     // A second Enter must not confirm what the visitor has not read.

@@ -11,11 +11,15 @@ export const settings = await (await fetch('settings.json')).json();
 
 /** The user and the token for each keyspace. They survive a reload, in contrast to the passwords that renew them. */
 export const logins = new Map(JSON.parse(sessionStorage.getItem('logins') ?? '[]'));
-const passwords = new Map();
+const [passwords, renewals] = [new Map(), new Map()];
+
+/** The user of the visitor's calls in a keyspace. */
+export const userOf = (keyspace) => logins.get(keyspace)?.user ?? settings.certificate_user;
 
 class CallError extends Error {
   constructor({ code, message }) {
-    super(message.replace(/^(etcdserver|quorate): /, ''));
+    super(message.replace(/^(etcdserver|quorate): /, '').replace(/^request timed out$/, '$&, probably for lack of a quorum'));
+    this.isWrongPassword = this.message.startsWith('authentication failed');
     this.needsLogin = code === UNAUTHENTICATED || /^(user name is empty|revision of auth store is old)$/.test(this.message);
     this.isDenied = this.needsLogin || code === PERMISSION_DENIED;
   }
@@ -45,11 +49,16 @@ export async function call(keyspace, path, request = {}, signal = null) {
   try {
     return await callOnce(keyspace, path, request, signal);
   } catch (error) {
-    const password = passwords.get(keyspace);
-    if (!error.needsLogin || !passwords.delete(keyspace)) throw error;
-    await logIn(keyspace, logins.get(keyspace).user, password).catch(() => {});
+    if (!error.needsLogin || !passwords.has(keyspace)) throw error;
+    if (!renewals.has(keyspace)) renewals.set(keyspace, renew(keyspace).finally(() => renewals.delete(keyspace)));
+    await renewals.get(keyspace);
     return callOnce(keyspace, path, request, signal);
   }
+}
+
+function renew(keyspace) {
+  const failed = (error) => (error.isWrongPassword ? passwords.delete(keyspace) : Promise.reject(error));
+  return logIn(keyspace, logins.get(keyspace).user, passwords.get(keyspace)).catch(failed);
 }
 
 export const administer = (path, request, signal) => call(SYSTEM, path, request, signal);

@@ -17,7 +17,7 @@ const POLL_MS = 1000;
 /** The page says that it is outdated after this time without an answer. */
 const OUTDATED_MS = 5000;
 
-const CLUSTER_PAGES = [['overview', 'Overview', OverviewPage], ['cluster', 'Cluster map', ClusterPage], ['keyspaces', 'Keyspaces', KeyspacesPage]];
+const CLUSTER_PAGES = [['overview', 'Overview', OverviewPage], ['cluster', 'Map', ClusterPage], ['keyspaces', 'Keyspaces', KeyspacesPage]];
 const KEY_PAGES = [['keys', 'Keys', KeysPage], ['leases', 'Leases', LeasesPage]];
 const KEYSPACE_PAGE = ['keyspace', 'Keyspace', KeyspacePage];
 const EVENTS_PAGE = ['events', 'Events', EventsPage];
@@ -34,7 +34,7 @@ function App() {
   const isTenant = tenant !== undefined;
   const menu = isTenant ? [...KEY_PAGES, KEYSPACE_PAGE] : [...CLUSTER_PAGES, ...KEY_PAGES, EVENTS_PAGE];
   const [page, title, Page] = [...menu, KEYSPACE_PAGE].find(([known]) => known === name) ?? menu[0];
-  const keyspace = tenant ?? parameters.keyspace ?? 'default';
+  const keyspace = tenant ?? parameters.keyspace?.match(/^[a-z0-9-]{1,63}$/)?.[0] ?? 'default';
 
   const request = { window_s: page === 'overview' ? windowS : 0, links: page === 'cluster' };
   const load = async (signal) => !isTenant && administer('monitor/overview', request, signal);
@@ -62,7 +62,7 @@ function App() {
         ${(isTenant || cluster) && html`<${Boundary} key=${`${page} ${keyspace}`}><${Page} ...${props} /><//>`}
       `}
     </main>
-    ${action && html`<${ActionDialog} action=${action} onClose=${() => act(null)} />`}`;
+    ${action && html`<${ActionDialog} action=${action} hasQuorum=${cluster?.observer.catalog_age_s === undefined} onClose=${() => act(null)} />`}`;
 }
 
 /** A fault in one page leaves the others usable. */
@@ -79,7 +79,8 @@ function useOutdated({ at, error }) {
 function Health({ poll }) {
   const problems = poll.data.problems ?? [];
   const kind = problems.some((one) => one.is_critical) ? 'bad' : problems.length ? 'warn' : 'good';
-  if (useOutdated(poll)) return html`<span class="badge">Unknown</span>`;
+  const lacksReports = !problems.length && poll.data.nodes?.some((one) => one.is_stale);
+  if (useOutdated(poll) || lacksReports) return html`<span class="badge">Unknown</span>`;
   return html`<a class="badge ${kind}" href="#/" aria-live="polite">${problems.length ? plural(problems.length, 'problem') : 'Healthy'}</a>`;
 }
 

@@ -17,13 +17,13 @@ export function toText(bytes) {
 
 const escaped = (bytes) => Array.from(bytes, (byte) => `\\x${hex(byte)}`).join('');
 
-/** Escapes the characters that are invisible or change the direction of text, except for tabs and line feeds. */
-export const visible = (text) => text.replace(/[^\P{C}\t\n]|[\p{Zl}\p{Zp}]/gu, (one) => escaped(fromText(one)));
+/** Escapes the characters that are invisible, change the direction of text or pile up, except for tabs and line feeds. */
+export const visible = (text) => text.replace(/[^\P{C}\t\n]|[\p{Zl}\p{Zp}\p{DI}]|\p{M}{5,}/gu, (one) => escaped(fromText(one)));
 
 /** One line of text, from which `parseKey` restores the bytes. */
 export function showKey(bytes) {
   const text = toText(bytes);
-  return text === null ? bytes.replace(/[^ -[\]-~]/g, escaped) : visible(text.replace(/[\\\t\n]/g, escaped));
+  return text === null ? bytes.replace(/[^ -[\]-~]/g, escaped) : visible(text.replace(/[\\\t\n]|^ | $/g, escaped));
 }
 
 export const parseKey = (text) => fromText(text).replace(/\\x([0-9a-f]{2})/gi, (_, code) => String.fromCharCode(parseInt(code, 16)));

@@ -8,6 +8,8 @@ export * from './parts/html.js';
 /** A poll pauses for at least this multiple of its own duration, so that an expensive one loads no node for long. */
 const PAUSE_FACTOR = 3;
 const PAUSE_MAX_MS = 15000;
+/** After this time, a poll says that it still waits. */
+const OVERDUE_MS = 5000;
 
 export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
@@ -47,12 +49,15 @@ export function usePoll(load, inputs, pauseMs = 2000, pauseMaxMs = PAUSE_MAX_MS)
   useTask(async (signal) => {
     for (let data; !signal.aborted; ) {
       const began = Date.now();
+      const isLate = () => signal.aborted || setState((before) => ({ error: new Error('the node is slow to answer'), ...before }));
+      const overdue = setTimeout(isLate, OVERDUE_MS);
       try {
         data = await load(signal, data);
         if (!signal.aborted) setState({ data, at: Date.now() });
       } catch (error) {
         if (!signal.aborted) setState((before) => (error.isDenied ? { error } : { ...before, error }));
       }
+      clearTimeout(overdue);
       await sleep(Math.max(pauseMs, Math.min(pauseMaxMs, PAUSE_FACTOR * (Date.now() - began))));
     }
   }, inputs);

@@ -5,6 +5,12 @@ import { hex, showKey, toText, visible } from './bytes.js';
 const TEXT_LENGTH_MAX = 200000;
 const DUMP_BYTES_MAX = 4096;
 const INDENT_MAX = 32;
+/** A browser needs quadratic time for a line that changes its direction often. */
+const LINE_LENGTH_MAX = 500;
+const isCostly = (line) => line.length > LINE_LENGTH_MAX && /[^\0-\u02ff]/.test(line);
+const breakLine = (line) => (isCostly(line) ? line.match(new RegExp(`[^]{1,${LINE_LENGTH_MAX}}`, 'gu')).join('\n') : line);
+/** The editor has the whole value, so it accepts only this much in such lines. */
+const EDITED_COSTLY_MAX = 10000;
 /** A larger comparison shows all its lines as changed. */
 const DIFFERENCE_CELLS_MAX = 4e6;
 
@@ -19,10 +25,11 @@ export function present(bytes) {
   const json = parseJson(text);
   const isObject = typeof json?.kind === 'string' && typeof json.apiVersion === 'string';
   const kind = isObject ? `Kubernetes ${visible(json.kind.slice(0, 60))}` : json ? 'JSON' : 'Text';
-  const shown = json ? indent(text.slice(0, TEXT_LENGTH_MAX)) : text;
+  const shown = visible((json ? indent : String)(text.slice(0, TEXT_LENGTH_MAX)));
   const isCut = Math.max(text.length, shown.length) > TEXT_LENGTH_MAX;
   // A text area would change carriage returns.
-  return { kind, text: visible(shown.slice(0, TEXT_LENGTH_MAX)), isCut, isEditable: !text.includes('\r') };
+  const isEditable = !text.includes('\r') && text.split('\n').filter(isCostly).join('').length <= EDITED_COSTLY_MAX;
+  return { kind, text: shown.slice(0, TEXT_LENGTH_MAX).split('\n').map(breakLine).join('\n'), isCut, isEditable };
 }
 
 function parseJson(text) {

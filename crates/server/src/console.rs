@@ -93,10 +93,9 @@ fn file<B: Backend>(
         }
         Some("settings.json") => {
             let keyspace = frontend.select(client, &head.headers).ok();
-            return page(
-                "application/json",
-                serde_json::json!({ "keyspace": keyspace }).to_string(),
-            );
+            let user = client.certificate.as_ref().map(|user| &user.name);
+            let settings = serde_json::json!({ "keyspace": keyspace, "certificate_user": user });
+            return page("application/json", settings.to_string());
         }
         Some("") => "index.html",
         Some(name) => name,

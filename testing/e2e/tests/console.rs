@@ -188,6 +188,7 @@ fn lose_three_of_five() -> Result<Duration> {
     let visitor = site.visit("root", "default", "")?;
     visitor.sees("[data-kind=no_quorum]", "quorate recover")?;
     visitor.sees(".figures", "2 of 5")?;
+    visitor.sees(".chart", "only 2 of 5")?;
     visitor.goes_to("cluster")?;
     visitor.sees(".map .leaderless", "").and_then(|()| visitor.sees(".matrix .broken", ""))?;
     visitor.tours("broken", "default")?;
@@ -294,6 +295,12 @@ fn keys_are_text_and_an_edit_overwrites_no_other() {
             .and_then(|()| visitor.types("textarea", "", &format!("mine{TAB}{ENTER}")))?;
         visitor.sees("pre", "mine")?;
 
+        site.run("shop", &format!("put mixed {}", "a\u{5d0}".repeat(40_000)))?;
+        visitor.presses("mixed").and_then(|()| visitor.sees("button:disabled", "Edit"))?;
+        let renewed = "import('/console/api.js').then((api) => { api.logins.get('shop').token = 'expired'; \
+                       return Promise.all([1, 2, 3].map(() => api.call('shop', 'lease/leases'))); })";
+        visitor.0.eval(renewed)?;
+
         let campaign = |name: &str| {
             anyhow::Ok(Running(
                 site.command("shop", &format!("elect boss {name}"))?
@@ -349,6 +356,9 @@ fn a_tenant_reaches_only_what_it_may_read() {
                 visitor.text()
             );
         }
+        let url = |path| format!("{}/v3/{path}", site.url());
+        let stranger = json!({ "key": BASE64_STANDARD.encode("/planted") });
+        refused(post(&url("kv/range"), &["quorate-keyspace: shop"], &stranger), "name is empty")?;
         let paths = "monitor/activity monitor/prefixes kv/range monitor/overview monitor/ranges monitor/bundle monitor/preview \
                      event/list job/list node/list keyspace/get range/list";
         for (server, (name, password)) in
@@ -365,6 +375,10 @@ fn a_tenant_reaches_only_what_it_may_read() {
                 let body = json!({ "keyspace": target, "name": target, "key": "AA==", "range_end": "AA==" });
                 post(&url(path), &[&token, &format!("quorate-keyspace: {keyspace}")], &body)
             };
+            ensure!(
+                !call("shop", "monitor/activity", "")
+                    .is_ok_and(|all| all.contains(&stranger["key"].to_string()))
+            );
             for (number, path) in paths.split(' ').enumerate() {
                 ensure!(
                     call("shop", path, "shop").is_ok() == (name == "root" && number < 3),

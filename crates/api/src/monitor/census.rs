@@ -34,6 +34,8 @@ pub(crate) struct RangeFigures {
     pub(crate) leader: u64,
     pub(crate) calls_per_s: u64,
     pub(crate) newest: ReplicaFigures,
+    /// For a root, the number of its data ranges without a leader.
+    pub(crate) leaderless_ranges: u32,
 }
 
 /// A clone shares the reports and the descriptors.
@@ -130,7 +132,14 @@ impl Census {
                 found.leader == 0 && late.contains(&plan.leader) && plan.has_quorum(nodes);
             if is_unknown { RangeFigures { leader: plan.leader, ..found } } else { found }
         };
-        self.ranges.iter().map(of_range).collect()
+        let (mut figures, mut root) = (self.ranges.iter().map(of_range).collect::<Vec<_>>(), 0);
+        for (at, Placed { range, .. }) in self.ranges.iter().enumerate() {
+            match range.root() {
+                None => root = at,
+                Some(_) => figures[root].leaderless_ranges += u32::from(figures[at].leader == 0),
+            }
+        }
+        figures
     }
 }
 

@@ -32,6 +32,11 @@ pub(super) fn count<B: Backend>(context: &Context<B>, caller: &Caller, request: 
     let is_own = context.client().is_node || context.call == Call::PrefixList;
     let Some(key) = first_key(request).filter(|_| !is_own) else { return };
     context.keyspace.next_sample.count(|weight| {
+        // Strangers must not place their text on the page of a tenant.
+        let view = context.keyspace.backend.view();
+        if context.keyspace.permissions.borrow_mut().check(&view, caller, Need::User).is_err() {
+            return 1;
+        }
         let mut client = match context.client().peer {
             Remote::Tcp(address) => address.ip().to_string(),
             other => other.to_string(),

@@ -226,7 +226,7 @@ pub(super) fn describe(
     handle: &Handle,
     &(placed, figures): &(&Placed, RangeFigures),
 ) -> pb::Keyspace {
-    let RangeFigures { leader, calls_per_s, newest } = figures;
+    let RangeFigures { leader, calls_per_s, newest, leaderless_ranges } = figures;
     let pb::ReplicaFigures { revision, size_bytes, keys, lag_entries, .. } = newest;
     let mut state = pb::Keyspace {
         leader,
@@ -234,6 +234,7 @@ pub(super) fn describe(
         revision,
         size_bytes,
         keys,
+        leaderless_ranges,
         lag_entries,
         ..Default::default()
     };

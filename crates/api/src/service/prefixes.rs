@@ -28,11 +28,19 @@ use crate::protocol::ResponseStream;
 const ENTRIES_MAX: usize = 200;
 const KEY_BYTES_MAX: usize = 64 << 10;
 const PARTS_MAX: usize = 32;
+/// While the page has parts left, a size is only projected from at least this many keys and bytes.
+const SAMPLE_KEYS_MIN: u64 = 100;
+const SAMPLE_BYTES_MIN: u64 = 256 << 10;
 
 pub(crate) async fn list<B: Backend>(
     context: Rc<Context<B>>,
     request: pb::PrefixListRequest,
 ) -> Result<pb::PrefixListResponse, Failure> {
+    let is_administrative = context.keyspace.is_catalog() && !request.keyspace.is_empty();
+    context.audit(|| {
+        is_administrative
+            .then(|| serde_json::json!({ "keyspace": crate::audit::short(&request.keyspace) }))
+    });
     if let Some(name) = activity::other_keyspace(&context, &request.keyspace).await? {
         let client = context.api.own_client();
         let outgoing = Outgoing::new(&client, Target::Keyspace(name), Call::PrefixList);
@@ -51,6 +59,7 @@ pub(crate) async fn list<B: Backend>(
         let records = part.kvs.into_iter().map(Record::decode).collect::<Result<Vec<_>, _>>();
         let records = records.map_err(|error| Failure::internal(error.to_string()))?;
         next = records.iter().find(|one| !page.add(&one.key(), one.value().len())).map(Record::key);
+        let is_last = parts + 1 == PARTS_MAX || page.is_full();
         let continues = next.is_none() && part.header.is_none();
         let Some((record, entry)) =
             records.last().zip(page.entries.last_mut()).filter(|_| continues)
@@ -59,7 +68,8 @@ pub(crate) async fn list<B: Backend>(
         };
         let after = Bytes::from([&record.key(), &b"\0"[..]].concat());
         next = Some(after.clone());
-        if entry.is_prefix {
+        let has_sample = entry.keys >= SAMPLE_KEYS_MIN && entry.size_bytes >= SAMPLE_BYTES_MIN;
+        if entry.is_prefix && (has_sample || is_last) {
             next = KeySpan::prefix(&entry.key).end.into_iter().chain(end.clone()).min();
             project(entry, count(&context, after, next.clone()).await?);
         }

@@ -31,7 +31,9 @@ pub(crate) async fn preview<B: Backend>(
         }
         Change::Create(create) => {
             if matches!(keyspaces::access(&context, create).await?, Access::Protected) {
-                return Err(Error::KeyspaceUnprotected.into());
+                return Err(invalid(
+                    "quorate: the cluster has users, so enter a password, or allow an empty one",
+                ));
             }
             let mut change = keyspaces::settings(create)?;
             keyspaces::complete_boundaries(&mut change)?;
@@ -48,7 +50,14 @@ pub(crate) async fn preview<B: Backend>(
         }
     };
     let census = overview::census(&context.api, &handle).await?;
-    Ok(run_blocking(move || evaluate(&handle, &census, &request, &change)).await??)
+    let has_password = matches!(&change, Change::Create(new) if !new.root_password.is_empty());
+    let mut preview = run_blocking(move || evaluate(&handle, &census, &request, &change)).await??;
+    if has_password && !context.keyspace.is_auth_enabled()? {
+        let text =
+            "The cluster has no users, so any client can administer it, and copy these keys.";
+        preview.warnings.push(text.to_owned());
+    }
+    Ok(preview)
 }
 
 fn evaluate(
@@ -233,9 +242,7 @@ impl Preview<'_> {
                 "Node {new} receives a replica of range {range}, and then {old} loses its own."
             )),
         }
-        self.say(format!(
-            "The range no longer moves for balance, until `quorate range move {range} --auto`."
-        ));
+        self.say(format!("Range {range} is then pinned: it no longer moves for balance."));
     }
 
     fn split(&mut self, after: &Transaction<'_>, name: &str, key: &Bytes) -> Result<(), Error> {
@@ -251,7 +258,7 @@ impl Preview<'_> {
             ));
             let keys = self.figures(range.id()).newest.keys;
             self.say(format!(
-                "Its writes pause for about a second per million keys. It has {keys}."
+                "The range has {keys} keys. Its writes pause for about a second per million."
             ));
         }
         self.say("No automatic merge removes this boundary.");

@@ -96,6 +96,9 @@ pub struct Keyspace {
     /// Those of its boundaries that an automatic merge may remove.
     #[prost(bytes = "bytes", repeated, tag = "31")]
     pub automatic_boundaries: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The number of its data ranges without a leader. Only the service Monitor returns this field.
+    #[prost(uint32, tag = "32")]
+    pub leaderless_ranges: u32,
 }
 /// Queues a split or a merge. It has ended when KeyspaceGet no longer lists the key as queued, and split_at then shows the result.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -877,7 +880,7 @@ pub struct Point {
     /// The calls that have ended.
     #[prost(double, tag = "2")]
     pub calls_per_s: f64,
-    /// Those of them that have failed.
+    /// Those of them that have failed, unless the request was invalid or not permitted.
     #[prost(double, tag = "3")]
     pub failures_per_s: f64,
     /// Their median duration, rounded up by at most a quarter. For several nodes or intervals, the mean by their calls.

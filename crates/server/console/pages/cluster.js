@@ -1,8 +1,8 @@
 // The cluster map: where the ranges are, and how the nodes reach each other.
 
-import { drainNode, moveLeader, splitRange } from '../actions.js';
+import { drainNode, moveLeader, splitRange, unpinRange } from '../actions.js';
 import { administer, settings } from '../api.js';
-import { count, namer, number, plural, rate, size, span } from '../format.js';
+import { count, namer, number, plural, rate, sentence, size, span } from '../format.js';
 import { ClusterMap, Legend, LinkMatrix } from '../parts/map.js';
 import { Bar, Card, CloseButton, Dialog, Failure, Figures, Heading, Pending, Search, html, link, usePoll, useState, useWork } from '../ui.js';
 import { EventTable, useEvents } from './events.js';
@@ -62,7 +62,7 @@ export function ClusterPage({ cluster, act }) {
     ${poll.data && html`<${ClusterMap} key=${poll.data.text} nodes=${nodes} ranges=${drawn} onSelect=${select} />`}
     <${Legend} groups=${groups.length > NAMED_COLOURS_MAX ? [] : groups} />
     <div class=${nodes.length > DEMO_NODES_MAX ? 'stack' : 'columns'}>
-      <${Card} title="Links" tools=${html`<small>Round trips in ms. ×: the row hears nothing from the column.</small>`}>
+      <${Card} title="Links" tools=${html`<small>Round trips in ms. ×: the row hears nothing from the column. ?: unknown.</small>`}>
         ${nodes.length > 1 ? html`<${LinkMatrix} nodes=${nodes} linkOf=${linkOf} />`
           : html`<p class="empty">This is the only node. <code>quorate node token</code> lets others join.</p>`}
       <//>
@@ -74,7 +74,7 @@ export function ClusterPage({ cluster, act }) {
 function NodeDetails({ node, age_s: age, is_stale: isStale, act, demo }) {
   const [used, free, isUp, resumes] = [number(node.disk_used_bytes), number(node.disk_free_bytes), node.health === 'up', node.duty !== 'serving'];
   return html`
-    <small>Leads ${count(node.leaders)} of ${plural(node.replicas, 'range')} · ${isStale ? reportAge(age) : rate(node.calls_per_s)}</small>
+    <small>Leads ${count(node.leaders)} of ${plural(node.replicas, 'range')}<br />${isStale ? sentence(reportAge(age)) : `Requests of clients: ${rate(node.calls_per_s)}`}</small>
     ${age !== undefined && html`<small>${size(used)}, ${size(free)} free<${Bar} share=${used / (used + free)} /></small>`}
     <div class="tools">
       ${settings.is_demo && html`<button class="small primary" onClick=${() => demo(`${isUp ? 'stop' : 'start'}/${node.name}`)}>${isUp ? 'Stop' : 'Start'}</button>`}
@@ -89,7 +89,7 @@ function RangeDialog({ range, nameOf, act, onClose }) {
   };
   return html`<${Dialog} title="Range ${range.range} of ${range.name}" onClose=${onClose}><div class="stack">
     <p><${RangeState} range=${range} nameOf=${nameOf} /></p>
-    ${span(range) === 'root' && html`<p class="soft">The root has no keys of its own. It numbers the writes of the other ranges.</p>`}
+    ${span(range) === 'root' && html`<p class="soft">The root has no keys of its own. It numbers the writes of the other ranges, and shows their total size.</p>`}
     <${Figures} items=${[
       ['Span', span(range)], ['Size', range.revision ? size(range.size_bytes) : '–'],
       ['Leader', range.leader ? nameOf(range.leader) : '–'], ['Voters', range.voters?.map(nameOf).sort().join(', ')],
@@ -97,6 +97,7 @@ function RangeDialog({ range, nameOf, act, onClose }) {
     <p class="tools">
       <button disabled=${!(range.voters?.length > 1)} onClick=${begin(moveLeader(range, nameOf))}>Move leader…</button>
       <button onClick=${begin(splitRange(range.name))}>Split…</button>
+      ${range.is_manual && html`<button onClick=${begin(unpinRange(range))}>Unpin…</button>`}
       <${CloseButton}>Close<//>
       <a href=${link('keyspace', { keyspace: range.name })}>Open the keyspace</a>
     </p>

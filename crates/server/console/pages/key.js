@@ -110,7 +110,7 @@ export function Editor({ keyspace, name, kv, deletes, onClose }) {
     const change = deletes ? { request_delete_range: { key } } : { request_put: { key, value: toWire(fromText(values.value)), lease: kv?.lease } };
     const compare = [{ key, target: 'MOD', result: 'EQUAL', mod_revision: kv?.mod_revision ?? 0 }];
     if (!(await call(keyspace, 'kv/txn', { compare, success: [change] })).succeeded) {
-      throw new Error(kv ? 'the key has changed meanwhile, so nothing was written. Close this dialog to see its new value' : 'this key exists already');
+      throw new Error(kv ? 'the key has changed meanwhile, so nothing was written. Copy your text, and edit the new value' : 'this key exists already');
     }
     form.current.closest('dialog').close();
     refresh();

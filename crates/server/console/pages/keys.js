@@ -1,6 +1,6 @@
 // The tree of keys, with their changes. Its reads are serializable, so it also works without a quorum.
 
-import { administer, call, logins, watch } from '../api.js';
+import { administer, call, userOf, watch } from '../api.js';
 import { fromWire, parseKey, prefixEnd, showKey, spanRequest, toWire } from '../bytes.js';
 import { count, cut, number, size } from '../format.js';
 import { Badge, Card, Heading, Pending, Table, html, link, sleep, submitted, usePoll, useRef, useState, useTask } from '../ui.js';
@@ -22,9 +22,9 @@ async function readableSpans(keyspace, signal) {
   const everything = [['', '']];
   const denial = await call(keyspace, 'monitor/prefixes', {}, signal).then(() => null, (error) => error);
   if (!denial) return everything;
-  if (!denial.isDenied || denial.needsLogin || !logins.has(keyspace)) throw denial;
+  if (!denial.isDenied || denial.needsLogin || !userOf(keyspace)) throw denial;
   const [spans, merged] = [[], []];
-  for (const role of (await call(keyspace, 'auth/user/get', { name: logins.get(keyspace).user }, signal)).roles ?? []) {
+  for (const role of (await call(keyspace, 'auth/user/get', { name: userOf(keyspace) }, signal)).roles ?? []) {
     for (const { permType, key, range_end: end } of (await call(keyspace, 'auth/role/get', { role }, signal)).perm ?? []) {
       if (permType !== 'WRITE') spans.push([fromWire(key), end ? fromWire(end).replace(/^\0$/, '') : `${fromWire(key)}\0`]);
     }
@@ -62,8 +62,16 @@ export function KeysPage({ cluster, keyspace, prefix = '', selected }) {
       ${access.data && html`<button class="primary" onClick=${() => setCreating(true)}>New key…</button>`}
     <//>
     ${access.error?.isDenied ? html`<${Login} keyspace=${keyspace} />` : html`<${Pending} poll=${access} />`}
+    ${access.data && html`<${Staleness} keyspace=${keyspace} />`}
     ${access.data && html`<${Browser} keyspace=${keyspace} spans=${access.data} root=${parseKey(prefix)} selected=${selected && parseKey(selected)} />`}
     ${isCreating && html`<${Editor} keyspace=${keyspace} name=${parseKey(prefix)} onClose=${() => setCreating(false)} />`}`;
+}
+
+/** Serializable reads and watches do not notice that their replica is cut off. These calls also renew the token of the watch. */
+function Staleness({ keyspace }) {
+  const poll = usePoll((signal) => call(keyspace, 'maintenance/status', {}, signal), []);
+  if (poll.error) return html`<${Pending} poll=${poll} />`;
+  return poll.data && !poll.data.leader && html`<p class="notice warn">This keyspace has no leader. Its keys may be outdated, and edits fail.</p>`;
 }
 
 /** Follows the spans. `changes` has the last events, `times` the last change of each prefix that a level has registered. */

@@ -33,7 +33,7 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
         <button onClick=${() => act(splitRange(keyspace))}>Split…</button>`}
     <//>
     <${Pending} poll=${poll} />
-    ${(first.problems || !first.leader) && html`<p><${RangeState} range=${first} nameOf=${nameOf} /></p>`}
+    ${(first.problems || first.leaderless_ranges || !first.leader) && html`<p><${RangeState} range=${first} nameOf=${nameOf} /></p>`}
     <${Figures} items=${[
       ['Keys', reported(count, 'keys')(first)], ['Size with history', reported(size, 'size_bytes')(first)], ['Quota', quota(first)],
       ['Requests', rate(first.calls_per_s)], ['Revision', reported(count, 'revision')(first)],
@@ -56,7 +56,7 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
     <${Card} title="Ranges">
       <${Table} rows=${[first, ...ranges.slice(0, RANGES_PER_PAGE)]} rowKey=${(range) => range.range} columns=${[
         ['Range', (range) => range.range],
-        ['Span', (range) => html`<span class="key">${span(range)}</span>`, 'span'],
+        ['Span', (range) => html`<span class="key">${span(range)}</span> ${span(range) === 'root' && html`<small>sum of all</small>`}`, 'span'],
         ['State', (range) => html`<${RangeState} range=${range} nameOf=${nameOf} />`],
         ['Leader', (range) => (range.leader ? nameOf(range.leader) : '–')],
         ['Voters', (range) => range.voters?.map(nameOf).sort().join(', '), 'optional'],

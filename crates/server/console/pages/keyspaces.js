@@ -2,17 +2,20 @@
 
 import { createKeyspace } from '../actions.js';
 import { administer } from '../api.js';
-import { count, namer, number, rate, size } from '../format.js';
+import { count, namer, number, plural, rate, size } from '../format.js';
 import { Badge, Bar, Card, Choice, Heading, Pager, Pending, Search, Table, html, link, usePoll, useState } from '../ui.js';
 
 const PAGE_LENGTH = 50;
 
-export function RangeState({ range: { is_ready: isReady, leader, problems, joining, leaving, move_reason: reason }, nameOf }) {
+export function RangeState({ range, nameOf }) {
+  const { is_ready: isReady, leader, leaderless_ranges: leaderless, problems, joining, leaving, move_reason: reason } = range;
+  const causes = [...new Set(problems?.map((text) => text.replace(/^range \d+: /, '')))].slice(0, 3).join('; ');
   const state = (kind, name, text) => html`<${Badge} kind=${kind}>${name}<//> <small>${text}</small>`;
   const names = (word, ids) => (ids ? `${word} ${ids.map(nameOf).join(', ')} ` : '');
   if (!isReady) return state('', 'loading');
-  if (!leader) return state('bad', 'no leader', problems?.join('; '));
-  if (problems) return state('warn', 'problem', problems.join('; '));
+  if (!leader) return state('bad', 'no leader', causes);
+  if (leaderless) return state('bad', 'no leader', `in ${plural(leaderless, 'range')}${causes && ': '}${causes}`);
+  if (problems) return state('warn', 'problem', causes);
   return joining || leaving ? state('', 'moving', `${names('from', leaving)}${names('to', joining)}(${reason})`) : state('good', 'ready');
 }
 

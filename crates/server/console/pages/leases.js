@@ -13,10 +13,27 @@ import { Login } from './login.js';
 
 const [PAGE_LENGTH, KEYS_SHOWN, QUEUES_SHOWN, CONTENDERS_SHOWN] = [25, 3, 10, 20];
 
+/** The beginnings of the values that the page has read, by keyspace, key and revision. A value may have megabytes. */
+const candidates = new Map();
+const [CANDIDATES_MAX, VALUE_BYTES_PER_POLL] = [1000, 1 << 20];
+
 /** The first contenders below a prefix, in the order in which they win. */
 async function readQueue(keyspace, prefix, signal) {
-  const order = { sort_target: 'CREATE', sort_order: 'ASCEND', limit: CONTENDERS_SHOWN, serializable: true };
-  return { prefix, ...(await call(keyspace, 'kv/range', { ...spanRequest(prefix, prefixEnd(prefix)), ...order }, signal)) };
+  const read = (request) => call(keyspace, 'kv/range', { ...request, serializable: true }, signal);
+  const order = { sort_target: 'CREATE', sort_order: 'ASCEND', limit: CONTENDERS_SHOWN, keys_only: true };
+  const queue = await read({ ...spanRequest(prefix, prefixEnd(prefix)), ...order });
+  if (candidates.size > CANDIDATES_MAX) candidates.clear();
+  let bytes = 0;
+  for (const kv of queue.kvs ?? []) {
+    const id = `${keyspace} ${kv.key} ${kv.mod_revision}`;
+    if (!candidates.has(id) && bytes < VALUE_BYTES_PER_POLL) {
+      const value = (await read({ key: kv.key })).kvs?.[0].value ?? '';
+      candidates.set(id, fromWire(value.slice(0, 280)));
+      bytes += value.length;
+    }
+    kv.candidate = candidates.get(id);
+  }
+  return { prefix, ...queue };
 }
 
 const unlessDenied = (error) => (error.isDenied && !error.needsLogin ? null : Promise.reject(error));
@@ -48,7 +65,7 @@ export function LeasesPage({ cluster, keyspace, lease = '' }) {
   const { leases, total = 0, isListed } = poll.data ?? {};
   return html`${heading}
     <${Card} title="Locks and elections" tools=${html`<${Search} label="Name of a lock" value=${name} onChange=${setName} />`}>
-      ${name ? html`<${Pending} poll=${named} />` : !queues?.length && html`<p class="empty">Those of the leases below appear here. You can also enter a name.</p>`}
+      ${name ? html`<${Pending} poll=${named} />` : !queues?.length && html`<p class="empty">No lease on this page belongs to a lock or an election.</p>`}
       ${queues?.map((queue) => html`<${Queue} keyspace=${keyspace} ...${queue} />`)}
     <//>
     <${Card} title="Leases" tools=${html`<${Search} label="Id of a lease" value=${query.text} onChange=${(text) => setQuery({ text, skip: 0 })} />`}>
@@ -64,13 +81,13 @@ export function LeasesPage({ cluster, keyspace, lease = '' }) {
 }
 
 function Queue({ keyspace, prefix, kvs = [], count: total }) {
-  const isElection = kvs.some((kv) => kv.value);
+  const isElection = kvs.some((kv) => kv.candidate);
   const place = (kv) => (kv === kvs[0] ? html`<${Badge} kind="good">${isElection ? 'leads' : 'holds'}<//>` : html`<${Badge}>waits<//>`);
   return html`<div class="queue">
     <h3>${isElection ? 'Election' : 'Lock'} <span class="key">${cut(showKey(prefix.slice(0, -1)))}</span></h3>
     <${Table} rows=${kvs} empty="It is free." columns=${[
       ['State', place, 'tight'],
-      [isElection ? 'Candidate' : 'Lease', (kv) => keyLink(keyspace, fromWire(kv.key), '', fromWire(kv.value).slice(0, 200) || hexId(kv.lease)), 'wide'],
+      [isElection ? 'Candidate' : 'Client, by its lease', (kv) => keyLink(keyspace, fromWire(kv.key), '', kv.candidate || fromWire(kv.key).slice(prefix.length)), 'wide'],
       ['Since revision', (kv) => kv.create_revision, 'number'],
     ]} />
     ${total > kvs.length && html`<small>${count(total - kvs.length)} more are waiting.</small>`}

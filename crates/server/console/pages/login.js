@@ -1,17 +1,18 @@
 // The login: to the cluster or a keyspace of the visitor's choice, or to the given `keyspace`.
 
-import { SYSTEM, call, logIn } from '../api.js';
-import { Failure, Field, html, refresh, submitted, useWork } from '../ui.js';
+import { SYSTEM, call, logIn, logins, settings } from '../api.js';
+import { Failure, Field, html, refresh, submitted, useLayoutEffect, useRef, useWork } from '../ui.js';
 
 async function enterCluster(user, password) {
-  await logIn(SYSTEM, user, password);
+  const explain = (error) => (error.isWrongPassword ? new Error('no administrator has this name and password. Other users must enter their keyspace') : error);
+  await logIn(SYSTEM, user, password).catch((error) => Promise.reject(explain(error)));
   // Administrators are users of `default`, too. That login needs a quorum, so nothing waits for it.
   logIn('default', user, password).then(refresh, () => {});
 }
 
 async function enterKeyspace(keyspace, user, password) {
-  // Without a user, the keyspace must be open or accept the browser's certificate.
-  await (user ? logIn(keyspace, user, password) : call(keyspace, 'maintenance/status'));
+  // Without a password, the keyspace must be open or accept the browser's certificate.
+  await (password ? logIn(keyspace, user, password) : call(keyspace, 'maintenance/status'));
   sessionStorage.tenant = keyspace;
 }
 
@@ -22,10 +23,14 @@ export function Login({ keyspace }) {
     else await (tenant ? enterKeyspace(tenant.trim(), user, password) : enterCluster(user, password));
     refresh();
   });
-  return html`<form class="card login" onSubmit=${submitted(enter)}>
+  const form = useRef();
+  useLayoutEffect(() => form.current.user.focus(), []);
+  const reason = logins.has(keyspace ?? SYSTEM) ? 'Your login has expired.' : keyspace && 'Its keys need one of its own users.';
+  return html`<form ref=${form} class="card login" onSubmit=${submitted(enter)}>
     <h1>Log in${keyspace && ` to ${keyspace}`}</h1>
-    ${keyspace && html`<p class="soft">This keyspace has its own users.</p>`}
-    <${Field} label="User" name="user" autocomplete="username" autofocus />
+    ${reason && html`<p class="soft">${reason}</p>`}
+    ${!keyspace && settings.certificate_user && html`<p class="soft">To use the certificate of ${settings.certificate_user}, enter only a keyspace.</p>`}
+    <${Field} label="User" name="user" autocomplete="username" />
     <${Field} label="Password" name="password" type="password" autocomplete="current-password" />
     ${!keyspace && html`<${Field} label="Keyspace" name="tenant" hint="Administrators of the cluster leave this empty." />`}
     <${Failure} error=${error} />

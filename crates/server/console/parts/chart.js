@@ -12,7 +12,7 @@ function roundUp(value) {
 }
 
 /** `points` and `events` have a `time_s`. Each of the `series` is `[name, value(point)]`, where null leaves a gap. */
-export function Chart({ title, kind = '', points, series, format, least = 1, events, endS, windowS, stepS }) {
+export function Chart({ title, note, kind = '', points, series, format, least = 1, events, endS, windowS, stepS }) {
   const [chosenS, choose] = useState(null);
   const startS = endS - windowS;
   const top = roundUp(Math.max(least, ...series.flatMap(([, value]) => points.map(value))));
@@ -45,7 +45,7 @@ export function Chart({ title, kind = '', points, series, format, least = 1, eve
     if (direction) choose(Math.min(endS, Math.max(startS, (chosenS ?? endS) + direction * stepS)));
   };
   return html`<section class="card chart ${kind}">
-    <header><h2>${title}</h2><div class="tools">${series.map(([name, value], at) => html`<span class="series-${at}">
+    <header><h2>${title} ${note && html`<span class="badge warn">${note}</span>`}</h2><div class="tools">${series.map(([name, value], at) => html`<span class="series-${at}">
       ${name} <b>${shown && value(shown) !== null ? format(value(shown)) : '–'}</b>
     </span>`)}</div></header>
     <div class="plot" tabindex="0" role="img" aria-label="${title} over time" onKeyDown=${step}

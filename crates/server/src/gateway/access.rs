@@ -44,6 +44,7 @@ fn name_of(host: &str) -> &str {
 }
 
 fn unknown_host(name: &str) -> Response<Bytes> {
+    let name: String = name.chars().take(253).collect();
     tracing::warn!(host = name, "refused a request because of its Host header");
     let text = format!(
         "This member does not know the host {name:?}. Use TLS, or start the member with \
