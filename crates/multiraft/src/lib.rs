@@ -384,7 +384,8 @@ impl Store {
         let mut tokens = Vec::new();
         // A store that has never supported this one may be new. Leaders must contact it first.
         let known = |node| self.support_from(node).is_some();
-        let gone = self.gone.keys().copied().filter(|&node| self.is_gone(node) && known(node));
+        // A store counts even if it still sends messages: its support cannot expire a second time when it fails.
+        let gone = self.gone.keys().copied().filter(|&node| known(node));
         let gone: Vec<NodeId> = gone.collect();
         let mut write = LogWrite::new(self.next_write);
         while let Some(range) = self.touched.pop_first() {

@@ -49,7 +49,9 @@ impl News {
         match (self, older) {
             (News::Withdrawn(node, _), News::Withdrawn(other, _))
             | (News::Late(node), News::Late(other)) => node == other,
-            (News::Withdrawn(..) | News::Late(_), _) | (_, News::Withdrawn(..)) => false,
+            (News::Withdrawn(..) | News::Late(_), _) | (_, News::Withdrawn(..) | News::Late(_)) => {
+                false
+            }
             _ => self.node() == older.node(),
         }
     }

@@ -121,6 +121,16 @@ fn seeds_with_several_ranges_that_have_failed_are_clean() {
     }
 }
 
+/// Two compactions ahead of their entries, and three recoveries.
+#[test]
+fn seeds_with_splits_that_have_failed_are_clean() {
+    for seed in [3450, 8093, 4925, 6117, 9604] {
+        if let Some(violation) = sim::run(&Plan::draw_resized(seed), Detail::Nothing).violation {
+            panic!("seed {seed}: {violation}");
+        }
+    }
+}
+
 /// The check of a move wakes a leader whose disk is full, so it hands over its range at the very end of a turn.
 #[test]
 fn a_leader_may_step_down_when_it_wakes() {

@@ -301,6 +301,26 @@ fn a_follower_whose_support_is_always_late_gets_a_lost_append() {
     assert_eq!(cluster.raft(slow).committed(), cluster.raft(leader).last().index);
 }
 
+#[test]
+fn a_new_leader_does_not_rely_on_support_that_has_expired_before() {
+    let mut cluster = Cluster::new();
+    let (old, [new, slow]) = cluster.roles();
+    cluster.late = Some(slow);
+    cluster.run(ms(5_000));
+    cluster.down.insert(old);
+    cluster.blocked.insert((slow, new));
+    cluster.run(ms(800));
+    cluster.blocked.clear();
+    let raft = cluster.stores.get_mut(&new).unwrap().raft_mut(RANGE).unwrap();
+    raft.step(cluster.now, raft::Input::Campaign).unwrap();
+    cluster.flush(new);
+    cluster.run(ms(5_000));
+    assert_eq!(cluster.leader(), Some(new));
+    cluster.down.insert(slow);
+    cluster.run(ms(5_000));
+    assert_eq!(cluster.leader(), None);
+}
+
 /// A recovery can remove lost stores before their support has expired.
 #[test]
 fn an_idle_leader_steps_down_when_its_supporters_are_removed() {
