@@ -82,6 +82,7 @@ fn dispatch() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let (task, rest) = args.split_first().map_or(("help", &[][..]), |(task, rest)| (task, rest));
     match task {
+        "test" | "ci" if !rest.is_empty() => bail!("{task} has no options\n\n{HELP}"),
         "test" => ci::test(),
         "ci" => ci::run(),
         "night" => night::run(rest),

@@ -302,7 +302,7 @@ mod tests {
         assert_eq!(count, Call::ALL.len());
         for (index, call) in Call::ALL.iter().enumerate() {
             assert_eq!(*call as usize, index);
-            assert_eq!(call.is_for_catalog(), call.path().starts_with("/quoratepb."));
+            assert_eq!(call.is_extension(), call.path().starts_with("/quoratepb."));
         }
     }
 

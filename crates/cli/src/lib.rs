@@ -66,7 +66,7 @@ First steps:
   quorate put colour red           write a key; all etcd clients work, too
   quorate get colour               read the key
   quorate status                   see whether anything is wrong
-  quorate demo                     run five members with their console, and stop one to see a failover
+  quorate demo                     run five members, and stop one in their console
   quorate lab                      explore consensus protocols in the browser
   quorate COMMAND --help           explain a command, with examples"
 )]

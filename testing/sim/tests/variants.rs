@@ -23,7 +23,7 @@ const VARIANTS: [(&str, RangeInclusive<u64>); 40] = [
     ("RepeatsInNextTerm", 22..=121),
     ("NeverRelays", 12..=211),
     ("WritesCheckpointBeforeLog", 1..=20),
-    ("WaitsForReportOfLeader", 14..=43),
+    ("WaitsForReportOfLeader", 58..=257),
     ("StaysFull", 5..=64),
     ("NeverReportsLogSpace", 1..=60),
     ("NeverRepeatsCheckpoint", 1..=60),
@@ -51,8 +51,8 @@ const VARIANTS: [(&str, RangeInclusive<u64>); 40] = [
     ("WatchesMovedReplica", 1..=60),
     ("NeverReadsAhead", 1..=200),
     ("RoutesLostWriteAgain", 1..=200),
-    ("WritesDuringFirstSplit", 7..=106),
-    ("SendsSnapshotDuringSplit", 8..=207),
+    ("WritesDuringFirstSplit", 22..=121),
+    ("SendsSnapshotDuringSplit", 46..=245),
 ];
 
 fn run(seed: u64, variant: &variants::Variant) -> Result<(), String> {
