@@ -16,8 +16,14 @@ const SPLIT_SEEDS: u64 = 40;
 
 /// Packages whose tests only run when the lab, or the Raft core that it shows, has changed.
 pub(crate) const LAB: &[&str] = &["lab", "lab-page"];
-const LAB_PATHS: &[&str] =
-    &["lab", "crates/raft", "testing/broken", "testing/broken-macros", "Cargo.lock"];
+const LAB_PATHS: &[&str] = &[
+    "lab",
+    "crates/raft",
+    "crates/multiraft",
+    "testing/broken",
+    "testing/broken-macros",
+    "Cargo.lock",
+];
 
 /// Tests of the crate `e2e` that every change must pass. They mostly wait, and none measures time, so they run in parallel.
 /// The others run at night.
@@ -38,6 +44,7 @@ const END_TO_END: &[&str] = &[
     "pools",
     "backups",
     "console",
+    "lessons",
 ];
 
 /// There are eight blocks of ports.

@@ -69,9 +69,9 @@ fn a_search_reports_its_seeds_and_suggests_commands_that_show_the_run() {
 #[test]
 fn a_broken_rule_of_the_generals_is_reported_once() {
     let (status, text) = lab("byzantine --n 3 --m 1 --traitors 1");
-    assert_eq!((1, 1), (status, text.matches("ic2").count()), "{text}");
+    assert_eq!((1, 1), (status, text.matches("obey-loyal-commander").count()), "{text}");
     let (status, text) = lab("byzantine --n 4 --m 1 --traitors 1");
-    assert_eq!((0, 0), (status, text.matches("ic2").count()), "{text}");
+    assert_eq!((0, 0), (status, text.matches("obey-loyal-commander").count()), "{text}");
 }
 
 #[test]
@@ -85,33 +85,33 @@ fn the_lines_of_the_tax_differ() {
     assert_eq!(lines.len(), once.len(), "{text}");
 }
 
-/// A lesson does not end with the first broken rule of the mechanism, but with the broken promise that it demonstrates.
+/// An example does not end with the first broken rule of the mechanism, but with the broken promise that it demonstrates.
 #[test]
-fn a_lesson_shows_the_broken_promise() {
-    for (lesson, mistake, rule) in [
-        ("raft --lesson change-too-soon", "change-too-soon", "leader-completeness"),
+fn an_example_shows_the_broken_promise() {
+    for (example, mistake, rule) in [
+        ("raft --example change-too-soon", "change-too-soon", "leader-completeness"),
         (
-            "isr --lesson watermark-is-no-truncation-point",
+            "isr --example watermark-is-no-truncation-point",
             "truncate-by-high-watermark",
             "acknowledged-survives",
         ),
     ] {
-        let (status, text) = lab(&format!("run {lesson} --broken {mistake}"));
+        let (status, text) = lab(&format!("run {example} --broken {mistake}"));
         assert_eq!(1, status, "{text}");
         assert!(text.ends_with(&format!("\nBROKEN: {rule}\n")), "{text}");
-        assert!(joined(&text).contains("(mechanism)"), "{text}");
-        assert_eq!(0, lab(&format!("run {lesson}")).0, "{lesson}");
+        assert!(joined(&text).contains("(internal rule)"), "{text}");
+        assert_eq!(0, lab(&format!("run {example}")).0, "{example}");
     }
 }
 
 /// The result must agree with the events that the run printed. With --rule, only the selected rule counts.
 #[test]
 fn the_result_of_a_run_agrees_with_its_events() {
-    let (status, text) = lab("run isr --lesson power-failure");
+    let (status, text) = lab("run isr --example power-failure");
     assert!(text.contains("BREAKS acknowledged-survives"), "{text}");
     assert!(text.ends_with("\nBROKEN: acknowledged-survives\n"), "{text}");
     assert_eq!(1, status, "{text}");
-    let (status, text) = lab("run isr --lesson power-failure --rule one-lineage");
+    let (status, text) = lab("run isr --example power-failure --rule one-lineage");
     assert!(joined(&text).ends_with("(one-lineage) hold, but others are broken"), "{text}");
     assert_eq!(0, status, "{text}");
 }

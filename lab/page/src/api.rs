@@ -1,5 +1,6 @@
 //! The API of the page: each method takes JSON and returns JSON. The server keeps no state between two requests.
 
+use crate::lesson::{Lesson, library};
 use bytes::Bytes;
 use lab::check::{self, Found, Search};
 use lab::compare;
@@ -7,7 +8,7 @@ use lab::facade::{Detail, Outcome, Run, RunError, Subject};
 use lab::flp::{self, Bounds};
 use lab::protocol::{Clients, Setup};
 use lab::script::Script;
-use lab::{distance, registry, shrink, tour};
+use lab::{distance, registry, shrink};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +38,8 @@ pub(crate) enum ApiError {
     Json(#[from] serde_json::Error),
     #[error("{0}")]
     Run(#[from] RunError),
+    #[error("{0}")]
+    Lesson(String),
 }
 
 #[derive(Deserialize)]
@@ -87,7 +90,7 @@ struct RunResponse {
     outcome: Outcome,
 }
 
-/// The description of a protocol, with the runs of its lessons.
+/// The description of a protocol, with the runs of its examples.
 #[derive(Serialize)]
 struct ProtocolResponse {
     #[serde(flatten)]
@@ -97,7 +100,7 @@ struct ProtocolResponse {
     attackable: bool,
 }
 
-/// Handles a request. `method` is the part of the path after `/api/`.
+/// Handles a request. `method` is the part of the path after `/api/`, or the path of a recording.
 pub(crate) fn handle(method: &str, body: &[u8]) -> Result<Response, ApiError> {
     match method {
         "protocols" => json(&registry::PROTOCOLS.iter().map(describe).collect::<Vec<_>>()),
@@ -143,19 +146,32 @@ pub(crate) fn handle(method: &str, body: &[u8]) -> Result<Response, ApiError> {
             let bounds = Bounds { stages, configurations: CONFIGURATIONS_MAX };
             json(&flp::attack(&request.protocol, bounds)?)
         }
-        "tour" => json(&tour::tour()),
+        "game" => json(&flp::play(&read::<Vec<flp::Step>>(body)?)?),
+        "lesson" => record(&read::<String>(body)?),
+        "recordings/index.json" => {
+            json(&serde_json::json!({ "is_live": true, "lessons": library::titles() }))
+        }
         "tax" => json(&distance::all()?),
         "tax.svg" => {
             let body = distance::plot(&distance::all()?).into();
             Ok(Response { kind: "image/svg+xml", body })
         }
-        _ => Err(ApiError::Unknown),
+        _ => {
+            let lesson = library::LESSONS
+                .iter()
+                .find(|(name, _)| method == format!("recordings/{name}.json"));
+            record(lesson.ok_or(ApiError::Unknown)?.1)
+        }
     }
+}
+
+fn record(text: &str) -> Result<Response, ApiError> {
+    json(&Lesson::record(text).map_err(ApiError::Lesson)?)
 }
 
 fn describe(subject: &&'static dyn Subject) -> ProtocolResponse {
     let about = subject.about();
-    let runs = about.lessons.iter().map(|lesson| (lesson.run)()).collect();
+    let runs = about.examples.iter().map(|example| (example.run)()).collect();
     ProtocolResponse { about, runs, attackable: flp::TARGETS.contains(&about.name) }
 }
 

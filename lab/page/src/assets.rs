@@ -1,45 +1,46 @@
 //! The files of the page, which are part of the binary.
 
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Asset {
-    path: &'static str,
-    /// The media type.
-    pub(crate) kind: &'static str,
-    pub(crate) bytes: &'static [u8],
-}
-
-const HTML: &str = "text/html; charset=utf-8";
-const CSS: &str = "text/css; charset=utf-8";
-const SCRIPT: &str = "text/javascript; charset=utf-8";
-const SVG: &str = "image/svg+xml";
+/// A path and its contents.
+type Asset = (&'static str, &'static [u8]);
 
 macro_rules! assets {
-    ($($path:literal: $kind:ident = $file:literal),* $(,)?) => {
-        &[$(Asset { path: $path, kind: $kind, bytes: include_bytes!(concat!("../page/", $file)) }),*]
-    };
+    ($directory:literal: $($path:literal)*) => { &[$(($path, include_bytes!(concat!($directory, $path))),)*] };
 }
 
-static ASSETS: &[Asset] = assets![
-    "/": HTML = "index.html",
-    "/style.css": CSS = "style.css",
-    "/favicon.svg": SVG = "favicon.svg",
-    "/app.js": SCRIPT = "app.js",
-    "/api.js": SCRIPT = "api.js",
-    "/recording.js": SCRIPT = "recording.js",
-    "/stage.js": SCRIPT = "stage.js",
-    "/dots.js": SCRIPT = "dots.js",
-    "/labels.js": SCRIPT = "labels.js",
-    "/panels.js": SCRIPT = "panels.js",
-    "/story.js": SCRIPT = "story.js",
-    "/timeline.js": SCRIPT = "timeline.js",
-    "/tour.js": SCRIPT = "tour.js",
-    "/compare.js": SCRIPT = "compare.js",
-    "/trace.js": SCRIPT = "trace.js",
-    "/traces.js": SCRIPT = "traces.js",
-    "/words.js": SCRIPT = "words.js",
-];
+/// The style and the drawings that the console provides.
+const CONSOLE: &[Asset] = assets! { "../../../crates/server/":
+    "console/icon.svg" "console/theme.css" "console/style.css" "console/parts/html.js" "console/parts/map.js" "console/parts/map.css"
+    "console/vendor/preact.js" "console/vendor/hooks.js" "console/vendor/htm.js" "console/vendor/LICENSE-htm" "console/vendor/LICENSE-preact"
+};
 
-/// The file for a path.
-pub(crate) fn find(path: &str) -> Option<Asset> {
-    ASSETS.iter().find(|asset| asset.path == path).copied()
+const LESSONS: &[Asset] = assets! { "../page/":
+    "index.html" "lessons/app.js" "lessons/player.js" "lessons/scene.js" "lessons/style.css"
+    "activities/adversary.js" "activities/failures.js" "activities/placement.js"
+    "pictures/board.js" "pictures/clients.js" "pictures/clocks.js" "pictures/ranges.js" "pictures/tables.js" "pictures/style.css"
+    "run/api.js" "run/causes.js" "run/diagram.js" "run/diagram.css" "run/recording.js" "run/words.js"
+};
+
+/// The page with all controls, which needs the server.
+const LAB: &[Asset] = assets! { "../page/":
+    "lab.html" "lab/style.css" "lab/actions.js" "lab/address.js" "lab/adversary.js" "lab/app.js" "lab/compare.js" "lab/dots.js"
+    "lab/labels.js" "lab/panels.js" "lab/playback.js" "lab/runs.js" "lab/search.js" "lab/stage.js" "lab/state.js" "lab/story.js"
+    "lab/timeline.js" "lab/trace.js" "lab/traces.js"
+};
+
+pub(crate) fn of_lessons() -> impl Iterator<Item = Asset> {
+    CONSOLE.iter().chain(LESSONS).copied()
+}
+
+/// The media type and the contents of the file at the path of a URL.
+pub(crate) fn find(path: &str) -> Option<(&'static str, &'static [u8])> {
+    let wanted = if path == "/" { "index.html" } else { path.strip_prefix('/')? };
+    let (_, bytes) = of_lessons().chain(LAB.iter().copied()).find(|(path, _)| *path == wanted)?;
+    let kind = match wanted.rsplit('.').next() {
+        Some("html") => "text/html; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        Some("js") => "text/javascript; charset=utf-8",
+        Some("svg") => "image/svg+xml",
+        _ => "text/plain; charset=utf-8",
+    };
+    Some((kind, bytes))
 }

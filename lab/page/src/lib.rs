@@ -1,5 +1,7 @@
 //! The web page of the lab, and a small HTTP server for it. The server is for a single user and listens on loopback.
 //!
+//! The first page plays a [`lesson`], and [`export()`] writes it for other servers. `lab.html` has all controls.
+//!
 //! The files of the page are part of the binary (`assets`). The crate `lab` executes the requests of the page (`api`).
 //! The server keeps no state between two requests: the page stores the description of a run in its URL. The server can
 //! also provide a [`Trace`] of the simulator, which the page displays. Other web pages have no access (`access`).
@@ -7,6 +9,8 @@
 mod access;
 mod api;
 mod assets;
+mod export;
+pub mod lesson;
 mod trace;
 
 use std::convert::Infallible;
@@ -28,6 +32,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 
 pub use access::HostNames;
+pub use export::export;
 pub use trace::{TRACE_BYTES_MAX, Trace, TraceError};
 
 /// The maximum size of a request. A run with the maximum number of acts is smaller.
@@ -42,8 +47,9 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of open connections. A browser opens six.
 const CONNECTIONS_MAX: usize = 64;
 
-/// The page may only load resources from its own server.
-const POLICY: &str = "default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; base-uri 'none'; \
+/// The page may only load resources from its own server. The hash is that of its import map.
+const POLICY: &str = "default-src 'self'; script-src 'self' 'sha256-AHL8HmUbz9+a1chbgRHA4rwCeHOgPisxUbsuTE0aeYY='; \
+                      style-src 'self' 'unsafe-inline'; img-src 'self' data:; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
 
 /// The state that all connections share.
@@ -108,7 +114,9 @@ async fn connection(stream: TcpStream, shared: Arc<PageState>) -> Result<(), hyp
 async fn handle(request: Request<Incoming>, shared: &PageState) -> Response<Full<Bytes>> {
     let (head, body) = request.into_parts();
     let path = head.uri.path();
-    let method = path.strip_prefix("/api/");
+    let method = path
+        .strip_prefix("/api/")
+        .or_else(|| path.strip_prefix('/').filter(|path| path.starts_with("recordings/")));
     let checked = shared.host_names.check_host(&head.headers).and_then(|host| {
         // Other web pages may link to the page, but not use the API or read the trace.
         let is_open = method.is_none() && path != "/trace";
@@ -133,7 +141,7 @@ async fn handle(request: Request<Incoming>, shared: &PageState) -> Response<Full
         return shared.trace.as_ref().map_or_else(no_trace, trace_response);
     }
     match assets::find(path) {
-        Some(asset) => reply(StatusCode::OK, asset.kind, Bytes::from_static(asset.bytes)),
+        Some((kind, bytes)) => reply(StatusCode::OK, kind, Bytes::from_static(bytes)),
         None => refuse(StatusCode::NOT_FOUND, "there is no such page; the lab is at /"),
     }
 }
@@ -248,14 +256,14 @@ mod tests {
         let own = "Host: localhost\r\nOrigin: http://localhost\r\n";
         assert_eq!(
             ["200", "200", "204"],
-            ["/", "/api/tour", "/trace"].map(|path| status(path, own))
+            ["/", "/api/protocols", "/trace"].map(|path| status(path, own))
         );
         let rebound = "Host: evil.example\r\n";
-        assert_eq!(["403"; 3], ["/", "/api/tour", "/trace"].map(|path| status(path, rebound)));
+        assert_eq!(["403"; 3], ["/", "/api/protocols", "/trace"].map(|path| status(path, rebound)));
         let other = "Host: localhost\r\nOrigin: http://evil.example\r\n";
         assert_eq!(
             ["200", "403", "403"],
-            ["/", "/api/tour", "/trace"].map(|path| status(path, other))
+            ["/", "/api/protocols", "/trace"].map(|path| status(path, other))
         );
     }
 

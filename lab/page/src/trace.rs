@@ -1,6 +1,6 @@
 //! A trace from the cluster simulator, for the page.
 //!
-//! The page validates the whole trace (`page/trace.js`). The server only checks whether a file is a trace at all, so
+//! The page validates the whole trace (`page/lab/trace.js`). The server only checks whether a file is a trace at all, so
 //! that it can report a wrong file at the start.
 
 use std::io::{self, Read};
@@ -133,7 +133,7 @@ mod tests {
     /// The page has its own copies of these constants.
     #[test]
     fn the_page_has_the_same_limits() {
-        let page = include_str!("../page/trace.js");
+        let page = include_str!("../page/lab/trace.js");
         assert!(page.contains(&format!("export const FORMAT = {FORMAT};")));
         assert_eq!(TRACE_BYTES_MAX, 16 << 20);
         assert!(page.contains("export const TRACE_BYTES_MAX = 16 << 20;"));

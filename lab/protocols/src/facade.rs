@@ -131,7 +131,7 @@ pub enum RunError {
         /// The maximum.
         max: usize,
     },
-    /// There is no protocol, variant, rule, setting or lesson of this name.
+    /// There is no protocol, variant, rule, setting or example of this name.
     #[error("there is no {what} {name:?}; there {}", listed(.known))]
     Unknown {
         /// The kind of thing: "protocol", "mistake", "rule"...

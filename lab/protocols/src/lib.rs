@@ -62,7 +62,6 @@ pub mod script;
 pub mod shrink;
 pub mod story;
 pub mod swarm;
-pub mod tour;
 pub mod trace;
 pub mod unsupported;
 pub mod view;

@@ -184,6 +184,18 @@ impl<'a, P: Process + ?Sized> Out<'a, P> {
         self.effects
     }
 
+    /// Lets a process that is part of this one take a step with the same disk. The caller must execute the returned effects.
+    pub fn step_part<Q: Process<Disk = P::Disk>>(
+        &mut self,
+        part: &mut Q,
+        now: Now,
+        input: InputOf<Q>,
+    ) -> Vec<EffectOf<Q>> {
+        let mut out = Out::new(self.disk, self.rng, self.with_notes);
+        part.step(now, input, &mut out);
+        out.into_effects()
+    }
+
     /// Sends a message.
     pub fn send(&mut self, to: NodeId, message: P::Message) {
         self.effects.push(Effect::Send { to, message });

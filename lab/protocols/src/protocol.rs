@@ -138,7 +138,7 @@ pub struct About {
     #[serde(rename = "bears")]
     pub fault_model: FaultModel,
     /// Prepared runs that explain the protocol, in the order in which to read them.
-    pub lessons: &'static [Lesson],
+    pub examples: &'static [Example],
 }
 
 /// A property that the lab checks.
@@ -420,8 +420,8 @@ impl Traitors {
 
 /// A prepared run that explains one property of the protocol.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Lesson {
-    /// The name of the lesson.
+pub struct Example {
+    /// The name of the example.
     pub name: &'static str,
     /// What happens in the run, and why.
     #[serde(rename = "says")]

@@ -7,6 +7,7 @@ pub mod gossip;
 pub mod kafka;
 pub mod lock;
 pub mod multi_paxos;
+pub mod multi_raft;
 pub mod paxos;
 pub mod pbft;
 pub mod raft;

@@ -12,6 +12,7 @@ pub static PROTOCOLS: &[&dyn Subject] = &[
     &TypedSubject::<protocols::paxos::Paxos>::new(),
     &TypedSubject::<protocols::multi_paxos::Multi>::new(),
     &protocols::raft::Raft,
+    &TypedSubject::<protocols::multi_raft::MultiRaft>::new(),
     &TypedSubject::<protocols::zab::Zab>::new(),
     &TypedSubject::<protocols::kafka::isr::Isr>::new(),
     &TypedSubject::<protocols::kafka::kraft::KRaft>::new(),
@@ -20,6 +21,7 @@ pub static PROTOCOLS: &[&dyn Subject] = &[
     &TypedSubject::<protocols::gossip::Gossiping>::new(),
     &TypedSubject::<protocols::lock::Lock>::new(),
     &TypedSubject::<protocols::commit_wait::CommitWait>::new(),
+    &TypedSubject::<protocols::raft::bank::Bank>::new(),
 ];
 
 /// Finds a protocol by its name.

@@ -19,7 +19,6 @@ pub const EVENTS_MAX: u64 = 1_000_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Script {
     /// The conditions of the network at the beginning.
-    #[serde(rename = "weather")]
     pub network: Network,
     /// The acts. Those that are due at the same time happen in this order.
     pub acts: Vec<Act>,
@@ -263,7 +262,6 @@ pub enum Action {
         conduct: Conduct,
     },
     /// Changes the conditions of the network.
-    #[serde(rename = "weather")]
     Network(Network),
     /// Makes the next timer of a process expire immediately.
     Expire(NodeId),

@@ -4,7 +4,7 @@
 //!    12.345 ms  n2  from n1: Prepare 3.1   [writes]
 //!                   -> n1  Promise 3.1
 //!                   now: acceptor, promised 3.1
-//!                   BREAKS keeps-promises (mechanism): n2 promises 3.1 though ...
+//!                   BREAKS keeps-promises (internal rule): n2 promises 3.1 though ...
 //! ```
 //!
 //! `[writes]` means that the process wrote to its disk. The messages of a traitor are marked: `-> n1  [a lie] Promise
@@ -129,7 +129,7 @@ fn print_event(
 /// Prints a violation.
 fn print_violation(story: &mut String, first: &BrokenAt) {
     let Broken { rule, what } = &first.broken;
-    let kind = if first.kind == Some(RuleKind::Mechanism) { " (mechanism)" } else { "" };
+    let kind = if first.kind == Some(RuleKind::Mechanism) { " (internal rule)" } else { "" };
     line(story, &format!("{MARGIN}BREAKS {rule}{kind}: {what}"));
 }
 

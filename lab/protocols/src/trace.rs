@@ -31,7 +31,7 @@ pub struct Trace {
 }
 
 /// An event.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// The time in microseconds.
     pub at_us: u64,
@@ -57,6 +57,9 @@ pub struct Event {
     /// Whether the process wrote to its disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub persisted: bool,
+    /// The timers that the process has set: the purpose, and the microseconds until it expires.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub timers: Vec<(String, u64)>,
     /// Decisions, responses to clients, and notes.
     #[serde(default, skip_serializing_if = "Vec::is_empty", rename = "said")]
     pub texts: Vec<String>,
@@ -249,6 +252,7 @@ impl Recorder {
             kept_back: happened.kept_back.iter().map(|(to, it)| (*to, it.to_string())).collect(),
             lost: happened.lost.iter().map(|&(id, _)| id).collect(),
             persisted: happened.effects.iter().any(|effect| matches!(effect, Effect::Persist)),
+            timers: happened.effects.iter().filter_map(timer::<P::Process>).collect(),
             texts: happened.effects.iter().filter_map(output_text::<P::Process>).collect(),
             now,
             cut,
@@ -376,6 +380,11 @@ fn sort(what: &EventKind) -> &'static str {
         EventKind::Missed => "missed",
         EventKind::Act(_) => "act",
     }
+}
+
+fn timer<P: Process>(effect: &EffectOf<P>) -> Option<(String, u64)> {
+    let Effect::Set { timer, after } = effect else { return None };
+    Some((P::timer(timer), u64::try_from(after.as_micros()).ok()?))
 }
 
 fn output_text<P: Process>(effect: &EffectOf<P>) -> Option<String> {

@@ -15,6 +15,20 @@ pub struct View {
     pub log: Vec<Cell>,
     /// Other values.
     pub fields: Vec<Field>,
+    /// The replicas of a process that belongs to several Raft groups.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replicas: Vec<ReplicaView>,
+}
+
+/// The displayed state of the replica of one range.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaView {
+    /// The name of the range.
+    pub range: String,
+    /// Its keys, in words.
+    pub keys: String,
+    /// `leader`, `follower`, or `learner` if it does not vote.
+    pub role: String,
 }
 
 /// An entry of a log.
@@ -69,6 +83,7 @@ impl View {
         }
         let fields = self.fields.iter().filter(|field| !field.value.is_empty());
         parts.extend(fields.map(|field| format!("{} {}", field.name, field.value)));
+        parts.extend(self.replicas.iter().map(|one| format!("{} of {}", one.role, one.range)));
         parts.extend(self.decided.iter().map(|decided| format!("decided {decided}")));
         parts.join(", ")
     }

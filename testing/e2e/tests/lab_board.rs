@@ -12,7 +12,7 @@ const LOAD: &str = "(async () => {
     const run = JSON.parse(JSON.stringify(lab.protocols.find(about => about.name === 'gossip').runs[0]));
     Object.assign(run.setup, { n: 7, watched: [] });
     Object.assign(run.script, { acts: [], end: { events: 20000, at_us: 2000000 } });
-    Object.assign(run.script.weather, { delay_us_min: 200000, delay_us_max: 400000, drop_per_mille: 100 });
+    Object.assign(run.script.network, { delay_us_min: 200000, delay_us_max: 400000, drop_per_mille: 100 });
     await lab.load(run);
     lab.seek(lab.recording.countAt(1e6));
     return lab.recording.at(lab.k).flying.size;

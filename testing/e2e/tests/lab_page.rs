@@ -166,7 +166,7 @@ fn a_user_turns_a_process_into_a_traitor() -> Result<()> {
     check_console(&browser)
 }
 
-/// A search finds a counterexample for a Raft that commits entries of earlier terms by counting replicas. The lesson
+/// A search finds a counterexample for a Raft that commits entries of earlier terms by counting replicas. The example
 /// about figure 8 shows the same mistake.
 #[test]
 #[ignore = "needs Chromium: cargo xtask e2e"]
@@ -193,12 +193,12 @@ fn a_user_finds_a_counterexample() -> Result<()> {
     browser.wait("the mistake is active", SOON, broken)?;
     browser.click("#search")?;
     let found =
-        "!document.getElementById('progress').open && !document.getElementById('lesson').hidden";
+        "!document.getElementById('progress').open && !document.getElementById('example').hidden";
     browser.wait("a counterexample", LATER, found)?;
-    assert!(text(&browser, "#lesson")?.contains("cut down to"), "{}", text(&browser, "#lesson")?);
+    assert!(text(&browser, "#example")?.contains("cut down to"), "{}", text(&browser, "#example")?);
     browser.wait("the counterexample has been played", LATER, "lab.playing === false")?;
     // The page shows the consequence of the mistake: a committed entry is lost.
-    assert!(text(&browser, "#lesson")?.contains("leader-completeness"));
+    assert!(text(&browser, "#example")?.contains("leader-completeness"));
     let verdict = "document.getElementById('verdict').textContent";
     let harm = format!(
         "{verdict}.startsWith('leader-completeness') && {verdict}.includes('commit-own-term')"
@@ -206,7 +206,7 @@ fn a_user_finds_a_counterexample() -> Result<()> {
     browser.wait("the consequence, and the rule that was broken first", SOON, &harm)?;
     assert!(number(&browser, "document.querySelectorAll('#rules li.broke').length")? >= 1);
     // The schedule from the paper, with the mistake: a committed entry is overwritten.
-    browser.eval("[...document.querySelectorAll('#lessons button')].find(b => b.textContent.startsWith('figure-8')).click()")?;
+    browser.eval("[...document.querySelectorAll('#examples button')].find(b => b.textContent.startsWith('figure-8')).click()")?;
     browser.wait("figure 8", SOON, "lab.run.setup.n === 5 && lab.recording.length > 50")?;
     browser.eval("lab.seek(1e9)")?;
     browser.wait("a rule is broken", SOON, "!document.getElementById('verdict').hidden")?;
@@ -245,31 +245,8 @@ fn a_rule_about_the_end_of_a_run_is_marked() -> Result<()> {
         browser.reload()?;
         ready(&browser)?;
         browser.wait("the rule is red again", SOON, &red)?;
-        assert!(text(&browser, "#lesson")?.contains(rule), "{}", text(&browser, "#lesson")?);
+        assert!(text(&browser, "#example")?.contains(rule), "{}", text(&browser, "#example")?);
     }
-    check_console(&browser)
-}
-
-/// On a phone, the text and the result of a step of the tour are visible at the same time.
-#[test]
-#[ignore = "needs Chromium: cargo xtask e2e"]
-fn a_step_of_the_tour_fits_on_a_phone() -> Result<()> {
-    let (lab, browser) = (Lab::open()?, Browser::start(500, 900)?);
-    lab.visit(&browser)?;
-    browser.resize(390, 844)?;
-    drawn(&browser, 390)?;
-    let seen = |selector: &str| {
-        format!(
-            "(box => box.height > 0 && box.top >= 0 && box.bottom <= innerHeight)(document.querySelector('{selector}').getBoundingClientRect())"
-        )
-    };
-    assert_eq!(browser.eval(&seen("#tour-next"))?, Value::Bool(true));
-    browser.click("#tour-next")?;
-    browser.wait("the first step", SOON, "lab.step === 0 && lab.recording.length > 0")?;
-    browser.eval("lab.playing && document.getElementById('play').click()")?;
-    browser.eval("lab.seek(1e9)")?;
-    browser.wait("the broken rule", SOON, &seen("#verdict"))?;
-    browser.wait("the title of the step", SOON, &seen("#tour h2"))?;
     check_console(&browser)
 }
 
@@ -337,10 +314,10 @@ fn the_page_can_be_used_without_a_mouse() -> Result<()> {
     check_console(&browser)
 }
 
-/// Opens every protocol with each of its lessons, in light and dark, in a wide window and on a phone.
+/// Opens every protocol with each of its examples, in light and dark, in a wide window and on a phone.
 #[test]
 #[ignore = "needs Chromium: cargo xtask e2e"]
-fn every_protocol_and_lesson_opens() -> Result<()> {
+fn every_protocol_and_example_opens() -> Result<()> {
     let (lab, browser) = (Lab::open()?, Browser::start(1400, 1000)?);
     lab.visit(&browser)?;
     let pictures = std::env::var_os("QUORATE_PICTURES").map(PathBuf::from);
@@ -355,21 +332,22 @@ fn every_protocol_and_lesson_opens() -> Result<()> {
             ))
             ?;
         browser.wait(name, SOON, &format!("lab.run?.protocol === '{name}'"))?;
-        let lessons = number(&browser, "lab.about.lessons.length")?;
-        for lesson in 0..lessons {
-            browser
-                .eval(&format!("document.querySelectorAll('#lessons button')[{lesson}].click()"))?;
+        let examples = number(&browser, "lab.about.examples.length")?;
+        for example in 0..examples {
+            browser.eval(&format!(
+                "document.querySelectorAll('#examples button')[{example}].click()"
+            ))?;
             let shown = format!(
-                "JSON.stringify(lab.run.script) === JSON.stringify(lab.about.runs[{lesson}].script)"
+                "JSON.stringify(lab.run.script) === JSON.stringify(lab.about.runs[{example}].script)"
             );
             browser.wait(name, SOON, &shown)?;
             browser.eval("lab.seek(1e9)")?;
             assert!(number(&browser, "lab.k")? > 0);
-            // No other mistakes are active than those of the lesson.
+            // No other mistakes are active than those of the example.
             let same = format!(
-                "JSON.stringify(lab.setup.variants) === JSON.stringify(lab.about.runs[{lesson}].setup.variants)"
+                "JSON.stringify(lab.setup.variants) === JSON.stringify(lab.about.runs[{example}].setup.variants)"
             );
-            assert_eq!(browser.eval(&same)?, Value::Bool(true), "{name}, lesson {lesson}");
+            assert_eq!(browser.eval(&same)?, Value::Bool(true), "{name}, example {example}");
         }
         assert!(text(&browser, "#essay")?.len() > 100, "{name} has an essay");
         browser.prefer_dark(nth % 2 == 1)?;
@@ -390,48 +368,6 @@ fn every_protocol_and_lesson_opens() -> Result<()> {
         check_console(&browser)?;
     }
     Ok(())
-}
-
-/// Goes through all steps of the tour.
-#[test]
-#[ignore = "needs Chromium: cargo xtask e2e"]
-fn the_tour_reaches_its_last_step() -> Result<()> {
-    let (lab, browser) = (Lab::open()?, Browser::start(1400, 1000)?);
-    lab.visit(&browser)?;
-    let steps = number(&browser, "lab.tour.length")?;
-    assert!(steps > 10, "{steps} steps");
-    for step in 0..steps {
-        browser.eval("document.getElementById('tour-next').focus()")?;
-        browser.keys(ENTER)?;
-        let there = format!("lab.step === {step} && lab.recording.length > 0");
-        browser.wait("the next step", SOON, &there)?;
-        let (title, shows) = (text(&browser, "#tour h2")?, format!("lab.tour[{step}].shows"));
-        assert!(title.starts_with(&format!("{}. ", step + 1)), "{title}");
-        match browser.eval(&shows)?.as_str() {
-            Some("flp") => browser.wait(
-                "the adversary",
-                LATER,
-                "document.getElementById('flp').textContent.includes('stages')",
-            )?,
-            Some("tax") => browser.wait(
-                "the plot",
-                SOON,
-                "document.querySelector('#tax img')?.naturalWidth > 0",
-            )?,
-            _ => browser.wait(
-                "its run",
-                SOON,
-                &format!("lab.run?.protocol === lab.tour[{step}].protocol"),
-            )?,
-        }
-    }
-    assert_eq!(browser.eval("document.getElementById('tour-next').disabled")?, Value::Bool(true));
-    assert_eq!(
-        browser.eval("document.activeElement.id")?,
-        "tour-back",
-        "the focus moves to the enabled button"
-    );
-    check_console(&browser)
 }
 
 /// In a run of 100,000 events, a jump to any moment shows the same state as all steps up to there.
@@ -466,8 +402,8 @@ fn the_speed_can_be_measured() -> Result<()> {
 fn an_address_contains_everything_that_is_shown() -> Result<()> {
     let (lab, browser) = (Lab::open()?, Browser::start(1400, 1000)?);
     lab.visit(&browser)?;
-    let seen = "[lab.k, lab.step, document.getElementById('digest').textContent, \
-                document.getElementById('tour').innerText, document.getElementById('lesson').innerText]";
+    let seen = "[lab.k, document.getElementById('digest').textContent, \
+                document.getElementById('example').innerText]";
     let same_again = |what: &str| -> Result<()> {
         browser.eval("lab.playing && document.getElementById('play').click()")?;
         browser.eval("lab.seek(9)")?;
@@ -479,22 +415,15 @@ fn an_address_contains_everything_that_is_shown() -> Result<()> {
         assert_eq!(number(&browser, "lab.k")?, 9, "{what}");
         Ok(())
     };
-    let steps = number(&browser, "lab.tour.length")?;
-    for shows in ["run", "flp", "tax"] {
-        let step =
-            format!("lab.tour.findIndex((step, nth) => step.shows === '{shows}' && nth > 1)");
-        let step = number(&browser, &step)?;
-        assert!(step < steps);
-        browser.eval(&format!("lab.visit({step})"))?;
-        same_again(shows)?;
-        assert_eq!(number(&browser, "lab.step")?, step);
-    }
-    browser.eval("document.querySelector('#lessons button').click()")?;
-    browser.wait("a lesson", SOON, "lab.lesson !== null && lab.playing")?;
-    same_again("a lesson")?;
+    browser.eval("location.hash = '#flp=paxos'")?;
+    browser.wait("the adversary", LATER, "lab.run === null")?;
+    same_again("the adversary")?;
+    browser.eval("document.querySelector('#examples button').click()")?;
+    browser.wait("an example", SOON, "lab.example !== null && lab.playing")?;
+    same_again("an example")?;
     // While a run is playing, its address is updated.
     browser.click("#start")?;
-    browser.wait("it plays", SOON, "lab.playing && lab.lesson === null")?;
+    browser.wait("it plays", SOON, "lab.playing && lab.example === null")?;
     browser.wait(
         "the address is updated",
         SOON,
@@ -529,12 +458,9 @@ fn controls_keep_the_keyboard_focus() -> Result<()> {
         assert_eq!(browser.eval(&kept)?, Value::Bool(true), "{selector}, then {on}");
         Ok(())
     };
-    for id in ["#start", "#play", "#back", "#forward", "#fork", "#random", "#link", "#tour-next"] {
+    for id in ["#start", "#play", "#back", "#forward", "#fork", "#random", "#link"] {
         press(id, ENTER, id)?;
     }
-    // At the first step, the back button is disabled. The focus moves to the next button.
-    press("#tour-next", ENTER, "#tour-next")?;
-    press("#tour-back", ENTER, "#tour-next")?;
     press("#protocol", "R", "#protocol")?;
     let acts = browser.eval("[...document.querySelectorAll('#acts button')].map(b => b.name)")?;
     browser.eval("document.querySelector('#nodes button').click()")?;
@@ -550,7 +476,7 @@ fn controls_keep_the_keyboard_focus() -> Result<()> {
         "document.querySelector('#story li.later button') !== null",
     )?;
     press("#story li.later button", ENTER, "#story li.now button")?;
-    press("#lessons button", ENTER, "#lessons button")?;
+    press("#examples button", ENTER, "#examples button")?;
     press("input[name=commit-old-term]", " ", "input[name=commit-old-term]")?;
     press("input[name=election_ms]", UP, "input[name=election_ms]")?;
     press("input[name=delay_us_max]", UP, "input[name=delay_us_max]")?;

@@ -27,7 +27,7 @@ fn seek(browser: &Browser, k: u64) -> Result<()> {
 /// promise.
 fn figure_8(browser: &Browser) -> Result<()> {
     browser.eval(
-        "lab.visit(lab.tour.findIndex(step => step.run?.setup.variants.includes('commit-old-term')))",
+        "fetch('recordings/figure-8.json').then(r => r.json()).then(lesson => lab.load(lesson.runs.broken.run, { play: true }))",
     )?;
     let there = "lab.recording.breaks.length > 1 && lab.run.setup.watched.length > 0";
     browser.wait("a broken run", SOON, there)
@@ -67,7 +67,7 @@ fn every_broken_rule_is_shown_at_its_event() -> Result<()> {
         );
         assert_eq!(browser.eval(&line)?, serde_json::json!([true, true, (k - 1).to_string()]));
         let marked = format!(
-            "import('/timeline.js').then(t => t.marks(lab.recording).find(mark => mark.rule === '{rule}').k)"
+            "import('/lab/timeline.js').then(t => t.marks(lab.recording).find(mark => mark.rule === '{rule}').k)"
         );
         assert_eq!(number(&browser, &marked)?, *k, "{rule} is marked where it broke");
     }
@@ -199,60 +199,6 @@ fn processes_have_not_started_before_their_first_event() -> Result<()> {
     quiet(&browser)
 }
 
-/// The tour ends when the user creates another run or changes the current one. An exception is a step whose text asks
-/// the user to activate a mistake.
-#[test]
-#[ignore = "needs Chromium: cargo xtask e2e"]
-fn changing_the_run_ends_the_tour() -> Result<()> {
-    let (lab, browser) = (Lab::open()?, Browser::start(1400, 900)?);
-    lab.visit(&browser)?;
-    let left = |what: &str| -> Result<()> {
-        browser.wait(what, SOON, "lab.step === -1")?;
-        saved(&browser).context(what.to_owned())?;
-        assert_eq!(browser.eval("location.hash.includes('step=')")?, false, "{what}");
-        let next = text(&browser, "tour-next")?;
-        assert_eq!(next, "Begin", "{what}");
-        Ok(())
-    };
-    let ways = [
-        (
-            "protocol",
-            "(s => { s.value = 'raft'; s.dispatchEvent(new Event('change')); })(document.getElementById('protocol'))",
-        ),
-        ("start", "document.getElementById('start').click()"),
-        (
-            "processes",
-            "(n => { n.value = 5; n.dispatchEvent(new Event('change')); })(document.getElementById('n'))",
-        ),
-        ("faults", "document.getElementById('random').click()"),
-        ("lesson", "document.querySelector('#lessons button').click()"),
-        ("act", "document.querySelector('#acts button[name=heal]').click()"),
-        ("fork", "document.getElementById('fork').click()"),
-        ("mistake", "document.querySelector('#variants input:not(:checked)').click()"),
-        ("adversary", "document.getElementById('flp-box').open = true"),
-    ];
-    for (what, way) in ways {
-        // The adversary is available for this run.
-        browser
-            .eval("lab.visit(lab.tour.findIndex(step => step.protocol === 'paxos' && step.run))")?;
-        browser.eval("lab.playing && document.getElementById('play').click()")?;
-        saved(&browser)?;
-        assert_eq!(browser.eval("location.hash.includes('step=')")?, true, "{what}");
-        browser.eval(&format!("(() => {{ document.body.dataset.saved = 'no'; {way}; }})()"))?;
-        left(what)?;
-    }
-    // The text of this step asks the user to activate this mistake.
-    let asked = "truncate-by-high-watermark";
-    browser
-        .eval(&format!("lab.visit(lab.tour.findIndex(step => step.text.includes('{asked}')))"))?;
-    let step = number(&browser, "lab.step")?;
-    browser.click(&format!("input[name={asked}]"))?;
-    let ticked = format!("lab.setup.variants.includes('{asked}')");
-    browser.wait("the mistake is active", SOON, &ticked)?;
-    assert_eq!(number(&browser, "lab.step")?, step);
-    quiet(&browser)
-}
-
 /// If a link is cut in one direction, its half near the sender is red. The legend explains this.
 #[test]
 #[ignore = "needs Chromium: cargo xtask e2e"]
@@ -352,11 +298,11 @@ fn choose(browser: &Browser, id: &str, value: &str) -> Result<()> {
 fn the_hint_changes_with_the_run() -> Result<()> {
     let (lab, browser) = (Lab::open()?, Browser::start(1400, 900)?);
     lab.visit(&browser)?;
-    browser.eval("lab.visit(lab.tour.findIndex(step => step.shows === 'flp'))")?;
+    browser.eval("location.hash = '#flp=paxos'")?;
     says(&browser, "This is the schedule")?;
-    browser.click("#tour-next")?;
-    browser.wait("the next step", SOON, "lab.run !== null")?;
-    says(&browser, "Drag across links")?;
+    browser.click("#start")?;
+    browser.wait("another run", SOON, "lab.run !== null")?;
+    says(&browser, "Nothing happens")?;
     // Fork the run, and return to the original one.
     choose(&browser, "protocol", "raft")?;
     browser.wait("Raft", SOON, "lab.run?.protocol === 'raft'")?;
@@ -510,7 +456,7 @@ fn a_search_without_a_mistake_shows_a_note() -> Result<()> {
     quiet(&browser)
 }
 
-/// The page and the command line compute the same run for the same lesson and mistake.
+/// The page and the command line compute the same run for the same example and mistake.
 #[test]
 #[ignore = "needs Chromium: cargo xtask e2e"]
 fn the_command_line_and_the_page_compute_the_same_run() -> Result<()> {
@@ -518,12 +464,12 @@ fn the_command_line_and_the_page_compute_the_same_run() -> Result<()> {
     lab.visit(&browser)?;
     browser.click("input[name=change-too-soon]")?;
     browser.wait("a mistake", SOON, "lab.setup.variants.length === 1")?;
-    browser.eval("[...document.querySelectorAll('#lessons button')].find(b => b.textContent.startsWith('change-too-soon')).click()")?;
-    browser.wait("the lesson", SOON, "lab.run.script.acts.length > 0")?;
-    let line = "lab run raft --lesson change-too-soon --broken change-too-soon";
+    browser.eval("[...document.querySelectorAll('#examples button')].find(b => b.textContent.startsWith('change-too-soon')).click()")?;
+    browser.wait("the example", SOON, "lab.run.script.acts.length > 0")?;
+    let line = "lab run raft --example change-too-soon --broken change-too-soon";
     let program = e2e::tools::subject()?.path;
     let output = std::process::Command::new(program).args(line.split(' ')).output()?;
-    let digest = text(&browser, "digest")?;
+    let digest = text(&browser, "digest")?.replace("Equal runs have the same ", "");
     assert!(String::from_utf8(output.stdout)?.contains(&digest), "{digest}");
     quiet(&browser)
 }

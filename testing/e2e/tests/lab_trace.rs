@@ -118,7 +118,7 @@ fn a_trace_with_a_broken_rule_is_shown() -> Result<()> {
     assert!(text(&browser, "trace-text")?.contains("KeepsLeadingInHigherTerm"));
     assert!(text(&browser, "trace")?.starts_with("A recording"));
     assert_eq!(number(&browser, "lab.recording.length")?, trace.events().len() as u64);
-    let hidden = "['#fork', '#acts', '#break', '#tour'].every(it => document.querySelector(it).offsetParent === null)";
+    let hidden = "['#fork', '#acts', '#break'].every(it => document.querySelector(it).offsetParent === null)";
     assert_eq!(browser.eval(hidden)?, Value::Bool(true), "the page offers no changes to a trace");
     // The arrow key moves the timeline by one event.
     browser.eval("document.activeElement.blur()")?;
@@ -321,11 +321,11 @@ fn invalid_traces_are_rejected() -> Result<()> {
         assert!(error.contains(why) && error.contains("quorate-sim trace SEED"), "{error}");
         assert_eq!(browser.eval("lab.run?.protocol")?, "raft");
     }
-    let size = "import('/trace.js').then(t => { try { t.checkSize('x', t.TRACE_BYTES_MAX + 1); } catch (e) { return e.message; } })";
+    let size = "import('/lab/trace.js').then(t => { try { t.checkSize('x', t.TRACE_BYTES_MAX + 1); } catch (e) { return e.message; } })";
     assert!(browser.eval(size)?.as_str().is_some_and(|why| why.contains("16")));
     // Random changes of a valid trace. The page must either show the file or reject it with an error of its own.
     let odd = format!(
-        "import('/trace.js').then(({{ parse, record }}) => {{ \
+        "import('/lab/trace.js').then(({{ parse, record }}) => {{ \
            const whole = JSON.stringify({}); let seed = 1; \
            const draw = below => (seed = (seed * 48271) % 2147483647) % below; \
            const values = [null, -1, 1e300, 'n1', 'nzz', {{}}, [], [['n1']], true, '__proto__', 2 ** 40]; \

@@ -135,3 +135,29 @@ fn a_violation_is_in_the_file() {
     assert_eq!(fields("message"), "at_us frame from kind term text to");
     assert_eq!(fields("arrives"), "accepted at_us frame kind");
 }
+
+/// The store still does what the lessons of the lab show. Times and nodes may differ. `QUORATE_UPDATE=1` renews the recording.
+#[test]
+fn the_recording_of_the_lab_can_be_repeated() {
+    let steps = sim::cluster::showcase::record().unwrap();
+    if std::env::var_os("QUORATE_UPDATE").is_some() {
+        let lines: String =
+            steps.iter().map(|step| serde_json::to_string(step).unwrap() + "\n").collect();
+        std::fs::write(
+            concat!(env!("CARGO_MANIFEST_DIR"), "/../../lab/page/lessons/store.jsonl"),
+            lines,
+        )
+        .unwrap();
+    }
+    let mut rest = steps.iter();
+    for text in [
+        "commits key 5",
+        "numbers key 5: revision 4",
+        "is leader of C",
+        "starts",
+        "erases",
+        "confirms key 25: revision 5",
+    ] {
+        assert!(rest.any(|step| step.text.starts_with(text)), "{text}: {steps:#?}");
+    }
+}

@@ -3,6 +3,7 @@
 mod check;
 mod compare;
 mod generals;
+mod lessons;
 mod page;
 mod run;
 mod tax;
@@ -28,7 +29,7 @@ Examples:
   quorate lab                            open the printed address in a browser
   quorate lab list                       list the protocols
   quorate lab list raft                  explain one, its rules and known mistakes
-  quorate lab run raft --lesson election
+  quorate lab run raft --example election
   quorate lab check raft                 search 10,000 runs for a broken rule
   quorate lab shrink raft --broken commit-old-term
                                          find a small run that shows a mistake
@@ -36,6 +37,8 @@ Examples:
   quorate lab tax                        latency of writes by distance
   quorate lab flp paxos                  find a schedule that never decides
   quorate lab byzantine --n 3            three generals, one of them a traitor
+  quorate lab lesson mine.toml           check a lesson that you have written
+  quorate lab export site                write the lessons for a web server
   quorate lab --trace FILE               show a recording of the simulator")]
 pub(crate) struct LabArgs {
     #[command(subcommand)]
@@ -46,7 +49,7 @@ pub(crate) struct LabArgs {
 
 #[derive(Debug, Clone, clap::Subcommand)]
 enum LabCommand {
-    /// List the protocols, or explain one: its rules, known mistakes, settings and lessons
+    /// List the protocols, or explain one: its rules, known mistakes, settings and examples
     List {
         /// Explain this protocol
         protocol: Option<String>,
@@ -65,6 +68,10 @@ enum LabCommand {
     Flp(run::FlpArgs),
     /// Run the Byzantine generals of Lamport, Shostak and Pease
     Byzantine(generals::GeneralsArgs),
+    /// Check the file of a lesson, and print its captions
+    Lesson(lessons::LessonArgs),
+    /// Write the lessons as recordings, for any static web server
+    Export(lessons::ExportArgs),
 }
 
 impl LabArgs {
@@ -82,6 +89,8 @@ impl LabArgs {
             LabCommand::Tax(args) => args.run(json),
             LabCommand::Flp(args) => args.run(json),
             LabCommand::Byzantine(args) => args.run(json),
+            LabCommand::Lesson(args) => args.run(json),
+            LabCommand::Export(args) => args.run(json),
         }
     }
 }
@@ -290,7 +299,7 @@ fn list(protocol: Option<&str>, json: bool) -> Result<()> {
             rules.map(|rule| (own(rule.name), rule.description)).collect()
         };
         part("Promises to the users of the protocol", rules(RuleKind::Promise));
-        part("Rules of the mechanism that keeps the promises", rules(RuleKind::Mechanism));
+        part("Internal rules, which users do not notice", rules(RuleKind::Mechanism));
         part(
             "Known mistakes, for --broken",
             about.variants.iter().map(|one| (own(one.name), one.description)).collect(),
@@ -304,8 +313,8 @@ fn list(protocol: Option<&str>, json: bool) -> Result<()> {
         };
         part("Operations", about.operations.iter().map(operation).collect());
         part(
-            "Lessons, for run --lesson",
-            about.lessons.iter().map(|one| (own(one.name), one.description)).collect(),
+            "Examples, for run --example",
+            about.examples.iter().map(|one| (own(one.name), one.description)).collect(),
         );
     }
     if protocol.is_none() {

@@ -2,7 +2,7 @@
 //
 // A node is `{ id, name, locality: [tier], state, isDown, hidden, details }`. `hidden` counts the replicas that are not drawn.
 // A range is `{ id, label, title, group, leader, voters, learners, joining, leaving }`, with ids of nodes. Ranges of one group
-// share a colour. A replica flashes when it appears or changes its role.
+// share a colour. A replica flashes when it appears or changes its role. `isNamed` highlights a node or a range.
 
 import { html, useRef, useState } from './html.js';
 
@@ -11,7 +11,7 @@ const ROOMY_NODES_MAX = 12;
 /** A node draws at most this many replicas. */
 const TILES_MAX = 60;
 /** The golden angle keeps consecutive groups apart. The hues leave out red and yellow, which mean trouble. */
-const hue = (group) => 130 + ((180 + group * 80.2) % 210);
+export const hue = (group) => 130 + ((180 + group * 80.2) % 210);
 
 const ROLES = { leader: 'leader', voter: 'follower', learner: 'learner', joining: 'joining', leaving: 'leaving', leaderless: 'no leader' };
 
@@ -35,15 +35,15 @@ export function ClusterMap({ nodes, ranges, onSelect }) {
     const role = roleOn(range, node.id);
     const isNew = !first.has(range.id) || roleOn(first.get(range.id), node.id) !== role;
     const [enter, leave, title] = [() => point(range.id), () => point(null), `${range.title}: ${ROLES[role]}`];
-    return html`<button key=${range.id} class="tile ${role} ${isNew ? 'new' : ''} ${pointed === range.id ? 'pointed' : ''}"
-      style=${{ '--hue': String(hue(range.group)) }} title=${title} aria-label=${title} tabindex=${at ? -1 : 0}
-      onClick=${() => onSelect(range.id)} onPointerEnter=${enter} onFocus=${enter} onPointerLeave=${leave} onBlur=${leave}>${range.label}</button>`;
+    return html`<button key=${range.id} class="tile ${role} ${isNew ? 'new' : ''} ${pointed === range.id || range.isNamed ? 'pointed' : ''}"
+      style=${{ '--hue': String(hue(range.group)) }} title=${title} aria-label=${title} tabindex=${at || !onSelect ? -1 : 0}
+      onClick=${() => onSelect?.(range.id)} onPointerEnter=${enter} onFocus=${enter} onPointerLeave=${leave} onBlur=${leave}>${range.label}</button>`;
   };
   const card = (node) => {
     const own = ranges.filter((range) => roleOn(range, node.id));
     const drawn = own.slice(0, TILES_MAX).sort((a, b) => a.group - b.group || a.id - b.id);
     const hidden = node.hidden + own.length - drawn.length;
-    return html`<article key=${node.id} class="node ${node.isDown ? 'down' : ''}" aria-label=${node.name}>
+    return html`<article key=${node.id} class="node ${node.isDown ? 'down' : ''} ${node.isNamed ? 'named' : ''}" aria-label=${node.name}>
       <h3>${node.name}<span>${node.state}</span></h3>
       <div class="tiles" onKeyDown=${moveFocus}>${drawn.map(tile(node))}${hidden > 0 && html`<small>+${hidden.toLocaleString('en')}</small>`}</div>
       ${node.details}
@@ -58,8 +58,8 @@ export function ClusterMap({ nodes, ranges, onSelect }) {
 }
 
 /** `groups` are pairs of a group and its name. */
-export const Legend = ({ groups }) => html`<p class="legend">
-  ${Object.entries(ROLES).map(([role, name]) => html`<span><i class="tile plain ${role}" />${name}</span>`)}
+export const Legend = ({ groups, roles = Object.keys(ROLES) }) => html`<p class="legend">
+  ${roles.map((role) => html`<span><i class="tile plain ${role}" />${ROLES[role]}</span>`)}
   <span class="gap" />
   ${groups.map(([group, name]) => html`<span><i class="tile leader" style=${{ '--hue': String(hue(group)) }} />${name}</span>`)}
 </p>`;

@@ -80,7 +80,7 @@ fn attack_on<O: Protocol<Process: Subject>>(
 }
 
 /// Converts a schedule into a run in which each step takes a millisecond.
-fn show<O: Protocol<Process: Subject>>(
+pub(super) fn show<O: Protocol<Process: Subject>>(
     protocol: &O,
     mut configuration: Configuration<O::Process>,
     steps: &[Step],
@@ -147,13 +147,8 @@ fn show<O: Protocol<Process: Subject>>(
             message: arrived,
             text,
             sent,
-            kept_back: vec![],
-            lost: vec![],
-            persisted: false,
-            texts: vec![],
             now,
-            cut: None,
-            idle: false,
+            ..Event::default()
         });
     }
     trace

@@ -7,6 +7,7 @@ mod adversary;
 mod attack;
 mod certificate;
 mod configuration;
+mod game;
 mod wait_for_all;
 mod witness;
 
@@ -14,5 +15,6 @@ pub use adversary::{Adversary, Bounds, Ending};
 pub use attack::{Attack, TARGETS, attack};
 pub use certificate::{Certificate, Fault, Stage, Verified, verify};
 pub use configuration::{Configuration, Step, Subject};
+pub use game::{Move, Position, play};
 pub use wait_for_all::{Bit, WaitForAll, WaitForAllObserver};
 pub use witness::{decides_without, fair, witnesses};

@@ -1,4 +1,4 @@
-//! A protocol that waits for the inputs of all processes, and decides the smallest one. The processes never disagree,
+//! A plain vote: each process waits for all inputs, and decides the most frequent one. The processes never disagree,
 //! but if one of them crashes, the others never decide.
 
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ pub struct WaitForAll {
     n: usize,
     impatient: bool,
     received: BTreeMap<NodeId, Bit>,
-    decided: bool,
+    decided: Option<Bit>,
 }
 
 impl Process for WaitForAll {
@@ -57,9 +57,9 @@ impl Process for WaitForAll {
             }
         }
         let enough = if self.impatient { self.n - 1 } else { self.n };
-        if self.received.len() >= enough && !self.decided {
-            self.decided = true;
-            out.decide(self.received.values().copied().min().unwrap_or(Bit(0)));
+        if self.received.len() >= enough && self.decided.is_none() {
+            let ones = self.received.values().filter(|bit| bit.0 == 1).count();
+            out.decide(*self.decided.insert(Bit(u64::from(2 * ones > self.received.len()))));
         }
     }
 
@@ -85,10 +85,10 @@ impl Protocol for WaitForAllObserver {
 
     const ABOUT: About = About {
         name: "wait-for-all",
-        title: "Waiting for all",
+        title: "A plain vote that waits for all",
         paper: "None. An example of a protocol that does not tolerate a crash, for the theorem of Fischer, Lynch and \
                 Paterson",
-        essay: "Each process sends its input to all others, waits for all inputs, and decides the smallest one. The \
+        essay: "Each process sends its input to all others, waits for all inputs, and decides the most frequent one, or 0 in a tie. The \
                 processes never disagree. But if a process crashes before it has sent its input to all others, they \
                 wait forever.",
         rules: &[Rule::promise("agreement", "No two processes decide different values.")],
@@ -105,7 +105,7 @@ impl Protocol for WaitForAllObserver {
         }],
         nodes: Nodes { min: 2, default: 3, max: 9 },
         fault_model: FaultModel { requests: 12, ..FaultModel::CRASHES },
-        lessons: &[],
+        examples: &[],
     };
 
     fn new(setup: &Setup) -> Self {
@@ -126,7 +126,7 @@ impl Protocol for WaitForAllObserver {
             n: self.n,
             impatient: self.impatient,
             received: BTreeMap::new(),
-            decided: false,
+            decided: None,
         }
     }
 
@@ -153,6 +153,7 @@ impl Protocol for WaitForAllObserver {
 
     fn view(&self, _node: NodeId, process: Option<&WaitForAll>, _disk: &Option<Bit>) -> View {
         let Some(process) = process else { return View::default() };
-        View::default().with("inputs received", process.received.len())
+        View { decided: process.decided.map(|bit| bit.to_string()), ..View::default() }
+            .with("inputs received", process.received.len())
     }
 }

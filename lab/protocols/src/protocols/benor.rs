@@ -10,8 +10,8 @@ use std::time::Duration;
 use crate::facade::Run;
 use crate::process::{Effect, Input, InputOf, NodeId, Now, Out, Process, RequestId};
 use crate::protocol::{
-    About, Acknowledged, Clients, FaultModel, Knob, Lesson, Node, Nodes, Operation, Protocol, Rule,
-    Seen, Setup, Variant, Verdict,
+    About, Acknowledged, Clients, Example, FaultModel, Knob, Node, Nodes, Operation, Protocol,
+    Rule, Seen, Setup, Variant, Verdict,
 };
 use crate::rng::Rng;
 use crate::script::{Act, Action, End, Network, Script, When};
@@ -260,7 +260,7 @@ impl Protocol for Observer {
             requests: 0,
             ..FaultModel::CRASHES
         },
-        lessons: LESSONS,
+        examples: EXAMPLES,
     };
 
     fn new(setup: &Setup) -> Self {
@@ -455,14 +455,14 @@ const VARIANTS: &[Variant] = &[
     ),
 ];
 
-const LESSONS: &[Lesson] = &[
-    Lesson {
+const EXAMPLES: &[Example] = &[
+    Example {
         name: "equal",
         description: "All inputs are 1, and two of five processes crash. The other three decide in \
                       round 1 and need no coin.",
         run: || by_hand(&[1; 5], &[3, 4]),
     },
-    Lesson {
+    Example {
         name: "split",
         description: "Two processes start with 0 and two with 1. There is no majority, so no \
                       process sends D, and all toss coins until a round in which enough coins \

@@ -5,7 +5,7 @@ use lab::process::NodeId;
 use lab::protocol::Setup;
 use lab::script::{Action, Map, Network, When};
 
-use crate::support::{breaks, clean, holds, lesson, subject, variants_are_caught};
+use crate::support::{breaks, clean, example, holds, subject, variants_are_caught};
 
 #[test]
 fn no_rule_breaks_in_a_thousand_seeds() {
@@ -19,7 +19,7 @@ fn every_variant_is_caught() {
 
 #[test]
 fn a_transaction_has_a_higher_timestamp_than_all_that_were_answered_before_it() {
-    holds(&lesson("commit-wait", "two-clocks"));
+    holds(&example("commit-wait", "two-clocks"));
 }
 
 /// Without the rules of the mechanism, the order of the timestamps can be wrong.
@@ -37,14 +37,14 @@ fn a_broken_mechanism_finally_breaks_external_consistency() {
 
 #[test]
 fn an_understated_uncertainty_is_caught() {
-    let run = lesson("commit-wait", "two-clocks").with_variant("understated");
+    let run = example("commit-wait", "two-clocks").with_variant("understated");
     breaks(&run, "commit-wait");
 }
 
 /// How long a transaction takes in microseconds, for this round trip to the quorum, this uncertainty of all clocks,
 /// and this error of the leader's clock.
 fn latency_us(round_trip_us: u64, epsilon_us: u64, offset_us: i64) -> u64 {
-    let mut run = lesson("commit-wait", "two-clocks").with("epsilon_us", epsilon_us);
+    let mut run = example("commit-wait", "two-clocks").with("epsilon_us", epsilon_us);
     let ms = round_trip_us / 1_000;
     let rows = (0..3).map(|from| (0..3).map(|to| ms * u64::from(from != to)).collect());
     run.script.network = Network {

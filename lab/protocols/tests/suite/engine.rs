@@ -11,7 +11,7 @@ use lab::shrink::{fork, shrink};
 use lab::story::{self, Events};
 use lab::trace::KEYFRAME_EVENTS;
 
-use crate::support::{lesson, subject};
+use crate::support::{example, subject};
 
 #[test]
 fn a_run_depends_only_on_its_data() {
@@ -75,7 +75,7 @@ fn a_counterexample_shrinks_and_breaks_the_same_rule() {
 #[test]
 fn a_keyframe_equals_the_sum_of_all_earlier_changes() {
     let subject = subject("paxos");
-    let mut run = lesson("paxos", "duel");
+    let mut run = example("paxos", "duel");
     run.script.acts.push(Act::at_ms(100, Action::Cut { from: NodeId(0), to: NodeId(1) }));
     run.script.acts.push(Act::at_ms(120, Action::Heal));
     run.script.acts.push(Act::at_ms(140, Action::Pause(NodeId(1))));
@@ -165,7 +165,7 @@ fn one_script_runs_on_several_protocols_side_by_side() {
 /// A trace of 100,000 events can be recorded, with keyframes for seeking.
 #[test]
 fn a_long_run_is_recorded_completely() {
-    let mut run = lesson("paxos", "duel");
+    let mut run = example("paxos", "duel");
     run.script.end = End { events: 100_000, at_us: 600_000_000 };
     let begun = std::time::Instant::now();
     let trace = subject("paxos").run(&run, Detail::Trace).unwrap().trace.unwrap();
@@ -179,7 +179,7 @@ fn a_long_run_is_recorded_completely() {
 /// The page shows for each rule since when it is broken, even if the rule does not end the run.
 #[test]
 fn the_first_break_of_every_rule_is_recorded() {
-    let run = lesson("paxos", "highest-not-commonest").with_variant("commonest-value");
+    let run = example("paxos", "highest-not-commonest").with_variant("commonest-value");
     let outcome = subject("paxos").run(&run.watching("chosen-once"), Detail::Outcome).unwrap();
     let rules: Vec<&str> = outcome.all_broken.iter().map(|it| it.broken.rule.as_str()).collect();
     assert_eq!(vec!["highest-ballot", "chosen-once"], rules);
@@ -187,19 +187,19 @@ fn the_first_break_of_every_rule_is_recorded() {
     assert_eq!(outcome.events, outcome.all_broken[1].event + 1);
 }
 
-/// Every lesson can be run. Without a broken variant no rule breaks, except in the one lesson that shows this.
+/// Every example can be run. Without a broken variant no rule breaks, except in the one example that shows this.
 #[test]
-fn every_lesson_can_be_run() {
+fn every_example_can_be_run() {
     for subject in PROTOCOLS {
-        for lesson in subject.about().lessons {
-            let outcome = subject.run(&(lesson.run)(), Detail::Trace).unwrap();
+        for example in subject.about().examples {
+            let outcome = subject.run(&(example.run)(), Detail::Trace).unwrap();
             let broken = outcome.broken.is_some();
             assert_eq!(
-                lesson.name == "three-and-one",
+                example.name == "three-and-one",
                 broken,
                 "{} {}",
                 subject.about().name,
-                lesson.name
+                example.name
             );
         }
     }

@@ -99,7 +99,7 @@ impl Protocol for Recording {
         operations: &[Operation { name: "say", args: &["number"], description: "" }],
         nodes: Nodes { min: 3, default: 3, max: 3 },
         fault_model: FaultModel { traitors: Traitors::BelowThird, ..FaultModel::CRASHES },
-        lessons: &[],
+        examples: &[],
     };
 
     fn new(_setup: &Setup) -> Self {

@@ -6,7 +6,7 @@ use lab::protocol::Setup;
 use lab::protocols::generals::COMMANDER;
 use lab::script::{Act, Action, Conduct, End, Network, Script};
 
-use crate::support::{breaks, clean, holds, lesson, subject, variants_are_caught};
+use crate::support::{breaks, clean, example, holds, subject, variants_are_caught};
 
 /// A run in which all generals are loyal, or one is a traitor with these lies.
 fn run(name: &str, n: usize, m: u64, attack: u64, traitor: Option<(usize, Vec<u64>)>) -> Run {
@@ -63,8 +63,11 @@ fn om_1_with_three_generals_does_not_tolerate_one_traitor() {
         }
     });
     // There are two loyal generals: the commander, and a lieutenant that does not obey the commander's order.
-    assert_eq!((30, vec![("ic2".to_owned(), 4)]), (runs, broken.into_iter().collect()));
-    breaks(&lesson("generals-oral", "three-and-one"), "ic2");
+    assert_eq!(
+        (30, vec![("obey-loyal-commander".to_owned(), 4)]),
+        (runs, broken.into_iter().collect())
+    );
+    breaks(&example("generals-oral", "three-and-one"), "obey-loyal-commander");
 }
 
 #[test]
@@ -118,8 +121,8 @@ fn every_variant_is_caught() {
 }
 
 #[test]
-fn no_rule_breaks_in_the_lessons() {
-    holds(&lesson("generals-oral", "four-and-one-lieutenant"));
-    holds(&lesson("generals-oral", "four-and-the-commander"));
-    holds(&lesson("generals-signed", "three-and-the-commander"));
+fn no_rule_breaks_in_the_examples() {
+    holds(&example("generals-oral", "four-and-one-lieutenant"));
+    holds(&example("generals-oral", "four-and-the-commander"));
+    holds(&example("generals-signed", "three-and-the-commander"));
 }

@@ -8,7 +8,7 @@ use lab::protocol::Setup;
 use lab::protocols::gossip::{Gossiping, Owner, slot_of};
 use lab::script::{Act, Action, When};
 
-use crate::support::{clean, holds, lesson, subject, variants_are_caught};
+use crate::support::{clean, example, holds, subject, variants_are_caught};
 
 /// The number of lost acknowledged writes at the end, and the master of the first share.
 fn end(run: &Run) -> (u64, Owner) {
@@ -48,7 +48,7 @@ fn voting_twice_leads_to_two_owners() {
 
 #[test]
 fn a_replica_takes_over_and_the_old_master_becomes_its_replica() {
-    let run = lesson("gossip", "failover");
+    let run = example("gossip", "failover");
     let outcome = holds(&run);
     assert!(outcome.tally.of_kind("AuthAck") >= 2, "{:?}", outcome.tally);
     let (lost, owner) = end(&run);
@@ -59,7 +59,7 @@ fn a_replica_takes_over_and_the_old_master_becomes_its_replica() {
 #[test]
 fn acknowledged_writes_are_lost_in_the_documented_cases() {
     for name in ["acknowledged-and-lost", "minority"] {
-        let (lost, owner) = end(&lesson("gossip", name));
+        let (lost, owner) = end(&example("gossip", name));
         assert_eq!((1, 3), (lost, owner.node.0), "{name}");
     }
 }
@@ -67,7 +67,7 @@ fn acknowledged_writes_are_lost_in_the_documented_cases() {
 /// Runs protocols that wait for a quorum with the same script.
 #[test]
 fn quorum_protocols_lose_no_write_where_gossip_does() {
-    let mut script = lesson("gossip", "acknowledged-and-lost").script;
+    let mut script = example("gossip", "acknowledged-and-lost").script;
     // The other protocols must elect a leader first, and need time to continue after the crash.
     const LATER_US: u64 = 2_000_000;
     for act in &mut script.acts {

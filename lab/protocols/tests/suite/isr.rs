@@ -8,7 +8,7 @@ use lab::protocol::Setup;
 use lab::protocols::kafka::isr::{Isr, Server};
 use lab::script::{Act, Action};
 
-use crate::support::{breaks, clean, holds, lesson, subject, variants_are_caught};
+use crate::support::{breaks, clean, example, holds, subject, variants_are_caught};
 
 /// The logs of the brokers at the end, whatever rules break.
 fn logs(run: &Run) -> Vec<String> {
@@ -65,7 +65,7 @@ fn a_broken_mechanism_finally_causes_loss_and_divergence() {
 /// KIP-101, scenario 1.
 #[test]
 fn truncating_to_the_high_watermark_loses_acknowledged_records() {
-    let run = lesson("isr", "watermark-is-no-truncation-point");
+    let run = example("isr", "watermark-is-no-truncation-point");
     holds(&run);
     assert_eq!(vec!["v1@1 v2@1 v3@2 v4@2"; 2], logs(&run));
     let broken = run.with_variant("truncate-by-high-watermark");
@@ -84,7 +84,7 @@ fn truncating_to_the_high_watermark_loses_acknowledged_records() {
 /// KIP-101, scenario 2.
 #[test]
 fn after_a_power_failure_only_epochs_prevent_divergent_logs() {
-    let run = lesson("isr", "power-failure");
+    let run = example("isr", "power-failure");
     holds(&run);
     assert_eq!(vec!["v1@1 v3@2 v4@2"; 2], logs(&run));
     let broken = run.with_variant("truncate-by-high-watermark");
@@ -97,7 +97,7 @@ fn after_a_power_failure_only_epochs_prevent_divergent_logs() {
 /// KIP-279.
 #[test]
 fn an_epoch_that_the_leader_does_not_have_is_truncated_completely() {
-    let run = lesson("isr", "two-fast-failovers");
+    let run = example("isr", "two-fast-failovers");
     holds(&run);
     assert_eq!(vec!["v1@1 v2@1 v4@3"; 2], logs(&run));
     let broken = run.with_variant("truncate-once");
@@ -107,7 +107,7 @@ fn an_epoch_that_the_leader_does_not_have_is_truncated_completely() {
 
 #[test]
 fn writes_are_refused_if_too_few_replicas_are_in_sync() {
-    let run = lesson("isr", "min-insync");
+    let run = example("isr", "min-insync");
     holds(&run);
     assert_eq!(
         vec![
@@ -122,7 +122,7 @@ fn writes_are_refused_if_too_few_replicas_are_in_sync() {
 
 #[test]
 fn an_unclean_election_loses_acknowledged_records_and_a_clean_one_waits() {
-    let run = lesson("isr", "unclean-election");
+    let run = example("isr", "unclean-election");
     holds(&run);
     assert_eq!(vec!["r0: acknowledged: v1@1 at 0"], responses(&run));
     assert_eq!(vec!["v1@1"; 2], logs(&run));
@@ -152,7 +152,7 @@ fn acknowledged_records_are_lost_only_with_unclean_elections() {
 
 #[test]
 fn the_slowest_in_sync_replica_determines_the_latency() {
-    let run = lesson("isr", "slowest-in-sync");
+    let run = example("isr", "slowest-in-sync");
     let outcome = holds(&run);
     let after: Vec<u64> = outcome.tally.replied.values().map(|it| it.after_us).collect();
     // The first write takes the round trip to n2. The second one waits until n2 is removed from the ISR. The third
@@ -164,7 +164,7 @@ fn the_slowest_in_sync_replica_determines_the_latency() {
 /// With the same delays and one write, Raft and KRaft do not wait for the distant replica.
 #[test]
 fn a_majority_does_not_wait_for_the_slowest() {
-    let mut script = lesson("isr", "slowest-in-sync").script;
+    let mut script = example("isr", "slowest-in-sync").script;
     let leads = Act::at_ms(1, Action::Expire(NodeId(0)));
     script.acts = vec![leads, script.acts.remove(0)];
     script.end.at_us = 90_000;
@@ -181,7 +181,7 @@ fn a_majority_does_not_wait_for_the_slowest() {
 
 #[test]
 fn the_controller_is_numbered_after_the_brokers() {
-    let run = lesson("isr", "min-insync");
+    let run = example("isr", "min-insync");
     let mut simulation: Simulation<Isr> =
         TypedSubject::<Isr>::new().simulation(&run, false).unwrap();
     simulation.run();

@@ -5,7 +5,7 @@ use lab::facade::{Detail, Run, TypedSubject};
 use lab::protocol::Setup;
 use lab::protocols::kafka::kraft::KRaft;
 
-use crate::support::{breaks, clean, holds, lesson, subject, variants_are_caught};
+use crate::support::{breaks, clean, example, holds, subject, variants_are_caught};
 
 /// The logs of the voters at this time.
 fn logs(run: &Run, until_us: u64) -> Vec<String> {
@@ -73,7 +73,7 @@ fn a_broken_mechanism_finally_breaks_the_properties_of_raft() {
 
 #[test]
 fn a_record_is_committed_one_round_trip_after_it_was_appended() {
-    let run = lesson("kraft", "pulled");
+    let run = example("kraft", "pulled");
     let outcome = holds(&run);
     let after: Vec<u64> = outcome.tally.replied.values().map(|it| it.after_us).collect();
     assert_eq!(vec![2_000], after);
@@ -82,7 +82,7 @@ fn a_record_is_committed_one_round_trip_after_it_was_appended() {
 
 #[test]
 fn an_isolated_leader_truncates_its_log_where_it_diverges() {
-    let run = lesson("kraft", "diverging");
+    let run = example("kraft", "diverging");
     let before = logs(&run, 60_000);
     assert_eq!("leader@1 v1@1 v2@1 v3@1", before[0]);
     assert_eq!(vec!["leader@1 v1@1 leader@2 v4@2"; 2], before[1..]);
@@ -93,7 +93,7 @@ fn an_isolated_leader_truncates_its_log_where_it_diverges() {
 
 #[test]
 fn a_leader_resigns_if_no_voter_fetches() {
-    let run = lesson("kraft", "resigns");
+    let run = example("kraft", "resigns");
     let notes = notes(&run);
     let resigns = "resigns: no majority fetches any more";
     assert!(notes.iter().any(|note| note == resigns), "{notes:?}");
@@ -105,7 +105,7 @@ fn a_leader_resigns_if_no_voter_fetches() {
 /// Raft §5.4.2, with followers that pull.
 #[test]
 fn figure_8_a_record_of_an_earlier_epoch_on_a_majority_may_be_overwritten() {
-    let run = lesson("kraft", "figure-8");
+    let run = example("kraft", "figure-8");
     holds(&run);
     assert_eq!(vec!["leader@1"; 2], logs(&run, 40_000)[1..3]);
     assert!(logs(&run, 40_000)[0].starts_with("leader@1"));

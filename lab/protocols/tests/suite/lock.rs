@@ -5,7 +5,7 @@ use lab::facade::{Run, TypedSubject};
 use lab::protocol::Setup;
 use lab::protocols::lock::{FILE_SERVER, File, Lock};
 
-use crate::support::{breaks, clean, holds, lesson, subject, variants_are_caught};
+use crate::support::{breaks, clean, example, holds, subject, variants_are_caught};
 
 /// The contents of the file at the end, whatever rules end the run.
 fn file(run: &Run) -> File {
@@ -27,7 +27,7 @@ fn every_variant_is_caught() {
 
 #[test]
 fn a_paused_holder_is_refused_and_starts_again() {
-    let run = lesson("lock", "paused-holder");
+    let run = example("lock", "paused-holder");
     let outcome = holds(&run);
     assert_eq!(1, outcome.tally.of_kind("Refused"));
     assert_eq!(File { version: 2, sum: 11 }, file(&run));
@@ -35,7 +35,7 @@ fn a_paused_holder_is_refused_and_starts_again() {
 
 #[test]
 fn without_fencing_a_stale_write_is_accepted_and_an_update_is_lost() {
-    let run = lesson("lock", "paused-holder").with_variant("no-fencing");
+    let run = example("lock", "paused-holder").with_variant("no-fencing");
     breaks(&run.clone().watching("stale-is-refused"), "stale-is-refused");
     breaks(&run, "no-lost-update");
     assert_eq!(1, file(&run).sum, "n3 got the response that its 10 are in the file");
@@ -43,7 +43,7 @@ fn without_fencing_a_stale_write_is_accepted_and_an_update_is_lost() {
 
 #[test]
 fn a_delayed_message_has_the_same_effect_as_a_pause() {
-    let run = lesson("lock", "late-write");
+    let run = example("lock", "late-write");
     let outcome = holds(&run);
     assert!(outcome.tally.of_kind("Refused") >= 1, "{:?}", outcome.tally);
     assert_eq!(11, file(&run).sum);

@@ -28,7 +28,6 @@ mod sentences;
 mod slots;
 mod stories;
 mod support;
-mod tour;
 mod traitors;
 mod words;
 mod zab;

@@ -10,7 +10,7 @@ use lab::protocol::Setup;
 use lab::protocols::multi_paxos::{Disk, Message, Multi, Slot, State};
 use lab::script::{Act, Action, When};
 
-use crate::support::{breaks, clean, holds, lesson, subject, variants_are_caught};
+use crate::support::{breaks, clean, example, holds, subject, variants_are_caught};
 
 /// Runs a script in which no rule may break, and returns the final state of the simulation.
 fn finish(run: &Run) -> Simulation<Multi> {
@@ -132,7 +132,7 @@ fn a_broken_mechanism_finally_breaks_a_promise() {
 fn a_stable_leader_does_not_repeat_phase_1() {
     // Messages of a replica to itself do not count.
     let (others, writes) = (2, 10);
-    let outcome = holds(&lesson("multi-paxos", "steady-state"));
+    let outcome = holds(&example("multi-paxos", "steady-state"));
     // The run ends 57 ms after the election. The leader sends heartbeats immediately and then every 15 ms.
     let heartbeats = (1 + 57 / 15) * others;
     let counted = [
@@ -147,13 +147,16 @@ fn a_stable_leader_does_not_repeat_phase_1() {
     // Each write takes one round trip.
     let after: Vec<u64> = outcome.tally.replied.values().map(|it| it.after_us).collect();
     assert_eq!(vec![2_000; 10], after);
-    breaks(&lesson("multi-paxos", "steady-state").with_variant("prepare-each-slot"), "one-prepare");
+    breaks(
+        &example("multi-paxos", "steady-state").with_variant("prepare-each-slot"),
+        "one-prepare",
+    );
 }
 
 #[test]
 fn at_most_alpha_slots_are_in_progress() {
     for alpha in [1, 4, 10] {
-        let mut run = lesson("multi-paxos", "steady-state").with("alpha", alpha);
+        let mut run = example("multi-paxos", "steady-state").with("alpha", alpha);
         for act in &mut run.script.acts {
             // Send all ten requests at once.
             if matches!(act.what, Action::Client { .. }) {
@@ -169,7 +172,7 @@ fn at_most_alpha_slots_are_in_progress() {
 
 #[test]
 fn a_new_leader_fills_gaps_and_keeps_chosen_values() {
-    let run = lesson("multi-paxos", "fill-a-gap");
+    let run = example("multi-paxos", "fill-a-gap");
     let simulation = finish(&run);
     // The log contains A, a no-op instead of B, and C.
     let all = Some((Slot(4), vec![1, 3]));
@@ -186,7 +189,7 @@ fn a_new_leader_fills_gaps_and_keeps_chosen_values() {
 
 #[test]
 fn a_chosen_value_above_a_gap_is_not_applied() {
-    let run = lesson("multi-paxos", "fill-a-gap");
+    let run = example("multi-paxos", "fill-a-gap");
     let mut simulation: Simulation<Multi> =
         TypedSubject::<Multi>::new().simulation(&run, false).unwrap();
     while simulation.now_us() < 24_000 {
@@ -200,7 +203,7 @@ fn a_chosen_value_above_a_gap_is_not_applied() {
 
 #[test]
 fn a_new_leader_proposes_the_value_of_the_highest_ballot_not_the_most_common_one() {
-    let run = lesson("multi-paxos", "highest-not-commonest");
+    let run = example("multi-paxos", "highest-not-commonest");
     assert_eq!(Some((Slot(2), vec![2])), states(&finish(&run))[0]);
     breaks(&run.clone().with_variant("commonest-value"), "highest-ballot");
     breaks(&run.with_variant("commonest-value").watching("chosen-once"), "chosen-once");
@@ -208,7 +211,7 @@ fn a_new_leader_proposes_the_value_of_the_highest_ballot_not_the_most_common_one
 
 #[test]
 fn a_replica_that_lags_behind_receives_a_snapshot() {
-    let run = lesson("multi-paxos", "lagging-replica");
+    let run = example("multi-paxos", "lagging-replica");
     let simulation = finish(&run);
     let all = Some((Slot(7), (1..=6).collect()));
     assert_eq!(vec![all.clone(), all.clone(), all], states(&simulation));
@@ -223,7 +226,7 @@ fn a_replica_that_lags_behind_receives_a_snapshot() {
 
 #[test]
 fn a_promise_contains_a_snapshot_of_discarded_slots() {
-    let run = lesson("multi-paxos", "candidate-lags");
+    let run = example("multi-paxos", "candidate-lags");
     let simulation = finish(&run);
     let all = Some((Slot(6), vec![1, 2, 3, 4, 5]));
     assert_eq!(vec![all.clone(), all.clone(), all], states(&simulation));
@@ -245,7 +248,7 @@ fn a_leader_ignores_chosen_values_from_other_replicas() {
     let split = |some: &[usize]| Action::Split(some.iter().copied().map(NodeId).collect());
     let at_us = |us, what| Act { when: When::Us(us), what };
     let (a, b, c) = (1, 2, 3);
-    let mut run = lesson("multi-paxos", "highest-not-commonest");
+    let mut run = example("multi-paxos", "highest-not-commonest");
     run.script.end.at_us = 80_000;
     run.script.acts = vec![
         // n4 leads, and A is chosen in slot 1 while n0 is isolated. n0 requests it at 34 ms.
@@ -288,7 +291,7 @@ fn a_leader_ignores_chosen_values_from_other_replicas() {
 /// n0 begins ballot 1.0, crashes before the promises arrive, and begins a new ballot.
 #[test]
 fn a_restart_never_uses_a_ballot_again() {
-    let mut run = lesson("multi-paxos", "steady-state");
+    let mut run = example("multi-paxos", "steady-state");
     let acts = [Action::Expire, Action::Crash, Action::Restart, Action::Expire];
     let acts = acts.into_iter().zip(1..).map(|(what, ms)| Act::at_ms(ms, what(NodeId(0))));
     run.script.acts = acts.collect();
@@ -299,7 +302,7 @@ fn a_restart_never_uses_a_ballot_again() {
 /// If n1 forgot its promise to n2, it would accept a proposal in ballot 1.0.
 #[test]
 fn a_restart_keeps_the_promise() {
-    let mut run = lesson("multi-paxos", "steady-state");
+    let mut run = example("multi-paxos", "steady-state");
     let write =
         |value| Action::Client { node: NodeId(0), op: "write".to_owned(), args: vec![value] };
     let cut = |from, to| Action::Cut { from: NodeId(from), to: NodeId(to) };

@@ -5,7 +5,7 @@ use lab::facade::{Detail, Run, TypedSubject};
 use lab::protocol::Setup;
 use lab::protocols::paxos::{Paxos, Value};
 
-use crate::support::{breaks, clean, holds, lesson, subject, variants_are_caught};
+use crate::support::{breaks, clean, example, holds, subject, variants_are_caught};
 
 /// The value that each process has learned.
 fn learned(run: &Run) -> Vec<Option<Value>> {
@@ -31,7 +31,7 @@ fn every_variant_is_caught() {
 
 #[test]
 fn a_proposer_uses_the_value_of_the_highest_ballot_not_the_most_common_one() {
-    let run = lesson("paxos", "highest-not-commonest");
+    let run = example("paxos", "highest-not-commonest");
     assert_eq!(Some(Value(2)), learned(&run)[0]);
     breaks(&run.clone().with_variant("commonest-value"), "highest-ballot");
     // If this rule does not end the run, two values are chosen.
@@ -40,13 +40,13 @@ fn a_proposer_uses_the_value_of_the_highest_ballot_not_the_most_common_one() {
 
 #[test]
 fn a_value_that_only_a_minority_accepted_may_come_back() {
-    let run = lesson("paxos", "minority-comes-back");
+    let run = example("paxos", "minority-comes-back");
     assert_eq!(vec![Some(Value(1)), Some(Value(1)), None], learned(&run));
 }
 
 #[test]
 fn a_value_is_not_chosen_if_a_majority_accepted_it_in_different_ballots() {
-    let run = lesson("paxos", "mixed-ballots");
+    let run = example("paxos", "mixed-ballots");
     let learned = learned(&run);
     assert_eq!((Some(Value(2)), Some(Value(2))), (learned[0], learned[2]));
     breaks(&run.with_variant("mixed-ballots"), "learned-is-chosen");
@@ -86,14 +86,14 @@ fn a_broken_mechanism_finally_chooses_two_values() {
 
 #[test]
 fn competing_proposers_overtake_each_other_forever() {
-    let outcome = holds(&lesson("paxos", "duel"));
+    let outcome = holds(&example("paxos", "duel"));
     assert_eq!(0, outcome.tally.decided);
     assert!(outcome.tally.of_kind("Prepare") > 1_000, "{:?}", outcome.tally);
 }
 
 #[test]
 fn a_distinguished_proposer_ends_the_competition() {
-    let outcome = holds(&lesson("paxos", "leader-ends-it"));
+    let outcome = holds(&example("paxos", "leader-ends-it"));
     assert_eq!(3, outcome.tally.decided);
     let first = outcome.tally.replied.values().next().unwrap();
     // Four messages: Prepare, Promise, Accept, Accepted. n0's messages to itself take no time.
@@ -102,7 +102,7 @@ fn a_distinguished_proposer_ends_the_competition() {
 
 #[test]
 fn random_delays_also_end_the_competition() {
-    let mut run = lesson("paxos", "duel");
+    let mut run = example("paxos", "duel");
     run.setup.knobs.clear();
     let ended = (0..20).filter(|&seed| {
         let outcome = subject("paxos").run(&run.clone().seeded(seed), Detail::Outcome).unwrap();

@@ -7,7 +7,7 @@ use lab::protocol::Setup;
 use lab::protocols::pbft::{Pbft, State};
 use lab::script::{Act, Action, Conduct, End, Network, Script};
 
-use crate::support::{breaks, clean, holds, lesson, subject, variants_are_caught};
+use crate::support::{breaks, clean, example, holds, subject, variants_are_caught};
 
 /// The final state and view of each replica.
 fn states(run: &Run) -> Vec<(State, u64)> {
@@ -52,7 +52,7 @@ fn every_variant_is_caught() {
 
 #[test]
 fn a_write_takes_five_messages_in_a_row() {
-    let run = lesson("pbft", "three-phases");
+    let run = example("pbft", "three-phases");
     let outcome = holds(&run);
     let kinds = ["request", "pre-prepare", "prepare", "commit", "reply"];
     assert_eq!([1, 3, 9, 12, 4], kinds.map(|kind| outcome.tally.of_kind(kind)));
@@ -62,7 +62,7 @@ fn a_write_takes_five_messages_in_a_row() {
 
 #[test]
 fn a_silent_primary_is_replaced_and_the_client_gets_its_reply() {
-    let run = lesson("pbft", "silent-primary");
+    let run = example("pbft", "silent-primary");
     assert_eq!(1, latencies(&run).len());
     assert!(states(&run)[1..].iter().all(|(state, view)| (state.value, *view) == (7, 1)));
     breaks(&run.with_variant("no-view-change"), "answered");
@@ -70,7 +70,7 @@ fn a_silent_primary_is_replaced_and_the_client_gets_its_reply() {
 
 #[test]
 fn a_crashed_primary_is_replaced_and_the_client_gets_its_reply() {
-    let mut run = lesson("pbft", "silent-primary");
+    let mut run = example("pbft", "silent-primary");
     run.script.acts[0].what = Action::Crash(NodeId(0));
     assert_eq!(1, latencies(&run).len());
     assert!(states(&run)[1..].iter().all(|(state, view)| (state.value, *view) == (7, 1)));
@@ -78,7 +78,7 @@ fn a_crashed_primary_is_replaced_and_the_client_gets_its_reply() {
 
 #[test]
 fn an_equivocating_primary_does_no_harm() {
-    let run = lesson("pbft", "equivocating-primary");
+    let run = example("pbft", "equivocating-primary");
     assert_eq!(2, latencies(&run).len());
     let states = states(&run);
     assert_eq!(states[1], states[2]);
@@ -88,7 +88,7 @@ fn an_equivocating_primary_does_no_harm() {
 
 #[test]
 fn with_quorums_of_2f_an_equivocating_primary_makes_loyal_replicas_diverge() {
-    let run = lesson("pbft", "equivocating-primary").with_variant("small-quorum");
+    let run = example("pbft", "equivocating-primary").with_variant("small-quorum");
     breaks(&run, "prepared-once");
     breaks(&run.watching("agreement"), "agreement");
 }
@@ -96,7 +96,7 @@ fn with_quorums_of_2f_an_equivocating_primary_makes_loyal_replicas_diverge() {
 /// Shows why 3f+1 replicas are necessary: with fewer replicas per traitor, the correct protocol breaks in the same way.
 #[test]
 fn two_traitors_of_four_make_loyal_replicas_diverge() {
-    let mut run = lesson("pbft", "equivocating-primary");
+    let mut run = example("pbft", "equivocating-primary");
     // Both traitors send one request to n2 and a different one to n3.
     let [even, odd] = [2, 1].map(|lie| Conduct::Script(vec![lie; 30]));
     run.script.acts[0].what = Action::Traitor { node: NodeId(0), conduct: even };
@@ -108,7 +108,7 @@ fn two_traitors_of_four_make_loyal_replicas_diverge() {
 
 #[test]
 fn a_view_change_preserves_a_prepared_request() {
-    let run = lesson("pbft", "carried-over");
+    let run = example("pbft", "carried-over");
     assert_eq!(1, latencies(&run).len(), "the first client is paused");
     for (state, view) in &states(&run)[1..] {
         assert_eq!((2, 2, 1), (state.value, state.writes, *view), "first 1 is written, then 2");
@@ -123,7 +123,7 @@ fn a_view_change_preserves_a_prepared_request() {
 
 #[test]
 fn a_new_primary_that_omits_a_prepared_request_is_rejected() {
-    let run = lesson("pbft", "lying-new-primary");
+    let run = example("pbft", "lying-new-primary");
     let states = states(&run);
     assert_eq!((2, 2), (states[2].0.writes, states[2].1));
     assert_eq!(states[2], states[3]);
@@ -134,7 +134,7 @@ fn a_new_primary_that_omits_a_prepared_request_is_rejected() {
 
 #[test]
 fn a_client_does_not_accept_a_single_reply() {
-    let run = lesson("pbft", "false-reply");
+    let run = example("pbft", "false-reply");
     assert_eq!(vec![5_000], latencies(&run));
     breaks(&run.with_variant("first-reply"), "believed-is-computed");
 }
@@ -189,7 +189,7 @@ fn every_request_takes_effect_exactly_once() {
 /// Scripts of other protocols send requests to replicas. A replica forwards them to a client.
 #[test]
 fn a_replica_forwards_a_users_request_to_a_client() {
-    let mut run = lesson("pbft", "three-phases");
+    let mut run = example("pbft", "three-phases");
     if let Action::Client { node, .. } = &mut run.script.acts[0].what {
         *node = NodeId(2);
     }

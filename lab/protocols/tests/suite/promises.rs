@@ -46,7 +46,7 @@ fn some_variants_break_only_rules_of_the_mechanism() {
         let mut variants = subject.about().variants.iter();
         let description =
             variants.find(|known| known.name == *variant).map(|known| known.description);
-        assert!(description.unwrap().contains("mechanism"), "{name} {variant}");
+        assert!(description.unwrap().contains("internal rule"), "{name} {variant}");
     }
 }
 

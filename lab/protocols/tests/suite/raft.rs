@@ -3,7 +3,7 @@
 use lab::facade::{Detail, Run};
 use lab::protocol::Setup;
 
-use crate::support::{breaks, clean, lesson, subject, variants_are_caught};
+use crate::support::{breaks, clean, example, subject, variants_are_caught};
 
 #[test]
 fn no_rule_breaks_in_a_thousand_seeds() {
@@ -66,7 +66,7 @@ fn a_broken_mechanism_finally_breaks_the_five_properties() {
 /// Raft §5.4.2.
 #[test]
 fn figure_8_an_entry_of_an_earlier_term_on_a_majority_may_be_overwritten() {
-    let run = lesson("raft", "figure-8");
+    let run = example("raft", "figure-8");
     let outcome = subject("raft").run(&run, Detail::Trace).unwrap();
     assert_eq!(None, outcome.broken);
     // Before its second crash, n0 had replicated 2@2 to n1 and n2.
@@ -84,7 +84,7 @@ fn figure_8_an_entry_of_an_earlier_term_on_a_majority_may_be_overwritten() {
     for place in 1..4 {
         assert_eq!("3:-", log(place, trace.events.len())[0], "n{place}");
     }
-    // The lesson continues until a promise breaks. If all rules end the run, the rule of the mechanism breaks first.
+    // The example continues until a promise breaks. If all rules end the run, the rule of the mechanism breaks first.
     let broken = run.with_variant("commit-old-term");
     breaks(&broken, "leader-completeness");
     let mut whole = broken;
@@ -108,7 +108,7 @@ fn last_views(run: &Run) -> Vec<lab::view::View> {
 
 #[test]
 fn a_crashed_leader_is_replaced_and_becomes_a_follower_after_its_restart() {
-    let views = last_views(&lesson("raft", "election"));
+    let views = last_views(&example("raft", "election"));
     assert_eq!(1, views.iter().filter(|view| view.role == "leader").count());
     assert_eq!("follower", views[0].role);
     let committed = |view: &lab::view::View| view.log.iter().any(|cell| cell.text.ends_with("v1"));
@@ -118,16 +118,16 @@ fn a_crashed_leader_is_replaced_and_becomes_a_follower_after_its_restart() {
 
 #[test]
 fn an_isolated_follower_receives_the_missed_entries_later() {
-    let outcome = subject("raft").run(&lesson("raft", "replication"), Detail::Outcome).unwrap();
+    let outcome = subject("raft").run(&example("raft", "replication"), Detail::Outcome).unwrap();
     assert_eq!(4, outcome.tally.replied.len(), "a majority was enough");
-    let views = last_views(&lesson("raft", "replication"));
+    let views = last_views(&example("raft", "replication"));
     assert!(views.iter().all(|view| view.log.len() == views[0].log.len() && view.log.len() >= 5));
 }
 
 /// D. Ongaro, *bug in single-server membership changes*, raft-dev, 2015.
 #[test]
 fn a_new_leader_changes_the_membership_only_after_an_entry_of_its_own_term() {
-    let run = lesson("raft", "change-too-soon");
+    let run = example("raft", "change-too-soon");
     let ours = subject("raft").run(&run, Detail::Trace).unwrap();
     assert_eq!(None, ours.broken);
     let texts = ours.trace.unwrap().events.into_iter().flat_map(|event| event.texts);

@@ -76,6 +76,7 @@ can_be_read! {
     paxos: "paxos",
     multi_paxos: "multi-paxos",
     raft: "raft",
+    multi_raft: "multi-raft",
     zab: "zab",
     isr: "isr",
     kraft: "kraft",
@@ -84,4 +85,5 @@ can_be_read! {
     gossip: "gossip",
     lock: "lock",
     commit_wait: "commit-wait",
+    bank: "bank",
 }

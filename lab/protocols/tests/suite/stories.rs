@@ -1,4 +1,4 @@
-//! Stories contain only readable sentences: in all lessons of all protocols, and in a few seeds.
+//! Stories contain only readable sentences: in all examples of all protocols, and in a few seeds.
 
 use lab::check::setup_of;
 use lab::facade::{Detail, Run, Subject};
@@ -45,8 +45,8 @@ fn is_prose(subject: &dyn Subject, run: &Run) {
 fn a_story_contains_no_debug_output() {
     for &subject in registry::PROTOCOLS {
         let about = subject.about();
-        for lesson in about.lessons {
-            is_prose(subject, &(lesson.run)());
+        for example in about.examples {
+            is_prose(subject, &(example.run)());
         }
         for seed in 0..4 {
             is_prose(subject, &subject.generate(&Setup { seed, ..Setup::default() }).unwrap());

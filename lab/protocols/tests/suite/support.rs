@@ -12,10 +12,10 @@ pub(crate) fn subject(name: &str) -> &'static dyn Subject {
     find(name).unwrap()
 }
 
-/// Returns the lesson with this name.
-pub(crate) fn lesson(name: &str, lesson: &str) -> Run {
-    let lessons = subject(name).about().lessons;
-    (lessons.iter().find(|known| known.name == lesson).unwrap().run)()
+/// Returns the example with this name.
+pub(crate) fn example(name: &str, example: &str) -> Run {
+    let examples = subject(name).about().examples;
+    (examples.iter().find(|known| known.name == example).unwrap().run)()
 }
 
 /// Checks that no rule breaks in a run.

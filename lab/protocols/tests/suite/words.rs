@@ -194,7 +194,7 @@ fn a_story_lists_broken_rules_below_their_events() {
             for first in &outcome.all_broken {
                 let place = usize::try_from(first.event).unwrap();
                 let kind = match first.kind {
-                    Some(RuleKind::Mechanism) => " (mechanism)",
+                    Some(RuleKind::Mechanism) => " (internal rule)",
                     _ => "",
                 };
                 let line = format!("BREAKS {}{kind}: {}", first.broken.rule, first.broken.what);

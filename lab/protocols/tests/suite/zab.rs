@@ -7,7 +7,7 @@ use lab::process::RequestId;
 use lab::protocol::Setup;
 use lab::protocols::zab::{Disk, Zab, Zxid};
 
-use crate::support::{breaks, clean, holds, lesson, subject, variants_are_caught};
+use crate::support::{breaks, clean, example, holds, subject, variants_are_caught};
 
 /// The final state of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -121,7 +121,7 @@ fn filling_slots_separately_breaks_only_the_primary_order() {
 
 #[test]
 fn two_writes_in_progress_depend_on_each_other() {
-    let run = lesson("zab", "four-phases");
+    let run = example("zab", "four-phases");
     let outcome = holds(&run);
     // Messages of n2 to itself do not count.
     for kind in ["CEPOCH", "NEWEPOCH", "ACK-E", "NEWLEADER", "ACK-LD", "COMMIT-LD"] {
@@ -139,7 +139,7 @@ fn two_writes_in_progress_depend_on_each_other() {
 
 #[test]
 fn the_next_primary_keeps_a_proposal_that_one_of_its_quorum_accepted() {
-    let run = lesson("zab", "dies-before-commit");
+    let run = example("zab", "dies-before-commit");
     let outcome = holds(&run);
     // The client gets no response, although its write was executed.
     assert!(!answered(&outcome, 0) && answered(&outcome, 1));
@@ -153,7 +153,7 @@ fn the_next_primary_keeps_a_proposal_that_one_of_its_quorum_accepted() {
 
 #[test]
 fn an_old_leader_truncates_its_history_when_it_comes_back() {
-    let run = lesson("zab", "old-leader-truncates");
+    let run = example("zab", "old-leader-truncates");
     let outcome = holds(&run);
     assert!(!answered(&outcome, 0) && answered(&outcome, 1) && answered(&outcome, 2));
     let (ends, disks) = ends(&run);
@@ -165,7 +165,7 @@ fn an_old_leader_truncates_its_history_when_it_comes_back() {
 
 #[test]
 fn the_later_current_epoch_wins_not_the_longer_history() {
-    let run = lesson("zab", "latest-not-longest");
+    let run = example("zab", "latest-not-longest");
     let (ends, _) = ends(&run);
     assert_eq!((end(&[(2, 1)], 8), end(&[(2, 1)], 8)), (ends[1].clone(), ends[2].clone()));
     let longest = run.with_variant("longest-history");
@@ -177,7 +177,7 @@ fn the_later_current_epoch_wins_not_the_longer_history() {
 /// Figure 1 of the paper: C is delivered, and then B, which was computed after A.
 #[test]
 fn proposals_of_one_primary_are_kept_in_order_or_not_at_all() {
-    let run = lesson("zab", "primary-order");
+    let run = example("zab", "primary-order");
     let outcome = holds(&run);
     assert!(!answered(&outcome, 0) && !answered(&outcome, 1) && answered(&outcome, 3));
     let (ends, _) = ends(&run);
@@ -195,7 +195,7 @@ fn proposals_of_one_primary_are_kept_in_order_or_not_at_all() {
 
 #[test]
 fn epochs_distinguish_the_proposals_of_two_primaries() {
-    let run = lesson("zab", "why-epochs");
+    let run = example("zab", "why-epochs");
     let outcome = holds(&run);
     assert!(!answered(&outcome, 0) && answered(&outcome, 1));
     assert!((0..3).all(|place| ends(&run).0[place] == end(&[(2, 1)], 2)));

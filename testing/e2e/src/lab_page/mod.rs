@@ -22,7 +22,8 @@ pub const LATER: Duration = Duration::from_secs(120);
 #[derive(Debug)]
 pub struct Lab {
     process: Child,
-    url: String,
+    /// The address that it has printed.
+    pub url: String,
 }
 
 impl Lab {
@@ -52,9 +53,13 @@ impl Lab {
         Ok(lab)
     }
 
-    /// Opens the page and waits until it is ready.
+    /// Opens the page with all controls, and waits until it is ready.
     pub fn visit(&self, browser: &Browser) -> Result<()> {
-        browser.open(&self.url)?;
+        browser.open(&if self.url.ends_with('/') {
+            format!("{}lab.html", self.url)
+        } else {
+            self.url.clone()
+        })?;
         ready(browser)
     }
 }
@@ -98,12 +103,12 @@ pub fn load_long(browser: &Browser, processes: u64, events: u64) -> Result<f64> 
 /// Returns a script without faults and client requests. Messages take a random time within `delay_us`. The run ends
 /// after `events` events or at the time `at_us`.
 fn script(delay_us: (u64, u64), events: u64, at_us: u64) -> Value {
-    let weather = json!({
+    let network = json!({
         "delay_us_min": delay_us.0, "delay_us_max": delay_us.1, "slow_per_mille": 0, "drop_per_mille": 0,
         "duplicate_per_mille": 0, "in_order": false, "map": "room",
     });
     let end = json!({ "events": events, "at_us": at_us });
-    json!({ "weather": weather, "acts": [], "end": end, "calm_from_us": null })
+    json!({ "network": network, "acts": [], "end": end, "calm_from_us": null })
 }
 
 /// Lets the server compute a run, and shows it. Returns how long this took, in milliseconds.

@@ -18,6 +18,7 @@ mod record;
 mod repair;
 mod resizes;
 mod routes;
+pub mod showcase;
 mod split;
 mod split_reads;
 mod turn;

@@ -20,8 +20,8 @@ const SEEDS_AT_ONCE: u64 = 500;
 /// The arguments of `check` and `shrink`.
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
-A rule is either a promise to the users of the protocol, or a part of its
-mechanism. A mistake usually breaks the mechanism first. The search then goes on
+A rule is either a promise to the users of the protocol, or an internal one.
+A mistake usually breaks an internal rule first. The search then goes on
 until a promise is broken. It tries up to 10,000 more seeds and 10,000,000
 events, even if --seeds is lower. With --rule, it searches only for this rule.
 
@@ -97,11 +97,11 @@ impl CheckArgs {
         };
         let text = match &found.beyond {
             Some(Beyond { mechanism, seeds, events, .. }) if found.fell_back() => format!(
-                "Seed {seed} breaks {mechanism}, a rule of the mechanism. The search went on{beyond} \
+                "Seed {seed} breaks {mechanism}, an internal rule. The search went on{beyond} \
                  to find a broken promise, but found none in {seeds} seeds and {events} events."
             ),
             Some(Beyond { mechanism, seed: first, .. }) if *first != seed => format!(
-                "Seed {first} breaks {mechanism}, a rule of the mechanism. The search went on{beyond} \
+                "Seed {first} breaks {mechanism}, an internal rule. The search went on{beyond} \
                  until a promise was broken."
             ),
             _ if last > seed => format!(

@@ -53,7 +53,7 @@ impl PageArgs {
     /// Serves the page until the process receives a signal.
     pub(super) async fn run(self) -> Result<()> {
         let trace = self.trace.map(open).transpose()?;
-        let fragment = if trace.is_some() { "#trace" } else { "" };
+        let fragment = if trace.is_some() { "lab.html#trace" } else { "" };
         let address = self.listen.unwrap_or(ADDRESS);
         let listener = TcpListener::bind(address).map_err(|error| {
             Exit::io(format!(

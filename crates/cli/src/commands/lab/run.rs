@@ -20,7 +20,7 @@ const CONFIGURATIONS_MAX: usize = 20_000;
 #[command(after_help = "\
 Examples:
   quorate lab run raft --seed 7
-  quorate lab run raft --lesson figure-8 --broken commit-old-term
+  quorate lab run raft --example figure-8 --broken commit-old-term
   quorate lab run paxos --faults none --set leader=1
   quorate lab shrink paxos --broken forget-promise -w json > smallest.json
   quorate lab run paxos --faults smallest.json    repeat exactly this run
@@ -39,9 +39,9 @@ pub(super) struct RunArgs {
     /// with a script. --broken adds a mistake to the run, and --rule replaces the rules that end it.
     #[arg(long, value_name = "seed|none|FILE", default_value = "seed")]
     faults: String,
-    /// Show a lesson: a prepared run that demonstrates a property of the protocol
+    /// Show an example: a prepared run that demonstrates a property of the protocol
     #[arg(long, value_name = "NAME", conflicts_with_all = ["faults", "n", "seed", "set"])]
-    lesson: Option<String>,
+    example: Option<String>,
     /// Print all events, including those without effect, such as heartbeats
     #[arg(long)]
     idle: bool,
@@ -69,8 +69,8 @@ impl RunArgs {
 
     fn build_run(&self, subject: &dyn Subject) -> Result<Run> {
         let setup = self.setup.setup(self.seed.unwrap_or(1))?;
-        if let Some(name) = &self.lesson {
-            return lesson(subject, name, setup);
+        if let Some(name) = &self.example {
+            return example(subject, name, setup);
         }
         let setup = setup.until_promise_breaks(subject.about());
         match self.faults.as_str() {
@@ -129,10 +129,10 @@ impl RunArgs {
     }
 }
 
-fn lesson(subject: &dyn Subject, name: &str, setup: Setup) -> Result<Run> {
-    let lessons = subject.about().lessons;
-    let known = lessons.iter().find(|known| known.name == name).ok_or_else(|| {
-        invalid(RunError::unknown("lesson", name, lessons.iter().map(|known| known.name)))
+fn example(subject: &dyn Subject, name: &str, setup: Setup) -> Result<Run> {
+    let examples = subject.about().examples;
+    let known = examples.iter().find(|known| known.name == name).ok_or_else(|| {
+        invalid(RunError::unknown("example", name, examples.iter().map(|known| known.name)))
     })?;
     let mut run = (known.run)();
     run.setup.variants.extend(setup.variants);
@@ -152,7 +152,7 @@ pub(super) fn describe(
     let mut text = trace
         .map_or_else(String::new, |trace| story::format_trace(trace, &outcome.all_broken, events));
     text += &format!(
-        "{} events, {} messages, {} ms, digest {}\n",
+        "{} events, {} messages, {} ms, checksum {}\n",
         outcome.events,
         outcome.tally.sent,
         outcome.at_us / 1000,
@@ -202,7 +202,7 @@ impl FlpArgs {
                 "{} stages, {} steps ({} for each process, including the first), {} messages \
                  sent, {} of them not delivered yet. All messages sent before stage {} were \
                  delivered, and no process crashed. Still, the processes have not decided, and both \
-                 decisions are possible. An independent check has replayed the schedule: digest {}. \
+                 decisions are possible. An independent check has replayed the schedule: checksum {}. \
                  This is the finite start of a run that never decides. It is not a proof.",
                 verified.stages,
                 verified.steps,

@@ -14,7 +14,7 @@ use std::time::Duration;
 use crate::facade::Run;
 use crate::process::{Effect, Input, NodeId, RequestId};
 use crate::protocol::{
-    About, Acknowledged, Clocks, FaultModel, Knob, Lesson, Node, Nodes, Operation, Protocol, Rule,
+    About, Acknowledged, Clocks, Example, FaultModel, Knob, Node, Nodes, Operation, Protocol, Rule,
     Seen, Setup, Variant, Verdict,
 };
 use crate::rng::Rng;
@@ -110,7 +110,7 @@ impl Protocol for CommitWait {
             length_us: 400_000,
             ..FaultModel::CRASHES
         },
-        lessons: LESSONS,
+        examples: EXAMPLES,
     };
 
     fn new(setup: &Setup) -> Self {
@@ -230,7 +230,7 @@ impl Protocol for CommitWait {
     }
 }
 
-const LESSONS: &[Lesson] = &[Lesson {
+const EXAMPLES: &[Example] = &[Example {
     name: "two-clocks",
     description: "n0's clock is fast and n1's clock is slow. A client gets a response from n0 and \
                   then sends a request to n1. n0 responds only when its timestamp has passed on \

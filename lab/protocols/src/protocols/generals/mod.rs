@@ -60,9 +60,9 @@ impl fmt::Display for Order {
 }
 
 const RULES: &[Rule] = &[
-    Rule::promise("ic1", "All loyal lieutenants obey the same order."),
+    Rule::promise("same-order", "All loyal lieutenants obey the same order."),
     Rule::promise(
-        "ic2",
+        "obey-loyal-commander",
         "If the commanding general is loyal, then every loyal lieutenant obeys the order he sends.",
     ),
     Rule::eventual("all-decide", "Every loyal lieutenant decides."),
@@ -134,14 +134,14 @@ impl Memory {
             return;
         }
         let (first, first_order) = *self.obeyed.get_or_insert((node, order));
-        verdict.require("ic1", first_order == order, || {
+        verdict.require("same-order", first_order == order, || {
             format!(
                 "{first} obeys the order to {first_order}, but {node} obeys the order to {order}"
             )
         });
         let ordered = self.ordered.unwrap_or_default();
         let loyal = !self.traitors.contains(&COMMANDER);
-        verdict.require("ic2", !loyal || ordered == order, || {
+        verdict.require("obey-loyal-commander", !loyal || ordered == order, || {
             format!(
                 "{node} obeys the order to {order}, but the loyal commander ordered to {ordered}"
             )

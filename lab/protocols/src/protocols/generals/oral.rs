@@ -11,7 +11,7 @@ use super::{
 };
 use crate::facade::Run;
 use crate::process::{Input, InputOf, NodeId, Now, Out, Process};
-use crate::protocol::{About, Clients, Lesson, Nodes, Protocol, Seen, Setup, Variant, Verdict};
+use crate::protocol::{About, Clients, Example, Nodes, Protocol, Seen, Setup, Variant, Verdict};
 use crate::rng::Rng;
 use crate::script::{Act, Action, Conduct, End, Network, Script};
 use crate::swarm;
@@ -231,7 +231,7 @@ impl Protocol for Oral {
         operations: OPERATIONS,
         nodes: Nodes { min: 2, default: 4, max: 10 },
         fault_model: FAULT_MODEL,
-        lessons: LESSONS,
+        examples: EXAMPLES,
     };
 
     fn new(setup: &Setup) -> Self {
@@ -310,26 +310,26 @@ impl Protocol for Oral {
     }
 }
 
-const LESSONS: &[Lesson] = &[
-    Lesson {
+const EXAMPLES: &[Example] = &[
+    Example {
         name: "four-and-one-lieutenant",
         description: "n3 is a traitor and reports the opposite of the order that it received. The \
                       majority of the three values is still the commander's order.",
         run: || traitor(4, 3),
     },
-    Lesson {
+    Example {
         name: "four-and-the-commander",
         description: "The commander is the traitor and sends different orders. The lieutenants \
                       exchange the orders that they received, so all of them see the same three \
                       values.",
         run: || traitor(4, 0),
     },
-    Lesson {
+    Example {
         name: "three-and-one",
         description: "There are only three generals. n1 receives \"attack\" from the commander and \
                       a report of \"retreat\" from n2, and cannot find out which of them lies. \
                       There is no majority, so n1 retreats. The commander was loyal, so this \
-                      breaks IC2.",
+                      breaks obey-loyal-commander.",
         run: || traitor(3, 2),
     },
 ];

@@ -11,7 +11,7 @@ use super::{
 use crate::digest::Digest;
 use crate::facade::Run;
 use crate::process::{Input, InputOf, NodeId, Now, Out, Process};
-use crate::protocol::{About, Clients, Lesson, Nodes, Protocol, Seen, Setup, Variant, Verdict};
+use crate::protocol::{About, Clients, Example, Nodes, Protocol, Seen, Setup, Variant, Verdict};
 use crate::rng::Rng;
 use crate::script::{Act, Action, Conduct, End, Network, Script};
 use crate::swarm;
@@ -217,7 +217,7 @@ impl Protocol for Signed {
         operations: OPERATIONS,
         nodes: Nodes { min: 2, default: 3, max: 10 },
         fault_model: FAULT_MODEL,
-        lessons: LESSONS,
+        examples: EXAMPLES,
     };
 
     fn new(setup: &Setup) -> Self {
@@ -318,7 +318,7 @@ impl Signed {
     }
 }
 
-const LESSONS: &[Lesson] = &[Lesson {
+const EXAMPLES: &[Example] = &[Example {
     name: "three-and-the-commander",
     description: "The commander signs two different orders. The lieutenants exchange them. Both \
                   find out that the commander is a traitor, and both retreat.",

@@ -2,7 +2,7 @@
 //!
 #![doc = include_str!("essay.md")]
 
-mod lessons;
+mod examples;
 mod process;
 mod rules;
 mod slots;
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use crate::process::NodeId;
 use crate::protocol::{
-    About, Acknowledged, FaultModel, Knob, Lesson, Node, Nodes, Operation, Protocol, Rule, Seen,
+    About, Acknowledged, Example, FaultModel, Knob, Node, Nodes, Operation, Protocol, Rule, Seen,
     Setup, Variant, Verdict,
 };
 use crate::rng::Rng;
@@ -63,8 +63,8 @@ const VARIANTS: &[Variant] = &[
     Variant::new(
         "minority-elects",
         "A replica needs one vote less than a majority. Writes that are lost because of this are \
-         lost in a failover, which the protocol allows. Searches therefore find only a broken rule \
-         of the mechanism.",
+         lost in a failover, which the protocol allows. Searches therefore find only a broken \
+         internal rule.",
         1_000,
     ),
     Variant::new(
@@ -106,7 +106,7 @@ impl Protocol for Gossiping {
         }],
         nodes: Nodes { min: 6, default: 6, max: 9 },
         fault_model: FaultModel { requests: 12, ..FaultModel::CRASHES },
-        lessons: LESSONS,
+        examples: EXAMPLES,
     };
 
     fn new(setup: &Setup) -> Self {
@@ -167,24 +167,24 @@ impl Protocol for Gossiping {
     }
 }
 
-const LESSONS: &[Lesson] = &[
-    Lesson {
+const EXAMPLES: &[Example] = &[
+    Example {
         name: "acknowledged-and-lost",
         description: "A master acknowledges a write and crashes before its replica has received \
                       it. The replica is elected. The write is lost, although the client was told \
                       that it is stored.",
-        run: lessons::acknowledged_and_lost,
+        run: examples::acknowledged_and_lost,
     },
-    Lesson {
+    Example {
         name: "minority",
         description: "A master is cut off from all others, together with a client. It accepts \
                       writes until it notices this. When it comes back, it deletes them.",
-        run: lessons::minority,
+        run: examples::minority,
     },
-    Lesson {
+    Example {
         name: "failover",
         description: "A master crashes when no write is in progress. Its replica takes over, \
                       nothing is lost, and the old master comes back as a replica.",
-        run: lessons::failover,
+        run: examples::failover,
     },
 ];

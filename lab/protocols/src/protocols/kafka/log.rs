@@ -51,7 +51,7 @@ pub struct Record {
 
 impl fmt::Display for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.content, self.epoch)
+        write!(f, "{} (epoch {})", self.content, self.epoch)
     }
 }
 

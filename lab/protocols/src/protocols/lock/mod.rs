@@ -4,7 +4,7 @@
 //!
 #![doc = include_str!("essay.md")]
 
-mod lessons;
+mod examples;
 mod process;
 mod rules;
 
@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use crate::process::NodeId;
 use crate::protocol::{
-    About, Acknowledged, Clients, FaultModel, Knob, Lesson, Node, Nodes, Operation, Protocol, Rule,
-    Seen, Setup, Variant, Verdict,
+    About, Acknowledged, Clients, Example, FaultModel, Knob, Node, Nodes, Operation, Protocol,
+    Rule, Seen, Setup, Variant, Verdict,
 };
 use crate::rng::Rng;
 use crate::script::Action;
@@ -107,7 +107,7 @@ impl Protocol for Lock {
         }],
         nodes: Nodes { min: 3, default: 5, max: 9 },
         fault_model: FaultModel { early_timers: false, requests: 10, ..FaultModel::CRASHES },
-        lessons: LESSONS,
+        examples: EXAMPLES,
     };
 
     fn new(setup: &Setup) -> Self {
@@ -192,18 +192,18 @@ impl Protocol for Lock {
     }
 }
 
-const LESSONS: &[Lesson] = &[
-    Lesson {
+const EXAMPLES: &[Example] = &[
+    Example {
         name: "paused-holder",
         description: "n2 is paused while it holds the lock. Its lease ends, and n3 acquires the \
                       lock and writes. n2 resumes and sends the write that it computed before. The \
                       file server refuses it because the token is stale, and n2 starts again.",
-        run: lessons::paused_holder,
+        run: examples::paused_holder,
     },
-    Lesson {
+    Example {
         name: "late-write",
         description: "No process is paused, but n2's write takes longer than the lease to arrive. \
                       The file server refuses it as well.",
-        run: lessons::late_write,
+        run: examples::late_write,
     },
 ];

@@ -106,7 +106,7 @@ pub(super) const VARIANTS: &[Variant] = &[
         "reuse-ballot",
         "A proposer does not store its last ballot on disk, so it uses the ballot again after a \
          restart. This causes a loss only if a message of the first use arrives after the second \
-         use was answered. Searches therefore find only a broken rule of the mechanism.",
+         use was answered. Searches therefore find only a broken internal rule.",
         200,
     ),
     Variant::new(

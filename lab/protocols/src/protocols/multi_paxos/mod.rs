@@ -4,9 +4,9 @@
 #![doc = include_str!("essay.md")]
 
 mod about;
+mod examples;
 mod leader;
 mod learner;
-mod lessons;
 mod message;
 mod process;
 mod rules;
@@ -21,8 +21,8 @@ use std::time::Duration;
 
 use crate::process::NodeId;
 use crate::protocol::{
-    About, Acknowledged, FaultModel, Lesson, Node, Nodes, Operation, Protocol, Seen, Setup, TooLow,
-    Verdict,
+    About, Acknowledged, Example, FaultModel, Node, Nodes, Operation, Protocol, Seen, Setup,
+    TooLow, Verdict,
 };
 use crate::rng::Rng;
 use crate::script::{Act, Action, Script};
@@ -61,7 +61,7 @@ impl Protocol for Multi {
         }],
         nodes: Nodes { min: 1, default: 5, max: 9 },
         fault_model: FaultModel { requests: 12, ..FaultModel::CRASHES },
-        lessons: LESSONS,
+        examples: EXAMPLES,
     };
 
     fn new(setup: &Setup) -> Self {
@@ -213,38 +213,38 @@ fn view_of(process: &MultiPaxos, disk: &Disk) -> View {
     View { role, ..view }.with("applied", process.state())
 }
 
-const LESSONS: &[Lesson] = &[
-    Lesson {
+const EXAMPLES: &[Example] = &[
+    Example {
         name: "steady-state",
         description: "The leader runs phase 1 once for all slots. Ten writes follow, and each \
                       needs only phase 2: it is chosen one round trip after the request.",
-        run: lessons::steady_state,
+        run: examples::steady_state,
     },
-    Lesson {
+    Example {
         name: "fill-a-gap",
         description: "C is chosen in slot 3, but no other replica received n0's proposal of B in \
                       slot 2. So C cannot be applied. Then n0 crashes. The promises to n1 contain \
                       C but nothing for slot 2. n1 fills slot 2 with a no-op and applies both \
                       slots.",
-        run: lessons::fill_a_gap,
+        run: examples::fill_a_gap,
     },
-    Lesson {
+    Example {
         name: "highest-not-commonest",
         description: "n2, n3 and n4 choose B in slot 1. Then n0 prepares a ballot with n0, n1 and \
                       n2. Two of the three promises contain A. One contains B in a higher ballot, \
                       so n0 proposes B.",
-        run: lessons::highest_not_commonest,
+        run: examples::highest_not_commonest,
     },
-    Lesson {
+    Example {
         name: "lagging-replica",
         description: "n2 misses six writes, and the others have already discarded the first four. \
                       n2 receives a snapshot of these four, and the other two writes one by one.",
-        run: lessons::lagging_replica,
+        run: examples::lagging_replica,
     },
-    Lesson {
+    Example {
         name: "candidate-lags",
         description: "n2 has missed four writes and becomes the next leader. n1 has discarded \
                       these writes, so its promise contains a snapshot. n2 proposes D in slot 5.",
-        run: lessons::candidate_lags,
+        run: examples::candidate_lags,
     },
 ];

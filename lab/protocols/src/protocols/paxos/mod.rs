@@ -2,7 +2,7 @@
 //!
 #![doc = include_str!("essay.md")]
 
-mod lessons;
+mod examples;
 mod process;
 mod rules;
 
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crate::process::NodeId;
 use crate::protocol::{
-    About, Acknowledged, FaultModel, Knob, Lesson, Node, Nodes, Operation, Protocol, Rule, Seen,
+    About, Acknowledged, Example, FaultModel, Knob, Node, Nodes, Operation, Protocol, Rule, Seen,
     Setup, Variant, Verdict,
 };
 use crate::rng::Rng;
@@ -101,7 +101,7 @@ const VARIANTS: &[Variant] = &[
             "reuse-ballot",
             "A proposer does not store its last ballot on disk, so it uses the ballot again after \
              a restart. This causes a loss only if a message of the first use arrives after the \
-             second use was answered. Searches therefore find only a broken rule of the mechanism.",
+             second use was answered. Searches therefore find only a broken internal rule.",
             1_000,
         )
     },
@@ -171,7 +171,7 @@ impl Protocol for Paxos {
         }],
         nodes: Nodes { min: 1, default: 5, max: 9 },
         fault_model: FaultModel::CRASHES,
-        lessons: LESSONS,
+        examples: EXAMPLES,
     };
 
     fn new(setup: &Setup) -> Self {
@@ -265,36 +265,36 @@ impl Protocol for Paxos {
     }
 }
 
-const LESSONS: &[Lesson] = &[
-    Lesson {
+const EXAMPLES: &[Example] = &[
+    Example {
         name: "highest-not-commonest",
         description: "n2, n3 and n4 choose v2. Then n0 prepares a ballot with n0, n1 and n2. Two \
                       of the three promises contain v1. One contains v2 in a higher ballot, so n0 \
                       proposes v2.",
-        run: lessons::highest_not_commonest,
+        run: examples::highest_not_commonest,
     },
-    Lesson {
+    Example {
         name: "minority-comes-back",
         description: "Only n0 accepted v1. Later n1 wants to propose v2, but finds v1 in a promise \
                       and proposes v1.",
-        run: lessons::minority_comes_back,
+        run: examples::minority_comes_back,
     },
-    Lesson {
+    Example {
         name: "mixed-ballots",
         description: "Two of three acceptors have accepted v1, but in different ballots. So v1 is \
                       not chosen, and v2 is chosen later.",
-        run: lessons::mixed_ballots,
+        run: examples::mixed_ballots,
     },
-    Lesson {
+    Example {
         name: "duel",
         description: "Two proposers that do not wait overtake each other forever. No value is ever \
                       chosen.",
-        run: lessons::duel,
+        run: examples::duel,
     },
-    Lesson {
+    Example {
         name: "leader-ends-it",
         description: "The same run with a distinguished proposer. A value is chosen after two \
                       round trips.",
-        run: lessons::leader_ends_it,
+        run: examples::leader_ends_it,
     },
 ];

@@ -45,7 +45,7 @@ pub struct Proposal {
 
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.value, self.ballot)
+        write!(f, "{} (ballot {})", self.value, self.ballot)
     }
 }
 

@@ -4,8 +4,8 @@
 
 mod checkpoint;
 mod client;
+mod examples;
 mod forge;
-mod lessons;
 mod message;
 mod process;
 mod replica;
@@ -25,8 +25,8 @@ use std::time::Duration;
 
 use crate::process::NodeId;
 use crate::protocol::{
-    About, Acknowledged, Clients, FaultModel, Knob, Lesson, Node, Nodes, Operation, Protocol, Rule,
-    Seen, Setup, Traitors, Variant, Verdict,
+    About, Acknowledged, Clients, Example, FaultModel, Knob, Node, Nodes, Operation, Protocol,
+    Rule, Seen, Setup, Traitors, Variant, Verdict,
 };
 use crate::rng::Rng;
 use crate::script::{Action, Script};
@@ -108,14 +108,14 @@ const VARIANTS: &[Variant] = &[
     Variant::new(
         "mixed-views",
         "A replica counts commits of different views together. Two replicas can diverge only with \
-         a traitor and four views. Searches therefore find only a broken rule of the mechanism.",
+         a traitor and four views. Searches therefore find only a broken internal rule.",
         1_000,
     ),
     Variant::new(
         "accept-twice",
         "A backup accepts a second pre-prepare for the same view and sequence number. Replicas \
          diverge only if one of them prepares both requests in time. Searches therefore find only \
-         a broken rule of the mechanism.",
+         a broken internal rule.",
         1_000,
     ),
     Variant::new(
@@ -222,7 +222,7 @@ impl Protocol for Pbft {
             requests: 10,
             ..FaultModel::CRASHES
         },
-        lessons: LESSONS,
+        examples: EXAMPLES,
     };
 
     fn new(setup: &Setup) -> Self {
@@ -361,45 +361,45 @@ fn cell(seq: Seq, slot: &Slot, executed: Seq) -> Option<Cell> {
     Some(Cell { at: seq.0, text, state })
 }
 
-const LESSONS: &[Lesson] = &[
-    Lesson {
+const EXAMPLES: &[Example] = &[
+    Example {
         name: "three-phases",
         description: "All replicas are non-faulty. From the request to the reply there are five \
                       messages in a row: request, pre-prepare, prepare, commit and reply. Four \
                       replicas need 28 messages to write one value.",
-        run: lessons::three_phases,
+        run: examples::three_phases,
     },
-    Lesson {
+    Example {
         name: "silent-primary",
         description: "n0 sends no messages. The client sends its request to all replicas, the \
                       timers of the backups run out, and n1 becomes the primary of view 1.",
-        run: lessons::silent_primary,
+        run: examples::silent_primary,
     },
-    Lesson {
+    Example {
         name: "equivocating-primary",
         description: "n0 assigns number 1 to one request in its message to n1, and to a different \
                       request in its message to n2. Neither request gets a quorum, and both are \
                       executed in view 1. With `small-quorum`, n1 and n2 diverge.",
-        run: lessons::equivocating_primary,
+        run: examples::equivocating_primary,
     },
-    Lesson {
+    Example {
         name: "carried-over",
         description: "Only n3 has executed the write of 1 when n0 stops. The certificates in the \
                       view-changes force n1 to propose it again with number 1 in view 1. The \
                       request of n5 gets number 2.",
-        run: lessons::carried_over,
+        run: examples::carried_over,
     },
-    Lesson {
+    Example {
         name: "lying-new-primary",
         description: "As in `carried-over`, but n1 lies and assigns number 1 to the write of 2. \
                       The backups compute the correct result themselves, reject the message, and \
                       move on to view 2.",
-        run: lessons::lying_new_primary,
+        run: examples::lying_new_primary,
     },
-    Lesson {
+    Example {
         name: "false-reply",
         description: "The first reply comes from a traitor and is false. The client waits until \
                       two replies are equal.",
-        run: lessons::false_reply,
+        run: examples::false_reply,
     },
 ];

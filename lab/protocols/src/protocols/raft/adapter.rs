@@ -3,6 +3,7 @@
 //! The core does no I/O. It returns what has to be sent, written and applied, and the replica does it. In the store,
 //! the crate `node` has this task. Here, a timer stands for the time that a write to disk takes.
 
+use std::collections::BTreeSet;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -226,6 +227,8 @@ pub(crate) struct Replica {
     parked: Vec<(RequestId, Command)>,
     /// The reason why the replica has stopped for good.
     halted: Option<String>,
+    /// The votes that it has received from others, for display.
+    votes: BTreeSet<(Term, ReplicaId)>,
 }
 
 impl Process for Replica {
@@ -243,6 +246,10 @@ impl Process for Replica {
             Input::Start | Input::Restart => self.begin(now.local, out),
             Input::Message { message: Packet::Raft(message, state), .. } => {
                 self.staged = state.or_else(|| self.staged.take());
+                if let Body::VoteResponse { granted: true, .. } = message.body {
+                    self.votes.retain(|&(term, _)| term >= message.term);
+                    self.votes.insert((message.term, message.from));
+                }
                 self.step_core(now.local, CoreInput::Receive(*message));
             }
             Input::Message { message: Packet::Forwarded(id, command), .. }
@@ -305,6 +312,7 @@ impl Replica {
             reading: Vec::new(),
             parked: Vec::new(),
             halted: None,
+            votes: BTreeSet::new(),
         }
     }
 
@@ -523,7 +531,7 @@ impl Replica {
         let log = self.log(disk);
         let cell = |entry: &Entry| Cell {
             at: entry.index.0,
-            text: format!("{}:{}", entry.term, words::text(&entry.payload)),
+            text: format!("{} (term {})", words::text(&entry.payload), entry.term),
             state: match entry.index {
                 index if index <= core.committed() => CellState::Committed,
                 index if disk.entries.get(&index) == Some(entry) => CellState::Durable,
@@ -531,12 +539,17 @@ impl Replica {
             },
         };
         let skip = log.len().saturating_sub(CELLS_MAX);
-        let view = View {
+        let mut view = View {
             role,
             term: format!("term {}", core.term()),
             log: log.values().skip(skip).map(cell).collect(),
             ..View::default()
         };
+        if matches!(core.role(), lab_raft::RoleKind::Candidate | lab_raft::RoleKind::Leader) {
+            let votes = 1 + self.votes.iter().filter(|(term, _)| *term == core.term()).count();
+            view = view
+                .with("votes", format!("{votes} of {}", core.membership().voters.len().max(votes)));
+        }
         let vote = core.vote().map_or_else(|| "none".to_owned(), |vote| node(vote).to_string());
         view.with("voted for", vote)
             .with("committed up to", core.committed())
@@ -548,7 +561,7 @@ impl Replica {
 pub(super) fn disk_view(disk: &Disk) -> View {
     let cell = |entry: &Entry| Cell {
         at: entry.index.0,
-        text: format!("{}:{}", entry.term, words::text(&entry.payload)),
+        text: format!("{} (term {})", words::text(&entry.payload), entry.term),
         state: CellState::Durable,
     };
     let skip = disk.entries.len().saturating_sub(CELLS_MAX);

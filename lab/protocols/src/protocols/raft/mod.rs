@@ -10,7 +10,8 @@
 //! Raft until a run activates one of the mistakes. The store itself is built without them.
 
 mod adapter;
-mod lessons;
+pub(crate) mod bank;
+mod examples;
 mod observer;
 mod rules;
 mod words;
@@ -19,7 +20,7 @@ use std::time::Duration;
 
 use crate::facade::{Detail, Outcome, Run, RunError, Subject, TypedSubject};
 use crate::protocol::{
-    About, Clients, FaultModel, Knob, Lesson, Nodes, Operation, Rule, Setup, Variant,
+    About, Clients, Example, FaultModel, Knob, Nodes, Operation, Rule, Setup, Variant,
 };
 
 /// For each variant, the name of the comment in the sources of `raft` that describes the mistake.
@@ -90,7 +91,7 @@ const ABOUT: About = About {
     operations: OPERATIONS,
     nodes: Nodes { min: 1, default: 3, max: 9 },
     fault_model: FaultModel { length_us: 2_000_000, requests: 30, ..FaultModel::CRASHES },
-    lessons: LESSONS,
+    examples: EXAMPLES,
 };
 
 const RULES: &[Rule] = &[
@@ -215,8 +216,8 @@ const VARIANTS: &[Variant] = &[
     ),
     with(
         "change-too-soon",
-        "A new leader proposes a membership change before an entry of its own term is committed. The lesson \
-         change-too-soon shows the consequences, which are too rare for random faults: searches end at the mechanism.",
+        "A new leader proposes a membership change before an entry of its own term is committed. The example \
+         change-too-soon shows the consequences, which are too rare for random faults: searches end at an internal rule.",
         5_000,
         &[("changes", 60), ("write_us", 5_000)],
         5,
@@ -311,31 +312,31 @@ const OPERATIONS: &[Operation] = &[
     },
 ];
 
-const LESSONS: &[Lesson] = &[
-    Lesson {
+const EXAMPLES: &[Example] = &[
+    Example {
         name: "election",
         description: "n0 leads, and crashes. The others receive no heartbeats, so the first of them whose election \
                       timeout expires asks for votes. It becomes leader in the next term, and its log has everything \
                       that was committed. When n0 restarts, it becomes a follower.",
-        run: lessons::election,
+        run: examples::election,
     },
-    Lesson {
+    Example {
         name: "replication",
         description: "n2 is disconnected. n0 and n1 are a majority and continue: an entry is committed as soon as both \
                       have it. When n2 is connected again, the leader sends it the entries that it missed.",
-        run: lessons::replication,
+        run: examples::replication,
     },
-    Lesson {
+    Example {
         name: "figure-8",
         description: "A majority has an entry of term 2, and a later leader overwrites it nevertheless. That is \
                       allowed, because the entry was never committed. With the mistake commit-old-term, it was.",
-        run: lessons::figure_8,
+        run: examples::figure_8,
     },
-    Lesson {
+    Example {
         name: "change-too-soon",
         description: "A new leader refuses to change the membership, because a change of the previous leader is still \
                       in progress. With the mistake change-too-soon it does not refuse. Then there are two majorities \
                       that have no server in common, and they make different decisions.",
-        run: lessons::change_too_soon,
+        run: examples::change_too_soon,
     },
 ];

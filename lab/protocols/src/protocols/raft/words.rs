@@ -50,27 +50,29 @@ fn describe(message: &Message) -> String {
     let is = |granted: bool| if granted { "granted" } else { "refused" };
     match &message.body {
         Body::PreVote { campaign_term, last } => {
-            format!("PreVote, term {campaign_term}, log ends with {last}")
+            format!("PreVote, term {campaign_term}, log ends with {}", entry(*last))
         }
         Body::PreVoteResponse { campaign_term, granted, .. } => {
             format!("PreVote, term {campaign_term}: {}", is(*granted))
         }
-        Body::Vote { last, .. } => format!("RequestVote, term {term}, log ends with {last}"),
+        Body::Vote { last, .. } => {
+            format!("RequestVote, term {term}, log ends with {}", entry(*last))
+        }
         Body::VoteResponse { granted, .. } => format!("RequestVote, term {term}: {}", is(*granted)),
         Body::Append { prev, entries, commit, .. } => {
-            let entries = entries.iter().map(|entry| {
-                let text = text(&entry.payload);
-                format!(" {} {text}", entry.position())
-            });
-            let entries: String = entries.collect();
-            let entries = if entries.is_empty() { " no entries".to_owned() } else { entries };
-            format!("AppendEntries, term {term}, after {prev}:{entries}; committed up to {commit}")
+            let entries =
+                entries.iter().map(|one| format!("{} (term {})", text(&one.payload), one.term));
+            let entries = listed(entries.collect()).unwrap_or_else(|| "no entries".to_owned());
+            format!(
+                "AppendEntries, term {term}, after {}: {entries}; committed up to {commit}",
+                entry(*prev)
+            )
         }
         Body::AppendAccepted { matched, .. } => {
             format!("AppendEntries, term {term}: success, the logs match up to {matched}")
         }
         Body::AppendRejected { rejected, hint, .. } => {
-            format!("AppendEntries, term {term}: no match at {rejected}, try {hint}")
+            format!("AppendEntries, term {term}: no match at {rejected}, try {}", entry(*hint))
         }
         Body::Heartbeat { commit, .. } => {
             format!("Heartbeat, term {term}, committed up to {commit}")
@@ -78,7 +80,7 @@ fn describe(message: &Message) -> String {
         Body::HeartbeatResponse { .. } => format!("Heartbeat, term {term}: success"),
         Body::Commit { commit } => format!("Commit, term {term}, up to {commit}"),
         Body::InstallSnapshot { snapshot, .. } => {
-            format!("InstallSnapshot, term {term}, up to {}", snapshot.position)
+            format!("InstallSnapshot, term {term}, up to {}", entry(snapshot.position))
         }
         Body::TimeoutNow => format!("TimeoutNow, term {term}: start an election at once"),
         Body::StaleTerm => format!("StaleTerm: the current term is {term}"),
@@ -155,10 +157,10 @@ pub(super) fn entry(at: LogPosition) -> String {
     format!("entry {} of term {}", at.index, at.term)
 }
 
-/// The short form of a payload: `v7`, `-` for an empty entry, `+n3` for a membership change.
+/// The short form of a payload: `v7`, `empty`, `+n3` for a membership change.
 pub(super) fn text(payload: &Payload) -> String {
     match payload {
-        Payload::Empty => "-".to_owned(),
+        Payload::Empty => "empty".to_owned(),
         Payload::Data(_) => value_in(payload).map_or_else(String::new, |value| format!("v{value}")),
         Payload::Membership(change) => {
             let step = |step: &MembershipStep| match step {
@@ -173,7 +175,7 @@ pub(super) fn text(payload: &Payload) -> String {
 
 /// Turns the short form of a payload into words: `v7`, `an empty entry`, `adding n3`.
 pub(super) fn in_full(short: &str) -> String {
-    if short == "-" {
+    if short == "empty" {
         return "an empty entry".to_owned();
     }
     let steps = short.split(' ').map(|step| match (step.get(..1), step.get(1..)) {

@@ -3,8 +3,8 @@
 #![doc = include_str!("essay.md")]
 
 mod election;
+mod examples;
 mod leader;
-mod lessons;
 mod link;
 mod message;
 mod process;
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use crate::process::NodeId;
 use crate::protocol::{
-    About, Acknowledged, FaultModel, Knob, Lesson, Node, Nodes, Operation, Protocol, Rule, Seen,
+    About, Acknowledged, Example, FaultModel, Knob, Node, Nodes, Operation, Protocol, Rule, Seen,
     Setup, TooLow, Variant, Verdict,
 };
 use crate::rng::Rng;
@@ -136,7 +136,7 @@ const VARIANTS: &[Variant] = &[
         "accept-old-epoch",
         "A follower promises any epoch, even an earlier one than before. This causes harm only if \
          two leaders both complete discovery and synchronization. Searches therefore find only a \
-         broken rule of the mechanism.",
+         broken internal rule.",
         1_000,
     ),
     Variant::new(
@@ -235,7 +235,7 @@ impl Protocol for Zab {
         }],
         nodes: Nodes { min: 1, default: 3, max: 9 },
         fault_model: FaultModel { length_us: 2_000_000, requests: 30, ..FaultModel::CRASHES },
-        lessons: LESSONS,
+        examples: EXAMPLES,
     };
 
     fn new(setup: &Setup) -> Self {
@@ -332,45 +332,45 @@ impl Protocol for Zab {
     }
 }
 
-const LESSONS: &[Lesson] = &[
-    Lesson {
+const EXAMPLES: &[Example] = &[
+    Example {
         name: "four-phases",
         description: "Election, discovery, synchronization and broadcast. Then two writes are in \
                       progress at the same time, and the second one is computed from the first.",
-        run: lessons::four_phases,
+        run: examples::four_phases,
     },
-    Lesson {
+    Example {
         name: "dies-before-commit",
         description: "The primary crashes between PROPOSE and COMMIT. n0 has accepted the \
                       proposal, but n1 has not received it. The next primary keeps it.",
-        run: lessons::dies_before_commit,
+        run: examples::dies_before_commit,
     },
-    Lesson {
+    Example {
         name: "old-leader-truncates",
         description: "n2 is isolated and still broadcasts, while the others have a new primary. \
                       When n2 comes back, it takes over the history of epoch 2 and truncates its \
                       own proposal.",
-        run: lessons::old_leader_truncates,
+        run: examples::old_leader_truncates,
     },
-    Lesson {
+    Example {
         name: "latest-not-longest",
         description: "n2 has three transactions of epoch 1 that no other process has. n1 has one \
                       of epoch 2, which is committed. The later currentEpoch wins, not the longer \
                       history.",
-        run: lessons::latest_not_longest,
+        run: examples::latest_not_longest,
     },
-    Lesson {
+    Example {
         name: "primary-order",
         description: "One primary leaves A and B behind, and another one C. Multi-Paxos may choose \
                       C and then B, although B was computed after A. Zab keeps either all of one \
                       history or nothing. Here, it keeps neither A nor B.",
-        run: lessons::primary_order,
+        run: examples::primary_order,
     },
-    Lesson {
+    Example {
         name: "why-epochs",
         description: "A paused primary resumes and broadcasts 1.1 after another primary has \
                       broadcast 2.1. No process accepts 1.1. Because the epochs differ, the two \
                       transactions cannot be confused.",
-        run: lessons::why_epochs,
+        run: examples::why_epochs,
     },
 ];

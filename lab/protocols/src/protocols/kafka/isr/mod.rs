@@ -5,9 +5,9 @@
 
 mod broker;
 mod controller;
+mod examples;
 mod follower;
 mod leader;
-mod lessons;
 mod process;
 mod rules;
 
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use crate::process::NodeId;
 use crate::protocol::{
-    About, Acknowledged, FaultModel, Knob, Lesson, Node, Nodes, Operation, Protocol, Rule, Seen,
+    About, Acknowledged, Example, FaultModel, Knob, Node, Nodes, Operation, Protocol, Rule, Seen,
     Setup, Variant, Verdict,
 };
 use crate::protocols::kafka::Log;
@@ -91,7 +91,7 @@ const VARIANTS: &[Variant] = &[
         "believe-late-answers",
         "A broker uses the response to a request that it sent before a restart, and truncates its \
          log to an outdated offset. Records are lost only if it becomes the next leader. Searches \
-         therefore find only a broken rule of the mechanism.",
+         therefore find only a broken internal rule.",
         10_000,
     ),
     Variant::new(
@@ -116,7 +116,7 @@ const VARIANTS: &[Variant] = &[
         "expand-by-lagging-watermark",
         "A follower is added to the ISR when it has reached the leader's high watermark, which may \
          be lower than the beginning of the leader's epoch. Records are lost only if this follower \
-         becomes the next leader. Searches therefore find only a broken rule of the mechanism.",
+         becomes the next leader. Searches therefore find only a broken internal rule.",
         10_000,
     ),
     Variant::new(
@@ -138,7 +138,7 @@ const VARIANTS: &[Variant] = &[
             "fetches-of-any-epoch",
             "A leader accepts fetches from followers that do not know its epoch and may have a \
              different log. Records are lost only if such a follower becomes the next leader. \
-             Searches therefore find only a broken rule of the mechanism.",
+             Searches therefore find only a broken internal rule.",
             10_000,
         )
     },
@@ -223,7 +223,7 @@ impl Protocol for Isr {
         ],
         nodes: Nodes { min: 1, default: 3, max: 9 },
         fault_model: FaultModel { requests: 20, ..FaultModel::CRASHES },
-        lessons: LESSONS,
+        examples: EXAMPLES,
     };
 
     fn new(setup: &Setup) -> Self {
@@ -319,46 +319,46 @@ impl Protocol for Isr {
     }
 }
 
-const LESSONS: &[Lesson] = &[
-    Lesson {
+const EXAMPLES: &[Example] = &[
+    Example {
         name: "watermark-is-no-truncation-point",
         description: "KIP-101, scenario 1. A follower has v2 but has not learned that it is \
                       committed. It restarts, and then the leader fails. With \
                       `truncate-by-high-watermark`, the follower has deleted v2 when it becomes \
                       the leader.",
-        run: lessons::watermark_is_no_truncation_point,
+        run: examples::watermark_is_no_truncation_point,
     },
-    Lesson {
+    Example {
         name: "power-failure",
         description: "KIP-101, scenario 2. Both brokers lose power. The one with the shorter log \
                       restarts first and continues with it. With `truncate-by-high-watermark`, the \
                       logs then differ permanently, even below both high watermarks.",
-        run: lessons::power_failure,
+        run: examples::power_failure,
     },
-    Lesson {
+    Example {
         name: "two-fast-failovers",
         description: "KIP-279. The leadership changes to the other broker and back, and each \
                       leader has appended a record that the other one does not have. With \
                       `truncate-once`, the logs keep different records at the same offset.",
-        run: lessons::two_fast_failovers,
+        run: examples::two_fast_failovers,
     },
-    Lesson {
+    Example {
         name: "min-insync",
         description: "Two of three brokers are down. The first write is appended but not \
                       acknowledged, and later writes are refused.",
-        run: lessons::min_insync,
+        run: examples::min_insync,
     },
-    Lesson {
+    Example {
         name: "unclean-election",
         description: "The last in-sync replica fails. The partition waits until it restarts. With \
                       `unclean-election`, another replica becomes the leader, and acknowledged \
                       records are lost.",
-        run: lessons::unclean_election,
+        run: examples::unclean_election,
     },
-    Lesson {
+    Example {
         name: "slowest-in-sync",
         description: "A response takes as long as the round trip to the farthest in-sync replica. \
                       If that replica fails, it takes until the replica is removed from the ISR.",
-        run: lessons::slowest_in_sync,
+        run: examples::slowest_in_sync,
     },
 ];

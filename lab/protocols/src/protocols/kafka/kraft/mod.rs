@@ -2,8 +2,8 @@
 //!
 #![doc = include_str!("essay.md")]
 
+mod examples;
 mod leader;
-mod lessons;
 mod process;
 mod rules;
 mod voter;
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use crate::process::NodeId;
 use crate::protocol::{
-    About, Acknowledged, FaultModel, Knob, Lesson, Node, Nodes, Operation, Protocol, Rule, Seen,
+    About, Acknowledged, Example, FaultModel, Knob, Node, Nodes, Operation, Protocol, Rule, Seen,
     Setup, Variant, Verdict,
 };
 use crate::protocols::kafka::Content;
@@ -194,7 +194,7 @@ impl Protocol for KRaft {
         }],
         nodes: Nodes { min: 1, default: 3, max: 9 },
         fault_model: FaultModel { requests: 20, ..FaultModel::CRASHES },
-        lessons: LESSONS,
+        examples: EXAMPLES,
     };
 
     fn new(setup: &Setup) -> Self {
@@ -272,31 +272,31 @@ impl Protocol for KRaft {
     }
 }
 
-const LESSONS: &[Lesson] = &[
-    Lesson {
+const EXAMPLES: &[Example] = &[
+    Example {
         name: "pulled",
         description: "A fetch request waits at the leader. So a record is committed one round trip \
                       after it was appended, as fast as with a leader that pushes. The followers \
                       learn this half a round trip later.",
-        run: lessons::pulled,
+        run: examples::pulled,
     },
-    Lesson {
+    Example {
         name: "diverging",
         description: "A leader that was cut off comes back with records that no other voter has. \
                       The response to its first fetch contains the offset at which its log \
                       diverges from the new leader's, and it truncates its log.",
-        run: lessons::diverging,
+        run: examples::diverging,
     },
-    Lesson {
+    Example {
         name: "resigns",
         description: "A leader resigns because a majority has stopped fetching. This is the only \
                       way in which it can notice that its followers are gone.",
-        run: lessons::resigns,
+        run: examples::resigns,
     },
-    Lesson {
+    Example {
         name: "figure-8",
         description: "A record of epoch 1 is on a majority, but is then replaced. With \
                       `count-old-epochs`, it had already been committed.",
-        run: lessons::figure_8,
+        run: examples::figure_8,
     },
 ];

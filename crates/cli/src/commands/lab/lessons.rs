@@ -1,0 +1,71 @@
+//! Checks and exports lessons.
+
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use lab_page::lesson::{FILE_BYTES_MAX, Lesson};
+
+use super::{json_line, print_text};
+use crate::exit::{Exit, Result};
+
+#[derive(Debug, Clone, clap::Args)]
+#[command(
+    after_help = "docs/lab.md describes the format. To play the file, select \"Lessons\" and \"Load a lesson\" on the page."
+)]
+pub(super) struct LessonArgs {
+    /// The lesson, in TOML
+    file: PathBuf,
+    /// Print all events of this run instead, even if a caption is wrong
+    #[arg(long, value_name = "RUN")]
+    events: Option<String>,
+}
+
+impl LessonArgs {
+    pub(super) fn run(self, json: bool) -> Result<()> {
+        let Some(run) = self.events else {
+            let lesson = read(&self.file, Lesson::record)?;
+            return if json { json_line(&lesson) } else { print_text(&lesson.to_string()) };
+        };
+        let lines = read(&self.file, |text| Lesson::events(text, &run))?;
+        if json { json_line(&lines) } else { print_text(&(lines.join("\n") + "\n")) }
+    }
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub(super) struct ExportArgs {
+    /// A new or empty directory, or an earlier export
+    directory: PathBuf,
+    /// Add a lesson of your own; can be repeated. The name of its file becomes its address
+    #[arg(long, value_name = "FILE")]
+    lesson: Vec<PathBuf>,
+}
+
+impl ExportArgs {
+    pub(super) fn run(self, json: bool) -> Result<()> {
+        let named = |path: &PathBuf| {
+            Ok((
+                path.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
+                read(path, Lesson::record)?,
+            ))
+        };
+        let own = self.lesson.iter().map(named).collect::<Result<Vec<_>>>()?;
+        let directory = self.directory.display();
+        let names = lab_page::export(&self.directory, own)
+            .map_err(|error| Exit::io(format!("{directory}: {error}")))?;
+        if json {
+            return json_line(&names);
+        }
+        print_text(&format!(
+            "Wrote {} lessons to {directory}. Copy it to a web server, or try it with:\n  python3 -m http.server --directory {directory}\n",
+            names.len()
+        ))
+    }
+}
+
+fn read<T>(path: &Path, parse: impl FnOnce(&str) -> std::result::Result<T, String>) -> Result<T> {
+    let (mut text, name) = (String::new(), path.display());
+    let read = std::fs::File::open(path)
+        .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_string(&mut text));
+    read.map_err(|error| Exit::io(format!("{name}: {error}")))?;
+    parse(&text).map_err(|error| Exit::invalid_input(format!("{name}: {error}")))
+}

@@ -1,0 +1,64 @@
+// The page of the lessons: finds the lesson of the address (`#paxos/3` is a third caption), and lists the others.
+
+import { html, render, useEffect, useRef, useState } from "../console/parts/html.js";
+import { ask } from "../run/api.js";
+import { Player } from "./player.js";
+
+// The server refuses smaller files, too, and names its limit.
+const UPLOAD_BYTES_MAX = 1 << 20;
+
+async function recording(name) {
+  const response = await fetch(`recordings/${name}.json`, { cache: "no-cache" }).catch(() => null);
+  if (!response?.ok) throw new Error("The server has not sent this lesson. Check that it is running, and load the page again.");
+  return response.json();
+}
+
+function App({ lessons, is_live: isLive }) {
+  const [[shown, show], [error, setError], menu, latest] = [useState(null), useState(null), useRef(), useRef(0)];
+  const open = async (name, first, load) => {
+    const key = ++latest.current;
+    menu.current.close();
+    try {
+      const lesson = await load();
+      if (key !== latest.current) return;
+      setError(null);
+      show({ key, name, lesson, first: lesson.captions[first] ? first : 0 });
+      document.title = `${lesson.title} · Quorate lab`;
+    } catch ({ message }) {
+      if (key === latest.current) setError(message);
+    }
+  };
+  const follow = () => {
+    const [name, number] = (location.hash.slice(1) || lessons[0][0]).split("/");
+    const isKnown = lessons.some(([known]) => known === name);
+    open(name, number - 1, () => (isKnown ? recording(name) : Promise.reject(new Error("There is no such lesson. Choose one under “Lessons”."))));
+  };
+  useEffect(() => {
+    addEventListener("hashchange", follow);
+    follow();
+  }, []);
+  const upload = ({ target }) => {
+    const [file] = target.files;
+    if (file) open(null, 0, async () => ask("lesson", await file.slice(0, UPLOAD_BYTES_MAX).text()));
+    target.value = "";
+  };
+  const at = lessons.findIndex(([name]) => name === shown?.name);
+  const list = () => menu.current.showModal();
+  return html`<header class="top">
+      <span class="brand"><img src="console/icon.svg" alt="" />Quorate</span>
+      <div class="tools"><button id="list" aria-haspopup="dialog" onClick=${list}>Lessons</button>${isLive && html`<a id="lab" href="lab.html">Open the lab</a>`}</div>
+    </header>
+    ${error && html`<pre class="notice bad" role="alert">${error}</pre>`}
+    ${shown && html`<${Player} ...${shown} isLive=${isLive} following=${at < 0 ? null : lessons[at + 1]} onList=${list} />`}
+    <dialog ref=${menu} class="menu" aria-label="Lessons"><form method="dialog">
+      <div class="heading"><h2>Lessons</h2><button>Close</button></div>
+      <ol>${lessons.map(([name, title], nth) => html`<li><a href="#${name}" aria-current=${nth === at} onClick=${() => menu.current.close()}>${title}</a></li>`)}</ol>
+      ${isLive && html`<label class="field">Load a lesson that you have written<input id="file" type="file" accept=".toml" onChange=${upload} /></label>`}
+    </form></dialog>`;
+}
+
+const root = document.getElementById("app");
+recording("index").then((index) => {
+  root.replaceChildren();
+  render(html`<${App} ...${index} />`, root);
+}, ({ message }) => (root.firstChild.textContent = message));

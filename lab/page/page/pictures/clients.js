@@ -1,0 +1,56 @@
+// What clients see: their requests, what these have cost, and whether the answers were true.
+
+import { html } from "../console/parts/html.js";
+import { cellLines, duration, leads, nodeName } from "../run/words.js";
+
+const REQUESTS_MAX = 3;
+
+// The kind of an outcome, and its words.
+function outcome({ answered, tookUs }) {
+  if (!answered) return ["warn", "no answer yet"];
+  return tookUs === undefined ? ["bad", "refused"] : ["good", `confirmed in ${duration(tookUs)}`];
+}
+
+export function Clients({ requests, run, named }) {
+  const item = (request) => {
+    const [kind, words] = outcome(request);
+    const value = request.op === "write" ? `${run.protocol === "multi-raft" ? "key " : "v"}${request.value}` : request.value;
+    return html`<li class="notice ${kind} ${value && named(value)}">${request.op} ${value} at ${nodeName(request.node)}: <b>${words}</b></li>`;
+  };
+  return html`<ul class="clients" aria-label="Requests of clients">${requests.slice(-REQUESTS_MAX).map(item)}</ul>`;
+}
+
+export const Figure = ({ kind = "", value, children }) => html`<p class="figure ${kind}"><b>${value}</b> <span>${children}</span></p>`;
+
+// What a group of this size survives and costs.
+export const Costs = ({ size, messages }) => html`<div class="row">
+  <${Figure} value=${(size >> 1) + 1}>are needed<//><${Figure} value=${(size - 1) >> 1}>may fail<//>
+  <${Figure} value=${messages || "–"}>messages a write<//></div>`;
+
+export function Members({ nodes, past, trace, requests: [first, second] }) {
+  const during = first ? past.slice(first.asked.k, second?.asked.k) : [];
+  const messages = during.filter(({ message }) => trace.messages[message]?.kind.startsWith("AppendEntries")).length;
+  return html`<div class="row">${nodes.map(({ status, view }, node) => html`<span class="member ${status} ${leads(view.role) ? "leads" : ""}">${nodeName(node)}</span>`)}</div>
+    <${Costs} size=${nodes.length} messages=${messages} />`;
+}
+
+// Each write with the servers that have it. It is lost if it was confirmed, and the protocol finds it on no disk.
+export function Writes({ requests, nodes, lost }) {
+  const item = (request) => {
+    const has = ({ view }) => view.log.some((cell) => cellLines(cell)[0].replace("v", "") === request.value);
+    const holders = nodes.flatMap((frame, node) => (has(frame) ? [nodeName(node)] : []));
+    const [kind, words] = outcome(request);
+    const isLost = kind === "good" && lost > 0 && !holders.length;
+    return html`<div class="write notice ${isLost ? "bad lost" : kind}"><span>write ${request.value}</span>
+      <b>${isLost ? "LOST" : words}</b><span>${isLost ? "after it was confirmed" : `stored on ${holders.join(", ") || "no server"}`}</span></div>`;
+  };
+  return html`<div class="writes">${requests.filter(({ op }) => op === "write").slice(-REQUESTS_MAX).map(item)}</div>`;
+}
+
+// The protocol `bank` begins with this balance.
+const BALANCE = 100;
+
+export function Account(props) {
+  const paid = props.requests.filter((one) => outcome(one)[0] === "good").reduce((sum, { value }) => sum + Number(value), 0);
+  return html`<div class="account"><${Figure} kind=${paid > BALANCE ? "bad" : "good"} value="${paid} of ${BALANCE}">paid out<//><${Clients} ...${props} /></div>`;
+}

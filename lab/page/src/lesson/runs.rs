@@ -1,0 +1,206 @@
+//! Executes the runs of a lesson.
+
+use std::time::Duration;
+
+use lab::engine::{Ended, Tally};
+use lab::facade::{Detail, Run, RunError, Subject};
+use lab::process::NodeId;
+use lab::protocol::BrokenAt;
+use lab::registry;
+use lab::script::{Act, Action, Conduct, End, Map, Network, Script, When};
+use lab::trace::{Event, Keyframe, NodeFrame, Status, Trace};
+use lab::view::{ReplicaView, View};
+use serde::{Deserialize, Serialize};
+
+use super::facts::ms;
+use super::file::{Picture, Region, RunFile, at_most};
+
+const EVENTS_MAX: u64 = 5_000;
+const ACTS_MAX: usize = 100;
+const TIME_MAX: Duration = Duration::from_secs(3_600);
+/// Stands for a protocol, but is a recording of the whole store. A test of the simulator writes it.
+const STORE: &str = "store";
+
+/// A run with its events.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Recorded {
+    title: String,
+    pictures: Vec<Picture>,
+    regions: Vec<Region>,
+    /// The description, with which the lab can fork it.
+    run: Option<Run>,
+    pub(super) end_us: u64,
+    pub(super) trace: Trace,
+    pub(super) all_broken: Vec<BrokenAt>,
+    pub(super) tally: Tally,
+    lost: Option<u64>,
+}
+
+impl Recorded {
+    pub(super) fn of(file: RunFile) -> Result<Self, String> {
+        let recorded =
+            if file.protocol == STORE { Self::of_store(&file)? } else { Self::execute(&file)? };
+        let pictures = if file.pictures.is_empty() { vec![Picture::Board] } else { file.pictures };
+        Ok(Self { title: file.title, regions: file.regions, pictures, ..recorded })
+    }
+
+    fn execute(file: &RunFile) -> Result<Self, String> {
+        let subject = registry::find(&file.protocol).map_err(|error| error.to_string())?;
+        let run = describe(subject, file)?;
+        let outcome = subject.run(&run, Detail::Trace).map_err(|error| match error {
+            RunError::NoNode(at) | RunError::NoOperation(at) if at < file.acts.len() => {
+                error.to_string().replacen(&at.to_string(), &format!("{:?}", file.acts[at]), 1)
+            }
+            _ => error.to_string(),
+        })?;
+        if outcome.events == EVENTS_MAX {
+            return Err(format!(
+                "it reaches the limit of {EVENTS_MAX} events at {}: reduce end_ms",
+                ms(outcome.at_us)
+            ));
+        }
+        let mut trace = outcome.trace.unwrap_or_default();
+        for (id, replied) in &outcome.tally.replied {
+            let answer = format!("answers {id}:");
+            if let Some(text) = trace
+                .events
+                .iter_mut()
+                .flat_map(|event| &mut event.texts)
+                .find(|text| text.starts_with(&answer))
+            {
+                *text = format!("{text}, after {}", ms(replied.after_us));
+            }
+        }
+        let end_us =
+            if outcome.ended == Ended::Broken { outcome.at_us } else { run.script.end.at_us };
+        Ok(Self {
+            run: Some(run),
+            end_us,
+            trace,
+            all_broken: outcome.all_broken,
+            tally: outcome.tally,
+            lost: outcome.lost,
+            ..Self::default()
+        })
+    }
+
+    fn of_store(file: &RunFile) -> Result<Self, String> {
+        #[derive(Deserialize)]
+        struct Step {
+            at_us: u64,
+            node: NodeId,
+            text: String,
+            replicas: Vec<ReplicaView>,
+        }
+        if !file.acts.is_empty() {
+            return Err(format!("{STORE} is a recording, and takes no acts"));
+        }
+        let frame = |status, replicas| NodeFrame {
+            status,
+            traitor: false,
+            lies: false,
+            view: View { replicas, ..View::default() },
+        };
+        let (mut trace, mut end_us) = (Trace::default(), 0);
+        for line in include_str!("../../lessons/store.jsonl").lines() {
+            let Step { at_us, node, text, replicas } =
+                serde_json::from_str(line).map_err(|error| error.to_string())?;
+            (trace.nodes, end_us) = (trace.nodes.max(node.0 + 1), at_us);
+            trace.events.push(Event {
+                at_us,
+                node: Some(node),
+                text,
+                now: Some(frame(Status::Up, replicas)),
+                ..Event::default()
+            });
+        }
+        trace.keyframes.push(Keyframe {
+            nodes: vec![frame(Status::Down, Vec::new()); trace.nodes],
+            cut: Vec::new(),
+            in_flight: Vec::new(),
+        });
+        Ok(Self { end_us, trace, ..Self::default() })
+    }
+}
+
+fn describe(subject: &dyn Subject, file: &RunFile) -> Result<Run, String> {
+    let about = subject.about();
+    let end = End { events: EVENTS_MAX, at_us: 1_000_000 };
+    let mut run = Run::by_hand(
+        about.name,
+        0,
+        Script { network: Network::lockstep(), acts: Vec::new(), end, calm_from_us: None },
+    );
+    if let Some(name) = &file.example {
+        let unknown = || {
+            RunError::unknown("example", name, about.examples.iter().map(|one| one.name))
+                .to_string()
+        };
+        run = (about.examples.iter().find(|one| one.name == name).ok_or_else(unknown)?.run)();
+    }
+    let Run { setup, script, .. } = &mut run;
+    (setup.n, setup.seed) = (file.n.unwrap_or(setup.n), file.seed);
+    setup.variants.extend(file.mistakes.clone());
+    setup.knobs.extend(file.settings.clone());
+    *setup = subject.setup(setup).map_err(|error| error.to_string())?.until_promise_breaks(about);
+    script.end = End { at_us: file.end_ms.map_or(Ok(script.end.at_us), micros)?, ..end };
+    script.calm_from_us = None;
+    if let Some([min, max]) = file.delay_ms {
+        (script.network.delay_us_min, script.network.delay_us_max) = (micros(min)?, micros(max)?);
+    }
+    if !file.regions.is_empty() {
+        if file.regions.len() != subject.processes(setup) {
+            return Err(format!(
+                "`regions` needs one region for each of the {} servers",
+                subject.processes(setup)
+            ));
+        }
+        let places = || file.regions.iter().map(|&region| NodeId(region as usize));
+        let row = |from| places().map(|to| Map::Globe.one_way_us(from, to) / 500).collect();
+        script.network.map = Map::RoundTripsMs(places().map(row).collect());
+    }
+    at_most("acts", file.acts.len(), ACTS_MAX)?;
+    let invalid = |text| {
+        format!(
+            "the act {text:?} is invalid; examples are \"10 write n0 7\", \"20 crash n0\" and \"30 cut n1 n2\""
+        )
+    };
+    let acts = file.acts.iter().map(|text| act(text).ok_or_else(|| invalid(text)));
+    script.acts.splice(..0, acts.collect::<Result<Vec<_>, _>>()?);
+    Ok(run)
+}
+
+pub(super) fn micros(ms: f64) -> Result<u64, String> {
+    let time = Duration::try_from_secs_f64(ms / 1000.0).ok().filter(|time| *time <= TIME_MAX);
+    time.and_then(|time| u64::try_from(time.as_micros()).ok())
+        .ok_or_else(|| "a time must be between 0 and one hour".to_owned())
+}
+
+/// Parses a time in milliseconds, a verb, servers and numbers.
+fn act(text: &str) -> Option<Act> {
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let [time, verb, rest @ ..] = &words[..] else { return None };
+    let nodes: Vec<NodeId> =
+        rest.iter().map_while(|word| word.strip_prefix('n')?.parse().ok().map(NodeId)).collect();
+    let rest = &rest[nodes.len()..];
+    let numbers = || rest.iter().map(|word| word.parse().ok()).collect::<Option<Vec<u64>>>();
+    let what = match (*verb, &nodes[..], rest) {
+        ("heal", [], []) => Action::Heal,
+        ("split", [_, ..], []) => Action::Split(nodes),
+        ("cut", &[from, to], []) => Action::Cut { from, to },
+        ("crash", &[node], []) => Action::Crash(node),
+        ("restart", &[node], []) => Action::Restart(node),
+        ("pause", &[node], []) => Action::Pause(node),
+        ("resume", &[node], []) => Action::Resume(node),
+        ("timeout", &[node], []) => Action::Expire(node),
+        ("clock", &[node], [ms]) => Action::Clock {
+            node,
+            offset_us: 1000 * i64::from(ms.parse::<i16>().ok()?),
+            drift_ppm: 0,
+        },
+        ("lie", &[node], _) => Action::Traitor { node, conduct: Conduct::Script(numbers()?) },
+        (op, &[node], _) => Action::Client { node, op: op.to_owned(), args: numbers()? },
+        _ => return None,
+    };
+    Some(Act { when: When::Us(micros(time.parse().ok()?).ok()?), what })
+}
