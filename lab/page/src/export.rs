@@ -6,7 +6,8 @@ use std::{fs, io};
 use crate::assets;
 use crate::lesson::{Lesson, library};
 
-const INDEX: &str = "recordings/index.json";
+/// This file marks a directory that a later export may change.
+const MARKER: &str = ".quorate-lessons";
 
 /// Writes the page, the lessons of the binary and the lessons `own` to a directory. Returns the names of all lessons.
 ///
@@ -28,7 +29,7 @@ pub fn export(directory: &Path, own: Vec<(String, Lesson)>) -> io::Result<Vec<St
         titles.push((name.clone(), lesson.title.clone()));
     }
     fs::create_dir_all(directory)?;
-    if fs::read_dir(directory)?.next().is_some() && !directory.join(INDEX).exists() {
+    if fs::read_dir(directory)?.next().is_some() && !directory.join(MARKER).exists() {
         return Err(io::Error::other(
             "it contains other files: choose a new or an empty directory",
         ));
@@ -37,9 +38,12 @@ pub fn export(directory: &Path, own: Vec<(String, Lesson)>) -> io::Result<Vec<St
         let path = directory.join(path);
         path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(path, bytes))
     };
-    // The index comes first, so that an interrupted export can be repeated.
+    write(MARKER, b"quorate lab export replaces the page and the directory recordings\n")?;
+    // A lesson that its author has withdrawn must not stay public.
+    let recordings = directory.join("recordings");
+    fs::create_dir_all(&recordings).and_then(|()| fs::remove_dir_all(&recordings))?;
     write(
-        INDEX,
+        "recordings/index.json",
         &serde_json::to_vec(&serde_json::json!({ "is_live": false, "lessons": titles }))?,
     )?;
     let built_in = library::LESSONS
@@ -47,7 +51,7 @@ pub fn export(directory: &Path, own: Vec<(String, Lesson)>) -> io::Result<Vec<St
         .map(|&(name, text)| Lesson::record(text).map(|lesson| (name.to_owned(), lesson)));
     for named in built_in.chain(own.into_iter().map(Ok)) {
         let (name, lesson) = named.map_err(io::Error::other)?;
-        write(&format!("recordings/{name}.json"), &serde_json::to_vec(&lesson)?)?;
+        write(&format!("recordings/{name}.json"), &serde_json::to_vec(&lesson.without_game())?)?;
     }
     assets::of_lessons().try_for_each(|(path, bytes)| write(path, bytes))?;
     Ok(titles.into_iter().map(|(name, _)| name).collect())

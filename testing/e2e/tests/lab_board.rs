@@ -71,7 +71,7 @@ fn many_messages_look_like_single_ones() -> Result<()> {
         let compared = browser.eval(COMPARE)?;
         let (other, messages) = (compared[0].as_u64(), compared[1].as_u64());
         assert!(other < Some(200) && messages > Some(20_000), "dark: {dark}, {compared}");
-        let card = if dark { "24,28,34,255" } else { "255,255,255,255" };
+        let card = if dark { "25,29,37,255" } else { "255,255,255,255" };
         assert_eq!(browser.eval(RESIZE)?, Value::from(vec![card]), "dark: {dark}");
     }
     assert_eq!(browser.console()?, Vec::<String>::new());

@@ -62,7 +62,9 @@ fn find(directory: &Path, is: impl Fn(&Value) -> bool) -> Result<(Trace, usize)>
 fn broken(directory: &Path, variant: &str, rule: &str) -> Result<Trace> {
     for seed in 1..=30 {
         let trace = Trace::write(directory, &[&seed.to_string(), "--variant", variant])?;
-        if trace.file["broken"]["rule"] == rule {
+        // A trace shows only the range of the catalog.
+        let is_shown = trace.file["broken"]["what"].to_string().contains("range 1:");
+        if trace.file["broken"]["rule"] == rule && is_shown {
             return Ok(trace);
         }
     }

@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::browser::{Browser, ENTER, ESCAPE};
+use e2e::browser::{Browser, ENTER, ESCAPE, TAB};
 use e2e::lab_page::{LATER, Lab, number, ready};
 use serde_json::json;
 
@@ -51,7 +51,7 @@ fn play_all(browser: &Browser, url: &str, look: &str) -> Result<usize> {
             };
             if asks {
                 phase("asking")?;
-                browser.keys(ENTER)?;
+                browser.keys(&[TAB, ENTER].concat())?;
             }
             phase("told")?;
             let wrong = browser
@@ -62,6 +62,13 @@ fn play_all(browser: &Browser, url: &str, look: &str) -> Result<usize> {
             if let Some(directory) = std::env::var_os("QUORATE_SCREENSHOTS") {
                 browser
                     .screenshot(&Path::new(&directory).join(format!("{look}-{name}-{at}.png")))?;
+            }
+            // An activity comes before the button.
+            for _ in 0..30 {
+                if browser.eval("document.activeElement.id")? == "next" {
+                    break;
+                }
+                browser.keys(TAB)?;
             }
             browser.keys(ENTER)?;
         }
@@ -148,7 +155,7 @@ fn the_reader_cuts_crashes_drags_and_delays() -> Result<()> {
     };
     open("", ".server.target")?;
     browser.click(".server.target .body")?;
-    says(&browser, "The others stopped hearing")?;
+    says(&browser, "the others have elected n2")?;
 
     open("#members/4", "button.member")?;
     browser.click("button.member:not(.down)")?;

@@ -15,7 +15,7 @@ function describe({ step: { deliver, expire }, message }) {
 
 function verdict(moves, count) {
   if (!moves.length) return ["bad", `A server has decided after ${count} messages. Undo, and let a higher ballot arrive first.`];
-  if (count >= GOAL) return ["good", `${count} messages and no decision. You win.`];
+  if (count >= GOAL) return ["good", `${count} messages and no decision. You win. The adversary of the proof goes on forever, and even delivers every message in the end.`];
   return ["", `${count} of ${GOAL} messages delivered`];
 }
 
@@ -31,7 +31,7 @@ function Game() {
   useLayoutEffect(() => {
     if (document.activeElement === document.body) list.current?.querySelector("button").focus({ preventScroll: true });
   }, [game]);
-  if (!game) return html`<p class="empty">${error}</p>`;
+  if (!game) return html`<p class="empty">${error} ${error && html`<button onClick=${() => play([])}>Try again</button>`}</p>`;
   const { trace, moves, steps } = game;
   const board = new Scene({ trace }).at({ k: trace.events.length, us: 0 });
   // Older messages are nearer to their receivers.
@@ -45,6 +45,4 @@ function Game() {
       <label><input id="hints" type="checkbox" checked=${hints} onChange=${() => setHints(!hints)} /> Hints</label></div></div>`;
 }
 
-export const Adversary = ({ isLive }) => html`<section class="panel"><div class="pictures">${isLive
-  ? html`<${Game} />`
-  : html`<p class="empty">This page is a recording, so it cannot follow your choices. To play, run <code>quorate lab</code>.</p>`}</div></section>`;
+export const Adversary = () => html`<section class="panel"><div class="pictures"><${Game} /></div></section>`;

@@ -28,12 +28,15 @@ export function Placement({ results }) {
     select(node);
     drag(event.target, event, { onOver, onDrop: (region) => place(regions.with(node, region)) });
   };
-  const details = (region) => html`<button name=${region} onClick=${() => place(regions.with(selected, region))}>Move ${nodeName(selected)} here</button>`;
+  const details = (region) => html`<small>${duration(results[`${shown[0]} ${region} ${region}`].latency_us)} from the leader and back</small>
+    <button name=${region} onClick=${() => place(regions.with(selected, region))}>Move ${nodeName(selected)} here</button>`;
   const shown = over ? regions.with(selected, over) : regions;
   const needed = shown.find((region, node) => shown.indexOf(region) < node);
+  const best = Math.min(...Object.keys(results).filter((choice) => new Set(choice.split(" ")).size === 3).map((choice) => results[choice].latency_us));
+  const safe = results[shown.join(" ")].latency_us === best ? "the fastest that survives any region" : "survives the loss of any region";
   return html`<section class="panel placement" onPointerDown=${begin}><div class="pictures">
     <${RegionMap} regions=${regions} leader=${0} isNamed=${(node) => node === selected} details=${details} onSelect=${select} />
     <div role="status"><${Figure} value=${duration(results[shown.join(" ")].latency_us)}>for one write<//>
-      <p class="row"><span class="badge ${needed ? "warn" : "good"}">${needed ? `stops if ${needed} fails` : "survives the loss of any region"}</span></p></div>
+      <p class="row"><span class="badge ${needed ? "warn" : "good"}">${needed ? `stops if ${needed} fails` : safe}</span></p></div>
   </div></section>`;
 }

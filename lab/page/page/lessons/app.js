@@ -25,22 +25,29 @@ function App({ lessons, is_live: isLive }) {
       show({ key, name, lesson, first: lesson.captions[first] ? first : 0 });
       document.title = `${lesson.title} · Quorate lab`;
     } catch ({ message }) {
-      if (key === latest.current) setError(message);
+      if (key !== latest.current) return;
+      setError(message);
+      // So the same link leads to another attempt.
+      if (name) history.replaceState(null, "", `#${name}/`);
     }
   };
   const follow = () => {
+    if (history.state?.text) return open(null, 0, () => ask("lesson", history.state.text));
     const [name, number] = (location.hash.slice(1) || lessons[0][0]).split("/");
     const isKnown = lessons.some(([known]) => known === name);
-    open(name, number - 1, () => (isKnown ? recording(name) : Promise.reject(new Error("There is no such lesson. Choose one under “Lessons”."))));
+    return open(name, number - 1, () => (isKnown ? recording(name) : Promise.reject(new Error("There is no such lesson. Choose one under “Lessons”."))));
   };
   useEffect(() => {
     addEventListener("hashchange", follow);
     follow();
   }, []);
-  const upload = ({ target }) => {
+  const upload = async ({ target }) => {
     const [file] = target.files;
-    if (file) open(null, 0, async () => ask("lesson", await file.slice(0, UPLOAD_BYTES_MAX).text()));
+    if (!file) return;
+    // The history keeps the file, so that it survives a reload and a visit of the lab.
+    history.pushState({ text: await file.slice(0, UPLOAD_BYTES_MAX).text() }, "", location.pathname);
     target.value = "";
+    follow();
   };
   const at = lessons.findIndex(([name]) => name === shown?.name);
   const list = () => menu.current.showModal();

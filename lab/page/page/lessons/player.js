@@ -70,7 +70,7 @@ function Caption({ caption: { ask, text, terms }, phase, answer, summary }) {
 export function Player({ name, lesson, first, following, isLive, onList }) {
   const { captions } = lesson;
   const [{ at, phase, answer }, set] = useState({ at: first, phase: captions[first].ask ? "asking" : "told" });
-  const [caption, next, controls] = [captions[at], captions[at + 1], useRef()];
+  const [caption, next, main] = [captions[at], captions[at + 1], useRef()];
   const panels = useMemo(() => caption.show.map((panel) => {
     const scene = new Scene(lesson.runs[panel.run]);
     return { ...panel, scene, pace: scene.pace(panel.start, panel.stop) };
@@ -80,26 +80,28 @@ export function Player({ name, lesson, first, following, isLive, onList }) {
   const forward = () => (next.ask ? set({ at: at + 1, phase: "asking" }) : play(at + 1));
   const leave = () => (following ? location.assign(`#${following[0]}`) : onList());
   useLayoutEffect(() => {
-    history.replaceState(null, "", name ? `#${name}/${at + 1}` : location.pathname);
-    controls.current.querySelector("#next, .answer").focus({ preventScroll: true });
+    if (name) history.replaceState(null, "", `#${name}/${at + 1}`);
+    // One Enter too many must neither answer a question nor skip an activity.
+    main.current.querySelector(caption.activity && phase === "told" ? ".stage" : "#next, .answers").focus({ preventScroll: true });
   }, [at, phase === "asking"]);
   const [label, act] = phase === "playing" ? ["Skip", finish] : next ? [next.button ?? "Next", forward] : [following ? "Next lesson" : "All lessons", leave];
   const onNode = (node) => (phase === "told" && label.split(/\W/).includes(node) ? act : undefined);
   const tools = (scene, { k }) => at > 0 && html`<${RunTools} scene=${scene} k=${k} isLive=${isLive} />`;
   const text = { asking: caption.ask?.question, told: caption.text }[phase];
-  return html`<main class="lesson" data-lesson=${name} data-caption=${at} data-phase=${phase}>
+  return html`<main class="lesson" ref=${main} data-lesson=${name} data-caption=${at} data-phase=${phase}>
     <div class="heading"><h1>${lesson.title}</h1>
       <span class="steps" role="img" aria-label="Step ${at + 1} of ${captions.length}">${captions.map((_, nth) => html`<i class=${nth <= at ? "done" : ""} />`)}</span></div>
-    <div class="stage of-${panels.length}">${caption.activity
-      ? html`<${ACTIVITIES[caption.activity]} results=${lesson.results[caption.activity]} isLive=${isLive} />`
+    <div class="stage of-${panels.length}" tabindex="-1">${caption.activity
+      ? html`<${ACTIVITIES[caption.activity]} results=${lesson.results[caption.activity]} />`
       : html`<${Stage} ...${{ panels, phase, text, onNode, tools }} onEnd=${finish} />`}</div>
     <div class="caption">
       <div aria-live="polite"><${Caption} ...${{ caption, phase, answer }} summary=${!next && lesson.summary} /></div>
-      <div class="controls" ref=${controls}>
+      <div class="controls">
         ${at > 0 && html`<button id="back" onClick=${() => set({ at: at - 1, phase: "told" })}>Back</button>`}
         ${at > 0 && phase !== "asking" && !caption.activity && html`<button id="again" onClick=${() => play(at, answer)}>Again</button>`}
         ${phase === "asking"
-          ? caption.ask.answers.map((one) => html`<button class="answer" onClick=${() => play(at, one)}>${one}</button>`)
+          ? html`<div class="controls answers" tabindex="-1" role="group" aria-label="Answers">
+              ${caption.ask.answers.map((one) => html`<button class="answer" onClick=${() => play(at, one)}>${one}</button>`)}</div>`
           : html`<button id="next" class=${phase === "told" ? "primary" : ""} onClick=${act}>${label}</button>`}
       </div>
     </div>

@@ -9,9 +9,10 @@ const [PLAY_MS_MIN, PLAY_MS_MAX] = [900, 6500];
 // The requests of clients. `asked` and `answered` are moments.
 function requestsOf({ trace, tally }) {
   const requests = new Map();
-  trace.events.forEach(({ text, said = [], node, at_us: us }, place) => {
-    const [, op, value, id] = /request: (\w+)\((.*)\) \(request r(\d+)\)/.exec(text) ?? [];
-    if (id && !requests.has(id)) requests.set(id, { node, op, value, asked: { k: place + 1, us }, tookUs: tally?.replied[id]?.after_us });
+  trace.events.forEach(({ text, sort, said = [], node, at_us: us }, place) => {
+    const [, op, value] = /request.*?: (\w+)\((.*?)\)/.exec(text) ?? [];
+    const id = String(requests.size);
+    if (op && sort === "act") requests.set(id, { node, op, value, asked: { k: place + 1, us }, tookUs: tally?.replied[id]?.after_us });
     for (const line of said) {
       const [, id, answer] = /^answers r(\d+): (.*)/.exec(line) ?? [];
       if (requests.has(id)) requests.get(id).answered ??= { k: place + 1, us, answer };

@@ -22,20 +22,23 @@ export function Clients({ requests, run, named }) {
 
 export const Figure = ({ kind = "", value, children }) => html`<p class="figure ${kind}"><b>${value}</b> <span>${children}</span></p>`;
 
-// What a group of this size survives and costs.
-export const Costs = ({ size, messages }) => html`<div class="row">
-  <${Figure} value=${(size >> 1) + 1}>are needed<//><${Figure} value=${(size - 1) >> 1}>may fail<//>
+// What a group of this size survives and costs. `isOpen` leaves the first to the reader.
+export const Costs = ({ size, messages, isOpen }) => html`<div class="row">
+  <${Figure} value=${isOpen ? "?" : (size >> 1) + 1}>are needed<//><${Figure} value=${isOpen ? "?" : (size - 1) >> 1}>may fail<//>
   <${Figure} value=${messages || "–"}>messages a write<//></div>`;
 
-export function Members({ nodes, past, trace, requests: [first, second] }) {
+const Servers = ({ nodes, named }) => html`<div class="row servers">${nodes.map(({ status, view }, node) =>
+  html`<span class="member ${status} ${leads(view.role) || view.role === "master" ? "leads" : ""} ${named(nodeName(node))}" title=${view.role}>${nodeName(node)}</span>`)}</div>`;
+
+export function Members({ nodes, named, past, trace, requests: [first, second] }) {
   const during = first ? past.slice(first.asked.k, second?.asked.k) : [];
   const messages = during.filter(({ message }) => trace.messages[message]?.kind.startsWith("AppendEntries")).length;
-  return html`<div class="row">${nodes.map(({ status, view }, node) => html`<span class="member ${status} ${leads(view.role) ? "leads" : ""}">${nodeName(node)}</span>`)}</div>
-    <${Costs} size=${nodes.length} messages=${messages} />`;
+  return html`<${Servers} nodes=${nodes} named=${named} />
+    <${Costs} size=${nodes.length} messages=${messages} isOpen=${!second} />`;
 }
 
 // Each write with the servers that have it. It is lost if it was confirmed, and the protocol finds it on no disk.
-export function Writes({ requests, nodes, lost }) {
+export function Writes({ requests, nodes, lost, named }) {
   const item = (request) => {
     const has = ({ view }) => view.log.some((cell) => cellLines(cell)[0].replace("v", "") === request.value);
     const holders = nodes.flatMap((frame, node) => (has(frame) ? [nodeName(node)] : []));
@@ -44,7 +47,7 @@ export function Writes({ requests, nodes, lost }) {
     return html`<div class="write notice ${isLost ? "bad lost" : kind}"><span>write ${request.value}</span>
       <b>${isLost ? "LOST" : words}</b><span>${isLost ? "after it was confirmed" : `stored on ${holders.join(", ") || "no server"}`}</span></div>`;
   };
-  return html`<div class="writes">${requests.filter(({ op }) => op === "write").slice(-REQUESTS_MAX).map(item)}</div>`;
+  return html`<${Servers} nodes=${nodes} named=${named} /><div class="writes">${requests.filter(({ op }) => op === "write").slice(-REQUESTS_MAX).map(item)}</div>`;
 }
 
 // The protocol `bank` begins with this balance.

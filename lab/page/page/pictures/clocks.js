@@ -6,8 +6,7 @@ import { duration, nodeName } from "../run/words.js";
 const WRITES_MAX = 3;
 
 export function Clocks({ run, requests, past, trace, nodes, us, named }) {
-  const error = run?.setup.knobs.epsilon_us;
-  if (error === undefined) return html`<p class="empty">This picture needs the protocol commit-wait.</p>`;
+  const error = run.setup.knobs.epsilon_us;
   const acts = run.script.acts;
   const offsetOf = (node) => acts.findLast(({ when, what }) => what.clock?.node === node && when.us <= us)?.what.clock.offset_us ?? 0;
   const margin = error + Math.max(0, ...acts.map(({ what }) => Math.abs(what.clock?.offset_us ?? 0))) + 1000;
@@ -16,9 +15,10 @@ export function Clocks({ run, requests, past, trace, nodes, us, named }) {
   const x = (time) => 100 * Math.min(Math.max((time - first) / (last - first), 0), 1);
   const bar = (kind, from, to) => html`<i class=${kind} style=${{ left: `${x(from)}%`, width: `${x(to) - x(from)}%` }} />`;
   const track = (name, ...bars) => html`<span>${name}</span><div class="track">${bars}${bar("now", us, us)}</div>`;
-  const write = ({ node, value, asked, answered }) => {
+  const write = ({ node, asked, answered }) => {
     const since = past.slice(asked.k).filter((event) => event.node === node);
-    const stamp = nodes[node].view.log.findLast(({ text }) => text.endsWith(`=${value}`))?.at ?? 0;
+    const stamp = past[asked.k - 1].now?.view.log.findLast(({ text }) => text.startsWith(`t${node}.`))?.at;
+    if (stamp === undefined) return null;
     const copied = since.filter(({ text }) => text.includes("Accepted"))[(nodes.length >> 1) - 1]?.at_us ?? us;
     const waited = since.find(({ text }) => text.includes("commit wait"))?.at_us ?? us;
     const clock = us + offsetOf(node);

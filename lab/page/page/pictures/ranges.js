@@ -6,7 +6,7 @@ import { duration, leads, nodeName } from "../run/words.js";
 import { Figure } from "./clients.js";
 import { Entry } from "./tables.js";
 
-const groupOf = (range) => ({ A: 0, B: 2, C: 3 })[range] ?? 1;
+const groupOf = (range) => ({ A: 0, B: 1, C: 2 })[range] ?? 3;
 const EMPTY = { voters: [], learners: [], joining: [], leaving: [] };
 
 export function Ranges({ nodes, flying, run, named }) {

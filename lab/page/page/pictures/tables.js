@@ -32,13 +32,15 @@ export function Logs(props) {
     <p class="legend"><span><i class="tile plain joining" />in memory</span><span><i class="tile plain" />on disk</span><span><i class="tile plain leader" />known to be final</span></p><//>`;
 }
 
-// The latest message from each server since the last restart. A server cannot see which ones are lies.
+// The latest message from each server between the last restart and the decision. A server cannot see which ones are lies.
 export function Heard(props) {
   const heard = props.nodes.map(() => props.nodes.map(() => null));
-  for (const { node, message, text } of props.past) {
+  const decided = [];
+  for (const { node, message, text, now } of props.past) {
     if (text.includes("restarts")) heard[node]?.fill(null);
     const one = props.trace.messages[message];
-    if (one) heard[one.to][one.from] = label(one);
+    if (one && !decided[node]) heard[one.to][one.from] = label(one);
+    if (now) decided[node] = now.view.decided;
   }
   const cells = (_, node) => heard[node].map((word) => word && html`<${Entry} tone=${["1", "attack"].includes(word) ? 3 : 0}>${word}<//>`);
   return html`<${Table} ...${props} corner="heard from" heads=${props.nodes.map((_, node) => nodeName(node))} cells=${cells} />`;

@@ -22,6 +22,11 @@ export function lastCauses(recording, arrows, { k, what }) {
   const isConcerned = (name, node) => words.includes(name) || recording.events[k - 1]?.node === node;
   const names = namesOf(recording);
   const last = names.map((name, node) => (isConcerned(name, node) || !names.some(isConcerned) ? k - 1 : -1));
+  // A rule that broke earlier is usually the mistake itself, even if no message has told of it.
+  for (const { event } of recording.breaks.filter((one) => one.k < k)) {
+    const { node } = recording.events[event];
+    if (node !== undefined) last[node] = Math.max(last[node], event);
+  }
   for (const { from, to, sent, ended } of arrows.filter((one) => !one.isLost && one.ended < k).sort((a, b) => b.ended - a.ended)) {
     if (ended <= last[to]) last[from] = Math.max(last[from], sent);
   }

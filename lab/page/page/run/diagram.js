@@ -5,9 +5,7 @@ import { clock } from "./words.js";
 
 // A longer run has several pages.
 const ROWS_MAX = 400;
-const [ROW, TOP, LEFT, LANE, TEXT, LETTERS_MAX] = [20, 44, 100, 58, 760, 115];
-// The names of the servers are repeated after this many rows.
-const NAMES_EVERY = 20;
+const [ROW, TOP, LEFT, LANE, TEXT] = [20, 44, 100, innerWidth < 800 ? 24 : 58, 780];
 
 function shape(tag, attributes, ...children) {
   const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
@@ -15,6 +13,8 @@ function shape(tag, attributes, ...children) {
   element.append(...children);
   return element;
 }
+
+const noteLines = ({ rule, what }) => `${rule} breaks: ${what}`.slice(0, 1000).match(/.{1,110}(\s|$)|.{110}/g);
 
 class Diagram {
   constructor(recording) {
@@ -30,9 +30,11 @@ class Diagram {
   }
 
   words(place) {
-    const { text, said = [], node, sort } = this.recording.events[place];
+    const { text, said = [], sent = [], node, sort } = this.recording.events[place];
     const who = sort === "act" || node === undefined ? "" : `${this.names[node]} `;
-    return text ? [who + text, ...said].join(" → ") : (this.ends.get(place)?.[0].message.text ?? "");
+    if (text) return [who + text, ...said].join(" → ");
+    const message = this.recording.messages[sent[0]] ?? this.ends.get(place)?.[0].message;
+    return message ? `${sent.length ? "sent" : "ends"}: ${message.text}` : "";
   }
 
   // Draws a page. It needs no style sheet, so that it can be saved.
@@ -41,14 +43,13 @@ class Diagram {
     const [card, ink, soft, line, heat, bad, accent] = ["card", "text", "soft", "line", "heat", "bad", "accent"].map((name) => style.getPropertyValue(`--${name}`).trim());
     const places = this.places.slice(first, first + ROWS_MAX);
     const [x, y] = [(node) => LEFT + LANE * node, (place) => TOP + ROW * (this.rows.get(place) - first)];
-    const notes = this.harm ? [...`${this.harm.rule} breaks: ${this.harm.what}`.slice(0, 1000).match(/.{1,110}(\s|$)|.{110}/g), "Orange events and messages have led to it."] : [];
+    const notes = this.harm ? [...this.recording.breaks.flatMap(noteLines), "Orange events and messages have led to it."] : [];
     const [width, bottom] = [x(this.names.length) + TEXT, TOP + ROW * places.length];
     const height = bottom + ROW * (notes.length + 1);
     const svg = shape("svg", { width, height, viewBox: `0 0 ${width} ${height}`, "font-family": "system-ui, sans-serif", "font-size": 12, fill: ink }, shape("rect", { width, height, fill: card }));
     const add = (...parts) => svg.append(shape(...parts));
-    this.names.forEach((name, node) => {
+    this.names.forEach((_, node) => {
       add("path", { d: `M${x(node)} ${TOP - ROW / 2}V${bottom}`, stroke: line, "stroke-width": 2 });
-      for (let row = 0; row <= places.length; row += NAMES_EVERY) add("text", { x: x(node) + (row ? 5 : -7), y: TOP + ROW * (row - 1), "font-weight": 600 }, name);
     });
     for (const { from, to, sent, ended, isLost, message } of this.arrows.filter((one) => one.sent <= places.at(-1) && one.ended >= places[0])) {
       const [dx, dy, isCause] = [x(to) - x(from), y(ended) - y(sent), !isLost && ended <= this.last[to]];
@@ -60,14 +61,16 @@ class Diagram {
     }
     for (const place of places) {
       const { node, at_us: us, sort, said } = this.recording.events[place];
-      const [isCause, isBreak, words] = [sort !== "missed" && place <= this.last[node], place + 1 === this.harm?.k, this.words(place)];
+      const [isCause, isBreak, words] = [sort !== "missed" && place <= this.last[node], this.recording.breaks.some(({ k }) => k === place + 1), this.words(place)];
       if (place === marked || isBreak) add("rect", { y: y(place) - ROW / 2, width, height: ROW, fill: isBreak ? bad : accent, opacity: 0.15, class: place === marked ? "marked" : "" });
       if (node !== undefined && sort !== "missed") add("circle", { cx: x(node), cy: y(place), r: isBreak ? 7 : 3.5, fill: isBreak ? bad : isCause ? heat : soft });
       add("text", { x: LEFT - 16, y: y(place) + 4, "text-anchor": "end", fill: soft }, clock(us));
       const look = { fill: isBreak ? bad : isCause || !this.harm ? ink : soft, "font-weight": sort === "act" || said ? 600 : 400 };
-      add("text", { x: x(this.names.length - 0.5), y: y(place) + 4, ...look }, shape("title", {}, words), words.length > LETTERS_MAX ? `${words.slice(0, 50)} … ${words.slice(50 - LETTERS_MAX + 10)}` : words);
+      add("text", { x: x(this.names.length - 0.5), y: y(place) + 4, ...look }, shape("title", {}, words), words.length > 115 ? `${words.slice(0, 50).replace(/\S*$/, "")}…${words.slice(-60).replace(/^\S*/, "")}` : words);
     }
     notes.forEach((note, nth) => add("text", { x: 12, y: bottom + ROW * (nth + 1), fill: bad, "font-weight": 600 }, note));
+    const names = this.names.map((name, node) => shape("text", { x: x(node), y: ROW, "text-anchor": "middle", "font-weight": 600 }, name));
+    add("g", {}, shape("rect", { width, height: 1.5 * ROW, fill: card }), ...names);
     return svg;
   }
 }
@@ -89,12 +92,15 @@ export function openDiagram(recording, k) {
     URL.revokeObjectURL(link.href);
     link.href = URL.createObjectURL(new Blob([new XMLSerializer().serializeToString(svg)], { type: "image/svg+xml" }));
     const rows = count > ROWS_MAX ? ` Rows ${first + 1} to ${first + ROWS_MAX} of ${count}.` : "";
-    form.firstChild.textContent = `Time runs down. Arrows are messages, and × marks a lost one.${rows}`;
+    form.firstChild.textContent = `Time runs down. ${diagram.arrows.length ? "Arrows are messages, and × marks a lost one." : "No messages were recorded."}${rows}`;
     Object.assign(form.earlier, { hidden: !rows, disabled: first === 0, onclick: () => show(first - ROWS_MAX, first - 1) });
     Object.assign(form.later, { hidden: !rows, disabled: first + ROWS_MAX >= count, onclick: () => show(first + ROWS_MAX, first + ROWS_MAX) });
   };
   const showAt = (moment) => show(rowAt(moment) - ROWS_MAX * 0.75, rowAt(moment));
   Object.assign(form.broken, { hidden: !diagram.harm, onclick: () => showAt(diagram.harm.k) });
+  // The names of the servers stay visible.
+  box.onscroll = () => box.firstChild.lastChild.setAttribute("transform", `translate(0 ${box.scrollTop})`);
+  addEventListener("popstate", () => dialog.close(), { once: true });
   dialog.onclose = () => {
     URL.revokeObjectURL(link.href);
     dialog.remove();

@@ -5,7 +5,7 @@ export const KEYFRAME_EVENTS = 500;
 const STEPS_MAX = KEYFRAME_EVENTS;
 
 export class Recording {
-  // `rules` are the rules of the protocol. Without them, all broken rules count as promises.
+  // `rules` are the rules of the protocol. Without them, a broken rule counts as a promise unless it names its kind.
   constructor(outcome, rules = null) {
     this.outcome = outcome;
     this.events = outcome.trace.events;
@@ -25,8 +25,8 @@ export class Recording {
 
   // The first violation of a rule. `k` is the first moment at which it is visible. Violations that were found at the
   // end of the run become visible with the last event.
-  breakOf({ event, broken: { rule, what } }, rules) {
-    const kind = rules ? (rules.find(({ name }) => name === rule)?.kind ?? "mechanism") : "promise";
+  breakOf({ event, kind: given, broken: { rule, what } }, rules) {
+    const kind = rules ? (rules.find(({ name }) => name === rule)?.kind ?? "mechanism") : (given ?? "promise");
     return { rule, what, kind, event, k: Math.min(event + 1, this.length), atEnd: event >= this.length && rule !== "assertion" };
   }
 

@@ -69,7 +69,7 @@ pub(super) fn listing(run: &Recorded) -> Vec<String> {
 pub(super) fn find(run: &Recorded, after: Moment, wanted: &str) -> Result<Moment, String> {
     let events = &run.trace.events;
     let found = if let Some(time) =
-        wanted.strip_suffix(" ms").and_then(|number| number.parse().ok())
+        wanted.strip_suffix("ms").and_then(|number| number.trim().parse().ok())
     {
         let us = micros(time)?;
         (after.us..=run.end_us)

@@ -11,6 +11,7 @@ pub const FILE_BYTES_MAX: usize = 32 << 10;
 const RUNS_MAX: usize = 6;
 const PANELS_MAX: usize = 3;
 const PICTURES_MAX: usize = 3;
+const PATTERN_BYTES_MAX: usize = 200;
 const CLAIMS_MAX: usize = 20;
 
 #[derive(Debug, Deserialize)]
@@ -41,7 +42,7 @@ pub(super) fn at_most(what: &str, count: usize, max: usize) -> Result<(), String
     if count > max { Err(format!("there are more than {max} {what}")) } else { Ok(()) }
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct RunFile {
     pub(super) title: String,
@@ -59,7 +60,7 @@ pub(super) struct RunFile {
 }
 
 /// The first places of [`lab::script::Map::Globe`].
-#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
 pub(super) enum Region {
     Virginia,
     Ireland,
@@ -67,7 +68,7 @@ pub(super) enum Region {
     Oregon,
 }
 
-#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Picture {
     Board,
@@ -117,6 +118,13 @@ impl Caption {
                 .to_owned());
         }
         at_most("runs in `show`", self.show.len(), PANELS_MAX)?;
+        let mut patterns = self
+            .show
+            .iter()
+            .flat_map(|panel| panel.claims.iter().chain(&panel.until).chain(&panel.skip_to));
+        patterns.try_for_each(|pattern| {
+            at_most("bytes in a pattern", pattern.len(), PATTERN_BYTES_MAX)
+        })?;
         self.show.iter().try_for_each(|panel| at_most("claims", panel.claims.len(), CLAIMS_MAX))
     }
 }
@@ -124,7 +132,6 @@ impl Caption {
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Question {
-    #[expect(clippy::struct_field_names, reason = "the name in the file")]
     pub(super) question: String,
     pub(super) answers: Vec<String>,
     correct: String,

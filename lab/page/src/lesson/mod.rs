@@ -54,6 +54,9 @@ impl Lesson {
                 captions.len()
             ));
         }
+        if captions[0].show.is_empty() {
+            return Err("the first caption needs `show`".to_owned());
+        }
         let execute = |(name, run): (String, file::RunFile)| match Recorded::of(run) {
             Ok(recorded) => Ok((name, recorded)),
             Err(error) => Err(format!("run {name}: {error}")),
@@ -69,8 +72,15 @@ impl Lesson {
                 results.insert(activity, activities::results(activity)?);
             }
         }
-        explain(&mut captions, &summary, library::terms().into_iter().chain(terms).collect());
-        Ok(Self { title, summary, runs, captions, results })
+        let mut lesson = Self { title, summary, runs, captions, results };
+        explain(&mut lesson, library::terms().into_iter().chain(terms).collect());
+        Ok(lesson)
+    }
+
+    /// Leaves out the captions that need the lab's server.
+    pub(crate) fn without_game(mut self) -> Self {
+        self.captions.retain(|caption| caption.activity != Some(file::Activity::Adversary));
+        self
     }
 
     /// The lines that `until` and `claims` can match in a run, each after its time.
@@ -109,14 +119,21 @@ fn resolve(
 }
 
 /// Gives each term's explanation to the first question or caption that uses it. A text that marks a term with stars explains it.
-fn explain(captions: &mut [Caption], summary: &str, mut unknown: BTreeMap<String, String>) {
+fn explain(
+    Lesson { title, summary, runs, captions, .. }: &mut Lesson,
+    mut unknown: BTreeMap<String, String>,
+) {
     let mut take = |text: String| {
         let text = text.to_lowercase();
         let mut needed = BTreeMap::new();
         unknown.retain(|term, meaning| {
             let stem = term.to_lowercase();
-            let is_used =
-                text.match_indices(&stem).any(|(at, _)| !text[..at].ends_with(char::is_alphabetic));
+            let is_used = text.match_indices(&stem).any(|(at, _)| {
+                let ending =
+                    text[at + stem.len()..].split(|letter: char| !letter.is_alphabetic()).next();
+                !text[..at].ends_with(char::is_alphabetic)
+                    && matches!(ending, Some("" | "s" | "ed" | "ted"))
+            });
             if is_used && !text.contains(&format!("*{stem}")) {
                 needed.insert(term.clone(), meaning.clone());
             }
@@ -129,11 +146,13 @@ fn explain(captions: &mut [Caption], summary: &str, mut unknown: BTreeMap<String
         let next = captions
             .get(at + 1)
             .map_or(summary.to_owned(), |next| next.button.clone().unwrap_or_default());
-        let Caption { ask, text, terms, .. } = &mut captions[at];
+        let Caption { ask, text, terms, show, .. } = &mut captions[at];
+        let drawn: Vec<_> =
+            show.iter().flat_map(|panel| runs[&panel.run].labels(panel.stop.k)).collect();
         if let Some(ask) = ask {
             ask.terms = take(format!("{} {}", ask.question, ask.answers.join(" ")));
         }
-        *terms = take(format!("{text} {next}"));
+        *terms = take(format!("{title} {text} {next} {}", drawn.join(" ")));
     }
 }
 

@@ -1,5 +1,6 @@
 //! Executes the runs of a lesson.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lab::engine::{Ended, Tally};
@@ -40,8 +41,37 @@ impl Recorded {
     pub(super) fn of(file: RunFile) -> Result<Self, String> {
         let recorded =
             if file.protocol == STORE { Self::of_store(&file)? } else { Self::execute(&file)? };
+        let has_log = recorded
+            .trace
+            .events
+            .iter()
+            .flat_map(|event| &event.now)
+            .any(|frame| !frame.view.log.is_empty());
+        if let Some(picture) = file.pictures.iter().find(|&&picture| !fits(picture, &file, has_log))
+        {
+            return Err(
+                format!("the picture {picture:?} has nothing to show in this run").to_lowercase()
+            );
+        }
         let pictures = if file.pictures.is_empty() { vec![Picture::Board] } else { file.pictures };
         Ok(Self { title: file.title, regions: file.regions, pictures, ..recorded })
+    }
+
+    /// The words that the pictures use after `k` events.
+    pub(super) fn labels(&self, k: usize) -> Vec<&str> {
+        let frames: BTreeMap<_, _> = self.trace.events[..k]
+            .iter()
+            .filter_map(|event| event.node.zip(event.now.as_ref()))
+            .collect();
+        let (has, mut words) = (|picture| self.pictures.contains(&picture), Vec::new());
+        for NodeFrame { view, .. } in frames.into_values() {
+            words.extend((has(Picture::Board) || has(Picture::Regions)).then_some(&*view.role));
+            words.extend(
+                (has(Picture::Logs) || self.pictures == [Picture::Board]).then_some(&*view.term),
+            );
+            words.extend(view.replicas.iter().flat_map(|one| [&*one.role, &*one.range]));
+        }
+        words
     }
 
     fn execute(file: &RunFile) -> Result<Self, String> {
@@ -50,6 +80,7 @@ impl Recorded {
         let outcome = subject.run(&run, Detail::Trace).map_err(|error| match error {
             RunError::NoNode(at) | RunError::NoOperation(at) if at < file.acts.len() => {
                 error.to_string().replacen(&at.to_string(), &format!("{:?}", file.acts[at]), 1)
+                    + ". docs/lab.md lists the acts"
             }
             _ => error.to_string(),
         })?;
@@ -92,8 +123,15 @@ impl Recorded {
             text: String,
             replicas: Vec<ReplicaView>,
         }
-        if !file.acts.is_empty() {
-            return Err(format!("{STORE} is a recording, and takes no acts"));
+        if *file
+            != (RunFile {
+                title: file.title.clone(),
+                protocol: STORE.to_owned(),
+                pictures: file.pictures.clone(),
+                ..RunFile::default()
+            })
+        {
+            return Err(format!("{STORE} is a recording, and takes only a title and pictures"));
         }
         let frame = |status, replicas| NodeFrame {
             status,
@@ -120,6 +158,21 @@ impl Recorded {
             in_flight: Vec::new(),
         });
         Ok(Self { end_us, trace, ..Self::default() })
+    }
+}
+
+fn fits(picture: Picture, file: &RunFile, has_log: bool) -> bool {
+    match (picture, &*file.protocol) {
+        (Picture::Logs | Picture::Writes, _) => has_log,
+        (Picture::Regions, _) => !file.regions.is_empty(),
+        (Picture::Board | Picture::Heard | Picture::Clients, _)
+        | (Picture::Members, "raft")
+        | (Picture::Promises, "paxos")
+        | (Picture::Clocks, "commit-wait")
+        | (Picture::Account, "bank")
+        | (Picture::Ranges, "multi-raft" | STORE)
+        | (Picture::Revisions, STORE) => true,
+        _ => false,
     }
 }
 
@@ -162,10 +215,14 @@ fn describe(subject: &dyn Subject, file: &RunFile) -> Result<Run, String> {
     at_most("acts", file.acts.len(), ACTS_MAX)?;
     let invalid = |text| {
         format!(
-            "the act {text:?} is invalid; examples are \"10 write n0 7\", \"20 crash n0\" and \"30 cut n1 n2\""
+            "the act {text:?} is invalid or after end_ms; examples are \"10 write n0 7\", \"20 crash n0\" and \"30 cut n1 n2\""
         )
     };
-    let acts = file.acts.iter().map(|text| act(text).ok_or_else(|| invalid(text)));
+    let acts = file.acts.iter().map(|text| {
+        act(text)
+            .filter(|act| matches!(act.when, When::Us(us) if us <= script.end.at_us))
+            .ok_or_else(|| invalid(text))
+    });
     script.acts.splice(..0, acts.collect::<Result<Vec<_>, _>>()?);
     Ok(run)
 }

@@ -42,6 +42,8 @@ fn a_mistake_of_an_author_is_named() {
         ("end_ms = 200", "end_ms = 3e6", "reduce end_ms"),
         ("end_ms = 200", "end_ms = nan", "between 0 and one hour"),
         ("runs.main", "runs.other", "there is no run \"main\""),
+        ("\"logs\"", "\"clocks\"", "clocks has nothing to show"),
+        ("0 times", &"*".repeat(201), "200 bytes in a pattern"),
         ("pictures", "picture", "unknown field"),
     ] {
         let found = Lesson::record(&example().replace(old, new)).map(drop).expect_err(old);

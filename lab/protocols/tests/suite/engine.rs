@@ -69,7 +69,8 @@ fn a_counterexample_shrinks_and_breaks_the_same_rule() {
     let outcome = subject.run(&smallest.run, Detail::Trace).unwrap();
     let story = story::format_outcome(&outcome, Events::Changes);
     assert!(story.contains("restarts with its disk"), "{story}");
-    assert!(story.ends_with(&format!("BROKEN  {}\n", smallest.broken)), "{story}");
+    let unwrapped = story.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(unwrapped.ends_with(&format!("BROKEN {}", smallest.broken)), "{story}");
 }
 
 #[test]

@@ -67,18 +67,21 @@ fn a_broken_mechanism_finally_causes_loss_and_divergence() {
 fn truncating_to_the_high_watermark_loses_acknowledged_records() {
     let run = example("isr", "watermark-is-no-truncation-point");
     holds(&run);
-    assert_eq!(vec!["v1@1 v2@1 v3@2 v4@2"; 2], logs(&run));
+    assert_eq!(vec!["v1 (epoch 1) v2 (epoch 1) v3 (epoch 2) v4 (epoch 2)"; 2], logs(&run));
     let broken = run.with_variant("truncate-by-high-watermark");
     breaks(&broken, "isr-has-committed");
     breaks(&broken.clone().watching("acknowledged-survives"), "acknowledged-survives");
     assert!(
         responses(&broken.clone().watching("ends-when-calm"))
-            .contains(&"r1: acknowledged: v2@1 at 1".to_owned())
+            .contains(&"r1: acknowledged: v2 (epoch 1) at 1".to_owned())
     );
     // Then the logs diverge, even below both high watermarks.
     breaks(&broken.clone().watching("committed-once"), "committed-once");
     breaks(&broken.clone().watching("one-lineage"), "one-lineage");
-    assert_eq!(vec!["v1@1 v2@1 v4@2", "v1@1 v3@2 v4@2"], logs(&broken.watching("ends-when-calm")));
+    assert_eq!(
+        vec!["v1 (epoch 1) v2 (epoch 1) v4 (epoch 2)", "v1 (epoch 1) v3 (epoch 2) v4 (epoch 2)"],
+        logs(&broken.watching("ends-when-calm"))
+    );
 }
 
 /// KIP-101, scenario 2.
@@ -86,12 +89,15 @@ fn truncating_to_the_high_watermark_loses_acknowledged_records() {
 fn after_a_power_failure_only_epochs_prevent_divergent_logs() {
     let run = example("isr", "power-failure");
     holds(&run);
-    assert_eq!(vec!["v1@1 v3@2 v4@2"; 2], logs(&run));
+    assert_eq!(vec!["v1 (epoch 1) v3 (epoch 2) v4 (epoch 2)"; 2], logs(&run));
     let broken = run.with_variant("truncate-by-high-watermark");
     breaks(&broken, "one-lineage");
     let mut to_the_end = broken;
     to_the_end.setup.watched = ["ends-when-calm".to_owned()].into();
-    assert_eq!(vec!["v1@1 v2@1 v4@2", "v1@1 v3@2 v4@2"], logs(&to_the_end));
+    assert_eq!(
+        vec!["v1 (epoch 1) v2 (epoch 1) v4 (epoch 2)", "v1 (epoch 1) v3 (epoch 2) v4 (epoch 2)"],
+        logs(&to_the_end)
+    );
 }
 
 /// KIP-279.
@@ -99,7 +105,7 @@ fn after_a_power_failure_only_epochs_prevent_divergent_logs() {
 fn an_epoch_that_the_leader_does_not_have_is_truncated_completely() {
     let run = example("isr", "two-fast-failovers");
     holds(&run);
-    assert_eq!(vec!["v1@1 v2@1 v4@3"; 2], logs(&run));
+    assert_eq!(vec!["v1 (epoch 1) v2 (epoch 1) v4 (epoch 3)"; 2], logs(&run));
     let broken = run.with_variant("truncate-once");
     breaks(&broken, "isr-has-committed");
     breaks(&broken.watching("one-lineage"), "one-lineage");
@@ -113,7 +119,7 @@ fn writes_are_refused_if_too_few_replicas_are_in_sync() {
         vec![
             "r0: NotEnoughReplicasAfterAppend",
             "r1: NotEnoughReplicas",
-            "r2: acknowledged: v3@1 at 1"
+            "r2: acknowledged: v3 (epoch 1) at 1"
         ],
         responses(&run)
     );
@@ -124,8 +130,8 @@ fn writes_are_refused_if_too_few_replicas_are_in_sync() {
 fn an_unclean_election_loses_acknowledged_records_and_a_clean_one_waits() {
     let run = example("isr", "unclean-election");
     holds(&run);
-    assert_eq!(vec!["r0: acknowledged: v1@1 at 0"], responses(&run));
-    assert_eq!(vec!["v1@1"; 2], logs(&run));
+    assert_eq!(vec!["r0: acknowledged: v1 (epoch 1) at 0"], responses(&run));
+    assert_eq!(vec!["v1 (epoch 1)"; 2], logs(&run));
     let unclean = run.with_variant("unclean-election");
     breaks(&unclean.clone().watching("acknowledged-survives"), "acknowledged-survives");
     assert_eq!(vec![""; 2], logs(&unclean.watching("ends-when-calm")));

@@ -77,15 +77,15 @@ fn a_record_is_committed_one_round_trip_after_it_was_appended() {
     let outcome = holds(&run);
     let after: Vec<u64> = outcome.tally.replied.values().map(|it| it.after_us).collect();
     assert_eq!(vec![2_000], after);
-    assert_eq!(vec!["leader@1 v1@1"; 3], logs(&run, 22_000));
+    assert_eq!(vec!["leader (epoch 1) v1 (epoch 1)"; 3], logs(&run, 22_000));
 }
 
 #[test]
 fn an_isolated_leader_truncates_its_log_where_it_diverges() {
     let run = example("kraft", "diverging");
     let before = logs(&run, 60_000);
-    assert_eq!("leader@1 v1@1 v2@1 v3@1", before[0]);
-    assert_eq!(vec!["leader@1 v1@1 leader@2 v4@2"; 2], before[1..]);
+    assert_eq!("leader (epoch 1) v1 (epoch 1) v2 (epoch 1) v3 (epoch 1)", before[0]);
+    assert_eq!(vec!["leader (epoch 1) v1 (epoch 1) leader (epoch 2) v4 (epoch 2)"; 2], before[1..]);
     assert_eq!(vec![before[1].clone(); 3], logs(&run, 120_000));
     let notes = notes(&run);
     assert!(notes.iter().any(|note| note == "truncates its log from 4 to 2"), "{notes:?}");
@@ -99,7 +99,7 @@ fn a_leader_resigns_if_no_voter_fetches() {
     assert!(notes.iter().any(|note| note == resigns), "{notes:?}");
     let answers: Vec<&String> = notes.iter().filter(|note| note.starts_with("answers")).collect();
     assert_eq!("answers r0: NotLeaderOrFollower", answers[0]);
-    assert!(answers[1].starts_with("answers r1: committed: v2@"), "{answers:?}");
+    assert!(answers[1].starts_with("answers r1: committed: v2 (epoch"), "{answers:?}");
 }
 
 /// Raft §5.4.2, with followers that pull.
@@ -107,9 +107,9 @@ fn a_leader_resigns_if_no_voter_fetches() {
 fn figure_8_a_record_of_an_earlier_epoch_on_a_majority_may_be_overwritten() {
     let run = example("kraft", "figure-8");
     holds(&run);
-    assert_eq!(vec!["leader@1"; 2], logs(&run, 40_000)[1..3]);
-    assert!(logs(&run, 40_000)[0].starts_with("leader@1"));
-    assert_eq!(vec!["leader@2 leader@4"; 3], logs(&run, 100_000)[1..4]);
+    assert_eq!(vec!["leader (epoch 1)"; 2], logs(&run, 40_000)[1..3]);
+    assert!(logs(&run, 40_000)[0].starts_with("leader (epoch 1)"));
+    assert_eq!(vec!["leader (epoch 2) leader (epoch 4)"; 3], logs(&run, 100_000)[1..4]);
     breaks(&run.clone().with_variant("count-old-epochs"), "commit-own-epoch");
     breaks(
         &run.with_variant("count-old-epochs").watching("leader-completeness"),

@@ -68,7 +68,8 @@ fn generated_runs_change_leaders_fill_gaps_and_send_snapshots() {
             for (node, place) in simulation.nodes().iter().zip(0..) {
                 led.extend(node.process.as_ref().filter(|it| it.leads()).map(|_| place));
             }
-            noops |= simulation.in_flight().any(|it| it.message.to_string().contains(": no-op@"));
+            noops |=
+                simulation.in_flight().any(|it| it.message.to_string().contains(": no-op (ballot"));
         }
         let tally = simulation.tally();
         leaders += usize::from(led.len() > 1);

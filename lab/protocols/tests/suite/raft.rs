@@ -79,10 +79,10 @@ fn figure_8_an_entry_of_an_earlier_term_on_a_majority_may_be_overwritten() {
         frame.view.log.iter().map(|cell| cell.text.clone()).collect::<Vec<_>>()
     };
     for place in 0..3 {
-        assert_eq!("2:-", log(place, at)[0], "n{place}");
+        assert_eq!("empty (term 2)", log(place, at)[0], "n{place}");
     }
     for place in 1..4 {
-        assert_eq!("3:-", log(place, trace.events.len())[0], "n{place}");
+        assert_eq!("empty (term 3)", log(place, trace.events.len())[0], "n{place}");
     }
     // The example continues until a promise breaks. If all rules end the run, the rule of the mechanism breaks first.
     let broken = run.with_variant("commit-old-term");

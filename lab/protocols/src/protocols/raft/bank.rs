@@ -1,5 +1,6 @@
 //! One bank account on several servers, which order its withdrawals with Raft.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use crate::protocol::{
     Verdict,
 };
 use crate::view::View;
+use crate::words::names;
 
 const FIRST_BALANCE: u64 = 100;
 
@@ -131,6 +133,7 @@ pub(crate) struct Bank {
     raft: Observer,
     setup: Setup,
     paid: u64,
+    payers: BTreeSet<NodeId>,
 }
 
 impl Protocol for Bank {
@@ -167,7 +170,7 @@ impl Protocol for Bank {
         raft.knobs.extend(super::KNOBS.iter().map(|knob| (knob.name.to_owned(), knob.default)));
         // So every applied entry is on the disk, where `replay` reads it.
         raft.knobs.insert("write_us".to_owned(), 0);
-        Self { raft: Observer::new(&raft), setup: setup.clone(), paid: 0 }
+        Self { raft: Observer::new(&raft), setup: setup.clone(), paid: 0, payers: BTreeSet::new() }
     }
 
     fn disk(&self, node: NodeId) -> Disk {
@@ -196,10 +199,12 @@ impl Protocol for Bank {
         for effect in step.effects {
             let Effect::Reply { output, .. } = effect else { continue };
             self.paid += output.amount();
+            self.payers.extend((output.amount() > 0).then_some(step.node));
             verdict.require("never-overdrawn", self.paid <= FIRST_BALANCE, || {
                 format!(
-                    "{} {output}, so clients have received {} from an account with {FIRST_BALANCE}",
-                    step.node, self.paid
+                    "{} paid {} from an account with {FIRST_BALANCE}",
+                    names(self.payers.iter().copied()),
+                    self.paid
                 )
             });
         }

@@ -75,10 +75,10 @@ fn describe(message: &Message) -> String {
             format!("AppendEntries, term {term}: no match at {rejected}, try {}", entry(*hint))
         }
         Body::Heartbeat { commit, .. } => {
-            format!("Heartbeat, term {term}, committed up to {commit}")
+            format!("Heartbeat, term {term}, committed up to {}", commit.index)
         }
         Body::HeartbeatResponse { .. } => format!("Heartbeat, term {term}: success"),
-        Body::Commit { commit } => format!("Commit, term {term}, up to {commit}"),
+        Body::Commit { commit } => format!("Commit, term {term}, up to {}", entry(*commit)),
         Body::InstallSnapshot { snapshot, .. } => {
             format!("InstallSnapshot, term {term}, up to {}", entry(snapshot.position))
         }
@@ -87,7 +87,7 @@ fn describe(message: &Message) -> String {
         Body::Fortify => format!("Fortify, term {term}"),
         Body::Fortified { epoch } => format!("Fortified, term {term}, epoch {epoch}"),
         Body::Counted { epoch, commit } => {
-            format!("Counted, term {term}, epoch {epoch}, committed up to {commit}")
+            format!("Counted, term {term}, epoch {epoch}, committed up to {}", commit.index)
         }
         Body::Release => format!("Release, term {term}"),
         Body::Released => format!("Released, term {term}"),
