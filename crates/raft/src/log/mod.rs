@@ -152,11 +152,20 @@ impl Log {
         self.applied
     }
 
-    pub(crate) fn append(&mut self, entry: Entry) {
-        assert_eq!(entry.index, self.last_index().next(), "indexes are consecutive");
-        self.terms.push(entry.term);
-        self.tail_bytes += entry.size_bytes();
-        self.tail.push_back(entry);
+    /// Appends entries, and shows each to `inspect`. Moving them all at once is much faster than one by one.
+    pub(crate) fn append(
+        &mut self,
+        entries: impl IntoIterator<Item = Entry>,
+        mut inspect: impl FnMut(&Entry),
+    ) {
+        let before = self.tail.len();
+        self.tail.extend(entries);
+        for entry in self.tail.range(before..) {
+            assert_eq!(entry.index, self.terms.last_index().next(), "indexes are consecutive");
+            self.terms.push(entry.term);
+            self.tail_bytes += entry.size_bytes();
+            inspect(entry);
+        }
     }
 
     /// Removes the entries from `first` on, because they conflict with the leader's log.
@@ -250,16 +259,16 @@ impl Log {
         }
         let from = offset(start, first);
         let upto = offset(start, last.min(self.last_index())) + 1;
-        let mut entries = Vec::with_capacity(upto - from);
-        let mut bytes = 0usize;
-        for entry in self.tail.range(from..upto) {
-            bytes = bytes.saturating_add(entry.size_bytes());
-            if bytes > bytes_max && !entries.is_empty() {
-                break;
-            }
-            entries.push(entry.clone());
+        let mut count = upto - from;
+        if self.tail_bytes > bytes_max {
+            let mut bytes = 0usize;
+            let exceeds = |entry: &Entry| {
+                bytes = bytes.saturating_add(entry.size_bytes());
+                bytes > bytes_max
+            };
+            count = self.tail.range(from..upto).position(exceeds).map_or(count, |fit| fit.max(1));
         }
-        Some(entries)
+        Some(self.tail.range(from..from + count).cloned().collect())
     }
 
     /// The last entry that is not in memory.

@@ -77,19 +77,17 @@ impl Raft {
     }
 
     /// Appends the entries that the log does not contain yet, and removes the entries that conflict with them.
-    fn append_missing(&mut self, entries: Vec<Entry>) {
+    fn append_missing(&mut self, mut entries: Vec<Entry>) {
         let committed = self.log.committed();
         let present = |entry: &&Entry| entry.index <= committed || self.log.holds(entry.position());
         let present = entries.iter().take_while(present).count();
-        let mut missing = entries.into_iter().skip(present).peekable();
-        if let Some(first) = missing.peek()
+        entries.drain(..present);
+        if let Some(first) = entries.first()
             && first.index <= self.log.last_index()
         {
             self.cut_from(first.index);
         }
-        for entry in missing {
-            self.append(entry);
-        }
+        self.append(entries);
     }
 
     /// Checks that a position in a leader's log does not contradict a committed entry. Every leader's log contains all
@@ -110,12 +108,13 @@ impl Raft {
         }
     }
 
-    pub(super) fn append(&mut self, entry: Entry) {
-        assert!(entry.term <= self.term, "no entry has a future term");
-        if let Payload::Membership(_) = entry.payload {
-            self.last_change_max = self.last_change_max.max(entry.index);
-        }
-        self.log.append(entry);
+    pub(super) fn append(&mut self, entries: impl IntoIterator<Item = Entry>) {
+        self.log.append(entries, |entry| {
+            assert!(entry.term <= self.term, "no entry has a future term");
+            if let Payload::Membership(_) = entry.payload {
+                self.last_change_max = self.last_change_max.max(entry.index);
+            }
+        });
     }
 
     fn cut_from(&mut self, first: LogIndex) {

@@ -98,7 +98,7 @@ impl Raft {
         };
         self.releases = None;
         self.enter(self.term, self.vote, Role::Leader(Box::new(leader)));
-        self.append_own([Payload::Empty]);
+        self.append_own(vec![Payload::Empty]);
     }
 
     pub(super) fn on_leadership_ended(&mut self, leader: Leader) {
@@ -164,16 +164,18 @@ impl Raft {
     }
 
     /// Appends entries of this leader's term.
-    pub(super) fn append_own(&mut self, payloads: impl IntoIterator<Item = Payload>) {
-        for payload in payloads {
-            let entry = Entry { index: self.log.last_index().next(), term: self.term, payload };
-            let leader = self.as_leader_mut().expect("only a leader creates entries");
-            leader.undelivered_bytes += entry.size_bytes();
-            if let Payload::Membership(_) = entry.payload {
-                leader.change_allowed_from = entry.index;
+    pub(super) fn append_own(&mut self, payloads: Vec<Payload>) {
+        let (first, term) = (self.log.last_index().next(), self.term);
+        let index = |offset: usize| LogIndex(first.0 + offset as u64);
+        let leader = self.as_leader_mut().expect("only a leader creates entries");
+        for (offset, payload) in payloads.iter().enumerate() {
+            leader.undelivered_bytes += payload.size_bytes();
+            if let Payload::Membership(_) = payload {
+                leader.change_allowed_from = index(offset);
             }
-            self.append(entry);
         }
+        let entry = |(offset, payload)| Entry { index: index(offset), term, payload };
+        self.append(payloads.into_iter().enumerate().map(entry));
     }
 }
 
@@ -184,6 +186,10 @@ impl Raft {
     pub(super) fn maybe_commit(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let (own, durable) = (self.config.id, self.log.durable());
+        let committed = self.log.committed();
+        if committed == self.log.last_index() {
+            return;
+        }
         let matched = |id: ReplicaId| {
             if id == own { Some(durable) } else { leader.peers.get(id).map(|p| p.matched) }
         };
@@ -193,7 +199,6 @@ impl Raft {
         //     sorted.sort_unstable();
         //     sorted.get(sorted.len() / 2).copied().flatten()
         // };
-        let committed = self.log.committed();
         let Some(index) = reached.filter(|&index| index > committed) else { return };
         let is_own_term = index >= leader.term_start;
         // broken CommitsEarlierTerm: let is_own_term = true;

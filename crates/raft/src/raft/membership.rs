@@ -92,7 +92,7 @@ impl Raft {
         // The log may end in a joint configuration. Otherwise the first change has no effect.
         for change in [MembershipChange::leave_joint(), change, MembershipChange::leave_joint()] {
             let (index, payload) = (self.log.last_index().next(), Payload::membership(change));
-            self.append(Entry { index, term: self.term, payload });
+            self.append([Entry { index, term: self.term, payload }]);
         }
         self.log.commit_to(self.log.last_index());
     }
@@ -154,7 +154,7 @@ impl Raft {
         let may_change = self.may_change_membership(leader);
         // broken LeavesJointBeforeCommit: let may_change = true;
         if self.membership.auto_leave && may_change && leader.transfer.is_none() {
-            self.append_own([Payload::membership(MembershipChange::leave_joint())]);
+            self.append_own(vec![Payload::membership(MembershipChange::leave_joint())]);
         }
     }
 

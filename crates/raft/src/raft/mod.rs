@@ -330,8 +330,7 @@ impl Raft {
         self.flush_acknowledgement();
         self.flush_write();
         self.evict();
-        let ready = self.out.take();
-        (ready != Ready::default()).then_some(ready)
+        self.out.take()
     }
 
     fn evict(&mut self) {

@@ -20,14 +20,28 @@ static EMPTY: Ready = Ready {
 };
 
 impl Output {
-    pub(super) fn take(&mut self) -> Ready {
-        self.0.as_deref_mut().map(std::mem::take).unwrap_or_default()
+    /// Returns the work, if there is any. A [`Ready`] is large, so an empty one is not moved.
+    pub(super) fn take(&mut self) -> Option<Ready> {
+        self.0.as_deref_mut().filter(|ready| !is_empty(ready)).map(std::mem::take)
     }
 
     /// Frees the memory if there is no work.
     pub(super) fn shrink(&mut self) {
-        self.0.take_if(|ready| **ready == EMPTY);
+        self.0.take_if(|ready| is_empty(ready));
     }
+}
+
+fn is_empty(ready: &Ready) -> bool {
+    let Ready { persist, messages, committed, reads, failed_reads, fetch, snapshots, events } =
+        ready;
+    persist.is_none()
+        && messages.is_empty()
+        && committed.is_empty()
+        && reads.is_empty()
+        && failed_reads.is_empty()
+        && fetch.is_empty()
+        && snapshots.is_empty()
+        && events.is_empty()
 }
 
 impl Deref for Output {
