@@ -418,6 +418,7 @@ fn an_address_contains_everything_that_is_shown() -> Result<()> {
     browser.eval("location.hash = '#flp=paxos'")?;
     browser.wait("the adversary", LATER, "lab.run === null")?;
     same_again("the adversary")?;
+    lab.visit(&browser)?;
     browser.eval("document.querySelector('#examples button').click()")?;
     browser.wait("an example", SOON, "lab.example !== null && lab.playing")?;
     same_again("an example")?;

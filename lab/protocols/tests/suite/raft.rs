@@ -111,7 +111,8 @@ fn a_crashed_leader_is_replaced_and_becomes_a_follower_after_its_restart() {
     let views = last_views(&example("raft", "election"));
     assert_eq!(1, views.iter().filter(|view| view.role == "leader").count());
     assert_eq!("follower", views[0].role);
-    let committed = |view: &lab::view::View| view.log.iter().any(|cell| cell.text.ends_with("v1"));
+    let committed =
+        |view: &lab::view::View| view.log.iter().any(|cell| cell.text.starts_with("v1"));
     assert!(views.iter().all(committed), "{views:#?}");
     assert!(views.iter().all(|view| view.term == views[0].term), "one term");
 }
