@@ -13,7 +13,7 @@ use crate::workload::{Log, Machine, Round};
 const NOW: Duration = Duration::ZERO;
 
 pub fn run(in_flight: usize) -> Result<f64> {
-    let mut replicas = ids().map(Replica::new).collect::<Result<Vec<_>>>()?;
+    let mut replicas = ids().map(|id| Replica::new(id, in_flight)).collect::<Result<Vec<_>>>()?;
     let mut network = Vec::new();
     replicas[0].raft.step(NOW, Input::Campaign)?;
     settle(&mut replicas, &mut network)?;
@@ -23,6 +23,9 @@ pub fn run(in_flight: usize) -> Result<f64> {
         let _position = replicas[0].raft.propose(NOW, batch.map(Payload::Data).collect())?;
         settle(&mut replicas, &mut network)?;
     }
+    // Without commit notices, the followers learn of the last commit from a heartbeat.
+    replicas[0].raft.step(Duration::from_millis(100), Input::Timeout)?;
+    settle(&mut replicas, &mut network)?;
     replicas.iter().try_for_each(|replica| round.verify(&replica.machine, &replica.log))?;
     Ok(round.finish())
 }
@@ -52,10 +55,11 @@ struct Replica {
 }
 
 impl Replica {
-    fn new(id: ReplicaId) -> Result<Self> {
+    fn new(id: ReplicaId, in_flight: usize) -> Result<Self> {
         let mut config = Config::new(id, id.get());
         config.append_bytes_max = usize::MAX;
         config.caches_for_elections = false;
+        config.commit_notices = in_flight > 1;
         let restored = Restored::founding(Membership::of_voters(ids()));
         Ok(Self {
             hard_state: restored.hard_state,

@@ -69,6 +69,7 @@ pub(crate) fn run() -> Result<()> {
             cargo(&doc).env("RUSTDOCFLAGS", "--deny warnings").run()
         })?;
         steps.run("generated code", generated_code)?;
+        steps.run("packaged libraries", crate::package::run)?;
         let briefly = ["--skip", "at_night"].map(str::to_owned);
         steps.run("end to end", || {
             let selected = runner::select(&built.tests, END_TO_END)?;

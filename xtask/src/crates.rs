@@ -14,7 +14,7 @@ use crate::run::{cargo, root};
 
 /// Crates that may use an async runtime.
 const TOKIO: &[&str] =
-    &["net", "node", "api", "server", "daemon", "page", "client", "bench", "cli", "e2e"];
+    &["net", "driver", "node", "api", "server", "daemon", "page", "client", "bench", "cli", "e2e"];
 /// Crates that may use gRPC.
 const TONIC: &[&str] = &["server", "client", "bench", "cli", "e2e"];
 /// The families of packages that implement HTTP or gRPC.
@@ -120,7 +120,11 @@ mod tests {
     fn faults_with(name: &str, package: &str, directory: Option<&str>) -> Vec<String> {
         let dependency =
             Dependency { package: package.to_owned(), directory: directory.map(str::to_owned) };
-        let package = |name: &str| Package { directory: name.to_owned(), dependencies: Vec::new() };
+        let package = |name: &str| Package {
+            published: None,
+            directory: name.to_owned(),
+            dependencies: Vec::new(),
+        };
         let mut packages = vec![package("raft"), package("node")];
         packages.retain(|package| package.directory != name);
         packages.push(Package { dependencies: vec![dependency], ..package(name) });
@@ -137,7 +141,8 @@ mod tests {
     #[test]
     fn crates_and_rows_belong_together() {
         assert_eq!(faults_with("common", "bytes", None), ["common has no row in ARCHITECTURE.md"]);
-        let only_raft = [Package { directory: "raft".to_owned(), dependencies: Vec::new() }];
+        let only_raft =
+            [Package { published: None, directory: "raft".to_owned(), dependencies: Vec::new() }];
         assert_eq!(faults(&allowed(PAGE), &only_raft).len(), 1);
     }
 

@@ -13,6 +13,7 @@ mod large;
 mod links;
 mod metadata;
 mod night;
+mod package;
 mod page;
 mod passed;
 mod process;
@@ -42,6 +43,7 @@ Checks and tests:
                                real processes under real faults; needs root (--help)
   differential [--requests N] [--seed S] [--users simple|jwt] [--ranges one|many|changing] [--replay STEPS]
                                random requests to a real etcd and to Quorate; all responses are compared
+  package                      packages the libraries, builds a store from them outside the repository, and kills it
   crates, sources, links, licenses
                                single checks of `ci`
 
@@ -94,6 +96,7 @@ fn dispatch() -> Result<()> {
         "crates" => crates::check(),
         "sources" => sources::check(),
         "links" => links::check(),
+        "package" => package::run(),
         "licenses" => ci::licenses(),
         "differential" => e2e::differential(rest),
         "failover" => e2e::failover(rest),

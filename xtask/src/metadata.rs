@@ -9,6 +9,8 @@ use crate::run::cargo;
 pub(crate) struct Package {
     /// The name of its directory.
     pub(crate) directory: String,
+    /// Its name, if it may be published.
+    pub(crate) published: Option<String>,
     pub(crate) dependencies: Vec<Dependency>,
 }
 
@@ -47,7 +49,11 @@ pub(crate) fn workspace() -> Result<Vec<Package>> {
             });
         }
         let directory = directory_of(&text(package, "manifest_path")?);
-        packages.push(Package { directory, dependencies });
+        packages.push(Package {
+            published: package["publish"].is_null().then_some(text(package, "name")?),
+            directory,
+            dependencies,
+        });
     }
     Ok(packages)
 }

@@ -25,6 +25,8 @@ const DETERMINISTIC: &[&str] = &[
     "crates/multiraft",
     "crates/etcd",
     "crates/storage",
+    "crates/testkit",
+    "lab/engine",
     "lab/protocols",
     "testing/history",
 ];

@@ -1,9 +1,9 @@
 //! Requests for keys and values, as builders. The client returns the server's response messages unchanged.
 //!
 //! ```no_run
-//! # async fn example() -> client::Result<()> {
-//! use client::{Client, Config, Get, Put, Txn};
-//! use client::kv::{mod_revision, value};
+//! # async fn example() -> quorate_client::Result<()> {
+//! use quorate_client::{Client, Config, Get, Put, Txn};
+//! use quorate_client::kv::{mod_revision, value};
 //!
 //! let client = Client::new(Config::new(["localhost:2379"])?);
 //! client.put(Put::new("colour", "red").prev_kv()).await?;

@@ -56,3 +56,7 @@ pub use watch::{Batch, Watch, WatchError, Watcher};
 /// The result of a call: the server's response message, or an [`Error`] that states whether the call may have had an
 /// effect.
 pub type Result<T> = std::result::Result<T, Error>;
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -12,13 +12,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use client::{Client, Code, Config, Effect, Error, Get, Prefer, Put, User};
 use http_body_util::channel::Channel;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message as _;
 use proto::etcdserverpb as pb;
+use quorate_client::{Client, Code, Config, Effect, Error, Get, Prefer, Put, User};
 use tokio::net::TcpListener;
 
 /// How a fake server handles a call.
@@ -208,7 +208,7 @@ async fn the_outcome_of_a_write_is_unknown_after_its_timeout() {
     );
     let started = tokio::time::Instant::now();
     let error = client_of(&[&first, &second]).put(Put::new("k", "v")).await.unwrap_err();
-    assert_eq!(error, Error::Unknown(client::error::Failure::TimedOut));
+    assert_eq!(error, Error::Unknown(quorate_client::error::Failure::TimedOut));
     assert!(started.elapsed() >= Duration::from_secs(2));
     assert_eq!((first.calls_of("Put"), second.calls_of("Put")), (1, 0));
 }
@@ -250,7 +250,7 @@ async fn a_permanent_rejection_is_not_retried() {
     let (first, second) =
         (FakeServer::start([rejected]).await, FakeServer::start([get_response(7)]).await);
     let error = client_of(&[&first, &second]).get(Get::key("k")).await.unwrap_err();
-    assert_eq!(error.reason(), client::Reason::Compacted);
+    assert_eq!(error.reason(), quorate_client::Reason::Compacted);
     assert_eq!(error.status().unwrap().message, compacted);
     assert_eq!((first.calls_of("Range"), second.calls_of("Range")), (1, 0));
 }

@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use multiraft::{Config, Envelope, NodeId, Output, RangeId, Store, WriteId, liveness};
+use quorate_multiraft::{Config, Envelope, NodeId, Output, RangeId, Store, WriteId, liveness};
+use raft::multi::Hosted as _;
 use raft::{Input, Membership, Raft, ReplicaId, Restored, Synced};
 
 /// An allocator that counts the allocated bytes.

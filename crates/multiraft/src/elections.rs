@@ -22,6 +22,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use raft::multi::Hosted as _;
 use raft::{Raft, RoleKind};
 
 use crate::types::RangeId;

@@ -37,6 +37,7 @@ use std::time::Duration;
 
 use elections::Elections;
 use liveness::{Liveness, Record};
+use raft::multi::Hosted as _;
 use raft::{Body, Input, Raft, ReplicaId, Stopped, WriteToken};
 use replica::NodeLists;
 use waves::Waves;

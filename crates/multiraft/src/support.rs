@@ -43,6 +43,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raft::multi::Hosted as _;
+use raft::multi::SupportInput;
 use raft::{Body, Event, Input, Message, Raft, ReplicaId, RoleKind, Stopped};
 
 use crate::Store;
@@ -71,14 +73,19 @@ impl Surroundings<'_> {
                     let node = replica.node_of(leader);
                     let epoch = node.and_then(|node| liveness.support_for(node));
                     if let Some(epoch) = epoch {
-                        let supported = Input::Supported { term, leader, epoch };
+                        let supported =
+                            Input::Support(SupportInput::Supported { term, leader, epoch });
                         quietly(replica.raft.step(self.now, supported));
                     }
                 }
                 Event::Role { role: RoleKind::Leader, .. } => {
                     let absent = |node: &NodeId| replica.on(*node).collect::<Vec<_>>();
                     for id in self.gone.iter().flat_map(absent).collect::<Vec<_>>() {
-                        quietly(replica.raft.step(self.now, Input::PeerAbsent(id)));
+                        quietly(
+                            replica
+                                .raft
+                                .step(self.now, Input::Support(SupportInput::PeerAbsent(id))),
+                        );
                     }
                 }
                 _ => {}
@@ -220,7 +227,11 @@ impl Store {
         if !stands {
             self.touched.insert(range);
             let epoch = leader_support.epoch;
-            quietly(replica.raft.step(self.now, Input::SupportWithdrawn { epoch }));
+            quietly(
+                replica
+                    .raft
+                    .step(self.now, Input::Support(SupportInput::SupportWithdrawn { epoch })),
+            );
         }
     }
 
@@ -358,7 +369,11 @@ impl Store {
                 {
                     return false;
                 }
-                quietly(replica.raft.step(now, Input::SupportWithdrawn { epoch }));
+                quietly(
+                    replica
+                        .raft
+                        .step(now, Input::Support(SupportInput::SupportWithdrawn { epoch })),
+                );
                 self.touched.insert(range);
                 let (term, timeout) = (replica.raft.term(), replica.raft.config().election_timeout);
                 match self.rank_without(range, node) {
@@ -383,7 +398,7 @@ impl Store {
                     return false;
                 };
                 drop(lagging);
-                quietly(replica.raft.step(now, Input::PeerLate(id)));
+                quietly(replica.raft.step(now, Input::Support(SupportInput::PeerLate(id))));
                 self.touched.insert(range);
             }
             News::Lapsed(node) | News::Gained(node, _) => {
@@ -393,8 +408,10 @@ impl Store {
                 }
                 for id in ids {
                     let input = match news {
-                        News::Gained(_, epoch) => Input::PeerPresent { id, epoch },
-                        _ => Input::PeerAbsent(id),
+                        News::Gained(_, epoch) => {
+                            Input::Support(SupportInput::PeerPresent { id, epoch })
+                        }
+                        _ => Input::Support(SupportInput::PeerAbsent(id)),
                     };
                     quietly(replica.raft.step(now, input));
                 }

@@ -1,6 +1,7 @@
 //! Identifiers, and the message that nodes send to each other.
 
-use raft::{GroupId, Message};
+use raft::Message;
+use raft::multi::GroupId;
 
 /// A node: one process with one store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

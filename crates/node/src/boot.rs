@@ -14,8 +14,9 @@ use multiraft::liveness::Record;
 use mvcc::OpenError;
 use mvcc::engine::partition::Partition;
 use mvcc::engine::{Engine, EngineError};
+use raft::multi::GroupId;
 use raft::{
-    Entry, GroupId, HardState, LogIndex, LogPosition, Membership, Payload, ReplicaId, RestoreError,
+    Entry, HardState, LogIndex, LogPosition, Membership, Payload, ReplicaId, RestoreError,
     Restored, Term,
 };
 use storage::Log;
@@ -380,7 +381,7 @@ mod tests {
     use std::path::Path;
 
     use env::SimDisk;
-    use raft::{Epoch, LeaderSupport};
+    use raft::multi::{Epoch, LeaderSupport};
     use storage::log::Options;
 
     use super::*;

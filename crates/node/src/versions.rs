@@ -113,9 +113,11 @@ mod tests {
     #[test]
     fn an_unknown_entry_is_refused() {
         for mut message in frame().messages {
-            let Some(pb::Body::Append(append)) = &mut message.body else { continue };
+            let Some(raft::encoding::pb::Body::Append(append)) = &mut message.body else {
+                continue;
+            };
             let before = append.entries.len();
-            append.entries.push(pb::Entry { term: 3, ..Default::default() });
+            append.entries.push(raft::encoding::pb::Entry { term: 3, ..Default::default() });
             assert!(before > 0 && wire::message::decode(message).is_err());
             return;
         }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft::{
+use quorate_raft::{
     Config, Entry, FetchRequest, HardState, Input, LogIndex, Membership, Message, Payload, Persist,
     Raft, ReadReady, ReplicaId, RestoreError, Restored, Synced,
 };

@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft::{Config, Input, Membership, Message, Payload, Raft, ReplicaId, Restored, Synced};
+use quorate_raft::{
+    Config, Input, Membership, Message, Payload, Raft, ReplicaId, Restored, Synced,
+};
 
 const PAYLOAD_BYTES: usize = 256;
 const NOW: Duration = Duration::ZERO;
@@ -50,7 +52,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 fn settle(
     replicas: &mut BTreeMap<ReplicaId, (Raft, usize)>,
     network: &mut VecDeque<Message>,
-) -> Result<(), raft::Stopped> {
+) -> Result<(), quorate_raft::Stopped> {
     loop {
         for (raft, applied) in replicas.values_mut() {
             work(raft, applied, network)?;
@@ -71,7 +73,7 @@ fn work(
     raft: &mut Raft,
     applied: &mut usize,
     network: &mut VecDeque<Message>,
-) -> Result<(), raft::Stopped> {
+) -> Result<(), quorate_raft::Stopped> {
     while let Some(ready) = raft.ready() {
         network.extend(ready.messages);
         if let Some(persist) = ready.persist {
@@ -79,7 +81,7 @@ fn work(
             raft.step(NOW, Input::LogWritten(persist.token))?;
         }
         if let Some(last) = ready.committed.last().map(|entry| entry.index) {
-            let data = |entry: &&raft::Entry| matches!(entry.payload, Payload::Data(_));
+            let data = |entry: &&quorate_raft::Entry| matches!(entry.payload, Payload::Data(_));
             *applied += ready.committed.iter().filter(data).count();
             raft.step(NOW, Input::Applied(last))?;
         }

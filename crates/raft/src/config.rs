@@ -9,6 +9,7 @@ use crate::types::ReplicaId;
 
 /// The settings of a replica. [`Config::new`] returns defaults for a local network.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Config {
     /// The id of this replica.
     pub id: ReplicaId,
@@ -25,6 +26,9 @@ pub struct Config {
     /// Whether a leader steps down if no quorum responds (thesis §6.2), and followers reject candidates while they
     /// receive messages from a leader (thesis §4.2.3).
     pub check_quorum: bool,
+    /// Whether a leader sends a message of its own for each new commit index. Without that, followers apply an entry only after the
+    /// next append or heartbeat, but a single proposal needs a third fewer messages. `fortify` requires it.
+    pub commit_notices: bool,
     /// Whether this replica takes part in leader support, which `raft/fortify.rs` describes: followers promise to
     /// support their leader, and the leader sends no heartbeats to followers that are up to date.
     ///
@@ -67,6 +71,7 @@ impl Config {
             heartbeat_interval: Duration::from_millis(100),
             pre_vote: true,
             check_quorum: true,
+            commit_notices: true,
             fortify: false,
             append_bytes_max: 1 << 20,
             inflight_messages_max: 256,
@@ -91,6 +96,9 @@ impl Config {
         }
         if self.heartbeat_interval >= self.election_timeout {
             return Err("heartbeat_interval is not below election_timeout");
+        }
+        if self.fortify && !self.commit_notices {
+            return Err("fortify needs commit_notices");
         }
         if self.inflight_messages_max == 0 {
             return Err("inflight_messages_max is zero");

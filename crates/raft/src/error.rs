@@ -6,6 +6,7 @@ use crate::types::{LogIndex, LogPosition, ReplicaId, Term};
 
 /// The replica did not accept a proposal or a read. It appended nothing, so a retry is safe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum Refused {
     /// This replica does not lead. Retry at the leader.
     #[error("not the leader")]
@@ -40,6 +41,7 @@ pub enum Refused {
 
 /// The reason why a membership change is not possible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum MembershipRefused {
     /// The group must leave its joint configuration first.
     #[error("the configuration is joint and has to be left first")]
@@ -63,6 +65,7 @@ pub enum MembershipRefused {
 /// Every later call returns the same error. An operator must find the cause, on this replica or on another. The usual
 /// ones are a disk that lost acknowledged writes, and two replicas with the same id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum Stopped {
     /// Two replicas lead in the same term. This contradicts Election Safety (Raft §5.2).
     #[error("two leaders in term {term}: {known} and {other}")]
@@ -93,6 +96,7 @@ pub enum Stopped {
 
 /// [`Restored`](crate::Restored) is inconsistent, or the settings are unusable.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum RestoreError {
     /// [`Restored::written_by`](crate::Restored::written_by) is not the id in the settings. The replica would break the
     /// promises that it made with its own disk. Start it with its own disk.

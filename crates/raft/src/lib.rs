@@ -4,6 +4,10 @@
 //! own state machine, so all state machines go through the same states. This crate implements the protocol and nothing
 //! else. It uses no sockets, files, clocks or threads, and its only source of randomness is a seed.
 //!
+//! To replicate a state machine, begin with the crate `quorate-raft-driver`, which adds a log, a network and threads. Use this crate
+//! alone if you want to write these yourself. Its feature `encoding` converts messages and entries to bytes. What only a node with
+//! many groups needs is in [`multi`].
+//!
 //! # How to use it
 //!
 //! A [`Raft`] is one replica of one group. The code around it is called the *driver*. The driver reports what happened,
@@ -26,7 +30,7 @@
 //!
 //! ```
 //! use std::time::Duration;
-//! use raft::{Config, Input, Membership, Payload, Raft, ReplicaId, Restored};
+//! use quorate_raft::{Config, Input, Membership, Payload, Raft, ReplicaId, Restored};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let now = Duration::ZERO;
@@ -106,7 +110,7 @@
 //! - [`Restored::applied`] must not be after the end of the log on disk. A replica can apply entries that are not yet
 //!   in its own log on disk. A driver that saves its state machine must therefore wait for [`Raft::durable`] first.
 //! - Safety does not depend on clocks, with one exception. Timeouts only decide when a replica tries something. The
-//!   exception is the range lease ([`Raft::lease`]), which is only as reliable as the support between stores that the
+//!   exception is the range lease ([`Hosted::lease`](crate::multi::Hosted::lease)), which is only as reliable as the support between stores that the
 //!   driver reports.
 //! - Reusing the id of a removed replica is dangerous: see [`ReplicaId`].
 //!
@@ -119,9 +123,12 @@
 //!   storage.
 
 mod config;
+#[cfg(feature = "encoding")]
+pub mod encoding;
 mod error;
 mod log;
 mod membership;
+pub mod multi;
 mod pcg;
 mod progress;
 pub mod quorum;

@@ -69,7 +69,7 @@ pub enum Verdict {
 /// The size of a majority of a set with this many voters.
 ///
 /// ```
-/// assert_eq!([1, 2, 2, 3, 3], [1, 2, 3, 4, 5].map(raft::quorum::majority_of));
+/// assert_eq!([1, 2, 2, 3, 3], [1, 2, 3, 4, 5].map(quorate_raft::quorum::majority_of));
 /// ```
 pub const fn majority_of(voters: usize) -> usize {
     voters / 2 + 1
@@ -83,7 +83,7 @@ impl<I: Copy + Ord> Majority<'_, I> {
     /// The greatest value that a majority has reached. `of` returns the value of a voter, or `None` if it has none.
     ///
     /// ```
-    /// use raft::quorum::{Majority, Reached};
+    /// use quorate_raft::quorum::{Majority, Reached};
     /// let voters = [1, 2, 3].into();
     /// let matched = |voter| match voter { 1 => Some(9), 2 => Some(4), _ => None };
     /// assert_eq!(Reached::UpTo(4), Majority(&voters).reached(matched));

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use env::RealDisk;
-use raft::{Entry, GroupId, HardState, LogIndex, LogPosition, Payload, Term};
+use raft::multi::GroupId;
+use raft::{Entry, HardState, LogIndex, LogPosition, Payload, Term};
 use storage::log::{GroupWrite, Log, Options};
 
 const GROUPS: u64 = 1000;

@@ -7,9 +7,10 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use env::{Disk as _, DiskFile as _, SimDisk};
+use raft::multi::GroupId;
 use raft::{
-    Entry, GroupId, HardState, LogIndex, LogPosition, MembershipChange, MembershipStep, Payload,
-    ReplicaId, Term, Transition,
+    Entry, HardState, LogIndex, LogPosition, MembershipChange, MembershipStep, Payload, ReplicaId,
+    Term, Transition,
 };
 
 use crate::log::fuzzing::{Frames, RecordShape};

@@ -44,25 +44,14 @@
 //! - Introductions and rules use the terms of their papers. Where a paper leaves something open, the module documents
 //!   the decision.
 
-pub mod cancel;
-pub mod check;
 pub mod compare;
-pub mod digest;
 pub mod distance;
-pub mod engine;
-pub mod facade;
 pub mod flp;
-pub mod idle;
-pub mod process;
-pub mod protocol;
 pub mod protocols;
 pub mod registry;
-pub mod rng;
-pub mod script;
-pub mod shrink;
-pub mod story;
-pub mod swarm;
-pub mod trace;
 pub mod unsupported;
-pub mod view;
-pub mod words;
+
+pub use lab_engine::{
+    cancel, check, digest, engine, facade, idle, process, protocol, rng, script, shrink, story,
+    swarm, trace, view, words,
+};

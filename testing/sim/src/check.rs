@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use multiraft::{NodeId, RangeId};
 use mvcc::Commit;
+use raft::multi::Hosted as _;
 use raft::{
     Entry, HardState, LogIndex, LogPosition, Membership, Payload, Raft, ReplicaId, RoleKind, Term,
 };

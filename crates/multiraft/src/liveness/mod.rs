@@ -92,7 +92,7 @@ use raft::AfterSync;
 use crate::types::NodeId;
 
 pub use config::LivenessConfig;
-pub use raft::Epoch;
+pub use raft::multi::Epoch;
 pub use record::{Record, RecordError, Supported};
 
 /// The maximum difference between an epoch and the last known one. Each expired promise and each restart increases

@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use multiraft::liveness;
-use multiraft::{Config, Envelope, NodeId, RangeId, Store};
+use quorate_multiraft::liveness;
+use quorate_multiraft::{Config, Envelope, NodeId, RangeId, Store};
+use raft::multi::Hosted as _;
 use raft::{Body, Membership, Raft, ReplicaId, Restored, Synced};
 
 const RANGE: RangeId = RangeId(1);
@@ -27,7 +28,8 @@ enum Sent {
 /// Adds the replica of a new range, whose members are on `nodes`.
 fn add(store: &mut Store, range: RangeId, nodes: impl Iterator<Item = u64> + Clone) {
     let n = store.node().0;
-    let config = raft::Config { fortify: true, ..raft::Config::new(id(n), n + 10 * range.0) };
+    let mut config = raft::Config::new(id(n), n + 10 * range.0);
+    config.fortify = true;
     let founded = Restored::founding(Membership::of_voters(nodes.clone().map(id)));
     let raft = Raft::new(Duration::ZERO, config, founded).expect("the initial state is valid");
     store.add(range, raft, nodes.map(|n| (id(n), NodeId(n))).collect());
@@ -116,11 +118,11 @@ impl Cluster {
         loop {
             let store = self.stores.get_mut(&n).expect("the store exists");
             let output = store.flush();
-            if output == multiraft::Output::default() {
+            if output == quorate_multiraft::Output::default() {
                 break;
             }
             let mut sent: Vec<(NodeId, Sent)> = Vec::new();
-            let mut post = |messages: multiraft::Outbox| {
+            let mut post = |messages: quorate_multiraft::Outbox| {
                 for (to, envelopes) in messages {
                     sent.extend(envelopes.into_iter().map(|one| (to, Sent::Raft(one))));
                 }
@@ -519,7 +521,8 @@ fn a_new_member_without_peers_can_vote() {
     for n in 1..=2 {
         add(cluster.stores.get_mut(&n).expect("the store exists"), RANGE, NODES);
     }
-    let config = raft::Config { fortify: true, ..raft::Config::new(id(3), 3) };
+    let mut config = raft::Config::new(id(3), 3);
+    config.fortify = true;
     let new =
         Raft::new(Duration::ZERO, config, Restored::blank()).expect("the initial state is valid");
     let store = cluster.stores.get_mut(&3).expect("the store exists");

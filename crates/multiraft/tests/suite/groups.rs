@@ -17,8 +17,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use broken::Search;
-use multiraft::liveness::{self, Record};
-use multiraft::{Config, Envelope, GroupWrite, LogWrite, NodeId, Output, RangeId, Store, WriteId};
+use quorate_multiraft::liveness::{self, Record};
+use quorate_multiraft::{
+    Config, Envelope, GroupWrite, LogWrite, NodeId, Output, RangeId, Store, WriteId,
+};
 use raft::{
     Body, Entry, Event, HardState, Input, LogIndex, LogPosition, Membership, MembershipChange,
     MembershipStep, Message, Payload, Raft, ReplicaId, Restored, RoleKind, SnapshotMeta,

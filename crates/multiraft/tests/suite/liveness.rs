@@ -16,8 +16,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use broken::Search;
-use multiraft::NodeId;
-use multiraft::liveness::{
+use quorate_multiraft::NodeId;
+use quorate_multiraft::liveness::{
     Epoch, Event, Input, Liveness, LivenessConfig, Message, Record, Write, WriteToken,
 };
 use raft::Synced;

@@ -376,7 +376,7 @@ impl Cluster {
         while !self.frames.is_empty() {
             for (from, to, bytes) in std::mem::take(&mut self.frames) {
                 let mut frame = pb::Frame::decode(bytes).unwrap();
-                frame.messages.retain(|message| message.range != lost);
+                frame.messages.retain(|message| message.group != lost);
                 let frame = frame.encode_to_vec().into();
                 self.handle(to, Input::Frame(NodeId(from), frame));
             }

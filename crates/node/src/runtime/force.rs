@@ -29,7 +29,8 @@ use etcd::split::WriteId;
 use multiraft::{NodeId, RangeId};
 use mvcc::engine::EngineError;
 use mvcc::engine::partition::Partition;
-use raft::{GroupId, LogIndex, LogPosition, Membership, Payload, ReplicaId, Restored, Term};
+use raft::multi::GroupId;
+use raft::{LogIndex, LogPosition, Membership, Payload, ReplicaId, Restored, Term};
 use storage::Log;
 
 use super::start::StartError;

@@ -32,12 +32,12 @@ pub(super) fn normal_priority(config: &Config) -> RangeLimits {
 
 /// The settings for the replicas of keyspaces. `system` are those of the system range.
 pub(super) fn replica(config: &Config, system: &raft::Config) -> raft::Config {
-    raft::Config {
-        recent_bytes_max: RECENT_BYTES_MAX,
-        caches_for_elections: false,
-        // With a lower limit, the longest entries could only be proposed while no other proposal is in flight.
-        uncommitted_bytes_max: UNCOMMITTED_BYTES_MAX.max(2 * config.limits.write_batch_bytes_max),
-        inflight_bytes_max: INFLIGHT_BYTES_MAX.min(system.inflight_bytes_max),
-        ..system.clone()
-    }
+    let mut replica = system.clone();
+    replica.recent_bytes_max = RECENT_BYTES_MAX;
+    replica.caches_for_elections = false;
+    // With a lower limit, the longest entries could only be proposed while no other proposal is in flight.
+    replica.uncommitted_bytes_max =
+        UNCOMMITTED_BYTES_MAX.max(2 * config.limits.write_batch_bytes_max);
+    replica.inflight_bytes_max = INFLIGHT_BYTES_MAX.min(system.inflight_bytes_max);
+    replica
 }

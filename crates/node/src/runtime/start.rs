@@ -391,15 +391,13 @@ fn restore(
         restored = force::alone(&mut log, restored, &mut machine, own)?;
         force::keyspaces_alone(&mut log, &machine, &mut keyspaces, limits)?;
     }
-    let raft_config = raft::Config {
-        election_timeout: config.election_timeout,
-        heartbeat_interval: config.heartbeat_interval,
-        pre_vote: config.pre_vote,
-        fortify: true,
-        recent_bytes_max: config.memory.log_cache_bytes,
-        uncommitted_bytes_max: config.uncommitted_bytes_max,
-        ..raft::Config::new(own, seed)
-    };
+    let mut raft_config = raft::Config::new(own, seed);
+    raft_config.election_timeout = config.election_timeout;
+    raft_config.heartbeat_interval = config.heartbeat_interval;
+    raft_config.pre_vote = config.pre_vote;
+    raft_config.fortify = true;
+    raft_config.recent_bytes_max = config.memory.log_cache_bytes;
+    raft_config.uncommitted_bytes_max = config.uncommitted_bytes_max;
     let core_config = core_config(config, machine_config, raft_config.clone());
     let raft = Raft::new(Duration::ZERO, raft_config, restored).map_err(unreadable)?;
     let store = Store::open(Duration::ZERO, core_config.node, store_config(config), record)

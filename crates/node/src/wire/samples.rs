@@ -8,9 +8,10 @@ use catalog::Publish;
 use etcd::Request;
 use multiraft::{Envelope, RangeId, liveness};
 use proto::etcdserverpb as api;
+use raft::multi::Epoch;
 use raft::{
-    Body, Entry, Epoch, LogIndex, LogPosition, Membership, MembershipChange, MembershipStep,
-    Message, Payload, ReplicaId, Session, SnapshotMeta, Term, Transition,
+    Body, Entry, LogIndex, LogPosition, Membership, MembershipChange, MembershipStep, Message,
+    Payload, ReplicaId, Session, SnapshotMeta, Term, Transition,
 };
 
 fn replica(id: u64) -> ReplicaId {

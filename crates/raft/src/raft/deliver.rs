@@ -49,9 +49,8 @@ impl Delivery {
 }
 
 impl Raft {
-    /// Delivers one more batch of committed entries, even above [`Config::applying_bytes_max`](crate::Config::applying_bytes_max).
-    /// This is for an application that cannot apply an entry before it has seen a later one.
-    pub fn read_ahead(&mut self) {
+    /// See [`Hosted::read_ahead`](crate::multi::Hosted::read_ahead).
+    pub(crate) fn read_ahead(&mut self) {
         (self.delivery.reads_ahead, self.is_changed) = (true, true);
     }
 

@@ -79,13 +79,8 @@ impl Raft {
         Duration::from_micros(u64::from(self.pcg.below(micros)))
     }
 
-    /// Sets the time at which this replica campaigns for the first time, if it receives nothing from a leader until
-    /// then.
-    ///
-    /// The deadline is `after` from now, plus a random time of up to a quarter of the election timeout. A driver can
-    /// use this after the start of all replicas, to let one voter campaign before the others. A replica that already
-    /// has a leader ignores the call.
-    pub fn campaign_after(&mut self, now: Duration, after: Duration) {
+    /// See [`Hosted::campaign_after`](crate::multi::Hosted::campaign_after).
+    pub(crate) fn campaign_after(&mut self, now: Duration, after: Duration) {
         self.advance_to(now);
         let is_follower = matches!(self.role, Role::Follower(_));
         if is_follower && self.leader().is_none() {

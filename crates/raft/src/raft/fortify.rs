@@ -32,7 +32,7 @@
 //! ```text
 //!   leader                                    follower
 //!          --- Fortify ------------------>    Event::SupportRequested: checks with its store
-//!                                             Input::Supported: its store supports the leader's store in epoch e
+//!                                             SupportInput::Supported: its store supports the leader's store in epoch e
 //!                                             writes its promise to disk, as a `LeaderSupport` (leader, e)
 //!          <-- Fortified(e) --------------
 //!   relies on the promise
@@ -47,7 +47,7 @@
 //!
 //! A follower's promise is valid in one term. It ends earlier in these cases:
 //!
-//! 1. The follower's store withdraws its support for the leader's store (`Input::SupportWithdrawn`).
+//! 1. The follower's store withdraws its support for the leader's store (`SupportInput::SupportWithdrawn`).
 //! 2. The leader sends a release, because it no longer leads. A release is final: the follower makes no new promise to
 //!    this leader in this term. So a release that arrives late does no harm.
 //! 3. The leader shows in another way that it no longer leads. It requests a pre-vote, it sends a message of a later
@@ -340,9 +340,8 @@ impl Raft {
         }
     }
 
-    /// Whether this replica leads, and is supported by a quorum whose stores support its store. If so, it leads even if
-    /// it receives no messages.
-    pub fn has_quorum_support(&self) -> bool {
+    /// See [`Hosted::has_quorum_support`](crate::multi::Hosted::has_quorum_support).
+    pub(crate) fn has_quorum_support(&self) -> bool {
         self.as_leader().is_some_and(|leader| self.is_supported_by_quorum(leader))
     }
 

@@ -174,8 +174,8 @@ impl Raft {
         }
         // Check-quorum needs the timer while the leader depends on responses, or on its own disk.
         let may_step_down =
-            !self.is_supported_by_quorum(leader) || self.writes.oldest_begun_at().is_some();
-        let is_on = any_normal || (self.config.check_quorum && may_step_down);
+            || !self.is_supported_by_quorum(leader) || self.writes.oldest_begun_at().is_some();
+        let is_on = any_normal || (self.config.check_quorum && may_step_down());
         let frozen_until = self.membership_frozen_until(leader);
         let leave_joint_deadline = frozen_until.filter(|_| self.membership.auto_leave);
 

@@ -5,7 +5,7 @@
 //! support a leader elect no other one while their stores support the leader's store, and the leader's store has the
 //! time until which they do. So the lease lasts as long as the stores of a quorum of voters support the leader's store,
 //! each in the epoch that its replica has promised. In a joint configuration, this must hold for both sets of voters.
-//! [`Raft::lease`] computes the end of the lease when the driver asks for it. Nothing must be renewed for each group.
+//! [`Hosted::lease`](crate::multi::Hosted::lease) computes the end of the lease when the driver asks for it. Nothing must be renewed for each group.
 //!
 //! # Why it is safe
 //!
@@ -38,7 +38,7 @@
 //!
 //! # Membership changes
 //!
-//! While L leads, the driver relies on the end that [`Raft::lease`] returned, even if the membership changes in
+//! While L leads, the driver relies on the end that [`Hosted::lease`](crate::multi::Hosted::lease) returned, even if the membership changes in
 //! between. The lease of the new membership may end earlier. After one more change, a quorum that does not overlap with
 //! the first one could elect another leader before the first lease has ended. So the leader accepts a membership change
 //! only if its lease under the current membership lasts at least as long as every lease that it returned before, or if
@@ -67,18 +67,9 @@ impl Lease {
 }
 
 impl Raft {
-    /// Returns the end of this replica's range lease, or `None` if it has no lease.
-    ///
-    /// `support` returns the time until which the store of a replica supports this replica's store in an epoch. It
-    /// returns `None` if there is no such support.
-    ///
-    /// To serve a read, first read the applied state, then take the time, and then check that the lease has not ended
-    /// at that time. Call this method again for every read: the lease ends early if this replica stops leading.
-    ///
-    /// The replica's support for itself ends an election timeout after `now`. This only matters if it is the only
-    /// voter.
+    /// See [`Hosted::lease`](crate::multi::Hosted::lease).
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub fn lease(
+    pub(crate) fn lease(
         &mut self,
         now: Duration,
         support: impl Fn(ReplicaId, Epoch) -> Option<Duration>,

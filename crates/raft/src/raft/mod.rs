@@ -48,6 +48,7 @@ use std::time::Duration;
 use crate::config::Config;
 use crate::error::{RestoreError, Stopped};
 use crate::log::Log;
+use crate::multi::SupportInput;
 use crate::pcg::Pcg;
 use crate::types::{
     Entry, Event, FetchId, Input, LogIndex, Membership, Message, Payload, Ready, ReplicaId,
@@ -152,11 +153,8 @@ impl Raft {
         Self::with_shared_config(now, Arc::new(config), seed, restored)
     }
 
-    /// Starts a replica that shares its settings with other replicas. `seed` replaces [`Config::seed`].
-    ///
-    /// # Errors
-    /// As for [`Raft::new`].
-    pub fn with_shared_config(
+    /// See [`Hosted::with_shared_config`](crate::multi::Hosted::with_shared_config).
+    pub(crate) fn with_shared_config(
         now: Duration,
         config: Arc<Config>,
         seed: u64,
@@ -245,11 +243,15 @@ impl Raft {
             Input::Truncate(position) => self.log.truncate_to(position),
             Input::WriteCommit => self.commit_to_write = self.log.committed(),
             Input::PeerUnreachable(id) => self.on_peer_unreachable(id),
-            Input::Supported { term, leader, epoch } => self.on_supported(term, leader, epoch),
-            Input::SupportWithdrawn { epoch } => self.on_support_withdrawn(epoch),
-            Input::PeerAbsent(id) => self.on_peer_absent(id),
-            Input::PeerLate(id) => self.on_peer_late(id),
-            Input::PeerPresent { id, epoch } => self.on_peer_present(id, epoch),
+            Input::Support(input) => match input {
+                SupportInput::Supported { term, leader, epoch } => {
+                    self.on_supported(term, leader, epoch)
+                }
+                SupportInput::SupportWithdrawn { epoch } => self.on_support_withdrawn(epoch),
+                SupportInput::PeerAbsent(id) => self.on_peer_absent(id),
+                SupportInput::PeerLate(id) => self.on_peer_late(id),
+                SupportInput::PeerPresent { id, epoch } => self.on_peer_present(id, epoch),
+            },
             Input::Receive(_) | Input::Fetched { .. } => unreachable!("`step` processes these"),
         }
     }
@@ -286,9 +288,8 @@ impl Raft {
         role_deadline.into_iter().chain(self.release_deadline()).min()
     }
 
-    /// The time at which [`Input::Timeout`] makes this replica campaign. `None` if it would not, because the replica
-    /// leads, supports a leader, or has no vote.
-    pub fn campaign_deadline(&self) -> Option<Duration> {
+    /// See [`Hosted::campaign_deadline`](crate::multi::Hosted::campaign_deadline).
+    pub(crate) fn campaign_deadline(&self) -> Option<Duration> {
         let can_campaign = self.stopped.is_none()
             && !self.is_leader()
             && !self.supports_leader()

@@ -36,16 +36,13 @@ impl Raft {
         self.releases = Some(Box::new(Releases { unanswered: followers, deadline, repeats: 0 }));
     }
 
-    /// When to call [`Raft::repeat_releases`], or `None` if all followers have responded.
-    ///
-    /// [`Raft::next_deadline`] includes this time. A driver needs this method only if it does not step
-    /// [`Input::Timeout`](crate::Input::Timeout), because no election can be won at the moment.
-    pub fn release_deadline(&self) -> Option<Duration> {
+    /// See [`Hosted::release_deadline`](crate::multi::Hosted::release_deadline).
+    pub(crate) fn release_deadline(&self) -> Option<Duration> {
         self.releases.as_ref().map(|releases| releases.deadline)
     }
 
-    /// Repeats the release for all followers that have not responded, if its time has come.
-    pub fn repeat_releases(&mut self, now: Duration) {
+    /// See [`Hosted::repeat_releases`](crate::multi::Hosted::repeat_releases).
+    pub(crate) fn repeat_releases(&mut self, now: Duration) {
         self.advance_to(now);
         let Some(releases) = &mut self.releases else { return };
         if self.now < releases.deadline {

@@ -188,7 +188,7 @@ impl Replicator<'_> {
     /// Sends the commit index to a peer that was sent all committed entries, if no append has contained it yet.
     fn send_commit(&mut self, to: ReplicaId, peer: &mut Progress) {
         let commit = self.log.committed();
-        if peer.commit_sent < commit && peer.prev() >= commit {
+        if self.config.commit_notices && peer.commit_sent < commit && peer.prev() >= commit {
             peer.commit_sent = commit;
             self.send(to, Body::Commit { commit: self.log.committed_position() });
         }

@@ -41,12 +41,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Turns a [blank](crate::Restored::blank) replica into a founding member, because its first state has arrived in another way
-    /// than by a snapshot. A range that is split from another one begins like this. The replica keeps its term and its vote, and the
-    /// next write reports a snapshot at [`Restored::FOUNDED_AT`](crate::Restored::FOUNDED_AT).
-    ///
-    /// Does nothing if the replica has a log already, or is no member.
-    pub fn found(&mut self, now: std::time::Duration, membership: crate::Membership) {
+    /// See [`Hosted::found`](crate::multi::Hosted::found).
+    pub(crate) fn found(&mut self, now: std::time::Duration, membership: crate::Membership) {
         let position = crate::Restored::FOUNDED_AT;
         if self.log.last_index() > LogIndex(0) || !membership.contains(self.config.id) {
             return;

@@ -44,20 +44,18 @@ impl Raft {
         self.vote
     }
 
-    /// This replica's promise to support the leader of the current term, while it is valid.
-    pub fn leader_support(&self) -> Option<LeaderSupport> {
+    /// See [`Hosted::leader_support`](crate::multi::Hosted::leader_support).
+    pub(crate) fn leader_support(&self) -> Option<LeaderSupport> {
         self.support.leader_support()
     }
 
-    /// Whether this replica's store has withdrawn its support for the store of the current term's leader, and this
-    /// replica has not supported the leader again since. If so, it can campaign although it receives messages from the
-    /// leader.
-    pub fn has_withdrawn_support(&self) -> bool {
+    /// See [`Hosted::has_withdrawn_support`](crate::multi::Hosted::has_withdrawn_support).
+    pub(crate) fn has_withdrawn_support(&self) -> bool {
         self.support.is_withdrawn()
     }
 
-    /// Whether this replica campaigns, and at least one voter has refused its vote. It can still win.
-    pub fn has_refused_vote(&self) -> bool {
+    /// See [`Hosted::has_refused_vote`](crate::multi::Hosted::has_refused_vote).
+    pub(crate) fn has_refused_vote(&self) -> bool {
         match &self.role {
             Role::PreCandidate(ballots) | Role::Candidate(ballots) => ballots.has_refusal(),
             Role::Follower(_) | Role::Leader(_) => false,
@@ -196,17 +194,15 @@ impl Raft {
 
 /// Memory, for drivers with many replicas.
 impl Raft {
-    /// Uses the same memory for the membership as `other`, if the memberships are equal. They still change
-    /// independently.
-    pub fn share_membership(&mut self, other: &Self) {
+    /// See [`Hosted::share_membership`](crate::multi::Hosted::share_membership).
+    pub(crate) fn share_membership(&mut self, other: &Self) {
         if self.membership == other.membership {
             self.membership = Arc::clone(&other.membership);
         }
     }
 
-    /// Frees the memory of all entries that are durable and committed, and all unused memory. If entries are needed
-    /// again, the replica reads them from the stored log.
-    pub fn free_memory(&mut self) {
+    /// See [`Hosted::free_memory`](crate::multi::Hosted::free_memory).
+    pub(crate) fn free_memory(&mut self) {
         self.out.shrink();
         self.log.evict(0);
         self.log.shrink();
@@ -231,6 +227,7 @@ pub enum PeerFlow {
 
 /// A leader's view of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PeerStatus {
     /// The id of the peer.
     pub id: ReplicaId,

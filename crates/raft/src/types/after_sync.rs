@@ -34,16 +34,16 @@ impl Synced {
 /// A value that can only be taken out after a sync, such as the messages of [`Persist::then`](super::Persist::then).
 ///
 /// ```compile_fail
-/// # fn send(messages: Vec<raft::Message>) {}
-/// # fn early(persist: raft::Persist) {
+/// # fn send(messages: Vec<quorate_raft::Message>) {}
+/// # fn early(persist: quorate_raft::Persist) {
 /// send(persist.then); // The write is not durable yet.
 /// # }
 /// ```
 ///
 /// ```
-/// # fn send(messages: Vec<raft::Message>) {}
-/// # fn after(persist: raft::Persist, file: std::fs::File) -> std::io::Result<()> {
-/// let synced = raft::Synced::by(file.sync_data())?;
+/// # fn send(messages: Vec<quorate_raft::Message>) {}
+/// # fn after(persist: quorate_raft::Persist, file: std::fs::File) -> std::io::Result<()> {
+/// let synced = quorate_raft::Synced::by(file.sync_data())?;
 /// send(persist.then.release(&synced));
 /// # Ok(())
 /// # }

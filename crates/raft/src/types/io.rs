@@ -93,6 +93,30 @@ impl Restored {
         }
     }
 
+    /// The state of a replica whose application begins with a snapshot at `position`. `entries` are all entries after it.
+    pub fn from_entries(
+        hard_state: HardState,
+        membership: Membership,
+        position: LogPosition,
+        entries: Vec<Entry>,
+    ) -> Self {
+        let terms = entries
+            .chunk_by(|one, next| one.term == next.term)
+            .map(|run| (run[0].index, run[0].term))
+            .collect();
+        let last_index = entries.last().map_or(position.index, |last| last.index);
+        Self {
+            written_by: None,
+            hard_state,
+            membership,
+            truncated: position,
+            terms,
+            last_index,
+            applied: position.index,
+            entries,
+        }
+    }
+
     /// The starting state of a replica that joins an existing group. It has no data, and waits for a snapshot from the
     /// leader.
     pub fn blank() -> Self {
@@ -111,6 +135,7 @@ pub struct FetchId(pub u64);
 /// An event that the driver reports to a replica. Proposals are not inputs: see
 /// [`Raft::propose`](crate::Raft::propose).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Input {
     /// The time of [`next_deadline`](crate::Raft::next_deadline) has come. If it has not, nothing happens.
     Timeout,
@@ -157,35 +182,8 @@ pub enum Input {
     /// The transport could not deliver a message to this peer. The leader then sends one append at a time until the
     /// peer responds.
     PeerUnreachable(ReplicaId),
-    /// The response to [`Event::SupportRequested`]: this replica's store supports the leader's store in this epoch,
-    /// durably. The replica promises its support to the leader if that leader still leads the replica's term.
-    Supported {
-        /// The term of the event.
-        term: Term,
-        /// The leader of the event.
-        leader: ReplicaId,
-        /// The epoch.
-        epoch: Epoch,
-    },
-    /// This replica's store no longer supports the store of this replica's leader, in this epoch and all earlier ones.
-    /// This is durable. A replica that does not support its leader, or does so in a later epoch, ignores this input.
-    SupportWithdrawn {
-        /// The epoch.
-        epoch: Epoch,
-    },
-    /// The store of this peer no longer supports this replica's store. The leader assumes that the peer is down. It
-    /// sends no heartbeats to the peer until the support returns or a message from the peer arrives.
-    PeerAbsent(ReplicaId),
-    /// The store of an absent peer has sent support that had already expired, so it is running. The peer relies on that support
-    /// and sends nothing by itself. The leader treats this input like a message from the peer.
-    PeerLate(ReplicaId),
-    /// The store of this peer supports this replica's store in this epoch.
-    PeerPresent {
-        /// The peer.
-        id: ReplicaId,
-        /// The epoch.
-        epoch: Epoch,
-    },
+    /// News about the support between nodes, which only [`Config::fortify`](crate::Config::fortify) needs.
+    Support(crate::multi::SupportInput),
 }
 
 /// The result of sending a snapshot.
@@ -319,6 +317,7 @@ pub enum RoleKind {
 
 /// A change that may interest the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Event {
     /// The role, the term or the known leader changed.
     Role {
@@ -362,7 +361,7 @@ pub enum Event {
         /// The last entry that it had acknowledged.
         acknowledged: LogIndex,
     },
-    /// The leader requests this replica's support. The driver responds with [`Input::Supported`] if this replica's
+    /// The leader requests this replica's support. The driver responds with [`Input::Support`] if this replica's
     /// store supports the leader's store. Otherwise it does not respond, and the leader requests support again later.
     SupportRequested {
         /// The term, for the response.

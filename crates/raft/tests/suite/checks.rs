@@ -14,9 +14,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft::{
-    Body, Entry, HardState, LeaderSupport, LogIndex, LogPosition, Membership, Message, Payload,
-    ReplicaId, RoleKind, Term,
+use quorate_raft::multi::LeaderSupport;
+use quorate_raft::{
+    Body, Entry, HardState, LogIndex, LogPosition, Membership, Message, Payload, ReplicaId,
+    RoleKind, Term,
 };
 
 use crate::simulator::Node;

@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use raft::{
-    Body, Config, Entry, Event, FetchRequest, HardState, Input, LeaderSupport, LogIndex,
-    LogPosition, Membership, MembershipChange, MembershipStep, Message, Payload, Persist, Raft,
-    ReadReady, Ready, ReplicaId, Restored, RoleKind, SendSnapshot, Stopped, Synced, Term,
-    Transition,
+use quorate_raft::multi::LeaderSupport;
+use quorate_raft::{
+    Body, Config, Entry, Event, FetchRequest, HardState, Input, LogIndex, LogPosition, Membership,
+    MembershipChange, MembershipStep, Message, Payload, Persist, Raft, ReadReady, Ready, ReplicaId,
+    Restored, RoleKind, SendSnapshot, Stopped, Synced, Term, Transition,
 };
 
 pub(crate) fn id(n: u64) -> ReplicaId {
@@ -181,7 +181,7 @@ impl Cluster {
         &mut self,
         n: u64,
         payloads: Vec<Payload>,
-    ) -> Result<LogPosition, raft::Refused> {
+    ) -> Result<LogPosition, quorate_raft::Refused> {
         let now = self.now;
         let result = self.raft_mut(n).propose(now, payloads);
         self.collect(n);
@@ -378,6 +378,7 @@ fn event(event: &Event) -> String {
         }
         Event::SupportRequested { leader, .. } => format!("is asked to support {leader}"),
         Event::TransferEnded { to, outcome } => format!("ends the transfer to {to}: {outcome:?}"),
+        other => format!("{other:?}"),
     }
 }
 

@@ -27,7 +27,7 @@
 
 use std::path::Path;
 
-use raft::{
+use quorate_raft::{
     Config, Input, LogIndex, LogPosition, Membership, MembershipChange, MembershipStep, Payload,
     Restored, Transition,
 };

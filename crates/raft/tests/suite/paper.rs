@@ -3,18 +3,18 @@
 //! The tests are ordered by section. If the implementation does more than the quoted sentence demands, the comment
 //! explains it.
 
-use raft::{Body, Input, LogIndex, RoleKind, Session, Term};
+use quorate_raft::{Body, Input, LogIndex, RoleKind, Session, Term};
 
 use crate::cluster::{Cluster, at, data, entry, id};
 
 const SESSION: Session = Session(LogIndex(2));
 
-fn plain(config: &mut raft::Config) {
+fn plain(config: &mut quorate_raft::Config) {
     config.pre_vote = false;
     config.check_quorum = false;
 }
 
-fn append(prev: (u64, u64), entries: Vec<raft::Entry>, commit: u64) -> Body {
+fn append(prev: (u64, u64), entries: Vec<quorate_raft::Entry>, commit: u64) -> Body {
     let commit = LogIndex(commit);
     Body::Append { session: SESSION, prev: at(prev.0, prev.1), entries, commit }
 }
@@ -61,7 +61,7 @@ fn s5_2_a_leader_sends_heartbeats() {
     cluster.step(1, Input::Timeout);
     for to in [2, 3] {
         let sent = cluster.take(1, to);
-        assert!(matches!(sent[..], [raft::Message { body: Body::Heartbeat { .. }, .. }]));
+        assert!(matches!(sent[..], [quorate_raft::Message { body: Body::Heartbeat { .. }, .. }]));
     }
 }
 
@@ -84,7 +84,7 @@ fn s5_2_a_follower_without_a_leader_campaigns() {
     cluster.sync(1);
     for to in [2, 3] {
         let sent = cluster.take(1, to);
-        assert!(matches!(sent[..], [raft::Message { body: Body::Vote { .. }, .. }]));
+        assert!(matches!(sent[..], [quorate_raft::Message { body: Body::Vote { .. }, .. }]));
     }
 }
 
@@ -127,7 +127,7 @@ fn s5_2_a_replica_votes_once_in_a_term() {
         cluster.inject(from, 1, 2, Body::Vote { last: at(1, 1), transfer: false });
         cluster.sync(1);
         let responses = cluster.take(1, from);
-        let [raft::Message { body: Body::VoteResponse { granted: actual, .. }, .. }] =
+        let [quorate_raft::Message { body: Body::VoteResponse { granted: actual, .. }, .. }] =
             responses[..]
         else {
             panic!("expected one response, not {responses:?}")
@@ -176,7 +176,8 @@ fn s5_3_a_proposal_is_appended_and_sent_to_all_peers() {
     assert_eq!(at(3, 2), proposed);
     for to in [2, 3] {
         let sent = cluster.take(1, to);
-        let [raft::Message { body: Body::Append { prev, entries, .. }, .. }] = &sent[..] else {
+        let [quorate_raft::Message { body: Body::Append { prev, entries, .. }, .. }] = &sent[..]
+        else {
             panic!("expected one append, not {sent:?}");
         };
         assert_eq!(
@@ -225,10 +226,16 @@ fn s5_3_an_append_is_rejected_if_prev_is_missing() {
         cluster.sync(1);
         let responses = cluster.take(1, 2);
         match (&responses[..], expected) {
-            ([raft::Message { body: Body::AppendAccepted { matched, .. }, .. }], Ok(to)) => {
+            (
+                [quorate_raft::Message { body: Body::AppendAccepted { matched, .. }, .. }],
+                Ok(to),
+            ) => {
                 assert_eq!(LogIndex(to), *matched);
             }
-            ([raft::Message { body: Body::AppendRejected { hint, .. }, .. }], Err(best)) => {
+            (
+                [quorate_raft::Message { body: Body::AppendRejected { hint, .. }, .. }],
+                Err(best),
+            ) => {
                 assert_eq!(at(best.0, best.1), *hint, "after {prev:?}");
             }
             _ => panic!("after {prev:?}: {responses:?}"),
@@ -295,7 +302,9 @@ fn s5_4_1_only_candidates_with_an_up_to_date_log_receive_votes() {
         cluster.inject(2, 1, 5, Body::Vote { last: at(last.0, last.1), transfer: false });
         cluster.sync(1);
         let responses = cluster.take(1, 2);
-        let [raft::Message { body: Body::VoteResponse { granted, .. }, .. }] = responses[..] else {
+        let [quorate_raft::Message { body: Body::VoteResponse { granted, .. }, .. }] =
+            responses[..]
+        else {
             panic!("expected one response");
         };
         assert_eq!(expected, granted, "for a log that ends with {last:?}");
@@ -329,9 +338,10 @@ fn s5_4_2_entries_of_earlier_terms_are_committed_indirectly() {
 fn s6_learners_receive_the_log_but_do_not_count() {
     let mut cluster = Cluster::of(1);
     cluster.elect(1);
-    cluster.start(2, raft::Restored::blank(), |_| ());
-    let change = raft::MembershipChange::of([raft::MembershipStep::AddLearner(id(2))]);
-    cluster.propose(1, vec![raft::Payload::membership(change)]).expect("replica 1 leads");
+    cluster.start(2, quorate_raft::Restored::blank(), |_| ());
+    let change =
+        quorate_raft::MembershipChange::of([quorate_raft::MembershipStep::AddLearner(id(2))]);
+    cluster.propose(1, vec![quorate_raft::Payload::membership(change)]).expect("replica 1 leads");
     cluster.sync(1);
     assert!(cluster.raft(1).membership().learners.contains(&id(2)));
     let proposed = cluster.propose(1, vec![data("a")]).expect("replica 1 leads");
@@ -350,7 +360,7 @@ fn s7_a_snapshot_replaces_a_log_that_does_not_contain_its_position() {
     for (terms, kept) in [(&[2, 2, 2][..], true), (&[3, 3, 3], false)] {
         let mut cluster = Cluster::with_logs(&[terms, &[], &[]], 4, plain);
         let membership = cluster.raft(1).membership().clone();
-        let snapshot = Box::new(raft::SnapshotMeta { position: at(3, 2), membership });
+        let snapshot = Box::new(quorate_raft::SnapshotMeta { position: at(3, 2), membership });
         cluster.inject(2, 1, 4, Body::InstallSnapshot { session: SESSION, snapshot });
         let raft = cluster.raft(1);
         assert_eq!(LogIndex(3), raft.committed());
@@ -369,7 +379,7 @@ fn s7_a_snapshot_replaces_a_log_that_does_not_contain_its_position() {
 fn s8_a_leader_starts_with_an_empty_entry() {
     let mut cluster = Cluster::of(3);
     cluster.elect(1);
-    assert_eq!(raft::Payload::Empty, cluster.member(1).applied[0].payload);
+    assert_eq!(quorate_raft::Payload::Empty, cluster.member(1).applied[0].payload);
     assert!(cluster.raft(1).is_term_committed());
 }
 
@@ -395,7 +405,10 @@ fn thesis_3_10_transfer_of_leadership() {
     let mut cluster = Cluster::of(3);
     cluster.elect(1);
     cluster.step(1, Input::TransferLeadership { to: id(2) });
-    assert_eq!(Err(raft::Refused::Transferring { to: id(2) }), cluster.propose(1, vec![data("a")]));
+    assert_eq!(
+        Err(quorate_raft::Refused::Transferring { to: id(2) }),
+        cluster.propose(1, vec![data("a")])
+    );
     cluster.settle();
     assert_eq!(RoleKind::Leader, cluster.raft(2).role());
     // The second transfer goes to a replica that does not respond.
@@ -446,7 +459,8 @@ fn thesis_6_4_the_request_of_a_follower_can_confirm_the_leader() {
     assert_eq!(None, cluster.raft(1).read_index_for(id(2), Term(2)), "it does not lead");
     cluster.step(1, Input::Campaign);
     cluster.settle_among(&[1, 2, 3]);
-    let index = |raft: &raft::Raft, follower, term| raft.read_index_for(id(follower), Term(term));
+    let index =
+        |raft: &quorate_raft::Raft, follower, term| raft.read_index_for(id(follower), Term(term));
     let leader = cluster.raft(1);
     let (term, committed) = (leader.term().0, Some(leader.committed()));
     assert_eq!(committed, index(leader, 2, term));

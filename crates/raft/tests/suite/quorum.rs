@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft::quorum::{INLINE_VOTERS, Joint, Majority, Reached, Verdict, majority_of};
+use quorate_raft::quorum::{INLINE_VOTERS, Joint, Majority, Reached, Verdict, majority_of};
 
 use crate::rng::Rng;
 

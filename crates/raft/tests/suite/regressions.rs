@@ -3,15 +3,18 @@
 //! The numbers in the names are those of the known mistakes in `docs/internals/verification.md`. The test for number 4 is in
 //! `quorum.rs`.
 
-use raft::{
-    Body, Epoch, Event, Input, LogIndex, Membership, MembershipChange, MembershipStep, Payload,
-    Refused, Restored, RoleKind, Session, SnapshotMeta, SnapshotOutcome, Stopped, Term, Transition,
+use quorate_raft::multi::Epoch;
+use quorate_raft::multi::Hosted as _;
+use quorate_raft::multi::SupportInput;
+use quorate_raft::{
+    Body, Event, Input, LogIndex, Membership, MembershipChange, MembershipStep, Payload, Refused,
+    Restored, RoleKind, Session, SnapshotMeta, SnapshotOutcome, Stopped, Term, Transition,
 };
 
 use crate::cluster::{Cluster, Member, at, data, entry, id};
 
 /// Elections without pre-votes and check-quorum, as in the paper.
-fn plain(config: &mut raft::Config) {
+fn plain(config: &mut quorate_raft::Config) {
     config.pre_vote = false;
     config.check_quorum = false;
 }
@@ -20,7 +23,7 @@ fn change(steps: impl IntoIterator<Item = MembershipStep>) -> Vec<Payload> {
     vec![Payload::membership(MembershipChange::of(steps))]
 }
 
-fn append(prev: (u64, u64), entries: Vec<raft::Entry>, commit: u64) -> Body {
+fn append(prev: (u64, u64), entries: Vec<quorate_raft::Entry>, commit: u64) -> Body {
     let session = Session(LogIndex(2));
     Body::Append { session, prev: at(prev.0, prev.1), entries, commit: LogIndex(commit) }
 }
@@ -99,7 +102,7 @@ fn regression_2_a_follower_does_not_vote_after_a_restart() {
     let responses = cluster.take(1, 3);
     let refused = matches!(
         responses[..],
-        [raft::Message { body: Body::VoteResponse { granted: false, .. }, .. }]
+        [quorate_raft::Message { body: Body::VoteResponse { granted: false, .. }, .. }]
     );
     assert!(refused, "{responses:?}");
 }
@@ -176,7 +179,7 @@ fn regression_6_no_membership_change_before_the_first_commit() {
 /// Mistake 7: a replica campaigns although it has not delivered a committed membership change.
 #[test]
 fn regression_7_no_campaign_with_undelivered_changes() {
-    let configure = |config: &mut raft::Config| {
+    let configure = |config: &mut quorate_raft::Config| {
         plain(config);
         config.recent_bytes_max = 0;
     };
@@ -193,7 +196,7 @@ fn regression_7_no_campaign_with_undelivered_changes() {
     let fetch = cluster.member(1).fetches[0];
     let removal = MembershipChange::of([MembershipStep::Remove(id(1))]);
     let payload = Payload::membership(removal);
-    let entries = vec![raft::Entry { index: LogIndex(2), term: Term(2), payload }];
+    let entries = vec![quorate_raft::Entry { index: LogIndex(2), term: Term(2), payload }];
     cluster.step(1, Input::Fetched { id: fetch.id, entries });
     cluster.step(1, Input::Campaign);
     assert_eq!(RoleKind::Follower, cluster.raft(1).role(), "it is no longer a voter");
@@ -204,7 +207,7 @@ fn regression_7_no_campaign_with_undelivered_changes() {
 /// restarts therefore does not wait for its election timeout.
 #[test]
 fn regression_7_a_postponed_campaign_starts_after_the_delivery() {
-    let configure = |config: &mut raft::Config| config.recent_bytes_max = 0;
+    let configure = |config: &mut quorate_raft::Config| config.recent_bytes_max = 0;
     let mut restored = Restored::founding(Membership::of_voters([id(1)]));
     restored.hard_state.commit = LogIndex(2);
     restored.hard_state.term = Term(2);
@@ -217,7 +220,7 @@ fn regression_7_a_postponed_campaign_starts_after_the_delivery() {
     let fetch = cluster.member(1).fetches[0];
     let learner = MembershipChange::of([MembershipStep::AddLearner(id(2))]);
     let payload = Payload::membership(learner);
-    let entries = vec![raft::Entry { index: LogIndex(2), term: Term(2), payload }];
+    let entries = vec![quorate_raft::Entry { index: LogIndex(2), term: Term(2), payload }];
     cluster.step(1, Input::Fetched { id: fetch.id, entries });
     cluster.settle();
     assert_eq!((RoleKind::Leader, Term(3)), (cluster.raft(1).role(), cluster.raft(1).term()));
@@ -380,8 +383,12 @@ fn replaced_and_restored() -> Cluster {
 fn two_leaders_in_one_term_stop_the_replica() {
     let mut cluster = Cluster::with(3, plain);
     cluster.inject(2, 1, 5, append((1, 1), vec![entry(2, 5)], 1));
-    let rival =
-        raft::Message { from: id(3), to: id(1), term: Term(5), body: append((1, 1), vec![], 1) };
+    let rival = quorate_raft::Message {
+        from: id(3),
+        to: id(1),
+        term: Term(5),
+        body: append((1, 1), vec![], 1),
+    };
     let stopped = Stopped::TwoLeaders { term: Term(5), known: id(2), other: id(3) };
     assert_eq!(Err(stopped), cluster.try_step(1, Input::Receive(rival)));
     assert_eq!(Err(stopped), cluster.try_step(1, Input::Timeout));
@@ -396,7 +403,7 @@ fn a_leader_that_contradicts_a_committed_entry_stops_the_replica() {
     cluster.inject(2, 1, 5, append((1, 1), vec![entry(2, 5)], 2));
     assert_eq!(LogIndex(2), cluster.raft(1).committed());
     let body = append((1, 1), vec![entry(2, 6)], 2);
-    let message = raft::Message { from: id(3), to: id(1), term: Term(6), body };
+    let message = quorate_raft::Message { from: id(3), to: id(1), term: Term(6), body };
     let stopped = Stopped::CommittedConflict { committed: at(2, 5), other: at(2, 6) };
     assert_eq!(Err(stopped), cluster.try_step(1, Input::Receive(message)));
 }
@@ -522,7 +529,7 @@ fn a_failed_snapshot_is_requested_again() {
 /// A node can have many thousands of idle replicas, so each of them must need little memory and no timers.
 #[test]
 fn an_idle_replica_is_small() {
-    assert!(size_of::<raft::Raft>() <= 1_536, "{} bytes", size_of::<raft::Raft>());
+    assert!(size_of::<quorate_raft::Raft>() <= 1_536, "{} bytes", size_of::<quorate_raft::Raft>());
     let mut cluster = Cluster::of(1);
     cluster.elect(1);
     for n in 0..100 {
@@ -549,7 +556,7 @@ fn entries_that_are_not_in_memory_are_fetched() {
     }
     let fetch = *cluster.member(1).fetches.last().expect("replica 3 lacks entries");
     assert_eq!(Some(id(3)), fetch.peer);
-    let within = |entry: &&raft::Entry| (fetch.first..=fetch.last).contains(&entry.index);
+    let within = |entry: &&quorate_raft::Entry| (fetch.first..=fetch.last).contains(&entry.index);
     let entries = cluster.member(1).stored.iter().filter(within).cloned().collect();
     cluster.step(1, Input::Fetched { id: fetch.id, entries });
     cluster.settle();
@@ -587,7 +594,7 @@ fn a_candidate_does_not_count_as_a_supporter() {
     cluster.settle();
     for n in [2, 3] {
         let (term, leader) = (cluster.raft(1).term(), id(1));
-        cluster.step(n, Input::Supported { term, leader, epoch: Epoch(1) });
+        cluster.step(n, Input::Support(SupportInput::Supported { term, leader, epoch: Epoch(1) }));
         cluster.sync(n);
     }
     cluster.settle();
@@ -618,7 +625,7 @@ fn a_follower_that_ignores_a_candidate_checks_its_leader() {
     cluster.elect(1);
     let (term, leader) = (cluster.raft(1).term(), id(1));
     for n in [2, 3] {
-        cluster.step(n, Input::Supported { term, leader, epoch: Epoch(1) });
+        cluster.step(n, Input::Support(SupportInput::Supported { term, leader, epoch: Epoch(1) }));
     }
     cluster.settle();
     let deadline = cluster.raft(2).next_deadline();
@@ -661,7 +668,7 @@ fn a_heartbeat_response_does_not_repeat_entries_in_flight() {
         cluster.deliver(3, 1);
         cluster.pass(100);
     }
-    let entries = |message: &raft::Message| match &message.body {
+    let entries = |message: &quorate_raft::Message| match &message.body {
         Body::Append { entries, .. } => entries.len(),
         _ => 0,
     };
@@ -696,7 +703,7 @@ fn a_leader_limits_its_writes_in_progress() {
         }
         let writes = &cluster.member(1).writes;
         let entries = writes.iter().flat_map(|write| &write.entries);
-        let bytes: usize = entries.map(raft::Entry::size_bytes).sum();
+        let bytes: usize = entries.map(quorate_raft::Entry::size_bytes).sum();
         assert!((1..bytes_max + 2 * entry_bytes).contains(&bytes), "{bytes} bytes in progress");
         for write in writes {
             stored = write.entries.last().map_or(stored, |entry| entry.index);

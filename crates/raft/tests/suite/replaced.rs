@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use raft::{Body, Epoch, Input};
+use quorate_raft::multi::Epoch;
+use quorate_raft::multi::SupportInput;
+use quorate_raft::{Body, Input};
 
 use crate::cluster::{Cluster, data, id};
 
@@ -12,7 +14,7 @@ pub(crate) fn fortified() -> Cluster {
     cluster.elect(1);
     let (term, leader) = (cluster.raft(1).term(), id(1));
     for n in [2, 3] {
-        cluster.step(n, Input::Supported { term, leader, epoch: Epoch(1) });
+        cluster.step(n, Input::Support(SupportInput::Supported { term, leader, epoch: Epoch(1) }));
     }
     cluster.settle();
     cluster
@@ -26,7 +28,7 @@ fn followers_without_support_from_their_store_replace_a_leader_that_still_sends_
     let term = cluster.raft(1).term().0;
     let heartbeat = Body::Heartbeat { commit: cluster.raft(1).last(), round: 0 };
     for n in [2, 3] {
-        cluster.step(n, Input::SupportWithdrawn { epoch: Epoch(1) });
+        cluster.step(n, Input::Support(SupportInput::SupportWithdrawn { epoch: Epoch(1) }));
         cluster.inject(1, n, term, heartbeat.clone());
     }
     cluster.step(2, Input::Campaign);
@@ -85,7 +87,7 @@ fn a_leader_whose_entries_do_not_arrive_is_replaced() {
 
 /// Delivers all messages but those with entries of the first replica.
 fn exchange_small_messages(cluster: &mut Cluster) {
-    let is_large = |message: &raft::Message| {
+    let is_large = |message: &quorate_raft::Message| {
         let has_entries =
             matches!(&message.body, Body::Append { entries, .. } if !entries.is_empty());
         message.from == id(1) && has_entries

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft::{
+use quorate_raft::{
     Config, HardState, LogIndex, Membership, Raft, ReplicaId, RestoreError, Restored, Term,
 };
 

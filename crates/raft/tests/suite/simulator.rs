@@ -9,11 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use raft::{
-    Body, Config, Entry, Epoch, Event, FetchRequest, HardState, Input, LogIndex, LogPosition,
-    Membership, MembershipChange, MembershipStep, Message, Payload, Persist, Raft, Ready,
-    ReplicaId, Restored, SendSnapshot, SnapshotMeta, SnapshotOutcome, Synced, Term,
-    TransferOutcome, Transition,
+use quorate_raft::multi::Epoch;
+use quorate_raft::{
+    Body, Config, Entry, Event, FetchRequest, HardState, Input, LogIndex, LogPosition, Membership,
+    MembershipChange, MembershipStep, Message, Payload, Persist, Raft, Ready, ReplicaId, Restored,
+    SendSnapshot, SnapshotMeta, SnapshotOutcome, Synced, Term, TransferOutcome, Transition,
 };
 
 use crate::checks::{Checks, Violation};
@@ -223,6 +223,7 @@ impl Simulator {
         config.check_quorum = self.profile.check_quorum;
         config.fortify = self.profile.fortify && !self.old_version.contains(&id);
         config.caches_for_elections = id.get() != 2;
+        config.commit_notices = self.profile.fortify || id.get() != 3;
         if self.profile.small_limits {
             let rng = &mut self.rng;
             config.append_bytes_max = if rng.chance(500) { 1 } else { rng.size(1, 200) };

@@ -1,7 +1,7 @@
 //! The simulation must reveal every broken variant of the core within a limited number of seeds.
 
 use broken::Search;
-use raft::LogIndex;
+use quorate_raft::LogIndex;
 
 use crate::regressions;
 use crate::simulation::{profile_of, run};

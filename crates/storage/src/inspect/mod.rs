@@ -26,7 +26,8 @@ use std::{fmt, io};
 use env::ReadOnlyDisk;
 use mvcc::engine::partition::Partition;
 use mvcc::{AppliedMark, OpenError, Revision, State};
-use raft::{GroupId, LogIndex};
+use raft::LogIndex;
+use raft::multi::GroupId;
 
 use crate::data_dir::{self, DataDirError, Identity};
 pub use crate::engine::inspect::EngineFile;

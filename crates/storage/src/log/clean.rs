@@ -16,7 +16,8 @@ use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError};
 
 use env::{Disk, DiskFile};
-use raft::{GroupId, LogIndex};
+use raft::LogIndex;
+use raft::multi::GroupId;
 
 use super::Log;
 use super::error::{AppendError, Failed};

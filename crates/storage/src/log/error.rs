@@ -3,7 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use raft::{GroupId, LogIndex};
+use raft::LogIndex;
+use raft::multi::GroupId;
 
 /// Why the log could not be opened. Its files are unchanged.
 #[derive(Debug, thiserror::Error)]

@@ -8,7 +8,8 @@
 //! finds all or nothing. Everything is aligned to 8 bytes.
 
 use env::disk::SECTOR_BYTES;
-use raft::{Epoch, GroupId, HardState, LeaderSupport, LogIndex, LogPosition, ReplicaId, Term};
+use raft::multi::{Epoch, GroupId, LeaderSupport};
+use raft::{HardState, LogIndex, LogPosition, ReplicaId, Term};
 
 /// The version of the format.
 pub(super) const VERSION: u32 = 1;

@@ -1,6 +1,7 @@
 //! Builds frames and records with correct checksums and arbitrary contents, for [`crate::fuzzing`].
 
-use raft::{GroupId, LogPosition};
+use raft::LogPosition;
+use raft::multi::GroupId;
 
 use super::format::{
     FRAME_HEADER_BYTES, Frame, FrameHeader, Position, Record, RecordHeader, RecordKind,

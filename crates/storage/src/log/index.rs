@@ -6,7 +6,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use raft::{GroupId, HardState, LogIndex, LogPosition, Term};
+use raft::multi::GroupId;
+use raft::{HardState, LogIndex, LogPosition, Term};
 
 use super::format::Position;
 

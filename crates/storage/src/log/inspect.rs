@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 
 use env::disk::SECTOR_BYTES;
 use env::{Disk, DiskFile, ReadOnlyDisk};
-use raft::{GroupId, HardState, LogPosition};
+use raft::multi::GroupId;
+use raft::{HardState, LogPosition};
 
 use super::format::{
     ALIGNMENT, FRAME_HEADER_BYTES, Frame, HeaderFound, Position, Record, RecordKind, SegmentHeader,

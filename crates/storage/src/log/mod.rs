@@ -86,7 +86,8 @@ use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
 
 use env::{Disk, DiskFile};
-use raft::{Entry, GroupId, HardState, LogIndex, LogPosition, Synced, Term};
+use raft::multi::GroupId;
+use raft::{Entry, HardState, LogIndex, LogPosition, Synced, Term};
 
 pub use error::{AppendError, Failed, OpenError, ReadError};
 pub use reader::LogReader;

@@ -4,7 +4,8 @@ use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
 use env::{Disk, DiskFile};
-use raft::{Entry, GroupId, LogIndex, Payload, Term};
+use raft::multi::GroupId;
+use raft::{Entry, LogIndex, Payload, Term};
 
 use super::SharedLog;
 use super::error::ReadError;

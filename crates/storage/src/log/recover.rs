@@ -18,7 +18,8 @@ use std::sync::{Arc, RwLock};
 
 use env::disk::SECTOR_BYTES;
 use env::{Disk, DiskFile};
-use raft::{GroupId, HardState, LogIndex, LogPosition, Term};
+use raft::multi::GroupId;
+use raft::{HardState, LogIndex, LogPosition, Term};
 
 use super::error::OpenError;
 use super::format::{

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use raft::{Entry, GroupId, HardState, LogIndex, LogPosition};
+use raft::multi::GroupId;
+use raft::{Entry, HardState, LogIndex, LogPosition};
 
 use super::error::AppendError;
 use super::format::{

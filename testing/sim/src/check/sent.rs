@@ -14,7 +14,8 @@
 
 use multiraft::NodeId;
 use multiraft::liveness;
-use raft::{Body, Epoch, LogPosition, Message, ReplicaId, Term};
+use raft::multi::Epoch;
+use raft::{Body, LogPosition, Message, ReplicaId, Term};
 
 use super::{Finding, Rules};
 use crate::cluster::host::Host;

@@ -13,7 +13,8 @@ use node::boot::{self, LivenessLog};
 use node::core::{
     CheckpointConfig, Core, CoreConfig, DiskSpace, ImportTarget, LogQueue, RangeLimits, Task, Token,
 };
-use raft::{GroupId, Raft, ReplicaId};
+use raft::multi::GroupId;
+use raft::{Raft, ReplicaId};
 use storage::log::{GroupWrite, LogReader, OpenError, Options, Recovered, RecoveredGroup};
 use storage::{EngineOptions, Log, Unpaced};
 
@@ -448,7 +449,11 @@ impl Host {
             machine,
             high_priority: range,
             normal_priority: RangeLimits { requests_max: Some(100), ..range },
-            replica: raft::Config { caches_for_elections: false, ..replica.clone() },
+            replica: {
+                let mut config = replica.clone();
+                config.caches_for_elections = false;
+                config
+            },
             high_replica: replica,
             dead_after: 15 * profile.election(),
             sleep_after: Duration::from_millis(200),
@@ -499,14 +504,12 @@ impl Host {
         };
         let machine = etcd::Config { member_id: self.id.0, limits, seed };
         let replica = ReplicaId::new(self.id.0).ok_or("a member with id 0")?;
-        let mut raft_config = raft::Config {
-            election_timeout: profile.election(),
-            heartbeat_interval: Duration::from_micros(profile.heartbeat_us),
-            append_bytes_max: profile.append_bytes_max,
-            fortify: profile.support != Support::Timers,
-            uncommitted_bytes_max: profile.uncommitted_bytes_max,
-            ..raft::Config::new(replica, seed)
-        };
+        let mut raft_config = raft::Config::new(replica, seed);
+        raft_config.election_timeout = profile.election();
+        raft_config.heartbeat_interval = Duration::from_micros(profile.heartbeat_us);
+        raft_config.append_bytes_max = profile.append_bytes_max;
+        raft_config.fortify = profile.support != Support::Timers;
+        raft_config.uncommitted_bytes_max = profile.uncommitted_bytes_max;
         if let Some(bytes) = profile.applying_bytes_max {
             (raft_config.applying_bytes_max, raft_config.committed_bytes_max) = (bytes, bytes);
         }

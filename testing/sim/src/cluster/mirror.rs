@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use multiraft::RangeId;
-use raft::{GroupId, HardState, LeaderSupport, LogIndex, LogPosition, Term};
+use raft::multi::{GroupId, LeaderSupport};
+use raft::{HardState, LogIndex, LogPosition, Term};
 use storage::log::{GroupWrite, RecoveredGroup};
 
 /// The group of the log that contains the liveness record. It belongs to no range.

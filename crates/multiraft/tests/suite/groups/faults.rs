@@ -1,6 +1,7 @@
 //! Faults and operations of the simulation, and the recovery after them.
 
 use super::*;
+use raft::multi::Hosted as _;
 
 impl Cluster {
     pub(super) fn inject_faults(&mut self) -> Result<(), Violation> {

@@ -1,6 +1,7 @@
 //! The rules that the simulation checks after every event.
 
 use super::*;
+use raft::multi::Hosted as _;
 
 impl Cluster {
     pub(super) fn check(&mut self) -> Result<(), Violation> {

@@ -30,6 +30,7 @@ use etcd::Error;
 use multiraft::{Envelope, NodeId, RangeId, RangePriority};
 use mvcc::engine::Engine;
 use placement::{Placement, ReplicaState};
+use raft::multi::Hosted as _;
 use raft::{Body, LogPosition, Membership, Payload, ReplicaId, Restored};
 
 use crate::boot::{self, Recovered, partitions_of};
@@ -361,7 +362,11 @@ impl<E: Engine> Core<E> {
             RangePriority::Normal => &self.shared.config.replica,
         };
         let config = self.lifecycle.configs.entry((id, priority));
-        let config = config.or_insert_with(|| Arc::new(raft::Config { id, ..template.clone() }));
+        let config = config.or_insert_with(|| {
+            let mut own = template.clone();
+            own.id = id;
+            Arc::new(own)
+        });
         let seed = template.seed ^ range.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut raft = raft::Raft::with_shared_config(now, Arc::clone(config), seed, restored)
             .map_err(|error| state_error(format!("keyspace {}: {error}", placed.keyspace.name)))?;

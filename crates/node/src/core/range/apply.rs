@@ -7,13 +7,13 @@ use bytes::Bytes;
 use etcd::Error;
 use multiraft::NodeId;
 use mvcc::engine::Engine;
-use prost::Message as _;
+use raft::encoding::Encode as _;
+use raft::multi::Hosted as _;
 use raft::{Entry, Event, LogIndex, LogPosition, Membership, Payload, RoleKind};
 
 use crate::core::range::Turn;
 use crate::core::range::table::state_error;
 use crate::core::{Fatal, Origin};
-use crate::wire;
 use etcd::split::WriteId;
 
 /// The row of the state that contains the group's membership as of the applied index.
@@ -26,14 +26,12 @@ pub(crate) const MEMBERSHIP_ROW: &[u8] = b"raft/membership";
 pub fn stored_membership(view: &mvcc::View) -> Result<Membership, String> {
     let row = view.meta_get(MEMBERSHIP_ROW).map_err(|error| error.to_string())?;
     let Some(row) = row else { return Ok(Membership::default()) };
-    let row = wire::pb::Membership::decode(row).map_err(|error| error.to_string())?;
-    wire::message::decode_membership(row).map_err(|error| error.to_string())
+    Membership::decode(row).map_err(|error| error.to_string())
 }
 
 /// The row that stores a membership.
 pub(crate) fn membership_row(membership: &Membership) -> (Bytes, Option<Bytes>) {
-    let row = wire::message::encode_membership(membership).encode_to_vec();
-    (Bytes::from_static(MEMBERSHIP_ROW), Some(row.into()))
+    (Bytes::from_static(MEMBERSHIP_ROW), Some(membership.encode()))
 }
 
 impl<E: Engine> Turn<'_, E> {
@@ -46,6 +44,7 @@ impl<E: Engine> Turn<'_, E> {
         let mut memberships = BTreeMap::new();
         let mut transfer_ended = false;
         for event in events {
+            #[warn(clippy::wildcard_enum_match_arm, reason = "a new variant needs a decision")]
             match event {
                 Event::Role { role, term, leader } => {
                     self.role_changed(now, role, term, leader.map(|id| self.node_of(id)));
@@ -75,6 +74,7 @@ impl<E: Engine> Turn<'_, E> {
                     }
                     transfer_ended = true;
                 }
+                _ => {}
             }
         }
         // Wait until all events are processed. The event that ends this member's leadership may follow the event that

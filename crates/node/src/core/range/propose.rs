@@ -228,6 +228,7 @@ impl<E: Engine> Turn<'_, E> {
 
 /// The error for a proposal that consensus has refused. Nothing was appended.
 fn refusal(refused: raft::Refused) -> Error {
+    #[warn(clippy::wildcard_enum_match_arm, reason = "a new variant needs a decision")]
     match refused {
         raft::Refused::NotLeader { .. } | raft::Refused::Transferring { .. } => {
             Error::LeaderChanged
@@ -235,5 +236,6 @@ fn refusal(refused: raft::Refused) -> Error {
         raft::Refused::TooManyUncommitted | raft::Refused::TooManyReads => Error::TooManyRequests,
         raft::Refused::MembershipPending | raft::Refused::Membership(_) => Error::Unhealthy,
         raft::Refused::Stopped => Error::Stopped,
+        _ => Error::Unhealthy,
     }
 }

@@ -20,6 +20,7 @@ use etcd::{Error, Machine};
 use multiraft::{NodeId, RangeId};
 use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
+use raft::multi::Hosted as _;
 use raft::{Entry, Event, Payload, Restored, RoleKind};
 
 use crate::boot::{open_range, partitions_held, partitions_of, range_of};

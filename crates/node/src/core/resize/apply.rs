@@ -15,6 +15,7 @@ use multiraft::RangeId;
 use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
 use mvcc::{AppliedMark, Done, Heir, State};
+use raft::multi::Hosted as _;
 use raft::{LogIndex, LogPosition, Membership, ReplicaId, Restored};
 
 use crate::boot::partitions_of;

@@ -1,6 +1,7 @@
 //! The disk of a leader hangs. The leader still sends and receives messages, but its writes never complete.
 
 use raft::AfterSync;
+use raft::multi::Hosted as _;
 
 use super::*;
 use crate::core::WriteId;
@@ -32,12 +33,10 @@ pub(super) fn cluster_with_liveness() -> Cluster {
 
 fn with_liveness_and_ranges(ranges: u64) -> Cluster {
     let core = |node| {
-        let raft = raft::Config {
-            fortify: true,
-            recent_bytes_max: HELD_MAX,
-            uncommitted_bytes_max: HELD_MAX,
-            ..raft::Config::new(replica(node), 11 * node)
-        };
+        let mut raft = raft::Config::new(replica(node), 11 * node);
+        raft.fortify = true;
+        raft.recent_bytes_max = HELD_MAX;
+        raft.uncommitted_bytes_max = HELD_MAX;
         let config = config(node, etcd::Limits::default());
         let config = CoreConfig { reads: Reads::Lease, ..config };
         let liveness = multiraft::liveness::LivenessConfig {

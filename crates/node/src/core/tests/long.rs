@@ -316,7 +316,8 @@ fn a_lease_expires_under_the_next_leader() {
 fn many_entries_are_applied_in_several_turns() {
     let mut cluster = Cluster::with_rows_at_once(ROWS);
     let limits = cluster.cores[&3].data().config().limits.clone();
-    let raft = raft::Config { committed_bytes_max: 1, ..raft::Config::new(replica(3), 33) };
+    let mut raft = raft::Config::new(replica(3), 33);
+    raft.committed_bytes_max = 1;
     cluster
         .cores
         .insert(3, new_core(CoreConfig { apply_at_once: 10, ..config(3, limits) }, &raft, 0));
@@ -350,11 +351,9 @@ fn a_checkpoint_can_begin_between_long_entries() {
     let limits = cluster.cores[&3].data().config().limits.clone();
     // Consensus returns the entries one by one, and the next one only after the last was applied, as with entries of 4
     // MiB.
-    let raft = raft::Config {
-        committed_bytes_max: 1,
-        applying_bytes_max: 1,
-        ..raft::Config::new(replica(3), 33)
-    };
+    let mut raft = raft::Config::new(replica(3), 33);
+    raft.committed_bytes_max = 1;
+    raft.applying_bytes_max = 1;
     cluster.cores.insert(3, new_core(config(3, limits), &raft, 0));
     cluster.elect(1, &NODES);
     cluster.finish_work();

@@ -7,10 +7,8 @@ const UNCOMMITTED_MAX: usize = 100 << 10;
 fn cluster() -> Cluster {
     let mut cluster = Cluster::new();
     for node in NODES {
-        let raft = raft::Config {
-            uncommitted_bytes_max: UNCOMMITTED_MAX,
-            ..raft::Config::new(replica(node), 11 * node)
-        };
+        let mut raft = raft::Config::new(replica(node), 11 * node);
+        raft.uncommitted_bytes_max = UNCOMMITTED_MAX;
         cluster.cores.insert(node, new_core(config(node, etcd::Limits::default()), &raft, 0));
     }
     cluster.elect(1, &NODES);

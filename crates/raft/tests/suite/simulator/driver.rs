@@ -59,13 +59,14 @@ impl Simulator {
                 TransferOutcome::Refused => "transfer refused",
             }),
             Event::Role { role, .. } => {
-                if role == raft::RoleKind::Leader {
+                if role == quorate_raft::RoleKind::Leader {
                     self.counts.add("election");
                 }
             }
             Event::TermCommitted { .. } => {}
             Event::EntriesLost { .. } => self.counts.add("entries reported as lost"),
             Event::SupportRequested { term, leader } => self.support_requested(id, term, leader),
+            other => panic!("the simulator does not handle {other:?}"),
         }
     }
 

@@ -1,6 +1,7 @@
 //! The end of a run: all faults end, and the group must recover.
 
 use super::*;
+use quorate_raft::multi::Hosted as _;
 
 impl Simulator {
     /// Ends all faults. The group must then elect a leader and commit new entries within two minutes.

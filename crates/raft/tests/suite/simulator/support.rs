@@ -3,7 +3,9 @@
 //! The simulator decides which store supports which other store. It ensures that a store never relies on support that
 //! the other store does not give. The crate `multiraft` implements this agreement, and tests it.
 
-use raft::{Epoch, LeaderSupport};
+use quorate_raft::multi::Hosted as _;
+use quorate_raft::multi::SupportInput;
+use quorate_raft::multi::{Epoch, LeaderSupport};
 
 use super::*;
 
@@ -48,7 +50,7 @@ impl Simulator {
             if !self.old_version.is_empty() {
                 self.counts.add("leader support with an old version in the group");
             }
-            let input = Input::Supported { term, leader, epoch };
+            let input = Input::Support(SupportInput::Supported { term, leader, epoch });
             self.after(0, Action::ReportSupport(id, input, epoch));
         }
     }
@@ -63,13 +65,13 @@ impl Simulator {
         if !self.nodes.get(&id).is_some_and(Node::is_up) {
             return Ok(());
         }
-        if let Input::Supported { leader, .. } = input {
+        if let Input::Support(SupportInput::Supported { leader, .. }) = input {
             let Support { epoch, is_given, .. } = *self.support(id, leader);
             if !is_given || epoch != reported {
                 return Ok(());
             }
         }
-        if let Input::SupportWithdrawn { epoch } = input {
+        if let Input::Support(SupportInput::SupportWithdrawn { epoch }) = input {
             let Some(leader_support) = self.nodes[&id].raft().leader_support() else {
                 return Ok(());
             };
@@ -96,7 +98,8 @@ impl Simulator {
         if let Some(leader_support) = leader_support {
             let Support { epoch, is_given, .. } = *self.support(id, leader_support.leader);
             if !(is_given && epoch == leader_support.epoch) {
-                let input = Input::SupportWithdrawn { epoch: leader_support.epoch };
+                let input =
+                    Input::Support(SupportInput::SupportWithdrawn { epoch: leader_support.epoch });
                 self.after(0, Action::ReportSupport(id, input, epoch));
             }
         }
@@ -114,7 +117,7 @@ impl Simulator {
         let epoch = support.epoch;
         support.epoch = epoch.next();
         let delay = if self.rng.chance(300) { 200 } else { 0 };
-        let input = Input::SupportWithdrawn { epoch };
+        let input = Input::Support(SupportInput::SupportWithdrawn { epoch });
         self.after(delay, Action::ReportSupport(supporter, input, epoch));
     }
 
@@ -142,7 +145,7 @@ impl Simulator {
                 self.support(supporter, supported).is_used = false;
                 self.counts.add("support lost");
                 if is_up {
-                    self.input(supported, Input::PeerAbsent(supporter))?;
+                    self.input(supported, Input::Support(SupportInput::PeerAbsent(supporter)))?;
                 }
             }
             (true, false) if self.rng.chance(300) => self.withdraw(supporter, supported),
@@ -162,7 +165,7 @@ impl Simulator {
         epoch: Epoch,
     ) -> Result<(), Violation> {
         self.support(supporter, supported).is_used = true;
-        self.input(supported, Input::PeerPresent { id: supporter, epoch })
+        self.input(supported, Input::Support(SupportInput::PeerPresent { id: supporter, epoch }))
     }
 
     /// All running stores support each other.

@@ -4,7 +4,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use env::{Disk, RealDisk, SimDisk, SplitMix64};
-use raft::{GroupId, LogIndex, LogPosition};
+use raft::multi::GroupId;
+use raft::{LogIndex, LogPosition};
 
 use super::super::{AppendError, GroupWrite, Log, OpenError, Options, ReadError};
 use super::{DIR, Model, data, draw, hard_state, observe, open, small, write};

@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use env::{Disk, DiskFile, SimDisk, SplitMix64};
-use raft::{GroupId, HardState, LogIndex, LogPosition};
+use raft::multi::GroupId;
+use raft::{HardState, LogIndex, LogPosition};
 
 use super::super::format::{Frame, Position};
 use super::super::{GroupWrite, Log, OpenError, ReadError};

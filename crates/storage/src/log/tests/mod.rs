@@ -12,9 +12,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 use env::{SimDisk, SplitMix64};
+use raft::multi::{Epoch, GroupId, LeaderSupport};
 use raft::{
-    Entry, Epoch, GroupId, HardState, LeaderSupport, LogIndex, LogPosition, MembershipChange,
-    MembershipStep, Payload, ReplicaId, Term,
+    Entry, HardState, LogIndex, LogPosition, MembershipChange, MembershipStep, Payload, ReplicaId,
+    Term,
 };
 
 use super::{GroupWrite, Log, OpenError, Options, Recovered};

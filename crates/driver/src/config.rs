@@ -1,0 +1,99 @@
+//! The settings of a replica, with a name for every limit.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::{FRAME_BYTES_MAX, Tls};
+
+/// The maximum length of an address, and of the name of a group.
+pub(crate) const NAME_BYTES_MAX: usize = 255;
+
+/// The settings of a replica. The defaults suit a local network.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Config {
+    /// The id of this replica. It is not 0, and belongs to one log forever: a replica that has lost its log needs a new id.
+    pub id: u64,
+    /// Where the others reach this replica. For [`Tcp`](crate::Tcp) this is `HOST:PORT`.
+    pub address: String,
+    /// The id and the address of each first member. All of them need the same list. Only a replica with an empty log uses it.
+    pub founders: BTreeMap<u64, String>,
+    /// The name of the group. A replica ignores the messages of other groups. Default: `raft`.
+    pub group: String,
+    /// The certificates for [`Replica::start`](crate::Replica::start). Without them, any process that reaches the address can
+    /// read and change the state.
+    pub tls: Option<Tls>,
+    /// A follower campaigns after one to two times this silence. The leader sends ten heartbeats in it. Default: 1 s.
+    pub election_timeout: Duration,
+    /// A request fails after this time. Default: 10 s.
+    pub request_timeout: Duration,
+    /// The maximum size of a command. Default: 1 MiB. It can be raised to 4 MiB.
+    pub command_bytes_max: usize,
+    /// The maximum size of all unanswered requests of this replica. Each counts 256 bytes more than its command. Default: 16 MiB.
+    pub pending_bytes_max: u32,
+    /// The replica takes a snapshot after at least this many bytes of entries, and no fewer than its last snapshot had. It keeps
+    /// the entries since the snapshot before in memory, for slow followers. Default: 16 MiB.
+    pub snapshot_after_bytes: usize,
+    /// The size of the parts in which a snapshot is sent, one in each round trip. Default: 1 MiB.
+    pub snapshot_chunk_bytes: usize,
+    /// The maximum size of a snapshot that this replica accepts from another one. Default: 1 GiB.
+    pub snapshot_bytes_max: u64,
+}
+
+impl Config {
+    /// The settings for one of the first members of a group. `founders` must contain `id`.
+    pub fn new(id: u64, founders: impl IntoIterator<Item = (u64, impl Into<String>)>) -> Self {
+        let founders: BTreeMap<u64, String> =
+            founders.into_iter().map(|(id, address)| (id, address.into())).collect();
+        let address = founders.get(&id).cloned().unwrap_or_default();
+        Self { founders, ..Self::joining(id, address) }
+    }
+
+    /// The settings for a replica that waits until a member adds it with [`Replica::add_learner`](crate::Replica::add_learner).
+    pub fn joining(id: u64, address: impl Into<String>) -> Self {
+        Self {
+            id,
+            address: address.into(),
+            founders: BTreeMap::new(),
+            group: "raft".to_owned(),
+            tls: None,
+            election_timeout: Duration::from_secs(1),
+            request_timeout: Duration::from_secs(10),
+            command_bytes_max: 1 << 20,
+            pending_bytes_max: 16 << 20,
+            snapshot_after_bytes: 16 << 20,
+            snapshot_chunk_bytes: 1 << 20,
+            snapshot_bytes_max: 1 << 30,
+        }
+    }
+
+    pub(crate) fn check(&self) -> std::io::Result<()> {
+        let mut names = self.founders.values().chain([&self.address, &self.group]);
+        let (times, sizes) =
+            (Duration::from_millis(10)..=Duration::from_secs(86_400), 1..=FRAME_BYTES_MAX / 2);
+        let rules = [
+            (self.id != 0 && !self.founders.contains_key(&0), "the id of a replica must not be 0"),
+            (
+                self.founders.is_empty() || self.founders.contains_key(&self.id),
+                "this replica is no founder: use Config::joining",
+            ),
+            (
+                names.all(|name| (1..=NAME_BYTES_MAX).contains(&name.len())),
+                "each address and the group need 1 to 255 bytes",
+            ),
+            (
+                times.contains(&self.election_timeout) && times.contains(&self.request_timeout),
+                "each timeout must be from 10 ms to a day",
+            ),
+            (sizes.contains(&self.command_bytes_max), "command_bytes_max must be from 1 to 4 MiB"),
+            (
+                sizes.contains(&self.snapshot_chunk_bytes),
+                "snapshot_chunk_bytes must be from 1 to 4 MiB",
+            ),
+        ];
+        let broken = rules.into_iter().find(|(holds, _)| !holds);
+        broken.map_or(Ok(()), |(_, rule)| {
+            Err(std::io::Error::new(std::io::ErrorKind::InvalidInput, rule))
+        })
+    }
+}
