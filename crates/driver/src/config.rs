@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::core::MEMBERS_MAX;
+use crate::transport::{ITEM_BYTES, QUEUE_BYTES_MAX};
 use crate::{FRAME_BYTES_MAX, Tls};
 
 /// The maximum length of an address, and of the name of a group.
@@ -14,9 +16,11 @@ pub(crate) const NAME_BYTES_MAX: usize = 255;
 pub struct Config {
     /// The id of this replica. It is not 0, and belongs to one log forever: a replica that has lost its log needs a new id.
     pub id: u64,
-    /// Where the others reach this replica. For [`Tcp`](crate::Tcp) this is `HOST:PORT`.
+    /// Where the others reach this replica. For [`Tcp`](crate::Tcp) this is `HOST:PORT`. To move a replica, replace it.
     pub address: String,
-    /// The id and the address of each first member. All of them need the same list. Only a replica with an empty log uses it.
+    /// Where [`Replica::start`](crate::Replica::start) listens, such as `0.0.0.0:7001`. Default: at `address`.
+    pub listen: Option<String>,
+    /// The id and the address of each first member. The list identifies the group, so it never changes, even if the members do.
     pub founders: BTreeMap<u64, String>,
     /// The name of the group. A replica ignores the messages of other groups. Default: `raft`.
     pub group: String,
@@ -29,7 +33,8 @@ pub struct Config {
     pub request_timeout: Duration,
     /// The maximum size of a command. Default: 1 MiB. It can be raised to 4 MiB.
     pub command_bytes_max: usize,
-    /// The maximum size of all unanswered requests of this replica. Each counts 256 bytes more than its command. Default: 16 MiB.
+    /// The maximum size of all unanswered requests of this replica. Each counts 256 bytes more than its command.
+    /// Default: 16 MiB. It can be raised to 32 MiB.
     pub pending_bytes_max: u32,
     /// The replica takes a snapshot after at least this many bytes of entries, and no fewer than its last snapshot had. It keeps
     /// the entries since the snapshot before in memory, for slow followers. Default: 16 MiB.
@@ -38,6 +43,12 @@ pub struct Config {
     pub snapshot_chunk_bytes: usize,
     /// The maximum size of a snapshot that this replica accepts from another one. Default: 1 GiB.
     pub snapshot_bytes_max: u64,
+    /// The size of the entries in memory up to which a leader keeps them for the receiver of a snapshot, and a follower accepts
+    /// them faster than it applies them. Default: 256 MiB.
+    pub catch_up_bytes_max: usize,
+    /// The replica applies this many bytes of entries before it attends to messages again. Each has about 50 more than its command.
+    /// Default: 8 KiB.
+    pub apply_bytes_max: usize,
 }
 
 impl Config {
@@ -57,6 +68,9 @@ impl Config {
             founders: BTreeMap::new(),
             group: "raft".to_owned(),
             tls: None,
+            listen: None,
+            catch_up_bytes_max: 256 << 20,
+            apply_bytes_max: 8 << 10,
             election_timeout: Duration::from_secs(1),
             request_timeout: Duration::from_secs(10),
             command_bytes_max: 1 << 20,
@@ -67,11 +81,26 @@ impl Config {
         }
     }
 
+    /// A number for the list of founders, or 0 if it is empty.
+    pub(crate) fn founding(&self) -> u32 {
+        let add = |sum, (id, address)| {
+            crc32c::crc32c_append(sum, format!("{id}={address},").as_bytes()).max(1)
+        };
+        self.founders.iter().fold(0, add)
+    }
+
     pub(crate) fn check(&self) -> std::io::Result<()> {
         let mut names = self.founders.values().chain([&self.address, &self.group]);
         let (times, sizes) =
             (Duration::from_millis(10)..=Duration::from_secs(86_400), 1..=FRAME_BYTES_MAX / 2);
+        let different = self.founders.values().collect::<std::collections::BTreeSet<_>>().len();
+        let pending =
+            self.command_bytes_max.saturating_add(ITEM_BYTES)..=QUEUE_BYTES_MAX as usize / 2;
         let rules = [
+            (
+                different == self.founders.len() && different <= MEMBERS_MAX,
+                "there can be at most 64 founders, each with its own address",
+            ),
             (self.id != 0 && !self.founders.contains_key(&0), "the id of a replica must not be 0"),
             (
                 self.founders.is_empty() || self.founders.contains_key(&self.id),
@@ -89,6 +118,10 @@ impl Config {
             (
                 sizes.contains(&self.snapshot_chunk_bytes),
                 "snapshot_chunk_bytes must be from 1 to 4 MiB",
+            ),
+            (
+                pending.contains(&(self.pending_bytes_max as usize)),
+                "pending_bytes_max must be from command_bytes_max + 256 to 32 MiB",
             ),
         ];
         let broken = rules.into_iter().find(|(holds, _)| !holds);

@@ -11,6 +11,8 @@ mod transport;
 
 pub use bytes::Bytes;
 pub use config::Config;
+#[doc(no_inline)]
+pub use env::{Disk, DiskFile, RealDisk};
 pub use error::{Error, Reason};
 pub use file_log::FileLog;
 pub use log::{Log, Snapshot, Stored};
@@ -24,7 +26,7 @@ pub use self::core::{Member, Status};
 
 /// The state that a group replicates. It lives in memory, and a replica rebuilds it at each start from its snapshot and its log.
 ///
-/// One thread calls all methods, and also sends the heartbeats. So each call must take much less time than
+/// One thread calls all methods, and also sends the heartbeats. So a snapshot, or a hundred small commands, must take less than
 /// [`Config::election_timeout`]. A panic stops the replica.
 pub trait StateMachine: Send + 'static {
     /// What [`Replica::propose`] returns. It never leaves its process.

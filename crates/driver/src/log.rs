@@ -45,7 +45,9 @@ impl Stored {
 
 /// The storage of one replica. The default is [`FileLog`](crate::FileLog), and `quorate-raft-testkit` tests others.
 ///
-/// The methods run on a thread of their own, and may block. Any error stops the replica.
+/// The methods run on a thread of their own, and may block. Any error stops the replica. A leader steps down if a write takes
+/// longer than an election timeout. [`Encode`](raft::encoding::Encode) converts entries and hard states to bytes. The driver
+/// never sets [`HardState::leader_support`].
 ///
 /// A crash may undo the last calls since [`Log::sync`]. It must not undo a part of a call, or an earlier call but not a later one.
 pub trait Log: Send + 'static {

@@ -13,8 +13,9 @@ use std::{io, thread};
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 
+use crate::config::NAME_BYTES_MAX;
 use crate::core::{Change, Core, Request, Write, Written};
-use crate::transport::{Budget, QUEUE_BYTES_MAX, Share};
+use crate::transport::{Arrival, Budget, QUEUE_BYTES_MAX, Share};
 use crate::{Config, Error, FileLog, Inbox, Log, Reason, StateMachine, Status, Tcp, Transport};
 
 /// The core handles at most this many inputs before it writes and sends.
@@ -24,7 +25,7 @@ type Callback<M> = Box<dyn FnOnce(&M, Result<Option<<M as StateMachine>::Output>
 
 enum Input<M: StateMachine> {
     Request(Request, Callback<M>),
-    Frame(Bytes, Share),
+    Arrival(Arrival, Share),
     Written(io::Result<Written>),
     Stop,
 }
@@ -69,6 +70,8 @@ pub struct Replica<M: StateMachine> {
     budget: Budget,
     command_bytes_max: usize,
     status: watch::Receiver<Status>,
+    check_address: fn(&str) -> Result<(), String>,
+    thread_id: thread::ThreadId,
     thread: Mutex<Option<thread::JoinHandle<io::Result<()>>>>,
 }
 
@@ -79,12 +82,13 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// # Errors
     /// If a setting is invalid, the address is in use, or the log cannot be opened.
-    pub fn start(config: Config, directory: impl AsRef<Path>, machine: M) -> io::Result<Self> {
+    pub fn start(mut config: Config, directory: impl AsRef<Path>, machine: M) -> io::Result<Self> {
         config.check()?;
+        let address = config.listen.take().unwrap_or_else(|| config.address.clone());
         let named = |error: io::Error| {
-            io::Error::new(error.kind(), format!("cannot listen on {}: {error}", config.address))
+            io::Error::new(error.kind(), format!("cannot listen on {address}: {error}"))
         };
-        let transport = Tcp::bind(&config.address, config.tls.as_ref()).map_err(named)?;
+        let transport = Tcp::bind(&address, config.tls.take().as_ref()).map_err(named)?;
         let log = FileLog::open(directory, config.id)?;
         Self::start_with(config, log, transport, machine)
     }
@@ -93,12 +97,23 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// # Errors
     /// If a setting is invalid, or if the log, the transport or the state machine fails.
-    pub fn start_with(
+    pub fn start_with<T: Transport>(
         config: Config,
         mut log: impl Log,
-        mut transport: impl Transport,
+        mut transport: T,
         machine: M,
     ) -> io::Result<Self> {
+        if config.tls.is_some() || config.listen.is_some() {
+            return Err(io::Error::other(
+                "start_with cannot apply tls and listen: pass them to Tcp::bind instead",
+            ));
+        }
+        config
+            .founders
+            .values()
+            .chain([&config.address])
+            .try_for_each(|address| T::check_address(address))
+            .map_err(io::Error::other)?;
         let (budget, command_bytes_max) =
             (Budget::new(config.pending_bytes_max), config.command_bytes_max);
         let core = Core::open(config, RandomState::new().hash_one(()), &mut log, machine)?;
@@ -106,22 +121,28 @@ impl<M: StateMachine> Replica<M> {
             (mpsc::channel(), mpsc::channel(), watch::channel(core.status()));
         let (frames, written, waiting) =
             (inputs.clone(), inputs.clone(), Budget::new(QUEUE_BYTES_MAX));
-        transport.start(Inbox(Arc::new(move |frame| {
+        transport.start(Inbox(Arc::new(move |arrival| {
+            let bytes = if let Arrival::Frame(frame) = &arrival { frame.len() } else { 0 };
             let _may_be_lost =
-                waiting.take(frame.len()).map(|share| frames.send(Input::Frame(frame, share)));
+                waiting.take(bytes).map(|share| frames.send(Input::Arrival(arrival, share)));
         })))?;
         let writer = thread::Builder::new().name("raft-log".to_owned()).spawn(move || {
             while let Ok(first) = queued.recv() {
                 let batch = std::iter::once(first).chain(queued.try_iter()).collect();
                 let result = without_panic(|| Write::execute(batch, &mut log));
                 let has_failed = result.is_err();
-                if written.send(Input::Written(result)).is_err() || has_failed {
+                let _may_have_stopped = written.send(Input::Written(result));
+                if has_failed {
                     return;
                 }
             }
         })?;
         let thread = thread::Builder::new().name("raft".to_owned()).spawn(move || {
-            let result = without_panic(|| run(core, &received, writes, transport, &publisher));
+            // Pending requests fail when these are dropped. The status must have the cause by then.
+            let mut callbacks = BTreeMap::new();
+            let result = without_panic(|| {
+                run(core, &mut callbacks, &received, writes, transport, &publisher)
+            });
             let cause = result
                 .as_ref()
                 .inspect_err(|error| tracing::error!(%error, "the replica has stopped"))
@@ -130,11 +151,19 @@ impl<M: StateMachine> Replica<M> {
                 (status.leader, status.stopped) =
                     (None, Some(cause.map_or("it was shut down".to_owned(), io::Error::to_string)))
             });
-            drop(received);
+            drop((received, callbacks));
             let _has_reported = writer.join();
             result
         })?;
-        Ok(Self { inputs, budget, command_bytes_max, status, thread: Mutex::new(Some(thread)) })
+        Ok(Self {
+            inputs,
+            budget,
+            command_bytes_max,
+            status,
+            check_address: T::check_address,
+            thread_id: thread.thread().id(),
+            thread: Mutex::new(Some(thread)),
+        })
     }
 
     /// Has all replicas apply a command. Returns its output here, after it is on the disks of a majority.
@@ -157,7 +186,8 @@ impl<M: StateMachine> Replica<M> {
     /// Calls `read` with a state that includes every command that has returned on any replica before this call. This takes a
     /// round trip to a majority, but no write (Ongaro's thesis, §6.4).
     ///
-    /// `read` runs on the thread of the state machine, so it must be quick, and must not wait for this replica.
+    /// `read` runs on the thread of the state machine, so it must be quick, and must not wait for this replica. If it panics, only
+    /// this request fails.
     pub fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&M) -> T + Send + 'static,
@@ -167,7 +197,16 @@ impl<M: StateMachine> Replica<M> {
 
     /// Adds a member that receives the state but has no vote. Start it with [`Config::joining`]. Repeating this does no harm.
     pub fn add_learner(&self, id: u64, address: impl Into<String>) -> Pending<()> {
-        self.change(Change::AddLearner(id, address.into()))
+        let address = address.into();
+        let checked = if address.len() > NAME_BYTES_MAX {
+            Err("an address has at most 255 bytes".to_owned())
+        } else {
+            (self.check_address)(&address)
+        };
+        checked.map_or_else(
+            |error| Pending::refused(Reason::Invalid(error)),
+            |()| self.change(Change::AddLearner(id, address)),
+        )
     }
 
     /// Gives a learner a vote, as soon as it has caught up. Repeating this does no harm.
@@ -175,7 +214,7 @@ impl<M: StateMachine> Replica<M> {
         self.change(Change::Promote(id))
     }
 
-    /// Removes a member, even the leader, if a majority of the remaining voters responds. Its id can never be added again. Shut it
+    /// Removes a member, even the leader, if a majority of the remaining voters keeps up. Its id can never be added again. Shut it
     /// down when all others have applied the removal. Repeating this does no harm.
     pub fn remove(&self, id: u64) -> Pending<()> {
         self.change(Change::Remove(id))
@@ -187,15 +226,18 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Passes the leadership on, waits up to an election timeout for pending requests, and closes the log and the transport.
+    /// It blocks until the log has finished its writes, however long that takes.
     ///
     /// # Errors
     /// The first call returns the error that has stopped the replica before.
     pub fn shutdown(&self) -> io::Result<()> {
         let _may_have_stopped = self.inputs.send(Input::Stop);
-        let mut thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner);
         // The closure of a read may own the last reference to this replica.
-        let other = thread.take_if(|thread| thread.thread().id() != thread::current().id());
-        other.and_then(|thread| thread.join().ok()).unwrap_or(Ok(()))
+        if thread::current().id() == self.thread_id {
+            return Ok(());
+        }
+        let mut thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner);
+        thread.take().and_then(|thread| thread.join().ok()).unwrap_or(Ok(()))
     }
 
     fn change(&self, change: Change) -> Pending<()> {
@@ -214,7 +256,11 @@ impl<M: StateMachine> Replica<M> {
         let (sender, receiver) = oneshot::channel();
         let callback: Callback<M> = Box::new(move |machine, result| {
             drop(share);
-            let _may_be_dropped = sender.send(result.map(|output| finish(machine, output)));
+            let failed = |error: io::Error| Error::NoEffect(Reason::Invalid(error.to_string()));
+            let _may_be_dropped =
+                sender.send(result.and_then(|output| {
+                    without_panic(|| Ok(finish(machine, output))).map_err(failed)
+                }));
         });
         self.inputs
             .send(Input::Request(request, callback))
@@ -240,12 +286,13 @@ fn without_panic<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
 
 fn run<M: StateMachine>(
     mut core: Core<M>,
+    callbacks: &mut BTreeMap<u64, Callback<M>>,
     inputs: &mpsc::Receiver<Input<M>>,
     writes: mpsc::Sender<Write>,
     mut transport: impl Transport,
     status: &watch::Sender<Status>,
 ) -> io::Result<()> {
-    let (began, mut callbacks, mut next) = (Instant::now(), BTreeMap::<u64, Callback<M>>::new(), 0);
+    let (began, mut next) = (Instant::now(), 0);
     loop {
         let first = inputs.recv_timeout(core.next_deadline().saturating_sub(began.elapsed())).ok();
         core.advance_to(began.elapsed());
@@ -256,7 +303,8 @@ fn run<M: StateMachine>(
                     callbacks.insert(next, callback);
                     core.request(next, request);
                 }
-                Input::Frame(frame, _share) => core.receive(frame)?,
+                Input::Arrival(Arrival::Frame(frame), _share) => core.receive(frame)?,
+                Input::Arrival(Arrival::Problem { address, text }, _) => core.report(address, text),
                 Input::Written(written) => core.written(written?)?,
                 Input::Stop => core.stop()?,
             }

@@ -49,13 +49,13 @@ impl Tls {
     }
 }
 
-/// TCP with optional TLS, on a thread of its own. It reports failed connections with `tracing`.
+/// TCP with optional TLS, on a thread of its own. It keeps at most 128 connections in each direction.
 pub struct Tcp {
     /// Until the start.
     listener: Option<TcpListener>,
     acceptor: Option<Arc<Acceptor>>,
     connector: Arc<Connector>,
-    runtime: Option<Runtime>,
+    runtime: Option<(Runtime, Inbox)>,
     peers: BTreeMap<String, (Budget, UnboundedSender<(Bytes, Share)>)>,
 }
 
@@ -83,6 +83,22 @@ impl Tcp {
 }
 
 impl Transport for Tcp {
+    fn check_address(address: &str) -> Result<(), String> {
+        let has_port =
+            address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        if !has_port || format!("http://{address}").parse::<net::Url>().is_err() {
+            return Err(format!("the address {address:?} must have the form HOST:PORT"));
+        }
+        if address
+            .parse::<std::net::SocketAddr>()
+            .is_ok_and(|address| address.ip().is_unspecified())
+        {
+            return Err(format!(
+                "the others cannot connect to {address}: use it only for Config::listen"
+            ));
+        }
+        Ok(())
+    }
     fn start(&mut self, inbox: Inbox) -> io::Result<()> {
         let listener = self
             .listener
@@ -94,7 +110,7 @@ impl Transport for Tcp {
             .thread_name("raft-tcp")
             .enable_all()
             .build()?;
-        let _entered = self.runtime.insert(runtime).enter();
+        let _entered = self.runtime.insert((runtime, inbox.clone())).0.enter();
         tokio::spawn(accept(
             tokio::net::TcpListener::from_std(listener)?,
             self.acceptor.clone(),
@@ -104,7 +120,7 @@ impl Transport for Tcp {
     }
 
     fn send(&mut self, address: &str, frame: Bytes) {
-        let Some(runtime) = &self.runtime else { return };
+        let Some((runtime, inbox)) = &self.runtime else { return };
         if !self.peers.contains_key(address) {
             if self.peers.len() == CONNECTIONS_MAX {
                 self.peers.clear();
@@ -112,7 +128,9 @@ impl Transport for Tcp {
             let ((sender, frames), scheme) =
                 (unbounded_channel(), if self.acceptor.is_some() { "https" } else { "http" });
             runtime.spawn(connect(
-                format!("{scheme}://{address}"),
+                scheme,
+                address.to_owned(),
+                inbox.clone(),
                 Arc::clone(&self.connector),
                 frames,
             ));
@@ -173,15 +191,20 @@ async fn receive(
 
 /// Opens a connection whenever there is a frame. The frames that wait for a failed connection are dropped.
 async fn connect(
-    url: String,
+    scheme: &str,
+    address: String,
+    inbox: Inbox,
     connector: Arc<Connector>,
     mut frames: UnboundedReceiver<(Bytes, Share)>,
 ) {
-    let mut reported = None;
+    let url = format!("{scheme}://{address}");
     while let Some((first, _)) = frames.recv().await {
         let Err(error) = transmit(&url, &connector, first, &mut frames).await else { continue };
-        if reported.replace(error.kind()) != Some(error.kind()) {
-            tracing::warn!(url, %error, "cannot send to a replica");
+        match error.kind() {
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
+                inbox.report(&address, "it has stopped, or only one side uses TLS")
+            }
+            _ => inbox.report(&address, error),
         }
         while frames.try_recv().is_ok() {}
         sleep(RETRY_AFTER).await;

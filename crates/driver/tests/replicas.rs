@@ -83,6 +83,7 @@ fn a_group_with_tls_replaces_its_leader_and_restarts() {
     let (_, intruder) = start(4, &foreign);
     eventually(|| group[&2].add_learner(4, &all[3]));
     assert!(group[&2].promote(4).wait().is_err() && intruder.status().applied == 0);
+    assert!(intruder.read(|_| ()).wait().unwrap_err().to_string().contains("add_learner"));
     drop(intruder);
     group.extend([start(4, &trusted)]);
     eventually(|| group[&3].promote(4));
@@ -119,6 +120,27 @@ fn a_replica_without_a_leader_refuses_without_effect() {
     assert!(FileLog::open(root.path(), 2).is_err() && FileLog::open(root.path(), 1).is_ok());
 }
 
+#[test]
+fn groups_with_other_founders_do_not_mix() {
+    let (root, all) = (tempfile::tempdir().unwrap(), addresses(9_440).take(2).collect::<Vec<_>>());
+    let start = |id: u64, founders: usize| {
+        let mut config = Config::new(id, (1..).zip(&all[..founders]));
+        (config.election_timeout, config.request_timeout) =
+            (Duration::from_millis(100), Duration::from_millis(500));
+        Replica::start(config, root.path().join(id.to_string()), Text::default())
+    };
+    let second = start(2, 2).unwrap();
+    let complains = |text: &str| {
+        (0..200).any(|_| second.read(|_| ()).wait().unwrap_err().to_string().contains(text))
+    };
+    assert!(complains(&all[0]));
+    let first = start(1, 1).unwrap();
+    eventually(|| first.add_learner(2, &all[1]));
+    assert!(complains("other founders") && second.status().applied == 1);
+    drop(first);
+    assert!(start(1, 2).err().unwrap().to_string().contains("other founders"));
+}
+
 #[tokio::test]
 async fn a_panic_and_a_damaged_snapshot_are_reported() {
     let (root, mut config) = (tempfile::tempdir().unwrap(), Config::new(1, [(1, "127.0.0.1:0")]));
@@ -126,9 +148,14 @@ async fn a_panic_and_a_damaged_snapshot_are_reported() {
     let start = || Replica::start(config.clone(), root.path(), Text::default());
     let replica = start().unwrap();
     assert_eq!(replica.propose("abc").await, Ok(3));
+    assert!(matches!(replica.read(|text| text.0[9]).await, Err(Error::NoEffect(_))));
+    assert!(matches!(
+        replica.add_learner(2, "nonsense").await,
+        Err(Error::NoEffect(Reason::Invalid(_)))
+    ));
     assert_eq!(replica.propose("panic").await, Err(Error::Unknown(Reason::Stopped)));
     assert!(
-        replica.shutdown().is_err() && replica.status().stopped.unwrap().contains("as ordered")
+        replica.status().stopped.unwrap().contains("as ordered") && replica.shutdown().is_err()
     );
     std::fs::write(root.path().join("snapshot"), [1; 40]).unwrap();
     assert!(start().err().unwrap().to_string().contains("wrong checksum"));

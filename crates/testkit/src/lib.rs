@@ -108,6 +108,11 @@ pub fn check_state_machine<M: Workload>(seeds: Range<u64>) -> Result<Report, Fai
 }
 
 fn without_panic<T>(check: impl FnOnce() -> Result<T, Finding>) -> Result<T, Finding> {
-    catch_unwind(AssertUnwindSafe(check))
-        .unwrap_or_else(|_| Err(("no-panic".to_owned(), "see the message of the panic".to_owned())))
+    catch_unwind(AssertUnwindSafe(check)).unwrap_or_else(|panic| {
+        let text = panic
+            .downcast_ref::<String>()
+            .map(String::as_str)
+            .or(panic.downcast_ref::<&str>().copied());
+        Err(("no-panic".to_owned(), text.unwrap_or_default().to_owned()))
+    })
 }

@@ -32,8 +32,12 @@ pub fn check_log<L: Log>(
     mut open: impl FnMut(SimDisk) -> io::Result<L>,
 ) -> Result<(), Failure> {
     for seed in seeds {
-        let mut run =
-            Run { rng: Rng::new(seed), states: States::new(Stored::default()), story: Vec::new() };
+        let mut run = Run {
+            rng: Rng::new(seed),
+            states: States::new(Stored::default()),
+            story: Vec::new(),
+            is_uniform: seed % 3 == 2,
+        };
         let disk = SimDisk::new(seed);
         if let Err((rule, what)) =
             without_panic(|| (0..STARTS).try_for_each(|_| run.start(&disk, &mut open)))
@@ -48,6 +52,8 @@ struct Run {
     rng: Rng,
     states: States,
     story: Vec<String>,
+    /// Whether all appends have one size. Then a record that a crash has left behind may fit after a new one.
+    is_uniform: bool,
 }
 
 fn describe(Stored { snapshot, hard_state, entries }: &Stored) -> String {
@@ -105,6 +111,13 @@ impl Run {
         let States { earlier, now } = &self.states;
         self.story.push(format!("load: {}", describe(&found)));
         if found != *now && !earlier.contains(&found) {
+            if earlier.iter().chain([now]).any(|state| describe(state) == describe(&found)) {
+                let what = format!(
+                    "the log returns other data than it was given, in {}",
+                    describe(&found)
+                );
+                return Err(("durable".to_owned(), what));
+            }
             let [found, synced, last] = [&found, earlier.first().unwrap_or(now), now].map(describe);
             let what = format!(
                 "no prefix of the calls gives these contents (index@term, data not shown)\n  loaded:  {found}\n  synced:  {synced}\n  written: {last}"
@@ -148,12 +161,20 @@ impl Run {
                     commit: base.index,
                     ..HardState::default()
                 };
-                let hard_state = (new != *hard_state).then_some(new);
-                let entries: Vec<_> = (1..=rng.below(4))
+                let hard_state = (new != *hard_state || self.is_uniform).then_some(new);
+                let count = if self.is_uniform { 1 } else { rng.below(4) };
+                let mut payload = || {
+                    if self.is_uniform {
+                        Payload::Data(rng.draw().to_le_bytes().repeat(70).into())
+                    } else {
+                        payload(rng)
+                    }
+                };
+                let entries: Vec<_> = (1..=count)
                     .map(|nth| Entry {
                         index: LogIndex(kept + nth),
                         term: Term(term),
-                        payload: payload(rng),
+                        payload: payload(),
                     })
                     .collect();
                 self.story.push(format!(

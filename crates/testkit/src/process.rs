@@ -216,6 +216,8 @@ impl<M: Workload> Server<M> {
         (config.election_timeout, config.request_timeout) =
             (ELECTION_TIMEOUT, 7 * ELECTION_TIMEOUT);
         config.snapshot_after_bytes = 1 << out.rng().below(12);
+        config.apply_bytes_max = 1 << out.rng().below(14);
+        config.catch_up_bytes_max = 1 << out.rng().below(20);
         // A snapshot has a few chunks.
         let largest: usize = (0..8).map(|_| M::command(out.rng()).len()).sum();
         config.snapshot_chunk_bytes = (16 + largest + M::default().snapshot()?.len()).min(1 << 20);

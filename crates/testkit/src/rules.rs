@@ -192,7 +192,11 @@ impl<M: Workload> Rules<M> {
                 });
                 let (now, op) = (self.now(), self.op(*id));
                 verdict.require("deterministic", *seen == first, || {
-                    format!("for {:?}, {}", op.input, difference())
+                    format!(
+                        "for {:?}, {}. If `apply` is deterministic, a snapshot lacks a field",
+                        op.input,
+                        difference()
+                    )
                 });
                 // A command must take effect when the first replica applies it, which is between its call and its return. This
                 // is stricter than linearizability, and spares the checker the search for the order of the commands.

@@ -99,23 +99,22 @@ impl Admission {
         raft.membership_change_possible_at(now)
             .ok_or_else(|| Refusal::for_now(Refused::MembershipPending))?;
         let (members, known) = (raft.membership(), addresses.get(number));
-        let responds = |id: &ReplicaId| {
-            *id == raft.id()
-                || self.heard.get(id).is_some_and(|&at| now < at + raft.config().election_timeout)
-        };
-        let has_caught_up = || {
-            raft.peers().any(|peer| {
-                peer.id == id && peer.matched >= self.committed[0].unwrap_or(raft.committed())
-            })
+        // A replica with a hanging disk still answers heartbeats.
+        let keeps_up = |id: ReplicaId| {
+            let is_heard =
+                self.heard.get(&id).is_some_and(|&at| now < at + raft.config().election_timeout);
+            let wanted = self.committed[0].unwrap_or(raft.committed());
+            id == raft.id()
+                || (is_heard && raft.peers().any(|peer| peer.id == id && peer.matched >= wanted))
         };
         let remaining = || members.voters.iter().filter(|&&voter| voter != id);
         match action {
             Action::AddLearner(new) if members.contains(id) && known == Some(&new.address) => {
                 Ok(None)
             }
-            Action::AddLearner(_) if known.is_some() => {
-                Err(Refusal::for_good(format!("the id {id} was used before: choose a new one")))
-            }
+            Action::AddLearner(_) if known.is_some() => Err(Refusal::for_good(format!(
+                "the id {id} was removed, or has another address: choose a new one"
+            ))),
             Action::AddLearner(new) if !(1..=NAME_BYTES_MAX).contains(&new.address.len()) => {
                 Err(Refusal::for_good("an address needs 1 to 255 bytes"))
             }
@@ -128,15 +127,13 @@ impl Admission {
                 Err(Refusal::for_good(format!("replica {id} is no member")))
             }
             Action::Promote(_) if members.is_voter(id) => Ok(None),
-            Action::Promote(_) if responds(&id) && has_caught_up() => {
-                Ok(Some(MembershipStep::AddVoter(id)))
-            }
+            Action::Promote(_) if keeps_up(id) => Ok(Some(MembershipStep::AddVoter(id))),
             Action::Promote(_) => Err(Refusal::for_now(format!("learner {id} has not caught up"))),
             _ if remaining().count() > 0
-                && 2 * remaining().filter(|id| responds(id)).count() <= remaining().count() =>
+                && 2 * remaining().filter(|&&id| keeps_up(id)).count() <= remaining().count() =>
             {
                 Err(Refusal::for_now(
-                    "too few of the remaining voters respond: remove the failed ones first",
+                    "too few of the remaining voters keep up: remove the failed ones first",
                 ))
             }
             _ => Ok(Some(MembershipStep::Remove(id))),

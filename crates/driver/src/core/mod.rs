@@ -5,6 +5,7 @@
 //! must drop the core.
 
 mod admission;
+mod problems;
 mod requests;
 mod state;
 mod transfers;
@@ -18,11 +19,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use raft::{
-    Body, Event, Input, LogIndex, LogPosition, Membership, Message, Raft, Ready, ReplicaId,
-    Restored, SendSnapshot, SnapshotMeta, SnapshotOutcome,
+    Body, Event, Input, LogIndex, LogPosition, Message, Raft, Ready, ReplicaId, SendSnapshot,
+    SnapshotMeta, SnapshotOutcome,
 };
 
 use self::admission::Admission;
+use self::problems::Problems;
 use self::requests::Requests;
 use self::state::State;
 use self::transfers::{Incoming, Outgoing};
@@ -32,9 +34,7 @@ use crate::config::NAME_BYTES_MAX;
 use crate::{Config, Error, Log, Reason, Snapshot, StateMachine};
 
 /// The maximum number of members of a group.
-const MEMBERS_MAX: usize = 64;
-/// A leader whose disk is this many election timeouts behind passes its leadership on, because it keeps unwritten entries in memory.
-const SLOW_DISK_TIMEOUTS: u32 = 5;
+pub(crate) const MEMBERS_MAX: usize = 64;
 
 /// The request of a client.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -90,6 +90,8 @@ pub struct Status {
     pub snapshot: u64,
     /// The members by their ids. Empty until a joining replica has its first snapshot.
     pub members: BTreeMap<u64, Member>,
+    /// What has gone wrong with other replicas in the last seconds, each after their address.
+    pub problems: Vec<String>,
     /// Why the replica has stopped, if it has.
     pub stopped: Option<String>,
 }
@@ -118,14 +120,15 @@ pub struct Core<M: StateMachine> {
     admission: Admission,
     /// The reads that Raft confirms, each with the replica that has asked.
     reads: BTreeMap<u64, (ReplicaId, Ticket)>,
-    /// The addresses that senders have named. They precede those of the log, so a replica can restart at another one.
+    /// The addresses that senders have named. A replica that is behind needs them to answer a new member.
     senders: BTreeMap<u64, String>,
     outgoing: BTreeMap<ReplicaId, Outgoing>,
     incoming: Incoming,
     /// The last entry that a write has contained.
     handed_out: LogIndex,
-    /// Since when entries wait without a completed write.
-    writing_since: Option<Duration>,
+    /// For each peer that catches up from a snapshot, the index of that snapshot. It needs all later entries.
+    pins: BTreeMap<ReplicaId, LogIndex>,
+    problems: Problems,
     /// The last two snapshots. Memory keeps the entries after the older one.
     snapshots: [LogPosition; 2],
     unwritten_snapshots: usize,
@@ -141,22 +144,7 @@ impl<M: StateMachine> Core<M> {
     /// If a setting is invalid, or the log or the state machine fails.
     pub fn open(config: Config, seed: u64, log: &mut impl Log, machine: M) -> io::Result<Self> {
         config.check()?;
-        let mut state =
-            State { machine, addresses: config.founders.clone(), applied: LogPosition::ORIGIN };
-        let mut stored = log.load()?;
-        if stored == crate::Stored::default() && !config.founders.is_empty() {
-            state.applied = Restored::FOUNDED_AT;
-            let voters =
-                Membership::of_voters(config.founders.keys().copied().filter_map(ReplicaId::new));
-            log.save_snapshot(stored.snapshot.insert(state.snapshot(&voters)?))?;
-            log.sync()?;
-        }
-        let membership = stored
-            .snapshot
-            .as_ref()
-            .map(|snapshot| state.restore(snapshot))
-            .transpose()?
-            .unwrap_or_default();
+        let (state, membership, stored) = State::load(&config, log, machine)?;
         let snapshot_bytes = stored.snapshot.as_ref().map_or(0, |snapshot| snapshot.data.len());
         let mut settings =
             raft::Config::new(ReplicaId::new(config.id).expect("the id was checked"), seed);
@@ -164,24 +152,13 @@ impl<M: StateMachine> Core<M> {
             (config.election_timeout, config.election_timeout / 10);
         // Snapshots bound the log, so all of it stays in memory.
         settings.recent_bytes_max = usize::MAX;
+        settings.applying_bytes_max = config.apply_bytes_max;
         let mut raft = Raft::new(Duration::ZERO, settings, writes::restored(stored, membership))
             .map_err(io::Error::other)?;
         if raft.is_quorum(|id| id == raft.id()) {
             raft.step(Duration::ZERO, Input::Campaign).map_err(io::Error::other)?;
         }
-        let (
-            now,
-            next_tick,
-            stop_by,
-            admission,
-            reads,
-            senders,
-            outgoing,
-            incoming,
-            writing_since,
-            writes,
-            frames,
-        ) = Default::default();
+
         Ok(Self {
             handed_out: raft.last().index,
             snapshots: [state.applied; 2],
@@ -189,19 +166,20 @@ impl<M: StateMachine> Core<M> {
             bytes_until_snapshot: snapshot_interval(&config, snapshot_bytes),
             requests: Requests::new(seed),
             config,
-            now,
-            next_tick,
-            stop_by,
             raft,
             state,
-            admission,
-            reads,
-            senders,
-            outgoing,
-            incoming,
-            writing_since,
-            writes,
-            frames,
+            now: Duration::ZERO,
+            next_tick: Duration::ZERO,
+            stop_by: None,
+            admission: Admission::default(),
+            reads: BTreeMap::new(),
+            senders: BTreeMap::new(),
+            outgoing: BTreeMap::new(),
+            incoming: Incoming::default(),
+            pins: BTreeMap::new(),
+            problems: Problems::default(),
+            writes: Vec::new(),
+            frames: Vec::new(),
         })
     }
 
@@ -230,11 +208,15 @@ impl<M: StateMachine> Core<M> {
                 .map(|id| (id.get(), member(id)))
                 .collect(),
             stopped: None,
+            problems: self.problems.lines().collect(),
         }
     }
 
     /// The time of the next turn, unless an event comes first.
     pub fn next_deadline(&self) -> Duration {
+        if self.state.applied.index < self.raft.committed() {
+            return self.now;
+        }
         self.raft.next_deadline().map_or(self.next_tick, |deadline| deadline.min(self.next_tick))
     }
 
@@ -265,18 +247,28 @@ impl<M: StateMachine> Core<M> {
     /// # Errors
     /// If it proves that safety is broken, or if the state machine fails.
     pub fn receive(&mut self, frame: Bytes) -> io::Result<()> {
-        let Ok(Frame { group, from, to, address, packet: Some(packet) }) = Frame::decode(frame)
+        let Ok(Frame { group, founding, from, to, address, packet: Some(packet) }) =
+            Frame::decode(frame)
         else {
             return Ok(());
         };
-        let is_valid = group == self.config.group
-            && to == self.config.id
-            && from != to
-            && address.len() <= NAME_BYTES_MAX;
-        let Some(sender) = ReplicaId::new(from).filter(|_| is_valid) else {
-            tracing::debug!(from, to, "ignored a frame for another group or replica");
+        let Some(sender) = ReplicaId::new(from).filter(|_| address.len() <= NAME_BYTES_MAX) else {
             return Ok(());
         };
+        let is_foreign =
+            founding != self.state.founding && founding != 0 && self.state.founding != 0;
+        let problems = [
+            (group != self.config.group, "its group has another name"),
+            (
+                is_foreign,
+                "it has other founders; a new member needs Config::joining and an empty log",
+            ),
+            (to != self.config.id || from == to, "it expects another id at this address"),
+        ];
+        if let Some((_, problem)) = problems.into_iter().find(|(applies, _)| *applies) {
+            self.report(address, problem.to_owned());
+            return Ok(());
+        }
         if self.senders.len() > 2 * MEMBERS_MAX {
             self.senders.clear();
         }
@@ -287,13 +279,17 @@ impl<M: StateMachine> Core<M> {
         self.handle(sender, packet)
     }
 
+    /// See [`Inbox::report`](crate::Inbox::report).
+    pub fn report(&mut self, address: String, problem: String) {
+        self.problems.report(self.now, address, problem);
+    }
+
     /// Takes the result of [`Write::execute`].
     ///
     /// # Errors
     /// If safety is broken.
     pub fn written(&mut self, Written { token, messages, snapshots }: Written) -> io::Result<()> {
-        (self.writing_since, self.unwritten_snapshots) =
-            (None, self.unwritten_snapshots - snapshots);
+        self.unwritten_snapshots -= snapshots;
         messages
             .into_iter()
             .for_each(|message| self.send(message.to, Packet::Raft(message.into())));
@@ -314,6 +310,8 @@ impl<M: StateMachine> Core<M> {
     /// # Errors
     /// If safety is broken, or if the state machine fails.
     pub fn flush(&mut self) -> io::Result<Work<M::Output>> {
+        // Raft delivers only `apply_bytes_max` beyond this, which bounds the turn.
+        self.step(Input::Applied(self.state.applied.index))?;
         self.step(Input::Timeout)?;
         if self.now >= self.next_tick {
             self.tick()?;
@@ -357,16 +355,25 @@ impl<M: StateMachine> Core<M> {
 
     fn tick(&mut self) -> io::Result<()> {
         self.next_tick = self.now + self.raft.config().heartbeat_interval;
-        self.requests.tick(self.now);
+        self.problems.expire(self.now);
+        self.incoming.tick();
         self.admission.tick(&self.raft);
-        self.writing_since =
-            (self.raft.durable() < self.handed_out).then(|| self.writing_since.unwrap_or(self.now));
-        let is_slow = self.writing_since.is_some_and(|since| {
-            self.now > since + SLOW_DISK_TIMEOUTS * self.config.election_timeout
+        let cause = match self.raft.leader() {
+            _ if self.state.founding == 0 => {
+                "this replica waits for add_learner and for its first snapshot"
+            }
+            Some(_) => "the leader has no majority, or this replica does not catch up",
+            None => "no leader is known",
+        };
+        self.requests.tick(self.now, |refusal| {
+            self.problems.lines().fold(refusal.unwrap_or_else(|| cause.to_owned()), |text, line| {
+                format!("{text}; {line}")
+            })
         });
+        // A leader whose disk is slower than the others would keep ever more entries in memory.
         let is_behind = self.raft.recent_bytes() > self.raft.config().uncommitted_bytes_max
             && self.handed_out < self.raft.committed();
-        if is_slow || is_behind || self.admission.is_full() { self.resign() } else { Ok(()) }
+        if is_behind || self.admission.is_full() { self.resign() } else { Ok(()) }
     }
 
     /// Passes the leadership to the voter with the most entries, if this replica leads.
@@ -379,13 +386,14 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn address_of(&self, id: ReplicaId) -> Option<&String> {
-        self.senders.get(&id.get()).or(self.state.addresses.get(&id.get()))
+        self.state.addresses.get(&id.get()).or(self.senders.get(&id.get()))
     }
 
     fn send(&mut self, to: ReplicaId, packet: Packet) {
         let Config { group, id, address, .. } = &self.config;
         let frame = Frame {
             group: group.clone(),
+            founding: self.state.founding,
             from: *id,
             to: to.get(),
             address: address.clone(),
@@ -409,6 +417,10 @@ impl<M: StateMachine> Core<M> {
         match packet {
             Packet::Raft(message) => match Message::try_from(message) {
                 Ok(Message { body: Body::InstallSnapshot { .. }, .. }) | Err(_) => {}
+                // The leader sends the entries again.
+                Ok(Message { body: Body::Append { .. }, .. })
+                    if self.is_memory_full()
+                        && self.state.applied.index < self.raft.committed() => {}
                 Ok(message) => self.step(Input::Receive(message))?,
             },
             Packet::Propose(proposal) => {
@@ -469,7 +481,7 @@ impl<M: StateMachine> Core<M> {
                 self.requests.on_output(ticket, output);
             }
         }
-        self.step(Input::Applied(self.state.applied.index))?;
+
         messages
             .into_iter()
             .for_each(|message| self.send(message.to, Packet::Raft(message.into())));
@@ -480,25 +492,33 @@ impl<M: StateMachine> Core<M> {
         for read in failed_reads {
             self.reads.remove(&read.ctx);
         }
-        for event in events {
-            match event {
-                Event::Role { role, term, leader } => {
-                    tracing::info!(
-                        id = self.config.id,
-                        ?role,
-                        term = term.0,
-                        leader = leader.map(ReplicaId::get),
-                        "new role"
-                    );
-                    self.outgoing.clear();
-                }
-                Event::EntriesLost { peer, .. } => {
-                    tracing::error!(%peer, "a member has lost its log: remove it, and add one with a new id")
-                }
-                _ => {}
-            }
-        }
+        events.into_iter().try_for_each(|event| self.on_event(&event))?;
         snapshots.into_iter().try_for_each(|request| self.begin_transfer(request))
+    }
+
+    fn on_event(&mut self, event: &Event) -> io::Result<()> {
+        match *event {
+            Event::Role { role, term, leader } => {
+                let leader = leader.map(ReplicaId::get);
+                tracing::info!(id = self.config.id, ?role, term = term.0, leader, "new role");
+                self.outgoing.clear();
+            }
+            // Otherwise the replica would restart with the old members, and might wait for the votes of removed ones.
+            Event::Membership { .. } => self.step(Input::WriteCommit)?,
+            Event::EntriesLost { peer, .. } => {
+                let address = self.address_of(peer).cloned().unwrap_or_default();
+                self.report(
+                    address,
+                    "it has lost its log: replace it by a replica with a new id".to_owned(),
+                );
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn is_memory_full(&self) -> bool {
+        self.raft.recent_bytes() > self.config.catch_up_bytes_max
     }
 
     fn write(&mut self, write: Write) {
@@ -521,7 +541,12 @@ impl<M: StateMachine> Core<M> {
                 persist: None,
             });
         }
-        if self.snapshots[0].index <= self.raft.durable() {
+        let (last, is_full) = (self.snapshots[0].index, self.is_memory_full());
+        self.pins.retain(|&id, pin| {
+            let caught_up = self.snapshots[1].index.max(*pin);
+            !is_full && self.raft.peers().any(|peer| peer.id == id && peer.matched < caught_up)
+        });
+        if last <= self.raft.durable() && self.pins.values().all(|&pin| last <= pin) {
             self.step(Input::Truncate(self.snapshots[0]))
         } else {
             Ok(())
@@ -533,6 +558,7 @@ impl<M: StateMachine> Core<M> {
         SendSnapshot { to, term, session, .. }: SendSnapshot,
     ) -> io::Result<()> {
         let Snapshot { position, data } = self.state.snapshot(self.raft.membership())?;
+        self.pins.insert(to, position.index);
         tracing::info!(%to, bytes = data.len(), "sending a snapshot");
         let snapshot =
             Box::new(SnapshotMeta { position, membership: self.raft.membership().clone() });
@@ -572,7 +598,11 @@ impl<M: StateMachine> Core<M> {
 
     fn receive_chunk(&mut self, from: ReplicaId, chunk: Chunk) -> io::Result<()> {
         if chunk.total > self.config.snapshot_bytes_max {
-            tracing::error!(bytes = chunk.total, "refused a snapshot: raise snapshot_bytes_max");
+            let address = self.address_of(from).cloned().unwrap_or_default();
+            self.report(
+                address,
+                format!("its snapshot has {} bytes: raise snapshot_bytes_max", chunk.total),
+            );
             return Ok(());
         }
         // Otherwise a slow disk would collect snapshots in memory. The sender repeats the chunk.

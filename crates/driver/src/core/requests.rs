@@ -11,6 +11,10 @@ use super::Answer;
 use super::wire::{Action, Packet, Proposal, ReadIndex, Refusal, Ticket};
 use crate::{Error, Reason};
 
+/// If the oldest attempt has no result for this many ticks, the first attempts are sent again. The leader ignores copies.
+const RESEND_TICKS: u64 = 10;
+const RESENT_MAX: usize = 64;
+
 struct Open {
     deadline: Duration,
     /// `None` for a read.
@@ -33,6 +37,9 @@ pub(super) struct Requests<O> {
     unconfirmed: BTreeMap<u64, u64>,
     confirmed: BTreeMap<u64, u64>,
     needs_index: bool,
+    /// The oldest attempt, and the number of ticks for which it has been that.
+    oldest: (u64, u64),
+    resent: BTreeSet<u64>,
     pub(super) answers: Vec<Answer<O>>,
 }
 
@@ -48,6 +55,8 @@ impl<O> Requests<O> {
             unconfirmed,
             confirmed,
             needs_index: false,
+            oldest: (0, 0),
+            resent: BTreeSet::new(),
             answers,
         }
     }
@@ -76,6 +85,17 @@ impl<O> Requests<O> {
         if std::mem::take(&mut self.needs_index) {
             return Some(Packet::Read(self.next_ticket()));
         }
+        while let Some(id) = self.resent.pop_first().map(|number| self.attempts.get(&number)) {
+            if let Some(&Open { attempt: Some((number, term)), ref action, .. }) =
+                id.map(|id| &self.open[id])
+            {
+                return Some(Packet::Propose(Proposal {
+                    ticket: Ticket { number, ..self.last },
+                    term,
+                    action: action.clone(),
+                }));
+            }
+        }
         let (id, ticket) = (self.unsent.pop_first()?, self.next_ticket());
         let open = self.open.get_mut(&id)?;
         open.attempt = Some((ticket.number, term));
@@ -84,17 +104,17 @@ impl<O> Requests<O> {
     }
 
     /// Ends requests whose time is over, and repeats what may be repeated.
-    pub(super) fn tick(&mut self, now: Duration) {
+    pub(super) fn tick(&mut self, now: Duration, explain: impl Fn(Option<String>) -> String) {
         while let Some((&id, open)) =
             self.open.first_key_value().filter(|(_, open)| open.deadline <= now)
         {
-            let reason = open.refusal.clone().filter(|_| open.attempt.is_none());
-            self.fail(
-                id,
-                Reason::Timeout(
-                    reason.unwrap_or_else(|| "no leader with a majority has answered".to_owned()),
-                ),
-            );
+            let refusal = open.refusal.clone();
+            self.fail(id, Reason::Timeout(explain(refusal)));
+        }
+        let first = self.attempts.keys().next().copied().unwrap_or(0);
+        self.oldest = (first, if first == self.oldest.0 { self.oldest.1 + 1 } else { 1 });
+        if self.oldest.1.is_multiple_of(RESEND_TICKS) {
+            self.resent = self.attempts.keys().copied().take(RESENT_MAX).collect();
         }
         self.unsent.append(&mut self.refused);
         self.needs_index = !self.unconfirmed.is_empty();

@@ -9,6 +9,8 @@ use super::wire::{Chunk, Received, Ticket};
 
 /// A transfer fails after this many chunks in a row without progress.
 const ATTEMPTS_MAX: u32 = 5;
+/// Ten election timeouts, which is longer than all attempts take.
+const IDLE_TICKS_MAX: u32 = 100;
 
 pub(super) struct Outgoing {
     /// The whole snapshot. Its offset is what the receiver has.
@@ -55,9 +57,9 @@ impl Outgoing {
     }
 
     pub(super) fn on_received(&mut self, Received { ticket, bytes }: Received) {
-        if ticket == self.whole.ticket
-            && (self.whole.offset + 1..=self.whole.total).contains(&bytes)
-        {
+        // A receiver that has restarted has nothing.
+        let is_news = bytes > self.whole.offset || (bytes == 0 && self.whole.offset > 0);
+        if ticket == self.whole.ticket && is_news && bytes <= self.whole.total {
             (self.whole.offset, self.due, self.attempts) = (bytes, Duration::ZERO, 0);
         }
     }
@@ -69,16 +71,24 @@ pub(super) struct Incoming {
     term: u64,
     received: Received,
     data: Vec<u8>,
+    idle_ticks: u32,
 }
 
 impl Incoming {
+    /// Forgets a transfer that its sender has given up.
+    pub(super) fn tick(&mut self) {
+        self.idle_ticks += 1;
+        if self.idle_ticks > IDLE_TICKS_MAX {
+            *self = Self::default();
+        }
+    }
     /// Returns the acknowledgement, and the snapshot if this chunk completes it. A later transfer replaces an earlier one.
     pub(super) fn add(&mut self, chunk: &Chunk) -> (Received, Option<Bytes>) {
         if (chunk.message.term, chunk.ticket.number) > (self.term, self.received.ticket.number) {
             *self = Self {
                 term: chunk.message.term,
                 received: Received { ticket: chunk.ticket, bytes: 0 },
-                data: Vec::new(),
+                ..Self::default()
             };
         }
         let end = self.received.bytes + chunk.data.len() as u64;
@@ -89,7 +99,7 @@ impl Incoming {
             return (self.received, None);
         }
         self.data.extend_from_slice(&chunk.data);
-        self.received.bytes = end;
+        (self.received.bytes, self.idle_ticks) = (end, 0);
         (self.received, (end == chunk.total).then(|| std::mem::take(&mut self.data).into()))
     }
 }

@@ -16,6 +16,8 @@ pub(super) struct Frame {
     pub(super) address: String,
     #[prost(oneof = "Packet", tags = "5, 6, 7, 8, 9, 10, 11")]
     pub(super) packet: Option<Packet>,
+    #[prost(fixed32, tag = "12")]
+    pub(super) founding: u32,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
@@ -144,4 +146,6 @@ pub(super) struct Image {
     pub(super) addresses: std::collections::BTreeMap<u64, String>,
     #[prost(bytes = "bytes", tag = "3")]
     pub(super) machine: Bytes,
+    #[prost(fixed32, tag = "4")]
+    pub(super) founding: u32,
 }
