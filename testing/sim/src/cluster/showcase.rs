@@ -210,9 +210,16 @@ impl Recorder {
                 true => "follower",
                 false => "learner",
             };
-            // A replica that installs a snapshot has no readable state.
-            let span = view_of(core, id).ok().and_then(|view| DataSpan::of(&view).ok().flatten());
-            now.push(Replica { range, role, keys: span.as_ref().map(keys).unwrap_or_default() });
+            // A sleeping replica keeps its keys.
+            let span =
+                self.cluster.view(node, id).and_then(|view| DataSpan::of(&view).ok().flatten());
+            let old = self.replicas.get(&node).into_iter().flatten().find(|old| old.range == range);
+            let keys = span
+                .as_ref()
+                .map(keys)
+                .or_else(|| old.map(|old| old.keys.clone()))
+                .unwrap_or_default();
+            now.push(Replica { range, role, keys });
         }
         let Some(before) = self.replicas.insert(node, now.clone()) else {
             self.note(node, "starts".to_owned());
@@ -235,7 +242,7 @@ impl Recorder {
 }
 
 fn keys(span: &DataSpan) -> String {
-    let number = |bytes| (0..100).find(|&number| key(number) == bytes);
+    let number = |bytes| [10, 20].into_iter().find(|&number| key(number) == bytes);
     match (number(&span.start).unwrap_or(0), number(&span.end)) {
         (first, Some(end)) => format!("keys {first} to {}", end - 1),
         (first, None) => format!("keys from {first}"),
