@@ -298,8 +298,8 @@ fn observe(host: &mut Host, rules: &mut Rules, group: &GroupWrite) -> Result<(),
     rules.truncated += u64::from(group.truncate_to.is_some());
     if let (Some(stored), None, None) = (group.hard_state, first, group.reset)
         && let Some(vote) = stored.vote
-        // A vote that is stored together with leader support was already recorded earlier.
-        && stored.leader_support.is_none()
+        // A later write repeats the vote, when the log may have entries of the winner.
+        && (stored.term, stored.vote) != (log.hard_state.term, log.hard_state.vote)
     {
         rules.stores_vote(host.id, vote, stored.term, last);
     }
