@@ -68,6 +68,9 @@ pub(super) struct ReportedWrite {
     pub(super) previous: Option<WriteId>,
     #[prost(message, required, tag = "3")]
     pub(super) summary: Summary,
+    /// Whether an earlier write of its epoch changes keys and is void. After a recovery, the root may not know that.
+    #[prost(bool, tag = "4")]
+    pub(super) follows_void: bool,
 }
 
 /// The state of a data range on its leader.

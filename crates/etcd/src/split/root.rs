@@ -43,8 +43,8 @@ const WAITING_MAX: usize = 1 << 14;
 pub struct Reports {
     /// The layout after the proposals in flight.
     layout: Arc<Layout>,
-    /// The layout and the last change that the root must take over from the catalog.
-    restored: Option<(Layout, u64)>,
+    /// The version of a layout, and the layout and the last change from the catalog that replace it.
+    restored: Option<(u64, Layout, u64)>,
     ranges: BTreeMap<u64, Reported>,
     /// The ranges that may have something to decide, and the last one that had its turn.
     changed: BTreeSet<u64>,
@@ -81,8 +81,9 @@ impl Reports {
     }
 
     /// Lets the next decision replace the layout, because a recovery has lost or undone changes up to the number `last_change`.
-    pub fn restore_layout(&mut self, layout: Layout, last_change: u64) {
-        self.restored = Some((layout, last_change));
+    /// It does nothing if the root has proposed a successor of `old` by then.
+    pub fn restore_layout(&mut self, old: &Layout, new: Layout, last_change: u64) {
+        self.restored = Some((old.version, new, last_change));
     }
 
     /// Adds a report. Ignores it if a later leader of its range has sent one.
@@ -183,7 +184,9 @@ impl<E: Engine> Machine<E> {
             revoked,
             compact,
         };
-        if let Some((layout, last_change)) = round.reports.restored.take() {
+        if let Some((old, layout, last_change)) = round.reports.restored.take()
+            && old == totals.layout_version
+        {
             round.set_layout(layout)?;
             round.totals.last_change = last_change;
         }
@@ -320,7 +323,7 @@ impl<C> Round<'_, C> {
             };
             match write.summary.attempt.map(|attempt| (attempt, is_known(attempt))) {
                 Some((attempt, true)) => return self.decide_attempt(attempt),
-                None if self.is_valid(range, &write.summary)? => self.accept(&[(range, write)])?,
+                None if self.is_valid(range, &write)? => self.accept(&[(range, write)])?,
                 _ => self.void(range, &write)?,
             }
         }
@@ -329,8 +332,8 @@ impl<C> Round<'_, C> {
 
     /// Whether the root still has the state that the leader of a range has assumed.
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn is_valid(&mut self, range: u64, write: &Summary) -> Result<bool, Error> {
-        let Summary { assumed, checked_leases, .. } = write;
+    fn is_valid(&mut self, range: u64, write: &ReportedWrite) -> Result<bool, Error> {
+        let Summary { assumed, checked_leases, epoch, .. } = &write.summary;
         self.work += assumed.leases.len() + checked_leases.len();
         let mut has_leases = true;
         for (&id, &exists) in &assumed.leases {
@@ -346,11 +349,8 @@ impl<C> Round<'_, C> {
             .compacted_max
             .map_or(Ok(true), |max| self.draft.compact_mark().map(|mark| mark <= max))?;
         // broken TrustsAssumedHistory: let has_history = true;
-        Ok(write.epoch == self.epoch(range)?
-            && has_leases
-            && is_only_holder
-            && is_early
-            && has_history)
+        let is_current = *epoch == self.epoch(range)? && !write.follows_void;
+        Ok(is_current && has_leases && is_only_holder && is_early && has_history)
     }
 
     fn epoch(&mut self, range: u64) -> Result<u64, Error> {
@@ -373,8 +373,10 @@ impl<C> Round<'_, C> {
 
     #[cfg_attr(feature = "broken", broken::variants)]
     fn void(&mut self, range: u64, write: &ReportedWrite) -> Result<(), Error> {
-        let ends_epoch = write.summary.changes_keys && write.summary.epoch == self.epoch(range)?;
+        let ends_epoch = (write.summary.changes_keys || write.follows_void)
+            && write.summary.epoch == self.epoch(range)?;
         // broken KeepsEpochAfterVoidWrite: let ends_epoch = false;
+        // broken KeepsForgottenEpoch: let ends_epoch = ends_epoch && !write.follows_void;
         self.record(range, write.id, Decision::Void)?.epoch += u64::from(ends_epoch);
         Ok(())
     }
@@ -472,7 +474,7 @@ impl<C> Round<'_, C> {
             return Ok(());
         }
         for (range, part) in &parts {
-            if !self.is_valid(*range, &part.summary)? {
+            if !self.is_valid(*range, part)? {
                 self.coordinator.abort(self.now, attempt);
                 return Ok(());
             }

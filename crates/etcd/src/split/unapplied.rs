@@ -14,9 +14,6 @@ use std::collections::VecDeque;
 use super::messages::{Preamble, ReportedWrite, Summary};
 use super::{Decision, Decisions, RangeRow, WriteId};
 
-/// No state of a root has this epoch.
-const VOID_EPOCH: u64 = u64::MAX;
-
 /// The unapplied writes of one replica, and the decisions that its log lacks.
 #[derive(Default)]
 pub(super) struct Unapplied {
@@ -112,13 +109,10 @@ impl Unapplied {
     pub(super) fn report(&self, sent: WriteId) -> impl Iterator<Item = ReportedWrite> {
         let first = self.undecided.partition_point(|(id, _)| *id <= sent);
         (first..self.undecided.len()).map(|at| {
-            let (id, mut summary) = self.undecided[at].clone();
-            // After a recovery, the root may not know that it has ended this epoch.
-            if self.voided == Some((id.term, summary.epoch)) {
-                summary.epoch = VOID_EPOCH;
-            }
+            let (id, summary) = self.undecided[at].clone();
             ReportedWrite {
                 id,
+                follows_void: self.voided == Some((id.term, summary.epoch)),
                 previous: at.checked_sub(1).map(|at| self.undecided[at].0),
                 summary,
             }

@@ -53,7 +53,7 @@ pub(crate) struct Keyspace {
     pub(crate) ranges: Vec<Range>,
     pub(crate) local_root: Replica,
     coordinator: Coordinator<usize>,
-    reports: Reports,
+    pub(crate) reports: Reports,
     /// The latest split or merge.
     change: LayoutChange,
     pub(crate) network: Vec<Report>,
@@ -482,6 +482,17 @@ impl Keyspace {
             self.coordinator.follow();
             self.reports = Reports::new(&self.layout());
         }
+    }
+
+    /// A recovery loses all entries of the root. The data ranges keep their leaders.
+    pub(crate) fn recover_root(&mut self) {
+        let (term, new) = (self.ranges[ROOT].term, || replica(ROOT, &Limits::default()));
+        self.local_root = new();
+        self.ranges[ROOT] = Range { term, ..Range::new(new(), &self.local_root) };
+        for data in self.ranges.iter_mut().filter_map(|range| range.machine.data_range_mut()) {
+            data.set_root(Some(self.local_root.state().reader()));
+        }
+        self.fail_over(ROOT);
     }
 
     /// Each of these ranges takes all its steps once.

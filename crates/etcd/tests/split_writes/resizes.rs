@@ -118,3 +118,20 @@ fn a_lease_keeps_its_keys_through_splits_and_merges() {
     keyspace.request(Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 1 })).unwrap();
     assert_eq!(list(&mut keyspace), "a=@5");
 }
+
+/// The leader compares the catalog with its applied state, which lacks the decision.
+#[test]
+fn a_recovery_does_not_undo_a_merge_that_the_root_has_just_accepted() {
+    let mut keyspace = Keyspace::new();
+    let old = keyspace.layout();
+    keyspace.toggle_boundary("d");
+    for _ in 0..10 {
+        keyspace.decide();
+        keyspace.run(&[B, C]);
+    }
+    assert_eq!(keyspace.layout().ranges().len(), 3);
+
+    keyspace.reports.restore_layout(&old, (*old).clone(), 1);
+    keyspace.settle();
+    assert_eq!(keyspace.layout().ranges().len(), 2);
+}

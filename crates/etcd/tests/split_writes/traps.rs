@@ -27,6 +27,7 @@ pub(crate) const VARIANTS: &[(&str, fn())] = &[
     ("HoldsNothingBack", hot_compare_needs_two_attempts),
     ("IgnoresNewHolders", a_revocation_includes_a_range_that_has_just_attached_a_key),
     ("KeepsEpochAfterChangeOfUsers", a_write_in_flight_loses_its_permission),
+    ("KeepsForgottenEpoch", a_recovered_root_ends_an_epoch_again),
     ("KeepsProvisionalRevisionInOverlay", no_provisional_revision_escapes),
     ("LogsPartsInAnyOrder", parts_in_opposite_order),
     ("NumbersAttemptsWithoutTerm", a_part_for_an_earlier_leader_is_void),
@@ -543,4 +544,19 @@ fn the_copies_of_operations_for_further_ranges_are_limited() {
     let keyspace = &mut Keyspace::new();
     assert_eq!(keyspace.request(lists(8)).map(drop), Ok(()));
     assert_eq!(keyspace.request(lists(9)), Err(Error::TooManyOps));
+}
+
+#[test]
+fn a_recovered_root_ends_an_epoch_again() {
+    let mut keyspace = Keyspace::new();
+    keyspace.request(grant()).unwrap();
+    let write = keyspace.send(leased("z"));
+    keyspace.evaluate(C);
+    keyspace.send(Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 1 }));
+    keyspace.settle_only(&[ROOT]);
+    keyspace.finish(write).unwrap_err();
+    assert_eq!(keyspace.void_writes, 1);
+
+    keyspace.recover_root();
+    keyspace.request(put("z", "1")).unwrap();
 }

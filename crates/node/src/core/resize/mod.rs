@@ -258,7 +258,7 @@ impl<E: Engine> Turn<'_, E> {
                     .last_begun
                     .saturating_sub((resizes.reserved().is_some() && decided.is_none()).into());
                 if (wanted.ranges(), last) != (layout.ranges(), totals.last_change) {
-                    root.restore_layout(wanted, last);
+                    root.restore_layout(layout, wanted, last);
                     return Ok(Progress::Waits);
                 }
                 self.group.machine.after_recoveries(keyspace.recoveries)?
@@ -271,7 +271,7 @@ impl<E: Engine> Turn<'_, E> {
                     let range = catalog.descriptor(RangeId(id))?;
                     if range.is_some_and(|range| range.placement.is_lost(&self.shared.nodes.all)) {
                         // This refuses the merge.
-                        root.restore_layout((**layout).clone(), change.number);
+                        root.restore_layout(layout, (**layout).clone(), change.number);
                         return Ok(Progress::Waits);
                     }
                 }

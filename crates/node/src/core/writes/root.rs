@@ -38,9 +38,9 @@ impl RootReplica {
     }
 
     /// See [`Reports::restore_layout`].
-    pub(in crate::core) fn restore_layout(&mut self, layout: Layout, last_change: u64) {
+    pub(in crate::core) fn restore_layout(&mut self, old: &Layout, new: Layout, last_change: u64) {
         if let Some(reports) = &mut self.reports {
-            reports.restore_layout(layout, last_change);
+            reports.restore_layout(old, new, last_change);
         }
     }
 
