@@ -137,29 +137,36 @@ impl Handle {
         .await?;
         // A node with a full disk receives the response without applying the entry.
         let keyspace = self.created(&name).await?.ok_or(Error::Timeout)?;
-        if keyspace.range.placement.on(self.member_id()).is_none() {
-            return Ok(keyspace);
-        }
-        // A read would wake the range.
         let (began, range) = (Instant::now(), keyspace.range.id());
-        loop {
+        // The controller may move the replica away at any time. This member never hears of a leader after that.
+        while self.has_replica(range)? {
+            // A read would wake the range.
             let report = self.describe(vec![range]).await.unwrap_or_default();
             if report.iter().any(|report| report.leader.is_some()) {
-                return Ok(keyspace);
+                break;
             }
             if began.elapsed() >= self.shared.request_timeout {
                 return Err(Error::Timeout);
             }
             tokio::time::sleep(POLL.min(began.elapsed() / 2)).await;
         }
+        Ok(keyspace)
+    }
+
+    /// Whether the latest catalog of this member lets it serve a range.
+    fn has_replica(&self, range: RangeId) -> Result<bool, Error> {
+        let Some(placed) = self.shared.catalog.view().placed(range)? else { return Ok(false) };
+        Ok(placed.range.placement.serving().any(|replica| replica.node == self.member_id()))
     }
 
     /// The records of a new keyspace.
     pub(super) async fn created(&self, name: &str) -> Result<Option<Placed>, Error> {
-        let catalog = self.shared.catalog.view();
-        let Some(keyspace) = catalog.keyspace_named(name)? else { return Ok(None) };
+        let Some(keyspace) = self.shared.catalog.view().keyspace_named(name)? else {
+            return Ok(None);
+        };
         self.wait_for_voters(&keyspace.rules.survive).await;
-        catalog.placed_keyspace(keyspace.id())
+        // Replicas may have moved in the meantime.
+        self.shared.catalog.view().placed_keyspace(keyspace.id())
     }
 
     /// Reports on the replicas of this member. The report is empty for a range that has none.
