@@ -107,6 +107,26 @@ fn tenants_lose_nothing_while_nodes_are_killed_drained_added_and_replaced() {
     })());
 }
 
+#[test]
+#[ignore = "needs the server's binary: cargo xtask e2e"]
+fn a_decommission_waits_for_a_voter_that_has_just_returned() {
+    check((|| {
+        let mut cluster = cluster_of(3, &[])?;
+        let first = cluster.servers[0].settings.endpoint();
+        cluster.servers[1].kill()?;
+        for survivor in [0, 2].map(|at| cluster.servers[at].settings.endpoint()) {
+            let top = || json(run(&survivor, "top --once -w json")).ok();
+            let is_noticed = || top().filter(|top| of_serving_nodes(top, "leaders").len() == 2);
+            wait_for("two nodes that are up", TIMEOUT, is_noticed)?;
+        }
+        eventually(&first, "node token")?;
+        refused(run(&first, "node decommission m3 --force"), "too few voters")?;
+        cluster.servers[1].restart()?;
+        eventually(&cluster.servers[1].settings.endpoint(), "node token")?;
+        run(&cluster.endpoints(), "node decommission m3 --force").map(drop)
+    })());
+}
+
 /// The names of the nodes on which a keyspace has its leader and its voters.
 fn places(endpoints: &str, keyspace: &str) -> Option<(String, String)> {
     let list = run(endpoints, "range list").ok()?;

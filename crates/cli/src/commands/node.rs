@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use client::Client;
+use client::{Client, Reason};
 use proto::quoratepb as pb;
 
 use super::Cluster;
@@ -17,6 +17,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A command that waits gives up if it has seen no progress, or no response, for this time.
 const STALL_MAX: Duration = Duration::from_secs(60);
+
+/// How long `decommission` repeats a request that the cluster cannot accept yet. As in etcd, a voter only counts for the
+/// remaining quorum after it has been connected for 5 s.
+const RECONNECT_MAX: Duration = Duration::from_secs(10);
 
 /// How long the token of `node replace` is valid.
 const REPLACE_TTL: Duration = Duration::from_secs(3600);
@@ -198,8 +202,30 @@ fn is_available(node: &pb::Node) -> bool {
     node.health == "up" && node.duty == "serving"
 }
 
+async fn begin_removal(client: &Client, node: &pb::Node, force: bool) -> Result<()> {
+    let (began, mut is_unhealthy) = (Instant::now(), false);
+    loop {
+        let error = match client.node_decommission(node.id, force).await {
+            Err(error) if error.is_retryable() => error,
+            outcome => return Ok(outcome?),
+        };
+        is_unhealthy |= error.reason() == Reason::Unhealthy;
+        if began.elapsed() < RECONNECT_MAX {
+            tokio::time::sleep(POLL).await;
+        } else if is_unhealthy {
+            return Err(Exit::failed(format!(
+                "without {}, too few voters of the catalog would be connected. First bring back or remove the nodes that \
+                 are down: see `quorate node list`",
+                node.name
+            )));
+        } else {
+            return Err(error.into());
+        }
+    }
+}
+
 async fn decommission(client: &Client, node: &pb::Node, force: bool) -> Result<()> {
-    client.node_decommission(node.id, force).await?;
+    super::waiting("waiting for the voters", begin_removal(client, node, force)).await?;
     // The node that answers may not have applied the request yet.
     client.members(true).await?;
     let settings = client.placement(&pb::PlacementSettings::default()).await;
