@@ -185,8 +185,6 @@ pub enum Reason {
     MemberNotFound,
     /// The learner's log is too far behind to promote it.
     LearnerNotReady,
-    /// Too few members are connected for a membership change.
-    Unhealthy,
     /// The database has reached its size quota.
     NoSpace,
     /// Any other reason.
@@ -200,7 +198,6 @@ impl Reason {
             "etcdserver: mvcc: required revision is a future revision" => Self::FutureRevision,
             "etcdserver: requested lease not found" => Self::LeaseNotFound,
             "etcdserver: lease already exists" => Self::LeaseExists,
-            "etcdserver: unhealthy cluster" => Self::Unhealthy,
             "etcdserver: member not found" => Self::MemberNotFound,
             "etcdserver: can only promote a learner member which is in sync with leader" => {
                 Self::LearnerNotReady

@@ -120,7 +120,7 @@ fn a_decommission_waits_for_a_voter_that_has_just_returned() {
             wait_for("two nodes that are up", TIMEOUT, is_noticed)?;
         }
         eventually(&first, "node token")?;
-        refused(run(&first, "node decommission m3 --force"), "too few voters")?;
+        refused(run(&first, "node decommission m3 --force"), "First bring back")?;
         cluster.servers[1].restart()?;
         eventually(&cluster.servers[1].settings.endpoint(), "node token")?;
         run(&cluster.endpoints(), "node decommission m3 --force").map(drop)

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use client::{Client, Reason};
+use client::Client;
 use proto::quoratepb as pb;
 
 use super::Cluster;
@@ -18,9 +18,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// A command that waits gives up if it has seen no progress, or no response, for this time.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// How long `decommission` repeats a request that the cluster cannot accept yet. As in etcd, a voter only counts for the
+/// How often `decommission` pauses for [`POLL`] and repeats its request. As in etcd, a voter only counts for the
 /// remaining quorum after it has been connected for 5 s.
-const RECONNECT_MAX: Duration = Duration::from_secs(10);
+const REMOVAL_PAUSES: u32 = 40;
 
 /// How long the token of `node replace` is valid.
 const REPLACE_TTL: Duration = Duration::from_secs(3600);
@@ -203,24 +203,19 @@ fn is_available(node: &pb::Node) -> bool {
 }
 
 async fn begin_removal(client: &Client, node: &pb::Node, force: bool) -> Result<()> {
-    let (began, mut is_unhealthy) = (Instant::now(), false);
-    loop {
-        let error = match client.node_decommission(node.id, force).await {
-            Err(error) if error.is_retryable() => error,
-            outcome => return Ok(outcome?),
-        };
-        is_unhealthy |= error.reason() == Reason::Unhealthy;
-        if began.elapsed() < RECONNECT_MAX {
-            tokio::time::sleep(POLL).await;
-        } else if is_unhealthy {
-            return Err(Exit::failed(format!(
-                "without {}, too few voters of the catalog would be connected. First bring back or remove the nodes that \
-                 are down: see `quorate node list`",
-                node.name
-            )));
-        } else {
-            return Err(error.into());
-        }
+    let mut config = client.config().clone();
+    (config.backoff_first, config.backoff_max) = (POLL, POLL);
+    // The client only pauses after it has tried each endpoint.
+    let endpoints = u32::try_from(config.endpoints.len()).unwrap_or(u32::MAX);
+    config.attempts_max = endpoints.saturating_add(REMOVAL_PAUSES);
+    config.request_timeout += REMOVAL_PAUSES * POLL;
+    match Client::new(config).node_decommission(node.id, force).await {
+        Err(error) if error.is_retryable() => Err(Exit::failed(format!(
+            "{error}. A majority of the voters must be connected without {}. First bring back or remove the nodes that \
+             are down: see `quorate node list`",
+            node.name
+        ))),
+        outcome => Ok(outcome?),
     }
 }
 
