@@ -95,6 +95,7 @@ pub(crate) struct Rules {
     leaders: BTreeMap<Term, ReplicaId>,
     /// Every entry that was appended to any log: its payload, and the position of the entry before it.
     written: BTreeMap<LogPosition, (Payload, LogPosition)>,
+
     /// For each committed entry, its term and the term in which the first member had committed it.
     committed: BTreeMap<LogIndex, (Term, Term)>,
     /// The commit at each revision and the time at which the first member had applied it.
@@ -104,10 +105,10 @@ pub(crate) struct Rules {
     asked: BTreeMap<(ReplicaId, Term), LogPosition>,
     /// The last log position of each voter when it has stored its vote, by voter, candidate and term.
     voted_at: BTreeMap<(ReplicaId, ReplicaId, Term), LogPosition>,
-    /// The positions of all membership changes in any log.
-    changes: BTreeSet<LogPosition>,
-    /// The hash of the state at each applied index, and the member that has reported it.
-    hashes: BTreeMap<(u64, Option<mvcc::Revision>), (u32, NodeId)>,
+    /// The positions of all membership changes in any log, and the members that have appended each.
+    changes: BTreeMap<LogPosition, BTreeSet<NodeId>>,
+    /// The hash of the state at each applied index and compaction, and the member that has reported it.
+    hashes: BTreeMap<u64, BTreeMap<mvcc::Revision, (u32, NodeId)>>,
     pub(crate) states_compared: u64,
     /// The number of entries that were overwritten.
     pub(crate) overwritten: u64,
@@ -144,7 +145,7 @@ impl Rules {
     ) -> Result<(), Finding> {
         for entry in entries {
             if matches!(entry.payload, Payload::Membership(_)) {
-                self.changes.insert(entry.position());
+                self.changes.entry(entry.position()).or_default().insert(id);
             }
             let mine = (entry.payload.clone(), before);
             let known = self.written.entry(entry.position()).or_insert_with(|| mine.clone());
@@ -163,8 +164,14 @@ impl Rules {
     }
 
     /// A crash can undo a forced removal together with its term. The next attempt then has the same positions.
-    pub(crate) fn forget_membership_entries(&mut self) {
-        self.written.retain(|position, _| !self.changes.contains(position));
+    /// Entries that any other member has appended remain known.
+    pub(crate) fn forget_membership_entries(&mut self, crashed: NodeId) {
+        for (position, members) in &mut self.changes {
+            if members.iter().eq([&crashed]) {
+                members.clear();
+                self.written.remove(position);
+            }
+        }
     }
 
     /// All members must apply the same commit at the same revision.
@@ -188,17 +195,19 @@ impl Rules {
 
     /// Members that have applied the same entries must have identical states.
     ///
-    /// If disks fill, a compaction may take effect before its entry ([`mvcc::Job::omit_compacted`]). Such a state is compared when it
+    /// After a disk `was_full`, a compaction may take effect before its entry ([`mvcc::Job::omit_compacted`]). Such a state is compared when it
     /// has reached that entry, and at the end.
     pub(crate) fn state(
         &mut self,
         id: NodeId,
         view: &mvcc::View,
-        disks_fill: bool,
+        was_full: bool,
     ) -> Result<(), Finding> {
         let applied = view.applied().index;
         let hash = view.hash().map_err(unreadable)?;
-        match self.hashes.insert((applied, disks_fill.then(|| view.compacted())), (hash, id)) {
+        let known = self.hashes.entry(applied).or_default();
+        let any = known.values().next().copied().filter(|_| !was_full);
+        match known.insert(view.compacted(), (hash, id)).or(any) {
             Some((other, whose)) if other != hash => {
                 let what = format!("{} and {} differ at applied index {applied}", id.0, whose.0);
                 Err(("identical states", what))
@@ -213,7 +222,7 @@ impl Rules {
     /// There is at most one uncommitted membership change in each log.
     fn one_change(&self, raft: &Raft) -> Result<(), Finding> {
         let beyond = LogPosition::new(raft.committed().0 + 1, 0);
-        let open = self.changes.range(beyond..);
+        let open = self.changes.range(beyond..).map(|(position, _)| position);
         let open: Vec<_> = open.filter(|at| raft.term_at(at.index) == Some(at.term)).collect();
         if open.len() < 2 {
             return Ok(());

@@ -162,7 +162,7 @@ impl Cluster {
                 );
                 self.run_for(pause)?;
                 self.crash(id, true, None);
-                self.rules.values_mut().for_each(crate::check::Rules::forget_membership_entries);
+                self.rules.values_mut().for_each(|rules| rules.forget_membership_entries(id));
                 self.post(self.now + pause, Action::Restart(id));
             }
         }

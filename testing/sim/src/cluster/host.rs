@@ -131,6 +131,8 @@ pub(crate) struct Host {
     pub(crate) disk: SimDisk,
     /// The state engine has a disk of its own.
     pub(crate) state_disk: SimDisk,
+    /// Whether a process has ended after that disk had refused a write for lack of space.
+    pub(crate) has_crashed_after_full_state: bool,
     engine: Arc<Engine>,
     pub(crate) clock: Clock,
     /// The version that the next process will run.
@@ -224,6 +226,7 @@ impl Host {
             id,
             disk: SimDisk::new(seed),
             state_disk: SimDisk::new(0),
+            has_crashed_after_full_state: false,
             engine: open_engine(&SimDisk::new(0)).expect("the disk is empty"),
             clock,
             version,
@@ -324,6 +327,7 @@ impl Host {
 
     /// Opens the state of the catalog's range.
     fn recover(&mut self, profile: &Profile, seed: u64) -> Result<State, String> {
+        self.has_crashed_after_full_state |= self.state_disk.faults().full > 0;
         // A copy, because snapshots that the last process has sent may still be read.
         self.state_disk = self.state_disk.fork(seed);
         self.state_disk.crash();

@@ -369,6 +369,7 @@ impl Cluster {
     /// Compares the states of a node with those of other replicas at the same applied index. This reads whole states, so it
     /// is only done at certain indices, and when `wanted`.
     pub(super) fn compare_states(&mut self, id: NodeId, wanted: bool) -> Result<(), Finding> {
+        let was_full = self.hosts.values().any(|host| host.has_crashed_after_full_state);
         let process = self.hosts.get_mut(&id).and_then(|host| host.process.as_deref_mut());
         let Some(Process { core, compared, .. }) = process else { return Ok(()) };
         for (range, _) in core.store().replicas() {
@@ -377,8 +378,7 @@ impl Cluster {
             if *compared != applied && (wanted || applied % COMPARED_EVERY == 0) {
                 *compared = applied;
                 let rules = self.rules.entry(range).or_default();
-                let disks_fill = self.plan.profile.fault_weights.full_disk > 0;
-                rules.state(id, &machine.view(), disks_fill).map_err(in_range(id, range))?;
+                rules.state(id, &machine.view(), was_full).map_err(in_range(id, range))?;
             }
         }
         Ok(())
