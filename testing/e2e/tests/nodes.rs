@@ -62,17 +62,15 @@ fn tenants_lose_nothing_while_nodes_are_killed_drained_added_and_replaced() {
         let interval = Duration::from_millis(count.max(200) as u64);
         let tenants = Tenants::start(&endpoints, &create(&main, count)?, interval)?;
         tenants.outages()?;
-        let step = |what: &str, action: &mut dyn FnMut() -> Result<()>| {
+        let step = |what: &str, serving: usize, action: &mut dyn FnMut() -> Result<()>| {
             let began = Instant::now();
             action()?;
-            let top = json(run(&main, "top --once -w json"))?;
-            let nodes = of_serving_nodes(&top, "leaders").len();
             // The replicas of a killed node stay where they are for a while.
             let is_even = || json(run(&main, "top --once -w json")).ok().filter(are_leaders_even);
             wait_for("even leaders", TIMEOUT, is_even)
                 .with_context(|| format!("{what}: {:?}", run(&main, "top --once")))?;
             let even = began.elapsed();
-            let top = settled(&main, |top| of_serving_nodes(top, "leaders").len() <= nodes)?;
+            let top = settled(&main, |top| of_serving_nodes(top, "leaders").len() == serving)?;
             let (outages, leaders) = (tenants.outages()?, of_serving_nodes(&top, "leaders"));
             let (p99, max) = (outages[count * 99 / 100], outages[count - 1]);
             println!(
@@ -80,10 +78,10 @@ fn tenants_lose_nothing_while_nodes_are_killed_drained_added_and_replaced() {
             );
             anyhow::Ok(())
         };
-        step("killed", &mut || cluster.servers[1].kill())?;
-        step("drained", &mut || run(&main, "node drain m3 --force").map(drop))?;
-        step("added", &mut || cluster.join(added.clone())?.wait_ready())?;
-        step("replaced", &mut || {
+        step("killed", 4, &mut || cluster.servers[1].kill())?;
+        step("drained", 3, &mut || run(&main, "node drain m3 --force").map(drop))?;
+        step("added", 4, &mut || cluster.join(added.clone())?.wait_ready())?;
+        step("replaced", 5, &mut || {
             let mut replace = command(&main, "node replace m2")?
                 .stdout(Stdio::piped())
                 .stderr(Stdio::null())
@@ -95,7 +93,7 @@ fn tenants_lose_nothing_while_nodes_are_killed_drained_added_and_replaced() {
             ensure!(replace.wait()?.success(), "{:?}", run(&main, "top --once"));
             Ok(())
         })?;
-        step("decommissioned", &mut || run(&main, "node decommission m1").map(drop))?;
+        step("decommissioned", 4, &mut || run(&main, "node decommission m1").map(drop))?;
         cluster.servers[0].wait_exit(TIMEOUT)?;
         println!("{} acknowledged puts", tenants.finish()?);
         let replicas = of_serving_nodes(&settled(&main, |_| true)?, "replicas");
