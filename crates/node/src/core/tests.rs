@@ -8,6 +8,7 @@ mod long;
 mod members;
 mod pins;
 mod quorum;
+mod quota;
 mod range_snapshots;
 mod range_work;
 mod refusals;

@@ -10,11 +10,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use catalog::{Catalog as _, EventReport, SYSTEM_RANGE};
-use etcd::{Request, Response};
 use multiraft::{NodeId, RangeId};
 use mvcc::engine::Engine;
 use placement::{Disk, Node};
-use proto::etcdserverpb::{AlarmRequest, AlarmType};
 
 use self::list::{PROBLEMS_OF_KIND_MAX, ProblemList};
 pub use self::list::{Problem, ProblemKind};
@@ -60,10 +58,7 @@ impl Problems {
         if !group.serving || group.data.is_some() {
             return Ok(());
         }
-        let request =
-            Request::Alarm(AlarmRequest { alarm: AlarmType::Nospace.into(), ..Default::default() });
-        let alarms = etcd::read(&group.machine.view(), &request, limits)?;
-        let has_alarm = matches!(alarms, Response::Alarm(list) if !list.alarms.is_empty());
+        let has_alarm = group.has_space_alarm()?;
         let bytes = match quota_bytes {
             0 => 0,
             _ if group.root.is_some() => etcd::split::Totals::of(&group.machine.view())?.size_bytes,

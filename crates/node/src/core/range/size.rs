@@ -5,10 +5,11 @@
 //! when an operator asks.
 
 use etcd::split::Totals;
-use etcd::{Error, Request};
+use etcd::{Error, Request, Response};
 use multiraft::RangeId;
 use mvcc::State;
 use mvcc::engine::Engine;
+use proto::etcdserverpb::{AlarmRequest, AlarmType};
 
 use crate::core::range::Group;
 use crate::core::{Core, ENGINE_BYTES_A_BYTE};
@@ -78,6 +79,14 @@ impl<E: Engine> Group<E> {
         Ok(())
     }
 
+    /// Whether the alarm `NOSPACE` is active. A split keyspace keeps its alarms in the root.
+    pub(in crate::core) fn has_space_alarm(&self) -> Result<bool, Error> {
+        let request =
+            Request::Alarm(AlarmRequest { alarm: AlarmType::Nospace.into(), ..Default::default() });
+        let alarms = etcd::read(&self.machine.view(), &request, &self.machine.config().limits)?;
+        Ok(matches!(alarms, Response::Alarm(list) if !list.alarms.is_empty()))
+    }
+
     /// The part of the size that does not count for the quota. The memtable of a root consists mostly of decisions that it has
     /// forgotten again.
     pub(in crate::core) fn uncounted_bytes(&self) -> u64 {
@@ -86,8 +95,9 @@ impl<E: Engine> Group<E> {
 }
 
 impl<E: Engine> Core<E> {
-    /// A compaction frees space only after the next checkpoint. Begins one now if the keyspace uses half of its quota, because its
-    /// clients may be waiting for that space. The core calls this regularly for each awake range.
+    /// A compaction frees space only after the next checkpoint. Begins one now if the keyspace uses half of its quota or has the
+    /// alarm `NOSPACE`, because its clients may be waiting for that space. The size alone is not enough: it falls as soon as the
+    /// first data ranges have freed their part. The core calls this regularly for each awake range.
     pub(in crate::core) fn free_compacted_space(&mut self, range: RangeId) -> Result<(), Error> {
         let group = &self.groups[range];
         let (state, quota_bytes) =
@@ -96,9 +106,11 @@ impl<E: Engine> Core<E> {
         let Some(quota_bytes) = quota_bytes.filter(|_| is_unwritten) else { return Ok(()) };
         let root = self.groups.get(group.first_range()).filter(|root| root.root.is_some());
         let in_data_ranges = root.map(|root| Totals::of(&root.machine.view())).transpose()?;
+        let has_alarm = root.unwrap_or(group).has_space_alarm()?;
         let is_large = |bytes| bytes >= quota_bytes / 2;
         let group = self.groups.get_mut(range).expect("the range is awake");
-        if in_data_ranges.is_some_and(|all| is_large(all.size_bytes))
+        if has_alarm
+            || in_data_ranges.is_some_and(|all| is_large(all.size_bytes))
             || is_large(group.size_bytes_near(is_large)?)
         {
             self.write_soon(range);
