@@ -9,7 +9,7 @@ use e2e::browser::{Browser, ENTER, ESCAPE, TAB};
 use e2e::lab_page::{LATER, Lab, number, ready};
 use serde_json::json;
 
-const GUIDE: &str = include_str!("../../../docs/lab.md");
+const GUIDE: &str = include_str!("../../../docs/lessons.md");
 
 fn shows(browser: &Browser, selector: &str) -> Result<()> {
     browser.wait(selector, LATER, &format!("document.querySelector({selector:?}) !== null"))

@@ -88,7 +88,7 @@ struct Running<C> {
     path: Result<Path, Error>,
 }
 
-/// The transactions of one root. See the description of the steps in `docs/internals/ranges.md`.
+/// The transactions of one root. See the description of the steps in `docs/internals/split-protocol.md`.
 pub struct Coordinator<C> {
     patience: Duration,
     limits: Limits,

@@ -6,7 +6,7 @@
 //!
 //! INVARIANT: A replica of a data range whose state has the revision r contains all changes of its span up to r.
 //!
-//! The names of the rules, such as W1, are those of `docs/internals/ranges.md`.
+//! The names of the rules, such as W1, are those of `docs/internals/split-protocol.md`.
 //!
 //! Source: Ding et al., "Scalog: Seamless Reconfiguration and Total Order in a Scalable Shared Log" (NSDI 2020), §3.
 

@@ -1,4 +1,4 @@
-//! Schedules in which a plausible implementation goes wrong. `docs/internals/ranges.md` lists them.
+//! Schedules in which a plausible implementation goes wrong. `docs/internals/split-protocol.md` lists them.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The file of a lesson. `docs/lab.md` explains its fields.
+//! The file of a lesson. `docs/lessons.md` explains its fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 

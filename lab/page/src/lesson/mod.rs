@@ -1,7 +1,7 @@
 //! Lessons: a few captions, each tied to an event of a run.
 //!
 //! [`Lesson::record`] reads the file of a lesson, executes its runs, finds the event of each caption, and checks what the
-//! caption claims. The result contains everything that the page needs, so any file server can deliver it. `docs/lab.md`
+//! caption claims. The result contains everything that the page needs, so any file server can deliver it. `docs/lessons.md`
 //! describes the format.
 //!
 //! ```text

@@ -80,7 +80,7 @@ impl Recorded {
         let outcome = subject.run(&run, Detail::Trace).map_err(|error| match error {
             RunError::NoNode(at) | RunError::NoOperation(at) if at < file.acts.len() => {
                 error.to_string().replacen(&at.to_string(), &format!("{:?}", file.acts[at]), 1)
-                    + ". docs/lab.md lists the acts"
+                    + ". docs/lessons.md lists the acts"
             }
             _ => error.to_string(),
         })?;

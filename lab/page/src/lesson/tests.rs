@@ -1,7 +1,7 @@
 use super::library::LESSONS;
 use super::*;
 
-const GUIDE: &str = include_str!("../../../../docs/lab.md");
+const GUIDE: &str = include_str!("../../../../docs/lessons.md");
 
 fn example() -> &'static str {
     GUIDE.split("```").find_map(|part| part.strip_prefix("toml")).unwrap()

@@ -10,7 +10,7 @@ use crate::exit::{Exit, Result};
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
-    after_help = "docs/lab.md describes the format. To play the file, select \"Lessons\" and \"Load a lesson\" on the page."
+    after_help = "docs/lessons.md describes the format. To play the file, select \"Lessons\" and \"Load a lesson\" on the page."
 )]
 pub(super) struct LessonArgs {
     /// The lesson, in TOML
