@@ -10,9 +10,9 @@
 //! socket <--slices()/wrote()--- output <--send_head, send_data, send_trailers-- caller
 //! ```
 //!
-//! We wrote our own implementation for speed. Here, a gRPC call that is served from memory costs about a microsecond.
-//! With the general-purpose libraries it costs five to ten, because they need tasks, locks, channels and header maps
-//! that a server with one thread per connection can do without.
+//! We wrote our own implementation for speed. A serializable get costs a member 5 to 6 microseconds with it, and 13 to
+//! 17 with the general-purpose libraries (decision 0006). They need tasks, locks, channels and header maps that a
+//! server with one thread per connection can do without.
 //!
 //! # Protection against misbehaving clients
 //!
