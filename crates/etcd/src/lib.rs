@@ -53,7 +53,8 @@
 //! `keys_only` leaves out the lease, which 3.5.1 sends. If several operations of a transaction are invalid, the
 //! response reports the first one, while 3.5.1 checks all puts first.
 //!
-//! Compared with etcd 3.7, there are these differences:
+//! Compared with etcd 3.7, requests have these differences. `docs/reference/compatibility.md` also lists those of limits,
+//! users and split keyspaces.
 //!
 //! - If a put keeps the value or the lease of a key that the same transaction has just deleted, they are empty. etcd
 //!   panics.
