@@ -85,7 +85,8 @@ pub struct EngineOptions {
     pub cache_bytes: usize,
     /// The size of the values that are compressed together. Larger blocks save space, and slow down reads of one key.
     pub block_bytes: usize,
-    /// The levels of Zstandard for new rows and merges that [save work](Merging::SaveWork), and for other merges.
+    /// The levels of Zstandard for new rows and merges that [save work](Merging::SaveWork), and for other merges. The
+    /// builds of this workspace lack the algorithms of the levels above 4 (`.cargo/config.toml`).
     pub compression_levels: [i32; 2],
     /// The size at which a file of a small table ends, at least 1. A step of a merge writes one file.
     pub file_bytes_min: usize,
