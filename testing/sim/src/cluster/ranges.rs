@@ -160,15 +160,12 @@ impl Cluster {
     fn check_routes(&self, id: NodeId) -> Result<(), Finding> {
         let Some(core) = self.core(id) else { return Ok(()) };
         for (range, own) in placed_replicas(core) {
-            let is_it =
-                |(_, target): &(NodeId, &Replica)| Some(target.raft().id()) == own.raft().leader();
-            let all = self
-                .hosts
-                .keys()
-                .filter_map(|&node| Some((node, self.core(node)?.store().replica(range)?)));
-            if let Some(to) = core.leader_of(range)
-                && all.into_iter().find(is_it).is_some_and(|(node, _)| node != to)
-            {
+            let Some(to) = core.leader_of(range) else { continue };
+            let has_leader = |node: &NodeId| {
+                let replica = self.hosts.get(node).and_then(|host| host.raft_of(range));
+                replica.is_some_and(|raft| Some(raft.id()) == own.raft().leader())
+            };
+            if !has_leader(&to) && self.hosts.keys().any(has_leader) {
                 let what = format!("n{:x} names n{:x} for range {}", id.0, to.0, range.0);
                 return Err(("requests go to the node of the leader", what));
             }
