@@ -1,54 +1,51 @@
-//! `cargo xtask ci`: what every change must pass, in 20 minutes on two cores.
+//! `cargo xtask ci`, which every change must pass, and `cargo xtask test`, its quick part.
 //!
-//! The cheapest checks come first. Everything that takes longer belongs to `cargo xtask night`.
+//! The cheapest checks come first. A slow check runs only if its code has changed since it last passed. Everything that takes
+//! longer belongs to `cargo xtask night`. docs/internals/testing.md has the measured durations.
 
-use anyhow::{Context, Result};
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result, ensure};
 
 use crate::passed::Memory;
-use crate::run::{Steps, cargo, program};
-use crate::runner::{self, Built, Count, Run, TestBinary};
-use crate::{crates, e2e, links, sources};
+use crate::run::{Steps, cargo, installed, program};
+use crate::runner::{self, Runner};
+use crate::suite::{self, Suite, Test, Tier};
+use crate::{crates, e2e, links, metadata, night, package, sources};
 
-/// New simulator seeds for each change.
-const SEEDS: u64 = 300;
-/// New seeds with keyspaces whose ranges split and merge.
-const SPLIT_SEEDS: u64 = 40;
+/// The options of the simulator, and the number of new seeds for each change.
+const SEEDS: [(&[&str], u64); 2] = [(&[], 300), (&["--resize"], 40)];
 
-/// Packages whose tests only run when the lab, or the Raft core that it shows, has changed.
-pub(crate) const LAB: &[&str] = &["lab", "lab-page"];
-const LAB_PATHS: &[&str] = &[
-    "lab",
-    "crates/raft",
-    "crates/multiraft",
-    "testing/broken",
-    "testing/broken-macros",
-    "Cargo.lock",
+/// The files that all code depends on.
+const MANIFESTS: [&str; 2] = ["Cargo.toml", "Cargo.lock"];
+
+/// Modules of end-to-end tests that run only if their own file or one of these paths has changed. The other modules depend on
+/// the whole server, so they always run.
+const END_TO_END_INPUTS: [(&str, &[&str]); 3] = [
+    (
+        "console",
+        &[
+            "crates/server/console",
+            "crates/server/src/console.rs",
+            "crates/api/src/monitor",
+            "crates/proto",
+            "testing/e2e/src/browser.rs",
+        ],
+    ),
+    (
+        "lessons",
+        &["lab", "crates/raft", "testing/e2e/src/browser.rs", "testing/e2e/tests/suite/lessons.js"],
+    ),
+    (
+        "hostile",
+        &[
+            "crates/api/src/admission.rs",
+            "crates/api/src/budget",
+            "crates/etcd/src/admission.rs",
+            "testing/e2e/src/hostile",
+        ],
+    ),
 ];
-
-/// Tests of the crate `e2e` that every change must pass. They mostly wait, and none measures time, so they run in parallel.
-/// The others run at night.
-const END_TO_END: &[&str] = &[
-    "etcdctl",
-    "differential",
-    "watch",
-    "tls",
-    "gateway",
-    "keyspaces",
-    "nodes",
-    "ranges",
-    "catalog",
-    "status",
-    "corrupt_check",
-    "split_reads",
-    "resizes",
-    "pools",
-    "backups",
-    "console",
-    "lessons",
-];
-
-/// There are eight blocks of ports.
-const END_TO_END_AT_ONCE: usize = 6;
 
 /// A workspace of its own.
 const LIBFUZZER: &str = "testing/fuzz/libfuzzer/Cargo.toml";
@@ -60,58 +57,136 @@ pub(crate) fn run() -> Result<()> {
     steps.run("clippy", || {
         cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"]).run()
     })?;
-    let (built, mut count) = build_and_test(&mut steps)?;
-    steps.run("new simulator seeds", || new_seeds(&built))?;
+    let (suite, mut passed) = quick_tests(&mut steps)?;
+    steps.run("documentation tests", suite::documentation)?;
+    let suite = steps.run("optimized build", || suite.optimize())?;
+    passed += steps.run("slow tests", || {
+        let tests = suite.select(|test| test.tier == Tier::Ci && !test.is_end_to_end());
+        run_changed(&Runner::default(), tests)
+    })?;
+    steps.run("the binary without features", || e2e::plain_binary_serves(&suite, "dev"))?;
+    steps.run("new simulator seeds", || new_seeds(&suite))?;
     if e2e::wanted() {
         steps.run("licenses", licenses)?;
         steps.run("links in the documentation", || {
             let doc = ["doc", "--workspace", "--no-deps", "--locked", "--quiet"];
             cargo(&doc).env("RUSTDOCFLAGS", "--deny warnings").run()
         })?;
-        steps.run("generated code", generated_code)?;
-        steps.run("packaged libraries", crate::package::run)?;
-        let briefly = ["--skip", "at_night"].map(str::to_owned);
-        steps.run("end to end", || {
-            let selected = runner::select(&built.tests, END_TO_END)?;
-            let mut environment = e2e::programs(&built)?;
-            // `.ci/install night` installs the older versions.
-            environment.push(("QUORATE_ETCDCTL", "3.7".into()));
-            count.add(e2e::run(selected, &briefly, environment, END_TO_END_AT_ONCE)?);
-            Ok(())
+        steps.run("generated code", || if_changed("generated code", &["proto"], generated_code))?;
+        steps.run("packaged libraries", || {
+            if_changed("packaged libraries", &package::directories()?, package::run)
         })?;
-        // It saturates the machine, so it runs alone.
-        steps.run("a hostile tenant", || {
-            let selected = runner::select(&built.tests, &["hostile"])?;
-            count.add(e2e::run(selected, &briefly, e2e::programs(&built)?, 1)?);
-            Ok(())
+        passed += steps.run("end to end", || {
+            let mut runner = e2e::runner(&suite, &e2e::server(&suite)?)?;
+            // `.ci/install night` installs the older versions.
+            runner.environment.push(("QUORATE_ETCDCTL", "3.7".into()));
+            run_changed(&runner, suite.select(|test| test.tier == Tier::Ci && test.is_end_to_end()))
         })?;
     }
-    summary(&steps, count);
-    Ok(())
-}
-
-/// `cargo xtask test`: all tests that need only Rust, without the checks that concern only a change.
-pub(crate) fn test() -> Result<()> {
-    let mut steps = Steps::new();
-    let (_, count) = build_and_test(&mut steps)?;
-    summary(&steps, count);
-    Ok(())
-}
-
-fn build_and_test(steps: &mut Steps) -> Result<(Built, Count)> {
-    let built = steps.run("build", runner::build)?;
-    let mut count = steps.run("crate tests", || crate_tests(&built))?;
-    steps.run("documentation tests", runner::documentation)?;
-    steps.run("lab tests", || lab_tests(&built, &mut count))?;
-    Ok((built, count))
-}
-
-fn summary(steps: &Steps, count: Count) {
     steps.summary();
-    println!(
-        "\nSkipped tests take long or need more than Rust (a real etcd, a browser, root): `cargo xtask e2e` runs them."
-    );
-    println!("{} passed, {} failed, {} skipped", count.passed, count.failed, count.ignored);
+    night::print_ages(&suite)?;
+    println!("\n{passed} passed, 0 failed");
+    Ok(())
+}
+
+/// `cargo xtask test`: the quick tests of all crates, or all tests whose names contain one of the words.
+pub(crate) fn test(words: &[String]) -> Result<()> {
+    if !words.is_empty() {
+        return named_tests(|test| words.iter().any(|word| test.name().contains(word)));
+    }
+    let mut steps = Steps::new();
+    let (suite, passed) = quick_tests(&mut steps)?;
+    steps.summary();
+    let others = suite.select(|test| test.tier > Tier::Test).len();
+    println!("\n{others} more tests search for seeds or need other software: see `cargo xtask`.");
+    println!("{passed} passed, 0 failed");
+    Ok(())
+}
+
+/// Returns the build without optimization, and the number of its quick tests, which have passed.
+fn quick_tests(steps: &mut Steps) -> Result<(Suite, usize)> {
+    let suite = steps.run("build", Suite::quick)?;
+    let tests = suite.select(|test| test.tier == Tier::Test);
+    let passed = steps.run("quick tests", || Runner::default().check(tests))?;
+    Ok((suite, passed))
+}
+
+/// Runs the tests that a developer has named, whichever task they belong to.
+pub(crate) fn named_tests(is_named: impl Fn(&Test) -> bool) -> Result<()> {
+    let mut suite = Suite::quick()?;
+    if suite.select(&is_named).iter().any(|test| test.tier > Tier::Test) {
+        suite = suite.optimize()?;
+    }
+    let tests = suite.select(is_named);
+    ensure!(!tests.is_empty(), "no test has such a name; names look like raft::paper::FUNCTION");
+    let mut runner = e2e::runner(&suite, &e2e::server(&suite)?)?;
+    if !tests.iter().all(|test| test.is_end_to_end()) {
+        runner.at_once = runner.at_once.min(Runner::default().at_once);
+    }
+    runner.check(tests).map(drop)
+}
+
+/// Runs slow tests, except for groups whose code has not changed since they passed. Returns how many have run.
+fn run_changed(runner: &Runner, tests: Vec<&Test>) -> Result<usize> {
+    let packages = metadata::workspace()?;
+    let mut selected = Vec::new();
+    let mut groups = BTreeMap::<(String, Vec<String>), Vec<&Test>>::new();
+    for test in tests {
+        match group_of(test, &packages)? {
+            Some(group) => groups.entry(group).or_default().push(test),
+            None => selected.push(test),
+        }
+    }
+    let mut changed = Vec::new();
+    for ((name, inputs), tests) in groups {
+        let memory = memory_of(&name, &inputs)?;
+        if memory.has_passed() {
+            println!("skipped: {} slow tests of {name}, whose code has not changed", tests.len());
+        } else {
+            selected.extend(&tests);
+            changed.push((memory, tests));
+        }
+    }
+    let finished = runner.run(selected, |_| Ok(()))?;
+    for (memory, tests) in changed {
+        if runner::all_passed(finished.iter().filter(|result| result.is_one_of(&tests))).is_ok() {
+            memory.note()?;
+        }
+    }
+    runner::all_passed(&finished)?;
+    Ok(finished.len())
+}
+
+/// The name of a slow test's group, and the paths that this group depends on. `None` if the test always runs.
+fn group_of(test: &Test, packages: &[metadata::Package]) -> Result<Option<(String, Vec<String>)>> {
+    if !test.is_end_to_end() {
+        let inputs = metadata::paths_of(packages, &[test.directory()])?;
+        return Ok(Some((test.package().to_owned(), inputs)));
+    }
+    let Some((module, paths)) = END_TO_END_INPUTS.iter().find(|(name, _)| *name == test.module())
+    else {
+        return Ok(None);
+    };
+    let mut inputs: Vec<String> = paths.iter().map(|path| (*path).to_owned()).collect();
+    inputs.push(format!("testing/e2e/tests/suite/{module}.rs"));
+    Ok(Some((module.to_string(), inputs)))
+}
+
+fn memory_of(name: &str, inputs: &[String]) -> Result<Memory> {
+    let inputs: Vec<&str> = inputs.iter().map(String::as_str).chain(MANIFESTS).collect();
+    Memory::of(name, &inputs)
+}
+
+/// Runs a check, unless it has passed with the present code of these crates and of their dependencies.
+fn if_changed(name: &str, crates: &[impl AsRef<str>], check: fn() -> Result<()>) -> Result<()> {
+    let crates: Vec<&str> = crates.iter().map(AsRef::as_ref).collect();
+    let memory = memory_of(name, &metadata::paths_of(&metadata::workspace()?, &crates)?)?;
+    if memory.has_passed() {
+        println!("skipped: the code has not changed");
+        return Ok(());
+    }
+    check()?;
+    memory.note()
 }
 
 fn format() -> Result<()> {
@@ -127,8 +202,7 @@ fn static_checks() -> Result<()> {
 
 /// Checks all dependencies against deny.toml. Duplicate versions are only a warning, which would fill the output.
 pub(crate) fn licenses() -> Result<()> {
-    let found =
-        e2e::installed("bin/cargo-deny").context("cargo-deny is missing: run .ci/install")?;
+    let found = installed("bin/cargo-deny").context("cargo-deny is missing: run .ci/install")?;
     let deny = found.join("bin/cargo-deny").to_string_lossy().into_owned();
     ["Cargo.toml", LIBFUZZER].into_iter().try_for_each(|manifest| {
         let options = ["--log-level", "error", "--locked", "--manifest-path", manifest];
@@ -137,66 +211,31 @@ pub(crate) fn licenses() -> Result<()> {
     })
 }
 
-/// As many test executables as processors.
-pub(crate) fn parallel() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
-}
-
-fn is_lab(test: &TestBinary) -> bool {
-    LAB.contains(&test.package.as_str())
-}
-
-fn crate_tests(built: &Built) -> Result<Count> {
-    let mut selected: Vec<_> = built.tests.iter().filter(|test| !is_lab(test)).cloned().collect();
-    // The simulator's tests take longest. They start first, so that tests which mostly wait run at the same time.
-    selected.sort_by_key(|test| test.target != "seeds");
-    Run { parallel: parallel(), ..Run::default() }.all(selected)
-}
-
-/// The lab's tests take minutes. A commit that does not touch the lab cannot break them.
-fn lab_tests(built: &Built, count: &mut Count) -> Result<()> {
-    let memory = Memory::of("lab", LAB_PATHS)?;
-    if let Some(before) = memory.recall() {
-        println!(
-            "skipped: nothing in {} has changed since these tests passed: {before}",
-            LAB_PATHS.join(", ")
-        );
-        return Ok(());
-    }
-    let selected = built.tests.iter().filter(|test| is_lab(test)).cloned().collect();
-    let passed = Run { parallel: parallel(), ..Run::default() }.all(selected)?;
-    count.add(passed);
-    memory.note(&format!("{} passed", passed.passed))
-}
-
-/// Compares the code in the crate `proto` with its `.proto` files, if one of them has changed. The generator takes a minute
-/// to compile, so this is not part of the tests that a new user runs.
+/// Compares the code in the crate `proto` with its `.proto` files. The generator takes long to compile, so this is not part
+/// of the tests that a new user runs.
 fn generated_code() -> Result<()> {
-    let memory = Memory::of("generated code", &["crates/proto", "Cargo.lock"])?;
-    if memory.recall().is_none() {
-        cargo(&["test", "--locked", "--package", "quorate-proto", "--features", "generate"])
-            .run()?;
-        memory.note("passed")?;
-    }
-    Ok(())
+    let test = ["test", "--locked", "--test", "generated"];
+    cargo(&[&test[..], &["--package", "quorate-proto", "--features", "generate"]].concat()).run()
 }
 
-/// Simulates clusters with seeds that no run has used before. They follow from the commit, so that another run of the
-/// commit repeats them.
-fn new_seeds(built: &Built) -> Result<()> {
-    let commit = program("git", &["rev-parse", "HEAD"]).output()?;
-    let first = first_seed(&commit)?.to_string();
-    let simulator = built.program("quorate-sim")?.to_string_lossy().into_owned();
-    program(&simulator, &["run", "--first", &first, "--seeds", &SEEDS.to_string()]).run()?;
-    program(
-        &simulator,
-        &["run", "--resize", "--first", &first, "--seeds", &SPLIT_SEEDS.to_string()],
-    )
-    .run()
+fn new_seeds(suite: &Suite) -> Result<()> {
+    SEEDS.into_iter().try_for_each(|(options, count)| simulate(suite, options, count))
 }
 
-/// The first of the seeds that belong to a commit.
-pub(crate) fn first_seed(commit: &str) -> Result<u64> {
+/// Simulates clusters with the seeds of this commit.
+pub(crate) fn simulate(suite: &Suite, options: &[&str], count: u64) -> Result<()> {
+    let simulator = suite.program("quorate-sim")?.to_string_lossy();
+    let first = first_seed()?.to_string();
+    let run = ["run", "--first", &first, "--seeds", &count.to_string()];
+    program(&simulator, &[&run, options].concat()).run()
+}
+
+/// The first of 10,000 seeds that no other commit uses. Another run of this commit repeats them.
+pub(crate) fn first_seed() -> Result<u64> {
+    first_seed_of(&program("git", &["rev-parse", "HEAD"]).output()?)
+}
+
+fn first_seed_of(commit: &str) -> Result<u64> {
     let digits = commit.get(..8).context("a commit has forty digits")?;
     Ok(u64::from_str_radix(digits, 16)? * 10_000)
 }
@@ -207,9 +246,20 @@ mod tests {
 
     #[test]
     fn each_commit_has_its_own_seeds() {
-        let one = first_seed("00000001d809a1f0c2b3d4e5f60718293a4b5c6d\n").unwrap();
-        let other = first_seed("00000002d809a1f0c2b3d4e5f60718293a4b5c6d\n").unwrap();
-        assert!(other - one >= SEEDS);
-        assert!(first_seed("").is_err() && first_seed("nonsense").is_err());
+        let one = first_seed_of("00000001d809a1f0c2b3d4e5f60718293a4b5c6d\n").unwrap();
+        let other = first_seed_of("00000002d809a1f0c2b3d4e5f60718293a4b5c6d\n").unwrap();
+        assert!(SEEDS.iter().all(|(_, count)| other - one >= *count));
+        assert!(first_seed_of("").is_err() && first_seed_of("nonsense").is_err());
+    }
+
+    /// After a file has moved, a change of it would no longer start its tests.
+    #[test]
+    fn the_inputs_of_end_to_end_tests_exist() {
+        for (module, paths) in END_TO_END_INPUTS {
+            let own = format!("testing/e2e/tests/suite/{module}.rs");
+            for path in paths.iter().chain([&own.as_str()]) {
+                assert!(crate::run::root().join(path).exists(), "{path}");
+            }
+        }
     }
 }

@@ -121,6 +121,7 @@ mod tests {
         let dependency =
             Dependency { package: package.to_owned(), directory: directory.map(str::to_owned) };
         let package = |name: &str| Package {
+            path: String::new(),
             published: None,
             directory: name.to_owned(),
             dependencies: Vec::new(),
@@ -141,8 +142,12 @@ mod tests {
     #[test]
     fn crates_and_rows_belong_together() {
         assert_eq!(faults_with("common", "bytes", None), ["common has no row in ARCHITECTURE.md"]);
-        let only_raft =
-            [Package { published: None, directory: "raft".to_owned(), dependencies: Vec::new() }];
+        let only_raft = [Package {
+            path: String::new(),
+            published: None,
+            directory: "raft".to_owned(),
+            dependencies: Vec::new(),
+        }];
         assert_eq!(faults(&allowed(PAGE), &only_raft).len(), 1);
     }
 

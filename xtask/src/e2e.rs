@@ -1,7 +1,7 @@
-//! Tests that need more than Rust: a real etcd, a browser, root.
+//! Tests with real servers, which need more than Rust: a real etcd, a browser, root.
 //!
-//! They are all tests of the workspace that are marked `#[ignore = "needs ..."]`. `.ci/install` installs what they
-//! need; a missing tool fails them. They test the server `QUORATE_BIN`, or the `quorate` binary of this workspace.
+//! `.ci/install` installs what they need; a missing tool fails them. They test the server `QUORATE_BIN`, or the `quorate`
+//! binary of this workspace.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -9,17 +9,21 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::ci;
-use crate::run::{cache, cargo, target_dir};
-use crate::runner::{self, Built, Count, FEATURES, Run, TestBinary};
+use crate::run::{self, cargo, installed, target_dir};
+use crate::runner::{Environment, Runner};
+use crate::suite::{self, FEATURES, Suite};
 
-const PACKAGE: &str = "quorate-e2e";
 /// Asks `cargo xtask ci` to include a part of these tests.
 const WANTED: &str = "QUORATE_PEERS";
 pub(crate) const SERVER: &str = "QUORATE_BIN";
-pub(crate) const SIMULATOR: &str = "QUORATE_SIM_BIN";
+const SIMULATOR: &str = "QUORATE_SIM_BIN";
 const PORCUPINE: &str = "QUORATE_PORCUPINE_DIR";
-/// Variables of the tests.
-pub(crate) type Environment = Vec<(&'static str, OsString)>;
+
+/// These tests mostly wait, so many can run together. Each needs one of eight blocks of ports.
+const AT_ONCE: usize = 6;
+
+/// A test that needs only a server: it writes, kills the server, and reads after the restart.
+const SMOKE_TEST: &str = "e2e::restarts::the_first_response_after_a_restart_contains_all_writes";
 
 /// Whether `cargo xtask ci` has to run a part of these tests.
 pub(crate) fn wanted() -> bool {
@@ -30,22 +34,9 @@ fn variable(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|value| !value.is_empty())
 }
 
-/// Runs the ignored tests of the selected executables whose names contain one of `filters`. `environment` must name the
-/// programs to test.
-///
-/// Each executable runs one test at a time. `parallel` is the number of executables that run at the same time; it must
-/// be 1 if tests measure time, and at most 4, because the tests have ports for so many.
-pub(crate) fn run(
-    selected: Vec<TestBinary>,
-    filters: &[String],
-    mut environment: Environment,
-    parallel: usize,
-) -> Result<Count> {
-    // The members of end-to-end tests need the whole machine.
-    let is_alone = selected.iter().any(|test| test.package == "e2e");
-    let threads = if is_alone { 1 } else { ci::parallel() };
-    let mut arguments = vec!["--ignored".to_owned(), format!("--test-threads={threads}")];
-    arguments.extend_from_slice(filters);
+/// The variables with which tests find the software that `.ci/install` has installed.
+pub(crate) fn tools() -> Result<Environment> {
+    let mut environment = Environment::new();
     if variable(PORCUPINE).is_none() {
         environment.extend(installed("test_data").map(|path| (PORCUPINE, path.into())));
     }
@@ -55,41 +46,50 @@ pub(crate) fn run(
         let directories = std::env::split_paths(&path).chain([go.join("bin")]);
         environment.push(("PATH", std::env::join_paths(directories)?));
     }
-    Run { arguments, environment, parallel }.all(selected)
+    Ok(environment)
 }
 
-/// The directory that `.ci/install` has created and that contains this file.
-pub(crate) fn installed(file: &str) -> Option<PathBuf> {
-    let entries = std::fs::read_dir(cache()).ok()?;
-    let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
-    paths.filter(|path| path.join(file).exists()).max()
+/// A runner for the end-to-end tests of this server.
+pub(crate) fn runner(suite: &Suite, server: &Path) -> Result<Runner> {
+    let mut environment = tools()?;
+    environment.push((SERVER, server.into()));
+    if variable(SIMULATOR).is_none() {
+        environment.push((SIMULATOR, suite.program("quorate-sim")?.into()));
+    }
+    Ok(Runner { at_once: AT_ONCE, environment, ..Runner::default() })
 }
 
-/// The names of the programs to test: those of this workspace, unless the environment names others.
-pub(crate) fn programs(built: &Built) -> Result<Environment> {
-    let path = |name, ours| match variable(name) {
-        Some(path) => Ok(path),
-        None => built.program(ours).map(Into::into),
-    };
-    Ok(vec![(SERVER, path(SERVER, "quorate")?), (SIMULATOR, path(SIMULATOR, "quorate-sim")?)])
+/// The server that was built with the tests, unless `QUORATE_BIN` names another.
+pub(crate) fn server(suite: &Suite) -> Result<PathBuf> {
+    match variable(SERVER) {
+        Some(path) => Ok(path.into()),
+        None => suite.program("quorate").map(Path::to_owned),
+    }
 }
 
-/// `cargo xtask e2e [NAME...]`: the names of test files, then of tests in them.
-pub(crate) fn task(names: &[String]) -> Result<()> {
-    let built = runner::build()?;
-    let (files, filters): (Vec<&String>, Vec<&String>) =
-        names.iter().partition(|name| built.tests.iter().any(|test| test.target == **name));
-    let files: Vec<&str> = files.into_iter().map(String::as_str).collect();
-    let filters: Vec<String> = filters.into_iter().cloned().collect();
-    let selected = runner::select(&built.tests, &files)?;
-    let count = run(selected, &filters, programs(&built)?, 1)?;
-    ensure!(count.passed > 0, "no test has one of these names: {}", names.join(", "));
-    println!("\n{} passed, {} failed", count.passed, count.failed);
-    Ok(())
+/// `cargo xtask e2e [WORD...]`: the end-to-end tests whose names contain one of the words.
+pub(crate) fn task(words: &[String]) -> Result<()> {
+    ci::named_tests(|test| {
+        let is_named = words.is_empty() || words.iter().any(|word| test.name().contains(word));
+        test.is_end_to_end() && is_named
+    })
 }
 
-/// The server as we publish it, built now unless `QUORATE_BIN` names another.
-pub(crate) fn published_server() -> Result<PathBuf> {
+/// Builds the binary as the README does, without features, and checks that it serves.
+///
+/// All other builds enable the features that tests need, so they would not notice code that depends on one of them.
+pub(crate) fn plain_binary_serves(suite: &Suite, profile: &str) -> Result<()> {
+    cargo(&["build", "--locked", "--profile", profile]).run()?;
+    let directory = if profile == "dev" { "debug" } else { profile };
+    let server = target_dir().join(directory).join("quorate");
+    runner(suite, &server)?.check(vec![suite.test(SMOKE_TEST)?]).map(drop)
+}
+
+/// The server with the profile of our packages, built now unless `QUORATE_BIN` names another.
+///
+/// # Errors
+/// If the build fails.
+pub fn published_server() -> Result<PathBuf> {
     if let Some(path) = variable(SERVER) {
         return Ok(path.into());
     }
@@ -149,27 +149,25 @@ pub(crate) fn differential(args: &[String]) -> Result<()> {
 
 /// Runs a program of the package `e2e` that measures or judges instead of testing.
 pub(crate) fn program(name: &str, args: &[String]) -> Result<()> {
-    let needs_server =
-        !matches!(args.first().map(String::as_str), Some("judge" | "help" | "--help" | "-h"));
-    let server = if needs_server { published_server()? } else { PathBuf::new() };
-    program_with(name, args, &server)
-}
-
-pub(crate) fn program_with(name: &str, args: &[String], server: &Path) -> Result<()> {
-    let command = ["run", "--locked", "--package", PACKAGE, "--bin", name, "--"];
-    cargo(&command).args(args).env(SERVER, server).run()
+    let path = suite::optimized_program(name)?;
+    let task = run::program(&path.to_string_lossy(), &[]).args(args);
+    match args.first().map(String::as_str) {
+        Some("judge" | "help" | "--help" | "-h") => task.run(),
+        _ => task.env(SERVER, published_server()?).run(),
+    }
 }
 
 /// Runs one test with its output, and passes it options as `QUORATE_<OPTION>`.
-fn one(file: &str, test: &str, options: &[(String, String)]) -> Result<()> {
-    let command = ["test", "--locked", "--package", PACKAGE, "--test", file, "--", test];
-    let mut task =
-        cargo(&[&command[..], &["--ignored", "--nocapture", "--test-threads=1"]].concat());
-    task = task.env(SERVER, published_server()?);
+fn one(module: &str, test: &str, options: &[(String, String)]) -> Result<()> {
+    let suite = Suite::full()?;
+    let mut command = suite.test(&format!("e2e::{module}::{test}"))?.command();
+    command.env(SERVER, published_server()?);
     for (name, value) in options {
-        task = task.env(&format!("QUORATE_{}", name.to_uppercase().replace('-', "_")), value);
+        command.env(format!("QUORATE_{}", name.to_uppercase().replace('-', "_")), value);
     }
-    task.run()
+    let status = command.status()?;
+    ensure!(status.success(), "{module}::{test}: {status}");
+    Ok(())
 }
 
 /// Parses `--name value` and `--name=value`.

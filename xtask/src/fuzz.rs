@@ -9,8 +9,8 @@ use std::sync::Mutex;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::ci;
-use crate::run::{Task, cache, cargo, program, target_dir};
+use crate::run::{Task, cache, cores, program, target_dir};
+use crate::suite;
 
 const HELP: &str = "\
 Usage: cargo xtask fuzz [TARGET...] [--seconds N] [--keep]
@@ -58,10 +58,10 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         return Ok(());
     }
     if args.iter().any(|arg| arg == "--list") {
-        return fuzz_crate(&["list"]).run();
+        return fuzz_crate(&["list"])?.run();
     }
     let Options { targets, seconds, keep } = options(args)?;
-    let known: Vec<String> = names(&fuzz_crate(&["list"]).output()?);
+    let known: Vec<String> = names(&fuzz_crate(&["list"])?.output()?);
     if let Some(unknown) = targets.iter().find(|name| !known.contains(name)) {
         bail!("unknown target {unknown:?}; the targets are: {}", known.join(" "));
     }
@@ -73,7 +73,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     let queue = Mutex::new(targets.iter());
     let failed = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
-        for _ in 0..ci::parallel() {
+        for _ in 0..cores() {
             scope.spawn(|| {
                 while let Some(name) = queue.lock().ok().and_then(|mut queue| queue.next()) {
                     if let Err(error) = run_target(name, seconds, keep)
@@ -124,9 +124,8 @@ fn names(list: &str) -> Vec<String> {
 }
 
 /// Returns a command that runs the fuzz crate's own program.
-fn fuzz_crate(args: &[&str]) -> Task {
-    let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
-    cargo(&["run", "--quiet", "--locked", "--package", PACKAGE, "--"]).args(&args)
+fn fuzz_crate(args: &[&str]) -> Result<Task> {
+    Ok(program(&suite::optimized_program(PACKAGE)?.to_string_lossy(), args))
 }
 
 /// Returns a cargo-fuzz command. Prefers the binary that `.ci/run` installs to the one in `PATH`.
@@ -177,7 +176,7 @@ fn search(name: &str, seconds: u64) -> Result<()> {
     let corpus = directory("corpus", name);
     std::fs::create_dir_all(&corpus)?;
     recreate_dir(&directory("artifacts", name))?;
-    fuzz_crate(&["unpack", name, &corpus.to_string_lossy()]).run()?;
+    fuzz_crate(&["unpack", name, &corpus.to_string_lossy()])?.run()?;
     libfuzzer(name, &[&corpus], &flags(name, seconds)).run()
 }
 
@@ -205,7 +204,7 @@ fn minimize_corpus(name: &str) -> Result<()> {
     recreate_dir(&minimal)?;
     libfuzzer(name, &[&minimal, &corpus], &["-merge=1".to_owned(), "-verbosity=0".to_owned()])
         .run()?;
-    fuzz_crate(&["pack", name, &minimal.to_string_lossy()]).run()
+    fuzz_crate(&["pack", name, &minimal.to_string_lossy()])?.run()
 }
 
 /// Prints a replay command for each input that failed.

@@ -1,5 +1,7 @@
 //! What `cargo metadata` says of the workspace, reduced to what the checks need.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, Result};
 use serde_json::Value;
 
@@ -9,6 +11,8 @@ use crate::run::cargo;
 pub(crate) struct Package {
     /// The name of its directory.
     pub(crate) directory: String,
+    /// The path of its directory in the workspace: `crates/raft`.
+    pub(crate) path: String,
     /// Its name, if it may be published.
     pub(crate) published: Option<String>,
     pub(crate) dependencies: Vec<Dependency>,
@@ -39,6 +43,7 @@ fn directory_of(path: &str) -> String {
 pub(crate) fn workspace() -> Result<Vec<Package>> {
     let json = cargo(&["metadata", "--no-deps", "--format-version", "1", "--locked"]).output()?;
     let metadata: Value = serde_json::from_str(&json)?;
+    let root = text(&metadata, "workspace_root")?;
     let mut packages = Vec::new();
     for package in array(&metadata, "packages")? {
         let mut dependencies = Vec::new();
@@ -48,12 +53,43 @@ pub(crate) fn workspace() -> Result<Vec<Package>> {
                 directory: dependency["path"].as_str().map(directory_of),
             });
         }
-        let directory = directory_of(&text(package, "manifest_path")?);
+        let manifest = text(package, "manifest_path")?;
+        let directory = directory_of(&manifest);
+        let path = manifest.trim_start_matches(&root).trim_end_matches("Cargo.toml");
         packages.push(Package {
+            path: path.trim_matches(['/', '\\']).to_owned(),
             published: package["publish"].is_null().then_some(text(package, "name")?),
             directory,
             dependencies,
         });
     }
     Ok(packages)
+}
+
+/// The paths of the packages with these directory names, and of all packages of the workspace that they or their tests use.
+pub(crate) fn paths_of(packages: &[Package], directories: &[&str]) -> Result<Vec<String>> {
+    let mut paths = BTreeSet::new();
+    let mut open = directories.to_vec();
+    while let Some(directory) = open.pop() {
+        let package = packages.iter().find(|package| package.directory == directory);
+        let package = package.with_context(|| format!("there is no crate {directory}"))?;
+        if paths.insert(package.path.clone()) {
+            open.extend(package.dependencies.iter().filter_map(|used| used.directory.as_deref()));
+        }
+    }
+    Ok(paths.into_iter().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_crate_depends_on_the_paths_below_it() {
+        let paths = paths_of(&workspace().unwrap(), &["multiraft"]).unwrap();
+        for path in ["crates/multiraft", "crates/raft", "testing/broken-macros"] {
+            assert!(paths.contains(&path.to_owned()), "{path}: {paths:?}");
+        }
+        assert!(!paths.contains(&"crates/node".to_owned()), "{paths:?}");
+    }
 }

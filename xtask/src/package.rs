@@ -28,6 +28,12 @@ pub(crate) fn run() -> Result<()> {
     result
 }
 
+/// The directory names of the crates that [`run`] packages.
+pub(crate) fn directories() -> Result<Vec<String>> {
+    let published = workspace()?.into_iter().filter(|package| package.published.is_some());
+    Ok(published.map(|package| package.directory).collect())
+}
+
 fn build(project: &Path) -> Result<PathBuf> {
     let names: Vec<String> =
         workspace()?.into_iter().filter_map(|package| package.published).collect();

@@ -1,36 +1,25 @@
 //! Parts of Markdown pages that tasks write: from `<!-- NAME: ... -->` to `<!-- /NAME -->`.
 
-use std::collections::BTreeMap;
-
 use anyhow::{Context, Result};
 
 use crate::run::root;
 
 /// Replaces the part of a page.
-pub(crate) fn replace(page: &str, name: &str, part: &str) -> Result<()> {
+pub fn replace(page: &str, name: &str, part: &str) -> Result<()> {
     let path = root().join(page);
     let old = std::fs::read_to_string(&path).with_context(|| page.to_owned())?;
     let new = replaced(&old, name, part).with_context(|| page.to_owned())?;
     if new != old {
         std::fs::write(&path, new).with_context(|| page.to_owned())?;
-        println!("{page} has changed: commit it");
     }
     Ok(())
 }
 
 /// The text of a part of a page, without its markers.
-pub(crate) fn part(page: &str, name: &str) -> Result<String> {
+pub fn part(page: &str, name: &str) -> Result<String> {
     let text = std::fs::read_to_string(root().join(page)).with_context(|| page.to_owned())?;
     let [_, part, _] = split(&text, name).with_context(|| page.to_owned())?;
     Ok(part.to_owned())
-}
-
-/// The rows of the table in a part of a page, by their first column, without the head.
-pub(crate) fn rows(page: &str, name: &str) -> Result<BTreeMap<String, String>> {
-    let part = part(page, name)?;
-    let rows = part.lines().filter(|line| line.starts_with("| ")).skip(1);
-    let first = |row: &str| row.split('|').nth(1).unwrap_or_default().trim().to_owned();
-    Ok(rows.map(|row| (first(row), row.to_owned())).collect())
 }
 
 fn replaced(page: &str, name: &str, part: &str) -> Result<String> {

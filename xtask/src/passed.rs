@@ -10,8 +10,8 @@ use anyhow::{Context, Result};
 
 use crate::run::{program, target_dir};
 
-/// The hash of the committed files below `paths` (of all files if there are no paths), and whether one has uncommitted
-/// changes.
+/// The hash of the committed files below `paths` (of all files if there are no paths), or `None` if one has
+/// uncommitted changes.
 fn version(paths: &[&str]) -> Result<Option<String>> {
     let changed = program("git", &[&["status", "--porcelain", "--"], paths].concat()).output()?;
     if changed.lines().any(|line| !line.ends_with(".md")) {
@@ -41,16 +41,16 @@ impl Memory {
         Ok(Self { file })
     }
 
-    /// What was noted when the test passed with the files as they are now.
-    pub(crate) fn recall(&self) -> Option<String> {
-        std::fs::read_to_string(self.file.as_ref()?).ok()
+    /// Whether the test has passed with the files as they are now.
+    pub(crate) fn has_passed(&self) -> bool {
+        self.file.as_ref().is_some_and(|file| file.exists())
     }
 
     /// Notes that the test has passed.
-    pub(crate) fn note(&self, text: &str) -> Result<()> {
+    pub(crate) fn note(&self) -> Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
         let directory = file.parent().context("a file without a directory")?;
         std::fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
-        std::fs::write(file, text).with_context(|| file.display().to_string())
+        std::fs::write(file, "").with_context(|| file.display().to_string())
     }
 }

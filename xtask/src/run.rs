@@ -8,14 +8,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-/// The workspace's root: the parent directory of this crate.
+/// The workspace's root: the nearest directory with a lock file above the running package.
 ///
-/// Cargo passes the directory when it runs this program. The directory at build time may have been another clone that
+/// Cargo passes the package's directory when it runs a program. The directory at build time may have been another clone that
 /// shares the build directory.
-pub(crate) fn root() -> PathBuf {
-    let manifest_dir = std::env::var_os("CARGO_MANIFEST_DIR").map(PathBuf::from);
-    let manifest_dir = manifest_dir.unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
-    manifest_dir.parent().map_or_else(|| PathBuf::from("."), Path::to_path_buf)
+pub fn root() -> PathBuf {
+    let package = std::env::var_os("CARGO_MANIFEST_DIR").map(PathBuf::from);
+    let package = package.unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
+    let root = package.ancestors().find(|directory| directory.join("Cargo.lock").exists());
+    root.map_or_else(|| PathBuf::from("."), Path::to_path_buf)
 }
 
 /// The user's cache directory for this project: `$XDG_CACHE_HOME/quorate` or `~/.cache/quorate`.
@@ -32,14 +33,26 @@ pub(crate) fn cache() -> PathBuf {
 }
 
 /// Cargo's build directory: `CARGO_TARGET_DIR`, or `target` in the workspace.
-pub(crate) fn target_dir() -> PathBuf {
+pub fn target_dir() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR")
         .filter(|v| !v.is_empty())
-        .map_or_else(|| root().join("target"), PathBuf::from)
+        .map_or_else(|| root().join("target"), |directory| root().join(directory))
+}
+
+/// The directory that `.ci/install` has created and that contains this file.
+pub fn installed(file: &str) -> Option<PathBuf> {
+    let entries = std::fs::read_dir(cache()).ok()?;
+    let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
+    paths.filter(|path| path.join(file).exists()).max()
+}
+
+/// The number of processors that this process may use.
+pub(crate) fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 /// A command that runs in the workspace's root and shows what it is.
-pub(crate) struct Task {
+pub struct Task {
     command: Command,
 }
 
@@ -59,7 +72,7 @@ pub(crate) fn cargo(args: &[&str]) -> Task {
 }
 
 /// Any other program.
-pub(crate) fn program(name: &str, args: &[&str]) -> Task {
+pub fn program(name: &str, args: &[&str]) -> Task {
     let mut command = Command::new(name);
     command.args(args).current_dir(root());
     Task { command }
@@ -79,8 +92,13 @@ impl Task {
     }
 
     /// Runs it with this process's output; an exit code other than 0 is an error.
-    pub(crate) fn run(mut self) -> Result<()> {
+    pub(crate) fn run(self) -> Result<()> {
         println!("$ {}", self.line());
+        self.run_quietly()
+    }
+
+    /// Like [`Task::run`], but does not print the command. So the standard output is that of the program alone.
+    pub(crate) fn run_quietly(mut self) -> Result<()> {
         let status =
             self.command.status().with_context(|| format!("cannot start: {}", self.line()))?;
         ensure!(status.success(), "{status}: {}", self.line());
@@ -102,7 +120,7 @@ impl Task {
     }
 
     /// Runs it and returns what it printed. An exit code other than 0 is an error.
-    pub(crate) fn output(mut self) -> Result<String> {
+    pub fn output(mut self) -> Result<String> {
         let output = self
             .command
             .stderr(Stdio::inherit())
@@ -123,7 +141,7 @@ impl Task {
 }
 
 /// The CPU time of all finished child processes and their children, where the system reports it.
-pub(crate) fn cpu_time_of_children() -> Option<Duration> {
+pub fn cpu_time_of_children() -> Option<Duration> {
     // Fields 16 and 17 are user and system time in ticks of 10 ms. The second field may contain spaces.
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
     let fields = stat.rsplit(')').next()?.split_whitespace();

@@ -1,275 +1,319 @@
-//! Builds all tests and programs of the workspace once, and runs the tests that a task needs.
+//! Runs tests in parallel, each in a process of its own, and shows the progress.
 //!
-//! Cargo selects features for the packages that one command names. Commands that name different packages therefore
-//! compile the same crates several times. So there is a single command for everything ([`build`]), and the tasks start
-//! the test executables that it reports, in the way cargo does.
-//!
-//! Tests that need other software (etcd, a browser, root) are marked `#[ignore = "needs ..."]`. `cargo test` lists them
-//! as ignored; `cargo xtask e2e` runs them.
+//! A process for each test keeps all cores busy until the end, gives each end-to-end test its own block of ports, and lets
+//! the runner stop a test that hangs. The tests that took longest in the last run start first.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
+use std::fmt::Write as _;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
-use std::sync::Mutex;
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
-use serde_json::Value;
+use anyhow::{Context, Result, ensure};
 
-use crate::run::cargo;
+use crate::run::{cores, cpu_time_of_children, target_dir};
+use crate::suite::{Test, Tier};
 
-/// The features of released binaries.
-pub(crate) const FEATURES: &str = "quorate/bench,quorate/lab";
+/// The longest time without any output.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
+/// How often the runner looks for processes that have ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// A test that takes longer hangs, even on a machine that is ten times slower than ours.
+const TEST_TIME_MAX: Duration = Duration::from_secs(60 * 60);
+/// The length of the table of the slowest tests.
+const SLOWEST_SHOWN: usize = 10;
+/// The runner prints this many lines from the end of a failed test's output.
+const FAILURE_LINES_MAX: usize = 200;
 
-/// Packages and features of the build.
-const SELECTION: &[&str] = &["--workspace", "--locked", "--features", FEATURES];
+/// Environment variables of tests.
+pub(crate) type Environment = Vec<(&'static str, OsString)>;
 
-/// A test executable.
-#[derive(Clone, Debug)]
-pub(crate) struct TestBinary {
-    /// The package without its prefix: `raft`.
-    pub(crate) package: String,
-    /// The library's name, or the name of a file or directory in `tests`.
-    pub(crate) target: String,
-    executable: PathBuf,
-    /// The directory of the package, in which its tests run.
-    directory: PathBuf,
+/// A test that has ended.
+#[derive(Debug)]
+pub(crate) struct Finished<'a> {
+    pub(crate) test: &'a Test,
+    pub(crate) has_passed: bool,
+    /// Its standard output and standard error.
+    pub(crate) output: String,
+    pub(crate) took: Duration,
+    /// The CPU time of the test and of the processes that it has waited for. Zero if the system does not report it.
+    cpu: Duration,
 }
 
-/// What one build of the workspace made.
-#[derive(Debug, Default)]
-pub(crate) struct Built {
-    pub(crate) tests: Vec<TestBinary>,
-    programs: BTreeMap<String, PathBuf>,
-}
-
-impl Built {
-    /// One test executable, by package and target.
-    pub(crate) fn test(&self, package: &str, target: &str) -> Result<TestBinary> {
-        let found = self.tests.iter().find(|test| test.package == package && test.target == target);
-        found.cloned().with_context(|| format!("no test {package}::{target} was built"))
-    }
-
-    /// The executable of a program, such as `quorate`.
-    pub(crate) fn program(&self, name: &str) -> Result<&Path> {
-        self.programs
-            .get(name)
-            .map(PathBuf::as_path)
-            .with_context(|| format!("no program {name} was built"))
+impl Finished<'_> {
+    pub(crate) fn is_one_of(&self, tests: &[&Test]) -> bool {
+        tests.iter().any(|&test| std::ptr::eq(test, self.test))
     }
 }
 
-/// Builds all tests and programs in the development profile.
-pub(crate) fn build() -> Result<Built> {
-    let command = [
-        &["test", "--tests", "--no-run", "--message-format", "json-render-diagnostics"],
-        SELECTION,
-    ]
-    .concat();
-    let messages = cargo(&command).output()?;
-    let mut built = Built::default();
-    for line in messages.lines().filter(|line| line.starts_with('{')) {
-        let message: Value = serde_json::from_str(line)?;
-        let Some(executable) = message["executable"].as_str().map(PathBuf::from) else { continue };
-        let target = message["target"]["name"]
-            .as_str()
-            .context("an executable without a target")?
-            .to_owned();
-        if message["profile"]["test"] != true {
-            built.programs.insert(target, executable);
-            continue;
+/// How to run tests.
+#[derive(Debug)]
+pub(crate) struct Runner {
+    /// How many tests run at the same time.
+    pub(crate) at_once: usize,
+    pub(crate) environment: Environment,
+    pub(crate) time_max: Duration,
+    /// The directory for the output of each test, and for the durations of the last run.
+    pub(crate) directory: PathBuf,
+}
+
+impl Default for Runner {
+    /// One test for each core.
+    fn default() -> Self {
+        Self {
+            at_once: cores(),
+            environment: Environment::new(),
+            time_max: TEST_TIME_MAX,
+            directory: target_dir().join("tests"),
         }
-        let manifest = Path::new(message["manifest_path"].as_str().context("no manifest_path")?);
-        let directory = manifest.parent().context("a manifest without a directory")?.to_owned();
-        let package =
-            package_of(message["package_id"].as_str().context("no package_id")?).to_owned();
-        built.tests.push(TestBinary { package, target, executable, directory });
-    }
-    ensure!(!built.tests.is_empty(), "cargo reported no tests");
-    Ok(built)
-}
-
-/// Runs the examples in the documentation, except for those of the lab's copy of `raft`, which would be the same.
-pub(crate) fn documentation() -> Result<()> {
-    cargo(&[&["test", "--doc", "--quiet", "--exclude", "quorate-lab-raft"], SELECTION].concat())
-        .run()
-}
-
-/// The package's name without its prefix: `raft` in `path+file:///.../crates/raft#quorate-raft@0.1.0`. Cargo leaves the
-/// name out if it is that of the directory: `path+file:///.../xtask#0.1.0`.
-fn package_of(id: &str) -> &str {
-    let (path, package) = id.rsplit_once('#').unwrap_or(("", id));
-    let name = package
-        .split_once('@')
-        .map_or_else(|| path.rsplit('/').next().unwrap_or(path), |(name, _)| name);
-    name.strip_prefix("quorate-").unwrap_or(name)
-}
-
-/// How many tests passed, failed and were ignored.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Count {
-    pub(crate) passed: u64,
-    pub(crate) failed: u64,
-    pub(crate) ignored: u64,
-}
-
-impl Count {
-    /// Adds up all lines such as `test result: ok. 65 passed; 0 failed; 2 ignored; ...`.
-    fn of(output: &str) -> Self {
-        let mut count = Self::default();
-        for line in output.lines().filter_map(|line| line.strip_prefix("test result: ")) {
-            let number = |what: &str| {
-                let before = line.split(what).next().unwrap_or_default().trim_end();
-                before.rsplit(' ').next().and_then(|number| number.parse().ok()).unwrap_or(0)
-            };
-            count.add(Self {
-                passed: number("passed"),
-                failed: number("failed"),
-                ignored: number("ignored"),
-            });
-        }
-        count
-    }
-
-    pub(crate) fn add(&mut self, other: Self) {
-        self.passed += other.passed;
-        self.failed += other.failed;
-        self.ignored += other.ignored;
     }
 }
 
-/// Test executables to run, and how.
-#[derive(Debug, Default)]
-pub(crate) struct Run {
-    /// Arguments of the test runner: filters, `--ignored` and so on.
-    pub(crate) arguments: Vec<String>,
-    pub(crate) environment: Vec<(&'static str, OsString)>,
-    /// How many executables run at the same time.
-    pub(crate) parallel: usize,
-}
-
-/// What happened in several test executables.
-#[derive(Debug, Default)]
-struct Total {
-    count: Count,
-    output: String,
-    failed: Vec<String>,
-}
-
-impl Run {
-    /// Runs all tests, also after a failure. Prints the output of those that fail.
-    pub(crate) fn all(&self, tests: Vec<TestBinary>) -> Result<Count> {
-        let total = self.collect(tests)?;
-        ensure!(total.failed.is_empty(), "failed: {}", total.failed.join(", "));
-        Ok(total.count)
+impl Runner {
+    /// Runs all tests, also after a failure. Returns their number.
+    ///
+    /// # Errors
+    /// If a test has failed.
+    pub(crate) fn check(&self, tests: Vec<&Test>) -> Result<usize> {
+        let finished = self.run(tests, |_| Ok(()))?;
+        all_passed(&finished)?;
+        Ok(finished.len())
     }
 
-    /// Runs all tests. Returns what they printed, and the names of the executables that failed.
-    pub(crate) fn output(&self, tests: Vec<TestBinary>) -> Result<(String, Vec<String>)> {
-        self.collect(tests).map(|total| (total.output, total.failed))
-    }
-
-    fn collect(&self, tests: Vec<TestBinary>) -> Result<Total> {
-        let queue = Mutex::new(tests.into_iter());
-        let total = Mutex::new(Total::default());
-        std::thread::scope(|scope| {
-            for _ in 0..self.parallel.max(1) {
-                scope.spawn(|| {
-                    while let Some(test) = queue.lock().ok().and_then(|mut queue| queue.next()) {
-                        let result = self.one(&test);
-                        let Ok(mut total) = total.lock() else { return };
-                        total.add(&test, result);
-                    }
-                });
+    /// Runs all tests, also after a failure. Calls `on_end` after each test, with the results so far.
+    ///
+    /// # Errors
+    /// If a test cannot be started, or if `on_end` fails. A failed test is no error.
+    pub(crate) fn run<'a>(
+        &self,
+        mut tests: Vec<&'a Test>,
+        mut on_end: impl FnMut(&[Finished<'a>]) -> Result<()>,
+    ) -> Result<Vec<Finished<'a>>> {
+        fs::create_dir_all(&self.directory)
+            .with_context(|| self.directory.display().to_string())?;
+        let durations = Durations::read(&self.directory);
+        tests.sort_by_cached_key(|test| (test.is_alone, Reverse(durations.expected_ms(test))));
+        let total = tests.len();
+        let mut waiting = VecDeque::from(tests);
+        let mut running: Vec<Running<'a>> = Vec::new();
+        let mut finished = Vec::new();
+        let mut reported = Instant::now();
+        while finished.len() < total {
+            while let Some(&test) = waiting.front()
+                && self.has_place_for(test, &running)
+            {
+                waiting.pop_front();
+                running.push(self.start(test)?);
             }
-        });
-        total.into_inner().map_err(|_| anyhow::anyhow!("a thread that ran tests panicked"))
+            std::thread::sleep(POLL_INTERVAL);
+            for mut process in std::mem::take(&mut running) {
+                match process.poll(self.time_max)? {
+                    Some(result) => {
+                        finished.push(result);
+                        on_end(&finished)?;
+                    }
+                    None => running.push(process),
+                }
+            }
+            if reported.elapsed() >= PROGRESS_INTERVAL {
+                reported = Instant::now();
+                println!("{}", progress(&finished, total, &running));
+            }
+        }
+        print_slowest(&finished);
+        Durations::update(&self.directory, &finished)?;
+        Ok(finished)
     }
 
-    fn one(&self, test: &TestBinary) -> Result<(Output, Duration)> {
-        let begun = Instant::now();
-        let output = Command::new(&test.executable)
-            .args(&self.arguments)
-            .current_dir(&test.directory)
-            .env("CARGO_MANIFEST_DIR", &test.directory)
+    fn has_place_for(&self, test: &Test, running: &[Running<'_>]) -> bool {
+        let is_shared = !test.is_alone && running.iter().all(|other| !other.test.is_alone);
+        running.is_empty() || (is_shared && running.len() < self.at_once)
+    }
+
+    fn start<'a>(&self, test: &'a Test) -> Result<Running<'a>> {
+        // A file, because a pipe would stay open as long as any process that the test has left behind.
+        let log = self.directory.join(format!("{}.log", test.name().replace("::", ".")));
+        let file = File::create(&log).with_context(|| log.display().to_string())?;
+        let child = test
+            .command()
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
-            .output()
-            .with_context(|| test.executable.display().to_string())?;
-        Ok((output, begun.elapsed()))
+            .stdout(file.try_clone()?)
+            .stderr(file)
+            .spawn()
+            .with_context(|| format!("cannot start {}", test.name()))?;
+        Ok(Running { test, child, log, begun: Instant::now() })
     }
 }
 
-impl Total {
-    fn add(&mut self, test: &TestBinary, result: Result<(Output, Duration)>) {
-        let name = format!("{}::{}", test.package, test.target);
-        let (output, took) = match result {
-            Ok(result) => result,
-            Err(error) => {
-                println!("{name}: {error:#}");
-                self.failed.push(name);
-                return;
+/// Fails with the names of the tests that have failed.
+pub(crate) fn all_passed<'a, 'b: 'a>(
+    finished: impl IntoIterator<Item = &'a Finished<'b>>,
+) -> Result<()> {
+    let failed = finished.into_iter().filter(|result| !result.has_passed);
+    let names: Vec<String> = failed.map(|result| result.test.name()).collect();
+    ensure!(
+        names.is_empty(),
+        "these tests have failed; `cargo xtask test NAME` repeats one:\n  {}",
+        names.join("\n  ")
+    );
+    Ok(())
+}
+
+/// The process of a test. Dropping it kills the process.
+struct Running<'a> {
+    test: &'a Test,
+    child: Child,
+    log: PathBuf,
+    begun: Instant,
+}
+
+impl<'a> Running<'a> {
+    /// Returns the result if the test has ended. Prints the output of a failure.
+    fn poll(&mut self, time_max: Duration) -> Result<Option<Finished<'a>>> {
+        let took = self.begun.elapsed();
+        let is_overdue = took > time_max;
+        if is_overdue {
+            self.child.kill()?;
+        }
+        // The system adds the CPU time of a child when its parent collects the exit status.
+        let cpu_before = cpu_time_of_children().unwrap_or_default();
+        let Some(status) = self.child.try_wait()? else { return Ok(None) };
+        let cpu = cpu_time_of_children().unwrap_or_default().saturating_sub(cpu_before);
+        let output = String::from_utf8_lossy(&fs::read(&self.log)?).into_owned();
+        // An executable also succeeds if it has no test with this name.
+        let has_passed = status.success() && output.contains("test result: ok. 1 passed");
+        if !has_passed {
+            let why = if is_overdue { "it hangs".to_owned() } else { status.to_string() };
+            println!("\nFAILED {} after {} s: {why}", self.test.name(), took.as_secs());
+            let skipped = output.lines().count().saturating_sub(FAILURE_LINES_MAX);
+            for line in output.lines().skip(skipped) {
+                println!("{line}");
             }
+            println!("The whole output is in {}\n", self.log.display());
+        }
+        Ok(Some(Finished { test: self.test, has_passed, output, took, cpu }))
+    }
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        let _may_have_ended = self.child.kill().and_then(|()| self.child.wait());
+    }
+}
+
+/// One line with the counts, and the test that has been running longest.
+fn progress(finished: &[Finished<'_>], total: usize, running: &[Running<'_>]) -> String {
+    let failed = finished.iter().filter(|result| !result.has_passed).count();
+    let mut line = format!("{} of {total} tests, {failed} failed", finished.len());
+    if let Some(oldest) = running.first() {
+        let seconds = oldest.begun.elapsed().as_secs();
+        let _infallible = write!(line, "; {seconds} s in {}", oldest.test.name());
+    }
+    line
+}
+
+fn print_slowest(finished: &[Finished<'_>]) {
+    let mut slow: Vec<_> = finished.iter().filter(|result| result.took.as_secs() > 0).collect();
+    slow.sort_by_key(|result| Reverse(result.took));
+    if !slow.is_empty() {
+        println!("{:>8} {:>8}  slowest tests", "seconds", "CPU s");
+    }
+    for Finished { test, took, cpu, .. } in slow.into_iter().take(SLOWEST_SHOWN) {
+        println!("{:>8} {:>8}  {}", took.as_secs(), cpu.as_secs(), test.name());
+    }
+    let passed = finished.iter().filter(|result| result.has_passed).count();
+    println!("{passed} passed, {} failed", finished.len() - passed);
+}
+
+/// The time and the CPU time of each test in its last run, in milliseconds.
+struct Durations(BTreeMap<String, (u128, u128)>);
+
+impl Durations {
+    const FILE: &str = "durations.tsv";
+
+    /// A missing or damaged file only makes the order worse.
+    fn read(directory: &Path) -> Self {
+        let text = fs::read_to_string(directory.join(Self::FILE)).unwrap_or_default();
+        let row = |line: &str| {
+            let mut fields = line.split('\t');
+            let times = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+            Some((fields.next()?.to_owned(), times))
         };
-        let text = String::from_utf8_lossy(&output.stdout);
-        let count = Count::of(&text);
-        self.count.add(count);
-        self.output.push_str(&text);
-        if output.status.success() {
-            report(&name, count, took);
-        } else {
-            println!(
-                "\n{name}: {}\n{text}\n{}",
-                output.status,
-                String::from_utf8_lossy(&output.stderr)
-            );
-            self.failed.push(name);
+        Self(text.lines().filter_map(row).collect())
+    }
+
+    fn expected_ms(&self, test: &Test) -> u128 {
+        match self.0.get(&test.name()) {
+            Some(&(took_ms, _)) => took_ms,
+            None if test.tier == Tier::Test => 0,
+            None => u128::MAX,
         }
     }
-}
 
-/// One line for a test executable that succeeded, unless it had nothing to do.
-fn report(name: &str, count: Count, took: Duration) {
-    if count != Count::default() {
-        let Count { passed, ignored, .. } = count;
-        println!(
-            "{name:<30} {passed:>4} passed {ignored:>4} ignored {:>7.1} s",
-            took.as_secs_f64()
-        );
+    fn update(directory: &Path, finished: &[Finished<'_>]) -> Result<()> {
+        let Self(mut rows) = Self::read(directory);
+        for Finished { test, took, cpu, .. } in finished {
+            rows.insert(test.name(), (took.as_millis(), cpu.as_millis()));
+        }
+        let mut text = String::new();
+        for (name, (took_ms, cpu_ms)) in rows {
+            writeln!(text, "{took_ms}\t{cpu_ms}\t{name}")?;
+        }
+        Ok(fs::write(directory.join(Self::FILE), text)?)
     }
 }
 
-/// The tests of the named packages or targets; all if there are no names.
-pub(crate) fn select(tests: &[TestBinary], names: &[&str]) -> Result<Vec<TestBinary>> {
-    let wanted = |test: &&TestBinary| {
-        names.is_empty()
-            || names.contains(&test.package.as_str())
-            || names.contains(&test.target.as_str())
-    };
-    let selected: Vec<TestBinary> = tests.iter().filter(wanted).cloned().collect();
-    if selected.is_empty() {
-        bail!("no tests in {}", names.join(", "));
-    }
-    Ok(selected)
-}
-
-#[cfg(test)]
+#[cfg(all(test, unix))]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
 
-    #[test]
-    fn packages_are_found_in_their_ids() {
-        assert_eq!(package_of("path+file:///x/crates/raft#quorate-raft@0.1.0"), "raft");
-        assert_eq!(package_of("path+file:///x/crates/cli#quorate@0.1.0"), "quorate");
-        assert_eq!(package_of("path+file:///x/xtask#0.1.0"), "xtask");
+    /// Behaves like a test executable. The second argument is the name of the test.
+    const SCRIPT: &str = r#"#!/bin/sh
+touch "$2.running"
+case $2 in
+    fails) echo 'test result: FAILED'; exit 101 ;;
+    missing) echo 'test result: ok. 0 passed'; exit ;;
+    hangs) exec sleep 1000 ;;
+    ping) touch ping; until [ -e pong ]; do sleep 0.01; done ;;
+    pong) touch pong; until [ -e ping ]; do sleep 0.01; done ;;
+    alone*) sleep 0.1; [ "$(echo *.running)" = "$2.running" ] || exit 1 ;;
+esac
+rm "$2.running"
+echo 'test result: ok. 1 passed'
+"#;
+
+    /// Runs the script for each name, and returns the names that have failed.
+    fn failures(names: &[&str], time_max: Duration) -> Vec<String> {
+        let directory = std::env::temp_dir().join(format!("runner-{}", std::process::id()));
+        fs::create_dir_all(&directory).unwrap();
+        let script = directory.join("script");
+        fs::write(&script, SCRIPT).unwrap();
+        fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+        let test = |name: &&str| Test::of_script(&script, name, name.starts_with("alone"));
+        let tests: Vec<Test> = names.iter().map(test).collect();
+        let runner = Runner { at_once: 2, time_max, directory, environment: Environment::new() };
+        let finished = runner.run(tests.iter().collect(), |_| Ok(())).unwrap();
+        fs::remove_dir_all(&runner.directory).unwrap();
+        assert_eq!(finished.len(), names.len());
+        let failed = finished.iter().filter(|result| !result.has_passed);
+        let mut failed: Vec<String> = failed.map(|result| result.test.name()).collect();
+        failed.sort();
+        failed
     }
 
+    /// One function, because a thread cannot start a script while another thread's child inherits it as an open file.
     #[test]
-    fn results_are_added() {
-        let output = "running 2 tests\n\
-            test result: ok. 65 passed; 0 failed; 2 ignored; 0 measured; 0 filtered out\n\
-            test result: FAILED. 1 passed; 3 failed; 0 ignored; 0 measured; 0 filtered out";
-        assert_eq!(Count::of(output), Count { passed: 66, failed: 3, ignored: 2 });
+    fn tests_run_together_or_alone_and_every_failure_is_reported() {
+        let patience = Duration::from_secs(120);
+        assert!(failures(&["alone_1", "ping", "pong", "alone_2"], patience).is_empty());
+        let failed = failures(&["fails", "passes", "missing"], patience);
+        assert_eq!(failed, ["script::fails", "script::missing"]);
+        assert_eq!(failures(&["hangs"], Duration::from_millis(10)), ["script::hangs"]);
     }
 }

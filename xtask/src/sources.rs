@@ -1,9 +1,8 @@
-//! Three rules for source files and pages.
+//! Two rules for source files.
 //!
 //! - A file has at most [`LINES_MAX`] lines. About 500 is the goal.
 //! - The crates below `node` are deterministic: their code uses no clock, no thread, no randomness without a seed, and
 //!   does not iterate over hash maps. This does not apply to tests. Exceptions are listed here with a reason.
-//! - The results of `cargo xtask compare` in README.md and docs/measurements/comparison.md are not edited by hand.
 //!
 //! The scan works on tokens, not on types. It finds slips, not intent.
 
@@ -69,7 +68,6 @@ pub(crate) fn check() -> Result<()> {
     if !faults.is_empty() {
         bail!("{}", faults.join("\n"));
     }
-    crate::compare::check()?;
     println!("{} files, {scanned} of them of deterministic crates", files.len());
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! `cargo xtask variants`: whether our checkers catch known mistakes.
 //!
-//! The crate `broken` explains how a comment describes a mistake. Each crate with such comments has a test named
-//! [`TEST`], which searches for a seed that reveals each of its variants. This task runs all of them and prints one table.
+//! The crate `broken` explains how a comment describes a mistake. Each crate with such comments has a test or a
+//! module named [`TEST`], which searches for a seed that reveals each of its variants. This task runs all of them and prints one table.
 //! It fails if a checker misses a variant, if no test searches for a described variant, and if a known mistake of
 //! docs/internals/verification.md has no variant.
 
@@ -10,9 +10,10 @@ use std::fmt::Write as _;
 
 use anyhow::{Context, Result, bail, ensure};
 
+use crate::page;
 use crate::run::{program, root};
-use crate::runner::{Built, Run};
-use crate::{ci, page};
+use crate::runner::{self, Runner};
+use crate::suite::{Suite, Test};
 
 const TEST: &str = "every_variant_is_caught";
 const COMMENT: &str = "// broken ";
@@ -59,19 +60,21 @@ impl Row {
     }
 }
 
+/// Whether a test searches for broken variants. The lab's own tests search for the mistakes of its protocols.
+pub(crate) fn is_search(test: &Test) -> bool {
+    test.name().contains(TEST) && !test.package().starts_with("lab")
+}
+
 /// Runs all searches. With `write`, the table in docs/internals/verification.md is replaced. Returns the number of variants.
-pub(crate) fn run(built: &Built, write: bool) -> Result<usize> {
-    let arguments = ["--nocapture", "--test-threads=1", TEST].map(str::to_owned).to_vec();
-    let run = Run { arguments, parallel: ci::parallel(), ..Run::default() };
-    // The lab's own tests search for the mistakes of its protocols.
-    let tests = built.tests.iter().filter(|test| !ci::LAB.contains(&test.package.as_str()));
-    let (output, failed) = run.output(tests.cloned().collect())?;
+pub(crate) fn run(suite: &Suite, write: bool) -> Result<usize> {
+    let finished = Runner::default().run(suite.select(is_search), |_| Ok(()))?;
+    let lines = finished.iter().flat_map(|result| result.output.lines());
     let mut rows: Vec<Row> =
-        output.lines().map(Row::parse).filter_map(Result::transpose).collect::<Result<_>>()?;
-    rows.sort_by_key(|row| row.mistake.unwrap_or(u8::MAX));
+        lines.map(Row::parse).filter_map(Result::transpose).collect::<Result<_>>()?;
+    rows.sort_by_key(|row| (row.mistake.unwrap_or(u8::MAX), row.harness.clone(), row.name.clone()));
     println!("{}", table(&rows));
     check(&rows, &described()?)?;
-    ensure!(failed.is_empty(), "failed without a mistake: {}", failed.join(", "));
+    runner::all_passed(&finished)?;
     if write {
         page::replace(PAGE, "variants", &table(&rows))?;
     }
@@ -83,7 +86,7 @@ pub(crate) fn run(built: &Built, write: bool) -> Result<usize> {
 /// The names of all variants that comments in the sources describe.
 fn described() -> Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
-    for file in program("git", &["ls-files", "crates/*.rs"]).output()?.lines() {
+    for file in program("git", &["ls-files", "crates/*.rs", "testing/sim/*.rs"]).output()?.lines() {
         let Ok(text) = std::fs::read_to_string(root().join(file)) else { continue };
         let comments = text.lines().filter_map(|line| line.trim_start().strip_prefix(COMMENT));
         names.extend(comments.filter_map(|comment| Some(comment.split_once(": ")?.0.to_owned())));

@@ -122,6 +122,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow without optimization"]
     fn buffer_stays_small_if_the_reader_never_catches_up() {
         let mut output = Output::default();
         output.tail().extend_from_slice(&[0; 50_000]);

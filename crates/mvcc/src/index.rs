@@ -221,6 +221,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow without optimization"]
     fn threads_that_link_the_same_nodes_lose_none() {
         const KEYS: u32 = 100_000;
         let (index, added) = (Index::new(10), Link::default());

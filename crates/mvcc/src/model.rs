@@ -27,6 +27,7 @@ fn run(seed: u64) -> Coverage {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn random_histories_match_the_model() {
     let mut coverage = Coverage::default();
     let seeds = std::env::var("QUORATE_SEEDS").map_or(SEEDS, |seeds| seeds.parse().unwrap());
@@ -37,6 +38,7 @@ fn random_histories_match_the_model() {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn every_variant_is_caught() {
     let mut search = Search::new("mvcc");
     for (name, mistake) in [

@@ -4,7 +4,7 @@
 //! `cargo run -p quorate-server --example in_memory -- http://127.0.0.1:12420`
 
 #[expect(dead_code, reason = "shared with the tests, which use all items")]
-#[path = "../tests/support/mod.rs"]
+#[path = "../tests/suite/support/mod.rs"]
 mod support;
 
 use std::io::Read as _;

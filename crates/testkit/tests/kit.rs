@@ -52,6 +52,7 @@ impl Workload for Jobs {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn the_driver_keeps_its_promises() {
     let report = check_state_machine::<Jobs>(seeds()).unwrap();
     println!("{report:?}");
@@ -63,6 +64,7 @@ fn the_driver_keeps_its_promises() {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn mistakes_of_a_state_machine_and_of_the_driver_are_found() {
     for (variant, rule) in [
         ("TakesAnyJob", "deterministic"),

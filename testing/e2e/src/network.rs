@@ -9,15 +9,18 @@ use crate::server::Settings;
 /// This variable is set in the process that runs inside of the namespace.
 const INSIDE: &str = "QUORATE_NETWORK_INSIDE";
 
-/// Runs a scenario in a new network namespace. For this, it starts the test program again with only the test `name`.
+/// Runs a scenario in a new network namespace. For this, it starts the test program again with only the calling test.
 ///
 /// # Panics
 /// If the scenario fails.
-pub fn in_own_network(name: &str, scenario: impl FnOnce() -> Result<()>) {
+pub fn in_own_network(scenario: impl FnOnce() -> Result<()>) {
     if std::env::var_os(INSIDE).is_some() {
         call("ip", "link set lo up");
         return crate::shell::check(scenario());
     }
+    // The test harness gives each test a thread with its name.
+    let thread = std::thread::current();
+    let name = thread.name().expect("the thread of a test");
     let program = std::env::current_exe().expect("the path of this program");
     let output = Command::new("unshare")
         .args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc", "--"])

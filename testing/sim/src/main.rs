@@ -17,6 +17,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const HELP: &str = "\
 Usage: quorate-sim COMMAND
 
+`cargo xtask sim COMMAND` builds this program with optimization, and runs it.
+
   run [--first N] [--seeds N] [--jobs N] [--keep-going]
                                 runs many seeds and stops at the first violation of a rule
   replay SEED|FILE [--all]      runs a seed, or the plan in a file, and prints its story; --all: with all messages
@@ -169,7 +171,7 @@ fn report(batch: &Batch, results: &Results, flag: &str) -> bool {
     }
     for (seed, violation) in &results.violations {
         println!(
-            "seed {seed}: {violation}\nquorate-sim replay {seed}{flag}; quorate-sim shrink {seed}{flag}"
+            "seed {seed}: {violation}\ncargo xtask sim replay {seed}{flag}; cargo xtask sim shrink {seed}{flag}"
         );
     }
     #[expect(clippy::cast_precision_loss, reason = "precise enough for a report")]

@@ -308,6 +308,7 @@ fn run_model(seed: u64) {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn flow_control_follows_the_model() {
     (0..200).for_each(run_model);
 }

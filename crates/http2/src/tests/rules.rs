@@ -448,6 +448,7 @@ fn invalid_stream_windows_are_errors() {
 
 /// A response of a hundred megabytes must not delay a small response.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn streams_take_turns() {
     let mut test = TestConnection::new(Config { output_bytes_max: 20_000, ..config() });
     test.send(&settings(&[(frame::SETTING_INITIAL_WINDOW_SIZE, 1 << 30)]));

@@ -253,6 +253,7 @@ fn a_store_without_a_connection_to_the_leader_rarely_campaigns() {
 /// One follower has not reached the leader for a long time, and therefore rarely campaigns. If the leader fails, the
 /// other follower replaces it without delay.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_failed_leader_is_replaced_soon_although_one_store_rarely_campaigns() {
     let mut cluster = Cluster::new();
     let (leader, [disconnected, _]) = cluster.roles();
@@ -356,6 +357,7 @@ fn leaders_are_distributed_evenly_after_a_start() {
 /// enough for about 3,000 elections per second. Without a limit of concurrent elections, repeated campaigns would
 /// overload the stores permanently, and they would even miss each other's heartbeats.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_store_limits_concurrent_elections() {
     const RANGES: usize = 10_000;
     let mut cluster = Cluster::with_ranges(RANGES as u64);
@@ -370,6 +372,7 @@ fn a_store_limits_concurrent_elections() {
 /// On slow machines, elections take only as long as their messages need: 23 messages per range, and as many again for
 /// those that wait in queues when the last range gets its leader.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn slow_machines_do_no_unnecessary_work() {
     for (capacity, ranges) in [(20, 3_000), (5, 3_000), (2, 1_000)] {
         let mut cluster = Cluster::with_ranges(ranges);
@@ -384,6 +387,7 @@ fn slow_machines_do_no_unnecessary_work() {
 /// A store fails, and the others are so slow that the second voter of a range campaigns before the first one is done.
 /// If both become candidates, neither wins. They must retry without waiting for an election timeout.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn slow_machines_replace_failed_leaders_soon() {
     const RANGES: usize = 10_000;
     let mut cluster = Cluster::with_ranges(RANGES as u64);
@@ -468,6 +472,7 @@ fn a_failed_connection_does_not_wake_idle_ranges() {
 
 /// There was no quorum for a while. When it returns, both remaining stores campaign for all ranges at the same time.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn thousands_of_ranges_get_leaders_soon_after_a_quorum_returns() {
     const RANGES: usize = 10_000;
     let mut cluster = Cluster::with_ranges(RANGES as u64);

@@ -734,6 +734,7 @@ const KINDS: [&str; 23] = [
 ];
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_range_has_at_most_one_lease_holder() {
     let first = number("GROUPS_FIRST_SEED", 1);
     let count = number("GROUPS_SEEDS", 30);
@@ -751,6 +752,7 @@ fn a_range_has_at_most_one_lease_holder() {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn every_variant_is_caught() {
     let mut search = Search::new("store groups");
     // `Cluster::lease` contains this mistake of a driver.

@@ -535,6 +535,7 @@ const KINDS: [&str; 15] = [
 ];
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn no_store_relies_on_withdrawn_support() {
     let first = number("LIVENESS_FIRST_SEED", 1);
     let count = number("LIVENESS_SEEDS", 200);
@@ -550,6 +551,7 @@ fn no_store_relies_on_withdrawn_support() {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn every_variant_is_caught() {
     let mut search = Search::new("multiraft");
     for (name, mistake) in [

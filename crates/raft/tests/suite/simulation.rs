@@ -34,6 +34,7 @@ fn setting(name: &str, default: u64) -> u64 {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn every_property_holds_in_every_seed() {
     let first = setting("RAFT_FIRST_SEED", 1);
     let seeds = setting("RAFT_SEEDS", 200);

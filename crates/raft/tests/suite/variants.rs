@@ -120,6 +120,7 @@ fn stale_acknowledgement(_: u64) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn every_variant_is_caught() {
     let mut search = Search::new("raft");
     for &(name, mistake, seeds, adapt) in VARIANTS {

@@ -31,6 +31,7 @@ fn open(disk: &SimDisk) -> Result<Tested> {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn the_engine_conforms() {
     let root = tempfile::tempdir().unwrap();
     let real = |dir: &Path| LsmEngine::open(RealDisk, dir, EngineOptions::default()).unwrap();
@@ -220,17 +221,19 @@ fn compare(seed: u64) {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn the_engine_matches_its_model_under_faults() {
     (0..20).for_each(compare);
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "night: takes minutes"]
 fn the_engine_matches_its_model_with_many_seeds() {
     (20..1000).for_each(compare);
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn every_variant_is_caught() {
     let mut search = Search::new("storage");
     for name in [
@@ -260,6 +263,7 @@ fn keys_of_any_length_keep_their_order() {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_writer_that_never_merges_cannot_pile_up_runs() {
     let engine = open(&SimDisk::new(5)).unwrap();
     for batch in 0..500 {

@@ -32,6 +32,7 @@ fn rounds(run: &Run) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn no_rule_breaks_in_a_thousand_seeds() {
     for n in [3, 4, 5, 7] {
         clean("ben-or", &Setup { n, ..Setup::default() }, 1_000);

@@ -67,6 +67,7 @@ fn a_refusal_does_not_count_as_an_answer() {
 /// Every message takes one millisecond, and nothing else takes any time. So the latency is the number of rounds,
 /// whichever process leads or responds.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn latency_is_measured_at_the_process_that_received_the_request() {
     let at_once = Setup { knobs: [("write_us".to_owned(), 0)].into(), ..Setup::default() };
     let mut seen = BTreeSet::new();
@@ -148,6 +149,7 @@ fn acts_on_missing_processes_are_left_out() {
 /// A generated script of any protocol can run on all others. If a rule breaks, the row names the faults that the
 /// protocol does not tolerate. Requests that are not in the script do not count.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn every_script_can_run_on_every_protocol() {
     let all =
         PROTOCOLS.iter().filter(|one| one.about().operations.iter().any(|op| op.name == "write"));

@@ -14,6 +14,7 @@ use lab::trace::KEYFRAME_EVENTS;
 use crate::support::{example, subject};
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_run_depends_only_on_its_data() {
     for subject in PROTOCOLS {
         for seed in 0..20 {
@@ -165,6 +166,7 @@ fn one_script_runs_on_several_protocols_side_by_side() {
 
 /// A trace of 100,000 events can be recorded, with keyframes for seeking.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_long_run_is_recorded_completely() {
     let mut run = example("paxos", "duel");
     run.script.end = End { events: 100_000, at_us: 600_000_000 };

@@ -33,6 +33,7 @@ fn attacked(stages: usize) -> (Ending, Certificate) {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn the_adversary_prevents_paxos_from_deciding_for_a_thousand_stages() {
     let (ending, certificate) = attacked(1_000);
     assert_eq!(Ending::Undecided, ending);
@@ -51,6 +52,7 @@ fn the_adversary_prevents_paxos_from_deciding_for_a_thousand_stages() {
 /// Ben-Or's protocol has no leader and no ballots, only rounds in which all processes do the same. The adversary
 /// knows all coins in advance, so the protocol is deterministic for it.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn the_adversary_prevents_ben_or_from_deciding_if_it_knows_the_coins() {
     let bounds = Bounds { stages: 1_000, configurations: 20_000 };
     let attack = lab::flp::attack("ben-or", bounds).unwrap();

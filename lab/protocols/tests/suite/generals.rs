@@ -102,6 +102,7 @@ fn the_number_of_signed_messages_is_the_square_of_the_lieutenants() {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn no_rule_breaks_in_a_thousand_seeds() {
     clean("generals-oral", &Setup::default(), 1_000);
     clean("generals-signed", &Setup::default(), 1_000);

@@ -25,6 +25,7 @@ fn slots_agree_with_redis() {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn no_rule_breaks_in_a_thousand_seeds() {
     clean("gossip", &Setup::default(), 1_000);
     clean("gossip", &Setup { n: 9, ..Setup::default() }, 100);

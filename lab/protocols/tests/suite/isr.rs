@@ -31,6 +31,7 @@ fn responses(run: &Run) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn no_rule_breaks_in_a_thousand_seeds() {
     clean("isr", &Setup::default(), 1_000);
     clean("isr", &Setup { n: 2, ..Setup::default() }, 500);
@@ -39,12 +40,14 @@ fn no_rule_breaks_in_a_thousand_seeds() {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn every_variant_is_caught() {
     // If an in-sync replica lacks committed records, these rules break as well. See below.
     variants_are_caught("isr", &["committed-once", "ends-when-calm"]);
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_broken_mechanism_finally_causes_loss_and_divergence() {
     for (variant, rule, seeds) in [
         ("truncate-by-high-watermark", "acknowledged-survives", 1_000),
@@ -139,7 +142,7 @@ fn an_unclean_election_loses_acknowledged_records_and_a_clean_one_waits() {
 
 /// The same thousand seeds, with unclean elections and without them.
 #[test]
-#[ignore = "takes minutes: cargo xtask e2e"]
+#[ignore = "night: takes minutes"]
 fn acknowledged_records_are_lost_only_with_unclean_elections() {
     let mut setup = lab::check::setup_of(subject("isr"), "unclean-election").unwrap();
     setup.watched.insert("acknowledged-survives".to_owned());

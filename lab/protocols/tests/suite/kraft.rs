@@ -29,6 +29,7 @@ fn notes(run: &Run) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn no_rule_breaks_in_a_thousand_seeds() {
     clean("kraft", &Setup::default(), 1_000);
     let knobs = [("fetch_max".to_owned(), 1)].into();
@@ -37,6 +38,7 @@ fn no_rule_breaks_in_a_thousand_seeds() {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn every_variant_is_caught() {
     variants_are_caught(
         "kraft",
@@ -51,7 +53,7 @@ fn every_variant_is_caught() {
 /// If the rules of the mechanism do not end the run, the properties of Raft's figure 3 break in the end. The only
 /// exception is the second one, which no variant breaks.
 #[test]
-#[ignore = "takes minutes: cargo xtask e2e"]
+#[ignore = "night: takes minutes"]
 fn a_broken_mechanism_finally_breaks_the_properties_of_raft() {
     for (variant, rule, seeds) in [
         ("forget-vote", "election-safety", 2_000),

@@ -65,18 +65,20 @@ fn check_extremes(seeds: u64) {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn extreme_settings_break_no_rule() {
     check_extremes(1);
 }
 
 #[test]
-#[ignore = "takes minutes: cargo xtask e2e"]
+#[ignore = "night: takes minutes"]
 fn extreme_settings_break_no_rule_in_many_seeds() {
     check_extremes(100);
 }
 
 /// With these settings, the protocols need more time to recover than with their defaults.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn slow_protocols_have_enough_time_to_recover() {
     for (name, n, knob, value) in [
         ("pbft", 7, "checkpoint", 1),

@@ -14,7 +14,7 @@ const WITHOUT_RESPONSES: &[&str] = &["generals-oral", "generals-signed", "wait-f
 const MAY_LOSE: &str = "gossip";
 
 #[test]
-#[ignore = "takes minutes: cargo xtask e2e"]
+#[ignore = "night: takes minutes"]
 fn correct_protocols_lose_no_acknowledged_write() {
     const SEEDS: u64 = 300;
     for &subject in registry::PROTOCOLS {
@@ -37,6 +37,7 @@ fn correct_protocols_lose_no_acknowledged_write() {
 
 /// The only rule that can end these runs is checked at their end, so the broken variant has its full effect.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn writes_lost_by_broken_variants_are_counted() {
     let variants = [
         // This needs a crash between the acknowledgement and the write.
@@ -74,6 +75,7 @@ fn writes_lost_by_broken_variants_are_counted() {
 
 /// Compares a broken variant with the correct protocol, in a run in which the variant loses writes.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_comparison_counts_lost_writes() {
     let raft = subject("raft");
     let watched = ["ends-when-calm".to_owned()].into();

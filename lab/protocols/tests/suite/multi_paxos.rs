@@ -37,12 +37,14 @@ fn disks(simulation: &Simulation<Multi>) -> Vec<&Disk> {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn no_rule_breaks_in_a_thousand_seeds() {
     clean("multi-paxos", &Setup::default(), 1_000);
     clean("multi-paxos", &Setup { n: 3, ..Setup::default() }, 1_000);
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn no_rule_breaks_with_other_settings() {
     for n in [1, 2, 4, 9] {
         clean("multi-paxos", &Setup { n, ..Setup::default() }, 100);
@@ -56,6 +58,7 @@ fn no_rule_breaks_with_other_settings() {
 
 /// Checks that generated runs cover the interesting cases. Otherwise, the tests above would mean little.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn generated_runs_change_leaders_fill_gaps_and_send_snapshots() {
     let subject = TypedSubject::<Multi>::new();
     let [mut leaders, mut gaps, mut snapshots, mut answered] = [0_usize; 4];
@@ -89,6 +92,7 @@ fn setup(seed: u64) -> Setup {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn every_variant_is_caught() {
     variants_are_caught(
         "multi-paxos",
@@ -104,6 +108,7 @@ fn every_variant_is_caught() {
 
 /// Without the rules of the mechanism, these promises break.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_broken_mechanism_finally_breaks_a_promise() {
     for (variant, rule) in [
         ("commonest-value", "chosen-once"),

@@ -19,6 +19,7 @@ fn learned(run: &Run) -> Vec<Option<Value>> {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn no_rule_breaks_in_a_thousand_seeds() {
     clean("paxos", &Setup::default(), 1_000);
     clean("paxos", &Setup { n: 3, ..Setup::default() }, 1_000);

@@ -25,12 +25,13 @@ fn latencies(run: &Run) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn no_rule_breaks_in_a_thousand_seeds_with_f_traitors() {
     clean("pbft", &Setup::default(), 1_000);
 }
 
 #[test]
-#[ignore = "takes minutes: cargo xtask e2e"]
+#[ignore = "night: takes minutes"]
 fn no_rule_breaks_with_up_to_three_traitors_of_up_to_ten() {
     clean("pbft", &Setup { n: 7, ..Setup::default() }, 150);
     clean("pbft", &Setup { n: 10, ..Setup::default() }, 50);
@@ -40,12 +41,14 @@ fn no_rule_breaks_with_up_to_three_traitors_of_up_to_ten() {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn no_rule_breaks_with_a_checkpoint_after_every_request() {
     let knobs = [("checkpoint".to_owned(), 1)];
     clean("pbft", &Setup { knobs: knobs.into(), ..Setup::default() }, 300);
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn every_variant_is_caught() {
     variants_are_caught("pbft", &[]);
 }
@@ -141,6 +144,7 @@ fn a_client_does_not_accept_a_single_reply() {
 
 /// Without the rules of the mechanism, loyal replicas diverge in the end.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_broken_mechanism_finally_causes_divergence() {
     for variant in [
         "small-quorum",
@@ -163,6 +167,7 @@ fn a_broken_mechanism_finally_causes_divergence() {
 
 /// Each request is executed exactly once, even if links lose and duplicate messages.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn every_request_takes_effect_exactly_once() {
     let network = Network {
         drop_per_mille: 100,

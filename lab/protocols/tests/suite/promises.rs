@@ -33,7 +33,7 @@ fn found(subject: &dyn Subject, variant: &str) -> lab::check::Found {
 
 /// Searches some of the seeds that `quorate lab shrink` uses. If a variant breaks a promise, its text is outdated.
 #[test]
-#[ignore = "takes minutes: cargo xtask e2e"]
+#[ignore = "night: takes minutes"]
 fn some_variants_break_only_rules_of_the_mechanism() {
     const SEEDS: u64 = 500;
     for (name, variant) in MECHANISM_ONLY {
@@ -52,7 +52,7 @@ fn some_variants_break_only_rules_of_the_mechanism() {
 
 /// Figure 8 of Raft: a committed entry is lost, and the run is short enough to read.
 #[test]
-#[ignore = "takes minutes: cargo xtask e2e"]
+#[ignore = "night: takes minutes"]
 fn committing_an_entry_of_an_earlier_term_by_counting_loses_it() {
     for (name, variant) in [("raft", "commit-old-term"), ("kraft", "count-old-epochs")] {
         let subject = subject(name);
@@ -70,7 +70,7 @@ fn committing_an_entry_of_an_earlier_term_by_counting_loses_it() {
 }
 
 #[test]
-#[ignore = "takes minutes: cargo xtask e2e"]
+#[ignore = "night: takes minutes"]
 fn a_search_without_a_broken_promise_reports_the_rule_of_the_mechanism() {
     let subject = subject("zab");
     let found = found(subject, "accept-old-epoch");

@@ -6,11 +6,13 @@ use lab::protocol::Setup;
 use crate::support::{breaks, clean, example, subject, variants_are_caught};
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn no_rule_breaks_in_a_thousand_seeds() {
     clean("raft", &Setup::default(), 1_000);
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn no_rule_breaks_if_leaders_change_often() {
     for variant in ["commit-old-term", "change-too-soon"] {
         let setup = lab::check::setup_of(subject("raft"), variant).unwrap();
@@ -20,12 +22,14 @@ fn no_rule_breaks_if_leaders_change_often() {
 
 /// Servers that are added and removed all the time install snapshots, which replace their logs.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn installing_snapshots_breaks_no_rule() {
     let knobs = [("founders".to_owned(), 1), ("changes".to_owned(), 80)].into();
     clean("raft", &Setup { n: 5, knobs, ..Setup::default() }, 200);
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn every_variant_is_caught() {
     variants_are_caught(
         "raft",
@@ -44,6 +48,7 @@ fn every_variant_is_caught() {
 
 /// If the rules of the mechanism do not end the run, each property of figure 3 breaks in the end.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_broken_mechanism_finally_breaks_the_five_properties() {
     for (variant, rule, seeds) in [
         ("forget-vote", "one-vote", 200),

@@ -55,7 +55,7 @@ macro_rules! can_be_read {
     ($($test:ident: $name:literal,)*) => {
         $(
             #[test]
-            #[ignore = "takes minutes: cargo xtask e2e"]
+            #[ignore = "night: takes minutes"]
             fn $test() {
                 can_be_read($name);
             }

@@ -42,6 +42,7 @@ fn is_prose(subject: &dyn Subject, run: &Run) {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_story_contains_no_debug_output() {
     for &subject in registry::PROTOCOLS {
         let about = subject.about();

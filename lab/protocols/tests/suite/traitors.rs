@@ -37,6 +37,7 @@ fn generated_runs_have_traitors_only_if_the_protocol_tolerates_them() {
 
 /// Processes validate messages and never assert anything about them.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_lie_never_fails_an_assertion() {
     for subject in without_traitors() {
         for seed in 0..200 {
@@ -56,6 +57,7 @@ fn a_lie_never_fails_an_assertion() {
 
 /// A silent traitor looks like a crashed process to the others, and the rules ignore it.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_silent_traitor_breaks_no_rule() {
     for subject in without_traitors() {
         for seed in 0..200 {
@@ -120,6 +122,7 @@ fn a_traitor_can_lie_in_protocols_without_lies_of_their_own() {
 
 /// The story, the page and the JSON data mark every lie.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn every_lie_is_marked() {
     for &subject in PROTOCOLS {
         let name = subject.about().name;

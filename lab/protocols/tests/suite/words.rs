@@ -40,6 +40,7 @@ const FORBIDDEN: &[&str] = &[
 
 /// Every process has one name, the same everywhere. The first one is `n0`.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn rules_use_the_names_of_processes() {
     let mut sentences = 0;
     for &subject in PROTOCOLS {
@@ -78,6 +79,7 @@ fn sentence(outcome: &Outcome, rule: &str) -> Option<String> {
 
 /// Raft numbers its replicas from 1. The sentence must translate these numbers to the names of the processes.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_vote_names_processes_instead_of_replica_numbers() {
     let raft = subject("raft");
     let says = (0..500)
@@ -91,6 +93,7 @@ fn a_vote_names_processes_instead_of_replica_numbers() {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn log_matching_describes_both_entries_and_the_logs_that_have_them() {
     for (name, variants, at) in [
         ("raft", ["count-refusals", "lead-into-next-term"], "entry "),
@@ -127,6 +130,7 @@ fn gossip_describes_a_lost_write_with_its_acknowledgement() {
 
 /// If a run loses committed data, the search must report this loss, not the missing leader in the end.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_broken_safety_rule_is_reported_before_a_broken_liveness_rule() {
     for (name, variant) in [
         ("raft", "count-refusals"),
@@ -173,6 +177,7 @@ fn a_broken_promise_is_reported_before_a_mechanism_rule_of_the_same_event() {
 
 /// The story lists every broken rule below the event in which it first broke.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_story_lists_broken_rules_below_their_events() {
     let mut checked = 0;
     for (name, variant) in [

@@ -48,6 +48,7 @@ fn answered(outcome: &Outcome, request: u64) -> bool {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn no_rule_breaks_in_a_thousand_seeds() {
     clean("zab", &Setup::default(), 1_000);
     clean("zab", &Setup { n: 5, ..Setup::default() }, 200);
@@ -56,12 +57,14 @@ fn no_rule_breaks_in_a_thousand_seeds() {
 
 /// Discovery does not rely on the election: every leader starts with the most recent history.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn no_rule_breaks_if_elections_ignore_the_histories() {
     let setup = setup_of(subject("zab"), "skip-discovery").unwrap();
     clean("zab", &Setup { variants: [].into(), ..setup }, 500);
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn every_variant_is_caught() {
     variants_are_caught(
         "zab",
@@ -79,6 +82,7 @@ fn every_variant_is_caught() {
 /// If the rules of the mechanism do not end the run, each property of primary order atomic broadcast breaks in the
 /// end, except integrity.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_broken_mechanism_finally_breaks_the_properties() {
     for (variant, rule, seeds) in [
         ("skip-discovery", "no-lost-write", 200),
@@ -111,6 +115,7 @@ fn a_broken_mechanism_finally_breaks_the_properties() {
 
 /// When the primary changes, Multi-Paxos keeps the total order and loses nothing. But this is not enough.
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn filling_slots_separately_breaks_only_the_primary_order() {
     let mut setup = setup_of(subject("zab"), "slot-by-slot").unwrap();
     for rule in ["integrity", "total-order", "agreement", "no-lost-write", "one-primary"] {

@@ -145,6 +145,7 @@ fn divide_and_join(seed: u64) {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_history_does_not_depend_on_boundaries() {
     (0..200).for_each(divide_and_join);
 }
@@ -210,6 +211,7 @@ fn resize_during_snapshot(seed: u64) {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_snapshot_follows_splits_and_merges() {
     (0..100).for_each(resize_during_snapshot);
 }

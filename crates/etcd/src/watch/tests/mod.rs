@@ -14,6 +14,7 @@ use simulation::{Coverage, Simulation};
 const STEPS: usize = 400;
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn clients_receive_the_complete_history() {
     let mut coverage = Coverage::default();
     for seed in 0..300 {
@@ -24,6 +25,7 @@ fn clients_receive_the_complete_history() {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn clients_of_a_split_keyspace_receive_the_complete_history() {
     let mut coverage = Coverage::default();
     for seed in 0..300 {
@@ -33,6 +35,7 @@ fn clients_of_a_split_keyspace_receive_the_complete_history() {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn every_variant_is_caught() {
     let mut search = Search::new("watch");
     for name in ["SyncsWatcherBeforeLastCommit", "SendsNewestRevisionDuringCatchUp"] {

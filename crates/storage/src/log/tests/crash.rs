@@ -127,6 +127,7 @@ fn operations(seed: u64) -> u64 {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn every_crash_point_keeps_everything_that_was_synced() {
     let mut torn = 0;
     let mut points = 0;

@@ -69,6 +69,7 @@ pub(super) fn check_damaged(disk: &SimDisk, model: &Model, what: &str) -> bool {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_flipped_bit_is_reported_or_harmless() {
     let (disk, model) = synced_log(11);
     let (mut errors, mut harmless) = (0, 0);

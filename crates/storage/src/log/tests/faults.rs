@@ -122,6 +122,7 @@ pub(super) fn run(seed: u64) {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_single_fault_loses_no_data() {
     (1000..1400).for_each(run);
 }

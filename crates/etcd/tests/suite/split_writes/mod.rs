@@ -1,0 +1,94 @@
+//! Writes to a split keyspace: random schedules against the model of etcd, the known traps, and the broken variants.
+
+mod keyspace;
+mod reads;
+mod resizes;
+mod traps;
+
+use crate::support;
+use crate::support::model::{ApiResponse, Model};
+use crate::support::random::{self, Random};
+use broken::Search;
+use etcd::{Error, Limits, Request};
+use keyspace::{A, C, Keyspace, PATIENCE, ROOT, replica};
+
+/// The boundaries that random splits and merges add and remove. No request uses the keys from `x` on.
+const BOUNDARIES: [&str; 6] = ["b", "b\0", "c", "c4", "d", "x"];
+
+type Call = (Request, Result<ApiResponse, Error>);
+
+/// The model after these calls, in an order in which it gives the same answers, and then answers `last`.
+fn linearize(model: &Model, calls: &mut [Call], last: &Call) -> Option<Model> {
+    if calls.is_empty() {
+        return (model.clone().request(&last.0) == last.1).then(|| model.clone());
+    }
+    (0..calls.len()).find_map(|_| {
+        calls.rotate_left(1);
+        let mut next = model.clone();
+        (next.request(&calls[0].0) == calls[0].1)
+            .then(|| linearize(&next, &mut calls[1..], last))?
+    })
+}
+
+/// Sends groups of concurrent requests. Returns the numbers of void writes and of parts.
+fn run(seed: u64) -> (usize, usize) {
+    let mut limits =
+        Limits { rows_at_once: if seed.is_multiple_of(4) { 2 } else { 256 }, ..Limits::default() };
+    if seed.is_multiple_of(5) {
+        limits.write_batch_bytes_max = 1200;
+    }
+    let (mut keyspace, mut model, random) =
+        (Keyspace::with(&limits), Model::new(), &mut Random(seed));
+    for _ in 0..25 {
+        let mut sent = Vec::new();
+        if seed % 2 == 1 && random.one_in(2) {
+            keyspace.toggle_boundary(random.pick(&BOUNDARIES));
+        }
+        for _ in 0..6 {
+            let request = random::request(random, model.revision() + 1);
+            sent.push((keyspace.send(request.clone()), request));
+            (0..random.below(40)).for_each(|_| keyspace.take_random_step(random));
+        }
+        (0..random.below(600)).for_each(|_| keyspace.take_random_step(random));
+        // Holds of forgotten attempts end only with time.
+        keyspace.settle();
+        keyspace.now += PATIENCE;
+        let call = |(number, request)| (request, keyspace.finish(number).map(ApiResponse::from));
+        let mut calls: Vec<Call> = sent.into_iter().map(call).collect();
+        let list = Request::Range(support::span("\0", "\0"));
+        let last = (list.clone(), keyspace.request(list).map(ApiResponse::from));
+        model = linearize(&model, &mut calls, &last)
+            .unwrap_or_else(|| panic!("seed {seed}: no order explains {calls:?}, then {last:?}"));
+    }
+    (A..=C).for_each(|range| keyspace.assert_catches_up(range, replica(range, &limits)));
+    let totals = etcd::split::Totals::of(&keyspace.ranges[ROOT].machine.view()).unwrap();
+    assert_eq!(totals.keys, model.live() as u64);
+    (keyspace.void_writes, keyspace.parts_sent)
+}
+
+#[test]
+#[ignore = "ci: slow without optimization"]
+fn concurrent_requests_get_the_answers_of_one_etcd() {
+    let seeds = std::env::var("QUORATE_SEEDS").map_or(100, |text| text.parse().unwrap());
+    let (void, parts) = (0..seeds).map(run).fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1));
+    assert!(void > 250 && parts > 2500, "{void} void writes, {parts} parts");
+}
+
+#[test]
+#[ignore = "ci: slow without optimization"]
+fn every_variant_is_caught() {
+    let mut search = Search::new("split writes");
+    for name in ["IgnoresNotes", "SkipsUnreportedWrites", "ForgetsUnnotedDecisions"] {
+        search.variant(name, None, 0..400, |seed| {
+            run(seed);
+            Ok(())
+        });
+    }
+    for (name, trap) in traps::VARIANTS.iter().chain(resizes::VARIANTS) {
+        search.variant(name, None, [0], |_| {
+            trap();
+            Ok(())
+        });
+    }
+    search.end();
+}

@@ -1,0 +1,512 @@
+//! A real browser uses the console of real nodes, with TLS and users.
+//!
+//! With `QUORATE_SCREENSHOTS=DIR`, the tests save a picture of every page.
+
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use e2e::browser::{Browser, ENTER, ESCAPE, TAB};
+use e2e::certificates::Files;
+use e2e::cluster::Cluster;
+use e2e::server::wait_for;
+use e2e::shell::{Running, TIMEOUT, check, command, json, output, refused, run};
+use e2e::tools::quorate;
+use serde_json::{Value, json};
+
+const PAGES: [&str; 7] =
+    ["overview", "cluster", "keyspaces", "keyspace", "keys", "leases", "events"];
+const SCRIPT: &str = "<img/src/onerror=window.isHacked=1><script>window.isHacked=1</script>";
+
+/// A cluster with the keyspaces `shop` and `bank`. The password of each user `root` is the name of its keyspace.
+struct Site {
+    files: Files,
+    cluster: Cluster,
+}
+
+impl Site {
+    fn start(nodes: usize) -> Result<Self> {
+        let files = Files::new()?;
+        let cluster = Cluster::spawn_with(&quorate()?, nodes, |settings| {
+            settings.tls = true;
+            let flags =
+                "--cert-file=@server.crt --key-file=@server.key --peer-auto-tls --bcrypt-cost=4";
+            settings.program.extra.extend(files.flags(&format!(
+                "{flags} --cert-expiry-warning=1h --audit-log=@{}.audit",
+                settings.name
+            )));
+        })?;
+        let site = Self { files, cluster };
+        let all_have_started =
+            || site.run("default", "member list").ok().filter(|all| !all.contains("unstarted"));
+        wait_for("the cluster", TIMEOUT, all_have_started)?;
+        site.run("default", "keyspace create shop bank")?;
+        for name in ["shop", "bank", "default"] {
+            site.run(
+                name,
+                &format!("user add root:{name}; user grant-role root root; auth enable"),
+            )?;
+        }
+        Ok(site)
+    }
+
+    fn url(&self) -> String {
+        self.cluster.servers[0].settings.client_url()
+    }
+
+    fn command(&self, keyspace: &str, line: &str) -> Result<Command> {
+        let mut command = command(&self.url(), line)?;
+        command.args(
+            self.files
+                .flags(&format!("--cacert=@ca.crt --keyspace={keyspace} --user=root:{keyspace}")),
+        );
+        Ok(command)
+    }
+
+    fn run(&self, keyspace: &str, lines: &str) -> Result<String> {
+        lines
+            .split("; ")
+            .try_fold(String::new(), |_, line| output(&mut self.command(keyspace, line)?))
+    }
+
+    /// Logs in with the keyboard alone.
+    fn visit(&self, user: &str, password: &str, keyspace: &str) -> Result<Visitor> {
+        let visitor = Visitor::open(&format!("{}/console", self.url()))?;
+        visitor.waits("document.activeElement.name === 'user'")?;
+        visitor.0.keys(&format!("{user}{TAB}{password}{TAB}{keyspace}{ENTER}"))?;
+        visitor.sees("nav", "Keys").map(|()| visitor)
+    }
+}
+
+struct Visitor(Browser);
+
+fn element(selector: &str, text: &str) -> String {
+    format!(
+        "[...document.querySelectorAll({})].find((one) => one.textContent.includes({}))",
+        json!(selector),
+        json!(text)
+    )
+}
+
+impl Visitor {
+    fn open(url: &str) -> Result<Self> {
+        let browser = Browser::start(1280, 900)?;
+        browser.open(url).map(|()| Self(browser))
+    }
+
+    fn text(&self) -> String {
+        self.0.eval("document.body.innerText").unwrap_or_default().to_string()
+    }
+
+    fn waits(&self, condition: &str) -> Result<()> {
+        self.0
+            .wait(condition, TIMEOUT, condition)
+            .with_context(|| format!("{} {:?}", self.text(), self.0.console()))
+    }
+
+    fn sees(&self, selector: &str, text: &str) -> Result<()> {
+        self.waits(&format!("Boolean({})", element(selector, text)))
+    }
+
+    fn types(&self, selector: &str, text: &str, keys: &str) -> Result<()> {
+        self.waits(&format!(
+            "((it) => (it?.focus(), it === document.activeElement))({})",
+            element(selector, text)
+        ))?;
+        self.0.keys(keys)
+    }
+
+    fn presses(&self, text: &str) -> Result<()> {
+        self.types("button, a", text, ENTER)
+    }
+
+    fn goes_to(&self, address: &str) -> Result<()> {
+        self.0.eval(&format!("location.hash = {}", json!(format!("#/{address}")))).map(drop)
+    }
+
+    /// Reads the consequences of an action, confirms it, and waits for its result.
+    fn confirms(&self, consequence: &str) -> Result<()> {
+        self.sees(".preview", consequence)?;
+        self.presses("Confirm")?;
+        self.sees("dialog .good", "")?;
+        self.0.keys(ESCAPE)?;
+        self.waits("!document.querySelector('dialog')")
+    }
+
+    /// Each page must load, and fit a phone.
+    fn tours(&self, state: &str, keyspace: &str) -> Result<()> {
+        for (page, width) in [390, 1280].iter().flat_map(|width| PAGES.map(|page| (page, *width))) {
+            self.0.resize(width, 900).and_then(|()| self.0.prefer_dark(width < 1000))?;
+            self.goes_to(&format!("{page}?keyspace={keyspace}"))?;
+            self.sees(&format!("[data-page={page}]:not(:has(.loading, .card ~ .heading)) h1"), "")?;
+            self.waits(&format!("document.documentElement.scrollWidth <= {width}"))?;
+            if let Ok(directory) = std::env::var("QUORATE_SCREENSHOTS") {
+                self.0.screenshot(format!("{directory}/{state}-{page}-{width}.png").as_ref())?;
+            }
+        }
+        self.has_no_errors()
+    }
+
+    fn has_no_errors(&self) -> Result<()> {
+        let mut errors = self.0.console()?;
+        // Refused calls are part of the tests.
+        errors.retain(|line| {
+            !(line.contains("/console/api/") && line.contains("Failed to load resource"))
+        });
+        ensure!(errors.is_empty(), "{errors:#?}");
+        Ok(())
+    }
+}
+
+/// Fails unless the status is 200.
+fn post(url: &str, headers: &[&str], body: &Value) -> Result<String> {
+    let mut curl = Command::new("curl");
+    curl.args(["-sSk", "--fail-with-body", "--max-time", "60", url, "-d", &body.to_string()]);
+    output(curl.args(headers.iter().flat_map(|header| ["-H", header])))
+}
+
+/// Returns the time until the page has shown the first failure.
+fn lose_three_of_five() -> Result<Duration> {
+    let mut site = Site::start(5)?;
+    let visitor = site.visit("root", "default", "")?;
+    visitor.sees(".notice", "No problems")?;
+    site.cluster.servers[4].kill()?;
+    let killed_at = Instant::now();
+    visitor.sees("[data-kind=node_down]", "m5")?;
+    let took = killed_at.elapsed();
+    visitor.sees("main", "m5 (last report")?;
+
+    site.cluster.servers[3].kill()?;
+    site.cluster.servers[2].pause()?;
+    visitor.sees(".notice", "without a quorum")?;
+    drop(visitor);
+    // Nothing may depend on the memory of the node or the browser.
+    site.cluster.servers[0].kill().and_then(|()| site.cluster.servers[0].restart())?;
+    wait_for("the node", TIMEOUT, || output(Command::new("curl").args(["-sk", &site.url()])).ok())?;
+    let visitor = site.visit("root", "default", "")?;
+    visitor.sees("[data-kind=no_quorum]", "quorate recover")?;
+    visitor.sees(".figures", "2 of 5")?;
+    visitor.sees(".chart", "only 2 of 5")?;
+    visitor.goes_to("cluster")?;
+    visitor.sees(".map .leaderless", "").and_then(|()| visitor.sees(".matrix .broken", ""))?;
+    visitor.tours("broken", "default")?;
+    site.cluster.servers[0].kill()?;
+    visitor.sees(".outdated", "another node").map(|()| took)
+}
+
+#[test]
+#[ignore = "ci: needs a browser"]
+fn the_console_explains_an_outage() {
+    check(lose_three_of_five().map(|took| println!("a killed node has appeared after {took:?}")));
+}
+
+#[test]
+#[ignore = "night, alone: measures time"]
+fn a_killed_node_appears_within_five_seconds() {
+    check(lose_three_of_five().map(|took| assert!(took < Duration::from_secs(5), "{took:?}")));
+}
+
+#[test]
+#[ignore = "ci: needs a browser"]
+fn actions_show_their_consequences_and_are_audited() {
+    check((|| {
+        let site = Site::start(3)?;
+        let visitor = site.visit("root", "default", "")?;
+        visitor.tours("empty", "default")?;
+        visitor.presses("Keyspaces").and_then(|()| visitor.presses("Create"))?;
+        visitor.types("[name=name]", "", &format!("shop{TAB}shop2{ENTER}"))?;
+        visitor.sees("dialog .bad", "exists")?;
+        visitor.types("[name=name]", "", &format!("2{ENTER}"))?;
+        visitor.sees(".preview", "")?;
+        ensure!(!site.run("default", "keyspace list")?.contains("shop2"));
+        visitor.confirms("must log in")?;
+        site.run("shop2", "put /a/1 v; put /z/1 v")?;
+        visitor.presses("shop2")?;
+        for (part, text) in [(".heat", "/a/1"), ("td", "root@127.0.0.1"), ("td button", "/z/")] {
+            wait_for(text, TIMEOUT, || {
+                site.run("shop2", "get /a/1").ok()?;
+                visitor.0.eval(&format!("{} && 1", element(part, text))).ok()?.as_u64()
+            })?;
+        }
+        visitor.presses("Quota and rules")?;
+        visitor.types("[name=quota]", "", &format!("2 GB{TAB}5{ENTER}"))?;
+        visitor.confirms("this problem remains")?;
+        visitor.sees(".figures", "2 GB")?;
+
+        visitor.goes_to("cluster")?;
+        visitor
+            .types(".tile[title*='of shop,']", "", ENTER)
+            .and_then(|()| visitor.presses("Split"))?;
+        visitor.types("[name=boundary]", "", &format!("m{ENTER}"))?;
+        visitor.confirms("two commits")?;
+        visitor.types(".tile.leader[title*='\"m\" … last']", "", ENTER)?;
+        visitor.presses("Move leader").and_then(|()| visitor.presses("Show consequences"))?;
+        visitor.confirms("one election")?;
+
+        wait_for("steady nodes", TIMEOUT, || site.run("default", "node can-stop m2").ok())?;
+        visitor.types("[aria-label=m2] button", "Drain", ENTER)?;
+        visitor.confirms("keep their quorum")?;
+        visitor.types("[aria-label=m3] button", "Drain", ENTER)?;
+        visitor.sees("dialog .bad", "no quorum")?;
+        let audit = std::fs::read_to_string(site.files.path("m1.audit"))?;
+        for method in ["KeyspaceCreate", "KeyspaceUpdate", "RangeSplit", "RangeMove", "NodeDrain"] {
+            let by_root =
+                audit.lines().filter(|line| line.contains(method) && line.contains("\"root\""));
+            ensure!(by_root.count() == 1, "{method}: {audit}");
+        }
+        visitor.has_no_errors()
+    })());
+}
+
+#[test]
+#[ignore = "ci: needs a browser"]
+fn keys_are_text_and_an_edit_overwrites_no_other() {
+    check((|| {
+        let site = Site::start(1)?;
+        let pod = "k8s\0\n\t\n\x02v1\x12\x03Pod\x12\x07\n\x05\n\x03web";
+        let visitor = site.visit("root", "shop", "shop")?;
+        visitor.sees("main", "No keys yet")?;
+        let put =
+            json!({ "key": BASE64_STANDARD.encode("pod"), "value": BASE64_STANDARD.encode(pod) });
+        visitor.0.eval(&format!(
+            "import('/console/api.js').then((api) => api.call('shop', 'kv/put', {put}))"
+        ))?;
+        visitor.presses("pod")?;
+        visitor.sees("pre", "kind: Pod\nmetadata:\n  name: web")?;
+        site.run(
+            "shop",
+            &format!("put {SCRIPT} {SCRIPT}; put limits {{\"a\":12345678901234567891,\"b\":1}}"),
+        )?;
+        visitor.presses(SCRIPT).and_then(|()| visitor.sees("pre", SCRIPT))?;
+
+        visitor
+            .presses("limits")
+            .and_then(|()| visitor.sees("pre", "  \"a\": 12345678901234567891,\n"))?;
+        visitor.presses("Edit").and_then(|()| visitor.types("textarea", "", "x"))?;
+        site.run("shop", "put limits {\"a\":12345678901234567891,\"b\":2}")?;
+        visitor.presses("Save").and_then(|()| visitor.sees("dialog", "nothing was written"))?;
+        visitor.presses("Cancel").and_then(|()| visitor.sees("pre", "\"b\": 2"))?;
+        visitor.presses("History")?;
+        visitor.waits(r#"document.querySelector('del + ins')?.textContent === '+   "b": 2'"#)?;
+        visitor
+            .presses("Edit")
+            .and_then(|()| visitor.types("textarea", "", &format!("mine{TAB}{ENTER}")))?;
+        visitor.sees("pre", "mine")?;
+
+        site.run("shop", &format!("put mixed {}", "a\u{5d0}".repeat(40_000)))?;
+        visitor.presses("mixed").and_then(|()| visitor.sees("button:disabled", "Edit"))?;
+        let renewed = "import('/console/api.js').then((api) => { api.logins.get('shop').token = 'expired'; \
+                       return Promise.all([1, 2, 3].map(() => api.call('shop', 'lease/leases'))); })";
+        visitor.0.eval(renewed)?;
+
+        let campaign = |name: &str| {
+            anyhow::Ok(Running(
+                site.command("shop", &format!("elect boss {name}"))?
+                    .stdout(Stdio::null())
+                    .spawn()?,
+            ))
+        };
+        let _first = campaign(SCRIPT)?;
+        visitor
+            .presses("Leases")
+            .and_then(|()| visitor.sees(".queue tr", &format!("leads{SCRIPT}")))?;
+        let _second = campaign("second")?;
+        visitor.sees(".queue tr", "waitssecond")?;
+        let flags =
+            site.files.flags("--cacert=@ca.crt --keyspace=shop --user=root:default").join(" ");
+        run(&site.url(), &format!("range split {SCRIPT} {flags}"))?;
+        let administrator = site.visit("root", "default", "")?;
+        administrator
+            .tours("hostile", "shop")
+            .and_then(|()| administrator.sees("td", "<img/src"))?;
+        for one in [visitor, administrator] {
+            ensure!(
+                one.0
+                    .eval("window.isHacked ?? document.querySelector('main :is(img, script)')")?
+                    .is_null()
+            );
+            one.has_no_errors()?;
+            ensure!(
+                one.0.eval("document.body.innerHTML = '<b>'").is_err(),
+                "the policy permits HTML"
+            );
+        }
+        Ok(())
+    })());
+}
+
+#[test]
+#[ignore = "ci: needs a browser"]
+fn a_tenant_reaches_only_what_it_may_read() {
+    check((|| {
+        let site = Site::start(4)?;
+        site.run("bank", "put /secret secret")?;
+        site.run("shop", "put /app/open v; put /app/secret v; user add ann:pw; role add r; user grant-role ann r")?;
+        site.run("shop", "role grant-permission r read /app/o --prefix")?;
+        let visitor = site.visit("ann", "pw", "shop")?;
+        visitor.sees(".tree", "open")?;
+        for page in PAGES {
+            visitor.goes_to(&format!("{page}?keyspace=bank")).and_then(|()| visitor.0.reload())?;
+            visitor.sees("main:not(:has(.loading)) > *", "")?;
+            ensure!(
+                !visitor.text().contains("secret") && !visitor.text().contains("bank"),
+                "{}",
+                visitor.text()
+            );
+        }
+        let url = |path| format!("{}/v3/{path}", site.url());
+        let stranger = json!({ "key": BASE64_STANDARD.encode("/planted") });
+        refused(post(&url("kv/range"), &["quorate-keyspace: shop"], &stranger), "name is empty")?;
+        let paths = "monitor/activity monitor/prefixes kv/range monitor/overview monitor/ranges monitor/bundle monitor/preview \
+                     event/list job/list node/list keyspace/get range/list";
+        for (server, (name, password)) in
+            site.cluster.servers.iter().zip([("root", "shop"), ("ann", "pw")].repeat(2))
+        {
+            let url = |path: &str| format!("{}/console/api/{path}", server.settings.client_url());
+            let login = json(post(
+                &url("auth/authenticate"),
+                &["quorate-keyspace: shop"],
+                &json!({ "name": name, "password": password }),
+            ))?;
+            let token = format!("authorization: {}", login["token"].as_str().context("no token")?);
+            let call = |keyspace, path, target| {
+                let body = json!({ "keyspace": target, "name": target, "key": "AA==", "range_end": "AA==" });
+                post(&url(path), &[&token, &format!("quorate-keyspace: {keyspace}")], &body)
+            };
+            ensure!(
+                !call("shop", "monitor/activity", "")
+                    .is_ok_and(|all| all.contains(&stranger["key"].to_string()))
+            );
+            for (number, path) in paths.split(' ').enumerate() {
+                ensure!(
+                    call("shop", path, "shop").is_ok() == (name == "root" && number < 3),
+                    "{name}: {path}"
+                );
+                for keyspace in ["shop", "bank", "system", "default"]
+                    .into_iter()
+                    .skip((path == "kv/range").into())
+                {
+                    refused(call(keyspace, path, "bank"), "returned error: 40")?;
+                }
+            }
+        }
+        visitor.has_no_errors()
+    })());
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn other_sites_are_refused_and_a_public_node_needs_the_flag() {
+    check((|| {
+        let mut cluster = Cluster::start(&quorate()?, 1)?;
+        let url = cluster.servers[0].settings.client_url();
+        ensure!(cluster.servers[0].log_with(&format!("{url}/console/")).len() == 1);
+        for prefix in ["console/api", "v3"] {
+            let call = |headers: &[&str]| {
+                post(&format!("{url}/{prefix}/monitor/overview"), headers, &json!({}))
+            };
+            call(&[&format!("origin: {url}")])?;
+            for origin in ["null", "http://127.0.0.1:1", "https://evil.example"] {
+                refused(call(&[&format!("origin: {origin}")]), "another site")?;
+            }
+            refused(
+                call(&["origin: http://evil.example", "host: evil.example"]),
+                "does not know the host",
+            )?;
+        }
+        let public = format!("--listen-keyspace-urls=a=http://0.0.0.0:{}", e2e::ports::free()?);
+        for (flag, expected) in [(&*public, "the console is off"), ("--console", "observer")] {
+            let server = &mut cluster.servers[0];
+            server.settings.program.extra.push(flag.to_owned());
+            server.kill().and_then(|()| server.restart()).and_then(|()| server.wait_ready())?;
+            refused(
+                post(&format!("{url}/console/api/monitor/overview"), &[], &json!({})),
+                expected,
+            )?;
+        }
+        Ok(())
+    })());
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn prefixes_count_every_key_once() {
+    check((|| {
+        let cluster = Cluster::start(&quorate()?, 1)?;
+        let (endpoint, url) = (cluster.endpoints(), cluster.servers[0].settings.client_url());
+        run(&endpoint, "keyspace create whole; keyspace create split --split-at=a,b/0,b/1,c1,x")?;
+        for keyspace in ["whole", "split"] {
+            for (prefix, keys, bytes) in
+                [("b/", 30, 1), ("b/1", 300, 10_000), ("c", 450, 6000), ("d/", 5, 68)]
+            {
+                let load = format!(
+                    "--prefix={prefix} --key-space={keys} --total={keys} --value-size={bytes}"
+                );
+                run(
+                    &endpoint,
+                    &format!(
+                        "bench put {load} --dist=sequential --warm-up=0s --keyspace={keyspace}"
+                    ),
+                )?;
+            }
+            let (mut entries, mut start) = (Vec::new(), json!(""));
+            while !start.is_null() {
+                let request = json!({ "keyspace": keyspace, "start": start });
+                let page = json(post(
+                    &format!("{url}/v3/monitor/prefixes"),
+                    &["quorate-keyspace: system"],
+                    &request,
+                ))?;
+                entries.extend(page["entries"].as_array().into_iter().flatten().cloned());
+                start = page["next"].clone();
+            }
+            ensure!(entries.len() == 452, "{keyspace}: {}", entries.len());
+            ensure!(
+                entries[0]["keys"] == "330" && entries[0]["is_estimate"] == true,
+                "{}",
+                entries[0]
+            );
+            ensure!(entries[451]["size_bytes"] == "500", "{}", entries[451]);
+        }
+        Ok(())
+    })());
+}
+
+#[test]
+#[ignore = "ci: needs a browser"]
+fn the_visitor_of_the_demo_stops_starts_and_adds_nodes() {
+    check((|| {
+        let mut demo = command("unused:1", "demo --nodes=3 --writers=0 --for=900s")?;
+        let directory = tempfile::tempdir()?;
+        let mut demo = Running(
+            demo.env("TMPDIR", directory.path())
+                .stdout(Stdio::null())
+                .stderr(Stdio::piped())
+                .spawn()?,
+        );
+        let line = BufReader::new(demo.0.stderr.as_mut().context("no pipe")?)
+            .lines()
+            .next()
+            .context("no address")??;
+        let url = line.trim_start_matches("console: ");
+        wait_for("a node", TIMEOUT, || {
+            post(&format!("{url}api/monitor/overview"), &[], &json!({})).ok()
+        })?;
+        refused(
+            post(&format!("{url}demo/stop/n2"), &["origin: http://evil.example"], &json!({})),
+            "error: 403",
+        )?;
+        let visitor = Visitor::open(url)?;
+        visitor.waits("parseFloat(document.querySelector('.chart b')?.textContent) > 0")?;
+        visitor.goes_to("cluster")?;
+        visitor.sees(".tile[title*='of grow, root']", "")?;
+        for action in ["Stop", "Start"] {
+            visitor.types("[aria-label=n1] button", action, ENTER)?;
+        }
+        visitor.sees("[aria-label=n1] button", "Stop")?;
+        visitor.presses("Add a node").and_then(|()| visitor.sees("[aria-label=n4]", "Stop"))?;
+        visitor.tours("healthy", "grow")
+    })());
+}

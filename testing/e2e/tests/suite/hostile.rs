@@ -1,0 +1,133 @@
+//! A hostile tenant cannot stop a node or another tenant. See [`e2e::hostile`].
+
+use anyhow::{Context, Result};
+use e2e::hostile::{Action, Call, Data, Leases, Plan, Testbed, Watches};
+use e2e::shell::check;
+
+fn run(plans: impl IntoIterator<Item = (String, Plan)>) -> Result<()> {
+    run_on(Testbed::start(setting("QUORATE_FORWARDED", 0)? != 0)?, plans)
+}
+
+fn run_on(mut testbed: Testbed, plans: impl IntoIterator<Item = (String, Plan)>) -> Result<()> {
+    plans.into_iter().try_for_each(|(name, plan)| {
+        println!("{name}: {plan:?}");
+        testbed.run(&plan).with_context(|| format!("{name}: {plan:#?}"))
+    })
+}
+
+fn example(data: Data, actions: &[Action]) -> Plan {
+    Plan {
+        data,
+        is_near_quota: false,
+        watches: Watches::default(),
+        actions: actions.to_vec(),
+        is_killed_early: false,
+    }
+}
+
+fn setting(name: &str, default: u64) -> Result<u64> {
+    std::env::var(name).map_or(Ok(default), |text| text.parse().context(name.to_owned()))
+}
+
+fn seeds(rounds: u64, data_mib: u64) -> Result<impl Iterator<Item = (String, Plan)>> {
+    let first = setting("QUORATE_HOSTILE_SEED", 1)?;
+    let data_bytes = usize::try_from(setting("QUORATE_DATA_MIB", data_mib)? << 20)?;
+    let seeds = first..first + setting("QUORATE_ROUNDS", rounds)?;
+    Ok(seeds.map(move |seed| (format!("seed {seed}"), Plan::draw(seed, data_bytes))))
+}
+
+const LONG_KEYS: Data = Data {
+    keys: 150,
+    key_bytes: 1_400_000,
+    value_bytes: 0,
+    has_zeros: false,
+    leases: Leases::None,
+};
+
+#[test]
+#[ignore = "night, alone: takes minutes"]
+fn long_keys_are_deleted_in_one_call() {
+    let plan = example(LONG_KEYS, &[Action::once(Call::DeleteAll { prev_kv: false })]);
+    check(run([("long keys".into(), plan)]));
+}
+
+#[test]
+#[ignore = "ci, alone: needs the server's binary"]
+fn many_watches_receive_large_values() {
+    let watches =
+        Watches { count: 1_500, are_distinct: true, are_read: true, ..Watches::default() };
+    let plan = Plan { watches, ..example(Data::default(), &[Action::once(Call::PutLarge)]) };
+    check(run([("many watches".into(), plan)]));
+}
+
+#[test]
+#[ignore = "ci, alone: needs the server's binary"]
+fn a_long_check_of_permissions_skips_no_other_check() {
+    let keep = Action { is_root: false, ..Action::once(Call::KeepLarge) };
+    let actions =
+        [Action { calls: 16, is_nested: true, ..keep }, Action { operations: 3_000, ..keep }];
+    let plan = Plan { is_near_quota: true, ..example(Data::default(), &actions) };
+    check(run([("kept values".into(), plan)]));
+}
+
+#[test]
+#[ignore = "night, alone: opens 3,000 connections with TLS"]
+fn more_connections_than_descriptors() {
+    let connect = Action { calls: 3_000, ..Action::once(Call::Connect) };
+    check(run([("connections".into(), example(Data::default(), &[connect]))]));
+}
+
+#[test]
+#[ignore = "ci, alone: needs the server's binary"]
+fn a_few_random_plans() {
+    check(seeds(2, 20).and_then(run));
+}
+
+/// Runs `QUORATE_ROUNDS` seeds (default: 4) from `QUORATE_HOSTILE_SEED` on, with `QUORATE_DATA_MIB` of keys and values (default: 250).
+#[test]
+#[ignore = "night, alone: takes minutes"]
+fn many_random_plans() {
+    check(seeds(4, 250).and_then(run));
+}
+
+/// A key counts three times for the quota, and more often with zeros or a lease.
+#[test]
+#[ignore = "night, alone: takes minutes"]
+fn a_whole_quota_is_deleted() {
+    let zeros = Data { keys: 200, has_zeros: true, leases: Leases::One, ..LONG_KEYS };
+    let short = Data { keys: 3_000_000, key_bytes: 100, leases: Leases::Many, ..LONG_KEYS };
+    let all = Call::DeleteAll { prev_kv: false };
+    let plans = [(Data { keys: 450, ..LONG_KEYS }, all), (zeros, Call::Revoke), (short, all)];
+    check(run(plans.map(|(data, call)| {
+        let watches = Watches { count: 2, fragment: true, are_read: true, ..Watches::default() };
+        // The puts fill the memtables while the checkpoint of the deletion runs.
+        let flood = Action { calls: 300, ..Action::once(Call::PutLarge) };
+        let [first, hash, compact] = [call, Call::Hash, Call::Compact].map(Action::once);
+        let actions = [first, flood, flood, hash, compact];
+        (format!("{} keys", data.keys), Plan { watches, ..example(data, &actions) })
+    })));
+}
+
+#[test]
+#[ignore = "night, alone: takes minutes"]
+fn random_plans_through_nodes_without_a_replica() {
+    check((|| run_on(Testbed::start(true)?, seeds(3, 16)?))());
+}
+
+fn run_split(plans: impl IntoIterator<Item = (String, Plan)>) -> Result<()> {
+    let mut testbed = Testbed::start(setting("QUORATE_FORWARDED", 0)? != 0)?;
+    testbed.is_split = true;
+    run_on(testbed, plans)
+}
+
+#[test]
+#[ignore = "ci, alone: needs the server's binary"]
+fn a_random_plan_against_many_ranges() {
+    check(seeds(1, 8).and_then(run_split));
+}
+
+#[test]
+#[ignore = "night, alone: takes minutes"]
+fn random_plans_against_many_ranges() {
+    check(seeds(3, 100).and_then(run_split));
+}

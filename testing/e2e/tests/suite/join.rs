@@ -1,0 +1,75 @@
+//! New members that are not in the member list yet, and members that have lost their data.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use e2e::cluster::Cluster;
+use e2e::rpc::{Client, block_on};
+use e2e::server::{Server, wait_for};
+use e2e::tools::{quorate, subject};
+use proto::etcdserverpb as pb;
+use proto::method;
+
+const SOON: Duration = Duration::from_secs(4);
+
+/// A new member may connect to a member that has not applied `member add` yet. It must wait for a short time. In this
+/// test the new member starts before `member add`.
+#[test]
+#[ignore = "night: needs the server's binary"]
+fn a_new_member_waits_until_it_is_in_the_member_list() {
+    // A real etcd does not wait.
+    let program = quorate().expect("the server under test");
+    let cluster = Cluster::start(&program, 1).expect("a member");
+    let settings = cluster.joining("m2").expect("ports");
+    let (url, log) = (settings.peer_url(), settings.data_dir.with_extension("log"));
+    let mut second = Server::start(settings).expect("the process starts");
+    let outcome: Result<()> = (|| {
+        wait_for("the log says that the member waits", SOON, || {
+            let text = std::fs::read_to_string(&log).unwrap_or_default();
+            text.contains("waiting until the member list contains this member").then_some(())
+        })?;
+        block_on(async {
+            let client = Client::new(&cluster.servers[0].settings.endpoint())?;
+            let request = pb::MemberAddRequest { peer_urls: vec![url], is_learner: false };
+            let _: pb::MemberAddResponse = client
+                .call(method::cluster::ADD, &request)
+                .await
+                .map_err(|error| anyhow::anyhow!("{error:?}"))?;
+            Ok(())
+        })?;
+        second.wait_ready().context("after `member add`")
+    })();
+    outcome.unwrap_or_else(|error| panic!("{error:#}\n{}", second.log_end()));
+}
+
+/// Without `member add`, a new member must end. Its error must name the missing command.
+#[test]
+#[ignore = "night: needs the server's binary"]
+fn a_new_member_ends_without_member_add() {
+    let program = subject().expect("the server under test");
+    let cluster = Cluster::start(&program, 1).expect("a member");
+    let mut second =
+        Server::start(cluster.joining("m2").expect("ports")).expect("the process starts");
+    let status = second.wait_exit(Duration::from_secs(20)).expect("the member ends");
+    assert!(!status.success(), "{status}");
+    let text = second.log_end();
+    assert!(program.is_etcd() || text.contains("member add m2"), "{text}");
+}
+
+/// A member that has lost its data does not know its votes and the entries that it has acknowledged. The others still
+/// rely on both. So it must not start again as an initial member of the cluster. etcd rejects this too.
+#[test]
+#[ignore = "night: needs the server's binary"]
+fn an_initial_member_that_has_lost_its_data_cannot_start_again() {
+    let program = subject().expect("the server under test");
+    let mut cluster = Cluster::start(&program, 3).expect("members");
+    let victim = &mut cluster.servers[2];
+    victim.kill().expect("kill");
+    victim.wipe().expect("the data directory exists");
+    victim.restart().expect("the process starts");
+    let status = victim.wait_exit(Duration::from_secs(20)).expect("the member ends");
+    assert!(!status.success(), "{status}");
+    let text = victim.log_end();
+    assert!(text.contains("has already been bootstrapped"), "{text}");
+    assert!(program.is_etcd() || text.contains("member remove"), "{text}");
+}

@@ -1,0 +1,52 @@
+//! End-to-end tests with real processes. `cargo xtask e2e` runs them.
+
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod alerts;
+mod backup_limits;
+mod backups;
+mod bad_input;
+mod blackbox;
+mod catalog;
+mod catch_up;
+mod clients;
+mod cluster;
+mod console;
+mod corrupt_check;
+mod differential;
+mod discovery;
+mod disk;
+mod etcdctl;
+mod failover;
+mod gateway;
+mod hostile;
+mod join;
+mod keyspaces;
+mod kubernetes;
+mod lab_board;
+mod lab_page;
+mod lab_story;
+mod lab_trace;
+mod leases;
+mod lessons;
+mod links;
+mod memory;
+mod migration;
+mod nodes;
+mod partial;
+mod patroni;
+mod paused;
+mod pools;
+mod proxies;
+mod quorate_commands;
+mod ranges;
+mod resizes;
+mod restarts;
+mod scale;
+mod slow_range;
+mod snapshot_files;
+mod split_reads;
+mod status;
+mod tls;
+mod users;
+mod watch;

@@ -1,0 +1,30 @@
+//! Measures real servers, mostly next to a real etcd. `cargo xtask` lists the measurements, and starts this program.
+
+mod compare;
+mod given;
+mod large;
+mod process;
+mod ranges;
+
+use std::process::ExitCode;
+
+use anyhow::{Result, bail};
+
+fn main() -> ExitCode {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    xtask::exit_code(dispatch(&args))
+}
+
+fn dispatch(args: &[String]) -> Result<()> {
+    let (task, rest) = args.split_first().map_or(("", &[][..]), |(task, rest)| (task, rest));
+    match task {
+        "compare" => compare::run(rest),
+        "stalls" => compare::stalls::run(rest),
+        "footprint" => compare::footprint::run(rest),
+        "auth-cost" => compare::auth::run(rest),
+        "large" => large::run(rest),
+        "ranges" => ranges::run(rest),
+        "split" => ranges::split::run(rest),
+        other => bail!("there is no measurement {other:?}; `cargo xtask` lists them"),
+    }
+}

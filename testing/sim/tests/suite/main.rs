@@ -1,0 +1,11 @@
+//! Tests of the simulator, and of the store in it.
+
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod seeds;
+mod trace;
+mod variants;
+
+/// A simulation spends much of its time on small allocations.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

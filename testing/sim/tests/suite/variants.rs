@@ -1,0 +1,132 @@
+//! The simulation of whole clusters must reveal some broken variants within a few seeds.
+//!
+//! The tests of each crate search for all of its variants. This test checks that the rules of the simulator work.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use std::path::Path;
+
+use broken::Search;
+use sim::{Detail, Plan, variants};
+
+/// Searches for a seed with which the simulator reveals a variant.
+fn search(name: &'static str, seeds: RangeInclusive<u64>) {
+    let variant = variants::find(name).unwrap();
+    let mut search = Search::new("sim");
+    search.variant(name, variant.mistake, seeds, |seed| {
+        let mut plan = Plan::draw(seed);
+        variant.prepare(&mut plan);
+        let outcome = sim::run(&plan, Detail::Nothing);
+        // An assertion of a member may notice the mistake first. That says nothing about the simulator's rules.
+        let violation = outcome.violation.filter(|violation| violation.rule != "no panics");
+        violation.map_or(Ok(()), |violation| Err(violation.to_string()))
+    });
+    search.end();
+}
+
+/// Defines one test for each variant, so that the searches run in parallel.
+macro_rules! searches {
+    (#[$ignore:meta] $($test:ident: $name:literal, $seeds:expr;)*) => {$(
+        #[test]
+        #[$ignore]
+        fn $test() {
+            search($name, $seeds);
+        }
+    )*};
+}
+
+/// Each variant has the seeds with which the simulator must reveal it. To save time, many begin with a seed that has done so.
+mod every_variant_is_caught {
+    use super::*;
+
+    // Each change shows that the main checkers still work: those of promises, of Raft, of histories, of moves and of splits.
+    searches! {
+        #[ignore = "ci: searches for seeds"]
+        acknowledges_before_sync: "AcknowledgesBeforeSync", 1..=10;
+        keeps_leading_in_higher_term: "KeepsLeadingInHigherTerm", 1..=10;
+        reads_before_applying: "ReadsBeforeApplying", 1..=10;
+        confuses_replica_and_node: "ConfusesReplicaAndNode", 1..=60;
+        writes_during_first_split: "WritesDuringFirstSplit", 22..=121;
+    }
+
+    searches! {
+        #[ignore = "night: searches for seeds"]
+        stores_term_without_vote: "StoresTermWithoutVote", 1..=10;
+        skips_directory_sync: "SkipsDirectorySync", 6..=15;
+        resends_forwarded_request: "ResendsForwardedRequest", 1..=60;
+        repeats_after_lost_connection: "RepeatsAfterLostConnection", 1..=100;
+        repeats_in_next_term: "RepeatsInNextTerm", 22..=121;
+        never_relays: "NeverRelays", 12..=211;
+        writes_checkpoint_before_log: "WritesCheckpointBeforeLog", 1..=20;
+        waits_for_report_of_leader: "WaitsForReportOfLeader", 58..=257;
+        stays_full: "StaysFull", 5..=64;
+        never_reports_log_space: "NeverReportsLogSpace", 1..=60;
+        never_repeats_checkpoint: "NeverRepeatsCheckpoint", 1..=60;
+        ignores_failed_snapshot: "IgnoresFailedSnapshot", 1..=60;
+        ignores_failed_import: "IgnoresFailedImport", 10..=69;
+        leaves_snapshot_in_staging: "LeavesSnapshotInStaging", 1..=60;
+        forgets_replica_too_early: "ForgetsReplicaTooEarly", 107..=206;
+        founds_replica_again: "FoundsReplicaAgain", 1..=60;
+        removes_member_with_replicas: "RemovesMemberWithReplicas", 4..=120;
+        sleeps_with_leases: "SleepsWithLeases", 1..=60;
+        adds_replica_too_early: "AddsReplicaTooEarly", 9..=64;
+        balances_without_margin: "BalancesWithoutMargin", 1..=60;
+        erases_replica_too_early: "ErasesReplicaTooEarly", 102..=201;
+        removes_voter_first: "RemovesVoterFirst", 1..=60;
+        reports_move_too_early: "ReportsMoveTooEarly", 1..=60;
+        reuses_replica_id: "ReusesReplicaId", 13..=67;
+        serves_replaced_replica: "ServesReplacedReplica", 1..=60;
+        transfers_to_lagging_replica: "TransfersToLaggingReplica", 6..=65;
+        paces_late_checkpoints: "PacesLateCheckpoints", 1..=60;
+        ignores_new_members: "IgnoresNewMembers", 5..=64;
+        waits_for_dead_loader: "WaitsForDeadLoader", 28..=127;
+        recovers_from_any_replica: "RecoversFromAnyReplica", 56..=155;
+        skips_read_index_outside_default: "SkipsReadIndexOutsideDefault", 9..=28;
+        watches_moved_replica: "WatchesMovedReplica", 1..=60;
+        never_reads_ahead: "NeverReadsAhead", 1..=200;
+        routes_lost_write_again: "RoutesLostWriteAgain", 1..=200;
+        sends_snapshot_during_split: "SendsSnapshotDuringSplit", 46..=245;
+    }
+
+    /// A node misses a split, receives a snapshot of the heir, and applies the split afterwards. If that overwrites the heir, its next
+    /// checkpoint notices it with an assertion.
+    #[test]
+    #[ignore = "night: searches for seeds"]
+    fn late_split_keeps_newer_replica() {
+        let violation = |seed| sim::run(&Plan::draw_resized(seed), Detail::Nothing).violation;
+        let (mut search, last) = (Search::new("late split"), std::cell::Cell::new(0));
+        search.variant("OverwritesNewerHeir", None, 19..=218, |seed| {
+            last.set(seed);
+            violation(seed).map_or(Ok(()), |violation| Err(violation.to_string()))
+        });
+        search.end();
+        assert_eq!(violation(last.get()).map(|violation| violation.to_string()), None);
+    }
+}
+
+/// Adds the names of all variants in the sources below `directory`.
+fn collect_names(directory: &Path, names: &mut BTreeSet<String>) {
+    for entry in std::fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            collect_names(&path, names);
+            continue;
+        }
+        let text = std::fs::read_to_string(&path).unwrap();
+        let comments = text.lines().filter_map(|line| line.trim_start().strip_prefix("// broken "));
+        names.extend(comments.filter_map(|comment| Some(comment.split_once(':')?.0.to_owned())));
+    }
+}
+
+/// Activating a name that does not exist has no effect, so a mistake in the list would remain unnoticed.
+#[test]
+fn the_list_contains_all_variants_of_the_sources() {
+    let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates");
+    let mut names = BTreeSet::new();
+    for name in ["raft", "storage", "multiraft", "placement", "catalog", "node"] {
+        collect_names(&crates.join(name).join("src"), &mut names);
+    }
+    collect_names(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut names);
+    let listed = variants::VARIANTS.iter().map(|variant| variant.name.to_owned());
+    assert_eq!(listed.collect::<BTreeSet<_>>(), names);
+}

@@ -1,0 +1,129 @@
+//! The project's tasks. `cargo xtask ci` is what every change must pass.
+//!
+//! Everything here checks or tests; nothing is built that the product needs. A fresh clone compiles this crate first, so it
+//! needs only two libraries (anyhow, serde_json). The measurements are in the crate `measure`, which is compiled when one of
+//! them runs. `cargo xtask` lists the tasks.
+
+mod ci;
+mod crates;
+pub mod e2e;
+mod fuzz;
+mod links;
+mod metadata;
+mod night;
+mod package;
+pub mod page;
+mod passed;
+pub mod run;
+mod runner;
+mod scan;
+mod sources;
+mod suite;
+mod variants;
+
+use std::process::ExitCode;
+
+use anyhow::{Result, bail};
+
+use crate::suite::Suite;
+
+const HELP: &str = "\
+Usage: cargo xtask TASK
+
+Checks and tests:
+  test                         the quick tests of all crates; needs only Rust
+  test WORD...                 all tests whose names contain one of the words, such as raft::paper
+  ci                           what every change must pass: checks, tests, searches, new simulator seeds
+  night                        everything else; continues where it stopped (--help)
+  e2e [WORD...]                tests with real servers, which need a real etcd, a browser or root
+  sim run --seeds N            simulates clusters; also replays and shrinks a seed (--help)
+  variants [--write]           whether our checkers catch known mistakes (--write: docs/internals/verification.md)
+  fuzz [TARGET...] [--seconds N] [--keep]
+                               every decoder under libFuzzer (--help)
+  blackbox [--seed S] [--minutes M] [--members 3..6] [--keyspace yes] [--ranges N] | blackbox regions | blackbox judge FILE...
+                               real processes under real faults; needs root (--help)
+  differential [--requests N] [--seed S] [--users simple|jwt] [--ranges one|many|changing] [--replay STEPS]
+                               random requests to a real etcd and to Quorate; all responses are compared
+  package                      packages the libraries, builds a store from them outside the repository, and kills it
+  crates, sources, links, licenses
+                               single checks of `ci`
+
+Measurements:
+  compare [--write] [OPTION VALUE]...
+                               throughput, latency, CPU and memory next to a real etcd (--help)
+  stalls [OPTION VALUE]...     the slowest put during background work, next to a real etcd (--help)
+  footprint [OPTION VALUE]...  disk space and lists of Kubernetes objects, next to a real etcd (--help)
+  auth-cost [OPTION VALUE]...  throughput and CPU time with 1,000 users, next to a real etcd (--help)
+  large [OPTION VALUE]...      one member with 10 GiB: restart, memory, lists (--help)
+  ranges [OPTION VALUE]...     the cost of many ranges on three members (--help)
+  split [OPTION VALUE]...      latency, and throughput over nodes, of a keyspace in many ranges; needs root (--help)
+  failover [--rounds N] [--server ours|etcd]
+                               how long clients wait when the leader is killed (--help)
+  lab-speed [OPTION VALUE]...  frames per second of the lab's page in a browser (--help)
+
+Environment:
+  CARGO_TARGET_DIR      the build directory; default: target
+  QUORATE_PEERS=1       `ci` also runs a part of the end-to-end tests; a missing tool is an error
+  QUORATE_BIN           the server under test; default: the binary of this workspace
+  QUORATE_SIM_BIN       the simulator whose traces the lab shows; default: the one of this workspace
+  QUORATE_ETCD_37_DIR, QUORATE_ETCD_35_DIR, QUORATE_ETCD_34_DIR
+                        directories with etcd, etcdctl and etcdutl; default: where .ci/install puts them
+  QUORATE_PORCUPINE_DIR the unpacked Go module with labelled histories; default: where .ci/install puts it
+";
+
+/// Prints the error of a task, if there is one, and returns the exit code.
+#[must_use]
+pub fn exit_code(result: Result<()>) -> ExitCode {
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("error: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Runs the task that the first argument names.
+///
+/// # Errors
+/// If there is no such task, or if it fails.
+pub fn dispatch(args: &[String]) -> Result<()> {
+    let (task, rest) = args.split_first().map_or(("help", &[][..]), |(task, rest)| (task, rest));
+    match task {
+        "ci" if !rest.is_empty() => bail!("ci has no options\n\n{HELP}"),
+        "test" | "e2e" if rest.iter().any(|word| word.starts_with('-')) => {
+            bail!("{task} has no options\n\n{HELP}")
+        }
+        "test" => ci::test(rest),
+        "ci" => ci::run(),
+        "sim" => {
+            let simulator = suite::optimized_program("quorate-sim")?;
+            run::program(&simulator.to_string_lossy(), &[]).args(rest).run_quietly()
+        }
+        "night" => night::run(rest),
+        "e2e" => e2e::task(rest),
+        "variants" => {
+            let write = rest.iter().any(|arg| arg == "--write");
+            variants::run(&Suite::full()?, write).map(drop)
+        }
+        "crates" => crates::check(),
+        "sources" => sources::check(),
+        "links" => links::check(),
+        "package" => package::run(),
+        "licenses" => ci::licenses(),
+        "differential" => e2e::differential(rest),
+        "failover" => e2e::failover(rest),
+        "blackbox" => e2e::program("blackbox", rest),
+        "lab-speed" => e2e::program("lab_speed", rest),
+        "compare" | "stalls" | "footprint" | "auth-cost" | "large" | "ranges" | "split" => {
+            let measure = ["run", "--quiet", "--locked", "--package", "quorate-measure", "--"];
+            run::cargo(&measure).args(args).run()
+        }
+        "fuzz" => fuzz::run(rest),
+        "help" | "--help" | "-h" => {
+            print!("{HELP}");
+            Ok(())
+        }
+        other => bail!("there is no task {other:?}\n\n{HELP}"),
+    }
+}

@@ -1,0 +1,315 @@
+//! `cargo xtask night`: everything that takes too long for every change.
+//!
+//! The night is a list of *jobs* with fixed sizes, which together fit into 150 minutes on two cores. Each job notes that it
+//! has passed for the present version of the code, and is skipped from then on. So a run continues where an earlier one
+//! stopped. The table in docs/internals/verification.md keeps the latest result of each job.
+
+mod results;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+
+use crate::passed::Memory;
+use crate::run::{cores, program, root, target_dir};
+use crate::runner::{self, Finished, Runner};
+use crate::suite::{Suite, Test, Tier};
+use crate::{ci, e2e, fuzz, package, variants};
+
+const HELP: &str = "\
+Usage: cargo xtask night [--only TEXT,...] [--minutes N]
+
+Runs what `cargo xtask ci` leaves out or skips: all broken variants, all searches, all end-to-end tests,
+the packages, fuzzing, faults on real processes, and new seeds for the simulators. It writes the result of each
+job into docs/internals/verification.md. Commit first: results are recorded by commit.
+
+A job that has passed is not repeated until the code changes, so several short runs do as well as a long one.
+
+  --only TEXT,...   run only the jobs whose name contains one of these texts, for example after a fix
+  --minutes N       begin no job after N minutes
+
+The night needs root and other software: run `.ci/install night` first.
+";
+
+const RAFT_SEEDS: u64 = 2_000;
+const FUZZ_SECONDS: &str = "10";
+const FAULTS_MINUTES: &str = "3";
+/// Many end-to-end tests of the night move much data, so fewer of them run together than in `cargo xtask ci`.
+const END_TO_END_AT_ONCE: usize = 4;
+
+/// The modules of end-to-end tests that also run against the binary in the packages. They compare it with etcd.
+const FOR_PUBLISHED_BINARY: [&str; 4] = ["differential", "etcdctl", "gateway", "watch"];
+
+/// Does a job, and returns what it has covered.
+type Command = fn(&Night<'_>) -> Result<String>;
+
+/// The jobs that search for bugs. The jobs that consist of tests are in [`test_jobs`].
+const SEARCHES: [(&str, Command); 10] = [
+    ("broken variants", |night| Ok(format!("{} caught", variants::run(night.suite, true)?))),
+    ("seeds of the Raft core", |night| night.raft_seeds()),
+    // A run of this size must contain all kinds of events, except for rare ones.
+    ("seeds of whole clusters", |night| night.seeds(&[], 1_000)),
+    ("seeds with moves", |night| night.seeds(&["--moves"], 200)),
+    ("seeds with split keyspaces", |night| night.seeds(&["--split"], 200)),
+    ("seeds with splits and merges", |night| night.seeds(&["--resize"], 300)),
+    ("fuzzing", |_| {
+        fuzz::run(&["--seconds", FUZZ_SECONDS].map(str::to_owned))?;
+        Ok(format!("{FUZZ_SECONDS} s for each decoder"))
+    }),
+    ("faults on real processes", |night| night.faults(&["--members", "3"], "3 members")),
+    ("faults while nodes join and leave", |night| {
+        night.faults(&["--members", "5", "--keyspace", "yes"], "5 nodes")
+    }),
+    ("faults in a split keyspace", |night| {
+        night.faults(&["--members", "6", "--ranges", "12"], "12 ranges on 6 nodes")
+    }),
+];
+
+/// The jobs that check what users build and install.
+const PRODUCTS: [(&str, Command); 5] = [
+    ("the README's start", |night| {
+        e2e::plain_binary_serves(night.suite, "release")?;
+        Ok("builds and serves".to_owned())
+    }),
+    ("the README's tests", |_| ci::test(&[]).map(|()| "cargo xtask test".to_owned())),
+    ("packaged libraries", |_| package::run().map(|()| "a store that is killed".to_owned())),
+    ("packages and runbooks", |_| {
+        program(&root().join("packaging/test").to_string_lossy(), &[]).run()?;
+        Ok("Debian package, image, runbooks".to_owned())
+    }),
+    ("the published binary", |night| night.published_binary()),
+];
+
+/// The tests that `cargo xtask ci` may skip, by job: one job for each crate, and for each module of end-to-end tests.
+fn test_jobs(suite: &Suite) -> BTreeMap<String, Vec<&Test>> {
+    let mut jobs = BTreeMap::<String, Vec<&Test>>::new();
+    for test in suite.select(|test| test.tier > Tier::Test && !variants::is_search(test)) {
+        let name = if test.is_end_to_end() {
+            format!("e2e::{}", test.module())
+        } else {
+            format!("slow tests of {}", test.package())
+        };
+        jobs.entry(name).or_default().push(test);
+    }
+    jobs
+}
+
+fn job_names(suite: &Suite) -> Vec<String> {
+    let commands = SEARCHES.iter().chain(&PRODUCTS).map(|(name, _)| (*name).to_owned());
+    commands.chain(test_jobs(suite).into_keys()).collect()
+}
+
+/// Prints how many commits ago each job has run.
+pub(crate) fn print_ages(suite: &Suite) -> Result<()> {
+    print!("\n{}", results::ages(&job_names(suite))?);
+    Ok(())
+}
+
+#[derive(Debug, Default)]
+struct Options {
+    /// Parts of the names of the jobs to run; all jobs if there are none.
+    only: Vec<String>,
+    /// No job begins later.
+    deadline: Option<Instant>,
+}
+
+impl Options {
+    fn parse(args: &[String]) -> Result<Self> {
+        let mut options = Self::default();
+        for option in args.chunks(2) {
+            match option {
+                [name, value] if name == "--minutes" => {
+                    let minutes: u32 = value.parse().context("--minutes needs a number")?;
+                    options.deadline = Some(Instant::now() + Duration::from_secs(60) * minutes);
+                }
+                [name, value] if name == "--only" => {
+                    options.only = value.split(',').map(str::to_owned).collect();
+                }
+                _ => bail!("{} is not an option with a value\n\n{HELP}", option[0]),
+            }
+        }
+        Ok(options)
+    }
+
+    fn selects(&self, job: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|text| job.contains(text))
+    }
+}
+
+pub(crate) fn run(args: &[String]) -> Result<()> {
+    if args.iter().any(|arg| matches!(arg.as_str(), "--help" | "-h")) {
+        print!("{HELP}");
+        return Ok(());
+    }
+    let options = Options::parse(args)?;
+    let changes = program("git", &["status", "--porcelain"]).output()?;
+    ensure!(
+        changes.lines().all(|line| line.ends_with(".md")),
+        "commit first: results are recorded by commit\n{changes}"
+    );
+    let begun = Instant::now();
+    let commit = program("git", &["rev-parse", "--short=8", "HEAD"]).output()?.trim().to_owned();
+    let suite = Suite::full()?;
+    let jobs = job_names(&suite);
+    if let Some(text) = options.only.iter().find(|text| !jobs.iter().any(|job| job.contains(*text)))
+    {
+        bail!("no job has {text:?} in its name. The jobs are:\n  {}", jobs.join("\n  "));
+    }
+    let mut memories = BTreeMap::new();
+    for job in jobs {
+        let memory = Memory::of(&format!("night {}", job.replace("::", " ")), &[])?;
+        memories.insert(job, memory);
+    }
+    let mut night = Night { suite: &suite, options, commit, memories, failed: Vec::new() };
+    night.run_jobs()?;
+    println!("\nThe night took {} minutes.", begun.elapsed().as_secs().div_ceil(60));
+    night.verdict()
+}
+
+/// A run of the night.
+struct Night<'a> {
+    suite: &'a Suite,
+    options: Options,
+    commit: String,
+    /// For each job, whether it has passed for this version of the code.
+    memories: BTreeMap<String, Memory>,
+    failed: Vec<String>,
+}
+
+impl<'a> Night<'a> {
+    fn run_jobs(&mut self) -> Result<()> {
+        let (end_to_end, of_crates): (BTreeMap<_, _>, _) =
+            test_jobs(self.suite).into_iter().partition(|(_, tests)| tests[0].is_end_to_end());
+        for (name, command) in SEARCHES {
+            self.run_command(name, command)?;
+        }
+        self.run_tests("slow tests", of_crates, |_| {
+            Ok(Runner { environment: e2e::tools()?, ..Runner::default() })
+        })?;
+        self.run_tests("end to end", end_to_end, |night| {
+            let mut runner = e2e::runner(night.suite, &e2e::server(night.suite)?)?;
+            // The hostile tenant uses the seeds of this commit.
+            runner.environment.push(("QUORATE_HOSTILE_SEED", ci::first_seed()?.to_string().into()));
+            Ok(Runner { at_once: END_TO_END_AT_ONCE, ..runner })
+        })?;
+        PRODUCTS.into_iter().try_for_each(|(name, command)| self.run_command(name, command))
+    }
+
+    /// Whether the user has selected a job that has not passed yet.
+    fn is_open(&self, job: &str) -> bool {
+        self.options.selects(job) && !self.memories[job].has_passed()
+    }
+
+    fn may_begin(&self, job: &str) -> bool {
+        self.is_open(job) && self.options.deadline.is_none_or(|at| Instant::now() < at)
+    }
+
+    fn run_command(&mut self, name: &str, command: Command) -> Result<()> {
+        if !self.may_begin(name) {
+            return Ok(());
+        }
+        println!("\n== {name} ==");
+        let begun = Instant::now();
+        let result = command(self);
+        self.record(name, result, begun.elapsed())
+    }
+
+    /// Runs the tests of several jobs together, and records each job when its last test ends.
+    fn run_tests(
+        &mut self,
+        title: &str,
+        mut jobs: BTreeMap<String, Vec<&'a Test>>,
+        runner: impl FnOnce(&Self) -> Result<Runner>,
+    ) -> Result<()> {
+        jobs.retain(|name, _| self.may_begin(name));
+        if jobs.is_empty() {
+            return Ok(());
+        }
+        println!("\n== {title} ==");
+        let tests = jobs.values().flatten().copied().collect();
+        runner(self)?.run(tests, |finished| {
+            let Some(last) = finished.last() else { return Ok(()) };
+            let job = jobs.iter().find(|(_, tests)| last.is_one_of(tests));
+            let (name, tests) = job.context("a test without a job")?;
+            let own: Vec<&Finished<'_>> =
+                finished.iter().filter(|result| result.is_one_of(tests)).collect();
+            if own.len() < tests.len() {
+                return Ok(());
+            }
+            let took = own.iter().map(|result| result.took).sum();
+            let plural = if tests.len() == 1 { "" } else { "s" };
+            let covered = format!("{} test{plural}", tests.len());
+            self.record(name, runner::all_passed(own).map(|()| covered), took)
+        })?;
+        Ok(())
+    }
+
+    /// Updates the table at once, so that an interrupted run keeps its results.
+    fn record(&mut self, job: &str, result: Result<String>, took: Duration) -> Result<()> {
+        let covered = match result {
+            Ok(covered) => {
+                self.memories[job].note()?;
+                Some(covered)
+            }
+            Err(error) => {
+                println!("FAILED {job}: {error:#}");
+                self.failed.push(job.to_owned());
+                None
+            }
+        };
+        let row = results::Row { covered, commit: self.commit.clone(), seconds: took.as_secs() };
+        results::record(job, row, |name| self.memories.contains_key(name))
+    }
+
+    fn verdict(&self) -> Result<()> {
+        ensure!(self.failed.is_empty(), "these jobs have failed: {}", self.failed.join(", "));
+        let open = self.memories.keys().filter(|job| self.is_open(job)).count();
+        ensure!(open == 0, "the time is over, and {open} jobs have not run: repeat the command");
+        println!("All selected jobs have passed. Commit {}, which has the results.", results::PAGE);
+        Ok(())
+    }
+
+    /// All other jobs test a server with the profile `checked`. This one tests the static binary with the profile `dist`.
+    fn published_binary(&self) -> Result<String> {
+        program(&root().join("packaging/build").to_string_lossy(), &[]).run()?;
+        let runner = e2e::runner(self.suite, &target_dir().join("packages/quorate"))?;
+        let is_wanted =
+            |test: &Test| test.is_end_to_end() && FOR_PUBLISHED_BINARY.contains(&test.module());
+        let count = runner.check(self.suite.select(is_wanted))?;
+        Ok(format!("{count} comparisons with etcd"))
+    }
+
+    fn seeds(&self, options: &[&str], count: u64) -> Result<String> {
+        ci::simulate(self.suite, options, count)?;
+        Ok(format!("{count} seeds"))
+    }
+
+    /// The test of the Raft core runs its seeds one after the other, so each core gets a process with a part of them.
+    fn raft_seeds(&self) -> Result<String> {
+        let test = self.suite.test("raft::simulation::every_property_holds_in_every_seed")?;
+        let first = ci::first_seed()?;
+        let parts = cores() as u64;
+        let count = RAFT_SEEDS.div_ceil(parts);
+        let mut processes = Vec::new();
+        for part in 0..parts {
+            let mut command = test.command();
+            command.env("RAFT_FIRST_SEED", (first + part * count).to_string());
+            processes.push(command.env("RAFT_SEEDS", count.to_string()).spawn()?);
+        }
+        let mut is_clean = true;
+        for mut process in processes {
+            is_clean &= process.wait()?.success();
+        }
+        ensure!(is_clean, "a seed has failed");
+        Ok(format!("{} seeds", parts * count))
+    }
+
+    fn faults(&self, options: &[&str], cluster: &str) -> Result<String> {
+        let blackbox = self.suite.program("blackbox")?.to_string_lossy();
+        program(&blackbox, &[&["--minutes", FAULTS_MINUTES], options].concat())
+            .env(e2e::SERVER, e2e::server(self.suite)?)
+            .run()?;
+        Ok(format!("{FAULTS_MINUTES} minutes with {cluster}"))
+    }
+}
