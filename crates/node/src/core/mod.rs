@@ -75,7 +75,7 @@ pub use output::{
     RangeStatus, SnapshotOut, Token,
 };
 pub use peers::incoming::ImportTarget;
-pub use peers::inspect::{asks, liveness_messages, messages, relayed};
+pub use peers::inspect::FrameContents;
 pub use problems::{Problem, ProblemKind};
 pub use range::apply::stored_membership;
 pub(crate) use range::apply::{MEMBERSHIP_ROW, membership_row};

@@ -177,6 +177,8 @@ pub(crate) struct Cluster {
     roots: BTreeMap<RangeId, split::Root>,
     /// The last event of the catalog that the tally has counted.
     last_event: u64,
+    /// The terms and indexes at which the records of the catalog have been checked.
+    checked_catalogs: BTreeSet<(u64, u64)>,
     /// Until when a node receives no frames with messages of a range.
     deaf_until: BTreeMap<(NodeId, RangeId), Duration>,
     tally: Tally,
@@ -209,6 +211,7 @@ impl Cluster {
             jobs: jobs::Observed::default(),
             roots: BTreeMap::new(),
             last_event: 0,
+            checked_catalogs: BTreeSet::new(),
             deaf_until: BTreeMap::new(),
             tally: Tally::default(),
             is_after_disaster: false,

@@ -76,7 +76,11 @@ impl Cluster {
         let invalid = |error| {
             ("descriptors cover their keyspace exactly once", format!("n{:x}: {error}", id.0))
         };
-        catalog::check_records(catalog.records()).map_err(invalid)?;
+        // Another rule checks that all nodes have the same records at the same position of the log.
+        let applied = catalog.records().applied();
+        if self.checked_catalogs.insert((applied.term, applied.index)) {
+            catalog::check_records(catalog.records()).map_err(invalid)?;
+        }
         for event in
             catalog.records().recent_events(self.last_event, usize::MAX).map_err(unreadable)?
         {
@@ -116,11 +120,11 @@ impl Cluster {
     }
 
     /// Whether a frame is lost for that reason.
-    pub(super) fn is_deaf(&mut self, id: NodeId, frame: &bytes::Bytes) -> bool {
+    pub(super) fn is_deaf(&mut self, id: NodeId, messages: &[multiraft::Envelope]) -> bool {
         self.deaf_until.retain(|_, until| self.now < *until && !self.healed);
-        self.deaf_until.keys().any(|&(node, range)| {
-            node == id && node::core::messages(frame).into_iter().any(|one| one.range == range)
-        })
+        self.deaf_until
+            .keys()
+            .any(|&(node, range)| node == id && messages.iter().any(|one| one.range == range))
     }
 
     /// A node is about to write the entry of a split or a merge, or has just done so.

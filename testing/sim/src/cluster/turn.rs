@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use multiraft::{NodeId, RangeId};
 use node::core::{
-    Fatal, FrameOut, Frames, ImportTarget, Input, Output, SnapshotOut, snapshot_message,
+    Fatal, FrameContents, FrameOut, Frames, ImportTarget, Input, Output, SnapshotOut,
+    snapshot_message,
 };
 use raft::{SnapshotOutcome, Term};
 
@@ -385,20 +386,24 @@ impl Cluster {
     }
 
     /// Checks the consensus messages in a frame.
-    fn check_sent(&mut self, from: NodeId, frame: &[u8]) -> Result<(), Finding> {
+    fn check_sent(
+        &mut self,
+        from: NodeId,
+        messages: &[multiraft::Envelope],
+    ) -> Result<(), Finding> {
         let host = &self.hosts[&from];
         let is_checked = |range| {
             !self.is_after_disaster
                 && (host.raft_of(range).is_some() || host.mirror.ranges().any(|own| own == range))
         };
         for multiraft::Envelope { range, message } in
-            node::core::messages(frame).into_iter().filter(|one| is_checked(one.range))
+            messages.iter().filter(|one| is_checked(one.range))
         {
             self.rules
-                .entry(range)
+                .entry(*range)
                 .or_default()
-                .sent(host.mirror.latest(range), &message)
-                .map_err(in_range(from, range))?;
+                .sent(host.mirror.latest(*range), message)
+                .map_err(in_range(from, *range))?;
         }
         Ok(())
     }
@@ -412,25 +417,27 @@ impl Cluster {
                 Version::Later => node::versions::later(frame),
             };
             let number = self.next_frame_number();
-            let relayed = node::core::relayed(&frame);
-            self.tally.add("frame relayed", relayed.is_some().into());
-            let (recipient, content) = relayed.unwrap_or((to, frame.clone()));
-            let traced = self.trace.wants_data().then(|| node::core::messages(&frame));
-            let of_catalog = traced.into_iter().flatten().filter(|one| one.range == Catalog::RANGE);
-            let messages: Vec<_> = of_catalog.map(|one| one.message).collect();
-            if let Err(broken) = self.check_sent(from, &content) {
+            let outer = FrameContents::of(&frame);
+            let inner = outer.relayed.as_ref().map(|(to, inner)| (*to, FrameContents::of(inner)));
+            self.tally.add("frame relayed", inner.is_some().into());
+            let (recipient, content) =
+                inner.as_ref().map_or((to, &outer), |(to, inner)| (*to, inner));
+            let is_traced = |range| self.trace.wants_data() && range == Catalog::RANGE;
+            let traced = outer.messages.iter().filter(|one| is_traced(one.range));
+            let messages: Vec<_> = traced.map(|one| one.message.clone()).collect();
+            if let Err(broken) = self.check_sent(from, &content.messages) {
                 self.record_messages(number, (from, to), &messages, None);
                 return Err(broken);
             }
-            for message in node::core::liveness_messages(&content) {
+            for message in &content.liveness {
                 self.tally.count("store promises checked");
-                Rules::sent_liveness(&self.hosts[&from], recipient, &message)?;
+                Rules::sent_liveness(&self.hosts[&from], recipient, message)?;
             }
-            if self.is_deaf(recipient, &content) {
+            if self.is_deaf(recipient, &content.messages) {
                 self.record_messages(number, (from, to), &messages, None);
                 continue;
             }
-            let once = node::core::asks(&frame);
+            let once = outer.has_requests;
             let fate = self.net.send(self.now, (from, to), &self.plan.profile, once);
             self.record_messages(number, (from, to), &messages, Some(&fate));
             if fate.lost {

@@ -156,7 +156,8 @@ mod tests {
             let message = Message { from, to, term: at.term, body };
             frames.message(NodeId(2), Envelope { range: RangeId::FIRST, message });
         }
-        let said = |out: &FrameOut| (out.lane, crate::core::messages(&out.bytes).len());
+        let said =
+            |out: &FrameOut| (out.lane, crate::core::FrameContents::of(&out.bytes).messages.len());
         let sent: Vec<_> = frames.encode(&Sender::default()).iter().map(said).collect();
         assert_eq!(sent, [(Lane::First, 1), (Lane::Bulk, 2)]);
     }

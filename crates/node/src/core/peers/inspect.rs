@@ -1,4 +1,4 @@
-//! Reads frames for the simulator.
+//! Reads the frames that this node has sent: for the simulator, and when the transport returns one.
 
 use bytes::Bytes;
 use multiraft::NodeId;
@@ -6,33 +6,34 @@ use prost::Message as _;
 
 use crate::wire::{self, pb};
 
-/// Whether a frame must not be delivered twice, because it contains requests that would be executed twice. A peer
-/// connection never duplicates frames. A simulated network uses this function to decide which frames it may duplicate.
-#[must_use]
-pub fn asks(frame: &[u8]) -> bool {
-    pb::Frame::decode(frame).is_ok_and(|frame| {
-        !frame.forwards.is_empty() || frame.relayed.iter().any(|relayed| asks(&relayed.frame))
-    })
+/// What a frame contains, without the parts that cannot be decoded.
+#[derive(Debug, Default)]
+pub struct FrameContents {
+    /// Whether the frame must not be delivered twice, because it contains requests that would be executed twice. A peer
+    /// connection never duplicates frames, but a simulated network duplicates the others.
+    pub has_requests: bool,
+    /// The recipient and the content of a frame that its sender has addressed to a relay.
+    pub relayed: Option<(NodeId, Bytes)>,
+    /// The consensus messages. The simulator compares them with what the sender has on disk.
+    pub messages: Vec<multiraft::Envelope>,
+    /// The liveness messages between stores.
+    pub liveness: Vec<multiraft::liveness::Message>,
 }
 
-/// The recipient and the content of a frame that its sender has addressed to a relay. `None` for other frames.
-#[must_use]
-pub fn relayed(frame: &Bytes) -> Option<(NodeId, Bytes)> {
-    let relayed = pb::Frame::decode(frame.clone()).ok()?.relayed.pop();
-    relayed.filter(|one| one.to != 0).map(|one| (NodeId(one.to), one.frame))
-}
-
-/// The consensus messages in a frame, without those that cannot be decoded. The simulator compares them
-/// with what the sender has on disk.
-#[must_use]
-pub fn messages(frame: &[u8]) -> Vec<multiraft::Envelope> {
-    let messages = pb::Frame::decode(frame).map(|frame| frame.messages).unwrap_or_default();
-    messages.into_iter().filter_map(|message| wire::message::decode(message).ok()).collect()
-}
-
-/// The liveness messages between stores in a frame, also for the simulator.
-#[must_use]
-pub fn liveness_messages(frame: &[u8]) -> Vec<multiraft::liveness::Message> {
-    let messages = pb::Frame::decode(frame).map(|frame| frame.liveness).unwrap_or_default();
-    messages.into_iter().filter_map(|message| wire::liveness::decode(message).ok()).collect()
+impl FrameContents {
+    /// Decodes a frame. A damaged frame contains nothing.
+    #[must_use]
+    pub fn of(frame: &Bytes) -> Self {
+        let Ok(frame) = pb::Frame::decode(frame.clone()) else { return Self::default() };
+        let relays_requests = frame.relayed.iter().any(|one| Self::of(&one.frame).has_requests);
+        let for_relay = frame.relayed.last().filter(|one| one.to != 0);
+        let messages = frame.messages.into_iter().map(wire::message::decode);
+        let liveness = frame.liveness.into_iter().map(wire::liveness::decode);
+        Self {
+            has_requests: !frame.forwards.is_empty() || relays_requests,
+            relayed: for_relay.map(|one| (NodeId(one.to), one.frame.clone())),
+            messages: messages.filter_map(Result::ok).collect(),
+            liveness: liveness.filter_map(Result::ok).collect(),
+        }
+    }
 }

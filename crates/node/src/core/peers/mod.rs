@@ -372,7 +372,7 @@ impl<E: Engine> Core<E> {
 
     /// This frame was never sent to the peer, because there was no connection. So its requests can be sent again.
     pub(super) fn undelivered(&mut self, now: Duration, peer: NodeId, frame: Bytes) {
-        let (peer, frame) = inspect::relayed(&frame).unwrap_or((peer, frame));
+        let (peer, frame) = inspect::FrameContents::of(&frame).relayed.unwrap_or((peer, frame));
         let forwards = pb::Frame::decode(frame).unwrap_or_default().forwards;
         if forwards.is_empty() && self.relay_to(peer).is_some() {
             return;

@@ -189,7 +189,7 @@ fn a_process_refuses_requests_for_its_predecessor() {
     cluster.deliver_all(&NODES);
     cluster.put(2, 1, "k");
     let frames = cluster.take_frames(2, 1);
-    assert!(frames.iter().any(|frame| crate::core::asks(frame)));
+    assert!(frames.iter().any(|frame| crate::core::FrameContents::of(frame).has_requests));
     for frame in frames {
         let mut frame = pb::Frame::decode(frame).unwrap();
         frame.forwards.iter_mut().for_each(|forward| forward.process += 1);
