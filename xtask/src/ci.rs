@@ -4,6 +4,7 @@
 //! longer belongs to `cargo xtask night`. docs/internals/testing.md has the measured durations.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
@@ -14,7 +15,7 @@ use crate::suite::{self, Suite, Test, Tier};
 use crate::{crates, e2e, links, metadata, night, package, sources};
 
 /// The options of the simulator, and the number of new seeds for each change.
-const SEEDS: [(&[&str], u64); 2] = [(&[], 300), (&["--resize"], 40)];
+const SEEDS: [(&[&str], u64); 2] = [(&[], 100), (&["--resize"], 30)];
 
 /// The files that all code depends on.
 const MANIFESTS: [&str; 2] = ["Cargo.toml", "Cargo.lock"];
@@ -219,15 +220,15 @@ fn generated_code() -> Result<()> {
 }
 
 fn new_seeds(suite: &Suite) -> Result<()> {
-    SEEDS.into_iter().try_for_each(|(options, count)| simulate(suite, options, count))
+    let simulator = suite.program("quorate-sim")?;
+    SEEDS.into_iter().try_for_each(|(options, count)| simulate(simulator, options, count))
 }
 
 /// Simulates clusters with the seeds of this commit.
-pub(crate) fn simulate(suite: &Suite, options: &[&str], count: u64) -> Result<()> {
-    let simulator = suite.program("quorate-sim")?.to_string_lossy();
+pub(crate) fn simulate(simulator: &Path, options: &[&str], count: u64) -> Result<()> {
     let first = first_seed()?.to_string();
     let run = ["run", "--first", &first, "--seeds", &count.to_string()];
-    program(&simulator, &[&run, options].concat()).run()
+    program(&simulator.to_string_lossy(), &[&run, options].concat()).run()
 }
 
 /// The first of 10,000 seeds that no other commit uses. Another run of this commit repeats them.

@@ -36,7 +36,8 @@ Checks and tests:
   ci                           what every change must pass: checks, tests, searches, new simulator seeds
   night                        everything else; continues where it stopped (--help)
   e2e [WORD...]                tests with real servers, which need a real etcd, a browser or root
-  sim run --seeds N            simulates clusters; also replays and shrinks a seed (--help)
+  sim COMMAND                  the simulator: runs, replays and shrinks seeds (--help)
+  seeds [OPTION]...            like `sim run`, for thousands of seeds: compiles longer, and simulates faster
   variants [--write]           whether our checkers catch known mistakes (--write: docs/internals/verification.md)
   fuzz [TARGET...] [--seconds N] [--keep]
                                every decoder under libFuzzer (--help)
@@ -99,6 +100,10 @@ pub fn dispatch(args: &[String]) -> Result<()> {
         "sim" => {
             let simulator = suite::optimized_program("quorate-sim")?;
             run::program(&simulator.to_string_lossy(), &[]).args(rest).run_quietly()
+        }
+        "seeds" => {
+            let simulator = suite::fast_simulator()?;
+            run::program(&simulator.to_string_lossy(), &["run"]).args(rest).run()
         }
         "night" => night::run(rest),
         "e2e" => e2e::task(rest),

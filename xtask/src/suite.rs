@@ -273,6 +273,12 @@ pub(crate) fn optimized_program(name: &str) -> Result<PathBuf> {
     Ok(target_dir().join("checked").join(name))
 }
 
+/// Builds the simulator for thousands of seeds, and returns its path. This takes minutes after every change.
+pub(crate) fn fast_simulator() -> Result<PathBuf> {
+    cargo(&["build", "--locked", "--profile=seeds", "--package=quorate-sim"]).run()?;
+    Ok(target_dir().join("seeds/quorate-sim"))
+}
+
 /// Runs the examples in the documentation, except for those of the lab's copy of `raft`, which would be the same.
 pub(crate) fn documentation() -> Result<()> {
     cargo_for(QUICK, &["test", "--doc", "--quiet", "--exclude", "quorate-lab-raft"]).run()

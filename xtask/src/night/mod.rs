@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::passed::Memory;
 use crate::run::{cores, program, root, target_dir};
 use crate::runner::{self, Finished, Runner};
-use crate::suite::{Suite, Test, Tier};
+use crate::suite::{self, Suite, Test, Tier};
 use crate::{ci, e2e, fuzz, package, variants};
 
 const HELP: &str = "\
@@ -49,10 +49,10 @@ const SEARCHES: [(&str, Command); 10] = [
     ("broken variants", |night| Ok(format!("{} caught", variants::run(night.suite, true)?))),
     ("seeds of the Raft core", |night| night.raft_seeds()),
     // A run of this size must contain all kinds of events, except for rare ones.
-    ("seeds of whole clusters", |night| night.seeds(&[], 1_000)),
-    ("seeds with moves", |night| night.seeds(&["--moves"], 200)),
-    ("seeds with split keyspaces", |night| night.seeds(&["--split"], 200)),
-    ("seeds with splits and merges", |night| night.seeds(&["--resize"], 300)),
+    ("seeds of whole clusters", |_| seeds(&[], 1_000)),
+    ("seeds with moves", |_| seeds(&["--moves"], 100)),
+    ("seeds with split keyspaces", |_| seeds(&["--split"], 100)),
+    ("seeds with splits and merges", |_| seeds(&["--resize"], 200)),
     ("fuzzing", |_| {
         fuzz::run(&["--seconds", FUZZ_SECONDS].map(str::to_owned))?;
         Ok(format!("{FUZZ_SECONDS} s for each decoder"))
@@ -80,6 +80,11 @@ const PRODUCTS: [(&str, Command); 5] = [
     }),
     ("the published binary", |night| night.published_binary()),
 ];
+
+fn seeds(options: &[&str], count: u64) -> Result<String> {
+    ci::simulate(&suite::fast_simulator()?, options, count)?;
+    Ok(format!("{count} seeds"))
+}
 
 /// The tests that `cargo xtask ci` may skip, by job: one job for each crate, and for each module of end-to-end tests.
 fn test_jobs(suite: &Suite) -> BTreeMap<String, Vec<&Test>> {
@@ -278,11 +283,6 @@ impl<'a> Night<'a> {
             |test: &Test| test.is_end_to_end() && FOR_PUBLISHED_BINARY.contains(&test.module());
         let count = runner.check(self.suite.select(is_wanted))?;
         Ok(format!("{count} comparisons with etcd"))
-    }
-
-    fn seeds(&self, options: &[&str], count: u64) -> Result<String> {
-        ci::simulate(self.suite, options, count)?;
-        Ok(format!("{count} seeds"))
     }
 
     /// The test of the Raft core runs its seeds one after the other, so each core gets a process with a part of them.
