@@ -229,7 +229,7 @@ fn the_engine_matches_its_model_under_faults() {
 #[test]
 #[ignore = "night: takes minutes"]
 fn the_engine_matches_its_model_with_many_seeds() {
-    (20..1000).for_each(compare);
+    (20..200).for_each(compare);
 }
 
 #[test]

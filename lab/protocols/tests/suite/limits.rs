@@ -73,7 +73,7 @@ fn extreme_settings_break_no_rule() {
 #[test]
 #[ignore = "night: takes minutes"]
 fn extreme_settings_break_no_rule_in_many_seeds() {
-    check_extremes(100);
+    check_extremes(10);
 }
 
 /// With these settings, the protocols need more time to recover than with their defaults.

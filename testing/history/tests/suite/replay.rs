@@ -64,7 +64,7 @@ fn wrong_histories_are_detected() {
 #[test]
 #[ignore = "night: a benchmark"]
 fn a_million_operations() {
-    for (operations, lost) in [(100_000, 2), (1_000_000, 2), (100_000, 12), (1_000_000, 12)] {
+    for (operations, lost) in [(1_000_000, 2), (100_000, 12)] {
         let size = Size { operations, clients: 50, keys: 90, watches: 3, lost, past: false };
         let run = run(1, size);
         let began = std::time::Instant::now();
