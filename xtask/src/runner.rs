@@ -19,8 +19,9 @@ use crate::suite::{Test, Tier};
 
 /// The longest time without any output.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
-/// How often the runner looks for processes that have ended.
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// How often the runner looks for processes that have ended: often after the start of a test, because most take milliseconds.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 /// A test that takes longer hangs, even on a machine that is ten times slower than ours.
 const TEST_TIME_MAX: Duration = Duration::from_secs(60 * 60);
 /// The length of the table of the slowest tests.
@@ -108,7 +109,8 @@ impl Runner {
                 waiting.pop_front();
                 running.push(self.start(test)?);
             }
-            std::thread::sleep(POLL_INTERVAL);
+            let youngest = running.last().map_or(Duration::ZERO, |last| last.begun.elapsed());
+            std::thread::sleep((youngest / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
             for mut process in std::mem::take(&mut running) {
                 match process.poll(self.time_max)? {
                     Some(result) => {
