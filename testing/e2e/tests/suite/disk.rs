@@ -340,6 +340,8 @@ async fn one_of_three(cluster: &Cluster, disk: &SmallDisk) -> Result<()> {
     for number in 0..total {
         client.put(client::Put::new(key(number), value(number))).await?;
     }
+    let advice = cluster.servers[2].log_with("quorate recover");
+    ensure!(advice.is_empty(), "the full member takes the others for dead: {advice:?}");
     let revision = |status: pb::StatusResponse| status.header.map(|header| header.revision);
     let last = revision(status(&clients[0]).await?);
 
