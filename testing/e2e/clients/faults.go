@@ -52,12 +52,6 @@ func faults(arguments []string) {
 		defer pause(a)()
 		return b.put(ctx, nil)
 	})
-	cause(ctx, rpctypes.ErrLeaderChanged, func() error {
-		lead(ctx, members, a)
-		defer pause(b, c)()
-		_, err := a.kv.DeleteRange(ctx, &pb.DeleteRangeRequest{Key: []byte("none")})
-		return err
-	})
 	cause(ctx, rpctypes.ErrTimeout, func() error {
 		defer pause(b, c)()
 		return a.put(ctx, nil)

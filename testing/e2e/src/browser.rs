@@ -15,7 +15,9 @@ use serde_json::{Value, json};
 use crate::ports;
 
 /// The maximum time until a response of the driver.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(180);
+/// The maximum time for a script. On a busy machine, the layout of a large page exceeds the driver's default of 30 s.
+const SCRIPT_TIMEOUT_MS: u64 = 150_000;
 /// The time within which the driver must accept requests.
 const READY_MAX: Duration = Duration::from_secs(20);
 /// The interval at which conditions are checked.
@@ -70,6 +72,7 @@ impl Browser {
         let wanted = json!({ "capabilities": { "alwaysMatch": {
             "browserName": "chrome",
             "acceptInsecureCerts": true,
+            "timeouts": { "script": SCRIPT_TIMEOUT_MS },
             "goog:chromeOptions": { "args": args },
             "goog:loggingPrefs": { "browser": "ALL" },
         } } });

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use e2e::cluster::Cluster;
 use e2e::rpc::{Client, block_on};
-use e2e::server::Server;
+use e2e::server::{Server, wait_for};
 use e2e::tools::{Program, oracle, quorate, subject};
 use proto::etcdserverpb as pb;
 use proto::method;
@@ -369,9 +369,12 @@ fn idle_connections_leave_enough_descriptors_for_a_checkpoint() -> Result<()> {
         let client = Client::new(&cluster.endpoints())?;
         put(&client, "key", "value").await?;
         let connect = |_| TcpStream::connect(("127.0.0.1", server.settings.client_port));
-        let mut idle = (0..300).map(connect).collect::<Result<Vec<_>, _>>()?;
-        idle[299].set_read_timeout(Some(EXIT_TIMEOUT))?;
-        ensure!(idle[299].read(&mut [0])? == 0, "the server has not closed the last connection");
+        let idle = (0..300).map(connect).collect::<Result<Vec<_>, _>>()?;
+        idle.iter().try_for_each(|stream| stream.set_nonblocking(true))?;
+        let is_closed = |stream: &&TcpStream| stream.peek(&mut [0]).is_ok_and(|bytes| bytes == 0);
+        wait_for("the server closes the connections above its limit", EXIT_TIMEOUT, || {
+            (idle.iter().filter(is_closed).count() > 300 - 256).then_some(())
+        })?;
         let done: Result<pb::DefragmentResponse, _> =
             client.call(method::maintenance::DEFRAGMENT, &pb::DefragmentRequest {}).await;
         ensure!(done.is_ok(), "{done:?}\n{}", server.log_end());

@@ -127,6 +127,10 @@ const IMPOSSIBLE: [etcd::Error; 5] = [
     etcd::Error::DowngradeInProcess,
 ];
 
+/// The server repeats a call that has failed with this error. A client gets it only if the leader keeps changing for five
+/// election timeouts, which these faults cannot arrange.
+const REPEATED_BY_THE_SERVER: etcd::Error = etcd::Error::LeaderChanged;
+
 /// Runs the faults of `faults.go`. It contains the proxy through which peers reach the last member.
 fn errors_of_faults() -> Result<String> {
     let hidden = format!("127.0.0.1:{}", e2e::ports::free()?);
@@ -155,9 +159,10 @@ fn faults_cause_the_remaining_errors_of_the_go_client() {
         without.lines().filter_map(|line| line.strip_prefix("not caused: ")).collect();
     missing.retain(|text| !with.lines().any(|line| line.strip_prefix("caused: ") == Some(text)));
     missing.sort_unstable();
-    let mut impossible = IMPOSSIBLE.map(|error| error.to_string());
-    impossible.sort();
-    assert_eq!(missing, impossible);
+    let mut expected = IMPOSSIBLE.map(|error| error.to_string()).to_vec();
+    expected.push(REPEATED_BY_THE_SERVER.to_string());
+    expected.sort();
+    assert_eq!(missing, expected);
 }
 
 /// This includes the errors that no request can cause.
