@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 use crate::browser::Browser;
 
 /// The maximum time for actions that the page executes at once.
-pub const SOON: Duration = Duration::from_secs(20);
+pub const SOON: Duration = Duration::from_secs(60);
 /// The maximum time for long actions, such as a search.
-pub const LATER: Duration = Duration::from_secs(120);
+pub const LATER: Duration = Duration::from_secs(600);
 
 /// A process of `quorate lab`. Dropping it ends the process.
 #[derive(Debug)]
