@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::passed::Memory;
+use crate::passed::{Checkout, Memory};
 use crate::run::{Steps, cargo, installed, program};
 use crate::runner::{self, Runner};
 use crate::suite::{self, Suite, Test, Tier};
@@ -18,7 +18,7 @@ use crate::{crates, e2e, links, metadata, night, package, sources};
 const SEEDS: [(&[&str], u64); 2] = [(&[], 100), (&["--resize"], 30)];
 
 /// The files that all code depends on.
-const MANIFESTS: [&str; 2] = ["Cargo.toml", "Cargo.lock"];
+const MANIFESTS: [&str; 3] = ["Cargo.toml", "Cargo.lock", ".cargo"];
 
 /// Modules of end-to-end tests that run only if their own file or one of these paths has changed. The other modules depend on
 /// the whole server, so they always run.
@@ -35,13 +35,24 @@ const END_TO_END_INPUTS: [(&str, &[&str]); 3] = [
     ),
     (
         "lessons",
-        &["lab", "crates/raft", "testing/e2e/src/browser.rs", "testing/e2e/tests/suite/lessons.js"],
+        &[
+            "lab",
+            "crates/multiraft",
+            "crates/raft",
+            "crates/server/console",
+            "docs/lessons.md",
+            "testing/e2e/src/lab_page",
+            "testing/e2e/src/browser.rs",
+            "testing/e2e/tests/suite/lessons.js",
+        ],
     ),
     (
         "hostile",
         &[
             "crates/api/src/admission.rs",
             "crates/api/src/budget",
+            "crates/api/src/pool",
+            "crates/api/src/service/cost.rs",
             "crates/etcd/src/admission.rs",
             "testing/e2e/src/hostile",
         ],
@@ -52,6 +63,7 @@ const END_TO_END_INPUTS: [(&str, &[&str]); 3] = [
 const LIBFUZZER: &str = "testing/fuzz/libfuzzer/Cargo.toml";
 
 pub(crate) fn run() -> Result<()> {
+    let checkout = Checkout::now()?;
     let mut steps = Steps::new();
     steps.run("format", format)?;
     steps.run("dependencies, sources, links", static_checks)?;
@@ -63,7 +75,7 @@ pub(crate) fn run() -> Result<()> {
     let suite = steps.run("optimized build", || suite.optimize())?;
     passed += steps.run("slow tests", || {
         let tests = suite.select(|test| test.tier == Tier::Ci && !test.is_end_to_end());
-        run_changed(&Runner::default(), tests)
+        run_changed(&checkout, &Runner::default(), tests)
     })?;
     steps.run("the binary without features", || e2e::plain_binary_serves(&suite, "dev"))?;
     steps.run("new simulator seeds", || new_seeds(&suite))?;
@@ -73,15 +85,21 @@ pub(crate) fn run() -> Result<()> {
             let doc = ["doc", "--workspace", "--no-deps", "--locked", "--quiet"];
             cargo(&doc).env("RUSTDOCFLAGS", "--deny warnings").run()
         })?;
-        steps.run("generated code", || if_changed("generated code", &["proto"], generated_code))?;
+        steps.run("generated code", || {
+            if_changed(&checkout, "generated code", &["proto"], generated_code)
+        })?;
         steps.run("packaged libraries", || {
-            if_changed("packaged libraries", &package::directories()?, package::run)
+            if_changed(&checkout, "packaged libraries", &package::directories()?, package::run)
         })?;
         passed += steps.run("end to end", || {
             let mut runner = e2e::runner(&suite, &e2e::server(&suite)?)?;
             // `.ci/install night` installs the older versions.
             runner.environment.push(("QUORATE_ETCDCTL", "3.7".into()));
-            run_changed(&runner, suite.select(|test| test.tier == Tier::Ci && test.is_end_to_end()))
+            run_changed(
+                &checkout,
+                &runner,
+                suite.select(|test| test.tier == Tier::Ci && test.is_end_to_end()),
+            )
         })?;
     }
     steps.summary();
@@ -128,7 +146,7 @@ pub(crate) fn named_tests(is_named: impl Fn(&Test) -> bool) -> Result<()> {
 }
 
 /// Runs slow tests, except for groups whose code has not changed since they passed. Returns how many have run.
-fn run_changed(runner: &Runner, tests: Vec<&Test>) -> Result<usize> {
+fn run_changed(checkout: &Checkout, runner: &Runner, tests: Vec<&Test>) -> Result<usize> {
     let packages = metadata::workspace()?;
     let mut selected = Vec::new();
     let mut groups = BTreeMap::<(String, Vec<String>), Vec<&Test>>::new();
@@ -140,7 +158,7 @@ fn run_changed(runner: &Runner, tests: Vec<&Test>) -> Result<usize> {
     }
     let mut changed = Vec::new();
     for ((name, inputs), tests) in groups {
-        let memory = memory_of(&name, &inputs)?;
+        let memory = memory_of(checkout, &name, &inputs)?;
         if memory.has_passed() {
             println!("skipped: {} slow tests of {name}, whose code has not changed", tests.len());
         } else {
@@ -173,15 +191,20 @@ fn group_of(test: &Test, packages: &[metadata::Package]) -> Result<Option<(Strin
     Ok(Some((module.to_string(), inputs)))
 }
 
-fn memory_of(name: &str, inputs: &[String]) -> Result<Memory> {
+fn memory_of(checkout: &Checkout, name: &str, inputs: &[String]) -> Result<Memory> {
     let inputs: Vec<&str> = inputs.iter().map(String::as_str).chain(MANIFESTS).collect();
-    Memory::of(name, &inputs)
+    checkout.memory(name, &inputs)
 }
 
 /// Runs a check, unless it has passed with the present code of these crates and of their dependencies.
-fn if_changed(name: &str, crates: &[impl AsRef<str>], check: fn() -> Result<()>) -> Result<()> {
+fn if_changed(
+    checkout: &Checkout,
+    name: &str,
+    crates: &[impl AsRef<str>],
+    check: fn() -> Result<()>,
+) -> Result<()> {
     let crates: Vec<&str> = crates.iter().map(AsRef::as_ref).collect();
-    let memory = memory_of(name, &metadata::paths_of(&metadata::workspace()?, &crates)?)?;
+    let memory = memory_of(checkout, name, &metadata::paths_of(&metadata::workspace()?, &crates)?)?;
     if memory.has_passed() {
         println!("skipped: the code has not changed");
         return Ok(());

@@ -65,7 +65,7 @@ Measurements:
 Environment:
   CARGO_TARGET_DIR      the build directory; default: target
   QUORATE_PEERS=1       `ci` also runs a part of the end-to-end tests; a missing tool is an error
-  QUORATE_BIN           the server under test; default: the binary of this workspace
+  QUORATE_BIN           the server under test; default: the binary of this workspace; `night` refuses it
   QUORATE_SIM_BIN       the simulator whose traces the lab shows; default: the one of this workspace
   QUORATE_ETCD_37_DIR, QUORATE_ETCD_35_DIR, QUORATE_ETCD_34_DIR
                         directories with etcd, etcdctl and etcdutl; default: where .ci/install puts them
@@ -91,10 +91,12 @@ pub fn exit_code(result: Result<()>) -> ExitCode {
 pub fn dispatch(args: &[String]) -> Result<()> {
     let (task, rest) = args.split_first().map_or(("help", &[][..]), |(task, rest)| (task, rest));
     match task {
-        "ci" if !rest.is_empty() => bail!("ci has no options\n\n{HELP}"),
-        "test" | "e2e" if rest.iter().any(|word| word.starts_with('-')) => {
-            bail!("{task} has no options\n\n{HELP}")
+        "test" | "e2e" if rest.iter().any(|word| word.starts_with('-')) => refuse(task, rest),
+        "ci" | "crates" | "sources" | "links" | "package" | "licenses" if !rest.is_empty() => {
+            refuse(task, rest)
         }
+        "variants" if !rest.is_empty() && rest != ["--write"] => refuse(task, rest),
+        "differential" if asks_for_help(rest) => refuse(task, rest),
         "test" => ci::test(rest),
         "ci" => ci::run(),
         "sim" => {
@@ -131,4 +133,17 @@ pub fn dispatch(args: &[String]) -> Result<()> {
         }
         other => bail!("there is no task {other:?}\n\n{HELP}"),
     }
+}
+
+fn asks_for_help(args: &[String]) -> bool {
+    args.iter().any(|arg| arg == "--help" || arg == "-h")
+}
+
+/// Answers arguments that a task does not have: `--help` with the list of all tasks, and others with an error.
+fn refuse(task: &str, args: &[String]) -> Result<()> {
+    if !asks_for_help(args) {
+        bail!("{task} does not accept {}\n\n{HELP}", args.join(" "));
+    }
+    print!("{HELP}");
+    Ok(())
 }

@@ -28,10 +28,10 @@ pub(crate) fn run() -> Result<()> {
     result
 }
 
-/// The directory names of the crates that [`run`] packages.
+/// The directory names of the crates that [`run`] packages, and that of this check itself.
 pub(crate) fn directories() -> Result<Vec<String>> {
     let published = workspace()?.into_iter().filter(|package| package.published.is_some());
-    Ok(published.map(|package| package.directory).collect())
+    Ok(published.map(|package| package.directory).chain(["xtask".to_owned()]).collect())
 }
 
 fn build(project: &Path) -> Result<PathBuf> {

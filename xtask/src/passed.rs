@@ -1,8 +1,10 @@
-//! Remembers which versions of the code passed which tests.
+//! Remembers which versions of the code have passed which tests.
 //!
-//! A version is the hash of some tracked files without the Markdown pages, so that a commit that only changes docs does
-//! not invalidate a long test. The notes are files in the build directory. Nothing is remembered while a file has
-//! uncommitted changes.
+//! A version is the hash of the compiler's version and of some tracked files. It leaves out the Markdown pages that no test
+//! executes, so a commit that only changes docs does not invalidate a long test. The notes are files in the build directory.
+//!
+//! A note must never claim more than was tested. So there is none while a file has uncommitted changes, while a variable changes
+//! what tests do, or if the code has changed since the task began.
 
 use std::path::PathBuf;
 
@@ -10,38 +12,73 @@ use anyhow::{Context, Result};
 
 use crate::run::{program, target_dir};
 
-/// The hash of the committed files below `paths` (of all files if there are no paths), or `None` if one has
-/// uncommitted changes.
-fn version(paths: &[&str]) -> Result<Option<String>> {
-    let changed = program("git", &[&["status", "--porcelain", "--"], paths].concat()).output()?;
-    if changed.lines().any(|line| !line.ends_with(".md")) {
-        return Ok(None);
+/// The pages whose commands or examples are part of a test.
+const TESTED_PAGES: [&str; 3] =
+    ["crates/driver/README.md", "docs/guides/runbooks.md", "docs/lessons.md"];
+
+/// How the names of the variables begin that our tests read.
+const VARIABLE_PREFIXES: [&str; 4] = ["QUORATE_", "RAFT_", "LIVENESS_", "GROUPS_"];
+
+/// Whether a line of git's output ends with a file that can affect a test.
+fn is_code(line: &&str) -> bool {
+    !line.ends_with(".md") || TESTED_PAGES.iter().any(|page| line.ends_with(page))
+}
+
+/// Whether a variable selects another server, or other sizes or seeds. The others only say where things are.
+fn changes_tests(name: &str) -> bool {
+    let is_place = name.ends_with("_DIR")
+        || ["QUORATE_PEERS", "QUORATE_PICTURES", "QUORATE_PORTS"].contains(&name);
+    !is_place && VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// The state of the work tree and of the environment at one moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Checkout {
+    pub(crate) commit: String,
+    /// The files with uncommitted changes, as `git status` lists them.
+    pub(crate) changes: Vec<String>,
+    /// The names of the variables that change what tests do.
+    pub(crate) variables: Vec<String>,
+    compiler: String,
+}
+
+impl Checkout {
+    /// A task calls this before it builds anything.
+    pub(crate) fn now() -> Result<Self> {
+        let commit = program("git", &["rev-parse", "HEAD"]).output()?.trim().to_owned();
+        let status =
+            program("git", &["status", "--porcelain", "--untracked-files=all"]).output()?;
+        let changes = status.lines().filter(is_code).map(str::to_owned).collect();
+        let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+        let variables = names.filter(|name| changes_tests(name)).collect();
+        let compiler = program("rustc", &["--version"]).output()?;
+        Ok(Self { commit, changes, variables, compiler })
     }
-    let files = program("git", &[&["ls-tree", "-r", "HEAD", "--"], paths].concat()).output()?;
-    let code: String = files
-        .lines()
-        .filter(|line| !line.ends_with(".md"))
-        .map(|line| format!("{line}\n"))
-        .collect();
-    program("git", &["hash-object", "--stdin"])
-        .output_of(&code)
-        .map(|hash| Some(hash.trim().to_owned()))
+
+    /// The memory of the test with this name. `paths` are the files and directories that it depends on; all if there are none.
+    pub(crate) fn memory(&self, test: &str, paths: &[&str]) -> Result<Memory> {
+        let is_input = |line: &String| paths.is_empty() || paths.iter().any(|p| line.contains(p));
+        if self.changes.iter().any(is_input) || !self.variables.is_empty() {
+            return Ok(Memory { checkout: self.clone(), file: None });
+        }
+        let list = [&["ls-tree", "-r", &self.commit, "--"], paths].concat();
+        let files = program("git", &list).output()?;
+        let inputs: Vec<&str> = files.lines().filter(is_code).chain([&*self.compiler]).collect();
+        let version = program("git", &["hash-object", "--stdin"]).output_of(&inputs.join("\n"))?;
+        let file = target_dir().join("passed").join(test).join(version.trim());
+        Ok(Memory { checkout: self.clone(), file: Some(file) })
+    }
 }
 
 /// A test of some files that need not run again while they do not change.
 pub(crate) struct Memory {
+    checkout: Checkout,
+    /// The note, or `None` if the tested code is no committed version.
     file: Option<PathBuf>,
 }
 
 impl Memory {
-    /// `test` names the test. `paths` are the files and directories that it depends on; all if there are none.
-    pub(crate) fn of(test: &str, paths: &[&str]) -> Result<Self> {
-        let file =
-            version(paths)?.map(|version| target_dir().join("passed").join(test).join(version));
-        Ok(Self { file })
-    }
-
-    /// Whether the test has passed with the files as they are now.
+    /// Whether the test has passed with these files.
     pub(crate) fn has_passed(&self) -> bool {
         self.file.as_ref().is_some_and(|file| file.exists())
     }
@@ -49,8 +86,40 @@ impl Memory {
     /// Notes that the test has passed.
     pub(crate) fn note(&self) -> Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
+        if Checkout::now()? != self.checkout {
+            return Ok(());
+        }
         let directory = file.parent().context("a file without a directory")?;
         std::fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
         std::fs::write(file, "").with_context(|| file.display().to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_tested_pages_count_as_code() {
+        assert!(is_code(&" M crates/raft/src/lib.rs") && is_code(&" M docs/guides/runbooks.md"));
+        assert!(!is_code(&" M docs/internals/verification.md"));
+        assert!(TESTED_PAGES.iter().all(|page| crate::run::root().join(page).exists()));
+    }
+
+    #[test]
+    fn changed_inputs_and_other_settings_have_no_memory() {
+        assert!(changes_tests("QUORATE_BIN") && changes_tests("RAFT_SEEDS"));
+        assert!(!changes_tests("QUORATE_PEERS") && !changes_tests("QUORATE_ETCD_37_DIR"));
+        let dirty = Checkout {
+            commit: "HEAD".to_owned(),
+            changes: vec![" M crates/raft/src/lib.rs".to_owned()],
+            variables: Vec::new(),
+            compiler: String::new(),
+        };
+        assert!(dirty.memory("test", &["crates/raft"]).unwrap().file.is_none());
+        assert!(dirty.memory("test", &[]).unwrap().file.is_none());
+        let variables = vec!["QUORATE_BIN".to_owned()];
+        let other = Checkout { changes: Vec::new(), variables, ..dirty };
+        assert!(other.memory("test", &["crates/raft"]).unwrap().file.is_none());
     }
 }

@@ -55,6 +55,8 @@ impl Finished<'_> {
 pub(crate) struct Runner {
     /// How many tests run at the same time.
     pub(crate) at_once: usize,
+    /// Whether the tests start in the given order, instead of the longest first. Those that run alone always come last.
+    pub(crate) keeps_order: bool,
     pub(crate) environment: Environment,
     pub(crate) time_max: Duration,
     /// The directory for the output of each test, and for the durations of the last run.
@@ -66,6 +68,7 @@ impl Default for Runner {
     fn default() -> Self {
         Self {
             at_once: cores(),
+            keeps_order: false,
             environment: Environment::new(),
             time_max: TEST_TIME_MAX,
             directory: target_dir().join("tests"),
@@ -95,8 +98,11 @@ impl Runner {
     ) -> Result<Vec<Finished<'a>>> {
         fs::create_dir_all(&self.directory)
             .with_context(|| self.directory.display().to_string())?;
-        let durations = Durations::read(&self.directory);
-        tests.sort_by_cached_key(|test| (test.is_alone, Reverse(durations.expected_ms(test))));
+        if !self.keeps_order {
+            let durations = Durations::read(&self.directory);
+            tests.sort_by_cached_key(|test| Reverse(durations.expected_ms(test)));
+        }
+        tests.sort_by_key(|test| test.is_alone);
         let total = tests.len();
         let mut waiting = VecDeque::from(tests);
         let mut running: Vec<Running<'a>> = Vec::new();
@@ -300,7 +306,7 @@ echo 'test result: ok. 1 passed'
         fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
         let test = |name: &&str| Test::of_script(&script, name, name.starts_with("alone"));
         let tests: Vec<Test> = names.iter().map(test).collect();
-        let runner = Runner { at_once: 2, time_max, directory, environment: Environment::new() };
+        let runner = Runner { at_once: 2, time_max, directory, ..Runner::default() };
         let finished = runner.run(tests.iter().collect(), |_| Ok(())).unwrap();
         fs::remove_dir_all(&runner.directory).unwrap();
         assert_eq!(finished.len(), names.len());

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::passed::Memory;
+use crate::passed::{Checkout, Memory};
 use crate::run::{cores, program, root, target_dir};
 use crate::runner::{self, Finished, Runner};
 use crate::suite::{self, Suite, Test, Tier};
@@ -27,7 +27,7 @@ job into docs/internals/verification.md. Commit first: results are recorded by c
 A job that has passed is not repeated until the code changes, so several short runs do as well as a long one.
 
   --only TEXT,...   run only the jobs whose name contains one of these texts, for example after a fix
-  --minutes N       begin no job after N minutes
+  --minutes N       begin no job after N minutes; all end-to-end tests count as one job here
 
 The night needs root and other software: run `.ci/install night` first.
 ";
@@ -148,13 +148,15 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         return Ok(());
     }
     let options = Options::parse(args)?;
-    let changes = program("git", &["status", "--porcelain"]).output()?;
+    let checkout = Checkout::now()?;
+    let Checkout { changes, variables, .. } = &checkout;
     ensure!(
-        changes.lines().all(|line| line.ends_with(".md")),
-        "commit first: results are recorded by commit\n{changes}"
+        changes.is_empty(),
+        "commit first: results are recorded by commit\n{}",
+        changes.join("\n")
     );
+    ensure!(variables.is_empty(), "unset {}: the night has fixed settings", variables.join(", "));
     let begun = Instant::now();
-    let commit = program("git", &["rev-parse", "--short=8", "HEAD"]).output()?.trim().to_owned();
     let suite = Suite::full()?;
     let jobs = job_names(&suite);
     if let Some(text) = options.only.iter().find(|text| !jobs.iter().any(|job| job.contains(*text)))
@@ -163,10 +165,10 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     }
     let mut memories = BTreeMap::new();
     for job in jobs {
-        let memory = Memory::of(&format!("night {}", job.replace("::", " ")), &[])?;
+        let memory = checkout.memory(&format!("night {}", job.replace("::", " ")), &[])?;
         memories.insert(job, memory);
     }
-    let mut night = Night { suite: &suite, options, commit, memories, failed: Vec::new() };
+    let mut night = Night { suite: &suite, options, checkout, memories, failed: Vec::new() };
     night.run_jobs()?;
     println!("\nThe night took {} minutes.", begun.elapsed().as_secs().div_ceil(60));
     night.verdict()
@@ -176,7 +178,8 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
 struct Night<'a> {
     suite: &'a Suite,
     options: Options,
-    commit: String,
+    /// The code under test.
+    checkout: Checkout,
     /// For each job, whether it has passed for this version of the code.
     memories: BTreeMap<String, Memory>,
     failed: Vec<String>,
@@ -201,9 +204,9 @@ impl<'a> Night<'a> {
         PRODUCTS.into_iter().try_for_each(|(name, command)| self.run_command(name, command))
     }
 
-    /// Whether the user has selected a job that has not passed yet.
+    /// Whether the user has selected a job that has not passed yet, or whose result is no longer in the table.
     fn is_open(&self, job: &str) -> bool {
-        self.options.selects(job) && !self.memories[job].has_passed()
+        self.options.selects(job) && !(self.memories[job].has_passed() && results::has_passed(job))
     }
 
     fn may_begin(&self, job: &str) -> bool {
@@ -233,7 +236,9 @@ impl<'a> Night<'a> {
         }
         println!("\n== {title} ==");
         let tests = jobs.values().flatten().copied().collect();
-        runner(self)?.run(tests, |finished| {
+        // One job ends after the other, so an interrupted run has recorded most of its work.
+        let runner = Runner { keeps_order: true, ..runner(self)? };
+        runner.run(tests, |finished| {
             let Some(last) = finished.last() else { return Ok(()) };
             let job = jobs.iter().find(|(_, tests)| last.is_one_of(tests));
             let (name, tests) = job.context("a test without a job")?;
@@ -252,6 +257,11 @@ impl<'a> Night<'a> {
 
     /// Updates the table at once, so that an interrupted run keeps its results.
     fn record(&mut self, job: &str, result: Result<String>, took: Duration) -> Result<()> {
+        // Several jobs compile from the work tree.
+        ensure!(
+            Checkout::now()? == self.checkout,
+            "the code has changed: use another clone for the night"
+        );
         let covered = match result {
             Ok(covered) => {
                 self.memories[job].note()?;
@@ -263,7 +273,11 @@ impl<'a> Night<'a> {
                 None
             }
         };
-        let row = results::Row { covered, commit: self.commit.clone(), seconds: took.as_secs() };
+        let row = results::Row {
+            covered,
+            commit: self.checkout.commit[..8].to_owned(),
+            seconds: took.as_secs(),
+        };
         results::record(job, row, |name| self.memories.contains_key(name))
     }
 

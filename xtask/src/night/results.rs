@@ -33,6 +33,12 @@ pub(super) fn record(job: &str, row: Row, exists: impl Fn(&str) -> bool) -> Resu
     page::replace(PAGE, PART, &render(&table))
 }
 
+/// Whether the table says that the latest run of a job has passed.
+pub(super) fn has_passed(job: &str) -> bool {
+    let table = parse(&page::part(PAGE, PART).unwrap_or_default());
+    table.get(job).is_some_and(|row| row.covered.is_some())
+}
+
 /// Lists the jobs by the number of commits since their latest run.
 pub(super) fn ages(jobs: &[String]) -> Result<String> {
     let history = program("git", &["rev-list", "HEAD"]).output()?;
