@@ -186,7 +186,8 @@ impl<E: Engine> NodeState<E> {
         let patience = STEADY_AFTER_TIMEOUTS * self.config.replica.election_timeout;
         let is_peer_late = self.nodes.has_slow_disk(id) || self.nodes.declining.contains(&id);
         // While this node cannot write, it asks for no support. Then the support of all peers lapses, although they are up.
-        let is_own_late = self.nodes.own.has_slow_disk || self.is_disk_full();
+        let is_own_late =
+            self.nodes.own.has_slow_disk || self.nodes.has_suspect_disk || self.is_disk_full();
         let is_late = (is_peer_late || is_own_late)
             && self.nodes.alive_at.get(&id).is_some_and(|&at| now < at + patience);
         let is_heard = self.heard_since.contains_key(&id) && (is_late || !self.store.is_gone(id));
