@@ -65,7 +65,8 @@ fn the_driver_keeps_its_promises() {
 
 #[test]
 #[ignore = "ci: slow without optimization"]
-fn mistakes_of_a_state_machine_and_of_the_driver_are_found() {
+fn every_variant_is_caught() {
+    let mut search = broken::Search::new("driver");
     for (variant, rule) in [
         ("TakesAnyJob", "deterministic"),
         ("KeepsOldJobs", "restores"),
@@ -75,11 +76,14 @@ fn mistakes_of_a_state_machine_and_of_the_driver_are_found() {
         ("AppendsInAnyTerm", "applied-once"),
         ("DeniesUnknownEffect", "no-effect"),
     ] {
-        let _active = broken::activate(Some(variant));
-        let failure = check_state_machine::<Jobs>(0..5_000).expect_err(variant);
-        println!("{variant}: seed {}", failure.seed);
-        assert!(failure.rule == rule && failure.story.contains("applies"), "{variant}: {failure}");
+        search.variant(variant, None, 0..5_000, |seed| {
+            let Err(failure) = check_state_machine::<Jobs>(seed..seed + 1) else { return Ok(()) };
+            // Only the rule for this mistake counts, with a story that shows the commands.
+            let is_explained = failure.rule == rule && failure.story.contains("applies");
+            if is_explained { Err(failure.to_string()) } else { Ok(()) }
+        });
     }
+    search.end();
 }
 
 struct Tested(FileLog<SimDisk>);
