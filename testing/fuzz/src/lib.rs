@@ -15,7 +15,7 @@
 //! Each function is next to its decoder, in a module `fuzzing` that is only compiled with the feature of this name.
 //! This crate contains the list of targets. There are three ways to run them:
 //!
-//! - `cargo test -p quorate-fuzz` is a part of CI. It runs samples from our encoders, the stored corpus, and random
+//! - `cargo xtask test fuzz::` is a part of CI. It runs samples from our encoders, the stored corpus, and random
 //!   changes of both ([`mutate`]). It does not measure coverage, and needs no other software.
 //! - `cargo xtask fuzz [TARGET]` runs libFuzzer, which searches for inputs that reach new code. It can add them to
 //!   the corpus.

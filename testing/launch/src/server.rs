@@ -155,9 +155,12 @@ impl Settings {
     }
 
     fn command(&self) -> Command {
-        // If this process is killed, the kernel also kills the server.
-        let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "KILL", "--"]).args(&self.program.wrapper);
+        let mut command = Command::new("env");
+        if cfg!(target_os = "linux") {
+            // If this process is killed, the kernel also kills the server.
+            command.args(["setpriv", "--pdeathsig", "KILL", "--"]);
+        }
+        command.args(&self.program.wrapper);
         // In a process group of its own, a stopped process stays stopped. The kernel continues the stopped processes
         // of a group when the parent of that group ends.
         command.process_group(0).arg(&self.program.path).args(self.program.subcommand);

@@ -59,6 +59,7 @@ fn status_mib(pid: u32, name: &str) -> Result<f64> {
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use super::*;
 

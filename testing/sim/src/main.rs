@@ -24,7 +24,7 @@ Usage: quorate-sim COMMAND
   replay SEED|FILE [--all]      runs a seed, or the plan in a file, and prints its story; --all: with all messages
   hash SEED|FILE                prints the hash of all events
   plan SEED                     prints the plan of a seed as JSON
-  shrink SEED|FILE [--runs N]   prints the smallest plan that violates the same rule as JSON, and its story
+  shrink SEED|FILE [--runs N]   prints the smallest plan that violates the same rule as JSON; its story goes to stderr
   trace SEED|FILE [--out FILE]  writes all events as JSON; quorate lab --trace FILE shows them
 
 replay, hash, shrink and trace accept --variant NAME, which activates a known mistake in the members' code.
@@ -220,7 +220,11 @@ fn shrink(plan: &Plan, runs_max: usize) -> Result<ExitCode> {
     let (least, runs) = sim::shrink::shrink(plan, violation.rule, runs_max);
     println!("{}", serde_json::to_string_pretty(&least)?);
     eprintln!("{} of {} events remain after {runs} runs", least.events.len(), plan.events.len());
-    replay(&least, false)
+    // The standard output contains only the plan, so that it can be stored.
+    for line in sim::run(&least, Detail::Story).story {
+        eprintln!("{line}");
+    }
+    Ok(ExitCode::FAILURE)
 }
 
 fn trace(plan: &Plan, variant: Option<&str>, path: Option<&str>) -> Result<ExitCode> {

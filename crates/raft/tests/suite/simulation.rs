@@ -43,7 +43,7 @@ fn every_property_holds_in_every_seed() {
         let result = std::panic::catch_unwind(|| run(seed, profile_of(seed)));
         let replay = format!(
             "seed {seed}; replay: RAFT_FIRST_SEED={seed} RAFT_SEEDS=1 RAFT_TRACE=1 \
-             cargo test -p quorate-raft --test suite every_property"
+             cargo test -p quorate-raft --test suite every_property -- --ignored"
         );
         match result {
             Ok(Ok((events, _))) => counts.merge(&events),

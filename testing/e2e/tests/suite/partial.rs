@@ -62,7 +62,7 @@ fn leaders(endpoint: &str) -> Result<BTreeMap<String, String>> {
 }
 
 #[test]
-#[ignore = "night: needs root and iptables"]
+#[ignore = "night, alone: needs root and iptables, and a stalled node would count as down"]
 fn each_link_is_cut_in_turn() {
     in_own_network(|| {
         let files = Files::new()?;

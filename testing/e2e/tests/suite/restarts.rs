@@ -68,7 +68,7 @@ impl Load {
 
 /// Restarts all members, one after the other, `QUORATE_ROUNDS` times (default: 3). No put may fail.
 #[test]
-#[ignore = "night: needs the server's binary"]
+#[ignore = "night, alone: needs the server's binary"]
 fn a_rolling_restart_fails_no_request() -> Result<()> {
     let rounds = std::env::var("QUORATE_ROUNDS").map_or(Ok(3), |rounds| rounds.parse())?;
     let mut cluster = Cluster::start(&subject()?, 3)?;
@@ -120,7 +120,7 @@ fn peer_urls_can_change_before_the_members_restart() -> Result<()> {
 /// Kills the leader `QUORATE_ROUNDS` times (default: 3). Only puts may fail that the leader may have received. Later
 /// ones must wait for the next leader.
 #[test]
-#[ignore = "night: needs the server's binary"]
+#[ignore = "night, alone: needs the server's binary"]
 fn a_crash_of_the_leader_fails_only_requests_in_flight() -> Result<()> {
     let rounds = std::env::var("QUORATE_ROUNDS").map_or(Ok(3), |rounds| rounds.parse())?;
     let mut cluster = Cluster::start(&subject()?, 3)?;
