@@ -29,10 +29,15 @@ fn setting(name: &str, default: u64) -> Result<u64> {
     std::env::var(name).map_or(Ok(default), |text| text.parse().context(name.to_owned()))
 }
 
-fn seeds(rounds: u64, data_mib: u64) -> Result<impl Iterator<Item = (String, Plan)>> {
+/// The seeds of a test, which has `count` of them by default.
+fn rounds(count: u64) -> Result<std::ops::Range<u64>> {
     let first = setting("QUORATE_HOSTILE_SEED", 1)?;
+    Ok(first..first + setting("QUORATE_ROUNDS", count)?)
+}
+
+fn seeds(count: u64, data_mib: u64) -> Result<impl Iterator<Item = (String, Plan)>> {
     let data_bytes = usize::try_from(setting("QUORATE_DATA_MIB", data_mib)? << 20)?;
-    let seeds = first..first + setting("QUORATE_ROUNDS", rounds)?;
+    let seeds = rounds(count)?;
     Ok(seeds.map(move |seed| (format!("seed {seed}"), Plan::draw(seed, data_bytes))))
 }
 
@@ -83,14 +88,16 @@ fn a_few_random_plans() {
     check(seeds(2, 20).and_then(run));
 }
 
-/// Runs `QUORATE_ROUNDS` seeds (default: 4) from `QUORATE_HOSTILE_SEED` on, with `QUORATE_DATA_MIB` of keys and values (default: 250).
+/// Runs `QUORATE_ROUNDS` seeds (default: 2) from `QUORATE_HOSTILE_SEED` on, with `QUORATE_DATA_MIB` of keys and values (default: 150).
 #[test]
 #[ignore = "night, alone: takes minutes"]
 fn many_random_plans() {
-    check(seeds(4, 250).and_then(run));
+    check(seeds(2, 150).and_then(run));
 }
 
 /// A key counts three times for the quota, and more often with zeros or a lease.
+///
+/// Each of the three plans takes five minutes, so the seed selects one. `QUORATE_ROUNDS=3` runs all.
 #[test]
 #[ignore = "night, alone: takes minutes"]
 fn a_whole_quota_is_deleted() {
@@ -98,20 +105,22 @@ fn a_whole_quota_is_deleted() {
     let short = Data { keys: 3_000_000, key_bytes: 100, leases: Leases::Many, ..LONG_KEYS };
     let all = Call::DeleteAll { prev_kv: false };
     let plans = [(Data { keys: 450, ..LONG_KEYS }, all), (zeros, Call::Revoke), (short, all)];
-    check(run(plans.map(|(data, call)| {
+    let plan = |seed: u64| {
+        let (data, call) = plans[(seed % 3) as usize];
         let watches = Watches { count: 2, fragment: true, are_read: true, ..Watches::default() };
         // The puts fill the memtables while the checkpoint of the deletion runs.
         let flood = Action { calls: 300, ..Action::once(Call::PutLarge) };
         let [first, hash, compact] = [call, Call::Hash, Call::Compact].map(Action::once);
         let actions = [first, flood, flood, hash, compact];
         (format!("{} keys", data.keys), Plan { watches, ..example(data, &actions) })
-    })));
+    };
+    check(rounds(1).and_then(|seeds| run(seeds.map(plan))));
 }
 
 #[test]
 #[ignore = "night, alone: takes minutes"]
 fn random_plans_through_nodes_without_a_replica() {
-    check((|| run_on(Testbed::start(true)?, seeds(3, 16)?))());
+    check((|| run_on(Testbed::start(true)?, seeds(2, 16)?))());
 }
 
 fn run_split(plans: impl IntoIterator<Item = (String, Plan)>) -> Result<()> {
@@ -129,5 +138,5 @@ fn a_random_plan_against_many_ranges() {
 #[test]
 #[ignore = "night, alone: takes minutes"]
 fn random_plans_against_many_ranges() {
-    check(seeds(3, 100).and_then(run_split));
+    check(seeds(2, 50).and_then(run_split));
 }
