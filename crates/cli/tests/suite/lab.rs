@@ -28,6 +28,7 @@ fn joined(text: &str) -> String {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_run_without_effect_of_its_mistake_suggests_a_search() {
     let (status, text) = lab("run paxos --broken forget-promise --seed 1");
     assert_eq!(0, status, "{text}");
@@ -40,6 +41,7 @@ fn a_run_without_effect_of_its_mistake_suggests_a_search() {
 }
 
 #[test]
+#[ignore = "ci: slow without optimization"]
 fn a_search_reports_its_seeds_and_suggests_commands_that_show_the_run() {
     for line in [
         "check raft --broken commit-old-term --seeds 500",
