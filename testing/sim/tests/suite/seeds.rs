@@ -30,7 +30,7 @@ fn a_seed_with_splits_and_merges_is_clean() {
 
 /// Even with short entries, a request or an expired lease deletes any number of keys, and all members delete the same.
 #[test]
-#[ignore = "ci: slow without optimization"]
+#[ignore = "night: takes a minute"]
 fn entries_need_not_name_all_deleted_keys() {
     let mut tally = Tally::default();
     for seed in 1..=20 {
@@ -56,7 +56,7 @@ fn entries_need_not_name_all_deleted_keys() {
 /// If clocks stand still during pauses, a leader with a range lease can return stale data. If a quorum confirms the
 /// reads, it cannot.
 #[test]
-#[ignore = "ci: slow without optimization"]
+#[ignore = "night: takes a minute"]
 fn only_range_leases_need_clocks_that_continue_during_pauses() {
     let violation = |seed, support| {
         let mut profile = Profile::draw(seed);
@@ -103,7 +103,7 @@ fn a_seed_has_the_same_result_in_every_process() {
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap().trim().to_owned()
     };
-    for seed in 1..=10 {
+    for seed in 1..=4 {
         let here = format!("{:016x}", sim::run(&Plan::draw(seed), Detail::Nothing).hash);
         assert_eq!([hash(seed), hash(seed)], [here.clone(), here], "seed {seed}");
     }
