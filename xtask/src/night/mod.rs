@@ -1,6 +1,6 @@
 //! `cargo xtask night`: everything that takes too long for every change.
 //!
-//! The night is a list of *jobs* with fixed sizes, which together fit into 150 minutes on two cores. Each job notes that it
+//! The night is a list of *jobs* with fixed sizes, which together must fit into 150 minutes on two cores. Each job notes that it
 //! has passed for the present version of the code, and is skipped from then on. So a run continues where an earlier one
 //! stopped. The table in docs/internals/verification.md keeps the latest result of each job.
 
