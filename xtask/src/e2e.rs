@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::ci;
-use crate::run::{self, cargo, installed, target_dir};
+use crate::run::{self, Task, cargo, installed, target_dir};
 use crate::runner::{Environment, Runner};
 use crate::suite::{self, FEATURES, Suite};
 
@@ -79,10 +79,15 @@ pub(crate) fn task(words: &[String]) -> Result<()> {
 ///
 /// All other builds enable the features that tests need, so they would not notice code that depends on one of them.
 pub(crate) fn plain_binary_serves(suite: &Suite, profile: &str) -> Result<()> {
-    cargo(&["build", "--locked", "--profile", profile]).run()?;
+    plain_build(profile).run()?;
     let directory = if profile == "dev" { "debug" } else { profile };
     let server = target_dir().join(directory).join("quorate");
     runner(suite, &server)?.check(vec![suite.test(SMOKE_TEST)?]).map(drop)
+}
+
+/// The command that builds the binary without features.
+pub(crate) fn plain_build(profile: &str) -> Task {
+    cargo(&["build", "--locked", "--profile", profile])
 }
 
 /// The server with the profile of our packages, built now unless `QUORATE_BIN` names another.

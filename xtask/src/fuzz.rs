@@ -140,6 +140,11 @@ fn cargo_fuzz(args: &[&str]) -> Task {
     task.env("RUSTC_BOOTSTRAP", "1").env("CARGO_TARGET_DIR", target_dir().join("libfuzzer"))
 }
 
+/// The command that builds the program with all targets.
+pub(crate) fn build() -> Task {
+    cargo_fuzz(&[&["build"], &BUILD_OPTIONS[..], &[PROGRAM]].concat())
+}
+
 fn directory(kind: &str, name: &str) -> PathBuf {
     target_dir().join("libfuzzer").join(kind).join(name)
 }
@@ -187,7 +192,7 @@ fn find_known_bug() -> Result<()> {
     let corpus = directory("corpus", name);
     recreate_dir(&corpus)?;
     recreate_dir(&directory("artifacts", name))?;
-    cargo_fuzz(&[&["build"], &BUILD_OPTIONS[..], &[PROGRAM]].concat()).run()?;
+    build().run()?;
     let found = libfuzzer(name, &[&corpus], &flags(name, seconds)).run().is_err();
     let artifacts = std::fs::read_dir(directory("artifacts", name))?.count();
     ensure!(

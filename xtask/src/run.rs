@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -103,6 +103,21 @@ impl Task {
             self.command.status().with_context(|| format!("cannot start: {}", self.line()))?;
         ensure!(status.success(), "{status}: {}", self.line());
         Ok(())
+    }
+
+    /// Starts it with the lowest priority, so that it gets only the CPU time that no other process wants. Its output is lost.
+    pub(crate) fn start_when_idle(self) -> Result<Child> {
+        println!("$ nice {} &", self.line());
+        let mut nice = Command::new("nice");
+        nice.args(["-n", "19"]).arg(self.command.get_program()).args(self.command.get_args());
+        for (name, value) in self.command.get_envs() {
+            match value {
+                Some(value) => nice.env(name, value),
+                None => nice.env_remove(name),
+            };
+        }
+        nice.current_dir(root()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        nice.spawn().with_context(|| format!("cannot start: nice {}", self.line()))
     }
 
     /// Runs it with `input` as its standard input and returns what it printed.

@@ -275,8 +275,13 @@ pub(crate) fn optimized_program(name: &str) -> Result<PathBuf> {
 
 /// Builds the simulator for thousands of seeds, and returns its path. This takes minutes after every change.
 pub(crate) fn fast_simulator() -> Result<PathBuf> {
-    cargo(&["build", "--locked", "--profile=seeds", "--package=quorate-sim"]).run()?;
+    fast_simulator_build().run()?;
     Ok(target_dir().join("seeds/quorate-sim"))
+}
+
+/// The command that builds [`fast_simulator`].
+pub(crate) fn fast_simulator_build() -> Task {
+    cargo(&["build", "--locked", "--profile=seeds", "--package=quorate-sim"])
 }
 
 /// Runs the examples in the documentation, except for those of the lab's copy of `raft`, which would be the same.

@@ -3,6 +3,9 @@
 //! The night is a list of *jobs* with fixed sizes, which together must fit into 150 minutes on two cores. Each job notes that it
 //! has passed for the present version of the code, and is skipped from then on. So a run continues where an earlier one
 //! stopped. The table in docs/internals/verification.md keeps the latest result of each job.
+//!
+//! Tests with real processes often wait, and four long builds are needed besides. So these builds start at once, with the lowest
+//! priority, and the jobs that need them run last.
 
 mod results;
 
@@ -12,7 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::passed::{Checkout, Memory};
-use crate::run::{cores, program, root, target_dir};
+use crate::run::{Task, cores, program, root, target_dir};
 use crate::runner::{self, Finished, Runner};
 use crate::suite::{self, Suite, Test, Tier};
 use crate::{ci, e2e, fuzz, package, variants};
@@ -41,22 +44,13 @@ const END_TO_END_AT_ONCE: usize = 4;
 /// The modules of end-to-end tests that also run against the binary in the packages. They compare it with etcd.
 const FOR_PUBLISHED_BINARY: [&str; 4] = ["differential", "etcdctl", "gateway", "watch"];
 
-/// Does a job, and returns what it has covered.
-type Command = fn(&Night<'_>) -> Result<String>;
+/// The name of a job, and a function that does it and returns what it has covered.
+type Job = (&'static str, fn(&Night<'_>) -> Result<String>);
 
-/// The jobs that search for bugs. The jobs that consist of tests are in [`test_jobs`].
-const SEARCHES: [(&str, Command); 10] = [
+/// The jobs that need only the two builds of the [`Suite`]. The jobs that consist of tests are in [`test_jobs`].
+const JOBS: [Job; 7] = [
     ("broken variants", |night| Ok(format!("{} caught", variants::run(night.suite, true)?))),
     ("seeds of the Raft core", |night| night.raft_seeds()),
-    // A run of this size must contain all kinds of events, except for rare ones.
-    ("seeds of whole clusters", |_| seeds(&[], 1_000)),
-    ("seeds with moves", |_| seeds(&["--moves"], 100)),
-    ("seeds with split keyspaces", |_| seeds(&["--split"], 100)),
-    ("seeds with splits and merges", |_| seeds(&["--resize"], 200)),
-    ("fuzzing", |_| {
-        fuzz::run(&["--seconds", FUZZ_SECONDS].map(str::to_owned))?;
-        Ok(format!("{FUZZ_SECONDS} s for each decoder"))
-    }),
     ("faults on real processes", |night| night.faults(&["--members", "3"], "3 members")),
     ("faults while nodes join and leave", |night| {
         night.faults(&["--members", "5", "--keyspace", "yes"], "5 nodes")
@@ -64,22 +58,58 @@ const SEARCHES: [(&str, Command); 10] = [
     ("faults in a split keyspace", |night| {
         night.faults(&["--members", "6", "--ranges", "12"], "12 ranges on 6 nodes")
     }),
-];
-
-/// The jobs that check what users build and install.
-const PRODUCTS: [(&str, Command); 5] = [
-    ("the README's start", |night| {
-        e2e::plain_binary_serves(night.suite, "release")?;
-        Ok("builds and serves".to_owned())
-    }),
     ("the README's tests", |_| ci::test(&[]).map(|()| "cargo xtask test".to_owned())),
     ("packaged libraries", |_| package::run().map(|()| "a store that is killed".to_owned())),
-    ("packages and runbooks", |_| {
-        program(&root().join("packaging/test").to_string_lossy(), &[]).run()?;
-        Ok("Debian package, image, runbooks".to_owned())
-    }),
-    ("the published binary", |night| night.published_binary()),
 ];
+
+/// A build that takes minutes, and the jobs that need it.
+///
+/// Each job also runs the build itself, which reports the errors of the one in the background.
+struct LongBuild {
+    task: fn() -> Task,
+    jobs: &'static [Job],
+}
+
+const LONG_BUILDS: [LongBuild; 4] = [
+    LongBuild {
+        task: suite::fast_simulator_build,
+        jobs: &[
+            // A run of this size must contain all kinds of events, except for rare ones.
+            ("seeds of whole clusters", |_| seeds(&[], 1_000)),
+            ("seeds with moves", |_| seeds(&["--moves"], 100)),
+            ("seeds with split keyspaces", |_| seeds(&["--split"], 100)),
+            ("seeds with splits and merges", |_| seeds(&["--resize"], 200)),
+        ],
+    },
+    LongBuild {
+        task: fuzz::build,
+        jobs: &[("fuzzing", |_| {
+            fuzz::run(&["--seconds", FUZZ_SECONDS].map(str::to_owned))?;
+            Ok(format!("{FUZZ_SECONDS} s for each decoder"))
+        })],
+    },
+    LongBuild {
+        task: || e2e::plain_build("release"),
+        jobs: &[("the README's start", |night| {
+            e2e::plain_binary_serves(night.suite, "release")?;
+            Ok("builds and serves".to_owned())
+        })],
+    },
+    LongBuild {
+        task: || packaging("build"),
+        jobs: &[
+            ("packages and runbooks", |_| {
+                packaging("test").run()?;
+                Ok("Debian package, image, runbooks".to_owned())
+            }),
+            ("the published binary", |night| night.published_binary()),
+        ],
+    },
+];
+
+fn packaging(script: &str) -> Task {
+    program(&root().join("packaging").join(script).to_string_lossy(), &[])
+}
 
 fn seeds(options: &[&str], count: u64) -> Result<String> {
     ci::simulate(&suite::fast_simulator()?, options, count)?;
@@ -101,8 +131,8 @@ fn test_jobs(suite: &Suite) -> BTreeMap<String, Vec<&Test>> {
 }
 
 fn job_names(suite: &Suite) -> Vec<String> {
-    let commands = SEARCHES.iter().chain(&PRODUCTS).map(|(name, _)| (*name).to_owned());
-    commands.chain(test_jobs(suite).into_keys()).collect()
+    let commands = JOBS.iter().chain(LONG_BUILDS.iter().flat_map(|build| build.jobs));
+    commands.map(|(name, _)| (*name).to_owned()).chain(test_jobs(suite).into_keys()).collect()
 }
 
 /// Prints how many commits ago each job has run.
@@ -189,8 +219,15 @@ impl<'a> Night<'a> {
     fn run_jobs(&mut self) -> Result<()> {
         let (end_to_end, of_crates): (BTreeMap<_, _>, _) =
             test_jobs(self.suite).into_iter().partition(|(_, tests)| tests[0].is_end_to_end());
-        for (name, command) in SEARCHES {
-            self.run_command(name, command)?;
+        let mut builds = Vec::new();
+        for LongBuild { task, jobs } in LONG_BUILDS {
+            // With a deadline, the run may end before the jobs begin.
+            let is_needed =
+                self.options.deadline.is_none() && jobs.iter().any(|(name, _)| self.is_open(name));
+            builds.push((is_needed.then(|| task().start_when_idle()).transpose()?, jobs));
+        }
+        for job in &JOBS {
+            self.run_command(job)?;
         }
         self.run_tests("slow tests", of_crates, |_| {
             Ok(Runner { environment: e2e::tools()?, ..Runner::default() })
@@ -201,7 +238,14 @@ impl<'a> Night<'a> {
             runner.environment.push(("QUORATE_HOSTILE_SEED", ci::first_seed()?.to_string().into()));
             Ok(Runner { at_once: END_TO_END_AT_ONCE, ..runner })
         })?;
-        PRODUCTS.into_iter().try_for_each(|(name, command)| self.run_command(name, command))
+        for (build, jobs) in builds {
+            if let Some(mut build) = build {
+                println!("\nWaiting for the build of the job {:?}", jobs[0].0);
+                let _the_job_reports_errors = build.wait()?;
+            }
+            jobs.iter().try_for_each(|job| self.run_command(job))?;
+        }
+        Ok(())
     }
 
     /// Whether the user has selected a job that has not passed yet, or whose result is no longer in the table.
@@ -213,7 +257,7 @@ impl<'a> Night<'a> {
         self.is_open(job) && self.options.deadline.is_none_or(|at| Instant::now() < at)
     }
 
-    fn run_command(&mut self, name: &str, command: Command) -> Result<()> {
+    fn run_command(&mut self, (name, command): &Job) -> Result<()> {
         if !self.may_begin(name) {
             return Ok(());
         }
@@ -291,7 +335,7 @@ impl<'a> Night<'a> {
 
     /// All other jobs test a server with the profile `checked`. This one tests the static binary with the profile `dist`.
     fn published_binary(&self) -> Result<String> {
-        program(&root().join("packaging/build").to_string_lossy(), &[]).run()?;
+        packaging("build").run()?;
         let runner = e2e::runner(self.suite, &target_dir().join("packages/quorate"))?;
         let is_wanted =
             |test: &Test| test.is_end_to_end() && FOR_PUBLISHED_BINARY.contains(&test.module());
@@ -305,17 +349,21 @@ impl<'a> Night<'a> {
         let first = ci::first_seed()?;
         let parts = cores() as u64;
         let count = RAFT_SEEDS.div_ceil(parts);
-        let mut processes = Vec::new();
-        for part in 0..parts {
-            let mut command = test.command();
-            command.env("RAFT_FIRST_SEED", (first + part * count).to_string());
-            processes.push(command.env("RAFT_SEEDS", count.to_string()).spawn()?);
-        }
-        let mut is_clean = true;
-        for mut process in processes {
-            is_clean &= process.wait()?.success();
-        }
-        ensure!(is_clean, "a seed has failed");
+        let run_part = |part: u64| {
+            let environment = vec![
+                ("RAFT_FIRST_SEED", (first + part * count).to_string().into()),
+                ("RAFT_SEEDS", count.to_string().into()),
+            ];
+            let directory = Runner::default().directory.join(format!("raft-seeds-{part}"));
+            Runner { environment, directory, ..Runner::default() }.check(vec![test]).map(drop)
+        };
+        std::thread::scope(|scope| {
+            let threads: Vec<_> =
+                (0..parts).map(|part| scope.spawn(move || run_part(part))).collect();
+            threads
+                .into_iter()
+                .try_for_each(|thread| thread.join().ok().context("a thread panicked")?)
+        })?;
         Ok(format!("{} seeds", parts * count))
     }
 
