@@ -121,8 +121,9 @@ struct Verified {
     /// The id of the keyspace in which it is valid.
     keyspace_id: KeyspaceId,
     identity: Arc<Identity>,
-    /// The last second in which the token is valid, since 1970.
-    valid_until_s: AtomicU64,
+    /// The last second in which the token is valid, since 1970. An administrator's token is verified separately for `default`
+    /// and for the catalog, and a use in either extends it for both.
+    valid_until_s: Arc<AtomicU64>,
 }
 
 impl Authenticator {
@@ -207,7 +208,10 @@ async fn verify<B: Backend>(
     let Some(claims) = claims.filter(is_valid) else {
         return Ok(None);
     };
-    let valid_until_s = AtomicU64::new(claims.valid_until_s());
+    let valid_until_s = match keyspace.authenticator.verified.get(token) {
+        Some(known) => Arc::clone(&known.valid_until_s),
+        None => Arc::new(AtomicU64::new(claims.valid_until_s())),
+    };
     let identity = Identity { proof: proof(claims.revision()), name: claims.username };
     let (token, identity) = (token.into(), Arc::new(identity));
     let verified = Arc::new(Verified { token, keyspace_id: audience.id, identity, valid_until_s });

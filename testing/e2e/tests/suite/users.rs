@@ -2,21 +2,21 @@
 //! and the commands.
 
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use e2e::certificates::Files;
 use e2e::cluster::Cluster;
 use e2e::ctl::{Session, compare};
 use e2e::ports;
 use e2e::rpc::{Client, RpcError, block_on};
-use e2e::server::{http_get, wait_for};
+use e2e::server::{POLL, http_get, wait_for};
 use e2e::tools::{Program, Version, oracle, quorate};
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
 use proto::etcdserverpb as pb;
-use proto::method::{auth, kv};
+use proto::method::{auth, keyspaces, kv};
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -166,7 +166,7 @@ fn concurrent_requests_do_not_check_forged_tokens_faster() {
         let cluster = with_users(quorate()?.with(&[&flags[0]]), 1)?;
         let client = Client::new(&cluster.endpoints())?;
         let forged = client.authenticate("alice", "secret").await? + "A";
-        let began = std::time::Instant::now();
+        let began = Instant::now();
         let mut requests = tokio::task::JoinSet::new();
         for (client, forged) in (0..REQUESTS).map(|_| (client.clone(), forged.clone())) {
             requests.spawn(async move { message(put(&client, &forged, "a/1").await) });
@@ -197,6 +197,36 @@ fn tokens_expire() {
             ensure!(found == "etcdserver: invalid auth token", "{flag}: {found}");
         }
         Ok(())
+    }));
+}
+
+/// The administrator's calls go to `default` or to the catalog, which verify the token separately.
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_token_of_the_administrator_lives_as_long_as_it_is_used() {
+    const TTL: Duration = Duration::from_secs(3);
+    check(block_on(async {
+        let cluster = with_users(quorate()?.with(&["--auth-token-ttl=3"]), 1)?;
+        let client = Client::new(&cluster.endpoints())?;
+        'login: for _ in 0..20 {
+            let (began, mut last_use) = (Instant::now(), Instant::now());
+            let token = client.authenticate("root", "secret").await?;
+            while began.elapsed() < 2 * TTL {
+                let this_use = Instant::now();
+                let written = put(&client, &token, "a/1").await;
+                let listed =
+                    client.with_token(Some(&token)).call::<_, ()>(keyspaces::LIST, &()).await;
+                // After such a pause of the machine, the token may have expired for a good reason.
+                if last_use.elapsed() >= TTL {
+                    continue 'login;
+                }
+                written.and(listed).with_context(|| format!("after {:?}", began.elapsed()))?;
+                last_use = this_use;
+                tokio::time::sleep(POLL).await;
+            }
+            return Ok(());
+        }
+        bail!("two calls took longer than the life of a token, in each attempt")
     }));
 }
 
