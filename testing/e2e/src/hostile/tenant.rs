@@ -77,8 +77,9 @@ impl Tenant {
         {
             must(method::kv::PUT, put.encode_to_vec()).await?;
         }
-        tenant.user = nodes.login(name, USER).await?;
         write(clients, data).await.context("the tenant cannot write its data")?;
+        // The writes can take longer than an unused token lives.
+        tenant.user = nodes.login(name, USER).await?;
         Ok(tenant)
     }
 

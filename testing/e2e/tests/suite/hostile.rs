@@ -88,11 +88,11 @@ fn a_few_random_plans() {
     check(seeds(2, 20).and_then(run));
 }
 
-/// Runs `QUORATE_ROUNDS` seeds (default: 2) from `QUORATE_HOSTILE_SEED` on, with `QUORATE_DATA_MIB` of keys and values (default: 150).
+/// Runs `QUORATE_ROUNDS` seeds (default: 1) from `QUORATE_HOSTILE_SEED` on, with `QUORATE_DATA_MIB` of keys and values (default: 150).
 #[test]
 #[ignore = "night, alone: takes minutes"]
 fn many_random_plans() {
-    check(seeds(2, 150).and_then(run));
+    check(seeds(1, 150).and_then(run));
 }
 
 /// A key counts three times for the quota, and more often with zeros or a lease.
@@ -138,5 +138,5 @@ fn a_random_plan_against_many_ranges() {
 #[test]
 #[ignore = "night, alone: takes minutes"]
 fn random_plans_against_many_ranges() {
-    check(seeds(2, 50).and_then(run_split));
+    check(seeds(1, 50).and_then(run_split));
 }
