@@ -185,13 +185,15 @@ impl<E: Engine> NodeState<E> {
         // With a slow disk, the support of a node lapses again and again. With one that hangs, it sends no liveness messages.
         let patience = STEADY_AFTER_TIMEOUTS * self.config.replica.election_timeout;
         let is_peer_late = self.nodes.has_slow_disk(id) || self.nodes.declining.contains(&id);
-        // While this node cannot write, it asks for no support. Then the support of all peers lapses, although they are up.
-        let is_own_late =
-            self.nodes.own.has_slow_disk || self.nodes.has_suspect_disk || self.is_disk_full();
-        let is_late = (is_peer_late || is_own_late)
+        let is_late = (is_peer_late || self.writes_late())
             && self.nodes.alive_at.get(&id).is_some_and(|&at| now < at + patience);
         let is_heard = self.heard_since.contains_key(&id) && (is_late || !self.store.is_gone(id));
         id == self.config.node || (is_heard && !self.links.is_deaf(id))
+    }
+
+    /// Whether this node cannot write in time. It then asks for no support, so that of all peers lapses although they are up.
+    fn writes_late(&self) -> bool {
+        self.nodes.own.has_slow_disk || self.nodes.has_suspect_disk || self.is_disk_full()
     }
 
     fn disk_of(&self, id: NodeId) -> Disk {
