@@ -9,7 +9,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 
 use crate::passed::{Checkout, Memory};
-use crate::run::{Steps, cargo, installed, program};
+use crate::run::{Steps, Task, cargo, installed, program};
 use crate::runner::{self, Runner};
 use crate::suite::{self, Suite, Test, Tier};
 use crate::{crates, e2e, links, metadata, night, package, sources};
@@ -244,14 +244,14 @@ fn generated_code() -> Result<()> {
 
 fn new_seeds(suite: &Suite) -> Result<()> {
     let simulator = suite.program("quorate-sim")?;
-    SEEDS.into_iter().try_for_each(|(options, count)| simulate(simulator, options, count))
+    SEEDS.into_iter().try_for_each(|(options, count)| simulation(simulator, options, count)?.run())
 }
 
-/// Simulates clusters with the seeds of this commit.
-pub(crate) fn simulate(simulator: &Path, options: &[&str], count: u64) -> Result<()> {
+/// The command that simulates clusters with the seeds of this commit.
+pub(crate) fn simulation(simulator: &Path, options: &[&str], count: u64) -> Result<Task> {
     let first = first_seed()?.to_string();
     let run = ["run", "--first", &first, "--seeds", &count.to_string()];
-    program(&simulator.to_string_lossy(), &[&run, options].concat()).run()
+    Ok(program(&simulator.to_string_lossy(), &[&run, options].concat()))
 }
 
 /// The first of 10,000 seeds that no other commit uses. Another run of this commit repeats them.

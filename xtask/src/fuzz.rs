@@ -193,6 +193,7 @@ fn find_known_bug() -> Result<()> {
     recreate_dir(&corpus)?;
     recreate_dir(&directory("artifacts", name))?;
     build().run()?;
+    println!("The report of a crash that follows is expected.");
     let found = libfuzzer(name, &[&corpus], &flags(name, seconds)).run().is_err();
     let artifacts = std::fs::read_dir(directory("artifacts", name))?.count();
     ensure!(

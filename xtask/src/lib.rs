@@ -96,7 +96,7 @@ pub fn dispatch(args: &[String]) -> Result<()> {
             refuse(task, rest)
         }
         "variants" if !rest.is_empty() && rest != ["--write"] => refuse(task, rest),
-        "differential" if asks_for_help(rest) => refuse(task, rest),
+        "differential" | "seeds" if asks_for_help(rest) => refuse(task, rest),
         "test" => ci::test(rest),
         "ci" => ci::run(),
         "sim" => {

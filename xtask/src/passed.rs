@@ -12,16 +12,25 @@ use anyhow::{Context, Result};
 
 use crate::run::{program, target_dir};
 
-/// The pages whose commands or examples are part of a test.
+/// The pages in `docs` that a test reads or executes.
 const TESTED_PAGES: [&str; 3] =
-    ["crates/driver/README.md", "docs/guides/runbooks.md", "docs/lessons.md"];
+    ["docs/guides/runbooks.md", "docs/internals/post-mortems.md", "docs/lessons.md"];
+
+/// The directories whose pages are part of their crates.
+const CRATES: [&str; 2] = ["crates/", "lab/"];
+
+/// How the names of the variables begin that change what the compiler produces.
+const BUILD_PREFIXES: [&str; 3] = ["RUSTFLAGS", "CARGO_ENCODED_RUSTFLAGS", "CARGO_PROFILE_"];
 
 /// How the names of the variables begin that our tests read.
 const VARIABLE_PREFIXES: [&str; 4] = ["QUORATE_", "RAFT_", "LIVENESS_", "GROUPS_"];
 
 /// Whether a line of git's output ends with a file that can affect a test.
 fn is_code(line: &&str) -> bool {
-    !line.ends_with(".md") || TESTED_PAGES.iter().any(|page| line.ends_with(page))
+    let path = line.rsplit([' ', '\t']).next().unwrap_or(line);
+    !line.ends_with(".md")
+        || TESTED_PAGES.contains(&path)
+        || CRATES.iter().any(|directory| path.starts_with(directory))
 }
 
 /// Whether a variable selects another server, or other sizes or seeds. The others only say where things are.
@@ -39,6 +48,7 @@ pub(crate) struct Checkout {
     pub(crate) changes: Vec<String>,
     /// The names of the variables that change what tests do.
     pub(crate) variables: Vec<String>,
+    /// Its version and its settings.
     compiler: String,
 }
 
@@ -47,11 +57,20 @@ impl Checkout {
     pub(crate) fn now() -> Result<Self> {
         let commit = program("git", &["rev-parse", "HEAD"]).output()?.trim().to_owned();
         let status =
-            program("git", &["status", "--porcelain", "--untracked-files=all"]).output()?;
+            program("git", &["status", "--porcelain", "--untracked-files=all", "--no-renames"])
+                .output()?;
         let changes = status.lines().filter(is_code).map(str::to_owned).collect();
         let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
         let variables = names.filter(|name| changes_tests(name)).collect();
-        let compiler = program("rustc", &["--version"]).output()?;
+        let mut compiler = vec![program("rustc", &["--version"]).output()?];
+        for (name, value) in std::env::vars_os() {
+            let setting = format!("{}={}", name.display(), value.display());
+            if BUILD_PREFIXES.iter().any(|prefix| setting.starts_with(prefix)) {
+                compiler.push(setting);
+            }
+        }
+        compiler.sort();
+        let compiler = compiler.join("\n");
         Ok(Self { commit, changes, variables, compiler })
     }
 
@@ -83,6 +102,17 @@ impl Memory {
         self.file.as_ref().is_some_and(|file| file.exists())
     }
 
+    /// The commit at which the test has passed with these files.
+    pub(crate) fn commit(&self) -> Option<String> {
+        std::fs::read_to_string(self.file.as_ref()?).ok()
+    }
+
+    /// Removes the note, because the test has failed with the same files.
+    pub(crate) fn forget(&self) -> Result<()> {
+        let Some(file) = self.file.as_ref().filter(|file| file.exists()) else { return Ok(()) };
+        std::fs::remove_file(file).with_context(|| file.display().to_string())
+    }
+
     /// Notes that the test has passed.
     pub(crate) fn note(&self) -> Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
@@ -91,7 +121,7 @@ impl Memory {
         }
         let directory = file.parent().context("a file without a directory")?;
         std::fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
-        std::fs::write(file, "").with_context(|| file.display().to_string())
+        std::fs::write(file, &self.checkout.commit).with_context(|| file.display().to_string())
     }
 }
 
@@ -102,7 +132,8 @@ mod tests {
     #[test]
     fn only_tested_pages_count_as_code() {
         assert!(is_code(&" M crates/raft/src/lib.rs") && is_code(&" M docs/guides/runbooks.md"));
-        assert!(!is_code(&" M docs/internals/verification.md"));
+        assert!(is_code(&"100644 blob 12ab\tlab/protocols/src/flp/essay.md"));
+        assert!(!is_code(&" M docs/internals/verification.md") && !is_code(&" M README.md"));
         assert!(TESTED_PAGES.iter().all(|page| crate::run::root().join(page).exists()));
     }
 

@@ -105,19 +105,32 @@ impl Task {
         Ok(())
     }
 
+    /// Ends it with all its processes after `time_max`, or when the calling thread ends for any reason. This needs Linux.
+    pub(crate) fn supervised(self, time_max: Duration) -> Self {
+        // `timeout` puts the command into a new process group, and passes signals on to this group.
+        let seconds = time_max.as_secs().to_string();
+        self.under(&["setpriv", "--pdeathsig", "TERM", "timeout", "--kill-after=60", &seconds])
+    }
+
     /// Starts it with the lowest priority, so that it gets only the CPU time that no other process wants. Its output is lost.
     pub(crate) fn start_when_idle(self) -> Result<Child> {
-        println!("$ nice {} &", self.line());
-        let mut nice = Command::new("nice");
-        nice.args(["-n", "19"]).arg(self.command.get_program()).args(self.command.get_args());
+        let mut task = self.under(&["nice", "-n", "19"]);
+        println!("$ {} &", task.line());
+        task.command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        task.command.spawn().with_context(|| format!("cannot start: {}", task.line()))
+    }
+
+    /// The same task as an argument of another command.
+    fn under(self, wrapper: &[&str]) -> Self {
+        let Self { mut command } = program(wrapper[0], &wrapper[1..]);
+        command.arg(self.command.get_program()).args(self.command.get_args());
         for (name, value) in self.command.get_envs() {
             match value {
-                Some(value) => nice.env(name, value),
-                None => nice.env_remove(name),
+                Some(value) => command.env(name, value),
+                None => command.env_remove(name),
             };
         }
-        nice.current_dir(root()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        nice.spawn().with_context(|| format!("cannot start: nice {}", self.line()))
+        Self { command }
     }
 
     /// Runs it with `input` as its standard input and returns what it printed.
@@ -199,5 +212,20 @@ impl Steps {
             let cpu = cpu.map_or_else(|| "-".to_owned(), |cpu| cpu.as_secs().to_string());
             println!("{name:<40} {:>8} {cpu:>8}", took.as_secs());
         }
+    }
+}
+
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_supervised_task_keeps_its_variables_and_ends_with_its_children() {
+        let echo = program("sh", &["-c", "echo $WORD"]).env("WORD", "kept");
+        assert_eq!(echo.supervised(Duration::from_secs(600)).output().unwrap(), "kept\n");
+        // The output only ends when the child in the background has ended, too.
+        let hangs = program("sh", &["-c", "sleep 100000 & wait"]);
+        assert!(hangs.supervised(Duration::from_secs(1)).output().is_err());
     }
 }

@@ -132,6 +132,11 @@ impl Runner {
             }
         }
         print_slowest(&finished);
+        if finished.iter().any(|result| !result.has_passed) {
+            for (name, value) in self.environment.iter().filter(|(name, _)| name.contains("SEED")) {
+                println!("To repeat a failed test, set {name}={}", value.display());
+            }
+        }
         Durations::update(&self.directory, &finished)?;
         Ok(finished)
     }

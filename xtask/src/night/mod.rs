@@ -35,7 +35,12 @@ A job that has passed is not repeated until the code changes, so several short r
 The night needs root and other software: run `.ci/install night` first.
 ";
 
-const RAFT_SEEDS: u64 = 2_000;
+/// The seeds of the Raft core for each processor. Its test demands the rare events only from 2,000 seeds on.
+const RAFT_SEEDS: u64 = 2_500;
+/// A program of a job hangs if it takes longer, even on a machine that is ten times slower than ours.
+const PROGRAM_TIME_MAX: Duration = Duration::from_secs(3 * 60 * 60);
+/// A build in the background may get no CPU time for most of the night.
+const BUILD_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 const FUZZ_SECONDS: &str = "10";
 const FAULTS_MINUTES: &str = "3";
 /// Many end-to-end tests of the night move much data, so fewer of them run together than in `cargo xtask ci`.
@@ -99,7 +104,7 @@ const LONG_BUILDS: [LongBuild; 4] = [
         task: || packaging("build"),
         jobs: &[
             ("packages and runbooks", |_| {
-                packaging("test").run()?;
+                packaging("test").supervised(PROGRAM_TIME_MAX).run()?;
                 Ok("Debian package, image, runbooks".to_owned())
             }),
             ("the published binary", |night| night.published_binary()),
@@ -112,7 +117,9 @@ fn packaging(script: &str) -> Task {
 }
 
 fn seeds(options: &[&str], count: u64) -> Result<String> {
-    ci::simulate(&suite::fast_simulator()?, options, count)?;
+    ci::simulation(&suite::fast_simulator()?, options, count)?
+        .supervised(PROGRAM_TIME_MAX)
+        .run()?;
     Ok(format!("{count} seeds"))
 }
 
@@ -159,7 +166,11 @@ impl Options {
                     options.deadline = Some(Instant::now() + Duration::from_secs(60) * minutes);
                 }
                 [name, value] if name == "--only" => {
-                    options.only = value.split(',').map(str::to_owned).collect();
+                    ensure!(
+                        !value.split(',').any(str::is_empty),
+                        "--only {value:?} has an empty text"
+                    );
+                    options.only.extend(value.split(',').map(str::to_owned));
                 }
                 _ => bail!("{} is not an option with a value\n\n{HELP}", option[0]),
             }
@@ -198,7 +209,8 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         let memory = checkout.memory(&format!("night {}", job.replace("::", " ")), &[])?;
         memories.insert(job, memory);
     }
-    let mut night = Night { suite: &suite, options, checkout, memories, failed: Vec::new() };
+    let mut night = Night { suite: &suite, options, checkout, memories, begun, failed: Vec::new() };
+    println!("{} of {} jobs must run.", night.open_jobs(), night.memories.len());
     night.run_jobs()?;
     println!("\nThe night took {} minutes.", begun.elapsed().as_secs().div_ceil(60));
     night.verdict()
@@ -212,6 +224,7 @@ struct Night<'a> {
     checkout: Checkout,
     /// For each job, whether it has passed for this version of the code.
     memories: BTreeMap<String, Memory>,
+    begun: Instant,
     failed: Vec<String>,
 }
 
@@ -224,7 +237,12 @@ impl<'a> Night<'a> {
             // With a deadline, the run may end before the jobs begin.
             let is_needed =
                 self.options.deadline.is_none() && jobs.iter().any(|(name, _)| self.is_open(name));
-            builds.push((is_needed.then(|| task().start_when_idle()).transpose()?, jobs));
+            builds.push((
+                is_needed
+                    .then(|| task().supervised(BUILD_TIME_MAX).start_when_idle())
+                    .transpose()?,
+                jobs,
+            ));
         }
         for job in &JOBS {
             self.run_command(job)?;
@@ -250,7 +268,12 @@ impl<'a> Night<'a> {
 
     /// Whether the user has selected a job that has not passed yet, or whose result is no longer in the table.
     fn is_open(&self, job: &str) -> bool {
-        self.options.selects(job) && !(self.memories[job].has_passed() && results::has_passed(job))
+        let commit = self.memories[job].commit();
+        self.options.selects(job) && !commit.is_some_and(|commit| results::has_passed(job, &commit))
+    }
+
+    fn open_jobs(&self) -> usize {
+        self.memories.keys().filter(|job| self.is_open(job)).count()
     }
 
     fn may_begin(&self, job: &str) -> bool {
@@ -313,6 +336,7 @@ impl<'a> Night<'a> {
             }
             Err(error) => {
                 println!("FAILED {job}: {error:#}");
+                self.memories[job].forget()?;
                 self.failed.push(job.to_owned());
                 None
             }
@@ -322,12 +346,16 @@ impl<'a> Night<'a> {
             commit: self.checkout.commit[..8].to_owned(),
             seconds: took.as_secs(),
         };
-        results::record(job, row, |name| self.memories.contains_key(name))
+        results::record(job, row, |name| self.memories.contains_key(name))?;
+        let (minutes, failed) = (self.begun.elapsed().as_secs() / 60, self.failed.len());
+        let left = self.open_jobs() - failed;
+        println!("night, minute {minutes}: {job} has ended; {left} jobs left, {failed} failed");
+        Ok(())
     }
 
     fn verdict(&self) -> Result<()> {
         ensure!(self.failed.is_empty(), "these jobs have failed: {}", self.failed.join(", "));
-        let open = self.memories.keys().filter(|job| self.is_open(job)).count();
+        let open = self.open_jobs();
         ensure!(open == 0, "the time is over, and {open} jobs have not run: repeat the command");
         println!("All selected jobs have passed. Commit {}, which has the results.", results::PAGE);
         Ok(())
@@ -343,16 +371,15 @@ impl<'a> Night<'a> {
         Ok(format!("{count} comparisons with etcd"))
     }
 
-    /// The test of the Raft core runs its seeds one after the other, so each core gets a process with a part of them.
+    /// The test of the Raft core runs its seeds one after the other, so each core gets a process with seeds of its own.
     fn raft_seeds(&self) -> Result<String> {
         let test = self.suite.test("raft::simulation::every_property_holds_in_every_seed")?;
         let first = ci::first_seed()?;
         let parts = cores() as u64;
-        let count = RAFT_SEEDS.div_ceil(parts);
         let run_part = |part: u64| {
             let environment = vec![
-                ("RAFT_FIRST_SEED", (first + part * count).to_string().into()),
-                ("RAFT_SEEDS", count.to_string().into()),
+                ("RAFT_FIRST_SEED", (first + part * RAFT_SEEDS).to_string().into()),
+                ("RAFT_SEEDS", RAFT_SEEDS.to_string().into()),
             ];
             let directory = Runner::default().directory.join(format!("raft-seeds-{part}"));
             Runner { environment, directory, ..Runner::default() }.check(vec![test]).map(drop)
@@ -364,13 +391,14 @@ impl<'a> Night<'a> {
                 .into_iter()
                 .try_for_each(|thread| thread.join().ok().context("a thread panicked")?)
         })?;
-        Ok(format!("{} seeds", parts * count))
+        Ok(format!("{} seeds", parts * RAFT_SEEDS))
     }
 
     fn faults(&self, options: &[&str], cluster: &str) -> Result<String> {
         let blackbox = self.suite.program("blackbox")?.to_string_lossy();
         program(&blackbox, &[&["--minutes", FAULTS_MINUTES], options].concat())
             .env(e2e::SERVER, e2e::server(self.suite)?)
+            .supervised(PROGRAM_TIME_MAX)
             .run()?;
         Ok(format!("{FAULTS_MINUTES} minutes with {cluster}"))
     }

@@ -33,10 +33,10 @@ pub(super) fn record(job: &str, row: Row, exists: impl Fn(&str) -> bool) -> Resu
     page::replace(PAGE, PART, &render(&table))
 }
 
-/// Whether the table says that the latest run of a job has passed.
-pub(super) fn has_passed(job: &str) -> bool {
+/// Whether the table says that the latest run of a job has passed, and that it has tested this commit.
+pub(super) fn has_passed(job: &str, commit: &str) -> bool {
     let table = parse(&page::part(PAGE, PART).unwrap_or_default());
-    table.get(job).is_some_and(|row| row.covered.is_some())
+    table.get(job).is_some_and(|row| row.covered.is_some() && commit.starts_with(&row.commit))
 }
 
 /// Lists the jobs by the number of commits since their latest run.
