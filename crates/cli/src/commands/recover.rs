@@ -1,6 +1,7 @@
 //! `quorate recover` and `quorate upgrade`: changes of the whole cluster that cannot be undone.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use proto::quoratepb as pb;
 
@@ -8,6 +9,10 @@ use super::{Cluster, node, waiting};
 use crate::exit::{Exit, Result};
 use crate::print::node::RecoveryList;
 use crate::print::{print, print_text};
+
+/// How long and how often `recover` asks whether the nodes still report a lost quorum.
+const REPORT_PATIENCE: Duration = Duration::from_secs(30);
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Continue after so many nodes are lost for ever that keyspaces have no quorum
 #[derive(Debug, Clone, clap::Args)]
@@ -52,6 +57,9 @@ impl RecoverArgs {
         let (count, gone) = (keyspaces(|_| true), keyspaces(|range| range.node == 0));
         let forced = keyspaces(|range| range.node != 0);
         let is_partial = ranges.iter().any(|one| one.node == 0 && one.range != 0);
+        if !request.dry_run && forced > 0 && gone == 0 {
+            wait_until_no_outage_is_reported(client).await;
+        }
         print(&RecoveryList { ranges, nodes }, *style)?;
         match (request.dry_run, count) {
             (true, 0) => eprintln!("All keyspaces have a quorum, so there is nothing to recover."),
@@ -82,6 +90,23 @@ impl RecoverArgs {
             )));
         }
         Ok(())
+    }
+}
+
+/// Each node updates its list of problems at intervals. Until then, `quorate status` would advise another recovery.
+async fn wait_until_no_outage_is_reported(client: &client::Client) {
+    let ends = async {
+        let has_ended =
+            |problems: Vec<pb::Problem>| problems.iter().all(|problem| problem.kind != "no_quorum");
+        while !node::list(client).await.is_ok_and(|list| has_ended(list.problems)) {
+            tokio::time::sleep(REPORT_INTERVAL).await;
+        }
+    };
+    if waiting("waiting for all nodes", tokio::time::timeout(REPORT_PATIENCE, ends)).await.is_err()
+    {
+        eprintln!(
+            "The nodes have not confirmed yet that all keyspaces have a quorum: see `quorate status`."
+        );
     }
 }
 
