@@ -114,13 +114,17 @@ fn kill_and_check(project: &Path, binary: &Path) -> Result<()> {
         let mut command = Command::new(binary);
         command
             .arg(id.to_string())
-            .args(&addresses)
+            .arg(&addresses[id - 1])
             .current_dir(project)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
         command.spawn().map(|child| (id, Process(child)))
     };
     let mut running = vec![start(1)?, start(2)?, start(3)?];
+    running[0].1.ask("found")?;
+    for id in [2, 3] {
+        running[0].1.ask(&format!("add {id} {}", addresses[id - 1]))?;
+    }
     let filler = format!("put filler {}", "x".repeat(FILLER_BYTES));
     for round in 0..ROUNDS {
         for key in 10 * round..10 * (round + 1) {

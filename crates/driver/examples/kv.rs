@@ -1,6 +1,7 @@
-//! A durable key-value store. It reads `put KEY VALUE` and `get KEY` from its standard input.
+//! A durable key-value store. It reads its commands from its standard input.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::io;
 
 use quorate_raft_driver::{Config, Replica, StateMachine};
@@ -27,25 +28,32 @@ impl StateMachine for Store {
     }
 }
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let mut args = std::env::args().skip(1);
-    let id = args.next().ok_or("usage: kv ID ADDRESS_OF_1 ADDRESS_OF_2 ...")?.parse()?;
-    let config = Config::new(id, (1..).zip(args));
-    let replica = Replica::start(config, format!("kv-{id}"), Store::default())?;
+fn execute(replica: &Replica<Store>, line: &str) -> Result<Option<String>, Box<dyn Error>> {
+    match line.splitn(3, ' ').collect::<Vec<_>>()[..] {
+        ["put", key, value] => return Ok(replica.propose(format!("{key} {value}")).wait()?),
+        ["get", key] => {
+            let key = key.to_owned();
+            return Ok(replica.read(move |store| store.0.get(&key).cloned()).wait()?);
+        }
+        ["found"] => replica.found().wait()?,
+        ["add", id, address] => {
+            replica.add_learner(id.parse()?, address).wait()?;
+            replica.promote(id.parse()?).wait()?;
+        }
+        ["remove", id] => replica.remove(id.parse()?).wait()?,
+        _ => Err("expected put KEY VALUE, get KEY, found, add ID ADDRESS or remove ID")?,
+    }
+    Ok(None)
+}
 
+fn main() -> Result<(), Box<dyn Error>> {
+    let [_, id, address] = &std::env::args().collect::<Vec<_>>()[..] else {
+        return Err("usage: kv ID ADDRESS".into());
+    };
+    let config = Config::new(id.parse()?, address);
+    let replica = Replica::start(config, format!("kv-{id}"), Store::default())?;
     for line in io::stdin().lines() {
-        let pending = match line?.split_once(' ') {
-            Some(("put", pair)) if pair.contains(' ') => replica.propose(pair.to_owned()),
-            Some(("get", key)) => {
-                let key = key.to_owned();
-                replica.read(move |store| store.0.get(&key).cloned())
-            }
-            _ => {
-                println!("error: expected put KEY VALUE, or get KEY");
-                continue;
-            }
-        };
-        match pending.wait() {
+        match execute(&replica, &line?) {
             Ok(value) => println!("ok {}", value.unwrap_or_default()),
             Err(error) => println!("error: {error}"),
         }

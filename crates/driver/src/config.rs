@@ -1,13 +1,11 @@
 //! The settings of a replica, with a name for every limit.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::core::MEMBERS_MAX;
 use crate::transport::{ITEM_BYTES, QUEUE_BYTES_MAX};
 use crate::{FRAME_BYTES_MAX, Tls};
 
-/// The maximum length of an address, and of the name of a group.
+/// The maximum length of an address.
 pub(crate) const NAME_BYTES_MAX: usize = 255;
 
 /// The settings of a replica. The defaults suit a local network.
@@ -20,10 +18,6 @@ pub struct Config {
     pub address: String,
     /// Where [`Replica::start`](crate::Replica::start) listens, such as `0.0.0.0:7001`. Default: at `address`.
     pub listen: Option<String>,
-    /// The id and the address of each first member. The list identifies the group, so it never changes, even if the members do.
-    pub founders: BTreeMap<u64, String>,
-    /// The name of the group. A replica ignores the messages of other groups. Default: `raft`.
-    pub group: String,
     /// The certificates for [`Replica::start`](crate::Replica::start). Without them, any process that reaches the address can
     /// read and change the state.
     pub tls: Option<Tls>,
@@ -52,21 +46,11 @@ pub struct Config {
 }
 
 impl Config {
-    /// The settings for one of the first members of a group. `founders` must contain `id`.
-    pub fn new(id: u64, founders: impl IntoIterator<Item = (u64, impl Into<String>)>) -> Self {
-        let founders: BTreeMap<u64, String> =
-            founders.into_iter().map(|(id, address)| (id, address.into())).collect();
-        let address = founders.get(&id).cloned().unwrap_or_default();
-        Self { founders, ..Self::joining(id, address) }
-    }
-
-    /// The settings for a replica that waits until a member adds it with [`Replica::add_learner`](crate::Replica::add_learner).
-    pub fn joining(id: u64, address: impl Into<String>) -> Self {
+    /// The default settings of the replica `id`. They are the same at each start, whether it founds a group or joins one.
+    pub fn new(id: u64, address: impl Into<String>) -> Self {
         Self {
             id,
             address: address.into(),
-            founders: BTreeMap::new(),
-            group: "raft".to_owned(),
             tls: None,
             listen: None,
             catch_up_bytes_max: 256 << 20,
@@ -81,34 +65,16 @@ impl Config {
         }
     }
 
-    /// A number for the list of founders, or 0 if it is empty.
-    pub(crate) fn founding(&self) -> u32 {
-        let add = |sum, (id, address)| {
-            crc32c::crc32c_append(sum, format!("{id}={address},").as_bytes()).max(1)
-        };
-        self.founders.iter().fold(0, add)
-    }
-
     pub(crate) fn check(&self) -> std::io::Result<()> {
-        let mut names = self.founders.values().chain([&self.address, &self.group]);
         let (times, sizes) =
             (Duration::from_millis(10)..=Duration::from_secs(86_400), 1..=FRAME_BYTES_MAX / 2);
-        let different = self.founders.values().collect::<std::collections::BTreeSet<_>>().len();
         let pending =
             self.command_bytes_max.saturating_add(ITEM_BYTES)..=QUEUE_BYTES_MAX as usize / 2;
         let rules = [
+            (self.id != 0, "the id of a replica must not be 0"),
             (
-                different == self.founders.len() && different <= MEMBERS_MAX,
-                "there can be at most 64 founders, each with its own address",
-            ),
-            (self.id != 0 && !self.founders.contains_key(&0), "the id of a replica must not be 0"),
-            (
-                self.founders.is_empty() || self.founders.contains_key(&self.id),
-                "this replica is no founder: use Config::joining",
-            ),
-            (
-                names.all(|name| (1..=NAME_BYTES_MAX).contains(&name.len())),
-                "each address and the group need 1 to 255 bytes",
+                (1..=NAME_BYTES_MAX).contains(&self.address.len()),
+                "the address needs 1 to 255 bytes",
             ),
             (
                 times.contains(&self.election_timeout) && times.contains(&self.request_timeout),

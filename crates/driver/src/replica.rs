@@ -78,7 +78,8 @@ pub struct Replica<M: StateMachine> {
 impl<M: StateMachine> Replica<M> {
     /// Starts a replica with a [`FileLog`] in `directory`, and [`Tcp`] at its address. It does not wait for the others.
     ///
-    /// `machine` is the state before the first command, which must be the same for all founders.
+    /// With an empty directory, the replica waits until a member adds it, or until [`Replica::found`] is called. `machine` is the
+    /// state before the first command. Only that of the founder counts.
     ///
     /// # Errors
     /// If a setting is invalid, the address is in use, or the log cannot be opened.
@@ -108,12 +109,7 @@ impl<M: StateMachine> Replica<M> {
                 "start_with cannot apply tls and listen: pass them to Tcp::bind instead",
             ));
         }
-        config
-            .founders
-            .values()
-            .chain([&config.address])
-            .try_for_each(|address| T::check_address(address))
-            .map_err(io::Error::other)?;
+        T::check_address(&config.address).map_err(io::Error::other)?;
         let (budget, command_bytes_max) =
             (Budget::new(config.pending_bytes_max), config.command_bytes_max);
         let core = Core::open(config, RandomState::new().hash_one(()), &mut log, machine)?;
@@ -166,6 +162,15 @@ impl<M: StateMachine> Replica<M> {
         })
     }
 
+    /// Founds a new group with a random identity, and with this replica as its only member. Add the others with
+    /// [`Replica::add_learner`] and [`Replica::promote`].
+    ///
+    /// Call it once, on one replica, when an operator asks for it. A program that called it whenever its directory is empty
+    /// would replace lost data by an empty group. It fails if this replica has a group already.
+    pub fn found(&self) -> Pending<()> {
+        self.request(0, Request::Found, |_, _| ())
+    }
+
     /// Has all replicas apply a command. Returns its output here, after it is on the disks of a majority.
     ///
     /// The replica waits for a leader, and repeats the proposal if it knows that an election has discarded it. It never applies
@@ -195,7 +200,7 @@ impl<M: StateMachine> Replica<M> {
         self.request(0, Request::Read, |machine, _| read(machine))
     }
 
-    /// Adds a member that receives the state but has no vote. Start it with [`Config::joining`]. Repeating this does no harm.
+    /// Adds a member that receives the state but has no vote. Start it with an empty log. Repeating this does no harm.
     pub fn add_learner(&self, id: u64, address: impl Into<String>) -> Pending<()> {
         let address = address.into();
         let checked = if address.len() > NAME_BYTES_MAX {
@@ -301,7 +306,7 @@ fn run<M: StateMachine>(
                 Input::Request(request, callback) => {
                     next += 1;
                     callbacks.insert(next, callback);
-                    core.request(next, request);
+                    core.request(next, request)?;
                 }
                 Input::Arrival(Arrival::Frame(frame), _share) => core.receive(frame)?,
                 Input::Arrival(Arrival::Problem { address, text }, _) => core.report(address, text),

@@ -2,10 +2,11 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::time::Duration;
 use std::{fmt, io};
 
-use driver::core::{Core, Request, Write, Written};
+use driver::core::{Core, Request, Write, Written, first_snapshot};
 use driver::raft::{Entry, HardState};
 use driver::{Bytes, Config, Error, Log, Snapshot, StateMachine, Status, Stored};
 use lab_engine::process::{Input, InputOf, NodeId, Now, Out, Process, RequestId};
@@ -209,10 +210,7 @@ impl<M: Workload> Server<M> {
     }
 
     fn open(node: NodeId, out: &mut Out<'_, Self>) -> io::Result<Core<Observed<M>>> {
-        let mut config = Config::joining(node.0 as u64 + 1, node.0.to_string());
-        if config.id <= FOUNDERS {
-            config.founders = (0..FOUNDERS).map(|node| (node + 1, node.to_string())).collect();
-        }
+        let mut config = Config::new(node.0 as u64 + 1, node.0.to_string());
         (config.election_timeout, config.request_timeout) =
             (ELECTION_TIMEOUT, 7 * ELECTION_TIMEOUT);
         config.snapshot_after_bytes = 1 << out.rng().below(12);
@@ -225,6 +223,10 @@ impl<M: Workload> Server<M> {
             States::new(out.disk().clone()),
             Observed { machine: M::default(), count: 0, news: RefCell::default() },
         );
+        if config.id <= FOUNDERS && log.now == Stored::default() {
+            let voters = (0..FOUNDERS).map(|node| (node + 1, node.to_string())).collect();
+            log.save_snapshot(&first_snapshot(NonZeroU64::MIN, voters, &machine)?)?;
+        }
         let core = Core::open(config, out.rng().draw(), &mut log, machine)?;
         out.persist(|disk| *disk = log.now);
         Ok(core)
@@ -251,7 +253,7 @@ impl<M: Workload> Server<M> {
                 }
                 let number = self.requests.len() as u64;
                 self.requests.insert(number, id);
-                core.request(number, request);
+                core.request(number, request)?;
             }
             Input::Timer(Timer::Synced) => {
                 let (stored, written) = self.syncing.take().expect("a write has set the timer");

@@ -14,6 +14,7 @@ mod writes;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,14 +28,19 @@ use self::admission::Admission;
 use self::problems::Problems;
 use self::requests::Requests;
 use self::state::State;
+pub use self::state::first_snapshot;
 use self::transfers::{Incoming, Outgoing};
 use self::wire::{Action, Chunk, Frame, Learner, Packet, ReadIndex, Refusal, Ticket};
 pub use self::writes::{Write, Written};
 use crate::config::NAME_BYTES_MAX;
-use crate::{Config, Error, Log, Reason, Snapshot, StateMachine};
+use crate::{Config, Error, Log, Reason, Snapshot, StateMachine, Stored};
 
 /// The maximum number of members of a group.
 pub(crate) const MEMBERS_MAX: usize = 64;
+
+const WAITS_FOR_GROUP: &str = "the log of this replica is empty, so it waits for add_learner on a member, or for found. \
+     If it has lost its log, replace it by a replica with a new id";
+const HAS_LOST_LOG: &str = "it has lost its log: replace it by a replica with a new id";
 
 /// The request of a client.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -46,6 +52,8 @@ pub enum Request {
     Read,
     /// Changes the members.
     Change(Change),
+    /// See [`Replica::found`](crate::Replica::found).
+    Found,
 }
 
 /// A change of the members.
@@ -80,6 +88,8 @@ pub struct Work<O> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Status {
+    /// The random identity of the group. `None` until this replica has founded or joined one.
+    pub group: Option<NonZeroU64>,
     /// The id of the leader.
     pub leader: Option<u64>,
     /// The current term.
@@ -88,7 +98,7 @@ pub struct Status {
     pub applied: u64,
     /// The last entry that the latest snapshot includes. The log begins after it.
     pub snapshot: u64,
-    /// The members by their ids. Empty until a joining replica has its first snapshot.
+    /// The members by their ids. Empty until this replica has a group.
     pub members: BTreeMap<u64, Member>,
     /// What has gone wrong with other replicas in the last seconds, each after their address.
     pub problems: Vec<String>,
@@ -138,7 +148,7 @@ pub struct Core<M: StateMachine> {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Loads a replica from its log, or founds it. `seed` must be random, and differ for each start of each replica.
+    /// Loads a replica from its log, which may be empty. `seed` must be random, and differ for each start of each replica.
     ///
     /// # Errors
     /// If a setting is invalid, or the log or the state machine fails.
@@ -153,11 +163,7 @@ impl<M: StateMachine> Core<M> {
         // Snapshots bound the log, so all of it stays in memory.
         settings.recent_bytes_max = usize::MAX;
         settings.applying_bytes_max = config.apply_bytes_max;
-        let mut raft = Raft::new(Duration::ZERO, settings, writes::restored(stored, membership))
-            .map_err(io::Error::other)?;
-        if raft.is_quorum(|id| id == raft.id()) {
-            raft.step(Duration::ZERO, Input::Campaign).map_err(io::Error::other)?;
-        }
+        let raft = start_raft(Duration::ZERO, settings, writes::restored(stored, membership))?;
 
         Ok(Self {
             handed_out: raft.last().index,
@@ -196,6 +202,7 @@ impl<M: StateMachine> Core<M> {
             acknowledged: self.raft.peers().find(|peer| peer.id == id).map(|peer| peer.matched.0),
         };
         Status {
+            group: self.state.group,
             leader: self.raft.leader().map(ReplicaId::get),
             term: self.raft.term().0,
             applied: self.state.applied.index.0,
@@ -226,12 +233,31 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Takes a request, which gets exactly one answer. Each `id` must be greater than the one before.
-    pub fn request(&mut self, id: u64, request: Request) {
-        if self.stop_by.is_some() {
-            return self.requests.answers.push((id, Err(Error::NoEffect(Reason::Stopped))));
+    ///
+    /// # Errors
+    /// If the state machine fails.
+    pub fn request(&mut self, id: u64, request: Request) -> io::Result<()> {
+        let refusal = match request {
+            _ if self.stop_by.is_some() => Some(Reason::Stopped),
+            // A replica without a group has a term if a leader has sent it a message.
+            Request::Found if self.state.group.is_some() || self.raft.term().0 > 0 => {
+                Some(Reason::Invalid(
+                    "this replica has a group already, or a group has added it".to_owned(),
+                ))
+            }
+            _ => None,
+        };
+        if let Some(reason) = refusal {
+            self.requests.answers.push((id, Err(Error::NoEffect(reason))));
+            return Ok(());
         }
         let action = match request {
             Request::Read => None,
+            Request::Found => {
+                self.found()?;
+                // The log is written in order, so the snapshot is durable when this entry is committed.
+                Some(Action::Promote(self.config.id))
+            }
             Request::Propose(command) => Some(Action::Command(command)),
             Request::Change(Change::AddLearner(id, address)) => {
                 Some(Action::AddLearner(Learner { id, address }))
@@ -240,6 +266,23 @@ impl<M: StateMachine> Core<M> {
             Request::Change(Change::Remove(id)) => Some(Action::Remove(id)),
         };
         self.requests.add(id, self.now + self.config.request_timeout, action);
+        Ok(())
+    }
+
+    /// Makes this replica the only member of a new group.
+    fn found(&mut self) -> io::Result<()> {
+        let settings = self.raft.config().clone();
+        let group = NonZeroU64::new(settings.seed).unwrap_or(NonZeroU64::MIN);
+        let voters = BTreeMap::from([(self.config.id, self.config.address.clone())]);
+        let snapshot = first_snapshot(group, voters, &self.state.machine)?;
+        let membership = self.state.restore(&snapshot)?;
+        let stored = Stored { snapshot: Some(snapshot.clone()), ..Stored::default() };
+        self.raft = start_raft(self.now, settings, writes::restored(stored, membership))?;
+        self.handed_out = snapshot.position.index;
+        self.snapshots = [snapshot.position; 2];
+        self.write(Write { snapshot: Some(snapshot), persist: None });
+        tracing::info!(id = self.config.id, group, "founded a group");
+        Ok(())
     }
 
     /// Takes a frame of another replica. One that is invalid or misdirected is ignored.
@@ -247,22 +290,22 @@ impl<M: StateMachine> Core<M> {
     /// # Errors
     /// If it proves that safety is broken, or if the state machine fails.
     pub fn receive(&mut self, frame: Bytes) -> io::Result<()> {
-        let Ok(Frame { group, founding, from, to, address, packet: Some(packet) }) =
-            Frame::decode(frame)
+        let Ok(Frame { group, from, to, address, packet: Some(packet) }) = Frame::decode(frame)
         else {
             return Ok(());
         };
         let Some(sender) = ReplicaId::new(from).filter(|_| address.len() <= NAME_BYTES_MAX) else {
             return Ok(());
         };
-        let is_foreign =
-            founding != self.state.founding && founding != 0 && self.state.founding != 0;
+        let group = NonZeroU64::new(group);
+        let is_foreign = group.zip(self.state.group).is_some_and(|(theirs, ours)| theirs != ours);
         let problems = [
-            (group != self.config.group, "its group has another name"),
             (
                 is_foreign,
-                "it has other founders; a new member needs Config::joining and an empty log",
+                "it belongs to another group: a new member needs an empty log and a new id",
             ),
+            // Only a learner may have an empty log. The vote of this sender, and its answer to a heartbeat, must not count.
+            (group.is_none() && self.raft.membership().is_voter(sender), HAS_LOST_LOG),
             (to != self.config.id || from == to, "it expects another id at this address"),
         ];
         if let Some((_, problem)) = problems.into_iter().find(|(applies, _)| *applies) {
@@ -273,7 +316,10 @@ impl<M: StateMachine> Core<M> {
             self.senders.clear();
         }
         self.senders.insert(from, address);
-        if self.raft.membership().contains(sender) {
+        if group.is_none() {
+            // This learner may have lost what it has acknowledged, so it must not be promoted.
+            self.admission.heard.remove(&sender);
+        } else if self.raft.membership().contains(sender) {
             self.admission.heard.insert(sender, self.now);
         }
         self.handle(sender, packet)
@@ -324,6 +370,7 @@ impl<M: StateMachine> Core<M> {
                 self.requests.fail_all(&Reason::Removed);
             }
             while let Some(leader) = self.raft.leader()
+                && self.state.group.is_some()
                 && let Some(packet) = self.requests.next_packet(self.raft.term().0)
             {
                 self.deliver(leader, packet)?;
@@ -359,9 +406,7 @@ impl<M: StateMachine> Core<M> {
         self.incoming.tick();
         self.admission.tick(&self.raft);
         let cause = match self.raft.leader() {
-            _ if self.state.founding == 0 => {
-                "this replica waits for add_learner and for its first snapshot"
-            }
+            _ if self.state.group.is_none() => WAITS_FOR_GROUP,
             Some(_) => "the leader has no majority, or this replica does not catch up",
             None => "no leader is known",
         };
@@ -390,10 +435,9 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn send(&mut self, to: ReplicaId, packet: Packet) {
-        let Config { group, id, address, .. } = &self.config;
+        let Config { id, address, .. } = &self.config;
         let frame = Frame {
-            group: group.clone(),
-            founding: self.state.founding,
+            group: self.state.group.map_or(0, NonZeroU64::get),
             from: *id,
             to: to.get(),
             address: address.clone(),
@@ -507,10 +551,7 @@ impl<M: StateMachine> Core<M> {
             Event::Membership { .. } => self.step(Input::WriteCommit)?,
             Event::EntriesLost { peer, .. } => {
                 let address = self.address_of(peer).cloned().unwrap_or_default();
-                self.report(
-                    address,
-                    "it has lost its log: replace it by a replica with a new id".to_owned(),
-                );
+                self.report(address, HAS_LOST_LOG.to_owned());
             }
             _ => {}
         }
@@ -614,6 +655,15 @@ impl<M: StateMachine> Core<M> {
         let (Some(data), Ok(message)) = (data, Message::try_from(chunk.message)) else {
             return Ok(());
         };
+        // A learner becomes a voter only after it has stored a snapshot. So a voter with an empty log has lost one, and with it
+        // its promises.
+        if let Body::InstallSnapshot { snapshot, .. } = &message.body
+            && snapshot.membership.is_voter(self.raft.id())
+            && self.state.group.is_none()
+        {
+            self.report(self.config.address.clone(), HAS_LOST_LOG.to_owned());
+            return Ok(());
+        }
         // The log on disk must be the one against which Raft judges the snapshot.
         while let Some(ready) = self.raft.ready() {
             self.process(ready, None)?;
@@ -621,6 +671,15 @@ impl<M: StateMachine> Core<M> {
         self.step(Input::Receive(message))?;
         self.raft.ready().map_or(Ok(()), |ready| self.process(ready, Some(data)))
     }
+}
+
+/// Starts Raft. A single voter does not wait for its election timeout.
+fn start_raft(now: Duration, settings: raft::Config, restored: raft::Restored) -> io::Result<Raft> {
+    let mut raft = Raft::new(now, settings, restored).map_err(io::Error::other)?;
+    if raft.is_quorum(|id| id == raft.id()) {
+        raft.step(now, Input::Campaign).map_err(io::Error::other)?;
+    }
+    Ok(raft)
 }
 
 /// The bytes of entries between two snapshots. They differ among the replicas, so that a majority is rarely busy with one.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::num::NonZeroU64;
 
 use prost::Message as _;
 use raft::encoding::Encode as _;
@@ -15,39 +16,45 @@ pub(super) struct State<M> {
     /// All present and former members.
     pub(super) addresses: BTreeMap<u64, String>,
     pub(super) applied: LogPosition,
-    /// Stands for the list of founders, or is 0 before the first snapshot. The logs of all groups begin at the same position, so
+    /// The random identity of the group, or `None` while the log is empty. The logs of all groups begin at the same position, so
     /// Raft itself cannot tell them apart.
-    pub(super) founding: u32,
+    pub(super) group: Option<NonZeroU64>,
+}
+
+/// The snapshot with which the log of a new group begins. `group` is its identity, and must be random.
+///
+/// [`Request::Found`](super::Request::Found) calls this for one voter. A test can save the result in several empty logs, to begin
+/// with several voters. A program must not: a voter that gets this snapshot twice has forgotten its promises.
+///
+/// # Errors
+/// If the state machine fails.
+pub fn first_snapshot(
+    group: NonZeroU64,
+    voters: BTreeMap<u64, String>,
+    machine: &impl StateMachine,
+) -> io::Result<Snapshot> {
+    let image = Image {
+        group: group.get(),
+        membership: Membership::of_voters(voters.keys().copied().filter_map(ReplicaId::new))
+            .encode(),
+        addresses: voters,
+        machine: machine.snapshot()?.into(),
+    };
+    Ok(Snapshot { position: Restored::FOUNDED_AT, data: image.encode_to_vec().into() })
 }
 
 impl<M: StateMachine> State<M> {
-    /// Restores the snapshot of a log. A founder with an empty log writes the first one.
+    /// Restores the snapshot of a log, if it has one.
     pub(super) fn load(
         config: &Config,
         log: &mut impl Log,
         machine: M,
     ) -> io::Result<(Self, Membership, Stored)> {
-        let (founding, mut stored) = (config.founding(), log.load()?);
-        let mut state = Self {
-            machine,
-            addresses: config.founders.clone(),
-            applied: LogPosition::ORIGIN,
-            founding,
-        };
-        if stored == Stored::default() && founding != 0 {
-            state.applied = Restored::FOUNDED_AT;
-            let voters =
-                Membership::of_voters(config.founders.keys().copied().filter_map(ReplicaId::new));
-            log.save_snapshot(stored.snapshot.insert(state.snapshot(&voters)?))?;
-            log.sync()?;
-        }
+        let stored = log.load()?;
+        let mut state =
+            Self { machine, addresses: BTreeMap::new(), applied: LogPosition::ORIGIN, group: None };
         let membership =
             stored.snapshot.as_ref().map(|snapshot| state.restore(snapshot)).transpose()?;
-        if founding != 0 && (founding != state.founding || membership.is_none()) {
-            return Err(io::Error::other(
-                "this log began with other founders: keep the first list, and use add_learner and remove",
-            ));
-        }
         if let Some(known) =
             state.addresses.get(&config.id).filter(|known| **known != config.address)
         {
@@ -57,6 +64,7 @@ impl<M: StateMachine> State<M> {
         }
         Ok((state, membership.unwrap_or_default(), stored))
     }
+
     /// Returns the ticket and the output, if the entry has a proposal.
     pub(super) fn apply(
         &mut self,
@@ -82,7 +90,7 @@ impl<M: StateMachine> State<M> {
 
     pub(super) fn snapshot(&self, membership: &Membership) -> io::Result<Snapshot> {
         let image = Image {
-            founding: self.founding,
+            group: self.group.map_or(0, NonZeroU64::get),
             membership: membership.encode(),
             addresses: self.addresses.clone(),
             machine: self.machine.snapshot()?.into(),
@@ -100,7 +108,7 @@ impl<M: StateMachine> State<M> {
         };
         self.machine.restore(&image.machine).map_err(named)?;
         (self.addresses, self.applied) = (image.addresses, snapshot.position);
-        self.founding = image.founding;
+        self.group = NonZeroU64::new(image.group);
         Membership::decode(image.membership).map_err(io::Error::other)
     }
 }

@@ -5,8 +5,9 @@ use raft::encoding::pb;
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Frame {
-    #[prost(string, tag = "1")]
-    pub(super) group: String,
+    /// The identity of the sender's group, or 0 if its log is empty.
+    #[prost(fixed64, tag = "1")]
+    pub(super) group: u64,
     #[prost(uint64, tag = "2")]
     pub(super) from: u64,
     #[prost(uint64, tag = "3")]
@@ -16,8 +17,6 @@ pub(super) struct Frame {
     pub(super) address: String,
     #[prost(oneof = "Packet", tags = "5, 6, 7, 8, 9, 10, 11")]
     pub(super) packet: Option<Packet>,
-    #[prost(fixed32, tag = "12")]
-    pub(super) founding: u32,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
@@ -146,6 +145,6 @@ pub(super) struct Image {
     pub(super) addresses: std::collections::BTreeMap<u64, String>,
     #[prost(bytes = "bytes", tag = "3")]
     pub(super) machine: Bytes,
-    #[prost(fixed32, tag = "4")]
-    pub(super) founding: u32,
+    #[prost(fixed64, tag = "4")]
+    pub(super) group: u64,
 }

@@ -61,16 +61,18 @@ fn a_group_with_tls_replaces_its_leader_and_restarts() {
     let (trusted, foreign) =
         (certificates(root.path(), "trusted"), certificates(root.path(), "foreign"));
     let start = |id: u64, tls: &Tls| {
-        let mut config = if id == 4 {
-            Config::joining(id, &all[3])
-        } else {
-            Config::new(id, (1..).zip(&all[..3]))
-        };
+        let mut config = Config::new(id, &all[usize::try_from(id).unwrap() - 1]);
         (config.tls, config.request_timeout) = (Some(tls.clone()), Duration::from_secs(3));
         (config.snapshot_after_bytes, config.snapshot_chunk_bytes) = (1_000, 1_000);
         (id, Replica::start(config, root.path().join(id.to_string()), Text::default()).unwrap())
     };
     let mut group = std::collections::BTreeMap::from([1, 2, 3].map(|id| start(id, &trusted)));
+    // On a slow disk this may time out, but it takes effect.
+    drop(group[&1].found());
+    for (id, address) in [2, 3].into_iter().zip(&all[1..]) {
+        eventually(|| group[&1].add_learner(id, address));
+        eventually(|| group[&1].promote(id));
+    }
     let _strangers: Vec<_> = (0..150).map(|_| TcpStream::connect(&all[0]).unwrap()).collect();
     for round in 0..60 {
         let length = eventually(|| group[&(1 + round % 3)].propose(vec![7; 100]));
@@ -101,8 +103,7 @@ fn a_group_with_tls_replaces_its_leader_and_restarts() {
 
 #[test]
 fn a_replica_without_a_leader_refuses_without_effect() {
-    let (root, mut config) =
-        (tempfile::tempdir().unwrap(), Config::new(1, (1..=3).zip(addresses(9_430))));
+    let (root, mut config) = (tempfile::tempdir().unwrap(), Config::new(1, "127.0.0.1:0"));
     (config.command_bytes_max, config.pending_bytes_max, config.request_timeout) =
         (600, 1_000, Duration::from_secs(3_600));
     let replica = Replica::start(config, root.path(), Text::default()).unwrap();
@@ -118,33 +119,13 @@ fn a_replica_without_a_leader_refuses_without_effect() {
     assert!(FileLog::open(root.path(), 2).is_err() && FileLog::open(root.path(), 1).is_ok());
 }
 
-#[test]
-fn groups_with_other_founders_do_not_mix() {
-    let (root, all) = (tempfile::tempdir().unwrap(), addresses(9_440).take(2).collect::<Vec<_>>());
-    let start = |id: u64, founders: usize| {
-        let mut config = Config::new(id, (1..).zip(&all[..founders]));
-        (config.election_timeout, config.request_timeout) =
-            (Duration::from_millis(100), Duration::from_millis(500));
-        Replica::start(config, root.path().join(id.to_string()), Text::default())
-    };
-    let second = start(2, 2).unwrap();
-    let complains = |text: &str| {
-        (0..200).any(|_| second.read(|_| ()).wait().unwrap_err().to_string().contains(text))
-    };
-    assert!(complains(&all[0]));
-    let first = start(1, 1).unwrap();
-    eventually(|| first.add_learner(2, &all[1]));
-    assert!(complains("other founders") && second.status().applied == 1);
-    drop(first);
-    assert!(start(1, 2).err().unwrap().to_string().contains("other founders"));
-}
-
 #[tokio::test]
 async fn a_panic_and_a_damaged_snapshot_are_reported() {
-    let (root, mut config) = (tempfile::tempdir().unwrap(), Config::new(1, [(1, "127.0.0.1:0")]));
+    let (root, mut config) = (tempfile::tempdir().unwrap(), Config::new(1, "127.0.0.1:0"));
     config.request_timeout = Duration::from_secs(600);
     let start = || Replica::start(config.clone(), root.path(), Text::default());
     let replica = start().unwrap();
+    replica.found().await.unwrap();
     assert_eq!(replica.propose("abc").await, Ok(3));
     assert!(matches!(replica.read(|text| text.0[9]).await, Err(Error::NoEffect(_))));
     assert!(matches!(
