@@ -60,6 +60,18 @@ groups:
         annotations:
           summary: "A keyspace uses more than 90 % of its quota, or has exceeded it. See `quorate status`."
           runbook: runbooks.md#a-keyspace-is-at-its-quota
+      - alert: QuorateLostData
+        expr: max by (kind) (quorate_problems{job="quorate",kind="lost_data"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A member has started with a new data directory, and others refuse it. See `quorate status`."
+          runbook: runbooks.md#members-have-lost-their-data-and-have-started-again
+      - alert: QuorateIsolatedReplicas
+        expr: max by (kind) (quorate_problems{job="quorate",kind="isolated"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A keyspace has crashed nodes, which no longer run its replicas. See `quorate status`."
+          runbook: runbooks.md#a-keyspace-is-isolated
       - alert: QuorateStalledRange
         expr: max by (kind) (quorate_problems{job="quorate",kind="stalled_range"}) > 0
         for: 1m

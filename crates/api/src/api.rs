@@ -25,6 +25,7 @@ use crate::keyspace::Keyspaces;
 use crate::metrics::Metrics;
 use crate::monitor::Monitor;
 use crate::pool::{Party, Pools};
+use crate::ports::Ports;
 use crate::reuse::Age;
 
 /// Becomes true when the node stops serving clients.
@@ -40,6 +41,8 @@ pub struct ApiResources {
     monitor: Arc<Monitor>,
     /// The memory of all clients.
     pub budget: Arc<Budget>,
+    /// The ports of keyspaces, which the server opens.
+    pub ports: Arc<Ports>,
     /// Whether the node stops.
     pub drain: Drain,
 }
@@ -61,7 +64,16 @@ impl ApiResources {
         let metrics = Arc::new(Metrics::new(registry, config.extensive_metrics));
         let authenticator = Arc::new(Authenticator::new(&config, pools.waiting_logins.clone()));
         let monitor = Arc::new(Monitor::new(config.history_retention));
-        Self { config: Arc::new(config), metrics, authenticator, pools, monitor, budget, drain }
+        Self {
+            config: Arc::new(config),
+            metrics,
+            authenticator,
+            pools,
+            monitor,
+            budget,
+            ports: Arc::default(),
+            drain,
+        }
     }
 
     /// Records the history of the node for the console. One thread must run this future, which never ends.
@@ -80,6 +92,7 @@ pub struct Api<B> {
     pub(crate) forwarder: Forwarder,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) drain: Drain,
+    pub(crate) ports: Arc<Ports>,
     budget: Arc<Budget>,
     own_client: RefCell<Option<Rc<Client>>>,
 }
@@ -87,7 +100,7 @@ pub struct Api<B> {
 impl<B: Backend> Api<B> {
     /// Starts the API on the local runtime of this thread. `backend` is that of the catalog.
     pub fn start(backend: B, resources: ApiResources, seed: u64) -> Rc<Self> {
-        let ApiResources { config, metrics, monitor, budget, drain, .. } = resources.clone();
+        let ApiResources { config, metrics, monitor, budget, ports, drain, .. } = resources.clone();
         let (keyspaces, own_client) =
             (Keyspaces::new(backend, resources, seed), RefCell::default());
         let forwarder = Forwarder::default();
@@ -98,6 +111,7 @@ impl<B: Backend> Api<B> {
             forwarder,
             monitor,
             drain,
+            ports,
             budget,
             own_client,
         });

@@ -154,6 +154,7 @@ calls! {
     KeyspaceList = keyspaces::LIST, Unary;
     KeyspaceUpdate = keyspaces::UPDATE, Unary;
     KeyspaceDelete = keyspaces::DELETE, Unary;
+    KeyspaceRetry = keyspaces::RETRY, Unary;
     KeyspaceSnapshot = keyspaces::SNAPSHOT, ServerStream;
     RangeList = keyspaces::RANGE_LIST, Unary;
     RangeMove = keyspaces::RANGE_MOVE, Unary;
@@ -181,6 +182,7 @@ calls! {
     PeerReplicas = peer::REPLICAS, Unary;
     PeerReport = peer::REPORT, Unary;
     PeerRecover = peer::RECOVER, Unary;
+    PeerPort = peer::PORT, Unary;
     PeerFinalize = peer::FINALIZE, Unary;
     Activity = monitor::ACTIVITY, Unary;
     PrefixList = monitor::PREFIX_LIST, Unary;
@@ -262,7 +264,7 @@ impl Call {
             self,
             LeaseKeepAlive | LeaseTimeToLive | LeaseLeases | Authenticate | AuthStatus
         ) || matches!(self, UserGet | UserList | RoleGet | RoleList | PeerReplicas | PeerReport)
-            || matches!(self, Activity | PrefixList | PeerCensus | PeerSamples)
+            || matches!(self, Activity | PrefixList | PeerCensus | PeerSamples | PeerPort)
     }
 
     /// Whether this call may wait for other clients without a time limit.

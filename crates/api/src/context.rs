@@ -233,7 +233,12 @@ impl<B: Backend> Context<B> {
     /// Runs a call with one request and one response.
     async fn run_unary(self: &Rc<Self>, requests: &mut impl Requests) -> Result<Bytes, Failure> {
         // Without the pin, the future of each call would have space for two of these.
-        let running = pin!(async { dispatch(self, self.admit_request(requests).await?).await });
+        let mut call = pin!(async { dispatch(self, self.admit_request(requests).await?).await });
+        let running = std::future::poll_fn(|task| {
+            let own = self.keyspace.backend.node().filter(|_| self.remote.is_none());
+            let _blame = own.map(node::Handle::blame);
+            call.as_mut().poll(task)
+        });
         match self.options.timeout {
             None => running.await,
             Some(timeout) => tokio::time::timeout(timeout, running)
@@ -659,6 +664,7 @@ async fn dispatch_rare<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Resul
         Call::KeyspaceGet => unary(cx, message, keyspaces::get).await,
         Call::KeyspaceList => unary(cx, message, keyspaces::list).await,
         Call::KeyspaceUpdate => unary(cx, message, keyspaces::update).await,
+        Call::KeyspaceRetry => unary(cx, message, keyspaces::retry).await,
         Call::KeyspaceDelete => unary(cx, message, keyspaces::delete).await,
         Call::RangeList => unary(cx, message, crate::service::ranges::list).await,
         Call::RangeSplit => unary(cx, message, crate::service::ranges::resize::<B, false>).await,
@@ -689,6 +695,7 @@ async fn dispatch_rare<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Resul
         Call::PeerReplicas => unary(cx, message, peer::replicas).await,
         Call::PeerReport => unary(cx, message, peer::report).await,
         Call::PeerRecover => unary(cx, message, peer::recover).await,
+        Call::PeerPort => unary(cx, message, crate::ports::report).await,
         Call::PeerFinalize => unary(cx, message, peer::finalize).await,
         Call::HealthCheck => unary(cx, message, health::check).await,
         Call::Authenticate => unary(cx, message, auth::authenticate).await,
@@ -704,8 +711,10 @@ async fn dispatch_server_stream<B: Backend>(
     open: OpenStream<'_>,
 ) -> Result<(), Failure> {
     if cx.remote.is_none() {
+        // If the replica moves, another node begins the call again. A list or a snapshot forbids that before its first response.
+        cx.is_resumable.set(cx.call.is_repeatable());
         match serve_server_stream(cx, message.clone(), open).await {
-            Err(failure) if cx.call == Call::Observe && cx.may_forward(&failure) => {}
+            Err(failure) if cx.is_resumable.get() && cx.may_forward(&failure) => {}
             outcome => return outcome,
         }
     }

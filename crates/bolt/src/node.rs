@@ -6,6 +6,9 @@
 //! These checks also guarantee that every iteration ends. Each key range is disjoint from the ranges of its siblings. A
 //! page that is reachable twice, or through a cycle, would have to contain a key in two disjoint ranges. This is
 //! impossible, unless a page has no keys; therefore branch pages without children are rejected.
+//!
+//! The elements of a page must also fit into it together. Otherwise thousands of them could share one long value, and a small file
+//! would cause any amount of work.
 
 use bytes::Bytes;
 
@@ -59,6 +62,7 @@ impl Node {
             _ => return Err(Problem::WrongKind.at(id)),
         };
         let mut elements: Vec<Element> = Vec::with_capacity(header.count.into());
+        let mut used_bytes = HEADER_BYTES;
         for index in 0..usize::from(header.count) {
             let element = parse_element(kind, &bytes, HEADER_BYTES + index * ELEMENT_BYTES)
                 .ok_or(Problem::ElementOutOfBounds.at(id))?;
@@ -69,6 +73,10 @@ impl Node {
             let below = range.high.as_ref().is_none_or(|high| element.key < *high);
             if element.key.is_empty() || !ascends || !below {
                 return Err(Problem::KeyOrder.at(id));
+            }
+            used_bytes += ELEMENT_BYTES + element.key.len() + element.value.len();
+            if used_bytes > bytes.len() {
+                return Err(Problem::ElementsOverlap.at(id));
             }
             elements.push(element);
         }

@@ -132,6 +132,9 @@ pub enum Problem {
     /// An element is not completely within the page.
     #[error("an element is outside of the page")]
     ElementOutOfBounds,
+    /// The elements together are larger than their page.
+    #[error("its elements overlap")]
+    ElementsOverlap,
     /// A key is empty, not greater than the key before it, or outside of the range that the parent page defines.
     #[error("keys are out of order")]
     KeyOrder,

@@ -215,7 +215,7 @@ pub struct KeyspaceChange {
 /// The kinds of changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 pub enum KeyspaceAction {
-    /// Adds a keyspace. Also replaces `default` after all its replicas were lost.
+    /// Adds a keyspace. Also replaces `default` after all its replicas were lost, or most were isolated.
     Create = 0,
     /// Changes the quota, the rate limit, the port or the rules.
     Update = 1,
@@ -225,6 +225,8 @@ pub enum KeyspaceAction {
     Abort = 3,
     /// Names the node that should lead.
     SetLeader = 4,
+    /// Lets the nodes start the replicas that they have isolated.
+    Retry = 5,
 }
 
 impl KeyspaceChange {
@@ -346,6 +348,7 @@ pub(crate) fn change(
             update(editor.txn, keyspace, change)?;
         }
         KeyspaceAction::SetLeader => ranges::set_leader(editor.txn, &keyspace, change.node)?,
+        KeyspaceAction::Retry => ranges::retry(editor, &keyspace)?,
         KeyspaceAction::Abort if keyspace.phase() == KeyspacePhase::Ready => {}
         KeyspaceAction::Delete if keyspace.id() == KeyspaceId::DEFAULT => {
             return Err(Error::KeyspaceIsDefault);
@@ -451,8 +454,15 @@ fn create(
         .collect();
     keyspace.split_at = change.split_at;
     if let Some(old) = found {
-        let is_lost =
-            editor.txn.first_range(&old)?.is_none_or(|range| range.placement.is_lost(&nodes));
+        // An isolated `default` still has its data, so only a restore on explicit request replaces it.
+        let is_given_up = |placement: &placement::Placement| {
+            change.reuse_name
+                && change.load.is_some()
+                && placement.has_isolated()
+                && !placement.has_quorum(&nodes)
+        };
+        let placement = editor.txn.first_range(&old)?.map(|range| range.placement);
+        let is_lost = placement.is_none_or(|own| own.is_lost(&nodes) || is_given_up(&own));
         if old.id() != KeyspaceId::DEFAULT || old.job != 0 || !is_lost {
             return Err(Error::KeyspaceExists);
         }

@@ -260,7 +260,7 @@ pub struct RangeChange {
     #[prost(uint64, tag = "2")]
     pub generation: u64,
     /// What to do.
-    #[prost(oneof = "RangeStep", tags = "3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "RangeStep", tags = "3, 4, 5, 6, 7, 8, 9, 10")]
     pub step: Option<RangeStep>,
 }
 
@@ -288,6 +288,9 @@ pub enum RangeStep {
     /// A node reports on a split or a merge in the keyspace of the range. The generation does not matter.
     #[prost(message, tag = "9")]
     Resize(ResizeReport),
+    /// A node reports that it does not start the replica with this id, which has crashed it.
+    #[prost(uint64, tag = "10")]
+    Isolated(u64),
 }
 
 /// The details of [`RangeStep::Settled`].
@@ -371,6 +374,25 @@ pub(crate) fn set_leader(
     put(txn, &range)
 }
 
+/// Asks the nodes to start the isolated replicas of a keyspace.
+pub(crate) fn retry(editor: &mut Editor<'_, '_>, keyspace: &Keyspace) -> Result<(), Error> {
+    let (name, mut ranges) = (&keyspace.name, editor.txn.ranges_of(keyspace)?);
+    ranges.retain(|range| range.placement.has_isolated());
+    if ranges.is_empty() {
+        return Err(Error::Unsafe(format!("keyspace {name} has no isolated replica")));
+    }
+    for mut range in ranges {
+        range.placement.retry();
+        range.placement.generation += 1;
+        put(editor.txn, &range)?;
+    }
+    events::record(
+        editor,
+        "keyspace",
+        format!("the isolated replicas of keyspace {name} start again"),
+    )
+}
+
 /// The range of `default`, as long as it follows the members. No other keyspace has this rule.
 pub(crate) fn following(txn: &Transaction<'_>) -> Result<Option<Placed>, Error> {
     Ok(txn
@@ -418,6 +440,7 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
                 }
                 continue;
             }
+            Some(RangeStep::Isolated(id)) if placement.mark_isolated(id) => {}
             _ if range.recovery.is_some() || !may_plan => continue,
             Some(RangeStep::Plan(planned)) => {
                 let keyspace = editor.txn.keyspace(KeyspaceId(range.keyspace))?.unwrap_or_default();
@@ -443,7 +466,9 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
                 jobs::begin_repair(editor, &range, id, node)?;
             }
             Some(RangeStep::Stalled(id)) if placement.mark_stalled(id) => {}
-            Some(RangeStep::Stalled(_) | RangeStep::Resize(_)) | None => continue,
+            Some(RangeStep::Stalled(_) | RangeStep::Isolated(_) | RangeStep::Resize(_)) | None => {
+                continue;
+            }
         }
         range.placement.generation = generation + 1;
         put(editor.txn, &range)?;

@@ -86,6 +86,8 @@ struct Group {
     /// The nodes that vote now, and those that should.
     voters: Vec<u64>,
     wanted: Vec<u64>,
+    /// The nodes that do not run their replicas.
+    isolated: Vec<u64>,
     constraints: Vec<String>,
     target: usize,
 }
@@ -110,6 +112,12 @@ impl Dependents {
         let group = Group {
             voters: with(ReplicaState::Leaving),
             wanted: with(ReplicaState::Joining),
+            isolated: placement
+                .replicas
+                .iter()
+                .filter(|one| one.is_isolated)
+                .map(|one| one.node)
+                .collect(),
             constraints: placed.rules().constraints.clone(),
             target: placed.rules().target(),
         };
@@ -124,23 +132,26 @@ impl Dependents {
             nodes.iter().filter(move |node| node.id != stopped && (node.id == id || will_run(node)))
         };
         let (before, after) = (reachable(running(0).collect()), reachable(running(id).collect()));
-        let is_quorum = |voters: &[u64], reachable: &BTreeMap<u64, Vec<u64>>| {
+        let is_running = nodes.iter().any(|node| node.id == id && node.is_up());
+        let loses = |voters: &[u64], isolated: &[u64]| {
             let count =
                 voters.iter().filter(|&&voter| nodes.iter().any(|node| node.id == voter)).count();
-            let mut leaders = voters.iter().filter_map(|voter| reachable.get(voter));
-            leaders.any(|reached| {
-                2 * voters.iter().filter(|voter| reached.contains(voter)).count() > count
-            })
-        };
-        let is_running = nodes.iter().any(|node| node.id == id && node.is_up());
-        let loses = |voters: &[u64]| {
+            let working = || voters.iter().filter(|voter| !isolated.contains(voter));
+            let is_quorum = |reachable: &BTreeMap<u64, Vec<u64>>| {
+                let mut leaders = working().filter_map(|voter| reachable.get(voter));
+                leaders.any(|reached| {
+                    2 * working().filter(|voter| reached.contains(voter)).count() > count
+                })
+            };
             is_running
-                && !is_quorum(voters, &after)
-                && (voters.contains(&id) || is_quorum(voters, &before))
+                && !is_quorum(&after)
+                && (working().any(|&voter| voter == id) || is_quorum(&before))
         };
-        let mut sample = self.sample(|group| loses(&group.voters) || loses(&group.wanted));
+        let mut sample = self.sample(|group| {
+            loses(&group.voters, &group.isolated) || loses(&group.wanted, &group.isolated)
+        });
         let voters = nodes.iter().filter(|node| node.is_voter).map(|node| node.id);
-        if loses(&voters.collect::<Vec<_>>()) {
+        if loses(&voters.collect::<Vec<_>>(), &[]) {
             sample.add(SYSTEM_KEYSPACE);
         }
         sample

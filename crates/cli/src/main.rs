@@ -1,5 +1,7 @@
 //! The `quorate` binary. Its code is in the library `cli`, so that tests and the fuzzer can call it.
 
+use std::ffi::{c_int, c_long, c_void};
+use std::io;
 use std::process::ExitCode;
 
 #[global_allocator]
@@ -10,13 +12,21 @@ const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
 /// The allocator returns freed memory to the system after this time, unless `MIMALLOC_PURGE_DELAY` is set. It is long
 /// enough for the next requests to reuse their buffers, and too short for a member to keep the memory of old memtables.
-const PURGE_DELAY_MS: std::ffi::c_long = 250;
+const PURGE_DELAY_MS: c_long = 250;
+
+/// The allocator calls this before it returns no memory. Rust then aborts the process.
+extern "C" fn on_allocator_error(code: c_int, _: *mut c_void) {
+    if io::Error::from_raw_os_error(code).kind() == io::ErrorKind::OutOfMemory {
+        node::record_crash();
+    }
+}
 
 fn main() -> ExitCode {
     #[expect(unsafe_code, reason = "the allocator has no safe interface for its options")]
-    // SAFETY: the function only stores a number, and no other thread exists yet.
+    // SAFETY: the functions only store their arguments, and no other thread exists yet. The callback allocates no memory.
     unsafe {
         libmimalloc_sys::mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS);
+        libmimalloc_sys::mi_register_error(Some(on_allocator_error), std::ptr::null_mut());
     }
     cli::main()
 }

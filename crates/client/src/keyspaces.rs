@@ -123,6 +123,15 @@ impl Client {
         self.call(Safety::Write, method::RANGE_MOVE, request).await
     }
 
+    /// Asks the nodes to start the replicas of a keyspace that they have isolated after crashes. It does not wait for them.
+    ///
+    /// # Errors
+    /// The errors of a write. The call is rejected if the keyspace has no isolated replica.
+    pub async fn keyspace_retry(&self, name: &str) -> crate::Result<pb::Keyspace> {
+        self.call(Safety::Write, method::RETRY, &pb::KeyspaceRequest { name: name.to_owned() })
+            .await
+    }
+
     /// Queues a split at `key`. It is complete when [`Client::keyspace`] no longer lists the key as queued.
     ///
     /// # Errors

@@ -577,11 +577,11 @@ fn rotation(
 }
 
 fn access(flags: &Flags) -> server::Access {
-    let list = |given: &Option<String>| {
-        let text = given.as_deref().unwrap_or(server::ANY);
+    let list = |text: &str| {
         text.split(',').map(|part| part.trim().to_owned()).filter(|part| !part.is_empty()).collect()
     };
-    let (hosts, origins) = (list(&flags.host_whitelist), list(&flags.cors));
+    let hosts = list(flags.host_whitelist.as_deref().unwrap_or(server::ANY));
+    let origins = list(flags.cors.as_deref().unwrap_or_default());
     server::Access { hosts, origins, own_hosts: Vec::new() }
 }
 

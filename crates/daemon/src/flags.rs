@@ -161,7 +161,7 @@ flags! {
             grpc_keepalive_timeout: "grpc-keepalive-timeout" "ETCD_GRPC_KEEPALIVE_TIMEOUT" "TIME";
             /// Duration from which a call is logged as slow [default: 300ms]
             warning_unary_request_duration: "warning-unary-request-duration" "ETCD_WARNING_UNARY_REQUEST_DURATION" "TIME";
-            /// Origins of web pages that may use the JSON API; * for all [default: *]
+            /// Origins of other web pages that may use this node; * for all, which is the default of etcd [default: none]
             cors: "cors" "ETCD_CORS" "ORIGIN,...";
             /// Hosts that may appear in the Host header of a request without TLS; * for all [default: *]
             host_whitelist: "host-whitelist" "ETCD_HOST_WHITELIST" "HOST,...";

@@ -329,8 +329,8 @@ errors! {
     TooManyAccounts: ResourceExhausted, Never, NotApplied, "quorate: the keyspace has too many users, roles and permissions: delete some, or raise --max-user-bytes";
     /// Only a cluster administrator may make this call.
     ConcernsCluster: PermissionDenied, Never, NotApplied, "quorate: this call concerns the whole cluster: send it to the keyspace default";
-    /// The response is too long to be forwarded from the leader. The request may have been applied.
-    ResponseTooLong: ResourceExhausted, Never, Unknown, "quorate: the response is too long to be forwarded from the leader: send the request to the leader, or read fewer keys";
+    /// The response is too long to be forwarded from the leader.
+    ResponseTooLong: ResourceExhausted, Never, NotApplied, "quorate: the response is too long to be forwarded from the leader: send the request to the leader, or read fewer keys";
     /// See [`Limits::response_bytes_max`](crate::Limits::response_bytes_max).
     WriteReturnsTooMuch: ResourceExhausted, Never, NotApplied, "quorate: this call would return too much: read fewer keys with it, or raise --client-memory-bytes";
     /// The call has waited too long for the rate limit of its keyspace.

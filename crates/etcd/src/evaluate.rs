@@ -98,6 +98,7 @@ impl<E: Engine> Machine<E> {
         let checks =
             if bypasses_cache { &mut Checks::default() } else { &mut leading.keyspace.checks };
         let result = evaluation.request(&command, checks, &leases);
+        checks.shrink();
         self.work_bytes += budget.used_bytes();
         let is_exhausted = budget.is_exhausted();
         drop(budget);

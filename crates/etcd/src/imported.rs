@@ -7,17 +7,17 @@
 //! INVARIANT: A state that has passed the check for any [`Origin`] passes the one for [`Origin::Cluster`] after any number of
 //! requests. Otherwise its replicas could not move. Therefore the limits for data from outside are lower.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use mvcc::{KeySpan, LeaseId, ReadError, View, shown_key};
-use prost::Message;
+use prost::{Message, encoding};
 use proto::authpb;
 
 use crate::keyspace::check::Check;
 use crate::limits::Limits;
 use crate::meta::{self, AuthRow, LeaseRow, UserRow};
-use crate::split::{DataSpan, Layout, RangeRow, Totals, rows};
+use crate::split::{DataSpan, HOLDERS_BYTES_MAX, Holders, Layout, RangeRow, Totals, rows};
 
 /// The highest revision or auth revision of data from outside. It leaves 2^61 writes until [`mvcc::NUMBER_MAX`].
 pub const IMPORTED_REVISION_MAX: i64 = 1 << 62;
@@ -27,6 +27,13 @@ const NAME_BYTES_MAX: usize = 32 << 10;
 
 /// The leader reads all alarms after each change. Clients can activate a quarter of this number, and members add their own.
 const ALARMS_MAX: usize = 1024;
+
+/// The size of one user together with its roles. Each node that the user calls has all this in memory. It is the highest setting for
+/// [`Limits::accounts_bytes_max`], so no keyspace can have written more.
+const ACCOUNT_BYTES_MAX: usize = 8 << 20;
+
+/// What a role of a user, or a permission of a role, counts in addition to its encoding.
+const ACCOUNT_ITEM_BYTES: usize = 16;
 
 /// Where a state comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +80,14 @@ pub fn check_state(
     let is_resized = view.span_version() > 0;
     let has_role = view.meta_get(rows::LAYOUT)?.or(view.meta_get(rows::SPAN)?).is_some();
     require(!is_resized || has_role, || "it has a version of a span, but no span".to_owned())?;
-    let mut checker = Checker { view, expected, auth_revision: 0, alarms: 0, attached: 0 };
+    let mut checker = Checker {
+        view,
+        expected,
+        auth_revision: 0,
+        alarms: 0,
+        attached: 0,
+        role_bytes: BTreeMap::new(),
+    };
     checker.number("the revision", view.revision().0.cast_unsigned())?;
     // Looking up millions of attached keys would take longer than the sender of a snapshot waits.
     let KeySpan { start, end } = KeySpan::prefix(meta::ATTACHED);
@@ -109,6 +123,8 @@ struct Checker<'a> {
     auth_revision: u64,
     alarms: usize,
     attached: u64,
+    /// The sizes of the roles in data from outside. Their rows precede those of the users, too.
+    role_bytes: BTreeMap<Vec<u8>, usize>,
 }
 
 impl Checker<'_> {
@@ -134,13 +150,22 @@ impl Checker<'_> {
                 format!("the auth revision {revision} is too low")
             })
         } else if let Some(name) = key.strip_prefix(meta::USERS) {
-            let user: UserRow = decode(key, value)?;
-            require(user.tokens_from <= self.auth_revision, || {
-                format!("the user {} is newer than the auth revision", shown_key(name))
-            })?;
-            named("user", name, &user.name)
+            self.user(name, key, value)
         } else if let Some(name) = key.strip_prefix(meta::ROLES) {
+            if self.expected.origin == Origin::Outside {
+                let bytes = account_bytes(key, &value)?;
+                is_small("role", name, bytes)?;
+                self.role_bytes.insert(name.to_vec(), bytes);
+            }
             named("role", name, &decode::<authpb::Role>(key, value)?.name)
+        } else if key.starts_with(rows::HOLDERS) {
+            let is_short =
+                value.len() <= HOLDERS_BYTES_MAX && rows::lease_of_holders(key).is_some();
+            if is_short && decode::<Holders>(key, value)?.is_valid() {
+                Ok(())
+            } else {
+                Err(malformed(key))
+            }
         } else if key.starts_with(rows::PREFIX) && self.expected.origin == Origin::Cluster {
             self.split(key, value)
         } else if key == meta::CHECK {
@@ -155,7 +180,25 @@ impl Checker<'_> {
         }
     }
 
-    /// Checks a row of a split keyspace. Data from outside has none: the node that loads it adds them.
+    fn user(&self, name: &[u8], key: &Bytes, value: Bytes) -> Result<(), StateError> {
+        let own_bytes = match self.expected.origin {
+            Origin::Cluster => 0,
+            Origin::Outside => account_bytes(key, &value)?,
+        };
+        is_small("user", name, own_bytes)?;
+        let user: UserRow = decode(key, value)?;
+        require(user.tokens_from <= self.auth_revision, || {
+            format!("the user {} is newer than the auth revision", shown_key(name))
+        })?;
+        require(user.roles.is_sorted_by(|one, next| one < next), || {
+            format!("the roles of the user {} are repeated or out of order", shown_key(name))
+        })?;
+        let roles = user.roles.iter().filter_map(|role| self.role_bytes.get(role.as_bytes()));
+        is_small("user", name, own_bytes + roles.sum::<usize>())?;
+        named("user", name, &user.name)
+    }
+
+    /// Checks a row with ids of ranges. Data from outside has none: the node that loads it adds them.
     fn split(&self, key: &Bytes, value: Bytes) -> Result<(), StateError> {
         if key == rows::LAYOUT {
             let layout = Layout::of(self.view).map_err(|_| malformed(key))?;
@@ -178,8 +221,6 @@ impl Checker<'_> {
                 "a number of a data range",
                 revision.cast_unsigned().max(epoch).max(decided.index),
             )
-        } else if key.starts_with(rows::HOLDERS) {
-            decode::<rows::Holders>(key, value).map(drop)
         } else {
             Ok(())
         }
@@ -212,6 +253,27 @@ fn lease(LeaseId(id): LeaseId, LeaseRow { ttl_s }: LeaseRow) -> Result<(), State
     require(id != 0, || "a lease has the id 0".to_owned())?;
     require((1..=max).contains(&ttl_s), || {
         format!("the lease {id:x} has a time to live of {ttl_s} s, not one from 1 to {max} s")
+    })
+}
+
+/// The size of the row of a user or a role. This does not decode it, because a field of two bytes can need a hundred in memory.
+fn account_bytes(key: &[u8], row: &[u8]) -> Result<usize, StateError> {
+    let (mut rest, mut fields) = (row, 0);
+    while !rest.is_empty() {
+        let (tag, wire_type) = encoding::decode_key(&mut rest).map_err(|_| malformed(key))?;
+        encoding::skip_field(wire_type, tag, &mut rest, Default::default())
+            .map_err(|_| malformed(key))?;
+        fields += 1;
+    }
+    Ok(row.len() + fields * ACCOUNT_ITEM_BYTES)
+}
+
+fn is_small(what: &str, name: &[u8], bytes: usize) -> Result<(), StateError> {
+    require(bytes <= ACCOUNT_BYTES_MAX, || {
+        format!(
+            "the {what} {} has more than {ACCOUNT_BYTES_MAX} bytes of roles and permissions",
+            shown_key(name)
+        )
     })
 }
 
@@ -268,6 +330,34 @@ mod tests {
         UserRow { name: name.into(), tokens_from, ..UserRow::default() }
     }
 
+    fn with_roles<const N: usize>(roles: [&str; N]) -> UserRow {
+        UserRow { roles: roles.map(String::from).into(), ..user("u", 0) }
+    }
+
+    /// A role with empty permissions, which need much more memory than space.
+    fn role(name: &'static str, permissions: usize) -> Row {
+        let permissions = [0x12, 0].repeat(permissions);
+        let named = authpb::Role { name: name.into(), ..Default::default() }.encode_to_vec();
+        (meta::role(name.as_bytes()), [named, permissions].concat().into())
+    }
+
+    #[test]
+    fn a_user_from_outside_has_bounded_permissions() {
+        let half = ACCOUNT_BYTES_MAX / (2 + ACCOUNT_ITEM_BYTES) / 2;
+        let attached = restore::attached_row(LEASE, b"k");
+        let check = |roles: &[Row], user: UserRow| {
+            check(
+                Origin::Outside,
+                2,
+                &[roles, &[attached.clone(), row(meta::user(b"u"), &user)]].concat(),
+            )
+        };
+        let roles = [role("r", half), role("s", half)];
+        assert_eq!(check(&roles, with_roles(["r"])), "");
+        assert!(check(&roles, with_roles(["r", "s"])).contains(r#"user "u" has more"#));
+        assert!(check(&[role("r", 3 * half)], with_roles([])).contains(r#"role "r" has more"#));
+    }
+
     #[test]
     fn the_rows_of_a_restore_are_accepted() {
         let rows = [
@@ -300,6 +390,8 @@ mod tests {
             (garbage(meta::AUTH), "malformed"),
             (row(meta::user(b"u"), &user("u", 1)), "newer"),
             (row(meta::user(b"u"), &user("root", 0)), "second name"),
+            (row(meta::user(b"u"), &with_roles(["r"; 2])), "repeated"),
+            (row(meta::user(b"u"), &with_roles(["s", "r"])), "out of order"),
             (row(meta::user(b""), &user("", 0)), "empty"),
             (restore::role_row(&authpb::Role { name: long, ..Default::default() }), "too long"),
             (garbage(&meta::role(b"r")), "malformed"),

@@ -75,6 +75,7 @@
 mod arena;
 pub mod attached;
 mod audit;
+mod cache_limit;
 mod chain;
 mod checkpoint;
 mod collect;
@@ -112,6 +113,7 @@ mod types;
 mod view;
 
 pub use audit::{KEY_BYTES_MAX, NUMBER_MAX, RECORD_BYTES_MAX, shown_key};
+pub use cache_limit::{CacheKind, CacheSize};
 pub use error::ReadError;
 pub use events::{EventPosition, Events, Part};
 pub use export::{CHUNK_BYTES_MAX, Export};
@@ -125,7 +127,7 @@ pub use load::{Load, version_place};
 pub use meta::MetaScan;
 pub use monitor::{Cancellation, Monitor};
 pub use record::RecordError;
-pub use resize::{Heir, MovedKeys, Resize, Resizer};
+pub use resize::{Heir, MovedKeys, Resize, Resizer, WriteRow};
 pub use scan::Scan;
 pub use span::SpanSet;
 pub use state::{AppliedMark, Batch, Limits, OpenError, Retired, State};

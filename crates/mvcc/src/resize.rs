@@ -68,6 +68,11 @@ pub struct Heir {
     pub meta: Vec<(Bytes, Bytes)>,
 }
 
+/// Takes the key and the value of a meta row.
+pub type WriteRow<'a> = &'a mut dyn FnMut((Bytes, Bytes)) -> Result<(), EngineError>;
+
+type Derive<'a> = &'a dyn Fn(WriteRow<'_>) -> Result<(), EngineError>;
+
 /// Writes one [`Resize`], on any thread. See [`State::resizer`].
 pub struct Resizer<E: Engine> {
     job: Job<Partition<E>>,
@@ -95,10 +100,21 @@ impl<E: Engine> Resizer<E> {
     /// # Errors
     /// Those of the engine. Nothing has changed then, and the call may be repeated.
     pub fn run(&self, resize: &Resize) -> Result<Done, EngineError> {
+        self.run_with(resize, &|_| Ok(()))
+    }
+
+    /// Like [`Resizer::run`]. If keys leave, the state also gets the rows of `derive`, which need not fit into memory. They must be in
+    /// key order, between the [`attached`] rows and [`Resize::meta`].
+    ///
+    /// # Errors
+    /// Those of the engine and of `derive`.
+    pub fn run_with(&self, resize: &Resize, derive: Derive<'_>) -> Result<Done, EngineError> {
         let (applied, span_version) = (resize.applied, resize.span_version);
         let mark = Mark { applied, span_version, ..self.job.mark };
         match &resize.keys {
-            MovedKeys::Out(from, heir) => self.give(mark, &resize.meta, from, heir.as_ref())?,
+            MovedKeys::Out(from, heir) => {
+                self.give(mark, derive, &resize.meta, from, heir.as_ref())?
+            }
             MovedKeys::In { records, revision, compacted } => {
                 let mark = Mark {
                     revision: mark.revision.max(*revision),
@@ -135,6 +151,7 @@ impl<E: Engine> Resizer<E> {
     fn give(
         &self,
         mark: Mark,
+        derive: Derive<'_>,
         meta: &[(Bytes, Bytes)],
         from: &Bytes,
         heir: Option<&Heir>,
@@ -162,6 +179,7 @@ impl<E: Engine> Resizer<E> {
             self.write_events(from, false, sink)?;
             sink.set(Table::Meta, layout::MARK, Some(&kept.encode()))?;
             self.write_attached(from, None, sink)?;
+            derive(&mut |row| write_meta(&[row], sink))?;
             write_meta(meta, sink)?;
             let Some((partition, heir)) = &heir else { return Ok(()) };
             let sink = &mut partition.inward(inner);

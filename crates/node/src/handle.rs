@@ -42,6 +42,7 @@ const OPERATION_BYTES: usize = size_of::<proto::etcdserverpb::RequestOp>();
 /// The state that all threads of a node share.
 pub(crate) struct NodeResources {
     pub(crate) cluster_id: u64,
+    pub(crate) crash_file: Arc<crate::runtime::CrashFile>,
     pub(crate) node: NodeId,
     /// See [`CoreConfig::process`](crate::core::CoreConfig::process).
     pub(crate) process: u32,

@@ -436,7 +436,11 @@ impl<'a> Planner<'a> {
         let wanted = self.wanted_nodes(range);
         let old = wanted.iter().min_by_key(|old| {
             let misfit = Misfit::of(&range.rules, &exchange(&wanted, Some(old.id), None));
-            (old.is_up(), misfit, std::cmp::Reverse(self.usage(old.id).replicas))
+            (
+                old.is_up() && !placement.is_isolated_on(old.id),
+                misfit,
+                std::cmp::Reverse(self.usage(old.id).replicas),
+            )
         })?;
         Some(changed(range, Some(old.id), None, Reason::TooMany))
     }
@@ -467,7 +471,9 @@ impl<'a> Planner<'a> {
             return None;
         }
         let is_erasing = |old: &Replica| self.node(old.node).is_some_and(Node::is_up);
+        // A move could carry the cause of a crash to another node.
         if range.placement.is_moving()
+            || range.placement.has_isolated()
             || range.placement.with(ReplicaState::Removed).any(is_erasing)
         {
             return None;
@@ -515,7 +521,7 @@ impl<'a> Planner<'a> {
             let lacks_root = split.is_some_and(|split| !split.root.is_active_on(node.id));
             let is_unfit = node.duty != Duty::Serving || node.disk == Disk::Full;
             let need = (
-                node.health >= Health::Down,
+                node.health >= Health::Down || placement.is_isolated_on(node.id),
                 is_unfit,
                 !placement.is_active_on(node.id),
                 lacks_root,

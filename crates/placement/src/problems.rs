@@ -15,6 +15,8 @@ pub enum Problem {
     NodeDown(String),
     /// The replica on the node with this name has wrong data.
     Damaged(String),
+    /// The node with this name does not run its replica, because that has crashed it.
+    Isolated(String),
     /// The range has fewer replicas than its rules demand.
     TooFew {
         /// The number of replicas.
@@ -50,6 +52,7 @@ impl fmt::Display for Problem {
             ),
             Self::NodeDown(node) => write!(f, "node {node} is down"),
             Self::Damaged(node) => write!(f, "the replica on node {node} has wrong data"),
+            Self::Isolated(node) => write!(f, "the replica on node {node} is isolated"),
             Self::TooFew { has, needs, nodes } if nodes < needs => {
                 write!(f, "has {has} of {needs} replicas: only {nodes} nodes are suitable")
             }
@@ -91,6 +94,7 @@ pub fn problems(rules: &Rules, placement: &Placement, leader: u64, nodes: &[Node
         problems.extend((!node.is_up()).then(|| Problem::NodeDown(name())));
         let is_damaged = placement.on(node.id).is_some_and(|replica| replica.is_damaged);
         problems.extend(is_damaged.then(|| Problem::Damaged(name())));
+        problems.extend(placement.is_isolated_on(node.id).then(|| Problem::Isolated(name())));
         problems.extend((!rules.allow(&node.locality)).then(|| Problem::Constraint(name())));
         problems.extend(is_stuck.then(|| Problem::NoSuccessor(name())));
     }

@@ -71,6 +71,12 @@ pub struct Replica {
     /// Whether this replica of a root is gaining or losing its vote. `is_learner` is its future role.
     #[prost(bool, tag = "7")]
     pub changes_role: bool,
+    /// Whether its node does not run it, because it has crashed that node. It keeps its data and its vote, and serves no client.
+    #[prost(bool, tag = "8")]
+    pub is_isolated: bool,
+    /// How often an administrator has asked its node to start it after an isolation.
+    #[prost(uint32, tag = "9")]
+    pub retries: u32,
 }
 
 /// How far a replica has joined or left its range.
@@ -211,7 +217,33 @@ impl Placement {
         let (active, leaving) = (self.with(ReplicaState::Active), self.with(ReplicaState::Leaving));
         let leaving = leaving.filter(|one| !one.is_learner);
         let are_needed = active.clone().count() <= leaving.clone().count();
-        active.chain(leaving.filter(move |one| are_needed && !one.is_damaged))
+        let all = active.chain(leaving.filter(move |one| are_needed && !one.is_damaged));
+        all.filter(|one| !one.is_isolated)
+    }
+
+    /// Whether the replica on a node is isolated.
+    #[must_use]
+    pub fn is_isolated_on(&self, node: u64) -> bool {
+        self.on(node).is_some_and(|own| own.is_isolated)
+    }
+
+    /// Whether a replica is isolated that the range has not removed.
+    #[must_use]
+    pub fn has_isolated(&self) -> bool {
+        self.replicas.iter().any(|one| one.is_isolated && one.state() != ReplicaState::Removed)
+    }
+
+    /// Records the isolation of a replica. Returns whether that is new.
+    pub fn mark_isolated(&mut self, id: u64) -> bool {
+        let replica = self.replicas.iter_mut().find(|one| one.id == id);
+        replica.is_some_and(|replica| !std::mem::replace(&mut replica.is_isolated, true))
+    }
+
+    /// Asks the nodes of all isolated replicas to start them.
+    pub fn retry(&mut self) {
+        for replica in self.replicas.iter_mut().filter(|one| one.is_isolated) {
+            (replica.is_isolated, replica.retries) = (false, replica.retries.saturating_add(1));
+        }
     }
 
     /// Whether most replicas with data can be reached. This is an estimate, because the voters change during a move.
@@ -225,7 +257,8 @@ impl Placement {
         let own = voters
             .chain(self.wanted().filter(|one| are_lost && one.is_joining()))
             .filter_map(node_of);
-        2 * own.clone().filter(|node| node.is_up()).count() > own.count()
+        let runs = |node: &&Node| node.is_up() && !self.is_isolated_on(node.id);
+        2 * own.clone().filter(runs).count() > own.count()
     }
 
     /// Whether all nodes with the data were removed. `nodes` lacks the removed nodes.

@@ -2,8 +2,8 @@
 //!
 //! The `.proto` files in `proto/` define the wire format. Names, field numbers and types are those of etcd 3.8-alpha;
 //! we wrote the comments. The Rust code in `src/gen` is generated from these files and committed, so a build needs no
-//! protobuf compiler. A test generates the code again and compares it; `QUORATE_UPDATE=1 cargo test -p quorate-proto`
-//! updates it.
+//! protobuf compiler. A test generates the code again and compares it. This updates it:
+//! `QUORATE_UPDATE=1 cargo test -p quorate-proto --features generate`.
 //!
 //! Each module has the name of its protobuf package. `bytes` fields are [`bytes::Bytes`], so a decoded request shares
 //! the buffer that it was read from.

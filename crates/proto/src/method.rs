@@ -66,7 +66,7 @@ methods! {
         CREATE = "KeyspaceCreate", IMPORT = "KeyspaceImport", GET = "KeyspaceGet",
         LIST = "KeyspaceList", UPDATE = "KeyspaceUpdate", DELETE = "KeyspaceDelete",
         SNAPSHOT = "KeyspaceSnapshot", RANGE_LIST = "RangeList", RANGE_MOVE = "RangeMove",
-        RANGE_SPLIT = "RangeSplit", RANGE_MERGE = "RangeMerge",
+        RANGE_SPLIT = "RangeSplit", RANGE_MERGE = "RangeMerge", RETRY = "KeyspaceRetry",
     }
     /// Nodes. Only Quorate has this service.
     nodes = "quoratepb.Nodes" {
@@ -78,7 +78,7 @@ methods! {
     /// The calls of one node of Quorate to another.
     peer = "quoratepb.Peer" {
         REPLICAS = "PeerReplicas", REPORT = "PeerReport", RECOVER = "PeerRecover",
-        DUMP = "PeerDump", FINALIZE = "PeerFinalize",
+        DUMP = "PeerDump", PORT = "PeerPort", FINALIZE = "PeerFinalize",
     }
     /// What the console shows. Only Quorate has this service.
     monitor = "quoratepb.Monitor" {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use api::ApiConfig;
 use net::{Host, Url};
 
+use crate::access::Access;
 use crate::connection::INDEXED_FIELDS;
-use crate::gateway::access::Access;
 use crate::grpc::metadata::KNOWN_HEADERS;
 
 /// The flow-control window with which a stream begins.

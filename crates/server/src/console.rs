@@ -47,6 +47,18 @@ const FILES: &[(&str, &str)] = files! {
     "vendor/preact.js" "vendor/hooks.js" "vendor/htm.js" "vendor/LICENSE-htm" "vendor/LICENSE-preact"
 };
 
+/// Whether the console serves this path.
+pub(crate) fn is_under(path: &[u8]) -> bool {
+    path.starts_with(b"/console")
+}
+
+/// Whether the response for this path is the same on all nodes and for all clients.
+pub(crate) fn is_static(path: &[u8]) -> bool {
+    let is_file =
+        |name: &[u8]| name.is_empty() || FILES.iter().any(|(known, _)| known.as_bytes() == name);
+    path == b"/console" || path.strip_prefix(CONSOLE_PATH.as_bytes()).is_some_and(is_file)
+}
+
 /// Serves a request whose path begins with `/console`.
 pub(crate) async fn serve<B: Backend>(
     frontend: &Rc<Frontend<B>>,
@@ -55,13 +67,9 @@ pub(crate) async fn serve<B: Backend>(
     body: impl Source + 'static,
 ) -> Response<Body> {
     let path = head.uri.path().strip_prefix(CONSOLE_PATH);
-    let refusal = match frontend.config.console {
-        true => frontend.config.access.refuse_other_sites(client.tls, &head.headers),
-        false => Some(error_page(
-            StatusCode::NOT_FOUND,
-            "the console is off: start this node with --console",
-        )),
-    };
+    let off =
+        || error_page(StatusCode::NOT_FOUND, "the console is off: start this node with --console");
+    let refusal = (!frontend.config.console).then(off);
     let mut response = match (refusal, path.and_then(|path| path.strip_prefix("api/"))) {
         (None, Some(name)) => gateway::call(frontend, client, name, head, body).await,
         (refusal, _) => {

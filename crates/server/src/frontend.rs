@@ -322,7 +322,7 @@ impl<B: Backend> Frontend<B> {
             let (head, body) = request.into_parts();
             async move {
                 let mut response =
-                    pages::serve(&frontend, &client, purpose, head, Http1Body(body)).await;
+                    pages::serve_http1(&frontend, &client, purpose, head, Http1Body(body)).await;
                 if client.must_reconnect() {
                     response
                         .headers_mut()

@@ -21,6 +21,7 @@ use hyper::body::{Frame, SizeHint};
 use node::Handle;
 use proto::etcdserverpb as pb;
 
+use crate::access::Provenance;
 use crate::frontend::{Frontend, Purpose};
 use crate::gateway;
 use crate::grpc::frame::Source;
@@ -218,7 +219,24 @@ pub(crate) fn head_of(head: &http2::Head) -> Result<Parts, http::Error> {
     Ok(request.body(())?.into_parts().0)
 }
 
-/// Serves a request that is not a gRPC call.
+/// Checks and serves a request of an HTTP/1 connection.
+pub(crate) async fn serve_http1<B: Backend>(
+    frontend: &Rc<Frontend<B>>,
+    client: &Rc<Client>,
+    purpose: Purpose,
+    head: Parts,
+    body: impl Source + 'static,
+) -> Response<Body> {
+    match frontend.config.access.check(&Provenance::of_http1(client.tls, &head)) {
+        Ok(sender) => serve(frontend, sender.client(client), purpose, head, body).await,
+        Err(refusal) => {
+            gateway::discard(body).await;
+            refusal.map(Body::Whole)
+        }
+    }
+}
+
+/// Serves a request that is not a gRPC call, and whose origin was checked.
 pub(crate) async fn serve<B: Backend>(
     frontend: &Rc<Frontend<B>>,
     client: &Rc<Client>,
@@ -240,7 +258,7 @@ pub(crate) async fn serve<B: Backend>(
     {
         return refused.map(Body::Whole);
     }
-    if purpose != Purpose::Metrics && target.starts_with("/console") {
+    if purpose != Purpose::Metrics && crate::console::is_under(target.as_bytes()) {
         return Box::pin(crate::console::serve(frontend, client, &head, body)).await;
     }
     let json_name = gateway::name_of(head.uri.path()).filter(|_| frontend.config.json_gateway);

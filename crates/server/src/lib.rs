@@ -10,6 +10,7 @@
 //!
 //! - [`Server`] starts and stops the threads, and opens the sockets. [`ServerConfig`] contains the settings and limits.
 //! - `frontend` is a frontend thread, and `connection` an HTTP/2 connection with its calls.
+//! - `access` refuses the requests of other web sites, whatever their protocol is.
 //! - `request` passes a gRPC call to the API, and `grpc` implements the protocol.
 //! - `gateway` passes a call with JSON to the API.
 //! - `console` serves the web console, whose files are in the folder `console` of this crate.
@@ -20,6 +21,7 @@
 //! - All memory that a client makes the server hold counts against the [budget](api::budget) of the API.
 //! - Every call ends with a status. No message from a client can cause a panic.
 
+mod access;
 mod certificates;
 mod config;
 mod connection;
@@ -36,12 +38,12 @@ mod ports;
 mod request;
 mod server;
 
+pub use access::{ANY, Access};
 pub use api::{
     API_VERSION, ApiConfig, AuditLog, AuditRecord, AuthConfig, Backend, COMMIT, FeatureGate, Jwt,
     PoolLimits, VERSION, snapshot_from_pages, version,
 };
 pub use config::ServerConfig;
 pub use console::CONSOLE_PATH;
-pub use gateway::access::{ANY, Access};
 pub use listen::{ListenError, Sockets};
 pub use server::{Server, StartError};

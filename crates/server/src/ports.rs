@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::{PortStates, Ports};
 use catalog::Catalog as _;
 use net::{Host, Reserved, Url};
 use node::{Handle, Problem, ProblemKind};
@@ -43,6 +44,7 @@ fn reserve(client_urls: &[Url], port: u16, keyspace: &str) -> std::io::Result<Ve
 pub(crate) async fn follow<F: Future<Output = ()> + 'static>(
     node: Handle,
     client_urls: Vec<Url>,
+    states: Arc<Ports>,
     accept: impl Fn(Port) -> F,
 ) {
     let (mut open, mut failed) = (BTreeMap::<(u16, String), JoinSet<()>>::new(), Vec::new());
@@ -59,7 +61,7 @@ pub(crate) async fn follow<F: Future<Output = ()> + 'static>(
                 listeners.shutdown().await;
             }
             open.retain(|key, _| !is_over(key));
-            let before = std::mem::take(&mut failed);
+            let (before, mut tried) = (std::mem::take(&mut failed), PortStates::new());
             for key in wanted.into_iter().filter(|key| !open.contains_key(key)).collect::<Vec<_>>()
             {
                 match reserve(&client_urls, key.0, &key.1) {
@@ -70,14 +72,19 @@ pub(crate) async fn follow<F: Future<Output = ()> + 'static>(
                             .into_iter()
                             .for_each(|port| drop(listeners.spawn_local(accept(port))));
                     }
-                    Err(error) => failed.push(problem(&node, &key, &error)),
+                    Err(error) => {
+                        failed.push(problem(&node, &key, &error));
+                        tried.insert(key, Err(error.to_string()));
+                    }
                 }
             }
+            tried.extend(open.keys().map(|key| (key.clone(), Ok(()))));
+            states.publish(tried);
             if failed != before {
                 node.set_problems(ProblemKind::Port, failed.clone());
             }
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        let _or_is_due = tokio::time::timeout(CHECK_INTERVAL, states.asked()).await;
     }
 }
 

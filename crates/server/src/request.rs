@@ -11,6 +11,7 @@ use http::StatusCode;
 use http2::{Head, Method, StreamId};
 use tokio::sync::mpsc;
 
+use crate::access::Sender;
 use crate::connection::{ConnectionState, Http2Stream, RequestBody};
 use crate::frontend::{Frontend, Purpose};
 use crate::grpc::frame::{Messages, Source};
@@ -34,13 +35,21 @@ pub(crate) fn serve<B: Backend>(
     request: IncomingRequest<'_>,
 ) -> Pin<Box<dyn Future<Output = ()>>> {
     let IncomingRequest { stream, head, body } = request;
-    let client = &connection.client;
+    let sender =
+        match frontend.config.access.check(&metadata::provenance(connection.client.tls, head)) {
+            Ok(sender) => sender,
+            Err(refusal) => {
+                connection.send_page(stream, &refusal);
+                return Box::pin(std::future::ready(()));
+            }
+        };
+    let client = sender.client(&connection.client);
     if !is_grpc(head) || matches!(connection.purpose, Purpose::Http | Purpose::Metrics) {
         let head = pages::head_of(head);
         let (frontend, connection) = (Rc::clone(frontend), Rc::clone(connection));
         return Box::pin(async move {
             match head {
-                Ok(head) => serve_plain(&frontend, &connection, stream, head, body).await,
+                Ok(head) => serve_plain(&frontend, &connection, (stream, sender), head, body).await,
                 Err(error) => {
                     let page = pages::error_page(StatusCode::BAD_REQUEST, &error.to_string());
                     connection.send_page(stream, &page);
@@ -113,7 +122,7 @@ impl GrpcResponder {
 async fn serve_plain<B: Backend>(
     frontend: &Rc<Frontend<B>>,
     connection: &Rc<ConnectionState>,
-    stream: StreamId,
+    (stream, sender): (StreamId, Sender),
     head: http::request::Parts,
     mut body: RequestBody,
 ) {
@@ -133,7 +142,7 @@ async fn serve_plain<B: Backend>(
     let responding = async {
         let response = pages::serve(
             frontend,
-            &connection.client,
+            sender.client(&connection.client),
             connection.purpose,
             head,
             ReceivedBody(received),

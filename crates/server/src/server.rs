@@ -255,7 +255,12 @@ impl Acceptor {
                 tokio::task::spawn_local(resources.api.record_history(node.clone()));
                 let (frontends, drain) = (frontends.clone(), drain.clone());
                 let accept = move |port| accept(port, frontends.clone(), drain.clone());
-                tokio::task::spawn_local(crate::ports::follow(node, client_urls, accept));
+                tokio::task::spawn_local(crate::ports::follow(
+                    node,
+                    client_urls,
+                    Arc::clone(&resources.api.ports),
+                    accept,
+                ));
             }
             let accept =
                 |port| tokio::task::spawn_local(accept(port, frontends.clone(), drain.clone()));

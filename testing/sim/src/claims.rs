@@ -29,6 +29,7 @@ pub const CLAIMS: &[&str] = &[
     "targeted: leader isolated after a commit",
     "targeted: leader isolated after its election",
     "targeted: leader receives nothing during a transfer",
+    "write refused for its response",
     "long application",
     "bits flipped",
     "bridge",

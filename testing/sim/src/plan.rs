@@ -185,6 +185,12 @@ pub enum Fault {
         for_us: u64,
         after_changes: u64,
     },
+    /// One of the member's ranges crashes it twice. The operator asks for a retry after `for_us`.
+    Poison {
+        at: MemberIndex,
+        range: u64,
+        for_us: u64,
+    },
     PowerCutAll {
         for_us: u64,
     },
@@ -286,6 +292,7 @@ impl Fault {
             Self::MoveLeader { to } => vec![to],
             Self::Kill { at, .. }
             | Self::PowerCut { at, .. }
+            | Self::Poison { at, .. }
             | Self::Pause { at, .. }
             | Self::Bridge { at, .. }
             | Self::SlowDisk { at, .. }
@@ -435,6 +442,15 @@ impl Plan {
             let at_us = rng.below(span_us);
             let fault = Fault::Stop { at: rng.below(profile.members), for_us: while_us(rng) };
             events.push(Planned { at_us, event: Event::Fault(fault) });
+        }
+        let rng = &mut SplitMix64::new(seed ^ 0x9015_0000);
+        if profile.faults > 0 && rng.below(4) == 0 {
+            let (at_us, range, first) =
+                (rng.below(span_us), rng.below(64), rng.below(profile.members));
+            for at in first..=first + rng.below(3) {
+                let fault = Fault::Poison { at, range, for_us: while_us(rng) };
+                events.push(Planned { at_us, event: Event::Fault(fault) });
+            }
         }
         let rng = &mut SplitMix64::new(seed ^ 0x05e4_5a07);
         let changes_of_users = if rng.below(4) == 0 { profile.requests / 10 } else { 0 };

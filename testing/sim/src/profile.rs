@@ -77,6 +77,9 @@ pub struct Profile {
     /// are revoked in parts.
     #[serde(default)]
     pub write_batch_bytes_max: Option<usize>,
+    /// The maximum size of what a write returns, if it is lower than usual. Then the limits for the memory of a keyspace are low, too.
+    #[serde(default)]
+    pub response_bytes_max: Option<usize>,
     /// The maximum size of uncommitted proposals. Further ones are refused.
     #[serde(default = "uncommitted_bytes_max")]
     pub uncommitted_bytes_max: usize,
@@ -377,6 +380,11 @@ fn write_batch_bytes_max(seed: u64) -> Option<usize> {
     one_of(rng, &[None, None, None, None, None, Some(200), Some(400), Some(1_000)])
 }
 
+fn response_bytes_max(seed: u64) -> Option<usize> {
+    let rng = &mut SplitMix64::new(seed ^ 0x5ba2_e500);
+    one_of(rng, &[None, None, None, None, Some(300), Some(1_500)])
+}
+
 impl RequestWeights {
     fn draw(rng: &mut SplitMix64) -> Self {
         Self {
@@ -482,6 +490,7 @@ impl Profile {
             append_bytes_max: one_of(rng, &[1, 200, 1 << 20]),
             value_bytes_max: one_of(rng, &[8, 40, 400, 2_000]),
             write_batch_bytes_max: write_batch_bytes_max(seed),
+            response_bytes_max: response_bytes_max(seed),
             uncommitted_bytes_max: draw_uncommitted_bytes_max(seed),
             workers: WorkerProfile::draw(seed),
             frontend: FrontendProfile::draw(rng),

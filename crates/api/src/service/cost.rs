@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use etcd::split::{ReadStep, Subject};
-use etcd::{Error, Request, Response};
+use etcd::{Command, Error, Need, Request, Response};
 use mvcc::{Monitor, View};
 use node::{Cost, Handle, Lane};
 
@@ -60,6 +60,27 @@ pub(crate) fn needs_preview<B: Backend>(context: &Context<B>, request: &Request)
     context.charge_rate(|| Cost::of_rows(reach.operations.saturating_sub(1)));
     reach.returned_max > RETURNED_KEYS_UNRESERVED
         || (reach.scans && context.rate_limited().is_some())
+}
+
+/// Charges for the data ranges that take part in a request for the leader.
+pub(crate) fn charge_ranges<B: Backend>(
+    context: &Context<B>,
+    command: &Command,
+) -> Result<(), Error> {
+    let Some(node) = context.rate_limited() else { return Ok(()) };
+    let root = node.view();
+    if node.is_split(&root) {
+        let as_root =
+            context.keyspace.permissions.borrow_mut().check(&root, &command.caller, Need::Root);
+        let layout = node.layout(&root)?;
+        let ranges = match &command.request {
+            // Each range follows the root with an entry of its own.
+            Request::Compact(_) => layout.ranges().len(),
+            request => layout.visits(&root, request, as_root.is_err())?,
+        };
+        context.charge_rate(|| Cost::of_ranges(ranges));
+    }
+    Ok(())
 }
 
 /// Charges for the rows of a request for the leader, and waits for the memory of its response.

@@ -86,6 +86,7 @@ pub(crate) async fn import<B: Backend>(
         describe_loaded(&context.api, &handle, &request.name, handle.loaded(job).await).await
     };
     let ((), created) = tokio::try_join!(receive, loading)?;
+    crate::ports::wait_until_open(&context.api, &handle, &request.name, request.port).await?;
     responses.send(context.encode(&created)?).await;
     Ok(())
 }

@@ -26,6 +26,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::forward::{Outgoing, Route, Target};
 use crate::keyspace::with_name;
+use crate::ports;
 use crate::protocol::ResponseStream;
 use crate::read_index::linearizable_view;
 
@@ -182,7 +183,7 @@ pub(crate) async fn create<B: Backend>(
         change.prefix_rules.splice(..0, original.prefix_rules);
     }
     complete_boundaries(&mut change)?;
-    match (source, access(&context, &request).await?) {
+    let created = match (source, access(&context, &request).await?) {
         (None, Access::Protected) => Err(Error::KeyspaceUnprotected.into()),
         (None, Access::Unchanged) => {
             let created = handle.create_keyspace(caller, change).await;
@@ -192,7 +193,9 @@ pub(crate) async fn create<B: Backend>(
             let loaded = handle.load_keyspace(caller, change, source, access).await;
             describe_loaded(&context.api, &handle, name, loaded).await
         }
-    }
+    }?;
+    ports::wait_until_open(&context.api, &handle, name, request.port).await?;
+    Ok(created)
 }
 
 /// The response to a copy or an import.
@@ -262,6 +265,7 @@ pub(crate) async fn update<B: Backend>(
     let (handle, caller) = administer(&context, Some(arguments)).await?;
     let change = new_settings(&request)?;
     handle.change_keyspace(caller, change).await.map_err(|error| with_name(error, &name))?;
+    ports::wait_until_open(&context.api, &handle, &name, port.unwrap_or(0)).await?;
     Ok(describe(&context.api, &handle, vec![find(&handle, &name)?]).await?.remove(0))
 }
 
@@ -301,6 +305,17 @@ pub(crate) async fn delete<B: Backend>(
     let change = KeyspaceChange::new(KeyspaceAction::Delete, &name);
     handle.change_keyspace(caller, change).await.map_err(|error| with_name(error, &name))?;
     Ok(pb::KeyspaceDeleteResponse {})
+}
+
+/// Asks the nodes to start the isolated replicas of a keyspace.
+pub(crate) async fn retry<B: Backend>(
+    context: Rc<Context<B>>,
+    pb::KeyspaceRequest { name }: pb::KeyspaceRequest,
+) -> Result<pb::Keyspace, Failure> {
+    let (handle, caller) = administer(&context, Some(json!({ "keyspace": short(&name) }))).await?;
+    let change = KeyspaceChange::new(KeyspaceAction::Retry, &name);
+    handle.change_keyspace(caller, change).await.map_err(|error| with_name(error, &name))?;
+    Ok(describe(&context.api, &handle, vec![find(&handle, &name)?]).await?.remove(0))
 }
 
 /// The records of a keyspace. `handle` is that of the catalog.

@@ -276,6 +276,7 @@ pub(crate) async fn snapshot<B: Backend>(
     };
     let (queue_len, stall_max) =
         (keyspace.config.stream_queue_len, keyspace.config.pools.snapshot_stall_max);
+    context.is_resumable.set(false);
     let sent = responses.send_from_thread(queue_len, stall_max, work).await;
     sent.unwrap_or_else(|Stalled| Err(stalled(&context, stall_max)))
 }

@@ -32,7 +32,7 @@ pub(super) const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 const KEY_BYTES_MAX: usize = 256;
 
 /// Makes one call to each of these nodes at the same time, which may include this one.
-pub(super) async fn ask<B, Q, A>(
+pub(crate) async fn ask<B, Q, A>(
     api: &Rc<Api<B>>,
     (call, timeout): (Call, Duration),
     requests: impl IntoIterator<Item = (u64, Q)>,
@@ -89,7 +89,7 @@ fn name_of(handle: &Handle, range: u64) -> Option<String> {
     Some(handle.view().placed(RangeId(range)).ok()??.keyspace.name)
 }
 
-pub(super) fn node_of<B: Backend>(context: &Context<B>) -> Result<&Handle, Failure> {
+pub(crate) fn node_of<B: Backend>(context: &Context<B>) -> Result<&Handle, Failure> {
     if !context.client().is_node {
         return Err(Failure::new(Code::PermissionDenied, "quorate: only nodes can make this call"));
     }

@@ -72,6 +72,7 @@ pub(crate) async fn run<B: Backend>(
         }
         let bytes = context.encode(&part)?;
         drop(part);
+        context.is_resumable.set(false);
         responses.send(used.hold(bytes)).await;
         (stream, meter) = (next, Meter::default());
         if let Some(handle) = context.rate_limited() {
@@ -96,6 +97,7 @@ async fn run_split<B: Backend>(
         let is_last =
             part.header.as_mut().map(|header| context.keyspace.fill_header(header)).is_some();
         let bytes = context.encode(&wire::RangeStreamResponse { range_response: Some(part) })?;
+        context.is_resumable.set(false);
         responses.send(meter.hold(bytes)).await;
         if is_last {
             return Ok(());

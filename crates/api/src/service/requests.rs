@@ -81,6 +81,7 @@ async fn run<B: Backend, T: Send + 'static>(
             if command.caller == Caller::Anonymous && keyspace.is_auth_enabled()? {
                 Box::pin(screen(keyspace, &command)).await?;
             }
+            cost::charge_ranges(context, &command)?;
             let meter = match cost::needs_preview(context, &command.request) {
                 true => Box::pin(cost::preview(context, &command.request)).await?,
                 false => Meter::default(),

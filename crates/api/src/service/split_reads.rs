@@ -84,10 +84,12 @@ impl<'a, B: Backend> Reading<'a, B> {
         let root = node.view();
         (self.authorize)(&root)?;
         let root = cost::metered(self.context, root);
-        match outdated {
-            Some(read) => read.begin_again(&root, self.subject, limits),
-            None => Read::begin(&root, &node.layout(&root)?, self.subject, limits),
-        }
+        let read = match outdated {
+            Some(read) => read.begin_again(&root, self.subject, limits)?,
+            None => Read::begin(&root, &node.layout(&root)?, self.subject, limits)?,
+        };
+        self.context.charge_rate(|| Cost::of_ranges(read.ranges()));
+        Ok(read)
     }
 
     fn is_one_key(&self) -> bool {

@@ -254,6 +254,12 @@ fn structural_damage_is_reported() {
     assert_eq!(damage(branch, child(1), &word(2)), Problem::KeyOrder, "the first child twice");
     assert_eq!(damage(branch, 16 + 4, &[255; 4]), Problem::ElementOutOfBounds);
     assert_eq!(damage(2, 16 + 8, &[0; 4]), Problem::KeyOrder, "an empty key");
+    let long = u32::try_from(PAGE_SIZE / 2).unwrap().to_le_bytes();
+    assert_eq!(
+        damage(2, 16 + 12, &long),
+        Problem::ElementsOverlap,
+        "a value that covers later ones"
+    );
     assert_eq!(damage(freelist, 8, &[2, 0]), Problem::WrongKind);
     assert_eq!(damage(freelist, 10, &[1, 0]), Problem::UsedTwice, "page 0 in the freelist");
     let limits = Limits { node_bytes_max: PAGE_SIZE as u64 };

@@ -140,6 +140,9 @@ fn obstacle(
         if let Some(node) = unfit(range.placement.wanted().map(|one| one.node), nodes) {
             return Ok(Some(format!("node {node}, which is down, full or leaving")));
         }
+        if range.placement.has_isolated() {
+            return Ok(Some(format!("the isolated replicas of range {}", range.id)));
+        }
         if range.placement.is_moving() || range.recovery.is_some() {
             return Ok(Some(format!("the move of range {}", range.id)));
         }

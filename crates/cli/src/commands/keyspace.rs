@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use super::backup::restore_all::RestoreAllArgs;
 use super::rules::RuleArgs;
-use super::{Cluster, backup, job, restore};
+use super::{Cluster, backup, job, restore, waiting};
 use crate::exit::{Exit, Result};
 use crate::print::keyspace::{KeyspaceDetails, KeyspaceList};
 use crate::print::{Format, print, print_text, text};
@@ -20,6 +20,12 @@ const CALLS_AT_ONCE: usize = 128;
 
 /// How often a long command prints its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long, and how often, `retry` checks whether the replicas work.
+const RETRY_PATIENCE: Duration = Duration::from_secs(120);
+const RETRY_POLL: Duration = Duration::from_millis(500);
+/// A follower has caught up if it lacks at most this many entries.
+const RETRY_LAG_MAX: u64 = 100;
 
 /// The number of chunks of an import that wait for the connection. Each has up to 256 KiB.
 const CHUNKS_QUEUE_LEN: usize = 8;
@@ -107,6 +113,13 @@ pub(crate) enum KeyspaceCommand {
         settings: Settings,
     },
     RestoreAll(RestoreAllArgs),
+    /// Start the replicas again that nodes have isolated, because the keyspace had crashed them twice
+    ///
+    /// Remove the cause first, for example with more memory or a newer version. Otherwise these nodes crash twice more.
+    Retry {
+        /// The name of the keyspace
+        name: String,
+    },
     /// Delete keyspaces with all their data. Using their names again needs --reuse-name
     Delete {
         /// The names of the keyspaces
@@ -216,6 +229,7 @@ impl KeyspaceCommand {
                 return print(&KeyspaceDetails { keyspace, nodes }, *style);
             }
             Self::Delete { names, yes } => return delete(client, names, yes).await,
+            Self::Retry { name } => ("retried", vec![retry(client, &name).await?]),
             Self::Backup { dir } => return backup::run(client, &dir).await,
             Self::RestoreAll(args) => return args.run(client).await,
             Self::Create { names, settings } => {
@@ -352,6 +366,34 @@ async fn delete(client: &Client, names: Vec<String>, yes: bool) -> Result<()> {
     };
     for_each(names, CALLS_AT_ONCE, delete).await?;
     print_text(&format!("Deleted {what}\n"))
+}
+
+async fn retry(client: &Client, name: &str) -> Result<pb::Keyspace> {
+    client.keyspace_retry(name).await?;
+    waiting("starting", wait_for_replicas(client, name)).await
+}
+
+/// Waits until all ranges have a leader whose followers have caught up, in two checks in a row.
+async fn wait_for_replicas(client: &Client, name: &str) -> Result<pb::Keyspace> {
+    let (began, mut good_checks) = (Instant::now(), 0);
+    while good_checks < 2 {
+        tokio::time::sleep(RETRY_POLL).await;
+        // The call fails while the nodes crash again.
+        let ranges = client.ranges(name, None).await.unwrap_or_default();
+        let mut problems = ranges.iter().flat_map(|range| &range.problems);
+        if let Some(problem) = problems.find(|problem| problem.ends_with("is isolated")) {
+            return Err(Exit::failed(format!("{problem} again: see the log of this node")));
+        }
+        let works = |range: &pb::Keyspace| range.leader != 0 && range.lag_entries <= RETRY_LAG_MAX;
+        good_checks =
+            if !ranges.is_empty() && ranges.iter().all(works) { good_checks + 1 } else { 0 };
+        if began.elapsed() >= RETRY_PATIENCE {
+            return Err(Exit::failed(format!(
+                "the replicas of keyspace {name} have not caught up yet: see `quorate keyspace show {name}` and `quorate status`"
+            )));
+        }
+    }
+    Ok(client.keyspace(name).await?)
 }
 
 fn is_confirmed(question: &str) -> Result<bool> {

@@ -39,7 +39,17 @@ impl RecoverArgs {
     /// # Errors
     /// If the lost nodes are not exactly the unreachable ones, or a request fails.
     pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
-        let nodes = node::list(client).await?.nodes;
+        let pb::NodeListResponse { nodes, problems, .. } = node::list(client).await?;
+        if let Some(isolated) = problems.iter().find(|problem| problem.kind == "isolated") {
+            let text = format!(
+                "{}. A recovery does not help these replicas, and they still have their data",
+                isolated.text
+            );
+            if nodes.iter().all(|node| node.health == "up") && self.lost.is_none() {
+                return Err(Exit::failed(format!("{text}: see `quorate status`")));
+            }
+            eprintln!("Warning: {text}, even if they are listed as missing below.");
+        }
         let named = self.lost.iter().flatten().map(|name| Ok(node::find_in(&nodes, name)?.id));
         let request = pb::RecoverRequest {
             lost: named.collect::<Result<_>>()?,

@@ -218,9 +218,8 @@ impl Backup {
         }
         let snapshot =
             Snapshot::open(file, bolt::Limits::default()).map_err(|error| failed(&error))?;
-        if skip_hash_check {
-            snapshot.reader().check().map_err(|error| failed(&error))?;
-        }
+        // Anyone can compute the checksum. Pages that are used twice would let a small file cause any amount of work.
+        snapshot.reader().check().map_err(|error| failed(&error))?;
         Ok(Self { path: path.to_owned(), snapshot, bytes })
     }
 

@@ -137,6 +137,13 @@ impl Checks {
         self.permissions.get_or_insert_default().is_restricted(state, caller)
     }
 
+    /// See [`Permissions::shrink`].
+    pub(crate) fn shrink(&mut self) {
+        if let Some(permissions) = &mut self.permissions {
+            permissions.shrink();
+        }
+    }
+
     /// Rejects a request if its caller has no permission for it.
     pub(crate) fn authorize(&mut self, state: &Draft<'_>, command: &Command) -> Result<(), Error> {
         self.permissions.get_or_insert_default().authorize_in(state, command)

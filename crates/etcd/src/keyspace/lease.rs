@@ -68,13 +68,16 @@ pub fn leases(view: &View) -> Result<Vec<(LeaseId, i64)>, Error> {
     Ok(rows.into_iter().map(|(id, row)| (id, row.ttl_s)).collect())
 }
 
-/// The keys attached to a lease, in key order, for a response.
+/// The keys attached to a lease, in key order, as far as the response [may contain](Draft::may_return) them.
 pub(crate) fn keys(draft: &Draft<'_>, id: LeaseId) -> Result<Vec<Bytes>, Error> {
-    let key = |row: Result<(Bytes, Bytes), Error>| {
+    let mut keys = Vec::new();
+    for row in draft.meta_rows(&meta::attached_to(id))? {
         let key = meta::attached_key(&row?.0);
-        if draft.may_return(key.len()) { Ok(key) } else { Err(Error::WriteReturnsTooMuch) }
-    };
-    draft.meta_rows(&meta::attached_to(id))?.map(key).collect()
+        if draft.may_return(key.len()) {
+            keys.push(key);
+        }
+    }
+    Ok(keys)
 }
 
 /// The granted time to live of a lease, if it exists in a view.

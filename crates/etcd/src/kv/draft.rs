@@ -65,7 +65,7 @@ pub(crate) struct Draft<'a> {
     position: u32,
     pub(super) deleted: Deleted,
     /// The memory up to which deletions name their keys.
-    pub(super) named_deletion_bytes: usize,
+    pub(crate) named_deletion_bytes: usize,
     /// The size of the values that puts have kept.
     pub(crate) kept_bytes: usize,
     rows: BTreeMap<Bytes, Option<Bytes>>,
@@ -76,8 +76,10 @@ pub(crate) struct Draft<'a> {
     last_read: RefCell<Option<Record>>,
     budget: Option<&'a Budget>,
     keep: Option<&'a dyn Fn(usize) -> bool>,
-    /// Without `keep`: how much more the response may contain; `None` after a refusal.
-    response_bytes_left: Cell<Option<usize>>,
+    /// Without `keep`: the response keeps no further items when it has this size.
+    pub(crate) response_bytes_max: usize,
+    /// The size of all items for the response, also of those that it has not kept.
+    returned_bytes: Cell<usize>,
 }
 
 impl From<ReadError> for Error {
@@ -119,7 +121,8 @@ impl<'a> Draft<'a> {
             last_read: RefCell::default(),
             budget: None,
             keep: None,
-            response_bytes_left: Cell::new(Some(usize::MAX)),
+            response_bytes_max: usize::MAX,
+            returned_bytes: Cell::new(0),
         }
     }
 
@@ -186,12 +189,16 @@ impl<'a> Draft<'a> {
 
     /// Whether the response may contain one more item of this size.
     pub(crate) fn may_return(&self, bytes: usize) -> bool {
-        let left = &self.response_bytes_left;
         if let Some(keep) = self.keep {
             return keep(bytes);
         }
-        left.set(left.get().and_then(|left| left.checked_sub(bytes + size_of::<Record>())));
-        left.get().is_some()
+        self.returned_bytes.set(self.returned_bytes().saturating_add(bytes + size_of::<Record>()));
+        self.returned_bytes() <= self.response_bytes_max
+    }
+
+    /// The size that a complete response has so far.
+    pub(crate) fn returned_bytes(&self) -> usize {
+        self.returned_bytes.get()
     }
 
     /// Runs `evaluate`, whose response may contain records of at most this size.
@@ -200,9 +207,13 @@ impl<'a> Draft<'a> {
         bytes_max: usize,
         evaluate: impl FnOnce(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        self.response_bytes_left.set(Some(bytes_max));
+        self.response_bytes_max = bytes_max;
         let response = evaluate(self)?;
-        self.response_bytes_left.get().map(|_| response).ok_or(Error::WriteReturnsTooMuch)
+        if self.returned_bytes() <= bytes_max {
+            Ok(response)
+        } else {
+            Err(Error::WriteReturnsTooMuch)
+        }
     }
 
     /// Allows changes of keys, which receive this revision, up to the limits for a write batch.

@@ -1,8 +1,8 @@
-//! Runs the transactions over several ranges, in the memory of the root's leader (T1 to T5).
+//! Runs the transactions over several ranges, in the memory of the root's leader (T1 to T5, T7).
 //!
 //! ```text
-//!     Asks ---> Queued --------------> Commits ---> Decided ---> response
-//!      ^           `---> Holds ---------^  |
+//!     Asks ---> Queued ------------------------------> Commits ---> Decided ---> response
+//!      ^           `---> Holds ---(---> Measures ---)----^  |
 //!      `------------- a part is refused or void, or a range is silent
 //! ```
 //!
@@ -15,7 +15,8 @@
 //! 4. The ranges apply their parts and answer. The coordinator combines the answers.
 //!
 //! If `a` has changed meanwhile, A refuses. The coordinator forgets the attempt, so the root makes B's part void. The next
-//! attempt runs alone in A and B, which *hold* back their other writes between verdict and part.
+//! attempt runs alone in A and B, which *hold* back their other writes between verdict and part. If a range has refused
+//! because its share of the limits was too small, that attempt also *measures* what each range needs (`shares`).
 //!
 //! INVARIANT: The root accepts only attempts that its coordinator knows. So a forgotten attempt never has an effect, and the
 //! protocol needs no transaction records.
@@ -24,9 +25,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use mvcc::LeaseId;
-use prost::Message;
 
-use super::messages::{AttemptId, Part, StepResult};
+use super::messages::{AttemptId, Part, Step, StepResult};
+use super::shares::{Demand, Shares};
 use super::transaction::{Accepted, Purpose};
 use super::{Coordinated, Path};
 use crate::error::{Effect, Error};
@@ -67,8 +68,20 @@ enum Stage {
     /// Waits for attempts that run alone, or until it can run alone.
     Queued,
     Holds(AttemptId),
+    Measures(AttemptId),
     Commits(AttemptId),
     Decided(Box<Accepted>),
+}
+
+impl Stage {
+    fn attempt(&self) -> Option<AttemptId> {
+        match *self {
+            Self::Holds(attempt) | Self::Measures(attempt) | Self::Commits(attempt) => {
+                Some(attempt)
+            }
+            Self::Asks | Self::Queued | Self::Decided(_) => None,
+        }
+    }
 }
 
 struct Running<C> {
@@ -80,12 +93,62 @@ struct Running<C> {
     round: u64,
     /// Whether an attempt has failed, or this is a merge.
     is_alone: bool,
+    /// Whether a range has needed more than its share.
+    needs_trial: bool,
     patience: Duration,
     /// The ranges that have not answered in this round, and when each was last heard.
     awaited: BTreeMap<u64, Duration>,
     results: BTreeMap<u64, StepResult>,
-    result_bytes: usize,
     path: Result<Path, Error>,
+}
+
+impl<C> Running<C> {
+    /// The steps of a new round, from the results of the previous one.
+    fn steps(&mut self, limits: &Limits) -> Vec<(u64, Step)> {
+        let mut results = std::mem::take(&mut self.results);
+        let merged = results.values().find_map(|result| result.verdict.contents.clone());
+        let shares = match self.stage {
+            Stage::Commits(_) if self.path.is_ok() => self.divide(&results, limits),
+            // A trial keeps nothing, and neither does the part of a transaction that fails.
+            _ => None,
+        };
+        let mut steps = Vec::with_capacity(self.work.ranges.len());
+        for &range in self.work.ranges.keys() {
+            let mut step = Step { attempt: self.stage.attempt(), ..self.work.step(range) };
+            if let Stage::Measures(_) | Stage::Commits(_) = self.stage {
+                let StepResult { verdict, demand, .. } =
+                    results.remove(&range).expect("each range has answered");
+                let runs = |at: &u32| {
+                    self.path.as_ref().is_ok_and(|path| path.operations.binary_search(at).is_ok())
+                };
+                step.part = Some(Part {
+                    expected: verdict,
+                    operations: step.piece.operations.keys().copied().filter(runs).collect(),
+                    fails: self.path.is_err(),
+                    share: shares
+                        .map(|shares| shares.of(demand.unwrap_or_default()))
+                        .unwrap_or_default(),
+                    ranges: u32::try_from(self.work.ranges.len()).unwrap_or(u32::MAX),
+                    is_trial: matches!(self.stage, Stage::Measures(_)),
+                });
+                if let Some(resize) = step.resize.as_mut().filter(|_| !step.is_merged) {
+                    resize.merged.clone_from(&merged);
+                }
+            }
+            steps.push((range, step));
+        }
+        steps
+    }
+
+    /// Divides the limits among the ranges (T7). Lets the transaction fail if they need more.
+    fn divide(&mut self, results: &BTreeMap<u64, StepResult>, limits: &Limits) -> Option<Shares> {
+        let all = Demand {
+            returned_bytes: limits.response_bytes_max.min(self.work.response_bytes_max) as u64,
+            kept_bytes: limits.write_batch_bytes_max as u64,
+        };
+        let demands = results.values().map(|result| result.demand.unwrap_or_default());
+        Shares::divide(all, demands).map_err(|error| self.path = Err(error)).ok()
+    }
 }
 
 /// The transactions of one root. See the description of the steps in `docs/internals/split-protocol.md`.
@@ -205,25 +268,20 @@ impl<C> Coordinator<C> {
         }
         self.last_id += 1;
         self.steps[usize::from(work.is_urgent())] += work.ranges.len();
-        let (is_alone, (round, awaited, results, result_bytes)) =
-            (work.is_merge(), Default::default());
-        let (stage, patience, path) = (Stage::Asks, self.patience, Ok(Path::default()));
-        self.running.insert(
-            self.last_id,
-            Running {
-                work,
-                client,
-                deadline,
-                stage,
-                round,
-                is_alone,
-                patience,
-                awaited,
-                results,
-                result_bytes,
-                path,
-            },
-        );
+        let txn = Running {
+            is_alone: work.is_merge(),
+            needs_trial: false,
+            work,
+            client,
+            deadline,
+            stage: Stage::Asks,
+            round: 0,
+            patience: self.patience,
+            awaited: BTreeMap::new(),
+            results: BTreeMap::new(),
+            path: Ok(Path::default()),
+        };
+        self.running.insert(self.last_id, txn);
         self.send(now, self.last_id, Stage::Asks);
     }
 
@@ -238,26 +296,9 @@ impl<C> Coordinator<C> {
     /// Begins a round, in which each range gets one step.
     fn send(&mut self, now: Duration, id: u64, stage: Stage) {
         let txn = self.running.get_mut(&id).expect("the transaction is running");
-        let mut verdicts = std::mem::take(&mut txn.results);
-        let merged = verdicts.values().find_map(|result| result.verdict.contents.clone());
-        (txn.stage, txn.round, txn.result_bytes) = (stage, txn.round + 1, 0);
+        (txn.stage, txn.round) = (stage, txn.round + 1);
         txn.awaited = txn.work.ranges.keys().map(|&range| (range, now)).collect();
-        for &range in txn.work.ranges.keys() {
-            let mut step = txn.work.step(range);
-            if let Stage::Holds(attempt) | Stage::Commits(attempt) = txn.stage {
-                step.attempt = Some(attempt);
-            }
-            if let Stage::Commits(_) = txn.stage {
-                let runs = |at: &u32| {
-                    txn.path.as_ref().is_ok_and(|path| path.operations.binary_search(at).is_ok())
-                };
-                let operations = step.piece.operations.keys().copied().filter(runs).collect();
-                let expected = verdicts.remove(&range).expect("each range has answered").verdict;
-                step.part = Some(Part { expected, operations, fails: txn.path.is_err() });
-                if let Some(resize) = step.resize.as_mut().filter(|_| !step.is_merged) {
-                    resize.merged.clone_from(&merged);
-                }
-            }
+        for (range, step) in txn.steps(&self.limits) {
             let command =
                 Command { caller: txn.work.caller(), request: Request::Step(Box::new(step)) };
             self.actions
@@ -278,17 +319,18 @@ impl<C> Coordinator<C> {
         match answer {
             Ok(Response::Step(result)) if !result.is_refused => {
                 txn.awaited.remove(&range);
-                txn.result_bytes += result.encoded_len();
                 txn.results.insert(range, *result);
-                if is_decided && txn.result_bytes > self.limits.response_bytes_max {
-                    self.finish(id, Err(Error::ResponseTooLong));
-                } else if txn.awaited.is_empty() {
+                if txn.awaited.is_empty() {
                     self.end_round(now, id);
                 }
             }
             // The committed part was void, so the entry with the decision was lost.
             Ok(Response::Step(_)) if is_decided => self.hand_back(id),
             _ if is_decided => self.finish(id, Err(Error::Timeout)),
+            Ok(Response::Step(refusal)) => {
+                txn.needs_trial |= refusal.demand.is_some();
+                self.retry(now, id);
+            }
             Err(Error::RangeChanged) => self.hand_back(id),
             // A long part continues without its client, as in a keyspace with one range.
             Err(Error::Timeout) if matches!(txn.stage, Stage::Commits(_)) => {}
@@ -318,7 +360,12 @@ impl<C> Coordinator<C> {
                 txn.stage = Stage::Queued;
                 self.queue.push_back(id);
             }
-            (_, &Stage::Holds(attempt), _) => self.send(now, id, Stage::Commits(attempt)),
+            (_, &Stage::Holds(attempt), None) if txn.needs_trial => {
+                self.send(now, id, Stage::Measures(attempt))
+            }
+            (_, &(Stage::Holds(attempt) | Stage::Measures(attempt)), _) => {
+                self.send(now, id, Stage::Commits(attempt))
+            }
             // No correct range reports an accepted part before the decision.
             _ => self.finish(id, Err(Error::Timeout)),
         }
@@ -370,7 +417,7 @@ impl<C> Coordinator<C> {
                 .find(|&(_, &heard)| heard + patience <= now)
                 .map(|(&range, _)| range);
             match (&txn.stage, silent) {
-                (Stage::Holds(_) | Stage::Commits(_), Some(_)) => {
+                (Stage::Holds(_) | Stage::Measures(_) | Stage::Commits(_), Some(_)) => {
                     txn.patience = longest.min(2 * txn.patience);
                     self.retry(now, id);
                 }
@@ -438,7 +485,7 @@ impl<C> Coordinator<C> {
 
     fn end_attempt(&mut self, id: u64) {
         let txn = &self.running[&id];
-        let (Stage::Holds(attempt) | Stage::Commits(attempt)) = txn.stage else { return };
+        let Some(attempt) = txn.stage.attempt() else { return };
         assert_eq!(self.attempts.remove(&attempt), Some(id), "an attempt ends once");
         for range in txn.work.ranges.keys() {
             let (count, _) = self.used.get_mut(range).expect("the attempt uses its ranges");

@@ -196,7 +196,8 @@ impl DataRange {
             span: Arc::clone(&self.span),
             basis: Basis { root, reached, provisional, assumed: Default::default() },
             epoch,
-            other_bytes: self.totals.size_bytes.saturating_sub(self.row.size_bytes),
+            other_bytes: (self.totals.size_bytes.saturating_sub(self.row.size_bytes))
+                .saturating_add(self.totals.holders_bytes),
             next_attempt: self.leader.next_attempt,
             note: self.unapplied.unnoted.beyond(self.leader.noted),
         })

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use mvcc::{KeySpan, View};
 use prost::Message;
 
-use super::{LayoutChange, Totals, rows};
+use super::{LayoutChange, Totals, holders, rows};
 use crate::error::Error;
 use crate::kv::draft::Draft;
 
@@ -151,7 +151,7 @@ impl Layout {
         root: &Draft<'_>,
         leases: impl IntoIterator<Item = &'a i64>,
     ) -> Result<Vec<u64>, Error> {
-        let held = rows::held(root, leases)?;
+        let held = holders::held(root, leases)?;
         let mut ids: Vec<_> =
             held.iter().flat_map(|span| self.overlapping(span)).map(|range| range.id).collect();
         ids.sort_unstable();

@@ -108,21 +108,24 @@ impl Listing {
             && self.request.sort_order() != SortOrder::Descend
     }
 
-    /// Whether there are records that belong to the response, and others may follow.
+    /// Whether [`Listing::take_part`] has records, and others may follow.
     pub(super) fn has_part(&self) -> bool {
-        !self.kvs.is_empty() && self.wanted() > 0 && !self.places.is_empty()
+        self.kvs.len() > 1 && self.wanted() > 0 && !self.places.is_empty()
     }
 
+    /// Returns all records but the newest one. That may be the last of the stream, which etcd sends together with the header, `more`
+    /// and `count`. Kubernetes stops reading when it has the keys of its page.
     pub(super) fn take_part(&mut self) -> wire::RangeResponse {
-        self.streamed += self.kvs.len();
-        if let Some(last) = self
-            .kvs
+        let newest = self.kvs.split_off(self.kvs.len() - 1);
+        let kvs = std::mem::replace(&mut self.kvs, newest);
+        self.streamed += kvs.len();
+        if let Some(last) = kvs
             .last()
             .and_then(|kv| <proto::mvccpb::KeyValue as prost::Message>::decode(kv.clone()).ok())
         {
             self.unsent = crate::kv::stream::after(&last.key);
         }
-        wire::RangeResponse { kvs: std::mem::take(&mut self.kvs), ..Default::default() }
+        wire::RangeResponse { kvs, ..Default::default() }
     }
 
     /// The response without its header, and without the parts that were taken.

@@ -8,6 +8,7 @@ use proto::etcdserverpb::request_op::Request as Op;
 use proto::{etcdserverpb as pb, wire};
 
 use super::resize::{Contents, Resize};
+use super::shares::Demand;
 use super::{Decisions, Findings, Piece, WriteId};
 use crate::kv::basis::Assumptions;
 
@@ -152,6 +153,15 @@ pub(super) struct Part {
     /// The transaction fails, so the part does nothing.
     #[prost(bool, tag = "3")]
     pub(super) fails: bool,
+    /// The range refuses the part if it needs more than this (T7).
+    #[prost(message, required, tag = "4")]
+    pub(super) share: Demand,
+    /// The number of ranges that divide the memory for the names of deleted keys.
+    #[prost(uint32, tag = "5")]
+    pub(super) ranges: u32,
+    /// The range only reports the demand of the part, and commits nothing.
+    #[prost(bool, tag = "6")]
+    pub(super) is_trial: bool,
 }
 
 /// A request from the coordinator of a transaction to the leader of a data range.
@@ -160,6 +170,7 @@ pub(super) struct Part {
 /// |---|---|---|
 /// | no | no | returns its verdict (T1) |
 /// | yes | no | holds back other writes, and returns its verdict when the earlier ones are applied (T3) |
+/// | yes | a trial | continues to hold back other writes, and returns its verdict and its demand (T7) |
 /// | yes | yes | commits the part, and answers when it is applied |
 #[derive(Clone, PartialEq, Message)]
 pub struct Step {
@@ -192,7 +203,7 @@ impl Step {
     /// Whether the step adds an entry to the log.
     #[must_use]
     pub fn is_part(&self) -> bool {
-        self.part.is_some()
+        self.part.as_ref().is_some_and(|part| !part.is_trial)
     }
 
     /// The operations that run, with their positions.
@@ -227,4 +238,7 @@ pub struct StepResult {
     /// The keys of the listed lease.
     #[prost(bytes = "bytes", repeated, tag = "5")]
     pub(super) keys: Vec<Bytes>,
+    /// Present after a trial, and if the range has refused the part because its share is too small.
+    #[prost(message, optional, tag = "6")]
+    pub(super) demand: Option<Demand>,
 }

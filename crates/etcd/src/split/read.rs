@@ -186,6 +186,12 @@ impl Read {
         self.goal.is_hash() || (self.root.visits.max(self.rows) > rows_max && !self.goal.has_part())
     }
 
+    /// The number of data ranges that the read concerns.
+    #[must_use]
+    pub fn ranges(&self) -> usize {
+        self.root.changed.len()
+    }
+
     /// Whether results of the last [`Step::Ask`] are missing.
     #[must_use]
     pub fn is_waiting(&self) -> bool {

@@ -20,15 +20,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use mvcc::engine::partition::Partition;
 use mvcc::engine::{Engine, EngineError};
-use mvcc::{AppliedMark, Done, Heir, KeySpan, LeaseId, MovedKeys, Record, Retired, Revision, View};
+use mvcc::{
+    AppliedMark, Done, Heir, KeySpan, LeaseId, MovedKeys, ReadError, Record, Retired, Revision,
+    View, WriteRow,
+};
 use prost::Message;
 
-use super::{DataSpan, HINT_BYTES_MAX, Layout, Preamble, RangeRow, Role, Totals, WriteId, rows};
+use super::{DataSpan, Holders, Layout, Preamble, RangeRow, Role, Totals, WriteId, rows};
 use crate::error::Error;
 use crate::kv::draft::Draft;
 use crate::kv::write_batch::{MalformedWriteBatch, WriteBatch};
 use crate::machine::{Applied, Machine};
-use crate::restore::Row;
 
 /// The maximum size of the keys and values that a merge moves. They are one log entry.
 pub const MERGED_BYTES_MAX: usize = 256 << 10;
@@ -141,49 +143,61 @@ impl Resize {
             heir.meta.sort();
             heir
         });
-        let (keys, mut meta) = match DataSpan::of(view)? {
+        let (keys, meta) = match DataSpan::of(view)? {
             Some(old) => (
                 self.moved_keys(&old, heir).ok_or_else(impossible)?,
                 vec![rows::span_row(&self.span)],
             ),
-            None => (
-                MovedKeys::Out(Bytes::new(), heir),
-                first_root_rows(view, self.heir.as_ref().ok_or_else(impossible)?)?,
-            ),
+            None if self.heir.is_some() => (MovedKeys::Out(Bytes::new(), heir), Vec::new()),
+            None => return Err(impossible()),
         };
-        meta.sort();
         Ok(mvcc::Resize { applied, span_version: self.span.version, meta, keys })
     }
 }
 
-/// The rows that turn the only range of a keyspace into the root of `heir`.
+/// Writes the rows that turn the only range of a keyspace into the root of `heir`, in key order. It keeps one lease in memory.
 #[cfg_attr(feature = "broken", broken::variants)]
-fn first_root_rows(view: &View, heir: &DataSpan) -> Result<Vec<Row>, Error> {
-    let mut held: Vec<(LeaseId, KeySpan)> = Vec::new();
-    for row in view.meta_scan(mvcc::attached::PREFIX)? {
+fn write_first_root(view: &View, heir: &DataSpan, write: WriteRow<'_>) -> Result<(), EngineError> {
+    let keys = view.live_keys();
+    let mut totals =
+        Totals { keys, layout_version: 1, last_change: heir.version, ..Totals::default() };
+    let mut write_holders = |(lease, first, last): (LeaseId, Bytes, Bytes)| {
+        let holders = Holders::between(&first, &last);
+        totals.count_holders(&Holders::default(), &holders);
+        write(holders.row(lease))
+    };
+    // The rows are sorted by lease and key. This is the latest lease, with its first and its latest key.
+    let mut current: Option<(LeaseId, Bytes, Bytes)> = None;
+    for row in view.meta_scan(mvcc::attached::PREFIX).map_err(engine_error)? {
         // broken FirstSplitForgetsHolders: break;
-        let (row, _) = row?;
+        let (row, _) = row.map_err(engine_error)?;
         let Some((lease, key)) = mvcc::attached::parse(&row) else { continue };
-        let span = key.get(..HINT_BYTES_MAX).map_or_else(|| KeySpan::one(key), KeySpan::prefix);
-        match held.last_mut().filter(|(last, _)| *last == lease) {
-            Some((_, all)) => all.end = span.end,
-            None => held.push((lease, span)),
+        let key = row.slice_ref(key);
+        match &mut current {
+            Some((same, _, last)) if *same == lease => *last = key,
+            _ => current.replace((lease, key.clone(), key)).map_or(Ok(()), &mut write_holders)?,
         }
     }
+    current.map_or(Ok(()), write_holders)?;
     let revision = if view.revision() > Revision::FIRST { view.revision().0 } else { 0 };
-    let (keys, compacted) = (view.live_keys(), view.compacted().0);
+    let compacted = view.compacted().0;
     let row =
         RangeRow { revision, compacted, keys, span_version: heir.version, ..RangeRow::default() };
-    let layout = Layout::new(vec![heir.clone()])?.with_version(1);
-    let totals = Totals { keys, layout_version: 1, last_change: heir.version, ..Totals::default() };
-    let holders = held.into_iter().map(|(lease, span)| rows::holders_row(lease, [span]));
-    Ok(holders
-        .chain([
-            rows::layout_row(&layout),
-            rows::range_row(heir.id, &row),
-            rows::totals_row(&totals),
-        ])
-        .collect())
+    let layout = Layout::new(vec![heir.clone()]).map_err(corrupted)?.with_version(1);
+    [rows::layout_row(&layout), rows::range_row(heir.id, &row), rows::totals_row(&totals)]
+        .into_iter()
+        .try_for_each(write)
+}
+
+fn corrupted(error: Error) -> EngineError {
+    EngineError::Corrupted(error.to_string())
+}
+
+fn engine_error(error: ReadError) -> EngineError {
+    match error {
+        ReadError::Engine(error) => error,
+        other => corrupted(other.into()),
+    }
 }
 
 impl<E: Engine> Machine<E> {
@@ -256,8 +270,14 @@ impl<E: Engine> Machine<Partition<E>> {
         let (resizer, applied) =
             (self.state.resizer()?, AppliedMark { index: id.index, term: id.term });
         Some(move || {
-            let changes = resize.changes(resizer.view(), applied, heir.clone());
-            resizer.run(&changes.map_err(|error| EngineError::Corrupted(error.to_string()))?)
+            let view = resizer.view();
+            let changes = resize.changes(view, applied, heir.clone()).map_err(corrupted)?;
+            match &resize.heir {
+                Some(heir) if DataSpan::of(view).map_err(corrupted)?.is_none() => {
+                    resizer.run_with(&changes, &|write| write_first_root(view, heir, write))
+                }
+                _ => resizer.run(&changes),
+            }
         })
     }
 }

@@ -11,6 +11,9 @@
 //! | B 6: a part | 1 | | waits for the other parts of its attempt, and so does B 7 |
 //!
 //! INVARIANT: The root decides the writes of a range in the order of their log, each exactly once.
+//!
+//! INVARIANT: Each entry fits into the log, whatever the ranges have committed. It ends at [`ENTRY_BYTES`], and its last decision adds
+//! at most one row for each of [`LEASES_MAX`] leases, and one for each range.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,13 +22,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mvcc::engine::Engine;
-use mvcc::{Commit, KeySpan, LeaseId, Revision};
+use mvcc::{Commit, LeaseId, Revision};
+use prost::Message as _;
 use proto::etcdserverpb::{AlarmType, LeaseTimeToLiveRequest};
 
 use super::messages::{AttemptId, LeaseWork, RangeState, Report, ReportedWrite, Summary};
-use super::transaction::{Accepted, Purpose};
+use super::transaction::{Accepted, LEASES_MAX, Purpose};
 use super::{
-    Coordinated, Coordinator, Decision, Layout, LayoutChange, RangeRow, Role, Totals, WriteId, rows,
+    Coordinated, Coordinator, Decision, Holders, Layout, LayoutChange, RangeRow, Role, Totals,
+    WriteId, rows,
 };
 use crate::error::Error;
 use crate::keyspace::{self, LeaseEvent, alarm, check, lease};
@@ -36,6 +41,8 @@ use crate::{meta, restore};
 
 /// An entry ends when it has this many decisions and checks of leases.
 const WORK_MAX: usize = 4096;
+/// An entry also ends when its rows have this size.
+const ENTRY_BYTES: usize = 1 << 20;
 /// The maximum number of writes that wait in the root for one range. Its leader reports the others again.
 const WAITING_MAX: usize = 1 << 14;
 
@@ -147,6 +154,8 @@ struct Round<'a, C> {
     /// The rows that were read, before and after the round.
     rows: BTreeMap<u64, (RangeRow, RangeRow)>,
     work: usize,
+    /// The size of the rows that the round has written or may write.
+    bytes: usize,
     /// Each of these ends the entry.
     revoked: Option<LeaseId>,
     compact: Option<Revision>,
@@ -169,7 +178,7 @@ impl<E: Engine> Machine<E> {
         let (revision, totals) = (draft.base(), rows::read(&draft, rows::TOTALS)?);
         reports.follow(reports.layout.latest(&draft, &totals)?);
         let (member_id, leases) = (self.config.member_id, &mut leading.keyspace);
-        let (rows, work, revoked, compact) = Default::default();
+        let (rows, work, bytes, revoked, compact) = Default::default();
         let mut round = Round {
             now,
             member_id,
@@ -181,6 +190,7 @@ impl<E: Engine> Machine<E> {
             totals,
             rows,
             work,
+            bytes,
             revoked,
             compact,
         };
@@ -251,13 +261,23 @@ pub(crate) fn end_epochs(draft: &mut Draft<'_>) -> Result<(), Error> {
     Ok(())
 }
 
+/// Whether one entry can record the holders of all leases of these writes. No leader admits a request for which it cannot, but the root
+/// does not rely on that.
+fn attaches_few<'a>(writes: impl IntoIterator<Item = &'a ReportedWrite>) -> bool {
+    let leases = writes.into_iter().flat_map(|write| &write.summary.attaches);
+    leases.collect::<BTreeSet<_>>().len() <= LEASES_MAX
+}
+
 fn set(draft: &mut Draft<'_>, (key, value): restore::Row) {
     draft.set(key, Some(value));
 }
 
 impl<C> Round<'_, C> {
     fn is_complete(&self) -> bool {
-        self.work >= WORK_MAX || self.revoked.is_some() || self.compact.is_some()
+        self.work >= WORK_MAX
+            || self.bytes >= ENTRY_BYTES
+            || self.revoked.is_some()
+            || self.compact.is_some()
     }
 
     fn row(&mut self, range: u64) -> Result<&mut RangeRow, Error> {
@@ -265,6 +285,7 @@ impl<C> Round<'_, C> {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(place) => {
                 let row: RangeRow = rows::read(&self.draft, &rows::range_key(range))?;
+                self.bytes += row.encoded_len();
                 place.insert((row.clone(), row))
             }
         };
@@ -323,7 +344,9 @@ impl<C> Round<'_, C> {
             };
             match write.summary.attempt.map(|attempt| (attempt, is_known(attempt))) {
                 Some((attempt, true)) => return self.decide_attempt(attempt),
-                None if self.is_valid(range, &write)? => self.accept(&[(range, write)])?,
+                None if attaches_few([&write]) && self.is_valid(range, &write)? => {
+                    self.accept(&[(range, write)])?
+                }
                 _ => self.void(range, &write)?,
             }
         }
@@ -400,18 +423,14 @@ impl<C> Round<'_, C> {
     }
 
     fn add_holders(&mut self, lease: i64, ranges: &[u64]) -> Result<(), Error> {
-        let before = rows::held(&self.draft, [&lease])?;
-        let is_new = |span: &KeySpan| {
-            let earlier = &before[..before.partition_point(|held| held.start <= span.start)];
-            !earlier.last().is_some_and(|held| {
-                held.end.is_none() || (span.end.is_some() && span.end <= held.end)
-            })
-        };
+        let before = Holders::of(&self.draft, LeaseId(lease))?;
         let spans = ranges.iter().filter_map(|&id| Some(self.reports.layout.range(id)?.keys()));
-        let added: Vec<_> = spans.filter(is_new).collect();
-        self.work += (before.len() + added.len()) / 4;
-        if !added.is_empty() {
-            set(&mut self.draft, rows::holders_row(LeaseId(lease), [before, added].concat()));
+        let after = before.with(spans);
+        self.work += (before.spans().len() + ranges.len()) / 4;
+        if after != before {
+            self.bytes += after.encoded_len();
+            self.totals.count_holders(&before, &after);
+            set(&mut self.draft, after.row(LeaseId(lease)));
         }
         Ok(())
     }
@@ -473,8 +492,9 @@ impl<C> Round<'_, C> {
             self.coordinator.readmit(attempt);
             return Ok(());
         }
+        let is_small = attaches_few(parts.iter().map(|(_, part)| part));
         for (range, part) in &parts {
-            if !self.is_valid(*range, part)? {
+            if !is_small || !self.is_valid(*range, part)? {
                 self.coordinator.abort(self.now, attempt);
                 return Ok(());
             }
@@ -527,16 +547,17 @@ impl<C> Round<'_, C> {
     }
 
     fn finish(self, term: u64, totals_before: Totals) -> Result<Option<WriteBatch>, Error> {
-        let Self { mut draft, revision, totals, revoked, compact, .. } = self;
+        let Self { mut draft, revision, mut totals, revoked, compact, .. } = self;
+        if let Some(id) = revoked {
+            totals.count_holders(&Holders::of(&draft, id)?, &Holders::default());
+            draft.set(meta::lease(id), None);
+            draft.set(rows::holders_key(id), None);
+        }
         for (range, (_, row)) in self.rows.iter().filter(|(_, (before, after))| before != after) {
             set(&mut draft, rows::range_row(*range, row));
         }
         if totals != totals_before {
             set(&mut draft, rows::totals_row(&totals));
-        }
-        if let Some(id) = revoked {
-            draft.set(meta::lease(id), None);
-            draft.set(rows::holders_key(id), None);
         }
         compact.inspect(|&revision| set(&mut draft, restore::compacted_row(revision)));
         let commit = (revision > draft.base()).then(|| Arc::new(Commit::new(revision, Vec::new())));

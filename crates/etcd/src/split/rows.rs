@@ -2,18 +2,18 @@
 //!
 //! | key | in | value |
 //! |---|---|---|
-//! | `split/holders/` lease | root | the spans of the data ranges that have attached a key to the lease |
+//! | `split/holders/` lease | root | the spans that may have keys of the lease |
 //! | `split/layout` | root | the [`Layout`] |
 //! | `split/range/` id | root | a [`RangeRow`]; absent before the first report of the range |
 //! | `split/span` | data range | its [`DataSpan`] |
 //! | `split/totals` | root | the [`Totals`] |
 
 use bytes::Bytes;
-use mvcc::{KeySpan, LeaseId, SpanSet, View};
+use mvcc::{LeaseId, View};
 use prost::Message;
 
 use super::layout::LayoutRow;
-use super::{DataSpan, Decisions, Layout, WriteId};
+use super::{DataSpan, Decisions, Holders, Layout, WriteId};
 use crate::error::Error;
 use crate::kv::draft::Draft;
 use crate::restore::Row;
@@ -79,13 +79,9 @@ pub struct Totals {
     /// The number of the last [change](super::LayoutChange) that the root has accepted or refused.
     #[prost(uint64, tag = "6")]
     pub last_change: u64,
-}
-
-/// The holders of a lease are spans without ids, so that a split or a merge need not change the row of each lease.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub(crate) struct Holders {
-    #[prost(message, repeated, tag = "1")]
-    pub(crate) spans: Vec<DataSpan>,
+    /// The size of the rows with the holders of leases, in bytes. Writes to data ranges add them, so they count for their quota.
+    #[prost(uint64, tag = "7")]
+    pub holders_bytes: u64,
 }
 
 impl RangeRow {
@@ -106,6 +102,12 @@ impl Totals {
     pub fn of(root: &View) -> Result<Self, Error> {
         read(&Draft::new(root, None), TOTALS)
     }
+
+    /// The row of a lease has changed.
+    pub(super) fn count_holders(&mut self, before: &Holders, after: &Holders) {
+        let others = self.holders_bytes.saturating_sub(before.encoded_len() as u64);
+        self.holders_bytes = others.saturating_add(after.encoded_len() as u64);
+    }
 }
 
 pub(crate) fn decode<M: Message + Default>(row: Bytes) -> Result<M, Error> {
@@ -118,20 +120,6 @@ pub(crate) fn read<M: Message + Default>(state: &Draft<'_>, key: &[u8]) -> Resul
     decode(state.meta_get(key)?.unwrap_or_default())
 }
 
-/// The spans that may have keys of any of these leases, in key order.
-pub(crate) fn held<'a>(
-    state: &Draft<'_>,
-    leases: impl IntoIterator<Item = &'a i64>,
-) -> Result<Vec<KeySpan>, Error> {
-    let mut all = SpanSet::default();
-    for &id in leases {
-        for span in read::<Holders>(state, &holders_key(LeaseId(id)))?.spans {
-            all.insert(&span.keys());
-        }
-    }
-    Ok(all.spans().collect())
-}
-
 /// The reverse of [`range_key`].
 pub(crate) fn range_of(key: &[u8]) -> Option<u64> {
     key.strip_prefix(RANGES)?.try_into().ok().map(u64::from_be_bytes)
@@ -139,6 +127,11 @@ pub(crate) fn range_of(key: &[u8]) -> Option<u64> {
 
 pub(crate) fn range_key(range: u64) -> Bytes {
     [RANGES, &range.to_be_bytes()].concat().into()
+}
+
+/// The reverse of [`holders_key`].
+pub(crate) fn lease_of_holders(key: &[u8]) -> Option<LeaseId> {
+    key.strip_prefix(HOLDERS)?.try_into().ok().map(|id| LeaseId(i64::from_be_bytes(id)))
 }
 
 pub(crate) fn holders_key(lease: LeaseId) -> Bytes {
@@ -168,19 +161,4 @@ pub fn range_row(range: u64, row: &RangeRow) -> Row {
 #[must_use]
 pub fn totals_row(totals: &Totals) -> Row {
     (TOTALS.into(), totals.encode_to_vec().into())
-}
-
-/// The root's row with the spans that may have keys of a lease, in any order.
-#[must_use]
-pub fn holders_row(lease: LeaseId, spans: impl IntoIterator<Item = KeySpan>) -> Row {
-    let mut all = SpanSet::default();
-    for span in spans {
-        all.insert(&span);
-    }
-    let span = |KeySpan { start, end }| DataSpan {
-        start,
-        end: end.unwrap_or_default(),
-        ..DataSpan::default()
-    };
-    (holders_key(lease), Holders { spans: all.spans().map(span).collect() }.encode_to_vec().into())
 }

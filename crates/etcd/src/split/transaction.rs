@@ -8,9 +8,10 @@
 //! | the list of all leases, by such a user | all |
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
-use mvcc::{LeaseId, Revision};
+use mvcc::{LeaseId, Revision, View};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::wire::Response as Answer;
@@ -18,7 +19,7 @@ use proto::wire::Response as Answer;
 use super::messages::{LeaseWork, Step, StepResult, Verdict};
 use super::plan::{Item, check_copies, visit};
 use super::{DataSpan, LayoutChange, Resize};
-use super::{Layout, Path, Plan, Totals, rows};
+use super::{Layout, Path, Plan, Totals, holders, rows};
 use crate::error::Error;
 use crate::keyspace::{Checks, LeaseFacts, lease};
 use crate::kv::draft::Draft;
@@ -27,6 +28,12 @@ use crate::{Caller, Limits};
 
 /// A request may name this many leases for each operation that [`Limits::max_txn_ops`] permits. The root checks each of them.
 const LEASES_PER_OPERATION: usize = 8;
+/// It may never name more than this. One entry of the root has space for the holders of all of them.
+pub(super) const LEASES_MAX: usize = 2048;
+
+/// The memory that the coordinator and the router need for each range of a transaction, and for each compare or operation in a range.
+const STEP_BYTES: usize = 512;
+const ITEM_BYTES: usize = 512;
 
 impl Layout {
     /// The data range that executes a request alone. All other requests go to the root.
@@ -38,6 +45,36 @@ impl Layout {
             (start, end) = (start.min(places.start), end.max(places.end));
         });
         ((start..end).len() == 1).then(|| self.ranges()[start].id)
+    }
+
+    /// The number of data ranges that take part in a request for the leader, according to the table in the description of this module.
+    /// `is_restricted` says whether the permissions of the caller depend on the keys.
+    ///
+    /// # Errors
+    /// If the root cannot be read.
+    pub fn visits(
+        &self,
+        root: &View,
+        request: &Request,
+        is_restricted: bool,
+    ) -> Result<usize, Error> {
+        let leases = match request {
+            Request::LeaseLeases(_) if is_restricted => return Ok(self.ranges().len()),
+            Request::LeaseTimeToLive(get) if get.keys => BTreeSet::from([get.id]),
+            Request::LeaseRevoke(_) => named_leases(request),
+            _ if is_restricted => named_leases(request),
+            _ => BTreeSet::new(),
+        };
+        let held = holders::held(&Draft::new(root, None), leases.iter().take(LEASES_MAX))?;
+        let mut places: Vec<_> = held.iter().map(|span| self.places_of(span)).collect();
+        request.visit_keys(|key, range_end| places.push(self.places(key, range_end)));
+        places.sort_by_key(|places| places.start);
+        let (mut count, mut counted_end) = (0, 0);
+        for Range { start, end } in places {
+            count += end.saturating_sub(start.max(counted_end));
+            counted_end = counted_end.max(end);
+        }
+        Ok(count)
     }
 }
 
@@ -58,16 +95,11 @@ impl DataSpan {
     }
 }
 
-/// The leases that a request names, if its caller needs write permission for all their keys.
-pub(super) fn guarded_leases(
-    state: &Draft<'_>,
-    command: &Command,
-    checks: &mut Checks,
-    limits: &Limits,
-) -> Result<Vec<i64>, Error> {
+/// The leases that a request attaches keys to, renews or revokes.
+fn named_leases(request: &Request) -> BTreeSet<i64> {
     let mut leases = BTreeSet::new();
     let mut add = |id| leases.extend((id != 0).then_some(id));
-    match &command.request {
+    match request {
         Request::Put(put) => add(put.lease),
         Request::LeaseRevoke(revoke) => add(revoke.id),
         Request::LeaseKeepAlive(renewal) => add(renewal.id),
@@ -78,7 +110,18 @@ pub(super) fn guarded_leases(
         }),
         _ => {}
     }
-    if leases.len() > limits.max_txn_ops.saturating_mul(LEASES_PER_OPERATION).max(1) {
+    leases
+}
+
+/// The leases that a request names, if its caller needs write permission for all their keys.
+pub(super) fn guarded_leases(
+    state: &Draft<'_>,
+    command: &Command,
+    checks: &mut Checks,
+    limits: &Limits,
+) -> Result<Vec<i64>, Error> {
+    let leases = named_leases(&command.request);
+    if leases.len() > limits.max_txn_ops.saturating_mul(LEASES_PER_OPERATION).clamp(1, LEASES_MAX) {
         return Err(Error::TooManyOps);
     }
     let is_guarded = !leases.is_empty() && checks.is_restricted(state, &command.caller)?;
@@ -112,6 +155,8 @@ pub struct Coordinated {
     /// The layout for which it was planned, and its [last change](Totals::last_change).
     pub(super) layout: Arc<Layout>,
     last_change: u64,
+    /// The limit for the response in addition to [`Limits::response_bytes_max`].
+    pub(super) response_bytes_max: usize,
 }
 
 /// What the root has contributed to an accepted transaction.
@@ -226,7 +271,23 @@ impl Coordinated {
             epoch,
             layout: Arc::clone(layout),
             last_change,
+            response_bytes_max: usize::MAX,
         }))
+    }
+
+    /// Refuses the request without an effect if it would return more than this number of bytes.
+    pub fn limit_response(&mut self, bytes_max: usize) {
+        self.response_bytes_max = bytes_max;
+    }
+
+    /// The approximate memory that its steps need, in bytes. The request itself is not included.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        let pieces = self.plan.iter().flat_map(Plan::pieces);
+        let items: usize =
+            pieces.map(|(_, piece)| piece.compares.len() + piece.operations.len()).sum();
+        let step_bytes = STEP_BYTES + size_of_val(&self.leases.writes[..]);
+        self.ranges.len() * step_bytes + items * ITEM_BYTES
     }
 
     pub(super) fn caller(&self) -> Caller {

@@ -12,9 +12,10 @@ use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::wire::{self, Response as Answer};
 
-use super::messages::{AttemptId, LeaseWork, Preamble, Step, StepResult, Summary, Verdict};
+use super::messages::{AttemptId, LeaseWork, Part, Preamble, Step, StepResult, Summary, Verdict};
 use super::resize::{Contents, Resize};
-use super::{DataSpan, Decisions, rows, transaction};
+use super::shares::Demand;
+use super::{DataSpan, Decisions, holders, transaction};
 use crate::admission::{Admitted, Refusal};
 use crate::error::Error;
 use crate::evaluate::{Evaluation, Outcome, execute};
@@ -23,6 +24,10 @@ use crate::kv::basis::Basis;
 use crate::kv::draft::Draft;
 use crate::kv::{check, delete, range, txn};
 use crate::request::{Command, Request, Response, header};
+
+/// A part may name this many bytes of deleted keys, however many ranges its transaction has. Otherwise the smallest deletions would
+/// have to run alone.
+const NAMED_DELETION_BYTES_MIN: usize = 16 << 10;
 
 /// What an evaluation in a data range needs in addition to the state of the range.
 pub(crate) struct WriteContext {
@@ -54,7 +59,7 @@ impl WriteContext {
         let mut summary = Summary::default();
         let result = Admitted::new(command, &draft, checks, usage, limits).and_then(|request| {
             summary.checked_leases = transaction::guarded_leases(&draft, command, checks, limits)?;
-            let held = rows::held(&draft, &summary.checked_leases)?;
+            let held = holders::held(&draft, &summary.checked_leases)?;
             if !held.iter().all(|keys| self.span.covers(&keys.start, keys.end.as_deref())) {
                 return Err(Refusal::Invalid(Error::NeedsCoordinator));
             }
@@ -142,10 +147,12 @@ impl WriteContext {
             return Err(Error::TooManyRequests);
         }
         let mut result = StepResult::default();
-        if !part.fails {
-            draft.with_response_limit(limits.response_bytes_max, |draft| {
-                run(draft, step, &mut result)
-            })?;
+        let demand = run_within_share(&mut draft, step, part, &mut result)?;
+        let fits = demand.fits_into(part.share);
+        // broken CommitsBeyondShare: let fits = true;
+        if part.is_trial || !fits {
+            let (is_refused, demand) = (!part.is_trial, Some(demand));
+            return answer(StepResult { is_refused, verdict, demand, ..StepResult::default() });
         }
         // The coordinator has checked the quota, but knows neither the writes in flight nor the values that puts keep.
         let growth_bytes = command.request.growth_bytes(limits) + draft.kept_bytes as u64;
@@ -197,6 +204,27 @@ fn denial(
         Err(error @ (Error::Storage(_) | Error::Canceled)) => Err(error),
         result => Ok(result.err().map(|error| error.to_string())),
     }
+}
+
+/// Evaluates a part, and returns its demand. If that exceeds its share, `result` is incomplete.
+fn run_within_share(
+    draft: &mut Draft<'_>,
+    step: &Step,
+    part: &Part,
+    result: &mut StepResult,
+) -> Result<Demand, Error> {
+    if part.fails {
+        return Ok(Demand::default());
+    }
+    let named_bytes = draft.named_deletion_bytes;
+    let share = named_bytes / part.ranges.max(1) as usize;
+    draft.named_deletion_bytes = share.max(named_bytes.min(NAMED_DELETION_BYTES_MIN));
+    draft.response_bytes_max = usize::try_from(part.share.returned_bytes).unwrap_or(usize::MAX);
+    run(draft, step, result)?;
+    Ok(Demand {
+        returned_bytes: draft.returned_bytes() as u64,
+        kept_bytes: draft.kept_bytes as u64,
+    })
 }
 
 #[cfg_attr(feature = "broken", broken::variants)]

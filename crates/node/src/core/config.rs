@@ -1,16 +1,19 @@
 //! The settings of the core.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use multiraft::NodeId;
+use multiraft::{NodeId, RangeId};
 
-use super::{AutoCompaction, CheckSchedule, CheckpointConfig, RangeLimits};
+use super::{AutoCompaction, CheckSchedule, CheckpointConfig, Crashes, RangeLimits};
 
 /// The settings of a core.
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
     /// The id of this node.
     pub node: NodeId,
+    /// The ranges that have crashed earlier processes of this node.
+    pub crashes: BTreeMap<RangeId, Crashes>,
     /// How long a request may wait for a leader and for its entry to be applied.
     pub request_timeout: Duration,
     /// The limits of the cluster, which apply while this node leads the catalog.
@@ -37,6 +40,11 @@ pub struct CoreConfig {
     pub requests_at_once: u64,
     /// The size of the proposals in flight from which the writes of a range wait while others have clients, at least 1.
     pub bytes_at_once: usize,
+    /// The memory of a keyspace's entries, responses and transactions in flight, from which its requests wait. All keyspaces together
+    /// get four times as much.
+    pub flight_bytes_max: usize,
+    /// The size of the entries that the ranges with a normal priority cache together.
+    pub log_caches_bytes_max: usize,
     /// The amount of log that is kept in addition while snapshots are being sent.
     pub pinned_bytes_max: usize,
     /// The rate at which the driver sends the snapshot of a move.

@@ -11,7 +11,7 @@ use raft::{AfterSync, LogIndex, Membership};
 
 use super::peers::frames::FramesOut;
 use super::range::Group;
-use super::{Core, DurableWrite, Fatal, Output};
+use super::{Blame, Core, DurableWrite, Fatal, Output};
 
 impl<E: Engine> Core<E> {
     /// Continues until this member has nothing left to do without further input. Returns the output for the driver.
@@ -45,23 +45,27 @@ impl<E: Engine> Core<E> {
         }
         self.start_job_tasks(now)?;
         self.unpin_stepped(now)?;
-        self.settle();
+        self.settle(now);
         let system = self.shared.replica(SYSTEM_RANGE).raft();
         self.shared.output.quorum = self.quorum.observe(now, system, &self.shared.nodes);
         self.schedule_imports(now);
         self.plan_writes(now)?;
         self.shared.output.removed = self.ends_after_removal(now);
         self.shared.output.problems = self.problems.list.take_changed();
+        self.shared.output.crashes = self.isolation.flush();
+        self.shared.output.replayed_alone = self.isolation.replayed_alone(now);
         self.shared.turn += 1;
+        self.shared.ranges_awake = self.groups.len();
         self.shared.writes.shares.clear();
         let frames = std::mem::take(&mut self.shared.frames);
         self.shared.output.send.extend(frames.encode(&self.shared.sender()));
         Ok(std::mem::take(&mut self.shared.output))
     }
 
-    fn settle(&mut self) {
+    fn settle(&mut self, now: Duration) {
         while let Some(range) = self.stepped.pop_first() {
             if let Some(group) = self.groups.get_mut(range) {
+                let _blame = Blame::on(range);
                 let replica = self.shared.replica(range);
                 group.assert_invariants(replica);
                 note_deadline(&mut self.deadlines, group);
@@ -70,6 +74,13 @@ impl<E: Engine> Core<E> {
                 // Writes without a decision do not count. They may wait until this node takes over their root.
                 let is_behind = unapplied > self.shared.config.apply_at_once as u64
                     && !group.applying.lacks_decision();
+                let is_applying = unapplied > 0 && !group.applying.lacks_decision();
+                self.isolation.observe(
+                    now,
+                    (range, group.first_range()),
+                    replica.raft().applied(),
+                    is_applying,
+                );
                 let status = group.is_open.then(|| (range, group.status(replica)));
                 self.shared.output.statuses.extend(status);
                 self.shared.nodes.behind.set(range, is_behind);

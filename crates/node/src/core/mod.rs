@@ -34,6 +34,7 @@
 //!
 //! The core never retries a write. If the outcome of a proposal is unknown, the client receives an error that says so.
 
+mod blame;
 mod cluster;
 mod config;
 mod disk;
@@ -62,6 +63,8 @@ use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
 use raft::{FetchId, LogIndex, SnapshotOutcome, Stopped};
 
+pub use blame::Blame;
+pub use cluster::isolation::{Crashes, DEATHS_MAX};
 pub(crate) use cluster::nodes::{parse_urls, peer_urls};
 pub use cluster::quorum::{MissingMember, QuorumReport};
 pub(crate) use cluster::recovery::SKIPPED_TERMS;
@@ -88,6 +91,7 @@ pub use task::{Task, TaskKind};
 use cluster::catch_up::CatchUp;
 use cluster::controller::Controller;
 use cluster::erase::Erasures;
+use cluster::isolation::Isolation;
 use cluster::lifecycle::{CatalogChanges, Lifecycle};
 use cluster::moves::Moves;
 use cluster::nodes::Nodes;
@@ -159,6 +163,13 @@ pub enum Input<E: Engine> {
     StateMoved,
     /// A peer has refused a connection, because this member was removed from the cluster.
     Removed,
+    /// A connection was refused, because a member has returned with a new data directory.
+    LostData {
+        /// That member.
+        member: NodeId,
+        /// The node that has known its old directory.
+        witness: NodeId,
+    },
     /// A local client waits until everything that is applied now is in the state engine.
     Persist(Token),
     /// The wall-clock time, in seconds since 1970. Safety does not depend on it.
@@ -213,6 +224,7 @@ pub struct Core<E: Engine> {
     ranges: Ranges,
     lifecycle: Lifecycle,
     erasures: Erasures,
+    isolation: Isolation,
     moves: Moves,
     controller: Controller,
     jobs: Jobs,
@@ -271,42 +283,17 @@ impl<E: Engine> Core<E> {
         store.set_priority(SYSTEM_RANGE, RangePriority::High);
         let nodes = range::replicas::of_members(system.membership());
         store.add(SYSTEM_RANGE, system, nodes);
+        let replay_ends = keyspaces.iter().filter_map(|(&range, found)| match found {
+            Recovered::Replica(own) if own.applied < own.last_index => {
+                Some((range, own.last_index))
+            }
+            _ => None,
+        });
         let mut core = Core {
+            isolation: Isolation::new(config.crashes.clone(), replay_ends.collect()),
             queries: split::queries::Queries::new(config.query_patience()),
             inquiries: split::inquiries::Inquiries::new(config.query_patience()),
-            shared: NodeState {
-                writes: writes::Writes::new(&config),
-                resizing: resize::Resizing::default(),
-                next_id: (u64::from(config.process) << 32) + 1,
-                store,
-                config,
-                turn: 1,
-                wakes: 0,
-                unix_time_s: 0,
-                space: Space::default(),
-                throttle: Throttle::default(),
-                checkpoints: Checkpoints::default(),
-                heard_since: BTreeMap::new(),
-                links: peers::links::Links::default(),
-                latency: disk::latency::Latency::default(),
-                asked: BTreeMap::new(),
-                unreachable: BTreeSet::new(),
-                processes: BTreeMap::new(),
-                received: BTreeMap::new(),
-                pins: Pins::default(),
-                frames: FramesOut::default(),
-                output: Output::default(),
-                removed_until: None,
-                nodes: Nodes::default(),
-                catalog_changes: CatalogChanges::ALL,
-                checks: jobs::Checks::default(),
-                holds: etcd::split::history::Holds::default(),
-                users_changed: false,
-                contention: Contention::default(),
-                proposals_failed: 0,
-                confirmed_by_lease: 0,
-                confirmed_by_quorum: 0,
-            },
+            shared: NodeState::new(config, store),
             engine,
             groups: RangeMap::default(),
             ranges: Ranges::default(),
@@ -342,7 +329,7 @@ impl<E: Engine> Core<E> {
         let group = self.groups.get_mut(range)?;
         self.touched.insert(range);
         self.stepped.insert(range);
-        Some(Turn { group, shared: &mut self.shared })
+        Some(Turn { group, shared: &mut self.shared, _blame: Blame::on(range) })
     }
 
     /// Wakes a range for a request, and begins to work on it. `None` if this member has no replica of it.
@@ -441,11 +428,12 @@ impl<E: Engine> Core<E> {
             committed: raft.committed(),
             last: raft.last().index,
             applied: LogIndex(shown.machine.applied().index),
+            // A node that the catalog lacks is joining or leaving. Its clients must get errors that they retry.
             is_learner: self
                 .shared
                 .nodes
                 .get(self.shared.config.node)
-                .is_none_or(|own| own.is_learner),
+                .is_some_and(|own| own.is_learner),
             serving: shown.serving,
             full_disk: self.full_disk(),
             turns_clients_away: self.turns_clients_away(),
@@ -515,6 +503,8 @@ impl<E: Engine> Core<E> {
             report,
             self.refused.as_ref().map(|&(at, _)| at),
             self.shared.throttle.next_deadline(),
+            self.isolation.has_released().then_some(Duration::ZERO),
+            self.shared.flight.can_resume().then_some(Duration::ZERO),
             Some(self.shared.space.measures_at()),
             self.shared.removed_until,
             self.shared.writes.next_deadline(),
@@ -581,6 +571,7 @@ impl<E: Engine> Core<E> {
             Input::StateFull(task, reason) => self.task_refused(now, task, &reason)?,
             Input::StateMoved => self.engine_changes(),
             Input::Removed => self.removed(now),
+            Input::LostData { member, witness } => self.problems.data_is_lost(now, member, witness),
             Input::Persist(token) => self.persist(token),
             Input::WallTime(seconds) => self.shared.unix_time_s = seconds,
             Input::DiskSpace(found) => {
@@ -592,6 +583,7 @@ impl<E: Engine> Core<E> {
                 self.request_resizes(now, found.state_bytes)?;
                 self.find_problems(now)?;
                 self.put_idle_ranges_to_sleep(now)?;
+                self.shared.flight.forget_idle();
             }
             Input::LogFull(refuses) => self.log_refuses(now, refuses)?,
             Input::StateBytes(bytes) => self.shared.checkpoints.state_bytes = bytes,
@@ -658,6 +650,9 @@ impl<E: Engine> Core<E> {
     fn tick(&mut self, now: Duration) -> Result<(), Fatal> {
         self.shared.store.timeout(now)?;
         self.end_pause(now);
+        while let Some(range) = self.shared.flight.next_resumed() {
+            self.turn(range).into_iter().for_each(|mut turn| turn.route_waiting(now));
+        }
         while let Some(&(deadline, range)) = self.deadlines.first() {
             if deadline > now {
                 break;
@@ -680,6 +675,47 @@ impl<E: Engine> Core<E> {
             }
         }
         Ok(())
+    }
+}
+
+impl<E: Engine> NodeState<E> {
+    fn new(config: CoreConfig, store: Store) -> Self {
+        let flight = range::flight::Flight::new(config.flight_bytes_max, &config.machine.limits);
+        Self {
+            writes: writes::Writes::new(&config),
+            resizing: resize::Resizing::default(),
+            next_id: (u64::from(config.process) << 32) + 1,
+            store,
+            config,
+            turn: 1,
+            wakes: 0,
+            unix_time_s: 0,
+            space: Space::default(),
+            throttle: Throttle::default(),
+            checkpoints: Checkpoints::default(),
+            heard_since: BTreeMap::new(),
+            links: peers::links::Links::default(),
+            latency: disk::latency::Latency::default(),
+            asked: BTreeMap::new(),
+            unreachable: BTreeSet::new(),
+            processes: BTreeMap::new(),
+            received: BTreeMap::new(),
+            pins: Pins::default(),
+            frames: FramesOut::default(),
+            output: Output::default(),
+            removed_until: None,
+            nodes: Nodes::default(),
+            catalog_changes: CatalogChanges::ALL,
+            checks: jobs::Checks::default(),
+            holds: etcd::split::history::Holds::default(),
+            users_changed: false,
+            contention: Contention::default(),
+            flight,
+            ranges_awake: 0,
+            proposals_failed: 0,
+            confirmed_by_lease: 0,
+            confirmed_by_quorum: 0,
+        }
     }
 }
 

@@ -168,6 +168,10 @@ pub struct Output<E: Engine> {
     pub nodes: Option<Vec<placement::Node>>,
     /// All problems that this node knows, if they have changed.
     pub problems: Option<Vec<super::Problem>>,
+    /// The new value for [`CoreConfig::crashes`](super::CoreConfig::crashes). The driver must store it before the next turn.
+    pub crashes: Option<BTreeMap<RangeId, super::Crashes>>,
+    /// The only range that replays its log. If the process is killed now, that range is the likely cause.
+    pub replayed_alone: Option<RangeId>,
     /// The driver must now measure the wall-clock time, the size of the state and the free disk space, and report them.
     pub measure: bool,
     /// The log must become as small as possible, because the disk is full.
@@ -198,6 +202,8 @@ impl<E: Engine> Default for Output<E> {
             moved: Vec::new(),
             nodes: None,
             problems: None,
+            crashes: None,
+            replayed_alone: None,
             peers: None,
             measure: false,
             shrink_log: false,

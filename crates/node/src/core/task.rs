@@ -10,7 +10,7 @@ use multiraft::RangeId;
 use mvcc::engine::{Engine, EngineError};
 use raft::LogIndex;
 
-use super::{Core, Fatal, Origin};
+use super::{Blame, Core, Fatal, Origin};
 use crate::core::range::Turn;
 
 /// What a task does. The driver uses this to choose a thread.
@@ -123,6 +123,7 @@ impl<E: Engine> Task<E> {
     /// See [`Task::run`].
     pub fn run_pausing(&mut self, pause: &dyn Fn()) -> Result<(), EngineError> {
         let work = self.work.as_mut().expect("only a task that has failed runs again");
+        let _blame = self.range.map(Blame::on);
         self.then = Some(work(pause)?);
         // The work may own much memory, which the core thread must not have to free.
         self.work = None;

@@ -143,6 +143,7 @@ fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
     let state = mvcc::Limits { memtable_root_bits: 4, ..mvcc::Limits::default() };
     CoreConfig {
         node: NodeId(node),
+        crashes: BTreeMap::new(),
         request_timeout: Duration::from_secs(7),
         catalog: catalog::Limits::default(),
         auto_compaction: AutoCompaction::Off,
@@ -160,6 +161,8 @@ fn config(node: u64, limits: etcd::Limits) -> CoreConfig {
         sleep_after: Duration::from_secs(1000),
         requests_at_once: u64::MAX,
         bytes_at_once: usize::MAX,
+        flight_bytes_max: usize::MAX,
+        log_caches_bytes_max: usize::MAX,
         move_bytes_per_s: 0,
         pinned_bytes_max: PINNED_BYTES_MAX,
         process: PROCESS + u32::try_from(node).unwrap(),

@@ -82,6 +82,13 @@ impl Handle {
         Ok(Handle { served, name: name.into(), id: found.keyspace(), ..catalog })
     }
 
+    /// While the result exists, a crash of the calling thread counts against the range of this handle. Never hold it across an `await`.
+    #[must_use]
+    pub fn blame(&self) -> crate::core::Blame {
+        self.shared.crash_file.watch_this_thread();
+        crate::core::Blame::on(self.range())
+    }
+
     /// Changes or deletes a keyspace, if the caller is an administrator of the cluster.
     ///
     /// # Errors

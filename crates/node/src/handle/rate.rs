@@ -42,6 +42,12 @@ impl Cost {
     pub fn of_rows(rows: usize) -> Self {
         Self(rows as f64 / 64.0)
     }
+
+    /// The cost of visiting data ranges: one call for four. The first one is part of the call.
+    #[must_use]
+    pub fn of_ranges(ranges: usize) -> Self {
+        Self(ranges.saturating_sub(1) as f64 / 4.0)
+    }
 }
 
 impl std::ops::Add for Cost {

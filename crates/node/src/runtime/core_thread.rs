@@ -80,6 +80,7 @@ impl CoreThread {
         ended: impl FnOnce(Ended) + Send + 'static,
     ) -> std::io::Result<JoinHandle<()>> {
         thread::Builder::new().name("core".to_owned()).spawn(move || {
+            self.shared.crash_file.watch_this_thread();
             let end = guard::caught(|| {
                 let end = self.run();
                 if matches!(end, Ended::Stopped | Ended::Removed) {
@@ -92,6 +93,8 @@ impl CoreThread {
             });
             let end =
                 end.unwrap_or_else(|panic| Ended::Fatal(format!("the core panicked: {panic}")));
+            // The process was not killed, so a replay is not the cause.
+            self.shared.crash_file.set_replayed(None);
             let _ = self.log.commands.send(LogCommand::Stop);
             ended(end);
         })
@@ -216,6 +219,11 @@ impl CoreThread {
     }
 
     fn carry_out(&mut self, mut output: Output<Engine>) {
+        // This precedes the tasks, which may crash the process.
+        self.shared.crash_file.set_replayed(output.replayed_alone);
+        if let Some(crashes) = output.crashes.take() {
+            self.shared.crash_file.store(crashes);
+        }
         for write in output.writes.drain(..) {
             let _ = self.log.commands.send(LogCommand::Write(write));
         }

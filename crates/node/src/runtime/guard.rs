@@ -5,7 +5,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::{self, JoinHandle};
 
-use super::{Event, Inbox};
+use super::{Event, Inbox, record_crash};
 
 /// Starts a thread. If it panics, the node stops.
 pub(super) fn spawn(
@@ -43,7 +43,10 @@ impl Priority {
 /// Returns the result of `work`, or the message of its panic. After a panic the caller must not use what `work` has
 /// borrowed.
 pub(crate) fn caught<T>(work: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| words(&*panic))
+    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
+        record_crash();
+        words(&*panic)
+    })
 }
 
 fn words(panic: &(dyn Any + Send)) -> String {

@@ -18,6 +18,7 @@
 
 mod clock;
 mod core_thread;
+mod crash_file;
 mod force;
 pub(crate) mod guard;
 mod log_thread;
@@ -41,6 +42,8 @@ use multiraft::{NodeId, RangeId};
 use prost::Message as _;
 use tokio::sync::oneshot;
 
+pub(crate) use crash_file::CrashFile;
+pub use crash_file::record_crash;
 pub use guard::Priority;
 pub use restore::{
     Restore, RestoreError, RestoredRevisions, divide_temporarily, restore, restore_temporarily,

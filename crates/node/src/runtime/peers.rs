@@ -49,6 +49,10 @@ impl Inbound for FromPeers {
         self.inbox.input(Input::Removed);
     }
 
+    fn lost_data(&self, member: NodeId, witness: NodeId) {
+        self.inbox.input(Input::LostData { member, witness });
+    }
+
     fn received_bytes(&self, peer: NodeId) -> Counter {
         self.shared.metrics.received_from(peer)
     }

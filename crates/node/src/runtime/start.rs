@@ -343,6 +343,7 @@ struct Parts {
     liveness: LivenessLog,
     core: Core<Engine>,
     pacer: Arc<SleepingPacer>,
+    crash_file: Arc<super::CrashFile>,
 }
 
 fn restore(
@@ -398,18 +399,22 @@ fn restore(
     raft_config.fortify = true;
     raft_config.recent_bytes_max = config.memory.log_cache_bytes;
     raft_config.uncommitted_bytes_max = config.uncommitted_bytes_max;
-    let core_config = core_config(config, machine_config, raft_config.clone());
+    let crash_file = Arc::new(super::CrashFile::open(data.path())?);
+    let mut core_config = core_config(config, machine_config, raft_config.clone());
+    core_config.crashes = crash_file.crashes();
     let raft = Raft::new(Duration::ZERO, raft_config, restored).map_err(unreadable)?;
     let store = Store::open(Duration::ZERO, core_config.node, store_config(config), record)
         .map_err(|error| StartError::Config(error.to_owned()))?;
-    let core = Core::new(Duration::ZERO, core_config, store, engine, raft, keyspaces)
-        .map_err(unreadable)?;
-    Ok(Parts { log, liveness, core, pacer })
+    // The core opens the states of the ranges, which may crash it.
+    let open = || Core::new(Duration::ZERO, core_config, store, engine, raft, keyspaces);
+    let core = crash_file.watch(open)?.map_err(unreadable)?;
+    Ok(Parts { log, liveness, core, pacer, crash_file })
 }
 
 fn core_config(config: &Config, machine: etcd::Config, replica: raft::Config) -> CoreConfig {
     CoreConfig {
         node: NodeId(machine.member_id),
+        crashes: BTreeMap::new(),
         dead_after: config.dead_after,
         request_timeout: config.request_timeout,
         catalog: config.catalog_limits,
@@ -420,6 +425,8 @@ fn core_config(config: &Config, machine: etcd::Config, replica: raft::Config) ->
         sleep_after: config.range_sleep_after,
         requests_at_once: config.requests_at_once,
         bytes_at_once: config.bytes_at_once,
+        flight_bytes_max: config.memory.client_bytes / 8,
+        log_caches_bytes_max: config.memory.total_bytes / 32,
         move_bytes_per_s: config.move_bytes_per_s,
         pinned_bytes_max: config.snapshot_pinned_bytes_max,
         process: process_number(replica.seed),
@@ -476,12 +483,13 @@ fn shared(
     is_upgraded: bool,
     core: &Core<Engine>,
     metrics: &Arc<Metrics>,
-    pacer: &Arc<SleepingPacer>,
+    (pacer, crash_file): (&Arc<SleepingPacer>, Arc<super::CrashFile>),
 ) -> NodeResources {
     let state = core.machine().state();
     NodeResources {
         process: core.process(),
         pacer: Arc::clone(pacer),
+        crash_file,
         cluster_id: identity.cluster_id,
         node: identity.node,
         limits: config.limits.clone(),
@@ -515,15 +523,22 @@ fn run(
     parts: Parts,
 ) -> Result<Node, StartError> {
     let node = NodeId(identity.member_id);
-    let Parts { log, liveness, core, pacer } = parts;
+    let Parts { log, liveness, core, pacer, crash_file } = parts;
     let (inbox, events) = Inbox::new(Clock::start());
     let metrics = Arc::new(Metrics::new());
     let (links, instance) = (Arc::new(links), process_seed(identity.member_id));
+    links.remember_peers(data.path(), node, instance)?;
     let own = transport::Identity { cluster_id: identity.cluster_id, node, instance };
     let is_upgraded =
         storage::data_dir::format(&RealDisk, data.path())? == storage::data_dir::FORMAT;
-    let shared =
-        Arc::new(shared(config, (Arc::clone(&links), own), is_upgraded, &core, &metrics, &pacer));
+    let shared = Arc::new(shared(
+        config,
+        (Arc::clone(&links), own),
+        is_upgraded,
+        &core,
+        &metrics,
+        (&pacer, crash_file),
+    ));
     let mut threads = Vec::new();
     let (runtime, peers_stop, peers_thread) = peer_runtime()?;
     threads.push(peers_thread);

@@ -15,7 +15,7 @@ use storage::Pacer as _;
 
 use super::guard::Priority;
 use super::pacer::SleepingPacer;
-use super::{Event, Inbox, guard};
+use super::{CrashFile, Event, Inbox, guard};
 use crate::Engine;
 use crate::core::{Input, Task, TaskKind};
 use crate::handle::NodeResources;
@@ -32,6 +32,7 @@ pub(super) struct Workers {
     engine: Queue,
     inbox: Inbox,
     pacer: Arc<SleepingPacer>,
+    crash_file: Arc<CrashFile>,
 }
 
 impl Workers {
@@ -52,6 +53,7 @@ impl Workers {
             engine: queue("checkpoint", 1, None)?,
             inbox: inbox.clone(),
             pacer: Arc::clone(&shared.pacer),
+            crash_file: Arc::clone(&shared.crash_file),
         })
     }
 
@@ -78,7 +80,9 @@ impl Workers {
     /// Runs a task that may take hours on a thread of its own. The node can end without waiting for it.
     fn run_detached(&self, name: &'static str, priority: Priority, mut task: Task<Engine>) {
         let (inbox, pacer) = (self.inbox.clone(), Arc::clone(&self.pacer));
+        let crash_file = Arc::clone(&self.crash_file);
         let spawned = guard::spawn(name, inbox.clone(), move || {
+            crash_file.watch_this_thread();
             priority.apply();
             pacer.resume();
             task.run_pausing(&|| pacer.pause())
@@ -158,8 +162,9 @@ impl Queue {
         for _ in 0..count {
             let (inbox, taken) = (inbox.clone(), taken.clone());
             let (turns, metrics) = (Arc::clone(&turns), Arc::clone(&shared.metrics));
-            let pacer = Arc::clone(&shared.pacer);
+            let (pacer, crash_file) = (Arc::clone(&shared.pacer), Arc::clone(&shared.crash_file));
             threads.push(guard::spawn(name, inbox.clone(), move || {
+                crash_file.watch_this_thread();
                 if let Some(priority) = priority {
                     priority.apply();
                 }

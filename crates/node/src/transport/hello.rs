@@ -58,6 +58,9 @@ pub(crate) struct Hello {
     /// The node for which the caller relays the connection.
     #[prost(fixed64, tag = "12")]
     pub(crate) passed_from: u64,
+    /// The random number of the caller's data directory.
+    #[prost(fixed64, tag = "13")]
+    pub(crate) incarnation: u64,
 }
 
 /// The response to [`Hello`]. The connection is accepted if `refusal` is empty.
@@ -76,6 +79,12 @@ pub(crate) struct Welcome {
     /// not ready.
     #[prost(bool, tag = "5")]
     pub(crate) is_done: bool,
+    /// The random number of the peer's data directory.
+    #[prost(fixed64, tag = "6")]
+    pub(crate) incarnation: u64,
+    /// The refusal is for another incarnation of the caller.
+    #[prost(bool, tag = "7")]
+    pub(crate) has_lost_data: bool,
 }
 
 /// An entry of the member list for a new member.
@@ -103,6 +112,8 @@ pub(crate) enum HelloError {
     Refused(String),
     #[error("this member was removed from the cluster")]
     Removed,
+    #[error("refused by the peer: this member has lost its data directory: see `quorate status`")]
+    LostData,
 }
 
 pub(crate) const MAGIC: &[u8; 8] = b"quorate1";
@@ -127,6 +138,9 @@ pub(crate) async fn call(
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     if welcome.removed {
         return Err(HelloError::Removed);
+    }
+    if welcome.has_lost_data {
+        return Err(HelloError::LostData);
     }
     if !welcome.refusal.is_empty() {
         let refusal = welcome.refusal.chars().take(REFUSAL_CHARS_MAX).collect();

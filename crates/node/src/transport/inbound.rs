@@ -125,20 +125,25 @@ impl Door {
         });
         let (mut stream, hello) = greeted.await??;
         let from = NodeId(hello.from);
-        let mut welcome = Welcome { cluster_id: self.identity.cluster_id, ..Default::default() };
-        let refusal = hello::refusal(&hello, self.identity.cluster_id, self.identity.node);
+        let (cluster_id, incarnation) = (self.identity.cluster_id, self.links.own_incarnation());
+        let mut welcome = Welcome { cluster_id, incarnation, ..Default::default() };
+        let refusal = hello::refusal(&hello, cluster_id, self.identity.node);
         if let Some(refusal) = of_tenant(&stream).or(refusal) {
             tracing::warn!(peer = format_args!("{:x}", from.0), refusal, "refused a peer");
             welcome.refusal = refusal;
-        } else if hello.purpose == Purpose::Describe as i32 {
-            welcome.members = self.describe().await;
         } else if let Some(refusal) = self.wrong_certificate(&hello, &stream) {
             tracing::error!(peer = format_args!("{:x}", from.0), refusal, "refused a peer");
             welcome.refusal = refusal;
+        } else if hello.purpose() == Purpose::Describe {
+            welcome.members = self.describe().await;
         } else if hello.purpose() == Purpose::Join {
             self.join(hello, &mut welcome).await;
         } else if self.inbound.was_removed(from) {
             welcome.removed = true;
+        } else if let Some(refusal) = self.links.wrong_incarnation(from, hello.incarnation).await {
+            tracing::error!(peer = format_args!("{:x}", from.0), refusal, "refused a peer");
+            self.inbound.lost_data(from, self.identity.node);
+            (welcome.refusal, welcome.has_lost_data) = (refusal, true);
         } else if self.links.addresses.listed(from).is_some() || leaves_descriptors(&stream) {
             return Ok(Some((hello, welcome, stream)));
         } else {
@@ -308,7 +313,7 @@ impl Door {
     }
 }
 
-/// The refusal for a connection with the certificate of a tenant. It may not even ask for the members.
+/// The refusal for a connection with the certificate of a tenant. It also applies if hosts are not checked.
 fn of_tenant(stream: &Stream) -> Option<String> {
     let certificate = certificate_of(stream).filter(|one| !one.keyspaces().is_empty())?;
     Some(format!(
@@ -383,6 +388,16 @@ mod tests {
         };
         let refused = connect(&config("alice", &[], tls::Purpose::Client)).unwrap_err();
         assert!(refused.to_string().contains("is not valid for the peer URLs"), "{refused}");
+        let members = |config: &Config| {
+            let runtime =
+                tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.block_on(crate::transport::describe(
+                &Links::new(config).unwrap(),
+                &crate::core::parse_urls(&urls),
+            ))
+        };
+        assert!(members(&config("alice", &[], tls::Purpose::Client)).is_err());
+        members(&member).expect("a new member may ask for the others");
         let tenant = config("tenant", &[], tls::Purpose::Client);
         let restricted = authority.issue_for_keyspaces("tenant", &["a".to_owned()], DAY).unwrap();
         file("tenant.crt", &restricted.certificate);

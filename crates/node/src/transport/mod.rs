@@ -20,6 +20,7 @@ mod addresses;
 pub(crate) mod frame;
 pub(crate) mod hello;
 mod inbound;
+mod incarnations;
 mod lobby;
 mod outbound;
 mod ping;
@@ -27,7 +28,7 @@ mod silence;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,6 +39,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use self::addresses::Addresses;
+use self::incarnations::Incarnations;
 use crate::core::{FrameOut, Lane};
 use crate::metrics::Sent;
 use crate::{NodeId, descriptors};
@@ -77,6 +79,9 @@ pub(crate) trait Inbound: Send + Sync + 'static {
 
     /// According to `peer`, this member was removed from the cluster.
     fn removed(&self, peer: NodeId);
+
+    /// The `witness` has refused a `member`, because it has known it with another data directory.
+    fn lost_data(&self, member: NodeId, witness: NodeId);
 
     /// The counter for the bytes of frames from `peer`.
     fn received_bytes(&self, peer: NodeId) -> Counter;
@@ -128,6 +133,8 @@ pub(crate) struct Links {
     handshakes_max: usize,
     /// For each peer whose link is broken, the node that relays its connections.
     relays: Mutex<BTreeMap<NodeId, NodeId>>,
+    /// Empty while a new node has no identity.
+    incarnations: OnceLock<Arc<Incarnations>>,
 }
 
 impl Links {
@@ -145,7 +152,31 @@ impl Links {
             addresses: Addresses::default(),
             handshakes_max: config.peer_handshakes_max,
             relays: Mutex::default(),
+            incarnations: OnceLock::new(),
         })
+    }
+
+    /// Opens the incarnations in the data directory of `node`. `random` becomes its own one if the directory is new.
+    pub(crate) fn remember_peers(
+        &self,
+        data_dir: &std::path::Path,
+        node: NodeId,
+        random: u64,
+    ) -> io::Result<()> {
+        let opened = Arc::new(Incarnations::open(data_dir, node, random)?);
+        self.incarnations.set(opened).map_err(|_| io::Error::other("the node has started before"))
+    }
+
+    fn own_incarnation(&self) -> u64 {
+        self.incarnations.get().map_or(0, |all| all.own())
+    }
+
+    /// Why a peer is refused, if it had another data directory before.
+    async fn wrong_incarnation(&self, peer: NodeId, incarnation: u64) -> Option<String> {
+        let all = Arc::clone(self.incarnations.get()?);
+        let is_member = self.addresses.listed(peer).is_some();
+        let admitted = tokio::task::spawn_blocking(move || all.admit(peer, incarnation, is_member));
+        admitted.await.unwrap_or_else(|error| Err(error.to_string())).err()
     }
 
     pub(crate) fn set_relays(&self, nodes: &[placement::Node]) {
@@ -278,6 +309,7 @@ impl Identity {
             purpose: purpose as i32,
             version: hello::PROTOCOL_VERSION,
             instance: self.instance,
+            incarnation: links.own_incarnation(),
             wants_answers: false,
             peer_urls: links.own_urls.clone(),
             ..hello::Hello::default()
@@ -293,6 +325,7 @@ pub(crate) async fn describe(
     let hello = hello::Hello {
         purpose: hello::Purpose::Describe as i32,
         version: hello::PROTOCOL_VERSION,
+        peer_urls: links.own_urls.clone(),
         ..Default::default()
     };
     let (_, welcome) = outbound::dial_for_welcome(links, urls, &hello).await?;

@@ -260,6 +260,9 @@ impl Connector {
                 }
                 Err(HelloError::Removed) => self.inbound.removed(self.id),
                 Err(error) => {
+                    if matches!(error, HelloError::LostData) {
+                        self.inbound.lost_data(NodeId(self.hello.from), self.id);
+                    }
                     self.sent.failures.inc();
                     if reason.replace(error.to_string()) != reason {
                         tracing::warn!(peer = format_args!("{peer:x}"), %error, "cannot reach peer");
@@ -360,7 +363,16 @@ pub(super) async fn dial_for_welcome(
             Ok::<_, HelloError>((stream, welcome))
         };
         match timeout(DIAL_TIMEOUT, attempt).await {
-            Ok(Ok(connected)) => return Ok(connected),
+            Ok(Ok((stream, welcome))) => {
+                // A new node asks any member, whose id it does not know.
+                if hello.to != 0
+                    && let Some(refusal) =
+                        links.wrong_incarnation(NodeId(hello.to), welcome.incarnation).await
+                {
+                    return Err(io::Error::other(refusal).into());
+                }
+                return Ok((stream, welcome));
+            }
             Ok(Err(error)) => last = error,
             Err(_) => last = HelloError::Io(io::ErrorKind::TimedOut.into()),
         }

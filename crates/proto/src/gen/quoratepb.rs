@@ -742,6 +742,16 @@ pub struct ReplaceRequest {
     #[prost(bool, tag = "3")]
     pub stays_learner: bool,
 }
+/// Waits until a node has tried to listen on the port of a keyspace. The call fails if it cannot.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeerPortRequest {
+    /// The name of the keyspace.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// Its port.
+    #[prost(uint32, tag = "2")]
+    pub port: u32,
+}
 /// Asks a node about its replicas.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerReplicasRequest {

@@ -6,13 +6,11 @@
 //!
 //! - `json` and `large`: convert messages
 //! - `call`: the requests and responses of a call, as the API needs them
-//! - `access`: refuses foreign hosts, and allows web pages of other origins (CORS)
 //!
 //! A call with a single response returns it as one JSON object. A stream returns one object per line: `{"result":...}`
 //! for each response, and `{"error":...}` if it fails later. A client can send the requests of a stream one after the
 //! other in the body.
 
-pub(crate) mod access;
 mod call;
 mod json;
 mod large;
@@ -94,6 +92,7 @@ const PATHS: &[(&str, &str)] = &[
     ("keyspace/get", proto::method::keyspaces::GET),
     ("keyspace/list", proto::method::keyspaces::LIST),
     ("keyspace/update", proto::method::keyspaces::UPDATE),
+    ("keyspace/retry", proto::method::keyspaces::RETRY),
     ("keyspace/delete", proto::method::keyspaces::DELETE),
     ("range/list", proto::method::keyspaces::RANGE_LIST),
     ("range/move", proto::method::keyspaces::RANGE_MOVE),
@@ -119,8 +118,7 @@ const PATHS: &[(&str, &str)] = &[
     ("election/resign", election::RESIGN),
 ];
 
-/// As in etcd, the common name of a certificate is no user for the gateway. Otherwise any web page could use the certificate
-/// of a browser.
+/// As in etcd, the common name of a certificate is no user for the gateway.
 const COMMON_NAME_REFUSED: &str =
     "the JSON gateway needs a token, and a client certificate without a common name";
 
@@ -166,7 +164,7 @@ fn call_named(name: &str) -> Option<Call> {
     Call::of(PATHS.iter().find(|(known, _)| *known == name)?.1)
 }
 
-/// Serves a request that may come from any web page.
+/// Serves a request under `/v3/`.
 pub(crate) async fn serve<B: Backend>(
     frontend: &Rc<Frontend<B>>,
     client: &Rc<Client>,
@@ -174,15 +172,7 @@ pub(crate) async fn serve<B: Backend>(
     request: &Parts,
     body: impl Source + 'static,
 ) -> Response<Body> {
-    let (headers, access) = (&request.headers, &frontend.config.access);
-    // By default, etcd serves all web pages. Quorate's own methods do not.
-    if access.has_unnamed_origin(headers)
-        && call_named(name).is_some_and(Call::is_extension)
-        && let Some(refusal) = access.refuse_other_sites(client.tls, headers)
-    {
-        discard(body).await;
-        return refusal.map(Body::Whole);
-    }
+    let headers = &request.headers;
     let has_name = client.certificate.as_ref().is_some_and(|user| !user.name.is_empty());
     if has_name {
         let is_enabled =
@@ -200,7 +190,7 @@ pub(crate) async fn serve<B: Backend>(
     call(frontend, client, name, request, body).await
 }
 
-/// Serves a request whose origin was checked.
+/// Serves a request for which the certificate of the client may name the user.
 pub(crate) async fn call<B: Backend>(
     frontend: &Rc<Frontend<B>>,
     client: &Rc<Client>,

@@ -8,6 +8,7 @@ use etcd::{Code, Error};
 use http2::Head;
 
 use super::frame::Encoding;
+use crate::access::Provenance;
 
 /// The gRPC headers of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,8 +52,10 @@ pub(crate) const KNOWN_HEADERS: &[&str] = &[
     "token",
     "authorization",
     "quorate-max-staleness",
-    // The JSON gateway reads these headers.
     "origin",
+    "sec-fetch-site",
+    "user-agent",
+    // Only the JSON gateway reads this header.
     JSON_KEYSPACE,
 ];
 const CONTENT_TYPE: usize = 0;
@@ -65,6 +68,22 @@ const SHOW_VERSION: usize = 6;
 const TOKEN: usize = 7;
 const AUTHORIZATION: usize = 8;
 const MAX_STALENESS: usize = 9;
+const ORIGIN: usize = 10;
+const FETCH_SITE: usize = 11;
+const USER_AGENT: usize = 12;
+
+/// What an HTTP/2 request of any protocol says about its sender.
+pub(crate) fn provenance(is_tls: bool, head: &Head) -> Provenance<'_> {
+    let value = |index| head.known_header(index).map(|value| &value[..]);
+    Provenance {
+        is_tls,
+        path: head.path.split(|&byte| byte == b'?').next().unwrap_or_default(),
+        host: head.authority.as_deref(),
+        origin: value(ORIGIN),
+        site: value(FETCH_SITE),
+        agent: value(USER_AGENT),
+    }
+}
 
 /// Reads the head of a call, and the compression of its messages. `header` has the values of the [`KNOWN_HEADERS`].
 pub(crate) fn read<'a>(

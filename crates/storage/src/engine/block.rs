@@ -208,8 +208,9 @@ impl Node {
     pub(super) fn decode(mut input: &[u8]) -> Option<Node> {
         let [height, count, data_len] = numbers(&mut input)?;
         let mut node = Node::new(height);
-        node.entries.try_reserve_exact(count).ok()?;
-        node.data.try_reserve_exact(data_len).ok()?;
+        // The sizes may be impossible. A failed allocation must not look like damage, so they are limited instead.
+        node.entries.reserve_exact(count.min(input.len()));
+        node.data.reserve_exact(data_len.min(input.len().saturating_mul(RESERVED_PER_BYTE)));
         let (mut previous, mut block) = (0..0, Address::default());
         for _ in 0..count {
             let [shared, rest, note] = numbers(&mut input)?;
@@ -234,12 +235,16 @@ impl Node {
             let (note_end, sizes) = (node.data.len(), Sizes { stored, obsolete });
             node.entries.push(Entry { key, note_end, block, value_at, sizes });
         }
+        node.data.shrink_to_fit();
         node.prefix_len = shared_len(node.key(count.checked_sub(1)?), node.key(0));
         let rest = |index| node.key(index).get(node.prefix_len..).unwrap_or_default();
         node.heads = (0..count).map(rest).map(head).collect();
         input.is_empty().then_some(node)
     }
 }
+
+/// A decoded node gets at most this much memory in advance, for each byte of its block. It grows if its keys share more.
+const RESERVED_PER_BYTE: usize = 64;
 
 /// The first 8 bytes, padded with zeros. If the heads of two keys differ, they have the order of the keys.
 fn head(key: &[u8]) -> u64 {

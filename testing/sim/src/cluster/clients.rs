@@ -523,6 +523,9 @@ impl Cluster {
             Err(etcd::Error::TooManyRequests) => "refused: too many",
             Err(_) => "refused",
         });
+        if reply == Err(etcd::Error::WriteReturnsTooMuch) {
+            self.tally.count("write refused for its response");
+        }
         if let Ok(Response::DeleteRange(response)) = &reply
             && let Some(bytes_max) = self.plan.profile.write_batch_bytes_max
             && usize::try_from(response.deleted).is_ok_and(|keys| keys * 8 > bytes_max)

@@ -1,17 +1,20 @@
 //! Injects the faults of a plan.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use catalog::{KeyspaceAction, KeyspaceChange};
 use env::Misread;
 use etcd::Request;
-use multiraft::NodeId;
-use node::core::Input;
+use multiraft::{NodeId, RangeId};
+use node::core::{Crashes, DEATHS_MAX, Input};
 use proto::etcdserverpb as pb;
 
 use super::catalog::Catalog;
 use super::frontends::Opener;
 use super::host::Host;
+use super::ranges::placed_replicas;
 use super::{Action, Cluster, ProcessAction};
 use crate::check::Finding;
 use crate::plan::Fault;
@@ -32,6 +35,7 @@ impl Cluster {
             Fault::PowerCut { at, for_us, after_changes } => {
                 self.stop(at, true, Some(after_changes), for_us, "power failure");
             }
+            Fault::Poison { at, range, for_us } => self.poison(at, range, us(for_us)),
             Fault::PowerCutAll { for_us } => {
                 for at in 0..self.hosts.len() as u64 {
                     self.stop(at, true, Some(at), for_us, "power failure of all members");
@@ -95,6 +99,48 @@ impl Cluster {
             Fault::Remove { at } => return self.remove_member(at),
         }
         Ok(())
+    }
+
+    /// Restarts a member with the record that one of its ranges has crashed it too often.
+    fn poison(&mut self, at: u64, range: u64, retry_after: Duration) {
+        let id = self.member_at(at);
+        let ranges: Vec<_> =
+            self.core(id).into_iter().flat_map(placed_replicas).map(|(range, _)| range).collect();
+        let Some(&range) = ranges.iter().cycle().nth(usize::try_from(range).unwrap_or(0)) else {
+            return;
+        };
+        if let Some(host) = self.hosts.get_mut(&id) {
+            host.crashes.entry(range).or_default().deaths = DEATHS_MAX;
+        }
+        self.stop(at, false, None, 10_000, "replica isolated");
+        self.post(self.now + retry_after, Action::Retry(id));
+    }
+
+    pub(super) fn store_crashes(
+        &mut self,
+        id: NodeId,
+        crashes: Option<&BTreeMap<RangeId, Crashes>>,
+    ) {
+        if let Some((crashes, host)) = crashes.zip(self.hosts.get_mut(&id)) {
+            self.tally.count("crashes forgotten");
+            host.crashes.clone_from(crashes);
+        }
+    }
+
+    /// The operator asks for retries until a member has no isolated replica.
+    pub(super) fn retry(&mut self, id: NodeId) -> Result<(), Finding> {
+        let host = self.hosts.get(&id).filter(|host| !host.removed && !host.damaged);
+        if !host.is_some_and(|host| host.crashes.values().any(|one| one.deaths >= DEATHS_MAX)) {
+            return Ok(());
+        }
+        self.post(self.now + Duration::from_secs(1), Action::Retry(id));
+        let placed = self.catalog(id).and_then(|catalog| catalog.placed().ok()).unwrap_or_default();
+        match placed.iter().find(|one| one.range.placement.is_isolated_on(id.0)) {
+            Some(one) => self.operate_anywhere(
+                KeyspaceChange::new(KeyspaceAction::Retry, &one.keyspace.name).into(),
+            ),
+            None => Ok(()),
+        }
     }
 
     /// Asks a member to write everything to its state engine, like `etcdctl defrag`.

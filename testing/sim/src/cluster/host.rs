@@ -133,6 +133,8 @@ pub(crate) struct Host {
     pub(crate) state_disk: SimDisk,
     /// Whether a process has ended after that disk had refused a write for lack of space.
     pub(crate) has_crashed_after_full_state: bool,
+    /// The ranges that have crashed earlier processes.
+    pub(crate) crashes: BTreeMap<RangeId, node::core::Crashes>,
     engine: Arc<Engine>,
     pub(crate) clock: Clock,
     /// The version that the next process will run.
@@ -227,6 +229,7 @@ impl Host {
             disk: SimDisk::new(seed),
             state_disk: SimDisk::new(0),
             has_crashed_after_full_state: false,
+            crashes: BTreeMap::new(),
             engine: open_engine(&SimDisk::new(0)).expect("the disk is empty"),
             clock,
             version,
@@ -439,6 +442,7 @@ impl Host {
                 Support::Timers | Support::Fortified => node::Reads::Quorum,
             },
             node: self.id,
+            crashes: self.crashes.clone(),
             request_timeout: Duration::from_micros(profile.request_timeout_us),
             catalog: catalog::Limits {
                 healthy_after: profile.election(),
@@ -463,6 +467,12 @@ impl Host {
             sleep_after: Duration::from_millis(200),
             requests_at_once: 2,
             bytes_at_once: 512,
+            flight_bytes_max: if profile.response_bytes_max.is_some() { 2_000 } else { 32 << 20 },
+            log_caches_bytes_max: if profile.response_bytes_max.is_some() {
+                1_000
+            } else {
+                usize::MAX
+            },
             // With this limit some simulations give up pins and others do not.
             move_bytes_per_s: profile.segment_bytes.into(),
             pinned_bytes_max: 2 * profile.segment_bytes as usize,
@@ -501,6 +511,7 @@ impl Host {
         let stream_chunk_bytes = if rows_at_once == 1 { 100 } else { limits.stream_chunk_bytes };
         let limits = etcd::Limits {
             stream_chunk_bytes,
+            response_bytes_max: profile.response_bytes_max.unwrap_or(limits.response_bytes_max),
             write_batch_bytes_max,
             rows_at_once,
             bytes_at_once,

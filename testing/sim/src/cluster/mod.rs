@@ -100,6 +100,8 @@ pub(crate) enum Action {
     ClientTimeout(u64),
     /// Ends the lack of disk space.
     FreeDisk(NodeId),
+    /// The operator asks for a retry of the replicas that this member has isolated.
+    Retry(NodeId),
     /// A client creates or deletes a keyspace, or uses it.
     UseKeyspace,
 }
@@ -422,6 +424,7 @@ impl Cluster {
                 self.client_timeout(op);
                 Ok(())
             }
+            Action::Retry(id) => self.retry(id),
             Action::FreeDisk(id) => {
                 self.free_disk(id);
                 Ok(())

@@ -249,6 +249,7 @@ impl Cluster {
             self.tally.count("reads confirmed by quorum");
         }
         self.check(id)?;
+        self.store_crashes(id, output.crashes.as_ref());
         self.execute_output(id, output)?;
         self.wake(id);
         Ok(())

@@ -206,6 +206,12 @@ async fn is_present(client: &Client, entry: &Entry) -> Result<bool> {
                 }
             }));
         }
+        let is_isolated = keyspace.problems.iter().any(|problem| problem.ends_with("is isolated"));
+        if is_isolated && (keyspace.leader == 0 || keyspace.leaderless_ranges > 0) {
+            return Err(Exit::failed(
+                "its replicas are isolated: see \"A keyspace is isolated\" in docs/guides/runbooks.md",
+            ));
+        }
         // The revision is that of the root, which may have survived a data range.
         let is_lost = |problem: &&String| problem.ends_with(&format!(": {}", Problem::Lost));
         if let Some(lost) = keyspace.problems.iter().find(is_lost).filter(|_| keyspace.is_ready) {

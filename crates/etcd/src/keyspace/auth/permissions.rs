@@ -14,9 +14,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
-use mvcc::{AppliedMark, LeaseId, View};
+use mvcc::{AppliedMark, CacheKind, CacheSize, LeaseId, View};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::alarm_request::AlarmAction;
 use proto::etcdserverpb::request_op::Request as Op;
@@ -61,7 +62,18 @@ pub struct Permissions {
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Arc<RoleSpans>>,
     /// The approximate memory of `users` and `roles`.
-    bytes: usize,
+    size: CacheSize<Permissions>,
+}
+
+/// Each frontend thread has a cache for each keyspace, and each leader of a range has one.
+impl CacheKind for Permissions {
+    const ALL_BYTES_MAX: usize = 64 << 20;
+    const OWN_BYTES_MIN: usize = 32 << 10;
+
+    fn all_bytes() -> &'static AtomicUsize {
+        static BYTES: AtomicUsize = AtomicUsize::new(0);
+        &BYTES
+    }
 }
 
 #[derive(Debug)]
@@ -106,11 +118,13 @@ impl Permissions {
         self.follow(view)?;
         let state = Draft::new(view, None);
         let Some(rights) = self.rights(&state, caller)? else { return Ok(()) };
-        match need {
+        let allowed = match need {
             Need::User => rights.identity().map(drop),
             Need::Root => rights.root(),
             Need::Read(key, range_end) => rights.keys(Access::Read, key, range_end),
-        }
+        };
+        self.shrink();
+        allowed
     }
 
     /// Whether the caller is a user that exists in `view`, or needs no user.
@@ -120,7 +134,9 @@ impl Permissions {
     pub fn knows(&mut self, view: &View, caller: &Caller) -> Result<bool, Error> {
         self.follow(view)?;
         let state = Draft::new(view, None);
-        Ok(self.rights(&state, caller)?.is_none_or(|rights| rights.user.is_some()))
+        let is_known = self.rights(&state, caller)?.is_none_or(|rights| rights.user.is_some());
+        self.shrink();
+        Ok(is_known)
     }
 
     /// Checks that a request may be [read](crate::read()) from `view`.
@@ -137,7 +153,19 @@ impl Permissions {
             return Ok(());
         }
         let allowed = self.authorize_in(&Draft::new(view, None), command);
+        self.shrink();
         allowed.or_else(|error| kv::check_syntax(&command.request, limits).and(Err(error)))
+    }
+
+    /// Empties a large cache if all caches of the process are too large. Call this after the last check for a request.
+    pub(crate) fn shrink(&mut self) {
+        if self.size.must_shrink() {
+            self.forget_users();
+        }
+    }
+
+    fn forget_users(&mut self) {
+        (self.users, self.roles, self.size) = Default::default();
     }
 
     /// Empties the cache if `view` has other users or roles.
@@ -202,14 +230,14 @@ impl Permissions {
         if !self.users.contains_key(name)
             && let Some(row) = user(state, name)?
         {
-            if self.bytes > CACHE_BYTES_MAX {
-                (self.users, self.roles, self.bytes) = Default::default();
+            if self.size.bytes() > CACHE_BYTES_MAX {
+                self.forget_users();
             }
             let names = row.roles.iter().map(String::as_str).chain([name]);
-            self.bytes += names.map(|name| name.len() + ENTRY_BYTES).sum::<usize>();
+            self.size.add(names.map(|name| name.len() + ENTRY_BYTES).sum::<usize>());
             let roles = row.roles.iter().map(|name| self.role(state, name));
             let grants = Grants::new(roles.collect::<Result<_, _>>()?);
-            self.bytes += grants.own_bytes();
+            self.size.add(grants.own_bytes());
             let (tokens_from, is_root) = (row.tokens_from, row.has_role(ROOT));
             let user = User { tokens_from, is_root, roles: row.roles, grants };
             self.users.insert(name.to_owned(), user);
@@ -222,7 +250,7 @@ impl Permissions {
             return Ok(Arc::clone(spans));
         }
         let row = role(state, name)?.unwrap_or_default();
-        self.bytes += prost::Message::encoded_len(&row) + row.key_permission.len() * ENTRY_BYTES;
+        self.size.add(prost::Message::encoded_len(&row) + row.key_permission.len() * ENTRY_BYTES);
         let spans = Arc::new(RoleSpans::new(&row.key_permission));
         self.roles.insert(name.to_owned(), Arc::clone(&spans));
         Ok(spans)

@@ -1,12 +1,11 @@
 //! Builds the states of new ranges.
 //!
-//! A built state has no rows of the protocol, because a client that restores a keyspace does not know the ids of its ranges. The
-//! node that loads the state checks it, and adds these rows. Until then, a root has a *marker* for each lease and each range that
-//! may have keys of it: a row of the index of leases, with the start of the range as its key.
+//! A built state has no rows with the ids of ranges, because a client that restores a keyspace does not know them. The node that loads
+//! the state checks it, and adds these rows. Only the holders of leases are in a built root already.
 //!
 //! All ranges of a new keyspace begin at the revision of the cut.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -22,7 +21,7 @@ use crate::imported::StateError;
 use crate::keyspace::check::{Check, NO_MEMBER};
 use crate::meta;
 use crate::restore::{self, Row};
-use crate::split::{DataSpan, Layout, RangeRow, rows};
+use crate::split::{DataSpan, Holders, Layout, RangeRow, Totals, rows};
 
 /// Writes the state of one range.
 pub struct Builder<E: Engine> {
@@ -63,13 +62,24 @@ impl<E: Engine> Builder<E> {
         layout: &Layout,
     ) -> Result<(), X> {
         self.copy_rows::<X>(source)?;
-        let mut last = None;
-        for held in held_spans(source)? {
-            let (lease, spans) = held?;
-            for range in spans.iter().flat_map(|span| layout.overlapping(span)) {
-                if last.replace((lease, range.id)) != last {
-                    self.row(restore::attached_row(lease, &range.start))?;
-                }
+        let mut held = held_spans(source)?.peekable();
+        // The positions of the ranges that may have keys of the current lease.
+        let mut places = BTreeSet::new();
+        while let Some((lease, spans)) = held.next().transpose()? {
+            places.extend(
+                spans.iter().map(|span| layout.places_of(span)).map(|all| (all.start, all.end)),
+            );
+            if !matches!(held.peek(), Some(Ok((next, _))) if *next == lease) {
+                let ranges = layout.ranges();
+                let span = |(start, end): (usize, usize)| KeySpan {
+                    start: ranges[start].start.clone(),
+                    end: ranges[end - 1].keys().end,
+                };
+                self.row(
+                    Holders::default()
+                        .with(std::mem::take(&mut places).into_iter().map(span))
+                        .row(lease),
+                )?;
             }
         }
         Ok(())
@@ -170,33 +180,38 @@ fn held_spans(view: &View) -> Result<impl Iterator<Item = Result<Held, Error>>, 
         if let Some((lease, key)) = attached::parse(&row) {
             return Ok((lease, vec![KeySpan::one(key)]));
         }
-        let lease = row.strip_prefix(rows::HOLDERS).and_then(|id| id.try_into().ok());
-        let lease = lease.ok_or_else(|| Error::Storage("invalid row of a lease".into()))?;
-        let held = rows::decode::<rows::Holders>(value)?.spans.iter().map(DataSpan::keys).collect();
-        Ok((LeaseId(i64::from_be_bytes(lease)), held))
+        let lease = rows::lease_of_holders(&row)
+            .ok_or_else(|| Error::Storage("invalid row of a lease".into()))?;
+        Ok((lease, rows::decode::<Holders>(value)?.spans().collect()))
     }))
 }
 
-/// For the built state of a root: the keys of its markers, and the rows of the protocol that replace them.
+/// The rows that make a built state the root of `layout`.
 ///
 /// # Errors
 /// If the state has keys, or cannot be read.
-pub fn root_rows(view: &View, layout: &Layout) -> Result<(Vec<Bytes>, Vec<Row>), StateError> {
+pub fn root_rows(view: &View, layout: &Layout) -> Result<Vec<Row>, StateError> {
     check_span(view, &KeySpan::new(Bytes::new(), Bytes::new()))?;
-    let (mut markers, mut holders) = (Vec::new(), BTreeMap::<_, Vec<KeySpan>>::new());
-    for row in view.meta_scan(meta::ATTACHED)? {
-        let (row, _) = row?;
-        let marker = attached::parse(&row).filter(|&(_, key)| layout.locate(key).start == key);
-        let (lease, key) = marker.ok_or_else(|| invalid("a lease has keys in an unknown range"))?;
-        holders.entry(lease).or_default().push(layout.locate(key).keys());
-        markers.push(row);
+    let mut totals = Totals::default();
+    for row in view.meta_scan(rows::HOLDERS)? {
+        totals.holders_bytes += row?.1.len() as u64;
     }
     let Cut { revision, compacted } = Cut::of(view);
     let revision = if revision > Revision::FIRST.0 { revision } else { 0 };
     let row = RangeRow { revision, compacted, ..RangeRow::default() };
     let ranges = layout.ranges().iter().map(|range| rows::range_row(range.id, &row));
-    let holders = holders.into_iter().map(|(lease, ranges)| rows::holders_row(lease, ranges));
-    Ok((markers, ranges.chain(holders).chain([rows::layout_row(layout)]).collect()))
+    Ok(ranges.chain([rows::layout_row(layout), rows::totals_row(&totals)]).collect())
+}
+
+/// Checks that a built state can be the only range of a keyspace.
+///
+/// # Errors
+/// If it is a built root, or cannot be read.
+pub fn check_whole(view: &View) -> Result<(), StateError> {
+    match view.meta_scan(rows::HOLDERS)?.next().transpose()? {
+        Some(_) => Err(invalid("it is the root of a split keyspace")),
+        None => Ok(()),
+    }
 }
 
 /// Checks that a built state can be the data range with this span, in a keyspace whose root has this cut.

@@ -117,9 +117,8 @@ fn divide_and_join(seed: u64) {
     for layout in [random.layout(), random.layout(), random.layout()] {
         data = layout.ranges().iter().map(|span| copy(&root, &data, Some(span)).unwrap()).collect();
         let mut built = Builder::divide::<Failure>(engine(), &root, &layout, None).unwrap();
-        let (markers, added) = root_rows(&built.view(), &layout).unwrap();
-        let added = added.into_iter().map(|(key, value)| (key, Some(value)));
-        let meta = markers.into_iter().map(|key| (key, None)).chain(added).collect();
+        let added = root_rows(&built.view(), &layout).unwrap();
+        let meta = added.into_iter().map(|(key, value)| (key, Some(value))).collect();
         apply(&mut built, Batch { meta, ..Batch::default() });
         root = built.view();
         for (span, view) in layout.ranges().iter().zip(&data) {
@@ -130,10 +129,8 @@ fn divide_and_join(seed: u64) {
                 .filter_map(|record| record.unwrap().lease)
             {
                 let row = root.meta_get(&rows::holders_key(lease)).unwrap().unwrap();
-                let held = rows::decode::<rows::Holders>(row).unwrap().spans;
-                assert!(
-                    held.iter().any(|held| held.covers(&span.start, span.keys().end.as_deref()))
-                );
+                let held = rows::decode::<crate::split::Holders>(row).unwrap();
+                assert!(held.with([span.keys()]) == held, "seed {seed}");
             }
         }
         assert_eq!(
@@ -300,10 +297,7 @@ fn a_state_that_does_not_fit_its_range_is_refused() {
         ),
         (check_data_range(&part(None), cut, lower), "whole keyspace"),
         (root_rows(&whole, &layout).map(drop), "keys of another"),
-        (
-            root_rows(&part(None), &planned_layout(&["c".into()]).unwrap()).map(drop),
-            "unknown range",
-        ),
+        (check_whole(&part(None)), "root of a split"),
     ] {
         assert!(result.unwrap_err().to_string().contains(reason), "{reason}");
     }

@@ -1,6 +1,7 @@
 //! Writes to a split keyspace: random schedules against the model of etcd, the known traps, and the broken variants.
 
 mod keyspace;
+mod limits;
 mod reads;
 mod resizes;
 mod traps;
@@ -84,7 +85,7 @@ fn every_variant_is_caught() {
             Ok(())
         });
     }
-    for (name, trap) in traps::VARIANTS.iter().chain(resizes::VARIANTS) {
+    for (name, trap) in traps::VARIANTS.iter().chain(resizes::VARIANTS).chain(limits::VARIANTS) {
         search.variant(name, None, [0], |_| {
             trap();
             Ok(())

@@ -69,6 +69,10 @@ impl Twins {
                 }
                 Ok(ReadStep::Part(part)) => sent.extend(part.kvs),
                 Ok(ReadStep::Done(Response::Range(mut last))) => {
+                    assert!(
+                        sent.is_empty() || !last.kvs.is_empty(),
+                        "the header comes with the last key"
+                    );
                     last.kvs.splice(0..0, sent);
                     return Ok(ReadStep::Done(Response::Range(last)));
                 }

@@ -35,6 +35,7 @@ use raft::{Body, LogPosition, Membership, Payload, ReplicaId, Restored};
 
 use crate::boot::{self, Recovered, partitions_of};
 use crate::core::cluster::erase::Stage;
+use crate::core::cluster::isolation::Verdict;
 use crate::core::range::Group;
 use crate::core::range::replicas;
 use crate::core::range::table::state_error;
@@ -250,7 +251,7 @@ impl<E: Engine> Core<E> {
         let has_none = placed.keyspace.phase() == KeyspacePhase::Loading
             || matches!(self.lifecycle.recovered.get(&range), Some(Recovered::Deleted))
             || self.erasures.is_running(range);
-        if has_none {
+        if has_none || self.is_held_back(placed, own)? {
             return Ok(());
         }
         self.follow_resizes(now, placed)?;
@@ -271,6 +272,28 @@ impl<E: Engine> Core<E> {
             self.open_stored(now, range)?;
         }
         Ok(())
+    }
+
+    /// Whether a replica must not start now, because it or its root has crashed this node. Reports an isolated one to the catalog.
+    fn is_held_back(&mut self, placed: &Placed, own: &placement::Replica) -> Result<bool, Fatal> {
+        let range = placed.range.id();
+        let mut causes = vec![(range, own.retries)];
+        if let Some(root) = placed.range.root().filter(|&root| self.isolation.has_crashed(root)) {
+            let of_root =
+                self.placed(root)?.and_then(|root| root.range.placement.on(own.node).copied());
+            causes.push((root, of_root.map_or(0, |own| own.retries)));
+        }
+        let verdict = self.isolation.verdict(range, &causes);
+        if verdict == Verdict::Isolate && !own.is_isolated {
+            let (keyspace, generation) = (&placed.keyspace.name, placed.range.placement.generation);
+            tracing::error!(
+                keyspace,
+                range = range.0,
+                "a replica is isolated, because its keyspace has crashed this node twice"
+            );
+            self.moves.report(range, generation, RangeStep::Isolated(own.id));
+        }
+        Ok(verdict != Verdict::Start && self.shared.store.replica(range).is_none())
     }
 
     /// Whether a replica on disk has promised its support to one that is newer than this placement. It must keep the promise,
@@ -320,6 +343,7 @@ impl<E: Engine> Core<E> {
         let durable = self.machine().state().durable().index;
         let ready = self.lifecycle.blank.iter().filter(|&(_, &at)| at <= durable);
         self.shared.catalog_changes.ranges.extend(ready.map(|(&range, _)| range));
+        self.shared.catalog_changes.ranges.extend(self.isolation.take_released());
         if self.lifecycle.old_leases_until <= now {
             self.shared.catalog_changes.ranges.append(&mut self.lifecycle.postponed);
         }
@@ -410,6 +434,7 @@ impl<E: Engine> Core<E> {
         self.shared.pins.remove_range(range);
         self.shared.nodes.behind.remove(range);
         self.ranges.forget(range);
+        self.isolation.forget(range);
         self.shared.checks.forget(range);
         self.shared.holds.forget(range.0);
         self.shared.resizing.heirs.release(range);

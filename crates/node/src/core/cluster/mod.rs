@@ -10,6 +10,7 @@
 //! | `stalls` | on the same leader: which moves make no progress |
 //! | `recovery` | what a replica does after the loss of its quorum |
 //! | `erase` | when a replica that has moved is erased |
+//! | `isolation` | which replicas do not start, because they have crashed this node |
 //! | `lifecycle` | when replicas begin and end, as the catalog changes |
 //!
 //! All parts but the life cycle are closed types or functions, which take facts and return decisions. This module collects the
@@ -19,6 +20,7 @@ pub(super) mod catch_up;
 pub(super) mod controller;
 pub(super) mod erase;
 mod health;
+pub(super) mod isolation;
 pub(super) mod lifecycle;
 pub(super) mod moves;
 pub(super) mod nodes;

@@ -211,7 +211,11 @@ impl Leader<'_> {
     }
 
     fn is_up(&self, id: ReplicaId) -> bool {
-        self.nodes.is_up(node_of(self.replica, id))
+        self.nodes.is_up(node_of(self.replica, id)) && !self.is_isolated(id)
+    }
+
+    fn is_isolated(&self, id: ReplicaId) -> bool {
+        self.placement.is_isolated_on(node_of(self.replica, id).0)
     }
 
     #[cfg_attr(feature = "broken", broken::variants)]
@@ -321,7 +325,7 @@ impl Leader<'_> {
         let raft = self.replica.raft();
         let is_named = |id: &ReplicaId| node_of(self.replica, *id).0 == self.placement.leader;
         let voters = raft.membership().voters.intersection(&self.wanted).copied();
-        let others = voters.filter(|&id| id != raft.id());
+        let others = voters.filter(|&id| id != raft.id() && !self.is_isolated(id));
         let is_serving = |id: ReplicaId| self.nodes.is_serving(node_of(self.replica, id));
         // Without a named leader, the controller does not move leaders away from a draining node.
         let is_drained =

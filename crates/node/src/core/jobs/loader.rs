@@ -125,16 +125,15 @@ impl<E: Engine> Loader<E> {
     }
 
     /// Checks that a state fits the role of the range, and returns the rows that give it this role.
-    fn role_rows(
-        &self,
-        state: &mut State<Partition<E>>,
-    ) -> Result<Vec<etcd::restore::Row>, LoadError> {
+    fn role_rows(&self, state: &State<Partition<E>>) -> Result<Vec<etcd::restore::Row>, LoadError> {
         let view = state.view();
         Ok(match &self.role {
-            NewRange::Whole => Vec::new(),
+            NewRange::Whole => {
+                history::check_whole(&view)?;
+                Vec::new()
+            }
             NewRange::Root(layout) => {
-                let (markers, rows) = history::root_rows(&view, layout)?;
-                write_rows(state, markers.into_iter().map(|key| (key, None)).collect());
+                let rows = history::root_rows(&view, layout)?;
                 self.permit
                     .progress
                     .state
@@ -151,7 +150,7 @@ impl<E: Engine> Loader<E> {
 
     pub(super) fn finish(
         self,
-        mut state: State<Partition<E>>,
+        state: State<Partition<E>>,
         origin: Origin,
         pause: &dyn Fn(),
     ) -> Result<(), LoadError> {
@@ -160,7 +159,7 @@ impl<E: Engine> Loader<E> {
         if applied.index.max(applied.term) > POSITION_MAX {
             return Err(LoadError::Invalid(format!("its position in the log is {applied:?}")));
         }
-        let role_rows = self.role_rows(&mut state)?;
+        let role_rows = self.role_rows(&state)?;
         let (applied, has_users) = (state.applied(), !matches!(self.role, NewRange::Data(_)));
         let mut machine =
             Machine::open(state, etcd::Config { member_id: 0, limits: self.limits, seed: 0 });

@@ -1,5 +1,7 @@
 //! The problems that follow from the catalog and the health of the nodes. Every node finds them itself, so no quorum is needed.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use catalog::{Catalog as _, KeyspacePhase, Placed, SYSTEM_KEYSPACE, Sample};
 use etcd::Error;
 use mvcc::View;
@@ -8,8 +10,9 @@ use placement::{Health, Node};
 use super::{Problem, ProblemKind};
 
 /// The kinds that [`find`] returns.
-pub(super) const KINDS: [ProblemKind; 4] = [
+pub(super) const KINDS: [ProblemKind; 5] = [
     ProblemKind::NoQuorum,
+    ProblemKind::Isolated,
     ProblemKind::NodeDown,
     ProblemKind::TooFewReplicas,
     ProblemKind::ViolatedRules,
@@ -34,6 +37,38 @@ impl Affected {
     }
 }
 
+/// The isolated replicas of one keyspace.
+#[derive(Default)]
+struct Isolated {
+    nodes: BTreeSet<String>,
+    /// The ranges that have lost their quorum with them.
+    without_quorum: Sample,
+}
+
+impl Isolated {
+    fn problems(&self, name: &str) -> Vec<Problem> {
+        let nodes = self.nodes.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+        let remedy = format!(
+            "find the cause in the logs of these nodes, and run `quorate keyspace retry {name}`. For other ways, see \"A keyspace \
+             is isolated\" in docs/guides/runbooks.md"
+        );
+        let text = format!(
+            "keyspace {name} has crashed its nodes, so its replicas are isolated on {nodes}"
+        );
+        let mut problems = vec![Problem::new(ProblemKind::Isolated, name, text, &remedy)];
+        if self.without_quorum.count > 0 {
+            let text = format!("no quorum in {}, which has isolated replicas", self.without_quorum);
+            problems.push(Problem::new(
+                ProblemKind::NoQuorum,
+                &format!("isolated {name}"),
+                text,
+                remedy,
+            ));
+        }
+        problems
+    }
+}
+
 /// Reads all descriptors. A node that has just become silent still counts as up, because that may be a restart.
 pub(super) fn find(catalog: &View, mut nodes: Vec<Node>) -> Result<Vec<Problem>, Error> {
     for node in nodes.iter_mut().filter(|node| node.health == Health::Silent) {
@@ -41,12 +76,23 @@ pub(super) fn find(catalog: &View, mut nodes: Vec<Node>) -> Result<Vec<Problem>,
     }
     let (mut without_quorum, mut lost) = (Sample::default(), Sample::default());
     let (mut too_few, mut violated) = (Affected::default(), Affected::default());
+    let mut isolated = BTreeMap::<String, Isolated>::new();
     for placed in catalog.all_placed()? {
         let (keyspace, placement) = (&placed.keyspace, &placed.range.placement);
         let found = placed.problems(0, &nodes);
+        for problem in &found {
+            let placement::Problem::Isolated(node) = problem else { continue };
+            let of_keyspace = isolated.entry(keyspace.name.clone()).or_default();
+            of_keyspace.nodes.insert(node.clone());
+            if !placement.has_quorum(&nodes) {
+                of_keyspace.without_quorum.add_range(keyspace, &placed.range);
+            }
+        }
         match found.first() {
             _ if keyspace.phase() != KeyspacePhase::Ready => {}
             Some(placement::Problem::Lost) => lost.add_range(keyspace, &placed.range),
+            // The remedies below would not help.
+            _ if placement.has_isolated() => {}
             _ if !placement.has_quorum(&nodes) => without_quorum.add_range(keyspace, &placed.range),
             _ => {
                 use placement::Problem::{Damaged, NodeDown, TooFew};
@@ -63,6 +109,7 @@ pub(super) fn find(catalog: &View, mut nodes: Vec<Node>) -> Result<Vec<Problem>,
     all.extend(
         nodes.iter().filter(|node| !node.is_up()).map(|node| node_down(node, needs_recovery)),
     );
+    all.extend(isolated.iter().flat_map(|(name, isolated)| isolated.problems(name)));
     all.extend(too_few.problem(
         ProblemKind::TooFewReplicas,
         "too few working replicas",

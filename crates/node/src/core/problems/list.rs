@@ -35,6 +35,10 @@ kinds! {
     NoQuorum = "no_quorum",
     /// Replicas differ, and no majority has the same data.
     Corruption = "corruption",
+    /// A member has returned with a new data directory, so the members that have known it refuse it.
+    LostData = "lost_data",
+    /// Some replicas do not run, because they have crashed their nodes.
+    Isolated = "isolated",
     /// A data range holds up the writes or the watches of this node.
     StalledRange = "stalled_range",
     /// The disk of this node is full, or almost.
@@ -65,8 +69,8 @@ impl ProblemKind {
     /// Whether every node sees the problems of this kind. Otherwise only the node that has one does.
     #[must_use]
     pub fn is_seen_by_all(self) -> bool {
-        use ProblemKind::{NoQuorum, NodeDown, Paused, TooFewReplicas, ViolatedRules};
-        matches!(self, NoQuorum | NodeDown | TooFewReplicas | ViolatedRules | Paused)
+        use ProblemKind::{Isolated, NoQuorum, NodeDown, Paused, TooFewReplicas, ViolatedRules};
+        matches!(self, NoQuorum | Isolated | NodeDown | TooFewReplicas | ViolatedRules | Paused)
     }
 
     /// Whether clients fail now.

@@ -32,6 +32,9 @@ const BROKEN_AFTER_TIMEOUTS: u32 = 2;
 /// The number of seconds after which an event is too old for the log. A node that catches up applies many of them.
 const LOGGED_WITHIN_S: u64 = 60;
 
+/// A refused member connects twice a second. Its problem ends if it has not done so for this time.
+const REFUSAL_LIFETIME: Duration = Duration::from_secs(10);
+
 /// The problems, and when to search for them.
 #[derive(Default)]
 pub(in crate::core) struct Problems {
@@ -45,9 +48,15 @@ pub(in crate::core) struct Problems {
     at_quota: BTreeMap<RangeId, (u64, bool)>,
     /// The id of the last event of the catalog that this node has seen.
     logged: u64,
+    /// The members that have lost their data: a node that has refused each, and when it has last done so.
+    lost_data: BTreeMap<NodeId, (NodeId, Duration)>,
 }
 
 impl Problems {
+    pub(in crate::core) fn data_is_lost(&mut self, now: Duration, member: NodeId, witness: NodeId) {
+        self.lost_data.insert(member, (witness, now));
+    }
+
     /// Notes whether a range that this node leads is at its quota. The alarm remains after the quota was raised or removed.
     pub(in crate::core) fn observe_quota<E: Engine>(
         &mut self,
@@ -84,9 +93,11 @@ impl<E: Engine> Core<E> {
 
     /// Updates the list, and reports its changes to the catalog. The core calls this regularly.
     pub(super) fn find_problems(&mut self, now: Duration) -> Result<(), Fatal> {
+        self.problems.lost_data.retain(|_, &mut (_, at)| now < at + REFUSAL_LIFETIME);
         let Some(own) = self.shared.nodes.get(self.shared.config.node) else { return Ok(()) };
         let observer = own.label();
         let found = [
+            (ProblemKind::LostData, self.lost_data_problems()),
             (ProblemKind::FullDisk, self.full_disk_problem(own).into_iter().collect()),
             (ProblemKind::SlowDisk, self.slow_disk_problem(own).into_iter().collect()),
             (ProblemKind::BrokenLink, self.link_problems(now, own)),
@@ -132,6 +143,22 @@ impl<E: Engine> Core<E> {
                 Ok(())
             })
         }));
+    }
+
+    fn lost_data_problems(&self) -> Vec<Problem> {
+        let problem = |(&member, &(witness, _)): (&NodeId, &(NodeId, Duration))| {
+            let [member, witness] =
+                [member, witness].map(|id| self.shared.nodes.get(id).map(Node::label));
+            let (member, witness) = (member?, witness?);
+            let text = format!(
+                "node {member} has lost its data, and has started again. Node {witness} runs, and refuses it"
+            );
+            let remedy = format!(
+                "do not replace {witness}, which may have the only copy. See \"Members have lost their data\" in docs/guides/runbooks.md"
+            );
+            Some(Problem::new(ProblemKind::LostData, &member, text, remedy))
+        };
+        self.problems.lost_data.iter().filter_map(problem).collect()
     }
 
     fn full_disk_problem(&self, own: &Node) -> Option<Problem> {

@@ -327,6 +327,7 @@ impl<E: Engine> Turn<'_, E> {
         self.serve_if_ready(now)?;
         self.continue_long(now);
         self.admit_writes(now);
+        self.limit_log_cache();
         Ok(())
     }
 

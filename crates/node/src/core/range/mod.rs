@@ -7,6 +7,7 @@
 
 pub(super) mod apply;
 pub(super) mod catalog_leader;
+pub(super) mod flight;
 pub(super) mod long;
 pub(super) mod propose;
 pub(super) mod reads;
@@ -28,6 +29,7 @@ use mvcc::engine::Engine;
 use mvcc::engine::partition::Partition;
 use raft::{ReplicaId, Restored, RoleKind, Term};
 
+use self::flight::Flight;
 use self::share::{Contention, Share};
 use self::size::RowBytes;
 use self::transfer::HandedOver;
@@ -274,6 +276,9 @@ pub(super) struct NodeState<E: Engine> {
     /// Whether a range with a high priority has applied an entry that has changed its users.
     pub(super) users_changed: bool,
     pub(super) contention: Contention,
+    pub(super) flight: Flight,
+    /// The number of ranges that were awake at the end of the last turn.
+    pub(super) ranges_awake: usize,
     pub(super) writes: Writes,
     pub(super) resizing: Resizing,
     /// When this member was removed from the cluster: the time at which it stops waiting for responses of the leader.
@@ -325,6 +330,7 @@ impl<E: Engine> NodeState<E> {
 pub(super) struct Turn<'a, E: Engine> {
     pub(super) group: &'a mut Group<E>,
     pub(super) shared: &'a mut NodeState<E>,
+    pub(super) _blame: super::Blame,
 }
 
 impl<E: Engine> Turn<'_, E> {

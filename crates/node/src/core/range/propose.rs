@@ -11,6 +11,7 @@ use raft::{LogIndex, Payload, Term};
 use crate::core::range::Turn;
 use crate::core::range::share::Held;
 use crate::core::{Fatal, Origin};
+use crate::wire;
 
 /// A proposal whose entry is not applied yet.
 pub(in crate::core) struct InFlight {
@@ -89,12 +90,17 @@ impl<E: Engine> Turn<'_, E> {
         payloads: Vec<Payload>,
         waiting: Option<(Origin, Box<Result<Response, Error>>)>,
     ) {
-        let mut waiting = waiting.map(|(origin, answer)| (origin, self.group.share.hold(answer)));
+        let is_unanswerable =
+            waiting.as_ref().is_some_and(|(origin, answer)| is_too_long_for(*origin, answer));
+        let entry_bytes = payloads.first().map_or(0, Payload::size_bytes);
+        let mut waiting = waiting.map(|(origin, answer)| (origin, self.hold(answer, entry_bytes)));
         let count = payloads.len();
         assert!(self.group.serving, "only a leader that serves has evaluated requests");
         assert!(count <= self.group.machine.in_flight(), "the state machine knows every proposal");
         let proposed = if payloads.iter().any(|payload| self.is_too_long(payload)) {
             Err(Error::RequestTooLarge)
+        } else if is_unanswerable {
+            Err(Error::ResponseTooLong)
         } else {
             self.raft_mut().propose(now, payloads).map_err(refusal)
         };
@@ -224,6 +230,12 @@ impl<E: Engine> Turn<'_, E> {
             self.answer(origin, answer);
         }
     }
+}
+
+fn is_too_long_for(origin: Origin, answer: &Result<Response, Error>) -> bool {
+    let bytes_max = origin.response_bytes_max();
+    bytes_max < usize::MAX
+        && answer.as_ref().is_ok_and(|response| wire::request::response_len(response) > bytes_max)
 }
 
 /// The error for a proposal that consensus has refused. Nothing was appended.

@@ -215,7 +215,7 @@ impl<E: Engine> Turn<'_, E> {
             return self.answer(origin, answer);
         }
         let index = self.raft().last().index;
-        let answer = self.group.share.hold(Box::new(answer));
+        let answer = self.hold(Box::new(answer), 0);
         self.group.reads.gathered.push(Read::Answer {
             origin,
             answer,
@@ -277,7 +277,7 @@ impl<E: Engine> Turn<'_, E> {
         if is_applied || is_late || is_removed {
             return self.answer(origin, answer);
         }
-        let answer = self.group.share.hold(Box::new(answer));
+        let answer = self.hold(Box::new(answer), 0);
         let read = Read::Answer { origin, answer, index, speculative: None };
         let deadline = now + self.shared.config.request_timeout;
         self.group.reads.confirm(index, Confirmed { deadline, read });

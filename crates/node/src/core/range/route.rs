@@ -288,6 +288,7 @@ impl<E: Engine> Turn<'_, E> {
             && self.has_time_for(&command.request);
         if is_ready
             && !self.is_paused(now, &command.request)
+            && !self.waits_for_memory(&command.request)
             && !self.waits_for_root(now, &command.request)
         {
             if !self.may_evaluate() {
@@ -572,6 +573,7 @@ impl<E: Engine> NodeState<E> {
             }
             Origin::Peer(node, id, _) => {
                 let (kind, response, error) = match answer {
+                    // Only a read gets here with such a response.
                     Ok(response) if wire::request::response_len(&response) > ANSWER_BYTES_MAX => {
                         (0, None, Some(wire::request::encode_error(&Error::ResponseTooLong)))
                     }
@@ -610,3 +612,13 @@ fn is_failure(error: &Error) -> bool {
 
 /// The maximum size of a response that is sent to another member. A frame has space for it and for its other fields.
 const ANSWER_BYTES_MAX: usize = frame::PAYLOAD_BYTES_MAX - (1 << 20);
+
+impl Origin {
+    /// The size of the longest response that can reach this origin. A write is refused before its proposal if it would return more.
+    pub(in crate::core) fn response_bytes_max(self) -> usize {
+        match self {
+            Origin::Peer(..) => ANSWER_BYTES_MAX,
+            Origin::Local(_) | Origin::None => usize::MAX,
+        }
+    }
+}

@@ -11,22 +11,22 @@
 //! The data ranges of a split keyspace have one share together, but each may process one request in a turn.
 //!
 //! A response can be much larger than its request, too, and waits in the core until it is confirmed. While a range holds
-//! [`HELD_BYTES_MAX`] of them, it evaluates nothing.
+//! [`HELD_BYTES_MAX`] of them, it evaluates nothing. The limits for the keyspace and for the node are in [`flight`](super::flight).
 //!
 //! All ranges also share the log and the connections to peers, where a small entry waits behind all earlier ones. So while
 //! several ranges have clients, each leader also limits the size of its proposals in flight
 //! ([`CoreConfig::bytes_at_once`](crate::core::CoreConfig)). Further writes wait, in their order, until entries are applied.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use etcd::{Command, Error, Response};
-use multiraft::RangeId;
+use etcd::{Command, Error, Request, Response};
+use multiraft::{RangeId, RangePriority};
 use mvcc::engine::Engine;
+use raft::multi::Hosted as _;
 
 use crate::core::Origin;
 use crate::core::range::Turn;
+use crate::core::range::flight::{Charge, Class, InFlightBytes, Total};
 use crate::wire;
 
 /// A range has clients for this time after a request.
@@ -64,30 +64,20 @@ pub(in crate::core) struct Share {
     work_bytes: u64,
     has_waiting_writes: bool,
     /// The size of the responses that wait. Most ranges never have a long one.
-    held_bytes: Option<Arc<AtomicUsize>>,
+    held_bytes: Option<Total>,
 }
 
 impl Share {
-    /// Counts a response until it is released or dropped.
-    pub(in crate::core) fn hold(&mut self, answer: Box<Result<Response, Error>>) -> Held {
-        let bytes = (*answer).as_ref().map_or(0, wire::request::response_len);
-        let charge = (bytes >= HELD_BYTES_MIN).then(|| {
-            let total = Arc::clone(self.held_bytes.get_or_insert_default());
-            total.fetch_add(bytes, Relaxed);
-            Charge { total, bytes }
-        });
-        Held { answer, _charge: charge }
-    }
-
     pub(in crate::core) fn holds_too_much(&self) -> bool {
-        self.held_bytes.as_ref().is_some_and(|bytes| bytes.load(Relaxed) >= HELD_BYTES_MAX)
+        self.held_bytes.as_ref().is_some_and(|total| total.bytes() >= HELD_BYTES_MAX)
     }
 }
 
 /// A response that cannot be sent yet.
 pub(in crate::core) struct Held {
     answer: Box<Result<Response, Error>>,
-    _charge: Option<Charge>,
+    _in_range: Option<Charge>,
+    _in_flight: InFlightBytes,
 }
 
 impl Held {
@@ -96,18 +86,39 @@ impl Held {
     }
 }
 
-struct Charge {
-    total: Arc<AtomicUsize>,
-    bytes: usize,
-}
-
-impl Drop for Charge {
-    fn drop(&mut self) {
-        self.total.fetch_sub(self.bytes, Relaxed);
-    }
-}
-
 impl<E: Engine> Turn<'_, E> {
+    /// Counts a response until it is released or dropped, together with the entry for which it waits.
+    pub(in crate::core) fn hold(
+        &mut self,
+        answer: Box<Result<Response, Error>>,
+        entry_bytes: usize,
+    ) -> Held {
+        let bytes = (*answer).as_ref().map_or(0, wire::request::response_len);
+        let in_range = (bytes >= HELD_BYTES_MIN)
+            .then(|| self.group.share.held_bytes.get_or_insert_default().charge(bytes));
+        let in_flight = self.shared.flight.charge(self.group.first_range(), bytes + entry_bytes);
+        Held { answer, _in_range: in_range, _in_flight: in_flight }
+    }
+
+    /// Whether a request must wait because its keyspace or the node has too much in flight.
+    pub(in crate::core) fn waits_for_memory(&mut self, request: &Request) -> bool {
+        let class = Class {
+            keyspace: self.group.first_range(),
+            are_steps: matches!(request, Request::Step(_)),
+        };
+        request.concerns_keys() && self.shared.flight.holds_back(self.group.range, class)
+    }
+
+    /// Frees the cached entries of this range if they exceed its share of the node's limit.
+    pub(in crate::core) fn limit_log_cache(&mut self) {
+        let share = self.shared.config.log_caches_bytes_max / self.shared.ranges_awake.max(1);
+        let is_ordinary = self.shared.store.priority(self.group.range) == RangePriority::Normal;
+        let is_crowded = share < self.shared.config.replica.recent_bytes_max;
+        if is_crowded && is_ordinary && self.raft().recent_bytes() > share {
+            self.raft_mut().free_memory();
+        }
+    }
+
     /// Processes a request of a local client, or one that a peer has forwarded, as soon as it is its turn.
     pub(in crate::core) fn request(&mut self, now: Duration, origin: Origin, command: Command) {
         let deadline = now + self.shared.config.request_timeout;

@@ -27,7 +27,7 @@ use crate::boot::{open_range, partitions_held, partitions_of, range_of};
 use crate::core::disk::backlog::RANGES_AT_ONCE;
 use crate::core::range::Group;
 use crate::core::range::replicas::{founders, node_of};
-use crate::core::{Core, Fatal, RangeReport, RangeStatus, membership_row};
+use crate::core::{Blame, Core, Fatal, RangeReport, RangeStatus, membership_row};
 
 /// The limits of one range.
 #[derive(Clone, Copy, Debug)]
@@ -298,6 +298,7 @@ impl<E: Engine> Core<E> {
         if self.shared.store.replica(range).is_none() {
             return Ok(());
         }
+        let _blame = Blame::on(range);
         let mut config = self.shared.config.machine.clone();
         // A leader that wakes again in the same term must choose other ids for leases.
         config.seed ^= self.shared.wakes.wrapping_mul(0x9e37_79b9_7f4a_7c15);

@@ -123,6 +123,7 @@ impl<E: Engine> Core<E> {
             };
             let heir = heir.map(|heir| heir.id());
             let task = Task::new(TaskKind::Resize, move || {
+                let _blame = crate::core::Blame::on(range);
                 let done = write()?;
                 Ok(Box::new(move |core: &mut Core<E>, now| {
                     core.jobs_done(now, Vec::new(), &[])?;

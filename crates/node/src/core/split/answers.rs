@@ -194,7 +194,7 @@ impl<E: Engine> NodeState<E> {
         let mut replicas: Vec<_> = states
             .into_iter()
             .flat_map(|state| placement.with(state))
-            .filter(|one| !one.is_damaged)
+            .filter(|one| !one.is_damaged && !one.is_isolated)
             .collect();
         replicas.sort_by_key(|replica| {
             let (id, node) = (NodeId(replica.node), self.nodes.get(NodeId(replica.node)));

@@ -202,9 +202,8 @@ fn a_snapshot_replaces_a_long_entry() {
     assert_eq!(NODES.map(|node| cluster.live_keys(node)), [4; 3]);
 }
 
-/// A response that is too long to be forwarded must not be reported as a request without effect.
 #[test]
-fn a_deletion_with_a_very_long_response_has_an_unknown_effect() {
+fn a_deletion_whose_response_cannot_be_forwarded_has_no_effect() {
     let mut cluster = Cluster::new();
     cluster.elect(1, &NODES);
     for number in 0..190 {
@@ -217,11 +216,11 @@ fn a_deletion_with_a_very_long_response_has_an_unknown_effect() {
     assert_eq!(cluster.live_keys(1), 190);
     cluster.handle(2, ask(999, delete_all()));
     cluster.deliver_all(&[1, 2]);
-    assert_eq!(cluster.live_keys(1), 0);
+    assert_eq!(cluster.live_keys(1), 190);
     let Some(Err(error)) = cluster.replies.get(&999) else {
         panic!("the response is not too long")
     };
-    assert_eq!((error, error.effect()), (&Error::ResponseTooLong, etcd::Effect::Unknown));
+    assert_eq!((error, error.effect()), (&Error::ResponseTooLong, etcd::Effect::NotApplied));
 }
 
 /// A transaction that writes one key may read all keys, which must not delay other ranges.

@@ -40,6 +40,19 @@ fn a_member_can_be_added_immediately_after_another_was_removed() {
     assert!(matches!(cluster.replies.get(&2), Some(Ok(_))), "{:?}", cluster.replies.get(&2));
 }
 
+/// Clients of etcd give up their watches if a member answers that it is a learner.
+#[test]
+fn a_removed_member_is_no_learner() {
+    let (mut cluster, leader) = cluster();
+    let removed = NODES.into_iter().find(|&node| node != leader).unwrap();
+    let remove = Request::MemberRemove(ep::MemberRemoveRequest { id: removed });
+    cluster.step(leader, Input::Client(SYSTEM_RANGE.into(), Token(1), remove.into()));
+    run(&mut cluster, &NODES, 2);
+    let core = &cluster.cores[&removed];
+    assert!(core.shared.nodes.get(NodeId(removed)).is_none(), "it has applied its removal");
+    assert!(!core.status().is_learner);
+}
+
 #[test]
 fn changes_that_arrive_together_are_executed_one_after_the_other() {
     let (mut cluster, leader) = cluster();

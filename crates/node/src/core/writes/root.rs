@@ -9,6 +9,7 @@ use mvcc::engine::Engine;
 use raft::{LogIndex, Payload};
 
 use super::patience;
+use crate::core::range::flight::InFlightBytes;
 use crate::core::range::table::state_error;
 use crate::core::range::{Group, Turn};
 use crate::core::{CoreConfig, Fatal, Origin};
@@ -18,11 +19,20 @@ use crate::core::{CoreConfig, Fatal, Origin};
 const ROUNDS_MAX: usize = 2;
 /// The maximum number of entries in a round.
 const ROUND_ENTRIES_MAX: usize = 64;
+/// A round ends with the entry at which it reaches this size. So consensus has room for all rounds in flight.
+const ROUND_BYTES: usize = 4 << 20;
+
+/// A client of a transaction.
+pub(in crate::core) struct Client {
+    origin: Origin,
+    /// Its request must be evaluated by then.
+    deadline: Duration,
+    _steps: InFlightBytes,
+}
 
 /// What the core keeps for a replica of a root.
 pub(in crate::core) struct RootReplica {
-    /// Each client has the deadline by which its request must be evaluated.
-    pub(in crate::core) coordinator: Coordinator<(Origin, Duration)>,
+    pub(in crate::core) coordinator: Coordinator<Client>,
     /// Only a leader that serves has any.
     pub(super) reports: Option<Reports>,
     /// The last entries of the latest rounds, the oldest first.
@@ -70,12 +80,15 @@ impl<E: Engine> Turn<'_, E> {
     pub(in crate::core) fn coordinate(
         &mut self,
         now: Duration,
-        work: Coordinated,
+        mut work: Coordinated,
         origin: Origin,
         deadline: Option<Duration>,
     ) {
         let root = self.group.root.as_mut().expect("only a root has transactions");
-        let client = deadline.map(|deadline| (origin, deadline));
+        // The headers of the responses to its operations need space, too.
+        work.limit_response(origin.response_bytes_max().saturating_sub(work.memory_bytes()));
+        let steps = self.shared.flight.charge(self.group.range, work.memory_bytes());
+        let client = deadline.map(|deadline| Client { origin, deadline, _steps: steps });
         root.coordinator.begin(
             now,
             work,
@@ -117,11 +130,15 @@ impl<E: Engine> Turn<'_, E> {
         if !may_propose || rounds[0].0 > machine.applied().index || !reports.has_news(coordinator) {
             return Ok(false);
         }
-        let mut payloads = Vec::new();
-        while reports.has_news(coordinator) && payloads.len() < ROUND_ENTRIES_MAX {
-            payloads.extend(
-                machine.decide(now, reports, coordinator).map_err(state_error)?.map(Payload::Data),
-            );
+        let (mut payloads, mut bytes) = (Vec::new(), 0);
+        while reports.has_news(coordinator)
+            && payloads.len() < ROUND_ENTRIES_MAX
+            && bytes < ROUND_BYTES
+        {
+            if let Some(entry) = machine.decide(now, reports, coordinator).map_err(state_error)? {
+                bytes += entry.len();
+                payloads.push(Payload::Data(entry));
+            }
         }
         if !payloads.is_empty() {
             self.propose(now, payloads, None);
@@ -139,8 +156,8 @@ impl<E: Engine> Turn<'_, E> {
             for action in actions {
                 match action {
                     Action::Send(ticket, command) => steps.push((ticket, command)),
-                    Action::Answer((origin, _), answer) => self.answer(origin, answer),
-                    Action::Again((origin, deadline), command) => {
+                    Action::Answer(Client { origin, .. }, answer) => self.answer(origin, answer),
+                    Action::Again(Client { origin, deadline, .. }, command) => {
                         self.request_until(now, origin, command, deadline)
                     }
                 }
@@ -156,8 +173,8 @@ impl<E: Engine> Turn<'_, E> {
         for action in root.coordinator.take_actions(Duration::ZERO) {
             match action {
                 Action::Send(..) => {}
-                Action::Answer((origin, _), answer) => self.answer(origin, answer),
-                Action::Again((origin, deadline), command) => {
+                Action::Answer(Client { origin, .. }, answer) => self.answer(origin, answer),
+                Action::Again(Client { origin, deadline, .. }, command) => {
                     self.request_waits(origin, command, deadline)
                 }
             }

@@ -41,7 +41,8 @@ fn others(config: &Config) -> Vec<Url> {
 /// reachable member, because a single one may not have the latest member list. A founding member that is no longer in
 /// the list was removed, and must not return either.
 ///
-/// Caveat: If no member that has seen this one is running, the loss is not detected.
+/// If no member that has seen this one is running, it starts. These members refuse its connections later, because it has a
+/// new incarnation.
 pub(super) fn refuse_second_life(
     config: &Config,
     links: &Links,

@@ -1,0 +1,97 @@
+//! Divides the limits of one request among its ranges, before they work (T7).
+//!
+//! A request may return and write the same amount in a split keyspace as in a whole one. Take a limit of 90 MB for the response, and
+//! a deletion that returns its keys from three ranges:
+//!
+//! | ranges have | first attempt | second attempt |
+//! |---|---|---|
+//! | 10, 20 and 20 MB | each gets 30 MB, and commits its part | |
+//! | 10, 20 and 45 MB | the third range refuses | after a *trial*, they get 15, 25 and 50 MB |
+//! | 10, 45 and 45 MB | two ranges refuse | after a trial, the request fails, and all parts are empty |
+//!
+//! In a trial, a range evaluates its part, keeps nothing, and reports its [`Demand`].
+//!
+//! INVARIANT: A range commits a part only within its share. So no request is refused for its size after its decision.
+
+use prost::Message;
+
+use crate::error::Error;
+
+/// The amounts that a request can multiply, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(super) struct Demand {
+    /// The keys and values of the response.
+    #[prost(uint64, tag = "1")]
+    pub(super) returned_bytes: u64,
+    /// The values that puts with `ignore_value` write again.
+    #[prost(uint64, tag = "2")]
+    pub(super) kept_bytes: u64,
+}
+
+impl Demand {
+    pub(super) fn fits_into(self, share: Self) -> bool {
+        self.returned_bytes <= share.returned_bytes && self.kept_bytes <= share.kept_bytes
+    }
+}
+
+/// The limits of a request, minus the known demands of its ranges.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Shares {
+    /// What each range gets in addition to its demand.
+    spare: Demand,
+}
+
+impl Shares {
+    /// `demands` has an item for each range. Without a trial, all of them are 0.
+    ///
+    /// # Errors
+    /// Those of a keyspace with one range, if the demands exceed the limits.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(super) fn divide(
+        limits: Demand,
+        demands: impl ExactSizeIterator<Item = Demand>,
+    ) -> Result<Self, Error> {
+        let ranges = demands.len().max(1) as u64;
+        // broken GivesEachRangeWholeLimit: let ranges = 1;
+        let mut left = limits;
+        for Demand { returned_bytes, kept_bytes } in demands {
+            left.kept_bytes =
+                left.kept_bytes.checked_sub(kept_bytes).ok_or(Error::RequestTooLarge)?;
+            left.returned_bytes = left
+                .returned_bytes
+                .checked_sub(returned_bytes)
+                .ok_or(Error::WriteReturnsTooMuch)?;
+        }
+        let (returned_bytes, kept_bytes) = (left.returned_bytes / ranges, left.kept_bytes / ranges);
+        Ok(Self { spare: Demand { returned_bytes, kept_bytes } })
+    }
+
+    /// The share of a range with one of the demands that were divided.
+    pub(super) fn of(self, demand: Demand) -> Demand {
+        Demand {
+            returned_bytes: demand.returned_bytes + self.spare.returned_bytes,
+            kept_bytes: demand.kept_bytes + self.spare.kept_bytes,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shares(demands: [u64; 3]) -> Result<[u64; 3], Error> {
+        let demands = demands.map(|returned_bytes| Demand { returned_bytes, kept_bytes: 0 });
+        let shares =
+            Shares::divide(Demand { returned_bytes: 90, kept_bytes: 0 }, demands.into_iter())?;
+        Ok(demands.map(|demand| shares.of(demand).returned_bytes))
+    }
+
+    #[test]
+    fn the_shares_cover_the_demands_and_add_up_to_the_limit() {
+        assert_eq!(shares([0, 0, 0]), Ok([30, 30, 30]));
+        assert_eq!(shares([10, 20, 45]), Ok([15, 25, 50]));
+        assert_eq!(shares([0, 90, 0]), Ok([0, 90, 0]));
+        assert_eq!(shares([10, 45, 45]), Err(Error::WriteReturnsTooMuch));
+        assert_eq!(shares([u64::MAX; 3]), Err(Error::WriteReturnsTooMuch));
+    }
+}

@@ -1,0 +1,205 @@
+//! Keeps a replica that crashes its node from starting, so that the node can serve the other keyspaces.
+//!
+//! The driver counts the deaths that each range has caused, and passes them to the next process. After [`DEATHS_MAX`] of them, the
+//! replica is *isolated*:
+//!
+//! 1. The node does not start it. Its log and its state stay on the disk, so to its range it is like a node that is down.
+//! 2. The node reports it to the catalog. Then all nodes show the problem, and send it no clients. The planner leaves it where it is.
+//! 3. An administrator asks for a *retry*, which increases a counter in its placement. The node forgets the deaths, and starts it.
+//!
+//! A data replica cannot work without the root on its node, so it is isolated together with that root.
+//!
+//! INVARIANT: The node starts a replica for a retry only after the driver has stored the new counter. Otherwise a crash of that
+//! replica would let the next process see the same retry again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use multiraft::RangeId;
+use raft::LogIndex;
+
+/// A replica is isolated after its node has died this often because of it.
+pub const DEATHS_MAX: u32 = 2;
+
+/// A shorter replay is not taken for the cause of a kill. Most starts have one, and filling the memory of a node takes longer.
+const REPLAY_MIN: Duration = Duration::from_millis(200);
+
+/// What a node remembers about a range that has crashed it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Crashes {
+    /// The deaths since the last retry.
+    pub deaths: u32,
+    /// The value of [`placement::Replica::retries`] at that retry.
+    pub retries: u32,
+}
+
+/// Whether a replica may start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::core) enum Verdict {
+    Start,
+    /// Ask again after the next flush.
+    Wait,
+    Isolate,
+}
+
+/// The ranges that have crashed this node, and those that it replays.
+#[derive(Default)]
+pub(in crate::core) struct Isolation {
+    crashes: BTreeMap<RangeId, Crashes>,
+    /// Whether the driver has not stored `crashes` yet.
+    is_changed: bool,
+    /// The ranges with the verdict [`Verdict::Wait`], before and after the flush for which they wait.
+    waiting: BTreeSet<RangeId>,
+    released: BTreeSet<RangeId>,
+    /// The end of each log at the start, as long as the replica has not applied it.
+    replay_ends: BTreeMap<RangeId, LogIndex>,
+    /// Those of these ranges that are applying entries now, each with the first range of its keyspace, and since when.
+    replaying: BTreeMap<RangeId, (RangeId, Duration)>,
+}
+
+impl Isolation {
+    pub(in crate::core) fn new(
+        crashes: BTreeMap<RangeId, Crashes>,
+        replay_ends: BTreeMap<RangeId, LogIndex>,
+    ) -> Self {
+        Self { crashes, replay_ends, ..Self::default() }
+    }
+
+    pub(in crate::core) fn has_crashed(&self, range: RangeId) -> bool {
+        self.crashes.contains_key(&range)
+    }
+
+    /// Decides about a replica. `causes` are its range and its root, each with the retries in its placement.
+    pub(in crate::core) fn verdict(
+        &mut self,
+        range: RangeId,
+        causes: &[(RangeId, u32)],
+    ) -> Verdict {
+        let mut is_suspect = false;
+        for &(cause, retries) in causes {
+            // A replica that was isolated with its root also needs the counter. Otherwise this retry would erase its own first death.
+            if retries == 0 && !self.has_crashed(cause) {
+                continue;
+            }
+            let crashes = self.crashes.entry(cause).or_default();
+            // After a restart, the catalog replays earlier values of the counter.
+            if retries > crashes.retries {
+                *crashes = Crashes { deaths: 0, retries };
+                self.is_changed = true;
+            }
+            if crashes.deaths >= DEATHS_MAX {
+                return Verdict::Isolate;
+            }
+            is_suspect = true;
+        }
+        if is_suspect && self.is_changed {
+            self.waiting.insert(range);
+            return Verdict::Wait;
+        }
+        Verdict::Start
+    }
+
+    /// The replica has ended.
+    pub(in crate::core) fn forget(&mut self, range: RangeId) {
+        self.is_changed |= self.crashes.remove(&range).is_some();
+        self.replay_ends.remove(&range);
+        self.replaying.remove(&range);
+    }
+
+    /// Ends a turn. Returns what the driver must store before the next one.
+    pub(in crate::core) fn flush(&mut self) -> Option<BTreeMap<RangeId, Crashes>> {
+        self.released.append(&mut self.waiting);
+        std::mem::take(&mut self.is_changed).then(|| self.crashes.clone())
+    }
+
+    pub(in crate::core) fn has_released(&self) -> bool {
+        !self.released.is_empty()
+    }
+
+    /// The ranges that need a new verdict.
+    pub(in crate::core) fn take_released(&mut self) -> BTreeSet<RangeId> {
+        std::mem::take(&mut self.released)
+    }
+
+    /// Notes the progress of a replica whose keyspace has the `first` range. One that waits for a leader or for its root is not applying.
+    pub(in crate::core) fn observe(
+        &mut self,
+        now: Duration,
+        (range, first): (RangeId, RangeId),
+        applied: LogIndex,
+        is_applying: bool,
+    ) {
+        let Some(&end) = self.replay_ends.get(&range) else { return };
+        if applied >= end {
+            self.replay_ends.remove(&range);
+        }
+        if applied < end && is_applying {
+            self.replaying.entry(range).or_insert((first, now));
+        } else {
+            self.replaying.remove(&range);
+        }
+    }
+
+    /// The only range that is replaying its log, if it has done so for [`REPLAY_MIN`]. One transaction can have a part in several
+    /// ranges, so their root stands for them.
+    pub(in crate::core) fn replayed_alone(&self, now: Duration) -> Option<RangeId> {
+        let (&range, &(first, _)) = self.replaying.first_key_value()?;
+        let is_alone = self.replaying.values().all(|&(other, _)| other == first);
+        let is_long = self.replaying.values().any(|&(_, since)| now >= since + REPLAY_MIN);
+        (is_alone && is_long).then_some(if self.replaying.len() == 1 { range } else { first })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROOT: RangeId = RangeId(5);
+    const DATA: RangeId = RangeId(6);
+
+    fn after(deaths: u32, retries: u32) -> Isolation {
+        Isolation::new([(ROOT, Crashes { deaths, retries })].into(), BTreeMap::new())
+    }
+
+    #[test]
+    fn the_second_death_isolates_a_root_with_its_data_ranges() {
+        assert_eq!(after(1, 0).verdict(ROOT, &[(ROOT, 0)]), Verdict::Start);
+        assert_eq!(after(2, 0).verdict(ROOT, &[(ROOT, 0)]), Verdict::Isolate);
+        assert_eq!(after(2, 0).verdict(DATA, &[(DATA, 0), (ROOT, 0)]), Verdict::Isolate);
+        assert_eq!(after(2, 0).verdict(DATA, &[(DATA, 0)]), Verdict::Start);
+    }
+
+    #[test]
+    fn a_retry_is_stored_before_it_begins_and_counts_once() {
+        let mut isolation = after(2, 0);
+        assert_eq!(isolation.verdict(DATA, &[(DATA, 1), (ROOT, 1)]), Verdict::Wait);
+        assert_eq!(isolation.verdict(ROOT, &[(ROOT, 1)]), Verdict::Wait);
+        assert!(!isolation.has_released());
+        let retried = Crashes { deaths: 0, retries: 1 };
+        assert_eq!(isolation.flush(), Some([(ROOT, retried), (DATA, retried)].into()));
+        assert_eq!(isolation.take_released(), [ROOT, DATA].into());
+        assert_eq!(isolation.verdict(ROOT, &[(ROOT, 1)]), Verdict::Start);
+
+        for replayed in [0, 1] {
+            assert_eq!(after(2, 1).verdict(ROOT, &[(ROOT, replayed)]), Verdict::Isolate);
+        }
+    }
+
+    #[test]
+    fn only_a_long_replay_of_one_keyspace_is_a_suspect() {
+        let (other, start) = (RangeId(9), Duration::ZERO);
+        let ends = [ROOT, DATA, other].map(|range| (range, LogIndex(9)));
+        let mut isolation = Isolation::new(BTreeMap::new(), ends.into());
+        for ranges in [(ROOT, ROOT), (DATA, ROOT), (other, other)] {
+            isolation.observe(start, ranges, LogIndex(3), true);
+        }
+        assert_eq!(isolation.replayed_alone(REPLAY_MIN), None);
+        isolation.observe(start, (other, other), LogIndex(3), false);
+        assert_eq!(isolation.replayed_alone(REPLAY_MIN), Some(ROOT));
+        isolation.observe(start, (ROOT, ROOT), LogIndex(9), true);
+        assert_eq!(
+            [start, REPLAY_MIN].map(|now| isolation.replayed_alone(now)),
+            [None, Some(DATA)]
+        );
+    }
+}

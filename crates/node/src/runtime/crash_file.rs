@@ -1,0 +1,255 @@
+//! Remembers which ranges have crashed this node.
+//!
+//! The file `crashes` in the data directory is text:
+//!
+//! ```text
+//! crashed 7
+//! range 7 deaths 1 retries 0 replayed 0
+//! ```
+//!
+//! The first line says why the process has died, if it dies now. It has a fixed length, so that a thread can overwrite it without
+//! any memory. The next start adds it to the counts in the other lines.
+//!
+//! | first line | written | counts as a death |
+//! |---|---|---|
+//! | `crashed RANGE` | after a panic or a failed allocation, by the thread that has worked for the range | always |
+//! | `replays RANGE` | while this range alone applies the entries that its log had at the start | until a process gets past this replay |
+//! | blank | otherwise | never |
+//!
+//! An entry that needs too much memory gets each process killed during its replay. An operator rarely kills two in a row there.
+//!
+//! The file is never synced, because the operating system keeps the writes of a dead process. Errors do not stop the node, and
+//! lines that cannot be read are ignored: at worst, the node crashes twice more.
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use catalog::SYSTEM_RANGE;
+use multiraft::RangeId;
+
+use super::guard;
+use crate::core::{Blame, Crashes, DEATHS_MAX};
+
+const FILE: &str = "crashes";
+
+/// The length of the first line, with its end.
+const FIRST_LINE_BYTES: usize = 32;
+
+thread_local! {
+    /// The file of the node to which this thread belongs.
+    static OF_THREAD: OnceCell<Arc<CrashFile>> = const { OnceCell::new() };
+}
+
+/// Records that the calling thread has crashed, if it has worked for a range of a node. The handler for failed allocations calls
+/// this, so it allocates no memory.
+pub fn record_crash() {
+    let Some(range) = Blame::take().filter(|&range| range != SYSTEM_RANGE) else { return };
+    let _thread_may_be_ending = OF_THREAD.try_with(|file| {
+        file.get().inspect(|file| file.set_cause(Cause::Crashed(range)));
+    });
+}
+
+/// The first line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    Unknown,
+    Crashed(RangeId),
+    Replays(RangeId),
+}
+
+/// One of the other lines.
+#[derive(Clone, Copy, Debug, Default)]
+struct Counts {
+    crashes: Crashes,
+    /// How many of its deaths were kills during a replay.
+    replayed: u32,
+}
+
+/// The open file of a node.
+pub(crate) struct CrashFile {
+    file: File,
+    contents: Mutex<(Cause, BTreeMap<RangeId, Counts>)>,
+}
+
+impl CrashFile {
+    /// Counts the death of the last process.
+    pub(super) fn open(data_dir: &Path) -> io::Result<Self> {
+        let path = data_dir.join(FILE);
+        let file = File::options().write(true).create(true).truncate(false).open(&path)?;
+        let (cause, mut counts) = parse(&String::from_utf8_lossy(&std::fs::read(&path)?));
+        for (&range, Counts { crashes, replayed }) in &mut counts {
+            let is_blamed = [Cause::Crashed(range), Cause::Replays(range)].contains(&cause);
+            // The last process has run this replica, and has survived it.
+            if !is_blamed && crashes.deaths < DEATHS_MAX {
+                crashes.deaths = crashes.deaths.saturating_sub(std::mem::take(replayed));
+            }
+        }
+        if let Cause::Crashed(range) | Cause::Replays(range) = cause {
+            let Counts { crashes, replayed } = counts.entry(range).or_default();
+            crashes.deaths = crashes.deaths.saturating_add(1);
+            *replayed = replayed.saturating_add((cause == Cause::Replays(range)).into());
+            tracing::warn!(
+                range = range.0,
+                deaths = crashes.deaths,
+                "the last process has died while it worked for a range"
+            );
+        }
+        write_all(&file, Cause::Unknown, &counts);
+        Ok(Self { file, contents: Mutex::new((Cause::Unknown, counts)) })
+    }
+
+    /// From now on, [`record_crash`] on the calling thread writes to this file.
+    pub(crate) fn watch_this_thread(self: &Arc<Self>) {
+        OF_THREAD.with(|file| {
+            file.get_or_init(|| Arc::clone(self));
+        });
+    }
+
+    /// Runs `work` on a new thread whose crash is recorded.
+    pub(super) fn watch<T: Send>(
+        self: &Arc<Self>,
+        work: impl FnOnce() -> T + Send,
+    ) -> io::Result<T> {
+        let watched = || {
+            self.watch_this_thread();
+            guard::caught(work)
+        };
+        let result = std::thread::scope(|scope| scope.spawn(watched).join());
+        result
+            .expect("the panic was caught")
+            .map_err(|panic| io::Error::other(format!("panic: {panic}")))
+    }
+
+    pub(super) fn crashes(&self) -> BTreeMap<RangeId, Crashes> {
+        self.lock().1.iter().map(|(&range, counts)| (range, counts.crashes)).collect()
+    }
+
+    /// Stores the counts after a retry, or after the end of a replica.
+    pub(super) fn store(&self, crashes: BTreeMap<RangeId, Crashes>) {
+        let (cause, counts) = &mut *self.lock();
+        let updated = crashes.into_iter().map(|(range, crashes)| {
+            let unchanged = counts.get(&range).filter(|old| old.crashes == crashes);
+            (range, unchanged.copied().unwrap_or(Counts { crashes, replayed: 0 }))
+        });
+        *counts = updated.collect();
+        write_all(&self.file, *cause, counts);
+    }
+
+    /// Notes the range that alone replays its log, if there is one.
+    pub(super) fn set_replayed(&self, replayed: Option<RangeId>) {
+        self.set_cause(replayed.map_or(Cause::Unknown, Cause::Replays));
+    }
+
+    /// The first crash remains, because others may follow from it.
+    fn set_cause(&self, cause: Cause) {
+        let current = &mut self.lock().0;
+        if *current != cause && !matches!(current, Cause::Crashed(_)) {
+            *current = cause;
+            let _best_effort = self.file.write_all_at(&first_line(cause), 0);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, (Cause, BTreeMap<RangeId, Counts>)> {
+        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn first_line(cause: Cause) -> [u8; FIRST_LINE_BYTES] {
+    let mut line = [b' '; FIRST_LINE_BYTES];
+    let _always_fits = match cause {
+        Cause::Unknown => Ok(()),
+        Cause::Crashed(range) => write!(&mut line[..], "crashed {}", range.0),
+        Cause::Replays(range) => write!(&mut line[..], "replays {}", range.0),
+    };
+    line[FIRST_LINE_BYTES - 1] = b'\n';
+    line
+}
+
+fn write_all(file: &File, cause: Cause, counts: &BTreeMap<RangeId, Counts>) {
+    let mut text = first_line(cause).to_vec();
+    for (range, Counts { crashes: Crashes { deaths, retries }, replayed }) in counts {
+        let line =
+            format!("range {} deaths {deaths} retries {retries} replayed {replayed}\n", range.0);
+        text.extend(line.bytes());
+    }
+    if let Err(error) = file.write_all_at(&text, 0).and_then(|()| file.set_len(text.len() as u64)) {
+        tracing::warn!(%error, "cannot store which ranges have crashed this node");
+    }
+}
+
+fn parse(text: &str) -> (Cause, BTreeMap<RangeId, Counts>) {
+    let (mut cause, mut counts) = (Cause::Unknown, BTreeMap::new());
+    let mut parse_line = |line: &str| {
+        match line.split_whitespace().collect::<Vec<_>>()[..] {
+            ["crashed", range] => cause = Cause::Crashed(RangeId(range.parse().ok()?)),
+            ["replays", range] => cause = Cause::Replays(RangeId(range.parse().ok()?)),
+            ["range", range, "deaths", deaths, "retries", retries, "replayed", replayed] => {
+                let crashes =
+                    Crashes { deaths: deaths.parse().ok()?, retries: retries.parse().ok()? };
+                let replayed = replayed.parse().ok()?;
+                counts.insert(RangeId(range.parse().ok()?), Counts { crashes, replayed });
+            }
+            _ => {}
+        }
+        Some(())
+    };
+    for line in text.lines() {
+        let _is_ignored_if_invalid = parse_line(line);
+    }
+    (cause, counts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RANGE: RangeId = RangeId(7);
+
+    /// Runs `life` as a process. Returns the deaths that the next one would count.
+    fn deaths_after(directory: &Path, life: impl FnOnce(&CrashFile) + Send) -> u32 {
+        let file = Arc::new(CrashFile::open(directory).unwrap());
+        drop(file.watch(|| life(&file)));
+        let copy = tempfile::tempdir().unwrap();
+        std::fs::copy(directory.join(FILE), copy.path().join(FILE)).unwrap();
+        CrashFile::open(copy.path()).unwrap().crashes().values().map(|one| one.deaths).sum()
+    }
+
+    fn panic_in(range: RangeId) {
+        let _blame = Blame::on(range);
+        panic!("as ordered");
+    }
+
+    #[test]
+    fn only_a_panic_in_the_work_for_a_keyspace_counts() {
+        let directory = tempfile::tempdir().unwrap();
+        let after_work = |_: &CrashFile| {
+            drop(Blame::on(RANGE));
+            panic!("as ordered");
+        };
+        assert_eq!(deaths_after(directory.path(), after_work), 0);
+        assert_eq!(deaths_after(directory.path(), |_| panic_in(SYSTEM_RANGE)), 0);
+        assert_eq!(deaths_after(directory.path(), |_| panic_in(RANGE)), 1);
+        assert_eq!(deaths_after(directory.path(), |_| {}), 1);
+        assert_eq!(deaths_after(directory.path(), |_| panic_in(RANGE)), 2);
+        let retry =
+            |file: &CrashFile| file.store([(RANGE, Crashes { deaths: 0, retries: 1 })].into());
+        assert_eq!(deaths_after(directory.path(), retry), 0);
+    }
+
+    #[test]
+    fn kills_during_a_replay_add_up_only_in_a_row() {
+        let directory = tempfile::tempdir().unwrap();
+        let killed = |during_replay: bool| {
+            deaths_after(directory.path(), move |file| {
+                file.set_replayed(Some(RANGE));
+                file.set_replayed(during_replay.then_some(RANGE));
+            })
+        };
+        assert_eq!([false, true, false, true, true, false].map(killed), [0, 1, 0, 1, 2, 2]);
+    }
+}

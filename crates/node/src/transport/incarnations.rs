@@ -1,0 +1,123 @@
+//! Detects a member that returns with a new data directory.
+//!
+//! The ids of the founding members follow from `--initial-cluster`. So members that have lost their disks found the cluster
+//! again, with the same ids, if no other member runs to stop them. They have forgotten their votes, and their new log has other
+//! entries at the same indexes and terms, so Raft cannot tell it from the old one.
+//!
+//! Therefore each data directory has a random number, its *incarnation*, and both sides of a connection present theirs. A node
+//! stores the first one that it sees of each member, and refuses all others.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::{fs, str};
+
+use crate::NodeId;
+
+/// The file in the data directory. Each line has the id of a member and its incarnation, in hexadecimal.
+const FILE: &str = "incarnations";
+
+/// The incarnations of this node, and of each member that it has met.
+#[derive(Debug)]
+pub(crate) struct Incarnations {
+    path: PathBuf,
+    own: u64,
+    known: Mutex<BTreeMap<NodeId, u64>>,
+}
+
+impl Incarnations {
+    /// Reads the file. If it has no line for `node`, the incarnation of this directory becomes `random`.
+    pub(crate) fn open(data_dir: &Path, node: NodeId, random: u64) -> io::Result<Self> {
+        let path = data_dir.join(FILE);
+        let mut known = match fs::read(&path) {
+            Ok(bytes) => parse(&bytes).ok_or_else(|| {
+                let advice = "remove this member from the cluster, and add a new one";
+                io::Error::other(format!("{} is damaged: {advice}", path.display()))
+            })?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
+            Err(error) => return Err(error),
+        };
+        let is_new = !known.contains_key(&node);
+        let own = *known.entry(node).or_insert(random);
+        if is_new {
+            save(&path, &known)?;
+        }
+        Ok(Self { path, own, known: Mutex::new(known) })
+    }
+
+    pub(crate) fn own(&self) -> u64 {
+        self.own
+    }
+
+    /// Compares the incarnation of a peer with the stored one. Stores it if there is none, and if the peer `is_member`, so
+    /// that strangers cannot fill the file. That blocks for a sync.
+    ///
+    /// # Errors
+    /// The reason for refusing the peer.
+    pub(crate) fn admit(
+        &self,
+        peer: NodeId,
+        incarnation: u64,
+        is_member: bool,
+    ) -> Result<(), String> {
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        match known.get(&peer) {
+            Some(&first) if first != incarnation => Err(format!(
+                "member {:x} has lost its data directory, and has started with a new one. Remove it from the cluster, and add \
+                 a new member. If most members have lost theirs, stop them, and start one that still has its data with \
+                 --force-new-cluster",
+                peer.0
+            )),
+            None if is_member => {
+                known.insert(peer, incarnation);
+                // A node with a full disk still needs its peers. The next call that succeeds stores this line, too.
+                if let Err(error) = save(&self.path, &known) {
+                    tracing::warn!(%error, path = %self.path.display(), "cannot store the incarnation of a peer");
+                }
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn parse(bytes: &[u8]) -> Option<BTreeMap<NodeId, u64>> {
+    let number = |text| u64::from_str_radix(text, 16).ok();
+    let pairs = str::from_utf8(bytes).ok()?.lines().map(|line| {
+        let (member, incarnation) = line.split_once(' ')?;
+        Some((NodeId(number(member)?), number(incarnation)?))
+    });
+    pairs.collect()
+}
+
+/// Replaces the file atomically.
+fn save(path: &Path, known: &BTreeMap<NodeId, u64>) -> io::Result<()> {
+    let unfinished = path.with_extension("new");
+    let mut file = io::BufWriter::new(fs::File::create(&unfinished)?);
+    for (member, incarnation) in known {
+        writeln!(file, "{:016x} {incarnation:016x}", member.0)?;
+    }
+    file.into_inner()?.sync_all()?;
+    fs::rename(&unfinished, path)?;
+    path.parent().map_or(Ok(()), |directory| fs::File::open(directory)?.sync_all())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_incarnation_of_a_member_survives_a_restart() {
+        let directory = tempfile::tempdir().unwrap();
+        let first = Incarnations::open(directory.path(), NodeId(1), 11).unwrap();
+        first.admit(NodeId(2), 22, true).unwrap();
+        first.admit(NodeId(3), 33, false).unwrap();
+
+        let second = Incarnations::open(directory.path(), NodeId(1), 12).unwrap();
+        assert_eq!(second.own(), 11);
+        second.admit(NodeId(2), 22, true).unwrap();
+        assert!(second.admit(NodeId(2), 23, false).is_err());
+        second.admit(NodeId(3), 34, true).unwrap();
+    }
+}
