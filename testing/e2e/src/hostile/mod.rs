@@ -6,12 +6,13 @@
 //! 1. no node stops;
 //! 2. each call of a second tenant and of the administrator succeeds within [`CALL_TIMEOUT`] (`bystanders`);
 //! 3. the keyspace stays within its quota;
-//! 4. all nodes start again after they were killed, and then serve the hostile tenant's keyspace.
+//! 4. all nodes start again after they were killed, and then serve reads and writes of the hostile tenant's keyspace.
 //!
 //! The tenant connects either to nodes with a replica, or only to nodes without one. The second tenant then shares their
 //! connections to the replica.
 
 mod bystanders;
+mod factors;
 mod plan;
 mod requests;
 mod tenant;
@@ -21,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use net::tls::Connector;
-use proto::{etcdserverpb as pb, method};
+use proto::{etcdserverpb as pb, method, quoratepb};
 use tokio::runtime::Runtime;
 
 use crate::certificates::Files;
@@ -31,6 +32,7 @@ use crate::server::wait_for;
 use crate::shell::{self, TIMEOUT};
 use crate::tools::quorate;
 use bystanders::Bystanders;
+pub use factors::{FACTORS, Factor};
 pub use plan::{Action, Call, Data, Leases, Plan, Watches};
 use tenant::Tenant;
 
@@ -50,6 +52,8 @@ const PASSWORD: &str = "secret";
 struct Nodes {
     urls: Vec<String>,
     tls: Arc<Connector>,
+    /// That of the first node.
+    peer_port: u16,
 }
 
 impl Nodes {
@@ -96,8 +100,6 @@ pub struct Testbed {
     nodes: Nodes,
     rounds: usize,
     is_forwarded: bool,
-    /// Whether the keyspaces of the following rounds have many ranges.
-    pub is_split: bool,
 }
 
 impl Testbed {
@@ -118,11 +120,11 @@ impl Testbed {
         })?;
 
         let urls = cluster.servers.iter().map(|server| server.settings.client_url()).collect();
-        let nodes = Nodes { urls, tls: Arc::new(Connector::new(&files.client(None))?) };
+        let peer_port = cluster.servers[0].settings.peer_port;
+        let nodes = Nodes { urls, tls: Arc::new(Connector::new(&files.client(None))?), peer_port };
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        let testbed =
-            Self { runtime, cluster, files, nodes, rounds: 0, is_forwarded, is_split: false };
+        let testbed = Self { runtime, cluster, files, nodes, rounds: 0, is_forwarded };
         let add = format!("user add root:{PASSWORD}");
         for line in [&add, "user grant-role root root", "auth enable"] {
             testbed.administer(line, false)?;
@@ -152,9 +154,10 @@ impl Testbed {
     pub fn run(&mut self, plan: &Plan) -> Result<()> {
         self.rounds += 1;
         let (name, began) = (format!("hostile-{}", self.rounds), Instant::now());
-        let split =
-            self.is_split.then(|| format!(" --split-at={}", plan.data.boundaries().join(",")));
-        self.create(&name, &split.unwrap_or_default())?;
+        // One argument of a program may have only 128 KiB.
+        let boundaries = plan.data.boundaries();
+        let split = boundaries.chunks(100).map(|part| format!(" --split-at={}", part.join(",")));
+        self.create(&name, &split.collect::<String>())?;
         let bystanders = self.runtime.block_on(Bystanders::start(&self.nodes))?;
         let attacked = self.attack(&name, plan);
         if !plan.is_killed_early {
@@ -179,6 +182,7 @@ impl Testbed {
         let urls = self.nodes.urls[self.is_forwarded.into()..].to_vec();
         let nodes = Nodes { urls, ..self.nodes.clone() };
         let tenant = self.runtime.block_on(Tenant::new(&nodes, name, plan.data))?;
+        self.runtime.block_on(self.queue_resizes(name, plan))?;
         let mut quota_bytes = QUOTA_BYTES;
         if plan.is_near_quota {
             // Long keys need more space in the files than in memory, so a checkpoint would enlarge the keyspace without a write.
@@ -186,15 +190,67 @@ impl Testbed {
             quota_bytes = self.size_bytes(name)? + 20_000;
             self.administer(&format!("keyspace update {name} --quota={quota_bytes}"), true)?;
         }
+        self.administer(&format!("keyspace update {name} --rate-limit={}", plan.rate_limit), true)?;
         let outcomes = self.runtime.block_on(tenant.attack(plan))?;
         self.cluster.check_alive()?;
+        self.administer(&format!("keyspace update {name} --rate-limit=0"), true)?;
         // A deletion needs space for its history until it is compacted.
         if !plan.actions.iter().any(|action| action.call.deletes()) {
             let size_bytes = self.size_bytes(name)?;
             let bytes_max = quota_bytes + quota_bytes / 4 + (4 << 20);
             ensure!(size_bytes <= bytes_max, "{size_bytes} bytes in a quota of {quota_bytes}");
         }
+        if plan.is_restored {
+            let file = self.cluster.file(&format!("{name}.db")).display().to_string();
+            self.administer(&format!("snapshot save {file} --keyspace={name}"), true)?;
+            self.administer(&format!("keyspace restore of-{name} {file}"), true)?;
+            self.administer(&format!("keyspace delete of-{name} --yes"), true)?;
+            std::fs::remove_file(file)?;
+        }
         Ok(outcomes)
+    }
+
+    /// Asks for the rules, splits and merges of a plan, which then run during the attack. The cluster may refuse any of them.
+    async fn queue_resizes(&self, name: &str, plan: &Plan) -> Result<()> {
+        let token = self.nodes.login("default", "root").await?;
+        let client = self.nodes.connect(0, "default")?.with_token(Some(&token));
+        let with_rules = |number| quoratepb::PrefixRules {
+            prefix: format!("p{number:0510}").into(),
+            rules: Some(quoratepb::Rules::default()),
+        };
+        if plan.prefixes > 0 {
+            let prefix_rules = (0..plan.prefixes).map(with_rules).collect();
+            let update = quoratepb::KeyspaceUpdateRequest {
+                name: name.into(),
+                prefix_rules,
+                ..Default::default()
+            };
+            client.call::<_, ()>(method::keyspaces::UPDATE, &update).await?;
+        }
+        let split_at = (0..plan.resizes)
+            .map(|n| plan.data.prefix((n + 1) * plan.data.keys / (plan.resizes + 1)));
+        let splits = split_at.map(|key| (method::keyspaces::RANGE_SPLIT, key));
+        let merges = plan.data.boundaries().into_iter().take(plan.resizes);
+        for (method, key) in splits.chain(merges.map(|key| (method::keyspaces::RANGE_MERGE, key))) {
+            let request = quoratepb::BoundaryRequest { name: name.into(), key: key.into() };
+            let _may_be_refused = client.call::<_, ()>(method, &request).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until the keyspace has decided a write. It may refuse it for its quota.
+    fn write(&self, name: &str) -> Result<()> {
+        self.runtime.block_on(async {
+            let token = self.nodes.login(name, "root").await?;
+            let put = async |node| {
+                let client = self.nodes.connect(node, name)?.with_token(Some(&token));
+                match client.call(method::kv::PUT, &requests::put("x", "")).await {
+                    Err(error) if error.message.contains("space exceeded") => Ok(()),
+                    result => Ok(result?),
+                }
+            };
+            repeat(TIMEOUT, put).await.context("a write to the keyspace")
+        })
     }
 
     /// The largest size that a replica reports.
@@ -222,6 +278,7 @@ impl Testbed {
     fn restart(&mut self, name: &str) -> Result<()> {
         self.cluster.servers.iter_mut().try_for_each(|server| server.kill())?;
         self.cluster.servers.iter_mut().try_for_each(|server| server.restart())?;
+        self.write(name)?;
         self.size_bytes(name).map(|_| self.wait_for_background_work())
     }
 

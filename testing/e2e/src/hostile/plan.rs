@@ -1,7 +1,8 @@
-//! What the hostile tenant does in one round. All numbers come from short lists of extremes, so that they often coincide.
+//! What the hostile tenant does in one round. A plan is small, except for its [factors](super::factors).
 
 use std::time::Duration;
 
+use super::factors::{FACTORS, Factor};
 use crate::random::Rng;
 
 /// Almost the largest request.
@@ -10,13 +11,29 @@ pub(super) const LARGE_BYTES: usize = 1_400_000;
 /// More keys would only take longer to write.
 const KEYS_MAX: usize = 300_000;
 
+/// What each key counts in addition to its length.
+const KEY_OVERHEAD_BYTES: usize = 100;
+
+/// Almost the largest response of the nodes.
+const RESPONSE_BYTES: usize = 90_000_000;
+
 /// One round.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Plan {
+    /// The names of its factors.
+    pub factors: Vec<&'static str>,
     /// The keys that the tenant writes first.
     pub data: Data,
     /// Whether the administrator then lowers the quota, so that only 20 kB are left.
     pub is_near_quota: bool,
+    /// The rate limit that it then sets, or 0.
+    pub rate_limit: u32,
+    /// The number of prefixes with rules of their own.
+    pub prefixes: usize,
+    /// The number of splits that it queues before the attack. It then asks for as many merges.
+    pub resizes: usize,
+    /// Whether it restores a snapshot of the keyspace after the attack.
+    pub is_restored: bool,
     /// The watches that the tenant creates next.
     pub watches: Watches,
     /// What it does then, in this order.
@@ -38,6 +55,10 @@ pub struct Data {
     pub has_zeros: bool,
     /// The leases of the keys.
     pub leases: Leases,
+    /// The number of ranges over which the keys are spread. With 0, the keyspace is not split.
+    pub ranges: usize,
+    /// The length of their boundaries; at least 5 is used.
+    pub boundary_bytes: usize,
 }
 
 /// How keys are attached to leases.
@@ -48,8 +69,8 @@ pub enum Leases {
     None,
     /// All have the same.
     One,
-    /// Neighbours have different ones, out of some hundreds.
-    Many,
+    /// Neighbours have different ones, out of this number.
+    Many(i64),
 }
 
 /// Watches of all keys, on each node.
@@ -116,6 +137,10 @@ pub enum Call {
         /// Whether it also puts a key.
         writes: bool,
     },
+    /// Reads only the keys in each operation, and puts a key.
+    ListKeys,
+    /// Gives another lease one more key in each operation.
+    Attach,
     /// Reads the large value in each operation, and puts a key.
     ReadLarge,
     /// Streams all keys, and does not read the response.
@@ -138,6 +163,14 @@ pub enum Call {
     Compact,
     /// Opens a connection of its own, reads a key, and stays idle.
     Connect,
+    /// Opens a connection to a peer port, and sends nothing.
+    ConnectAsPeer,
+    /// Logs in, and uses the token once.
+    Tokens,
+    /// Moves the leader to another node.
+    MoveLeader,
+    /// Activates an alarm for a member that does not exist.
+    Alarms,
 }
 
 impl Call {
@@ -154,32 +187,7 @@ impl Action {
         Self { call, calls: 1, operations: 1, is_nested: false, is_root: true, patience }
     }
 
-    fn draw(rng: &mut Rng) -> Self {
-        let flag = rng.one_in(2);
-        let call = rng.choose(&[
-            Call::DeleteAll { prev_kv: false },
-            Call::DeleteAll { prev_kv: flag },
-            Call::DeleteSome,
-            Call::Revoke,
-            Call::PutLarge,
-            Call::PutLarge,
-            Call::KeepLarge,
-            Call::KeepLarge,
-            Call::KeepValues,
-            Call::Compare { writes: flag },
-            Call::List { writes: flag },
-            Call::ReadLarge,
-            Call::Stream,
-            Call::Leases,
-            Call::Roles,
-            Call::Logins,
-            Call::KeepAlives,
-            Call::Locks,
-            Call::Snapshot,
-            Call::Hash,
-            Call::Compact,
-            Call::Connect,
-        ]);
+    pub(super) fn draw(rng: &mut Rng, call: Call) -> Self {
         Self {
             call,
             calls: rng.choose(&[1, 16, 300, 3_000]),
@@ -191,40 +199,60 @@ impl Action {
     }
 }
 
-impl Plan {
-    /// The plan of a seed, whose keys and values have at most `data_bytes` together.
-    #[must_use]
-    pub fn draw(seed: u64, data_bytes: usize) -> Self {
-        let rng = &mut Rng::new(seed, 0);
-        let (key_bytes, value_bytes) = rng.choose(&[
-            (LARGE_BYTES, 0),
-            (LARGE_BYTES, 0),
-            (16, LARGE_BYTES),
-            (30_000, 30_000),
-            (100, 0),
-            (16, 1_000),
-        ]);
-        let keys = (data_bytes / (key_bytes + value_bytes)).min(KEYS_MAX) / rng.choose(&[1, 1, 50]);
-        let leases = rng.choose(&[Leases::None, Leases::None, Leases::One, Leases::Many]);
-        let data = Data { keys, key_bytes, value_bytes, has_zeros: rng.one_in(2), leases };
-        let watches = Watches {
-            count: rng.choose(&[0, 0, 10, 1_500, 1_500, 20_000]),
+impl Watches {
+    pub(super) fn draw(rng: &mut Rng) -> Self {
+        Self {
+            count: rng.choose(&[10, 1_500, 1_500, 20_000]),
             streams: rng.choose(&[1, 1, 1_500]),
             are_distinct: !rng.one_in(4),
             prev_kv: rng.one_in(2),
             fragment: rng.one_in(3),
             from_start: rng.one_in(4),
             are_read: rng.one_in(2),
-        };
-        let mut actions: Vec<_> = (0..4).map(|_| Action::draw(rng)).collect();
-        // The other calls need the keys.
-        actions.sort_by_key(|action| (action.call == Call::Compact, action.call.deletes()));
-        Self {
-            data,
-            is_near_quota: rng.one_in(3),
-            watches,
-            actions,
-            is_killed_early: rng.one_in(3),
         }
+    }
+}
+
+impl Plan {
+    /// The plan of a seed, with three to five factors. Those with the names in `given` are among them. Its keys and values have at
+    /// most `data_bytes` together.
+    ///
+    /// # Panics
+    /// If no factor has one of the names.
+    #[must_use]
+    pub fn draw(seed: u64, given: &[&str], data_bytes: usize) -> Self {
+        let rng = &mut Rng::new(seed, 0);
+        let mut names = given.to_vec();
+        let count = rng.choose(&[3, 4, 5]);
+        while names.len() < count {
+            let Factor { name, .. } = rng.choose(FACTORS);
+            names.extend((!names.contains(&name)).then_some(name));
+        }
+
+        let data = Data { keys: 1_000, key_bytes: 16, has_zeros: rng.one_in(2), ..Data::default() };
+        let mut plan = Self { data, is_killed_early: rng.one_in(3), ..Self::default() };
+        for factor in FACTORS.iter().filter(|factor| names.contains(&factor.name)) {
+            (factor.raise)(&mut plan, rng);
+            plan.factors.push(factor.name);
+        }
+        assert_eq!(plan.factors.len(), names.len(), "an unknown factor is among {given:?}");
+        if plan.actions.is_empty() {
+            plan.actions.push(Action::draw(rng, Call::List { writes: true }));
+        }
+
+        let Data { keys, key_bytes, value_bytes, .. } = &mut plan.data;
+        *keys = (*keys)
+            .min(data_bytes / (*key_bytes + *value_bytes + KEY_OVERHEAD_BYTES))
+            .min(KEYS_MAX);
+        // The worst request stays just below the limit in each range.
+        let Data { keys, key_bytes, ranges, .. } = plan.data;
+        let range_bytes = keys.div_ceil(ranges.max(1)).max(1) * (key_bytes + KEY_OVERHEAD_BYTES);
+        for action in plan.actions.iter_mut().filter(|action| action.call == Call::ListKeys) {
+            action.operations = action.operations.min(RESPONSE_BYTES / range_bytes).max(1);
+        }
+        // The other calls need the keys, and an alarm refuses writes.
+        let order = |call: Call| (call == Call::Alarms, call == Call::Compact, call.deletes());
+        plan.actions.sort_by_key(|action| order(action.call));
+        plan
     }
 }

@@ -16,7 +16,6 @@ pub(super) const LEASED_KEY: &str = "leased";
 
 /// The lease of [`LEASED_KEY`]. The leases of the data follow.
 pub(super) const LEASE: i64 = 1;
-const MANY_LEASES: i64 = 300;
 
 /// With this many operations in each list, inner transactions hold the most.
 const OPERATIONS_PER_LIST: usize = 64;
@@ -35,23 +34,27 @@ impl Data {
         match self.leases {
             Leases::None => 0,
             Leases::One => 1,
-            Leases::Many => MANY_LEASES,
+            Leases::Many(count) => count,
         }
     }
 
-    /// Keys that divide the data into up to 16 ranges, and give the other keys their own ranges.
+    /// The keys that divide the data into its ranges, and give the other keys their own ones.
     pub(super) fn boundaries(&self) -> Vec<String> {
-        let of_data = (0..self.keys).step_by(self.keys.div_ceil(16).max(1)).map(Self::prefix);
-        of_data.chain([LARGE_KEY, LEASED_KEY].map(String::from)).collect()
+        // The padding sorts before the keys of its range.
+        let padding = "-".repeat(self.boundary_bytes.saturating_sub(5));
+        let of_data = (0..self.ranges).map(|range| format!("{FIRST}{range:04}{padding}"));
+        let others = [LARGE_KEY, LEASED_KEY].map(String::from);
+        of_data.chain(others.into_iter().filter(|_| self.ranges > 0)).collect()
     }
 
     /// A short key that sorts before key `number` and after the earlier ones.
-    fn prefix(number: usize) -> String {
-        format!("{FIRST}{number:09}")
+    pub(super) fn prefix(&self, number: usize) -> String {
+        let range = (number * self.ranges / self.keys.max(1)).min(self.ranges);
+        format!("{FIRST}{range:04}.{number:09}")
     }
 
     fn key(&self, number: usize) -> Bytes {
-        let prefix = Self::prefix(number);
+        let prefix = self.prefix(number);
         let rest = filler(self.key_bytes.max(16) - prefix.len(), self.has_zeros, number);
         [prefix.as_bytes(), &rest].concat().into()
     }
@@ -86,7 +89,7 @@ pub(super) fn unary(action: &Action, data: &Data, number: usize) -> Option<(&'st
         let request = pb::DeleteRangeRequest { key: key.into(), range_end: end.into(), prev_kv };
         (method::kv::DELETE_RANGE, request.encode_to_vec())
     };
-    let share = |number| Data::prefix(number * data.keys.div_ceil(action.calls));
+    let share = |number| data.prefix(number * data.keys.div_ceil(action.calls));
     let (method, request) = match action.call {
         Call::DeleteAll { prev_kv } => delete(FIRST.into(), "e".into(), prev_kv),
         Call::DeleteSome => delete(share(number), share(number + 1), false),
@@ -129,6 +132,13 @@ fn transaction(action: &Action, data: &Data) -> Option<pb::TxnRequest> {
             let sort_target =
                 if action.is_root { pb::range_request::SortTarget::Value.into() } else { 0 };
             (vec![Op::RequestRange(pb::RangeRequest { sort_target, ..list() }); count], writes)
+        }
+        Call::ListKeys => {
+            (vec![Op::RequestRange(pb::RangeRequest { keys_only: true, ..list() }); count], true)
+        }
+        Call::Attach => {
+            let attach = |n| pb::PutRequest { lease: LEASE + 1 + n, ..put(format!("x{n}"), "") };
+            ((0..data.lease_count()).take(count).map(attach).map(Op::RequestPut).collect(), false)
         }
         Call::ReadLarge => (vec![Op::RequestRange(get(LARGE_KEY)); count], true),
         _ => return None,

@@ -23,6 +23,7 @@ const USER: &str = "user";
 
 /// The number of transactions that write the data at the same time.
 const WRITERS: usize = 4;
+const GRANTS_AT_ONCE: i64 = 64;
 
 /// The time for which the tenant waits for its watches, or keeps a stream open without reading it.
 const STREAM_TIME: Duration = Duration::from_secs(5);
@@ -46,18 +47,7 @@ impl Tenant {
         let mut tenant =
             Self { nodes: nodes.clone(), name: name.into(), data, root, user: String::new() };
         let clients = tenant.connect(true)?;
-        // An attempt with an unknown outcome may have created it already.
-        let must = async |method, request: Vec<u8>| {
-            let request = Bytes::from(request);
-            let attempt = async |node: usize| match clients[node % clients.len()]
-                .raw(method, request.clone())
-                .await
-            {
-                Err(error) if !error.message.contains("already exists") => Err(error.into()),
-                _ => Ok(()),
-            };
-            repeat(TIMEOUT, attempt).await.context(method)
-        };
+        let must = async |method, request| create(&clients, method, request).await;
         let add = pb::AuthUserAddRequest {
             name: USER.into(),
             password: PASSWORD.into(),
@@ -67,10 +57,12 @@ impl Tenant {
         for (method, request) in role(USER, &[("\x01".into(), END.into())]) {
             must(method, request).await?;
         }
-        for id in LEASE..=LEASE + data.lease_count() {
-            must(method::lease::GRANT, pb::LeaseGrantRequest { ttl: 3_600, id }.encode_to_vec())
-                .await?;
+        let mut grants = JoinSet::new();
+        for first in LEASE..LEASE + GRANTS_AT_ONCE {
+            let ids = (first..=LEASE + data.lease_count()).step_by(GRANTS_AT_ONCE as usize);
+            grants.spawn(grant(clients.clone(), ids.collect()));
         }
+        grants.join_all().await.into_iter().collect::<Result<()>>()?;
         let large = requests::put(requests::LARGE_KEY, requests::filler(LARGE_BYTES, false, 0));
         for put in
             [large, pb::PutRequest { lease: LEASE, ..requests::put(requests::LEASED_KEY, "") }]
@@ -119,8 +111,14 @@ impl Tenant {
                 };
                 let roots = Arc::clone(&roots);
                 let (action, unary) = (*action, last.clone().flatten());
+                let peer_port = self.nodes.peer_port;
                 calls.spawn(async move {
                     match unary {
+                        None if action.call == Call::ConnectAsPeer => {
+                            let _held =
+                                tokio::net::TcpStream::connect(("127.0.0.1", peer_port)).await;
+                            std::future::pending().await
+                        }
                         Some((method, request)) => client.raw(method, request).await.map(drop),
                         None => {
                             several(&client, &roots[number % roots.len()], action, number).await
@@ -137,6 +135,29 @@ impl Tenant {
         }
         Ok(format!("{outcomes:?}"))
     }
+}
+
+/// Repeats a call until it succeeds. An attempt with an unknown outcome may have created its object already.
+async fn create(clients: &[Client], method: &'static str, request: Vec<u8>) -> Result<()> {
+    let request = Bytes::from(request);
+    let attempt = |node: usize| {
+        let (client, request) = (clients[node % clients.len()].clone(), request.clone());
+        async move {
+            match client.raw(method, request).await {
+                Err(error) if !error.message.contains("already exists") => Err(error.into()),
+                _ => Ok(()),
+            }
+        }
+    };
+    repeat(TIMEOUT, attempt).await.context(method)
+}
+
+async fn grant(clients: Vec<Client>, ids: Vec<i64>) -> Result<()> {
+    for id in ids {
+        let request = pb::LeaseGrantRequest { ttl: 3_600, id };
+        create(&clients, method::lease::GRANT, request.encode_to_vec()).await?;
+    }
+    Ok(())
 }
 
 async fn write(clients: Vec<Client>, data: Data) -> Result<()> {
@@ -245,7 +266,10 @@ async fn several(
                     .take(if action.is_nested { 1 } else { 100 })
                     .map(|n| (key(n), key(n + 1)))
                     .collect();
-                for (method, request) in role(&format!("role {number} {n}"), &spans) {
+                for (method, request) in role(
+                    &format!("role {number} {n}{}", &padding[..padding.len().min(4_000)]),
+                    &spans,
+                ) {
                     send(root, method, request).await?;
                 }
             }
@@ -268,6 +292,9 @@ async fn several(
             send(client, method::kv::RANGE, requests::get("none").encode_to_vec()).await?;
             return std::future::pending().await;
         }
+        Call::Tokens | Call::MoveLeader | Call::Alarms => {
+            return administer(root, action.call, number).await;
+        }
         Call::Compact => {
             let found: pb::RangeResponse =
                 root.call(method::kv::RANGE, &requests::get("none")).await?;
@@ -279,4 +306,28 @@ async fn several(
     };
     tokio::time::sleep(STREAM_TIME).await;
     Ok(())
+}
+
+/// Executes call `number` of an action that concerns no keys.
+async fn administer(root: &Client, call: Call, number: usize) -> Result<(), RpcError> {
+    match call {
+        Call::Tokens => {
+            let token = root.authenticate(USER, PASSWORD).await?;
+            root.clone()
+                .with_token(Some(&token))
+                .call(method::kv::RANGE, &requests::get("none"))
+                .await
+        }
+        Call::MoveLeader => {
+            let list: pb::MemberListResponse = root.call(method::cluster::LIST, &()).await?;
+            let target_id = list.members.iter().cycle().nth(number % 7).map_or(0, |one| one.id);
+            root.call(method::maintenance::MOVE_LEADER, &pb::MoveLeaderRequest { target_id }).await
+        }
+        _ => {
+            let (action, alarm) =
+                (pb::alarm_request::AlarmAction::Activate.into(), pb::AlarmType::Nospace.into());
+            let request = pb::AlarmRequest { action, member_id: number as u64, alarm };
+            root.call(method::maintenance::ALARM, &request).await
+        }
+    }
 }

@@ -365,7 +365,11 @@ fn cause_problems_of_nodes() -> Result<()> {
         ("violated_rules", "keyspace update a --survive region", "keyspace update a --survive="),
         ("too_few_replicas", "keyspace update a --replicas 5", "keyspace update a --replicas 3"),
     ] {
-        run(&first, cause).and_then(|_| alerts.fire(&[kind]))?;
+        match kind {
+            "port" => e2e::shell::refused(run(&first, cause), "no node listens")?,
+            _ => drop(run(&first, cause)?),
+        }
+        alerts.fire(&[kind])?;
         run(&first, remedy).and_then(|_| alerts.fire(&[]))?;
     }
 
@@ -393,6 +397,10 @@ fn cause_problems_of_nodes() -> Result<()> {
     drop(traffic);
     disk.fill(8 << 20).and_then(|()| alerts.fire(&["full_disk"]))?;
     disk.free().and_then(|()| alerts.fire(&[]))?;
+
+    crate::isolation::crash_twice(&mut cluster.servers[1], &first, "a", 0)?;
+    alerts.fire(&["isolated"])?;
+    run(&first, "keyspace retry a").and_then(|_| alerts.fire(&[]))?;
 
     cluster.servers[2].kill()?;
     alerts.fire(&["node_down", "too_few_replicas"])?;

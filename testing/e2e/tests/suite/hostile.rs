@@ -16,13 +16,7 @@ fn run_on(mut testbed: Testbed, plans: impl IntoIterator<Item = (String, Plan)>)
 }
 
 fn example(data: Data, actions: &[Action]) -> Plan {
-    Plan {
-        data,
-        is_near_quota: false,
-        watches: Watches::default(),
-        actions: actions.to_vec(),
-        is_killed_early: false,
-    }
+    Plan { data, actions: actions.to_vec(), ..Plan::default() }
 }
 
 fn setting(name: &str, default: u64) -> Result<u64> {
@@ -35,10 +29,14 @@ fn rounds(count: u64) -> Result<std::ops::Range<u64>> {
     Ok(first..first + setting("QUORATE_ROUNDS", count)?)
 }
 
-fn seeds(count: u64, data_mib: u64) -> Result<impl Iterator<Item = (String, Plan)>> {
+/// Random plans that have the `given` factors, and those in `QUORATE_FACTORS`.
+fn seeds(count: u64, given: &[&str], data_mib: u64) -> Result<Vec<(String, Plan)>> {
     let data_bytes = usize::try_from(setting("QUORATE_DATA_MIB", data_mib)? << 20)?;
-    let seeds = rounds(count)?;
-    Ok(seeds.map(move |seed| (format!("seed {seed}"), Plan::draw(seed, data_bytes))))
+    let more = std::env::var("QUORATE_FACTORS").unwrap_or_default();
+    let given: Vec<&str> = given.iter().copied().chain(more.split_terminator(',')).collect();
+    Ok(rounds(count)?
+        .map(|seed| (format!("seed {seed}"), Plan::draw(seed, &given, data_bytes)))
+        .collect())
 }
 
 const LONG_KEYS: Data = Data {
@@ -47,6 +45,8 @@ const LONG_KEYS: Data = Data {
     value_bytes: 0,
     has_zeros: false,
     leases: Leases::None,
+    ranges: 0,
+    boundary_bytes: 0,
 };
 
 #[test]
@@ -85,14 +85,14 @@ fn more_connections_than_descriptors() {
 #[test]
 #[ignore = "ci, alone: needs the server's binary"]
 fn a_few_random_plans() {
-    check(seeds(2, 20).and_then(run));
+    check(seeds(2, &[], 20).and_then(run));
 }
 
 /// Runs `QUORATE_ROUNDS` seeds (default: 1) from `QUORATE_HOSTILE_SEED` on, with `QUORATE_DATA_MIB` of keys and values (default: 150).
 #[test]
 #[ignore = "night, alone: takes minutes"]
 fn many_random_plans() {
-    check(seeds(1, 150).and_then(run));
+    check(seeds(1, &[], 150).and_then(run));
 }
 
 /// A key counts three times for the quota, and more often with zeros or a lease.
@@ -102,7 +102,7 @@ fn many_random_plans() {
 #[ignore = "night, alone: takes minutes"]
 fn a_whole_quota_is_deleted() {
     let zeros = Data { keys: 200, has_zeros: true, leases: Leases::One, ..LONG_KEYS };
-    let short = Data { keys: 3_000_000, key_bytes: 100, leases: Leases::Many, ..LONG_KEYS };
+    let short = Data { keys: 3_000_000, key_bytes: 100, leases: Leases::Many(300), ..LONG_KEYS };
     let all = Call::DeleteAll { prev_kv: false };
     let plans = [(Data { keys: 450, ..LONG_KEYS }, all), (zeros, Call::Revoke), (short, all)];
     let plan = |seed: u64| {
@@ -120,23 +120,36 @@ fn a_whole_quota_is_deleted() {
 #[test]
 #[ignore = "night, alone: takes minutes"]
 fn random_plans_through_nodes_without_a_replica() {
-    check((|| run_on(Testbed::start(true)?, seeds(2, 16)?))());
-}
-
-fn run_split(plans: impl IntoIterator<Item = (String, Plan)>) -> Result<()> {
-    let mut testbed = Testbed::start(setting("QUORATE_FORWARDED", 0)? != 0)?;
-    testbed.is_split = true;
-    run_on(testbed, plans)
+    check((|| run_on(Testbed::start(true)?, seeds(2, &[], 16)?))());
 }
 
 #[test]
 #[ignore = "ci, alone: needs the server's binary"]
 fn a_random_plan_against_many_ranges() {
-    check(seeds(1, 8).and_then(run_split));
+    check(seeds(1, &["ranges"], 8).and_then(run));
 }
 
 #[test]
 #[ignore = "night, alone: takes minutes"]
 fn random_plans_against_many_ranges() {
-    check(seeds(1, 50).and_then(run_split));
+    check(seeds(1, &["ranges"], 50).and_then(run));
+}
+
+/// Each range returns less than the limit, and all together return 2 GB.
+#[test]
+#[ignore = "night, alone: needs the server's binary"]
+fn many_ranges_share_the_limit_of_a_response() {
+    let data = Data { keys: 24, key_bytes: 700_000, ranges: 24, ..LONG_KEYS };
+    let lists = Action { operations: 127, ..Action::once(Call::ListKeys) };
+    check(run([("responses".into(), example(data, &[lists]))]));
+}
+
+/// Each lease has keys in every second range. With all their boundaries, the root's entry would have 36 MB.
+#[test]
+#[ignore = "night, alone: needs the server's binary"]
+fn the_root_decides_a_transaction_with_a_thousand_leases() {
+    let leases = Leases::Many(1_000);
+    let data = Data { keys: 36_000, leases, ranges: 72, boundary_bytes: 512, ..Data::default() };
+    let attach = Action { operations: 1_000, is_nested: true, ..Action::once(Call::Attach) };
+    check(run([("holders".into(), example(data, &[attach]))]));
 }

@@ -1,11 +1,13 @@
 //! New members that are not in the member list yet, and members that have lost their data.
 
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use e2e::cluster::Cluster;
 use e2e::rpc::{Client, block_on};
 use e2e::server::{Server, wait_for};
+use e2e::shell::{TIMEOUT, check, output, run};
 use e2e::tools::{quorate, subject};
 use proto::etcdserverpb as pb;
 use proto::method;
@@ -72,4 +74,46 @@ fn an_initial_member_that_has_lost_its_data_cannot_start_again() {
     let text = victim.log_end();
     assert!(text.contains("has already been bootstrapped"), "{text}");
     assert!(program.is_etcd() || text.contains("member remove"), "{text}");
+}
+
+/// If no other member runs, members without data cannot know that they have served before. They found the cluster again, and their new
+/// log has other entries at the same positions.
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_member_refuses_the_cluster_that_two_others_have_founded_again() {
+    check((|| {
+        let mut cluster = Cluster::start(&quorate()?, 3)?;
+        let [first, third] = [0, 2].map(|at| cluster.servers[at].settings.endpoint());
+        run(&third, "put k old")?;
+        // The third member must have met both others.
+        let met =
+            || std::fs::read_to_string(cluster.servers[2].settings.data_dir.join("incarnations"));
+        wait_for("both peers", TIMEOUT, || met().ok().filter(|text| text.lines().count() == 3))?;
+        cluster.servers.iter_mut().try_for_each(Server::kill)?;
+        for server in &mut cluster.servers[..2] {
+            server.wipe()?;
+            server.restart()?;
+        }
+        wait_for("the second cluster", TIMEOUT, || run(&first, "put k new").ok())?;
+
+        cluster.servers[2].restart()?;
+        for endpoint in [&first, &third] {
+            crate::isolation::status(
+                endpoint,
+                "node m1 has lost its data, and has started again",
+                true,
+            )?;
+        }
+        let mut get = Command::new(quorate()?.path);
+        let read = output(get.args(["get", "k", "--command-timeout=3s", "--endpoints", &third]));
+        ensure!(read.is_err(), "the third member takes part in the new cluster: {read:?}");
+
+        cluster.servers.iter_mut().try_for_each(Server::kill)?;
+        cluster.servers[2].settings.program.extra.push("--force-new-cluster".to_owned());
+        cluster.servers[2].restart()?;
+        wait_for("the old value", TIMEOUT, || {
+            run(&third, "get k").ok().filter(|text| text == "k\nold")
+        })
+        .map(drop)
+    })());
 }

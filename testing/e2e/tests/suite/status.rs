@@ -215,6 +215,7 @@ fn the_port_of_a_keyspace_changes_without_a_restart() {
                 ports[0]
             ),
         )?;
+        std::net::TcpStream::connect(&old)?;
         wait_for_text(&old, "get key", &["of-a"])?;
         refused(
             run(&all, &format!("keyspace update b --port {}", ports[0])),
@@ -225,7 +226,7 @@ fn the_port_of_a_keyspace_changes_without_a_restart() {
         refused(run(&all, &own), "node m1 has the port")?;
 
         let occupied = std::net::TcpListener::bind(&new)?;
-        run(&all, &format!("keyspace update a --port {}", ports[1]))?;
+        refused(run(&all, &format!("keyspace update a --port {}", ports[1])), "no node listens")?;
         wait_for_text(&all, "status", &["cannot listen on port"])?;
         ensure!(std::net::TcpStream::connect(&old).is_err(), "the old port is open");
         drop(occupied);

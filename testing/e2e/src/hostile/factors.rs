@@ -1,0 +1,245 @@
+//! The factors of a plan. Each takes some of the documented limits to a large value.
+//!
+//! Bugs hide in the products of factors: a limit holds for each range, and there are many ranges. So a plan combines
+//! three to five of them. A test compares this module with the tables of limits in the guides.
+
+use super::plan::{Action, Call, LARGE_BYTES, Leases, Plan, Watches};
+use crate::random::Rng;
+
+/// Something that a tenant, or an administrator on its behalf, can make large.
+#[derive(Clone, Copy)]
+pub struct Factor {
+    /// Its name in the output.
+    pub name: &'static str,
+    /// The limits that it approaches or exceeds. Each is the beginning of a row in a table of limits.
+    pub limits: &'static [&'static str],
+    pub(super) raise: fn(&mut Plan, &mut Rng),
+}
+
+/// Adds many calls of one of these kinds.
+fn call(plan: &mut Plan, rng: &mut Rng, kinds: &[Call]) {
+    let call = rng.choose(kinds);
+    plan.actions.push(Action::draw(rng, call));
+}
+
+/// All factors.
+pub const FACTORS: &[Factor] = &[
+    Factor {
+        name: "ranges",
+        limits: &["data ranges in a keyspace", "pending queries of a", "transactions under way"],
+        raise: |plan, rng| plan.data.ranges = rng.choose(&[24, 72, 256, 1_000]),
+    },
+    Factor {
+        name: "long boundaries",
+        limits: &["length of a boundary", "prefixes with rules"],
+        raise: |plan, rng| {
+            plan.data.ranges = plan.data.ranges.max(72);
+            (plan.data.boundary_bytes, plan.prefixes) = (512, rng.choose(&[0, 32]));
+        },
+    },
+    Factor {
+        name: "splits and merges",
+        limits: &["queued splits and merges", "keys and values that a merge moves"],
+        raise: |plan, rng| plan.resizes = rng.choose(&[1, 16, 200]),
+    },
+    Factor {
+        name: "long keys",
+        limits: &["size of a request", "work for a write after its timeout"],
+        raise: |plan, rng| {
+            plan.data.key_bytes = rng.choose(&[30_000, 700_000, 700_000, LARGE_BYTES]);
+            (plan.data.keys, plan.data.value_bytes) = (usize::MAX, 0);
+        },
+    },
+    Factor {
+        name: "large values",
+        limits: &[
+            "memory of all clients",
+            "real memory of the process",
+            "wait for the memory",
+            "memory of the requests in flight",
+        ],
+        raise: |plan, rng| {
+            (plan.data.keys, plan.data.value_bytes) =
+                (usize::MAX, LARGE_BYTES - plan.data.key_bytes);
+            call(plan, rng, &[Call::PutLarge, Call::ReadLarge]);
+        },
+    },
+    Factor {
+        name: "many keys",
+        limits: &["work for a write on the thread", "counts of keys"],
+        raise: |plan, rng| {
+            plan.data.keys = usize::MAX;
+            call(plan, rng, &[Call::DeleteAll { prev_kv: false }, Call::DeleteSome, Call::Compact]);
+        },
+    },
+    Factor {
+        name: "responses",
+        limits: &["keys and values that a write returns"],
+        raise: |plan, rng| {
+            call(plan, rng, &[Call::DeleteAll { prev_kv: true }, Call::List { writes: true }]);
+            plan.actions.push(Action { operations: 127, ..Action::once(Call::ListKeys) });
+        },
+    },
+    Factor {
+        name: "operations",
+        limits: &[
+            "operations in each list",
+            "compares and operations of a transaction",
+            "requests that wait for the core",
+        ],
+        raise: |plan, rng| {
+            call(plan, rng, &[Call::Compare { writes: true }, Call::Compare { writes: false }])
+        },
+    },
+    Factor {
+        name: "kept values",
+        limits: &["keys and values that one request puts", "entries that ranges cache"],
+        raise: |plan, rng| call(plan, rng, &[Call::KeepLarge, Call::KeepValues]),
+    },
+    Factor {
+        name: "leases of a transaction",
+        limits: &[
+            "different leases in a transaction",
+            "leases that a user without",
+            "spans that the root records",
+        ],
+        raise: |plan, rng| {
+            (plan.data.keys, plan.data.leases) = (plan.data.keys.max(36_000), Leases::Many(1_000));
+            let is_root = !rng.one_in(3);
+            let attach = Action {
+                is_nested: true,
+                operations: 1_000,
+                is_root,
+                ..Action::once(Call::Attach)
+            };
+            plan.actions.push(attach);
+        },
+    },
+    Factor {
+        name: "leases",
+        limits: &["leases in a keyspace"],
+        raise: |plan, rng| {
+            if plan.data.leases == Leases::None {
+                plan.data.leases = rng.choose(&[Leases::One, Leases::Many(20_000)]);
+                plan.data.keys = plan.data.keys.max(20_000);
+            }
+            call(plan, rng, &[Call::Leases, Call::Revoke, Call::KeepAlives]);
+        },
+    },
+    Factor {
+        name: "watches",
+        limits: &["watches of a keyspace", "events of one revision"],
+        raise: |plan, rng| {
+            plan.watches = Watches::draw(rng);
+            call(plan, rng, &[Call::PutLarge, Call::DeleteAll { prev_kv: false }]);
+        },
+    },
+    Factor {
+        name: "unread streams",
+        limits: &[
+            "streams and waiting calls",
+            "speed of a client",
+            "unread bytes of a forwarded call",
+            "snapshots that tenants receive",
+            "time in which a client must read",
+        ],
+        raise: |plan, rng| call(plan, rng, &[Call::Stream, Call::Snapshot, Call::Locks]),
+    },
+    Factor {
+        name: "large reads",
+        limits: &["large reads and hashes"],
+        raise: |plan, rng| call(plan, rng, &[Call::List { writes: false }, Call::Hash]),
+    },
+    Factor {
+        name: "users",
+        limits: &[
+            "users, roles and permissions in a keyspace",
+            "length of the name of a user",
+            "permissions of users that",
+        ],
+        raise: |plan, rng| call(plan, rng, &[Call::Roles]),
+    },
+    Factor {
+        name: "logins",
+        limits: &["passwords that are hashed", "bcrypt cost", "memory for verified tokens"],
+        raise: |plan, rng| call(plan, rng, &[Call::Logins, Call::Tokens]),
+    },
+    Factor {
+        name: "connections",
+        limits: &["open files at which", "connections to the peer port"],
+        raise: |plan, rng| call(plan, rng, &[Call::Connect, Call::ConnectAsPeer]),
+    },
+    Factor {
+        name: "quota and rate",
+        limits: &["size of a keyspace", "[calls, rows and bytes]", "changes of its leader"],
+        raise: |plan, rng| {
+            (plan.is_near_quota, plan.rate_limit) = (true, rng.choose(&[0, 1_000]));
+            call(plan, rng, &[Call::PutLarge, Call::MoveLeader]);
+        },
+    },
+    Factor {
+        name: "restore",
+        limits: &[
+            "leases, users and roles in a restored",
+            "alarms in a restored",
+            "puts of one revision in a restored",
+        ],
+        raise: |plan, rng| {
+            plan.is_restored = true;
+            call(plan, rng, &[Call::Alarms, Call::Roles, Call::Leases]);
+        },
+    },
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The limits that no call of a tenant and no data in its keyspace can approach.
+    const OUT_OF_REACH: &[&str] = &[
+        // Only administrators multiply these.
+        "data ranges in a cluster",
+        "running [jobs]",
+        "problems of one kind",
+        "record of the names of deleted",
+        // These need certificates. The tests of TLS have them.
+        "possible issuers in a chain",
+        "names times name constraints",
+        "warnings about expiring certificates",
+        // These need a forged snapshot. The fuzzer and the tests of restores have them.
+        "revision and auth revision of a restored",
+        "key, and key with its value, in a restored",
+        "one user with its roles, in a restored",
+    ];
+
+    /// The rows of all tables whose first column is `limit`, without their first bar.
+    fn documented() -> Vec<String> {
+        let mut rows = Vec::new();
+        for guide in ["security", "ranges"] {
+            let path = format!("{}/../../docs/guides/{guide}.md", env!("CARGO_MANIFEST_DIR"));
+            let text = std::fs::read_to_string(path).unwrap();
+            let table = text.lines().skip_while(|line| !line.starts_with("| limit |")).skip(2);
+            let before = rows.len();
+            rows.extend(table.map_while(|line| line.strip_prefix("| ")).map(String::from));
+            assert!(rows.len() > before, "{guide}.md has no table of limits");
+        }
+        rows
+    }
+
+    #[test]
+    fn each_documented_limit_belongs_to_a_factor() {
+        let known: Vec<&str> =
+            FACTORS.iter().flat_map(|factor| factor.limits).chain(OUT_OF_REACH).copied().collect();
+        let rows = documented();
+        for row in &rows {
+            let count = known.iter().filter(|&&limit| row.starts_with(limit)).count();
+            assert_eq!(count, 1, "let one factor raise this limit: {row}");
+        }
+        for limit in known {
+            assert!(
+                rows.iter().any(|row| row.starts_with(limit)),
+                "no guide has the limit {limit:?}"
+            );
+        }
+    }
+}
