@@ -411,6 +411,16 @@ fn reserve_ranges(txn: &mut Transaction<'_>, name: &str, ranges: u64) -> Result<
     count(txn, |counts| counts.data_ranges += ranges)
 }
 
+/// Whether a new `default` may replace the one with this placement. An isolated one still has its data, so the restore must be forced.
+fn is_given_up(
+    placement: &placement::Placement,
+    nodes: &[placement::Node],
+    is_forced: bool,
+) -> bool {
+    placement.is_lost(nodes)
+        || (is_forced && placement.has_isolated() && !placement.has_quorum(nodes))
+}
+
 fn create(
     editor: &mut Editor<'_, '_>,
     change: KeyspaceChange,
@@ -454,15 +464,11 @@ fn create(
         .collect();
     keyspace.split_at = change.split_at;
     if let Some(old) = found {
-        // An isolated `default` still has its data, so only a restore on explicit request replaces it.
-        let is_given_up = |placement: &placement::Placement| {
-            change.reuse_name
-                && change.load.is_some()
-                && placement.has_isolated()
-                && !placement.has_quorum(&nodes)
-        };
-        let placement = editor.txn.first_range(&old)?.map(|range| range.placement);
-        let is_lost = placement.is_none_or(|own| own.is_lost(&nodes) || is_given_up(&own));
+        let is_forced = change.reuse_name && change.load.is_some();
+        let is_lost = editor
+            .txn
+            .first_range(&old)?
+            .is_none_or(|range| is_given_up(&range.placement, &nodes, is_forced));
         if old.id() != KeyspaceId::DEFAULT || old.job != 0 || !is_lost {
             return Err(Error::KeyspaceExists);
         }

@@ -59,7 +59,8 @@ impl Tenant {
         }
         let mut grants = JoinSet::new();
         for first in LEASE..LEASE + GRANTS_AT_ONCE {
-            let ids = (first..=LEASE + data.lease_count()).step_by(GRANTS_AT_ONCE as usize);
+            let ids =
+                (first..=LEASE + data.lease_count()).step_by(usize::try_from(GRANTS_AT_ONCE)?);
             grants.spawn(grant(clients.clone(), ids.collect()));
         }
         grants.join_all().await.into_iter().collect::<Result<()>>()?;
