@@ -102,7 +102,12 @@ impl Cluster {
     }
 
     /// Restarts a member with the record that one of its ranges has crashed it too often.
+    ///
+    /// Caveat: The operator has one request at a time. A removal that waits for an isolated range would keep it from asking for the retry.
     fn poison(&mut self, at: u64, range: u64, retry_after: Duration) {
+        if self.removes_nodes() {
+            return;
+        }
         let id = self.member_at(at);
         let ranges: Vec<_> =
             self.core(id).into_iter().flat_map(placed_replicas).map(|(range, _)| range).collect();
