@@ -376,13 +376,16 @@ pub(crate) fn set_leader(
 
 /// Asks the nodes to start the isolated replicas of a keyspace.
 pub(crate) fn retry(editor: &mut Editor<'_, '_>, keyspace: &Keyspace) -> Result<(), Error> {
-    let (name, mut ranges) = (&keyspace.name, editor.txn.ranges_of(keyspace)?);
-    ranges.retain(|range| range.placement.has_isolated());
-    if ranges.is_empty() {
+    let (name, mut ranges) = (&keyspace.name, Vec::new());
+    for id in keyspace.ranges().chain(keyspace.resizes.reserved()) {
+        ranges.extend(editor.txn.descriptor(id)?);
+    }
+    if !ranges.iter().any(|range| range.placement.has_isolated()) {
         return Err(Error::Unsafe(format!("keyspace {name} has no isolated replica")));
     }
     for mut range in ranges {
         range.placement.retry();
+        // This also voids the report of a data replica that is still on its way.
         range.placement.generation += 1;
         put(editor.txn, &range)?;
     }
