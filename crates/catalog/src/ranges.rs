@@ -376,7 +376,8 @@ pub(crate) fn set_leader(
 
 /// Asks the nodes to start the isolated replicas of a keyspace.
 pub(crate) fn retry(editor: &mut Editor<'_, '_>, keyspace: &Keyspace) -> Result<(), Error> {
-    let (name, mut ranges) = (&keyspace.name, Vec::new());
+    let name = &keyspace.name;
+    let mut ranges = Vec::new();
     for id in keyspace.ranges().chain(keyspace.resizes.reserved()) {
         ranges.extend(editor.txn.descriptor(id)?);
     }

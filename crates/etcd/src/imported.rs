@@ -258,7 +258,8 @@ fn lease(LeaseId(id): LeaseId, LeaseRow { ttl_s }: LeaseRow) -> Result<(), State
 
 /// The size of the row of a user or a role. This does not decode it, because a field of two bytes can need a hundred in memory.
 fn account_bytes(key: &[u8], row: &[u8]) -> Result<usize, StateError> {
-    let (mut rest, mut fields) = (row, 0);
+    let mut rest = row;
+    let mut fields = 0;
     while !rest.is_empty() {
         let (tag, wire_type) = encoding::decode_key(&mut rest).map_err(|_| malformed(key))?;
         encoding::skip_field(wire_type, tag, &mut rest, Default::default())

@@ -65,8 +65,8 @@ methods! {
     keyspaces = "quoratepb.Keyspaces" {
         CREATE = "KeyspaceCreate", IMPORT = "KeyspaceImport", GET = "KeyspaceGet",
         LIST = "KeyspaceList", UPDATE = "KeyspaceUpdate", DELETE = "KeyspaceDelete",
-        SNAPSHOT = "KeyspaceSnapshot", RANGE_LIST = "RangeList", RANGE_MOVE = "RangeMove",
-        RANGE_SPLIT = "RangeSplit", RANGE_MERGE = "RangeMerge", RETRY = "KeyspaceRetry",
+        RETRY = "KeyspaceRetry", SNAPSHOT = "KeyspaceSnapshot", RANGE_LIST = "RangeList",
+        RANGE_MOVE = "RangeMove", RANGE_SPLIT = "RangeSplit", RANGE_MERGE = "RangeMerge",
     }
     /// Nodes. Only Quorate has this service.
     nodes = "quoratepb.Nodes" {

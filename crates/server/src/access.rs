@@ -83,7 +83,7 @@ impl<'a> Provenance<'a> {
     fn is_same_origin(&self) -> bool {
         let is_own = |origin: &[u8]| {
             // A proxy may have ended TLS.
-            let plain = origin.strip_prefix(b"http://").filter(|_| !self.is_tls);
+            let plain = if self.is_tls { None } else { origin.strip_prefix(b"http://") };
             origin.strip_prefix(b"https://").or(plain).is_some_and(|host| Some(host) == self.host)
         };
         self.origin.is_none_or(is_own) && matches!(self.site, None | Some(b"same-origin" | b"none"))

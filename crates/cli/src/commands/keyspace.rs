@@ -375,7 +375,8 @@ async fn retry(client: &Client, name: &str) -> Result<pb::Keyspace> {
 
 /// Waits until all ranges have a leader whose followers have caught up, in two checks in a row.
 async fn wait_for_replicas(client: &Client, name: &str) -> Result<pb::Keyspace> {
-    let (began, mut good_checks) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut good_checks = 0;
     while good_checks < 2 {
         tokio::time::sleep(RETRY_POLL).await;
         // The call fails while the nodes crash again.

@@ -131,7 +131,9 @@ impl<C> Running<C> {
                     ranges: u32::try_from(self.work.ranges.len()).unwrap_or(u32::MAX),
                     is_trial: matches!(self.stage, Stage::Measures(_)),
                 });
-                if let Some(resize) = step.resize.as_mut().filter(|_| !step.is_merged) {
+                if let Some(resize) = &mut step.resize
+                    && !step.is_merged
+                {
                     resize.merged.clone_from(&merged);
                 }
             }

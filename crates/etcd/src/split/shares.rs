@@ -62,7 +62,8 @@ impl Shares {
                 .checked_sub(returned_bytes)
                 .ok_or(Error::WriteReturnsTooMuch)?;
         }
-        let (returned_bytes, kept_bytes) = (left.returned_bytes / ranges, left.kept_bytes / ranges);
+        let returned_bytes = left.returned_bytes / ranges;
+        let kept_bytes = left.kept_bytes / ranges;
         Ok(Self { spare: Demand { returned_bytes, kept_bytes } })
     }
 

@@ -69,7 +69,8 @@ impl Layout {
         let mut places: Vec<_> = held.iter().map(|span| self.places_of(span)).collect();
         request.visit_keys(|key, range_end| places.push(self.places(key, range_end)));
         places.sort_by_key(|places| places.start);
-        let (mut count, mut counted_end) = (0, 0);
+        let mut count = 0;
+        let mut counted_end = 0;
         for Range { start, end } in places {
             count += end.saturating_sub(start.max(counted_end));
             counted_end = counted_end.max(end);

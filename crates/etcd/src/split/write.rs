@@ -151,7 +151,8 @@ impl WriteContext {
         let fits = demand.fits_into(part.share);
         // broken CommitsBeyondShare: let fits = true;
         if part.is_trial || !fits {
-            let (is_refused, demand) = (!part.is_trial, Some(demand));
+            let is_refused = !part.is_trial;
+            let demand = Some(demand);
             return answer(StepResult { is_refused, verdict, demand, ..StepResult::default() });
         }
         // The coordinator has checked the quota, but knows neither the writes in flight nor the values that puts keep.

@@ -183,7 +183,8 @@ fn write_all(file: &File, cause: Cause, counts: &BTreeMap<RangeId, Counts>) {
 }
 
 fn parse(text: &str) -> (Cause, BTreeMap<RangeId, Counts>) {
-    let (mut cause, mut counts) = (Cause::Unknown, BTreeMap::new());
+    let mut cause = Cause::Unknown;
+    let mut counts = BTreeMap::new();
     let mut parse_line = |line: &str| {
         match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["crashed", range] => cause = Cause::Crashed(RangeId(range.parse().ok()?)),

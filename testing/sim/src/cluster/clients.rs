@@ -24,6 +24,8 @@ use crate::plan::{ClientRequest, MemberIndex, UserChange};
 /// Clients that are not in the plan.
 const OPERATOR: u64 = u64::MAX;
 const PROBE: u64 = u64::MAX - 1;
+/// Retries isolated replicas. The operator cannot, because its own request may wait for one of them.
+const RESCUER: u64 = u64::MAX - 2;
 
 /// A request and its outcome.
 pub(crate) struct Op {
@@ -385,10 +387,19 @@ impl Cluster {
 
     /// The operator of the cluster sends a request.
     pub(super) fn operate(&mut self, at: NodeId, request: Request) -> Result<(), Finding> {
-        if self.clients.busy.contains(&OPERATOR) || !self.hosts[&at].is_up() {
+        self.administer(OPERATOR, at, request)
+    }
+
+    /// A second administrator sends a request, whether or not the operator waits for a response.
+    pub(super) fn rescue(&mut self, at: NodeId, request: Request) -> Result<(), Finding> {
+        self.administer(RESCUER, at, request)
+    }
+
+    fn administer(&mut self, client: u64, at: NodeId, request: Request) -> Result<(), Finding> {
+        if self.clients.busy.contains(&client) || !self.hosts[&at].is_up() {
             return Ok(());
         }
-        self.invoke(OPERATOR, at, None, request).map(drop)
+        self.invoke(client, at, None, request).map(drop)
     }
 
     /// Sends a request to a running member, to check whether a keyspace is available.

@@ -102,12 +102,7 @@ impl Cluster {
     }
 
     /// Restarts a member with the record that one of its ranges has crashed it too often.
-    ///
-    /// Caveat: The operator has one request at a time. A removal that waits for an isolated range would keep it from asking for the retry.
     fn poison(&mut self, at: u64, range: u64, retry_after: Duration) {
-        if self.removes_nodes() {
-            return;
-        }
         let id = self.member_at(at);
         let ranges: Vec<_> =
             self.core(id).into_iter().flat_map(placed_replicas).map(|(range, _)| range).collect();
@@ -132,7 +127,7 @@ impl Cluster {
         }
     }
 
-    /// The operator asks for retries until a member has no isolated replica.
+    /// An administrator asks for retries until a member has no isolated replica.
     pub(super) fn retry(&mut self, id: NodeId) -> Result<(), Finding> {
         let host = self.hosts.get(&id).filter(|host| !host.removed && !host.damaged);
         if !host.is_some_and(|host| host.crashes.values().any(|one| one.deaths >= DEATHS_MAX)) {
@@ -140,12 +135,12 @@ impl Cluster {
         }
         self.post(self.now + Duration::from_secs(1), Action::Retry(id));
         let placed = self.catalog(id).and_then(|catalog| catalog.placed().ok()).unwrap_or_default();
-        match placed.iter().find(|one| one.range.placement.is_isolated_on(id.0)) {
-            Some(one) => self.operate_anywhere(
-                KeyspaceChange::new(KeyspaceAction::Retry, &one.keyspace.name).into(),
-            ),
-            None => Ok(()),
-        }
+        let Some(one) = placed.iter().find(|one| one.range.placement.is_isolated_on(id.0)) else {
+            return Ok(());
+        };
+        let at = self.net.draw(self.hosts.len() as u64);
+        let retry = KeyspaceChange::new(KeyspaceAction::Retry, &one.keyspace.name);
+        self.rescue(self.member_at(at), retry.into())
     }
 
     /// Asks a member to write everything to its state engine, like `etcdctl defrag`.

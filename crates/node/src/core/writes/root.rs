@@ -130,7 +130,8 @@ impl<E: Engine> Turn<'_, E> {
         if !may_propose || rounds[0].0 > machine.applied().index || !reports.has_news(coordinator) {
             return Ok(false);
         }
-        let (mut payloads, mut bytes) = (Vec::new(), 0);
+        let mut payloads = Vec::new();
+        let mut bytes = 0;
         while reports.has_news(coordinator)
             && payloads.len() < ROUND_ENTRIES_MAX
             && bytes < ROUND_BYTES
