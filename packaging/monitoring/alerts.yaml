@@ -1,23 +1,56 @@
 # Alert rules for Prometheus. They expect a job named `quorate` with one target for each member. The links in `runbook` are
 # relative to the documentation: docs/guides/ in the repository, /usr/share/doc/quorate/ in the Debian package.
 groups:
-  # One alert for each kind of problem. `quorate status` has the names, the start and the remedy.
+  # One alert for each kind of problem. `quorate status` has the start and the remedy. Alerts about keyspaces have the label
+  # `keyspace`, so that you can route them to tenants. A cluster with users shows it only on --listen-metrics-urls; otherwise
+  # there is one alert without this label. The catalog has the name `system`.
   - name: quorate-problems
     rules:
       - alert: QuorateNoQuorum
-        expr: max by (kind) (quorate_problems{job="quorate",kind="no_quorum"}) > 0
+        expr: >-
+          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="no_quorum"})
+          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="no_quorum"}) > 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "Keyspaces or the catalog have no quorum. See `quorate status`."
+          summary: "Keyspace {{ $labels.keyspace }} has no quorum. See `quorate status`."
           runbook: runbooks.md#the-quorum-is-lost
       - alert: QuorateCorruption
-        expr: max by (kind) (quorate_problems{job="quorate",kind="corruption"}) > 0
+        expr: >-
+          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="corruption"})
+          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="corruption"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The replicas of a keyspace differ, and it refuses writes. See `quorate status`."
+          summary: "Keyspace {{ $labels.keyspace }} has the alarm CORRUPT, and refuses writes. See `quorate status`."
           runbook: runbooks.md#the-correct-copy-is-unclear
+      - alert: QuorateLostRange
+        expr: >-
+          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="lost_range"})
+          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="lost_range"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Keyspace {{ $labels.keyspace }} has lost all replicas of a range. See `quorate status`."
+          runbook: runbooks.md#a-range-is-lost
+      - alert: QuorateNoSpace
+        expr: >-
+          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="no_space"})
+          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="no_space"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Keyspace {{ $labels.keyspace }} refuses puts, because the disks of its nodes have no room for it. See `quorate status`."
+          runbook: runbooks.md#the-disk-is-full
+      - alert: QuorateOverQuota
+        expr: >-
+          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="over_quota"})
+          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="over_quota"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Keyspace {{ $labels.keyspace }} has reached its quota, and refuses puts. See `quorate status`."
+          runbook: runbooks.md#a-keyspace-is-at-its-quota
       - alert: QuorateDiskFull
         expr: quorate_problems{job="quorate",kind="full_disk"} > 0
         for: 1m
@@ -54,11 +87,13 @@ groups:
           summary: "{{ $labels.instance }} reaches another node only through a third one. See `quorate status`."
           runbook: runbooks.md#a-link-is-broken
       - alert: QuorateQuotaAlmostUsed
-        expr: max by (kind) (quorate_problems{job="quorate",kind="quota"}) > 0
+        expr: >-
+          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="quota"})
+          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="quota"}) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A keyspace uses more than 90 % of its quota, or has exceeded it. See `quorate status`."
+          summary: "Keyspace {{ $labels.keyspace }} uses more than 80 % of its quota. See `quorate status`."
           runbook: runbooks.md#a-keyspace-is-at-its-quota
       - alert: QuorateLostData
         expr: max by (kind) (quorate_problems{job="quorate",kind="lost_data"}) > 0
@@ -67,18 +102,31 @@ groups:
           summary: "A member has started with a new data directory, and others refuse it. See `quorate status`."
           runbook: runbooks.md#members-have-lost-their-data-and-have-started-again
       - alert: QuorateIsolatedReplicas
-        expr: max by (kind) (quorate_problems{job="quorate",kind="isolated"}) > 0
+        expr: >-
+          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="isolated"})
+          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="isolated"}) > 0
         labels: {severity: warning}
         annotations:
-          summary: "A keyspace has crashed nodes, which no longer run its replicas. See `quorate status`."
+          summary: "Keyspace {{ $labels.keyspace }} has crashed nodes, which no longer run its replicas. See `quorate status`."
           runbook: runbooks.md#a-keyspace-is-isolated
       - alert: QuorateStalledRange
-        expr: max by (kind) (quorate_problems{job="quorate",kind="stalled_range"}) > 0
+        expr: >-
+          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="stalled_range"})
+          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="stalled_range"}) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A range of a split keyspace holds up writes or watches. See `quorate status`."
+          summary: "A range of keyspace {{ $labels.keyspace }} holds up writes or watches. See `quorate status`."
           runbook: runbooks.md#a-range-is-stalled
+      - alert: QuorateLargeRange
+        expr: >-
+          max by (kind, keyspace) (quorate_keyspace_problem{job="quorate",kind="large_range"})
+          or on (kind) max by (kind) (quorate_problems{job="quorate",kind="large_range"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A range of keyspace {{ $labels.keyspace }} is much too large, and cannot split. See `quorate status`."
+          runbook: runbooks.md#a-range-cannot-split
       - alert: QuorateStuckMove
         expr: max by (kind) (quorate_problems{job="quorate",kind="stuck_move"}) > 0
         for: 1m
@@ -138,11 +186,14 @@ groups:
           summary: "{{ $labels.instance }} has seen more than four leaders in 15 minutes. Check the disks and the network."
           runbook: operations.md#monitor-the-cluster
       - alert: QuorateSpaceLow
-        expr: etcd_mvcc_db_total_size_in_bytes{job="quorate"} / etcd_server_quota_backend_bytes{job="quorate"} > 0.8
+        expr: >-
+          quorate_state_file_bytes{job="quorate"}
+          / (quorate_state_file_bytes{job="quorate"} + quorate_disk_free_bytes{job="quorate"}) > 0.8
+          or quorate_disk_free_bytes{job="quorate"} < 256 * 1024 * 1024
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota or disk."
+          summary: "The keyspaces on {{ $labels.instance }} use more than 80 % of its disk, or less than 256 MiB are free."
           runbook: runbooks.md#the-disk-is-full
       - alert: QuorateSlowSyncs
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job="quorate"}[5m])) > 0.1

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use etcd::{Code, Error};
 use node::{Cost, Handle, Lane};
 
+use crate::attribution::phases::Phase;
 use crate::backend::Backend;
 use crate::budget::{Reservation, StreamSlot, Use};
 use crate::call::Call;
@@ -85,11 +86,13 @@ impl<B: Backend> Context<B> {
         if account.tenant().is_none() {
             Box::pin(self.is_tenant()).await;
         }
+        self.enter(Phase::Request);
         if let Some(bytes) = messages.next_size().await?.filter(|n| *n >= RESERVED_BYTES_MIN) {
             Box::pin(self.reserve_request(bytes)).await?;
             messages.set_reserved(bytes);
             self.set_receiving(true);
         }
+        self.enter(Phase::Request);
         let request = messages.only().await?;
         self.set_receiving(false);
         self.api.metrics.received(self.call, request.len());
@@ -102,6 +105,7 @@ impl<B: Backend> Context<B> {
         if account.is_closed() {
             return Err(Error::TooManyRequests.into());
         }
+        self.record.received(&request);
         if let Some((lane, node)) = self.call.lane().zip(self.rate_limit()) {
             Box::pin(self.wait_for_rate_limit(node, lane, request.len())).await?;
         }
@@ -127,6 +131,7 @@ impl<B: Backend> Context<B> {
 
     async fn reserve_request(&self, bytes: usize) -> Result<(), Failure> {
         let (account, timeout) = (&self.client().account, self.api.config.memory_wait_max);
+        self.enter(Phase::Memory);
         let reserved = account.reserve_within(Use::Requests, bytes, timeout).await?;
         self.admitted.borrow_mut().request = Some(Box::new(reserved));
         Ok(())
@@ -201,6 +206,7 @@ impl<B: Backend> Context<B> {
     /// cost is unknown before.
     pub(crate) async fn turn_to_read(&self) -> Result<Option<node::ReadTurn>, Failure> {
         let Some(node) = self.rate_limited() else { return Ok(None) };
+        self.enter(Phase::RateLimit);
         let turn = node.turn_to_read().await;
         self.within_rate_wait(node, node.without_debt()).await?;
         Ok(Some(turn))
@@ -214,9 +220,11 @@ impl<B: Backend> Context<B> {
         // The call must have time to run before its client gives up.
         let wait =
             self.options.timeout.map_or(RATE_WAIT_MAX, |timeout| RATE_WAIT_MAX.min(timeout / 2));
+        self.enter(Phase::RateLimit);
         self.began.set(Instant::now() + wait);
         let admitted = tokio::time::timeout(wait, admitted).await;
         self.began.set(Instant::now());
+        self.enter(Phase::Other);
         admitted.map_err(|_| with_name(Error::RateLimited, node.keyspace_name()))
     }
 

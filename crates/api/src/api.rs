@@ -13,6 +13,7 @@ use prometheus_client::registry::Registry;
 use proto::etcdserverpb::AuthStatusResponse;
 use tokio::sync::watch;
 
+use crate::attribution::Attribution;
 use crate::auth::Authenticator;
 use crate::backend::Backend;
 use crate::budget::{Account, Budget, Meter};
@@ -39,6 +40,7 @@ pub struct ApiResources {
     pub(crate) authenticator: Arc<Authenticator>,
     pub(crate) pools: Arc<Pools>,
     monitor: Arc<Monitor>,
+    attribution: Arc<Attribution>,
     /// The memory of all clients.
     pub budget: Arc<Budget>,
     /// The ports of keyspaces, which the server opens.
@@ -64,12 +66,14 @@ impl ApiResources {
         let metrics = Arc::new(Metrics::new(registry, config.extensive_metrics));
         let authenticator = Arc::new(Authenticator::new(&config, pools.waiting_logins.clone()));
         let monitor = Arc::new(Monitor::new(config.history_retention));
+        let attribution = Arc::new(Attribution::new(config.history_retention));
         Self {
             config: Arc::new(config),
             metrics,
             authenticator,
             pools,
             monitor,
+            attribution,
             budget,
             ports: Arc::default(),
             drain,
@@ -78,7 +82,10 @@ impl ApiResources {
 
     /// Records the history of the node for the console. One thread must run this future, which never ends.
     pub fn record_history(&self, node: node::Handle) -> impl Future<Output = ()> + use<> {
-        Arc::clone(&self.monitor).record(node)
+        let (monitor, attribution) = (Arc::clone(&self.monitor), Arc::clone(&self.attribution));
+        async move {
+            tokio::join!(monitor.record(node), attribution.maintain());
+        }
     }
 }
 
@@ -91,6 +98,7 @@ pub struct Api<B> {
     pub(crate) config: Arc<ApiConfig>,
     pub(crate) forwarder: Forwarder,
     pub(crate) monitor: Arc<Monitor>,
+    pub(crate) attribution: Arc<Attribution>,
     pub(crate) drain: Drain,
     pub(crate) ports: Arc<Ports>,
     budget: Arc<Budget>,
@@ -100,7 +108,8 @@ pub struct Api<B> {
 impl<B: Backend> Api<B> {
     /// Starts the API on the local runtime of this thread. `backend` is that of the catalog.
     pub fn start(backend: B, resources: ApiResources, seed: u64) -> Rc<Self> {
-        let ApiResources { config, metrics, monitor, budget, ports, drain, .. } = resources.clone();
+        let ApiResources { config, metrics, monitor, attribution, budget, ports, drain, .. } =
+            resources.clone();
         let (keyspaces, own_client) =
             (Keyspaces::new(backend, resources, seed), RefCell::default());
         let forwarder = Forwarder::default();
@@ -110,6 +119,7 @@ impl<B: Backend> Api<B> {
             config,
             forwarder,
             monitor,
+            attribution,
             drain,
             ports,
             budget,
@@ -123,7 +133,9 @@ impl<B: Backend> Api<B> {
     /// A client that connects now. `keyspace` is that of its listener.
     pub fn new_client(&self, peer: Remote, tls: bool, keyspace: Option<Arc<str>>) -> Client {
         let age = Rc::new(Age::new(self.next_keyspace_id()));
-        let mut client = Client::new(peer, tls, self.budget.open(peer), age);
+        let account = self.budget.open(peer);
+        let tracker = Rc::new(self.attribution.connections.open(&account, None));
+        let mut client = Client::new(peer, tls, account, age, tracker);
         client.selector.fixed = keyspace;
         client
     }
@@ -132,7 +144,9 @@ impl<B: Backend> Api<B> {
     pub(crate) fn forwarded_client(&self, described: ForwardedClient) -> Client {
         let peer = described.address.parse().map_or(Remote::Unix, Remote::Tcp);
         let age = Rc::new(Age::new(described.next_keyspace_id));
-        let mut client = Client::new(peer, described.tls, self.budget.open(peer), age);
+        let account = self.budget.open(peer);
+        let tracker = self.attribution.connections.open(&account, Some(described.connection));
+        let mut client = Client::new(peer, described.tls, account, age, Rc::new(tracker));
         let identity = |name| Arc::new(Identity { name, proof: Proof::Certificate });
         client.certificate = described.user.map(identity);
         (client.is_forwarded, client.is_node) = (true, described.is_node);

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use node::Lane;
 use proto::method::{
-    auth, cluster, election, health, keyspaces, kv, lease, lock, maintenance, monitor, nodes, peer,
-    peer_monitor, watch,
+    auth, clients, cluster, election, health, keyspaces, kv, lease, lock, maintenance, monitor,
+    nodes, peer, peer_clients, peer_monitor, watch,
 };
 
 use crate::failure::Failure;
@@ -160,6 +160,8 @@ calls! {
     RangeMove = keyspaces::RANGE_MOVE, Unary;
     RangeSplit = keyspaces::RANGE_SPLIT, Unary;
     RangeMerge = keyspaces::RANGE_MERGE, Unary;
+    RangeRefill = keyspaces::RANGE_REFILL, Unary;
+    KeyspaceDefaults = keyspaces::DEFAULTS, Unary;
     NodeList = nodes::LIST, Unary;
     NodeDrain = nodes::DRAIN, Unary;
     NodeToken = nodes::TOKEN, Unary;
@@ -178,6 +180,12 @@ calls! {
     Bundle = monitor::BUNDLE, Unary;
     PeerCensus = peer_monitor::CENSUS, Unary;
     PeerSamples = peer_monitor::SAMPLES, Unary;
+    ClientClose = clients::CLOSE, Unary;
+    PeerLags = peer_clients::LAGS, Unary;
+    PeerConnections = peer_clients::CONNECTIONS, Unary;
+    PeerClose = peer_clients::CLOSE, Unary;
+    PeerSlowCalls = peer_clients::SLOW_CALLS, Unary;
+    PeerRenewals = peer_clients::RENEWALS, Unary;
     PeerDump = peer::DUMP, Unary;
     PeerReplicas = peer::REPLICAS, Unary;
     PeerReport = peer::REPORT, Unary;
@@ -186,6 +194,9 @@ calls! {
     PeerFinalize = peer::FINALIZE, Unary;
     Activity = monitor::ACTIVITY, Unary;
     PrefixList = monitor::PREFIX_LIST, Unary;
+    ClientList = clients::LIST, Unary;
+    SlowCallList = clients::SLOW_CALLS, Unary;
+    RenewalList = clients::RENEWALS, Unary;
     HealthCheck = health::CHECK, Unary;
     HealthWatch = health::WATCH, ServerStream;
 }
@@ -225,7 +236,14 @@ impl Call {
 
     /// Whether etcd lacks this method.
     pub fn is_extension(self) -> bool {
-        self.is_for_catalog() || matches!(self, Call::Activity | Call::PrefixList)
+        self.is_for_catalog()
+            || self.describes_clients()
+            || matches!(self, Call::Activity | Call::PrefixList)
+    }
+
+    /// Whether this call shows an administrator the clients of all keyspaces, and a tenant its own.
+    pub(crate) fn describes_clients(self) -> bool {
+        matches!(self, Call::ClientList | Call::SlowCallList | Call::RenewalList)
     }
 
     /// Whether this call always runs in the catalog, which every node has.
@@ -265,6 +283,8 @@ impl Call {
             LeaseKeepAlive | LeaseTimeToLive | LeaseLeases | Authenticate | AuthStatus
         ) || matches!(self, UserGet | UserList | RoleGet | RoleList | PeerReplicas | PeerReport)
             || matches!(self, Activity | PrefixList | PeerCensus | PeerSamples | PeerPort)
+            || matches!(self, PeerLags | PeerConnections | PeerSlowCalls | PeerRenewals)
+            || self.describes_clients()
     }
 
     /// Whether this call may wait for other clients without a time limit.

@@ -10,6 +10,7 @@ use net::Remote;
 use net::tls::Certificate;
 use prost::Message as _;
 
+use crate::attribution::connections::Tracker;
 use crate::auth::{self, ConnectionTokens};
 use crate::backend::Backend;
 use crate::budget::Account;
@@ -36,13 +37,20 @@ pub struct Client {
     pub(crate) is_node: bool,
     pub(crate) selector: Selector,
     pub(crate) age: Rc<Age>,
+    pub(crate) tracker: Rc<Tracker>,
     description: OnceCell<Bytes>,
     tokens: ConnectionTokens,
     without_certificate: OnceCell<Rc<Client>>,
 }
 
 impl Client {
-    pub(crate) fn new(peer: Remote, tls: bool, account: Arc<Account>, age: Rc<Age>) -> Self {
+    pub(crate) fn new(
+        peer: Remote,
+        tls: bool,
+        account: Arc<Account>,
+        age: Rc<Age>,
+        tracker: Rc<Tracker>,
+    ) -> Self {
         Self {
             peer,
             tls,
@@ -52,6 +60,7 @@ impl Client {
             is_node: false,
             selector: Selector::default(),
             age,
+            tracker,
             description: OnceCell::new(),
             tokens: ConnectionTokens::default(),
             without_certificate: OnceCell::new(),
@@ -61,8 +70,13 @@ impl Client {
     /// The same client, but its certificate names no user. The certificate still restricts the keyspaces.
     pub fn without_certificate(&self) -> &Rc<Client> {
         self.without_certificate.get_or_init(|| {
-            let mut new =
-                Self::new(self.peer, self.tls, Arc::clone(&self.account), Rc::clone(&self.age));
+            let mut new = Self::new(
+                self.peer,
+                self.tls,
+                Arc::clone(&self.account),
+                Rc::clone(&self.age),
+                Rc::clone(&self.tracker),
+            );
             (new.selector, new.is_forwarded) = (self.selector.clone(), self.is_forwarded);
             Rc::new(new)
         })
@@ -104,7 +118,7 @@ impl Client {
             user,
             is_node: self.is_node,
             next_keyspace_id,
-            connection: self.account.id,
+            connection: self.tracker.id(),
         }
     }
 

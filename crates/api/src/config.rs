@@ -57,7 +57,7 @@ pub struct ApiConfig {
     pub session_ttl_s: i64,
     /// Whether to measure the duration of calls for each method (`--metrics extensive`).
     pub extensive_metrics: bool,
-    /// For how long the node keeps the charts and the samples of the console in memory.
+    /// For how long the node keeps the charts, the samples and the rankings of clients in memory.
     pub history_retention: Duration,
     /// The feature gates that the metrics report, and whether each is enabled.
     pub feature_gates: Vec<(crate::FeatureGate, bool)>,

@@ -144,6 +144,7 @@ impl<B: Backend> Keyspaces<B> {
             self.others.borrow_mut().retain(|_, open| {
                 open.keyspace.check_leader();
                 open.keyspace.watches.signal_starved();
+                open.keyspace.watches.measure_lags();
                 open.is_needed()
             });
         }

@@ -16,7 +16,7 @@
 //! - `select` determines the keyspace of a call, and `keyspace` is what a frontend thread keeps for each.
 //! - `forward` sends a call to another node if this one cannot serve it, and serves the calls of other nodes.
 //! - `auth` finds out who has sent a call, and `audit` records administrative calls.
-//! - `monitor` keeps the history that the console shows.
+//! - `monitor` keeps the history that the console shows, and `attribution` who does what.
 //! - `pool` shares the threads for long work between keyspaces.
 //! - [`budget`] limits the memory that clients hold. `admission` applies it and the limits of a keyspace to each call.
 //!
@@ -30,6 +30,7 @@
 
 mod admission;
 mod api;
+mod attribution;
 mod audit;
 mod auth;
 mod backend;

@@ -29,6 +29,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use tokio::sync::Notify;
 
+use crate::attribution::connections::Usage as ClientUsage;
 use crate::backend::{Backend, Feed};
 use crate::budget::{Account, Charge, Reservation, Tenant, Use};
 use crate::keyspace::Keyspace;
@@ -55,6 +56,8 @@ const WORK_PER_ROW: usize = 16;
 /// The memory of a stream, and the signals that wake its task. A signal stays set until the task has waited for it.
 struct Signals {
     account: Arc<Account>,
+    /// Receives the lag of the stream.
+    client: Option<Arc<ClientUsage>>,
     /// The memory of the stream's watchers, and of the messages that `reservation` does not cover.
     charge: RefCell<Charge>,
     reservation: RefCell<Reservation>,
@@ -142,6 +145,8 @@ pub(crate) struct Watches {
     /// How many of the tenant's watches this frontend has added.
     tenant: Arc<Tenant>,
     watches: Cell<usize>,
+    /// The clients whose lag is not zero.
+    lagging: RefCell<Vec<Arc<ClientUsage>>>,
     began: Instant,
 }
 
@@ -168,6 +173,7 @@ impl Watches {
             added: Cell::new(0),
             tenant: Arc::clone(tenant),
             watches: Cell::new(0),
+            lagging: RefCell::default(),
             began: Instant::now(),
         }
     }
@@ -180,11 +186,13 @@ impl Watches {
     pub(crate) fn open<B: Backend>(
         keyspace: &Rc<Keyspace<B>>,
         account: &Arc<Account>,
+        client: Option<&Arc<ClientUsage>>,
     ) -> Stream<B> {
         keyspace.follow();
         let watches = &keyspace.watches;
         let signals = Rc::new(Signals {
             account: Arc::clone(account),
+            client: client.cloned(),
             charge: RefCell::new(account.charge(0)),
             reservation: RefCell::new(Reservation::empty(account, Use::Responses)),
             is_granted: Cell::new(false),
@@ -250,6 +258,21 @@ impl Watches {
         let observed = watches.hub.borrow_mut().observe(&view);
         watches.hub.borrow_mut().jump(view.revision());
         watches.notify(keyspace, observed);
+    }
+
+    /// Tells each client the lag of its slowest stream.
+    pub(crate) fn measure_lags(&self) {
+        let mut lagging = self.lagging.borrow_mut();
+        for client in lagging.drain(..) {
+            client.clear_lag();
+        }
+        let (hub, signals) = (self.hub.borrow(), self.signals.borrow());
+        for (stream, revisions) in hub.lags() {
+            if let Some(client) = signals.get(&stream).and_then(|one| one.client.as_ref()) {
+                client.raise_lag(revisions);
+                lagging.push(Arc::clone(client));
+            }
+        }
     }
 
     /// Signals the streams that have waited too long for a data range.

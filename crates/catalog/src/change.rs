@@ -140,6 +140,8 @@ pub struct Facts {
     pub replicas: Option<BTreeMap<u64, bool>>,
     /// Whether consensus would accept a [`VoteChange`] now.
     pub may_change_votes: bool,
+    /// The size of the smallest disk that a node has reported, or 0.
+    pub smallest_disk_bytes: u64,
     /// The latest survey.
     pub survey: Survey,
 }

@@ -3,6 +3,8 @@
 //! INVARIANT: An id is never used again. So a keyspace that has the name of a deleted one receives none of its data,
 //! messages or tokens. But certificates and ports refer to names, so a name is used again only on request.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use etcd::{Error, Response, Transaction};
 use multiraft::RangeId;
@@ -13,7 +15,8 @@ use crate::change::Editor;
 use crate::read::{count, record, store};
 use crate::resizes::{self, ResizeReason, ResizeRequest, Resizes, SplitMode};
 use crate::{
-    Catalog as _, Load, PrefixRules, RangeDescriptor, events, jobs, keys, ranges, spans, used_names,
+    Catalog as _, Load, PrefixRules, RangeDescriptor, bumps, events, jobs, keys, ranges, spans,
+    used_names,
 };
 
 /// The name of the keyspace that exists from the start, and that clients use unless they select another one.
@@ -83,6 +86,9 @@ pub struct Keyspace {
     /// The positions of the [automatic](RangeDescriptor::is_automatic) boundaries in `split_at`.
     #[prost(uint64, repeated, tag = "15")]
     pub(crate) automatic: Vec<u64>,
+    /// The revision at which its loaded data has begun to serve, or 0.
+    #[prost(uint64, tag = "16")]
+    pub(crate) first_revision: u64,
 }
 
 impl Keyspace {
@@ -171,7 +177,7 @@ pub struct KeyspaceChange {
     /// If this is not 0, an existing keyspace must also have this id.
     #[prost(uint64, tag = "3")]
     pub id: u64,
-    /// The new quota, if it changes.
+    /// The new quota, if it changes. 0 is none. Without a value, a new keyspace gets the [default](crate::Settings::default_quota).
     #[prost(uint64, optional, tag = "4")]
     pub quota_bytes: Option<u64>,
     /// The node for [`KeyspaceAction::SetLeader`].
@@ -210,6 +216,13 @@ pub struct KeyspaceChange {
     /// The boundaries of a new keyspace that an automatic merge may remove.
     #[prost(bytes = "bytes", repeated, tag = "16")]
     pub automatic: Vec<Bytes>,
+    /// By how much the revision of a new keyspace is bumped. Without a value, that is [`etcd::REVISION_BUMP`] if clients have used
+    /// its name before, and otherwise 0. A bump needs a job, even without a `load`.
+    #[prost(uint64, optional, tag = "17")]
+    pub bump_revision: Option<u64>,
+    /// The lost data range for [`KeyspaceAction::Refill`].
+    #[prost(uint64, tag = "18")]
+    pub range: u64,
 }
 
 /// The kinds of changes.
@@ -227,6 +240,8 @@ pub enum KeyspaceAction {
     SetLeader = 4,
     /// Lets the nodes start the replicas that they have isolated.
     Retry = 5,
+    /// Replaces a data range without any replica by an empty one, or by one with the data of a streamed load.
+    Refill = 6,
 }
 
 impl KeyspaceChange {
@@ -312,6 +327,7 @@ pub(crate) fn delete(txn: &mut Transaction<'_>, mut keyspace: Keyspace) -> Resul
     // No client has used an incomplete keyspace, so an interrupted load can be repeated.
     if keyspace.phase() == KeyspacePhase::Ready {
         used_names::add(txn, &keyspace.name)?;
+        bumps::remember(txn, &keyspace)?;
     }
     count(txn, |counts| {
         counts.keyspaces = counts.keyspaces.saturating_sub(1);
@@ -349,6 +365,12 @@ pub(crate) fn change(
         }
         KeyspaceAction::SetLeader => ranges::set_leader(editor.txn, &keyspace, change.node)?,
         KeyspaceAction::Retry => ranges::retry(editor, &keyspace)?,
+        KeyspaceAction::Refill if keyspace.phase() != KeyspacePhase::Ready => {
+            return Err(Error::KeyspaceNotReady);
+        }
+        KeyspaceAction::Refill => {
+            return jobs::begin_refill(editor, keyspace, RangeId(change.range), change.load);
+        }
         KeyspaceAction::Abort if keyspace.phase() == KeyspacePhase::Ready => {}
         KeyspaceAction::Delete if keyspace.id() == KeyspaceId::DEFAULT => {
             return Err(Error::KeyspaceIsDefault);
@@ -421,65 +443,84 @@ fn is_given_up(
         || (is_forced && placement.has_isolated() && !placement.has_quorum(nodes))
 }
 
+/// Gives a new keyspace the boundaries and the rules for prefixes of its request. The caller stores the keyspace.
+fn set_boundaries(
+    txn: &mut Transaction<'_>,
+    keyspace: &mut Keyspace,
+    change: &KeyspaceChange,
+) -> Result<(), Error> {
+    spans::check_boundaries(&change.split_at).map_err(Error::Unsafe)?;
+    spans::change_prefix_rules(&mut keyspace.prefix_rules, change.prefix_rules.clone())?;
+    let mut automatic: BTreeSet<_> =
+        change.automatic.iter().take(spans::KEYSPACE_RANGES_MAX).collect();
+    for key in keyspace.prefix_rules.iter().flat_map(PrefixRules::boundaries) {
+        if change.split_at.binary_search(&key).is_err() {
+            let key = mvcc::shown_key(&key);
+            return Err(Error::Unsafe(format!("the rules of a prefix need a boundary at {key}")));
+        }
+        automatic.remove(&key);
+    }
+    set_splitting(keyspace, change.split, change.range_bytes)?;
+    if !change.split_at.is_empty() {
+        reserve_ranges(txn, &keyspace.name, change.split_at.len() as u64 + 1)?;
+    }
+    let places = (0..).zip(&change.split_at).filter(|(_, key)| automatic.contains(key));
+    keyspace.automatic = places.map(|(at, _)| at).collect();
+    keyspace.split_at.clone_from(&change.split_at);
+    Ok(())
+}
+
+/// Gives a new keyspace its id, or that of the `default` that it replaces. Returns whether clients have used its name before.
+fn take_name(
+    editor: &mut Editor<'_, '_>,
+    keyspace: &mut Keyspace,
+    change: &KeyspaceChange,
+    found: Option<Keyspace>,
+) -> Result<bool, Error> {
+    let Some(old) = found else {
+        let was_used = editor.txn.was_used(&keyspace.name)?;
+        if was_used && !change.reuse_name {
+            return Err(Error::KeyspaceNameUsed);
+        }
+        if editor.txn.counts()?.keyspaces > editor.limits.keyspaces_max {
+            return Err(Error::TooManyKeyspaces);
+        }
+        return add(editor.txn, keyspace).map(|()| was_used);
+    };
+    let nodes = editor.nodes()?;
+    let is_forced = change.reuse_name && change.load.as_ref().is_some_and(|load| load.is_streamed);
+    let first = editor.txn.first_range(&old)?;
+    let is_lost = first.is_none_or(|range| is_given_up(&range.placement, &nodes, is_forced));
+    if old.id() != KeyspaceId::DEFAULT || old.job != 0 || !is_lost {
+        return Err(Error::KeyspaceExists);
+    }
+    bumps::remember(editor.txn, &old)?;
+    keyspace.id = old.id;
+    keyspace.ranges = old.ranges;
+    keyspace.port = old.port;
+    Ok(true)
+}
+
 fn create(
     editor: &mut Editor<'_, '_>,
     change: KeyspaceChange,
     found: Option<Keyspace>,
 ) -> Result<Response, Error> {
     let nodes = editor.nodes()?;
+    let default_quota = match change.name.as_str() {
+        DEFAULT_KEYSPACE => 0,
+        _ => editor.txn.settings()?.default_quota(editor.facts.smallest_disk_bytes),
+    };
     let mut keyspace = Keyspace {
-        name: change.name,
-        quota_bytes: change.quota_bytes.unwrap_or(0),
-        rules: Rules { follows_members: false, ..change.rules.unwrap_or_default() },
+        name: change.name.clone(),
+        quota_bytes: change.quota_bytes.unwrap_or(default_quota),
+        rules: Rules { follows_members: false, ..change.rules.clone().unwrap_or_default() },
         rate_limit: change.rate_limit.unwrap_or(0),
         origin: change.origin,
         ..Keyspace::default()
     };
-    spans::check_boundaries(&change.split_at).map_err(Error::Unsafe)?;
-    spans::change_prefix_rules(&mut keyspace.prefix_rules, change.prefix_rules)?;
-    let is_missing = |key: &Bytes| change.split_at.binary_search(key).is_err();
-    if let Some(key) =
-        keyspace.prefix_rules.iter().flat_map(PrefixRules::boundaries).find(is_missing)
-    {
-        return Err(Error::Unsafe(format!(
-            "the rules of a prefix need a boundary at {}",
-            mvcc::shown_key(&key)
-        )));
-    }
-    set_splitting(&mut keyspace, change.split, change.range_bytes)?;
-    if !change.split_at.is_empty() {
-        reserve_ranges(editor.txn, &keyspace.name, change.split_at.len() as u64 + 1)?;
-    }
-    let mut automatic: std::collections::BTreeSet<_> =
-        change.automatic.into_iter().take(spans::KEYSPACE_RANGES_MAX).collect();
-    keyspace
-        .prefix_rules
-        .iter()
-        .flat_map(PrefixRules::boundaries)
-        .for_each(|key| _ = automatic.remove(&key));
-    keyspace.automatic = (0..)
-        .zip(&change.split_at)
-        .filter(|(_, key)| automatic.contains(*key))
-        .map(|(at, _)| at)
-        .collect();
-    keyspace.split_at = change.split_at;
-    if let Some(old) = found {
-        let is_forced = change.reuse_name && change.load.is_some();
-        let is_lost = editor
-            .txn
-            .first_range(&old)?
-            .is_none_or(|range| is_given_up(&range.placement, &nodes, is_forced));
-        if old.id() != KeyspaceId::DEFAULT || old.job != 0 || !is_lost {
-            return Err(Error::KeyspaceExists);
-        }
-        (keyspace.id, keyspace.ranges, keyspace.port) = (old.id, old.ranges, old.port);
-    } else if !change.reuse_name && editor.txn.was_used(&keyspace.name)? {
-        return Err(Error::KeyspaceNameUsed);
-    } else if editor.txn.counts()?.keyspaces > editor.limits.keyspaces_max {
-        return Err(Error::TooManyKeyspaces);
-    } else {
-        add(editor.txn, &mut keyspace)?;
-    }
+    set_boundaries(editor.txn, &mut keyspace, &change)?;
+    let was_used = take_name(editor, &mut keyspace, &change, found)?;
     editor.require_upgrade()?;
     for rules in keyspace.all_rules() {
         placement::first_placement(keyspace.id, rules, &nodes).ok_or(Error::NoSuitableNode)?;
@@ -492,14 +533,19 @@ fn create(
             .map_err(Error::Unsafe)?;
     }
     change.port.map_or(Ok(()), |port| set_port(editor.txn, &mut keyspace, port))?;
-    match change.load {
-        Some(load) => jobs::begin_load(editor, keyspace, load).map(Response::Created),
-        None => {
-            let id = keyspace.id;
-            let place = |_: &RangeDescriptor, rules: &Rules| {
-                placement::first_placement(id, rules, &nodes).ok_or(Error::NoSuitableNode)
-            };
-            ranges::replace_with(editor.txn, &mut keyspace, place).map(|_| Response::Stored)
-        }
+    let bump = change.bump_revision.unwrap_or(if was_used { etcd::REVISION_BUMP } else { 0 });
+    if change.load.is_some() || bump > 0 {
+        let load = Load {
+            bump,
+            floor: bumps::floor(editor.txn, &keyspace.name)?,
+            fits_quota_to_data: change.quota_bytes.is_none() && default_quota > 0,
+            ..change.load.unwrap_or_default()
+        };
+        return jobs::begin_load(editor, keyspace, load).map(Response::Created);
     }
+    let id = keyspace.id;
+    let place = |_: &RangeDescriptor, rules: &Rules| {
+        placement::first_placement(id, rules, &nodes).ok_or(Error::NoSuitableNode)
+    };
+    ranges::replace_with(editor.txn, &mut keyspace, place).map(|_| Response::Stored)
 }

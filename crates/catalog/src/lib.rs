@@ -15,6 +15,7 @@
 //! | `administrators` | the [`CopiedAdministrators`] |
 //! | `counts` | the [`Counts`] |
 //! | `events/` id | one of the recent [`Event`]s |
+//! | `floors/` number | the highest revision to which a deleted keyspace with one of some names was bumped |
 //! | `founding-rows/` id | the [first row](Catalog::founding_row) of a range whose span or layout has changed since |
 //! | `jobs/running/` id, `jobs/ended/` id | a [`Job`] |
 //! | `keyspaces/` id | a [`Keyspace`] |
@@ -33,6 +34,7 @@
 //! The catalog records what should be. The leaders of the ranges, and the nodes that load data, do the work and report it.
 
 mod administrators;
+mod bumps;
 mod change;
 mod events;
 mod founding;
@@ -48,6 +50,7 @@ mod resizes;
 mod safety;
 mod settings;
 mod spans;
+mod state;
 mod used_names;
 
 pub use administrators::{AdministratorsChange, CopiedAdministrators};
@@ -74,8 +77,9 @@ pub use resizes::{
     DEFAULT_RANGE_BYTES, ResizeReason, ResizeReport, ResizeRequest, Resizes, SplitMode,
 };
 pub use safety::{Dependents, Sample};
-pub use settings::{Patience, Settings, SettingsChange};
+pub use settings::{DefaultQuota, Patience, Settings, SettingsChange};
 pub use spans::{
     BOUNDARY_BYTES_MAX, CLUSTER_RANGES_MAX, KEYSPACE_RANGES_MAX, PREFIX_RULES_MAX, PrefixRules,
     check_boundaries,
 };
+pub use state::{KeyspaceState, Refusal};

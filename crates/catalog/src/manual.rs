@@ -33,7 +33,7 @@ pub(crate) fn begin(
     };
     let (placed, nodes) =
         (editor.txn.placed(RangeId(range))?.ok_or_else(unknown)?, editor.nodes()?);
-    if placed.keyspace.phase() != KeyspacePhase::Ready {
+    if placed.keyspace.phase() != KeyspacePhase::Ready || placed.is_loading() {
         return Err(Error::KeyspaceNotReady);
     }
     if editor.txn.counts()?.recovery != 0 {

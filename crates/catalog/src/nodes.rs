@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use etcd::{Error, Transaction, parse_urls};
 use mvcc::KeySpan;
-use placement::{Duty, Node, Rules};
+use placement::{Duty, Health, Node, Rules};
 use prost::Message;
 use proto::etcdserverpb as pb;
 use sha1::{Digest as _, Sha1};
@@ -282,8 +282,10 @@ fn drain(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> 
             will_run(one)
                 && nodes.iter().any(|other| will_run(other) && one.unheard.contains(&other.id))
         });
-        let anyway = editor.facts.survey.dependents.losing_quorum(&nodes, node.id, |_| true);
-        let advice = match anyway.count == losing.count {
+        let recovered = |one: &Node| Node { health: Health::Steady, ..one.clone() };
+        let all_up: Vec<_> = nodes.iter().map(recovered).collect();
+        let anyway = editor.facts.survey.dependents.losing_quorum(&all_up, node.id, |_| true);
+        let advice = match others.is_empty() || anyway.count == losing.count {
             _ if has_broken_link => "First repair the broken links (`quorate status`)".to_owned(),
             true => "Give them three replicas first".to_owned(),
             false => format!("First bring back the other nodes ({})", others.join(", ")),

@@ -18,7 +18,7 @@ use prost::Message;
 use crate::change::Editor;
 use crate::read::{count, store};
 use crate::resizes::{self, ResizeReport};
-use crate::{Catalog as _, Keyspace, KeyspaceId, Sample, events, jobs, keys, keyspaces};
+use crate::{Catalog as _, Keyspace, KeyspaceId, Refusal, Sample, events, jobs, keys, keyspaces};
 
 /// The range of the catalog. Its replicas have the ids of their nodes, and it has no descriptor.
 pub const SYSTEM_RANGE: RangeId = RangeId::FIRST;
@@ -60,6 +60,12 @@ pub struct RangeDescriptor {
     /// Whether an automatic merge may remove the boundary at its start.
     #[prost(bool, tag = "11")]
     pub is_automatic: bool,
+    /// In the first range of a keyspace: why its leader refuses writes.
+    #[prost(enumeration = "Refusal", tag = "12")]
+    pub refusal: i32,
+    /// Whether it replaces a lost data range, and a job still writes its data.
+    #[prost(bool, tag = "13")]
+    pub is_refilling: bool,
 }
 
 impl RangeDescriptor {
@@ -260,7 +266,7 @@ pub struct RangeChange {
     #[prost(uint64, tag = "2")]
     pub generation: u64,
     /// What to do.
-    #[prost(oneof = "RangeStep", tags = "3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "RangeStep", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub step: Option<RangeStep>,
 }
 
@@ -291,6 +297,10 @@ pub enum RangeStep {
     /// A node reports that it does not start the replica with this id, which has crashed it.
     #[prost(uint64, tag = "10")]
     Isolated(u64),
+    /// The leader of a keyspace reports its [`Refusal`]. The generation does not matter: a leader repeats its report until the
+    /// descriptor agrees.
+    #[prost(enumeration = "Refusal", tag = "11")]
+    Refuses(i32),
 }
 
 /// The details of [`RangeStep::Settled`].
@@ -428,8 +438,7 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
         Ok::<_, Error>(())
     };
     for RangeChange { range, generation, step } in changes.changes {
-        if let Some(RangeStep::Resize(report)) = step {
-            resizes::report(editor, RangeId(range), report)?;
+        if report_without_generation(editor, RangeId(range), step.as_ref())? {
             continue;
         }
         let found = editor.txn.descriptor(RangeId(range))?;
@@ -445,7 +454,7 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
                 continue;
             }
             Some(RangeStep::Isolated(id)) if placement.mark_isolated(id) => {}
-            _ if range.recovery.is_some() || !may_plan => continue,
+            _ if range.recovery.is_some() || range.is_refilling || !may_plan => continue,
             Some(RangeStep::Plan(planned)) => {
                 let keyspace = editor.txn.keyspace(KeyspaceId(range.keyspace))?.unwrap_or_default();
                 if keyspace.resizes.concerns(RangeId(range.id))
@@ -470,9 +479,8 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
                 jobs::begin_repair(editor, &range, id, node)?;
             }
             Some(RangeStep::Stalled(id)) if placement.mark_stalled(id) => {}
-            Some(RangeStep::Stalled(_) | RangeStep::Isolated(_) | RangeStep::Resize(_)) | None => {
-                continue;
-            }
+            Some(RangeStep::Stalled(_) | RangeStep::Isolated(_)) | None => continue,
+            Some(RangeStep::Resize(_) | RangeStep::Refuses(_)) => continue,
         }
         range.placement.generation = generation + 1;
         put(editor.txn, &range)?;
@@ -481,6 +489,26 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
         events::record(editor, "move", format!("{keyspaces}: {described}"))?;
     }
     follow_members(editor.txn)
+}
+
+/// Evaluates a step that does not depend on the placement. Returns false for any other step.
+fn report_without_generation(
+    editor: &mut Editor<'_, '_>,
+    range: RangeId,
+    step: Option<&RangeStep>,
+) -> Result<bool, Error> {
+    match step {
+        Some(&RangeStep::Resize(report)) => resizes::report(editor, range, report)?,
+        Some(&RangeStep::Refuses(refusal)) => {
+            if let Some(range) = editor.txn.descriptor(range)?
+                && range.refusal != refusal
+            {
+                put(editor.txn, &RangeDescriptor { refusal, ..range })?;
+            }
+        }
+        _ => return Ok(false),
+    }
+    Ok(true)
 }
 
 /// Evaluates a report for a recovery, and stores the range. Returns an event if the recovery has chosen a replica.

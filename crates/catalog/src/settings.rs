@@ -1,4 +1,4 @@
-//! The settings of the placement controller, which an operator changes while the cluster runs.
+//! The settings of the cluster, which an operator changes while it runs.
 
 use std::time::Duration;
 
@@ -24,6 +24,17 @@ pub struct Settings {
     /// After this time without progress, a move is cancelled. With 0, it is the time after which a node is dead.
     #[prost(uint64, tag = "4")]
     pub stalled_after_ms: u64,
+    /// The quota of a new keyspace, in bytes. 0 is none, and an absent value is half of the smallest disk.
+    #[prost(uint64, optional, tag = "5")]
+    pub default_quota_bytes: Option<u64>,
+}
+
+/// A new value of [`Settings::default_quota_bytes`].
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct DefaultQuota {
+    /// The value.
+    #[prost(uint64, optional, tag = "1")]
+    pub bytes: Option<u64>,
 }
 
 /// The times of [`Settings`], with their defaults.
@@ -38,6 +49,12 @@ pub struct Patience {
 }
 
 impl Settings {
+    /// The quota that a new keyspace gets unless it is given one, or 0. A derived quota is a whole number of MiB.
+    #[must_use]
+    pub fn default_quota(&self, smallest_disk_bytes: u64) -> u64 {
+        self.default_quota_bytes.unwrap_or((smallest_disk_bytes / 2) >> 20 << 20)
+    }
+
     /// The times that apply on a node whose own setting is `dead_after`.
     #[must_use]
     pub fn patience(&self, dead_after: Duration) -> Patience {
@@ -66,6 +83,9 @@ pub struct SettingsChange {
     /// The new [`Settings::stalled_after_ms`], if it changes.
     #[prost(uint64, optional, tag = "4")]
     pub stalled_after_ms: Option<u64>,
+    /// The new default quota, if it changes.
+    #[prost(message, optional, tag = "5")]
+    pub default_quota: Option<DefaultQuota>,
 }
 
 pub(crate) fn change(editor: &mut Editor<'_, '_>, change: SettingsChange) -> Result<(), Error> {
@@ -84,6 +104,16 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, change: SettingsChange) -> Res
         changes.push(match new {
             0 => format!("{name} has its default"),
             _ => format!("{name} is {:?}", Duration::from_millis(new)),
+        });
+    }
+    if let Some(DefaultQuota { bytes }) = change.default_quota
+        && bytes != settings.default_quota_bytes
+    {
+        settings.default_quota_bytes = bytes;
+        changes.push(match bytes {
+            None => "the default quota is half of the smallest disk".to_owned(),
+            Some(0) => "new keyspaces have no quota".to_owned(),
+            Some(bytes) => format!("the default quota is {bytes} bytes"),
         });
     }
     if changes.is_empty() {

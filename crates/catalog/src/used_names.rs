@@ -14,17 +14,20 @@ const ROWS: u16 = 4096;
 const ROW_BYTES: usize = 256;
 const BITS_PER_NAME: usize = 8;
 
+/// The number of the row of a name.
+pub(crate) fn row_of(name: &str) -> u64 {
+    let [low, high, ..] = xxh3_128(name.as_bytes()).to_le_bytes();
+    (u16::from_le_bytes([low, high]) % ROWS).into()
+}
+
 /// The key of the row of a name, and the index and the mask of each of its bits.
 fn position(name: &str) -> (Bytes, [(usize, u8); BITS_PER_NAME]) {
-    let [low, high, rest @ ..] = xxh3_128(name.as_bytes()).to_le_bytes();
+    let [_, _, rest @ ..] = xxh3_128(name.as_bytes()).to_le_bytes();
     let bit = |number: usize| {
         let place = rest[BITS_PER_NAME + number / 2] >> (number % 2 * 4) & 7;
         (usize::from(rest[number]), 1 << place)
     };
-    (
-        keys::numbered(keys::USED_NAMES, (u16::from_le_bytes([low, high]) % ROWS).into()),
-        std::array::from_fn(bit),
-    )
+    (keys::numbered(keys::USED_NAMES, row_of(name)), std::array::from_fn(bit))
 }
 
 fn row(state: &(impl Catalog + ?Sized), key: &[u8]) -> Result<[u8; ROW_BYTES], Error> {

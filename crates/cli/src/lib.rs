@@ -26,6 +26,7 @@ use commands::auth::{AuthCommand, RoleCommand, UserCommand};
 #[cfg(feature = "bench")]
 use commands::bench::BenchArgs;
 use commands::cert::CertArgs;
+use commands::clients::ClientCommand;
 use commands::endpoint::EndpointArgs;
 use commands::inspect::InspectArgs;
 use commands::job::JobCommand;
@@ -127,6 +128,8 @@ Example for a further node, with a token from `quorate node token`:
     Status(StatusArgs),
     Events(EventsArgs),
     Top(TopArgs),
+    #[command(subcommand)]
+    Client(ClientCommand),
     #[command(subcommand)]
     Debug(DebugCommand),
     #[command(subcommand)]
@@ -312,6 +315,7 @@ async fn run_on_cluster(global: &Global, command: Command) -> Result<()> {
         Command::Events(events) => events.run(&cluster).await,
         Command::Debug(debug) => debug.run(&cluster).await,
         Command::Top(top) => top.run(&cluster).await,
+        Command::Client(clients) => clients.run(&cluster).await,
         Command::Recover(recover) => recover.run(&cluster).await,
         Command::Upgrade(upgrade) => upgrade.run(&cluster).await,
         Command::Member(member) => member.run(cluster).await,

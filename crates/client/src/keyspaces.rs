@@ -24,7 +24,8 @@ impl Client {
         &self,
         request: &pb::KeyspaceCreateRequest,
     ) -> crate::Result<pb::Keyspace> {
-        let is_quick = request.copy_of.is_empty() && request.root_password.is_empty();
+        let is_quick =
+            request.copy_of.is_empty() && request.root_password.is_empty() && !request.reuse_name;
         let limit = if is_quick { self.config().request_timeout } else { COPY_TIMEOUT };
         self.call_within(Safety::Write, method::CREATE, request, limit).await
     }
@@ -130,6 +131,26 @@ impl Client {
     pub async fn keyspace_retry(&self, name: &str) -> crate::Result<pb::Keyspace> {
         self.call(Safety::Write, method::RETRY, &pb::KeyspaceRequest { name: name.to_owned() })
             .await
+    }
+
+    /// Replaces a data range that has lost all its replicas by an empty one. The keyspace bumps its revision soon afterwards.
+    ///
+    /// # Errors
+    /// The errors of a write. The call is rejected if the range still has a replica.
+    pub async fn range_refill(&self, name: &str, range: u64) -> crate::Result<pb::Keyspace> {
+        let request = pb::RangeRefillRequest { name: name.to_owned(), range };
+        self.call(Safety::Write, method::RANGE_REFILL, &request).await
+    }
+
+    /// Changes the settings that new keyspaces get, and returns them. An empty request changes nothing.
+    ///
+    /// # Errors
+    /// The errors of a write.
+    pub async fn keyspace_defaults(
+        &self,
+        request: &pb::KeyspaceDefaultsRequest,
+    ) -> crate::Result<pb::KeyspaceDefaultsResponse> {
+        self.call(Safety::Write, method::DEFAULTS, request).await
     }
 
     /// Queues a split at `key`. It is complete when [`Client::keyspace`] no longer lists the key as queued.

@@ -31,6 +31,7 @@
 //!   again while it applies the put, and then returns this error although it has applied the put (etcd's
 //!   `quotaApplierV3`).
 
+pub mod attribution;
 pub mod cluster;
 pub mod config;
 pub mod election;

@@ -101,7 +101,7 @@ fn result_of(outcome: Outcome) -> Result<()> {
         Outcome::Stopped => Ok(()),
         // Not a failure, so that systemd does not start the node again.
         Outcome::Removed => {
-            tracing::error!(
+            tracing::warn!(
                 "this member was removed from the cluster. To add it again, start it with an empty --data-dir, and \
                  with --join or after `quorate member add`"
             );

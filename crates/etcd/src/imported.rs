@@ -22,6 +22,9 @@ use crate::split::{DataSpan, HOLDERS_BYTES_MAX, Holders, Layout, RangeRow, Total
 /// The highest revision or auth revision of data from outside. It leaves 2^61 writes until [`mvcc::NUMBER_MAX`].
 pub const IMPORTED_REVISION_MAX: i64 = 1 << 62;
 
+/// The highest revision to which a restore may bump a state. Its later backups must stay below the limit for imports.
+pub const BUMPED_REVISION_MAX: i64 = IMPORTED_REVISION_MAX - (1 << 60);
+
 /// A name of a user or a role is a key in etcd's database, which has no longer ones.
 const NAME_BYTES_MAX: usize = 32 << 10;
 

@@ -103,7 +103,9 @@ pub mod watch;
 pub use duration::parse_duration;
 pub use error::{Code, Effect, Error, Retry};
 pub use evaluate::Evaluated;
-pub use imported::{Expected, IMPORTED_REVISION_MAX, Origin, StateError, check_state};
+pub use imported::{
+    BUMPED_REVISION_MAX, Expected, IMPORTED_REVISION_MAX, Origin, StateError, check_state,
+};
 pub use keyspace::auth::{
     Administrators, Caller, Identity, Login, Need, Permissions, Proof, check_password_cost, login,
     roles, user_with_costly_password, users,
@@ -113,7 +115,7 @@ pub use keyspace::lease::{lease_ttl, leases};
 pub use kv::range::keys_read_max;
 pub use kv::stream::RangeStream;
 pub use kv::txn::{is_read_only, is_serializable};
-pub use kv::write_batch::MalformedWriteBatch;
+pub use kv::write_batch::{MalformedWriteBatch, REVISION_BUMP, revision_bump};
 pub use limits::Limits;
 pub use long::{InsertionDone, Long, LongDone};
 pub use machine::{Applied, Config, Expired, Machine};

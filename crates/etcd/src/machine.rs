@@ -117,6 +117,13 @@ pub(crate) fn batch_of(
     if write_batch.is_empty() {
         return Ok((nothing(row), Applied::default()));
     }
+    if let Some(bump) = WriteBatch::of_bump(write_batch, newest)? {
+        let applied =
+            Applied { commit: bump.commit.clone(), compacted: bump.compact, ..Applied::default() };
+        let mut batch = bump.into_batch(index, term);
+        batch.meta.extend(row);
+        return Ok((batch, applied));
+    }
     let decode = || WriteBatch::decode(write_batch);
     debug_assert!(
         decoded.is_none() || decoded == decode().ok(),

@@ -38,7 +38,7 @@ pub use memory::Memory;
 pub use multiraft::{NodeId, RangeId};
 pub use runtime::{
     Node, Outcome, Priority, Restore, RestoreError, RestoredRevisions, StartError, Stopped,
-    divide_temporarily, record_crash, restore, restore_temporarily,
+    divide_temporarily, record_crash, refill_temporarily, restore, restore_temporarily,
 };
 pub use state_engine::StateEngineError;
 pub use storage::{Pacer, Unpaced, free_gradually};

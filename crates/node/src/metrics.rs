@@ -70,6 +70,8 @@ pub(crate) struct Size {
     pub(crate) file: Gauge,
     /// The total at which this member refuses writes.
     pub(crate) total_max: Gauge,
+    /// The free space of the disk with the state, or of that with the log if it has less.
+    pub(crate) disk_free: Gauge,
 }
 
 /// A member in a label, in hexadecimal.
@@ -307,6 +309,11 @@ impl Metrics {
                 "quorate_state_file_bytes",
                 "Size of the compressed files with the rows, including replaced rows that no merge has removed yet",
                 &self.size.file,
+            ),
+            (
+                "quorate_disk_free_bytes",
+                "Free space for the state of all keyspaces, or for the log if that has less",
+                &self.size.disk_free,
             ),
             (
                 "etcd_server_quota_backend_bytes",

@@ -15,6 +15,8 @@ pub struct Node {
     pub health: Health,
     /// How full its disk is.
     pub disk: Disk,
+    /// The ids of the keyspaces for which its disk counts as full, because they have grown most while it ran low.
+    pub refused_keyspaces: Vec<u64>,
     /// Whether its replica of the system range votes.
     pub is_voter: bool,
     /// Whether it has joined with a token, and not by a call of etcd's API.

@@ -46,10 +46,7 @@ pub enum Problem {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Lost => write!(
-                f,
-                "all replicas are lost: restore the keyspace from a backup, after deleting it unless it is default"
-            ),
+            Self::Lost => write!(f, "all replicas are lost"),
             Self::NodeDown(node) => write!(f, "node {node} is down"),
             Self::Damaged(node) => write!(f, "the replica on node {node} has wrong data"),
             Self::Isolated(node) => write!(f, "the replica on node {node} is isolated"),

@@ -250,6 +250,12 @@ impl Placement {
     /// Replicas on nodes that `nodes` lacks do not count: a recovery removes them. It may leave only joining ones.
     #[must_use]
     pub fn has_quorum(&self, nodes: &[Node]) -> bool {
+        self.has_quorum_where(nodes, Node::is_up)
+    }
+
+    /// Like [`Placement::has_quorum`], but counts the nodes for which `counts` holds, whether they are up or not.
+    #[must_use]
+    pub fn has_quorum_where(&self, nodes: &[Node], counts: impl Fn(&Node) -> bool) -> bool {
         let with_data = self.with(ReplicaState::Active).chain(self.with(ReplicaState::Leaving));
         let voters = with_data.filter(|replica| replica.is_learner == replica.changes_role);
         let node_of = |replica: &Replica| nodes.iter().find(|node| node.id == replica.node);
@@ -257,7 +263,7 @@ impl Placement {
         let own = voters
             .chain(self.wanted().filter(|one| are_lost && one.is_joining()))
             .filter_map(node_of);
-        let runs = |node: &&Node| node.is_up() && !self.is_isolated_on(node.id);
+        let runs = |node: &&Node| counts(node) && !self.is_isolated_on(node.id);
         2 * own.clone().filter(runs).count() > own.count()
     }
 

@@ -67,6 +67,7 @@ methods! {
         LIST = "KeyspaceList", UPDATE = "KeyspaceUpdate", DELETE = "KeyspaceDelete",
         RETRY = "KeyspaceRetry", SNAPSHOT = "KeyspaceSnapshot", RANGE_LIST = "RangeList",
         RANGE_MOVE = "RangeMove", RANGE_SPLIT = "RangeSplit", RANGE_MERGE = "RangeMerge",
+        RANGE_REFILL = "RangeRefill", DEFAULTS = "KeyspaceDefaults",
     }
     /// Nodes. Only Quorate has this service.
     nodes = "quoratepb.Nodes" {
@@ -87,6 +88,15 @@ methods! {
     }
     /// The calls with which a node collects that from the others.
     peer_monitor = "quoratepb.PeerMonitor" { CENSUS = "PeerCensus", SAMPLES = "PeerSamples", }
+    /// Who uses a cluster. Only Quorate has this service.
+    clients = "quoratepb.Clients" {
+        LIST = "ClientList", CLOSE = "ClientClose", SLOW_CALLS = "SlowCallList", RENEWALS = "RenewalList",
+    }
+    /// The calls with which a node collects that from the others.
+    peer_clients = "quoratepb.PeerClients" {
+        LAGS = "PeerLags", CONNECTIONS = "PeerConnections", CLOSE = "PeerClose",
+        SLOW_CALLS = "PeerSlowCalls", RENEWALS = "PeerRenewals",
+    }
     /// Health.
     health = "grpc.health.v1.Health" { CHECK = "Check", WATCH = "Watch", }
 }

@@ -1,7 +1,7 @@
 // The changes that an administrator can make. Each has three steps: its fields, the node's preview, and its result.
 //
 // An action has a `title`, optional `fields`, a function from their values to its `request`, the name of this `change` in a
-// preview, and the `path` of its call. `waitsFor` returns what is still missing after the call, and `done` is the result.
+// preview (or else a fixed `preview`), and the `path` of its call. `waitsFor` returns what is still missing after the call, and `done` is the result.
 
 import { administer } from './api.js';
 import { parseKey, toWire } from './bytes.js';
@@ -20,8 +20,8 @@ function settingsOf({ quota_bytes: quota, rules = {} }) {
   };
 }
 
-const settingsFields = (values) => html`<div class="pair">
-    <${Field} label="Quota" name="quota" defaultValue=${values.quota} hint="Such as 2 GB. Empty: none." />
+const settingsFields = (values, ifEmpty) => html`<div class="pair">
+    <${Field} label="Quota" name="quota" defaultValue=${values.quota} hint="Such as 2 GB, or none. Empty: ${ifEmpty}." />
     <${Field} label="Replicas" name="replicas" type="number" min="1" max="9" defaultValue=${values.replicas} hint="Empty: three." />
     <${Field} label="Only on nodes with" name="constraints" defaultValue=${values.constraints} hint="Such as region=eu, zone!=b" />
     <${Field} label="Prefer leaders on" name="leaders" defaultValue=${values.leaders} hint="Such as zone=a" />
@@ -38,11 +38,11 @@ export const createKeyspace = () => ({
       <${Field} label="Name" name="name" required hint="Lowercase letters, digits and hyphens." />
       <${Field} label="Password of its user root" name="password" type="password" autocomplete="new-password" hint="Empty: no authentication." />
     </div>
-    ${settingsFields(settingsOf({}))}
+    ${settingsFields(settingsOf({}), 'the default')}
     <label><input type="checkbox" name="anonymous" /> Allow an empty password in a cluster with users</label>`,
   request: (values) => ({
     name: values.name.trim(), root_password: values.password, anonymous: Boolean(values.anonymous),
-    quota_bytes: parseSize(values.quota), rules: rulesOf(values),
+    ...(values.quota.trim() && { quota_bytes: parseSize(values.quota) }), rules: rulesOf(values),
   }),
   change: 'create',
   path: 'keyspace/create',
@@ -52,7 +52,7 @@ export const createKeyspace = () => ({
 /** Sends only what the visitor has changed: the quota is shown rounded, and any rules end "follows the members". */
 export const updateKeyspace = (keyspace, before = settingsOf(keyspace)) => ({
   title: `Change keyspace ${keyspace.name}`,
-  fields: settingsFields(before),
+  fields: settingsFields(before, 'none'),
   request: (values) => ({
     name: keyspace.name,
     ...(values.quota !== before.quota && { quota_bytes: parseSize(values.quota) }),
@@ -115,14 +115,24 @@ export const splitRange = (name) => ({
   done: 'The range is split.',
 });
 
+export const closeConnection = ({ id, requester }) => ({
+  title: `Close the connection from ${requester.address}`,
+  request: () => ({ id }),
+  preview: {
+    consequences: ['its running calls and its watches end', 'most clients connect again at once. Their leases and locks remain until they expire'],
+  },
+  path: 'client/close',
+  done: 'The connection is closed.',
+});
+
 export function ActionDialog({ action, hasQuorum, onClose }) {
   const [{ request, preview, isSent }, setStep] = useState({});
   const [run, { isBusy, error }] = useWork();
   const form = useRef();
   const review = (values) => run(async () => {
-    if (!hasQuorum) throw new Error('changes need a quorum of the cluster. The overview says how to get it back');
+    if (!hasQuorum && action.change) throw new Error('changes need a quorum of the cluster. The overview says how to get it back');
     const next = action.request(values);
-    setStep({ request: next, preview: await administer('monitor/preview', { [action.change]: next }) });
+    setStep({ request: next, preview: action.preview ?? await administer('monitor/preview', { [action.change]: next }) });
     // A second Enter must not confirm what the visitor has not read.
     form.current.focus();
   });

@@ -7,7 +7,16 @@ const TIMEOUT_MS = 20000;
 const [PERMISSION_DENIED, UNAVAILABLE, UNAUTHENTICATED] = [7, 14, 16];
 
 /** `keyspace` is the one that the address selects. */
-export const settings = await (await fetch('settings.json')).json();
+export const settings = await readSettings();
+
+/** Without the settings no page can start, so this shows the reason itself. */
+async function readSettings() {
+  const response = await fetch('settings.json');
+  if (response.ok) return response.json();
+  const reason = `The console cannot start (${response.status}): ${await response.text()}`;
+  document.getElementById('app').textContent = reason;
+  throw new Error(reason);
+}
 
 /** The user and the token for each keyspace. They survive a reload, in contrast to the passwords that renew them. */
 export const logins = new Map(JSON.parse(sessionStorage.getItem('logins') ?? '[]'));
@@ -31,11 +40,12 @@ function lost() {
 
 async function post(keyspace, path, body, signal) {
   const token = logins.get(keyspace)?.token;
-  const headers = { 'quorate-keyspace': encodeURIComponent(keyspace), ...(token && { authorization: token }) };
+  const headers = { 'quorate-keyspace': encodeURIComponent(keyspace), ...(token && { token }) };
   const response = await fetch(`api/${path}`, { method: 'POST', headers, body, signal }).catch(lost);
   if (response.ok) return response;
   const text = await response.text();
-  const failure = text.startsWith('{') ? JSON.parse(text) : { message: text.trim() };
+  const ofProxy = `a proxy has answered with the status ${response.status}`;
+  const failure = text.startsWith('{') ? JSON.parse(text) : { message: text.startsWith('<') ? ofProxy : text.trim() };
   throw new CallError(failure.error ?? failure);
 }
 

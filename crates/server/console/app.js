@@ -3,6 +3,7 @@
 import { ActionDialog } from './actions.js';
 import { SYSTEM, administer, logOut, logins, settings } from './api.js';
 import { duration, plural } from './format.js';
+import { ClientsPage } from './pages/clients.js';
 import { ClusterPage } from './pages/cluster.js';
 import { EventsPage } from './pages/events.js';
 import { KeysPage } from './pages/keys.js';
@@ -10,6 +11,7 @@ import { KeyspacePage } from './pages/keyspace.js';
 import { KeyspacesPage } from './pages/keyspaces.js';
 import { LeasesPage } from './pages/leases.js';
 import { Login } from './pages/login.js';
+import { NodePage } from './pages/node.js';
 import { OverviewPage } from './pages/overview.js';
 import { Failure, Pending, html, link, render, useErrorBoundary, useEvent, usePoll, useState } from './ui.js';
 
@@ -20,6 +22,8 @@ const OUTDATED_MS = 5000;
 const CLUSTER_PAGES = [['overview', 'Overview', OverviewPage], ['cluster', 'Map', ClusterPage], ['keyspaces', 'Keyspaces', KeyspacesPage]];
 const KEY_PAGES = [['keys', 'Keys', KeysPage], ['leases', 'Leases', LeasesPage]];
 const KEYSPACE_PAGE = ['keyspace', 'Keyspace', KeyspacePage];
+const CLIENTS_PAGE = ['clients', 'Clients', ClientsPage];
+const NODE_PAGE = ['node', 'Node', NodePage];
 const EVENTS_PAGE = ['events', 'Events', EventsPage];
 
 function App() {
@@ -32,14 +36,16 @@ function App() {
 
   const tenant = settings.keyspace !== 'default' ? settings.keyspace ?? sessionStorage.tenant ?? '' : sessionStorage.tenant;
   const isTenant = tenant !== undefined;
-  const menu = isTenant ? [...KEY_PAGES, KEYSPACE_PAGE] : [...CLUSTER_PAGES, ...KEY_PAGES, EVENTS_PAGE];
-  const [page, title, Page] = [...menu, KEYSPACE_PAGE].find(([known]) => known === name) ?? menu[0];
+  const menu = isTenant ? [...KEY_PAGES, KEYSPACE_PAGE, CLIENTS_PAGE] : [...CLUSTER_PAGES, CLIENTS_PAGE, ...KEY_PAGES, EVENTS_PAGE];
+  const [page, title, Page] = [...menu, ...(isTenant ? [] : [KEYSPACE_PAGE, NODE_PAGE])].find(([known]) => known === name) ?? menu[0];
   const keyspace = tenant ?? parameters.keyspace?.match(/^[a-z0-9-]{1,63}$/)?.[0] ?? 'default';
 
-  const request = { window_s: page === 'overview' ? windowS : 0, links: page === 'cluster' };
-  const load = async (signal) => !isTenant && administer('monitor/overview', request, signal);
-  const overview = usePoll(load, [isTenant, request.window_s, request.links], POLL_MS, POLL_MS);
-  const cluster = isTenant ? null : overview.data;
+  const node = page === 'node' ? parameters.id?.match(/^\d{1,20}$/)?.[0] : undefined;
+  const request = { window_s: ['overview', 'node'].includes(page) ? windowS : 0, links: ['cluster', 'node'].includes(page), node };
+  const load = async (signal) => !isTenant && administer('monitor/overview', request, signal).then((found) => ({ ...found, charted: node }));
+  const overview = usePoll(load, [isTenant, request.window_s, request.links, node], POLL_MS, POLL_MS);
+  // The last answer may still have the history of another node.
+  const cluster = isTenant ? null : overview.data && { ...overview.data, ...(overview.data.charted !== node && { history: [] }) };
   const needsLogin = isTenant ? tenant === '' : overview.error?.isDenied;
   document.title = `${cluster?.problems ? `(${cluster.problems.length}) ` : ''}${title} · Quorate`;
 
@@ -59,7 +65,7 @@ function App() {
     <main data-page=${needsLogin ? 'login' : page}>
       ${needsLogin ? html`<${Login} />` : html`
         ${!isTenant && html`<${Freshness} poll=${overview} />`}
-        ${(isTenant || cluster) && html`<${Boundary} key=${`${page} ${keyspace}`}><${Page} ...${props} /><//>`}
+        ${(isTenant || cluster) && html`<${Boundary} key=${`${page} ${keyspace} ${node} ${parameters.only}`}><${Page} ...${props} /><//>`}
       `}
     </main>
     ${action && html`<${ActionDialog} action=${action} hasQuorum=${cluster?.observer.catalog_age_s === undefined} onClose=${() => act(null)} />`}`;

@@ -18,10 +18,10 @@ export const size = (bytes) => scaled(bytes, [' B', ' kB', ' MB', ' GB', ' TB', 
 export const rate = (perSecond) => scaled(perSecond, ['/s', 'k/s', 'M/s']);
 export const latency = (us) => scaled(us, [' µs', ' ms', ' s']);
 
-/** Reads a size such as "2 GB" or "512MiB". An empty text is 0. */
+/** Reads a size such as "2 GB" or "512MiB". An empty text and "none" are 0. */
 export function parseSize(text) {
-  const match = /^\s*(\d+(?:\.\d+)?)\s*(?:([kmgt])(i?))?b?\s*$/i.exec(text || '0');
-  if (!match) throw new Error('write the quota like 500 MB or 2 GiB');
+  const match = /^\s*(\d+(?:\.\d+)?)\s*(?:([kmgt])(i?))?b?\s*$/i.exec(text.trim().replace(/^(none)?$/i, '0'));
+  if (!match) throw new Error('write the quota like 500 MB or 2 GiB, or none');
   const power = ' kmgt'.indexOf(match[2]?.toLowerCase() ?? ' ');
   return BigInt(Math.ceil(match[1] * (match[3] ? 1024 : 1000) ** power)).toString();
 }

@@ -23,6 +23,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 
 use crate::console;
+use crate::grpc::metadata::KEYSPACE;
 use crate::http::error_page;
 
 /// Accepts everything, as a host or as an origin.
@@ -56,6 +57,8 @@ pub(crate) struct Provenance<'a> {
     pub(crate) origin: Option<&'a [u8]>,
     pub(crate) site: Option<&'a [u8]>,
     pub(crate) agent: Option<&'a [u8]>,
+    /// Whether it has the header `quorate-keyspace`. The page of another origin can add that only if the node allows it, which it never does.
+    pub(crate) has_own_header: bool,
 }
 
 impl<'a> Provenance<'a> {
@@ -68,6 +71,7 @@ impl<'a> Provenance<'a> {
             origin: value("origin"),
             site: value("sec-fetch-site"),
             agent: value("user-agent"),
+            has_own_header: value(KEYSPACE).is_some(),
         }
     }
 
@@ -84,9 +88,22 @@ impl<'a> Provenance<'a> {
         let is_own = |origin: &[u8]| {
             // A proxy may have ended TLS.
             let plain = if self.is_tls { None } else { origin.strip_prefix(b"http://") };
-            origin.strip_prefix(b"https://").or(plain).is_some_and(|host| Some(host) == self.host)
+            origin.strip_prefix(b"https://").or(plain).is_some_and(|host| self.is_host(host))
         };
         self.origin.is_none_or(is_own) && matches!(self.site, None | Some(b"same-origin" | b"none"))
+    }
+
+    /// Whether the host of an origin is that of the request. Many proxies leave out the port. Something else must then show that the
+    /// page is not on another port.
+    fn is_host(&self, of_origin: &[u8]) -> bool {
+        let Some(port) = self.host.and_then(|host| of_origin.strip_prefix(host)) else {
+            return false;
+        };
+        match port {
+            [] => true,
+            [b':', ..] => self.has_own_header || self.site == Some(b"same-origin"),
+            _ => false,
+        }
     }
 }
 
@@ -162,7 +179,7 @@ impl Access {
         let origin = String::from_utf8_lossy(request.origin.unwrap_or_default());
         let is_allowed = match console::is_under(request.path) {
             true => console::is_static(request.path),
-            false => contains(&self.origins, &origin),
+            false => request.path == b"/" || contains(&self.origins, &origin),
         };
         if is_allowed {
             return Ok(Sender::OtherOrigin);
@@ -222,8 +239,15 @@ mod tests {
         let origins = origins.iter().map(|&origin| origin.to_owned()).collect();
         let [host, origin, site, agent] =
             headers.map(|value| Some(value.as_bytes()).filter(|value| !value.is_empty()));
-        let request =
-            Provenance { is_tls: false, path: path.as_bytes(), host, origin, site, agent };
+        let request = Provenance {
+            is_tls: false,
+            path: path.as_bytes(),
+            host,
+            origin,
+            site,
+            agent,
+            has_own_header: false,
+        };
         Access { origins, ..Access::default() }
             .check(&request)
             .map_err(|refusal| refusal.status().as_u16())
@@ -243,6 +267,9 @@ mod tests {
             (["10.0.0.1:1", "", "", FIREFOX], Ok(Sender::Client)),
             (["localhost:1", "", "none", FIREFOX], Ok(Sender::Client)),
             (["localhost:1", "http://localhost:2", "", ""], Err(403)),
+            (["localhost", "http://localhost:2", "same-origin", ""], Ok(Sender::Client)),
+            (["localhost", "http://localhost:2", "", ""], Err(403)),
+            (["localhost", "http://localhost.evil", "same-origin", ""], Err(403)),
             (["localhost:1", "null", "", ""], Err(403)),
             (["localhost:1", "", "cross-site", ""], Err(403)),
             (["localhost:1", "", "same-site", ""], Err(403)),

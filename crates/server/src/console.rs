@@ -2,12 +2,15 @@
 //!
 //! `/console/api/` has the paths of the JSON gateway. In contrast to `/v3/`, it serves no page of another origin, so it can
 //! accept the certificate of a browser as a user. The page keeps its tokens itself: there are no cookies and no sessions.
+//!
+//! A proxy may serve the console under any path and port, and have a login of its own. So all addresses are relative, and the token is
+//! in the header `token`: the header `authorization` belongs to the proxy.
 
 use std::rc::Rc;
 
 use api::{Backend, Client};
 use bytes::Bytes;
-use http::header::{HeaderName, HeaderValue, LOCATION};
+use http::header::{AUTHORIZATION, HeaderName, HeaderValue, LOCATION};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
 
@@ -21,7 +24,7 @@ pub const CONSOLE_PATH: &str = "/console/";
 
 /// The headers of every response. The policy permits only the console's own files, and no HTML from strings.
 /// Its hash is that of the import map in `index.html`.
-pub(crate) const HEADERS: [(&str, &str); 6] = [
+pub(crate) const HEADERS: [(&str, &str); 7] = [
     (
         "content-security-policy",
         "default-src 'none'; script-src 'self' 'sha256-Ao66DfrfdS0cW6akrmUnW9M06KFg9rhJJjQMhxUeo5s='; \
@@ -33,6 +36,8 @@ pub(crate) const HEADERS: [(&str, &str); 6] = [
     ("cross-origin-resource-policy", "same-origin"),
     ("referrer-policy", "same-origin"),
     ("cache-control", "no-store"),
+    // Otherwise nginx holds back the events of a watch.
+    ("x-accel-buffering", "no"),
 ];
 
 macro_rules! files {
@@ -41,8 +46,8 @@ macro_rules! files {
 
 const FILES: &[(&str, &str)] = files! {
     "index.html" "icon.svg" "theme.css" "style.css" "app.js" "api.js" "actions.js" "bytes.js" "format.js" "ui.js" "values.js"
-    "pages/cluster.js" "pages/events.js" "pages/key.js" "pages/keys.js" "pages/keyspace.js" "pages/keyspaces.js"
-    "pages/leases.js" "pages/login.js" "pages/overview.js"
+    "pages/clients.js" "pages/cluster.js" "pages/events.js" "pages/key.js" "pages/keys.js" "pages/keyspace.js" "pages/keyspaces.js"
+    "pages/leases.js" "pages/login.js" "pages/node.js" "pages/overview.js"
     "parts/chart.js" "parts/heat.js" "parts/html.js" "parts/map.js" "parts/map.css"
     "vendor/preact.js" "vendor/hooks.js" "vendor/htm.js" "vendor/LICENSE-htm" "vendor/LICENSE-preact"
 };
@@ -59,13 +64,15 @@ pub(crate) fn is_static(path: &[u8]) -> bool {
     path == b"/console" || path.strip_prefix(CONSOLE_PATH.as_bytes()).is_some_and(is_file)
 }
 
-/// Serves a request whose path begins with `/console`.
+/// Serves `/`, or a request whose path begins with `/console`.
 pub(crate) async fn serve<B: Backend>(
     frontend: &Rc<Frontend<B>>,
     client: &Rc<Client>,
-    head: &Parts,
+    mut head: Parts,
     body: impl Source + 'static,
 ) -> Response<Body> {
+    head.headers.remove(AUTHORIZATION);
+    let head = &head;
     let path = head.uri.path().strip_prefix(CONSOLE_PATH);
     let off =
         || error_page(StatusCode::NOT_FOUND, "the console is off: start this node with --console");
@@ -94,11 +101,12 @@ fn file<B: Backend>(
         _ if head.method != Method::GET => {
             return error_page(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
         }
-        None => {
+        None if ["/", "/console"].contains(&head.uri.path()) => {
             let mut moved = error_page(StatusCode::FOUND, CONSOLE_PATH);
-            moved.headers_mut().insert(LOCATION, HeaderValue::from_static(CONSOLE_PATH));
+            moved.headers_mut().insert(LOCATION, HeaderValue::from_static("console/"));
             return moved;
         }
+        None => return error_page(StatusCode::NOT_FOUND, "404 page not found"),
         Some("settings.json") => {
             let keyspace = frontend.select(client, &head.headers).ok();
             let user = client.certificate.as_ref().map(|user| &user.name);

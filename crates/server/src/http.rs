@@ -18,19 +18,23 @@ use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
 use hyper::body::{Frame, SizeHint};
-use node::Handle;
+use node::{Handle, ProblemKind};
 use proto::etcdserverpb as pb;
 
 use crate::access::Provenance;
 use crate::frontend::{Frontend, Purpose};
-use crate::gateway;
 use crate::grpc::frame::Source;
 use crate::grpc::metadata::KNOWN_HEADERS;
+use crate::{console, gateway};
 
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
 const METRICS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+/// The pages other than probes.
+const PAGES: [&str; 6] =
+    ["/can-stop", "/health", "/version", "/metrics", "/metrics/keyspaces", "/debug/vars"];
 
 /// A condition that a probe checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +47,8 @@ enum Check {
     CaughtUp,
     /// The node reaches another one, to which it can forward calls.
     Forwarding,
+    /// No access to the disk hangs. Reads can succeed from memory for a long time.
+    Disk,
 }
 
 impl Check {
@@ -54,10 +60,16 @@ impl Check {
         Check::NonLearner,
         Check::CaughtUp,
         Check::Forwarding,
+        Check::Disk,
     ];
     /// The checks of a node whose keyspaces may be unavailable through no fault of its own.
-    const NODE_READYZ: &[Check] =
-        &[Check::SerializableRead, Check::NonLearner, Check::CaughtUp, Check::Forwarding];
+    const NODE_READYZ: &[Check] = &[
+        Check::SerializableRead,
+        Check::NonLearner,
+        Check::CaughtUp,
+        Check::Forwarding,
+        Check::Disk,
+    ];
 
     fn name(self) -> &'static str {
         match self {
@@ -67,6 +79,7 @@ impl Check {
             Check::NonLearner => "non_learner",
             Check::CaughtUp => "caught_up",
             Check::Forwarding => "forwarding",
+            Check::Disk => "disk",
         }
     }
 
@@ -95,6 +108,10 @@ impl Check {
                 Some(status) if status.turns_clients_away => Err("replicas fall behind".to_owned()),
                 _ => Ok(()),
             },
+            Check::Disk => match keyspace.backend.node() {
+                Some(node) => check_disk(node).await,
+                None => Ok(()),
+            },
             Check::Forwarding => {
                 let nodes = keyspace.backend.node().map(Handle::nodes).unwrap_or_default();
                 let own = keyspace.backend.raft_status().member_id;
@@ -108,12 +125,22 @@ impl Check {
 
     /// Whether etcd has this check. Others appear in a report only if they fail, or for a node with several keyspaces.
     fn is_of_etcd(self) -> bool {
-        !matches!(self, Check::CaughtUp | Check::Forwarding)
+        !matches!(self, Check::CaughtUp | Check::Forwarding | Check::Disk)
     }
 }
 
-/// Whether the health of this node is independent of `default`. As long as that follows the members, the node is like one of etcd.
-fn has_own_health<B: Backend>(frontend: &Frontend<B>) -> bool {
+/// A core that waits for the disk itself cannot report that, so it must also answer in time.
+async fn check_disk(node: &Handle) -> Result<(), String> {
+    const PATIENCE_TIMEOUTS: u32 = 3;
+    let answer = node.describe(Vec::new());
+    if tokio::time::timeout(PATIENCE_TIMEOUTS * node.election_timeout(), answer).await.is_err() {
+        return Err("the node does not answer, probably because it waits for its disk".to_owned());
+    }
+    if node.status().has_hung_disk { Err("a write to the log hangs".to_owned()) } else { Ok(()) }
+}
+
+/// Whether the readiness of this node is independent of `default`. As long as that follows the members, the node is like one of etcd.
+fn has_own_readiness<B: Backend>(frontend: &Frontend<B>) -> bool {
     let default = frontend
         .api
         .keyspaces
@@ -126,21 +153,25 @@ fn has_own_health<B: Backend>(frontend: &Frontend<B>) -> bool {
     })
 }
 
-/// `/health` and `/readyz` of such a node.
-async fn node_health<B: Backend>(
-    catalog: &Rc<Keyspace<B>>,
-    path: &str,
-    query: &Query<'_>,
-) -> Response<Bytes> {
-    if path != "/health" {
-        let name = path.strip_prefix("/readyz/");
-        return probe_page(catalog, "readyz", Check::NODE_READYZ, name, query).await;
-    }
-    let mut reason = None;
-    for check in [Check::SerializableRead, Check::Forwarding] {
-        reason = reason.or(check.run(catalog).await.err());
-    }
-    health_page(catalog, reason)
+/// Why `/health` fails according to the [state](catalog::KeyspaceState) of a keyspace. The reason names no other keyspace.
+///
+/// The state follows an alarm or an election after about a second. `default` behaves exactly like etcd, so its own checks decide on those.
+fn refusal<B: Backend>(frontend: &Frontend<B>, name: &str, query: &Query<'_>) -> Option<String> {
+    let problems = frontend.api.keyspaces.catalog().backend.node()?.problems();
+    let counts_space = query.all("exclude").all(|excluded| excluded != "NOSPACE");
+    let counts_quorum = query.all("serializable").next() != Some("true");
+    let mut own = problems.iter().filter(|problem| problem.keyspaces.contains(name));
+    own.find_map(|problem| {
+        let reason = match problem.kind {
+            ProblemKind::NoSpace if counts_space => "ALARM NOSPACE",
+            _ if name == catalog::DEFAULT_KEYSPACE => return None,
+            ProblemKind::OverQuota if counts_space => "ALARM NOSPACE",
+            ProblemKind::NoQuorum if counts_quorum => "RAFT NO LEADER",
+            ProblemKind::LostRange => "RANGE ERROR:all replicas of a range are lost",
+            _ => return None,
+        };
+        Some(reason.to_owned())
+    })
 }
 
 /// `/can-stop`: whether all keyspaces would keep their quorum without this node. Tenants can reach the client URLs, and must not
@@ -258,8 +289,9 @@ pub(crate) async fn serve<B: Backend>(
     {
         return refused.map(Body::Whole);
     }
-    if purpose != Purpose::Metrics && crate::console::is_under(target.as_bytes()) {
-        return Box::pin(crate::console::serve(frontend, client, &head, body)).await;
+    let leads_to_console = head.uri.path() == "/" && frontend.config.console;
+    if purpose != Purpose::Metrics && (leads_to_console || console::is_under(target.as_bytes())) {
+        return Box::pin(console::serve(frontend, client, head, body)).await;
     }
     let json_name = gateway::name_of(head.uri.path()).filter(|_| frontend.config.json_gateway);
     let mut response = if purpose == Purpose::Metrics {
@@ -279,6 +311,16 @@ pub(crate) async fn serve<B: Backend>(
     response
 }
 
+/// For `/livez` and `/readyz`: the kind of the probe, its checks, and the only check that the path selects.
+fn probe_of(path: &str) -> Option<(&'static str, &'static [Check], Option<&str>)> {
+    let path = path.strip_prefix('/')?;
+    match path.split_once('/').map_or((path, None), |(kind, name)| (kind, Some(name))) {
+        ("livez", name) => Some(("livez", Check::LIVEZ, name)),
+        ("readyz", name) => Some(("readyz", Check::READYZ, name)),
+        _ => None,
+    }
+}
+
 /// Returns the page with this path and query.
 async fn page_or_error<B: Backend>(
     frontend: &Rc<Frontend<B>>,
@@ -288,19 +330,8 @@ async fn page_or_error<B: Backend>(
     target: &str,
 ) -> Response<Bytes> {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let probe = match path
-        .split_once("z/")
-        .map_or((path, None), |(_, name)| (&path[..path.len() - name.len() - 1], Some(name)))
-    {
-        ("/livez", name) => Some(("livez", Check::LIVEZ, name)),
-        ("/readyz", name) => Some(("readyz", Check::READYZ, name)),
-        _ => None,
-    };
-    let known = matches!(
-        path,
-        "/can-stop" | "/health" | "/version" | "/metrics" | "/metrics/keyspaces" | "/debug/vars"
-    );
-    if !known && probe.is_none() {
+    let probe = probe_of(path);
+    if !PAGES.contains(&path) && probe.is_none() {
         return error_page(StatusCode::NOT_FOUND, "404 page not found");
     }
     if purpose != Purpose::Metrics && !frontend.config.metrics_on_client_urls {
@@ -319,11 +350,19 @@ async fn page_or_error<B: Backend>(
         if path == "/can-stop" {
             return Box::pin(can_stop(frontend, purpose)).await;
         }
-        let is_health = path == "/health" || probe.is_some_and(|probe| probe.0 == "readyz");
-        if is_health && client.fixed_keyspace().is_none() && has_own_health(frontend) {
-            return Box::pin(node_health(frontend.api.keyspaces.catalog(), path, &Query(query)))
-                .await;
+        if let Some(("readyz", _, check)) = probe
+            && client.fixed_keyspace().is_none()
+            && has_own_readiness(frontend)
+        {
+            let catalog = frontend.api.keyspaces.catalog();
+            return probe_page(catalog, "readyz", Check::NODE_READYZ, check, &Query(query)).await;
         }
+    }
+    if path == "/health"
+        && let Ok(name) = &name
+        && let Some(reason) = refusal(frontend, name, &Query(query))
+    {
+        return health_page(frontend.api.keyspaces.catalog(), Some(reason));
     }
     let opened = match name {
         Ok(name) => keyspace_of_page(frontend, client, head, (&name, path)).await,
@@ -359,7 +398,7 @@ async fn page_or_error<B: Backend>(
         (None, "/metrics/keyspaces") => {
             Box::pin(keyspace_metrics(keyspace, client, purpose, head)).await
         }
-        (None, _) => page(METRICS_TEXT, api::metrics::text(keyspace)),
+        (None, _) => Box::pin(metrics(keyspace, client, purpose, head)).await,
     }
 }
 
@@ -376,9 +415,9 @@ async fn keyspace_of_page<B: Backend>(
         Ok(keyspace) => return Ok(keyspace),
         Err(failure) => failure,
     };
-    let is_about_node = name == catalog::DEFAULT_KEYSPACE && path != "/version";
-    let needs_read = path == "/health" || path.starts_with("/readyz");
-    if needs_read || !is_about_node {
+    let is_about_node =
+        name == catalog::DEFAULT_KEYSPACE && !matches!(path, "/version" | "/health");
+    if path.starts_with("/readyz") || !is_about_node {
         let response = match failure.is_no_replica() {
             true => Box::pin(remote_page(frontend, client, head, (name, path))).await,
             false => error_page(StatusCode::SERVICE_UNAVAILABLE, &failure.message),
@@ -443,6 +482,22 @@ async fn remote_page<B: Backend>(
     }
 }
 
+/// `/metrics`. It names the keyspaces with problems only to those who may read `/metrics/keyspaces`.
+async fn metrics<B: Backend>(
+    cluster: &Rc<Keyspace<B>>,
+    client: &Client,
+    purpose: Purpose,
+    head: &Parts,
+) -> Response<Bytes> {
+    let mut text = api::metrics::text(cluster);
+    if let Some(node) = cluster.backend.node()
+        && (purpose == Purpose::Metrics || require(cluster, client, head, Need::Root).await.is_ok())
+    {
+        text.insert_str(0, &api::metrics::keyspaces::problems(node));
+    }
+    page(METRICS_TEXT, text)
+}
+
 /// `/metrics/keyspaces`. Tenants can reach the client URLs, and must not learn each other's names there.
 async fn keyspace_metrics<B: Backend>(
     cluster: &Rc<Keyspace<B>>,
@@ -481,7 +536,7 @@ fn token(head: &Parts) -> Option<&[u8]> {
     head.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes)
 }
 
-/// `/health`: whether the node can serve requests.
+/// `/health`: whether the keyspace serves its clients through this node.
 async fn health<B: Backend>(keyspace: &Rc<Keyspace<B>>, query: &Query<'_>) -> Response<Bytes> {
     health_page(keyspace, unhealthy(keyspace, query).await)
 }

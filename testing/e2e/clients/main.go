@@ -3,6 +3,7 @@
 //	main use ENDPOINT CA CERTIFICATE KEY   executes the common requests over TLS, as a user
 //	main errors ENDPOINT                   sends requests that fail, and prints the client's errors
 //	main faults ...                        causes further errors: see faults.go
+//	main keyspace ENDPOINT NAME            keeps a lease alive in a keyspace that a header selects: see keyspace.go
 //	main table CODE:TEXT...                checks that these statuses contain all errors that the client knows
 package main
 
@@ -34,6 +35,10 @@ func main() {
 	}
 	if os.Args[1] == "faults" {
 		faults(os.Args[2:])
+		return
+	}
+	if os.Args[1] == "keyspace" {
+		keepLease(os.Args[2], os.Args[3])
 		return
 	}
 	config := clientv3.Config{Endpoints: os.Args[2:3], DialTimeout: 30 * time.Second}

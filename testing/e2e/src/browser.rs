@@ -193,6 +193,12 @@ impl Browser {
         self.devtools("Emulation.setEmulatedMedia", json!({ "features": features }))
     }
 
+    /// Adds a header to all further requests, as a browser does after the login of a proxy.
+    pub fn send_header(&self, name: &str, value: &str) -> Result<()> {
+        self.devtools("Network.enable", json!({}))?;
+        self.devtools("Network.setExtraHTTPHeaders", json!({ "headers": { name: value } }))
+    }
+
     fn devtools(&self, command: &str, params: Value) -> Result<()> {
         let body = json!({ "cmd": command, "params": params });
         self.session_call("POST", "/goog/cdp/execute", &body).map(drop)

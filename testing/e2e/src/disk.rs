@@ -126,8 +126,17 @@ impl SlowSyncs {
 
     /// Whether each sync takes 400 ms longer.
     pub fn set(&self, is_slow: bool) -> Result<()> {
+        self.set_mode(if is_slow { 3 } else { 0 })
+    }
+
+    /// Lets all syncs wait until the next [`SlowSyncs::set`].
+    pub fn hang(&self) -> Result<()> {
+        self.set_mode(4)
+    }
+
+    fn set_mode(&self, mode: u64) -> Result<()> {
         let context = || self.1.path().display().to_string();
-        self.0.write_all_at(&(3 * u64::from(is_slow)).to_ne_bytes(), 8).with_context(context)
+        self.0.write_all_at(&mode.to_ne_bytes(), 8).with_context(context)
     }
 }
 

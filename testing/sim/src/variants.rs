@@ -176,6 +176,7 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "RepeatsAfterLostConnection", mistake: None, prepare: |_| () },
     Variant { name: "RepeatsInNextTerm", mistake: None, prepare: |_| () },
     Variant { name: "NeverRelays", mistake: None, prepare: with_heartbeats },
+    Variant { name: "KeepsRefusalForEver", mistake: None, prepare: with_heartbeats },
     Variant { name: "NeverReadsAhead", mistake: None, prepare: with_splits },
     Variant { name: "RoutesLostWriteAgain", mistake: None, prepare: with_splits },
     Variant { name: "AnswersAheadOfRoot", mistake: None, prepare: with_splits },
@@ -185,6 +186,8 @@ pub const VARIANTS: &[Variant] = &[
     Variant { name: "FoundsWithLatestSpan", mistake: None, prepare: with_resizes },
     // catalog
     Variant { name: "IgnoresNewMembers", mistake: None, prepare: |_| () },
+    Variant { name: "AlarmsForOneDeadNode", mistake: None, prepare: with_heartbeats },
+    Variant { name: "HidesFullDisks", mistake: None, prepare: with_heartbeats },
     Variant { name: "WaitsForDeadLoader", mistake: None, prepare: with_early_death },
     Variant { name: "RecoversFromAnyReplica", mistake: None, prepare: with_moves },
     // the simulated frontends

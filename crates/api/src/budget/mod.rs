@@ -96,7 +96,7 @@ struct Accounts {
 pub struct Account {
     budget: Arc<Budget>,
     pub(crate) id: u64,
-    peer: Remote,
+    pub(crate) peer: Remote,
     /// The sum of the charges, and [`CLOSED`].
     bytes: AtomicU64,
     /// The task that serves the connection.
@@ -328,7 +328,7 @@ impl Account {
     }
 
     /// Ends the connection. Returns the bytes that it held, unless it was closed before.
-    fn close(&self) -> Option<u64> {
+    pub(crate) fn close(&self) -> Option<u64> {
         let bytes = Some(self.bytes.fetch_or(CLOSED, Relaxed)).filter(|all| all & CLOSED == 0)?;
         self.budget.used.dec_by(signed(bytes));
         self.task.get().inspect(|task| task.abort());

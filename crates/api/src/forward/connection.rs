@@ -1,6 +1,6 @@
 //! The connections on which one frontend thread forwards calls: at most one for new calls to each node.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use node::Handle;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::sync::Mutex;
+use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
 use super::pipes::{Kind, Pipes, Violation};
@@ -35,29 +35,65 @@ const IDLE_TIMEOUTS_MAX: u32 = 60;
 /// After a failed attempt to connect, calls fail at once for this time.
 const REDIAL_AFTER: Duration = Duration::from_millis(20);
 
-/// The connection to one node, or when and why the last attempt has failed. Calls wait for the lock while another one connects.
-type Way = Rc<Mutex<Option<Result<Rc<Pipes>, (Instant, String)>>>>;
+/// A call that could use another node waits for a new connection for this part of an election timeout, and these round trips.
+const PATIENCE_PER_TIMEOUT: u32 = 5;
+const PATIENCE_ROUND_TRIPS: u32 = 5;
+
+/// A connection, or when and why the attempt to open it has failed.
+type Dialed = Result<Rc<Pipes>, (Instant, String)>;
+
+/// The connection to one node. A task of its own opens it, so that a call can give up without ending the attempt.
+#[derive(Default)]
+struct Way {
+    last: RefCell<Option<Dialed>>,
+    /// When the running attempt has begun.
+    dialing_since: Cell<Option<Instant>>,
+    /// Whether the last attempt has failed only after calls had stopped waiting for it. A firewall may drop new connections.
+    is_unanswered: Cell<bool>,
+    attempt_ended: Notify,
+}
 
 #[derive(Default)]
-pub(super) struct Connections(RefCell<BTreeMap<u64, Way>>);
+pub(super) struct Connections(RefCell<BTreeMap<u64, Rc<Way>>>);
 
 impl<B: Backend> Api<B> {
-    /// Returns the connection to a node, which may be this one, and opens it if necessary.
+    /// Returns the connection to a node, which may be this one, and opens it if necessary. Unless the call `insists` on this node, it
+    /// waits only briefly for that, and not at all after an attempt without an answer.
     pub(super) async fn connection(
         self: &Rc<Self>,
         own: &Handle,
         node: u64,
+        insists: bool,
     ) -> Result<Rc<Pipes>, String> {
         let way = Rc::clone(self.forwarder.connections.0.borrow_mut().entry(node).or_default());
-        let mut way = way.lock().await;
-        match &*way {
+        match &*way.last.borrow() {
             Some(Ok(pipes)) if !pipes.is_closing() => return Ok(Rc::clone(pipes)),
             Some(Err((at, reason))) if at.elapsed() < REDIAL_AFTER => return Err(reason.clone()),
             _ => {}
         }
-        let opened = Box::pin(self.connect(own, node)).await;
-        *way = Some(opened.clone().map_err(|reason| (Instant::now(), reason)));
-        opened
+        let patience = own.election_timeout() / PATIENCE_PER_TIMEOUT
+            + PATIENCE_ROUND_TRIPS * own.round_trip(node).unwrap_or_default();
+        let began = way.dialing_since.get().unwrap_or_else(Instant::now);
+        if way.dialing_since.replace(Some(began)).is_none() {
+            let (api, own, way) = (Rc::clone(self), own.clone(), Rc::clone(&way));
+            spawn_local(async move {
+                let opened = api.connect(&own, node).await;
+                way.is_unanswered.set(opened.is_err() && began.elapsed() > patience);
+                way.last.replace(Some(opened.map_err(|reason| (Instant::now(), reason))));
+                way.dialing_since.set(None);
+                way.attempt_ended.notify_waiters();
+            });
+        }
+        let ended = way.attempt_ended.notified();
+        if insists {
+            ended.await;
+        } else if way.is_unanswered.get()
+            || Box::pin(tokio::time::timeout_at((began + patience).into(), ended)).await.is_err()
+        {
+            return Err("it does not accept a new connection".to_owned());
+        }
+        let last = way.last.borrow().clone();
+        last.expect("an attempt has ended").map_err(|(_, reason)| reason)
     }
 
     async fn connect(self: &Rc<Self>, own: &Handle, node: u64) -> Result<Rc<Pipes>, String> {
@@ -131,7 +167,7 @@ pub(super) async fn drive(
             self.0.lose();
         }
     }
-    let (_guard, silent_checks) = (Guard(pipes), std::cell::Cell::new(0));
+    let (_guard, silent_checks) = (Guard(pipes), Cell::new(0));
     let (mut reader, mut writer) = tokio::io::split(io);
     let write = async {
         loop {

@@ -37,6 +37,7 @@ use self::pipes::{Arrived, Kind, Pipe};
 pub(crate) use self::wire::{Attempt, ForwardedClient};
 use self::wire::{Head, Status, micros};
 use crate::api::Api;
+use crate::attribution::connections::Usage;
 use crate::backend::Backend;
 use crate::budget::Account;
 use crate::call::{Call, CallOptions};
@@ -156,6 +157,7 @@ impl Forwarder {
 pub(crate) struct RemoteCall {
     pipe: Pipe,
     account: Arc<Account>,
+    usage: Option<Arc<Usage>>,
     is_repeatable: bool,
 }
 
@@ -195,7 +197,11 @@ impl RemoteCall {
             Arrived::Accept(status) => (status, false),
             Arrived::End(status) => (status, true),
         };
-        let Status { code, message, is_without_effect, staleness_us, tenant } = decode(status)?;
+        let Status { code, message, is_without_effect, staleness_us, tenant, user } =
+            decode(status)?;
+        if let (Some(usage), Some(user)) = (&self.usage, user) {
+            usage.set_user(&user, || true);
+        }
         tenant.inspect(|name| self.account.belongs_to(&self.account.budget().tenant(name)));
         if code == 0 {
             let staleness = staleness_us.map(Duration::from_micros);
@@ -268,11 +274,13 @@ impl<'a, B: Backend> Route<'a, B> {
 
     /// Begins the call at a node. The error says why that cannot be reached.
     pub(crate) async fn open(&self, node: u64, attempt: Attempt) -> Result<RemoteCall, String> {
-        let (pipes, outgoing) = (self.api.connection(self.own, node).await?, self.outgoing);
+        let (pipes, outgoing) =
+            (self.api.connection(self.own, node, attempt.insists).await?, self.outgoing);
         let (account, head) = (Arc::clone(&outgoing.client.account), outgoing.head(attempt));
         let pipe = pipes.open(outgoing.keyspace(), &account, head.encode_to_vec().into());
         self.api.metrics.forwarded_calls.inc();
-        Ok(RemoteCall { pipe, account, is_repeatable: outgoing.call.is_repeatable() })
+        let usage = outgoing.client.tracker.find(outgoing.keyspace());
+        Ok(RemoteCall { pipe, account, usage, is_repeatable: outgoing.call.is_repeatable() })
     }
 
     /// Sends the only request of the call to the next node that can be reached.
@@ -315,6 +323,7 @@ impl<'a, B: Backend> Route<'a, B> {
         &mut self,
         request: Bytes,
         open: OpenStream<'_>,
+        count_sent: &dyn Fn(usize),
     ) -> Result<Option<Duration>, Failure> {
         let mut has_sent = false;
         loop {
@@ -324,6 +333,7 @@ impl<'a, B: Backend> Route<'a, B> {
                     Received::Accepted => out = Some(open()),
                     Received::Message(response) => {
                         has_sent = true;
+                        count_sent(response.len());
                         // A snapshot that cannot continue elsewhere must outlast a short silence of its node.
                         call.is_repeatable &= self.outgoing.call == Call::Observe;
                         out.get_or_insert_with(open).send(response).await;

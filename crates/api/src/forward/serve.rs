@@ -105,13 +105,15 @@ impl<B: Backend> Served<B> {
 
     fn open(&self, id: u64, head: &[u8]) -> Result<(), Violation> {
         let charged_bytes = CALL_BYTES + head.len();
-        let head = Head::decode(head).map_err(|_| Violation)?;
+        let mut head = Head::decode(head).map_err(|_| Violation)?;
         let client = self.client(&head.client)?;
         let pipe = Rc::new(self.pipes.add(id, &head.keyspace, &client.account));
         let (interruption, wants_tenant) = (Rc::clone(&self.interruption), head.wants_tenant);
+        let begun = self.begin(&client, &mut head);
+        let keyspace = head.keyspace;
         let responder =
-            PipeResponder { pipe: Rc::clone(&pipe), client, interruption, wants_tenant };
-        match self.begin(&responder.client, head) {
+            PipeResponder { pipe: Rc::clone(&pipe), client, keyspace, interruption, wants_tenant };
+        match begun {
             Err(failure) => responder.finish(Err(failure)),
             Ok(call) => {
                 let charge = responder.client.account.charge(charged_bytes);
@@ -127,7 +129,7 @@ impl<B: Backend> Served<B> {
         Ok(())
     }
 
-    fn begin(&self, client: &Rc<Client>, head: Head) -> Result<PendingCall<B>, Failure> {
+    fn begin(&self, client: &Rc<Client>, head: &mut Head) -> Result<PendingCall<B>, Failure> {
         // The status of a cluster must include a node that has trouble.
         if self.turns_clients_away() && !client.is_node {
             return Err(Error::NoReplica.into());
@@ -135,7 +137,7 @@ impl<B: Backend> Served<B> {
         let path = String::from_utf8_lossy(&head.path);
         let call = Call::of(&path).ok_or_else(|| Failure::unimplemented(unknown(&path)))?;
         let options = Ok(CallOptions {
-            token: head.token.map(Vec::into_boxed_slice),
+            token: head.token.take().map(Vec::into_boxed_slice),
             timeout: head.timeout_us.map(Duration::from_micros),
             require_leader: head.require_leader,
             wants_version: head.wants_version,
@@ -186,6 +188,7 @@ impl Requests for PipeRequests {
 struct PipeResponder {
     pipe: Rc<Pipe>,
     client: Rc<Client>,
+    keyspace: String,
     interruption: Rc<Notify>,
     wants_tenant: bool,
 }
@@ -193,7 +196,12 @@ struct PipeResponder {
 impl PipeResponder {
     fn send_status(&self, kind: Kind, status: Status) {
         let tenant = self.client.account.tenant().filter(|_| self.wants_tenant);
-        let status = Status { tenant: tenant.map(|tenant| tenant.name.clone()), ..status };
+        let requester = self.client.tracker.find(&self.keyspace).map(|usage| usage.requester());
+        let status = Status {
+            tenant: tenant.map(|tenant| tenant.name.clone()),
+            user: requester.filter(|one| !one.user.is_empty()).map(|one| one.user.to_string()),
+            ..status
+        };
         self.pipe.send(kind, &[], status.encode_to_vec().into());
     }
 

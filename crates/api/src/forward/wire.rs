@@ -20,7 +20,7 @@ pub(crate) struct ForwardedClient {
     /// Keyspaces from this id on are newer than its connection.
     #[prost(uint64, tag = "5")]
     pub(crate) next_keyspace_id: u64,
-    /// Distinguishes the connections of the forwarding node.
+    /// Identifies the connection in the whole cluster.
     #[prost(uint64, tag = "6")]
     pub(crate) connection: u64,
 }
@@ -82,6 +82,9 @@ pub(super) struct Status {
     pub(super) staleness_us: Option<u64>,
     #[prost(string, optional, tag = "5")]
     pub(super) tenant: Option<String>,
+    /// The user of the client, whom the forwarding node cannot identify.
+    #[prost(string, optional, tag = "6")]
+    pub(super) user: Option<String>,
 }
 
 /// Rounds up.

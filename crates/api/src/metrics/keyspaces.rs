@@ -1,5 +1,8 @@
 //! The page `/metrics/keyspaces`. It is separate, because it has several series for each of thousands of keyspaces.
 
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+
 use catalog::{Catalog as _, Placed};
 use etcd::Error;
 use node::{Handle, RangeId, RangeReport};
@@ -89,5 +92,26 @@ fn format(rows: &[Row]) -> String {
     let mut text = String::new();
     // Writing to a string cannot fail.
     let _ = encode(&mut text, &registry);
+    text
+}
+
+/// One series for each problem of each keyspace, in Prometheus's text format. Healthy keyspaces have none, so `/metrics` can include
+/// them. Names of keyspaces need no escaping.
+#[must_use]
+pub fn problems(node: &Handle) -> String {
+    let problems = node.problems();
+    let mut series = BTreeSet::new();
+    for problem in problems.iter() {
+        series.extend(problem.keyspaces.iter().map(|name| (problem.kind, name)));
+    }
+    let mut text =
+        "# HELP quorate_keyspace_problem 1 while a problem of this kind concerns this keyspace.\n\
+                    # TYPE quorate_keyspace_problem gauge\n"
+            .to_owned();
+    for (kind, name) in series {
+        let labels = format!("keyspace=\"{name}\",kind=\"{}\"", kind.name());
+        // Writing to a string cannot fail.
+        let _ = writeln!(text, "quorate_keyspace_problem{{{labels}}} 1");
+    }
     text
 }

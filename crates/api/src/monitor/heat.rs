@@ -1,4 +1,4 @@
-//! Turns the samples of a keyspace into rankings and a heat map.
+//! Turns the samples of a keyspace into a ranking and a heat map.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -16,16 +16,11 @@ pub(crate) fn recent_s(now: Duration) -> u64 {
     (now.as_secs() / SLOT_S).saturating_sub(1) * SLOT_S
 }
 
-/// The `top` names with the most recent calls.
-pub(crate) fn rank(
-    samples: &[Sample],
-    now: Duration,
-    top: usize,
-    name: fn(&Sample) -> &Bytes,
-) -> Vec<Rate> {
+/// The `top` keys with the most recent calls.
+pub(crate) fn rank(samples: &[Sample], now: Duration, top: usize) -> Vec<Rate> {
     let (mut sums, mut first_s) = (BTreeMap::<_, (u64, u64)>::new(), now.as_secs());
     for sample in samples.iter().filter(|one| one.time_s >= recent_s(now)) {
-        let (count, calls) = sums.entry(name(sample)).or_default();
+        let (count, calls) = sums.entry(&sample.key).or_default();
         (*count, *calls) = (*count + 1, *calls + u64::from(sample.weight));
         first_s = first_s.min(sample.time_s);
     }
@@ -106,16 +101,15 @@ mod tests {
     const NOW: Duration = Duration::from_secs(310);
 
     fn samples() -> Vec<Sample> {
-        let spread = (0..1000).map(|n| sample(300, format!("/a/{n}").as_bytes(), "many", 5));
-        let hot = [20, 300, 305, u64::MAX].map(|time_s| sample(time_s, b"/b/hot", "one", 30));
+        let spread = (0..1000).map(|n| sample(300, format!("/a/{n}").as_bytes(), 5));
+        let hot = [20, 300, 305, u64::MAX].map(|time_s| sample(time_s, b"/b/hot", 30));
         spread.chain(hot).collect()
     }
 
     #[test]
     fn a_ranking_ignores_old_samples_and_chance() {
         let rate = |name: &'static str, calls_per_s| Rate { name: name.into(), calls_per_s };
-        assert_eq!(rank(&samples(), NOW, 5, |one| &one.key), [rate("/b/hot", 9.0)]);
-        assert_eq!(rank(&samples(), NOW, 1, |one| &one.client), [rate("many", 500.0)]);
+        assert_eq!(rank(&samples(), NOW, 5), [rate("/b/hot", 9.0)]);
     }
 
     #[test]

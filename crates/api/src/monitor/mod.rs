@@ -3,7 +3,7 @@
 //! | part | content |
 //! |---|---|
 //! | `history` | the rate and the latency of this node's calls |
-//! | `samples` | the keys and the clients of some calls, from which `heat` computes rankings and heat maps |
+//! | `samples` | the keys of some calls, from which `heat` computes rankings and heat maps |
 //! | `census` | the last report of each node. A node only collects them while a client asks |
 
 pub(crate) mod census;

@@ -1,4 +1,4 @@
-//! Samples the keys and the clients of calls.
+//! Samples the keys of calls.
 //!
 //! In each *slot* of time, every call of a keyspace is a sample at first. When the keyspace has too many, each pair becomes one
 //! sample with the weight of both, and the distance to the next sample doubles. So a quiet keyspace has exact figures next to a
@@ -20,8 +20,8 @@ const OLD_SAMPLES_MAX: usize = 256;
 /// The longest mean distance between two samples, and that for a keyspace that a crowded slot does not know.
 const STRIDE_MAX: u32 = 1024;
 const CROWDED_STRIDE: u32 = 64;
-/// The length at which keys and clients are cut.
-const TEXT_BYTES_MAX: usize = 256;
+/// The length at which keys are cut.
+const KEY_BYTES_MAX: usize = 256;
 
 /// Selects the samples among the calls of one keyspace on one thread.
 #[derive(Default)]
@@ -41,9 +41,8 @@ impl Countdown {
 }
 
 /// A sample that shares no memory with its request.
-pub(crate) fn sample(time_s: u64, key: &[u8], client: &str, weight: u32) -> Sample {
-    let cut = |text: &[u8]| Bytes::copy_from_slice(&text[..text.len().min(TEXT_BYTES_MAX)]);
-    Sample { time_s, key: cut(key), client: cut(client.as_bytes()), weight }
+pub(crate) fn sample(time_s: u64, key: &[u8], weight: u32) -> Sample {
+    Sample { time_s, key: Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX)]), weight }
 }
 
 /// A random number. With fixed distances, a client with a short cycle of keys would show only some of them.
@@ -166,11 +165,11 @@ mod tests {
     fn a_busy_keyspace_keeps_its_proportions_and_displaces_no_other() {
         let (mut all, countdown, mut taken) =
             (Samples::new(Duration::ZERO), Countdown::default(), 0);
-        (0..20).for_each(|_| assert_eq!(all.add(1, sample(0, b"quiet", "", 1)), 1));
+        (0..20).for_each(|_| assert_eq!(all.add(1, sample(0, b"quiet", 1)), 1));
         for key in [b"a", b"b"].iter().cycle().take(200_000) {
             countdown.count(|weight| {
                 taken += 1;
-                all.add(2, sample(0, *key, "", weight))
+                all.add(2, sample(0, *key, weight))
             });
         }
         let of_a = all.of(2, 0, 10_000).into_iter().filter(|one| one.key == "a");
@@ -184,7 +183,7 @@ mod tests {
         let mut all = Samples::new(Duration::from_secs(4 * SLOT_S));
         for time_s in (0..10).chain([3, 4]).map(|slot| slot * SLOT_S) {
             for keyspace in 0..3000 {
-                all.add(keyspace, sample(time_s, b"k", "", if keyspace == 900 { 9 } else { 1 }));
+                all.add(keyspace, sample(time_s, b"k", if keyspace == 900 { 9 } else { 1 }));
             }
             let count = all.since(0).values().flatten().count();
             assert!(count <= 2 * RECENT_SAMPLES_MAX + 3 * OLD_SAMPLES_MAX);

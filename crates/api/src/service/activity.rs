@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use catalog::Placed;
 use etcd::{Caller, Error, Need, Request};
-use net::Remote;
 use node::Handle;
 use proto::etcdserverpb::request_op::Request as Operation;
 use proto::quoratepb as pb;
@@ -20,7 +19,7 @@ use crate::failure::Failure;
 use crate::monitor::census::Census;
 use crate::monitor::{heat, samples, unix_time};
 
-/// The length of the rankings.
+/// The length of the ranking.
 const TOP: usize = 10;
 /// The number of samples that a call collects from all nodes together.
 const SAMPLES_MAX: u32 = 12_000;
@@ -37,14 +36,7 @@ pub(super) fn count<B: Backend>(context: &Context<B>, caller: &Caller, request: 
         if context.keyspace.permissions.borrow_mut().check(&view, caller, Need::User).is_err() {
             return 1;
         }
-        let mut client = match context.client().peer {
-            Remote::Tcp(address) => address.ip().to_string(),
-            other => other.to_string(),
-        };
-        if let Caller::User(user) = caller {
-            client = format!("{}@{client}", user.name);
-        }
-        let sample = samples::sample(unix_time().as_secs(), key, &client, weight);
+        let sample = samples::sample(unix_time().as_secs(), key, weight);
         context.api.monitor.samples().add(context.keyspace.backend.keyspace_id().0, sample)
     });
 }
@@ -81,6 +73,16 @@ pub(super) async fn other_keyspace<'a, B: Backend>(
     context.require(Need::Root).await.map(|()| Some(named))
 }
 
+/// Limits how often tenants can make this node ask all others.
+pub(super) async fn wait_for_turn<B: Backend>(context: &Context<B>) {
+    if !context.keyspace.is_catalog() {
+        // One call of each keyspace waits for the turn, so that a flood delays no other tenant for long.
+        let _of_keyspace = context.keyspace.activity_turn.lock().await;
+        let _of_node = context.api.monitor.tenant_turn.lock().await;
+        tokio::time::sleep(TENANT_PAUSE).await;
+    }
+}
+
 pub(crate) async fn activity<B: Backend>(
     context: Rc<Context<B>>,
     request: pb::ActivityRequest,
@@ -93,11 +95,7 @@ pub(crate) async fn activity<B: Backend>(
     if other.is_none() && first.keyspace.id() != own.backend.keyspace_id() {
         return Err(Error::KeyspaceNotFound.into());
     }
-    if !own.is_catalog() {
-        // One call of each keyspace waits for the turn, so that a flood delays no other tenant for long.
-        let _turns = (own.activity_turn.lock().await, api.monitor.tenant_turn.lock().await);
-        tokio::time::sleep(TENANT_PAUSE).await;
-    }
+    wait_for_turn(&context).await;
     let (now, nodes) = (unix_time(), handle.nodes());
     let columns = heat::Columns::new(now, request.window_s.into());
     let (keyspace, start_s) = (first.keyspace.id().0, columns.start_s);
@@ -119,8 +117,7 @@ pub(crate) async fn activity<B: Backend>(
             responses.into_values().flatten().flat_map(|one| one.samples).collect();
         pb::ActivityResponse {
             missing,
-            busiest_keys: heat::rank(&samples, now, TOP, |sample| &sample.key),
-            busiest_clients: heat::rank(&samples, now, TOP, |sample| &sample.client),
+            busiest_keys: heat::rank(&samples, now, TOP),
             heat: columns.fill(&samples),
             start_s,
             step_s: columns.step_s.try_into().unwrap_or(u32::MAX),

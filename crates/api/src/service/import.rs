@@ -1,4 +1,4 @@
-//! `KeyspaceImport`: creates a keyspace from states that a client sends.
+//! `KeyspaceImport`: creates a keyspace from states that a client sends, or refills a lost range with one.
 //!
 //! The node of the client stores the first state: the whole keyspace, or its root. The job assigns each data range to a node that
 //! its rules allow. The node of the client passes the chunks on to that node, in a call of its own, and stores none of them.
@@ -51,7 +51,9 @@ pub(crate) async fn import<B: Backend>(
         return incoming.store_range(handle, first.job, first.place).await;
     }
     let request = first.create.unwrap_or_default();
-    let (handle, caller) = administer(&context, Some(arguments(&request))).await?;
+    let mut arguments = arguments(&request);
+    arguments["refill"] = first.refill.into();
+    let (handle, caller) = administer(&context, Some(arguments)).await?;
     if !request.copy_of.is_empty() {
         return Err(Failure::new(Code::InvalidArgument, "quorate: an import cannot be a copy"));
     }
@@ -67,7 +69,12 @@ pub(crate) async fn import<B: Backend>(
         let text = "quorate: this node would store the data, but violates the constraints: use the endpoint of another one";
         return Err(Failure::new(Code::FailedPrecondition, text));
     }
-    let access = access(&context, &request).await?;
+    let mut access = access(&context, &request).await?;
+    if first.refill != 0 {
+        let refill = KeyspaceChange::new(KeyspaceAction::Refill, &request.name);
+        change = KeyspaceChange { range: first.refill, ..refill };
+        access = node::Access::Unchanged;
+    }
     if first.replace_incomplete {
         remove_incomplete(&handle, caller.clone(), &request.name).await?;
     }

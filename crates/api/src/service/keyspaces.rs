@@ -64,6 +64,7 @@ pub(super) fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
         "copy_of": copy_of,
         "anonymous": request.anonymous,
         "reuse_name": request.reuse_name,
+        "bump_revision": request.bump_revision,
         "rules": audited(&request.rules),
         "boundaries": request.split_at.len(),
         "prefix_rules": audited_prefixes(&request.prefix_rules),
@@ -130,10 +131,10 @@ fn checked_port(port: Option<u32>) -> Result<Option<u32>, Failure> {
 
 /// The name and the settings of a new keyspace.
 pub(super) fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceChange, Failure> {
-    let (quota_bytes, rules) = (Some(request.quota_bytes), checked(request.rules.clone())?);
     Ok(KeyspaceChange {
-        quota_bytes,
-        rules,
+        quota_bytes: request.quota_bytes,
+        bump_revision: request.bump_revision,
+        rules: checked(request.rules.clone())?,
         rate_limit: Some(request.rate_limit),
         port: checked_port(Some(request.port).filter(|&port| port != 0))?,
         reuse_name: request.reuse_name,
@@ -183,9 +184,12 @@ pub(crate) async fn create<B: Backend>(
         change.prefix_rules.splice(..0, original.prefix_rules);
     }
     complete_boundaries(&mut change)?;
+    // The catalog decides on a bump, which needs a job.
+    let may_bump =
+        change.bump_revision.map_or(change.reuse_name || name == DEFAULT_KEYSPACE, |bump| bump > 0);
     let created = match (source, access(&context, &request).await?) {
         (None, Access::Protected) => Err(Error::KeyspaceUnprotected.into()),
-        (None, Access::Unchanged) => {
+        (None, Access::Unchanged) if !may_bump => {
             let created = handle.create_keyspace(caller, change).await;
             Ok(as_planned(&handle, created.map_err(|error| with_name(error, name))?))
         }
@@ -294,7 +298,8 @@ pub(crate) async fn snapshot<B: Backend>(
     let outgoing = Outgoing::new(&client, Target::Keyspace(&name), Call::Snapshot);
     let open = || Rc::clone(&responses);
     let request = prost::Message::encode_to_vec(&crate::snapshot::SnapshotRequest { as_pages });
-    Route::new(&context.api, &outgoing)?.stream(Bytes::from(request), &open).await.map(drop)
+    let count = |bytes| context.count_sent(bytes);
+    Route::new(&context.api, &outgoing)?.stream(Bytes::from(request), &open, &count).await.map(drop)
 }
 
 pub(crate) async fn delete<B: Backend>(
@@ -316,6 +321,28 @@ pub(crate) async fn retry<B: Backend>(
     let change = KeyspaceChange::new(KeyspaceAction::Retry, &name);
     handle.change_keyspace(caller, change).await.map_err(|error| with_name(error, &name))?;
     Ok(describe(&context.api, &handle, vec![find(&handle, &name)?]).await?.remove(0))
+}
+
+pub(crate) async fn defaults<B: Backend>(
+    context: Rc<Context<B>>,
+    request: pb::KeyspaceDefaultsRequest,
+) -> Result<pb::KeyspaceDefaultsResponse, Failure> {
+    use pb::keyspace_defaults_request::Quota;
+    let new = request.quota.map(|quota| match quota {
+        Quota::QuotaBytes(bytes) => catalog::DefaultQuota { bytes: Some(bytes) },
+        Quota::DeriveQuota(_) => catalog::DefaultQuota { bytes: None },
+    });
+    let arguments = new.map(|new| json!({ "quota_bytes": new.bytes }));
+    let (handle, caller) = administer(&context, arguments).await?;
+    if new.is_some() {
+        let change = catalog::SettingsChange { default_quota: new, ..Default::default() };
+        handle.execute_as(etcd::Command { caller, request: change.into() }).await?;
+    }
+    let settings = handle.view().settings()?;
+    Ok(pb::KeyspaceDefaultsResponse {
+        quota_bytes: settings.default_quota(handle.status().smallest_disk_bytes),
+        is_quota_derived: settings.default_quota_bytes.is_none(),
+    })
 }
 
 /// The records of a keyspace. `handle` is that of the catalog.

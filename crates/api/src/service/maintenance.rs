@@ -117,13 +117,13 @@ pub(crate) async fn alarm<B: Backend>(
 }
 
 /// The active alarms, as far as this member has applied them. Unlike the call `Alarm`, does not include full disks of other
-/// members, because this member still works.
+/// members, because this member still works. Its own disk counts only for `default`: other keyspaces may not depend on it.
 pub fn alarms<B: Backend>(keyspace: &Keyspace<B>) -> Result<Vec<pb::AlarmMember>, Error> {
     let request = Request::Alarm(pb::AlarmRequest::default());
     match etcd::read(&keyspace.backend.view(), &request, &keyspace.config.limits)? {
         Response::Alarm(mut response) => {
             let raft_status = keyspace.backend.raft_status();
-            if raft_status.is_disk_full {
+            if raft_status.is_disk_full && keyspace.is_reserved() {
                 add_full_disk(raft_status.member_id, &mut response.alarms);
             }
             Ok(response.alarms)

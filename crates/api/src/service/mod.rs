@@ -4,8 +4,10 @@
 pub(crate) mod activity;
 pub(crate) mod auth;
 pub(crate) mod bundle;
+pub(crate) mod clients;
 mod cost;
 pub(crate) mod election;
+mod gaps;
 pub(crate) mod health;
 pub(crate) mod import;
 pub(crate) mod jobs;

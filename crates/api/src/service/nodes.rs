@@ -8,7 +8,7 @@ use catalog::{Catalog as _, KeyspacePhase, NodeAction, NodeChange, Placed, Setti
 use etcd::{Code, Command, Error};
 use mvcc::View;
 use node::{Handle, RangeId};
-use placement::{Duty, Health, Node, ReplicaState};
+use placement::{Disk, Duty, Health, Node, ReplicaState};
 use proto::quoratepb as pb;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::json;
@@ -79,9 +79,15 @@ pub(super) fn describe_node(node: &Node, own: pb::Node) -> pb::Node {
         Health::Silent | Health::Down => "down",
         Health::Overdue | Health::Dead => "dead",
     };
+    let disk = match node.disk {
+        Disk::Full => "full",
+        Disk::AlmostFull => "low",
+        _ if !node.refused_keyspaces.is_empty() => "low",
+        Disk::Ample | Disk::Scarce => "ample",
+    };
     let Node { id, name, locality, is_voter, .. } = node.clone();
     let (duty, health, has_joined) = (duty.into(), health.into(), node.has_joined);
-    pb::Node { id, name, locality, is_voter, duty, health, has_joined, ..own }
+    pb::Node { id, name, locality, is_voter, duty, health, has_joined, disk: disk.into(), ..own }
 }
 
 pub(crate) async fn list<B: Backend>(
@@ -213,8 +219,13 @@ pub(crate) async fn placement<B: Backend>(
             );
             return Err(Failure::new(Code::InvalidArgument, text));
         }
-        let change =
-            SettingsChange { is_paused, dead_after_ms, endangered_after_ms, stalled_after_ms };
+        let change = SettingsChange {
+            is_paused,
+            dead_after_ms,
+            endangered_after_ms,
+            stalled_after_ms,
+            default_quota: None,
+        };
         handle.execute_as(Command { caller, request: change.into() }).await?;
     }
     let handle = administer_locally(&context, None).await?;

@@ -166,7 +166,8 @@ fn summarize(
     let fresh = all.iter().filter_map(|node| census.fresh(node));
     let end_s = fresh.clone().map(|one| one.history.last_s()).fold(observer.time_s, u64::min);
     let end_s = end_s.max(observer.time_s.saturating_sub(CHART_DELAY_MAX_S));
-    let histories: Vec<_> = census.reports.values().map(|report| &report.history).collect();
+    let charted = census.reports.iter().filter(|(id, _)| [0, **id].contains(&request.node));
+    let histories: Vec<_> = charted.map(|(_, report)| &report.history).collect();
     let problems = fresh.flat_map(|report| &report.content.problems);
     pb::OverviewResponse {
         observer: Some(observer),

@@ -201,7 +201,7 @@ fn busiest_keys(handle: &Handle, monitor: &Monitor, top: usize) -> Vec<pb::Ranke
     let (now, mut all) = (unix_time(), Vec::new());
     let samples = monitor.samples().since(heat::recent_s(now));
     for (id, samples) in samples {
-        let rates = heat::rank(&samples, now, top, |sample| &sample.key).into_iter();
+        let rates = heat::rank(&samples, now, top).into_iter();
         all.extend(rates.map(|rate| (id, rate.name, rate.calls_per_s as u64)));
     }
     keep_top(&mut all, top, |&(.., amount)| amount);

@@ -2,19 +2,20 @@
 //!
 //! The call reads the first part of a `RangeStream`, and adds its keys to the entries. If the part ends within a prefix, it
 //! counts the other keys of that prefix without their values, and begins a new stream after them. These are ordinary reads,
-//! with the permissions and the limits of the caller.
+//! with the permissions and the limits of the caller. They leave out the data ranges that are down, and the response names those.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::task::Poll;
 
 use bytes::Bytes;
-use etcd::{Request, Response};
+use etcd::{Need, Request, Response};
 use mvcc::{KeySpan, Record};
 use proto::etcdserverpb::RangeRequest;
 use proto::{quoratepb as pb, wire};
 use tokio::sync::oneshot;
 
+use super::gaps::{Gaps, read};
 use super::{activity, range_stream, requests};
 use crate::backend::Backend;
 use crate::call::Call;
@@ -50,31 +51,47 @@ pub(crate) async fn list<B: Backend>(
     let end =
         KeySpan::prefix(&prefix).end.into_iter().chain([end]).filter(|end| !end.is_empty()).min();
     // No key is empty.
-    let mut next = Some(start.max(prefix.clone()).max("\0".into()));
+    let span = KeySpan { start: start.max(prefix.clone()).max("\0".into()), end };
+    let whole = read(&span);
+    context.require(Need::Read(&whole.key, &whole.range_end)).await?;
+    let gaps = Gaps::find(&context, &span).await?;
     let mut page = Page { prefix_bytes: prefix.len(), ..Page::default() };
+    let mut next = Some(span.start);
     for parts in 0.. {
-        next.take_if(|next| end.as_ref().is_some_and(|end| end <= next));
-        let Some(start) = next.take_if(|_| parts < PARTS_MAX && !page.is_full()) else { break };
-        let part = first_part(&context, read(start, end.clone())).await?;
+        let Some(start) = next.take() else { break };
+        let rest = KeySpan { start, end: span.end.clone() };
+        let Some(readable) = gaps.remove_from(&rest).into_iter().next() else { break };
+        if parts == PARTS_MAX || page.is_full() {
+            next = Some(readable.start);
+            break;
+        }
+        let part = first_part(&context, read(&readable)).await?;
         let records = part.kvs.into_iter().map(Record::decode).collect::<Result<Vec<_>, _>>();
         let records = records.map_err(|error| Failure::internal(error.to_string()))?;
         next = records.iter().find(|one| !page.add(&one.key(), one.value().len())).map(Record::key);
-        let is_last = parts + 1 == PARTS_MAX || page.is_full();
-        let continues = next.is_none() && part.header.is_none();
-        let Some((record, entry)) =
-            records.last().zip(page.entries.last_mut()).filter(|_| continues)
-        else {
+        if next.is_some() {
             break;
+        }
+        let is_last = parts + 1 == PARTS_MAX || page.is_full();
+        // Only the last part of a stream has a header.
+        let (None, Some(record), Some(entry)) =
+            (part.header, records.last(), page.entries.last_mut())
+        else {
+            next = readable.end;
+            continue;
         };
         let after = Bytes::from([&record.key(), &b"\0"[..]].concat());
         next = Some(after.clone());
         let has_sample = entry.keys >= SAMPLE_KEYS_MIN && entry.size_bytes >= SAMPLE_BYTES_MIN;
         if entry.is_prefix && (has_sample || is_last) {
-            next = KeySpan::prefix(&entry.key).end.into_iter().chain(end.clone()).min();
-            project(entry, count(&context, after, next.clone()).await?);
+            next = KeySpan::prefix(&entry.key).end.into_iter().chain(span.end.clone()).min();
+            for unread in gaps.remove_from(&KeySpan { start: after, end: next.clone() }) {
+                project(entry, count(&context, &unread).await?);
+            }
         }
     }
-    Ok(pb::PrefixListResponse { entries: page.entries, next: next.unwrap_or_default() })
+    let (next, unavailable) = (next.unwrap_or_default(), gaps.describe());
+    Ok(pb::PrefixListResponse { entries: page.entries, next, unavailable })
 }
 
 #[derive(Default)]
@@ -111,27 +128,12 @@ impl Page {
 /// Adds keys whose values were not read.
 fn project(entry: &mut pb::PrefixEntry, keys: u64) {
     entry.size_bytes += (entry.size_bytes / entry.keys).saturating_mul(keys);
-    (entry.keys, entry.is_estimate) = (entry.keys + keys, keys > 0);
+    entry.keys += keys;
+    entry.is_estimate |= keys > 0;
 }
 
-fn read(key: Bytes, end: Option<Bytes>) -> RangeRequest {
-    RangeRequest {
-        key,
-        range_end: end.unwrap_or("\0".into()),
-        serializable: true,
-        ..Default::default()
-    }
-}
-
-async fn count<B: Backend>(
-    context: &Context<B>,
-    start: Bytes,
-    end: Option<Bytes>,
-) -> Result<u64, Failure> {
-    if end.as_ref() == Some(&start) {
-        return Ok(0);
-    }
-    let request = RangeRequest { count_only: true, ..read(start, end) };
+async fn count<B: Backend>(context: &Context<B>, span: &KeySpan) -> Result<u64, Failure> {
+    let request = RangeRequest { count_only: true, ..read(span) };
     match requests::execute(context, Request::Range(request)).await? {
         Response::Range(found) => Ok(found.count.unsigned_abs()),
         _ => Err(requests::wrong_response_type()),

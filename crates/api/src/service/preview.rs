@@ -72,6 +72,7 @@ fn evaluate(
         unix_time_s: unix_time().as_secs(),
         conditions: nodes.iter().map(|node| (node.id, (node.health, node.disk))).collect(),
         unheard: nodes.iter().map(|node| (node.id, node.unheard.clone())).collect(),
+        smallest_disk_bytes: handle.status().smallest_disk_bytes,
         survey: Survey {
             revision: census.revision,
             dependents: dependents.into(),
@@ -163,8 +164,10 @@ impl Preview<'_> {
             true => self.warn("Any client that reaches a node can read and change its keys."),
             false => self.say("Clients must log in. Its only user is root."),
         }
-        if request.quota_bytes == 0 {
-            self.say("It has no quota, so it can fill the disks of its nodes.");
+        match (request.quota_bytes, first.keyspace.quota_bytes) {
+            (_, 0) => self.say("It has no quota, so it can fill the disks of its nodes."),
+            (None, bytes) => self.say(format!("It gets the default quota of {} MiB.", bytes >> 20)),
+            (Some(_), _) => {}
         }
         self.check_rules(first);
         Ok(())

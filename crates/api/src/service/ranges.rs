@@ -4,7 +4,8 @@
 use std::rc::Rc;
 
 use catalog::{
-    Catalog as _, KeyspacePhase, Placed, PrefixRules, RangeMove, SYSTEM_KEYSPACE, SYSTEM_RANGE,
+    Catalog as _, KeyspaceAction, KeyspaceChange, KeyspacePhase, KeyspaceState, Placed,
+    PrefixRules, RangeMove, SYSTEM_KEYSPACE, SYSTEM_RANGE,
 };
 use etcd::{Command, Error};
 use mvcc::View;
@@ -20,10 +21,13 @@ use crate::audit;
 use crate::backend::Backend;
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::keyspace::with_name;
 use crate::pool::run_blocking;
 
 /// The description of a keyspace has at most this many problems of its data ranges.
 const DATA_PROBLEMS_MAX: usize = 5;
+/// It names at most this many data ranges that fail.
+const FAILING_RANGES_MAX: usize = 16;
 
 pub(crate) async fn list<B: Backend>(
     context: Rc<Context<B>>,
@@ -56,6 +60,18 @@ pub(crate) async fn begin_move<B: Backend>(
     handle.execute_as(Command { caller, request: RangeMove { range, from, to }.into() }).await?;
     let placed = handle.view().placed(RangeId(range))?.ok_or(Error::KeyspaceNotFound)?;
     Ok(describe(&context.api, &handle, vec![placed]).await.remove(0))
+}
+
+/// Replaces a lost data range by an empty one.
+pub(crate) async fn refill<B: Backend>(
+    context: Rc<Context<B>>,
+    pb::RangeRefillRequest { name, range }: pb::RangeRefillRequest,
+) -> Result<pb::Keyspace, Failure> {
+    let arguments = json!({ "keyspace": audit::short(&name), "range": range });
+    let (handle, caller) = administer(&context, Some(arguments)).await?;
+    let change = KeyspaceChange { range, ..KeyspaceChange::new(KeyspaceAction::Refill, &name) };
+    handle.change_keyspace(caller, change).await.map_err(|error| with_name(error, &name))?;
+    describe_boundaries(&context.api, &handle, &name).await
 }
 
 /// Queues a split or a merge.
@@ -111,37 +127,52 @@ pub(super) async fn describe_keyspaces<B: Backend>(
     .await
 }
 
-/// This reads the descriptors of all data ranges.
+/// Adds the problems and the states of the data ranges. This reads all their descriptors.
 pub(super) fn add_data_problems(handle: &Handle, first: &mut pb::Keyspace) {
-    if first.data_ranges > 0 {
-        let found = data_problems(&handle.view(), RangeId(first.range), &handle.nodes());
-        let unread = |_| vec!["the records of its ranges cannot be read".to_owned()];
-        first.problems.extend(found.unwrap_or_else(unread));
+    if first.data_ranges > 0 && add_data_ranges(&handle.view(), first, &handle.nodes()).is_err() {
+        first.problems.push("the records of its ranges cannot be read".to_owned());
     }
 }
 
-fn data_problems(view: &View, root: RangeId, nodes: &[Node]) -> Result<Vec<String>, Error> {
-    let Some(Placed { keyspace, .. }) = view.placed(root)? else { return Ok(Vec::new()) };
-    let mut ranges = view.ranges_of(&keyspace)?;
-    ranges.retain(|range| range.root().is_some());
-    ranges.sort_by_cached_key(|range| {
-        (!range.placement.is_lost(nodes), range.placement.has_quorum(nodes))
-    });
-    let problems = ranges.iter().flat_map(|range| {
-        let found = placement::problems(
-            keyspace.rules_of(range),
-            &range.placement,
-            range.placement.leader,
-            nodes,
-        );
-        found.into_iter().map(|problem| format!("range {}: {problem}", range.id().0))
+fn add_data_ranges(view: &View, first: &mut pb::Keyspace, nodes: &[Node]) -> Result<(), Error> {
+    let Some(root) = view.placed(RangeId(first.range))? else { return Ok(()) };
+    let mut ranges = Vec::new();
+    for range in view.ranges_of(&root.keyspace)?.into_iter().skip(1) {
+        let placed = Placed { keyspace: root.keyspace.clone(), range };
+        let found = placed.problems(placed.range.placement.leader, nodes);
+        ranges.push((placed.state(nodes), placed.range.id().0, found));
+    }
+    ranges.sort_by_key(|&(state, ..)| state);
+    if let Some(&(worst, ..)) = ranges.first()
+        && worst < root.state(nodes)
+    {
+        first.set_state(shown_state(worst));
+        let failing = ranges.iter().take_while(|&&(state, ..)| state == worst);
+        first.failing_ranges = failing.take(FAILING_RANGES_MAX).map(|&(_, id, _)| id).collect();
+    }
+    let problems = ranges.iter().flat_map(|(_, id, found)| {
+        found.iter().map(move |problem| format!("range {id}: {problem}"))
     });
     let mut problems: Vec<_> = problems.collect();
     if problems.len() > DATA_PROBLEMS_MAX {
         let more = problems.split_off(DATA_PROBLEMS_MAX).len();
         problems.push(format!("{more} more: see `quorate range list --unsettled`"));
     }
-    Ok(problems)
+    first.problems.extend(problems);
+    Ok(())
+}
+
+fn shown_state(state: KeyspaceState) -> pb::KeyspaceState {
+    match state {
+        KeyspaceState::Incomplete => pb::KeyspaceState::Incomplete,
+        KeyspaceState::Lost => pb::KeyspaceState::Lost,
+        KeyspaceState::Isolated => pb::KeyspaceState::Isolated,
+        KeyspaceState::NoQuorum => pb::KeyspaceState::NoQuorum,
+        KeyspaceState::Corrupt => pb::KeyspaceState::Corrupt,
+        KeyspaceState::NoSpace => pb::KeyspaceState::NoSpace,
+        KeyspaceState::OverQuota => pb::KeyspaceState::OverQuota,
+        KeyspaceState::Ready => pb::KeyspaceState::Ready,
+    }
 }
 
 /// Describes a keyspace that was just created, from its record alone.
@@ -200,6 +231,7 @@ fn most_recent(reports: Vec<(u64, pb::ReplicaReport)>) -> pb::Keyspace {
 
 pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> pb::Keyspace {
     let problems = placed.problems(state.leader, &handle.nodes());
+    let own_state = shown_state(placed.state(&handle.nodes()));
     // A root shows the moves of its learners only while its voters remain.
     let ruled = Some(placed.ruled().into_owned()).filter(placement::Placement::is_moving);
     let Placed { keyspace, range } = placed;
@@ -221,6 +253,14 @@ pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> p
         origin,
         port,
         is_ready,
+        state: own_state.into(),
+        isolated: range
+            .placement
+            .replicas
+            .iter()
+            .map(|one| one.node)
+            .filter(|&node| range.placement.is_isolated_on(node))
+            .collect(),
         rules: Some(shown(rules)),
         data_ranges,
         is_manual: placement.is_manual,

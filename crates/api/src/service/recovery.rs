@@ -10,7 +10,7 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use catalog::{Catalog as _, JobAction, JobChange, KeyspacePhase, SYSTEM_KEYSPACE, SYSTEM_RANGE};
+use catalog::{Catalog as _, JobAction, JobChange, SYSTEM_KEYSPACE, SYSTEM_RANGE};
 use etcd::{Caller, Code};
 use node::Handle;
 use placement::Node;
@@ -47,7 +47,7 @@ pub(crate) async fn recover<B: Backend>(
     let forcing = ranges.first().map(|system| system.node);
     let catalog = handle.view();
     let mut keyspaces = run_blocking(move || catalog.all_placed()).await??;
-    keyspaces.retain(|placed| placed.keyspace.phase() != KeyspacePhase::Loading);
+    keyspaces.retain(|placed| !placed.is_loading());
     for some in keyspaces.chunks(RANGES_AT_ONCE) {
         let names: Vec<_> = some
             .iter()

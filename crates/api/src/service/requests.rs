@@ -18,6 +18,7 @@ use proto::etcdserverpb as pb;
 
 use super::cost;
 use super::split_reads::{Reading, split_of};
+use crate::attribution::phases::Phase;
 use crate::backend::Backend;
 use crate::budget::Meter;
 use crate::context::Context;
@@ -86,7 +87,9 @@ async fn run<B: Backend, T: Send + 'static>(
                 true => Box::pin(cost::preview(context, &command.request)).await?,
                 false => Meter::default(),
             };
+            context.enter(Phase::Commit);
             let response = keyspace.backend.execute(command).await?;
+            context.record.note_lease(&context.api.attribution, &response);
             cost::refund_release(context, &response);
             if matches!(response, Response::AuthEnable(_)) {
                 Box::pin(crate::auth::prepare_logins(keyspace)).await;
@@ -98,6 +101,7 @@ async fn run<B: Backend, T: Send + 'static>(
         }
         Route::Here | Route::ReadIndex => context.view(route == Route::ReadIndex).await?,
     };
+    context.enter(Phase::Read);
     let (config, account) = (&keyspace.config, &context.client().account);
     keyspace.permissions.borrow_mut().authorize(&view, &command, &config.limits)?;
     if account.is_closed() {
@@ -166,6 +170,7 @@ async fn read_large<B: Backend, T: Send + 'static>(
             keyspace.permissions.borrow_mut().authorize(&view, &command, limits)?;
             Ok(cost::metered(context, view))
         };
+        context.enter(Phase::Read);
         meter = match keyspace.pools.read(keyspace.party(), view, work).await?? {
             Read::Finished(result) => return Ok(result),
             Read::Split => {

@@ -167,7 +167,7 @@ impl<B: Backend> Watch<B> {
         let start_revision = header.map_or(0, |header| header.revision) + 1;
         let create =
             RequestUnion::CreateRequest(pb::WatchCreateRequest { start_revision, ..request });
-        let stream = Watches::open(&context.keyspace, &context.client().account);
+        let stream = Watches::open(&context.keyspace, &context.client().account, None);
         stream.request(Ok(pb::WatchRequest { request_union: Some(create) }))?;
         Ok(Self { stream, require_leader: context.options.require_leader })
     }

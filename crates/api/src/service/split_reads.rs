@@ -14,6 +14,7 @@ use node::{Cost, Handle, Lane, RangeId, ReadTurn};
 
 use super::cost;
 use super::requests::KNOWN_COUNT_ROWS;
+use crate::attribution::phases::Phase;
 use crate::backend::Backend;
 use crate::budget::Meter;
 use crate::context::Context;
@@ -63,6 +64,7 @@ impl<'a, B: Backend> Reading<'a, B> {
                 Step::Outdated => {
                     read.drop_records();
                     meter = Meter::default();
+                    self.context.enter(Phase::ReadIndex);
                     Box::pin(linearizable_view(&self.context.keyspace)).await?;
                     read = self.begin(Some(&read))?;
                 }
@@ -129,6 +131,7 @@ impl<'a, B: Backend> Reading<'a, B> {
             (read, meter, step)
         };
         let root = || Ok(cost::metered(context, keyspace.backend.view()));
+        context.enter(Phase::Read);
         keyspace.pools.read(keyspace.party(), root, work).await
     }
 
@@ -139,6 +142,7 @@ impl<'a, B: Backend> Reading<'a, B> {
         queries: Vec<(u64, Query)>,
     ) -> Result<(), Failure> {
         self.prepare_to_wait(read, meter).await?;
+        self.context.enter(Phase::OtherRanges);
         for result in self.node.query_all(queries).await {
             let rows =
                 result.as_ref().map_or(0, |answer| usize::try_from(answer.rows).unwrap_or(0));

@@ -18,6 +18,9 @@ use crate::pool::run_blocking;
 /// The maximum number of events in one response.
 const EVENTS_MAX: u32 = 1000;
 
+/// The maximum number of keyspaces in one problem of a response.
+const KEYSPACES_MAX: usize = 100;
+
 /// The problems that a node knows.
 pub(super) fn own_problems(handle: &Handle) -> Vec<pb::Problem> {
     let convert = |problem: &node::Problem| pb::Problem {
@@ -27,6 +30,7 @@ pub(super) fn own_problems(handle: &Handle) -> Vec<pb::Problem> {
         remedy: problem.remedy.clone(),
         since_s: problem.since_s,
         is_critical: problem.kind.is_critical(),
+        keyspaces: problem.keyspaces.iter().take(KEYSPACES_MAX).cloned().collect(),
     };
     handle.problems().iter().map(convert).collect()
 }

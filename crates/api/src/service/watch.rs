@@ -16,6 +16,7 @@ use proto::etcdserverpb::WatchRequest;
 use proto::etcdserverpb::watch_request::RequestUnion;
 
 use super::watch_route::{Session, Stop};
+use crate::attribution::connections::CountedWatches;
 use crate::backend::Backend;
 use crate::budget::Reservation;
 use crate::context::Context;
@@ -41,8 +42,10 @@ const ADOPTED_AT_ONCE: usize = 256;
 pub(super) async fn serve<B: Backend>(session: &Session<'_, B>, stop: Stop<'_>) -> Failure {
     let context = session.context;
     let (keyspace, is_forwarded) = (&context.keyspace, context.client().is_forwarded);
-    let stream = Watches::open(keyspace, &context.client().account);
-    let watchers = Watchers { metrics: &keyspace.metrics, count: Cell::new(0) };
+    let usage = context.record.usage();
+    let stream = Watches::open(keyspace, &context.client().account, usage);
+    let of_client = CountedWatches::new(usage);
+    let watchers = Watchers { metrics: &keyspace.metrics, of_client, count: Cell::new(0) };
     watchers.metrics.watch_streams.inc();
     session.out();
     if let Err(failure) = Box::pin(adopt(session, &stream, &watchers)).await {
@@ -178,12 +181,14 @@ async fn refusal<B: Backend>(
 /// The number of watchers of one stream. Updates the metrics for all watchers and streams.
 struct Watchers<'a> {
     metrics: &'a Metrics,
+    of_client: CountedWatches,
     count: Cell<i64>,
 }
 
 impl Watchers<'_> {
     fn add(&self, difference: i64) {
         self.count.set(self.count.get() + difference);
+        self.of_client.set(self.count.get());
         self.metrics.watchers.inc_by(difference);
     }
 }
@@ -225,7 +230,7 @@ fn put<B: Backend>(
     }
     let (length, responses) = (message.encoded_len(), session.out());
     let prefix = u32::try_from(length).map_err(|_| Failure::internal("a message is too large"))?;
-    watchers.metrics.sent(session.context.call, PREFIX_BYTES + length);
+    session.context.count_sent(PREFIX_BYTES + length);
     let write = |out: &mut Vec<u8>| {
         out.put_u8(0);
         out.put_u32(prefix);

@@ -18,6 +18,7 @@ use proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use tokio::sync::Notify;
 
 use super::watch;
+use crate::attribution::connections::CountedWatches;
 use crate::backend::Backend;
 use crate::budget::Charge;
 use crate::context::{Context, OpenStream};
@@ -211,6 +212,8 @@ impl<B: Backend> Session<'_, B> {
     async fn relay(&self, call: &RemoteCall, charge: &mut Charge) -> Result<Refusal, Failure> {
         let (out, answered) = (self.out(), Notify::new());
         let watches: Vec<WatchCreateRequest> = self.bookmarks.borrow().watches().collect();
+        let of_client = CountedWatches::new(self.context.record.usage());
+        of_client.set(watches.len());
         let requests = async {
             for watch in watches {
                 call.writable().await;
@@ -241,10 +244,11 @@ impl<B: Backend> Session<'_, B> {
                 let mut bookmarks = self.bookmarks.borrow_mut();
                 let was_full = bookmarks.is_full();
                 let is_for_client = bookmarks.received(message.slice(PREFIX_BYTES..));
+                of_client.set(bookmarks.watches().len());
                 if is_for_client
                     .ok_or_else(|| Failure::internal("a node has sent an invalid response"))?
                 {
-                    self.context.api.metrics.sent(self.context.call, message.len());
+                    self.context.count_sent(message.len());
                     out.put(message, None);
                 }
                 if was_full {

@@ -78,6 +78,21 @@ pub struct Load {
     /// Identifies the history of the source at the beginning of the attempt.
     #[prost(uint64, tag = "15")]
     pub source_version: u64,
+    /// Unless this is 0, the first range begins so many revisions after its data or after `floor`, whichever is later.
+    #[prost(uint64, tag = "16")]
+    pub bump: u64,
+    /// About the revision to which an earlier keyspace with this name was bumped, or 0.
+    #[prost(uint64, tag = "17")]
+    pub floor: u64,
+    /// Whether the keyspace has the default quota, which then becomes at least twice its size.
+    #[prost(bool, tag = "18")]
+    pub fits_quota_to_data: bool,
+    /// The size of the written ranges, as the quota counts it.
+    #[prost(uint64, tag = "19")]
+    pub size_bytes: u64,
+    /// Whether the job writes only `range`, which replaces a lost data range of a keyspace that clients use.
+    #[prost(bool, tag = "20")]
+    pub is_refill: bool,
 }
 
 /// The state that all ranges of an attempt load.
@@ -104,6 +119,9 @@ pub(crate) fn begin_load(
             editor.txn.keyspace(KeyspaceId(load.source))?.ok_or(Error::KeyspaceNotFound)?;
         if source.phase() != KeyspacePhase::Ready || source.id == keyspace.id {
             return Err(Error::KeyspaceNotReady);
+        }
+        if let Some(problem) = lost_source(&editor.txn.ranges_of(&source)?, &nodes) {
+            return Err(Error::Unsafe(problem));
         }
     }
     keyspace.job = job.id;
@@ -141,9 +159,19 @@ fn begin_attempt(
     };
     load.range = ranges::replace_with(editor.txn, keyspace, place)?.0;
     (load.loaders, load.written, load.written_bytes, load.state) = (loaders, 0, 0, None);
+    load.size_bytes = 0;
     load.source_version = source_version(editor, load)?;
     (load.node, load.attempts) = (node.id, load.attempts + 1);
     Ok(Step::Continues(format!("loading on {}", node.name)))
+}
+
+/// Why a keyspace with these ranges cannot be copied, if it has lost one.
+fn lost_source(ranges: &[RangeDescriptor], nodes: &[Node]) -> Option<String> {
+    let lost = ranges.iter().find(|range| range.placement.is_lost(nodes) || range.is_refilling)?;
+    Some(format!(
+        "range {} of the keyspace to copy has lost all its replicas: see `quorate status`",
+        lost.id().0
+    ))
 }
 
 fn can_load(node: &Node) -> bool {
@@ -202,6 +230,9 @@ pub(super) fn next_step(
     load: &mut Load,
     nodes: &[Node],
 ) -> Result<Step, Error> {
+    if load.is_refill {
+        return super::refill::next_step(editor, job, load, nodes);
+    }
     let keyspace = editor.txn.keyspace(KeyspaceId(load.keyspace))?;
     let Some(mut keyspace) = keyspace else {
         return Ok(Step::Failed(Error::KeyspaceNotFound.to_string()));
@@ -267,10 +298,11 @@ fn choose_node(
 ) -> Result<Step, Error> {
     let sources = source_ranges(editor, load)?;
     let source = sources.first().map(|first| &first.placement);
-    if load.source != 0
-        && (source.is_none() || sources.iter().any(|one| one.placement.is_lost(nodes)))
-    {
+    if load.source != 0 && source.is_none() {
         return Ok(Step::Failed(Error::KeyspaceNotFound.to_string()));
+    }
+    if let Some(problem) = lost_source(&sources, nodes) {
+        return Ok(Step::Failed(problem));
     }
     let unmet = keyspace.all_rules().find(|rules| allowed(rules, nodes).next().is_none());
     if let Some(rules) = unmet.filter(|_| keyspace.is_split()) {
@@ -336,7 +368,12 @@ pub(super) fn report(editor: &mut Editor<'_, '_>, change: JobChange) -> Result<(
         JobAction::Retry => step = retry(editor, keyspace, &mut load, error)?,
         _ if load.process != Some(change.process) => {}
         JobAction::Fail => step = Step::Failed(error),
+        JobAction::Loaded if load.is_refill => {
+            (load.is_loaded, job.done, job.total) = (true, done, done);
+            step = next_step(editor, &mut job, &mut load, &editor.nodes()?)?;
+        }
         JobAction::Loaded if load.loaders.len() > load.written as usize + 1 => {
+            count_range(editor, &mut keyspace, &mut load, (change.revision, change.size_bytes))?;
             (load.written, load.written_bytes, job.done) = (load.written + 1, done, done);
             (load.range, load.node, load.process) =
                 (load.range + 1, load.loaders[load.written as usize], None);
@@ -351,10 +388,26 @@ pub(super) fn report(editor: &mut Editor<'_, '_>, change: JobChange) -> Result<(
         JobAction::Loaded => {
             (load.is_loaded, job.done, job.total) = (true, done, done);
             keyspace.set_phase(KeyspacePhase::Replicating);
-            keyspaces::put(editor.txn, &keyspace)?;
+            count_range(editor, &mut keyspace, &mut load, (change.revision, change.size_bytes))?;
             step = next_step(editor, &mut job, &mut load, &editor.nodes()?)?;
         }
         _ => (job.done, job.total) = (job.done.max(done), job.total.max(change.total)),
     }
     super::save(editor, Job { work: Some(Work::Load(load)), ..job }, step)
+}
+
+/// Takes over the revision and the size of a range that was written, and stores the keyspace.
+fn count_range(
+    editor: &mut Editor<'_, '_>,
+    keyspace: &mut Keyspace,
+    load: &mut Load,
+    (revision, size_bytes): (u64, u64),
+) -> Result<(), Error> {
+    keyspace.first_revision = keyspace.first_revision.max(revision);
+    load.size_bytes = load.size_bytes.saturating_add(size_bytes);
+    if load.fits_quota_to_data && keyspace.quota_bytes > 0 {
+        keyspace.quota_bytes = keyspace.quota_bytes.max(load.size_bytes.saturating_mul(2));
+    }
+    // Each change of this record makes all nodes read all its ranges. So only the first and the last range store it.
+    if load.written == 0 || load.is_loaded { keyspaces::put(editor.txn, keyspace) } else { Ok(()) }
 }

@@ -5,6 +5,7 @@
 
 mod load;
 mod recovery;
+mod refill;
 mod replacement;
 
 use etcd::{Error, Response, Transaction};
@@ -14,6 +15,7 @@ pub(crate) use load::begin_load;
 pub use load::{Load, LoadedState};
 pub use recovery::Recovery;
 pub(crate) use recovery::{notice_forced_removals, ranges_may_move};
+pub(crate) use refill::begin as begin_refill;
 pub use replacement::Replacement;
 
 use crate::change::Editor;
@@ -68,7 +70,7 @@ pub enum JobState {
 /// The kinds of jobs, with their states.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub enum Work {
-    /// Fills a new keyspace.
+    /// Fills a new keyspace, or a range that replaces a lost one.
     #[prost(message, tag = "9")]
     Load(Load),
     /// Continues without lost nodes.
@@ -97,10 +99,11 @@ pub struct Repair {
 }
 
 impl Job {
-    /// One word for its kind: `create`, `copy`, `restore`, `recovery`, `replacement` or `repair`.
+    /// One word for its kind: `create`, `copy`, `restore`, `refill`, `recovery`, `replacement` or `repair`.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match &self.work {
+            Some(Work::Load(Load { is_refill: true, .. })) => "refill",
             Some(Work::Load(Load { is_streamed: true, .. })) => "restore",
             Some(Work::Load(Load { source: 0, .. })) => "create",
             Some(Work::Load(_)) => "copy",
@@ -145,6 +148,12 @@ pub struct JobChange {
     /// See [`Load::state`].
     #[prost(message, optional, tag = "10")]
     pub state: Option<LoadedState>,
+    /// For [`JobAction::Loaded`]: the revision of the written range.
+    #[prost(uint64, tag = "11")]
+    pub revision: u64,
+    /// For [`JobAction::Loaded`]: its size, as the quota counts it.
+    #[prost(uint64, tag = "12")]
+    pub size_bytes: u64,
 }
 
 /// The kinds of requests. Those that begin a job return its id.
@@ -243,9 +252,13 @@ fn end(editor: &mut Editor<'_, '_>, mut job: Job, state: JobState) -> Result<(),
         }
         load.root_hash.clear();
         (load.loaders, load.state) = (Vec::new(), None);
-        let incomplete =
-            editor.txn.keyspace(KeyspaceId(load.keyspace))?.filter(|_| state != JobState::Done);
-        incomplete.map_or(Ok(()), |keyspace| keyspaces::delete(editor.txn, keyspace))?;
+        if state != JobState::Done && load.is_refill {
+            refill::abandon(editor.txn, load)?;
+        } else if state != JobState::Done
+            && let Some(incomplete) = editor.txn.keyspace(KeyspaceId(load.keyspace))?
+        {
+            keyspaces::delete(editor.txn, incomplete)?;
+        }
     }
     let what = match state {
         JobState::Failed => format!("has failed: {}", job.status),

@@ -124,7 +124,7 @@ pub(super) fn next_step(
             // A chosen node that remains may already have acted.
             let chosen = range.recovery.map_or(0, |before| before.chosen);
             let chosen = if nodes.iter().any(|node| node.id == chosen) { chosen } else { 0 };
-            let is_needed = !range.placement.is_lost(&nodes);
+            let is_needed = !range.placement.is_lost(&nodes) && !range.is_refilling;
             range.recovery =
                 is_needed.then(|| RangeRecovery { chosen, ..RangeRecovery::default() });
             ranges::put(editor.txn, &range)?;

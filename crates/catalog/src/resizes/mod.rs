@@ -143,7 +143,7 @@ fn obstacle(
         if range.placement.has_isolated() {
             return Ok(Some(format!("the isolated replicas of range {}", range.id)));
         }
-        if range.placement.is_moving() || range.recovery.is_some() {
+        if range.placement.is_moving() || range.recovery.is_some() || range.is_refilling {
             return Ok(Some(format!("the move of range {}", range.id)));
         }
     }
@@ -262,6 +262,7 @@ fn begin(
             span_version: number,
             heirs: nodes.len() as u64,
             is_automatic: request.reason().is_automatic(),
+            refusal: crate::Refusal::None.into(),
             ..left.clone()
         };
         ranges::put(txn, &heir).map(|()| id)?

@@ -82,6 +82,7 @@ fn observe(leader: &mut Leader, connected: &[u64]) {
         unheard: [].into(),
         conditions: connected.iter().map(|id| (*id, (Health::Steady, Disk::Ample))).collect(),
         replicas: None,
+        smallest_disk_bytes: 0,
         may_change_votes: true,
         survey: catalog::Survey {
             revision: leader.view().revision().0,

@@ -17,6 +17,7 @@ use self::manifest::{Content, Entry, Manifest, snapshot_file};
 use super::keyspace::for_each;
 use super::{restore, snapshot};
 use crate::exit::{Exit, Result};
+use crate::print::keyspace::effect;
 use crate::print::print_text;
 
 /// The number of snapshots that the command receives at the same time.
@@ -59,12 +60,30 @@ pub(super) async fn run(client: &Client, dir: &Path) -> Result<()> {
     }
 }
 
+/// The snapshot of a keyspace in the backup `dir`.
+///
+/// # Errors
+/// If the backup is incomplete, or has not saved this keyspace.
+pub(super) fn snapshot_of(dir: &Path, name: &str) -> Result<std::path::PathBuf> {
+    let entry = Manifest::read(dir)?.keyspaces.into_iter().find(|entry| entry.name == name);
+    let problem = match entry.map(|entry| entry.content) {
+        Some(Content::Saved { .. }) => return Ok(snapshot_file(dir, name)),
+        Some(Content::LeftOut { reason }) => format!("has left out keyspace {name}: {reason}"),
+        None => format!("has no keyspace {name}"),
+    };
+    Err(Exit::failed(format!("the backup {} {problem}", dir.display())))
+}
+
 /// Returns `None` if the keyspace was deleted meanwhile.
 async fn save(client: &Client, keyspace: pb::Keyspace, dir: &Path) -> Option<Entry> {
     let name = &keyspace.name;
-    let mut reason =
-        "it is incomplete: its copy or restore is running, or was interrupted".to_owned();
-    for _ in (0..ATTEMPTS).filter(|_| keyspace.is_ready) {
+    let mut reason = format!("{}: see `quorate status`", effect(&keyspace));
+    let is_readable = keyspace.is_ready && keyspace.state() != pb::KeyspaceState::Lost;
+    if !keyspace.is_ready {
+        "it is incomplete: its copy or restore is running, or was interrupted"
+            .clone_into(&mut reason);
+    }
+    for _ in 0..if is_readable { ATTEMPTS } else { 0 } {
         match attempt(client, name, dir).await {
             Ok((saved, revision)) => return Some(Entry::new(saved, Content::Saved { revision })),
             Err(error) => reason = error.to_string(),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use client::Client;
-use proto::quoratepb as pb;
+use proto::quoratepb::{self as pb, keyspace_defaults_request::Quota};
 use tokio::task::JoinSet;
 
 use super::backup::restore_all::RestoreAllArgs;
@@ -13,7 +13,7 @@ use super::rules::RuleArgs;
 use super::{Cluster, backup, job, restore, waiting};
 use crate::exit::{Exit, Result};
 use crate::print::keyspace::{KeyspaceDetails, KeyspaceList};
-use crate::print::{Format, print, print_text, text};
+use crate::print::{Format, Style, print, print_text, text};
 
 /// The number of keyspaces that one command creates or deletes at the same time.
 const CALLS_AT_ONCE: usize = 128;
@@ -66,8 +66,8 @@ pub(crate) enum KeyspaceCommand {
     Update {
         /// The name of the keyspace
         name: String,
-        /// The size from which writes are refused, such as 2GiB; 0 removes the quota
-        #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+        /// The size from which writes are refused, such as 2GiB; none removes the quota
+        #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
         quota: Option<u64>,
         /// The calls per second that each replica serves; 0 removes the limit
         #[arg(long, value_name = "N")]
@@ -79,6 +79,12 @@ pub(crate) enum KeyspaceCommand {
         splitting: Splitting,
         #[command(flatten)]
         rules: RuleArgs,
+    },
+    /// Show or change the quota that new keyspaces get. Existing keyspaces keep theirs
+    Defaults {
+        /// A size such as 2GiB; none; or auto, which is half of the smallest disk
+        #[arg(long, value_name = "SIZE", value_parser = parse_default_quota)]
+        quota: Option<Quota>,
     },
     /// Save a snapshot and the settings of each keyspace
     ///
@@ -106,9 +112,6 @@ pub(crate) enum KeyspaceCommand {
         /// Accept a file without a checksum, such as member/snap/db in a data directory of etcd
         #[arg(long)]
         skip_hash_check: bool,
-        /// Increase the revision by this number and compact the history, so that clients discard their caches
-        #[arg(long, value_name = "N", default_value_t = 0)]
-        bump_revision: u64,
         #[command(flatten)]
         settings: Settings,
     },
@@ -134,8 +137,9 @@ pub(crate) enum KeyspaceCommand {
 /// The settings of a new keyspace.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Settings {
-    /// The size from which writes are refused, such as 2GiB [default: no quota]
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    /// The size from which writes are refused, such as 2GiB, or none [default: that of `quorate keyspace defaults`, and at least
+    /// twice the size of a copy or a restore]
+    #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
     quota: Option<u64>,
     /// The calls per second that each replica serves. Further calls wait. Each 4 KiB count as one more call [default: no limit]
     #[arg(long, value_name = "N")]
@@ -153,6 +157,10 @@ pub(crate) struct Settings {
     /// if the owner changes. Its clients must connect again
     #[arg(long)]
     reuse_name: bool,
+    /// Raise the revision by this number and compact the history, so that the clients of an earlier keyspace list again and miss no
+    /// write [default: 1000000000 if this cluster has had a keyspace with the name, otherwise 0]
+    #[arg(long, value_name = "N")]
+    bump_revision: Option<u64>,
     /// Divide the keys into ranges that can be on different nodes. Each of these keys begins a range. Write a comma as
     /// \x2c, a backslash as \x5c, and any other byte in the same way [default: one range]
     #[arg(long, value_name = "KEY,...", value_delimiter = ',', value_parser = parse_boundary)]
@@ -191,7 +199,6 @@ impl Settings {
         name: String,
         copy_of: Option<String>,
     ) -> Result<pb::KeyspaceCreateRequest> {
-        let (quota_bytes, anonymous) = (self.quota.unwrap_or(0), self.anonymous);
         let root_password = self.root_password.clone().unwrap_or_default();
         let ((rules, prefix_rules), copy_of) =
             (self.rules.apply(client, copy_of.as_deref()).await?, copy_of.unwrap_or_default());
@@ -203,10 +210,11 @@ impl Settings {
             split_at: self.split_at.clone(),
             prefix_rules,
             name,
-            quota_bytes,
+            quota_bytes: self.quota,
+            bump_revision: self.bump_revision,
             copy_of,
             root_password,
-            anonymous,
+            anonymous: self.anonymous,
             rules,
             rate_limit: self.rate_limit.unwrap_or(0),
             reuse_name: self.reuse_name,
@@ -229,6 +237,10 @@ impl KeyspaceCommand {
                 return print(&KeyspaceDetails { keyspace, nodes }, *style);
             }
             Self::Delete { names, yes } => return delete(client, names, yes).await,
+            Self::Defaults { quota } => {
+                let request = pb::KeyspaceDefaultsRequest { quota };
+                return print(&client.keyspace_defaults(&request).await?, *style);
+            }
             Self::Retry { name } => ("retried", vec![retry(client, &name).await?]),
             Self::Backup { dir } => return backup::run(client, &dir).await,
             Self::RestoreAll(args) => return args.run(client).await,
@@ -273,26 +285,28 @@ impl KeyspaceCommand {
                 let copy = client.keyspace_create(&request);
                 ("created", vec![job::with_progress(client, &request.name, copy).await?])
             }
-            Self::Restore { name, file, skip_hash_check, bump_revision, settings } => {
+            Self::Restore { name, file, skip_hash_check, settings } => {
                 let request = settings.request(client, name, None).await?;
                 let client = &allowed_endpoints(client, &request).await?;
-                (
-                    "restored",
-                    vec![import(client, request, &file, skip_hash_check, bump_revision).await?],
-                )
+                ("restored", vec![import(client, request, &file, skip_hash_check).await?])
             }
         };
-        if let Some(troubled) = keyspaces.iter().find(|keyspace| !keyspace.problems.is_empty()) {
-            let (name, problems) = (&troubled.name, troubled.problems.join("; "));
-            eprintln!(
-                "Warning: {name}: {problems}. Replicas move if they can: see `quorate keyspace show {name}`"
-            );
-        }
-        match (style.format, &keyspaces[..]) {
-            (Format::Simple, [one]) => print_text(&format!("Keyspace {} {verb}\n", one.name)),
-            (Format::Simple, many) => print_text(&format!("{} keyspaces {verb}\n", many.len())),
-            _ => print(&KeyspaceList(keyspaces), *style),
-        }
+        print_changed(keyspaces, verb, *style)
+    }
+}
+
+/// Prints the result of a command that has created or changed keyspaces.
+fn print_changed(keyspaces: Vec<pb::Keyspace>, verb: &str, style: Style) -> Result<()> {
+    if let Some(troubled) = keyspaces.iter().find(|keyspace| !keyspace.problems.is_empty()) {
+        let (name, problems) = (&troubled.name, troubled.problems.join("; "));
+        eprintln!(
+            "Warning: {name}: {problems}. Replicas move if they can: see `quorate keyspace show {name}`"
+        );
+    }
+    match (style.format, &keyspaces[..]) {
+        (Format::Simple, [one]) => print_text(&format!("Keyspace {} {verb}\n", one.name)),
+        (Format::Simple, many) => print_text(&format!("{} keyspaces {verb}\n", many.len())),
+        _ => print(&KeyspaceList(keyspaces), style),
     }
 }
 
@@ -381,9 +395,9 @@ async fn wait_for_replicas(client: &Client, name: &str) -> Result<pb::Keyspace> 
         tokio::time::sleep(RETRY_POLL).await;
         // The call fails while the nodes crash again.
         let ranges = client.ranges(name, None).await.unwrap_or_default();
-        let mut problems = ranges.iter().flat_map(|range| &range.problems);
-        if let Some(problem) = problems.find(|problem| problem.ends_with("is isolated")) {
-            return Err(Exit::failed(format!("{problem} again: see the log of this node")));
+        if let Some(range) = ranges.iter().find(|range| !range.isolated.is_empty()) {
+            let problems = range.problems.join("; ");
+            return Err(Exit::failed(format!("{problems} again: see the log of this node")));
         }
         let works = |range: &pb::Keyspace| range.leader != 0 && range.lag_entries <= RETRY_LAG_MAX;
         good_checks =
@@ -463,11 +477,10 @@ async fn import(
     request: pb::KeyspaceCreateRequest,
     file: &Path,
     skip_hash_check: bool,
-    bump_revision: u64,
 ) -> Result<pb::Keyspace> {
     catalog::check_keyspace_name(&request.name).map_err(Exit::bad_args)?;
     let dir = tempfile::tempdir().map_err(Exit::io)?;
-    let view = restore::temporarily(file, skip_hash_check, bump_revision, dir.path())?;
+    let view = restore::temporarily(file, skip_hash_check, dir.path())?;
     send(client, pb::KeyspaceImportRequest { create: Some(request), ..Default::default() }, &view)
         .await
 }
@@ -533,6 +546,23 @@ pub(super) fn parse_boundary(text: &str) -> std::result::Result<bytes::Bytes, St
         key.extend_from_slice(rest.as_bytes());
     }
     Ok(key.into())
+}
+
+/// Parses a size. `none` is 0.
+fn parse_quota(text: &str) -> std::result::Result<u64, String> {
+    if text == "none" {
+        Ok(0)
+    } else {
+        parse_size(text).map_err(|error| format!("{error}, or none"))
+    }
+}
+
+fn parse_default_quota(text: &str) -> std::result::Result<Quota, String> {
+    if text == "auto" {
+        Ok(Quota::DeriveQuota(true))
+    } else {
+        parse_quota(text).map(Quota::QuotaBytes)
+    }
 }
 
 /// Parses a number of bytes with an optional decimal or binary unit.

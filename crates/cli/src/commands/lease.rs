@@ -17,6 +17,7 @@ Examples:
   quorate put lock/a me --lease 694d8c...      write a key that ends with the lease
   quorate lease keep-alive 694d8c...           renew the lease until you press ctrl-c
   quorate lease timetolive 694d8c... --keys    show the remaining time and the keys
+  quorate lease timetolive 694d8c... --who     show who keeps the lease alive
   quorate lease revoke 694d8c...               end the lease now")]
 pub(crate) enum LeaseCommand {
     /// Grant a lease
@@ -39,6 +40,9 @@ pub(crate) enum LeaseCommand {
         /// Show the attached keys, too
         #[arg(long)]
         keys: bool,
+        /// Show the user and the address that have last renewed it. This needs the role root
+        #[arg(long, conflicts_with = "keys")]
+        who: bool,
     },
     /// List all leases
     List,
@@ -72,7 +76,10 @@ impl LeaseCommand {
                 })?;
                 print(&Revoked { id, response }, *style)
             }
-            Self::Timetolive { id, keys } => {
+            Self::Timetolive { id, who: true, .. } => {
+                super::clients::show_lease(&cluster, lease_id(&id)?).await
+            }
+            Self::Timetolive { id, keys, who: false } => {
                 let response = client.time_to_live(lease_id(&id)?, keys).await?;
                 print(&TimeToLive { with_keys: keys, response }, *style)
             }

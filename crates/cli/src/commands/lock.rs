@@ -23,6 +23,7 @@ of COMMAND. If this process is killed, the lock is released after the TTL.
 
 Examples:
   quorate lock deploy
+  quorate lock deploy --who
   quorate lock deploy ./deploy.sh --fast
   quorate lock deploy --ttl 30 -- sh -c 'echo revision $ETCD_LOCK_REV'")]
 pub(crate) struct LockArgs {
@@ -34,6 +35,9 @@ pub(crate) struct LockArgs {
     /// Time after which the lock is released if this process is killed
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     ttl: i64,
+    /// Only show who holds the lock and who waits. This needs the role root
+    #[arg(long, conflicts_with = "command")]
+    who: bool,
 }
 
 impl LockArgs {
@@ -42,6 +46,9 @@ impl LockArgs {
     /// # Errors
     /// If the lock cannot be acquired, or is lost, or if COMMAND fails.
     pub(crate) async fn run(self, cluster: Cluster) -> Result<()> {
+        if self.who {
+            return super::clients::show_queue(&cluster, &self.name, "holds").await;
+        }
         let mut session = Session::start(&cluster.client, self.ttl).await?;
         let lease = session.id();
         let held = session.during(cluster.client.lock(&self.name, lease)).await.finished();
@@ -94,16 +101,20 @@ ctrl-c.
 
 Examples:
   quorate elect primary host-a       take part, with the value host-a
-  quorate elect primary --listen     print each new leader")]
+  quorate elect primary --listen     print each new leader
+  quorate elect primary --who        show the users and addresses of the candidates")]
 pub(crate) struct ElectArgs {
     /// Name of the election
     name: String,
     /// Value that observers see while this candidate leads
-    #[arg(required_unless_present = "listen", conflicts_with = "listen")]
+    #[arg(required_unless_present_any = ["listen", "who"], conflicts_with_all = ["listen", "who"])]
     proposal: Option<String>,
     /// Observe the election without taking part
     #[arg(short, long)]
     listen: bool,
+    /// Only show who leads and who waits. This needs the role root
+    #[arg(long, conflicts_with = "listen")]
+    who: bool,
 }
 
 impl ElectArgs {
@@ -112,6 +123,9 @@ impl ElectArgs {
     /// # Errors
     /// If the request fails or the lease is lost.
     pub(crate) async fn run(self, cluster: Cluster) -> Result<()> {
+        if self.who {
+            return super::clients::show_queue(&cluster, &self.name, "leads").await;
+        }
         let Some(proposal) = self.proposal else {
             return listen(&self.name, &cluster).await;
         };

@@ -5,6 +5,7 @@ mod backup;
 #[cfg(feature = "bench")]
 pub(crate) mod bench;
 pub(crate) mod cert;
+pub(crate) mod clients;
 pub(crate) mod endpoint;
 pub(crate) mod inspect;
 pub(crate) mod job;
@@ -23,6 +24,7 @@ mod password;
 pub(crate) mod placement;
 pub(crate) mod range;
 pub(crate) mod recover;
+pub(crate) mod refill;
 pub(crate) mod replace;
 pub(crate) mod restore;
 mod rules;

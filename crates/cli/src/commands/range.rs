@@ -115,6 +115,7 @@ impl RangeCommand {
                         || one.leader == 0
                         || !one.move_reason.is_empty()
                         || !one.problems.is_empty()
+                        || one.state() != pb::KeyspaceState::Ready
                 });
                 ranges
             }

@@ -20,17 +20,32 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 Without --lost, the command only shows the keyspaces that have no quorum, and the most recent replica
 of each. With --lost, it removes these nodes, and each of those keyspaces continues from that replica.
 
-Writes that only the lost nodes had are lost, even if they were acknowledged, and their revisions are
-used again. So restart clients that cache data, such as the API servers of Kubernetes. If the nodes
-can come back, start them instead. Never start them after a recovery.
+Writes that only the lost nodes had are lost, even if they were acknowledged. So each of those
+keyspaces raises its revision by 1000000000 and compacts: its watches end, and clients list again. If
+the nodes can come back, start them instead. Never start them after a recovery.
+
+If a split keyspace has lost all replicas of some data ranges, --refill replaces only these. The keys of
+its other ranges stay.
 
 Examples:
   quorate recover
-  quorate recover --lost c,d,e")]
+  quorate recover --lost c,d,e
+  quorate recover --refill shop --from backup
+  quorate recover --refill shop --empty")]
+#[command(group(clap::ArgGroup::new("content").args(["from", "empty"]).requires("refill")))]
 pub(crate) struct RecoverArgs {
     /// The names or ids of all unreachable nodes. To continue an interrupted recovery, pass no value
     #[arg(long, value_name = "NODE,...", value_delimiter = ',', num_args = 0..)]
     lost: Option<Vec<String>>,
+    /// Replace the data ranges of this keyspace that have no replica left. Needs --from or --empty
+    #[arg(long, value_name = "KEYSPACE", requires = "content", conflicts_with = "lost")]
+    refill: Option<String>,
+    /// Fill them from this snapshot, or from this directory of `quorate keyspace backup`. Keys with a lease are left out
+    #[arg(long, value_name = "PATH")]
+    from: Option<std::path::PathBuf>,
+    /// Continue without their keys
+    #[arg(long)]
+    empty: bool,
 }
 
 impl RecoverArgs {
@@ -39,6 +54,9 @@ impl RecoverArgs {
     /// # Errors
     /// If the lost nodes are not exactly the unreachable ones, or a request fails.
     pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
+        if let Some(name) = &self.refill {
+            return super::refill::run(client, name, self.from.as_deref()).await;
+        }
         let pb::NodeListResponse { nodes, problems, .. } = node::list(client).await?;
         if let Some(isolated) = problems.iter().find(|problem| problem.kind == "isolated") {
             let text = format!(
@@ -64,10 +82,10 @@ impl RecoverArgs {
         let keyspaces = |counts: fn(&&pb::Recovery) -> bool| {
             ranges.iter().filter(counts).map(|one| &one.keyspace).collect::<BTreeSet<_>>().len()
         };
-        let (count, gone) = (keyspaces(|_| true), keyspaces(|range| range.node == 0));
+        let count = keyspaces(|_| true);
         let forced = keyspaces(|range| range.node != 0);
-        let is_partial = ranges.iter().any(|one| one.node == 0 && one.range != 0);
-        if !request.dry_run && forced > 0 && gone == 0 {
+        let has_lost_ranges = ranges.iter().any(|range| range.node == 0);
+        if !request.dry_run && count > 0 {
             wait_until_no_outage_is_reported(client).await;
         }
         print(&RecoveryList { ranges, nodes }, *style)?;
@@ -75,7 +93,7 @@ impl RecoverArgs {
             (true, 0) => eprintln!("All keyspaces have a quorum, so there is nothing to recover."),
             (true, _) if down.is_empty() => eprintln!(
                 "Keyspaces without a quorum: {count}, although all nodes respond. `quorate recover --lost` continues an \
-                 interrupted recovery. A keyspace without any replica needs a backup: see `quorate keyspace restore --help`."
+                 interrupted recovery. For ranges without any replica, `quorate status` has the next step."
             ),
             (true, _) => eprintln!(
                 "Keyspaces without a quorum: {count}. If the unreachable nodes are lost for ever, run `quorate recover \
@@ -85,22 +103,36 @@ impl RecoverArgs {
                 eprintln!("No keyspace had to continue from a single replica.")
             }
             (false, _) => eprintln!(
-                "Recovered keyspaces: {forced}. They receive new replicas now: see `quorate top`. Restart clients that cache \
-                 their data."
+                "Recovered keyspaces: {forced}. They receive new replicas now: see `quorate top`. Their watches have ended, so \
+                 clients list again."
             ),
         }
-        if is_partial {
-            eprintln!(
-                "A split keyspace has lost a whole range. Read what you need from its other ranges before you delete it."
-            );
-        }
-        if gone > 0 && !request.dry_run {
-            return Err(Exit::failed(format!(
-                "keyspaces without any replica: {gone}. Delete them, except for default, and restore them with `quorate keyspace restore-all --reuse-names`"
-            )));
-        }
-        Ok(())
+        if has_lost_ranges && !request.dry_run { Err(lost_ranges(client).await?) } else { Ok(()) }
     }
+}
+
+/// What remains to do for the keyspaces that have ranges without any replica.
+async fn lost_ranges(client: &client::Client) -> Result<Exit> {
+    let mut lost = client.keyspaces().await?;
+    lost.retain(|keyspace| keyspace.state() == pb::KeyspaceState::Lost);
+    let (whole, in_part): (Vec<_>, Vec<_>) =
+        lost.iter().partition(|keyspace| keyspace.failing_ranges.is_empty());
+    let mut steps = Vec::new();
+    if !whole.is_empty() {
+        steps.push(format!(
+            "keyspaces without any replica: {}. Delete them, except for default, and restore them with `quorate keyspace restore-all --reuse-names`",
+            whole.len()
+        ));
+    }
+    for pb::Keyspace { name, .. } in in_part {
+        steps.push(format!(
+            "keyspace {name} has lost whole ranges. To keep its other ranges, run `quorate recover --refill {name}` with `--from BACKUP` or `--empty`"
+        ));
+    }
+    if steps.is_empty() {
+        steps.push("some ranges had no replica left: see `quorate status`".to_owned());
+    }
+    Ok(Exit::failed(steps.join("\n")))
 }
 
 /// Each node updates its list of problems at intervals. Until then, `quorate status` would advise another recovery.

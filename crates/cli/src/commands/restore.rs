@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use bolt::etcd::{Auth, Digest, Named, Snapshot, SnapshotError, VerifyError};
 use bytes::Bytes;
 use daemon::{Defaults, Flags, StartConfig, node_config};
+use etcd::BUMPED_REVISION_MAX;
 use mvcc::{LeaseId, Revision};
 use node::{Restore, RestoredRevisions};
 use proto::authpb;
@@ -24,8 +25,6 @@ use proto::authpb;
 use crate::exit::{Exit, Result};
 use crate::print::{print_text, text};
 
-/// The highest revision after `--bump-revision`. The backups of the new cluster must stay below the limit for imports.
-const BUMPED_REVISION_MAX: i64 = etcd::IMPORTED_REVISION_MAX - (1 << 60);
 /// How often the command prints its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -99,6 +98,14 @@ impl RestoreArgs {
         let identity = node::restore(&node_config(&config), revisions, |restore| {
             backup.fill(restore, revisions, &mut report)
         })?;
+        if self.bump_revision == 0 {
+            eprintln!(
+                "Warning: the revisions after {} will be used again, as in etcd. If clients have seen them, their watches can miss writes. \
+                 Restart these clients, or restore with --bump-revision {} --mark-compacted",
+                revisions.revision.0,
+                etcd::REVISION_BUMP
+            );
+        }
         print_text(&format!(
             "Restored {} versions of keys up to revision {}, and {} leases, to {}\n\
              Member {:x} of cluster {:x}: start it with `quorate start` and the same values of --data-dir,\n\
@@ -130,16 +137,16 @@ impl RestoreArgs {
 ///
 /// # Errors
 /// If the snapshot is invalid, or a file operation fails.
-pub(super) fn temporarily(
-    file: &Path,
-    skip_hash_check: bool,
-    bump_revision: u64,
-    dir: &Path,
-) -> Result<mvcc::View> {
-    let backup = Backup::open(file, skip_hash_check)?;
-    let revisions = backup.revisions(bump_revision)?;
-    let fill = |restore: &mut Restore| backup.fill(restore, revisions, &mut Report::default());
-    node::restore_temporarily(dir, revisions, fill)
+pub(super) fn temporarily(file: &Path, skip_hash_check: bool, dir: &Path) -> Result<mvcc::View> {
+    Backup::open(file, skip_hash_check)?.convert(0, dir)
+}
+
+/// Like [`temporarily`], but the state has only the newest version of each key.
+///
+/// # Errors
+/// See [`temporarily`].
+pub(super) fn without_history(file: &Path, dir: &Path) -> Result<mvcc::View> {
+    Backup::open(file, false)?.convert(1, dir)
 }
 
 /// Passes the chunks of a restored state to `send`, until that returns false. With boundaries, these are the states of the root and of
@@ -221,6 +228,12 @@ impl Backup {
         // Anyone can compute the checksum. Pages that are used twice would let a small file cause any amount of work.
         snapshot.reader().check().map_err(|error| failed(&error))?;
         Ok(Self { path: path.to_owned(), snapshot, bytes })
+    }
+
+    fn convert(&self, bump: u64, dir: &Path) -> Result<mvcc::View> {
+        let revisions = self.revisions(bump)?;
+        let fill = |restore: &mut Restore| self.fill(restore, revisions, &mut Report::default());
+        node::restore_temporarily(dir, revisions, fill)
     }
 
     fn failed(&self, error: &dyn std::fmt::Display) -> Exit {

@@ -1,9 +1,11 @@
 //! The lease that `lock` and `elect` keep alive while they run.
 
 use std::future::Future;
+use std::task::Poll;
 
 use client::Client;
 use client::lease::KeepAlive;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::exit::{Exit, Result};
 
@@ -11,6 +13,8 @@ use crate::exit::{Exit, Result};
 pub(crate) struct Session {
     client: Client,
     lease: KeepAlive,
+    /// It exists for the whole session. A signal that arrived between two listeners would be lost.
+    signals: StopSignals,
 }
 
 impl Session {
@@ -19,11 +23,12 @@ impl Session {
     /// # Errors
     /// If the lease cannot be granted or renewed.
     pub(crate) async fn start(client: &Client, ttl: i64) -> Result<Self> {
+        let signals = StopSignals::listen();
         let id = client.grant(ttl, None).await?.id;
         let lease = client.keep_alive(id).await?;
         let lease = lease
             .ok_or_else(|| Exit::bad_connection("the lease has ended before its first renewal"))?;
-        Ok(Self { client: client.clone(), lease })
+        Ok(Self { client: client.clone(), lease, signals })
     }
 
     /// The id of the lease.
@@ -35,7 +40,7 @@ impl Session {
     pub(crate) async fn during<T>(&mut self, work: impl Future<Output = T>) -> Outcome<T> {
         tokio::select! {
             done = work => Outcome::Done(done),
-            () = stop_signal() => Outcome::Stopped,
+            () = self.signals.received() => Outcome::Stopped,
             () = self.lease.lost() => Outcome::Lost,
         }
     }
@@ -74,18 +79,43 @@ impl<T> Outcome<T> {
     }
 }
 
+/// Remembers SIGINT and SIGTERM from its creation on.
+struct StopSignals([Option<Signal>; 2]);
+
+impl StopSignals {
+    fn listen() -> Self {
+        // Without a handler the signal ends the process.
+        Self([SignalKind::interrupt(), SignalKind::terminate()].map(|kind| signal(kind).ok()))
+    }
+
+    async fn received(&mut self) {
+        std::future::poll_fn(|context| {
+            let mut signals = self.0.iter_mut().flatten();
+            match signals.any(|signal| signal.poll_recv(context).is_ready()) {
+                true => Poll::Ready(()),
+                false => Poll::Pending,
+            }
+        })
+        .await;
+    }
+}
+
 /// Waits for SIGINT or SIGTERM.
 pub(crate) async fn stop_signal() {
-    use tokio::signal::unix::{SignalKind, signal};
-    let wait = async |kind| match signal(kind) {
-        Ok(mut signals) => {
-            signals.recv().await;
-        }
-        // Without a handler the signal ends the process.
-        Err(_) => std::future::pending().await,
-    };
-    tokio::select! {
-        () = wait(SignalKind::interrupt()) => {}
-        () = wait(SignalKind::terminate()) => {}
+    StopSignals::listen().received().await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_signal_between_two_waits_is_not_lost() {
+        let mut signals = StopSignals::listen();
+        let kill = format!("kill -TERM {}", std::process::id());
+        let sent = tokio::process::Command::new("sh").args(["-c", &kill]).status().await;
+        assert!(sent.unwrap().success());
+        let patience = std::time::Duration::from_secs(60);
+        tokio::time::timeout(patience, signals.received()).await.unwrap();
     }
 }

@@ -22,7 +22,7 @@ const EVENTS_MAX: u32 = 1000;
 /// Show what is wrong with the cluster, since when, and what to do
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "\
-The command also works without a quorum. It exits with 1 if some keyspace cannot serve its clients.
+The command also works without a quorum. It exits with 1 if some keyspace refuses reads or writes.
 
 Examples:
   quorate status

@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-use proto::quoratepb::SplitMode;
 use proto::quoratepb::{Keyspace, Node, PrefixRules, Rules, Span};
+use proto::quoratepb::{KeyspaceState, SplitMode};
 
 use super::json::{Json, Object, list};
 use super::node::{name_of, running_move};
@@ -21,20 +21,44 @@ pub(crate) struct KeyspaceDetails {
     pub(crate) nodes: Vec<Node>,
 }
 
+fn state_name(state: KeyspaceState) -> String {
+    state.as_str_name().to_lowercase()
+}
+
+/// Whether the clients of all keys can read, and write.
+fn serves(state: KeyspaceState) -> (bool, bool) {
+    use KeyspaceState::{Corrupt, NoSpace, OverQuota, Ready};
+    (matches!(state, Ready | Corrupt | NoSpace | OverQuota), state == Ready)
+}
+
+/// What fails because of the state of a keyspace. Empty if nothing does.
+pub(crate) fn effect(keyspace: &Keyspace) -> String {
+    let what = match keyspace.state() {
+        KeyspaceState::Ready => return String::new(),
+        KeyspaceState::Incomplete => "all calls fail until its copy or restore has ended",
+        KeyspaceState::Lost => "reads and writes fail, because no replica is left",
+        KeyspaceState::Isolated => "reads and writes fail, because its replicas are isolated",
+        KeyspaceState::NoQuorum => "reads and writes fail, because too few replicas run",
+        KeyspaceState::Corrupt => "writes fail, because of the alarm CORRUPT",
+        KeyspaceState::NoSpace => "puts fail, because the disks of its nodes have no room for it",
+        KeyspaceState::OverQuota => "puts fail, because it has reached its quota",
+    };
+    let ranges: Vec<_> = keyspace.failing_ranges.iter().map(u64::to_string).collect();
+    match &ranges[..] {
+        [] => what.to_owned(),
+        [one] => format!("in range {one}, {what}"),
+        many => format!("in the ranges {}, {what}", many.join(", ")),
+    }
+}
+
 /// The cells for [`HEADINGS`].
 fn row(keyspace: &Keyspace) -> Vec<String> {
     let unless_zero = |number: u64, text: String| if number == 0 { "-".to_owned() } else { text };
-    let state = match keyspace {
-        Keyspace { is_ready: false, .. } => "incomplete",
-        Keyspace { leader: 0, .. } => "no leader",
-        Keyspace { problems, .. } if !problems.is_empty() => "has problems",
-        _ => "ready",
-    };
     // Without a replica that responds, zeros would look like a loss of data.
     let reported = |text: String| if keyspace.revision == 0 { "-".to_owned() } else { text };
     vec![
         keyspace.name.clone(),
-        state.to_owned(),
+        state_name(keyspace.state()).replace('_', " "),
         reported(keyspace.keys.to_string()),
         reported(keyspace.revision.to_string()),
         reported(text::size(keyspace.size_bytes)),
@@ -77,6 +101,10 @@ pub(crate) fn object(keyspace: &Keyspace) -> Object {
         .with("name", keyspace.name.as_str())
         .with("id", keyspace.id)
         .with("is_ready", keyspace.is_ready)
+        .with("state", state_name(keyspace.state()).as_str())
+        .with("serves_reads", serves(keyspace.state()).0)
+        .with("serves_writes", serves(keyspace.state()).1)
+        .with("failing_ranges", list(keyspace.failing_ranges.iter().copied()))
         .with("keys", keyspace.keys)
         .with("revision", keyspace.revision)
         .with("size_bytes", keyspace.size_bytes)
@@ -135,6 +163,7 @@ impl Show for KeyspaceDetails {
         let unless_zero =
             |number: u32, unit| if number == 0 { String::new() } else { format!("{number}{unit}") };
         let settings = [
+            ("clients", effect(keyspace)),
             ("limit", unless_zero(keyspace.rate_limit, " calls/s at each replica")),
             ("port", unless_zero(keyspace.port, "")),
             ("ranges", unless_zero(keyspace.data_ranges, ", and a root on the nodes below")),
@@ -175,6 +204,29 @@ impl Show for KeyspaceDetails {
     fn table(&self) -> Option<(&'static [&'static str], Vec<Vec<String>>)> {
         Some((HEADINGS, vec![row(&self.keyspace)]))
     }
+}
+
+impl Show for proto::quoratepb::KeyspaceDefaultsResponse {
+    fn simple(&self, _: Style, out: &mut String) {
+        let size =
+            if self.quota_bytes == 0 { "none".to_owned() } else { text::size(self.quota_bytes) };
+        let origin = if self.is_quota_derived { " (half of the smallest disk)" } else { "" };
+        let _ = writeln!(out, "quota  {size}{origin}");
+    }
+
+    fn fields(&self, _: Style, out: &mut String) {
+        defaults_object(self).write_fields(out);
+    }
+
+    fn json(&self, _: Style) -> Json {
+        defaults_object(self).into()
+    }
+}
+
+fn defaults_object(defaults: &proto::quoratepb::KeyspaceDefaultsResponse) -> Object {
+    Object::default()
+        .with("quota_bytes", defaults.quota_bytes)
+        .with("is_quota_derived", defaults.is_quota_derived)
 }
 
 fn split_mode(keyspace: &Keyspace) -> &'static str {

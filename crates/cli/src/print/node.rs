@@ -110,12 +110,18 @@ pub(super) fn running_move(keyspace: &Keyspace, nodes: &[Node]) -> String {
 }
 
 /// For example `"g".."n"`, which excludes `n`.
-fn span(range: &Keyspace) -> String {
+pub(crate) fn span(range: &Keyspace) -> String {
     let bound = |key: &[u8]| if key.is_empty() { String::new() } else { text::quoted(key) };
     match &range.span {
         Some(span) => format!("{}..{}", bound(&span.start), bound(&span.end)),
         None => if range.data_ranges > 0 { "root" } else { "all" }.to_owned(),
     }
+}
+
+/// What fails for clients, and then the other problems.
+fn problems(range: &Keyspace) -> String {
+    let effect = Some(super::keyspace::effect(range)).filter(|effect| !effect.is_empty());
+    effect.into_iter().chain(range.problems.iter().cloned()).collect::<Vec<_>>().join("; ")
 }
 
 fn range_rows(keyspaces: &[Keyspace], nodes: &[Node]) -> Rows {
@@ -131,7 +137,7 @@ fn range_rows(keyspaces: &[Keyspace], nodes: &[Node]) -> Rows {
             keyspace.lag_entries.to_string(),
             span(keyspace),
             running_move(keyspace, nodes),
-            keyspace.problems.join("; "),
+            problems(keyspace),
         ];
         cells.map(or_dash).to_vec()
     };

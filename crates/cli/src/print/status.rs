@@ -16,11 +16,11 @@ pub(crate) struct Status(pub(crate) NodeListResponse);
 pub(crate) struct EventList(pub(crate) Vec<Event>);
 
 /// For example `2026-05-01T12:00:00Z`.
-fn date(time_s: u64) -> String {
+pub(super) fn date(time_s: u64) -> String {
     net::tls::date(UNIX_EPOCH + Duration::from_secs(time_s.min(1 << 40)))
 }
 
-fn seconds(seconds: u64) -> String {
+pub(super) fn seconds(seconds: u64) -> String {
     text::duration(Duration::from_secs(seconds))
 }
 
@@ -28,6 +28,7 @@ pub(crate) fn problem_object(problem: &Problem) -> Object {
     Object::default()
         .with("kind", problem.kind.as_str())
         .with("subject", problem.subject.as_str())
+        .with("keyspaces", list(problem.keyspaces.iter().map(String::as_str)))
         .with("is_critical", problem.is_critical)
         .with("text", problem.text.as_str())
         .with("remedy", problem.remedy.as_str())

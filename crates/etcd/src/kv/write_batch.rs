@@ -13,6 +13,7 @@
 //! 6 format     see below
 //! 7 spans      deletions that do not name their keys: 1 the spans, 2 a lease, 3 the number of keys, 4 their size
 //! 8 preamble   only in a data range, and always first: what the root must know, and its earlier decisions
+//! 9 bump       alone, without a term: raises the revision by this number, and compacts there
 //! ```
 
 use std::sync::Arc;
@@ -143,6 +144,20 @@ const AUTHENTICATED: u32 = 2;
 const FORMAT_TAG: u32 = 6;
 const SPANS_TAG: u32 = 7;
 const PREAMBLE_TAG: u32 = 8;
+const BUMP_TAG: u32 = 9;
+
+/// How far the revision jumps when a keyspace goes back to an earlier state. Clients cannot have seen so many further revisions.
+pub const REVISION_BUMP: u64 = 1_000_000_000;
+
+/// A write batch that raises the revision by `amount`, and compacts the whole history. Running watches then end, and clients list again.
+///
+/// It needs no evaluation, so it has an effect at any position of the log. That makes it fit for an entry that is forced.
+#[must_use]
+pub fn revision_bump(amount: u64) -> Bytes {
+    let mut out = Vec::new();
+    uint64::encode(BUMP_TAG, &amount, &mut out);
+    out.into()
+}
 
 /// The maximum size of a write batch without its changes and rows: three numbers.
 pub(crate) const NUMBERS_BYTES: usize = 3 * 11;
@@ -222,6 +237,28 @@ impl WriteBatch {
             !bytes.is_empty() && decode_key(&mut bytes).is_ok_and(|(tag, _)| tag == PREAMBLE_TAG);
         let preamble = has_one.then(|| Preamble::decode_length_delimited(bytes)).transpose();
         preamble.map_err(|error| MalformedWriteBatch::Encoding(error.to_string()))
+    }
+
+    /// If `bytes` is a [`revision_bump`]: its changes to a state at the revision `newest`.
+    pub(crate) fn of_bump(
+        mut bytes: &[u8],
+        newest: Revision,
+    ) -> Result<Option<Self>, MalformedWriteBatch> {
+        if !decode_key(&mut bytes).is_ok_and(|(tag, _)| tag == BUMP_TAG) {
+            return Ok(None);
+        }
+        let amount = prost::encoding::decode_varint(&mut bytes).ok();
+        let bumped = amount.and_then(|amount| newest.0.checked_add_unsigned(amount));
+        let Some(revision) = bumped.filter(|&bumped| bumped > newest.0).map(Revision) else {
+            return Err(MalformedWriteBatch::Encoding("invalid bump of the revision".to_owned()));
+        };
+        let (key, row) = crate::restore::compacted_row(revision);
+        Ok(Some(Self {
+            commit: Some(Arc::new(Commit::new(revision, Vec::new()))),
+            rows: vec![(key, Some(row))],
+            compact: Some(revision),
+            ..Self::default()
+        }))
     }
 
     /// The changes of users' keys.

@@ -213,7 +213,7 @@ impl<E: Engine> Machine<E> {
     }
 
     /// On the leader of a root whose keyspace has had this number of recoveries: the transaction that must follow them. It
-    /// sets the revision above that of every range, and compacts there.
+    /// bumps the revision far above that of every range, and compacts there.
     ///
     /// # Errors
     /// If the state cannot be read.
@@ -509,7 +509,8 @@ impl<C> Round<'_, C> {
         self.coordinator.accept(attempt, Accepted { base, revision: self.revision, lease });
         self.revoked = revokes.filter(|_| succeeds).map(LeaseId);
         if let Some(count) = recoveries {
-            (self.totals.recoveries, self.revision) = (count, self.revision.next());
+            self.totals.recoveries = count;
+            self.revision = Revision(self.revision.0.saturating_add_unsigned(crate::REVISION_BUMP));
             self.compact = Some(self.revision);
         }
         if let Some((number, after)) = resize {

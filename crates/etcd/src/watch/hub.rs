@@ -34,6 +34,9 @@ const TOO_MANY: &str = "etcdserver: too many watchers on one stream";
 /// The memory of a watcher that has a topic of its own, without its keys.
 const WATCHER_BYTES: usize = 768;
 
+/// The number of watchers of one stream that [`Hub::lags`] examines.
+const LAG_WATCHERS_MAX: usize = 128;
+
 pub(super) type StreamKey = Key<Stream>;
 pub(super) type WatcherKey = Key<Watcher>;
 pub(super) type TopicKey = Key<Topic>;
@@ -237,6 +240,27 @@ impl Hub {
     #[must_use]
     pub fn usage(&self, stream: StreamId) -> Usage {
         self.streams.get(stream.into()).map(Stream::usage).unwrap_or_default()
+    }
+
+    /// The streams whose client has not taken all events, and by how many revisions each is behind. For a stream with very many
+    /// watchers, the result may be too low.
+    pub fn lags(&self) -> impl Iterator<Item = (StreamId, u64)> {
+        self.deadlines.iter().filter_map(|&(_, key)| {
+            let stream = &self.streams[key];
+            let mut needed = stream.oldest_buffered();
+            if stream.behind > 0 {
+                let stalled = stream.stalled.iter().take(LAG_WATCHERS_MAX);
+                for &watcher in stalled.chain(stream.watchers.values().take(LAG_WATCHERS_MAX)) {
+                    if let WatcherState::Behind { next } | WatcherState::Stalled { next } =
+                        self.watchers[watcher].state
+                    {
+                        needed = Some(needed.map_or(next, |other| other.min(next)));
+                    }
+                }
+            }
+            let lag = u64::try_from(self.newest().next().0 - needed?.0).ok()?;
+            (lag > 0).then_some((key.into(), lag))
+        })
     }
 
     /// Lets a stream receive events again, because it has the memory that it [wanted](Usage::wanted_bytes).

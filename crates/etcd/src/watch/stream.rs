@@ -151,6 +151,12 @@ impl Stream {
         Some(message)
     }
 
+    /// The revision at which the first buffered message was built, if that has events.
+    pub(super) fn oldest_buffered(&self) -> Option<Revision> {
+        let first = self.queue.front().filter(|message| !message.events.is_empty())?;
+        Some(Revision(first.header.revision))
+    }
+
     /// The approximate size of the buffered messages.
     pub(super) fn bytes(&self) -> usize {
         self.bytes

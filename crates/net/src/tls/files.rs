@@ -41,6 +41,18 @@ pub(super) fn trusted(file: Option<&Path>) -> Result<Trusted, TlsError> {
     if usable.is_empty() { Err(TlsError::NoAuthorities) } else { Ok(Trusted(usable)) }
 }
 
+/// An ECDSA key need not contain its public key (RFC 5915, §3), but ring requires it. Encoding the key again adds it.
+fn with_public_key(key: PrivateKeyDer<'static>) -> PrivateKeyDer<'static> {
+    use p256::pkcs8::EncodePrivateKey as _;
+    let encoded = key.secret_der();
+    let complete = match (p256::SecretKey::from_der(encoded), p384::SecretKey::from_der(encoded)) {
+        (Ok(secret), _) => secret.to_pkcs8_der(),
+        (_, Ok(secret)) => secret.to_pkcs8_der(),
+        _ => return key,
+    };
+    complete.map_or(key, |complete| PrivateKeyDer::Pkcs8(complete.as_bytes().to_vec().into()))
+}
+
 impl Identity {
     /// Returns what rustls presents, and the certificates in it.
     pub(super) fn read(
@@ -51,7 +63,7 @@ impl Identity {
         // The file may also contain the key.
         blocks.retain(|block| block.tag() == "CERTIFICATE");
         let chain = certificates(&self.cert_file, &blocks)?;
-        let key = provider.key_provider.load_private_key(self.key()?).map_err(|_| {
+        let key = provider.key_provider.load_private_key(with_public_key(self.key()?)).map_err(|_| {
             let reason = format!(
                 "the key of the certificate {} is weak or unsupported. Use ECDSA (P-256 or P-384), Ed25519, or \
                  RSA of 2048 to 4096 bits",

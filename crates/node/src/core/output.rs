@@ -232,8 +232,12 @@ pub struct MemberStatus {
     pub serving: bool,
     /// The reason why this member refuses writes that make the state grow, if full disks are one.
     pub full_disk: Option<FullDisk>,
+    /// The size of the smallest disk that a node has reported, or 0.
+    pub smallest_disk_bytes: u64,
     /// Whether clients should use other members, because this one cannot follow its leader.
     pub turns_clients_away: bool,
+    /// Whether a write to the log has been running for several election timeouts.
+    pub has_hung_disk: bool,
     /// Whether some replicas still lack entries that were committed before this process started.
     pub is_catching_up: bool,
     /// Since when this member has known no leader of the catalog, on the clock of the core.

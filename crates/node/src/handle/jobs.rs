@@ -2,8 +2,7 @@
 
 use bytes::Bytes;
 use catalog::{
-    Catalog as _, Job, JobChange, JobState, KeyspaceAction, KeyspaceChange, KeyspaceId, Load,
-    Placed, Work,
+    Catalog as _, Job, JobChange, JobState, KeyspaceChange, KeyspaceId, Load, Placed, Work,
 };
 use etcd::{Caller, Command, Error, Origin, Request, Response};
 
@@ -92,7 +91,7 @@ impl Handle {
     }
 
     /// Like [`Handle::restore_keyspace`], but returns the id of the job at once. In a split keyspace, the chunks are those of the
-    /// root, and the job then waits for [each data range](Handle::loader_of).
+    /// root, and the job then waits for [each data range](Handle::loader_of). For a refill, they are those of the new range.
     ///
     /// # Errors
     /// Those of [`Handle::change_keyspace`].
@@ -160,9 +159,7 @@ impl Handle {
         change: KeyspaceChange,
         load: Load,
     ) -> Result<u64, Error> {
-        let change =
-            KeyspaceChange { action: KeyspaceAction::Create.into(), load: Some(load), ..change };
-        self.job_for(caller, change.into()).await
+        self.job_for(caller, KeyspaceChange { load: Some(load), ..change }.into()).await
     }
 
     /// Waits until clients can use the keyspace of a job.

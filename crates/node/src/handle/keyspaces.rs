@@ -127,7 +127,7 @@ impl Handle {
     }
 
     /// Creates an empty keyspace with the name and the settings of `change`. If this member has a replica, waits until it
-    /// has a leader.
+    /// has a leader. The keyspace begins at the first revision, because only [a job](Handle::load_keyspace) can bump it.
     ///
     /// # Errors
     /// Those of [`Handle::change_keyspace`]. After [`Error::Timeout`], the keyspace may exist.
@@ -139,7 +139,12 @@ impl Handle {
         let name = change.name.clone();
         self.change_keyspace(
             caller,
-            KeyspaceChange { action: KeyspaceAction::Create.into(), load: None, ..change },
+            KeyspaceChange {
+                action: KeyspaceAction::Create.into(),
+                load: None,
+                bump_revision: Some(0),
+                ..change
+            },
         )
         .await?;
         // A node with a full disk receives the response without applying the entry.

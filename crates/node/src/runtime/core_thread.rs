@@ -418,6 +418,7 @@ impl CoreThread {
         size.in_use.set(signed(in_use));
         size.total.set(signed(total));
         let found = self.disk_space();
+        size.disk_free.set(signed(found.state_bytes.min(found.log_bytes)));
         self.core.step(now, Input::DiskSpace(found))?;
         let left = found.state_bytes.saturating_sub(self.core.needed_bytes(FullDisk::State));
         self.show_size_max(if self.core.full_disk().is_some() { 0 } else { left });

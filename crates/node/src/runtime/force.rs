@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catalog::{Catalog as _, KeyspacePhase, Placed, SYSTEM_RANGE};
+use catalog::{Catalog as _, Placed, SYSTEM_RANGE};
 use env::RealDisk;
 use etcd::Detached;
 use etcd::split::WriteId;
@@ -87,6 +87,10 @@ pub(super) fn alone(
         ?removed,
         "--force-new-cluster: this member now is the only one of its cluster; remove the flag"
     );
+    tracing::warn!(
+        "--force-new-cluster: revisions that only other members had are used again, as in etcd. Running watches can miss writes, so \
+         restart all clients. `quorate recover` avoids this"
+    );
     Ok(boot::beginning_at(position, Membership::of_voters([own])))
 }
 
@@ -103,8 +107,7 @@ pub(super) fn keyspaces_alone(
     let node = NodeId(system.config().member_id);
     for keyspaces in system.view().all_placed().map_err(damaged)?.chunks(KEYSPACES_AT_ONCE) {
         let (mut unwritten, mut roots) = (Vec::new(), BTreeMap::new());
-        for placed @ Placed { keyspace, range } in
-            keyspaces.iter().filter(|one| one.keyspace.phase() != KeyspacePhase::Loading)
+        for placed @ Placed { keyspace, range } in keyspaces.iter().filter(|one| !one.is_loading())
         {
             let own = range.placement.wanted().find(|own| own.node == node.0);
             let (range, founders) = (range.id(), founders(&range.placement));

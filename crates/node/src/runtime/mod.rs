@@ -46,7 +46,8 @@ pub(crate) use crash_file::CrashFile;
 pub use crash_file::record_crash;
 pub use guard::Priority;
 pub use restore::{
-    Restore, RestoreError, RestoredRevisions, divide_temporarily, restore, restore_temporarily,
+    Restore, RestoreError, RestoredRevisions, divide_temporarily, refill_temporarily, restore,
+    restore_temporarily,
 };
 pub use start::{Node, Outcome, StartError};
 pub use stopped::Stopped;

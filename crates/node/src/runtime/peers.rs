@@ -42,7 +42,7 @@ impl Inbound for FromPeers {
     }
 
     fn removed(&self, peer: NodeId) {
-        tracing::error!(
+        tracing::info!(
             peer = format_args!("{:x}", peer.0),
             "this member was removed from the cluster, according to a peer"
         );

@@ -263,6 +263,22 @@ pub fn divide_temporarily(
         .view())
 }
 
+/// Builds the data range that replaces a lost one with this `span`, like [`divide_temporarily`]. `whole` must be compacted at its revision.
+/// Also returns the number of keys that the range lacks because they have a lease.
+///
+/// # Errors
+/// If a state cannot be read or written.
+pub fn refill_temporarily(
+    dir: &Path,
+    whole: &mvcc::View,
+    span: &DataSpan,
+) -> Result<(mvcc::View, u64), RestoreError> {
+    let engine = state_engine::open_or_create(&dir.join("state"), EngineOptions::default())?;
+    let partition = Arc::new(Partition::new(engine, 0));
+    let (state, leased) = Builder::refill::<RestoreError>(partition, whole, span)?;
+    Ok((state.view(), leased))
+}
+
 /// Checks that the directory is empty or does not exist. Returns whether it exists.
 fn is_free(path: &Path, what: &'static str) -> Result<bool, RestoreError> {
     let mut entries = match fs::read_dir(path) {

@@ -61,6 +61,12 @@ pub(crate) struct Frame {
     /// Unless 0, the recipient must no longer accept forwarded requests up to this id, including those of this frame.
     #[prost(uint64, tag = "21")]
     pub(crate) fence: u64,
+    /// The size of the sender's disk. Frames that have `disk_full` report this, and the next field.
+    #[prost(uint64, tag = "22")]
+    pub(crate) disk_mib: u64,
+    /// The ids of the keyspaces for which the sender's disk counts as full.
+    #[prost(uint64, repeated, tag = "23")]
+    pub(crate) refused_keyspaces: Vec<u64>,
     #[prost(message, repeated, tag = "32")]
     pub(crate) queries: Vec<super::query::QueryMessage>,
     #[prost(message, repeated, tag = "31")]

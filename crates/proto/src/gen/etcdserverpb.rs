@@ -288,119 +288,6 @@ pub struct AuthRoleRevokePermissionResponse {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
 }
-/// A member.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Member {
-    /// The member's id.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// The member's name; empty until the member has started for the first time.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// The URLs at which other members reach it.
-    #[prost(string, repeated, tag = "3")]
-    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The URLs at which clients reach it; empty until the member has started for the first time.
-    #[prost(string, repeated, tag = "4")]
-    pub client_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether it is a learner: it receives the log, but has no vote.
-    #[prost(bool, tag = "5")]
-    pub is_learner: bool,
-}
-/// Adds a member.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MemberAddRequest {
-    /// The URLs at which other members will reach it.
-    #[prost(string, repeated, tag = "1")]
-    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether to add it as a learner, without a vote.
-    #[prost(bool, tag = "2")]
-    pub is_learner: bool,
-}
-/// The response to MemberAddRequest.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct MemberAddResponse {
-    /// Which member responded, and the revision of its store.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// The new member.
-    #[prost(message, optional, tag = "2")]
-    pub member: ::core::option::Option<Member>,
-    /// All members, the new one included.
-    #[prost(message, repeated, tag = "3")]
-    pub members: ::prost::alloc::vec::Vec<Member>,
-}
-/// Removes a member.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MemberRemoveRequest {
-    /// The id of the member.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-}
-/// The response to MemberRemoveRequest.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct MemberRemoveResponse {
-    /// Which member responded, and the revision of its store.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// The remaining members.
-    #[prost(message, repeated, tag = "2")]
-    pub members: ::prost::alloc::vec::Vec<Member>,
-}
-/// Changes the peer URLs of a member.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MemberUpdateRequest {
-    /// The id of the member.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// The new URLs.
-    #[prost(string, repeated, tag = "2")]
-    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-/// The response to MemberUpdateRequest.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct MemberUpdateResponse {
-    /// Which member responded, and the revision of its store.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// All members.
-    #[prost(message, repeated, tag = "2")]
-    pub members: ::prost::alloc::vec::Vec<Member>,
-}
-/// Lists all members.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MemberListRequest {
-    /// Whether a quorum must confirm the list. Otherwise the member returns what it has applied, which may be outdated.
-    #[prost(bool, tag = "1")]
-    pub linearizable: bool,
-}
-/// The response to MemberListRequest.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct MemberListResponse {
-    /// Which member responded, and the revision of its store.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// All members.
-    #[prost(message, repeated, tag = "2")]
-    pub members: ::prost::alloc::vec::Vec<Member>,
-}
-/// Promotes a learner to a voting member.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MemberPromoteRequest {
-    /// The id of the learner.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-}
-/// The response to MemberPromoteRequest.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct MemberPromoteResponse {
-    /// Which member responded, and the revision of its store.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// All members.
-    #[prost(message, repeated, tag = "2")]
-    pub members: ::prost::alloc::vec::Vec<Member>,
-}
 /// Lists, raises or clears alarms.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AlarmRequest {
@@ -713,6 +600,119 @@ impl AlarmType {
             _ => None,
         }
     }
+}
+/// A member.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Member {
+    /// The member's id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The member's name; empty until the member has started for the first time.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The URLs at which other members reach it.
+    #[prost(string, repeated, tag = "3")]
+    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The URLs at which clients reach it; empty until the member has started for the first time.
+    #[prost(string, repeated, tag = "4")]
+    pub client_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether it is a learner: it receives the log, but has no vote.
+    #[prost(bool, tag = "5")]
+    pub is_learner: bool,
+}
+/// Adds a member.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberAddRequest {
+    /// The URLs at which other members will reach it.
+    #[prost(string, repeated, tag = "1")]
+    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether to add it as a learner, without a vote.
+    #[prost(bool, tag = "2")]
+    pub is_learner: bool,
+}
+/// The response to MemberAddRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberAddResponse {
+    /// Which member responded, and the revision of its store.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// The new member.
+    #[prost(message, optional, tag = "2")]
+    pub member: ::core::option::Option<Member>,
+    /// All members, the new one included.
+    #[prost(message, repeated, tag = "3")]
+    pub members: ::prost::alloc::vec::Vec<Member>,
+}
+/// Removes a member.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberRemoveRequest {
+    /// The id of the member.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+}
+/// The response to MemberRemoveRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberRemoveResponse {
+    /// Which member responded, and the revision of its store.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// The remaining members.
+    #[prost(message, repeated, tag = "2")]
+    pub members: ::prost::alloc::vec::Vec<Member>,
+}
+/// Changes the peer URLs of a member.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberUpdateRequest {
+    /// The id of the member.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The new URLs.
+    #[prost(string, repeated, tag = "2")]
+    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The response to MemberUpdateRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberUpdateResponse {
+    /// Which member responded, and the revision of its store.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// All members.
+    #[prost(message, repeated, tag = "2")]
+    pub members: ::prost::alloc::vec::Vec<Member>,
+}
+/// Lists all members.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberListRequest {
+    /// Whether a quorum must confirm the list. Otherwise the member returns what it has applied, which may be outdated.
+    #[prost(bool, tag = "1")]
+    pub linearizable: bool,
+}
+/// The response to MemberListRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberListResponse {
+    /// Which member responded, and the revision of its store.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// All members.
+    #[prost(message, repeated, tag = "2")]
+    pub members: ::prost::alloc::vec::Vec<Member>,
+}
+/// Promotes a learner to a voting member.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberPromoteRequest {
+    /// The id of the learner.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+}
+/// The response to MemberPromoteRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberPromoteResponse {
+    /// Which member responded, and the revision of its store.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// All members.
+    #[prost(message, repeated, tag = "2")]
+    pub members: ::prost::alloc::vec::Vec<Member>,
 }
 /// Reads a key or a span of keys.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

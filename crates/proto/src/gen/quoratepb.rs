@@ -99,6 +99,55 @@ pub struct Keyspace {
     /// The number of its data ranges without a leader. Only the service Monitor returns this field.
     #[prost(uint32, tag = "32")]
     pub leaderless_ranges: u32,
+    /// Whether it serves reads and writes, and if not, why. A keyspace has the worst state of its ranges.
+    #[prost(enumeration = "KeyspaceState", tag = "33")]
+    pub state: i32,
+    /// The data ranges that have this state, unless it is READY or that of the root. At most 16.
+    #[prost(uint64, repeated, tag = "34")]
+    pub failing_ranges: ::prost::alloc::vec::Vec<u64>,
+    /// The nodes that do not run their replica of this range, because it has crashed them.
+    #[prost(uint64, repeated, tag = "35")]
+    pub isolated: ::prost::alloc::vec::Vec<u64>,
+}
+/// Replaces a data range that has lost all its replicas by an empty one. The keyspace then bumps its revision, and compacts there.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RangeRefillRequest {
+    /// The name of the keyspace.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The id of the lost range.
+    #[prost(uint64, tag = "2")]
+    pub range: u64,
+}
+/// Changes the settings that new keyspaces get. A request without changes only reads them.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceDefaultsRequest {
+    /// The new default quota, if it changes.
+    #[prost(oneof = "keyspace_defaults_request::Quota", tags = "1, 2")]
+    pub quota: ::core::option::Option<keyspace_defaults_request::Quota>,
+}
+/// Nested message and enum types in `KeyspaceDefaultsRequest`.
+pub mod keyspace_defaults_request {
+    /// The new default quota, if it changes.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Quota {
+        /// This size. 0: no quota.
+        #[prost(uint64, tag = "1")]
+        QuotaBytes(u64),
+        /// Half of the smallest disk at the time of each creation.
+        #[prost(bool, tag = "2")]
+        DeriveQuota(bool),
+    }
+}
+/// The settings that new keyspaces get.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceDefaultsResponse {
+    /// The quota that a keyspace would get now. 0: none.
+    #[prost(uint64, tag = "1")]
+    pub quota_bytes: u64,
+    /// Whether that is half of the smallest disk.
+    #[prost(bool, tag = "2")]
+    pub is_quota_derived: bool,
 }
 /// Queues a split or a merge. It has ended when KeyspaceGet no longer lists the key as queued, and split_at then shows the result.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -155,9 +204,9 @@ pub struct KeyspaceCreateRequest {
     /// The name of the new keyspace.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Its quota. 0: none.
-    #[prost(uint64, tag = "2")]
-    pub quota_bytes: u64,
+    /// Its quota. 0: none. Absent: the default quota, but at least twice the size of a copy or an import.
+    #[prost(uint64, optional, tag = "2")]
+    pub quota_bytes: ::core::option::Option<u64>,
     /// The keyspace whose keys, history, leases, users and roles it begins with. Empty: none.
     #[prost(string, tag = "3")]
     pub copy_of: ::prost::alloc::string::String,
@@ -197,6 +246,10 @@ pub struct KeyspaceCreateRequest {
     /// The keys in split_at that an automatic merge may remove.
     #[prost(bytes = "bytes", repeated, tag = "15")]
     pub automatic_boundaries: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Unless 0, the revision is raised by this number and the history is compacted, so that clients of an earlier keyspace with this
+    /// name list again. Absent: 1,000,000,000 if the cluster has had such a keyspace, and otherwise 0.
+    #[prost(uint64, optional, tag = "16")]
+    pub bump_revision: ::core::option::Option<u64>,
 }
 /// Creates a keyspace with data from a snapshot. The only response comes when it is ready.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -217,6 +270,10 @@ pub struct KeyspaceImportRequest {
     /// The number of ranges that the job has written before this one.
     #[prost(uint32, tag = "5")]
     pub place: u32,
+    /// Unless 0, the only state replaces this lost data range of the existing keyspace that create names. The state must have no
+    /// history and no leases. Only the first message has this field.
+    #[prost(uint64, tag = "6")]
+    pub refill: u64,
 }
 /// Asks for the snapshot of a keyspace.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -319,6 +376,59 @@ pub struct RangeMoveRequest {
     /// The node that receives the replica or the leadership.
     #[prost(uint64, tag = "3")]
     pub to: u64,
+}
+/// What the clients of a keyspace get.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum KeyspaceState {
+    /// Reads and writes.
+    Ready = 0,
+    /// Nothing yet: a copy or a restore is running.
+    Incomplete = 1,
+    /// Nothing: no replica is left.
+    Lost = 2,
+    /// Like NO_QUORUM, and some replicas are isolated because they have crashed their nodes.
+    Isolated = 3,
+    /// Only serializable reads: too few replicas run.
+    NoQuorum = 4,
+    /// Only reads: the keyspace has the alarm CORRUPT.
+    Corrupt = 5,
+    /// Reads, deletions and compactions: too few replicas have disk space for it.
+    NoSpace = 6,
+    /// Reads, deletions and compactions: it has reached its quota.
+    OverQuota = 7,
+}
+impl KeyspaceState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Ready => "READY",
+            Self::Incomplete => "INCOMPLETE",
+            Self::Lost => "LOST",
+            Self::Isolated => "ISOLATED",
+            Self::NoQuorum => "NO_QUORUM",
+            Self::Corrupt => "CORRUPT",
+            Self::NoSpace => "NO_SPACE",
+            Self::OverQuota => "OVER_QUOTA",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "READY" => Some(Self::Ready),
+            "INCOMPLETE" => Some(Self::Incomplete),
+            "LOST" => Some(Self::Lost),
+            "ISOLATED" => Some(Self::Isolated),
+            "NO_QUORUM" => Some(Self::NoQuorum),
+            "CORRUPT" => Some(Self::Corrupt),
+            "NO_SPACE" => Some(Self::NoSpace),
+            "OVER_QUOTA" => Some(Self::OverQuota),
+            _ => None,
+        }
+    }
 }
 /// When the ranges of a keyspace split and merge by themselves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -440,6 +550,9 @@ pub struct Problem {
     /// Whether clients fail because of it.
     #[prost(bool, tag = "6")]
     pub is_critical: bool,
+    /// The keyspaces that it concerns, at most 100.
+    #[prost(string, repeated, tag = "7")]
+    pub keyspaces: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Lists recent events. This also succeeds without a quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -588,6 +701,9 @@ pub struct Node {
     /// Whether it has joined with a token.
     #[prost(bool, tag = "15")]
     pub has_joined: bool,
+    /// "ample", "low" (it is almost full, or refuses the keyspaces that have grown most) or "full" (it refuses all writes).
+    #[prost(string, tag = "16")]
+    pub disk: ::prost::alloc::string::String,
 }
 /// A key in a ranking.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -814,6 +930,335 @@ pub struct PeerRecoverRequest {
     #[prost(uint64, repeated, tag = "1")]
     pub lost: ::prost::alloc::vec::Vec<u64>,
 }
+/// Who has made a call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Requester {
+    /// The keyspace of the call. Empty for a connection without calls.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The first 128 bytes of the user's name. Empty without authentication.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// The IP address and the port, or "unix socket". A ranking has no ports.
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+}
+/// What a client has done.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Traffic {
+    /// The calls that it has begun. Each request on a stream counts as a call.
+    #[prost(uint64, tag = "1")]
+    pub calls: u64,
+    /// The size of its successful puts, deletions and transactions.
+    #[prost(uint64, tag = "2")]
+    pub written_bytes: u64,
+    /// The size of the responses and events for it.
+    #[prost(uint64, tag = "3")]
+    pub read_bytes: u64,
+}
+/// The nodes behind a response.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Coverage {
+    /// The ids and the names of the nodes that the response mentions.
+    #[prost(message, repeated, tag = "1")]
+    pub nodes: ::prost::alloc::vec::Vec<Node>,
+    /// The ids of the nodes that have not answered, so that their part is missing.
+    #[prost(uint64, repeated, tag = "2")]
+    pub missing: ::prost::alloc::vec::Vec<u64>,
+}
+/// Lists the open connections, and ranks the clients of the recent past.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClientListRequest {
+    /// Only this keyspace.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The order of both lists.
+    #[prost(enumeration = "ClientOrder", tag = "2")]
+    pub order: i32,
+    /// The maximum length of each list, at most 1,000. 0: 100.
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+    /// The time that the ranking covers. It begins at a whole minute. 0: no ranking.
+    #[prost(uint32, tag = "4")]
+    pub window_s: u32,
+    /// Only the connections to this node. 0: all.
+    #[prost(uint64, tag = "5")]
+    pub node: u64,
+}
+/// The beginnings of both lists.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ClientListResponse {
+    /// A connection has one entry for each keyspace that it uses.
+    #[prost(message, repeated, tag = "1")]
+    pub connections: ::prost::alloc::vec::Vec<Connection>,
+    /// The number of all such entries.
+    #[prost(uint64, tag = "2")]
+    pub total: u64,
+    /// Each entry sums the connections of one user and one address in a keyspace, including closed ones.
+    #[prost(message, repeated, tag = "3")]
+    pub ranking: ::prost::alloc::vec::Vec<RankedClient>,
+    /// The nodes.
+    #[prost(message, optional, tag = "4")]
+    pub coverage: ::core::option::Option<Coverage>,
+}
+/// The use of one keyspace on one connection.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Connection {
+    /// Identifies the connection in the whole cluster.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The node to which the client is connected.
+    #[prost(uint64, tag = "2")]
+    pub node: u64,
+    /// The client, with the last user whose credentials were valid.
+    #[prost(message, optional, tag = "3")]
+    pub requester: ::core::option::Option<Requester>,
+    /// The age of the connection.
+    #[prost(uint64, tag = "4")]
+    pub age_s: u64,
+    /// What it has done.
+    #[prost(message, optional, tag = "5")]
+    pub traffic: ::core::option::Option<Traffic>,
+    /// Its open watches.
+    #[prost(uint64, tag = "6")]
+    pub watches: u64,
+    /// By how many revisions its slowest watch is behind. Events in the buffers of sockets count as received.
+    #[prost(uint64, tag = "7")]
+    pub lag_revisions: u64,
+}
+/// A client in a ranking.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RankedClient {
+    /// The client.
+    #[prost(message, optional, tag = "1")]
+    pub requester: ::core::option::Option<Requester>,
+    /// What it has done in the window.
+    #[prost(message, optional, tag = "2")]
+    pub traffic: ::core::option::Option<Traffic>,
+}
+/// Closes a connection, and cancels its calls. The client can connect again.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClientCloseRequest {
+    /// The id of the connection.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+}
+/// The result.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClientCloseResponse {
+    /// The address of the client. Empty only if a node answers another one, and does not have the connection.
+    #[prost(string, tag = "1")]
+    pub address: ::prost::alloc::string::String,
+}
+/// Lists recent calls that have taken longer than --warning-unary-request-duration.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlowCallListRequest {
+    /// Only this keyspace.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The maximum number of calls, at most 1,000. 0: 100.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+}
+/// The calls.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SlowCallListResponse {
+    /// The newest first. A call that one node has forwarded to another may have an entry from each.
+    #[prost(message, repeated, tag = "1")]
+    pub calls: ::prost::alloc::vec::Vec<SlowCall>,
+    /// The nodes.
+    #[prost(message, optional, tag = "2")]
+    pub coverage: ::core::option::Option<Coverage>,
+}
+/// A call that has taken long.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SlowCall {
+    /// When it has ended, in milliseconds since 1970.
+    #[prost(uint64, tag = "1")]
+    pub time_ms: u64,
+    /// The node that has measured it.
+    #[prost(uint64, tag = "2")]
+    pub node: u64,
+    /// Its client.
+    #[prost(message, optional, tag = "3")]
+    pub requester: ::core::option::Option<Requester>,
+    /// Its method, such as "Txn".
+    #[prost(string, tag = "4")]
+    pub method: ::prost::alloc::string::String,
+    /// The name of its status code, "OK" for success.
+    #[prost(string, tag = "5")]
+    pub code: ::prost::alloc::string::String,
+    /// Its duration.
+    #[prost(uint64, tag = "6")]
+    pub took_us: u64,
+    /// The parts of the duration, the longest first.
+    #[prost(message, repeated, tag = "7")]
+    pub phases: ::prost::alloc::vec::Vec<CallPhase>,
+    /// Its first three keys or spans.
+    #[prost(message, repeated, tag = "8")]
+    pub keys: ::prost::alloc::vec::Vec<CallKey>,
+    /// The number of its other keys and spans.
+    #[prost(uint32, tag = "9")]
+    pub more_keys: u32,
+}
+/// Time that a call has spent in one way.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallPhase {
+    /// "request", "memory", "rate limit", "commit", "read index", "read", "other ranges", "other node", "election" or "other".
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The sum of these times.
+    #[prost(uint64, tag = "2")]
+    pub took_us: u64,
+}
+/// A key or a span of a request.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallKey {
+    /// The first 128 bytes of the key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The first 128 bytes of the end of the span. Empty for one key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub range_end: ::prost::bytes::Bytes,
+}
+/// Asks who has last granted or renewed some leases.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewalListRequest {
+    /// The keyspace of the leases. Empty: that of the call.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// Up to 1,000 ids.
+    #[prost(int64, repeated, tag = "2")]
+    pub leases: ::prost::alloc::vec::Vec<i64>,
+}
+/// The renewals that the nodes remember.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RenewalListResponse {
+    /// At most one for each lease.
+    #[prost(message, repeated, tag = "1")]
+    pub renewals: ::prost::alloc::vec::Vec<Renewal>,
+    /// The nodes.
+    #[prost(message, optional, tag = "2")]
+    pub coverage: ::core::option::Option<Coverage>,
+}
+/// The last renewal of a lease.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Renewal {
+    /// The id of the lease.
+    #[prost(int64, tag = "1")]
+    pub lease: i64,
+    /// The client.
+    #[prost(message, optional, tag = "2")]
+    pub requester: ::core::option::Option<Requester>,
+    /// The time since then, according to the node that has served it.
+    #[prost(uint64, tag = "3")]
+    pub age_ms: u64,
+    /// Whether this was the grant.
+    #[prost(bool, tag = "4")]
+    pub is_grant: bool,
+}
+/// Asks a node for the watches that it serves for the clients of other nodes, and that are behind.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeerLagsRequest {
+    /// The id of the only keyspace.
+    #[prost(uint64, optional, tag = "1")]
+    pub keyspace: ::core::option::Option<u64>,
+}
+/// The largest lags.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PeerLagsResponse {
+    /// Up to 1,000 of them.
+    #[prost(message, repeated, tag = "1")]
+    pub lags: ::prost::alloc::vec::Vec<WatchLag>,
+}
+/// The lag of a connection to another node.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchLag {
+    /// The id of the connection.
+    #[prost(uint64, tag = "1")]
+    pub connection: u64,
+    /// The id of the keyspace.
+    #[prost(uint64, tag = "2")]
+    pub keyspace: u64,
+    /// The lag.
+    #[prost(uint64, tag = "3")]
+    pub revisions: u64,
+}
+/// Asks a node for its part of a list of clients.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PeerConnectionsRequest {
+    /// The id of the only keyspace.
+    #[prost(uint64, optional, tag = "1")]
+    pub keyspace: ::core::option::Option<u64>,
+    /// The order, the length and the window.
+    #[prost(message, optional, tag = "2")]
+    pub list: ::core::option::Option<ClientListRequest>,
+    /// What all nodes have reported.
+    #[prost(message, repeated, tag = "3")]
+    pub lags: ::prost::alloc::vec::Vec<WatchLag>,
+}
+/// Asks a node for its slow calls.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeerSlowCallsRequest {
+    /// The id of the only keyspace.
+    #[prost(uint64, optional, tag = "1")]
+    pub keyspace: ::core::option::Option<u64>,
+}
+/// Asks a node for the renewals that it has served.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeerRenewalsRequest {
+    /// The id of the keyspace.
+    #[prost(uint64, tag = "1")]
+    pub keyspace: u64,
+    /// The ids of the leases.
+    #[prost(int64, repeated, tag = "2")]
+    pub leases: ::prost::alloc::vec::Vec<i64>,
+}
+/// The largest first. A ranking has only the first three measures, and uses the calls in place of the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ClientOrder {
+    /// By calls.
+    ByCalls = 0,
+    /// By written bytes.
+    ByWritten = 1,
+    /// By read bytes.
+    ByRead = 2,
+    /// By watches.
+    ByWatches = 3,
+    /// By the lag of watches.
+    ByLag = 4,
+    /// By age.
+    ByAge = 5,
+}
+impl ClientOrder {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::ByCalls => "BY_CALLS",
+            Self::ByWritten => "BY_WRITTEN",
+            Self::ByRead => "BY_READ",
+            Self::ByWatches => "BY_WATCHES",
+            Self::ByLag => "BY_LAG",
+            Self::ByAge => "BY_AGE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "BY_CALLS" => Some(Self::ByCalls),
+            "BY_WRITTEN" => Some(Self::ByWritten),
+            "BY_READ" => Some(Self::ByRead),
+            "BY_WATCHES" => Some(Self::ByWatches),
+            "BY_LAG" => Some(Self::ByLag),
+            "BY_AGE" => Some(Self::ByAge),
+            _ => None,
+        }
+    }
+}
 /// Asks for the state of the cluster. Needs a cluster administrator.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OverviewRequest {
@@ -823,6 +1268,9 @@ pub struct OverviewRequest {
     /// Whether to include the links between the nodes.
     #[prost(bool, tag = "2")]
     pub links: bool,
+    /// The only node that the history describes. 0: all.
+    #[prost(uint64, tag = "3")]
+    pub node: u64,
 }
 /// The state of the cluster, from the last report of each node.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1027,9 +1475,6 @@ pub struct ActivityResponse {
     /// The keys with the most calls in the last 15 to 30 seconds.
     #[prost(message, repeated, tag = "5")]
     pub busiest_keys: ::prost::alloc::vec::Vec<Rate>,
-    /// The clients with the most calls in this time, as "address" or "user@address".
-    #[prost(message, repeated, tag = "6")]
-    pub busiest_clients: ::prost::alloc::vec::Vec<Rate>,
     /// Up to 24 spans of keys, in order.
     #[prost(message, repeated, tag = "7")]
     pub heat: ::prost::alloc::vec::Vec<HeatRow>,
@@ -1040,7 +1485,7 @@ pub struct ActivityResponse {
     #[prost(uint32, tag = "9")]
     pub step_s: u32,
 }
-/// A key or a client in a ranking.
+/// A key in a ranking.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Rate {
     /// Its first 256 bytes.
@@ -1085,6 +1530,22 @@ pub struct PrefixListResponse {
     /// The start of the next page. Empty if this is the last one.
     #[prost(bytes = "bytes", tag = "2")]
     pub next: ::prost::bytes::Bytes,
+    /// The parts of the span that cannot be read, in order. The entries leave them out.
+    #[prost(message, repeated, tag = "3")]
+    pub unavailable: ::prost::alloc::vec::Vec<UnavailableSpan>,
+}
+/// The keys of a data range that does not answer.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnavailableSpan {
+    /// The id of the range.
+    #[prost(uint64, tag = "1")]
+    pub range: u64,
+    /// The first key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub start: ::prost::bytes::Bytes,
+    /// The end. Empty: none.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub end: ::prost::bytes::Bytes,
 }
 /// One key, or all keys with a longer prefix.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1188,9 +1649,6 @@ pub struct Sample {
     /// The first 256 bytes of its first key.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: ::prost::bytes::Bytes,
-    /// Its client.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub client: ::prost::bytes::Bytes,
     /// The number of calls.
     #[prost(uint32, tag = "4")]
     pub weight: u32,

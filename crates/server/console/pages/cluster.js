@@ -4,9 +4,10 @@ import { drainNode, moveLeader, splitRange, unpinRange } from '../actions.js';
 import { administer, settings } from '../api.js';
 import { count, namer, number, plural, rate, sentence, size, span } from '../format.js';
 import { ClusterMap, Legend, LinkMatrix } from '../parts/map.js';
-import { Bar, Card, CloseButton, Dialog, Failure, Figures, Heading, Pending, Search, html, link, usePoll, useState, useWork } from '../ui.js';
+import { Card, CloseButton, Dialog, Failure, Figures, Heading, Pending, Search, html, link, usePoll, useState, useWork } from '../ui.js';
 import { EventTable, useEvents } from './events.js';
 import { RangeState } from './keyspaces.js';
+import { DISK_MARKS, DiskUse } from './node.js';
 import { reportAge } from './overview.js';
 
 const NAMED_COLOURS_MAX = 8;
@@ -32,11 +33,11 @@ export function ClusterPage({ cluster, act }) {
   const nameOf = namer(all.map(({ node }) => node));
 
   const drawnNode = (overview) => {
-    const { id, locality = [], health, duty, replicas } = overview.node;
+    const { id, locality = [], health, duty, disk, replicas } = overview.node;
     const shown = drawn.filter((range) => range.voters.includes(id) || range.learners.includes(id)).length;
     return {
-      id, locality, name: nameOf(id), isDown: health !== 'up', links: overview.links,
-      state: [health, duty].filter((word) => word !== 'up' && word !== 'serving').join(', '),
+      id, locality, name: nameOf(id), href: link('node', { id }), isDown: health !== 'up', isFull: disk === 'full', links: overview.links,
+      state: [health, duty, DISK_MARKS[disk]?.[1]].filter((word) => word && word !== 'up' && word !== 'serving').join(', '),
       hidden: text || total === ranges.length ? 0 : number(replicas) - shown,
       details: html`<${NodeDetails} ...${overview} act=${act} demo=${demo} />`,
     };
@@ -72,10 +73,10 @@ export function ClusterPage({ cluster, act }) {
 }
 
 function NodeDetails({ node, age_s: age, is_stale: isStale, act, demo }) {
-  const [used, free, isUp, resumes] = [number(node.disk_used_bytes), number(node.disk_free_bytes), node.health === 'up', node.duty !== 'serving'];
+  const [isUp, resumes] = [node.health === 'up', node.duty !== 'serving'];
   return html`
     <small>Leads ${count(node.leaders)} of ${plural(node.replicas, 'range')}<br />${isStale ? sentence(reportAge(age)) : `Requests of clients: ${rate(node.calls_per_s)}`}</small>
-    ${age !== undefined && html`<small>${size(used)}, ${size(free)} free<${Bar} share=${used / (used + free)} /></small>`}
+    ${age !== undefined && html`<small><${DiskUse} node=${node} /></small>`}
     <div class="tools">
       ${settings.is_demo && html`<button class="small primary" onClick=${() => demo(`${isUp ? 'stop' : 'start'}/${node.name}`)}>${isUp ? 'Stop' : 'Start'}</button>`}
       ${node.duty !== 'waiting' && html`<button class="small" onClick=${() => act(drainNode(node, resumes))}>${resumes ? 'Resume' : 'Drain'}…</button>`}

@@ -6,6 +6,7 @@ import { fromWire, parentOf, showKey, toWire } from '../bytes.js';
 import { count, cut, namer, number, plural, rate, size, span } from '../format.js';
 import { HeatMap } from '../parts/heat.js';
 import { Bar, Card, Figures, Heading, Pager, Pending, Table, WindowChoice, html, link, usePoll, useState } from '../ui.js';
+import { ClientRanking } from './clients.js';
 import { keyLink } from './key.js';
 import { entrySize } from './keys.js';
 import { RangeState, quota, reported } from './keyspaces.js';
@@ -23,17 +24,18 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
   if (poll.error?.isDenied) return html`<p class="notice">This page shows all keys of the keyspace, so it needs the role root.</p>`;
   if (!poll.data) return html`<${Heading} title=${keyspace} /><${Pending} poll=${poll} />`;
 
-  const { keyspace: first, ranges = [], nodes = [], missing, busiest_keys: keys, busiest_clients: clients } = poll.data;
+  const { keyspace: first, ranges = [], nodes = [], missing, busiest_keys: keys } = poll.data;
   const nameOf = namer(nodes);
   const mover = (range) => cluster && range.voters?.length > 1 && html`<button class="small" onClick=${() => act(moveLeader(range, nameOf))}>Move leader…</button>`;
   return html`
     <${Heading} title="Keyspace ${keyspace}">
       <a href=${link('keys', { keyspace })}>Browse keys</a>
+      <a href=${link('clients', { only: keyspace })}>Clients</a>
       ${cluster && html`<button onClick=${() => act(updateKeyspace(first))}>Quota and rules…</button>
         <button onClick=${() => act(splitRange(keyspace))}>Split…</button>`}
     <//>
     <${Pending} poll=${poll} />
-    ${(first.problems || first.leaderless_ranges || !first.leader) && html`<p><${RangeState} range=${first} nameOf=${nameOf} /></p>`}
+    ${(first.state || first.problems || first.leaderless_ranges || !first.leader) && html`<p><${RangeState} range=${first} nameOf=${nameOf} /></p>`}
     <${Figures} items=${[
       ['Keys', reported(count, 'keys')(first)], ['Size with history', reported(size, 'size_bytes')(first)], ['Quota', quota(first)],
       ['Requests', rate(first.calls_per_s)], ['Revision', reported(count, 'revision')(first)],
@@ -44,8 +46,8 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
     <//>
     <div class="columns three">
       <${Space} ask=${ask} keyspace=${keyspace} />
-      <${Ranking} title="Busiest keys" rates=${keys} empty="No key stands out." show=${(key) => keyLink(keyspace, key)} />
-      <${Ranking} title="Busiest clients" rates=${clients} empty="No recent requests." show=${showKey} />
+      <${BusiestKeys} keyspace=${keyspace} rates=${keys} />
+      <${ClientRanking} scope=${{ cluster, keyspace }} windowS=${windowS} isNarrow />
     </div>
     <${Card} title="Rules"><${Figures} items=${[
       ['Placement', describeRules(first.rules)],
@@ -75,25 +77,26 @@ function describeRules({ replicas, constraints, leader_preferences: leaders, sur
   ].filter(Boolean).join(', ');
 }
 
-const Ranking = ({ title, rates, empty, show }) => html`<${Card} title=${title}><${Table} rows=${rates} empty=${empty} columns=${[
-  ['Last 30 seconds', ({ name }) => show(fromWire(name)), 'wide'],
+const BusiestKeys = ({ keyspace, rates }) => html`<${Card} title="Busiest keys"><${Table} rows=${rates} empty="No key stands out." columns=${[
+  ['Last 30 seconds', ({ name }) => keyLink(keyspace, fromWire(name)), 'wide'],
   ['Requests', (one) => html`${rate(one.calls_per_s)}<${Bar} share=${one.calls_per_s / rates[0].calls_per_s} />`, 'number'],
 ]} /><//>`;
 
 function Space({ ask, keyspace }) {
   const [chosen, choose] = useState(null);
   const poll = usePoll(async (signal) => {
-    let [prefix, entries, start] = [chosen ?? '', [], ''];
+    let [prefix, entries, start, lacksRanges] = [chosen ?? '', [], '', false];
     for (let pages = 0; pages < PREFIX_PAGES_MAX && start !== undefined; pages += 1) {
       const page = await ask('monitor/prefixes', { prefix: toWire(prefix), start }, signal);
       [entries, start] = [[...entries, ...(page.entries ?? [])], page.next];
+      lacksRanges ||= Boolean(page.unavailable);
       // A level with a single prefix says nothing.
       const descends = chosen === null && entries.length === 1 && entries[0].is_prefix && !start && pages < PREFIX_PAGES_MAX / 2;
       if (descends) [prefix, entries, start] = [fromWire(entries[0].key), [], ''];
     }
-    return { prefix, isPartial: Boolean(start), entries: entries.sort((a, b) => b.size_bytes - a.size_bytes) };
+    return { prefix, lacksRanges, isPartial: Boolean(start), entries: entries.sort((a, b) => b.size_bytes - a.size_bytes) };
   }, [chosen], PREFIX_POLL_MS, Infinity);
-  const { prefix, entries, isPartial } = poll.data ?? {};
+  const { prefix, entries, isPartial, lacksRanges } = poll.data ?? {};
   const name = ({ key, is_prefix: isPrefix }) => (isPrefix
     ? html`<button class="key plain" onClick=${() => choose(fromWire(key))}>${cut(showKey(fromWire(key)))}</button>`
     : keyLink(keyspace, fromWire(key)));
@@ -103,6 +106,7 @@ function Space({ ask, keyspace }) {
       ['Current values', name, 'wide'],
       ['Size', (entry) => html`${entrySize(entry)}<${Bar} share=${entry.size_bytes / entries[0].size_bytes} />`, 'number'],
     ]} />`}
+    ${lacksRanges && html`<small>This leaves out the ranges that do not answer. </small>`}
     ${isPartial && html`<small>These are the largest of the first ${count(entries.length)} entries.</small>`}
   <//>`;
 }

@@ -7,14 +7,30 @@ import { Badge, Bar, Card, Choice, Heading, Pager, Pending, Search, Table, html,
 
 const PAGE_LENGTH = 50;
 
+/** The share of its quota from which a keyspace has a warning. */
+const QUOTA_WARNING = 0.8;
+
+/** For each state other than READY and INCOMPLETE: its name, and what clients get. */
+const FAILURES = {
+  LOST: ['lost', 'no replica is left'],
+  ISOLATED: ['isolated', 'replicas have crashed their nodes, so it takes no writes'],
+  NO_QUORUM: ['no quorum', 'takes no writes'],
+  CORRUPT: ['corrupt', 'takes no writes'],
+  NO_SPACE: ['no space', 'refuses puts, because disks are full'],
+  OVER_QUOTA: ['over quota', 'refuses puts'],
+};
+
 export function RangeState({ range, nameOf }) {
-  const { is_ready: isReady, leader, leaderless_ranges: leaderless, problems, joining, leaving, move_reason: reason } = range;
+  const { failing_ranges: failing, leader, leaderless_ranges: leaderless, problems, joining, leaving, move_reason: reason } = range;
   const causes = [...new Set(problems?.map((text) => text.replace(/^range \d+: /, '')))].slice(0, 3).join('; ');
   const state = (kind, name, text) => html`<${Badge} kind=${kind}>${name}<//> <small>${text}</small>`;
   const names = (word, ids) => (ids ? `${word} ${ids.map(nameOf).join(', ')} ` : '');
-  if (!isReady) return state('', 'loading');
-  if (!leader) return state('bad', 'no leader', causes);
-  if (leaderless) return state('bad', 'no leader', `in ${plural(leaderless, 'range')}${causes && ': '}${causes}`);
+  const failure = FAILURES[range.state];
+  if (range.state === 'INCOMPLETE') return state('', 'loading');
+  if (failure) return state('bad', failure[0], [failing && `range ${failing.join(', ')}`, failure[1], causes].filter(Boolean).join(': '));
+  // An election is too short to change the state.
+  if (!leader) return state('warn', 'no leader', causes);
+  if (leaderless) return state('warn', 'no leader', `in ${plural(leaderless, 'range')}${causes && ': '}${causes}`);
   if (problems) return state('warn', 'problem', causes);
   return joining || leaving ? state('', 'moving', `${names('from', leaving)}${names('to', joining)}(${reason})`) : state('good', 'ready');
 }
@@ -24,7 +40,7 @@ export const reported = (format, field) => (range) => (range.revision ? format(r
 
 export function quota({ quota_bytes: bytes, size_bytes: used }) {
   const share = number(used) / bytes;
-  return bytes ? html`${size(bytes)}<${Bar} share=${share} kind=${share >= 1 ? 'bad' : ''} />` : 'none';
+  return bytes ? html`${size(bytes)}<${Bar} share=${share} kind=${share >= 1 ? 'bad' : share >= QUOTA_WARNING ? 'warn' : ''} />` : 'none';
 }
 
 export function KeyspacesPage({ cluster, act }) {

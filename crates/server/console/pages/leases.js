@@ -7,6 +7,7 @@ import { call } from '../api.js';
 import { fromWire, parentOf, parseKey, prefixEnd, showKey, spanRequest } from '../bytes.js';
 import { count, cut, duration, hexId, number } from '../format.js';
 import { Badge, Bar, Card, Heading, Pager, Pending, Search, Table, html, usePoll, useState } from '../ui.js';
+import { Missing, showRequester } from './clients.js';
 import { keyLink } from './key.js';
 import { KeyspacePicker } from './keys.js';
 import { Login } from './login.js';
@@ -38,6 +39,19 @@ async function readQueue(keyspace, prefix, signal) {
 
 const unlessDenied = (error) => (error.isDenied && !error.needsLogin ? null : Promise.reject(error));
 
+/** A list of only keys has no leases, but the key of an entry ends with its lease. */
+function leaseOfEntry(kv) {
+  const [, sign, hex] = /\/(-?)([0-9a-f]{1,16})$/.exec(fromWire(kv.key)) ?? [];
+  return hex && BigInt.asIntN(64, BigInt(`0x${hex}`) * (sign ? -1n : 1n)).toString();
+}
+
+/** Adds who has last renewed the leases and the entries of the queues. Only the role root may ask. */
+async function withRenewals(keyspace, found, signal) {
+  const ids = [...(found.leases ?? []).map(({ ID }) => ID), ...found.queues.flatMap(({ kvs = [] }) => kvs.map(leaseOfEntry))].filter(Boolean);
+  const renewals = ids.length > 0 && await call(keyspace, 'client/renewals', { leases: ids }, signal).catch(unlessDenied);
+  return { ...found, renewals };
+}
+
 async function readLeases(keyspace, { text, skip }, signal) {
   const listed = await call(keyspace, 'lease/leases', {}, signal).catch(unlessDenied);
   const named = /^[0-9a-f]{1,16}$/.test(text) ? [{ ID: BigInt.asIntN(64, BigInt(`0x${text}`)).toString() }] : [];
@@ -51,22 +65,25 @@ async function readLeases(keyspace, { text, skip }, signal) {
     keys.filter((key) => key.endsWith(suffix)).forEach((key) => prefixes.add(parentOf(key)));
   }
   for (const prefix of [...prefixes].sort().slice(0, QUEUES_SHOWN)) queues.push(await readQueue(keyspace, prefix, signal).catch(unlessDenied));
-  return { total: ids.length, isListed: Boolean(listed), leases, queues: queues.filter(Boolean) };
+  return withRenewals(keyspace, { total: ids.length, isListed: Boolean(listed), leases, queues: queues.filter(Boolean) }, signal);
 }
 
 export function LeasesPage({ cluster, keyspace, lease = '' }) {
   const [query, setQuery] = useState({ text: lease, skip: 0 });
   const [name, setName] = useState('');
   const poll = usePoll((signal) => readLeases(keyspace, query, signal), [query], 3000);
-  const named = usePoll(async (signal) => ({ queues: name ? [await readQueue(keyspace, parseKey(name).replace(/\/?$/, '/'), signal)] : [] }), [name]);
+  const readNamed = async (signal) => (name ? [await readQueue(keyspace, parseKey(name).replace(/\/?$/, '/'), signal)] : []);
+  const named = usePoll(async (signal) => withRenewals(keyspace, { queues: await readNamed(signal) }, signal), [name]);
   const heading = html`<${Heading} title="Leases of ${keyspace}">${cluster && html`<${KeyspacePicker} page="leases" keyspace=${keyspace} />`}<//>`;
   if (poll.error?.needsLogin) return html`${heading}<${Login} keyspace=${keyspace} />`;
-  const queues = (name ? named : poll).data?.queues;
-  const { leases, total = 0, isListed } = poll.data ?? {};
+  const ofQueues = name ? named : poll;
+  const queues = ofQueues.data?.queues;
+  const { leases, renewals, total = 0, isListed } = poll.data ?? {};
   return html`${heading}
     <${Card} title="Locks and elections" tools=${html`<${Search} label="Name of a lock" value=${name} onChange=${setName} />`}>
-      ${name ? html`<${Pending} poll=${named} />` : !queues?.length && html`<p class="empty">No lease on this page belongs to a lock or an election.</p>`}
-      ${queues?.map((queue) => html`<${Queue} keyspace=${keyspace} ...${queue} />`)}
+      ${(name || !queues) && html`<${Pending} poll=${ofQueues} />`}
+      ${!name && queues?.length === 0 && html`<p class="empty">No lease on this page belongs to a lock or an election.</p>`}
+      ${queues?.map((queue) => html`<${Queue} keyspace=${keyspace} renewals=${ofQueues.data.renewals} ...${queue} />`)}
     <//>
     <${Card} title="Leases" tools=${html`<${Search} label="Id of a lease" value=${query.text} onChange=${(text) => setQuery({ text, skip: 0 })} />`}>
       <${Pending} poll=${poll} />
@@ -75,12 +92,23 @@ export function LeasesPage({ cluster, keyspace, lease = '' }) {
         ['Time left', ({ TTL, grantedTTL }) => html`${duration(number(TTL))}<${Bar} share=${number(TTL) / grantedTTL} />`, 'tight'],
         ['Keys', ({ keys }) => html`${keys.slice(0, KEYS_SHOWN).map((key) => html`<div>${keyLink(keyspace, key)}</div>`)}
           ${keys.length > KEYS_SHOWN && html`<small>and ${count(keys.length - KEYS_SHOWN)} more</small>`}`, 'wide'],
+        ...renewerColumn(renewals, ({ ID }) => ID),
       ]} />`}
+      ${renewals && html`<${Missing} coverage=${renewals.coverage} />`}
       <${Pager} skip=${query.skip} length=${PAGE_LENGTH} total=${total} onChange=${(skip) => setQuery({ ...query, skip })} />
     <//>`;
 }
 
-function Queue({ keyspace, prefix, kvs = [], count: total }) {
+function renewer(renewals, lease) {
+  const found = renewals.renewals?.find((one) => one.lease === lease);
+  if (!found) return html`<small>no node remembers</small>`;
+  return html`${showRequester(found.requester)} <small>${found.is_grant ? 'granted' : 'renewed'} ${duration(number(found.age_ms) / 1000)} ago</small>`;
+}
+
+/** The column for the client that keeps a lease alive, if the visitor may see that. */
+const renewerColumn = (renewals, leaseOf) => (renewals ? [['Kept alive by', (row) => renewer(renewals, leaseOf(row))]] : []);
+
+function Queue({ keyspace, renewals, prefix, kvs = [], count: total }) {
   const isElection = kvs.some((kv) => kv.candidate);
   const place = (kv) => (kv === kvs[0] ? html`<${Badge} kind="good">${isElection ? 'leads' : 'holds'}<//>` : html`<${Badge}>waits<//>`);
   return html`<div class="queue">
@@ -88,6 +116,7 @@ function Queue({ keyspace, prefix, kvs = [], count: total }) {
     <${Table} rows=${kvs} empty="It is free." columns=${[
       ['State', place, 'tight'],
       [isElection ? 'Candidate' : 'Client, by its lease', (kv) => keyLink(keyspace, fromWire(kv.key), '', kv.candidate || fromWire(kv.key).slice(prefix.length)), 'wide'],
+      ...renewerColumn(renewals, leaseOfEntry),
       ['Since revision', (kv) => kv.create_revision, 'number'],
     ]} />
     ${total > kvs.length && html`<small>${count(total - kvs.length)} more are waiting.</small>`}

@@ -9,16 +9,13 @@ import { EventTable, useEvents } from './events.js';
 const PROBLEMS_AT_FIRST = 6;
 
 export function OverviewPage({ cluster, windowS, setWindowS }) {
-  const { nodes = [], history = [], observer } = cluster;
+  const { nodes = [], observer } = cluster;
   const events = useEvents().data ?? [];
   // The catalog cannot record the beginning of its own outage.
   const unrecorded = (cluster.problems ?? []).filter((problem) => !events.some((event) => event.text === problem.text && event.time_s >= problem.since_s - 5));
   const marks = [...events, ...unrecorded.map(({ text, since_s: since }) => ({ kind: 'problem', text, time_s: since }))];
   const included = nodes.filter((one) => one.age_s !== undefined).length;
   const note = included < nodes.length && `only ${included} of ${nodes.length} nodes`;
-  const chart = { note, points: history, events: marks, endS: number(observer.time_s), windowS, stepS: cluster.step_s };
-  const field = (name) => (point) => number(point[name]);
-  const ifCalled = (name) => (point) => (point.calls_per_s ? point[name] : null);
   const stale = nodes.filter((one) => one.is_stale).map(({ node, age_s: age }) => `${node.name ?? 'a new node'} (${reportAge(age)})`);
   return html`
     <${Heading} title="Overview"><${WindowChoice} value=${windowS} onChange=${setWindowS} /><//>
@@ -32,22 +29,34 @@ export function OverviewPage({ cluster, windowS, setWindowS }) {
       ['Ranges', count(cluster.ranges)],
       ['Ranges moving', count(cluster.moving)],
     ]} />
-    <div class="columns">
-      <${Chart} ...${chart} title="Requests" format=${rate} series=${[['', field('calls_per_s')]]} />
-      <${Chart} ...${chart} title="Latency" format=${latency} least=${1000} series=${[['median', ifCalled('p50_us')], ['p99', ifCalled('p99_us')]]} />
-      <${Chart} ...${chart} title="Errors" kind=${history.some(field('failures_per_s')) ? 'bad' : ''} format=${rate} series=${[['', field('failures_per_s')]]} />
-      <${Chart} ...${chart} title="Data on disk, without logs" format=${size} least=${1000} series=${[['', field('disk_used_bytes')]]} />
-    </div>
+    <${Charts} cluster=${cluster} events=${marks} windowS=${windowS} note=${note} />
     <p class="soft">Triangles mark events. Node ${observer.name} has collected these figures${stale.length > 0 && `, but lacks ${stale.join(', ')}`}.</p>
     <${Card} title="Latest events" tools=${html`<a href=${link('events')}>All events</a>`}><${EventTable} events=${events.slice(-5).reverse()} /><//>`;
+}
+
+/** The history of the cluster, or of the node that the overview was asked for. */
+export function Charts({ cluster: { history = [], observer, step_s: stepS }, events, windowS, note }) {
+  const chart = { note, points: history, events, endS: number(observer.time_s), windowS, stepS };
+  const field = (name) => (point) => number(point[name]);
+  const ifCalled = (name) => (point) => (point.calls_per_s ? point[name] : null);
+  return html`<div class="columns">
+    <${Chart} ...${chart} title="Requests" format=${rate} series=${[['', field('calls_per_s')]]} />
+    <${Chart} ...${chart} title="Latency" format=${latency} least=${1000} series=${[['median', ifCalled('p50_us')], ['p99', ifCalled('p99_us')]]} />
+    <${Chart} ...${chart} title="Errors" kind=${history.some(field('failures_per_s')) ? 'bad' : ''} format=${rate} series=${[['', field('failures_per_s')]]} />
+    <${Chart} ...${chart} title="Data on disk, without logs" format=${size} least=${1000} series=${[['', field('disk_used_bytes')]]} />
+  </div>`;
 }
 
 export const reportAge = (age) => (age === undefined ? 'no report' : `last report ${duration(age)} ago`);
 
 function Problems({ problems, nowS, stale }) {
-  const [length, setLength] = useState(PROBLEMS_AT_FIRST);
   if (!problems && stale.length) return html`<p class="notice">No known problems, but this page lacks ${stale.join(', ')}.</p>`;
-  if (!problems) return html`<p class="notice good">No problems. All nodes are up, and every keyspace has a quorum.</p>`;
+  if (!problems) return html`<p class="notice good">No problems. All nodes are up, and every keyspace serves reads and writes.</p>`;
+  return html`<${ProblemList} problems=${problems} nowS=${nowS} />`;
+}
+
+export function ProblemList({ problems, nowS }) {
+  const [length, setLength] = useState(PROBLEMS_AT_FIRST);
   return html`<div class="problems">
     ${problems.slice(0, length).map((problem) => html`<article class="notice ${problem.is_critical ? 'bad' : 'warn'}" data-kind=${problem.kind}>
       <div class="heading">

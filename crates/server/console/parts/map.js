@@ -1,6 +1,6 @@
 // Draws nodes with their replicas, and the links between nodes. It makes no calls, so it can also show a simulated cluster.
 //
-// A node is `{ id, name, locality: [tier], state, isDown, hidden, details }`. `hidden` counts the replicas that are not drawn.
+// A node is `{ id, name, locality: [tier], state, isDown, isFull, href, hidden, details }`. `hidden` counts the replicas that are not drawn.
 // A range is `{ id, label, title, group, leader, voters, learners, joining, leaving }`, with ids of nodes. Ranges of one group
 // share a colour. A replica flashes when it appears or changes its role. `isNamed` highlights a node or a range.
 
@@ -43,8 +43,8 @@ export function ClusterMap({ nodes, ranges, onSelect }) {
     const own = ranges.filter((range) => roleOn(range, node.id));
     const drawn = own.slice(0, TILES_MAX).sort((a, b) => a.group - b.group || a.id - b.id);
     const hidden = node.hidden + own.length - drawn.length;
-    return html`<article key=${node.id} class="node ${node.isDown ? 'down' : ''} ${node.isNamed ? 'named' : ''}" aria-label=${node.name}>
-      <h3>${node.name}<span>${node.state}</span></h3>
+    return html`<article key=${node.id} class="node ${node.isDown ? 'down' : ''} ${node.isFull ? 'full' : ''} ${node.isNamed ? 'named' : ''}" aria-label=${node.name}>
+      <h3>${node.href ? html`<a href=${node.href}>${node.name}</a>` : node.name}<span>${node.state}</span></h3>
       <div class="tiles" onKeyDown=${moveFocus}>${drawn.map(tile(node))}${hidden > 0 && html`<small>+${hidden.toLocaleString('en')}</small>`}</div>
       ${node.details}
     </article>`;

@@ -94,6 +94,8 @@ const PATHS: &[(&str, &str)] = &[
     ("keyspace/update", proto::method::keyspaces::UPDATE),
     ("keyspace/retry", proto::method::keyspaces::RETRY),
     ("keyspace/delete", proto::method::keyspaces::DELETE),
+    ("keyspace/defaults", proto::method::keyspaces::DEFAULTS),
+    ("range/refill", proto::method::keyspaces::RANGE_REFILL),
     ("range/list", proto::method::keyspaces::RANGE_LIST),
     ("range/move", proto::method::keyspaces::RANGE_MOVE),
     ("range/split", proto::method::keyspaces::RANGE_SPLIT),
@@ -109,6 +111,10 @@ const PATHS: &[(&str, &str)] = &[
     ("monitor/bundle", proto::method::monitor::BUNDLE),
     ("monitor/activity", proto::method::monitor::ACTIVITY),
     ("monitor/prefixes", proto::method::monitor::PREFIX_LIST),
+    ("client/list", proto::method::clients::LIST),
+    ("client/close", proto::method::clients::CLOSE),
+    ("client/slow", proto::method::clients::SLOW_CALLS),
+    ("client/renewals", proto::method::clients::RENEWALS),
     ("lock/lock", lock::LOCK),
     ("lock/unlock", lock::UNLOCK),
     ("election/campaign", election::CAMPAIGN),
@@ -314,13 +320,13 @@ fn check_timeout(headers: &HeaderMap) -> Result<(), Failure> {
     }
 }
 
-/// Reads the headers of gRPC. They have a prefix, which is optional for the timeout, the authorization and the keyspace.
+/// Reads the headers of gRPC. They have a prefix, which is optional for the timeout, the token and the keyspace.
 fn head(call: Call, headers: &HeaderMap) -> CallHead<'_> {
     let header = |index: usize| {
         let name = KNOWN_HEADERS[index];
         let plain = match name {
             "grpc-timeout" => headers.get(name).filter(|value| !value.is_empty()),
-            "authorization" | KEYSPACE => headers.get(name),
+            "authorization" | "token" | KEYSPACE => headers.get(name),
             _ => None,
         };
         let has_name = |(other, _): &(&HeaderName, _)| {

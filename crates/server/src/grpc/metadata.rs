@@ -82,6 +82,7 @@ pub(crate) fn provenance(is_tls: bool, head: &Head) -> Provenance<'_> {
         origin: value(ORIGIN),
         site: value(FETCH_SITE),
         agent: value(USER_AGENT),
+        has_own_header: value(KEYSPACE_NAME).is_some(),
     }
 }
 

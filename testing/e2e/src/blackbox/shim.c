@@ -104,7 +104,7 @@ time_t time(time_t *into) {
     return now.tv_sec;
 }
 
-enum { SYNC, FAIL, SKIP, SLOW };
+enum { SYNC, FAIL, SKIP, SLOW, HANG };
 
 /* Returns the mode, and counts the call unless it syncs. */
 static uint64_t sync_mode(void) {
@@ -130,6 +130,11 @@ int fdatasync(int file) {
         return 0;
     case SLOW:
         usleep(400000);
+        return real_fdatasync(file);
+    case HANG:
+        while (__atomic_load_n(&page->sync_mode, __ATOMIC_RELAXED) == HANG) {
+            usleep(10000);
+        }
         return real_fdatasync(file);
     default:
         return real_fdatasync(file);

@@ -166,8 +166,11 @@ pub const FACTORS: &[Factor] = &[
     },
     Factor {
         name: "connections",
-        limits: &["open files at which", "connections to the peer port"],
-        raise: |plan, rng| call(plan, rng, &[Call::Connect, Call::ConnectAsPeer]),
+        limits: &["open files at which", "connections to the peer port", "lists of clients"],
+        raise: |plan, rng| {
+            call(plan, rng, &[Call::Connect, Call::ConnectAsPeer]);
+            plan.actions.push(Action { is_root: true, ..Action::draw(rng, Call::ListClients) });
+        },
     },
     Factor {
         name: "quota and rate",

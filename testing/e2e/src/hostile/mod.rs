@@ -136,9 +136,13 @@ impl Testbed {
 
     /// Runs a command of the administrator until it succeeds.
     fn administer(&self, line: &str, has_users: bool) -> Result<()> {
+        self.administer_at(&self.nodes.urls.join(","), line, has_users)
+    }
+
+    fn administer_at(&self, endpoints: &str, line: &str, has_users: bool) -> Result<()> {
         let user = if has_users { format!(" --user=root:{PASSWORD}") } else { String::new() };
         let line = format!("{line} --cacert={}{user}", self.files.path("ca.crt").display());
-        let run = || shell::run(&self.nodes.urls.join(","), &line).map(drop);
+        let run = || shell::run(endpoints, &line).map(drop);
         wait_for(&line, TIMEOUT, || run().ok()).or_else(|_| run())
     }
 
@@ -202,7 +206,8 @@ impl Testbed {
         }
         if plan.is_restored {
             let file = self.cluster.file(&format!("{name}.db")).display().to_string();
-            self.administer(&format!("snapshot save {file} --keyspace={name}"), true)?;
+            let save = format!("snapshot save {file} --keyspace={name}");
+            self.administer_at(&self.nodes.urls[0], &save, true)?;
             self.administer(&format!("keyspace restore of-{name} {file}"), true)?;
             self.administer(&format!("keyspace delete of-{name} --yes"), true)?;
             std::fs::remove_file(file)?;

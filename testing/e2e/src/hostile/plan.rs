@@ -165,6 +165,8 @@ pub enum Call {
     Connect,
     /// Opens a connection to a peer port, and sends nothing.
     ConnectAsPeer,
+    /// Lets all nodes list and rank the clients.
+    ListClients,
     /// Logs in, and uses the token once.
     Tokens,
     /// Moves the leader to another node.

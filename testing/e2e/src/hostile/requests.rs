@@ -98,6 +98,12 @@ pub(super) fn unary(action: &Action, data: &Data, number: usize) -> Option<(&'st
             (method::lease::REVOKE, request.encode_to_vec())
         }
         Call::Hash => (method::maintenance::HASH_KV, Vec::new()),
+        Call::ListClients => {
+            let (limit, window_s) = (u32::MAX, u32::MAX);
+            let request =
+                proto::quoratepb::ClientListRequest { limit, window_s, ..Default::default() };
+            (method::clients::LIST, request.encode_to_vec())
+        }
         Call::Locks => {
             let request = proto::v3lockpb::LockRequest { name: "lock".into(), lease: 0 };
             (method::lock::LOCK, request.encode_to_vec())

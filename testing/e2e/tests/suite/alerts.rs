@@ -276,7 +276,8 @@ fn own_rules_and_dashboard() -> Result<()> {
     has_data("count(up == 1) == 3 and min(count_over_time(up[1m])) > 1")?;
     block_on(async { put(&Client::new(&cluster.servers[0].settings.endpoint())?, 0, 10).await })?;
     ensure!(metrics_in(OWN_RULES).count() > 10);
-    for name in metrics_in(OWN_RULES) {
+    // A healthy keyspace has no such series.
+    for name in metrics_in(OWN_RULES).filter(|&name| name != "quorate_keyspace_problem") {
         has_data(name)?;
     }
     let dashboard: Value = serde_json::from_str(DASHBOARD)?;
@@ -292,7 +293,7 @@ fn own_rules_and_dashboard() -> Result<()> {
         .query(&alert("Member.*|NoLeader|NoQuorum|DiskFull|Quota.*|Corrupt.*|Client.*"))?;
     ensure!(unexpected.is_empty(), "{unexpected:?}");
     block_on(fill(&cluster.servers[0].settings.endpoint()))?;
-    has_data(&alert("QuotaAlmostUsed"))?;
+    has_data("ALERTS{alertname=\"QuorateOverQuota\", keyspace=\"default\"}")?;
     cluster.servers[1].kill()?;
     cluster.servers[2].kill()?;
     ["MemberDown", "NodeDown", "NoQuorum", "NoLeader"]
@@ -405,7 +406,10 @@ fn cause_problems_of_nodes() -> Result<()> {
     cluster.servers[2].kill()?;
     alerts.fire(&["node_down", "too_few_replicas"])?;
     cluster.servers[1].kill()?;
-    alerts.fire(&["node_down", "no_quorum"])
+    alerts.fire(&["node_down", "no_quorum"])?;
+    let named = alerts.0.query("ALERTS{alertname=\"QuorateNoQuorum\", keyspace=\"a\"}")?;
+    ensure!(named.len() == 1, "one alert names the keyspace: {named:?}");
+    Ok(())
 }
 
 #[test]

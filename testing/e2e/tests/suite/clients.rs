@@ -175,3 +175,23 @@ fn the_go_client_recognizes_all_its_errors_in_our_table() {
         ["table"].into_iter().chain(statuses.iter().map(String::as_str)).collect();
     assert_eq!(run("./main-go", &arguments).expect("the client"), "recognized 57 errors\n");
 }
+
+/// The Go client opens its stream of keep-alives with a context of its own, so only an interceptor gives it the header.
+#[test]
+#[ignore = "night: needs the server's binary and the clients"]
+fn the_interceptors_of_the_guide_keep_a_lease_alive_in_a_keyspace() {
+    e2e::shell::check((|| {
+        let guide = include_str!("../../../../docs/guides/keyspaces.md");
+        let shown = guide.split("```go\n").nth(1).and_then(|rest| rest.split("\n\n").next());
+        ensure!(include_str!("../../clients/keyspace.go").contains(shown.context("no example")?));
+        let cluster = Cluster::start(&quorate()?, 1)?;
+        let endpoint = cluster.endpoints();
+        e2e::shell::run(&endpoint, "keyspace create a")?;
+        for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
+            e2e::shell::run(&endpoint, &format!("{line} --keyspace=a"))?;
+        }
+        let printed = run("./main-go", &["keyspace", &endpoint, "a"])?;
+        ensure!(printed.trim() == "interceptors: true", "{printed}");
+        Ok(())
+    })());
+}

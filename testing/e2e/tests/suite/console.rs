@@ -16,8 +16,8 @@ use e2e::shell::{Running, TIMEOUT, check, command, json, output, refused, run};
 use e2e::tools::quorate;
 use serde_json::{Value, json};
 
-const PAGES: [&str; 7] =
-    ["overview", "cluster", "keyspaces", "keyspace", "keys", "leases", "events"];
+const PAGES: [&str; 8] =
+    ["overview", "cluster", "keyspaces", "keyspace", "clients", "keys", "leases", "events"];
 const SCRIPT: &str = "<img/src/onerror=window.isHacked=1><script>window.isHacked=1</script>";
 
 /// A cluster with the keyspaces `shop` and `bank`. The password of each user `root` is the name of its keyspace.
@@ -34,7 +34,7 @@ impl Site {
             let flags =
                 "--cert-file=@server.crt --key-file=@server.key --peer-auto-tls --bcrypt-cost=4";
             settings.program.extra.extend(files.flags(&format!(
-                "{flags} --cert-expiry-warning=1h --audit-log=@{}.audit",
+                "{flags} --cert-expiry-warning=1h --audit-log=@{0}.audit --locality=node={0}",
                 settings.name
             )));
         })?;
@@ -73,7 +73,7 @@ impl Site {
 
     /// Logs in with the keyboard alone.
     fn visit(&self, user: &str, password: &str, keyspace: &str) -> Result<Visitor> {
-        let visitor = Visitor::open(&format!("{}/console", self.url()))?;
+        let visitor = Visitor::open(&self.url())?;
         visitor.waits("document.activeElement.name === 'user'")?;
         visitor.0.keys(&format!("{user}{TAB}{password}{TAB}{keyspace}{ENTER}"))?;
         visitor.sees("nav", "Keys").map(|()| visitor)
@@ -142,11 +142,14 @@ impl Visitor {
             self.goes_to(&format!("{page}?keyspace={keyspace}"))?;
             self.sees(&format!("[data-page={page}]:not(:has(.loading, .card ~ .heading)) h1"), "")?;
             self.waits(&format!("document.documentElement.scrollWidth <= {width}"))?;
-            if let Ok(directory) = std::env::var("QUORATE_SCREENSHOTS") {
-                self.0.screenshot(format!("{directory}/{state}-{page}-{width}.png").as_ref())?;
-            }
+            self.takes_picture(&format!("{state}-{page}-{width}"))?;
         }
         self.has_no_errors()
+    }
+
+    fn takes_picture(&self, name: &str) -> Result<()> {
+        let Ok(directory) = std::env::var("QUORATE_SCREENSHOTS") else { return Ok(()) };
+        self.0.screenshot(format!("{directory}/{name}.png").as_ref())
     }
 
     fn has_no_errors(&self) -> Result<()> {
@@ -314,6 +317,7 @@ fn keys_are_text_and_an_edit_overwrites_no_other() {
             .and_then(|()| visitor.sees(".queue tr", &format!("leads{SCRIPT}")))?;
         let _second = campaign("second")?;
         visitor.sees(".queue tr", "waitssecond")?;
+        visitor.sees(".queue tr", "root@127.0.0.1:")?;
         let flags =
             site.files.flags("--cacert=@ca.crt --keyspace=shop --user=root:default").join(" ");
         run(&site.url(), &format!("range split {SCRIPT} {flags}"))?;
@@ -359,7 +363,8 @@ fn a_tenant_reaches_only_what_it_may_read() {
         let url = |path| format!("{}/v3/{path}", site.url());
         let stranger = json!({ "key": BASE64_STANDARD.encode("/planted") });
         refused(post(&url("kv/range"), &["quorate-keyspace: shop"], &stranger), "name is empty")?;
-        let paths = "monitor/activity monitor/prefixes kv/range monitor/overview monitor/ranges monitor/bundle monitor/preview \
+        let paths = "monitor/activity monitor/prefixes kv/range client/list client/slow client/renewals client/close \
+                     monitor/overview monitor/ranges monitor/bundle monitor/preview \
                      event/list job/list node/list keyspace/get range/list";
         for (server, (name, password)) in
             site.cluster.servers.iter().zip([("root", "shop"), ("ann", "pw")].repeat(2))
@@ -370,7 +375,7 @@ fn a_tenant_reaches_only_what_it_may_read() {
                 &["quorate-keyspace: shop"],
                 &json!({ "name": name, "password": password }),
             ))?;
-            let token = format!("authorization: {}", login["token"].as_str().context("no token")?);
+            let token = format!("token: {}", login["token"].as_str().context("no token")?);
             let call = |keyspace, path, target| {
                 let body = json!({ "keyspace": target, "name": target, "key": "AA==", "range_end": "AA==" });
                 post(&url(path), &[&token, &format!("quorate-keyspace: {keyspace}")], &body)
@@ -381,7 +386,7 @@ fn a_tenant_reaches_only_what_it_may_read() {
             );
             for (number, path) in paths.split(' ').enumerate() {
                 ensure!(
-                    call("shop", path, "shop").is_ok() == (name == "root" && number < 3),
+                    call("shop", path, "shop").is_ok() == (name == "root" && number < 6),
                     "{name}: {path}"
                 );
                 for keyspace in ["shop", "bank", "system", "default"]
@@ -471,6 +476,99 @@ fn prefixes_count_every_key_once() {
             ensure!(entries[451]["size_bytes"] == "500", "{}", entries[451]);
         }
         Ok(())
+    })());
+}
+
+#[test]
+#[ignore = "ci: needs a browser"]
+fn the_pages_show_clients_nodes_and_the_keys_beside_a_failed_range() {
+    check((|| {
+        let mut site = Site::start(3)?;
+        let create = "keyspace create parts --replicas=1 --constraint=node=m1 --anonymous --place";
+        output(site.command("default", create)?.arg("/melons/ --constraint node=m3"))?;
+        let of_parts = |line: &str| {
+            let mut command = command(&site.url(), &format!("{line} --keyspace=parts"))?;
+            anyhow::Ok(command.args(site.files.flags("--cacert=@ca.crt")).spawn()?)
+        };
+        for key in ["/apples/1", "/melons/1", "/tomatoes/1"] {
+            ensure!(of_parts(&format!("put {key} v"))?.wait()?.success());
+        }
+        let _watcher = Running(of_parts("watch /none")?);
+        let visitor = site.visit("root", "default", "")?;
+        visitor.goes_to("clients?only=parts")?;
+        visitor.presses("Close…").and_then(|()| visitor.confirms("connect again"))?;
+        visitor.goes_to("cluster").and_then(|()| visitor.types("h3 a", "m1", ENTER))?;
+        visitor.sees("[data-page=node] .chart b", "/s")?;
+        visitor.sees("[data-page=node] td", "root@127.0.0.1")?;
+        visitor.takes_picture("node")?;
+
+        let ranges = site.run("default", "range list")?;
+        let melons = ranges.lines().find(|row| row.contains("parts") && row.contains("m3"));
+        let melons =
+            melons.and_then(|row| row.split(' ').next()).with_context(|| ranges.clone())?;
+        site.cluster.servers[2].kill()?;
+        visitor.goes_to("keyspaces").and_then(|()| visitor.sees("tr", "no quorum"))?;
+        visitor.goes_to("keys?keyspace=parts")?;
+        visitor.sees(".tree .notice", &format!("Range {melons} does not answer"))?;
+        visitor.sees(".tree", "apples/").and_then(|()| visitor.sees(".tree", "tomatoes/"))?;
+        ensure!(!visitor.text().contains("No key has changed"));
+        visitor.takes_picture("failed-range")?;
+        visitor.has_no_errors()
+    })());
+}
+
+/// Runs nginx with the `location` of the guide, under another path and with a login of its own. Returns the URL of that path.
+fn start_nginx(site: &Site, directory: &std::path::Path) -> Result<(Running, String)> {
+    let guide = include_str!("../../../../docs/guides/console.md");
+    let location = guide.split("```nginx").nth(1).and_then(|rest| rest.split("```").next());
+    let location = location
+        .context("the guide has no configuration")?
+        .replace("https://10.0.0.1:2379", &site.url())
+        .replace("/etc/quorate/ca.crt", &site.files.path("ca.crt").display().to_string())
+        .replace("node-1.example", "localhost")
+        .replace("/etc/nginx/operators", "operators");
+    let port = e2e::ports::free()?;
+    let configuration = format!(
+        "daemon off; master_process off; pid pid; events {{}}
+         http {{ access_log off; client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
+                 server {{ listen 127.0.0.1:{port}; {location} }} }}"
+    );
+    std::fs::write(directory.join("nginx.conf"), configuration)?;
+    std::fs::write(directory.join("operators"), "operator:{PLAIN}secret\n")?;
+    std::fs::copy("/etc/nginx/proxy_params", directory.join("proxy_params"))?;
+    let mut nginx = Command::new("/usr/sbin/nginx");
+    nginx.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(directory);
+    let nginx = Running(nginx.spawn().context("run .ci/install")?);
+    wait_for("nginx", TIMEOUT, || std::net::TcpStream::connect(("127.0.0.1", port)).ok())?;
+    Ok((nginx, format!("127.0.0.1:{port}/quorate/")))
+}
+
+#[test]
+#[ignore = "ci: needs a browser and nginx"]
+fn the_console_works_behind_nginx() {
+    check((|| {
+        let (site, directory) = (Site::start(1)?, tempfile::tempdir()?);
+        let (_nginx, address) = start_nginx(&site, directory.path())?;
+        let visitor = Visitor(Browser::start(1280, 900)?);
+        let login = format!("Basic {}", BASE64_STANDARD.encode("operator:secret"));
+        visitor.0.send_header("authorization", &login)?;
+        for path in ["", "console"] {
+            visitor.0.open(&format!("http://{address}{path}"))?;
+            let url = visitor.0.url()?;
+            ensure!(url == format!("http://{address}console/"), "{url}");
+        }
+        visitor.waits("document.activeElement.name === 'user'")?;
+        visitor.0.keys(&format!("root{TAB}shop{TAB}shop{ENTER}"))?;
+        visitor.sees("main", "No key has changed")?;
+        site.run("shop", "put /live v")?;
+        visitor.sees("tr:has(.badge)", "/live")?;
+
+        let call = |origin: &str| {
+            let url = format!("http://operator:secret@{address}console/api/auth/status");
+            post(&url, &[&format!("origin: {origin}")], &json!({}))
+        };
+        refused(call("http://127.0.0.1:1"), "another site")?;
+        visitor.has_no_errors()
     })());
 }
 

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod alerts;
+mod attribution;
 mod backup_limits;
 mod backups;
 mod bad_input;
@@ -20,6 +21,7 @@ mod disk;
 mod etcdctl;
 mod failover;
 mod gateway;
+mod health;
 mod hostile;
 mod isolation;
 mod join;

@@ -95,6 +95,8 @@ fn tenants_lose_nothing_while_nodes_are_killed_drained_added_and_replaced() {
         })?;
         step("decommissioned", 4, &mut || run(&main, "node decommission m1").map(drop))?;
         cluster.servers[0].wait_exit(TIMEOUT)?;
+        let errors = cluster.servers[0].log_with("\"level\":\"error\"");
+        ensure!(errors.is_empty(), "a decommission is no error: {errors:#?}");
         println!("{} acknowledged puts", tenants.finish()?);
         let replicas = of_serving_nodes(&settled(&main, |_| true)?, "replicas");
         ensure!(
@@ -119,6 +121,7 @@ fn a_decommission_waits_for_a_voter_that_has_just_returned() {
         }
         eventually(&first, "node token")?;
         refused(run(&first, "node decommission m3 --force"), "First bring back")?;
+        refused(run(&first, "node drain m3"), "First bring back the other nodes (m2 is down)")?;
         cluster.servers[1].restart()?;
         eventually(&cluster.servers[1].settings.endpoint(), "node token")?;
         run(&cluster.endpoints(), "node decommission m3 --force").map(drop)

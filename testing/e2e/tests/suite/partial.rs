@@ -137,6 +137,29 @@ fn a_node_joins_without_a_link_to_the_leader() {
 }
 
 #[test]
+#[ignore = "night, alone: needs root and iptables, and measures time"]
+fn a_node_that_drops_new_connections_delays_few_forwarded_clients() {
+    in_own_network(|| {
+        let files = Files::new()?;
+        let cluster = five(&files, mark)?;
+        let (leader, outside) = (&cluster.servers[1].settings, &cluster.servers[4].settings);
+        let has_moved = |all: &BTreeMap<_, String>| all["a"] == "m2";
+        wait_for("the leader", TIMEOUT, || leaders(&leader.endpoint()).ok().filter(has_moved))?;
+        let _cut = Cut::new_connections(leader, outside);
+        let mut times = Vec::new();
+        for _ in 0..20 {
+            let began = Instant::now();
+            run(&outside.endpoint(), "--keyspace a put k v")?;
+            times.push(began.elapsed());
+            std::thread::sleep(Duration::from_millis(200));
+        }
+        println!("{times:?}");
+        ensure!(times.iter().all(|took| *took < Duration::from_secs(1)), "{times:?}");
+        Ok(())
+    });
+}
+
+#[test]
 #[ignore = "night: needs root and iptables"]
 fn watches_leave_a_replica_that_is_cut_off() {
     in_own_network(|| {

@@ -191,7 +191,11 @@ fn a_range_without_a_quorum_stops_only_its_own_keys_until_it_is_recovered() {
         let _watch =
             Running(watch.stdin(Stdio::null()).stdout(std::fs::File::create(&events)?).spawn()?);
         let port = e2e::ports::free()?;
+        let lease = json(world.run(0, OWNER, "lease grant 600 -w json"))?["ID"].as_i64();
+        let lease = format!("{:x}", lease.context("no lease")?);
+        world.run(0, OWNER, &format!("put eu/leased 9 --lease {lease}"))?;
         world.administer(&format!("keyspace update big --port {port}; keyspace backup @backup"))?;
+        world.run(0, OWNER, &format!("lease revoke {lease}"))?;
         world.cluster.servers[5].kill()?;
         world.shows(0, ADMIN, "node can-stop m5", &format!("big (range {eu})"))?;
         world.cluster.servers[4].kill()?;
@@ -215,21 +219,48 @@ fn a_range_without_a_quorum_stops_only_its_own_keys_until_it_is_recovered() {
         // The last replica of the range is lost, too.
         world.cluster.servers[3].kill()?;
         world.shows(0, ADMIN, "status", "node m4 is down")?;
-        refused(world.administer("recover --lost m4"), "without any replica")?;
-        world.shows(
-            0,
-            ADMIN,
-            "status",
-            &format!("no replica is left of keyspace big (range {eu})"),
-        )?;
+        refused(world.administer("recover --lost m4"), "recover --refill big")?;
+        let lost = format!("no replica is left of keyspace big (range {eu})");
+        world.shows(0, ADMIN, "status", &lost)?;
+        ensure!(json(world.administer("keyspace show big -w json"))?["state"] == "lost");
         ensure!(world.run(0, OWNER, "put p 6; get n --from-key --print-value-only")? == "6\n4");
+        refused(world.administer("keyspace copy big other"), "has lost all its replicas")?;
         let restore = "keyspace restore-all @backup --except default --reuse-names";
-        refused(world.administer(restore), &format!("range {eu}: "))?;
+        refused(world.administer(restore), "recover --refill big")?;
+        let refill = "recover --refill big --from @backup";
+        refused(world.administer(refill), "passes the constraints region=eu")?;
+        world.place("eu/")?;
+        world.administer(refill)?;
+        world.has_values(1, "1 2 6 4")?;
+        refused(world.run(0, OWNER, "get eu/leased --rev 5"), "compacted")?;
+        refused(world.administer(refill), "has no lost range")?;
+        world.run(2, OWNER, "put eu/k 7")?;
+        world.administer("keyspace backup @second")?;
+
         world.administer("keyspace delete big --yes")?;
         refused(world.administer(restore), "passes the constraints region=eu")?;
         world.administer(&format!("{restore} --drop-constraints"))?;
         ensure!(json(world.administer("keyspace show big -w json"))?["port"] == port);
-        world.has_values(0, "1 2 3 4")
+        world.shows(0, OWNER, "get eu/k", "eu/k\n2")
+    })());
+}
+
+#[test]
+#[ignore = "ci: needs the server's binary"]
+fn a_lost_range_continues_empty() {
+    check((|| {
+        let mut world = World::start()?;
+        (3..6).try_for_each(|node| world.cluster.servers[node].kill())?;
+        for node in ["m4", "m5", "m6"] {
+            world.shows(0, ADMIN, "status", &format!("node {node} is down"))?;
+        }
+        refused(world.administer("recover --refill big --empty"), "has no lost range")?;
+        refused(world.administer("recover --lost m4,m5,m6"), "recover --refill big")?;
+        world.place("eu/")?;
+        world.administer("recover --refill big --empty")?;
+        world.has_values(1, "1 3 4")?;
+        world.run(2, OWNER, "put eu/k 5")?;
+        world.has_values(0, "1 5 3 4")
     })());
 }
 

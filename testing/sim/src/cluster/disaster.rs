@@ -7,7 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use catalog::{Catalog as _, JobAction, JobChange, KeyspaceAction, KeyspaceChange};
+use catalog::{
+    Catalog as _, JobAction, JobChange, KeyspaceAction, KeyspaceChange, KeyspaceState, Placed,
+};
 use multiraft::{NodeId, RangeId};
 use node::core::Input;
 
@@ -56,6 +58,7 @@ impl Cluster {
         self.post(self.now + Duration::from_secs(1), Action::Restart(behind));
         self.recover(&lost, &remaining)?;
         self.converge()?;
+        self.check_bumps(&remaining)?;
         let recovered = self.revisions(&remaining)?;
         match recovered.iter().find(|(range, revision)| applied.get(range) > Some(revision)) {
             Some(found) => Err((
@@ -64,6 +67,25 @@ impl Cluster {
             )),
             None => Ok(()),
         }
+    }
+
+    /// A keyspace that a recovery has changed must not use its lost revisions again.
+    fn check_bumps(&self, nodes: &[NodeId]) -> Result<(), Finding> {
+        let Some(catalog) = self.leader().and_then(|id| self.catalog(id)) else { return Ok(()) };
+        for Placed { keyspace, range } in catalog.placed()? {
+            let views = nodes.iter().filter_map(|&id| self.view(id, range.id()));
+            let compacted = views.map(|view| view.compacted().0.cast_unsigned()).max();
+            if keyspace.recoveries > 0
+                && range.root().is_none()
+                && compacted.is_some_and(|compacted| compacted < etcd::REVISION_BUMP)
+            {
+                return Err((
+                    "a recovery bumps the revision",
+                    format!("keyspace {}", keyspace.name),
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Keeps writes in flight, so that ranges and their roots lose different parts of them.
@@ -117,8 +139,25 @@ impl Cluster {
         Ok(highest)
     }
 
-    /// Does what `quorate recover` does, again and again. Then deletes the keyspaces that have no data any more, or
-    /// creates `default` again.
+    /// Sends one request for a range without a replica. A lost root comes before its data ranges.
+    fn replace_lost(
+        &mut self,
+        id: NodeId,
+        Placed { keyspace, range }: &Placed,
+    ) -> Result<(), Finding> {
+        let change = |action| KeyspaceChange::new(action, &keyspace.name);
+        if range.root().is_some() {
+            self.tally.count("split: lost range refilled");
+            let refill = KeyspaceChange { range: range.id().0, ..change(KeyspaceAction::Refill) };
+            return self.refill(id, refill, &range.span());
+        }
+        let is_default = keyspace.id() == catalog::KeyspaceId::DEFAULT;
+        let action = if is_default { KeyspaceAction::Create } else { KeyspaceAction::Delete };
+        self.change_catalog(id, change(action).into())
+    }
+
+    /// Does what `quorate recover` does, again and again. Then refills the lost data ranges, deletes the keyspaces that
+    /// have no data any more, or creates `default` again.
     fn recover(&mut self, lost: &[NodeId], remaining: &[NodeId]) -> Result<(), Finding> {
         let (deadline, mut crashes) = (self.now + CONVERGE_WITHIN, 0);
         while self.now < deadline {
@@ -145,14 +184,9 @@ impl Cluster {
                 self.change_catalog(best, change.into())?;
             } else if !is_running {
                 let placed = catalog.placed()?;
-                let Some(gone) = placed.iter().find(|one| one.range.placement.is_lost(&nodes))
-                else {
-                    return Ok(());
-                };
-                let is_default = gone.keyspace.id() == catalog::KeyspaceId::DEFAULT;
-                let action =
-                    if is_default { KeyspaceAction::Create } else { KeyspaceAction::Delete };
-                self.change_catalog(best, KeyspaceChange::new(action, &gone.keyspace.name).into())?;
+                let is_lost = |one: &&Placed| one.state(&nodes) == KeyspaceState::Lost;
+                let Some(gone) = placed.iter().find(is_lost) else { return Ok(()) };
+                self.replace_lost(best, gone)?;
             }
             if crashes < CRASHES && self.net.draw(2) == 0 {
                 crashes += 1;

@@ -121,6 +121,33 @@ impl Cluster {
         self.step(id, Input::Client(Catalog::RANGE.into(), token, Request::from(change).into()))
     }
 
+    /// Sends a request to refill a lost range. Half of them come with a state, so that a job loads it.
+    pub(super) fn refill(
+        &mut self,
+        id: NodeId,
+        mut change: KeyspaceChange,
+        span: &etcd::split::DataSpan,
+    ) -> Result<(), Finding> {
+        let has_data = self.net.draw(2) == 0;
+        let Some(process) = self.process(id) else { return Ok(()) };
+        let token = process.next_token();
+        if has_data {
+            let process_id = Some(process.core.process());
+            change.load = Some(Load {
+                is_streamed: true,
+                node: id.0,
+                process: process_id,
+                ..Load::default()
+            });
+            let cut = etcd::split::history::Cut { revision: 7, compacted: 7 };
+            let built =
+                Builder::begin(MemEngine::new().into(), mvcc::Limits::default(), cut, Some(span));
+            let state = built.and_then(Builder::finish).map_err(unreadable)?;
+            process.restores.insert(token, state.view());
+        }
+        self.step(id, Input::Client(Catalog::RANGE.into(), token, Request::from(change).into()))
+    }
+
     /// Asks for the loader of a restore, if the token belongs to the request that has begun one.
     pub(super) fn restore_begun(
         &mut self,

@@ -11,6 +11,7 @@ mod jobs;
 pub(crate) mod mirror;
 mod moves;
 mod net;
+mod outage;
 mod partial;
 mod queries;
 mod ranges;
@@ -251,6 +252,7 @@ impl Cluster {
             self.heal_all();
             self.converge()?;
         }
+        self.suffer_outage()?;
         let used: BTreeSet<_> = self.clients.keyspaces().chain(self.watchers.keyspaces()).collect();
         used.into_iter().try_for_each(|keyspace| {
             self.judge(keyspace).map_err(|(rule, what)| (rule, format!("{keyspace:?}: {what}")))

@@ -53,14 +53,7 @@ impl Cluster {
         if !self.plan.seed.is_multiple_of(PARTIAL_ONE_IN) || !has_heartbeats || nodes.len() < 3 {
             return Ok(false);
         }
-        // The timeouts of a cluster must suit its network and its disks.
-        let (timeout, profile) = (self.plan.profile.election(), &mut self.plan.profile);
-        let limited = |(least, more): (u64, u64)| {
-            (least.min(profile.election_us / 40), more.min(profile.election_us / 40))
-        };
-        (profile.delay_us, profile.sync_us) = (limited(profile.delay_us), limited(profile.sync_us));
-        profile.snapshot_us = profile.snapshot_us.min(profile.election_us);
-        self.run_until(self.now + 4 * timeout)?;
+        self.fit_delays_to_timeouts()?;
         let slow = self.inject_partial_failures(&nodes);
         let all =
             nodes.iter().flat_map(|&node| keyspaces.iter().map(move |&keyspace| (node, keyspace)));
@@ -69,6 +62,17 @@ impl Cluster {
         let served = clients.into_iter().filter(|&client| self.can_be_served(client, slow));
         self.check_calm(served.map(|(node, keyspace)| (keyspace, node)).collect(), slow)
             .map(|()| true)
+    }
+
+    /// Shortens the delays of the network and the disks, because the timeouts of a cluster must suit them.
+    pub(super) fn fit_delays_to_timeouts(&mut self) -> Result<(), Finding> {
+        let profile = &mut self.plan.profile;
+        let most_us = profile.election_us / 40;
+        let limited = |(least, more): (u64, u64)| (least.min(most_us), more.min(most_us));
+        profile.delay_us = limited(profile.delay_us);
+        profile.sync_us = limited(profile.sync_us);
+        profile.snapshot_us = profile.snapshot_us.min(profile.election_us);
+        self.run_until(self.now + 4 * self.plan.profile.election())
     }
 
     /// Returns the node with the slow disk.

@@ -171,7 +171,7 @@ impl Entry {
         };
         pb::KeyspaceCreateRequest {
             name: self.name.clone(),
-            quota_bytes: self.quota_bytes,
+            quota_bytes: Some(self.quota_bytes),
             rate_limit: self.rate_limit,
             rules: Some(self.rules.clone().into()),
             split_at: self.split_at.iter().cloned().map(Bytes::from).collect(),

@@ -15,8 +15,7 @@ use std::time::{Duration, Instant};
 
 use catalog::DEFAULT_KEYSPACE;
 use client::Client;
-use placement::Problem;
-use proto::quoratepb as pb;
+use proto::quoratepb::{self as pb, KeyspaceState};
 
 use super::manifest::{Content, Entry, Manifest, snapshot_file};
 use super::{ATTEMPTS, is_not_found};
@@ -39,7 +38,8 @@ The keyspace default begins with its cluster, so this command only restores it a
 
 Examples:
   A new cluster from a backup:
-  quorate snapshot restore backup/default.db --data-dir new.data
+  quorate snapshot restore backup/default.db --data-dir new.data \\
+    --bump-revision 1000000000 --mark-compacted
   quorate start --data-dir new.data
   quorate keyspace restore-all backup
 
@@ -60,6 +60,10 @@ pub(crate) struct RestoreAllArgs {
     /// Their data may then be stored on any node
     #[arg(long)]
     drop_constraints: bool,
+    /// Raise the revision of each restored keyspace by this number and compact its history. Running watches then end, and their
+    /// clients list again. With 0, the history remains, but revisions are used again, and such watches can miss writes
+    #[arg(long, value_name = "N", default_value_t = etcd::REVISION_BUMP)]
+    bump_revision: u64,
 }
 
 /// Why the cluster has a keyspace now.
@@ -119,8 +123,11 @@ impl RestoreAllArgs {
         };
         let scratch = tempfile::tempdir().map_err(Exit::io)?;
         let view = convert(snapshot_file(&self.dir, &entry.name), revision, scratch.path()).await?;
-        let mut create =
-            pb::KeyspaceCreateRequest { reuse_name: self.reuse_names, ..entry.request() };
+        let mut create = pb::KeyspaceCreateRequest {
+            reuse_name: self.reuse_names,
+            bump_revision: Some(self.bump_revision),
+            ..entry.request()
+        };
         let of_prefixes = create.prefix_rules.iter_mut().flat_map(|one| &mut one.rules);
         for rules in of_prefixes.chain(&mut create.rules).filter(|_| self.drop_constraints) {
             (rules.constraints, rules.leader_preferences) = (Vec::new(), Vec::new());
@@ -169,7 +176,7 @@ async fn restore_port(client: &Client, Entry { name, port, .. }: &Entry) {
 async fn convert(file: PathBuf, revision: i64, scratch: &Path) -> Result<mvcc::View> {
     let scratch = scratch.to_owned();
     let convert = move || {
-        let view = restore::temporarily(&file, false, 0, &scratch)?;
+        let view = restore::temporarily(&file, false, &scratch)?;
         if view.revision().0 == revision {
             return Ok(view);
         }
@@ -195,7 +202,7 @@ async fn is_present(client: &Client, entry: &Entry) -> Result<bool> {
             found => found?,
         };
         // `default` cannot be deleted, so a restore replaces it if it is lost.
-        if name == DEFAULT_KEYSPACE && keyspace.problems.contains(&Problem::Lost.to_string()) {
+        if name == DEFAULT_KEYSPACE && keyspace.state() == KeyspaceState::Lost {
             return Ok(false);
         }
         if keyspace.is_ready && !entry.is_origin_of(&keyspace) {
@@ -206,19 +213,19 @@ async fn is_present(client: &Client, entry: &Entry) -> Result<bool> {
                 }
             }));
         }
-        let is_isolated = keyspace.problems.iter().any(|problem| problem.ends_with("is isolated"));
-        if is_isolated && (keyspace.leader == 0 || keyspace.leaderless_ranges > 0) {
+        if keyspace.state() == KeyspaceState::Isolated {
             return Err(Exit::failed(
                 "its replicas are isolated: see \"A keyspace is isolated\" in docs/guides/runbooks.md",
             ));
         }
         // The revision is that of the root, which may have survived a data range.
-        let is_lost = |problem: &&String| problem.ends_with(&format!(": {}", Problem::Lost));
-        if let Some(lost) = keyspace.problems.iter().find(is_lost).filter(|_| keyspace.is_ready) {
-            return Err(Exit::failed(format!(
-                "{lost}. To replace the keyspace by the backup, read what you need from its other ranges, delete it, and add \
-                 --reuse-names"
-            )));
+        if keyspace.state() == KeyspaceState::Lost {
+            return Err(Exit::failed(match keyspace.failing_ranges.first() {
+                Some(range) => format!(
+                    "range {range} has lost all its replicas. To keep the other ranges, run `quorate recover --refill {name} --from BACKUP`"
+                ),
+                None => "all its replicas are lost. To replace it by the backup, delete it and add --reuse-names".to_owned(),
+            }));
         }
         if !keyspace.is_ready || keyspace.revision >= saved {
             return Ok(keyspace.is_ready);

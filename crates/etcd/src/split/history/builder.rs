@@ -140,6 +140,31 @@ impl<E: Engine> Builder<E> {
         Ok(builder.finish()?)
     }
 
+    /// Builds a data range that replaces a lost one, from a state that is compacted at its revision. Returns the range, and the number
+    /// of keys that it lacks because they have a lease. That lease may have ended since, and then nothing would delete them.
+    ///
+    /// # Errors
+    /// Those of both engines.
+    pub fn refill<X: From<Error> + From<ImportError>>(
+        engine: Arc<E>,
+        whole: &View,
+        span: &DataSpan,
+    ) -> Result<(State<E>, u64), X> {
+        let mut builder = Self::begin(engine, mvcc::Limits::default(), Cut::of(whole), Some(span))?;
+        let mut leased = 0;
+        for page in Reader::pages_of(whole, span.clone()) {
+            let mut page = page?;
+            page.versions.retain(|version| {
+                let record = Record::decode(version.content.clone());
+                let has_lease = !version.deleted && record.is_ok_and(|one| one.lease.is_some());
+                leased += u64::from(has_lease);
+                !has_lease
+            });
+            builder.page(page)?;
+        }
+        Ok((builder.finish()?, leased))
+    }
+
     /// Adds the [`keyspace_rows`] of a state, except for the alarm of an unclear corruption check. No check of the copy would end it.
     ///
     /// # Errors
@@ -228,6 +253,20 @@ pub fn check_data_range(view: &View, cut: Cut, span: &DataSpan) -> Result<(), St
         }
     }
     check_span(view, &span.keys())
+}
+
+/// Checks that a built state can replace the lost data range with this span. The root must not need to know anything about it.
+///
+/// # Errors
+/// The first problem.
+pub fn check_refill(view: &View, span: &DataSpan) -> Result<(), StateError> {
+    if view.compacted() != view.revision() {
+        return Err(invalid("it has a history"));
+    }
+    if view.meta_scan(meta::ATTACHED)?.next().transpose()?.is_some() {
+        return Err(invalid("it has keys with leases"));
+    }
+    check_data_range(view, Cut::of(view), span)
 }
 
 fn check_span(view: &View, span: &KeySpan) -> Result<(), StateError> {

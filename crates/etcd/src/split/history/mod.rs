@@ -24,7 +24,7 @@ use bytes::Bytes;
 use mvcc::{Revision, View};
 use prost::Message;
 
-pub use builder::{Builder, check_data_range, check_whole, keyspace_rows, root_rows};
+pub use builder::{Builder, check_data_range, check_refill, check_whole, keyspace_rows, root_rows};
 pub use holds::{HOLD_TIME, Holds};
 pub use page::{HistoryEvent, HistoryPage, HistoryQuery, HistoryVersion, HoldQuery};
 pub use reader::{Reader, Step};

@@ -200,7 +200,7 @@ fn plan(
         if !tier.is_empty() && !survey.tiers.contains(tier) {
             survey.tiers.insert(tier.clone());
         }
-        if keyspace.phase() <= KeyspacePhase::Replicating
+        if !placed.is_loading()
             && keyspace.resizes.reserved() != Some(range.id())
             && !recovering.contains(&keyspace.id())
         {

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use catalog::{Catalog as _, KeyspaceId, KeyspacePhase, Placed, RangeStep, SYSTEM_RANGE, Subject};
+use catalog::{Catalog as _, KeyspaceId, Placed, RangeStep, Refusal, SYSTEM_RANGE, Subject};
 use etcd::Error;
 use multiraft::{Envelope, NodeId, RangeId, RangePriority};
 use mvcc::engine::Engine;
@@ -36,6 +36,7 @@ use raft::{Body, LogPosition, Membership, Payload, ReplicaId, Restored};
 use crate::boot::{self, Recovered, partitions_of};
 use crate::core::cluster::erase::Stage;
 use crate::core::cluster::isolation::Verdict;
+use crate::core::problems::is_near_quota;
 use crate::core::range::Group;
 use crate::core::range::replicas;
 use crate::core::range::table::state_error;
@@ -142,6 +143,8 @@ impl<E: Engine> Group<E> {
         self.planned_span = crate::core::resize::PlannedSpan::of(placed);
         self.demand.follow(placed);
         self.keyspace.clone_from(&placed.keyspace.name);
+        self.keyspace_id = placed.keyspace.id();
+        self.refusal = placed.range.refusal();
         (self.rate_limit, self.generation) = (placed.keyspace.rate_limit, placed.range.generation);
         self.is_damaged |=
             placed.range.placement.on(config.node.0).is_some_and(|own| own.is_damaged);
@@ -248,13 +251,14 @@ impl<E: Engine> Core<E> {
             return Ok(());
         };
         self.moves.unsettled.extend(placed.range.recovery.is_some().then_some(range));
-        let has_none = placed.keyspace.phase() == KeyspacePhase::Loading
+        let has_none = placed.is_loading()
             || matches!(self.lifecycle.recovered.get(&range), Some(Recovered::Deleted))
             || self.erasures.is_running(range);
         if has_none || self.is_held_back(placed, own)? {
             return Ok(());
         }
-        self.follow_resizes(now, placed)?;
+        self.follow_resizes(now, placed);
+        self.wake_for_new_limits(now, placed)?;
         self.erasures.forget(range);
         let id = ReplicaId::new(own.id).ok_or_else(|| state_error("a replica has the id 0"))?;
         let is_founder = placement.founder_ids().contains(&own.id);
@@ -272,6 +276,17 @@ impl<E: Engine> Core<E> {
             self.open_stored(now, range)?;
         }
         Ok(())
+    }
+
+    /// Wakes a range that this node leads, if its size may mean something else under the limits in its records.
+    fn wake_for_new_limits(&mut self, now: Duration, placed: &Placed) -> Result<(), Fatal> {
+        let range = placed.range.id();
+        let Some(bytes) = self.ranges.size_asleep(range) else { return Ok(()) };
+        let quota_bytes = placed.keyspace.effective_quota(&self.shared.config.machine.limits);
+        let matters = bytes > placed.keyspace.resizes.range_bytes()
+            || is_near_quota(bytes, quota_bytes)
+            || placed.range.refusal() != Refusal::None;
+        if matters && self.ranges.led.contains(&range) { self.wake(now, range) } else { Ok(()) }
     }
 
     /// Whether a replica must not start now, because it or its root has crashed this node. Reports an isolated one to the catalog.

@@ -229,7 +229,7 @@ impl<E: Engine> Core<E> {
             let remedy = format!(
                 "read the log of {node}. The move is cancelled after {limit:?}, if another node can take it"
             );
-            problems.push(Problem::new(ProblemKind::StuckMove, name, text, remedy));
+            problems.push(Problem::new(ProblemKind::StuckMove, name, text, remedy).of([name]));
         }
         Ok(problems)
     }
@@ -427,14 +427,22 @@ impl<E: Engine> Core<E> {
         lost: &[ReplicaId],
     ) -> Result<(), Fatal> {
         tracing::warn!(range = range.0, "removing the lost replicas of a range without a quorum");
-        let is_split = self.placed(range)?.is_some_and(|placed| {
+        let placed = self.placed(range)?;
+        // Clients may have seen revisions that are lost now. The revisions of a data range are those of its root.
+        let bump = match &placed {
+            Some(placed) if placed.range.root().is_none() => {
+                etcd::revision_bump(etcd::REVISION_BUMP)
+            }
+            _ => Bytes::new(),
+        };
+        let is_split = placed.is_some_and(|placed| {
             placed.keyspace.is_split() || placed.keyspace.resizes.running.is_some()
         });
         let raft = self.shared.store.raft_mut(range).expect("this node has a replica");
         if is_split {
             raft.skip_terms(now, recovery::SKIPPED_TERMS);
         }
-        raft.remove_by_force(now, lost, Bytes::new());
+        raft.remove_by_force(now, lost, bump);
         Ok(raft.step(now, raft::Input::Campaign)?)
     }
 }

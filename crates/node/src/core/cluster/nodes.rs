@@ -20,6 +20,14 @@ pub(in crate::core) struct Condition {
     pub(in crate::core) is_catching_up: bool,
 }
 
+/// What a node reports about the disk of its state. Space that other programs use does not count.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::core) struct DiskUse {
+    /// The share that the state uses.
+    pub(in crate::core) percent: u32,
+    pub(in crate::core) size_mib: u64,
+}
+
 /// The records of the nodes, and their conditions.
 #[derive(Default)]
 pub(in crate::core) struct Nodes {
@@ -36,9 +44,13 @@ pub(in crate::core) struct Nodes {
     pub(in crate::core) alive_at: BTreeMap<NodeId, Duration>,
     has_suspect_disk: bool,
     pub(in crate::core) own: Condition,
+    /// Whether a write to the log of this node hangs.
+    pub(in crate::core) has_hung_disk: bool,
     pub(in crate::core) settings: catalog::Settings,
-    /// The used share of each node's disk space.
-    pub(in crate::core) disk_percent: BTreeMap<NodeId, u32>,
+    /// The last report on the disk of each node.
+    pub(in crate::core) disks: BTreeMap<NodeId, DiskUse>,
+    /// The size of the smallest of these disks, or 0.
+    pub(in crate::core) smallest_disk_bytes: u64,
     /// The peers that have asked not to receive leaderships.
     declining: BTreeSet<NodeId>,
     /// Whether this member is about to stop.
@@ -121,6 +133,7 @@ impl<E: Engine> NodeState<E> {
     /// disks may be.
     pub(in crate::core) fn observe_latency(&mut self, now: Duration) {
         let timeout = self.config.replica.election_timeout;
+        self.nodes.has_hung_disk = self.latency.hangs(now, timeout);
         self.nodes.own.has_slow_disk = self.latency.is_slow(now, timeout);
         self.nodes.has_suspect_disk =
             !self.nodes.own.has_slow_disk && self.latency.is_suspect(now, timeout);
@@ -173,10 +186,17 @@ impl<E: Engine> NodeState<E> {
             let observed = (history.observe(now, seen, times), self.disk_of(id), relay);
             self.nodes.is_changed |= observed != (node.health, node.disk, node.relay);
             (node.health, node.disk, node.relay) = observed;
+            if node.refused_keyspaces != self.refused_by(id) {
+                node.refused_keyspaces = self.refused_by(id).to_vec();
+                self.nodes.is_changed = true;
+            }
             if node.unheard != self.links.unheard_by(id) {
                 (node.unheard, self.nodes.is_changed) = (self.links.unheard_by(id).to_vec(), true);
             }
         }
+        let disks = all.iter().filter_map(|node| self.nodes.disks.get(&NodeId(node.id)));
+        let smallest_mib = disks.map(|disk| disk.size_mib).filter(|&mib| mib > 0).min();
+        self.nodes.smallest_disk_bytes = smallest_mib.unwrap_or(0).saturating_mul(1 << 20);
         self.nodes.all = all;
     }
 
@@ -201,7 +221,7 @@ impl<E: Engine> NodeState<E> {
         if (is_own && self.is_disk_full()) || !self.space.has_peer_space(id) {
             return Disk::Full;
         }
-        Disk::of_percent(self.nodes.disk_percent.get(&id).copied().unwrap_or(0))
+        Disk::of_percent(self.nodes.disks.get(&id).map_or(0, |disk| disk.percent))
     }
 }
 

@@ -55,9 +55,13 @@ impl Latency {
     }
 
     pub(in crate::core) fn is_slow(&self, now: Duration, election_timeout: Duration) -> bool {
-        let hangs = |&(_, began): &_| now >= began + HANGS_AFTER_TIMEOUTS * election_timeout;
         let is_recent = now < self.last_slow_at + FORGET_AFTER_TIMEOUTS * election_timeout;
-        (self.slow_syncs >= SLOW_SYNCS && is_recent) || self.pending.front().is_some_and(hangs)
+        (self.slow_syncs >= SLOW_SYNCS && is_recent) || self.hangs(now, election_timeout)
+    }
+
+    pub(in crate::core) fn hangs(&self, now: Duration, election_timeout: Duration) -> bool {
+        let oldest = self.pending.front();
+        oldest.is_some_and(|&(_, began)| now >= began + HANGS_AFTER_TIMEOUTS * election_timeout)
     }
 }
 

@@ -8,6 +8,7 @@
 //! | `budget` | how much of the time background work may take |
 //! | `throttle` | when writes wait for checkpoints |
 //! | `space` | whether a disk is full |
+//! | `growth` | which keyspaces are refused before that |
 //!
 //! All parts but the backlog are closed types, which take facts and return decisions. This module collects the facts, and applies
 //! the decisions to the ranges.
@@ -15,6 +16,7 @@
 pub(super) mod backlog;
 pub(super) mod budget;
 pub(super) mod checkpoints;
+pub(super) mod growth;
 pub(super) mod latency;
 pub(super) mod log_queue;
 pub(super) mod space;
@@ -22,15 +24,20 @@ pub(super) mod throttle;
 
 use std::time::Duration;
 
+use catalog::{Catalog as _, KeyspaceId};
 use multiraft::{NodeId, RangeId};
 use mvcc::engine::Engine;
+use placement::Health;
 use raft::ReplicaId;
 use raft::quorum::{Joint, Verdict};
 
 use self::backlog::RANGES_AT_ONCE;
 use self::checkpoints::{CheckpointFacts, turn_after};
+use self::growth::{Growth, ReplicaSize};
 use self::space::{DiskSpace, FullDisk, Space};
+use crate::core::cluster::nodes::DiskUse;
 use crate::core::range::replicas::node_of;
+use crate::core::range::table::state_error;
 use crate::core::range::{NodeState, Turn};
 use crate::core::{Core, Fatal};
 
@@ -55,29 +62,47 @@ impl<E: Engine> NodeState<E> {
 
     /// Whether this member would ignore the entries of a range if its memtable were large.
     fn ignores_some_entries(&self, range: RangeId) -> bool {
-        self.throttle.is_far_above_limit(usize::MAX) && !self.lacks_quorum(range)
+        self.throttle.is_far_above_limit(usize::MAX) && !self.lacks_quorum(range, None)
     }
 
-    /// Whether the voters with free space do not form a quorum.
-    fn lacks_quorum(&self, range: RangeId) -> bool {
-        if self.space.full_peers().is_empty() && !self.is_disk_full() {
+    /// The ids of the keyspaces for which the disk of a node counts as full.
+    pub(super) fn refused_by(&self, node: NodeId) -> &[u64] {
+        if node == self.config.node { self.growth.refused() } else { self.space.refused_by(node) }
+    }
+
+    /// Whether some voters have no space, and the others that run do not form a quorum. With a `keyspace`, a voter that refuses it has
+    /// no space either. [`catalog::Placed::state`] tells operators the same.
+    fn lacks_quorum(&self, range: RangeId, keyspace: Option<KeyspaceId>) -> bool {
+        let has_own_space = !self.is_disk_full() && self.growth.refused().is_empty();
+        if has_own_space && self.space.have_all_peers_space() {
             return false;
         }
         let Some(own) = self.store.replica(range) else { return false };
         let membership = own.raft().membership();
-        let quorums = Joint { incoming: &membership.voters, outgoing: &membership.voters_outgoing };
-        let has_space = |voter: ReplicaId| match voter == own.raft().id() {
-            true => Some(!self.is_disk_full()),
-            false => Some(self.space.has_peer_space(node_of(own, voter))),
+        let has_space = |voter: ReplicaId| {
+            let node = node_of(own, voter);
+            let is_full = if node == self.config.node {
+                self.is_disk_full()
+            } else {
+                !self.space.has_peer_space(node)
+            };
+            !is_full && keyspace.is_none_or(|id| !self.refused_by(node).contains(&id.0))
         };
-        quorums.verdict(has_space) != Verdict::Won
+        let is_down = |voter: ReplicaId| {
+            self.nodes.get(node_of(own, voter)).is_some_and(|node| node.health >= Health::Down)
+        };
+        let mut voters = membership.voters.iter().chain(&membership.voters_outgoing);
+        let quorums = Joint { incoming: &membership.voters, outgoing: &membership.voters_outgoing };
+        !voters.all(|&voter| has_space(voter))
+            && quorums.verdict(|voter| Some(has_space(voter) && !is_down(voter))) != Verdict::Won
     }
 }
 
 impl<E: Engine> Turn<'_, E> {
     /// Whether full disks forbid requests that make the state grow.
     pub(super) fn is_short_of_space(&self) -> bool {
-        self.shared.is_disk_full() || self.shared.lacks_quorum(self.group.range)
+        self.shared.is_disk_full()
+            || self.shared.lacks_quorum(self.group.range, Some(self.group.keyspace_id))
     }
 }
 
@@ -145,7 +170,7 @@ impl<E: Engine> Core<E> {
     #[must_use]
     pub fn full_disk(&self) -> Option<FullDisk> {
         let lacks_quorum =
-            || self.shown_group().serving && self.shared.lacks_quorum(self.shown_range());
+            || self.shown_group().serving && self.shared.lacks_quorum(self.shown_range(), None);
         self.shared.space.full_disk().or_else(|| lacks_quorum().then_some(FullDisk::Peers))
     }
 
@@ -198,10 +223,41 @@ impl<E: Engine> Core<E> {
             (self.shared.config.disk_reserve_bytes, self.memtable_bytes());
         self.space_changes(now, |space| space.measured(found, reserve_bytes, memtable_bytes))?;
         self.observe_engine(now);
-        let used = u128::from(self.shared.checkpoints.state_bytes);
-        let percent = (100 * used / (used + u128::from(found.state_bytes)).max(1)).try_into();
-        self.shared.nodes.disk_percent.insert(self.shared.config.node, percent.unwrap_or(100));
+        let used_bytes = self.shared.checkpoints.state_bytes;
+        let size_bytes = used_bytes.saturating_add(found.state_bytes);
+        let percent = (100 * u128::from(used_bytes) / u128::from(size_bytes.max(1))).try_into();
+        let disk = DiskUse { percent: percent.unwrap_or(100), size_mib: size_bytes >> 20 };
+        self.shared.nodes.disks.insert(self.shared.config.node, disk);
+        self.count_growth(found, size_bytes).map_err(state_error)?;
         self.shared.output.shrink_log = self.shared.is_disk_full();
+        Ok(())
+    }
+
+    /// Decides which keyspaces this node refuses. The only keyspace of a cluster has no others to leave room for.
+    fn count_growth(&mut self, found: DiskSpace, disk_bytes: u64) -> Result<(), etcd::Error> {
+        let log_room = found.log_bytes.saturating_sub(self.needed_bytes(FullDisk::Log));
+        let state_room = found.state_bytes.saturating_sub(self.needed_bytes(FullDisk::State));
+        let reserve_bytes = self.shared.config.disk_reserve_bytes;
+        if !self.shared.growth.set_room(log_room.min(state_room), disk_bytes, reserve_bytes) {
+            return Ok(());
+        }
+        if self.machine().view().counts()?.keyspaces <= 1 {
+            self.shared.growth = Growth::default();
+            return Ok(());
+        }
+        let NodeState { growth, store, .. } = &mut self.shared;
+        for (range, group) in self.groups.iter_mut() {
+            if group.keyspace_id != KeyspaceId::SYSTEM {
+                let bytes = group.size_bytes_near(|bytes| growth.needs_exact_size(range, bytes))?;
+                let size = ReplicaSize {
+                    keyspace: group.keyspace_id,
+                    span_version: group.machine.view().span_version(),
+                    bytes: bytes - group.uncounted_bytes(),
+                };
+                growth.observe(range, size);
+            }
+        }
+        growth.decide(|range| store.replica(range).is_some());
         Ok(())
     }
 

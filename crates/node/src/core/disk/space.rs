@@ -8,7 +8,9 @@
 //! |---|---|
 //! | its own | transfers its leadership to a voter with free space, and refuses writes if there is none |
 //! | those of a minority | accepts writes; the full members follow as long as their reserve lasts |
-//! | so many that no quorum has free space | refuses writes, before all of these members use up their reserve |
+//! | so many that no quorum runs and has free space | refuses writes, before all of these members use up their reserve |
+//!
+//! Before a disk is full, it counts as full for the keyspaces that have [grown most](super::growth).
 //!
 //! A refused write is not proposed, so the refusal is definite. Only requests that make the state grow are refused.
 //!
@@ -18,10 +20,12 @@
 //! A follower that has used up its reserve cannot write its log, so it falls behind. Its clients must use other members.
 //! etcd ends such a member; this one continues when there is space.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use multiraft::NodeId;
+
+use super::growth::REFUSED_KEYSPACES_MAX;
 
 /// The maximum space in the state engine for each byte in the memtable. A checkpoint also copies the version that a
 /// write replaces.
@@ -76,6 +80,8 @@ pub(in crate::core) struct Space {
     short: Option<FullDisk>,
     /// The peers that have reported a full disk.
     peers: BTreeSet<NodeId>,
+    /// The keyspaces that peers refuse, for the peers that refuse any.
+    refused_by_peers: BTreeMap<NodeId, Vec<u64>>,
     /// The time of the next regular measurement.
     measures_at: Duration,
     /// The size of the memtables at the last measurement.
@@ -166,8 +172,29 @@ impl Space {
         !self.peers.contains(&peer)
     }
 
-    /// A peer has reported whether its disk is full.
-    pub(in crate::core) fn peer_reports(&mut self, peer: NodeId, is_full: bool) {
+    /// The ids of the keyspaces for which the disk of a peer counts as full.
+    pub(in crate::core) fn refused_by(&self, peer: NodeId) -> &[u64] {
+        self.refused_by_peers.get(&peer).map_or(&[], Vec::as_slice)
+    }
+
+    /// Whether all peers have space for all keyspaces.
+    pub(in crate::core) fn have_all_peers_space(&self) -> bool {
+        self.peers.is_empty() && self.refused_by_peers.is_empty()
+    }
+
+    /// A peer has reported whether its disk is full, and which keyspaces it refuses.
+    pub(in crate::core) fn peer_reports(
+        &mut self,
+        peer: NodeId,
+        is_full: bool,
+        mut refused: Vec<u64>,
+    ) {
+        refused.truncate(REFUSED_KEYSPACES_MAX);
+        if refused.is_empty() {
+            self.refused_by_peers.remove(&peer);
+        } else {
+            self.refused_by_peers.insert(peer, refused);
+        }
         if is_full {
             self.peers.insert(peer);
         } else {

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catalog::LoadedState;
+use catalog::{Load, LoadedState};
 use etcd::split::history::{self, Cut};
 use etcd::split::{DataSpan, Layout, rows};
 use etcd::{Detached, Error, Machine, Origin, Permissions, StateError};
@@ -140,6 +140,10 @@ impl<E: Engine> Loader<E> {
                     .get_or_init(|| LoadedState { cut: Cut::of(&view), needs: Vec::new() });
                 rows
             }
+            NewRange::Data(span) if self.permit.load.is_refill => {
+                history::check_refill(&view, span)?;
+                vec![rows::span_row(span)]
+            }
             NewRange::Data(span) => {
                 let cut = self.permit.load.state.as_ref().map(|state| state.cut);
                 history::check_data_range(&view, cut.unwrap_or_default(), span)?;
@@ -190,13 +194,37 @@ impl<E: Engine> Loader<E> {
                 Error::PasswordCostTooHigh
             )));
         }
+        // The data ranges of a root follow its compaction by themselves.
+        if has_users && load.bump > 0 {
+            bump_revision(&mut machine, load)?;
+        }
         write_rows(
             machine.state_mut(),
             role_rows.into_iter().map(|(key, row)| (key, Some(row))).collect(),
         );
         let job = machine.state_mut().freeze().expect("the state has a new entry");
-        job.in_one_write().run()?;
+        let done = job.in_one_write().run()?;
+        let state = machine.state_mut();
+        drop(state.finish(done));
+        let result = (state.revision().0.cast_unsigned(), state.row_bytes()?);
+        self.permit.progress.result.get_or_init(|| result);
         Ok(())
+    }
+}
+
+/// Applies one more entry, which bumps the revision as the job demands.
+fn bump_revision<E: Engine>(machine: &mut Machine<E>, load: &Load) -> Result<(), LoadError> {
+    let revision = machine.state().revision().0.cast_unsigned();
+    let bumped = revision.max(load.floor).saturating_add(load.bump);
+    let bumped_max = etcd::BUMPED_REVISION_MAX.cast_unsigned();
+    if bumped > bumped_max {
+        return Err(LoadError::Invalid(format!("its bumped revision would exceed {bumped_max}")));
+    }
+    let applied = machine.applied();
+    let bump = etcd::revision_bump(bumped - revision);
+    match machine.apply(Duration::ZERO, applied.index + 1, applied.term, &bump) {
+        Ok(_) => Ok(()),
+        Err(error) => Err(LoadError::Invalid(error.to_string())),
     }
 }
 

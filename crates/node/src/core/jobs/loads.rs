@@ -25,6 +25,8 @@ const LOADS_AT_ONCE: usize = 4;
 pub(super) struct Progress {
     pub(super) bytes: AtomicU64,
     pub(super) is_cancelled: AtomicBool,
+    /// The revision and the size of the complete range.
+    pub(super) result: OnceLock<(u64, u64)>,
     /// What the other ranges of the job, and the replicas of its source, must know.
     pub(super) state: OnceLock<LoadedState>,
 }
@@ -211,7 +213,10 @@ impl Loads {
             };
             attempt.report_at = now + pause;
             let (range, total, error) = (attempt.load.range, attempt.total_bytes, error.to_owned());
+            let (revision, size_bytes) = attempt.progress.result.get().copied().unwrap_or_default();
             Some(JobChange {
+                revision,
+                size_bytes,
                 range,
                 process,
                 done,

@@ -327,11 +327,12 @@ impl<E: Engine> Core<E> {
                 due.push(range);
             }
         }
+        let mut refusals = Vec::new();
         for &range in &visited {
-            let group = self.groups.get_mut(range).expect("the range is awake");
-            self.problems.observe_quota(group).map_err(state_error)?;
+            refusals.extend(self.observe_refusal(now, range).map_err(state_error)?);
             self.free_compacted_space(range).map_err(state_error)?;
         }
+        self.change_placements(now, refusals);
         self.jobs.visited = visited.get(RANGES_AT_ONCE - 1).copied();
         for range in due.into_iter().take(self.shared.checks.free_places(now)) {
             self.ask(now, range, Request::BeginCheck(unix_time_s));

@@ -6,7 +6,7 @@ use multiraft::{Envelope, NodeId};
 use prost::Message as _;
 use raft::Body;
 
-use crate::core::cluster::nodes::Condition;
+use crate::core::cluster::nodes::{Condition, DiskUse};
 use crate::core::output::{FrameOut, Frames, Lane};
 use crate::core::peers::links::Relay;
 use crate::wire::{self, pb};
@@ -22,7 +22,8 @@ pub(in crate::core) struct Sender {
     pub(in crate::core) is_disk_full: bool,
     pub(in crate::core) checkpoint_progress: u32,
     pub(in crate::core) declines_leadership: bool,
-    pub(in crate::core) disk_percent: u32,
+    pub(in crate::core) disk: DiskUse,
+    pub(in crate::core) refused_keyspaces: Vec<u64>,
     pub(in crate::core) deleted_keyspaces: u64,
     pub(in crate::core) condition: Condition,
     pub(in crate::core) links: pb::LinkReport,
@@ -121,7 +122,9 @@ impl FramesOut {
                 frame.checkpoint_progress = Some(sender.checkpoint_progress);
                 frame.declines_leadership = sender.declines_leadership;
                 frame.deleted_keyspaces = sender.deleted_keyspaces;
-                frame.disk_percent = sender.disk_percent;
+                frame.disk_percent = sender.disk.percent;
+                frame.disk_mib = sender.disk.size_mib;
+                frame.refused_keyspaces.clone_from(&sender.refused_keyspaces);
                 frame.has_slow_disk = sender.condition.has_slow_disk;
                 frame.is_catching_up = sender.condition.is_catching_up;
                 frame.links = Some(sender.links.clone());

@@ -28,7 +28,7 @@ use raft::{Body, LogIndex, PeerFlow, ReplicaId, RoleKind, SendSnapshot, Snapshot
 
 pub(super) use self::received::Received;
 use crate::boot::partitions_of;
-use crate::core::cluster::nodes::Condition;
+use crate::core::cluster::nodes::{Condition, DiskUse};
 use crate::core::{Core, Fatal, Frames, ImportTarget, Lane, Origin, SnapshotOut, Token};
 use crate::wire::{self, pb};
 
@@ -116,10 +116,11 @@ impl<E: Engine> Core<E> {
             self.shared.checkpoints.leader = Some((from, progress));
         }
         let Some(is_full) = frame.disk_full else { return };
-        self.shared.space.peer_reports(from, is_full);
+        self.shared.space.peer_reports(from, is_full, take(&mut frame.refused_keyspaces));
         self.shared.nodes.peer_declines(from, frame.declines_leadership);
         self.shared.nodes.peer_has_deleted(from, frame.deleted_keyspaces);
-        self.shared.nodes.disk_percent.insert(from, frame.disk_percent);
+        let disk = DiskUse { percent: frame.disk_percent, size_mib: frame.disk_mib };
+        self.shared.nodes.disks.insert(from, disk);
         let pb::Frame { has_slow_disk, is_catching_up, .. } = *frame;
         let before =
             self.shared.nodes.conditions.insert(from, Condition { has_slow_disk, is_catching_up });

@@ -1,39 +1,62 @@
 //! The problems that follow from the catalog and the health of the nodes. Every node finds them itself, so no quorum is needed.
+//!
+//! Each [state](KeyspaceState) in which a keyspace refuses its clients is a critical problem that names this keyspace.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use catalog::{Catalog as _, KeyspacePhase, Placed, SYSTEM_KEYSPACE, Sample};
+use catalog::{Catalog as _, KeyspaceState, Placed, SYSTEM_KEYSPACE, Sample};
 use etcd::Error;
 use mvcc::View;
-use placement::{Health, Node};
+use placement::{Disk, Health, Node};
 
 use super::{Problem, ProblemKind};
 
 /// The kinds that [`find`] returns.
-pub(super) const KINDS: [ProblemKind; 5] = [
+pub(super) const KINDS: [ProblemKind; 9] = [
+    ProblemKind::LostRange,
     ProblemKind::NoQuorum,
+    ProblemKind::Corruption,
+    ProblemKind::NoSpace,
+    ProblemKind::OverQuota,
     ProblemKind::Isolated,
     ProblemKind::NodeDown,
     ProblemKind::TooFewReplicas,
     ProblemKind::ViolatedRules,
 ];
 
-/// Some keyspaces, and what is wrong with the first one.
+/// The keyspaces that have one problem in common.
 #[derive(Default)]
-struct Affected(Sample, String);
+struct Affected {
+    /// For the text of the problem.
+    sample: Sample,
+    names: BTreeSet<String>,
+    /// What is wrong with the first keyspace.
+    example: String,
+}
 
 impl Affected {
-    fn add(&mut self, Placed { keyspace, range }: &Placed, problem: &placement::Problem) {
-        if self.0.count == 0 {
-            self.1 = format!("{}: {problem}", keyspace.name);
-        }
-        self.0.add_range(keyspace, range);
+    fn add(&mut self, Placed { keyspace, range }: &Placed) {
+        self.sample.add_range(keyspace, range);
+        self.names.insert(keyspace.name.clone());
     }
 
-    fn problem(self, kind: ProblemKind, what: &str, remedy: &str) -> Option<Problem> {
-        let Self(keyspaces, example) = self;
-        let text = format!("{what} in {keyspaces}. For example, {example}");
-        (keyspaces.count > 0).then(|| Problem::new(kind, "", text, remedy))
+    fn add_example(&mut self, placed: &Placed, problem: &placement::Problem) {
+        if self.names.is_empty() {
+            self.example = format!(". For example, {}: {problem}", placed.keyspace.name);
+        }
+        self.add(placed);
+    }
+
+    /// The text is `what`, followed by the keyspaces.
+    fn problem(
+        self,
+        kind: ProblemKind,
+        subject: &str,
+        what: &str,
+        remedy: &str,
+    ) -> Option<Problem> {
+        let text = format!("{what} {}{}", self.sample, self.example);
+        (!self.names.is_empty()).then(|| Problem::new(kind, subject, text, remedy).of(self.names))
     }
 }
 
@@ -55,17 +78,113 @@ impl Isolated {
         let text = format!(
             "keyspace {name} has crashed its nodes, so its replicas are isolated on {nodes}"
         );
-        let mut problems = vec![Problem::new(ProblemKind::Isolated, name, text, &remedy)];
+        let mut problems =
+            vec![Problem::new(ProblemKind::Isolated, name, text, &remedy).of([name])];
         if self.without_quorum.count > 0 {
             let text = format!("no quorum in {}, which has isolated replicas", self.without_quorum);
-            problems.push(Problem::new(
-                ProblemKind::NoQuorum,
-                &format!("isolated {name}"),
-                text,
-                remedy,
-            ));
+            let subject = format!("isolated {name}");
+            problems.push(Problem::new(ProblemKind::NoQuorum, &subject, text, remedy).of([name]));
         }
         problems
+    }
+}
+
+/// What the descriptors of all ranges show.
+#[derive(Default)]
+struct Findings {
+    /// The keyspaces that have lost their only range or their root, and those that have lost data ranges.
+    lost: Affected,
+    lost_in_part: Affected,
+    without_quorum: Affected,
+    without_space: Affected,
+    /// The nodes that have no space for those keyspaces.
+    short_nodes: BTreeSet<String>,
+    /// The critical problems that concern a single keyspace.
+    refusals: Vec<Problem>,
+    isolated: BTreeMap<String, Isolated>,
+    too_few: Affected,
+    violated: Affected,
+}
+
+impl Findings {
+    fn add(&mut self, placed: &Placed, nodes: &[Node]) {
+        let Placed { keyspace, range } = placed;
+        let found = placed.problems(0, nodes);
+        for problem in &found {
+            if let placement::Problem::Isolated(node) = problem {
+                self.isolated.entry(keyspace.name.clone()).or_default().nodes.insert(node.clone());
+            }
+        }
+        match placed.state(nodes) {
+            KeyspaceState::Incomplete => return,
+            KeyspaceState::Lost if range.root().is_none() => return self.lost.add(placed),
+            // A root has a lower id than its data ranges, so it was added before.
+            KeyspaceState::Lost if self.lost.names.contains(&keyspace.name) => return,
+            KeyspaceState::Lost => return self.lost_in_part.add(placed),
+            KeyspaceState::Isolated => {
+                let isolated = self.isolated.entry(keyspace.name.clone()).or_default();
+                return isolated.without_quorum.add_range(keyspace, range);
+            }
+            KeyspaceState::NoQuorum => return self.without_quorum.add(placed),
+            KeyspaceState::Corrupt => self.refusals.push(corruption(&keyspace.name)),
+            KeyspaceState::NoSpace => {
+                self.without_space.add(placed);
+                let is_short = |node: &&Node| {
+                    node.disk == Disk::Full || node.refused_keyspaces.contains(&keyspace.id().0)
+                };
+                let own = nodes.iter().filter(|node| range.placement.on(node.id).is_some());
+                self.short_nodes.extend(own.filter(is_short).map(Node::label));
+            }
+            KeyspaceState::OverQuota => self.refusals.push(over_quota(&keyspace.name)),
+            KeyspaceState::Ready => {}
+        }
+        // The remedies for missing replicas would not help isolated ones.
+        if !range.placement.has_isolated() {
+            use placement::Problem::{Damaged, NodeDown, TooFew};
+            let is_missing = |one: &&_| matches!(one, NodeDown(_) | Damaged(_) | TooFew { .. });
+            if let Some(problem) = found.iter().find(is_missing) {
+                self.too_few.add_example(placed, problem);
+            }
+            if let Some(problem) = found.iter().find(|one| !is_missing(one)) {
+                self.violated.add_example(placed, problem);
+            }
+        }
+    }
+
+    fn into_problems(self, nodes: &[Node]) -> Vec<Problem> {
+        use ProblemKind::{LostRange, NoQuorum, NoSpace, TooFewReplicas, ViolatedRules};
+        let down: Vec<_> = nodes.iter().filter(|node| !node.is_up()).collect();
+        let mut names: Vec<_> = down.iter().map(|node| node.label()).collect();
+        names.sort_unstable();
+        let start =
+            format!("start {}. If they are lost for ever, run `quorate recover`", names.join(", "));
+        let mut all = Vec::from_iter(catalog_outage(nodes, &start));
+        all.extend(self.without_quorum.problem(NoQuorum, "", "no quorum in", &start));
+        let needs_recovery = !all.is_empty();
+        all.extend(down.iter().map(|node| node_down(node, needs_recovery)));
+
+        let restore = "restore them from a backup, after deleting them unless it is default";
+        all.extend(self.lost.problem(LostRange, "", "no replica is left of", restore));
+        let refill = "run `quorate recover --refill KEYSPACE` with `--from BACKUP` or `--empty`. The keys of the other ranges stay";
+        all.extend(self.lost_in_part.problem(LostRange, "data", "no replica is left of", refill));
+
+        let short = Vec::from_iter(self.short_nodes).join(", ");
+        let what = format!("the disks of {short} have no room, so puts fail in");
+        let free = "enlarge these disks or add nodes; or delete keys and compact. `quorate client top --by written` shows who writes. \
+                    See \"The disk is full\" in docs/guides/runbooks.md";
+        all.extend(self.without_space.problem(NoSpace, "", &what, free));
+        all.extend(self.refusals);
+        all.extend(self.isolated.iter().flat_map(|(name, isolated)| isolated.problems(name)));
+
+        let add = if needs_recovery {
+            "start the nodes that are down"
+        } else {
+            "start the nodes that are down, or add nodes; `quorate range list --unsettled` shows the ranges"
+        };
+        all.extend(self.too_few.problem(TooFewReplicas, "", "too few working replicas in", add));
+        let change = "add nodes with suitable localities, or change the rules with `quorate keyspace update`";
+        all.extend(self.violated.problem(ViolatedRules, "", "violated rules in", change));
+        all
     }
 }
 
@@ -74,81 +193,43 @@ pub(super) fn find(catalog: &View, mut nodes: Vec<Node>) -> Result<Vec<Problem>,
     for node in nodes.iter_mut().filter(|node| node.health == Health::Silent) {
         node.health = Health::Returned;
     }
-    let (mut without_quorum, mut lost) = (Sample::default(), Sample::default());
-    let (mut too_few, mut violated) = (Affected::default(), Affected::default());
-    let mut isolated = BTreeMap::<String, Isolated>::new();
+    let mut findings = Findings::default();
     for placed in catalog.all_placed()? {
-        let (keyspace, placement) = (&placed.keyspace, &placed.range.placement);
-        let found = placed.problems(0, &nodes);
-        for problem in &found {
-            let placement::Problem::Isolated(node) = problem else { continue };
-            let of_keyspace = isolated.entry(keyspace.name.clone()).or_default();
-            of_keyspace.nodes.insert(node.clone());
-            if !placement.has_quorum(&nodes) {
-                of_keyspace.without_quorum.add_range(keyspace, &placed.range);
-            }
-        }
-        match found.first() {
-            _ if keyspace.phase() != KeyspacePhase::Ready => {}
-            Some(placement::Problem::Lost) => lost.add_range(keyspace, &placed.range),
-            // The remedies below would not help.
-            _ if placement.has_isolated() => {}
-            _ if !placement.has_quorum(&nodes) => without_quorum.add_range(keyspace, &placed.range),
-            _ => {
-                use placement::Problem::{Damaged, NodeDown, TooFew};
-                let is_missing = |one: &&_| matches!(one, NodeDown(_) | Damaged(_) | TooFew { .. });
-                let (missing, rule) =
-                    (found.iter().find(is_missing), found.iter().find(|one| !is_missing(one)));
-                missing.inspect(|one| too_few.add(&placed, one));
-                rule.inspect(|one| violated.add(&placed, one));
-            }
-        }
+        findings.add(&placed, &nodes);
     }
-    let mut all = outages(&nodes, &without_quorum, &lost);
-    let needs_recovery = all.iter().any(|problem| problem.subject != "lost");
-    all.extend(
-        nodes.iter().filter(|node| !node.is_up()).map(|node| node_down(node, needs_recovery)),
-    );
-    all.extend(isolated.iter().flat_map(|(name, isolated)| isolated.problems(name)));
-    all.extend(too_few.problem(
-        ProblemKind::TooFewReplicas,
-        "too few working replicas",
-        match needs_recovery {
-            true => "start the nodes that are down",
-            false => "start the nodes that are down, or add nodes; `quorate range list --unsettled` shows the ranges",
-        },
-    ));
-    all.extend(violated.problem(
-        ProblemKind::ViolatedRules,
-        "violated rules",
-        "add nodes with suitable localities, or change the rules with `quorate keyspace update`",
-    ));
-    Ok(all)
+    Ok(findings.into_problems(&nodes))
 }
 
-fn outages(nodes: &[Node], without_quorum: &Sample, lost: &Sample) -> Vec<Problem> {
-    let mut down: Vec<_> = nodes.iter().filter(|node| !node.is_up()).map(Node::label).collect();
-    down.sort_unstable();
-    let start =
-        format!("start {}. If they are lost for ever, run `quorate recover`", down.join(", "));
+fn catalog_outage(nodes: &[Node], remedy: &str) -> Option<Problem> {
     let voters = nodes.iter().filter(|node| node.is_voter);
     let up = voters.clone().filter(|node| node.is_up()).count();
-    let catalog = "the catalog has no quorum: replicas do not move, and administration fails";
-    let restore = "restore them from a backup, after deleting them unless it is default. From a split keyspace, first read what \
-                   you need from its other ranges";
-    let all = [
-        (without_quorum.count > 0, "", format!("no quorum in {without_quorum}"), &*start),
-        (lost.count > 0, "lost", format!("no replica is left of {lost}"), restore),
-        (
-            !nodes.is_empty() && 2 * up <= voters.count(),
-            SYSTEM_KEYSPACE,
-            catalog.to_owned(),
-            &start,
-        ),
-    ];
-    let problem =
-        |(_, subject, text, remedy)| Problem::new(ProblemKind::NoQuorum, subject, text, remedy);
-    all.into_iter().filter(|one| one.0).map(problem).collect()
+    let text = "the catalog has no quorum: replicas do not move, and administration fails";
+    (!nodes.is_empty() && 2 * up <= voters.count()).then(|| {
+        Problem::new(ProblemKind::NoQuorum, SYSTEM_KEYSPACE, text.to_owned(), remedy)
+            .of([SYSTEM_KEYSPACE])
+    })
+}
+
+pub(super) fn corruption(name: &str) -> Problem {
+    let text = format!("keyspace {name} has the alarm CORRUPT, so it refuses writes");
+    let remedy = "start its other replicas, or see \"The correct copy is unclear\" in docs/guides/runbooks.md";
+    Problem::new(ProblemKind::Corruption, name, text, remedy).of([name])
+}
+
+/// What to do about a keyspace that is near its quota, or beyond it.
+pub(super) fn quota_remedy(name: &str) -> String {
+    format!(
+        "delete keys and compact, or raise the quota with `quorate keyspace update {name} --quota SIZE`"
+    )
+}
+
+fn over_quota(name: &str) -> Problem {
+    let text = format!("keyspace {name} has exceeded its quota, and refuses writes");
+    let remedy = format!(
+        "{}. When `quorate keyspace show {name}` shows room, run `quorate --keyspace {name} alarm disarm`",
+        quota_remedy(name)
+    );
+    Problem::new(ProblemKind::OverQuota, name, text, remedy).of([name])
 }
 
 fn node_down(node: &Node, needs_recovery: bool) -> Problem {

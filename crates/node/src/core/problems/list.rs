@@ -1,10 +1,10 @@
 //! The current problems of a node, with the time at which each began.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use catalog::{Event, REPORTED_EVENTS_MAX};
 
-/// The maximum number of problems of one kind. A node lists the first ones.
+/// The maximum number of problems of one kind. A node lists the first ones, and adds the keyspaces of the others to the last.
 pub(in crate::core) const PROBLEMS_OF_KIND_MAX: usize = 100;
 
 macro_rules! kinds {
@@ -31,17 +31,23 @@ macro_rules! kinds {
 }
 
 kinds! {
+    /// No replica of a range is left.
+    LostRange = "lost_range",
     /// The catalog or some keyspaces cannot serve requests.
     NoQuorum = "no_quorum",
-    /// Replicas differ, and no majority has the same data.
+    /// A keyspace has the alarm `CORRUPT`: its replicas differ, and no majority has the same data.
     Corruption = "corruption",
+    /// Some keyspaces refuse writes, because too few of their nodes have disk space for them.
+    NoSpace = "no_space",
+    /// A keyspace refuses writes because of its quota.
+    OverQuota = "over_quota",
     /// A member has returned with a new data directory, so the members that have known it refuse it.
     LostData = "lost_data",
     /// Some replicas do not run, because they have crashed their nodes.
     Isolated = "isolated",
     /// A data range holds up the writes or the watches of this node.
     StalledRange = "stalled_range",
-    /// The disk of this node is full, or almost.
+    /// The disk of this node is full or almost, or refuses some keyspaces.
     FullDisk = "full_disk",
     /// A node cannot be reached on any way.
     NodeDown = "node_down",
@@ -53,6 +59,8 @@ kinds! {
     BrokenLink = "broken_link",
     /// A keyspace that this node leads uses most of its quota.
     Quota = "quota",
+    /// A range that this node leads is much too large, and cannot split.
+    LargeRange = "large_range",
     /// A new replica, a split or a merge of a keyspace that this node leads makes no progress.
     StuckMove = "stuck_move",
     /// The nodes do not permit the rules of some keyspaces.
@@ -69,14 +77,15 @@ impl ProblemKind {
     /// Whether every node sees the problems of this kind. Otherwise only the node that has one does.
     #[must_use]
     pub fn is_seen_by_all(self) -> bool {
-        use ProblemKind::{Isolated, NoQuorum, NodeDown, Paused, TooFewReplicas, ViolatedRules};
-        matches!(self, NoQuorum | Isolated | NodeDown | TooFewReplicas | ViolatedRules | Paused)
+        use ProblemKind::{Isolated, NodeDown, Paused, TooFewReplicas, ViolatedRules};
+        self.is_critical()
+            || matches!(self, Isolated | NodeDown | TooFewReplicas | ViolatedRules | Paused)
     }
 
     /// Whether clients fail now.
     #[must_use]
     pub fn is_critical(self) -> bool {
-        self <= Self::Corruption
+        self <= Self::OverQuota
     }
 }
 
@@ -87,6 +96,8 @@ pub struct Problem {
     pub kind: ProblemKind,
     /// What distinguishes it from others of this kind, such as the name of a node. It may be empty.
     pub subject: String,
+    /// The names of all keyspaces that it concerns. The text may have only some of them.
+    pub keyspaces: BTreeSet<String>,
     /// What is wrong.
     pub text: String,
     /// What to do.
@@ -98,7 +109,14 @@ pub struct Problem {
 impl Problem {
     /// A problem that was just found. The list sets its time.
     pub fn new(kind: ProblemKind, subject: &str, text: String, remedy: impl Into<String>) -> Self {
-        Self { kind, subject: subject.to_owned(), text, remedy: remedy.into(), since_s: 0 }
+        let subject = subject.to_owned();
+        Self { kind, subject, keyspaces: BTreeSet::new(), text, remedy: remedy.into(), since_s: 0 }
+    }
+
+    /// The same problem, for these keyspaces.
+    #[must_use]
+    pub fn of(self, keyspaces: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self { keyspaces: keyspaces.into_iter().map(Into::into).collect(), ..self }
     }
 }
 
@@ -113,14 +131,18 @@ pub(in crate::core) struct ProblemList {
 
 impl ProblemList {
     /// Replaces the problems of one kind, and logs those that begin or end.
-    pub(in crate::core) fn set(&mut self, now_s: u64, kind: ProblemKind, found: Vec<Problem>) {
+    pub(in crate::core) fn set(&mut self, now_s: u64, kind: ProblemKind, mut found: Vec<Problem>) {
+        let unlisted = found.split_off(found.len().min(PROBLEMS_OF_KIND_MAX));
+        if let Some(last) = found.last_mut() {
+            last.keyspaces.extend(unlisted.into_iter().flat_map(|problem| problem.keyspaces));
+        }
         let mut before = self.all.remove(&kind).unwrap_or_default();
-        for mut problem in found.into_iter().take(PROBLEMS_OF_KIND_MAX) {
+        for mut problem in found {
             let known = before.remove(&problem.subject);
             problem.since_s = known.as_ref().map_or(now_s, |known| known.since_s);
             let is_different = known.as_ref() != Some(&problem);
             self.is_published &= !is_different;
-            if known.is_none() || (is_different && kind.is_critical()) {
+            if known.is_none_or(|known| kind.is_critical() && known.text != problem.text) {
                 let (kind, Problem { text, remedy, .. }) = (kind.name(), &problem);
                 tracing::warn!(kind, problem = text, remedy, "a problem has begun");
                 self.note(now_s, &problem, "problem", text.clone());
@@ -142,10 +164,14 @@ impl ProblemList {
         }
     }
 
+    /// All problems in the order of their urgency.
+    pub(in crate::core) fn all(&self) -> impl Iterator<Item = &Problem> {
+        self.all.values().flat_map(BTreeMap::values)
+    }
+
     /// All problems in the order of their urgency, if they have changed since the last call.
     pub(in crate::core) fn take_changed(&mut self) -> Option<Vec<Problem>> {
-        let all = self.all.values().flat_map(BTreeMap::values).cloned();
-        (!std::mem::replace(&mut self.is_published, true)).then(|| all.collect())
+        (!std::mem::replace(&mut self.is_published, true)).then(|| self.all().cloned().collect())
     }
 
     /// The events that this node reports, now that the catalog has a leader. That leader reports what all nodes see, because a

@@ -1,30 +1,32 @@
 //! One list of what is wrong. It feeds `quorate status`, `quorate top`, the metrics, the log and the events.
 //!
 //! Each node keeps its own list, from its copy of the catalog and from what it observes. So the list needs no quorum.
-//! `cluster` finds the problems that all nodes see, and this module those of the node itself.
+//! `cluster` finds the problems that all nodes see, `sizes` those of the ranges that this node leads, and this module those of the
+//! node itself.
 
 mod cluster;
 mod list;
+mod sizes;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use catalog::{Catalog as _, EventReport, SYSTEM_RANGE};
+use catalog::{
+    Catalog as _, EventReport, KeyspaceId, RangeChange, RangeStep, Refusal, SYSTEM_RANGE,
+};
 use multiraft::{NodeId, RangeId};
 use mvcc::engine::Engine;
 use placement::{Disk, Node};
+use proto::etcdserverpb::AlarmType;
 
-use self::list::{PROBLEMS_OF_KIND_MAX, ProblemList};
+use self::list::ProblemList;
 pub use self::list::{Problem, ProblemKind};
-use crate::core::range::Group;
+pub(in crate::core) use self::sizes::is_near_quota;
 use crate::core::range::table::state_error;
 use crate::core::{Core, Fatal, Task, TaskKind};
 
 /// After reading all descriptors, a node pauses this many times as long as that took.
 const PAUSE_PER_SEARCH: u32 = 20;
-
-/// A keyspace is at its quota from this percentage.
-const QUOTA_PERCENT: u64 = 90;
 
 /// A broken link is a problem after this many election timeouts. While a node dies, its links seem broken for a moment.
 const BROKEN_AFTER_TIMEOUTS: u32 = 2;
@@ -44,8 +46,9 @@ pub(in crate::core) struct Problems {
     /// When the next search may begin.
     search_from: Duration,
     is_searching: bool,
-    /// The ranges that were at their quota when they were last awake: their sizes, and whether they had the alarm.
-    at_quota: BTreeMap<RangeId, (u64, bool)>,
+    pub(in crate::core) sizes: sizes::Sizes,
+    /// The keyspaces with the alarm `CORRUPT`, according to the last search.
+    corrupt: Vec<Problem>,
     /// The id of the last event of the catalog that this node has seen.
     logged: u64,
     /// The members that have lost their data: a node that has refused each, and when it has last done so.
@@ -56,37 +59,50 @@ impl Problems {
     pub(in crate::core) fn data_is_lost(&mut self, now: Duration, member: NodeId, witness: NodeId) {
         self.lost_data.insert(member, (witness, now));
     }
-
-    /// Notes whether a range that this node leads is at its quota. The alarm remains after the quota was raised or removed.
-    pub(in crate::core) fn observe_quota<E: Engine>(
-        &mut self,
-        group: &mut Group<E>,
-    ) -> Result<(), etcd::Error> {
-        let limits = &group.machine.config().limits;
-        let quota_bytes = limits.quota_bytes.unwrap_or(0);
-        if !group.serving || group.data.is_some() {
-            return Ok(());
-        }
-        let has_alarm = group.has_space_alarm()?;
-        let bytes = match quota_bytes {
-            0 => 0,
-            _ if group.root.is_some() => etcd::split::Totals::of(&group.machine.view())?.size_bytes,
-            _ => group.size_bytes_near(|bytes| is_at_quota(bytes, quota_bytes))?,
-        };
-        if has_alarm || is_at_quota(bytes, quota_bytes) {
-            self.at_quota.insert(group.range, (bytes, has_alarm));
-        } else {
-            self.at_quota.remove(&group.range);
-        }
-        Ok(())
-    }
-}
-
-fn is_at_quota(bytes: u64, quota_bytes: u64) -> bool {
-    quota_bytes > 0 && bytes >= quota_bytes / 100 * QUOTA_PERCENT
 }
 
 impl<E: Engine> Core<E> {
+    /// The problems that this node knows, the most urgent first.
+    pub fn problems(&self) -> impl Iterator<Item = &Problem> {
+        self.problems.list.all()
+    }
+
+    /// Checks the quota and the alarms of a keyspace, if this node leads `range`, and that is its first range. Returns a report for the
+    /// catalog if that has another [`Refusal`]. The alarm `NOSPACE` remains after the quota was raised or removed.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(super) fn observe_refusal(
+        &mut self,
+        now: Duration,
+        range: RangeId,
+    ) -> Result<Option<RangeChange>, etcd::Error> {
+        let group = self.groups.get_mut(range).expect("the range is awake");
+        if !group.serving || group.data.is_some() || range == SYSTEM_RANGE {
+            return Ok(None);
+        }
+        let quota_bytes = group.machine.config().limits.quota_bytes.unwrap_or(0);
+        let bytes = match quota_bytes {
+            0 => 0,
+            _ if group.root.is_some() => etcd::split::Totals::of(&group.machine.view())?.size_bytes,
+            _ => group.size_bytes_near(|bytes| is_near_quota(bytes, quota_bytes))?,
+        };
+        self.problems.sizes.observe_keyspace(range, bytes, quota_bytes);
+        let refusal = if group.has_alarm(AlarmType::Corrupt)? {
+            Refusal::Corrupt
+        } else if group.has_alarm(AlarmType::Nospace)? || (1..=bytes).contains(&quota_bytes) {
+            Refusal::OverQuota
+        } else {
+            Refusal::None
+        };
+        // broken KeepsRefusalForEver: let refusal = if refusal == Refusal::None { group.refusal } else { refusal };
+        if refusal == group.refusal {
+            return Ok(None);
+        }
+        // The report may be lost, so the range stays awake until the catalog has it.
+        group.used_at = now;
+        let step = Some(RangeStep::Refuses(refusal.into()));
+        Ok(Some(RangeChange { range: range.0, generation: 0, step }))
+    }
+
     pub(super) fn set_problems(&mut self, kind: ProblemKind, found: Vec<Problem>) {
         self.problems.list.set(self.shared.unix_time_s, kind, found);
     }
@@ -94,16 +110,23 @@ impl<E: Engine> Core<E> {
     /// Updates the list, and reports its changes to the catalog. The core calls this regularly.
     pub(super) fn find_problems(&mut self, now: Duration) -> Result<(), Fatal> {
         self.problems.lost_data.retain(|_, &mut (_, at)| now < at + REFUSAL_LIFETIME);
+        self.problems.sizes.retain(|range| self.shared.store.replica(range).is_some());
         let Some(own) = self.shared.nodes.get(self.shared.config.node) else { return Ok(()) };
         let observer = own.label();
+        let catalog = self.machine().view();
+        let leads = |range| self.ranges.led.contains(&range);
+        let limits = &self.shared.config.machine.limits;
+        let quotas = self.problems.sizes.quota_problems(&catalog, limits, leads);
+        let large_ranges = self.problems.sizes.large_range_problems(&catalog, leads);
         let found = [
             (ProblemKind::LostData, self.lost_data_problems()),
             (ProblemKind::FullDisk, self.full_disk_problem(own).into_iter().collect()),
             (ProblemKind::SlowDisk, self.slow_disk_problem(own).into_iter().collect()),
             (ProblemKind::BrokenLink, self.link_problems(now, own)),
-            (ProblemKind::Corruption, self.corruption_problems()?),
+            (ProblemKind::Corruption, self.corruption_problems()),
             (ProblemKind::StalledRange, self.stalled_ranges(now)?),
-            (ProblemKind::Quota, self.quota_problems()?),
+            (ProblemKind::Quota, quotas.map_err(state_error)?),
+            (ProblemKind::LargeRange, large_ranges.map_err(state_error)?),
             (
                 ProblemKind::StuckMove,
                 [self.cancel_stalled_moves(now)?, self.stuck_resizes(now)?].concat(),
@@ -138,7 +161,12 @@ impl<E: Engine> Core<E> {
                     (false, ended + pause.min(longest));
                 let mut found = found.map_err(state_error)?;
                 for kind in cluster::KINDS {
-                    core.set_problems(kind, found.extract_if(.., |one| one.kind == kind).collect());
+                    let mut of_kind = found.extract_if(.., |one| one.kind == kind).collect();
+                    if kind == ProblemKind::Corruption {
+                        core.problems.corrupt = of_kind;
+                        of_kind = core.corruption_problems();
+                    }
+                    core.set_problems(kind, of_kind);
                 }
                 Ok(())
             })
@@ -163,9 +191,17 @@ impl<E: Engine> Core<E> {
 
     fn full_disk_problem(&self, own: &Node) -> Option<Problem> {
         let what = match own.disk {
+            Disk::Full => "full: it refuses writes that add data".to_owned(),
+            _ if !own.refused_keyspaces.is_empty() => {
+                let catalog = self.machine().view();
+                let mut refused = catalog::Sample::default();
+                for &id in &own.refused_keyspaces {
+                    refused.add(&catalog.keyspace(KeyspaceId(id)).ok()?.unwrap_or_default().name);
+                }
+                format!("almost full: it keeps the rest for others than {refused}, which grew most")
+            }
+            Disk::AlmostFull => "almost full".to_owned(),
             Disk::Ample | Disk::Scarce => return None,
-            Disk::AlmostFull => "almost full",
-            Disk::Full => "full: it refuses writes that add data",
         };
         let text = format!("the disk of node {} is {what}", own.label());
         let remedy = "enlarge the disk or add a node; or free space with `quorate compact` and `quorate defrag`";
@@ -188,7 +224,9 @@ impl<E: Engine> Core<E> {
         let peers =
             relays.filter(|(_, relay)| now >= relay.since + patience).map(|(&peer, _)| peer);
         let problem = |peer: NodeId| {
-            let mut names = [own.label(), self.shared.nodes.get(peer)?.label()];
+            // A node that has just joined reports that it hears all others, even dead ones. It is no relay to those.
+            let peer = self.shared.nodes.get(peer).filter(|peer| peer.is_up())?;
+            let mut names = [own.label(), peer.label()];
             names.sort_unstable();
             let names = names.join(" and ");
             let text =
@@ -199,54 +237,11 @@ impl<E: Engine> Core<E> {
         peers.filter_map(problem).collect()
     }
 
-    fn corruption_problems(&self) -> Result<Vec<Problem>, Fatal> {
-        let problem = |range| {
-            let placed = self.placed(range)?;
-            let name = placed.as_ref().map_or(catalog::SYSTEM_KEYSPACE, |one| &one.keyspace.name);
-            let text = format!("the replicas of keyspace {name} differ, so it refuses writes");
-            let remedy = "start its other replicas, or see \"The correct copy is unclear\" in docs/guides/runbooks.md";
-            Ok(Problem::new(ProblemKind::Corruption, name, text, remedy))
-        };
-        self.shared.checks.unclear().take(PROBLEMS_OF_KIND_MAX).map(problem).collect()
-    }
-
-    /// A sleeping range keeps its size, but an operator may have raised its quota.
-    fn quota_problems(&mut self) -> Result<Vec<Problem>, Fatal> {
-        let (mut found, mut ended) = (Vec::new(), Vec::new());
-        let sizes = self.problems.at_quota.iter();
-        let led = sizes.filter(|(range, _)| self.ranges.led.contains(range));
-        for (&range, &(bytes, has_alarm)) in led.take(PROBLEMS_OF_KIND_MAX) {
-            let keyspace = self.placed(range)?.map(|placed| placed.keyspace).unwrap_or_default();
-            let quota_bytes = keyspace.effective_quota(&self.shared.config.machine.limits);
-            if !has_alarm && !is_at_quota(bytes, quota_bytes) {
-                ended.push(range);
-                continue;
-            }
-            let name = &keyspace.name;
-            let remedy = format!(
-                "delete keys and compact, or raise the quota with `quorate keyspace update {name} --quota SIZE`"
-            );
-            let (text, remedy) = match has_alarm {
-                true => (
-                    format!("keyspace {name} has exceeded its quota, and refuses writes"),
-                    format!(
-                        "{remedy}. When `quorate keyspace show {name}` shows room, run `quorate --keyspace {name} alarm disarm`"
-                    ),
-                ),
-                false => (
-                    format!(
-                        "keyspace {name} uses more than {QUOTA_PERCENT} % of its quota of {quota_bytes} bytes"
-                    ),
-                    remedy,
-                ),
-            };
-            found.push(Problem::new(ProblemKind::Quota, name, text, remedy));
-        }
-        let store = &self.shared.store;
-        self.problems
-            .at_quota
-            .retain(|range, _| !ended.contains(range) && store.replica(*range).is_some());
-        Ok(found)
+    /// The catalog has no descriptor, but every node has a replica of it.
+    fn corruption_problems(&self) -> Vec<Problem> {
+        let is_unclear = self.shared.checks.unclear().any(|range| range == SYSTEM_RANGE);
+        let own = is_unclear.then(|| cluster::corruption(catalog::SYSTEM_KEYSPACE));
+        own.into_iter().chain(self.problems.corrupt.iter().cloned()).collect()
     }
 
     fn pause_problem(&self) -> Option<Problem> {

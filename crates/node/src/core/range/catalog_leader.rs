@@ -105,6 +105,7 @@ impl<E: Engine> Turn<'_, E> {
             replicas: membership
                 .map(|own| own.members().iter().map(|&id| (id.get(), own.is_voter(id))).collect()),
             may_change_votes: membership.is_some() && possible_at.is_some_and(|at| at <= now),
+            smallest_disk_bytes: shared.nodes.smallest_disk_bytes,
             survey: shared.nodes.survey.clone(),
         }
     }

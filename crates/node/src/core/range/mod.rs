@@ -23,6 +23,7 @@ pub(super) mod transfer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use catalog::{KeyspaceId, Refusal};
 use etcd::{Error, Machine};
 use multiraft::{NodeId, RangeId, RangePriority, Store};
 use mvcc::engine::Engine;
@@ -36,6 +37,7 @@ use self::transfer::HandedOver;
 use crate::core::cluster::lifecycle::CatalogChanges;
 use crate::core::cluster::nodes::Nodes;
 use crate::core::disk::checkpoints::Checkpoints;
+use crate::core::disk::growth::Growth;
 use crate::core::disk::latency::Latency;
 use crate::core::disk::space::Space;
 use crate::core::disk::throttle::Throttle;
@@ -82,6 +84,9 @@ pub(super) struct Group<E: Engine> {
     pub(super) share: Share,
     /// The name of the keyspace, for the log.
     pub(super) keyspace: String,
+    pub(super) keyspace_id: KeyspaceId,
+    /// What the descriptor says. The leader corrects it.
+    pub(super) refusal: Refusal,
     /// See [`catalog::RangeDescriptor::generation`].
     pub(super) generation: u64,
     pub(super) planned_span: PlannedSpan,
@@ -136,6 +141,8 @@ impl<E: Engine> Group<E> {
             row_bytes: RowBytes::Unknown,
             share: Share::default(),
             keyspace: catalog::SYSTEM_KEYSPACE.to_owned(),
+            keyspace_id: KeyspaceId::SYSTEM,
+            refusal: Refusal::None,
             generation: 0,
             planned_span: PlannedSpan::default(),
             demand: Demand::default(),
@@ -250,6 +257,7 @@ pub(super) struct NodeState<E: Engine> {
     pub(super) wakes: u64,
     pub(super) unix_time_s: u64,
     pub(super) space: Space,
+    pub(super) growth: Growth,
     pub(super) throttle: Throttle,
     pub(super) checkpoints: Checkpoints,
     /// For each peer that can be reached, the time since when it has been reachable.
@@ -311,7 +319,8 @@ impl<E: Engine> NodeState<E> {
             deleted_keyspaces: self.nodes.deleted_keyspaces,
             checkpoint_progress: self.checkpoints.progress,
             declines_leadership: self.declines_leadership(),
-            disk_percent: self.nodes.disk_percent.get(&self.config.node).copied().unwrap_or(0),
+            disk: self.nodes.disks.get(&self.config.node).copied().unwrap_or_default(),
+            refused_keyspaces: self.growth.refused().to_vec(),
             condition: self.nodes.own,
             links: self.links.report().clone(),
             relays: self.links.relays().clone(),

@@ -79,10 +79,9 @@ impl<E: Engine> Group<E> {
         Ok(())
     }
 
-    /// Whether the alarm `NOSPACE` is active. A split keyspace keeps its alarms in the root.
-    pub(in crate::core) fn has_space_alarm(&self) -> Result<bool, Error> {
-        let request =
-            Request::Alarm(AlarmRequest { alarm: AlarmType::Nospace.into(), ..Default::default() });
+    /// Whether an alarm is active. A split keyspace keeps its alarms in the root.
+    pub(in crate::core) fn has_alarm(&self, alarm: AlarmType) -> Result<bool, Error> {
+        let request = Request::Alarm(AlarmRequest { alarm: alarm.into(), ..Default::default() });
         let alarms = etcd::read(&self.machine.view(), &request, &self.machine.config().limits)?;
         Ok(matches!(alarms, Response::Alarm(list) if !list.alarms.is_empty()))
     }
@@ -106,7 +105,7 @@ impl<E: Engine> Core<E> {
         let Some(quota_bytes) = quota_bytes.filter(|_| is_unwritten) else { return Ok(()) };
         let root = self.groups.get(group.first_range()).filter(|root| root.root.is_some());
         let in_data_ranges = root.map(|root| Totals::of(&root.machine.view())).transpose()?;
-        let has_alarm = root.unwrap_or(group).has_space_alarm()?;
+        let has_alarm = root.unwrap_or(group).has_alarm(AlarmType::Nospace)?;
         let is_large = |bytes| bytes >= quota_bytes / 2;
         let group = self.groups.get_mut(range).expect("the range is awake");
         if has_alarm

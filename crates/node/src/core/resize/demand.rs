@@ -38,6 +38,8 @@ pub(in crate::core) struct Demand {
     pub(super) asks_at: Duration,
     /// The size at the last search, and its result.
     searched: Option<Box<(u64, Option<Bytes>)>>,
+    /// Whether the last complete search has found no key.
+    pub(super) is_indivisible: bool,
     writes: Option<Box<Writes>>,
 }
 
@@ -66,7 +68,7 @@ impl Demand {
 
     /// The span has changed.
     pub(in crate::core) fn forget(&mut self) {
-        (self.searched, self.writes, self.asks_at) = Default::default();
+        (self.searched, self.writes, self.asks_at, self.is_indivisible) = Default::default();
     }
 
     /// The size from which the range splits, on a disk with room for `disk_bytes`.
@@ -97,6 +99,7 @@ impl Demand {
             *key = middle
                 .filter(|&(_, bytes)| bytes > range_bytes / SMALLER_HALF_SHARE)
                 .map(|(key, _)| key);
+            self.is_indivisible = key.is_none();
         }
     }
 

@@ -74,7 +74,7 @@ impl<E: Engine> Group<E> {
 
 impl<E: Engine> Core<E> {
     /// The records of a range with a replica on this node have changed.
-    pub(super) fn follow_resizes(&mut self, now: Duration, placed: &Placed) -> Result<(), Fatal> {
+    pub(super) fn follow_resizes(&mut self, now: Duration, placed: &Placed) {
         let (range, resizes) = (placed.range.id(), &placed.keyspace.resizes);
         if placed.range.root().is_none() && !resizes.queue.is_empty() {
             let fresh = (resizes.last_done, now);
@@ -92,9 +92,6 @@ impl<E: Engine> Core<E> {
                 self.write_soon(range);
             }
         }
-        let is_large =
-            self.ranges.size_asleep(range).is_some_and(|bytes| bytes > resizes.range_bytes());
-        if is_large && self.ranges.led.contains(&range) { self.wake(now, range) } else { Ok(()) }
     }
 
     /// Does what a split, a merge or a recovery needs from this replica. Returns whether it needs no further check before its records
@@ -210,12 +207,15 @@ impl<E: Engine> Core<E> {
                 let text = format!("{request} in keyspace {} waits for {cause}", keyspace.name);
                 let remedy =
                     "start or replace the nodes that are down; it then continues by itself";
-                found.push(Problem::new(
-                    ProblemKind::StuckMove,
-                    &format!("{}/boundaries", keyspace.name),
-                    text,
-                    remedy,
-                ));
+                found.push(
+                    Problem::new(
+                        ProblemKind::StuckMove,
+                        &format!("{}/boundaries", keyspace.name),
+                        text,
+                        remedy,
+                    )
+                    .of([&keyspace.name]),
+                );
             }
         }
         Ok(found)
@@ -292,7 +292,9 @@ impl<E: Engine> Turn<'_, E> {
         let (number, heir) = if keyspace.is_split() {
             // A recovery has lost the first split. This state drops its old keys only if the data ranges have theirs.
             let is_sound = |one: &catalog::RangeDescriptor| {
-                one.recovery.is_none() && !one.placement.is_lost(&self.shared.nodes.all)
+                one.recovery.is_none()
+                    && !one.is_refilling
+                    && !one.placement.is_lost(&self.shared.nodes.all)
             };
             if catalog.counts()?.recovery != 0 || !catalog.ranges_of(keyspace)?.iter().all(is_sound)
             {

@@ -49,6 +49,7 @@ impl<E: Engine> Core<E> {
     fn check_size(&mut self, now: Duration, range: RangeId, bytes_max: u64) -> Result<(), Fatal> {
         let group = self.groups.get_mut(range).expect("the range is awake");
         let bytes = group.size_bytes_near(|bytes| bytes > bytes_max).map_err(state_error)?;
+        self.problems.sizes.observe_range(range, bytes, bytes_max, group.demand.is_indivisible);
         // A compaction may be about to make the range small again.
         if bytes <= bytes_max || (group.machine.state().has_garbage() && bytes / 2 <= bytes_max) {
             return Ok(());

@@ -442,12 +442,10 @@ impl<E: Engine> Core<E> {
                 "range {id} of keyspace {name}, with the keys {start}..{end}, holds up {what}{others}"
             );
             let remedy = "`quorate range list` shows its nodes: start those that are down, and check their disks and load";
-            found.push(Problem::new(
-                ProblemKind::StalledRange,
-                &format!("{name}/{what}"),
-                text,
-                remedy,
-            ));
+            found.push(
+                Problem::new(ProblemKind::StalledRange, &format!("{name}/{what}"), text, remedy)
+                    .of([name]),
+            );
         }
         Ok(found)
     }

@@ -380,3 +380,28 @@ fn serial(url: &str, files: &Files) -> Result<String> {
     let begin = text.find("-----BEGIN CERTIFICATE-----").context("no certificate")?;
     Ok(text[begin..].split("-----END").next().unwrap_or_default().to_owned())
 }
+
+#[test]
+#[ignore = "ci: needs the server's binary, etcdctl and openssl"]
+fn a_key_needs_no_public_part() {
+    let serve = |curve: &str, conversion: &str| -> Result<()> {
+        let files = Files::new()?;
+        for line in [
+            &format!(
+                "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:{curve} -nodes -days 90 -subj /CN=server -CA @ca.crt \
+                 -CAkey @ca.key -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE -keyout @whole.key \
+                 -out @server.crt"
+            ),
+            "ec -no_public -in @whole.key -out @bare.key",
+            &format!("{conversion} -in @bare.key -out @server.key"),
+        ] {
+            e2e::shell::output(Command::new("openssl").args(files.flags(line)))?;
+        }
+        let cluster = member(&files, &quorate()?, "")?;
+        let url = cluster.servers[0].settings.client_url();
+        wait_for(curve, SOON, || put(&files, &url, "--cacert=@ca.crt").ok()?.then_some(()))
+    };
+    for (curve, conversion) in [("P-256", "ec -no_public"), ("P-384", "pkcs8 -topk8 -nocrypt")] {
+        e2e::shell::check(serve(curve, conversion));
+    }
+}

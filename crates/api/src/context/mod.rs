@@ -4,6 +4,8 @@
 //! and for clients that require a leader, and read the message. At the end of a call, its duration and status are
 //! counted. Slow calls and internal errors are logged, and administrative calls are recorded in the audit log.
 
+mod dispatch;
+
 use std::borrow::Cow;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::pin::pin;
@@ -11,31 +13,30 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use catalog::{DEFAULT_KEYSPACE, SYSTEM_KEYSPACE};
-use etcd::{Caller, Code, Error, Need, Request as EtcdRequest};
+use catalog::{Catalog as _, DEFAULT_KEYSPACE, SYSTEM_KEYSPACE};
+use etcd::{Caller, Code, Error, Need};
 use mvcc::View;
 use node::Cost;
 use node::routing::{self, Refusal};
 use prost::Message;
 
+use self::dispatch::{dispatch, dispatch_both_stream, dispatch_server_stream};
 use crate::admission::Admitted;
 use crate::api::Api;
+use crate::attribution::CallRecord;
+use crate::attribution::phases::Phase;
 use crate::audit::AuditRecord;
 use crate::backend::Backend;
 use crate::budget::{Charge, Meter};
-use crate::call::{Call, CallHead, CallOptions, Kind, unknown};
+use crate::call::{Call, CallHead, CallOptions, Kind};
 use crate::client::Client;
 use crate::failure::{Failure, code_name};
 use crate::forward::{Attempt, Outgoing, Route, Target};
 use crate::keyspace::Keyspace;
-use crate::message::{ReadRequest, decode, encode, state_request_of};
+use crate::message::{decode, encode, state_request_of};
 use crate::protocol::{RequestStream, Requests, Responder, ResponseStream};
 use crate::read_index::{linearizable_view, wait_for_staleness};
-use crate::service::{activity, bundle, overview, prefixes, preview};
-use crate::service::{
-    auth, election, health, jobs, keyspaces, lease, lock, maintenance, members, nodes, peer,
-    range_stream, recovery, requests, status, watch_route,
-};
+use crate::service::{maintenance, watch_route};
 
 /// A running call.
 pub(crate) struct Context<B: Backend> {
@@ -50,6 +51,8 @@ pub(crate) struct Context<B: Backend> {
     pub(crate) options: CallOptions,
     /// The record for the audit log, if the call is administrative.
     audit: RefCell<Option<Box<AuditRecord>>>,
+    /// Who makes the call, and where its time goes.
+    pub(crate) record: CallRecord,
     /// The memory of the only request message.
     charge: RefCell<Charge>,
     /// When the call has begun, or has passed the rate limit. That wait says nothing about the health of the node.
@@ -84,7 +87,9 @@ pub struct Reply {
 
 /// The keyspace in which a call runs, if its client has selected this one.
 fn keyspace_for(call: Call, selected: Cow<'_, str>) -> Result<Cow<'_, str>, Failure> {
-    if !call.concerns_cluster() {
+    if call.describes_clients() && selected == DEFAULT_KEYSPACE {
+        Ok(Cow::Borrowed(SYSTEM_KEYSPACE))
+    } else if !call.concerns_cluster() {
         Ok(selected)
     } else if ![DEFAULT_KEYSPACE, SYSTEM_KEYSPACE].contains(&&*selected) {
         Err(Error::ConcernsCluster.into())
@@ -127,6 +132,7 @@ impl<B: Backend> Api<B> {
         options.staleness_max.take_if(|_| !call.may_be_stale());
         let open = name.as_ref().ok().and_then(|name| self.keyspaces.get(name));
         let to_open = name.map(|name| open.is_none().then(|| name.into_owned()));
+        let began = Instant::now();
         let context = Rc::new(Context {
             api: Rc::clone(self),
             // After an error the call only reports it, so it never uses this keyspace.
@@ -139,7 +145,8 @@ impl<B: Backend> Api<B> {
             audit: RefCell::default(),
             admitted: RefCell::default(),
             charge: RefCell::new(client.account.charge(0)),
-            began: Cell::new(Instant::now()),
+            record: CallRecord::new(call, began),
+            began: Cell::new(began),
             failed_at: Cell::new(None),
             staleness: Cell::new(None),
             is_finished: Cell::new(false),
@@ -189,11 +196,36 @@ impl<B: Backend> PendingCall<B> {
                 opened => context.keyspace = opened?,
             }
         }
+        Rc::get_mut(&mut self.context).expect("no handler has started").count_call();
         self.context.check_restrictions().await
     }
 }
 
 impl<B: Backend> Context<B> {
+    /// Counts the call for its connection and its keyspace.
+    fn count_call(&mut self) {
+        if self.client.is_node {
+            return;
+        }
+        let backend = &self.keyspace.backend;
+        let name = self.remote.as_deref().unwrap_or_else(|| backend.keyspace_name());
+        let usage = self.client.tracker.find(name).or_else(|| {
+            let id = match self.remote {
+                Some(_) => backend.view().keyspace_named(name).ok()??.id(),
+                None => backend.keyspace_id(),
+            };
+            Some(self.client.tracker.begin(id, name))
+        });
+        if let Some(usage) = usage {
+            self.record.count_for(usage);
+        }
+    }
+
+    /// Names what the call waits for next.
+    pub(crate) fn enter(&self, phase: Phase) {
+        self.record.phases.enter(phase);
+    }
+
     async fn check_restrictions(&self) -> Result<(), Failure> {
         if self.keyspace.reuses_name && !self.client().is_node {
             self.client().age.check(self.keyspace.backend.keyspace_id())?;
@@ -220,7 +252,9 @@ impl<B: Backend> Context<B> {
     /// Fails if the client requires a leader, and the replica gets none soon.
     pub(crate) async fn require_leader(&self) -> Result<(), Failure> {
         if self.options.require_leader && self.keyspace.backend.raft_status().leader.is_none() {
+            self.enter(Phase::Election);
             self.keyspace.wait_for_leader().await?;
+            self.record.phases.mark(Instant::now());
         }
         Ok(())
     }
@@ -234,7 +268,11 @@ impl<B: Backend> Context<B> {
     async fn run_unary(self: &Rc<Self>, requests: &mut impl Requests) -> Result<Bytes, Failure> {
         // Without the pin, the future of each call would have space for two of these.
         let mut call = pin!(async { dispatch(self, self.admit_request(requests).await?).await });
+        let mut has_waited = false;
         let running = std::future::poll_fn(|task| {
+            if std::mem::replace(&mut has_waited, true) {
+                self.record.phases.mark(Instant::now());
+            }
             let own = self.keyspace.backend.node().filter(|_| self.remote.is_none());
             let _blame = own.map(node::Handle::blame);
             call.as_mut().poll(task)
@@ -328,6 +366,7 @@ impl<B: Backend> Context<B> {
         else {
             return false;
         };
+        self.enter(Phase::Election);
         Box::pin(tokio::time::sleep(pause)).await;
         true
     }
@@ -361,13 +400,14 @@ impl<B: Backend> Context<B> {
         if self.has_replica() && self.should_try_others() {
             route.refused(route.own_id(), Refusal::NoLeader, false);
         }
+        self.enter(Phase::OtherNode);
         let (response, staleness) = route.exchange(message).await?;
         let response = match self.call {
             Call::Status => maintenance::with_own_id(self, &response)?,
             _ => response,
         };
         self.staleness.set(staleness);
-        self.api.metrics.sent(self.call, response.len());
+        self.count_sent(response.len());
         Ok(response)
     }
 
@@ -377,7 +417,8 @@ impl<B: Backend> Context<B> {
 
     async fn forward_stream(&self, message: Bytes, open: OpenStream<'_>) -> Result<(), Failure> {
         let outgoing = self.outgoing();
-        self.staleness.set(Route::new(&self.api, &outgoing)?.stream(message, open).await?);
+        let count = |bytes| self.count_sent(bytes);
+        self.staleness.set(Route::new(&self.api, &outgoing)?.stream(message, open, &count).await?);
         Ok(())
     }
 
@@ -390,6 +431,14 @@ impl<B: Backend> Context<B> {
         let caller = self.client.identify(&self.keyspace, self.options.token.as_deref()).await?;
         if let Caller::User(identity) = &caller {
             self.audit_user(&identity.name);
+            if let Some(usage) = self.record.usage().filter(|_| !self.is_remote()) {
+                // A certificate can name a user that the keyspace does not have.
+                let is_known = || {
+                    let view = self.keyspace.backend.view();
+                    self.keyspace.permissions.borrow_mut().knows(&view, &caller) == Ok(true)
+                };
+                usage.set_user(&identity.name, is_known);
+            }
         }
         Ok(caller)
     }
@@ -397,6 +446,7 @@ impl<B: Backend> Context<B> {
     /// Returns a view for a read. The client's limit for the staleness has priority over the consistency of the request.
     pub(crate) async fn view(&self, is_linearizable: bool) -> Result<View, Failure> {
         let keyspace = &self.keyspace;
+        self.enter(Phase::ReadIndex);
         match self.options.staleness_max {
             Some(limit) => self.staleness.set(Some(wait_for_staleness(keyspace, limit).await?)),
             None if is_linearizable => return linearizable_view(keyspace).await,
@@ -437,6 +487,7 @@ impl<B: Backend> Context<B> {
 
     /// Waits until there is memory for a read that `meter` has refused.
     pub(crate) async fn wait_for_memory(&self, meter: Meter) -> Result<Meter, Failure> {
+        self.enter(Phase::Memory);
         meter.wait(&self.client().account, self.api.config.memory_wait_max).await
     }
 
@@ -447,7 +498,16 @@ impl<B: Backend> Context<B> {
     /// Counts the end of the call. Logs it if it was slow or failed with an internal error.
     fn finish(&self, failed: Option<&Failure>) {
         self.is_finished.set(true);
-        let took = self.began.get().elapsed();
+        let now = Instant::now();
+        let took = now.saturating_duration_since(self.began.get());
+        if failed.is_none() {
+            self.record.count_written();
+        }
+        // In contrast to the log, this list includes the wait for a rate limit or another node.
+        let is_slow = self.record.phases.elapsed(now) > self.api.config.slow_request;
+        if is_slow && !self.may_wait() && !self.call.is_extension() {
+            self.record.note_slow(&self.api.attribution, &self.client.account, now, failed);
+        }
         self.api.metrics.handled(self.call, failed, took);
         if !(self.client.is_forwarded || self.call.may_wait() || self.call.is_extension()) {
             // A client with a short timeout disconnects before the call fails.
@@ -500,8 +560,14 @@ impl<B: Backend> Context<B> {
     }
 
     fn count_response(&self, bytes: usize) {
-        self.api.metrics.sent(self.call, bytes);
+        self.count_sent(bytes);
         self.charge_rate(|| Cost::of_bytes(bytes));
+    }
+
+    /// Counts a response for the metrics and for its client.
+    pub(crate) fn count_sent(&self, bytes: usize) {
+        self.api.metrics.sent(self.call, bytes);
+        self.record.sent(bytes);
     }
 
     /// Whether another node serves this call.
@@ -522,6 +588,7 @@ impl<B: Backend> Context<B> {
         let request: Option<Q> = messages.next_request().await?.map(decode).transpose()?;
         if let Some(request) = &request {
             self.api.metrics.received(self.call, request.encoded_len());
+            self.record.received_on_stream();
         }
         Ok(request)
     }
@@ -551,234 +618,5 @@ impl<B: Backend> Drop for Context<B> {
         if !self.is_finished.get() {
             self.finish(Some(&Failure::new(Code::Canceled, "the client has disconnected")));
         }
-    }
-}
-
-/// Runs a call with one request message and one response message.
-async fn unary<B, Q, A, F>(
-    context: &Rc<Context<B>>,
-    message: Bytes,
-    handler: impl FnOnce(Rc<Context<B>>, Q) -> F,
-) -> Result<Bytes, Failure>
-where
-    B: Backend,
-    Q: Message + Default,
-    A: Message,
-    F: Future<Output = Result<A, Failure>>,
-{
-    let request = decode(message)?;
-    let response = if context.may_wait() {
-        tokio::select! {
-            biased;
-            response = handler(Rc::clone(context), request) => response?,
-            failure = context.keyspace.interrupted(false) => {
-                context.is_handed_over.set(failure.is_no_replica() && context.is_resumable.get());
-                return Err(failure);
-            }
-        }
-    } else {
-        handler(Rc::clone(context), request).await?
-    };
-    context.encode(&response)
-}
-
-/// Runs a call whose message is a request to the state machine.
-async fn state_request<B: Backend>(
-    context: &Rc<Context<B>>,
-    message: Bytes,
-    read: ReadRequest,
-) -> Result<Bytes, Failure> {
-    loop {
-        let request = read(message.clone())?;
-        let needs_leader = || {
-            let is_local =
-                request.route() == etcd::Route::Here || context.options.staleness_max.is_some();
-            context.options.require_leader || !is_local
-        };
-        if context.should_try_others() && needs_leader() {
-            return Box::pin(context.forward_unary(message)).await;
-        }
-        let failure = match requests::execute_encoded(context, request).await {
-            Ok(bytes) => {
-                context.count_response(bytes.len());
-                return Ok(bytes);
-            }
-            Err(failure) => failure,
-        };
-        if context.may_forward(&failure) {
-            // The replica has moved meanwhile.
-            return Box::pin(context.forward_unary(message)).await;
-        }
-        if !context.pause_before_repeat(&failure).await {
-            return Err(failure);
-        }
-    }
-}
-
-async fn dispatch<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Result<Bytes, Failure> {
-    if cx.remote.is_some() {
-        if cx.call == Call::Range && cx.keyspace.backend.raft_status().is_learner {
-            requests::route(cx, &EtcdRequest::Range(decode(message.clone())?))?;
-        }
-        return Box::pin(cx.forward_unary(message)).await;
-    }
-    match state_request_of(cx.call) {
-        Some(read) => state_request(cx, message, read).await,
-        // Rare calls run in a separate, boxed future. This keeps the future small that every call needs.
-        None => Box::pin(rare_request(cx, message)).await,
-    }
-}
-
-/// Runs a call that has a handler of its own. If its replica moves meanwhile, another node may begin it again.
-async fn rare_request<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Result<Bytes, Failure> {
-    let failure = match dispatch_rare(cx, message.clone()).await {
-        Err(failure) => failure,
-        response => return response,
-    };
-    let has_one_step =
-        matches!(cx.call, Call::Unlock | Call::Resign | Call::Proclaim | Call::Alarm);
-    if !failure.is_no_replica()
-        || !(has_one_step || cx.call.is_repeatable() || cx.is_resumable.get())
-    {
-        return Err(failure.after_other_steps());
-    }
-    if cx.may_forward(&failure) { cx.forward_unary(message).await } else { Err(failure) }
-}
-
-async fn dispatch_rare<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Result<Bytes, Failure> {
-    match cx.call {
-        Call::Alarm => unary(cx, message, maintenance::alarm).await,
-        Call::Status => unary(cx, message, maintenance::status).await,
-        Call::Defragment => unary(cx, message, maintenance::defragment).await,
-        Call::MoveLeader => unary(cx, message, maintenance::move_leader).await,
-        Call::Downgrade => unary(cx, message, maintenance::downgrade).await,
-        Call::LeaseKeepAlive => unary(cx, message, lease::renew).await,
-        Call::Lock => unary(cx, message, lock::lock).await,
-        Call::Unlock => unary(cx, message, lock::unlock).await,
-        Call::Campaign => unary(cx, message, election::campaign).await,
-        Call::Proclaim => unary(cx, message, election::proclaim).await,
-        Call::Leader => unary(cx, message, election::leader).await,
-        Call::Resign => unary(cx, message, election::resign).await,
-        Call::MemberList => unary(cx, message, members::list).await,
-        Call::KeyspaceCreate => unary(cx, message, keyspaces::create).await,
-        Call::KeyspaceGet => unary(cx, message, keyspaces::get).await,
-        Call::KeyspaceList => unary(cx, message, keyspaces::list).await,
-        Call::KeyspaceUpdate => unary(cx, message, keyspaces::update).await,
-        Call::KeyspaceRetry => unary(cx, message, keyspaces::retry).await,
-        Call::KeyspaceDelete => unary(cx, message, keyspaces::delete).await,
-        Call::RangeList => unary(cx, message, crate::service::ranges::list).await,
-        Call::RangeSplit => unary(cx, message, crate::service::ranges::resize::<B, false>).await,
-        Call::RangeMerge => unary(cx, message, crate::service::ranges::resize::<B, true>).await,
-        Call::RangeMove => unary(cx, message, crate::service::ranges::begin_move).await,
-        Call::NodeList => unary(cx, message, nodes::list).await,
-        Call::NodeDrain => unary(cx, message, nodes::drain).await,
-        Call::NodeToken => unary(cx, message, nodes::token).await,
-        Call::Recover => unary(cx, message, recovery::recover).await,
-        Call::UpgradeFinalize => unary(cx, message, nodes::finalize).await,
-        Call::JobList => unary(cx, message, jobs::list).await,
-        Call::JobCancel => unary(cx, message, jobs::cancel).await,
-        Call::Replace => unary(cx, message, jobs::replace).await,
-        Call::NodeDecommission => unary(cx, message, nodes::decommission).await,
-        Call::NodeCanStop => unary(cx, message, status::can_stop).await,
-
-        Call::EventList => unary(cx, message, status::events).await,
-        Call::Placement => unary(cx, message, nodes::placement).await,
-        Call::Overview => unary(cx, message, overview::overview).await,
-        Call::RangeSearch => unary(cx, message, overview::search).await,
-        Call::Preview => Box::pin(unary(cx, message, preview::preview)).await,
-        Call::Bundle => Box::pin(unary(cx, message, bundle::bundle)).await,
-        Call::Activity => Box::pin(unary(cx, message, activity::activity)).await,
-        Call::PrefixList => Box::pin(unary(cx, message, prefixes::list)).await,
-        Call::PeerCensus => unary(cx, message, overview::report).await,
-        Call::PeerSamples => unary(cx, message, activity::own_samples).await,
-        Call::PeerDump => unary(cx, message, bundle::dump).await,
-        Call::PeerReplicas => unary(cx, message, peer::replicas).await,
-        Call::PeerReport => unary(cx, message, peer::report).await,
-        Call::PeerRecover => unary(cx, message, peer::recover).await,
-        Call::PeerPort => unary(cx, message, crate::ports::report).await,
-        Call::PeerFinalize => unary(cx, message, peer::finalize).await,
-        Call::HealthCheck => unary(cx, message, health::check).await,
-        Call::Authenticate => unary(cx, message, auth::authenticate).await,
-        Call::UserAdd => unary(cx, message, auth::user_add).await,
-        Call::UserChangePassword => unary(cx, message, auth::user_change_password).await,
-        other => Err(Failure::unimplemented(unknown(other.path()))),
-    }
-}
-
-async fn dispatch_server_stream<B: Backend>(
-    cx: &Rc<Context<B>>,
-    message: Bytes,
-    open: OpenStream<'_>,
-) -> Result<(), Failure> {
-    if cx.remote.is_none() {
-        // If the replica moves, another node begins the call again. A list or a snapshot forbids that before its first response.
-        cx.is_resumable.set(cx.call.is_repeatable());
-        match serve_server_stream(cx, message.clone(), open).await {
-            Err(failure) if cx.is_resumable.get() && cx.may_forward(&failure) => {}
-            outcome => return outcome,
-        }
-    }
-    Box::pin(cx.forward_stream(message, open)).await
-}
-
-async fn serve_server_stream<B: Backend>(
-    cx: &Rc<Context<B>>,
-    message: Bytes,
-    open: OpenStream<'_>,
-) -> Result<(), Failure> {
-    match cx.call {
-        Call::RangeStream => {
-            let request = decode(message)?;
-            etcd::RangeStream::check(&request)?;
-            cx.stream(open, |cx, responses| range_stream::run(cx, responses, request)).await
-        }
-        Call::KeyspaceSnapshot => {
-            let request = decode(message)?;
-            cx.stream(open, |cx, responses| keyspaces::snapshot(cx, responses, request)).await
-        }
-        Call::Snapshot => {
-            let request = decode(message)?;
-            cx.stream(open, |cx, responses| maintenance::snapshot(cx, responses, request)).await
-        }
-        Call::Observe => {
-            let request = decode(message)?;
-            cx.stream(open, |cx, responses| election::observe(cx, responses, request)).await
-        }
-        Call::HealthWatch => {
-            let request = decode(message)?;
-            cx.stream(open, |cx, responses| health::watch(cx, responses, request)).await
-        }
-        other => Err(Failure::unimplemented(unknown(other.path()))),
-    }
-}
-
-async fn dispatch_both_stream<B: Backend>(
-    cx: &Rc<Context<B>>,
-    messages: Box<dyn RequestStream>,
-    open: OpenStream<'_>,
-) -> Result<(), Failure> {
-    match cx.call {
-        Call::LeaseKeepAlive => {
-            // The stream outlives the replica.
-            let interrupted = async {
-                let failure = match cx.remote {
-                    None => Some(cx.keyspace.interrupted(cx.options.require_leader).await),
-                    Some(_) => None,
-                };
-                match failure.filter(|failure| !failure.is_no_replica()) {
-                    Some(failure) => failure,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                biased;
-                outcome = Box::pin(lease::keep_alive(Rc::clone(cx), open(), messages)) => outcome,
-                failure = interrupted => Err(failure),
-            }
-        }
-        Call::KeyspaceImport => {
-            cx.stream(open, |cx, out| crate::service::import::import(cx, out, messages)).await
-        }
-        other => Err(Failure::unimplemented(unknown(other.path()))),
     }
 }

@@ -1,0 +1,121 @@
+//! Where the time of a call goes.
+//!
+//! A handler names the [`Phase`] before it waits. The clock is only read when the call wakes up again, so a call that never waits
+//! costs nothing. The work between two waits counts for the second one.
+
+use std::cell::Cell;
+use std::cmp::Reverse;
+use std::time::{Duration, Instant};
+
+use proto::quoratepb as pb;
+
+/// What a call waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// The client is still sending its request.
+    Request,
+    /// The node has no memory for the request or the response.
+    Memory,
+    RateLimit,
+    /// The leader evaluates the write, and a quorum stores it.
+    Commit,
+    /// The leader confirms that it leads, and this replica catches up.
+    ReadIndex,
+    /// This node reads keys, or waits for a thread that does.
+    Read,
+    /// Other nodes read data ranges.
+    OtherRanges,
+    /// This node has forwarded the call.
+    OtherNode,
+    /// The call pauses, because the leader has changed.
+    Election,
+    Other,
+}
+
+/// In the order of the variants.
+const NAMES: [&str; Phase::Other as usize + 1] = [
+    "request",
+    "memory",
+    "rate limit",
+    "commit",
+    "read index",
+    "read",
+    "other ranges",
+    "other node",
+    "election",
+    "other",
+];
+
+/// The phases of one call.
+pub(crate) struct Phases {
+    began: Instant,
+    current: Cell<Phase>,
+    /// The time of each phase, up to the last [`Phases::mark`].
+    took_us: [Cell<u32>; NAMES.len()],
+    /// Their sum.
+    marked_us: Cell<u32>,
+}
+
+impl Phases {
+    pub(crate) fn new(began: Instant) -> Self {
+        Self {
+            began,
+            current: Cell::new(Phase::Other),
+            took_us: Default::default(),
+            marked_us: Cell::new(0),
+        }
+    }
+
+    pub(crate) fn enter(&self, phase: Phase) {
+        self.current.set(phase);
+    }
+
+    /// The time since the call began.
+    pub(crate) fn elapsed(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.began)
+    }
+
+    /// Adds the time since the last mark to the current phase. Times end at 71 minutes.
+    pub(crate) fn mark(&self, now: Instant) {
+        let elapsed_us = u32::try_from(self.elapsed(now).as_micros()).unwrap_or(u32::MAX);
+        let new_us = elapsed_us.saturating_sub(self.marked_us.get());
+        self.marked_us.set(self.marked_us.get() + new_us);
+        let took_us = &self.took_us[self.current.get() as usize];
+        took_us.set(took_us.get() + new_us);
+    }
+
+    /// The phases with at least a hundredth of the time, the longest first.
+    pub(crate) fn describe(&self) -> Vec<pb::CallPhase> {
+        let mut phases = Vec::new();
+        for (name, took_us) in NAMES.iter().zip(&self.took_us) {
+            if took_us.get() > self.marked_us.get() / 100 {
+                phases.push(pb::CallPhase { name: (*name).into(), took_us: took_us.get().into() });
+            }
+        }
+        phases.sort_by_key(|phase| Reverse(phase.took_us));
+        phases
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_wait_counts_for_the_phase_in_which_it_began() {
+        let began = Instant::now();
+        let phases = Phases::new(began);
+        for (phase, woke_ms) in [
+            (Phase::Request, 1),
+            (Phase::Commit, 201),
+            (Phase::Election, 501),
+            (Phase::Commit, 901),
+        ] {
+            phases.enter(phase);
+            phases.mark(began + Duration::from_millis(woke_ms));
+        }
+        let found: Vec<_> =
+            phases.describe().into_iter().map(|one| (one.name, one.took_us)).collect();
+        assert_eq!(found, [("commit".into(), 600_000), ("election".into(), 300_000)]);
+    }
+}

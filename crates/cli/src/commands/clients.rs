@@ -1,0 +1,185 @@
+//! `quorate client`: who uses the cluster. Also the option `--who` of leases, locks and elections.
+
+use std::time::Duration;
+
+use client::Get;
+use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use proto::quoratepb as pb;
+
+use super::{Cluster, hex_id};
+use crate::exit::{Exit, Result};
+use crate::print::clients::{self, Holder};
+use crate::print::{print, print_text, text};
+
+/// The number of contenders for a lock that `--who` lists.
+const CONTENDERS_MAX: i64 = 1000;
+
+/// Show who is connected, who causes the load, and whose calls are slow
+#[derive(Debug, Clone, clap::Subcommand)]
+#[command(after_help = "\
+An administrator sees the clients of all keyspaces. The user root of a keyspace adds --keyspace NAME,
+and sees those of its own. The commands need no quorum. A node forgets its part when it restarts.
+
+Examples:
+  quorate client list                          who is connected?
+  quorate client list shop --by lag            whose watches in the keyspace shop are behind?
+  quorate client top --by written --since 1h   who has filled the disks?
+  quorate client slow                          which calls were slow, and why?
+  quorate client close 5f1c0e22a9b4")]
+pub(crate) enum ClientCommand {
+    /// List the open connections of all nodes
+    #[command(after_help = "\
+A connection has one line for each keyspace that it uses. WRITTEN is the size of its successful puts,
+deletions and transactions, and READ that of its responses and events. LAG is the number of
+revisions by which its slowest watch is behind.")]
+    List {
+        #[command(flatten)]
+        selection: Selection,
+        /// The column to sort by, the largest first
+        #[arg(long, value_name = "COLUMN", default_value = "calls", value_parser = ["calls", "written", "read", "watches", "lag", "age"])]
+        by: String,
+    },
+    /// Rank the clients of the recent past, including those that have disconnected
+    #[command(after_help = "\
+A client is a user at an IP address in a keyspace. Nodes count by the minute, and remember
+--console-history (1h). In a minute with more than 256 clients, a node forgets the smallest.")]
+    Top {
+        #[command(flatten)]
+        selection: Selection,
+        /// The column to sort by, the largest first
+        #[arg(long, value_name = "COLUMN", default_value = "calls", value_parser = ["calls", "written", "read"])]
+        by: String,
+        /// How far to look back, such as 5m
+        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = text::parse_duration)]
+        since: Duration,
+    },
+    /// List the last slow calls, with their keys and where their time went
+    #[command(after_help = "\
+A call is slow after --warning-unary-request-duration (300ms). Each node keeps 256 of them.
+
+Its time can go to:
+  request        the client was still sending it
+  memory         it waited for --client-memory-bytes
+  rate limit     it waited for the rate limit of its keyspace
+  commit         the leader and a quorum stored it: see their disks and links
+  read index     the leader confirmed the read, and this replica caught up
+  read           this node read keys, or waited for a thread that does
+  other ranges   other nodes read data ranges
+  other node     this node forwarded it. The other one may list it, too
+  election       the keyspace had no leader")]
+    Slow {
+        #[command(flatten)]
+        selection: Selection,
+    },
+    /// Close a connection, and cancel its calls
+    #[command(after_help = "\
+Most clients connect again at once. To keep one out, change the password of its user, or give its
+keyspace a rate limit. Its leases and locks remain until they expire.")]
+    Close {
+        /// Its id, from `quorate client list`
+        id: String,
+    },
+}
+
+/// Which entries a command lists.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct Selection {
+    /// Only this keyspace, for administrators
+    #[arg(value_name = "KEYSPACE")]
+    only: Option<String>,
+    /// The maximum number of lines
+    #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    limit: u32,
+}
+
+impl Selection {
+    fn request(self, by: &str) -> pb::ClientListRequest {
+        let order = pb::ClientOrder::from_str_name(&format!("BY_{}", by.to_uppercase()));
+        pb::ClientListRequest {
+            keyspace: self.only.unwrap_or_default(),
+            order: order.expect("the parser accepts only known columns").into(),
+            limit: self.limit,
+            ..Default::default()
+        }
+    }
+}
+
+impl ClientCommand {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub(crate) async fn run(self, Cluster { client, style }: &Cluster) -> Result<()> {
+        match self {
+            Self::List { selection, by } => {
+                let list = client.clients(&selection.request(&by)).await?;
+                print(&clients::connections(&list), *style)?;
+                if list.total > list.connections.len() as u64 {
+                    let shown = list.connections.len();
+                    eprintln!("These are {shown} of {} entries: see --limit and --by.", list.total);
+                }
+                warn_of_missing(list.coverage.as_ref());
+            }
+            Self::Top { selection, by, since } => {
+                let window_s = u32::try_from(since.as_secs()).unwrap_or(u32::MAX).max(1);
+                let request = pb::ClientListRequest { window_s, ..selection.request(&by) };
+                let list = client.clients(&request).await?;
+                print(&clients::ranking(&list), *style)?;
+                warn_of_missing(list.coverage.as_ref());
+            }
+            Self::Slow { selection: Selection { only, limit } } => {
+                let request = pb::SlowCallListRequest { keyspace: only.unwrap_or_default(), limit };
+                let list = client.slow_calls(&request).await?;
+                print(&clients::slow_calls(&list), *style)?;
+                warn_of_missing(list.coverage.as_ref());
+            }
+            Self::Close { id } => {
+                let id = hex_id(&id, "connection ID", u64::from_str_radix)?;
+                let address = client.client_close(id).await?;
+                print_text(&format!("The connection from {address} is closed\n"))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn warn_of_missing(coverage: Option<&pb::Coverage>) {
+    if let Some(names) = coverage.and_then(clients::missing_nodes) {
+        eprintln!("Warning: this lacks the part of {names}, which did not answer.");
+    }
+}
+
+/// Prints who has last renewed a lease.
+///
+/// # Errors
+/// If the lease does not exist, or the request fails.
+pub(super) async fn show_lease(cluster: &Cluster, lease: i64) -> Result<()> {
+    let ttl = cluster.client.time_to_live(lease, false).await?.ttl;
+    if ttl < 0 {
+        return Err(Exit::failed(format!("lease {lease:016x} already expired")));
+    }
+    show_holders(cluster, vec![Holder { lease, state: format!("{ttl}s left") }]).await
+}
+
+/// Prints the queue of a lock or an election, with the clients that keep its entries alive. `first` is the state of the first one.
+///
+/// # Errors
+/// If a request fails.
+pub(super) async fn show_queue(cluster: &Cluster, name: &str, first: &str) -> Result<()> {
+    let oldest = Get::prefix(format!("{name}/")).sorted(SortTarget::Create, SortOrder::Ascend);
+    // A list of only keys has no leases.
+    let entries = cluster.client.get(oldest.limit(CONTENDERS_MAX)).await?.kvs;
+    let mut holders = Vec::new();
+    for entry in entries {
+        let state = if holders.is_empty() { first } else { "waits" };
+        holders.push(Holder { lease: entry.lease, state: state.to_owned() });
+    }
+    show_holders(cluster, holders).await
+}
+
+async fn show_holders(Cluster { client, style }: &Cluster, holders: Vec<Holder>) -> Result<()> {
+    let list = client.renewals(holders.iter().map(|holder| holder.lease).collect()).await?;
+    print(&clients::holders(&holders, &list), *style)?;
+    warn_of_missing(list.coverage.as_ref());
+    Ok(())
+}

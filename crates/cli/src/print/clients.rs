@@ -1,0 +1,187 @@
+//! Formats connections, rankings, slow calls and the renewals of leases.
+
+use std::time::Duration;
+
+use proto::quoratepb as pb;
+
+use super::json::{Json, Object, list};
+use super::node::{name_of, or_dash, write_all};
+use super::status::{date, seconds};
+use super::{Show, Style, text};
+
+/// A list in which each entry is a row and an object.
+pub(crate) struct Listing {
+    /// The field of the list in JSON.
+    name: &'static str,
+    headings: &'static [&'static str],
+    rows: Vec<Vec<String>>,
+    objects: Vec<Object>,
+}
+
+impl Listing {
+    fn new(name: &'static str, headings: &'static [&'static str]) -> Self {
+        Self { name, headings, rows: Vec::new(), objects: Vec::new() }
+    }
+
+    fn push(&mut self, cells: &[&[String]], object: Object) {
+        self.rows.push(cells.concat().into_iter().map(or_dash).collect());
+        self.objects.push(object);
+    }
+}
+
+impl Show for Listing {
+    fn simple(&self, _: Style, out: &mut String) {
+        *out += &text::columns(self.headings, self.rows.clone());
+    }
+
+    fn fields(&self, _: Style, out: &mut String) {
+        write_all(self.objects.iter().cloned(), out);
+    }
+
+    fn json(&self, _: Style) -> Json {
+        Object::default().with(self.name, list(self.objects.iter().cloned())).into()
+    }
+
+    fn table(&self) -> Option<(&'static [&'static str], Vec<Vec<String>>)> {
+        Some((self.headings, self.rows.clone()))
+    }
+}
+
+/// The keyspace, the user and the address. A tenant chooses the name of a user, so it must not reach a terminal unescaped.
+fn requester(requester: Option<&pb::Requester>) -> ([String; 3], Object) {
+    let pb::Requester { keyspace, user, address } = requester.cloned().unwrap_or_default();
+    let object = Object::default()
+        .with("keyspace", keyspace.as_str())
+        .with("user", user.as_str())
+        .with("address", address.as_str());
+    ([keyspace, user.escape_debug().to_string(), address], object)
+}
+
+fn traffic(traffic: Option<pb::Traffic>) -> ([String; 3], Object) {
+    let pb::Traffic { calls, written_bytes, read_bytes } = traffic.unwrap_or_default();
+    let object = Object::default()
+        .with("calls", calls)
+        .with("written_bytes", written_bytes)
+        .with("read_bytes", read_bytes);
+    ([calls.to_string(), text::size(written_bytes), text::size(read_bytes)], object)
+}
+
+fn node_name(coverage: Option<&pb::Coverage>, id: u64) -> String {
+    name_of(coverage.map_or(&[], |coverage| &coverage.nodes), id)
+}
+
+fn milliseconds(us: u64) -> String {
+    text::duration(Duration::from_millis(us.div_ceil(1000)))
+}
+
+/// The names of the nodes that have not answered, if there are any.
+pub(crate) fn missing_nodes(coverage: &pb::Coverage) -> Option<String> {
+    let names: Vec<_> = coverage.missing.iter().map(|&id| name_of(&coverage.nodes, id)).collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+pub(crate) fn connections(response: &pb::ClientListResponse) -> Listing {
+    const HEADINGS: &[&str] = &[
+        "ID", "NODE", "KEYSPACE", "USER", "ADDRESS", "AGE", "CALLS", "WRITTEN", "READ", "WATCHES",
+        "LAG",
+    ];
+    let mut listing = Listing::new("connections", HEADINGS);
+    for entry in &response.connections {
+        let id = format!("{:x}", entry.id);
+        let node = node_name(response.coverage.as_ref(), entry.node);
+        let (requester_cells, requester) = requester(entry.requester.as_ref());
+        let (traffic_cells, traffic) = traffic(entry.traffic);
+        let object = Object::default()
+            .with("id", id.as_str())
+            .with("node", node.as_str())
+            .and(&requester)
+            .with("age_s", entry.age_s)
+            .and(&traffic)
+            .with("watches", entry.watches)
+            .with("lag_revisions", entry.lag_revisions);
+        let watches = [entry.watches.to_string(), entry.lag_revisions.to_string()];
+        let age = [seconds(entry.age_s)];
+        listing.push(&[&[id, node], &requester_cells, &age, &traffic_cells, &watches], object);
+    }
+    listing
+}
+
+pub(crate) fn ranking(response: &pb::ClientListResponse) -> Listing {
+    let mut listing =
+        Listing::new("clients", &["KEYSPACE", "USER", "ADDRESS", "CALLS", "WRITTEN", "READ"]);
+    for entry in &response.ranking {
+        let (requester_cells, requester) = requester(entry.requester.as_ref());
+        let (traffic_cells, traffic) = traffic(entry.traffic);
+        listing.push(&[&requester_cells, &traffic_cells], requester.and(&traffic));
+    }
+    listing
+}
+
+fn keys_of(call: &pb::SlowCall) -> Vec<String> {
+    let describe = |pb::CallKey { key, range_end }: &pb::CallKey| match range_end.is_empty() {
+        true => text::quoted(key),
+        false => format!("{}..{}", text::quoted(key), text::quoted(range_end)),
+    };
+    call.keys.iter().map(describe).collect()
+}
+
+pub(crate) fn slow_calls(response: &pb::SlowCallListResponse) -> Listing {
+    const HEADINGS: &[&str] = &[
+        "TIME", "NODE", "KEYSPACE", "USER", "ADDRESS", "METHOD", "RESULT", "TOOK", "WHERE", "KEYS",
+    ];
+    let mut listing = Listing::new("calls", HEADINGS);
+    for call in &response.calls {
+        let time = date(call.time_ms / 1000);
+        let node = node_name(response.coverage.as_ref(), call.node);
+        let (requester_cells, requester) = requester(call.requester.as_ref());
+        let mut keys = keys_of(call);
+        let (mut phase_texts, mut phase_objects) = (Vec::new(), Vec::new());
+        for pb::CallPhase { name, took_us } in &call.phases {
+            phase_texts.push(format!("{name} {}", milliseconds(*took_us)));
+            let object = Object::default().with("name", name.as_str()).with("took_us", *took_us);
+            phase_objects.push(object);
+        }
+        let object = Object::default()
+            .with("time", time.as_str())
+            .with("node", node.as_str())
+            .and(&requester)
+            .with("method", call.method.as_str())
+            .with("code", call.code.as_str())
+            .with("took_us", call.took_us)
+            .with("phases", list(phase_objects))
+            .with("keys", list(keys.iter().map(String::as_str)))
+            .with("more_keys", u64::from(call.more_keys));
+        if call.more_keys > 0 {
+            keys.push(format!("and {} more", call.more_keys));
+        }
+        let outcome = [call.method.clone(), call.code.clone(), milliseconds(call.took_us)];
+        let details = [phase_texts.join(", "), keys.join(" ")];
+        listing.push(&[&[time, node], &requester_cells, &outcome, &details], object);
+    }
+    listing
+}
+
+/// A lease, and what it holds or waits for.
+pub(crate) struct Holder {
+    pub(crate) lease: i64,
+    pub(crate) state: String,
+}
+
+pub(crate) fn holders(holders: &[Holder], response: &pb::RenewalListResponse) -> Listing {
+    let mut listing = Listing::new("leases", &["LEASE", "STATE", "USER", "ADDRESS", "LAST SEEN"]);
+    for Holder { lease, state } in holders {
+        let id = format!("{lease:016x}");
+        let renewal = response.renewals.iter().find(|renewal| renewal.lease == *lease);
+        let mut object = Object::default().with("lease", id.as_str()).with("state", state.as_str());
+        let ([_, user, address], requester) =
+            requester(renewal.and_then(|one| one.requester.as_ref()));
+        let mut seen = "no node remembers".to_owned();
+        if let Some(&pb::Renewal { age_ms, is_grant, .. }) = renewal {
+            let verb = if is_grant { "granted" } else { "renewed" };
+            seen = format!("{verb} {} ago", seconds(age_ms / 1000));
+            object = object.and(&requester).with("age_ms", age_ms).with("is_grant", is_grant);
+        }
+        listing.push(&[&[id, state.clone(), user, address, seen]], object);
+    }
+    listing
+}
