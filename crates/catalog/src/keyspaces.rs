@@ -15,8 +15,8 @@ use crate::change::Editor;
 use crate::read::{count, record, store};
 use crate::resizes::{self, ResizeReason, ResizeRequest, Resizes, SplitMode};
 use crate::{
-    Catalog as _, Load, PrefixRules, RangeDescriptor, bumps, events, jobs, keys, ranges, spans,
-    used_names,
+    Catalog as _, Load, PrefixRules, RangeDescriptor, Refusal, bumps, events, jobs, keys, ranges,
+    spans, used_names,
 };
 
 /// The name of the keyspace that exists from the start, and that clients use unless they select another one.
@@ -386,12 +386,28 @@ pub(crate) fn change(
     Ok(Response::Stored)
 }
 
+/// A quota that leaves room also ends the alarm `NOSPACE`. An administrator could not disarm it, because that needs a user of the keyspace.
+/// The caller stores the keyspace.
+fn set_quota(txn: &mut Transaction<'_>, keyspace: &mut Keyspace, bytes: u64) -> Result<(), Error> {
+    let before = std::mem::replace(&mut keyspace.quota_bytes, bytes);
+    // The leader may not have reported its alarm yet.
+    let is_raised = before > 0 && (bytes == 0 || bytes > before);
+    if let Some(first) = txn.first_range(keyspace)?
+        && (is_raised || first.refusal() == Refusal::OverQuota)
+    {
+        ranges::put(txn, &RangeDescriptor { ends_space_alarm: true, ..first })?;
+    }
+    Ok(())
+}
+
 pub(crate) fn update(
     txn: &mut Transaction<'_>,
     mut keyspace: Keyspace,
     change: KeyspaceChange,
 ) -> Result<(), Error> {
-    keyspace.quota_bytes = change.quota_bytes.unwrap_or(keyspace.quota_bytes);
+    if let Some(quota_bytes) = change.quota_bytes {
+        set_quota(txn, &mut keyspace, quota_bytes)?;
+    }
     keyspace.rate_limit = change.rate_limit.unwrap_or(keyspace.rate_limit);
     change.port.map_or(Ok(()), |port| set_port(txn, &mut keyspace, port))?;
     set_splitting(&mut keyspace, change.split, change.range_bytes)?;
@@ -522,6 +538,10 @@ fn create(
     set_boundaries(editor.txn, &mut keyspace, &change)?;
     let was_used = take_name(editor, &mut keyspace, &change, found)?;
     editor.require_upgrade()?;
+    // The rules of a lost range may have no nodes left, but the loss is the better reason.
+    if let Some(load) = &change.load {
+        jobs::check_source(editor, load, &keyspace)?;
+    }
     for rules in keyspace.all_rules() {
         placement::first_placement(keyspace.id, rules, &nodes).ok_or(Error::NoSuitableNode)?;
     }

@@ -282,7 +282,9 @@ fn drain(editor: &mut Editor<'_, '_>, change: &NodeChange) -> Result<(), Error> 
             will_run(one)
                 && nodes.iter().any(|other| will_run(other) && one.unheard.contains(&other.id))
         });
-        let recovered = |one: &Node| Node { health: Health::Steady, ..one.clone() };
+        // The others do not hear a node that is down, but that ends when it returns.
+        let recovered =
+            |one: &Node| Node { health: Health::Steady, unheard: Vec::new(), ..one.clone() };
         let all_up: Vec<_> = nodes.iter().map(recovered).collect();
         let anyway = editor.facts.survey.dependents.losing_quorum(&all_up, node.id, |_| true);
         let advice = match others.is_empty() || anyway.count == losing.count {

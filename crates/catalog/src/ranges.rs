@@ -66,6 +66,9 @@ pub struct RangeDescriptor {
     /// Whether it replaces a lost data range, and a job still writes its data.
     #[prost(bool, tag = "13")]
     pub is_refilling: bool,
+    /// In the first range of a keyspace: whether its leader should end the alarm `NOSPACE`, because the quota was raised.
+    #[prost(bool, tag = "14")]
+    pub ends_space_alarm: bool,
 }
 
 impl RangeDescriptor {
@@ -500,10 +503,10 @@ fn report_without_generation(
     match step {
         Some(&RangeStep::Resize(report)) => resizes::report(editor, range, report)?,
         Some(&RangeStep::Refuses(refusal)) => {
-            if let Some(range) = editor.txn.descriptor(range)?
-                && range.refusal != refusal
-            {
-                put(editor.txn, &RangeDescriptor { refusal, ..range })?;
+            let Some(range) = editor.txn.descriptor(range)? else { return Ok(true) };
+            let ends_space_alarm = range.ends_space_alarm && refusal != i32::from(Refusal::None);
+            if range.refusal != refusal || range.ends_space_alarm != ends_space_alarm {
+                put(editor.txn, &RangeDescriptor { refusal, ends_space_alarm, ..range })?;
             }
         }
         _ => return Ok(false),

@@ -115,7 +115,11 @@ impl Client {
         }
         let prefix = format!("{name}/");
         while let Some((before, at)) = self.next_older_key(&prefix, revision).await? {
-            self.wait_for_deletion(before, at).await?;
+            match self.wait_for_deletion(before, at).await {
+                // After a compaction or a recovery, the next list shows whether the key is gone.
+                Ok(()) | Err(WatchError::Compacted { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
         }
         let confirmed = self.get(Get::key(key.clone())).await?;
         header = confirmed.header.unwrap_or(header);

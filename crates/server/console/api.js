@@ -6,12 +6,15 @@ export const SYSTEM = 'system';
 const TIMEOUT_MS = 20000;
 const [PERMISSION_DENIED, UNAVAILABLE, UNAUTHENTICATED] = [7, 14, 16];
 
+/** A URL next to the page. The page's own URL may contain the password for a proxy, which `fetch` refuses. */
+const beside = (path) => new URL(path, location.origin + location.pathname);
+
 /** `keyspace` is the one that the address selects. */
 export const settings = await readSettings();
 
 /** Without the settings no page can start, so this shows the reason itself. */
 async function readSettings() {
-  const response = await fetch('settings.json');
+  const response = await fetch(beside('settings.json'));
   if (response.ok) return response.json();
   const reason = `The console cannot start (${response.status}): ${await response.text()}`;
   document.getElementById('app').textContent = reason;
@@ -41,7 +44,7 @@ function lost() {
 async function post(keyspace, path, body, signal) {
   const token = logins.get(keyspace)?.token;
   const headers = { 'quorate-keyspace': encodeURIComponent(keyspace), ...(token && { token }) };
-  const response = await fetch(`api/${path}`, { method: 'POST', headers, body, signal }).catch(lost);
+  const response = await fetch(beside(`api/${path}`), { method: 'POST', headers, body, signal }).catch(lost);
   if (response.ok) return response;
   const text = await response.text();
   const ofProxy = `a proxy has answered with the status ${response.status}`;

@@ -152,7 +152,7 @@ fn unknown_host(name: &str) -> Response<Bytes> {
 fn other_site(origin: &str) -> Response<Bytes> {
     let origin: String = origin.chars().take(300).collect();
     tracing::warn!(origin, "refused a request from the web page of another site");
-    let text = "The request comes from another site. Allow its origin with --cors. A proxy must pass on the header Host.";
+    let text = "The request comes from another site. Allow its origin with --cors. A proxy must pass on the header Host, and use TLS if this node does.";
     error_page(StatusCode::FORBIDDEN, text)
 }
 

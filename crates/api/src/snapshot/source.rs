@@ -38,6 +38,7 @@ impl Ranges {
     /// Returns `None` unless the view shows a root.
     pub(crate) async fn hold(handle: Option<&Handle>, root: &View) -> Result<Option<Self>, Error> {
         let Some((handle, _)) = handle.zip(Layout::of(root)?) else { return Ok(None) };
+        check_no_range_is_lost(handle)?;
         let (sources, recoveries) = (Source::all(root, handle.range().0)?, recoveries(handle)?);
         let query = HoldQuery { reader: RandomState::new().hash_one(()), cut: Some(Cut::of(root)) };
         let ((holds, mut wanted), node, mut all) =
@@ -77,6 +78,20 @@ impl Ranges {
         } else {
             Err(Error::RangeChanged)
         }
+    }
+}
+
+/// A query for such a range would end with a timeout, which does not tell the reason.
+fn check_no_range_is_lost(handle: &Handle) -> Result<(), Error> {
+    let catalog = handle.catalog().view();
+    let Some(keyspace) = catalog.keyspace(handle.keyspace_id())? else { return Ok(()) };
+    let nodes = handle.nodes();
+    match catalog.ranges_of(&keyspace)?.iter().find(|range| range.placement.is_lost(&nodes)) {
+        Some(lost) => Err(Error::Unsafe(format!(
+            "range {} has lost all its replicas: see `quorate status`",
+            lost.id().0
+        ))),
+        None => Ok(()),
     }
 }
 

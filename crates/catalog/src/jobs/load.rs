@@ -106,6 +106,25 @@ pub struct LoadedState {
     pub needs: Vec<i64>,
 }
 
+/// If a load is a copy: checks that its source can be read.
+pub(crate) fn check_source(
+    editor: &Editor<'_, '_>,
+    load: &Load,
+    copy: &Keyspace,
+) -> Result<(), Error> {
+    if load.source == 0 {
+        return Ok(());
+    }
+    let source = editor.txn.keyspace(KeyspaceId(load.source))?.ok_or(Error::KeyspaceNotFound)?;
+    if source.phase() != KeyspacePhase::Ready || source.id == copy.id {
+        return Err(Error::KeyspaceNotReady);
+    }
+    match lost_source(&editor.txn.ranges_of(&source)?, &editor.nodes()?) {
+        Some(problem) => Err(Error::Unsafe(problem)),
+        None => Ok(()),
+    }
+}
+
 pub(crate) fn begin_load(
     editor: &mut Editor<'_, '_>,
     mut keyspace: Keyspace,
@@ -114,16 +133,6 @@ pub(crate) fn begin_load(
     super::check_limit(editor)?;
     let (mut job, nodes) = (super::begin(editor, &keyspace.name)?, editor.nodes()?);
     let mut load = Load { range: 0, keyspace: keyspace.id, attempts: 0, is_loaded: false, ..load };
-    if load.source != 0 {
-        let source =
-            editor.txn.keyspace(KeyspaceId(load.source))?.ok_or(Error::KeyspaceNotFound)?;
-        if source.phase() != KeyspacePhase::Ready || source.id == keyspace.id {
-            return Err(Error::KeyspaceNotReady);
-        }
-        if let Some(problem) = lost_source(&editor.txn.ranges_of(&source)?, &nodes) {
-            return Err(Error::Unsafe(problem));
-        }
-    }
     keyspace.job = job.id;
     let step = if load.is_streamed {
         let node = nodes.iter().find(|node| node.id == load.node && node.duty != Duty::Leaving);

@@ -12,6 +12,7 @@ use etcd::{Error, Response, Transaction};
 use prost::Message;
 
 pub(crate) use load::begin_load;
+pub(crate) use load::check_source;
 pub use load::{Load, LoadedState};
 pub use recovery::Recovery;
 pub(crate) use recovery::{notice_forced_removals, ranges_may_move};

@@ -263,6 +263,7 @@ fn begin(
             heirs: nodes.len() as u64,
             is_automatic: request.reason().is_automatic(),
             refusal: crate::Refusal::None.into(),
+            ends_space_alarm: false,
             ..left.clone()
         };
         ranges::put(txn, &heir).map(|()| id)?

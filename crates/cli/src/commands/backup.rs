@@ -74,6 +74,17 @@ pub(super) fn snapshot_of(dir: &Path, name: &str) -> Result<std::path::PathBuf> 
     Err(Exit::failed(format!("the backup {} {problem}", dir.display())))
 }
 
+/// The advice after a bump. A new cluster knows only the revision of the backup that it restores.
+pub(super) const AFTER_BUMP: &str =
+    "Take a new backup now. In a new cluster, an older one needs a larger --bump-revision";
+
+/// The keyspace of a snapshot, if that is part of a backup.
+pub(super) fn keyspace_of(file: &Path) -> Option<String> {
+    let dir = file.parent()?;
+    let mut names = Manifest::read(dir).ok()?.keyspaces.into_iter().map(|entry| entry.name);
+    names.find(|name| snapshot_file(dir, name) == file)
+}
+
 /// Returns `None` if the keyspace was deleted meanwhile.
 async fn save(client: &Client, keyspace: pb::Keyspace, dir: &Path) -> Option<Entry> {
     let name = &keyspace.name;

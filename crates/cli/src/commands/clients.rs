@@ -49,7 +49,7 @@ A client is a user at an IP address in a keyspace. Nodes count by the minute, an
         /// The column to sort by, the largest first
         #[arg(long, value_name = "COLUMN", default_value = "calls", value_parser = ["calls", "written", "read"])]
         by: String,
-        /// How far to look back, such as 5m
+        /// How far to look back, such as 5m. Nodes remember only --console-history
         #[arg(long, value_name = "TIME", default_value = "1h", value_parser = text::parse_duration)]
         since: Duration,
     },

@@ -310,12 +310,25 @@ fn print_changed(keyspaces: Vec<pb::Keyspace>, verb: &str, style: Style) -> Resu
     }
 }
 
-/// Also waits for the boundaries that new rules need.
+/// How often `update` asks whether the alarm has ended.
+const ALARM_POLL: std::time::Duration = std::time::Duration::from_millis(100);
+
+/// Also waits for the end of the alarm that a new quota causes, and for the boundaries that new rules need.
 async fn update(client: &Client, request: &pb::KeyspaceUpdateRequest) -> Result<pb::Keyspace> {
-    let (updated, keys) = (
-        client.keyspace_update(request).await?,
-        Vec::from_iter(boundaries_of(&request.prefix_rules)),
-    );
+    let mut updated = client.keyspace_update(request).await?;
+    let alarm_ends = |keyspace: &pb::Keyspace| {
+        keyspace.state() == pb::KeyspaceState::OverQuota
+            && (keyspace.quota_bytes == 0 || keyspace.size_bytes < keyspace.quota_bytes)
+    };
+    let began = std::time::Instant::now();
+    while request.quota_bytes.is_some()
+        && alarm_ends(&updated)
+        && began.elapsed() < client.config().request_timeout
+    {
+        tokio::time::sleep(ALARM_POLL).await;
+        updated = client.keyspace(&request.name).await?;
+    }
+    let keys = Vec::from_iter(boundaries_of(&request.prefix_rules));
     if keys.is_empty() {
         return Ok(updated);
     }
@@ -446,8 +459,8 @@ pub(super) async fn allowed_endpoints(
     };
     if let Some(rules) = all.find(|rules| !is_met(rules)) {
         return Err(Exit::failed(format!(
-            "no running node passes the constraints {}. Add such a node, or restore without them (restore-all: \
-             --drop-constraints)",
+            "no running node passes the constraints {}. Add such a node, or do without them: `restore-all` has --drop-constraints, and \
+             before a refill, `quorate keyspace update NAME --place PREFIX` removes the rules of a prefix",
             rules.constraints.join(",")
         )));
     }

@@ -104,7 +104,8 @@ impl RecoverArgs {
             }
             (false, _) => eprintln!(
                 "Recovered keyspaces: {forced}. They receive new replicas now: see `quorate top`. Their watches have ended, so \
-                 clients list again."
+                 clients list again. {}.",
+                super::backup::AFTER_BUMP
             ),
         }
         if has_lost_ranges && !request.dry_run { Err(lost_ranges(client).await?) } else { Ok(()) }

@@ -55,7 +55,8 @@ pub(super) async fn run(client: &Client, name: &str, from: Option<&Path>) -> Res
         )));
     };
     print_text(&format!(
-        "Keyspace {name} continues at revision {revision}. Its watches have ended, so clients list again\n"
+        "Keyspace {name} continues at revision {revision}. Its watches have ended, so clients list again\n{}\n",
+        backup::AFTER_BUMP
     ))
 }
 
@@ -63,6 +64,14 @@ pub(super) async fn run(client: &Client, name: &str, from: Option<&Path>) -> Res
 async fn read(path: &Path, name: &str, scratch: &Path) -> Result<mvcc::View> {
     let file: PathBuf =
         if path.is_dir() { backup::snapshot_of(path, name)? } else { path.to_owned() };
+    if let Some(other) = backup::keyspace_of(&file)
+        && other != name
+    {
+        return Err(Exit::failed(format!(
+            "{} is the backup of keyspace {other}. If the users of {name} may read its keys, copy it out of its directory first",
+            file.display()
+        )));
+    }
     let scratch = scratch.to_owned();
     let convert = move || restore::without_history(&file, &scratch);
     tokio::task::spawn_blocking(convert).await.map_err(Exit::failed)?
@@ -100,11 +109,16 @@ async fn fill(client: &Client, range: &pb::Keyspace, snapshot: &mvcc::View) -> R
 /// Waits until the root has taken over the new ranges, which bumps its revision. Returns that revision.
 async fn until_served(client: &Client, name: &str, before: i64) -> i64 {
     let bumped = before.saturating_add_unsigned(etcd::REVISION_BUMP);
+    // Each node updates its problems at intervals. Until then, `quorate status` would advise another refill.
+    let is_loss = |problem: &pb::Problem| {
+        problem.kind == "lost_range" && problem.keyspaces.iter().any(|one| one == name)
+    };
     loop {
         let ranges = client.ranges(name, None).await.unwrap_or_default();
         if let Some(root) = ranges.first()
             && root.revision >= bumped
             && ranges.iter().all(|range| range.leader != 0)
+            && super::node::list(client).await.is_ok_and(|list| !list.problems.iter().any(is_loss))
         {
             return root.revision;
         }

@@ -96,6 +96,7 @@ impl RestoreArgs {
         let revisions = backup.revisions(self.bump_revision)?;
         let mut report = Report::default();
         let identity = node::restore(&node_config(&config), revisions, |restore| {
+            backup.fill_accounts(restore)?;
             backup.fill(restore, revisions, &mut report)
         })?;
         if self.bump_revision == 0 {
@@ -138,15 +139,24 @@ impl RestoreArgs {
 /// # Errors
 /// If the snapshot is invalid, or a file operation fails.
 pub(super) fn temporarily(file: &Path, skip_hash_check: bool, dir: &Path) -> Result<mvcc::View> {
-    Backup::open(file, skip_hash_check)?.convert(0, dir)
+    let backup = Backup::open(file, skip_hash_check)?;
+    let revisions = backup.revisions(0)?;
+    node::restore_temporarily(dir, revisions, |restore| {
+        backup.fill_accounts(restore)?;
+        backup.fill(restore, revisions, &mut Report::default())
+    })
 }
 
-/// Like [`temporarily`], but the state has only the newest version of each key.
+/// Like [`temporarily`], but the state has only the newest version of each key, and no users.
 ///
 /// # Errors
 /// See [`temporarily`].
 pub(super) fn without_history(file: &Path, dir: &Path) -> Result<mvcc::View> {
-    Backup::open(file, false)?.convert(1, dir)
+    let backup = Backup::open(file, false)?;
+    let revisions = backup.revisions(1)?;
+    node::restore_temporarily(dir, revisions, |restore| {
+        backup.fill(restore, revisions, &mut Report::default())
+    })
 }
 
 /// Passes the chunks of a restored state to `send`, until that returns false. With boundaries, these are the states of the root and of
@@ -230,12 +240,6 @@ impl Backup {
         Ok(Self { path: path.to_owned(), snapshot, bytes })
     }
 
-    fn convert(&self, bump: u64, dir: &Path) -> Result<mvcc::View> {
-        let revisions = self.revisions(bump)?;
-        let fill = |restore: &mut Restore| self.fill(restore, revisions, &mut Report::default());
-        node::restore_temporarily(dir, revisions, fill)
-    }
-
     fn failed(&self, error: &dyn std::fmt::Display) -> Exit {
         Exit::failed(format!("{}: {error}", self.path.display()))
     }
@@ -271,7 +275,6 @@ impl Backup {
         let alarms = self.snapshot.alarms().map_err(|e| self.failed(&e))?.into_iter();
         let alarms = alarms.map(|alarm| etcd::restore::alarm_row(alarm.alarm, alarm.member_id));
         alarms.collect::<BTreeSet<_>>().into_iter().try_for_each(|row| restore.row(row))?;
-        self.fill_accounts(restore)?;
         let versions = self.snapshot.versions().map_err(|e| self.failed(&e))?;
         let versions = versions.map(|version| version.map_err(|e| self.failed(&e)));
         report.versions = history::convert(versions, self.bytes, revisions.compacted, restore)?;

@@ -434,6 +434,9 @@ impl CoreThread {
         DiskSpace {
             log_bytes: RealDisk.free_bytes(&self.log_dir).unwrap_or(u64::MAX),
             state_bytes: self.shared.engine.room_bytes().unwrap_or(u64::MAX),
+            capacity_bytes: rustix::fs::statvfs(&self.state_dir)
+                .ok()
+                .map(|stat| stat.f_blocks.saturating_mul(stat.f_frsize)),
         }
     }
 

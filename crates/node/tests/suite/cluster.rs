@@ -345,7 +345,14 @@ fn a_removed_member_stops() {
         run(async {
             let id = nodes[removed].handle().member_id();
             let request = Request::MemberRemove(pb::MemberRemoveRequest { id });
-            nodes[asked].handle().execute(request).await.unwrap();
+            // The leader refuses the removal while it has not heard from enough members.
+            let began = Instant::now();
+            while let Err(error) = nodes[asked].handle().execute(request.clone()).await {
+                assert!(
+                    error == Error::KeyspaceWithoutQuorum && began.elapsed() < PATIENCE,
+                    "{error}"
+                );
+            }
             let ended = tokio::time::timeout(PATIENCE, nodes[removed].ended()).await;
             assert_eq!(ended, Ok(Outcome::Removed));
         });

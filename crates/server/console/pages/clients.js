@@ -61,7 +61,7 @@ export function ClientRanking({ scope, windowS, isNarrow }) {
   return html`<${Card} title="Busiest clients" tools=${html`<${Choice} label="Rank by" options=${MEASURE_OPTIONS} value=${order} onChange=${setOrder} />`}>
     <${Pending} poll=${poll} />
     ${poll.data && html`<${Table} rows=${ranking} empty="No recent requests." columns=${[
-      ...keyspaceColumn(scope), [`Last ${duration(windowS)}`, ({ requester }) => showRequester(requester), 'wide'], ...measures.map(column),
+      ...keyspaceColumn(scope), [`Client, last ${duration(windowS)}`, ({ requester }) => showRequester(requester), 'wide'], ...measures.map(column),
     ]} /><${Missing} coverage=${poll.data.coverage} />`}
   <//>`;
 }

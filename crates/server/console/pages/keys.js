@@ -104,7 +104,7 @@ function useChanges(keyspace, spans) {
 
 /** Why the list of changes may lack some, if it does. */
 function delayOf(feed) {
-  if (feed.unavailable?.length) return 'Changes wait for the ranges that do not answer. Go to another prefix to see its changes.';
+  if (feed.unavailable?.length) return 'Changes may wait for the ranges that do not answer. Those under another prefix do not.';
   const isOverdue = !feed.error && feed.waitsSince && Date.now() - feed.waitsSince > WATCH_OVERDUE_MS;
   return isOverdue && 'The stream of changes does not arrive. If a proxy is in between, turn off its buffering.';
 }

@@ -98,6 +98,10 @@ fn a_flood_is_refused_before_the_disks_are_full_and_full_disks_are_critical() {
         disks.iter().try_for_each(|disk| disk.fill(50 << 20))?;
         is_reported(&cluster, ("quiet", quiet_port), "no_space")?;
         refused(run(&first, "--keyspace quiet put k v"), "database space exceeded")?;
+        ensure!(
+            json(run(&first, "keyspace defaults -w json"))?["quota_bytes"] == quota,
+            "it does not follow the free space"
+        );
         disks.iter().try_for_each(SmallDisk::free)?;
         run(&first, "keyspace delete flood --yes")?;
         shows(&first, "status", "No problems")?;
@@ -125,7 +129,7 @@ fn quotas_have_a_default_a_warning_and_a_state() {
         refused(run(&first, &fill), "database space exceeded")?;
         is_reported(&cluster, ("a", port), "over_quota")?;
         page_has(cluster.servers[0].settings.client_port, "/health", "200 OK")?;
-        run(&first, "keyspace update a --quota none; --keyspace a alarm disarm")?;
+        run(&first, "keyspace update a --quota none")?;
         shows(&first, "status", "No problems")?;
         page_has(port, "/health", "200 OK")
     })());
@@ -156,6 +160,8 @@ fn a_joining_node_is_no_relay_to_a_dead_one() {
         let first = cluster.servers[0].settings.endpoint();
         cluster.servers[2].kill()?;
         shows(&first, "status", "node m3 is down")?;
+        // By now the others also report that they do not hear m3.
+        refused(run(&first, "node drain m2"), "First bring back the other nodes (m3 is down)")?;
         // Until the new node has the catalog, it reports that it hears everyone.
         add_node(&mut cluster, "m4", &[])?;
         shows(&first, "status", "nodes up: 3 of 4")?;

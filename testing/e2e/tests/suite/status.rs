@@ -166,10 +166,11 @@ fn an_exceeded_quota_is_shown_on_every_node_until_the_alarm_ends() {
         let large = format!("--keyspace a --user root:secret put k {}", "v".repeat(20_000));
         refused(run(&first, &large), "space exceeded")?;
         wait_for_page(port, "/health", "ALARM NOSPACE")?;
-        run(&first, "keyspace update a --quota 0")?;
         let second = cluster.servers[1].settings.endpoint();
         wait_for_text(&second, "status", &["keyspace a has exceeded its quota", "alarm disarm"])?;
-        run(&first, "--keyspace a --user root:secret alarm disarm")?;
+        // The administrator does not need the password of the tenant.
+        run(&first, "keyspace update a --quota 0")?;
+        run(&first, &large)?;
         wait_for_page(port, "/health", "200 OK")?;
         let is_over = || printed(&second, "status").ok().filter(|all| !all.contains("quota"));
         wait_for("the end of the problem", TIMEOUT, is_over).map(drop)

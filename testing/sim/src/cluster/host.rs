@@ -260,6 +260,7 @@ impl Host {
         DiskSpace {
             log_bytes: self.disk.free_bytes(Path::new("/")).unwrap_or(u64::MAX),
             state_bytes: self.engine.room_bytes().unwrap_or(u64::MAX),
+            capacity_bytes: None,
         }
     }
 

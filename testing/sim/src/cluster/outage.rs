@@ -12,10 +12,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use catalog::{Catalog as _, KeyspaceAction, KeyspaceChange, KeyspaceId};
-use etcd::Request;
 use multiraft::NodeId;
-use node::core::{Input, ProblemKind};
-use proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+use node::core::ProblemKind;
 
 use super::catalog::Keyspace;
 use super::{CONVERGE_WITHIN, Cluster, PROBES};
@@ -115,22 +113,11 @@ impl Cluster {
         Err(("liveness", self.statuses()))
     }
 
-    /// Removes the quota, and disarms the alarms until a put succeeds.
+    /// Removes the quota, which must end the alarm, and waits until a put succeeds.
     fn end_quota(&mut self, (keyspace, name): &Named) -> Result<(), Finding> {
         self.set_quota(name, 0)?;
         let deadline = self.now + CONVERGE_WITHIN;
         while self.now < deadline {
-            for member in self.hosts.keys().copied().collect::<Vec<_>>() {
-                let Some(leader) = self.leader_of(keyspace.range) else { continue };
-                let Some(process) = self.process(leader) else { continue };
-                let token = process.next_token();
-                let disarm = Request::Alarm(AlarmRequest {
-                    action: AlarmAction::Deactivate.into(),
-                    alarm: AlarmType::Nospace.into(),
-                    member_id: member.0,
-                });
-                self.step(leader, Input::Client(keyspace.range.into(), token, disarm.into()))?;
-            }
             self.run_until(self.now + self.plan.profile.election())?;
             let put = self.probe(*keyspace, PROBES[0])?;
             self.wait_for_all(put.as_slice())?;

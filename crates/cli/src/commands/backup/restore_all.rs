@@ -61,7 +61,8 @@ pub(crate) struct RestoreAllArgs {
     #[arg(long)]
     drop_constraints: bool,
     /// Raise the revision of each restored keyspace by this number and compact its history. Running watches then end, and their
-    /// clients list again. With 0, the history remains, but revisions are used again, and such watches can miss writes
+    /// clients list again. With 0, the history remains, but revisions are used again, and such watches can miss writes.
+    /// A new cluster cannot know of restores and recoveries since the backup: add 2000000000 for each
     #[arg(long, value_name = "N", default_value_t = etcd::REVISION_BUMP)]
     bump_revision: u64,
 }
@@ -99,6 +100,9 @@ impl RestoreAllArgs {
                     missing.push(entry.name.as_str());
                 }
             }
+        }
+        if restored > 0 && self.bump_revision > 0 {
+            eprintln!("{}.", super::AFTER_BUMP);
         }
         let summary = format!("Keyspaces restored: {restored}, already present: {existing}");
         if missing.is_empty() {

@@ -145,6 +145,7 @@ impl<E: Engine> Group<E> {
         self.keyspace.clone_from(&placed.keyspace.name);
         self.keyspace_id = placed.keyspace.id();
         self.refusal = placed.range.refusal();
+        self.ends_space_alarm = placed.range.ends_space_alarm;
         (self.rate_limit, self.generation) = (placed.keyspace.rate_limit, placed.range.generation);
         self.is_damaged |=
             placed.range.placement.on(config.node.0).is_some_and(|own| own.is_damaged);
@@ -285,6 +286,7 @@ impl<E: Engine> Core<E> {
         let quota_bytes = placed.keyspace.effective_quota(&self.shared.config.machine.limits);
         let matters = bytes > placed.keyspace.resizes.range_bytes()
             || is_near_quota(bytes, quota_bytes)
+            || placed.range.ends_space_alarm
             || placed.range.refusal() != Refusal::None;
         if matters && self.ranges.led.contains(&range) { self.wake(now, range) } else { Ok(()) }
     }

@@ -20,10 +20,10 @@ pub(in crate::core) struct Condition {
     pub(in crate::core) is_catching_up: bool,
 }
 
-/// What a node reports about the disk of its state. Space that other programs use does not count.
+/// What a node reports about the disk of its state.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::core) struct DiskUse {
-    /// The share that the state uses.
+    /// The share that the state uses. Space that other programs use does not count.
     pub(in crate::core) percent: u32,
     pub(in crate::core) size_mib: u64,
 }

@@ -226,7 +226,10 @@ impl<E: Engine> Core<E> {
         let used_bytes = self.shared.checkpoints.state_bytes;
         let size_bytes = used_bytes.saturating_add(found.state_bytes);
         let percent = (100 * u128::from(used_bytes) / u128::from(size_bytes.max(1))).try_into();
-        let disk = DiskUse { percent: percent.unwrap_or(100), size_mib: size_bytes >> 20 };
+        let disk = DiskUse {
+            percent: percent.unwrap_or(100),
+            size_mib: found.capacity_bytes.unwrap_or(size_bytes) >> 20,
+        };
         self.shared.nodes.disks.insert(self.shared.config.node, disk);
         self.count_growth(found, size_bytes).map_err(state_error)?;
         self.shared.output.shrink_log = self.shared.is_disk_full();

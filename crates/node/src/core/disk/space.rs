@@ -48,6 +48,8 @@ pub struct DiskSpace {
     pub log_bytes: u64,
     /// By how much the state can still grow.
     pub state_bytes: u64,
+    /// The size of the file system with the state, if it is known.
+    pub capacity_bytes: Option<u64>,
 }
 
 /// Why a member refuses writes that make the state grow.

@@ -216,18 +216,11 @@ pub(super) fn corruption(name: &str) -> Problem {
     Problem::new(ProblemKind::Corruption, name, text, remedy).of([name])
 }
 
-/// What to do about a keyspace that is near its quota, or beyond it.
-pub(super) fn quota_remedy(name: &str) -> String {
-    format!(
-        "delete keys and compact, or raise the quota with `quorate keyspace update {name} --quota SIZE`"
-    )
-}
-
 fn over_quota(name: &str) -> Problem {
     let text = format!("keyspace {name} has exceeded its quota, and refuses writes");
     let remedy = format!(
-        "{}. When `quorate keyspace show {name}` shows room, run `quorate --keyspace {name} alarm disarm`",
-        quota_remedy(name)
+        "raise the quota with `quorate keyspace update {name} --quota SIZE`. Or let its user root delete keys, compact, and run \
+         `quorate --keyspace {name} alarm disarm`"
     );
     Problem::new(ProblemKind::OverQuota, name, text, remedy).of([name])
 }

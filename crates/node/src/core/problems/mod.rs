@@ -17,7 +17,8 @@ use catalog::{
 use multiraft::{NodeId, RangeId};
 use mvcc::engine::Engine;
 use placement::{Disk, Node};
-use proto::etcdserverpb::AlarmType;
+use proto::etcdserverpb::alarm_request::AlarmAction;
+use proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 
 use self::list::ProblemList;
 pub use self::list::{Problem, ProblemKind};
@@ -68,7 +69,7 @@ impl<E: Engine> Core<E> {
     }
 
     /// Checks the quota and the alarms of a keyspace, if this node leads `range`, and that is its first range. Returns a report for the
-    /// catalog if that has another [`Refusal`]. The alarm `NOSPACE` remains after the quota was raised or removed.
+    /// catalog if that has another [`Refusal`]. As in etcd, the alarm `NOSPACE` remains after a compaction. A larger quota ends it.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn observe_refusal(
         &mut self,
@@ -86,19 +87,31 @@ impl<E: Engine> Core<E> {
             _ => group.size_bytes_near(|bytes| is_near_quota(bytes, quota_bytes))?,
         };
         self.problems.sizes.observe_keyspace(range, bytes, quota_bytes);
+        let has_room = quota_bytes == 0 || bytes < quota_bytes;
         let refusal = if group.has_alarm(AlarmType::Corrupt)? {
             Refusal::Corrupt
-        } else if group.has_alarm(AlarmType::Nospace)? || (1..=bytes).contains(&quota_bytes) {
+        } else if group.has_alarm(AlarmType::Nospace)? || !has_room {
             Refusal::OverQuota
         } else {
             Refusal::None
         };
         // broken KeepsRefusalForEver: let refusal = if refusal == Refusal::None { group.refusal } else { refusal };
-        if refusal == group.refusal {
+        let ends_alarm = group.ends_space_alarm && has_room;
+        if refusal == group.refusal && !ends_alarm {
             return Ok(None);
         }
         // The report may be lost, so the range stays awake until the catalog has it.
         group.used_at = now;
+        if ends_alarm {
+            for AlarmMember { member_id, alarm } in group.alarms(AlarmType::Nospace)? {
+                let action = AlarmAction::Deactivate.into();
+                self.ask(
+                    now,
+                    range,
+                    etcd::Request::Alarm(AlarmRequest { action, member_id, alarm }),
+                );
+            }
+        }
         let step = Some(RangeStep::Refuses(refusal.into()));
         Ok(Some(RangeChange { range: range.0, generation: 0, step }))
     }

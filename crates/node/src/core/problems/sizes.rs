@@ -9,7 +9,6 @@ use etcd::Error;
 use multiraft::RangeId;
 use mvcc::View;
 
-use super::cluster::quota_remedy;
 use super::list::PROBLEMS_OF_KIND_MAX;
 use super::{Problem, ProblemKind};
 
@@ -90,12 +89,11 @@ impl Sizes {
             // Beyond the quota, the problem is a critical one.
             if is_near_quota(bytes, quota_bytes) && range.refusal() != Refusal::OverQuota {
                 let name = &keyspace.name;
-                let text = format!(
-                    "keyspace {name} uses more than {QUOTA_PERCENT} % of its quota of {quota_bytes} bytes"
+                let text = format!("keyspace {name} uses more than {QUOTA_PERCENT} % of its quota");
+                let remedy = format!(
+                    "delete keys and compact, or raise the quota with `quorate keyspace update {name} --quota SIZE`"
                 );
-                found.push(
-                    Problem::new(ProblemKind::Quota, name, text, quota_remedy(name)).of([name]),
-                );
+                found.push(Problem::new(ProblemKind::Quota, name, text, remedy).of([name]));
             }
         }
         Ok(found)

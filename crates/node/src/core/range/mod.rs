@@ -87,6 +87,8 @@ pub(super) struct Group<E: Engine> {
     pub(super) keyspace_id: KeyspaceId,
     /// What the descriptor says. The leader corrects it.
     pub(super) refusal: Refusal,
+    /// See [`catalog::RangeDescriptor::ends_space_alarm`].
+    pub(super) ends_space_alarm: bool,
     /// See [`catalog::RangeDescriptor::generation`].
     pub(super) generation: u64,
     pub(super) planned_span: PlannedSpan,
@@ -143,6 +145,7 @@ impl<E: Engine> Group<E> {
             keyspace: catalog::SYSTEM_KEYSPACE.to_owned(),
             keyspace_id: KeyspaceId::SYSTEM,
             refusal: Refusal::None,
+            ends_space_alarm: false,
             generation: 0,
             planned_span: PlannedSpan::default(),
             demand: Demand::default(),

@@ -9,7 +9,7 @@ use etcd::{Error, Request, Response};
 use multiraft::RangeId;
 use mvcc::State;
 use mvcc::engine::Engine;
-use proto::etcdserverpb::{AlarmRequest, AlarmType};
+use proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 
 use crate::core::range::Group;
 use crate::core::{Core, ENGINE_BYTES_A_BYTE};
@@ -81,9 +81,16 @@ impl<E: Engine> Group<E> {
 
     /// Whether an alarm is active. A split keyspace keeps its alarms in the root.
     pub(in crate::core) fn has_alarm(&self, alarm: AlarmType) -> Result<bool, Error> {
+        Ok(!self.alarms(alarm)?.is_empty())
+    }
+
+    /// The active alarms of one kind.
+    pub(in crate::core) fn alarms(&self, alarm: AlarmType) -> Result<Vec<AlarmMember>, Error> {
         let request = Request::Alarm(AlarmRequest { alarm: alarm.into(), ..Default::default() });
-        let alarms = etcd::read(&self.machine.view(), &request, &self.machine.config().limits)?;
-        Ok(matches!(alarms, Response::Alarm(list) if !list.alarms.is_empty()))
+        match etcd::read(&self.machine.view(), &request, &self.machine.config().limits)? {
+            Response::Alarm(list) => Ok(list.alarms),
+            _ => unreachable!("a response has the type of its request"),
+        }
     }
 
     /// The part of the size that does not count for the quota. The memtable of a root consists mostly of decisions that it has
