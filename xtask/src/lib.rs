@@ -8,6 +8,7 @@ mod ci;
 mod crates;
 pub mod e2e;
 mod fuzz;
+mod idioms;
 mod links;
 mod metadata;
 mod night;

@@ -1,15 +1,16 @@
-//! Two rules for source files.
+//! Three rules for source files.
 //!
 //! - A file has at most [`LINES_MAX`] lines. About 500 is the goal.
 //! - The crates below `node` are deterministic: their code uses no clock, no thread, no randomness without a seed, and
 //!   does not iterate over hash maps. This does not apply to tests. Exceptions are listed here with a reason.
+//! - The code in [`PLAIN`] has no compressed [idioms]. This does not apply to tests, either.
 //!
 //! The scan works on tokens, not on types. It finds slips, not intent.
 
 use anyhow::{Context, Result, bail};
 
 use crate::run::{program, root};
-use crate::scan;
+use crate::{idioms, scan};
 
 const LINES_MAX: usize = 800;
 
@@ -28,6 +29,15 @@ const DETERMINISTIC: &[&str] = &[
     "lab/engine",
     "lab/protocols",
     "testing/history",
+];
+
+/// Paths whose code has no compressed idioms. Add each module that is new or rewritten.
+const PLAIN: &[&str] = &[
+    "crates/api/src/service/split_reads.rs",
+    "crates/etcd/src/split/",
+    "crates/etcd/src/watch/ranges/",
+    "crates/node/src/core/split/",
+    "crates/node/src/handle/queries.rs",
 ];
 
 /// Exceptions: the file, what it may use, and why.
@@ -51,6 +61,12 @@ pub(crate) fn check() -> Result<()> {
         let lines = text.lines().count();
         if lines > LINES_MAX && !is_generated(file) {
             faults.push(format!("{file}: {lines} lines, more than {LINES_MAX}"));
+        }
+        if PLAIN.iter().any(|path| file.starts_with(path)) && !test_files.contains(*file) {
+            for (line, advice) in idioms::find(&scan::production_code(&text)) {
+                faults
+                    .push(format!("{file}:{line}: write {advice}; see \"Plain code\" in STYLE.md"));
+            }
         }
         if is_deterministic(file) && !is_generated(file) && !test_files.contains(*file) {
             scanned += 1;

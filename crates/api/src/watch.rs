@@ -389,11 +389,11 @@ pub(crate) async fn drive<B: Backend>(keyspace: Rc<Keyspace<B>>) {
 async fn ask<B: Backend>(
     keyspace: Rc<Keyspace<B>>,
     generation: u64,
-    (id, range, query): (QueryId, u64, EventsQuery),
+    (id, range, query): (QueryId, RangeId, EventsQuery),
 ) {
     let (Some(node), watches) = (keyspace.backend.node(), &keyspace.watches) else { return };
     // The hub repeats a failed query, and the core reports a range that keeps failing.
-    let answer = node.query(RangeId(range), query.into()).await.ok();
+    let answer = node.query(range, query.into()).await.ok();
     let rows = answer.as_ref().and_then(|answer| usize::try_from(answer.rows).ok());
     node.charge(Lane::Calls, Cost::of_rows(rows.unwrap_or(0)));
     if generation == watches.generation.get() {

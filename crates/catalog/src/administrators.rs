@@ -4,10 +4,11 @@
 //! even if it has no replica of `default`, or if that keyspace has no quorum.
 
 use etcd::{Administrators, Error, Transaction};
+use multiraft::RangeId;
 use prost::Message;
 
 use crate::read::store;
-use crate::{Catalog as _, KeyspaceId, RangeRef, keys};
+use crate::{Catalog as _, KeyspaceId, keys};
 
 /// Identifies a state of the administrators of `default`.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -24,8 +25,8 @@ impl CopiedAdministrators {
     /// This [version](Administrators::version) in this range. A restore or a recovery can take a version back, but also
     /// changes the range or its generation.
     #[must_use]
-    pub fn new(range: RangeRef, version: u64) -> Self {
-        Self { range: range.id.0, generation: range.generation, version }
+    pub fn new(range: RangeId, generation: u64, version: u64) -> Self {
+        Self { range: range.0, generation, version }
     }
 
     /// Whether this state is the same as `other`, or a later one.
@@ -48,8 +49,11 @@ pub struct AdministratorsChange {
 impl AdministratorsChange {
     /// The administrators that were read from this range.
     #[must_use]
-    pub fn new(range: RangeRef, administrators: Administrators) -> Self {
-        Self { state: CopiedAdministrators::new(range, administrators.version()), administrators }
+    pub fn new(range: RangeId, generation: u64, administrators: Administrators) -> Self {
+        Self {
+            state: CopiedAdministrators::new(range, generation, administrators.version()),
+            administrators,
+        }
     }
 }
 

@@ -46,7 +46,7 @@ pub fn found_cluster(
         found_keyspace(txn, default, Placement { leader: 0, ..Placement::founded(&ids) })?;
     assert_eq!(created, (KeyspaceId::DEFAULT, FIRST_DEFAULT_RANGE), "the catalog was empty");
     let Some(administrators) = administrators else { return Ok(()) };
-    administrators::change(txn, &AdministratorsChange::new(created.1.into(), administrators))
+    administrators::change(txn, &AdministratorsChange::new(FIRST_DEFAULT_RANGE, 0, administrators))
 }
 
 /// Adds a keyspace with one range, without any checks. Returns the new ids of both.

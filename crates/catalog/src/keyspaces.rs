@@ -121,7 +121,7 @@ impl Keyspace {
     #[must_use]
     pub fn range_before(&self, range: RangeId) -> Option<RangeId> {
         match self.resizes.running.as_ref().filter(|change| change.right == range.0) {
-            Some(change) => Some(RangeId(change.left)),
+            Some(change) => Some(change.left()),
             None => self
                 .ranges()
                 .zip(self.data_ranges())

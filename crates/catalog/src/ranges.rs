@@ -109,7 +109,7 @@ impl RangeDescriptor {
     /// How requests name it.
     #[must_use]
     pub fn reference(&self) -> RangeRef {
-        RangeRef { id: self.id(), generation: self.generation }
+        RangeRef { id: self.id(), generation: Some(self.generation) }
     }
 }
 
@@ -118,14 +118,28 @@ impl RangeDescriptor {
 pub struct RangeRef {
     /// The range.
     pub id: RangeId,
-    /// See [`RangeDescriptor::generation`].
-    pub generation: u64,
+    /// See [`RangeDescriptor::generation`]. `None` fits any.
+    pub generation: Option<u64>,
+}
+
+impl RangeRef {
+    /// Names a range in whichever generation its replica knows.
+    #[must_use]
+    pub fn current(id: RangeId) -> Self {
+        Self { id, generation: None }
+    }
+
+    /// Whether a replica that knows this generation must refuse the request.
+    #[must_use]
+    pub fn is_older_than(self, generation: u64) -> bool {
+        self.generation.is_some_and(|own| own < generation)
+    }
 }
 
 impl From<RangeId> for RangeRef {
     /// The first generation. The system range has no other.
     fn from(id: RangeId) -> Self {
-        Self { id, generation: 0 }
+        Self { id, generation: Some(0) }
     }
 }
 

@@ -34,7 +34,7 @@ pub(crate) enum Refusal {
     /// The request would exceed the quota.
     OverQuota,
     /// The request is admitted, but this root needs data ranges for it.
-    Elsewhere(Box<crate::split::Coordinated>),
+    Elsewhere(Box<crate::split::DistributedTxn>),
 }
 
 impl From<Error> for Refusal {

@@ -25,7 +25,7 @@ use crate::limits::Limits;
 use crate::long::Long;
 use crate::machine::{Config, Leading, Machine};
 use crate::request::{Command, Part, Request, Response};
-use crate::split::{self, Coordinated, Scope};
+use crate::split::{self, DistributedTxn, Scope};
 
 /// The result of an evaluation.
 #[derive(Clone, Debug, PartialEq)]
@@ -48,7 +48,7 @@ pub enum Evaluated {
     /// continue with [`Machine::begin_long`].
     Long(Long),
     /// This root needs data ranges for the request. Nothing has changed; continue with its [`Coordinator`](split::Coordinator).
-    Coordinate(Box<Coordinated>),
+    Coordinate(Box<DistributedTxn>),
 }
 
 impl<E: Engine> Machine<E> {
@@ -67,7 +67,9 @@ impl<E: Engine> Machine<E> {
         received: Duration,
         command: Command,
     ) -> Evaluated {
-        let (view, scope) = (self.state.view(), self.scope(&command.request));
+        self.assert_has_waited(&command.request);
+        let view = self.state.view();
+        let scope = self.scope(&command.request);
         // The cache of a data range has the users and alarms of its root. Its own state has none, and would permit everything.
         let bypasses_cache = self.data_range().is_some() && matches!(scope, Scope::Local);
         // broken CachesUsersOfDataRange: let bypasses_cache = false;
@@ -187,7 +189,7 @@ impl<'a> Evaluation<'a> {
         let result = Admitted::new(command, &draft, checks, usage, limits).and_then(|request| {
             if let Scope::Root(layout) = self.scope
                 && let Some(work) =
-                    Coordinated::of_request((&draft, layout), command, checks, leases, limits)?
+                    DistributedTxn::of_request(&draft, layout, command, checks, leases, limits)?
             {
                 return Err(Refusal::Elsewhere(Box::new(work)));
             }

@@ -407,7 +407,13 @@ mod tests {
                 "impossible",
             ),
             (rows::totals_row(&Totals { epoch: u64::MAX, ..Totals::default() }), "no room"),
-            (rows::range_row(3, &RangeRow { revision: -1, ..RangeRow::default() }), "no room"),
+            (
+                rows::range_row(
+                    multiraft::RangeId(3),
+                    &RangeRow { revision: -1, ..RangeRow::default() },
+                ),
+                "no room",
+            ),
             (garbage(&rows::holders_key(LEASE)), "malformed"),
         ] {
             for origin in [Origin::Cluster, Origin::Outside] {

@@ -40,7 +40,7 @@ use crate::kv::write_batch::{MalformedWriteBatch, WriteBatch};
 use crate::limits::Limits;
 use crate::long::{Long, Running};
 use crate::meta;
-use crate::split::{self, Coordinated, Decision, Role, Scope, WriteId};
+use crate::split::{self, Decision, DistributedTxn, Role, Scope, WriteId};
 
 /// The configuration of a state machine.
 #[derive(Clone, Debug)]
@@ -70,7 +70,7 @@ pub struct Applied {
     /// In a data range: the decision of the root, if the entry is a write.
     pub decision: Option<Decision>,
     /// In a root: the data ranges whose rows have changed.
-    pub ranges: Vec<u64>,
+    pub ranges: Vec<split::RangeId>,
     /// In a root: whether users or alarms have changed, which concerns all data ranges.
     pub ends_epochs: bool,
     /// In a root: the new layout.
@@ -175,7 +175,7 @@ pub struct Expired {
     /// A revocation that takes long; see [`Machine::begin_long`]. There are no write batches then.
     pub long: Option<Long>,
     /// In a root: the revocations that need data ranges. A later call returns them again if they fail.
-    pub coordinated: Vec<Coordinated>,
+    pub coordinated: Vec<DistributedTxn>,
 }
 
 /// The state machine.
@@ -273,7 +273,9 @@ impl<E: Engine> Machine<E> {
         let view = self.state.view();
         let (state, seed) = (Draft::new(&view, None), self.config.seed ^ term);
         let keyspace = keyspace::Leader::new(now, &state, seed, &self.config.limits)?;
-        self.data_range_mut().into_iter().for_each(|data| data.lead(term));
+        if let Some(data) = self.data_range_mut() {
+            data.lead(term);
+        }
         self.leading = Some(Leading { term, overlay: Overlay::default(), keyspace, long: None });
         Ok(())
     }
@@ -442,8 +444,9 @@ impl<E: Engine> Machine<E> {
             && let Some(id) = leading.keyspace.next_expired(now)
         {
             if let Role::Root(layout) = &self.role {
-                match Coordinated::of_expiry(
-                    (&Draft::new(&view, Some(&leading.overlay)), layout),
+                match DistributedTxn::of_expiry(
+                    &Draft::new(&view, Some(&leading.overlay)),
+                    layout,
                     id,
                 ) {
                     Ok(None) => {}

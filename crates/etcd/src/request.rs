@@ -109,8 +109,8 @@ pub enum Request {
     ReportHash(HashReport),
     /// An encoded change of the cluster's catalog.
     Catalog(Bytes),
-    /// A step of a transaction over several ranges.
-    Step(Box<crate::split::Step>),
+    /// A subrequest of a transaction over several ranges.
+    Subrequest(Box<crate::split::Subrequest>),
 }
 
 /// A part of the state machine.
@@ -133,7 +133,7 @@ impl Request {
             | Request::DeleteRange(_)
             | Request::Txn(_)
             | Request::Hash(_)
-            | Request::Step(_)
+            | Request::Subrequest(_)
             | Request::HashKv(_) => Part::Kv,
             Request::Compact(_)
             | Request::LeaseGrant(_)
@@ -231,7 +231,7 @@ impl Request {
             | Request::RoleRevokePermission(_)
             | Request::Catalog(_)
             | Request::Alarm(_) => false,
-            Request::Step(step) => !step.is_part(),
+            Request::Subrequest(subrequest) => !subrequest.is_part(),
         }
     }
 
@@ -251,7 +251,7 @@ impl Request {
         match self {
             Request::Put(put) => quota::put(put),
             Request::Txn(txn) => quota::txn(txn),
-            Request::Step(step) => step.puts().map(quota::put).sum(),
+            Request::Subrequest(subrequest) => subrequest.puts().map(quota::put).sum(),
             Request::LeaseGrant(_) => quota::LEASE_BYTES,
             Request::UserAdd(request) => of_users(request.encoded_len()),
             Request::UserChangePassword(request) => of_users(request.encoded_len()),
@@ -268,7 +268,7 @@ impl Request {
         let keeps_values = match self {
             Request::Put(put) => put.ignore_value,
             Request::Txn(txn) => quota::keeps_values(txn),
-            Request::Step(step) => step.puts().any(|put| put.ignore_value),
+            Request::Subrequest(subrequest) => subrequest.puts().any(|put| put.ignore_value),
             _ => false,
         };
         let kept_bytes = if keeps_values { limits.write_batch_bytes_max as u64 } else { 0 };
@@ -283,7 +283,7 @@ impl Request {
             Request::DeleteRange(_)
                 | Request::Txn(_)
                 | Request::LeaseRevoke(_)
-                | Request::Step(_)
+                | Request::Subrequest(_)
                 | Request::UserRevokeRole(_)
                 | Request::RoleRevokePermission(_)
                 | Request::RoleDelete(_)
@@ -369,8 +369,8 @@ pub enum Response {
     Stored,
     /// To a [`Request::Catalog`] that has created a record with this id
     Created(u64),
-    /// To [`Request::Step`]
-    Step(Box<crate::split::StepResult>),
+    /// To [`Request::Subrequest`]
+    Subrequest(Box<crate::split::Subresponse>),
 }
 
 impl Response {
@@ -412,7 +412,7 @@ impl Response {
             Self::RoleDelete(response) => &mut response.header,
             Self::RoleGrantPermission(response) => &mut response.header,
             Self::RoleRevokePermission(response) => &mut response.header,
-            Self::Step(response) => &mut response.header,
+            Self::Subrequest(response) => &mut response.header,
             Self::Stored | Self::Created(_) => return None,
         };
         Some(header.get_or_insert_default())

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use etcd::split::{ReadStep, Subject};
+use etcd::split::{ReadKind, ReadStep};
 use etcd::{Command, Error, Need, Request, Response};
 use mvcc::{Monitor, View};
 use node::{Cost, Handle, Lane};
@@ -95,7 +95,7 @@ pub(crate) async fn preview<B: Backend>(
     }
     let split = split_of(context, &keyspace.backend.view());
     let bytes = match split.filter(|_| !matches!(request, Request::LeaseLeases(_))) {
-        Some(split) => match Reading::new(context, split, Subject::Preview(request), &|_| Ok(()))
+        Some(split) => match Reading::new(context, split, ReadKind::Preview(request), &|_| Ok(()))
             .next()
             .await?
         {

@@ -240,7 +240,7 @@ async fn view_of(keyspace: &Handle, range: u64) -> Option<View> {
     let view = keyspace.view();
     let Ok(layout) = keyspace.layout(&view) else { return Some(view) };
     // A read opens the replica. No key is empty.
-    let key = layout.range(range)?.start.clone().max("\0".into());
+    let key = layout.range(RangeId(range))?.start.clone().max("\0".into());
     let read = proto::etcdserverpb::RangeRequest {
         key,
         serializable: true,

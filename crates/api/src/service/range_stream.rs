@@ -6,7 +6,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use etcd::split::{ReadStep, Subject};
+use etcd::split::{ReadKind, ReadStep};
 use etcd::{Need, RangeStream, Response};
 use proto::etcdserverpb as pb;
 use proto::wire;
@@ -37,7 +37,7 @@ pub(crate) async fn run<B: Backend>(
     let view = keyspace.backend.view();
     if let Some(split) = split_of(&context, &view) {
         drop(view);
-        let reading = Reading::new(&context, split, Subject::Stream(&request), &authorize);
+        let reading = Reading::new(&context, split, ReadKind::Stream(&request), &authorize);
         return Box::pin(run_split(&context, responses, reading)).await;
     }
     authorize(&view)?;
@@ -62,7 +62,7 @@ pub(crate) async fn run<B: Backend>(
         }
         if let (Err(etcd::Error::RangeChanged), Some(node)) = (&part, keyspace.backend.node()) {
             drop(used);
-            let reading = Reading::new(&context, node, Subject::Rest(&stream), &authorize);
+            let reading = Reading::new(&context, node, ReadKind::Rest(&stream), &authorize);
             return Box::pin(run_split(&context, responses, reading)).await;
         }
         let Some(mut part) = part? else { return Ok(()) };

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd::split::{ReadStep, Subject};
+use etcd::split::{ReadKind, ReadStep};
 use etcd::{Caller, Command, Error, Request, Response, Route};
 use mvcc::{KeySpan, Revision, View};
 use proto::etcdserverpb as pb;
@@ -196,7 +196,8 @@ async fn read_split<B: Backend, T: Send + 'static>(
     let authorize = |root: &View| {
         keyspace.permissions.borrow_mut().authorize(root, command, &keyspace.config.limits)
     };
-    let mut reading = Reading::new(context, split, Subject::Response(&command.request), &authorize);
+    let mut reading =
+        Reading::new(context, split, ReadKind::Response(&command.request), &authorize);
     let (ReadStep::Done(response), meter) = reading.next().await? else {
         return Err(wrong_response_type());
     };
@@ -271,7 +272,7 @@ macro_rules! encode_kinds {
     ($response:expr, $($kind:ident),*) => {
         match $response {
             $(Response::$kind(message) => encode(message),)*
-            Response::Stored | Response::Created(_) | Response::Step(_) => Err(Failure::internal("an internal response for a client")),
+            Response::Stored | Response::Created(_) | Response::Subrequest(_) => Err(Failure::internal("an internal response for a client")),
         }
     };
 }

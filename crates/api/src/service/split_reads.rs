@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use etcd::split::{Query, Read, ReadStep as Step, Subject};
+use etcd::split::{Query, Read, ReadKind, ReadStep};
 use etcd::{Error, Request};
 use mvcc::View;
 use node::{Cost, Handle, Lane, RangeId, ReadTurn};
@@ -31,7 +31,7 @@ pub(crate) fn split_of<'a, B: Backend>(context: &'a Context<B>, view: &View) -> 
 pub(crate) struct Reading<'a, B: Backend> {
     context: &'a Context<B>,
     node: &'a Handle,
-    subject: Subject<'a>,
+    kind: ReadKind<'a>,
     /// Checks the permissions in a state of the root.
     authorize: &'a dyn Fn(&View) -> Result<(), Error>,
     /// A stream between two parts.
@@ -44,30 +44,38 @@ impl<'a, B: Backend> Reading<'a, B> {
     pub(crate) fn new(
         context: &'a Context<B>,
         node: &'a Handle,
-        subject: Subject<'a>,
+        kind: ReadKind<'a>,
         authorize: &'a dyn Fn(&View) -> Result<(), Error>,
     ) -> Self {
-        Self { context, node, subject, authorize, paused: None, turn: None }
+        Self { context, node, kind, authorize, paused: None, turn: None }
     }
 
     /// Reads up to the next step that has something for the client. Also returns the memory for it.
-    pub(crate) async fn next(&mut self) -> Result<(Step, Meter), Failure> {
-        let mut read = self.paused.take().map_or_else(|| self.begin(None), Ok)?;
+    pub(crate) async fn next(&mut self) -> Result<(ReadStep, Meter), Failure> {
+        let mut read = match self.paused.take() {
+            Some(read) => read,
+            None => self.begin(None)?,
+        };
         let mut meter = Meter::default();
         loop {
-            let mut step = self.advance_here(&mut read, &mut meter);
-            if matches!(step, Err(Error::Canceled)) {
+            let mut step = self.advance_here(&mut read, &mut meter)?;
+            if let ReadStep::Interrupted = step {
                 (read, meter, step) = Box::pin(self.advance_in_pool(read, meter)).await?;
             }
-            match step? {
-                Step::Ask(queries) => Box::pin(self.ask(&mut read, &mut meter, queries)).await?,
-                Step::Outdated => {
+            match step {
+                // The pool interrupts a read only when its call has ended.
+                ReadStep::Interrupted => return Err(Error::Canceled.into()),
+                ReadStep::Ask(queries) => {
+                    Box::pin(self.ask(&mut read, &mut meter, queries)).await?
+                }
+                ReadStep::Outdated => {
                     read.drop_records();
                     meter = Meter::default();
                     self.context.enter(Phase::ReadIndex);
                     Box::pin(linearizable_view(&self.context.keyspace)).await?;
                     read = self.begin(Some(&read))?;
                 }
+                // The read has only measured its response. It begins again when that much memory is free.
                 incomplete if meter.is_refused() => {
                     drop(incomplete);
                     meter = Box::pin(self.context.wait_for_memory(meter)).await?;
@@ -82,31 +90,33 @@ impl<'a, B: Backend> Reading<'a, B> {
     }
 
     fn begin(&self, outdated: Option<&Read>) -> Result<Read, Error> {
-        let (node, limits) = (self.node, &self.context.keyspace.config.limits);
+        let node = self.node;
+        let limits = &self.context.keyspace.config.limits;
         let root = node.view();
         (self.authorize)(&root)?;
         let root = cost::metered(self.context, root);
         let read = match outdated {
-            Some(read) => read.begin_again(&root, self.subject, limits)?,
-            None => Read::begin(&root, &node.layout(&root)?, self.subject, limits)?,
+            Some(read) => read.begin_again(&root, self.kind, limits)?,
+            None => Read::begin(&root, &node.layout(&root)?, self.kind, limits)?,
         };
         self.context.charge_rate(|| Cost::of_ranges(read.ranges()));
         Ok(read)
     }
 
     fn is_one_key(&self) -> bool {
-        matches!(self.subject, Subject::Response(Request::Range(get)) if get.range_end.is_empty())
+        matches!(self.kind, ReadKind::Response(Request::Range(get)) if get.range_end.is_empty())
     }
 
-    /// Returns [`Error::Canceled`] if the read must continue in the pool.
-    fn advance_here(&self, read: &mut Read, meter: &mut Meter) -> Result<Step, Error> {
-        let (config, node) = (&self.context.keyspace.config, self.node);
+    /// Returns [`ReadStep::Interrupted`] if the read must continue in the pool.
+    fn advance_here(&self, read: &mut Read, meter: &mut Meter) -> Result<ReadStep, Error> {
+        let config = &self.context.keyspace.config;
+        let node = self.node;
         let rows_max = config.inline_range_keys;
         let root = cost::metered(self.context, node.view());
-        let root = match self.subject {
+        let root = match self.kind {
             _ if self.is_one_key() => root,
-            _ if read.is_large(rows_max) => return Err(Error::Canceled),
-            Subject::Response(Request::Range(range)) if etcd::keys_read_max(range) < rows_max => {
+            _ if read.is_large(rows_max) => return Ok(ReadStep::Interrupted),
+            ReadKind::Response(Request::Range(range)) if etcd::keys_read_max(range) < rows_max => {
                 root.monitored(Arc::new(Allowance::new(rows_max + KNOWN_COUNT_ROWS)))
             }
             _ => root.monitored(Arc::new(Allowance::new(rows_max))),
@@ -119,11 +129,13 @@ impl<'a, B: Backend> Reading<'a, B> {
         &mut self,
         mut read: Read,
         mut meter: Meter,
-    ) -> Result<(Read, Meter, Result<Step, Error>), Failure> {
+    ) -> Result<(Read, Meter, ReadStep), Failure> {
         self.prepare_to_wait(&mut read, &mut meter).await?;
-        let (context, keyspace, node) = (self.context, &self.context.keyspace, self.node.clone());
-        let (config, account) =
-            (Arc::clone(&keyspace.config), Arc::clone(&context.client().account));
+        let context = self.context;
+        let keyspace = &self.context.keyspace;
+        let node = self.node.clone();
+        let config = Arc::clone(&keyspace.config);
+        let account = Arc::clone(&context.client().account);
         let work = move |root: View| {
             let step = read.advance(&local(&node, &root), &config.limits, &mut |bytes| {
                 meter.keep(&account, bytes)
@@ -132,14 +144,15 @@ impl<'a, B: Backend> Reading<'a, B> {
         };
         let root = || Ok(cost::metered(context, keyspace.backend.view()));
         context.enter(Phase::Read);
-        keyspace.pools.read(keyspace.party(), root, work).await
+        let (read, meter, step) = keyspace.pools.read(keyspace.party(), root, work).await?;
+        Ok((read, meter, step?))
     }
 
     async fn ask(
         &mut self,
         read: &mut Read,
         meter: &mut Meter,
-        queries: Vec<(u64, Query)>,
+        queries: Vec<(RangeId, Query)>,
     ) -> Result<(), Failure> {
         self.prepare_to_wait(read, meter).await?;
         self.context.enter(Phase::OtherRanges);
@@ -158,10 +171,10 @@ impl<'a, B: Backend> Reading<'a, B> {
         if !meter.reserve_kept(&self.context.client().account) {
             read.drop_records();
         }
-        let needs_turn = match self.subject {
-            Subject::Response(_) => !self.is_one_key(),
-            Subject::Preview(_) => self.context.call.lane() == Some(Lane::Calls),
-            Subject::Stream(_) | Subject::Rest(_) => false,
+        let needs_turn = match self.kind {
+            ReadKind::Response(_) => !self.is_one_key(),
+            ReadKind::Preview(_) => self.context.call.lane() == Some(Lane::Calls),
+            ReadKind::Stream(_) | ReadKind::Rest(_) => false,
         };
         if needs_turn && self.turn.is_none() {
             self.turn = self.context.turn_to_read().await?;
@@ -171,6 +184,6 @@ impl<'a, B: Backend> Reading<'a, B> {
 }
 
 /// The local replicas, with the monitors of `root`.
-fn local(node: &Handle, root: &View) -> impl Fn(u64) -> Option<View> {
-    |range| Some(node.data_view(RangeId(range))?.monitored_like(root))
+fn local(node: &Handle, root: &View) -> impl Fn(RangeId) -> Option<View> {
+    |range| Some(node.data_view(range)?.monitored_like(root))
 }

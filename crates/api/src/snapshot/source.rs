@@ -9,7 +9,7 @@ use etcd::split::history::{
 };
 use etcd::split::{DataSpan, Layout, Query};
 use mvcc::{EventCommit, EventKey, ReadError, Record, View};
-use node::{Handle, Pacer, RangeId};
+use node::{Handle, Pacer};
 use tokio::sync::{oneshot, watch};
 
 use super::Pages;
@@ -39,7 +39,7 @@ impl Ranges {
     pub(crate) async fn hold(handle: Option<&Handle>, root: &View) -> Result<Option<Self>, Error> {
         let Some((handle, _)) = handle.zip(Layout::of(root)?) else { return Ok(None) };
         check_no_range_is_lost(handle)?;
-        let (sources, recoveries) = (Source::all(root, handle.range().0)?, recoveries(handle)?);
+        let (sources, recoveries) = (Source::all(root, handle.range())?, recoveries(handle)?);
         let query = HoldQuery { reader: RandomState::new().hash_one(()), cut: Some(Cut::of(root)) };
         let ((holds, mut wanted), node, mut all) =
             (watch::channel(sources.clone()), handle.clone(), sources.clone());
@@ -61,7 +61,7 @@ impl Ranges {
     fn current(&self) -> Option<Vec<Source>> {
         let (handle, (sender, root)) = (self.handle.clone(), oneshot::channel());
         self.runtime.spawn(async move { drop(sender.send(handle.read_index().await)) });
-        let sources = Source::all(&root.blocking_recv().ok()?.ok()?, self.handle.range().0).ok()?;
+        let sources = Source::all(&root.blocking_recv().ok()?.ok()?, self.handle.range()).ok()?;
         self.holds.send_replace(sources.clone());
         Some(sources)
     }
@@ -69,7 +69,7 @@ impl Ranges {
     /// Blocks.
     fn ask(&self, source: &Source, query: Query) -> Result<HistoryPage, Error> {
         let (handle, range, (sender, answer)) =
-            (self.handle.clone(), RangeId(source.span.id), oneshot::channel());
+            (self.handle.clone(), source.span.id(), oneshot::channel());
         self.runtime.spawn(async move { drop(sender.send(handle.query(range, query).await)) });
         let page = answer.blocking_recv().unwrap_or(Err(Error::Stopped))?.try_into()?;
         // A recovery may have removed writes of the cut.
@@ -103,7 +103,7 @@ fn recoveries(handle: &Handle) -> Result<Option<u64>, Error> {
 async fn ask_all(handle: &Handle, sources: &[Source], query: HoldQuery) -> Result<(), Error> {
     let mut result = Ok(());
     for some in sources.chunks(HOLDS_AT_ONCE) {
-        let queries = some.iter().map(|source| (source.span.id, source.hold(query))).collect();
+        let queries = some.iter().map(|source| (source.span.id(), source.hold(query))).collect();
         result = result.and(handle.query_all(queries).await.into_iter().try_for_each(|answer| {
             match answer {
                 // The reader finds the ranges that have these keys now.

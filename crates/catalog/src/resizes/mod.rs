@@ -93,7 +93,7 @@ impl Resizes {
     /// The heir of the running split. It has a descriptor, but is none of the [ranges](Keyspace::ranges) yet.
     #[must_use]
     pub fn reserved(&self) -> Option<RangeId> {
-        self.running.as_ref().filter(|change| !change.is_merge).map(|change| RangeId(change.right))
+        self.running.as_ref().filter(|change| !change.is_merge).map(|change| change.right())
     }
 
     /// Whether the running change concerns a range, so that it must not move.

@@ -63,7 +63,7 @@ pub(crate) fn evaluate(
         }
         Request::HashKv(request) => Response::HashKv(hash_kv(draft, *request)?),
         // Only a data range executes it.
-        Request::Step(_) => return Err(Error::NotCapable),
+        Request::Subrequest(_) => return Err(Error::NotCapable),
         _ => unreachable!("the request belongs to another part"),
     })
 }

@@ -1,9 +1,9 @@
 //! Runs the transactions over several ranges, in the memory of the root's leader (T1 to T5, T7).
 //!
 //! ```text
-//!     Asks ---> Queued ------------------------------> Commits ---> Decided ---> response
-//!      ^           `---> Holds ---(---> Measures ---)----^  |
-//!      `------------- a part is refused or void, or a range is silent
+//!     Asking ---> Queued ---------------------------------> Committing ---> Decided ---> response
+//!       ^            `---> Holding ---(---> Measuring ---)----^  |
+//!       `--------------------------------------------------------'  a part is refused or void, or a range is silent
 //! ```
 //!
 //! Take `if value(a) = 1 then put a, put z`, with `a` in range A and `z` in range B.
@@ -15,7 +15,7 @@
 //! 4. The ranges apply their parts and answer. The coordinator combines the answers.
 //!
 //! If `a` has changed meanwhile, A refuses. The coordinator forgets the attempt, so the root makes B's part void. The next
-//! attempt runs alone in A and B, which *hold* back their other writes between verdict and part. If a range has refused
+//! attempt is exclusive in A and B, which *hold* back their other writes between verdict and part. If a range has refused
 //! because its share of the limits was too small, that attempt also *measures* what each range needs (`shares`).
 //!
 //! INVARIANT: The root accepts only attempts that its coordinator knows. So a forgotten attempt never has an effect, and the
@@ -26,10 +26,12 @@ use std::time::Duration;
 
 use mvcc::LeaseId;
 
-use super::messages::{AttemptId, Part, Step, StepResult};
-use super::shares::{Demand, Shares};
+use super::RangeId;
+use super::locks::{LockMode, RangeLocks};
+use super::messages::{AttemptId, Part, Subrequest, Subresponse};
+use super::shares::{PartSize, Shares};
 use super::transaction::{Accepted, Purpose};
-use super::{Coordinated, Path};
+use super::{Branches, DistributedTxn};
 use crate::error::{Effect, Error};
 use crate::request::{Command, Request, Response};
 use crate::{Caller, Limits};
@@ -38,165 +40,223 @@ use crate::{Caller, Limits};
 const EXPIRIES_MAX: usize = 256;
 /// After silence, the next attempt waits twice as long, up to this factor. The ranges may only be slow.
 const PATIENCE_FACTOR_MAX: u32 = 4;
-/// Transactions that need a silent range may use one in this many steps, so that the others continue.
+/// Transactions that need a silent range may use one in this many subrequests, so that the others continue.
 const SILENT_SHARE: usize = 4;
 /// How often the coordinator checks the deadlines during its patience.
 const CHECKS_PER_PATIENCE: u32 = 4;
 
-/// Identifies a step, so that a late answer is ignored.
+/// Identifies a subrequest, so that a late answer is ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ticket {
-    /// The data range that receives the step.
-    pub range: u64,
-    transaction: u64,
+pub struct SubrequestId {
+    /// The data range that receives the subrequest.
+    pub range: RangeId,
+    transaction: TxnId,
     round: u64,
 }
 
 /// What the caller must do for a coordinator. `C` identifies a client.
 #[derive(Debug)]
-pub enum Action<C> {
+pub enum CoordinatorAction<C> {
     /// Execute this command on the leader of a data range, at most once. Pass the result to [`Coordinator::answered`].
-    Send(Ticket, Command),
+    Send(SubrequestId, Command),
     /// Answer the client.
     Answer(C, Result<Response, Error>),
     /// Execute this command on the leader of the root, as the request of this client. It has had no effect yet.
     Again(C, Command),
 }
 
+/// Identifies a transaction in one coordinator, through all its attempts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TxnId(u64);
+
+/// What a transaction waits for.
 enum Stage {
-    Asks,
-    /// Waits for attempts that run alone, or until it can run alone.
+    /// The verdicts of its ranges.
+    Asking,
+    /// The locks of its ranges.
     Queued,
-    Holds(AttemptId),
-    Measures(AttemptId),
-    Commits(AttemptId),
+    /// The verdicts of ranges that hold back their other writes.
+    Holding(AttemptId),
+    /// The sizes of its parts in a trial.
+    Measuring(AttemptId),
+    /// The decision of the root about its parts.
+    Committing(AttemptId),
+    /// The responses of the ranges, which they send when they have applied their parts.
     Decided(Box<Accepted>),
 }
 
 impl Stage {
     fn attempt(&self) -> Option<AttemptId> {
         match *self {
-            Self::Holds(attempt) | Self::Measures(attempt) | Self::Commits(attempt) => {
+            Self::Holding(attempt) | Self::Measuring(attempt) | Self::Committing(attempt) => {
                 Some(attempt)
             }
-            Self::Asks | Self::Queued | Self::Decided(_) => None,
+            Self::Asking | Self::Queued | Self::Decided(_) => None,
         }
     }
 }
 
+/// A transaction whose parts the root may accept.
+pub(super) struct Committing<'a> {
+    pub(super) txn: &'a DistributedTxn,
+    /// Otherwise its parts are empty, and only give its error a place in the order.
+    pub(super) succeeds: bool,
+}
+
+/// A transaction with its progress. In each *round*, it sends one subrequest to each of its ranges.
 struct Running<C> {
-    work: Coordinated,
+    txn: DistributedTxn,
     /// `None` if no client waits.
     client: Option<C>,
     deadline: Duration,
     stage: Stage,
     round: u64,
-    /// Whether an attempt has failed, or this is a merge.
-    is_alone: bool,
+    mode: LockMode,
     /// Whether a range has needed more than its share.
     needs_trial: bool,
+    /// For how long an attempt survives the silence of a range.
     patience: Duration,
     /// The ranges that have not answered in this round, and when each was last heard.
-    awaited: BTreeMap<u64, Duration>,
-    results: BTreeMap<u64, StepResult>,
-    path: Result<Path, Error>,
+    awaited: BTreeMap<RangeId, Duration>,
+    /// The responses of the other ranges.
+    responses: BTreeMap<RangeId, Subresponse>,
+    /// What the transaction does according to the last verdicts, or the error for its client.
+    branches: Result<Branches, Error>,
 }
 
 impl<C> Running<C> {
-    /// The steps of a new round, from the results of the previous one.
-    fn steps(&mut self, limits: &Limits) -> Vec<(u64, Step)> {
-        let mut results = std::mem::take(&mut self.results);
-        let merged = results.values().find_map(|result| result.verdict.contents.clone());
+    /// The subrequests of a new round, from the responses of the previous one.
+    fn subrequests(&mut self, limits: &Limits) -> Vec<(RangeId, Subrequest)> {
+        let mut responses = std::mem::take(&mut self.responses);
+        let merged = responses.values().find_map(|response| response.verdict.contents.clone());
         let shares = match self.stage {
-            Stage::Commits(_) if self.path.is_ok() => self.divide(&results, limits),
+            Stage::Committing(_) if self.branches.is_ok() => self.divide(&responses, limits),
             // A trial keeps nothing, and neither does the part of a transaction that fails.
             _ => None,
         };
-        let mut steps = Vec::with_capacity(self.work.ranges.len());
-        for &range in self.work.ranges.keys() {
-            let mut step = Step { attempt: self.stage.attempt(), ..self.work.step(range) };
-            if let Stage::Measures(_) | Stage::Commits(_) = self.stage {
-                let StepResult { verdict, demand, .. } =
-                    results.remove(&range).expect("each range has answered");
-                let runs = |at: &u32| {
-                    self.path.as_ref().is_ok_and(|path| path.operations.binary_search(at).is_ok())
-                };
-                step.part = Some(Part {
-                    expected: verdict,
-                    operations: step.piece.operations.keys().copied().filter(runs).collect(),
-                    fails: self.path.is_err(),
-                    share: shares
-                        .map(|shares| shares.of(demand.unwrap_or_default()))
-                        .unwrap_or_default(),
-                    ranges: u32::try_from(self.work.ranges.len()).unwrap_or(u32::MAX),
-                    is_trial: matches!(self.stage, Stage::Measures(_)),
-                });
-                if let Some(resize) = &mut step.resize
-                    && !step.is_merged
+        let mut subrequests = Vec::with_capacity(self.txn.ranges.len());
+        for &range in self.txn.ranges.keys() {
+            let mut subrequest =
+                Subrequest { attempt: self.stage.attempt(), ..self.txn.subrequest(range) };
+            if let Stage::Measuring(_) | Stage::Committing(_) = self.stage {
+                let previous = responses.remove(&range).expect("T1: a part follows a verdict");
+                subrequest.part = Some(self.part(&subrequest, previous, shares));
+                // The left range of a merge commits the keys that the right one has sent with its verdict (P6).
+                if let Some(resize) = &mut subrequest.resize
+                    && !subrequest.is_merged
                 {
                     resize.merged.clone_from(&merged);
                 }
             }
-            steps.push((range, step));
+            subrequests.push((range, subrequest));
         }
-        steps
+        subrequests
+    }
+
+    fn part(&self, subrequest: &Subrequest, previous: Subresponse, shares: Option<Shares>) -> Part {
+        let operations = match &self.branches {
+            Ok(branches) => {
+                let own = subrequest.piece.operations.keys().copied();
+                own.filter(|position| branches.operations.binary_search(position).is_ok()).collect()
+            }
+            Err(_) => Vec::new(),
+        };
+        let size = previous.size.unwrap_or_default();
+        Part {
+            expected: previous.verdict,
+            operations,
+            fails: self.branches.is_err(),
+            share: shares.map(|shares| shares.of(size)).unwrap_or_default(),
+            ranges: u32::try_from(self.txn.ranges.len()).unwrap_or(u32::MAX),
+            is_trial: matches!(self.stage, Stage::Measuring(_)),
+        }
     }
 
     /// Divides the limits among the ranges (T7). Lets the transaction fail if they need more.
-    fn divide(&mut self, results: &BTreeMap<u64, StepResult>, limits: &Limits) -> Option<Shares> {
-        let all = Demand {
-            returned_bytes: limits.response_bytes_max.min(self.work.response_bytes_max) as u64,
+    fn divide(
+        &mut self,
+        responses: &BTreeMap<RangeId, Subresponse>,
+        limits: &Limits,
+    ) -> Option<Shares> {
+        assert_eq!(responses.len(), self.txn.ranges.len(), "T7: all ranges share the limits");
+        let all = PartSize {
+            returned_bytes: limits.response_bytes_max.min(self.txn.response_bytes_max) as u64,
             kept_bytes: limits.write_batch_bytes_max as u64,
         };
-        let demands = results.values().map(|result| result.demand.unwrap_or_default());
-        Shares::divide(all, demands).map_err(|error| self.path = Err(error)).ok()
+        let sizes = responses.values().map(|response| response.size.unwrap_or_default());
+        match Shares::divide(all, sizes) {
+            Ok(shares) => Some(shares),
+            Err(error) => {
+                self.branches = Err(error);
+                None
+            }
+        }
+    }
+
+    /// The first range that has neither answered nor reported for this long.
+    fn silent_range(&self, now: Duration, patience: Duration) -> Option<RangeId> {
+        let (&range, _) = self.awaited.iter().find(|&(_, &heard)| heard + patience <= now)?;
+        Some(range)
     }
 }
 
-/// The transactions of one root. See the description of the steps in `docs/internals/split-protocol.md`.
+/// The sum of the ranges of all running transactions. The [urgent](DistributedTxn::is_urgent) ones have a limit of their own, so that no
+/// flood of other transactions changes for how long a lease lives.
+#[derive(Default)]
+struct SubrequestCounts {
+    ordinary: usize,
+    urgent: usize,
+}
+
+impl SubrequestCounts {
+    /// The count to which a transaction belongs.
+    fn of(&mut self, txn: &DistributedTxn) -> &mut usize {
+        if txn.is_urgent() { &mut self.urgent } else { &mut self.ordinary }
+    }
+}
+
+/// The transactions of one root. `docs/internals/split-protocol.md` has a picture of one.
 pub struct Coordinator<C> {
     patience: Duration,
     limits: Limits,
-    running: BTreeMap<u64, Running<C>>,
-    last_id: u64,
-    /// The sum of the ranges of all transactions: the ordinary and the [urgent](Coordinated::is_urgent) ones. Each has its own limit.
-    steps: [usize; 2],
-    queue: VecDeque<u64>,
+    running: BTreeMap<TxnId, Running<C>>,
+    last_id: TxnId,
+    counts: SubrequestCounts,
+    /// The transactions that wait for locks, the oldest first. Some may have ended.
+    queue: VecDeque<TxnId>,
+    locks: RangeLocks,
     last_attempt: AttemptId,
-    attempts: BTreeMap<AttemptId, u64>,
-    /// The ranges that have attempts: their number, and whether one runs alone.
-    used: BTreeMap<u64, (usize, bool)>,
+    /// The known attempts. Each has the locks of its ranges.
+    attempts: BTreeMap<AttemptId, TxnId>,
+    /// The leases that have a running expiry.
     expiring: BTreeSet<LeaseId>,
     /// The ranges that have not answered, and until when they count as silent. No expiry begins in them.
-    silent: BTreeMap<u64, Duration>,
+    silent: BTreeMap<RangeId, Duration>,
     check_at: Duration,
-    actions: Vec<Action<C>>,
+    actions: Vec<CoordinatorAction<C>>,
     /// The ranges whose attempt has ended, so that the root can decide their writes.
-    pub(super) released: BTreeSet<u64>,
+    released: BTreeSet<RangeId>,
 }
 
 impl<C> Coordinator<C> {
     /// An attempt ends if one of its ranges is silent for the time `patience`.
     #[must_use]
     pub fn new(patience: Duration, limits: Limits) -> Self {
-        let (running, queue, attempts, used, expiring, silent, actions, released) =
-            Default::default();
-        let (last_id, steps, last_attempt, check_at) = Default::default();
         Self {
             patience,
             limits,
-            running,
-            last_id,
-            steps,
-            queue,
-            last_attempt,
-            attempts,
-            used,
-            expiring,
-            silent,
-            check_at,
-            actions,
-            released,
+            running: BTreeMap::new(),
+            last_id: TxnId(0),
+            counts: SubrequestCounts::default(),
+            queue: VecDeque::new(),
+            locks: RangeLocks::default(),
+            last_attempt: AttemptId::default(),
+            attempts: BTreeMap::new(),
+            expiring: BTreeSet::new(),
+            silent: BTreeMap::new(),
+            check_at: Duration::ZERO,
+            actions: Vec::new(),
+            released: BTreeSet::new(),
         }
     }
 
@@ -205,7 +265,7 @@ impl<C> Coordinator<C> {
     pub fn lead(&mut self, term: u64, first: u64) {
         // broken NumbersAttemptsWithoutTerm: let term = 0;
         self.last_attempt = AttemptId { term, number: first };
-        self.last_id = self.last_id.max(first);
+        self.last_id = self.last_id.max(TxnId(first));
     }
 
     /// Ends the leadership. The decided transactions still wait for their ranges, and the others go to the next leader.
@@ -218,6 +278,7 @@ impl<C> Coordinator<C> {
                 self.hand_back(id);
             }
         }
+        assert!(self.attempts.is_empty(), "T4: no attempt survives its leadership");
     }
 
     /// Answers all clients, because the replica ends.
@@ -236,9 +297,7 @@ impl<C> Coordinator<C> {
     /// Whether a split, a merge or the transaction after a recovery is running. Only one of them does at a time.
     #[must_use]
     pub fn changes_layout(&self) -> bool {
-        self.running
-            .values()
-            .any(|txn| matches!(txn.work.purpose, Purpose::Recovery(_) | Purpose::Resize(..)))
+        self.running.values().any(|running| running.txn.changes_layout())
     }
 
     /// Whether the root should look for expired leases.
@@ -251,153 +310,210 @@ impl<C> Coordinator<C> {
     pub fn begin(
         &mut self,
         now: Duration,
-        work: Coordinated,
+        txn: DistributedTxn,
         client: Option<C>,
         deadline: Duration,
     ) {
-        let is_silent = |range| self.silent.get(range).is_some_and(|&until| now < until);
-        let needs_silent = work.ranges.keys().any(is_silent);
-        let is_refused = self.steps[usize::from(work.is_urgent())] >= self.steps_max(needs_silent)
-            || match work.purpose {
-                Purpose::Expiry(lease) => needs_silent || !self.expiring.insert(lease),
-                Purpose::Recovery(_) | Purpose::Resize(..) => self.changes_layout(),
-                Purpose::Request(_) | Purpose::Permission(_) => false,
-            };
-        if is_refused {
-            return self
-                .actions
-                .extend(client.map(|client| Action::Answer(client, Err(Error::TooManyRequests))));
+        assert!(!txn.ranges.is_empty(), "the root executes a request without ranges alone");
+        if !self.has_room_for(now, &txn) {
+            self.answer(client, Err(Error::TooManyRequests));
+            return;
         }
-        self.last_id += 1;
-        self.steps[usize::from(work.is_urgent())] += work.ranges.len();
-        let txn = Running {
-            is_alone: work.is_merge(),
-            needs_trial: false,
-            work,
+        if let Purpose::Expiry(lease) = txn.purpose {
+            self.expiring.insert(lease);
+        }
+        *self.counts.of(&txn) += txn.ranges.len();
+        self.last_id.0 += 1;
+        let running = Running {
+            // A merge needs a range without writes in flight, so an optimistic attempt would rarely succeed.
+            mode: if txn.is_merge() { LockMode::Exclusive } else { LockMode::Shared },
+            txn,
             client,
             deadline,
-            stage: Stage::Asks,
+            stage: Stage::Asking,
             round: 0,
+            needs_trial: false,
             patience: self.patience,
             awaited: BTreeMap::new(),
-            results: BTreeMap::new(),
-            path: Ok(Path::default()),
+            responses: BTreeMap::new(),
+            branches: Ok(Branches::default()),
         };
-        self.running.insert(self.last_id, txn);
-        self.send(now, self.last_id, Stage::Asks);
+        self.running.insert(self.last_id, running);
+        self.begin_round(now, self.last_id, Stage::Asking);
     }
 
-    fn steps_max(&self, needs_silent: bool) -> usize {
-        self.limits.max_proposals_in_flight.div_ceil(if needs_silent { SILENT_SHARE } else { 1 })
+    fn has_room_for(&mut self, now: Duration, txn: &DistributedTxn) -> bool {
+        let is_silent = |range| self.silent.get(range).is_some_and(|&until| now < until);
+        let needs_silent = txn.ranges.keys().any(is_silent);
+        let count_max = if needs_silent {
+            self.silent_count_max()
+        } else {
+            self.limits.max_proposals_in_flight
+        };
+        if *self.counts.of(txn) >= count_max {
+            return false;
+        }
+        match txn.purpose {
+            // The root checks the lease again later.
+            Purpose::Expiry(lease) => !needs_silent && !self.expiring.contains(&lease),
+            Purpose::Recovery(_) | Purpose::Resize(..) => !self.changes_layout(),
+            Purpose::Request(_) | Purpose::Permission(_) => true,
+        }
     }
 
-    fn get(&mut self, id: u64) -> &mut Running<C> {
+    /// From this number of subrequests on, no transaction may wait for a silent range.
+    fn silent_count_max(&self) -> usize {
+        self.limits.max_proposals_in_flight.div_ceil(SILENT_SHARE)
+    }
+
+    fn get(&mut self, id: TxnId) -> &mut Running<C> {
         self.running.get_mut(&id).expect("the transaction is running")
     }
 
-    /// Begins a round, in which each range gets one step.
-    fn send(&mut self, now: Duration, id: u64, stage: Stage) {
-        let txn = self.running.get_mut(&id).expect("the transaction is running");
-        (txn.stage, txn.round) = (stage, txn.round + 1);
-        txn.awaited = txn.work.ranges.keys().map(|&range| (range, now)).collect();
-        for (range, step) in txn.steps(&self.limits) {
-            let command =
-                Command { caller: txn.work.caller(), request: Request::Step(Box::new(step)) };
-            self.actions
-                .push(Action::Send(Ticket { range, transaction: id, round: txn.round }, command));
+    /// Enters a stage, and sends each range its subrequest.
+    fn begin_round(&mut self, now: Duration, id: TxnId, stage: Stage) {
+        let running = self.running.get_mut(&id).expect("the transaction is running");
+        running.stage = stage;
+        running.round += 1;
+        running.awaited = running.txn.ranges.keys().map(|&range| (range, now)).collect();
+        for (range, subrequest) in running.subrequests(&self.limits) {
+            let id = SubrequestId { range, transaction: id, round: running.round };
+            let request = Request::Subrequest(Box::new(subrequest));
+            self.actions.push(CoordinatorAction::Send(
+                id,
+                Command { caller: running.txn.caller(), request },
+            ));
         }
     }
 
-    /// Takes the result of an [`Action::Send`].
-    pub fn answered(&mut self, now: Duration, ticket: Ticket, answer: Result<Response, Error>) {
-        let Ticket { range, transaction: id, round } = ticket;
+    /// Takes the result of a [`CoordinatorAction::Send`].
+    pub fn answered(&mut self, now: Duration, sent: SubrequestId, answer: Result<Response, Error>) {
+        let SubrequestId { range, transaction: id, round } = sent;
         if answer.is_ok() {
             self.silent.remove(&range);
         }
-        let is_awaited =
-            |txn: &&mut Running<C>| txn.round == round && txn.awaited.contains_key(&range);
-        let Some(txn) = self.running.get_mut(&id).filter(is_awaited) else { return };
-        let is_decided = matches!(txn.stage, Stage::Decided(_));
+        // The transaction may have ended, or begun again.
+        let Some(running) = self.running.get_mut(&id) else { return };
+        if running.round != round || !running.awaited.contains_key(&range) {
+            return;
+        }
+        let is_decided = matches!(running.stage, Stage::Decided(_));
         match answer {
-            Ok(Response::Step(result)) if !result.is_refused => {
-                txn.awaited.remove(&range);
-                txn.results.insert(range, *result);
-                if txn.awaited.is_empty() {
+            Ok(Response::Subrequest(response)) if !response.is_refused => {
+                running.awaited.remove(&range);
+                running.responses.insert(range, *response);
+                if running.awaited.is_empty() {
                     self.end_round(now, id);
                 }
             }
             // The committed part was void, so the entry with the decision was lost.
-            Ok(Response::Step(_)) if is_decided => self.hand_back(id),
+            Ok(Response::Subrequest(_)) if is_decided => self.hand_back(id),
+            // The transaction may have taken effect, so it must not run again (W9).
             _ if is_decided => self.finish(id, Err(Error::Timeout)),
-            Ok(Response::Step(refusal)) => {
-                txn.needs_trial |= refusal.demand.is_some();
+            // In all further cases there is no decision, so forgetting the attempt makes it void.
+            Ok(Response::Subrequest(refusal)) => {
+                running.needs_trial |= refusal.size.is_some();
                 self.retry(now, id);
             }
+            // The request needs a plan for the new layout.
             Err(Error::RangeChanged) => self.hand_back(id),
             // A long part continues without its client, as in a keyspace with one range.
-            Err(Error::Timeout) if matches!(txn.stage, Stage::Commits(_)) => {}
+            Err(Error::Timeout) if matches!(running.stage, Stage::Committing(_)) => {}
             Err(error) if error.effect() == Effect::NotApplied => self.finish(id, Err(error)),
             _ => self.retry(now, id),
         }
     }
 
-    fn end_round(&mut self, now: Duration, id: u64) {
-        let txn = self.get(id);
-        if let Stage::Decided(accepted) = &txn.stage {
-            let (results, accepted) = (std::mem::take(&mut txn.results), Accepted::clone(accepted));
-            let answer = txn
-                .path
-                .clone()
-                .and_then(|path| txn.work.respond(&path, accepted, results).ok_or(Error::Timeout));
-            return self.finish(id, answer);
+    /// Continues a transaction whose ranges have all answered.
+    fn end_round(&mut self, now: Duration, id: TxnId) {
+        let running = self.get(id);
+        assert_eq!(running.responses.len(), running.txn.ranges.len(), "each range has answered");
+        if let Stage::Decided(accepted) = &running.stage {
+            let responses = std::mem::take(&mut running.responses);
+            let answer = match &running.branches {
+                Ok(branches) => running
+                    .txn
+                    .respond(branches, Accepted::clone(accepted), responses)
+                    .ok_or(Error::Timeout),
+                Err(error) => Err(error.clone()),
+            };
+            self.finish(id, answer);
+            return;
         }
-        txn.path = txn.work.choose(txn.results.values().map(|result| &result.verdict));
-        match (&mut txn.work.purpose, &txn.stage, txn.path.as_ref().err().cloned()) {
-            (Purpose::Permission(_), _, Some(denial)) => self.finish(id, Err(denial)),
-            (Purpose::Permission(command), ..) => {
+        running.branches =
+            running.txn.choose(running.responses.values().map(|response| &response.verdict));
+        if let Purpose::Permission(command) = &mut running.txn.purpose {
+            if let Err(denial) = running.branches.clone() {
+                self.finish(id, Err(denial));
+            } else {
+                // All permissions are checked. With this caller, the root does not ask the ranges again.
                 command.caller = Caller::Node;
                 self.hand_back(id);
             }
-            (_, Stage::Asks, _) => {
-                txn.stage = Stage::Queued;
+            return;
+        }
+        match running.stage {
+            // A failing transaction also needs an attempt, because its verdicts are from different times (W4).
+            Stage::Asking => {
+                running.stage = Stage::Queued;
                 self.queue.push_back(id);
             }
-            (_, &Stage::Holds(attempt), None) if txn.needs_trial => {
-                self.send(now, id, Stage::Measures(attempt))
+            Stage::Holding(attempt) if running.needs_trial && running.branches.is_ok() => {
+                self.begin_round(now, id, Stage::Measuring(attempt));
             }
-            (_, &(Stage::Holds(attempt) | Stage::Measures(attempt)), _) => {
-                self.send(now, id, Stage::Commits(attempt))
+            Stage::Holding(attempt) | Stage::Measuring(attempt) => {
+                self.begin_round(now, id, Stage::Committing(attempt));
             }
             // No correct range reports an accepted part before the decision.
-            _ => self.finish(id, Err(Error::Timeout)),
+            Stage::Committing(_) => self.finish(id, Err(Error::Timeout)),
+            Stage::Queued | Stage::Decided(_) => unreachable!("these stages await no verdict"),
         }
     }
 
     /// Begins the attempts whose turn it is, and returns what the caller must do.
-    pub fn take_actions(&mut self, now: Duration) -> Vec<Action<C>> {
+    pub fn take_actions(&mut self, now: Duration) -> Vec<CoordinatorAction<C>> {
         if self.next_deadline().is_some_and(|at| at <= now) {
-            self.check_deadlines(now);
+            self.check_at = now + self.patience / CHECKS_PER_PATIENCE;
+            for id in self.running.keys().copied().collect::<Vec<_>>() {
+                self.check_deadlines(now, id);
+            }
         }
-        // A transaction does not overtake an earlier one in any of its ranges.
+        // A transaction does not overtake an earlier one in any of its ranges. Otherwise shared attempts would starve an exclusive one.
         let mut reserved = BTreeSet::new();
         for id in std::mem::take(&mut self.queue) {
-            let Some(txn) = self.running.get(&id) else { continue };
-            let conflicts =
-                |range| self.used.get(range).is_some_and(|&(_, is_alone)| is_alone || txn.is_alone);
-            if txn.work.ranges.keys().any(|range| reserved.contains(range) || conflicts(range)) {
-                reserved.extend(txn.work.ranges.keys().copied());
+            let Some(Running { txn, mode, .. }) = self.running.get(&id) else { continue };
+            let is_free = |range: &RangeId| {
+                !reserved.contains(range) && self.locks.is_available(*range, *mode)
+            };
+            if txn.ranges.keys().all(is_free) {
+                self.begin_attempt(now, id);
+            } else {
+                reserved.extend(txn.ranges.keys().copied());
                 self.queue.push_back(id);
-                continue;
             }
-            for &range in txn.work.ranges.keys() {
-                self.used.entry(range).or_insert((0, txn.is_alone)).0 += 1;
-            }
-            self.last_attempt.number += 1;
-            self.attempts.insert(self.last_attempt, id);
-            let stage = if txn.is_alone { Stage::Holds } else { Stage::Commits };
-            self.send(now, id, stage(self.last_attempt));
         }
         std::mem::take(&mut self.actions)
+    }
+
+    fn begin_attempt(&mut self, now: Duration, id: TxnId) {
+        let Running { txn, mode, stage, .. } = &self.running[&id];
+        assert!(matches!(stage, Stage::Queued), "a transaction has one attempt at a time");
+        for &range in txn.ranges.keys() {
+            self.locks.acquire(range, *mode);
+        }
+        self.last_attempt.number += 1;
+        let attempt = self.last_attempt;
+        let latest = self.attempts.keys().next_back();
+        assert!(
+            latest.is_none_or(|&latest| latest < attempt),
+            "T2: the numbers of attempts increase"
+        );
+        self.attempts.insert(attempt, id);
+        let stage = match mode {
+            LockMode::Shared => Stage::Committing(attempt),
+            LockMode::Exclusive => Stage::Holding(attempt),
+        };
+        self.begin_round(now, id, stage);
     }
 
     /// When [`Coordinator::take_actions`] must be called, even without another event.
@@ -406,54 +522,60 @@ impl<C> Coordinator<C> {
         (!self.running.is_empty()).then_some(self.check_at)
     }
 
-    fn check_deadlines(&mut self, now: Duration) {
-        self.check_at = now + self.patience / CHECKS_PER_PATIENCE;
-        let silent_steps_max = self.steps_max(true);
-        for id in self.running.keys().copied().collect::<Vec<_>>() {
-            let txn = self.running.get_mut(&id).expect("the transaction is running");
-            let longest = self.patience * PATIENCE_FACTOR_MAX;
-            let patience = if let Stage::Asks = txn.stage { longest } else { txn.patience };
-            let silent = txn
-                .awaited
-                .iter()
-                .find(|&(_, &heard)| heard + patience <= now)
-                .map(|(&range, _)| range);
-            match (&txn.stage, silent) {
-                (Stage::Holds(_) | Stage::Measures(_) | Stage::Commits(_), Some(_)) => {
-                    txn.patience = longest.min(2 * txn.patience);
-                    self.retry(now, id);
-                }
-                // What waits for this range must leave room for the transactions and expiries of other ranges.
-                (Stage::Asks, Some(range)) => {
-                    self.silent.insert(range, now + longest);
-                    let others =
-                        self.steps[usize::from(txn.work.is_urgent())] - txn.work.ranges.len();
-                    let is_expiry = matches!(txn.work.purpose, Purpose::Expiry(_));
-                    if is_expiry || others >= silent_steps_max || now >= txn.deadline {
-                        self.finish(id, Err(Error::Timeout));
-                    }
-                }
-                _ if now < txn.deadline => {}
-                (Stage::Commits(_), _) => {
-                    self.actions.extend(
-                        txn.client.take().map(|client| Action::Answer(client, Err(Error::Timeout))),
-                    );
-                }
-                _ => self.finish(id, Err(Error::Timeout)),
+    /// Handles a silent range of a transaction, or else its deadline.
+    fn check_deadlines(&mut self, now: Duration, id: TxnId) {
+        let patience_max = self.patience * PATIENCE_FACTOR_MAX;
+        let silent_count_max = self.silent_count_max();
+        let running = self.running.get_mut(&id).expect("the transaction is running");
+        let is_late = now >= running.deadline;
+        if running.stage.attempt().is_some()
+            && running.silent_range(now, running.patience).is_some()
+        {
+            // The attempt holds up the writes of its other ranges (T4).
+            running.patience = patience_max.min(2 * running.patience);
+            self.retry(now, id);
+        } else if let Stage::Asking = running.stage
+            && let Some(range) = running.silent_range(now, patience_max)
+        {
+            // No write waits for this transaction. But it must leave room for the transactions and expiries of other ranges.
+            self.silent.insert(range, now + patience_max);
+            let others = *self.counts.of(&running.txn) - running.txn.ranges.len();
+            let is_expiry = matches!(running.txn.purpose, Purpose::Expiry(_));
+            if is_expiry || others >= silent_count_max || is_late {
+                self.finish(id, Err(Error::Timeout));
             }
+        } else if is_late && let Stage::Committing(_) = running.stage {
+            // All ranges still work on their parts, so the attempt continues without its client.
+            let client = running.client.take();
+            self.answer(client, Err(Error::Timeout));
+        } else if is_late {
+            self.finish(id, Err(Error::Timeout));
         }
     }
 
     /// The leader of a range has reported that it works on an attempt.
-    pub(super) fn heard(&mut self, now: Duration, range: u64, attempt: AttemptId) {
-        let txn = self.attempts.get(&attempt).and_then(|id| self.running.get_mut(id));
-        txn.and_then(|txn| txn.awaited.get_mut(&range)).into_iter().for_each(|heard| *heard = now);
+    pub(super) fn heard(&mut self, now: Duration, range: RangeId, attempt: AttemptId) {
+        if let Some(&id) = self.attempts.get(&attempt)
+            && let Some(heard) = self.get(id).awaited.get_mut(&range)
+        {
+            *heard = now;
+        }
     }
 
-    /// The transaction of an attempt that the root may accept, and whether it succeeds.
-    pub(super) fn committing(&self, attempt: AttemptId) -> Option<(&Coordinated, bool)> {
-        let txn = &self.running[self.attempts.get(&attempt)?];
-        matches!(txn.stage, Stage::Commits(_)).then_some((&txn.work, txn.path.is_ok()))
+    pub(super) fn has_released_ranges(&self) -> bool {
+        !self.released.is_empty()
+    }
+
+    /// The ranges of the attempts that have ended since the last call.
+    pub(super) fn take_released_ranges(&mut self) -> BTreeSet<RangeId> {
+        std::mem::take(&mut self.released)
+    }
+
+    /// The transaction of an attempt, if the root may accept it.
+    pub(super) fn committing(&self, attempt: AttemptId) -> Option<Committing<'_>> {
+        let Running { txn, stage, branches, .. } = &self.running[self.attempts.get(&attempt)?];
+        matches!(stage, Stage::Committing(_))
+            .then_some(Committing { txn, succeeds: branches.is_ok() })
     }
 
     /// The root proposes to accept an attempt.
@@ -476,50 +598,61 @@ impl<C> Coordinator<C> {
         self.hand_back(self.attempts[&attempt]);
     }
 
-    fn retry(&mut self, now: Duration, id: u64) {
+    /// Forgets the attempt of a transaction, and begins again with the same plan.
+    fn retry(&mut self, now: Duration, id: TxnId) {
+        assert!(
+            !matches!(self.get(id).stage, Stage::Decided(_)),
+            "W9: no attempt follows a decision"
+        );
         if now >= self.get(id).deadline {
-            return self.finish(id, Err(Error::Timeout));
+            self.finish(id, Err(Error::Timeout));
+            return;
         }
         self.end_attempt(id);
-        self.get(id).is_alone = true;
-        self.send(now, id, Stage::Asks);
+        self.get(id).mode = LockMode::Exclusive;
+        self.begin_round(now, id, Stage::Asking);
     }
 
-    fn end_attempt(&mut self, id: u64) {
-        let txn = &self.running[&id];
-        let Some(attempt) = txn.stage.attempt() else { return };
+    /// Forgets the attempt of a transaction, if it has one. The caller must then change its stage, or remove it.
+    fn end_attempt(&mut self, id: TxnId) {
+        let running = &self.running[&id];
+        let Some(attempt) = running.stage.attempt() else { return };
         assert_eq!(self.attempts.remove(&attempt), Some(id), "an attempt ends once");
-        for range in txn.work.ranges.keys() {
-            let (count, _) = self.used.get_mut(range).expect("the attempt uses its ranges");
-            *count -= 1;
-            if *count == 0 {
-                self.used.remove(range);
-            }
-            self.released.insert(*range);
+        for &range in running.txn.ranges.keys() {
+            self.locks.release(range);
+            self.released.insert(range);
         }
     }
 
-    fn remove(&mut self, id: u64) -> Running<C> {
+    fn remove(&mut self, id: TxnId) -> Running<C> {
         self.end_attempt(id);
-        let txn = self.running.remove(&id).expect("the transaction is running");
-        self.steps[usize::from(txn.work.is_urgent())] -= txn.work.ranges.len();
-        if let Purpose::Expiry(lease) = txn.work.purpose {
-            self.expiring.remove(&lease);
+        let running = self.running.remove(&id).expect("the transaction is running");
+        *self.counts.of(&running.txn) -= running.txn.ranges.len();
+        if let Purpose::Expiry(lease) = running.txn.purpose {
+            assert!(self.expiring.remove(&lease), "a lease has one expiry at a time");
         }
-        txn
+        running
     }
 
-    fn finish(&mut self, id: u64, answer: Result<Response, Error>) {
+    fn answer(&mut self, client: Option<C>, answer: Result<Response, Error>) {
+        if let Some(client) = client {
+            self.actions.push(CoordinatorAction::Answer(client, answer));
+        }
+    }
+
+    fn finish(&mut self, id: TxnId, answer: Result<Response, Error>) {
         let client = self.remove(id).client;
-        self.actions.extend(client.map(|client| Action::Answer(client, answer)));
+        self.answer(client, answer);
     }
 
-    fn hand_back(&mut self, id: u64) {
-        let Running { client, work, .. } = self.remove(id);
-        if let (Some(client), Purpose::Request(command) | Purpose::Permission(command)) =
-            (client, work.purpose)
+    /// Ends a transaction that has had no effect, so that the root's leader admits and plans its request again. The root repeats its own
+    /// transactions by itself.
+    fn hand_back(&mut self, id: TxnId) {
+        let Running { client, txn, .. } = self.remove(id);
+        if let Some(client) = client
+            && let Purpose::Request(command) | Purpose::Permission(command) = txn.purpose
         {
-            self.actions.push(Action::Again(client, command));
+            self.actions.push(CoordinatorAction::Again(client, command));
         }
     }
 }

@@ -23,11 +23,11 @@ use mvcc::engine::Engine;
 use mvcc::{AppliedMark, Reader, Revision, View};
 use prost::Message;
 
-use super::messages::{AttemptId, Preamble, RangeState, Report};
+use super::messages::{AttemptId, Preamble, RangeState, Report, Subrequest};
 use super::provisional::Provisional;
 use super::unapplied::Unapplied;
 use super::write::WriteContext;
-use super::{DataSpan, Decision, RangeRow, Role, Totals, WriteId};
+use super::{DataSpan, Decision, Decisions, RangeRow, Role, Totals, WriteId};
 use crate::error::Error;
 use crate::keyspace::Checks;
 use crate::kv::basis::Basis;
@@ -41,17 +41,27 @@ const REPORT_BYTES: usize = 64 << 10;
 /// What a replica of a data range keeps in addition to its state.
 pub struct DataRange {
     pub(super) span: Arc<DataSpan>,
+    /// The replica of the root on this node.
     root: Option<Reader>,
-    /// The last state of the root that was read, and its rows.
-    seen: AppliedMark,
+    /// The last state of the root that this replica has read. `row` and `totals` are from this state.
+    root_applied: AppliedMark,
     row: RangeRow,
     totals: Totals,
     unapplied: Unapplied,
     provisional: Provisional,
     leader: DataLeader,
-    /// The last reported write, and the first undecided one at the last regular report.
-    sent: WriteId,
-    waited: Option<WriteId>,
+    /// The leader has reported all undecided writes up to this one.
+    last_reported: WriteId,
+    /// The first undecided write at the time of the last regular report.
+    undecided_at_last_report: Option<WriteId>,
+}
+
+/// A leader holds back all other writes for an exclusive attempt (T3).
+#[derive(Clone, Copy)]
+struct Hold {
+    attempt: AttemptId,
+    /// The hold ends then, because the coordinator may have failed (T4).
+    until: Duration,
 }
 
 /// What begins anew with each leadership.
@@ -62,9 +72,9 @@ struct DataLeader {
     epoch: u64,
     /// The proposals contain the decisions up to this write.
     noted: WriteId,
+    /// The leader refuses the parts of earlier attempts (T2).
     next_attempt: AttemptId,
-    /// The attempt for which other writes wait, and until when.
-    hold: Option<(AttemptId, Duration)>,
+    hold: Option<Hold>,
     /// The attempt of the last evaluation.
     evaluated: Option<AttemptId>,
     /// A compacted revision of the root, and when the range follows it.
@@ -84,20 +94,56 @@ pub struct LeaderFacts {
     pub is_unclear: bool,
 }
 
+impl DataLeader {
+    fn expire_hold(&mut self, now: Duration) {
+        if self.hold.is_some_and(|hold| hold.until <= now) {
+            self.hold = None;
+        }
+    }
+
+    /// Begins or ends the hold for a subrequest (T3). Returns whether the leader can evaluate it now. `is_ready` says whether it could
+    /// without regard to holds.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn admits(
+        &mut self,
+        subrequest: &Subrequest,
+        is_ready: bool,
+        in_flight: usize,
+        until: Duration,
+    ) -> bool {
+        // A first verdict and an outdated attempt write nothing, so they pass a hold.
+        let Some(attempt) = subrequest.attempt.filter(|&attempt| attempt >= self.next_attempt)
+        else {
+            return is_ready;
+        };
+        if subrequest.is_part() {
+            // The waiting writes follow the part in the log, so they can no longer change its verdict.
+            if is_ready {
+                self.hold = None;
+            }
+            return is_ready;
+        }
+        // broken HoldsNothingBack: return is_ready;
+        self.next_attempt = attempt;
+        self.hold = Some(Hold { attempt, until });
+        // A write in flight could still become void, and change the verdict.
+        is_ready && in_flight == 0
+    }
+}
+
 impl DataRange {
     pub(crate) fn new(span: DataSpan, applied: AppliedMark) -> Self {
-        let (root, seen, row, totals, provisional, leader, sent, waited) = Default::default();
         Self {
             span: span.into(),
-            root,
-            seen,
-            row,
-            totals,
+            root: None,
+            root_applied: AppliedMark::default(),
+            row: RangeRow::default(),
+            totals: Totals::default(),
             unapplied: Unapplied::after(applied.into()),
-            provisional,
-            leader,
-            sent,
-            waited,
+            provisional: Provisional::default(),
+            leader: DataLeader::default(),
+            last_reported: WriteId::default(),
+            undecided_at_last_report: None,
         }
     }
 
@@ -109,16 +155,50 @@ impl DataRange {
     /// Takes the newest state of the root, and its decisions.
     fn read_root(&mut self) -> Result<Option<View>, Error> {
         let Some(root) = self.root.as_ref().map(Reader::view) else { return Ok(None) };
-        if root.applied() != self.seen {
-            (self.row, self.totals) = (RangeRow::of(&root, self.span.id)?, Totals::of(&root)?);
-            self.seen = root.applied();
+        if root.applied() != self.root_applied {
+            self.row = RangeRow::of(&root, self.span.id())?;
+            self.totals = Totals::of(&root)?;
+            self.root_applied = root.applied();
         }
         self.unapplied.learn(&self.row);
         Ok(Some(root))
     }
 
+    /// The epoch of this range in the local root.
     fn epoch(&self) -> u64 {
-        self.row.epoch.wrapping_add(self.totals.epoch)
+        self.row.epoch_with(&self.totals)
+    }
+
+    /// Whether the state and the writes in flight fit the local root, so that an evaluation may combine them (W1).
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn agrees_with_root(&self, applied: AppliedMark, in_flight: usize) -> bool {
+        // Otherwise a read at the root's revision would miss a write of this range.
+        let is_behind = self.row.decided > applied.into();
+        // broken EvaluatesBeforeApplying: let is_behind = false;
+
+        // The writes of an earlier epoch will be void. A write of the new epoch must not see their changes.
+        let sees_void_writes = in_flight > 0 && self.epoch() != self.leader.epoch;
+        // broken BuildsOnVoidWrites: let sees_void_writes = false;
+        !is_behind && !sees_void_writes
+    }
+
+    /// Whether this range, the local root and the request agree on the span, and no write in flight changes it (P3).
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn has_stable_span(&self, request: &Request) -> bool {
+        let is_resizing = self.leader.is_resizing;
+        // broken WritesDuringResize: let is_resizing = false;
+        let own = self.span.version;
+        let planned = match request {
+            Request::Subrequest(subrequest) => subrequest.span_version,
+            _ => Some(own),
+        };
+        // The transaction after a recovery names no version, because it repairs the disagreement.
+        !is_resizing && planned.is_none_or(|planned| planned == own && self.row.span_version == own)
+    }
+
+    /// The decisions that neither the log nor a proposal contains.
+    fn next_note(&self) -> Decisions {
+        self.unapplied.unnoted.beyond(self.leader.noted)
     }
 
     /// Adds the next committed entry, with its write batch or an empty one.
@@ -129,7 +209,8 @@ impl DataRange {
     /// # Panics
     /// If it does not follow the previous entry.
     pub fn commit(&mut self, id: WriteId, write_batch: &Bytes) -> Result<(), MalformedWriteBatch> {
-        WriteBatch::preamble_of(write_batch).map(|preamble| self.unapplied.commit(id, preamble))
+        self.unapplied.commit(id, WriteBatch::preamble_of(write_batch)?);
+        Ok(())
     }
 
     /// The first committed write whose decision is neither in the root nor in a note.
@@ -137,7 +218,8 @@ impl DataRange {
     /// # Errors
     /// If the root cannot be read.
     pub fn first_undecided(&mut self) -> Result<Option<WriteId>, Error> {
-        self.read_root().map(|_| self.unapplied.first_undecided())
+        self.read_root()?;
+        Ok(self.unapplied.first_undecided())
     }
 
     pub(super) fn is_resized_by(&self, id: WriteId) -> bool {
@@ -166,10 +248,15 @@ impl DataRange {
     /// # Errors
     /// [`Error::Timeout`] if a snapshot has replaced a write that the response mentions.
     pub fn resolve(&self, mut response: Response, base: Revision) -> Result<Response, Error> {
-        self.provisional.resolve(&mut response, base).map(|()| response).ok_or(Error::Timeout)
+        self.provisional.resolve(&mut response, base).ok_or(Error::Timeout)?;
+        Ok(response)
     }
 
     pub(crate) fn lead(&mut self, term: u64) {
+        assert!(
+            self.unapplied.first_undecided().is_none_or(|first| first.term >= term),
+            "W5: a leader begins when all writes of earlier terms are decided"
+        );
         self.leader = DataLeader { term, ..DataLeader::default() };
     }
 
@@ -186,12 +273,18 @@ impl DataRange {
             self.provisional.forget();
         }
         let epoch = self.epoch();
-        if std::mem::replace(&mut self.leader.epoch, epoch) != epoch {
+        if self.leader.epoch != epoch {
+            // The cached permissions and alarms may be the reason for the new epoch (W2).
+            self.leader.epoch = epoch;
             *checks = Checks::default();
         }
-        self.leader.evaluated = if let Request::Step(step) = request { step.attempt } else { None };
-        let (reached, provisional) =
-            (root.revision().max(view.revision()), self.provisional.issue());
+        self.leader.evaluated = match request {
+            Request::Subrequest(subrequest) => subrequest.attempt,
+            _ => None,
+        };
+        // The range is ahead of its local root if it has learned a decision from a note.
+        let reached = root.revision().max(view.revision());
+        let provisional = self.provisional.issue();
         Ok(WriteContext {
             span: Arc::clone(&self.span),
             basis: Basis { root, reached, provisional, assumed: Default::default() },
@@ -199,7 +292,7 @@ impl DataRange {
             other_bytes: (self.totals.size_bytes.saturating_sub(self.row.size_bytes))
                 .saturating_add(self.totals.holders_bytes),
             next_attempt: self.leader.next_attempt,
-            note: self.unapplied.unnoted.beyond(self.leader.noted),
+            note: self.next_note(),
         })
     }
 
@@ -235,14 +328,20 @@ impl DataRange {
         if self.unapplied.committed.term != facts.term {
             return None;
         }
+        let mut writes = Vec::new();
         let mut bytes = 0;
-        let fits = |write: &super::messages::ReportedWrite| {
-            let before = bytes;
+        for write in self.unapplied.report(self.last_reported) {
+            assert!(
+                write.id <= self.unapplied.committed,
+                "W8: a leader reports only committed writes"
+            );
             bytes += write.encoded_len();
-            before < REPORT_BYTES
-        };
-        let writes: Vec<_> = self.unapplied.report(self.sent).take_while(fits).collect();
-        self.sent = writes.last()?.id;
+            writes.push(write);
+            if bytes >= REPORT_BYTES {
+                break;
+            }
+        }
+        self.last_reported = writes.last()?.id;
         Some(Report {
             range: self.span.id,
             term: facts.term,
@@ -254,7 +353,7 @@ impl DataRange {
 
     /// Lets [`DataRange::report`] begin with the first undecided write again, because the root has a new leader.
     pub fn report_again(&mut self) {
-        self.sent = WriteId::default();
+        self.last_reported = WriteId::default();
     }
 
     /// Whether all known writes are decided and noted. Only then may the replica sleep (W8).
@@ -277,68 +376,64 @@ impl DataRange {
     /// decision. The root has forgotten it, and a recovery has lost its note.
     #[must_use]
     pub fn void_lost_writes(&self, term: u64) -> Option<Bytes> {
-        let first = self.unapplied.first_undecided().filter(|first| first.term < term)?;
-        (self.unapplied.committed.term == term && first <= self.row.decided).then(|| {
-            WriteBatch::of_note(
-                term,
-                Preamble { write: None, resize: None, note: self.unapplied.void_all() },
-            )
-            .encode()
-        })
-    }
-}
-
-impl RangeRow {
-    /// Whether the range has history that a compaction at this revision removes.
-    #[must_use]
-    pub fn needs_compaction(&self, compacted: Revision) -> bool {
-        self.revision > 0 && self.compacted <= self.revision && self.compacted < compacted.0
+        let first = self.unapplied.first_undecided()?;
+        // With an entry of its own term, the leader has seen all notes of earlier leaders.
+        let has_all_notes = first.term < term && self.unapplied.committed.term == term;
+        let is_forgotten = first <= self.row.decided;
+        if !has_all_notes || !is_forgotten {
+            return None;
+        }
+        let preamble = Preamble { note: self.unapplied.void_all(), ..Preamble::default() };
+        Some(WriteBatch::of_note(term, preamble).encode())
     }
 }
 
 impl<E: Engine> Machine<E> {
     /// Whether the leader of a data range must not evaluate this request yet. Ask again after each change of the range or its
-    /// root, and with each regular report. A [`Step`](super::Step) may begin to hold back other writes, for the time `hold`.
-    #[cfg_attr(feature = "broken", broken::variants)]
+    /// root, and with each regular report. A [`Subrequest`] may begin to hold back other writes, for the time `hold`.
     pub fn must_wait(&mut self, now: Duration, request: &Request, hold: Duration) -> bool {
         let (Role::Data(data), Some(leading)) = (&mut self.role, &self.leading) else {
             return false;
         };
+        // Such a request needs no root, or fails at once.
         if !request.concerns_keys() || data.span.refuses(request) {
             return false;
         }
-        let (has_root, is_alone) =
-            (matches!(data.read_root(), Ok(Some(_))), leading.overlay.len() == 0);
-        data.leader.is_resizing &= !is_alone;
-        let is_resizing = data.leader.is_resizing;
-        // broken WritesDuringResize: let is_resizing = false;
-        let own = data.span.version;
-        let planned = if let Request::Step(step) = request { step.span_version } else { Some(own) };
-        if is_resizing
-            || planned.is_some_and(|planned| planned != own || data.row.span_version != own)
-        {
+        let has_root = matches!(data.read_root(), Ok(Some(_)));
+        let in_flight = leading.overlay.len();
+        if in_flight == 0 {
+            data.leader.is_resizing = false;
+        }
+        if !data.has_stable_span(request) {
             return true;
         }
-        let is_behind = data.row.decided > self.state.applied().into();
-        // broken EvaluatesBeforeApplying: let is_behind = false;
-        let sees_void_writes = !is_alone && data.epoch() != data.leader.epoch;
-        // broken BuildsOnVoidWrites: let sees_void_writes = false;
-        let is_full = leading.overlay.bytes() >= self.config.limits.write_batch_bytes_max;
-        let (waits, leader) =
-            (!has_root || is_behind || sees_void_writes || is_full, &mut data.leader);
-        leader.hold.take_if(|(_, until)| *until <= now);
-        let Request::Step(step) = request else { return waits || leader.hold.is_some() };
-        let waits = waits || data.totals.epoch < step.epoch;
-        match step.attempt.filter(|&attempt| attempt >= leader.next_attempt) {
-            Some(attempt) if !step.is_part() => {
-                // broken HoldsNothingBack: return waits;
-                (leader.next_attempt, leader.hold) = (attempt, Some((attempt, now + hold)));
-                return waits || !is_alone;
+        let has_room = leading.overlay.bytes() < self.config.limits.write_batch_bytes_max;
+        let is_ready =
+            has_root && has_room && data.agrees_with_root(self.state.applied(), in_flight);
+        data.leader.expire_hold(now);
+        match request {
+            Request::Subrequest(subrequest) => {
+                // The range checks permissions, so it needs users that are as new as those of the coordinator.
+                let has_users = data.totals.epoch >= subrequest.epoch;
+                !data.leader.admits(subrequest, is_ready && has_users, in_flight, now + hold)
             }
-            Some(_) if !waits => leader.hold = None,
-            _ => {}
+            _ => !is_ready || data.leader.hold.is_some(),
         }
-        waits
+    }
+
+    /// Checks that the caller has respected [`Machine::must_wait`].
+    pub(crate) fn assert_has_waited(&self, request: &Request) {
+        if let (Role::Data(data), Some(leading)) = (&self.role, &self.leading)
+            && request.concerns_keys()
+            && !data.span.refuses(request)
+        {
+            let agrees = data.agrees_with_root(self.state.applied(), leading.overlay.len());
+            assert!(agrees, "W1: a leader evaluates in a state that fits its local root");
+            assert!(
+                data.has_stable_span(request),
+                "P3: a leader evaluates nothing while its span changes"
+            );
+        }
     }
 
     /// Whether the leader of a data range has anything for [`Machine::note`] or [`Machine::regular_report`].
@@ -363,20 +458,25 @@ impl<E: Engine> Machine<E> {
     ) -> Option<Report> {
         let Role::Data(data) = &mut self.role else { return None };
         let first = data.unapplied.first_undecided();
-        if std::mem::replace(&mut data.waited, first) == first {
+        if data.undecided_at_last_report == first {
+            // A report may have been lost (W8).
             data.report_again();
         }
-        data.leader.hold.take_if(|(_, until)| *until <= now);
+        data.undecided_at_last_report = first;
+        data.leader.expire_hold(now);
+
+        // The coordinator gives up an attempt unless this leader shows that it still works on it (T4).
         let in_flight = self.leading.as_ref()?.overlay.write_batches();
-        let parts = in_flight.filter_map(|batch| batch.preamble.as_ref()?.write.as_ref()?.attempt);
-        let others = [
-            data.leader.hold.map(|(attempt, _)| attempt),
-            data.leader.evaluated.filter(|_| is_busy),
-        ];
-        let (attempts, state) = (
-            parts.chain(others.into_iter().flatten()).collect(),
-            data.state(&self.state.view(), facts),
-        );
+        let mut attempts: Vec<_> = in_flight
+            .filter_map(|batch| batch.preamble.as_ref()?.write.as_ref()?.attempt)
+            .collect();
+        if let Some(hold) = data.leader.hold {
+            attempts.push(hold.attempt);
+        }
+        if is_busy && let Some(attempt) = data.leader.evaluated {
+            attempts.push(attempt);
+        }
+        let state = data.state(&self.state.view(), facts);
         Some(Report { range: data.span.id, term: facts.term, writes: Vec::new(), state, attempts })
     }
 
@@ -397,11 +497,7 @@ impl<E: Engine> Machine<E> {
         // INVARIANT: All writes up to the compacted revision are decided, so they precede this entry in the log.
         let compact =
             data.leader.compaction.take_if(|(_, at)| *at <= now).map(|(revision, _)| revision);
-        let preamble = Preamble {
-            write: None,
-            resize: None,
-            note: data.unapplied.unnoted.beyond(data.leader.noted),
-        };
+        let preamble = Preamble { note: data.next_note(), ..Preamble::default() };
         if compact.is_none() && preamble.note.last().is_none() {
             return Ok(None);
         }

@@ -32,6 +32,10 @@ pub enum Decision {
     After(Revision),
 }
 
+/// The value of [`Run::after`] for void writes. No revision is that low.
+const VOID: i64 = 0;
+
+/// The decisions about consecutive entries of one term.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 struct Run {
     #[prost(message, required, tag = "1")]
@@ -39,7 +43,7 @@ struct Run {
     /// The number of writes after the first.
     #[prost(uint32, tag = "2")]
     more: u32,
-    /// The revision before the first write, or 0 if all are void.
+    /// The revision before the first write, or [`VOID`].
     #[prost(int64, tag = "3")]
     after: i64,
     /// Whether the revision increases with each write.
@@ -52,14 +56,18 @@ impl Run {
         WriteId { index: self.first.index.saturating_add(self.more.into()), ..self.first }
     }
 
+    /// The revision before the write with this index.
     fn after_at(&self, index: u64) -> i64 {
         self.after.saturating_add_unsigned((index - self.first.index) * u64::from(self.increases))
     }
 
     /// The rest after the write `id`.
     fn beyond(self, id: WriteId) -> Option<Self> {
-        if id < self.first || id >= self.last() {
-            return (id < self.first).then_some(self);
+        if id < self.first {
+            return Some(self);
+        }
+        if id >= self.last() {
+            return None;
         }
         let first = WriteId { index: id.index + 1, ..id };
         let more = u32::try_from(self.last().index - first.index).ok()?;
@@ -85,25 +93,30 @@ impl Decisions {
     #[must_use]
     pub fn get(&self, id: WriteId) -> Option<Decision> {
         let run = self.runs.get(self.runs.partition_point(|run| run.last() < id))?;
-        (run.first..=run.last()).contains(&id).then(|| match run.after {
-            ..=0 => Decision::Void,
-            _ => Decision::After(Revision(run.after_at(id.index))),
-        })
+        if !(run.first..=run.last()).contains(&id) {
+            None
+        } else if run.after <= VOID {
+            Some(Decision::Void)
+        } else {
+            Some(Decision::After(Revision(run.after_at(id.index))))
+        }
     }
 
     /// Adds the decision about a write that follows all others.
     pub fn push(&mut self, id: WriteId, decision: Decision) {
         let after = match decision {
-            Decision::Void => 0,
+            Decision::Void => VOID,
             Decision::After(revision) => revision.0,
         };
-        let is_adjacent = |run: &&mut Run| {
-            run.first.term == id.term
-                && run.last().index.checked_add(1) == Some(id.index)
-                && run.more < u32::MAX
-        };
-        if let Some(run) = self.runs.last_mut().filter(is_adjacent) {
-            run.increases |= run.more == 0 && run.after > 0 && after > run.after;
+        if let Some(run) = self.runs.last_mut()
+            && run.first.term == id.term
+            && run.last().index.checked_add(1) == Some(id.index)
+            && run.more < u32::MAX
+        {
+            // The second write of a run determines whether its revisions increase.
+            if run.more == 0 && run.after > VOID && after > run.after {
+                run.increases = true;
+            }
             if run.after_at(id.index) == after {
                 run.more += 1;
                 return;

@@ -133,7 +133,8 @@ impl EventsQuery {
     /// # Errors
     /// [`ReadError::Future`] if the replica lacks the last revision, and those of the engine.
     pub fn answer(&self, view: &View) -> Result<EventPage, ReadError> {
-        let (from, to) = (Revision(self.from.revision), Revision(self.to));
+        let from = Revision(self.from.revision);
+        let to = Revision(self.to);
         if view.revision() < to {
             return Err(ReadError::Future { newest: view.revision() });
         }
@@ -142,7 +143,9 @@ impl EventsQuery {
         }
         let keys = KeySpan { start: self.start.clone(), end: self.end.clone() };
         let mut page = EventPage { next: to.next().into(), ..EventPage::default() };
-        let (mut offset, mut read_bytes, mut page_bytes) = (self.from.offset, 0, 0);
+        let mut offset = self.from.offset;
+        let mut read_bytes = 0;
+        let mut page_bytes = 0;
         let mut parts = view.events_from(EventPosition::new(from, offset), to)?;
         if let Some(key) = &self.from_key {
             parts = parts.at_key(key);
@@ -155,18 +158,25 @@ impl EventsQuery {
                 let is_wanted = keys.contains(&change.key);
                 let event = event(view, change, at, is_wanted && self.wants_previous)?;
                 view.visit(event.bytes())?;
+                // The changes of other keys take time, too, so they also end a page.
                 let is_required = self.must_advance && read_bytes == 0;
                 read_bytes += event.bytes() as u64;
-                page_bytes += if is_wanted { event.bytes() as u64 } else { 0 };
+                if is_wanted {
+                    page_bytes += event.bytes() as u64;
+                }
                 if !is_required && (page_bytes > self.bytes_max || read_bytes > PAGE_BYTES_MAX) {
                     let next_key =
                         Some(event.key).filter(|key| offset > 0 && key.len() <= HINT_BYTES_MAX);
                     return Ok(EventPage { next: at, next_key, ..page });
                 }
-                page.events.extend(is_wanted.then_some(event));
+                if is_wanted {
+                    page.events.push(event);
+                }
                 offset = offset.saturating_add(1);
             }
-            offset = if part.continues { offset } else { 0 };
+            if !part.continues {
+                offset = 0;
+            }
         }
         Ok(page)
     }
@@ -192,9 +202,10 @@ fn event(
 ) -> Result<PageEvent, ReadError> {
     let record = change.record.as_ref();
     let is_creation = record.is_some_and(|new| new.create_revision == new.mod_revision);
-    let previous = match wants_previous && !is_creation {
-        true => view.previous(&change.key, Revision(at.revision))?.map(|old| old.encoded),
-        false => None,
+    let previous = if wants_previous && !is_creation {
+        view.previous(&change.key, Revision(at.revision))?.map(|old| old.encoded)
+    } else {
+        None
     };
     let record = record.map(|new| new.encoded.clone());
     Ok(PageEvent { at, key: change.key.clone(), record, previous })

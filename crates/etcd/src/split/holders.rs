@@ -102,7 +102,8 @@ mod tests {
     fn a_row_stays_short_and_loses_no_key() {
         for bytes in [4, 100, BOUNDARY_BYTES_MAX] {
             let range = |number| KeySpan::new(boundary(number, bytes), boundary(number + 1, bytes));
-            let (mut holders, mut added) = (Holders::default(), Vec::new());
+            let mut holders = Holders::default();
+            let mut added = Vec::new();
             for step in 0..200 {
                 added.push(range(step * 74 % 1000));
                 holders = holders.with(added.last().cloned());
@@ -125,7 +126,8 @@ mod tests {
 
     #[test]
     fn long_keys_make_a_short_row() {
-        let (first, last) = (boundary(1, 60_000), [&[0xff; 600][..], b"z"].concat());
+        let first = boundary(1, 60_000);
+        let last = [&[0xff; 600][..], b"z"].concat();
         let holders = Holders::between(&first, &last);
         assert!(holders.is_valid());
         assert!(holders.spans().all(|span| span.contains(&first) && span.contains(&last)));

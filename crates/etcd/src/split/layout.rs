@@ -7,6 +7,7 @@ use bytes::Bytes;
 use mvcc::{KeySpan, View};
 use prost::Message;
 
+use super::RangeId;
 use super::{LayoutChange, Totals, holders, rows};
 use crate::error::Error;
 use crate::kv::draft::Draft;
@@ -37,6 +38,12 @@ impl DataSpan {
         view.meta_get(rows::SPAN)?.map(rows::decode).transpose()
     }
 
+    /// The id of the range.
+    #[must_use]
+    pub fn id(&self) -> RangeId {
+        RangeId(self.id)
+    }
+
     /// The keys.
     #[must_use]
     pub fn keys(&self) -> KeySpan {
@@ -52,11 +59,13 @@ impl DataSpan {
 }
 
 /// The data ranges of a keyspace. They contain each key exactly once.
+///
+/// The *place* of a range is its index in [`Layout::ranges`]. Unlike an id, a place is valid only in one layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layout {
     ranges: Vec<DataSpan>,
     /// The position of each id in `ranges`.
-    places: BTreeMap<u64, usize>,
+    places: BTreeMap<RangeId, usize>,
     /// See [`Totals::layout_version`].
     pub(super) version: u64,
 }
@@ -78,9 +87,11 @@ impl Layout {
         let is_valid = ranges.first().is_some_and(|first| first.start.is_empty())
             && ranges.last().is_some_and(|last| last.end.is_empty())
             && ranges.windows(2).all(|two| two[0].start < two[0].end && two[0].end == two[1].start);
-        let invalid = || Error::Storage("the ranges do not cover their keyspace".into());
-        let places = ranges.iter().enumerate().map(|(place, range)| (range.id, place)).collect();
-        is_valid.then_some(Self { ranges, places, version: 0 }).ok_or_else(invalid)
+        if !is_valid {
+            return Err(Error::Storage("the ranges do not cover their keyspace".into()));
+        }
+        let places = ranges.iter().enumerate().map(|(place, range)| (range.id(), place)).collect();
+        Ok(Self { ranges, places, version: 0 })
     }
 
     pub(crate) fn with_version(self, version: u64) -> Self {
@@ -123,25 +134,32 @@ impl Layout {
     /// The layout after a change. `None` if the change does not fit.
     #[must_use]
     pub fn after(&self, change: &LayoutChange) -> Option<Self> {
-        let (place, mut ranges) = (*self.places.get(&change.left)?, self.ranges.clone());
-        let (key, version) = (change.key.clone(), change.number);
-        match self.places.get(&change.right) {
-            Some(&right) if change.is_merge && right == place + 1 => {
-                ranges[place].end = ranges.remove(right).end
+        let left = *self.places.get(&change.left())?;
+        let mut ranges = self.ranges.clone();
+        match self.places.get(&change.right()) {
+            // A merge: the left range extends over its neighbour.
+            Some(&right) if change.is_merge && right == left + 1 => {
+                ranges[left].end = ranges.remove(right).end;
             }
+            // A split: the heir takes the keys from the boundary on.
             None if !change.is_merge => {
-                let end = std::mem::replace(&mut ranges[place].end, key.clone());
-                ranges.insert(place + 1, DataSpan { id: change.right, start: key, end, version });
+                let start = change.key.clone();
+                let end = std::mem::replace(&mut ranges[left].end, start.clone());
+                ranges.insert(
+                    left + 1,
+                    DataSpan { id: change.right, start, end, version: change.number },
+                );
             }
             _ => return None,
         }
-        ranges[place].version = version;
+        ranges[left].version = change.number;
+        // This fails if the boundary is not inside the left range.
         Self::new(ranges).ok()
     }
 
     /// The range with this id.
     #[must_use]
-    pub fn range(&self, id: u64) -> Option<&DataSpan> {
+    pub fn range(&self, id: RangeId) -> Option<&DataSpan> {
         self.places.get(&id).map(|&place| &self.ranges[place])
     }
 
@@ -150,10 +168,10 @@ impl Layout {
         &self,
         root: &Draft<'_>,
         leases: impl IntoIterator<Item = &'a i64>,
-    ) -> Result<Vec<u64>, Error> {
+    ) -> Result<Vec<RangeId>, Error> {
         let held = holders::held(root, leases)?;
         let mut ids: Vec<_> =
-            held.iter().flat_map(|span| self.overlapping(span)).map(|range| range.id).collect();
+            held.iter().flat_map(|span| self.overlapping(span)).map(DataSpan::id).collect();
         ids.sort_unstable();
         ids.dedup();
         Ok(ids)

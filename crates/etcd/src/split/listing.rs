@@ -7,9 +7,12 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use mvcc::Revision;
+use prost::Message as _;
 use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use proto::mvccpb::KeyValue;
 use proto::{etcdserverpb as pb, wire};
 
+use super::RangeId;
 use super::merge::{merge, partial};
 use super::pages::KeysPage;
 use super::query::{Query, QueryKind};
@@ -35,8 +38,8 @@ pub(super) struct Listing {
 
 impl Listing {
     pub(super) fn new(request: &pb::RangeRequest, at: Revision, places: Range<usize>) -> Self {
-        let (next, request) =
-            (request.key.clone(), pb::RangeRequest { revision: at.0, ..request.clone() });
+        let next = request.key.clone();
+        let request = pb::RangeRequest { revision: at.0, ..request.clone() };
         Self {
             request,
             places,
@@ -52,7 +55,9 @@ impl Listing {
     /// Counts the records that a stream has sent before the first key of the request.
     pub(super) fn add_sent(&mut self, count: i64) {
         let sent = usize::try_from(count).unwrap_or(0);
-        (self.received, self.streamed, self.count) = (sent, sent, count);
+        self.received = sent;
+        self.streamed = sent;
+        self.count = count;
     }
 
     pub(super) fn rest(&self, newest: Revision) -> RangeStream {
@@ -60,13 +65,15 @@ impl Listing {
         RangeStream::after(request, newest, self.streamed, usize::MAX)
     }
 
+    /// The number of records that the response may still need.
     fn wanted(&self) -> usize {
         keys_read_max(&self.request).saturating_sub(self.received)
     }
 
     /// The queries that follow when all earlier ones are answered. None if the listing is complete.
-    pub(super) fn queries(&mut self, root: &RootState) -> Vec<(u64, Query)> {
-        let (wanted, mut request) = (self.wanted(), partial(&self.request));
+    pub(super) fn queries(&mut self, root: &RootState) -> Vec<(RangeId, Query)> {
+        let wanted = self.wanted();
+        let mut request = partial(&self.request);
         request.count_only = wanted == 0;
         if keys_read_max(&self.request) < usize::MAX {
             request.limit = i64::try_from(wanted).unwrap_or(i64::MAX);
@@ -81,14 +88,17 @@ impl Listing {
             )
         };
         if wanted == 0 {
+            // Counts do not depend on each other, so all remaining ranges work at the same time.
             return self.places.by_ref().filter_map(query).collect();
         }
-        let Some((place, first)) = self.places.find_map(|place| Some((place, query(place)?)))
-        else {
-            return Vec::new();
-        };
-        self.places.start = place;
-        vec![first]
+        // The limit for a range depends on the ranges before it, so only the first one with keys works.
+        while !self.places.is_empty() {
+            if let Some(first) = query(self.places.start) {
+                return vec![first];
+            }
+            self.places.start += 1;
+        }
+        Vec::new()
     }
 
     pub(super) fn receive(&mut self, page: KeysPage, keep: Keep<'_>) {
@@ -116,12 +126,12 @@ impl Listing {
     /// Returns all records but the newest one. That may be the last of the stream, which etcd sends together with the header, `more`
     /// and `count`. Kubernetes stops reading when it has the keys of its page.
     pub(super) fn take_part(&mut self) -> wire::RangeResponse {
+        assert!(self.is_in_order(), "R4: a sorted read needs the records of all ranges");
         let newest = self.kvs.split_off(self.kvs.len() - 1);
         let kvs = std::mem::replace(&mut self.kvs, newest);
         self.streamed += kvs.len();
-        if let Some(last) = kvs
-            .last()
-            .and_then(|kv| <proto::mvccpb::KeyValue as prost::Message>::decode(kv.clone()).ok())
+        if let Some(last) = kvs.last()
+            && let Ok(last) = KeyValue::decode(last.clone())
         {
             self.unsent = crate::kv::stream::after(&last.key);
         }

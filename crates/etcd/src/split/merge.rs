@@ -34,7 +34,8 @@ pub fn merge(
     request: &pb::RangeRequest,
     parts: impl IntoIterator<Item = wire::RangeResponse>,
 ) -> Result<wire::RangeResponse, Error> {
-    let (mut records, mut count) = (Vec::new(), 0_i64);
+    let mut records = Vec::new();
+    let mut count = 0_i64;
     for part in parts {
         count = count.saturating_add(part.count);
         for encoded in part.kvs {

@@ -7,9 +7,11 @@ use prost::Message;
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::{etcdserverpb as pb, wire};
 
+use super::RangeId;
 use super::resize::{Contents, Resize};
-use super::shares::Demand;
-use super::{Decisions, Findings, Piece, WriteId};
+use super::shares::PartSize;
+use super::{CheckResults, Decisions, Piece, WriteId};
+use crate::error::Error;
 use crate::kv::basis::Assumptions;
 
 /// Numbers an attempt to commit a transaction in several ranges. Later attempts have greater ids (T2).
@@ -28,6 +30,7 @@ pub(crate) struct Summary {
     /// The epoch in which the leader has evaluated the write.
     #[prost(uint64, tag = "1")]
     pub(super) epoch: u64,
+    /// Whether it needs a revision of its own.
     #[prost(bool, tag = "2")]
     pub(super) changes_keys: bool,
     #[prost(message, required, tag = "3")]
@@ -60,6 +63,7 @@ pub(crate) struct Preamble {
     pub(super) resize: Option<Box<Resize>>,
 }
 
+/// A committed write that waits for its decision.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(super) struct ReportedWrite {
     #[prost(message, required, tag = "1")]
@@ -98,7 +102,7 @@ pub(super) struct RangeState {
 pub struct Report {
     /// The id of the data range.
     #[prost(uint64, tag = "1")]
-    pub range: u64,
+    pub(super) range: u64,
     #[prost(uint64, tag = "2")]
     pub(super) term: u64,
     /// Committed writes without a known decision.
@@ -109,6 +113,14 @@ pub struct Report {
     /// The attempts on which the leader works (T4).
     #[prost(message, repeated, tag = "5")]
     pub(super) attempts: Vec<AttemptId>,
+}
+
+impl Report {
+    /// The data range that reports.
+    #[must_use]
+    pub fn range(&self) -> RangeId {
+        RangeId(self.range)
+    }
 }
 
 /// What a transaction does with the keys of leases.
@@ -132,13 +144,31 @@ pub(super) struct LeaseWork {
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(super) struct Verdict {
     #[prost(message, required, tag = "1")]
-    pub(super) findings: Findings,
+    pub(super) checked: CheckResults,
     /// The text of the error, if the caller lacks a permission.
     #[prost(string, optional, tag = "2")]
-    pub(super) denial: Option<String>,
+    denial: Option<String>,
     /// The keys of a range that is merged into another one, if it is small and idle.
     #[prost(message, optional, tag = "3")]
     pub(super) contents: Option<Contents>,
+}
+
+impl Verdict {
+    pub(super) fn new(
+        checked: CheckResults,
+        denial: Option<Error>,
+        contents: Option<Contents>,
+    ) -> Self {
+        Self { checked, denial: denial.map(|error| error.to_string()), contents }
+    }
+
+    /// Fails if the caller lacks a permission in this range.
+    pub(super) fn check_permission(&self) -> Result<(), Error> {
+        match &self.denial {
+            Some(text) => Err(Error::with_text(text)),
+            None => Ok(()),
+        }
+    }
 }
 
 /// What a range commits for an attempt.
@@ -155,11 +185,11 @@ pub(super) struct Part {
     pub(super) fails: bool,
     /// The range refuses the part if it needs more than this (T7).
     #[prost(message, required, tag = "4")]
-    pub(super) share: Demand,
+    pub(super) share: PartSize,
     /// The number of ranges that divide the memory for the names of deleted keys.
     #[prost(uint32, tag = "5")]
     pub(super) ranges: u32,
-    /// The range only reports the demand of the part, and commits nothing.
+    /// The range only reports the size of the part, and commits nothing.
     #[prost(bool, tag = "6")]
     pub(super) is_trial: bool,
 }
@@ -170,10 +200,10 @@ pub(super) struct Part {
 /// |---|---|---|
 /// | no | no | returns its verdict (T1) |
 /// | yes | no | holds back other writes, and returns its verdict when the earlier ones are applied (T3) |
-/// | yes | a trial | continues to hold back other writes, and returns its verdict and its demand (T7) |
+/// | yes | a trial | continues to hold back other writes, and returns its verdict and its size (T7) |
 /// | yes | yes | commits the part, and answers when it is applied |
 #[derive(Clone, PartialEq, Message)]
-pub struct Step {
+pub struct Subrequest {
     #[prost(message, required, tag = "1")]
     pub(super) piece: Piece,
     #[prost(message, required, tag = "2")]
@@ -185,7 +215,7 @@ pub struct Step {
     pub(super) attempt: Option<AttemptId>,
     #[prost(message, optional, tag = "5")]
     pub(super) part: Option<Part>,
-    /// The version of the span for which the step was planned. After a recovery, the range may have any.
+    /// The version of the span for which the subrequest was planned. After a recovery, the range may have any.
     #[prost(uint64, optional, tag = "6")]
     pub span_version: Option<u64>,
     /// What the part does to the span.
@@ -199,8 +229,8 @@ pub struct Step {
     pub(super) last_change: u64,
 }
 
-impl Step {
-    /// Whether the step adds an entry to the log.
+impl Subrequest {
+    /// Whether the subrequest adds an entry to the log.
     #[must_use]
     pub fn is_part(&self) -> bool {
         self.part.as_ref().is_some_and(|part| !part.is_trial)
@@ -221,9 +251,9 @@ impl Step {
     }
 }
 
-/// The response to a [`Step`].
+/// The response to a [`Subrequest`].
 #[derive(Clone, PartialEq, Message)]
-pub struct StepResult {
+pub struct Subresponse {
     /// Has a revision if the part was accepted.
     #[prost(message, optional, tag = "1")]
     pub(crate) header: Option<pb::ResponseHeader>,
@@ -240,5 +270,5 @@ pub struct StepResult {
     pub(super) keys: Vec<Bytes>,
     /// Present after a trial, and if the range has refused the part because its share is too small.
     #[prost(message, optional, tag = "6")]
-    pub(super) demand: Option<Demand>,
+    pub(super) size: Option<PartSize>,
 }

@@ -6,26 +6,43 @@
 //!
 //! INVARIANT: A replica of a data range whose state has the revision r contains all changes of its span up to r.
 //!
-//! The names of the rules, such as W1, are those of `docs/internals/split-protocol.md`.
+//! `docs/internals/split-protocol.md` explains the protocol with pictures, and gives the reason for each rule, such as W1. Comments and
+//! assertions use the same names. Read the modules in this order:
+//!
+//! | subject | modules |
+//! |---|---|
+//! | what is stored and sent | `layout`, `rows`, `decisions`, `holders`, `messages`, `role` |
+//! | a write in one range | `data`, `write`, `reports`, `root`, `unapplied`, `provisional` |
+//! | a transaction over several ranges | `transaction`, `plan`, `coordinator`, `locks`, `shares` |
+//! | reads and watches | `read`, `partial_result`, `listing`, `merge`, `query`, `pages`, `events` |
+//! | splits and merges | `resize` |
+//! | snapshots and copies | [`history`] |
+//!
+//! A field of a protobuf message must be a plain number or text. A method with the name of such a field returns its typed value, as
+//! [`DataSpan::id()`] does.
 //!
 //! Source: Ding et al., "Scalog: Seamless Reconfiguration and Total Order in a Scalable Shared Log" (NSDI 2020), §3.
+
+#![warn(clippy::needless_bitwise_bool, clippy::manual_let_else, clippy::match_bool)]
 
 mod coordinator;
 mod data;
 mod decisions;
 mod events;
-mod goal;
 pub mod history;
 mod holders;
 mod layout;
 mod listing;
+mod locks;
 pub mod merge;
 mod messages;
 mod pages;
+mod partial_result;
 mod plan;
 pub(crate) mod provisional;
 mod query;
 mod read;
+mod reports;
 mod resize;
 mod role;
 mod root;
@@ -35,7 +52,7 @@ mod transaction;
 mod unapplied;
 mod write;
 
-pub use coordinator::{Action, Coordinator, Ticket};
+pub use coordinator::{Coordinator, CoordinatorAction, SubrequestId};
 pub use data::{DataRange, LeaderFacts};
 pub use decisions::{Decision, Decisions, WriteId};
 pub(crate) use events::HINT_BYTES_MAX;
@@ -43,14 +60,15 @@ pub use events::{EventCursor, EventPage, EventsQuery, PageEvent};
 pub(crate) use holders::{HOLDERS_BYTES_MAX, Holders};
 pub use layout::{DataSpan, Layout};
 pub(crate) use messages::Preamble;
-pub use messages::{Report, Step, StepResult};
+pub use messages::{Report, Subrequest, Subresponse};
+pub use multiraft::RangeId;
 pub use pages::{CompareQuery, HashPage, HashQuery, KeysPage, PreviewQuery};
-pub use plan::{Findings, Path, Piece, Plan};
+pub use plan::{Branches, CheckResults, Piece, Plan};
 pub use query::{Answer, AnswerKind, Query, QueryKind, ROW_BYTES, SMALL_QUERY_BYTES};
-pub use read::{Keep, Read, Step as ReadStep, Subject};
+pub use read::{Keep, Read, ReadKind, ReadStep};
+pub use reports::Reports;
 pub use resize::{LayoutChange, MERGED_BYTES_MAX, Resize};
 pub(crate) use role::{Role, Scope};
-pub use root::Reports;
 pub(crate) use root::end_epochs;
 pub use rows::{RangeRow, Totals};
-pub use transaction::Coordinated;
+pub use transaction::DistributedTxn;

@@ -12,7 +12,7 @@ use prost::Message;
 use proto::{etcdserverpb as pb, wire};
 
 use super::merge::merge;
-use super::{Findings, Piece};
+use super::{CheckResults, Piece};
 use crate::error::Error;
 use crate::kv::draft::Draft;
 use crate::kv::range::{self, Target};
@@ -78,6 +78,7 @@ fn scan(
 ) -> Result<KeysPage, Error> {
     let limit =
         usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+    // Only a read in key order can stop at its limit. Any other must see all records, and keeps the best ones.
     let stops = range::keys_read_max(request) < usize::MAX;
     // The next page of this query, or that of the client, needs the number of keys after `last`.
     let count_all = |last: &[u8], up_to_last: i64| {
@@ -89,9 +90,12 @@ fn scan(
         Ok::<_, Error>(all.cast_signed())
     };
     let draft = Draft::new(view, None);
-    let (mut page, mut bytes, mut last) = (KeysPage::default(), 0, Bytes::new());
+    let mut page = KeysPage::default();
+    let mut bytes = 0;
+    let mut last = Bytes::new();
     for record in view.scan(span, at)? {
         let record = record?;
+        // A full page ends, unless sorting drops half of it.
         if bytes >= bytes_max && page.keep_best(request, limit, &mut bytes)? > bytes_max / 2 {
             if stops {
                 count_all(&last, page.count)?;
@@ -108,7 +112,8 @@ fn scan(
             // This record only shows that there are more. The client does not receive it.
             return Ok(KeysPage { count: count_all(&last, page.count)?, ..page });
         }
-        (page.count, last) = (page.count + 1, key);
+        page.count += 1;
+        last = key;
     }
     page.keep_best(request, limit, &mut bytes)?;
     Ok(page)
@@ -144,17 +149,19 @@ pub struct CompareQuery {
 }
 
 impl CompareQuery {
-    pub(super) fn answer(&self, view: &View) -> Result<Findings, Error> {
-        let (draft, at) = (Draft::new(view, None), own_revision(view, self.revision)?);
-        let mut findings = Findings::default();
+    pub(super) fn answer(&self, view: &View) -> Result<CheckResults, Error> {
+        let draft = Draft::new(view, None);
+        let at = own_revision(view, self.revision)?;
+        let mut checked = CheckResults::default();
         for (&position, compare) in &self.compares {
-            let holds = txn::holds_for_keys_at(&draft, compare, at)?;
-            findings.compares.extend(holds.map(|holds| (position, holds)));
-            if holds == Some(false) {
+            let Some(holds) = txn::holds_for_keys_at(&draft, compare, at)? else { continue };
+            checked.compares.insert(position, holds);
+            // One failed compare determines the branch.
+            if !holds {
                 break;
             }
         }
-        Ok(findings)
+        Ok(checked)
     }
 }
 

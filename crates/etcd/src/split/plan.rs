@@ -7,7 +7,7 @@
 //! | [`Piece`] of the first range | `value(a) = 1` | 0 `put a`, 1 `delete [m, z)` |
 //! | piece of the second range | | 1 `delete [m, z)`, 2 `get z` |
 //!
-//! Each range examines its piece, and returns its [`Findings`]. From all of them, [`Plan::choose`] finds the [`Path`]: the
+//! Each range examines its piece, and returns its [`CheckResults`]. From all of them, [`Plan::choose`] finds the [`Branches`]: the
 //! operations 0 and 1 run. [`Plan::respond`] adds up the two responses to operation 1.
 
 use std::collections::BTreeMap;
@@ -15,9 +15,10 @@ use std::collections::BTreeMap;
 use mvcc::Revision;
 use prost::Message;
 use proto::etcdserverpb::request_op::Request as Op;
-use proto::wire::Response as Answer;
+use proto::wire::Response as OpResponse;
 use proto::{etcdserverpb as pb, wire};
 
+use super::RangeId;
 use super::{Layout, merge};
 use crate::error::Error;
 use crate::kv::draft::Draft;
@@ -54,13 +55,13 @@ pub struct Piece {
 
 /// What the state of one range says about its piece.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Findings {
+pub struct CheckResults {
     /// Whether each compare holds for the keys of this range. A compare is missing if it has none here.
     #[prost(btree_map = "uint32, bool", tag = "1")]
     pub compares: BTreeMap<u32, bool>,
     /// The texts of the errors with which operations would fail.
     #[prost(btree_map = "uint32, string", tag = "2")]
-    pub errors: BTreeMap<u32, String>,
+    errors: BTreeMap<u32, String>,
 }
 
 impl Piece {
@@ -69,12 +70,12 @@ impl Piece {
         &self,
         draft: &Draft<'_>,
         lease_exists: LeaseExists<'_>,
-    ) -> Result<Findings, Error> {
-        let mut findings = Findings::default();
+    ) -> Result<CheckResults, Error> {
+        let mut results = CheckResults::default();
         for (&position, compare) in &self.compares {
-            findings
-                .compares
-                .extend(txn::holds_for_keys(draft, compare)?.map(|holds| (position, holds)));
+            if let Some(holds) = txn::holds_for_keys(draft, compare)? {
+                results.compares.insert(position, holds);
+            }
         }
         for (&position, operation) in &self.operations {
             let checked = match &operation.request {
@@ -82,25 +83,22 @@ impl Piece {
                 Some(Op::RequestPut(put)) => txn::check_put(draft, put, lease_exists),
                 _ => Ok(()),
             };
-            match checked {
-                Err(
-                    error @ (Error::Compacted
-                    | Error::FutureRev
-                    | Error::LeaseNotFound
-                    | Error::KeyNotFound),
-                ) => {
-                    findings.errors.insert(position, error.to_string());
+            let Err(error) = checked else { continue };
+            match error {
+                // These errors count only if the operation runs, and that depends on the compares of other ranges.
+                Error::Compacted | Error::FutureRev | Error::LeaseNotFound | Error::KeyNotFound => {
+                    results.errors.insert(position, error.to_string());
                 }
-                other => other?,
+                _ => return Err(error),
             }
         }
-        Ok(findings)
+        Ok(results)
     }
 }
 
 /// The branches that a transaction takes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Path {
+pub struct Branches {
     /// The results of the transaction and of the inner ones that run, in the order in which they begin.
     succeeded: Vec<bool>,
     /// The positions of the operations that run, in ascending order.
@@ -111,7 +109,7 @@ pub struct Path {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
     txn: pb::TxnRequest,
-    pieces: Vec<(u64, Piece)>,
+    pieces: Vec<(RangeId, Piece)>,
 }
 
 /// A compare, or an operation that is no transaction.
@@ -147,7 +145,9 @@ impl crate::Request {
             Self::Put(put) => visitor(&put.key, &[]),
             Self::DeleteRange(delete) => visitor(&delete.key, &delete.range_end),
             Self::Txn(txn) => visit(txn, &mut |item| {
-                item.keys().into_iter().for_each(|(key, end)| visitor(key, end))
+                if let Some((key, end)) = item.keys() {
+                    visitor(key, end);
+                }
             }),
             _ => {}
         }
@@ -156,7 +156,9 @@ impl crate::Request {
 
 /// Visits the items of all branches, in the order of their positions.
 pub(super) fn visit<'a>(txn: &'a pb::TxnRequest, visitor: &mut impl FnMut(Item<'a>)) {
-    txn.compare.iter().for_each(|compare| visitor(Item::Compare(compare)));
+    for compare in &txn.compare {
+        visitor(Item::Compare(compare));
+    }
     for operation in txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()) {
         match operation {
             Op::RequestTxn(inner) => visit(inner, visitor),
@@ -179,22 +181,27 @@ impl Plan {
     /// [`Error::RequestTooLarge`] if the copies of items that concern several ranges exceed [`Limits::write_batch_bytes_max`].
     /// [`Error::TooManyOps`] if there are more than 128 times [`Limits::max_txn_ops`] of them.
     pub fn new(layout: &Layout, txn: pb::TxnRequest, limits: &Limits) -> Result<Self, Error> {
-        let (mut copies, mut copied_bytes) = (0, 0);
+        // An item goes to each of its ranges, so a small request can be large in pieces. Count the copies before making them.
+        let mut copies = 0;
+        let mut copied_bytes = 0;
         visit(&txn, &mut |item| {
             let bytes = match item {
                 Item::Compare(compare) => compare.encoded_len(),
                 Item::Operation(operation) => operation.encoded_len(),
             };
             let further = item.places(layout).len() - 1;
-            (copies, copied_bytes) =
-                (copies + further, copied_bytes + (ITEM_BYTES + bytes) * further);
+            copies += further;
+            copied_bytes += (ITEM_BYTES + bytes) * further;
         });
         check_copies(copies, limits)?;
         if copied_bytes > limits.write_batch_bytes_max.max(limits.max_request_bytes) {
             return Err(Error::RequestTooLarge);
         }
         crate::kv::budget::spend_bytes(COPY_COST * copied_bytes)?;
-        let (mut pieces, mut next) = (BTreeMap::<usize, Piece>::new(), Cursor::default());
+
+        // The positions count the items of all branches, so that they are the same in all pieces.
+        let mut pieces = BTreeMap::<usize, Piece>::new();
+        let mut next = Cursor::default();
         visit(&txn, &mut |item| match item {
             Item::Compare(compare) => {
                 for place in item.places(layout) {
@@ -217,36 +224,40 @@ impl Plan {
                 next.operation += 1;
             }
         });
-        let pieces = pieces.into_iter().map(|(place, piece)| (layout.ranges()[place].id, piece));
+        let pieces = pieces.into_iter().map(|(place, piece)| (layout.ranges()[place].id(), piece));
         Ok(Self { txn, pieces: pieces.collect() })
     }
 
     /// The ids of the ranges with their pieces, in key order.
     #[must_use]
-    pub fn pieces(&self) -> &[(u64, Piece)] {
+    pub fn pieces(&self) -> &[(RangeId, Piece)] {
         &self.pieces
     }
 
-    /// Chooses the branches from the findings of all ranges.
+    /// Chooses the branches from the check results of all ranges.
     ///
     /// # Errors
     /// That of the first operation which would run and fail.
     pub fn choose<'a>(
         &self,
-        findings: impl IntoIterator<Item = &'a Findings>,
-    ) -> Result<Path, Error> {
-        let (mut holds, mut errors) = (BTreeMap::new(), BTreeMap::new());
-        for of_range in findings {
+        checked: impl IntoIterator<Item = &'a CheckResults>,
+    ) -> Result<Branches, Error> {
+        // A compare holds if it does in each range that has some of its keys.
+        let mut holds = BTreeMap::new();
+        let mut errors = BTreeMap::<&u32, &String>::new();
+        for of_range in checked {
             for (&position, &result) in &of_range.compares {
                 *holds.entry(position).or_insert(true) &= result;
             }
             errors.extend(&of_range.errors);
         }
-        let mut path = Path::default();
-        path.follow(&self.txn, true, &holds, &mut Cursor::default());
-        let error: Option<&&String> =
-            path.operations.iter().find_map(|position| errors.get(position));
-        error.map_or(Ok(path.clone()), |text| Err(Error::with_text(text)))
+        let mut branches = Branches::default();
+        branches.follow(&self.txn, true, &holds, &mut Cursor::default());
+        assert!(branches.operations.is_sorted(), "T6: positions are in the order of execution");
+        match branches.operations.iter().find_map(|position| errors.get(position)) {
+            Some(text) => Err(Error::with_text(text)),
+            None => Ok(branches),
+        }
     }
 
     /// Builds the response to a transaction that has run after the revision `base`. `responses` are those of all ranges in key
@@ -256,22 +267,24 @@ impl Plan {
     /// [`Error::Storage`] if a response is missing or malformed.
     pub fn respond(
         &self,
-        path: &Path,
+        branches: &Branches,
         responses: impl IntoIterator<Item = (u32, wire::ResponseOp)>,
         base: Revision,
     ) -> Result<wire::TxnResponse, Error> {
-        let mut answers = BTreeMap::<u32, Vec<Answer>>::new();
+        let mut answers = BTreeMap::<u32, Vec<OpResponse>>::new();
         for (position, response) in responses {
             answers.entry(position).or_default().extend(response.response);
         }
-        let (succeeded, positions) = (path.succeeded.iter(), path.operations.iter());
+        let succeeded = branches.succeeded.iter();
+        let positions = branches.operations.iter();
         let mut assembly = Assembly { succeeded, positions, answers, base, revision: base };
         let response = assembly.txn(&self.txn)?;
         Ok(wire::TxnResponse { header: header(assembly.revision), ..response })
     }
 }
 
-impl Path {
+impl Branches {
+    /// Adds the operations of a transaction, if it `runs`. This also visits the other branches, because their items have positions, too.
     fn follow(
         &mut self,
         txn: &pb::TxnRequest,
@@ -287,7 +300,9 @@ impl Path {
                 .unwrap_or_else(|| txn::holds_without_keys(compare));
             next.compare += 1;
         }
-        self.succeeded.extend(runs.then_some(succeeded));
+        if runs {
+            self.succeeded.push(succeeded);
+        }
         for (branch, runs) in
             [(&txn.success, runs && succeeded), (&txn.failure, runs && !succeeded)]
         {
@@ -295,7 +310,9 @@ impl Path {
                 if let Op::RequestTxn(inner) = operation {
                     self.follow(inner, runs, holds, next);
                 } else {
-                    self.operations.extend(runs.then_some(next.operation));
+                    if runs {
+                        self.operations.push(next.operation);
+                    }
                     next.operation += 1;
                 }
             }
@@ -303,11 +320,11 @@ impl Path {
     }
 }
 
-/// Builds a response along a path.
+/// Builds a response along the chosen branches.
 struct Assembly<'a> {
     succeeded: std::slice::Iter<'a, bool>,
     positions: std::slice::Iter<'a, u32>,
-    answers: BTreeMap<u32, Vec<Answer>>,
+    answers: BTreeMap<u32, Vec<OpResponse>>,
     base: Revision,
     /// The revision of the next header. It follows `base` from the first change on.
     revision: Revision,
@@ -329,46 +346,48 @@ impl Assembly<'_> {
         Ok(wire::TxnResponse { header: Some(pb::ResponseHeader::default()), succeeded, responses })
     }
 
-    fn next_answers(&mut self) -> Result<Vec<Answer>, Error> {
+    fn next_answers(&mut self) -> Result<Vec<OpResponse>, Error> {
         self.positions
             .next()
             .and_then(|position| self.answers.remove(position))
             .ok_or_else(mismatch)
     }
 
-    fn operation(&mut self, operation: &Op) -> Result<Answer, Error> {
+    fn operation(&mut self, operation: &Op) -> Result<OpResponse, Error> {
         Ok(match operation {
-            Op::RequestTxn(inner) => Answer::ResponseTxn(self.txn(inner)?),
+            Op::RequestTxn(inner) => OpResponse::ResponseTxn(self.txn(inner)?),
             Op::RequestPut(_) => {
-                let Some(Answer::ResponsePut(put)) = self.next_answers()?.pop() else {
+                let Some(OpResponse::ResponsePut(put)) = self.next_answers()?.pop() else {
                     return Err(mismatch());
                 };
                 self.revision = self.base.next();
-                Answer::ResponsePut(wire::PutResponse { header: header(self.revision), ..put })
+                OpResponse::ResponsePut(wire::PutResponse { header: header(self.revision), ..put })
             }
             Op::RequestDeleteRange(_) => {
                 let mut all = wire::DeleteRangeResponse::default();
                 for answer in self.next_answers()? {
-                    let Answer::ResponseDeleteRange(part) = answer else { return Err(mismatch()) };
+                    let OpResponse::ResponseDeleteRange(part) = answer else {
+                        return Err(mismatch());
+                    };
                     all.deleted = all.deleted.saturating_add(part.deleted);
                     all.prev_kvs.extend(part.prev_kvs);
                 }
                 if all.deleted > 0 {
                     self.revision = self.base.next();
                 }
-                Answer::ResponseDeleteRange(wire::DeleteRangeResponse {
+                OpResponse::ResponseDeleteRange(wire::DeleteRangeResponse {
                     header: header(self.revision),
                     ..all
                 })
             }
             Op::RequestRange(range) => {
                 let part = |answer| match answer {
-                    Answer::ResponseRange(part) => Ok(part),
+                    OpResponse::ResponseRange(part) => Ok(part),
                     _ => Err(mismatch()),
                 };
                 let parts =
                     self.next_answers()?.into_iter().map(part).collect::<Result<Vec<_>, _>>()?;
-                Answer::ResponseRange(wire::RangeResponse {
+                OpResponse::ResponseRange(wire::RangeResponse {
                     header: header(self.revision),
                     ..merge::merge(range, parts)?
                 })

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mvcc::{Commit, Record, Revision, View};
 use proto::etcdserverpb::ResponseHeader;
-use proto::wire::{self, Response as Answer};
+use proto::wire::{self, Response as OpResponse};
 
 use super::Decision;
 use crate::kv::basis::REAL_MAX;
@@ -20,49 +20,78 @@ use crate::request::Response;
 
 /// The same version with other revisions. `None` if they are impossible.
 pub(crate) fn renumbered(record: &Record, created: Revision, modified: Revision) -> Option<Record> {
-    let new = || {
-        Record::new(&record.key(), created, modified, record.version, &record.value(), record.lease)
-    };
-    (Revision::FIRST..=modified).contains(&created).then(new)
+    if !(Revision::FIRST..=modified).contains(&created) {
+        return None;
+    }
+    Some(Record::new(
+        &record.key(),
+        created,
+        modified,
+        record.version,
+        &record.value(),
+        record.lease,
+    ))
 }
 
-/// Converts an entry of a data range to the changes that follow the state `view`.
-#[cfg_attr(feature = "broken", broken::variants)]
+/// Converts an entry of a data range to the changes that follow the state `view`. Only a write has a `decision`.
 pub(crate) fn settle(
     batch: &mut WriteBatch,
     decision: Option<Decision>,
     view: &View,
 ) -> Result<(), MalformedWriteBatch> {
     match (decision, &mut batch.commit) {
-        (Some(Decision::Void), _) => (batch.commit, batch.rows) = (None, Vec::new()),
-        (Some(Decision::After(base)), Some(commit)) if base < REAL_MAX => {
-            let commit = Arc::make_mut(commit);
-            let provisional = std::mem::replace(&mut commit.revision, base.next());
-            for record in commit.changes.iter_mut().filter_map(|change| change.record.as_mut()) {
-                let created = match record.create_revision {
-                    real if real <= REAL_MAX => real,
-                    own if own == provisional => base.next(),
-                    _ => {
-                        let previous = view.get(&record.key(), view.revision());
-                        let previous = previous
-                            .map_err(|error| MalformedWriteBatch::Encoding(error.to_string()))?;
-                        let created = previous.ok_or(MalformedWriteBatch::Change)?.create_revision;
-                        // broken CreatesKeyAgain: let created = base.next();
-                        created.min(base.next())
-                    }
-                };
-                *record =
-                    renumbered(record, created, base.next()).ok_or(MalformedWriteBatch::Change)?;
-            }
+        (Some(Decision::Void), _) => {
+            batch.commit = None;
+            batch.rows.clear();
         }
+        (Some(Decision::After(base)), Some(commit)) if base < REAL_MAX => {
+            renumber_commit(Arc::make_mut(commit), base.next(), view)?;
+        }
+        // No entry may change keys without a real revision from the root.
         (_, Some(_)) => return Err(MalformedWriteBatch::Change),
-        // Other ranges have written the revisions up to the compacted one.
+        // A compaction can be ahead of this range, because other ranges have written the revisions up to it.
         (_, None) => {
-            let reached = batch.compact.filter(|&compacted| compacted > view.revision());
-            batch.commit = reached.map(|revision| Arc::new(Commit::new(revision, Vec::new())));
+            if let Some(compacted) = batch.compact
+                && compacted > view.revision()
+            {
+                batch.commit = Some(Arc::new(Commit::new(compacted, Vec::new())));
+            }
         }
     }
     Ok(())
+}
+
+/// Gives all versions of an accepted write the revision `real`. `view` has all earlier writes.
+#[cfg_attr(feature = "broken", broken::variants)]
+fn renumber_commit(
+    commit: &mut Commit,
+    real: Revision,
+    view: &View,
+) -> Result<(), MalformedWriteBatch> {
+    let provisional = std::mem::replace(&mut commit.revision, real);
+    for record in commit.changes.iter_mut().filter_map(|change| change.record.as_mut()) {
+        let created = if record.create_revision <= REAL_MAX {
+            record.create_revision
+        } else if record.create_revision == provisional {
+            real
+        } else {
+            // Another write in flight has created the key. That write is applied now, so the state has its real revision.
+            let previous = view
+                .get(&record.key(), view.revision())
+                .map_err(|error| MalformedWriteBatch::Encoding(error.to_string()))?;
+            let created = previous.ok_or(MalformedWriteBatch::Change)?.create_revision;
+            // broken CreatesKeyAgain: let created = real;
+            created.min(real)
+        };
+        assert!(created <= REAL_MAX && real <= REAL_MAX, "W6: the state has only real revisions");
+        *record = renumbered(record, created, real).ok_or(MalformedWriteBatch::Change)?;
+    }
+    Ok(())
+}
+
+/// Whether a provisional revision is that of a write, and not that of the state before it. See [`Provisional::issue`].
+fn includes_write(provisional: Revision) -> bool {
+    (provisional.0 - REAL_MAX.0) % 2 == 0
 }
 
 /// The provisional revisions of one leader.
@@ -74,7 +103,10 @@ pub(super) struct Provisional {
 }
 
 impl Provisional {
-    /// The revision for the next write. The one before it stands for the state before the write, and no write has it.
+    /// The revision for the next write.
+    ///
+    /// Each write takes two numbers. The first stands for the state before the write, and is in the header of a response that changes
+    /// nothing. It must differ from the revision of the previous write, because other ranges may get revisions in between.
     pub(super) fn issue(&mut self) -> Revision {
         self.issued += 2;
         Revision(REAL_MAX.0 + self.issued)
@@ -110,9 +142,9 @@ impl Provisional {
                 self.fields(&mut delete.header, &mut delete.prev_kvs, base)
             }
             Response::Txn(txn) => self.txn(txn, base),
-            Response::Step(step) => {
-                self.fields(&mut step.header, &mut [], base)?;
-                step.responses.values_mut().try_for_each(|one| self.operation(one, base))
+            Response::Subrequest(subrequest) => {
+                self.fields(&mut subrequest.header, &mut [], base)?;
+                subrequest.responses.values_mut().try_for_each(|one| self.operation(one, base))
             }
             _ => Some(()),
         }
@@ -125,14 +157,16 @@ impl Provisional {
 
     fn operation(&self, operation: &mut wire::ResponseOp, base: Revision) -> Option<()> {
         match operation.response.as_mut()? {
-            Answer::ResponseRange(range) => self.fields(&mut range.header, &mut range.kvs, base),
-            Answer::ResponsePut(put) => {
+            OpResponse::ResponseRange(range) => {
+                self.fields(&mut range.header, &mut range.kvs, base)
+            }
+            OpResponse::ResponsePut(put) => {
                 self.fields(&mut put.header, put.prev_kv.as_mut_slice(), base)
             }
-            Answer::ResponseDeleteRange(delete) => {
+            OpResponse::ResponseDeleteRange(delete) => {
                 self.fields(&mut delete.header, &mut delete.prev_kvs, base)
             }
-            Answer::ResponseTxn(txn) => self.txn(txn, base),
+            OpResponse::ResponseTxn(txn) => self.txn(txn, base),
         }
     }
 
@@ -143,16 +177,18 @@ impl Provisional {
         records: &mut [Bytes],
         base: Revision,
     ) -> Option<()> {
-        if let Some(header) = header.as_mut().filter(|header| header.revision > REAL_MAX.0) {
-            let is_own = header.revision % 2 == 0;
-            header.revision = base.0 + i64::from(is_own);
+        if let Some(header) = header
+            && header.revision > REAL_MAX.0
+        {
+            let real = if includes_write(Revision(header.revision)) { base.next() } else { base };
+            header.revision = real.0;
         }
         // broken ReturnsProvisionalRevision: return Some(());
         for encoded in records {
             let record = Record::decode(encoded.clone()).ok()?;
             if record.mod_revision > REAL_MAX {
-                let (created, modified) =
-                    (self.real(record.create_revision)?, self.real(record.mod_revision)?);
+                let created = self.real(record.create_revision)?;
+                let modified = self.real(record.mod_revision)?;
                 *encoded = renumbered(&record, created, modified)?.encoded;
             }
         }

@@ -10,7 +10,7 @@ use mvcc::{Monitor, Revision, View};
 use prost::{Message, Oneof};
 use proto::etcdserverpb as pb;
 
-use super::Findings;
+use super::CheckResults;
 use super::events::{EventPage, EventsQuery};
 use super::history::{HistoryPage, HistoryQuery, HoldQuery};
 use super::pages::{self, CompareQuery, HashPage, HashQuery, KeysPage, PreviewQuery};
@@ -83,7 +83,7 @@ pub enum AnswerKind {
     Keys(KeysPage),
     /// See [`QueryKind::Compares`].
     #[prost(message, tag = "3")]
-    Compares(Findings),
+    Compares(CheckResults),
     /// See [`QueryKind::Hash`].
     #[prost(message, tag = "4")]
     Hash(HashPage),
@@ -152,8 +152,12 @@ impl Query {
     #[must_use]
     pub fn answer_if_small(&self, view: &View, limits: &Limits) -> Option<Result<Answer, Error>> {
         let budget = Budget::new(limits);
-        match self.answer_within(view, limits, limits.rows_at_once) {
-            _ if budget.is_exhausted() => None,
+        let result = self.answer_within(view, limits, limits.rows_at_once);
+        if budget.is_exhausted() {
+            return None;
+        }
+        match result {
+            // The counter has stopped the scan.
             Err(Error::Canceled) => None,
             Ok(answer) if answer.encoded_len() > SMALL_QUERY_BYTES => None,
             result => Some(result),
@@ -193,6 +197,7 @@ impl Answer {
     }
 }
 
+/// Counts the rows that a view visits, and stops its scans at a limit.
 struct RowCounter {
     rows: AtomicUsize,
     rows_max: usize,

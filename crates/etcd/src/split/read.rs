@@ -5,11 +5,11 @@
 //! 1. [`Read::begin`] looks at one state of the local root. Its revision is 50. The first range has last changed at 41, and the
 //!    second at 50.
 //! 2. [`Read::advance`] finds a local replica of the first range, with the revision 41. That is enough, so it reads there.
-//! 3. The local replica of the second range has only 47. So the result is [`Step::Ask`], with a query that needs 50.
+//! 3. The local replica of the second range has only 47. So the result is [`ReadStep::Ask`], with a query that needs 50.
 //! 4. A replica with the revision 53 answers with the keys that it had at 50. The driver passes them to [`Read::receive`].
-//! 5. The next step is [`Step::Done`]. The header has the revision 50, which the local root has reached.
+//! 5. The next step is [`ReadStep::Done`]. The header has the revision 50, which the local root has reached.
 //!
-//! If that replica had been compacted at 52, the step would be [`Step::Outdated`]. So only a root decides whether a client gets
+//! If that replica had been compacted at 52, the step would be [`ReadStep::Outdated`]. So only a root decides whether a client gets
 //! [`Error::Compacted`] or [`Error::FutureRev`].
 //!
 //! Caveat: A stream pins no view, as in a keyspace with one range. A compaction of its revision ends it.
@@ -21,14 +21,15 @@ use std::sync::Arc;
 use mvcc::{Revision, View};
 use proto::{etcdserverpb as pb, wire};
 
-use super::goal::Goal;
+use super::RangeId;
+use super::partial_result::PartialResult;
 use super::query::{Answer, AnswerKind, Query, QueryKind};
 use super::{Layout, RangeRow};
 use crate::error::Error;
 use crate::limits::Limits;
 use crate::request::{Request, Response};
 
-/// The maximum number of queries in one [`Step::Ask`].
+/// The maximum number of queries in one [`ReadStep::Ask`].
 const QUERIES_AT_ONCE: usize = 16;
 
 /// How often compactions, splits and merges may overtake a read before it fails.
@@ -54,11 +55,11 @@ impl RootState {
         root: &View,
         places: Range<usize>,
     ) -> Result<Range<usize>, Error> {
-        assert_eq!(root.revision(), self.revision, "a read uses one state of the root");
+        assert_eq!(root.revision(), self.revision, "R1: a read uses one state of the root");
         self.visits += places.len();
         for place in places.clone() {
             if let Entry::Vacant(entry) = self.changed.entry(place) {
-                entry.insert(RangeRow::of(root, self.layout.ranges()[place].id)?.revision);
+                entry.insert(RangeRow::of(root, self.layout.ranges()[place].id())?.revision);
             }
         }
         Ok(places)
@@ -66,18 +67,23 @@ impl RootState {
 
     /// The query that reads an included range at the revision `at`. `None` if the range has never had a key.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(super) fn query(&self, place: usize, at: i64, kind: QueryKind) -> Option<(u64, Query)> {
+    pub(super) fn query(&self, place: usize, at: i64, kind: QueryKind) -> Option<(RangeId, Query)> {
+        assert!(
+            at <= self.revision.0,
+            "R2: a read is not ahead of its root, which knows the changes only so far"
+        );
+        // The range has no change after this revision. So even a replica of an idle range with a low revision can answer.
         let changed = self.changed[&place];
         let needs = changed.min(at);
         // broken ReadsLaggingReplica: let needs = 0;
         let range = &self.layout.ranges()[place];
-        (changed > 0).then(|| (range.id, Query::new(range.version, Revision(needs), kind)))
+        (changed > 0).then(|| (range.id(), Query::new(range.version, Revision(needs), kind)))
     }
 }
 
 /// What a client wants to know.
 #[derive(Clone, Copy, Debug)]
-pub enum Subject<'a> {
+pub enum ReadKind<'a> {
     /// The response to a request that [reads keys](Request::reads_keys).
     Response(&'a Request),
     /// The response to a Range request in parts, like a [`RangeStream`](crate::RangeStream).
@@ -90,11 +96,13 @@ pub enum Subject<'a> {
 
 /// What the driver of a read does next.
 #[derive(Debug, PartialEq)]
-pub enum Step {
+pub enum ReadStep {
     /// Sends these queries to the ranges with these ids, and passes all results to [`Read::receive`], in any order.
-    Ask(Vec<(u64, Query)>),
+    Ask(Vec<(RangeId, Query)>),
     /// Waits for a read index of the root, and calls [`Read::begin_again`].
     Outdated,
+    /// Calls [`Read::advance`] again on a thread that has more time. The monitor of a local view has stopped a scan.
+    Interrupted,
     /// Sends this part of a stream, and continues.
     Part(wire::RangeResponse),
     /// Sends the response, or the last part of a stream.
@@ -103,13 +111,13 @@ pub enum Step {
     Previewed(usize),
 }
 
-/// A read of a split keyspace, at one revision. It does no I/O: its driver executes each [`Step`].
+/// A read of a split keyspace, at one revision. It does no I/O: its driver executes each [`ReadStep`].
 pub struct Read {
     root: RootState,
-    goal: Goal,
+    partial: PartialResult,
     /// Queries that do not depend on each other: those that may have a local replica, and those that have none.
-    planned: VecDeque<(u64, Query)>,
-    remote: Vec<(u64, Query)>,
+    planned: VecDeque<(RangeId, Query)>,
+    remote: Vec<(RangeId, Query)>,
     /// The number of queries whose results are missing.
     awaited: usize,
     failure: Option<Error>,
@@ -135,7 +143,7 @@ impl Read {
     pub fn begin(
         root: &View,
         layout: &Arc<Layout>,
-        subject: Subject<'_>,
+        kind: ReadKind<'_>,
         limits: &Limits,
     ) -> Result<Self, Error> {
         let mut state = RootState {
@@ -144,46 +152,49 @@ impl Read {
             changed: BTreeMap::new(),
             visits: 0,
         };
-        let (goal, planned) = Goal::new(root, &mut state, subject, limits)?;
+        let (partial, planned) = PartialResult::new(root, &mut state, kind, limits)?;
         Ok(Self {
             root: state,
-            goal,
+            partial,
             planned: planned.into(),
             remote: Vec::new(),
             awaited: 0,
             failure: None,
-            has_sent_part: matches!(subject, Subject::Rest(_)),
+            has_sent_part: matches!(kind, ReadKind::Rest(_)),
             attempts: 1,
             rows: 0,
         })
     }
 
-    /// Begins again after [`Step::Outdated`], in a newer state of the root. A stream continues after its last part.
+    /// Begins again after [`ReadStep::Outdated`], in a newer state of the root. A stream continues after its last part.
     ///
     /// # Errors
     /// Those of [`Read::begin`]; [`Error::TimeoutWaitAppliedIndex`] after too many attempts.
     pub fn begin_again(
         &self,
         root: &View,
-        subject: Subject<'_>,
+        kind: ReadKind<'_>,
         limits: &Limits,
     ) -> Result<Self, Error> {
-        let layout = self
-            .root
-            .layout
-            .replaced_in(root)?
-            .map_or_else(|| Arc::clone(&self.root.layout), Arc::new);
-        let rest = self.goal.rest(self.root.revision).filter(|_| self.has_sent_part);
-        let subject = rest.as_ref().map_or(subject, Subject::Rest);
-        let next =
-            Self { attempts: self.attempts + 1, ..Self::begin(root, &layout, subject, limits)? };
-        if next.attempts > ATTEMPTS_MAX { Err(Error::TimeoutWaitAppliedIndex) } else { Ok(next) }
+        let layout = match self.root.layout.replaced_in(root)? {
+            Some(new) => Arc::new(new),
+            None => Arc::clone(&self.root.layout),
+        };
+        let rest = if self.has_sent_part { self.partial.rest(self.root.revision) } else { None };
+        let kind = rest.as_ref().map_or(kind, ReadKind::Rest);
+        // An error of the request, such as a compacted revision, says more than a timeout.
+        let next = Self::begin(root, &layout, kind, limits)?;
+        if self.attempts >= ATTEMPTS_MAX {
+            return Err(Error::TimeoutWaitAppliedIndex);
+        }
+        Ok(Self { attempts: self.attempts + 1, ..next })
     }
 
     /// Whether the next step may take long even if it visits at most `rows_max` rows, for example because it sorts.
     #[must_use]
     pub fn is_large(&self, rows_max: usize) -> bool {
-        self.goal.is_hash() || (self.root.visits.max(self.rows) > rows_max && !self.goal.has_part())
+        self.partial.is_hash()
+            || (self.root.visits.max(self.rows) > rows_max && !self.partial.has_part())
     }
 
     /// The number of data ranges that the read concerns.
@@ -192,7 +203,7 @@ impl Read {
         self.root.changed.len()
     }
 
-    /// Whether results of the last [`Step::Ask`] are missing.
+    /// Whether results of the last [`ReadStep::Ask`] are missing.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
         self.awaited > 0
@@ -200,51 +211,58 @@ impl Read {
 
     /// Frees the records so far. The read can continue to measure its response, which the caller must then discard.
     pub fn drop_records(&mut self) {
-        self.goal.drop_records();
+        self.partial.drop_records();
     }
 
     /// Continues as far as local replicas allow. `local` returns the view of a data range, if this node has a sound one.
     ///
     /// # Errors
-    /// Those of the request and of its queries. After [`Error::Canceled`] from the monitor of a view, the call may be repeated.
+    /// Those of the request and of its queries.
     ///
     /// # Panics
     /// If the read [is waiting](Read::is_waiting).
     pub fn advance(
         &mut self,
-        local: &dyn Fn(u64) -> Option<View>,
+        local: &dyn Fn(RangeId) -> Option<View>,
         limits: &Limits,
         keep: Keep<'_>,
-    ) -> Result<Step, Error> {
+    ) -> Result<ReadStep, Error> {
         assert!(!self.is_waiting(), "all queries have their results");
         loop {
             match &self.failure {
-                Some(Error::Compacted) if !self.has_sent_part => return Ok(Step::Outdated),
+                // A replica is ahead of the local root. A stream that has begun cannot change its revision, so it fails.
+                Some(Error::Compacted) if !self.has_sent_part => return Ok(ReadStep::Outdated),
                 // A range that was merged into another one no longer exists.
-                Some(Error::RangeChanged | Error::KeyspaceNotFound) => return Ok(Step::Outdated),
+                Some(Error::RangeChanged | Error::KeyspaceNotFound) => {
+                    return Ok(ReadStep::Outdated);
+                }
                 Some(error) => return Err(error.clone()),
                 None => {}
             }
-            if let Some((range, query)) =
-                self.planned.front().filter(|_| self.remote.len() < QUERIES_AT_ONCE)
+            if self.remote.len() < QUERIES_AT_ONCE
+                && let Some((range, query)) = self.planned.pop_front()
             {
-                let view = local(*range).filter(|view| query.is_answerable_in(view));
-                match view.map(|view| query.evaluate(&view, limits)) {
-                    None => self.remote.extend(self.planned.pop_front()),
-                    Some(Err(Error::Canceled)) => return Err(Error::Canceled),
-                    Some(result) => {
-                        self.planned.pop_front();
-                        self.take(result, keep);
-                    }
+                // 1. A local replica answers the next query, if it has the revision (R2).
+                let Some(view) = local(range).filter(|view| query.is_answerable_in(view)) else {
+                    self.remote.push((range, query));
+                    continue;
+                };
+                let result = query.evaluate(&view, limits);
+                if let Err(Error::Canceled) = result {
+                    self.planned.push_front((range, query));
+                    return Ok(ReadStep::Interrupted);
                 }
+                self.take(result, keep);
             } else if !self.remote.is_empty() {
+                // 2. The driver sends the other queries together.
                 self.awaited = self.remote.len();
-                return Ok(Step::Ask(std::mem::take(&mut self.remote)));
+                return Ok(ReadStep::Ask(std::mem::take(&mut self.remote)));
             } else {
-                match self.goal.next(&self.root)? {
-                    Step::Ask(queries) => self.planned = queries.into(),
+                // 3. All queries are answered. The result is complete, or it determines the next queries.
+                match self.partial.next(&self.root)? {
+                    ReadStep::Ask(queries) => self.planned = queries.into(),
                     step => {
-                        self.has_sent_part |= matches!(step, Step::Part(_));
+                        self.has_sent_part |= matches!(step, ReadStep::Part(_));
                         self.attempts = 1;
                         return Ok(step);
                     }
@@ -267,7 +285,7 @@ impl Read {
             self.rows += 1 + bytes / (16 * super::ROW_BYTES);
             keep(bytes)
         };
-        if let Err(error) = result.and_then(|answer| self.goal.receive(answer, &mut keep)) {
+        if let Err(error) = result.and_then(|answer| self.partial.receive(answer, &mut keep)) {
             self.failure.get_or_insert(error);
         }
     }

@@ -12,7 +12,7 @@
 //!
 //! The *first split* has no root yet. The only range commits a [`Resize`] that gives all keys to the heir, and becomes the root.
 //!
-//! INVARIANT: Steps and queries name the version of a span. A replica with a later version refuses them, and one with an earlier
+//! INVARIANT: Subrequests and queries name the version of a span. A replica with a later version refuses them, and one with an earlier
 //! version waits.
 
 use std::time::Duration;
@@ -26,6 +26,7 @@ use mvcc::{
 };
 use prost::Message;
 
+use super::RangeId;
 use super::{DataSpan, Holders, Layout, Preamble, RangeRow, Role, Totals, WriteId, rows};
 use crate::error::Error;
 use crate::kv::draft::Draft;
@@ -34,6 +35,9 @@ use crate::machine::{Applied, Machine};
 
 /// The maximum size of the keys and values that a merge moves. They are one log entry.
 pub const MERGED_BYTES_MAX: usize = 256 << 10;
+
+/// A layout must cover all keys. So a first split without an heir writes a span with this id, which no range has.
+const PLACEHOLDER: RangeId = RangeId(0);
 
 /// A split or a merge.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -53,6 +57,20 @@ pub struct LayoutChange {
     /// Whether the boundary is removed.
     #[prost(bool, tag = "5")]
     pub is_merge: bool,
+}
+
+impl LayoutChange {
+    /// The range before the boundary.
+    #[must_use]
+    pub fn left(&self) -> RangeId {
+        RangeId(self.left)
+    }
+
+    /// The range that begins at the boundary.
+    #[must_use]
+    pub fn right(&self) -> RangeId {
+        RangeId(self.right)
+    }
 }
 
 /// What a log entry does to the span of its range.
@@ -83,7 +101,9 @@ impl Contents {
     /// `None` if the range has events, or is too large.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn of(state: &Draft<'_>) -> Result<Option<Self>, Error> {
-        let (compacted, revision) = (state.view().compacted(), state.view().revision());
+        let compacted = state.view().compacted();
+        let revision = state.view().revision();
+        // A merge moves no events. So no watch and no read may still need one of this range.
         let mut events = state.view().events(compacted..=revision)?;
         while let Some(part) = events.next_keys().map_err(mvcc::ReadError::from)? {
             // broken MergesRangeWithHistory: break;
@@ -91,7 +111,8 @@ impl Contents {
                 return Ok(None);
             }
         }
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         for record in state.scan(&KeySpan::all(), revision, mvcc::Values::Read)? {
             let encoded = record?.encoded;
             bytes += encoded.len();
@@ -105,7 +126,8 @@ impl Contents {
 
     /// `None` unless a range with these keys can have the contents.
     fn decode(&self, span: &KeySpan) -> Option<MovedKeys> {
-        let (revision, compacted) = (Revision(self.revision), Revision(self.compacted));
+        let revision = Revision(self.revision);
+        let compacted = Revision(self.compacted);
         let records = self.records.iter().map(|encoded| Record::decode(encoded.clone()).ok());
         let records: Vec<_> = records.collect::<Option<_>>()?;
         let is_valid = (self.compacted..=mvcc::NUMBER_MAX).contains(&self.revision)
@@ -116,18 +138,31 @@ impl Contents {
 }
 
 impl Resize {
+    /// The range that receives the keys after the new span. Without one, they are dropped.
+    #[must_use]
+    pub fn heir_id(&self) -> Option<RangeId> {
+        self.heir.as_ref().map(DataSpan::id).filter(|&id| id != PLACEHOLDER)
+    }
+
     /// What happens to the keys of a data range with the span `old`. `None` if this is impossible.
     pub(super) fn moved_keys(&self, old: &DataSpan, heir: Option<Heir>) -> Option<MovedKeys> {
         let new = &self.span;
-        if (old.id, &old.start) != (new.id, &new.start) || new.keys().is_empty() {
+        if old.id != new.id || old.start != new.start || new.keys().is_empty() {
             return None;
         }
-        if !new.end.is_empty() && old.keys().contains(&new.end) {
+        let shrinks = !new.end.is_empty() && old.keys().contains(&new.end);
+        if shrinks {
             return Some(MovedKeys::Out(new.end.clone(), heir));
         }
+        if self.heir.is_some() {
+            return None;
+        }
+        // The last range cannot gain keys. After a recovery, a span grows without any.
         let gained = KeySpan { start: old.end.clone(), ..new.keys() };
-        let merged = self.merged.clone().filter(|_| !old.end.is_empty());
-        merged.unwrap_or_default().decode(&gained).filter(|_| self.heir.is_none())
+        match &self.merged {
+            Some(contents) if !old.end.is_empty() => contents.decode(&gained),
+            _ => Contents::default().decode(&gained),
+        }
     }
 
     /// The changes to the state `view`.
@@ -148,6 +183,7 @@ impl Resize {
                 self.moved_keys(&old, heir).ok_or_else(impossible)?,
                 vec![rows::span_row(&self.span)],
             ),
+            // The first split: all keys leave, and `write_first_root` adds the rows.
             None if self.heir.is_some() => (MovedKeys::Out(Bytes::new(), heir), Vec::new()),
             None => return Err(impossible()),
         };
@@ -173,20 +209,26 @@ fn write_first_root(view: &View, heir: &DataSpan, write: WriteRow<'_>) -> Result
         let (row, _) = row.map_err(engine_error)?;
         let Some((lease, key)) = mvcc::attached::parse(&row) else { continue };
         let key = row.slice_ref(key);
-        match &mut current {
-            Some((same, _, last)) if *same == lease => *last = key,
-            _ => current.replace((lease, key.clone(), key)).map_or(Ok(()), &mut write_holders)?,
+        if let Some((same, _, last)) = &mut current
+            && *same == lease
+        {
+            *last = key;
+        } else if let Some(complete) = current.replace((lease, key.clone(), key)) {
+            write_holders(complete)?;
         }
     }
-    current.map_or(Ok(()), write_holders)?;
+    if let Some(complete) = current {
+        write_holders(complete)?;
+    }
+    // The first revision of a keyspace has no changes.
     let revision = if view.revision() > Revision::FIRST { view.revision().0 } else { 0 };
     let compacted = view.compacted().0;
     let row =
         RangeRow { revision, compacted, keys, span_version: heir.version, ..RangeRow::default() };
     let layout = Layout::new(vec![heir.clone()]).map_err(corrupted)?.with_version(1);
-    [rows::layout_row(&layout), rows::range_row(heir.id, &row), rows::totals_row(&totals)]
-        .into_iter()
-        .try_for_each(write)
+    write(rows::layout_row(&layout))?;
+    write(rows::range_row(heir.id(), &row))?;
+    write(rows::totals_row(&totals))
 }
 
 fn corrupted(error: Error) -> EngineError {
@@ -203,16 +245,15 @@ fn engine_error(error: ReadError) -> EngineError {
 impl<E: Engine> Machine<E> {
     /// On the leader of a keyspace's only range: the write batch of the first split, with the number of the change. Evaluate
     /// nothing more until it is applied. Returns `None` on any other replica.
-    pub fn first_split(&mut self, number: u64, heir: u64) -> Option<Bytes> {
-        let leading = self.leading.as_mut().filter(|_| matches!(self.role, Role::Whole))?;
-        let span = DataSpan { id: heir, version: number, ..DataSpan::default() };
-        let resize = Some(Box::new(Resize { heir: Some(span.clone()), span, merged: None }));
-        Some(
-            leading.propose(WriteBatch::of_note(
-                leading.term,
-                Preamble { resize, ..Preamble::default() },
-            )),
-        )
+    ///
+    /// Without an `heir`, the range drops its keys. It does that if a recovery has lost its first split, and data ranges have the keys.
+    pub fn first_split(&mut self, number: u64, heir: Option<RangeId>) -> Option<Bytes> {
+        let (Role::Whole, Some(leading)) = (&self.role, &mut self.leading) else { return None };
+        let span =
+            DataSpan { id: heir.unwrap_or(PLACEHOLDER).0, version: number, ..DataSpan::default() };
+        let resize = Resize { heir: Some(span.clone()), span, merged: None };
+        let preamble = Preamble { resize: Some(Box::new(resize)), ..Preamble::default() };
+        Some(leading.propose(WriteBatch::of_note(leading.term, preamble)))
     }
 
     /// What the next entry does to the span. Such an entry needs [`Machine::begin_resize`] instead of [`Machine::apply`].
@@ -229,11 +270,10 @@ impl<E: Engine> Machine<E> {
             Role::Root(_) => false,
             Role::Data(data) => data.is_resized_by(id),
         };
-        Ok(if is_possible {
-            WriteBatch::preamble_of(write_batch)?.and_then(|one| one.resize)
-        } else {
-            None
-        })
+        if !is_possible {
+            return Ok(None);
+        }
+        Ok(WriteBatch::preamble_of(write_batch)?.and_then(|preamble| preamble.resize))
     }
 
     /// Completes [`Machine::begin_resize`]. Returns `None` if a snapshot has replaced the state meanwhile.
@@ -246,12 +286,20 @@ impl<E: Engine> Machine<E> {
         done: Done,
     ) -> Result<Option<(Applied, Retired)>, Error> {
         let Some(retired) = self.state.resized(done) else { return Ok(None) };
-        let (id, mut applied) = (WriteId::from(self.applied()), Applied::default());
+        let id = WriteId::from(self.applied());
+        let mut applied = Applied::default();
         match (DataSpan::of(&self.view())?, &mut self.role) {
             (Some(span), Role::Data(data)) => {
-                (data.span, applied.decision) = (span.into(), data.take_decision(id))
+                data.span = span.into();
+                applied.decision = data.take_decision(id);
             }
-            _ => self.read_role()?,
+            _ => {
+                self.read_role()?;
+                assert!(
+                    !matches!(self.role, Role::Whole),
+                    "P1: the first split ends a whole range"
+                );
+            }
         }
         self.entry_applied(now, id.term, &applied);
         Ok(Some((applied, retired)))
@@ -267,8 +315,8 @@ impl<E: Engine> Machine<Partition<E>> {
         resize: Resize,
         heir: Option<Heir>,
     ) -> Option<impl Fn() -> Result<Done, EngineError> + use<E>> {
-        let (resizer, applied) =
-            (self.state.resizer()?, AppliedMark { index: id.index, term: id.term });
+        let resizer = self.state.resizer()?;
+        let applied = AppliedMark { index: id.index, term: id.term };
         Some(move || {
             let view = resizer.view();
             let changes = resize.changes(view, applied, heir.clone()).map_err(corrupted)?;

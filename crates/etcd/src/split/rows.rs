@@ -9,10 +9,12 @@
 //! | `split/totals` | root | the [`Totals`] |
 
 use bytes::Bytes;
-use mvcc::{LeaseId, View};
+use mvcc::{LeaseId, Revision, View};
 use prost::Message;
 
+use super::RangeId;
 use super::layout::LayoutRow;
+use super::messages::RangeState;
 use super::{DataSpan, Decisions, Holders, Layout, WriteId};
 use crate::error::Error;
 use crate::kv::draft::Draft;
@@ -89,8 +91,33 @@ impl RangeRow {
     ///
     /// # Errors
     /// If the state cannot be read.
-    pub fn of(root: &View, range: u64) -> Result<Self, Error> {
+    pub fn of(root: &View, range: RangeId) -> Result<Self, Error> {
         decode(root.meta_get(&range_key(range))?.unwrap_or_default())
+    }
+
+    /// The current epoch of the range. It has two summands, so that a change of users need not write the row of each range.
+    pub(super) fn epoch_with(&self, totals: &Totals) -> u64 {
+        self.epoch.wrapping_add(totals.epoch)
+    }
+
+    /// Whether the range has history that a compaction at this revision removes.
+    #[must_use]
+    pub fn needs_compaction(&self, compacted: Revision) -> bool {
+        self.revision > 0 && self.compacted <= self.revision && self.compacted < compacted.0
+    }
+
+    /// This row after a report.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    pub(super) fn updated(&self, state: &RangeState) -> Self {
+        let RangeState { revision, compacted, size_bytes, keys, noted, is_unclear } = *state;
+        // The root may forget only the decisions that the log of the range has (W7).
+
+        // broken ForgetsUnnotedDecisions: let noted = self.decided;
+        let unnoted = self.unnoted.beyond(noted);
+        // The range knows a later change than the root only after a recovery. A compaction increases its revision without a change.
+        let is_of_change = revision > compacted.max(Revision::FIRST.0);
+        let revision = if is_of_change { self.revision.max(revision) } else { self.revision };
+        Self { revision, compacted, size_bytes, keys, unnoted, is_unclear, ..*self }
     }
 }
 
@@ -121,12 +148,13 @@ pub(crate) fn read<M: Message + Default>(state: &Draft<'_>, key: &[u8]) -> Resul
 }
 
 /// The reverse of [`range_key`].
-pub(crate) fn range_of(key: &[u8]) -> Option<u64> {
-    key.strip_prefix(RANGES)?.try_into().ok().map(u64::from_be_bytes)
+pub(crate) fn range_of(key: &[u8]) -> Option<RangeId> {
+    let id = key.strip_prefix(RANGES)?.try_into().ok()?;
+    Some(RangeId(u64::from_be_bytes(id)))
 }
 
-pub(crate) fn range_key(range: u64) -> Bytes {
-    [RANGES, &range.to_be_bytes()].concat().into()
+pub(crate) fn range_key(range: RangeId) -> Bytes {
+    [RANGES, &range.0.to_be_bytes()].concat().into()
 }
 
 /// The reverse of [`holders_key`].
@@ -153,7 +181,7 @@ pub fn span_row(span: &DataSpan) -> Row {
 
 /// The root's row for a data range.
 #[must_use]
-pub fn range_row(range: u64, row: &RangeRow) -> Row {
+pub fn range_row(range: RangeId, row: &RangeRow) -> Row {
     (range_key(range), row.encode_to_vec().into())
 }
 

@@ -9,7 +9,7 @@
 //! | 10, 20 and 45 MB | the third range refuses | after a *trial*, they get 15, 25 and 50 MB |
 //! | 10, 45 and 45 MB | two ranges refuse | after a trial, the request fails, and all parts are empty |
 //!
-//! In a trial, a range evaluates its part, keeps nothing, and reports its [`Demand`].
+//! In a trial, a range evaluates its part, keeps nothing, and reports its [`PartSize`].
 //!
 //! INVARIANT: A range commits a part only within its share. So no request is refused for its size after its decision.
 
@@ -19,7 +19,7 @@ use crate::error::Error;
 
 /// The amounts that a request can multiply, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub(super) struct Demand {
+pub(super) struct PartSize {
     /// The keys and values of the response.
     #[prost(uint64, tag = "1")]
     pub(super) returned_bytes: u64,
@@ -28,33 +28,33 @@ pub(super) struct Demand {
     pub(super) kept_bytes: u64,
 }
 
-impl Demand {
+impl PartSize {
     pub(super) fn fits_into(self, share: Self) -> bool {
         self.returned_bytes <= share.returned_bytes && self.kept_bytes <= share.kept_bytes
     }
 }
 
-/// The limits of a request, minus the known demands of its ranges.
+/// The limits of a request, minus the known sizes of its ranges.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shares {
-    /// What each range gets in addition to its demand.
-    spare: Demand,
+    /// What each range gets in addition to its size.
+    spare: PartSize,
 }
 
 impl Shares {
-    /// `demands` has an item for each range. Without a trial, all of them are 0.
+    /// `sizes` has an item for each range. Without a trial, all of them are 0.
     ///
     /// # Errors
-    /// Those of a keyspace with one range, if the demands exceed the limits.
+    /// Those of a keyspace with one range, if the sizes exceed the limits.
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(super) fn divide(
-        limits: Demand,
-        demands: impl ExactSizeIterator<Item = Demand>,
+        limits: PartSize,
+        sizes: impl ExactSizeIterator<Item = PartSize>,
     ) -> Result<Self, Error> {
-        let ranges = demands.len().max(1) as u64;
+        let ranges = sizes.len().max(1) as u64;
         // broken GivesEachRangeWholeLimit: let ranges = 1;
         let mut left = limits;
-        for Demand { returned_bytes, kept_bytes } in demands {
+        for PartSize { returned_bytes, kept_bytes } in sizes {
             left.kept_bytes =
                 left.kept_bytes.checked_sub(kept_bytes).ok_or(Error::RequestTooLarge)?;
             left.returned_bytes = left
@@ -64,14 +64,14 @@ impl Shares {
         }
         let returned_bytes = left.returned_bytes / ranges;
         let kept_bytes = left.kept_bytes / ranges;
-        Ok(Self { spare: Demand { returned_bytes, kept_bytes } })
+        Ok(Self { spare: PartSize { returned_bytes, kept_bytes } })
     }
 
-    /// The share of a range with one of the demands that were divided.
-    pub(super) fn of(self, demand: Demand) -> Demand {
-        Demand {
-            returned_bytes: demand.returned_bytes + self.spare.returned_bytes,
-            kept_bytes: demand.kept_bytes + self.spare.kept_bytes,
+    /// The share of a range with one of the sizes that were divided.
+    pub(super) fn of(self, size: PartSize) -> PartSize {
+        PartSize {
+            returned_bytes: size.returned_bytes + self.spare.returned_bytes,
+            kept_bytes: size.kept_bytes + self.spare.kept_bytes,
         }
     }
 }
@@ -80,15 +80,15 @@ impl Shares {
 mod tests {
     use super::*;
 
-    fn shares(demands: [u64; 3]) -> Result<[u64; 3], Error> {
-        let demands = demands.map(|returned_bytes| Demand { returned_bytes, kept_bytes: 0 });
+    fn shares(sizes: [u64; 3]) -> Result<[u64; 3], Error> {
+        let sizes = sizes.map(|returned_bytes| PartSize { returned_bytes, kept_bytes: 0 });
         let shares =
-            Shares::divide(Demand { returned_bytes: 90, kept_bytes: 0 }, demands.into_iter())?;
-        Ok(demands.map(|demand| shares.of(demand).returned_bytes))
+            Shares::divide(PartSize { returned_bytes: 90, kept_bytes: 0 }, sizes.into_iter())?;
+        Ok(sizes.map(|size| shares.of(size).returned_bytes))
     }
 
     #[test]
-    fn the_shares_cover_the_demands_and_add_up_to_the_limit() {
+    fn the_shares_cover_the_sizes_and_add_up_to_the_limit() {
         assert_eq!(shares([0, 0, 0]), Ok([30, 30, 30]));
         assert_eq!(shares([10, 20, 45]), Ok([15, 25, 50]));
         assert_eq!(shares([0, 90, 0]), Ok([0, 90, 0]));

@@ -14,12 +14,13 @@ use std::sync::Arc;
 use mvcc::{LeaseId, Revision, View};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request as Op;
-use proto::wire::Response as Answer;
+use proto::wire::Response as OpResponse;
 
-use super::messages::{LeaseWork, Step, StepResult, Verdict};
+use super::RangeId;
+use super::messages::{LeaseWork, Subrequest, Subresponse, Verdict};
 use super::plan::{Item, check_copies, visit};
+use super::{Branches, Layout, Plan, Totals, holders, rows};
 use super::{DataSpan, LayoutChange, Resize};
-use super::{Layout, Path, Plan, Totals, holders, rows};
 use crate::error::Error;
 use crate::keyspace::{Checks, LeaseFacts, lease};
 use crate::kv::draft::Draft;
@@ -32,19 +33,25 @@ const LEASES_PER_OPERATION: usize = 8;
 pub(super) const LEASES_MAX: usize = 2048;
 
 /// The memory that the coordinator and the router need for each range of a transaction, and for each compare or operation in a range.
-const STEP_BYTES: usize = 512;
+const SUBREQUEST_BYTES: usize = 512;
 const ITEM_BYTES: usize = 512;
 
 impl Layout {
     /// The data range that executes a request alone. All other requests go to the root.
     #[must_use]
-    pub fn only_range(&self, request: &Request) -> Option<u64> {
-        let (mut start, mut end) = (usize::MAX, 0);
+    pub fn only_range(&self, request: &Request) -> Option<RangeId> {
+        // All places from the first to the last one that the request names.
+        let mut all: Option<Range<usize>> = None;
         request.visit_keys(|key, range_end| {
             let places = self.places(key, range_end);
-            (start, end) = (start.min(places.start), end.max(places.end));
+            let all = all.get_or_insert(places.clone());
+            all.start = all.start.min(places.start);
+            all.end = all.end.max(places.end);
         });
-        ((start..end).len() == 1).then(|| self.ranges()[start].id)
+        match &self.ranges()[all?] {
+            [only] => Some(only.id()),
+            _ => None,
+        }
     }
 
     /// The number of data ranges that take part in a request for the leader, according to the table in the description of this module.
@@ -68,6 +75,7 @@ impl Layout {
         let held = holders::held(&Draft::new(root, None), leases.iter().take(LEASES_MAX))?;
         let mut places: Vec<_> = held.iter().map(|span| self.places_of(span)).collect();
         request.visit_keys(|key, range_end| places.push(self.places(key, range_end)));
+        // The intervals may overlap, and each range counts once.
         places.sort_by_key(|places| places.start);
         let mut count = 0;
         let mut counted_end = 0;
@@ -85,8 +93,8 @@ impl DataSpan {
     #[cfg_attr(feature = "broken", broken::variants)]
     pub fn refuses(&self, request: &Request) -> bool {
         // broken IgnoresNewSpan: return false;
-        if let Request::Step(step) = request {
-            return step.span_version.is_some_and(|planned| planned < self.version);
+        if let Request::Subrequest(subrequest) = request {
+            return subrequest.span_version.is_some_and(|planned| planned < self.version);
         }
         let mut has_all = true;
         request.visit_keys(|key, end| {
@@ -99,7 +107,11 @@ impl DataSpan {
 /// The leases that a request attaches keys to, renews or revokes.
 fn named_leases(request: &Request) -> BTreeSet<i64> {
     let mut leases = BTreeSet::new();
-    let mut add = |id| leases.extend((id != 0).then_some(id));
+    let mut add = |id| {
+        if id != 0 {
+            leases.insert(id);
+        }
+    };
     match request {
         Request::Put(put) => add(put.lease),
         Request::LeaseRevoke(revoke) => add(revoke.id),
@@ -126,7 +138,7 @@ pub(super) fn guarded_leases(
         return Err(Error::TooManyOps);
     }
     let is_guarded = !leases.is_empty() && checks.is_restricted(state, &command.caller)?;
-    Ok(leases.into_iter().filter(|_| is_guarded).collect())
+    Ok(if is_guarded { leases.into_iter().collect() } else { Vec::new() })
 }
 
 /// Why a transaction runs.
@@ -143,14 +155,14 @@ pub(super) enum Purpose {
     Resize(LayoutChange, Arc<Layout>),
 }
 
-/// Work for the [`Coordinator`](super::Coordinator). Its request has passed the admission in the root.
+/// A transaction over several ranges, for the [`Coordinator`](super::Coordinator). Its request has passed the admission in the root.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Coordinated {
+pub struct DistributedTxn {
     pub(super) purpose: Purpose,
     plan: Option<Plan>,
     pub(super) leases: LeaseWork,
     /// The ids of the ranges, each with the position of its piece in the plan.
-    pub(super) ranges: BTreeMap<u64, Option<usize>>,
+    pub(super) ranges: BTreeMap<RangeId, Option<usize>>,
     /// The [epoch](Totals::epoch) of the admission.
     pub(super) epoch: u64,
     /// The layout for which it was planned, and its [last change](Totals::last_change).
@@ -172,15 +184,16 @@ pub(super) struct Accepted {
 
 impl LeaseWork {
     /// The ranges that have keys of these leases.
-    pub(super) fn holders(&self, root: &Draft<'_>, layout: &Layout) -> Result<Vec<u64>, Error> {
+    pub(super) fn holders(&self, root: &Draft<'_>, layout: &Layout) -> Result<Vec<RangeId>, Error> {
         layout.holders(root, self.writes.iter().chain(&self.lists).chain(&self.revokes))
     }
 }
 
-impl Coordinated {
+impl DistributedTxn {
     /// Returns `None` if the root can execute the request alone.
     pub(crate) fn of_request(
-        (root, layout): (&Draft<'_>, &Arc<Layout>),
+        root: &Draft<'_>,
+        layout: &Arc<Layout>,
         command: &Command,
         checks: &mut Checks,
         facts: &LeaseFacts,
@@ -190,6 +203,7 @@ impl Coordinated {
             writes: guarded_leases(root, command, checks, limits)?,
             ..LeaseWork::default()
         };
+        // A request for keys runs as a transaction with one operation.
         let single = |operation| pb::TxnRequest {
             success: vec![pb::RequestOp { request: Some(operation) }],
             ..Default::default()
@@ -209,6 +223,7 @@ impl Coordinated {
             Request::Txn(request) => txn = Some(request.clone()),
             Request::LeaseRevoke(revoke) => leases.revokes = Some(revoke.id),
             Request::LeaseKeepAlive(renewal) => {
+                // A late keep-alive may report the expiry only when that is decided (T5).
                 leases.revokes = facts.is_expired.then_some(renewal.id)
             }
             Request::LeaseTimeToLive(get) if get.keys => leases.lists = Some(get.id),
@@ -219,31 +234,36 @@ impl Coordinated {
         }
         let plan = txn.map(|txn| Plan::new(layout, txn, limits)).transpose()?;
         let purpose = match leases.revokes.or(leases.lists) {
+            // The root answers that the lease does not exist.
             Some(id) if lease::find(root, LeaseId(id))?.is_none() => return Ok(None),
             None if plan.is_none() => Purpose::Permission(command.clone()),
             _ => Purpose::Request(command.clone()),
         };
-        let work = Self::new((root, layout), purpose, plan, leases)?;
-        let copies =
-            work.as_ref().map_or(0, |work| work.leases.writes.len() * (work.ranges.len() - 1));
-        check_copies(copies, limits).map(|()| work)
+        let Some(txn) = Self::new(root, layout, purpose, plan, leases)? else { return Ok(None) };
+        // Each further range gets a copy of the list of leases.
+        check_copies(txn.leases.writes.len() * (txn.ranges.len() - 1), limits)?;
+        Ok(Some(txn))
     }
 
     /// Returns `None` if no range has keys of the lease.
     pub(crate) fn of_expiry(
-        root: (&Draft<'_>, &Arc<Layout>),
+        root: &Draft<'_>,
+        layout: &Arc<Layout>,
         id: LeaseId,
     ) -> Result<Option<Self>, Error> {
         Self::new(
             root,
+            layout,
             Purpose::Expiry(id),
             None,
             LeaseWork { revokes: Some(id.0), ..LeaseWork::default() },
         )
     }
 
+    /// Collects the ranges of a transaction. Returns `None` if it has none.
     pub(super) fn new(
-        (root, layout): (&Draft<'_>, &Arc<Layout>),
+        root: &Draft<'_>,
+        layout: &Arc<Layout>,
         purpose: Purpose,
         plan: Option<Plan>,
         leases: LeaseWork,
@@ -251,14 +271,19 @@ impl Coordinated {
         let mut ranges: BTreeMap<_, _> =
             leases.holders(root, layout)?.into_iter().map(|id| (id, None)).collect();
         if leases.reads_all || matches!(purpose, Purpose::Recovery(_)) {
-            ranges.extend(layout.ranges().iter().map(|range| (range.id, None)));
+            ranges.extend(layout.ranges().iter().map(|range| (range.id(), None)));
         }
-        ranges.extend(
-            plan.iter().flat_map(Plan::pieces).enumerate().map(|(at, (id, _))| (*id, Some(at))),
-        );
+        if let Some(plan) = &plan {
+            for (at, (range, _)) in plan.pieces().iter().enumerate() {
+                ranges.insert(*range, Some(at));
+            }
+        }
         if let Purpose::Resize(change, _) = &purpose {
-            ranges.insert(change.left, None);
-            ranges.extend(change.is_merge.then_some((change.right, None)));
+            ranges.insert(change.left(), None);
+            // The heir of a split has no log yet.
+            if change.is_merge {
+                ranges.insert(change.right(), None);
+            }
         }
         if ranges.is_empty() {
             return Ok(None);
@@ -281,14 +306,14 @@ impl Coordinated {
         self.response_bytes_max = bytes_max;
     }
 
-    /// The approximate memory that its steps need, in bytes. The request itself is not included.
+    /// The approximate memory that its subrequests need, in bytes. The request itself is not included.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         let pieces = self.plan.iter().flat_map(Plan::pieces);
         let items: usize =
             pieces.map(|(_, piece)| piece.compares.len() + piece.operations.len()).sum();
-        let step_bytes = STEP_BYTES + size_of_val(&self.leases.writes[..]);
-        self.ranges.len() * step_bytes + items * ITEM_BYTES
+        let subrequest_bytes = SUBREQUEST_BYTES + size_of_val(&self.leases.writes[..]);
+        self.ranges.len() * subrequest_bytes + items * ITEM_BYTES
     }
 
     pub(super) fn caller(&self) -> Caller {
@@ -316,35 +341,44 @@ impl Coordinated {
         )
     }
 
-    /// The step that asks one of its ranges for a verdict.
-    pub(super) fn step(&self, range: u64) -> Step {
-        let piece = self.ranges[&range]
-            .zip(self.plan.as_ref())
-            .map(|(at, plan)| plan.pieces()[at].1.clone());
+    /// The subrequest that asks one of its ranges for a verdict.
+    pub(super) fn subrequest(&self, range: RangeId) -> Subrequest {
         let own = self.layout.range(range).expect("the transaction was planned for this layout");
-        let mut step = Step {
-            piece: piece.unwrap_or_default(),
+        let mut subrequest = Subrequest {
             leases: self.leases.clone(),
             epoch: self.epoch,
             span_version: Some(own.version),
-            ..Step::default()
+            ..Subrequest::default()
         };
-        let resize = |span: &DataSpan, heir| {
-            Some(Box::new(Resize { span: span.clone(), heir, merged: None }))
-        };
+        if let Some(plan) = &self.plan
+            && let Some(at) = self.ranges[&range]
+        {
+            let (_, piece) = &plan.pieces()[at];
+            subrequest.piece = piece.clone();
+        }
         match &self.purpose {
+            // The range may have lost a split or a merge. It takes its span from the layout, whichever one it has.
             Purpose::Recovery(_) => {
-                (step.span_version, step.resize, step.last_change) =
-                    (None, resize(own, None), self.last_change)
+                subrequest.span_version = None;
+                subrequest.resize =
+                    Some(Box::new(Resize { span: own.clone(), heir: None, merged: None }));
+                subrequest.last_change = self.last_change;
             }
             Purpose::Resize(change, after) => {
-                step.is_merged = range == change.right;
-                step.resize =
-                    resize(after.range(range).unwrap_or(own), after.range(change.right).cloned());
+                subrequest.is_merged = range == change.right();
+                // A merged range keeps its span, but a resize in flight stops its writes (P3).
+                let span = after.range(range).unwrap_or(own).clone();
+                let heir = after.range(change.right()).cloned();
+                subrequest.resize = Some(Box::new(Resize { span, heir, merged: None }));
             }
-            _ => {}
+            Purpose::Request(_) | Purpose::Permission(_) | Purpose::Expiry(_) => {}
         }
-        step
+        subrequest
+    }
+
+    /// Whether it is a split, a merge, or the transaction after a recovery.
+    pub(super) fn changes_layout(&self) -> bool {
+        matches!(self.purpose, Purpose::Recovery(_) | Purpose::Resize(..))
     }
 
     pub(super) fn is_merge(&self) -> bool {
@@ -355,23 +389,26 @@ impl Coordinated {
     pub(super) fn choose<'a>(
         &self,
         verdicts: impl Iterator<Item = &'a Verdict> + Clone,
-    ) -> Result<Path, Error> {
+    ) -> Result<Branches, Error> {
+        // The right range of a merge sends its keys only if it is small and idle (P6).
         if self.is_merge() && verdicts.clone().all(|verdict| verdict.contents.is_none()) {
             return Err(Error::RequestTooLarge);
         }
-        match (verdicts.clone().find_map(|verdict| verdict.denial.as_ref()), &self.plan) {
-            (Some(denial), _) => Err(Error::with_text(denial)),
-            (None, Some(plan)) => plan.choose(verdicts.map(|verdict| &verdict.findings)),
-            (None, None) => Ok(Path::default()),
+        for verdict in verdicts.clone() {
+            verdict.check_permission()?;
+        }
+        match &self.plan {
+            Some(plan) => plan.choose(verdicts.map(|verdict| &verdict.checked)),
+            None => Ok(Branches::default()),
         }
     }
 
     /// The response to the client. `None` if the results do not belong to the request.
     pub(super) fn respond(
         &self,
-        path: &Path,
+        branches: &Branches,
         accepted: Accepted,
-        mut results: BTreeMap<u64, StepResult>,
+        mut results: BTreeMap<RangeId, Subresponse>,
     ) -> Option<Response> {
         let Purpose::Request(Command { request, .. }) = &self.purpose else {
             return Some(Response::Stored);
@@ -397,18 +434,20 @@ impl Coordinated {
             }
             _ => {
                 let plan = self.plan.as_ref()?;
+                // The pieces are in key order, but the ids of ranges are not.
                 let results = plan.pieces().iter().filter_map(|(range, _)| results.remove(range));
                 let mut txn = plan
-                    .respond(path, results.flat_map(|result| result.responses), accepted.base)
+                    .respond(branches, results.flat_map(|result| result.responses), accepted.base)
                     .ok()?;
                 if let Request::Txn(_) = request {
                     return Some(Response::Txn(txn));
                 }
+                // Any other request has run as a transaction with one operation.
                 match txn.responses.pop()?.response? {
-                    Answer::ResponseRange(range) => Response::Range(range),
-                    Answer::ResponsePut(put) => Response::Put(put),
-                    Answer::ResponseDeleteRange(delete) => Response::DeleteRange(delete),
-                    Answer::ResponseTxn(_) => return None,
+                    OpResponse::ResponseRange(range) => Response::Range(range),
+                    OpResponse::ResponsePut(put) => Response::Put(put),
+                    OpResponse::ResponseDeleteRange(delete) => Response::DeleteRange(delete),
+                    OpResponse::ResponseTxn(_) => return None,
                 }
             }
         })

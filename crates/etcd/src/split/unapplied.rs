@@ -22,8 +22,9 @@ pub(super) struct Unapplied {
     undecided: VecDeque<(WriteId, Summary)>,
     /// The last committed entry that the replica has seen.
     pub(super) committed: WriteId,
-    /// The last write that a committed note has mentioned, and the later decisions.
+    /// The last write that a committed note has mentioned.
     pub(super) noted: WriteId,
+    /// The decisions about later writes.
     pub(super) unnoted: Decisions,
     /// The highest revision that a decision has given to a write.
     pub(super) revision: i64,
@@ -44,13 +45,21 @@ impl Unapplied {
         assert!(id > self.committed, "entries are committed in order");
         self.committed = id;
         let Some(Preamble { write, note, resize }) = preamble else { return };
-        self.resizes.extend(resize.map(|_| id));
+        if resize.is_some() {
+            self.resizes.push_back(id);
+        }
         // broken IgnoresNotes: let note = Decisions::default();
         self.decide(&note);
-        if let Some(last) = note.last().filter(|&last| last > self.noted) {
-            (self.noted, self.unnoted) = (last, self.unnoted.beyond(last));
+        // The log has these decisions now, so no later note needs to repeat them.
+        if let Some(last) = note.last()
+            && last > self.noted
+        {
+            self.noted = last;
+            self.unnoted = self.unnoted.beyond(last);
         }
-        self.undecided.extend(write.map(|summary| (id, summary)));
+        if let Some(summary) = write {
+            self.undecided.push_back((id, summary));
+        }
     }
 
     /// Takes the decisions from a state of the root.
@@ -65,14 +74,16 @@ impl Unapplied {
         self.unnoted = unnoted;
     }
 
+    /// Takes the decisions about the next undecided writes, up to the first one that the list lacks.
     pub(super) fn decide(&mut self, decisions: &Decisions) {
         while let Some((id, summary)) = self.undecided.front()
             && let Some(decision) = decisions.get(*id)
         {
-            match decision {
-                _ if !summary.changes_keys => {}
-                Decision::After(base) => self.revision = base.0.saturating_add(1),
-                Decision::Void => self.voided = Some((id.term, summary.epoch)),
+            if summary.changes_keys {
+                match decision {
+                    Decision::After(base) => self.revision = base.0.saturating_add(1),
+                    Decision::Void => self.voided = Some((id.term, summary.epoch)),
+                }
             }
             self.decided.push_back((*id, decision));
             self.undecided.pop_front();
@@ -97,12 +108,17 @@ impl Unapplied {
     pub(super) fn apply(&mut self, id: WriteId) -> Option<Decision> {
         assert!(
             self.first_undecided().is_none_or(|first| id < first),
-            "a write waits for its decision"
+            "W7: a write waits for its decision"
         );
         self.committed = self.committed.max(id);
         self.resizes.retain(|&later| later > id);
-        self.decided.front().filter(|(first, _)| *first == id)?;
-        self.decided.pop_front().map(|(_, decision)| decision)
+        match self.decided.front() {
+            Some(&(first, decision)) if first == id => {
+                self.decided.pop_front();
+                Some(decision)
+            }
+            _ => None,
+        }
     }
 
     /// The undecided writes after `sent`, for the root.
@@ -122,7 +138,9 @@ impl Unapplied {
     /// A note that makes all undecided writes void.
     pub(super) fn void_all(&self) -> Decisions {
         let mut note = self.unnoted.before(self.first_undecided().unwrap_or_default());
-        self.undecided.iter().for_each(|(id, _)| note.push(*id, Decision::Void));
+        for (id, _) in &self.undecided {
+            note.push(*id, Decision::Void);
+        }
         note
     }
 }

@@ -1,4 +1,4 @@
-//! Evaluates a request or a [`Step`] on the leader of a data range (W3, W4, T1).
+//! Evaluates a request or a [`Subrequest`] on the leader of a data range (W3, W4, T1).
 //!
 //! The code is that of a keyspace with one range. But the draft reads leases, users and alarms from the root, and records
 //! what it assumes about them. Each result that depends on the state becomes a write, even if it changes nothing, so that
@@ -10,11 +10,13 @@ use std::sync::Arc;
 use mvcc::LeaseId;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request as Op;
-use proto::wire::{self, Response as Answer};
+use proto::wire::{self, Response as OpResponse};
 
-use super::messages::{AttemptId, LeaseWork, Part, Preamble, Step, StepResult, Summary, Verdict};
+use super::messages::{
+    AttemptId, LeaseWork, Part, Preamble, Subrequest, Subresponse, Summary, Verdict,
+};
 use super::resize::{Contents, Resize};
-use super::shares::Demand;
+use super::shares::PartSize;
 use super::{DataSpan, Decisions, holders, transaction};
 use crate::admission::{Admitted, Refusal};
 use crate::error::Error;
@@ -43,37 +45,63 @@ pub(crate) struct WriteContext {
 }
 
 impl WriteContext {
+    /// Evaluates a request whose keys are all in this range, or a subrequest of the coordinator.
     pub(crate) fn evaluate(
         &self,
         on: &Evaluation<'_>,
         command: &Command,
         checks: &mut Checks,
     ) -> Result<Outcome, Refusal> {
-        if let Request::Step(step) = &command.request {
+        if let Request::Subrequest(subrequest) = &command.request {
             // The coordinator gives up the attempt, so nothing needs to confirm the error.
-            return self.step(on, command, step, checks).map_err(Refusal::Invalid);
+            return self
+                .evaluate_subrequest(on, command, subrequest, checks)
+                .map_err(Refusal::Invalid);
         }
-        let (mut draft, limits) = (self.draft(on), &on.config.limits);
-        let mut usage = on.usage();
-        usage.size_bytes = usage.size_bytes.saturating_add(self.other_bytes);
+        let mut draft = self.draft(on);
         let mut summary = Summary::default();
-        let result = Admitted::new(command, &draft, checks, usage, limits).and_then(|request| {
-            summary.checked_leases = transaction::guarded_leases(&draft, command, checks, limits)?;
-            let held = holders::held(&draft, &summary.checked_leases)?;
-            if !held.iter().all(|keys| self.span.covers(&keys.start, keys.end.as_deref())) {
-                return Err(Refusal::Invalid(Error::NeedsCoordinator));
+        let response = match self.execute(on, command, checks, &mut draft, &mut summary) {
+            Ok(response) => Ok(response),
+            // These two errors depend on writes in flight or on the local root, and both may turn out to be wrong. So the root must
+            // confirm them like any other result (W4).
+            Err(Refusal::InState(error)) => Err(error),
+            Err(Refusal::OverQuota) => {
+                summary.exceeds_quota = true;
+                Err(Error::NoSpace)
             }
-            let (response, _) = execute(&mut draft, request, &LeaseFacts::default(), limits)?;
-            request.check_growth(&draft).map(|()| response)
-        });
-        summary.exceeds_quota = matches!(result, Err(Refusal::OverQuota));
-        let (draft, response) = match result {
-            Ok(response) => (draft, Ok(response)),
-            Err(Refusal::OverQuota) => (self.draft(on), Err(Error::NoSpace)),
-            Err(Refusal::InState(error)) => (self.draft(on), Err(error)),
             Err(other) => return Err(other),
         };
-        self.finish(on, draft, response, summary).map_err(Refusal::Invalid)
+        if response.is_err() {
+            // This drops the changes so far. The basis keeps the assumptions that have led to the error.
+            draft = self.draft(on);
+        }
+        self.finish(on, draft, response, summary, None).map_err(Refusal::Invalid)
+    }
+
+    /// Admits a request, and writes its changes into `draft`.
+    fn execute(
+        &self,
+        on: &Evaluation<'_>,
+        command: &Command,
+        checks: &mut Checks,
+        draft: &mut Draft<'_>,
+        summary: &mut Summary,
+    ) -> Result<Response, Refusal> {
+        let limits = &on.config.limits;
+        let mut usage = on.usage();
+        usage.size_bytes = usage.size_bytes.saturating_add(self.other_bytes);
+        let request = Admitted::new(command, draft, checks, usage, limits)?;
+
+        // The admission has checked the permission only for those keys of a lease that are in this range (T6).
+        summary.checked_leases = transaction::guarded_leases(draft, command, checks, limits)?;
+        let held = holders::held(draft, &summary.checked_leases)?;
+        if !held.iter().all(|keys| self.span.covers(&keys.start, keys.end.as_deref())) {
+            return Err(Refusal::Invalid(Error::NeedsCoordinator));
+        }
+
+        let (response, _) = execute(draft, request, &LeaseFacts::default(), limits)?;
+        request.check_growth(draft)?;
+        Ok(response)
     }
 
     fn draft<'a>(&'a self, on: &Evaluation<'a>) -> Draft<'a> {
@@ -82,6 +110,7 @@ impl WriteContext {
         draft.writing_at(self.basis.provisional, &on.config.limits)
     }
 
+    /// Turns a draft into a log entry, whose preamble has all that the root needs for its decision (W3).
     #[cfg_attr(feature = "broken", broken::variants)]
     fn finish(
         &self,
@@ -89,12 +118,19 @@ impl WriteContext {
         draft: Draft<'_>,
         response: Result<Response, Error>,
         summary: Summary,
+        resize: Option<Box<Resize>>,
     ) -> Result<Outcome, Error> {
-        // broken AnswersFailedCompareAlone: if draft.is_clean() && response.is_err() { return Ok(Outcome::new(response, None)); }
+        assert!(response.is_ok() || draft.is_clean(), "W4: an error is a write without changes");
+        // broken AnswersFailedCompareAlone: if response.is_err() { return Ok(Outcome::new(response, None)); }
         let mut write_batch = draft.finish(on.term)?;
-        let attached = write_batch.rows.iter().filter(|(_, value)| value.is_some());
-        let attaches: BTreeSet<_> =
-            attached.filter_map(|(row, _)| Some(mvcc::attached::parse(row)?.0.0)).collect();
+        let mut attaches = BTreeSet::new();
+        for (row, value) in &write_batch.rows {
+            if value.is_some()
+                && let Some((LeaseId(lease), _)) = mvcc::attached::parse(row)
+            {
+                attaches.insert(lease);
+            }
+        }
         let summary = Summary {
             epoch: self.epoch,
             changes_keys: write_batch.commit.is_some(),
@@ -102,83 +138,86 @@ impl WriteContext {
             attaches: attaches.into_iter().collect(),
             ..summary
         };
-        write_batch.preamble = Some(Box::new(Preamble {
-            write: Some(summary),
-            note: self.note.clone(),
-            resize: None,
-        }));
+        let preamble = Preamble { write: Some(summary), note: self.note.clone(), resize };
+        write_batch.preamble = Some(Box::new(preamble));
         Ok(Outcome::new(response, Some(write_batch)))
     }
 
     #[cfg_attr(feature = "broken", broken::variants)]
-    fn step(
+    fn evaluate_subrequest(
         &self,
         on: &Evaluation<'_>,
         command: &Command,
-        step: &Step,
+        subrequest: &Subrequest,
         checks: &mut Checks,
     ) -> Result<Outcome, Error> {
-        let (mut draft, limits) = (self.draft(on), &on.config.limits);
-        let answer = |result| Ok(Outcome::new(Ok(Response::Step(Box::new(result))), None));
-        let records = draft.before();
-        let findings =
-            step.piece.examine(&draft, &|id| Ok(lease::find(&records, id)?.is_some()))?;
-        let denial = denial(&draft, command, &step.leases, checks)?;
-        // The root forgets the decisions of a merged range, so even a write without changes would lose its response.
-        let is_idle = on.usage().proposals == 0;
-        // broken MergesDespiteWrite: let is_idle = true;
-        let contents = match step.is_merged && is_idle {
-            true => Contents::of(&Draft::new(on.view, None).with_budget(on.budget))?,
-            false => None,
+        let limits = &on.config.limits;
+        let mut draft = self.draft(on);
+        let without_write =
+            |result| Ok(Outcome::new(Ok(Response::Subrequest(Box::new(result))), None));
+
+        // 1. Each subrequest needs the verdict. One without a part asks for nothing else.
+        let verdict = verdict(on, &draft, command, subrequest, checks)?;
+        let (Some(part), Some(attempt)) = (&subrequest.part, subrequest.attempt) else {
+            return without_write(Subresponse { verdict, ..Subresponse::default() });
         };
-        let verdict = Verdict { findings, denial, contents };
-        let Some((part, attempt)) = step.part.as_ref().zip(step.attempt) else {
-            return answer(StepResult { verdict, ..StepResult::default() });
-        };
+
+        // 2. The coordinator has chosen the branches from an earlier verdict, which must still hold (T1). All ranges must log their parts
+        //    in the same order, or the root would wait for ever (T2).
         let is_unchanged = verdict == part.expected;
         // broken TrustsEarlierCompare: let is_unchanged = true;
         let is_in_order = attempt >= self.next_attempt;
         // broken LogsPartsInAnyOrder: let is_in_order = true;
         if !is_unchanged || !is_in_order {
-            return answer(StepResult { is_refused: true, ..StepResult::default() });
+            return without_write(Subresponse { is_refused: true, ..Subresponse::default() });
         }
         let usage = on.usage();
         if usage.proposals >= limits.max_proposals_in_flight {
             return Err(Error::TooManyRequests);
         }
-        let mut result = StepResult::default();
-        let demand = run_within_share(&mut draft, step, part, &mut result)?;
-        let fits = demand.fits_into(part.share);
+
+        // 3. The operations run. After a trial, or beyond the share, only their size remains (T7).
+        let mut result = Subresponse::default();
+        let size = run_within_share(&mut draft, subrequest, part, &mut result)?;
+        let fits = size.fits_into(part.share);
         // broken CommitsBeyondShare: let fits = true;
         if part.is_trial || !fits {
             let is_refused = !part.is_trial;
-            let demand = Some(demand);
-            return answer(StepResult { is_refused, verdict, demand, ..StepResult::default() });
+            return without_write(Subresponse {
+                is_refused,
+                verdict,
+                size: Some(size),
+                ..Subresponse::default()
+            });
         }
-        // The coordinator has checked the quota, but knows neither the writes in flight nor the values that puts keep.
+
+        // 4. The coordinator has checked the quota, but knows neither the writes in flight nor the values that puts keep. The write that
+        //    raises the alarm is no part, so the attempt fails.
         let growth_bytes = command.request.growth_bytes(limits) + draft.kept_bytes as u64;
         let size_bytes = (usage.size_bytes + growth_bytes).saturating_add(self.other_bytes);
-        let mut summary = Summary { attempt: Some(attempt), ..Summary::default() };
         if growth_bytes > 0 && limits.quota_bytes.is_some_and(|quota| size_bytes >= quota) {
-            summary = Summary { exceeds_quota: true, ..Summary::default() };
-            return self.finish(on, self.draft(on), Err(Error::NoSpace), summary);
+            let summary = Summary { exceeds_quota: true, ..Summary::default() };
+            return self.finish(on, self.draft(on), Err(Error::NoSpace), summary, None);
         }
+
+        // 5. The part becomes a write, even if it only reads. So no other write of this range can come between its verdict and its revision.
+        assert!(!part.fails || draft.is_clean(), "T1: all parts of a failed transaction are empty");
         result.header = header(draft.revision());
-        let resize = if part.fails { None } else { self.resize(step, &draft)? };
-        let mut outcome = self.finish(on, draft, Ok(Response::Step(Box::new(result))), summary)?;
-        if let Some(preamble) =
-            outcome.write_batch.as_mut().and_then(|batch| batch.preamble.as_mut())
-        {
-            preamble.resize = resize;
-        }
-        Ok(outcome)
+        let resize = if part.fails { None } else { self.resize(subrequest, &draft)? };
+        let summary = Summary { attempt: Some(attempt), ..Summary::default() };
+        self.finish(on, draft, Ok(Response::Subrequest(Box::new(result))), summary, resize)
     }
 
     /// What a part does to the span.
-    fn resize(&self, step: &Step, draft: &Draft<'_>) -> Result<Option<Box<Resize>>, Error> {
-        let Some(resize) = &step.resize else { return Ok(None) };
-        if step.span_version.is_none()
-            && (resize.span == *self.span || step.last_change < self.span.version)
+    fn resize(
+        &self,
+        subrequest: &Subrequest,
+        draft: &Draft<'_>,
+    ) -> Result<Option<Box<Resize>>, Error> {
+        let Some(resize) = &subrequest.resize else { return Ok(None) };
+        // After a recovery, a range keeps a span that is correct already, or that a running split has given to it.
+        if subrequest.span_version.is_none()
+            && (resize.span == *self.span || subrequest.last_change < self.span.version)
         {
             return Ok(None);
         }
@@ -187,72 +226,116 @@ impl WriteContext {
     }
 }
 
+/// Everything in this range that determines what a transaction does (T1).
+#[cfg_attr(feature = "broken", broken::variants)]
+fn verdict(
+    on: &Evaluation<'_>,
+    draft: &Draft<'_>,
+    command: &Command,
+    subrequest: &Subrequest,
+    checks: &mut Checks,
+) -> Result<Verdict, Error> {
+    let records = draft.before();
+    let lease_exists = |id| Ok(lease::find(&records, id)?.is_some());
+    let checked = subrequest.piece.examine(draft, &lease_exists)?;
+    let denial = denial(draft, command, &subrequest.leases, checks)?;
+    // The root forgets the decisions of a merged range, so even a write without changes would lose its response.
+    let is_idle = on.usage().proposals == 0;
+    // broken MergesDespiteWrite: let is_idle = true;
+    let contents = if subrequest.is_merged && is_idle {
+        Contents::of(&Draft::new(on.view, None).with_budget(on.budget))?
+    } else {
+        None
+    };
+    Ok(Verdict::new(checked, denial, contents))
+}
+
 /// Checks the permissions for the keys that leases have in this range (T6). The coordinator has checked all others.
 fn denial(
     draft: &Draft<'_>,
     command: &Command,
     work: &LeaseWork,
     checks: &mut Checks,
-) -> Result<Option<String>, Error> {
-    let writes = work.writes.iter().map(|&id| Request::LeaseRevoke(pb::LeaseRevokeRequest { id }));
-    let lists = work
-        .lists
-        .map(|id| Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id, keys: true }));
-    let all = work.reads_all.then_some(Request::LeaseLeases(pb::LeaseLeasesRequest {}));
-    let authorize =
-        |request| checks.authorize(draft, &Command { caller: command.caller.clone(), request });
-    match writes.chain(lists).chain(all).try_for_each(authorize) {
-        Err(error @ (Error::Storage(_) | Error::Canceled)) => Err(error),
-        result => Ok(result.err().map(|error| error.to_string())),
+) -> Result<Option<Error>, Error> {
+    // These requests never run. They need exactly the permissions in question.
+    let mut requests = Vec::new();
+    for &id in &work.writes {
+        requests.push(Request::LeaseRevoke(pb::LeaseRevokeRequest { id }));
     }
+    if let Some(id) = work.lists {
+        requests.push(Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id, keys: true }));
+    }
+    if work.reads_all {
+        requests.push(Request::LeaseLeases(pb::LeaseLeasesRequest {}));
+    }
+    for request in requests {
+        match checks.authorize(draft, &Command { caller: command.caller.clone(), request }) {
+            Ok(()) => {}
+            // The check has not finished, so it says nothing about the caller.
+            Err(error @ (Error::Storage(_) | Error::Canceled)) => return Err(error),
+            Err(denial) => return Ok(Some(denial)),
+        }
+    }
+    Ok(None)
 }
 
-/// Evaluates a part, and returns its demand. If that exceeds its share, `result` is incomplete.
+/// Evaluates a part, and returns its size. If that exceeds its share, `result` is incomplete.
 fn run_within_share(
     draft: &mut Draft<'_>,
-    step: &Step,
+    subrequest: &Subrequest,
     part: &Part,
-    result: &mut StepResult,
-) -> Result<Demand, Error> {
+    result: &mut Subresponse,
+) -> Result<PartSize, Error> {
     if part.fails {
-        return Ok(Demand::default());
+        return Ok(PartSize::default());
     }
     let named_bytes = draft.named_deletion_bytes;
     let share = named_bytes / part.ranges.max(1) as usize;
     draft.named_deletion_bytes = share.max(named_bytes.min(NAMED_DELETION_BYTES_MIN));
     draft.response_bytes_max = usize::try_from(part.share.returned_bytes).unwrap_or(usize::MAX);
-    run(draft, step, result)?;
-    Ok(Demand {
+    run(draft, subrequest, result)?;
+    Ok(PartSize {
         returned_bytes: draft.returned_bytes() as u64,
         kept_bytes: draft.kept_bytes as u64,
     })
 }
 
 #[cfg_attr(feature = "broken", broken::variants)]
-fn run(draft: &mut Draft<'_>, step: &Step, result: &mut StepResult) -> Result<(), Error> {
-    let positions = step.running().map(|(position, _)| position);
-    let revokes_and_writes = step.leases.revokes.is_some() && !step.piece.operations.is_empty();
+fn run(
+    draft: &mut Draft<'_>,
+    subrequest: &Subrequest,
+    result: &mut Subresponse,
+) -> Result<(), Error> {
+    // No correct coordinator sends such a part, and a draft would not accept its changes.
+    let positions = subrequest.running().map(|(position, _)| position);
+    let revokes_and_writes =
+        subrequest.leases.revokes.is_some() && !subrequest.piece.operations.is_empty();
     if revokes_and_writes || !positions.is_sorted_by(|one, next| one < next) {
         return Err(Error::NotCapable);
     }
-    for (position, operation) in step.running() {
+    for (position, operation) in subrequest.running() {
+        // Watches order the events of all ranges by this position (T6).
         let order = position;
         // broken OrdersEventsByRange: let order = 0;
         draft.set_position(order);
         let response = match operation {
-            Op::RequestRange(request) => Answer::ResponseRange(range::range(draft, request)?),
+            Op::RequestRange(request) => OpResponse::ResponseRange(range::range(draft, request)?),
             Op::RequestPut(request) => {
-                Answer::ResponsePut(check::put(request).and_then(|()| txn::put(draft, request))?)
+                check::put(request)?;
+                OpResponse::ResponsePut(txn::put(draft, request)?)
             }
             Op::RequestDeleteRange(request) => {
-                Answer::ResponseDeleteRange(txn::delete_range(draft, request)?)
+                OpResponse::ResponseDeleteRange(txn::delete_range(draft, request)?)
             }
             Op::RequestTxn(_) => return Err(Error::NotCapable),
         };
         result.responses.insert(position, wire::ResponseOp { response: Some(response) });
     }
-    if let Some(id) = step.leases.lists {
+    if let Some(id) = subrequest.leases.lists {
         result.keys = lease::keys(draft, LeaseId(id))?;
     }
-    step.leases.revokes.map_or(Ok(()), |id| delete::attached(draft, LeaseId(id)))
+    if let Some(id) = subrequest.leases.revokes {
+        delete::attached(draft, LeaseId(id))?;
+    }
+    Ok(())
 }

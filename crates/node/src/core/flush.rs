@@ -190,7 +190,7 @@ impl<E: Engine> Core<E> {
                     Fatal::State(format!("range {range} installs a snapshot, but is not awake"))
                 })?;
                 turn.install(snapshot)?;
-                let root = turn.group.data.as_ref().map(|data| data.root);
+                let root = turn.group.range_role.data().map(|data| data.root);
                 self.connect_range(now, group.range, root)?;
             }
         }

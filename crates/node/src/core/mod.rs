@@ -24,8 +24,7 @@
 //! | folder | subject |
 //! |---|---|
 //! | `range` | one replica: routing, reads, applying, snapshots. All ranges use this code, and share the core fairly |
-//! | `writes` | writes to split keyspaces: routing to data ranges, their reports, the decisions of roots |
-//! | `resize` | splits and merges of ranges |
+//! | `split` | keyspaces with many ranges: their writes, queries, splits and merges |
 //! | `disk` | checkpoints, budgets, free space, the queue of the log |
 //! | `cluster` | nodes, the life cycle of replicas, the placement controller, moves, recovery |
 //! | `jobs` | copies, restores, corruption checks, automatic compaction |
@@ -44,12 +43,10 @@ mod output;
 mod peers;
 mod problems;
 mod range;
-mod resize;
 mod split;
 mod task;
 #[cfg(test)]
 mod tests;
-mod writes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -85,7 +82,7 @@ pub(crate) use range::apply::{MEMBERSHIP_ROW, membership_row};
 pub(crate) use range::replicas::founders;
 pub use range::snapshot::snapshot_message;
 pub use range::table::RangeLimits;
-pub(crate) use resize::heir_state;
+pub(crate) use split::resize::heir_state;
 pub use task::{Task, TaskKind};
 
 use cluster::catch_up::CatchUp;
@@ -208,6 +205,8 @@ pub enum Fatal {
 enum Origin {
     /// A client of this member.
     Local(Token),
+    /// The router of this member, which has chosen the local replica of a data range.
+    Router(split::write::CallId),
     /// A peer that forwarded a request, the id that it gave to the request, and the last term in which it may be evaluated.
     Peer(NodeId, u64, raft::Term),
     /// None, because the member itself made the proposal.
@@ -239,8 +238,8 @@ pub struct Core<E: Engine> {
     refused: Option<(Duration, Task<E>)>,
     incoming: Incoming,
     outgoing: Outgoing,
-    queries: split::queries::Queries,
-    inquiries: split::inquiries::Inquiries,
+    outgoing_queries: split::query::OutgoingQueries,
+    incoming_queries: split::query::IncomingQueries,
     /// Ranges that may have reads to confirm.
     touched: RangeSet,
     /// Ranges that had an event since the last flush. Their deadlines may have changed.
@@ -291,8 +290,8 @@ impl<E: Engine> Core<E> {
         });
         let mut core = Core {
             isolation: Isolation::new(config.crashes.clone(), replay_ends.collect()),
-            queries: split::queries::Queries::new(config.query_patience()),
-            inquiries: split::inquiries::Inquiries::new(config.query_patience()),
+            outgoing_queries: split::query::OutgoingQueries::new(config.query_timeouts()),
+            incoming_queries: split::query::IncomingQueries::new(config.query_timeouts()),
             shared: NodeState::new(config, store),
             engine,
             groups: RangeMap::default(),
@@ -368,12 +367,12 @@ impl<E: Engine> Core<E> {
     ) -> Result<Result<Turn<'_, E>, Error>, Fatal> {
         self.follow_catalog(now)?;
         self.wake(now, range.id)?;
-        let is_local = matches!(origin, Origin::Local(_));
+        let is_local = matches!(origin, Origin::Local(_) | Origin::Router(_));
         let refusal =
             match self.groups.get(range.id).filter(|_| !self.erasures.is_running(range.id)) {
                 None => self.absent(range.id, origin),
                 Some(group) if group.is_damaged && is_local => Error::NoReplica,
-                Some(group) if range.generation < group.generation => Error::RangeChanged,
+                Some(group) if range.is_older_than(group.generation) => Error::RangeChanged,
                 Some(_) => {
                     return Ok(self.turn_for_request(now, range.id)?.ok_or(Error::NoReplica));
                 }
@@ -510,8 +509,8 @@ impl<E: Engine> Core<E> {
             Some(self.shared.space.measures_at()),
             self.shared.removed_until,
             self.shared.writes.next_deadline(),
-            self.queries.next_deadline(),
-            self.inquiries.next_deadline(),
+            self.outgoing_queries.next_deadline(),
+            self.incoming_queries.next_deadline(),
             self.moves.next_deadline(),
             self.controller.next_deadline(),
             self.lifecycle.next_deadline(),
@@ -533,11 +532,7 @@ impl<E: Engine> Core<E> {
             Input::Open(range, token) => {
                 self.follow_catalog(now)?;
                 let is_confirmed = !self.ranges.unconfirmed.contains(&range);
-                match self.admit(
-                    now,
-                    RangeRef { id: range, generation: u64::MAX },
-                    Origin::Local(token),
-                )? {
+                match self.admit(now, RangeRef::current(range), Origin::Local(token))? {
                     Ok(mut turn) => turn.open(now, token, is_confirmed),
                     Err(error) => self.shared.output.ready.push((token, Err(error))),
                 }
@@ -684,8 +679,8 @@ impl<E: Engine> NodeState<E> {
     fn new(config: CoreConfig, store: Store) -> Self {
         let flight = range::flight::Flight::new(config.flight_bytes_max, &config.machine.limits);
         Self {
-            writes: writes::Writes::new(&config),
-            resizing: resize::Resizing::default(),
+            writes: split::write::Writes::new(&config),
+            resizing: split::resize::Resizing::default(),
             next_id: (u64::from(config.process) << 32) + 1,
             store,
             config,

@@ -95,7 +95,7 @@ impl Handle {
         let response = self.submit(command).await?;
         let version = Administrators::version_of(&self.view())?;
         if version != before || enables {
-            let state = CopiedAdministrators::new(self.served.reference(), version);
+            let state = CopiedAdministrators::new(self.range(), self.served.generation(), version);
             self.wait_briefly(|catalog| Ok(catalog.administrators()?.includes(&state))).await?;
         }
         Ok(response)

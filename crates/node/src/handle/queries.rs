@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::task::Poll;
 
-use etcd::split::{Answer, Layout, Query, Read, ReadStep, Subject};
+use etcd::split::{Answer, Layout, Query, Read, ReadKind, ReadStep};
 use etcd::{Error, Request, Response};
 use multiraft::RangeId;
 use mvcc::View;
@@ -30,7 +30,9 @@ impl Attached {
         let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let (served, idle) = all.get(&range)?;
         idle.store(0, Relaxed);
-        Some(served.view()).filter(|_| served.ended().is_none())
+        // The replica may end at any time, so the check follows the view.
+        let view = served.view();
+        served.ended().is_none().then_some(view)
     }
 
     pub(crate) fn attach(&self, served: Arc<Served>) {
@@ -79,17 +81,17 @@ impl Handle {
 
     /// Answers a request that needs no leader, in the state `root` or a later one.
     pub(super) async fn read(&self, root: View, request: &Request) -> Result<Response, Error> {
-        let (subject, limits) = (Subject::Response(request), self.limits());
+        let kind = ReadKind::Response(request);
+        let limits = self.limits();
         if !self.is_split(&root) || !request.reads_keys() {
             return etcd::read(&root, request, limits);
         }
         drop(root);
         let root = self.view();
-        let mut read = Read::begin(&root, &self.layout(&root)?, subject, limits)?;
+        let mut read = Read::begin(&root, &self.layout(&root)?, kind, limits)?;
         drop(root);
         loop {
-            let step =
-                read.advance(&|range| self.data_view(RangeId(range)), limits, &mut |_| true)?;
+            let step = read.advance(&|range| self.data_view(range), limits, &mut |_| true)?;
             match step {
                 ReadStep::Ask(queries) => {
                     for result in self.query_all(queries).await {
@@ -97,20 +99,22 @@ impl Handle {
                     }
                 }
                 ReadStep::Outdated => {
-                    read = read.begin_again(&self.read_index().await?, subject, limits)?
+                    read = read.begin_again(&self.read_index().await?, kind, limits)?
                 }
                 ReadStep::Done(response) => return Ok(response),
+                ReadStep::Interrupted => unreachable!("the views have no monitor"),
                 ReadStep::Part(_) | ReadStep::Previewed(_) => {
-                    unreachable!("the subject is a response")
+                    unreachable!("the read is neither a stream nor a preview")
                 }
             }
         }
     }
 
     /// Asks several ranges at the same time. Returns the results in the order of their arrival.
-    pub async fn query_all(&self, queries: Vec<(u64, Query)>) -> Vec<Result<Answer, Error>> {
-        let ask = |(range, query)| Box::pin(self.query(RangeId(range), query));
-        let (mut pending, mut results) = (Vec::from_iter(queries.into_iter().map(ask)), Vec::new());
+    pub async fn query_all(&self, queries: Vec<(RangeId, Query)>) -> Vec<Result<Answer, Error>> {
+        let ask = |(range, query)| Box::pin(self.query(range, query));
+        let mut pending = Vec::from_iter(queries.into_iter().map(ask));
+        let mut results = Vec::new();
         poll_fn(|context| {
             pending.retain_mut(|one| {
                 one.as_mut().poll(context).map(|result| results.push(result)).is_pending()

@@ -88,7 +88,11 @@ impl Served {
     }
 
     pub(super) fn reference(&self) -> catalog::RangeRef {
-        catalog::RangeRef { id: self.range, generation: self.generation.load(Ordering::Relaxed) }
+        catalog::RangeRef { id: self.range, generation: Some(self.generation()) }
+    }
+
+    pub(super) fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Relaxed)
     }
 
     pub(super) fn rate_limit(&self) -> u32 {

@@ -265,7 +265,7 @@ fn replay(
         if let Some(checkpoint) = machine.state_mut().freeze() {
             drop(machine.state_mut().finish(checkpoint.in_one_write().run()?));
         }
-        let heir = resize.heir.as_ref().and_then(|span| heir(RangeId(span.id)));
+        let heir = resize.heir_id().and_then(&mut heir);
         let write = machine.begin_resize(id, *resize, heir).expect("the state is in the engine");
         Ok(machine.end_resize(Duration::ZERO, write()?).map(drop)?)
     })?;

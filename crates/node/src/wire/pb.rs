@@ -185,6 +185,11 @@ pub(crate) struct Forward {
     pub(crate) term: u64,
 }
 
+impl Forward {
+    /// As a generation or a term: no replica has a later one.
+    pub(crate) const ANY: u64 = u64::MAX;
+}
+
 /// Who has sent a request. The member that forwards it has verified the credentials.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Caller {

@@ -120,7 +120,7 @@ kinds! {
     33 = RoleDelete,
     34 = RoleGrantPermission,
     35 = RoleRevokePermission,
-    40 = Step,
+    40 = Subrequest,
 }
 
 fn decode<M: prost::Message + Default>(bytes: Bytes) -> Result<M, Malformed> {

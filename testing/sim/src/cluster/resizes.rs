@@ -109,12 +109,10 @@ impl Cluster {
         }
         self.tally.count("targeted: a node misses a split or a merge");
         let pause = Duration::from_micros(DEAF_TIMEOUTS * self.plan.profile.election_us);
-        self.deaf_until.insert((id, RangeId(change.left)), self.now + pause);
+        self.deaf_until.insert((id, change.left()), self.now + pause);
         if self.net.draw(4) == 0 {
-            let all = self
-                .hosts
-                .keys()
-                .map(|&node| ((node, RangeId(change.right)), self.now + pause * 3 / 2));
+            let all =
+                self.hosts.keys().map(|&node| ((node, change.right()), self.now + pause * 3 / 2));
             self.deaf_until.extend(all);
         }
     }
@@ -148,7 +146,7 @@ impl Cluster {
                     == (range.0, state.span_version(), false)
             });
         match change.filter(|change| {
-            self.rules.get(&RangeId(change.right)).is_none_or(|heir| heir.max_committed() < 2)
+            self.rules.get(&change.right()).is_none_or(|heir| heir.max_committed() < 2)
         }) {
             Some(change) => {
                 Err(("a quorum keeps the keys of a split", format!("n{:x} sends {change:?}", id.0)))

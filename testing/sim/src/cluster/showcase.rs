@@ -176,7 +176,7 @@ impl Recorder {
     fn revision(&self, range: RangeId) -> Result<(NodeId, i64), Finding> {
         let leader = self.cluster.leader_of(self.keyspace.range).ok_or_else(stuck)?;
         let root = view_of(self.cluster.core(leader).ok_or_else(stuck)?, self.keyspace.range)?;
-        Ok((leader, RangeRow::of(&root, range.0).map_err(unreadable)?.revision))
+        Ok((leader, RangeRow::of(&root, range).map_err(unreadable)?.revision))
     }
 
     fn observe_write(&mut self, mut write: Write) -> Result<(), Finding> {

@@ -65,14 +65,14 @@ impl Cluster {
             return Ok(());
         };
         let root = self.roots.entry(range).or_default();
-        root.ranges
-            .extend(layout.ranges().iter().map(|span| (span.start.clone(), RangeId(span.id))));
+        root.ranges.extend(layout.ranges().iter().map(|span| (span.start.clone(), span.id())));
         if let std::collections::btree_map::Entry::Vacant(place) =
             root.expected.entry(view.revision().0)
         {
-            let rows = layout.ranges().iter().map(|span| {
-                RangeRow::of(&view, span.id).map(|row| (RangeId(span.id), row.revision))
-            });
+            let rows = layout
+                .ranges()
+                .iter()
+                .map(|span| RangeRow::of(&view, span.id()).map(|row| (span.id(), row.revision)));
             place.insert(rows.collect::<Result<_, _>>().map_err(unreadable)?);
         }
         Ok(())

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use etcd::split::{Read, ReadStep as Step, Subject};
-use multiraft::{NodeId, RangeId};
+use etcd::split::{Read, ReadKind, ReadStep};
+use multiraft::NodeId;
 use node::core::Input;
 
 use super::Cluster;
@@ -19,7 +19,7 @@ impl Cluster {
         let Some(op) = self.clients.op(number).filter(|op| op.request.reads_keys()) else {
             return Ok(false);
         };
-        let (at, subject) = (op.at, Subject::Response(&op.request));
+        let (at, kind) = (op.at, ReadKind::Response(&op.request));
         let Some(process) = self.hosts.get_mut(&at).and_then(|host| host.process.as_mut()) else {
             return Ok(false);
         };
@@ -27,8 +27,8 @@ impl Cluster {
         let Some(layout) = machine.layout() else { return Ok(false) };
         let (root, limits) = (machine.view(), &machine.config().limits);
         let read = match process.split_reads.remove(&number) {
-            Some(outdated) => outdated.begin_again(&root, subject, limits),
-            None => Read::begin(&root, layout, subject, limits),
+            Some(outdated) => outdated.begin_again(&root, kind, limits),
+            None => Read::begin(&root, layout, kind, limits),
         };
         match read {
             Ok(read) => self.advance_read(at, number, read)?,
@@ -42,12 +42,12 @@ impl Cluster {
         let has_views = self.net.draw(3) > 0;
         let Some(root) = self.clients.range_of(number) else { return Ok(()) };
         let Some(process) = self.process(at) else { return Ok(()) };
-        let local = |range| process.core.sound_view(RangeId(range)).filter(|_| has_views);
+        let local = |range| process.core.sound_view(range).filter(|_| has_views);
         match read.advance(&local, &process.core.machine().config().limits, &mut |_| true) {
-            Ok(Step::Ask(queries)) => {
+            Ok(ReadStep::Ask(queries)) => {
                 process.split_reads.insert(number, read);
                 for (range, query) in queries {
-                    self.query(at, RangeId(range), query, move |cluster, result| {
+                    self.query(at, range, query, move |cluster, result| {
                         let reads = &mut cluster.process(at).expect("it has answered").split_reads;
                         let mut read = reads.remove(&number).expect("the read waits");
                         read.receive(result, &mut |_| true);
@@ -59,7 +59,7 @@ impl Cluster {
                     })?;
                 }
             }
-            Ok(Step::Outdated) => {
+            Ok(ReadStep::Outdated) => {
                 let (token, root) =
                     (process.next_token(), Catalog::of(&process.core).reference(root));
                 process.split_reads.insert(number, read);
@@ -67,8 +67,11 @@ impl Cluster {
                 self.tally.count("split read overtaken by a compaction");
                 self.step(at, Input::ReadIndex(root, token))?;
             }
-            Ok(Step::Done(response)) => self.answered(number, Ok(response)),
-            Ok(Step::Part(_) | Step::Previewed(_)) => unreachable!("the subject is a response"),
+            Ok(ReadStep::Done(response)) => self.answered(number, Ok(response)),
+            Ok(ReadStep::Interrupted) => unreachable!("the views have no monitor"),
+            Ok(ReadStep::Part(_) | ReadStep::Previewed(_)) => {
+                unreachable!("the read is neither a stream nor a preview")
+            }
             Err(error) => self.answered(number, Err(error)),
         }
         Ok(())

@@ -333,11 +333,11 @@ impl Cluster {
         &mut self,
         id: NodeId,
         root: RangeId,
-        (number, range, query): (QueryId, u64, EventsQuery),
+        (number, range, query): (QueryId, RangeId, EventsQuery),
     ) -> Result<(), Finding> {
         let seed = self.frontend(id, root).map(|frontend| frontend.seed);
         self.tally.count("watch: page requested");
-        self.query(id, RangeId(range), query.into(), move |cluster, answer| {
+        self.query(id, range, query.into(), move |cluster, answer| {
             let local = cluster.local(id);
             if let Some(frontend) = cluster.frontend(id, root).filter(|one| Some(one.seed) == seed)
             {

@@ -69,6 +69,7 @@ impl<E: Engine> Builder<E> {
             places.extend(
                 spans.iter().map(|span| layout.places_of(span)).map(|all| (all.start, all.end)),
             );
+            // The last row of a lease completes its holders.
             if !matches!(held.peek(), Some(Ok((next, _))) if *next == lease) {
                 let ranges = layout.ranges();
                 let span = |(start, end): (usize, usize)| KeySpan {
@@ -224,7 +225,7 @@ pub fn root_rows(view: &View, layout: &Layout) -> Result<Vec<Row>, StateError> {
     let Cut { revision, compacted } = Cut::of(view);
     let revision = if revision > Revision::FIRST.0 { revision } else { 0 };
     let row = RangeRow { revision, compacted, ..RangeRow::default() };
-    let ranges = layout.ranges().iter().map(|range| rows::range_row(range.id, &row));
+    let ranges = layout.ranges().iter().map(|range| rows::range_row(range.id(), &row));
     Ok(ranges.chain([rows::layout_row(layout), rows::totals_row(&totals)]).collect())
 }
 
@@ -270,7 +271,8 @@ pub fn check_refill(view: &View, span: &DataSpan) -> Result<(), StateError> {
 }
 
 fn check_span(view: &View, span: &KeySpan) -> Result<(), StateError> {
-    let (compacted, mut is_inside) = (view.compacted(), true);
+    let compacted = view.compacted();
+    let mut is_inside = true;
     for others in outside(span) {
         is_inside &=
             view.history(&others, compacted, view.revision())?.next().transpose()?.is_none();

@@ -15,7 +15,7 @@ use std::time::Duration;
 use mvcc::View;
 
 use super::{Cut, HoldQuery};
-use crate::split::{Query, QueryKind};
+use crate::split::{Query, QueryKind, RangeId};
 
 /// A reader must renew its hold within this time.
 pub const HOLD_TIME: Duration = Duration::from_secs(300);
@@ -34,26 +34,32 @@ enum Holder {
 
 struct Hold {
     cut: Cut,
-    /// The latest span that the holder can read.
-    span_version: u64,
+    /// The latest span that a reader can use. A job can use any.
+    span_version: Option<u64>,
+    /// When the hold of a reader ends.
     until: Option<Duration>,
+    /// The last offered view that has the cut.
     view: Option<View>,
 }
 
 /// The holds of one node, by range.
 #[derive(Default)]
 pub struct Holds {
-    ranges: BTreeMap<u64, BTreeMap<Holder, Hold>>,
+    ranges: BTreeMap<RangeId, BTreeMap<Holder, Hold>>,
 }
 
 impl Holds {
     /// Holds a cut in some ranges until the job has another cut, or none.
-    pub fn set_job(&mut self, job: u64, wanted: Option<(Cut, Vec<u64>)>) {
-        let (cut, ranges) = wanted.unzip();
-        self.retain(|holder, hold| holder != Holder::Job(job) || Some(hold.cut) == cut);
-        for (range, cut) in ranges.into_iter().flatten().zip(cut.into_iter().cycle()) {
-            let hold = Hold { cut, span_version: u64::MAX, until: None, view: None };
-            self.ranges.entry(range).or_default().entry(Holder::Job(job)).or_insert(hold);
+    pub fn set_job(&mut self, job: u64, wanted: Option<(Cut, Vec<RangeId>)>) {
+        let job = Holder::Job(job);
+        let Some((cut, ranges)) = wanted else {
+            self.retain(|holder, _| holder != job);
+            return;
+        };
+        self.retain(|holder, hold| holder != job || hold.cut == cut);
+        for range in ranges {
+            let hold = Hold { cut, span_version: None, until: None, view: None };
+            self.ranges.entry(range).or_default().entry(job).or_insert(hold);
         }
     }
 
@@ -65,7 +71,7 @@ impl Holds {
 
     /// A replica with the state `current` has received a query. Returns the view that answers it.
     #[must_use]
-    pub fn receive(&mut self, now: Duration, range: u64, query: &Query, current: View) -> View {
+    pub fn receive(&mut self, now: Duration, range: RangeId, query: &Query, current: View) -> View {
         match &query.kind {
             Some(QueryKind::History(page)) => {
                 return self.view_for(range, page.cut, query, current);
@@ -80,18 +86,24 @@ impl Holds {
     pub(super) fn request(
         &mut self,
         now: Duration,
-        range: u64,
+        range: RangeId,
         span_version: u64,
         query: HoldQuery,
     ) {
-        let (holds, holder) = (self.ranges.entry(range).or_default(), Holder::Reader(query.reader));
+        let holds = self.ranges.entry(range).or_default();
+        let holder = Holder::Reader(query.reader);
         let view = holds.remove(&holder).and_then(|old| old.view);
         let Some(cut) = query.cut else { return };
         let readers = holds.iter().filter_map(|(&holder, hold)| Some((hold.until?, holder)));
-        if let Some((_, first)) = readers.clone().min().filter(|_| readers.count() >= READERS_MAX) {
+        if readers.clone().count() >= READERS_MAX
+            && let Some((_, first)) = readers.min()
+        {
             holds.remove(&first);
         }
-        holds.insert(holder, Hold { cut, span_version, until: Some(now + HOLD_TIME), view });
+        holds.insert(
+            holder,
+            Hold { cut, span_version: Some(span_version), until: Some(now + HOLD_TIME), view },
+        );
     }
 
     /// Ends the holds that were not renewed.
@@ -100,23 +112,27 @@ impl Holds {
     }
 
     /// A replica is about to apply an entry to this state.
-    pub fn offer(&mut self, range: u64, view: impl FnOnce() -> View) {
+    pub fn offer(&mut self, range: RangeId, view: impl FnOnce() -> View) {
         let Some(holds) = self.ranges.get_mut(&range) else { return };
         let view = view();
-        for hold in holds.values_mut().filter(|hold| {
-            view.compacted().0 <= hold.cut.compacted && view.span_version() <= hold.span_version
-        }) {
-            hold.view = Some(view.clone());
+        for hold in holds.values_mut() {
+            let has_span = hold.span_version.is_none_or(|latest| view.span_version() <= latest);
+            if has_span && view.compacted().0 <= hold.cut.compacted {
+                hold.view = Some(view.clone());
+            }
         }
     }
 
     /// Drops the views of a replica that has ended.
-    pub fn forget(&mut self, range: u64) {
-        self.ranges.get_mut(&range).into_iter().flatten().for_each(|(_, hold)| hold.view = None);
+    pub fn forget(&mut self, range: RangeId) {
+        let Some(holds) = self.ranges.get_mut(&range) else { return };
+        for hold in holds.values_mut() {
+            hold.view = None;
+        }
     }
 
     /// The view for a query: the `current` one, unless only a kept one has the cut.
-    pub(super) fn view_for(&self, range: u64, cut: Cut, query: &Query, current: View) -> View {
+    pub(super) fn view_for(&self, range: RangeId, cut: Cut, query: &Query, current: View) -> View {
         let kept = self
             .ranges
             .get(&range)

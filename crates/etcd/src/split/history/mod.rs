@@ -27,9 +27,9 @@ use prost::Message;
 pub use builder::{Builder, check_data_range, check_refill, check_whole, keyspace_rows, root_rows};
 pub use holds::{HOLD_TIME, Holds};
 pub use page::{HistoryEvent, HistoryPage, HistoryQuery, HistoryVersion, HoldQuery};
-pub use reader::{Reader, Step};
+pub use reader::{Reader, ReaderStep};
 
-use super::{Answer, AnswerKind, DataSpan, Layout, Query, QueryKind, RangeRow};
+use super::{Answer, AnswerKind, DataSpan, Layout, Query, QueryKind, RangeId, RangeRow};
 use crate::error::Error;
 
 /// The part of a history that one state of a keyspace contains.
@@ -65,21 +65,30 @@ impl Source {
     ///
     /// # Errors
     /// If the state cannot be read.
-    pub fn all(view: &View, id: u64) -> Result<Vec<Self>, Error> {
+    pub fn all(view: &View, id: RangeId) -> Result<Vec<Self>, Error> {
         let revision = view.revision().0;
         let Some(layout) = Layout::of(view)? else {
             return Ok(vec![Self {
-                span: DataSpan { id, ..DataSpan::default() },
+                span: DataSpan { id: id.0, ..DataSpan::default() },
                 needs: revision,
             }]);
         };
         let source = |span: &DataSpan| {
             Ok(Self {
                 span: span.clone(),
-                needs: RangeRow::of(view, span.id)?.revision.min(revision),
+                needs: RangeRow::of(view, span.id())?.revision.min(revision),
             })
         };
         layout.ranges().iter().map(source).collect()
+    }
+
+    /// [`Source::needs`] for each of [`Source::all`].
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn needed_revisions(view: &View) -> Result<Vec<i64>, Error> {
+        // The revisions do not depend on the id.
+        Ok(Self::all(view, RangeId::FIRST)?.iter().map(|source| source.needs).collect())
     }
 
     /// The query for a page of this range.

@@ -122,12 +122,14 @@ impl HistoryQuery {
             return Err(Error::Storage("invalid query for a history".into()));
         }
         // broken CopiesCompactedHistory: let compacted = compacted.max(view.compacted().0);
-        let (first, last) = (Revision(compacted), Revision(revision));
+        let first = Revision(compacted);
+        let last = Revision(revision);
         let bytes_max = PAGE_BYTES_MAX / self.shares.max(1) as usize;
-        Ok(match self.wants_events {
-            true => self.events(view, first, last, bytes_max)?,
-            false => self.versions(view, first, last, bytes_max)?,
-        })
+        if self.wants_events {
+            Ok(self.events(view, first, last, bytes_max)?)
+        } else {
+            Ok(self.versions(view, first, last, bytes_max)?)
+        }
     }
 
     fn versions(
@@ -137,7 +139,9 @@ impl HistoryQuery {
         at: Revision,
         bytes_max: usize,
     ) -> Result<HistoryPage, ReadError> {
-        let (mut rest, mut older) = (self.span.keys(), None);
+        // The previous page may have ended within the versions of a key. Its older versions precede the rest of the span.
+        let mut rest = self.span.keys();
+        let mut older = None;
         if let Some(Cursor { key, revision, .. }) = &self.after {
             rest.start = [key, &[0][..]].concat().into();
             if *revision > compacted.0 {
@@ -145,7 +149,8 @@ impl HistoryQuery {
                     Some(view.history(&KeySpan::one(key), compacted, Revision(revision - 1))?);
             }
         }
-        let (mut page, mut bytes) = (HistoryPage::default(), 0);
+        let mut page = HistoryPage::default();
+        let mut bytes = 0;
         for version in older.into_iter().flatten().chain(view.history(&rest, compacted, at)?) {
             let KeyVersion { key, revision: Revision(revision), record } = version?;
             let deleted = record.is_none();
@@ -172,8 +177,12 @@ impl HistoryQuery {
         let start = self.after.clone().unwrap_or(Cursor { revision: first.0, ..Cursor::default() });
         let mut parts =
             view.events_from(EventPosition::new(Revision(start.revision), start.offset), last)?;
-        let (span, mut raised, mut previous) = (self.span.keys(), start.raised, None::<EventKey>);
-        let (mut page, mut bytes, mut skipped) = (HistoryPage::default(), 0, 0);
+        let span = self.span.keys();
+        let mut raised = start.raised;
+        let mut previous = None::<EventKey>;
+        let mut page = HistoryPage::default();
+        let mut bytes = 0;
+        let mut skipped = 0;
         while let Some(part) = parts.next_keys()? {
             let revision = part.revision.0;
             for (offset, event) in (part.offset..).zip(part.changes) {

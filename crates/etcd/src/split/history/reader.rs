@@ -17,7 +17,7 @@ const ATTEMPTS_MAX: u32 = 3;
 
 /// What the user of a [`Reader`] must do next.
 #[derive(Debug)]
-pub enum Step {
+pub enum ReaderStep {
     /// Send this query, and pass its result to [`Reader::receive`].
     Ask(Source, HistoryQuery),
     /// Use this page. All versions precede all events.
@@ -26,6 +26,14 @@ pub enum Step {
     End,
 }
 
+/// What a page contains.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PageKind {
+    Versions,
+    Events,
+}
+
+/// The progress in one source.
 struct Stream {
     source: Source,
     /// Present if the range has more pages of the current kind.
@@ -38,14 +46,16 @@ pub struct Reader {
     cut: Cut,
     span: DataSpan,
     streams: Vec<Stream>,
-    /// The pages that are needed before the merge can continue: whether of events, and from which stream.
-    wanted: VecDeque<(bool, usize)>,
+    /// The pages that are needed before the merge can continue: their kind, and the index of their stream.
+    wanted: VecDeque<(PageKind, usize)>,
     /// The revision, the position and the stream of each first event.
     heads: BTreeSet<(i64, u32, usize)>,
     versions: Option<HistoryPage>,
     failures: u32,
-    /// The revision of the last merged event, and the number of merged events with this revision.
-    merged: (i64, usize),
+    /// The revision of the last merged event.
+    merged_revision: i64,
+    /// The number of merged events with this revision.
+    merged_count: usize,
     /// The number of events that the streams repeat after [`Reader::follow`].
     repeated: usize,
     /// The versions before this key were read from earlier sources.
@@ -63,7 +73,7 @@ impl Reader {
         let streams: Vec<_> = sources.into_iter().filter(overlaps).map(stream).collect();
         let unread = span.start.clone();
         let of_all = |kind| (0..streams.len()).map(move |at| (kind, at));
-        let wanted = of_all(false).chain(of_all(true)).collect();
+        let wanted = of_all(PageKind::Versions).chain(of_all(PageKind::Events)).collect();
         Self {
             cut,
             span,
@@ -72,7 +82,8 @@ impl Reader {
             heads: BTreeSet::new(),
             versions: None,
             failures: 0,
-            merged: (cut.compacted, 0),
+            merged_revision: cut.compacted,
+            merged_count: 0,
             repeated: 0,
             unread,
         }
@@ -83,15 +94,22 @@ impl Reader {
     /// # Panics
     /// If the last step was no query.
     pub fn follow(&mut self, mut sources: Vec<Source>) {
-        let &(wants_events, at) = self.wanted.front().expect("the reader has asked");
-        sources.iter_mut().for_each(|source| source.needs = source.needs.min(self.cut.revision));
+        let &(kind, at) = self.wanted.front().expect("the reader has asked");
+        for source in &mut sources {
+            source.needs = source.needs.min(self.cut.revision);
+        }
         let mut next = Self::new(self.cut, sources, self.span.clone());
         let Stream { source, after, .. } = &self.streams[at];
-        if wants_events {
-            next.wanted.retain(|&(of_events, _)| of_events);
-            (next.cut.compacted, next.merged.0) = (self.merged.0, self.merged.0);
-            (next.merged.1, next.repeated) = (self.merged.1, self.merged.1);
+        if kind == PageKind::Events {
+            // A cursor of events is valid only in its range. So all new sources begin with the current revision, and the merge skips
+            // the events that it has already returned.
+            next.wanted.retain(|&(kind, _)| kind == PageKind::Events);
+            next.cut.compacted = self.merged_revision;
+            next.merged_revision = self.merged_revision;
+            next.merged_count = self.merged_count;
+            next.repeated = self.merged_count;
         } else {
+            // A cursor of versions is a key, so it continues in the range that has this key now.
             next.unread = (&source.span.start).max(&self.unread).clone();
             let key = after.as_ref().map_or(&next.unread, |after| &after.key);
             let first =
@@ -103,22 +121,32 @@ impl Reader {
     }
 
     /// The next step. It repeats a query until it has received the answer.
-    pub fn step(&mut self) -> Step {
+    pub fn step(&mut self) -> ReaderStep {
         if let Some(page) = self.versions.take() {
-            return Step::Page(page);
+            return ReaderStep::Page(page);
         }
-        let Some(&(wants_events, at)) = self.wanted.front() else {
-            return if self.heads.is_empty() { Step::End } else { Step::Page(self.merge()) };
+        let Some(&(kind, at)) = self.wanted.front() else {
+            return if self.heads.is_empty() {
+                ReaderStep::End
+            } else {
+                ReaderStep::Page(self.merge())
+            };
         };
+        // The merge needs a page of events from each stream at the same time, so many streams get smaller pages.
+        let wants_events = kind == PageKind::Events;
         let shares = if wants_events { self.streams.len().div_ceil(BUFFERED_PAGES_MAX) } else { 1 };
         let shares = shares.try_into().unwrap_or(u32::MAX);
         let Stream { source, after, .. } = &self.streams[at];
         let start = if wants_events { &self.span.start } else { &self.unread }.clone();
-        let (span, after) = (DataSpan { start, ..self.span.clone() }, after.clone());
-        Step::Ask(source.clone(), HistoryQuery { cut: self.cut, span, wants_events, after, shares })
+        let span = DataSpan { start, ..self.span.clone() };
+        let after = after.clone();
+        ReaderStep::Ask(
+            source.clone(),
+            HistoryQuery { cut: self.cut, span, wants_events, after, shares },
+        )
     }
 
-    /// Takes the result of the last [`Step::Ask`].
+    /// Takes the result of the last [`ReaderStep::Ask`].
     ///
     /// # Errors
     /// The error of the query, if the reader gives up.
@@ -126,7 +154,7 @@ impl Reader {
     /// # Panics
     /// If the last step was no query.
     pub fn receive(&mut self, result: Result<HistoryPage, Error>) -> Result<(), Error> {
-        let &(wants_events, at) = self.wanted.front().expect("the reader has asked");
+        let &(kind, at) = self.wanted.front().expect("the reader has asked");
         self.failures = if result.is_ok() { 0 } else { self.failures + 1 };
         let HistoryPage { versions, events, last } = match result {
             Err(_) if self.failures < ATTEMPTS_MAX => return Ok(()),
@@ -134,11 +162,13 @@ impl Reader {
         };
         self.wanted.pop_front();
         self.streams[at].after = last;
-        match wants_events {
-            true => self.streams[at].events = events.into(),
-            false => self.versions = Some(HistoryPage { versions, ..HistoryPage::default() }),
+        match kind {
+            PageKind::Events => self.streams[at].events = events.into(),
+            PageKind::Versions => {
+                self.versions = Some(HistoryPage { versions, ..HistoryPage::default() })
+            }
         }
-        self.advance(wants_events, at);
+        self.advance(kind, at);
         Ok(())
     }
 
@@ -152,7 +182,7 @@ impl Reader {
         std::iter::from_fn(move || {
             loop {
                 match self.step() {
-                    Step::Ask(source, query) => {
+                    ReaderStep::Ask(source, query) => {
                         let result = ask(&source, query);
                         let is_replaced =
                             |all: &Vec<Source>| all.iter().all(|one| one.span != source.span);
@@ -164,8 +194,8 @@ impl Reader {
                             return Some(Err(error));
                         }
                     }
-                    Step::Page(page) => return Some(Ok(page)),
-                    Step::End => return None,
+                    ReaderStep::Page(page) => return Some(Ok(page)),
+                    ReaderStep::End => return None,
                 }
             }
         })
@@ -180,18 +210,20 @@ impl Reader {
         Self::new(Cut::of(view), vec![source], span).pages(|_, query| query.answer(view), || None)
     }
 
-    fn advance(&mut self, wants_events: bool, at: usize) {
+    /// Lets the next event of a stream take part in the merge, or else asks for its next page.
+    fn advance(&mut self, kind: PageKind, at: usize) {
         let stream = &self.streams[at];
         if let Some(first) = stream.events.front() {
             self.heads.insert((first.revision, first.position, at));
         } else if stream.after.is_some() {
-            self.wanted.push_front((wants_events, at));
+            self.wanted.push_front((kind, at));
         }
     }
 
     /// Merges events until a range must be asked again, because its next event may precede all others.
     fn merge(&mut self) -> HistoryPage {
-        let (mut page, mut bytes) = (HistoryPage::default(), 0);
+        let mut page = HistoryPage::default();
+        let mut bytes = 0;
         while self.wanted.is_empty()
             && bytes < PAGE_BYTES_MAX
             && let Some((.., at)) = self.heads.pop_first()
@@ -201,11 +233,14 @@ impl Reader {
             if self.repeated > 0 {
                 self.repeated -= 1;
             } else {
-                let earlier = if event.revision == self.merged.0 { self.merged.1 } else { 0 };
-                self.merged = (event.revision, earlier + 1);
+                if event.revision != self.merged_revision {
+                    self.merged_revision = event.revision;
+                    self.merged_count = 0;
+                }
+                self.merged_count += 1;
                 page.events.push(event);
             }
-            self.advance(true, at);
+            self.advance(PageKind::Events, at);
         }
         page
     }

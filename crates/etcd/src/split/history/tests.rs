@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use multiraft::RangeId;
 use mvcc::engine::mem::MemEngine;
 use mvcc::{Batch, Change, Commit, KeySpan, LeaseId, Record, Revision, attached};
 
@@ -32,8 +33,11 @@ impl Random {
 
     /// Applies a transaction whose keys are in any order.
     fn write(&mut self, state: &mut State) {
-        let (view, revision, mut keys) = (state.view(), state.revision().next(), KEYS.to_vec());
-        let (mut changes, mut meta) = (Vec::new(), BTreeMap::new());
+        let view = state.view();
+        let revision = state.revision().next();
+        let mut keys = KEYS.to_vec();
+        let mut changes = Vec::new();
+        let mut meta = BTreeMap::new();
         for _ in 0..=self.below(KEYS.len()) {
             let key = Bytes::from(keys.swap_remove(self.below(keys.len())));
             let mut old = view.get(&key, view.revision()).unwrap();
@@ -94,8 +98,11 @@ fn copy(root: &View, data: &[View], span: Option<&DataSpan>) -> Result<View, Fai
     for row in keyspace_rows(root)?.filter(|_| span.is_none()) {
         builder.row(row?)?;
     }
-    let reader =
-        Reader::new(Cut::of(root), Source::all(root, 0)?, span.cloned().unwrap_or_default());
+    let reader = Reader::new(
+        Cut::of(root),
+        Source::all(root, RangeId(0))?,
+        span.cloned().unwrap_or_default(),
+    );
     let mut is_lost = false;
     let ask = |source: &Source, query: HistoryQuery| {
         is_lost = !is_lost;
@@ -113,7 +120,8 @@ fn divide_and_join(seed: u64) {
     let mut whole = random.keyspace();
     let original = whole.view();
     random.write(&mut whole);
-    let (mut root, mut data) = (original.clone(), vec![whole.view()]);
+    let mut root = original.clone();
+    let mut data = vec![whole.view()];
     for layout in [random.layout(), random.layout(), random.layout()] {
         data = layout.ranges().iter().map(|span| copy(&root, &data, Some(span)).unwrap()).collect();
         let mut built = Builder::divide::<Failure>(engine(), &root, &layout, None).unwrap();
@@ -149,7 +157,8 @@ fn a_history_does_not_depend_on_boundaries() {
 
 /// Splits a copy of a state in place, and returns the ranges.
 fn split(whole: &View, layout: &Layout) -> Vec<View> {
-    let (engine, applied) = (engine(), whole.applied());
+    let engine = engine();
+    let applied = whole.applied();
     let partition =
         |number| Arc::new(mvcc::engine::partition::Partition::new(Arc::clone(&engine), number));
     let open = |number| mvcc::State::open(partition(number)).unwrap();
@@ -178,11 +187,11 @@ fn resize_during_snapshot(seed: u64) {
         Builder::begin(engine(), mvcc::Limits::default(), Cut::of(&whole), None).unwrap();
     keyspace_rows(&whole).unwrap().for_each(|row| builder.row(row.unwrap()).unwrap());
     let mut reader =
-        Reader::new(Cut::of(&whole), Source::all(&whole, 0).unwrap(), DataSpan::default());
+        Reader::new(Cut::of(&whole), Source::all(&whole, RangeId(0)).unwrap(), DataSpan::default());
     let mut data = vec![whole.clone()];
     loop {
         match reader.step() {
-            Step::Ask(..) if random.below(8) == 0 => {
+            ReaderStep::Ask(..) if random.below(8) == 0 => {
                 let layout = random.layout();
                 data = split(&whole, &layout);
                 reader.follow(
@@ -193,11 +202,11 @@ fn resize_during_snapshot(seed: u64) {
                         .collect(),
                 );
             }
-            Step::Ask(source, query) => reader
+            ReaderStep::Ask(source, query) => reader
                 .receive(query.answer(&data[usize::try_from(source.span.id).unwrap()]))
                 .unwrap(),
-            Step::Page(page) => builder.page(page).unwrap(),
-            Step::End => break,
+            ReaderStep::Page(page) => builder.page(page).unwrap(),
+            ReaderStep::End => break,
         }
     }
     assert_eq!(
@@ -217,7 +226,8 @@ fn compact_during_snapshot(seed: u64) {
     let mut whole = Random(seed).keyspace();
     let root = whole.view();
     compact(&mut whole, root.compacted().0 + 1);
-    let reader = Reader::new(Cut::of(&root), Source::all(&root, 0).unwrap(), DataSpan::default());
+    let reader =
+        Reader::new(Cut::of(&root), Source::all(&root, RangeId(0)).unwrap(), DataSpan::default());
     assert_eq!(
         reader.pages(|_, query| query.answer(&whole.view()), || None).find_map(Result::err),
         Some(Error::Compacted)
@@ -247,29 +257,34 @@ fn every_variant_is_caught() {
 fn a_hold_keeps_the_history_until_it_ends() {
     let ends: [fn(&mut Holds, HoldQuery); 4] = [
         |holds, _| holds.expire(2 * HOLD_TIME),
-        |holds, _| holds.forget(5),
-        |holds, query| holds.request(HOLD_TIME, 5, 0, HoldQuery { cut: None, ..query }),
+        |holds, _| holds.forget(RangeId(5)),
+        |holds, query| holds.request(HOLD_TIME, RangeId(5), 0, HoldQuery { cut: None, ..query }),
         |holds, query| {
             (1..100).for_each(|reader| {
-                holds.request(2 * HOLD_TIME, 5, 0, HoldQuery { reader, ..query })
+                holds.request(2 * HOLD_TIME, RangeId(5), 0, HoldQuery { reader, ..query })
             })
         },
     ];
     for end in ends {
-        let (mut whole, mut holds) = (Random(1).keyspace(), Holds::default());
-        let (root, cut, needs) = (whole.view(), Cut::of(&whole.view()), whole.revision());
+        let mut whole = Random(1).keyspace();
+        let mut holds = Holds::default();
+        let root = whole.view();
+        let cut = Cut::of(&whole.view());
+        let needs = whole.revision();
         let query = HoldQuery { reader: 0, cut: Some(cut) };
-        holds.request(Duration::ZERO, 5, 0, query);
-        holds.set_job(9, Some((cut, vec![6])));
+        holds.request(Duration::ZERO, RangeId(5), 0, query);
+        holds.set_job(9, Some((cut, vec![RangeId(6)])));
         for revision in [20, 21] {
-            [5, 6].into_iter().for_each(|range| holds.offer(range, || whole.view()));
+            [RangeId(5), RangeId(6)]
+                .into_iter()
+                .for_each(|range| holds.offer(range, || whole.view()));
             compact(&mut whole, revision);
         }
-        holds.request(HOLD_TIME, 5, 0, query);
+        holds.request(HOLD_TIME, RangeId(5), 0, query);
         holds.expire(HOLD_TIME);
         let readable = |holds: &Holds, needs| {
             let needs = &crate::split::Query::new(0, needs, crate::split::QueryKind::Hold(query));
-            [5, 6].map(|range| {
+            [RangeId(5), RangeId(6)].map(|range| {
                 copy(&root, &[holds.view_for(range, cut, needs, whole.view())], None).is_ok()
             })
         };
@@ -285,7 +300,8 @@ fn a_hold_keeps_the_history_until_it_ends() {
 
 #[test]
 fn a_state_that_does_not_fit_its_range_is_refused() {
-    let (whole, layout) = (Random(1).keyspace().view(), planned_layout(&["d".into()]).unwrap());
+    let whole = Random(1).keyspace().view();
+    let layout = planned_layout(&["d".into()]).unwrap();
     let (cut, [lower, upper]) = (Cut::of(&whole), layout.ranges()) else { panic!("two ranges") };
     let part = |span| Builder::divide::<Failure>(engine(), &whole, &layout, span).unwrap().view();
     for (result, reason) in [

@@ -34,7 +34,8 @@ fn shortened(KeySpan { start, end }: &KeySpan) -> KeySpan {
 
 impl Interests {
     pub(super) fn add(&mut self, layout: &Layout, span: &KeySpan, previous: bool) {
-        let (places, span) = (layout.places_of(span), shortened(span));
+        let places = layout.places_of(span);
+        let span = shortened(span);
         for place in places {
             let first = || Interest { keys: span.clone(), spans: 0, with_previous: 0 };
             let Interest { keys, spans, with_previous } = self.0.entry(place).or_insert_with(first);

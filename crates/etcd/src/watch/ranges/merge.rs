@@ -80,8 +80,9 @@ impl Merge {
         bytes_max: usize,
     ) -> Result<Self, ReadError> {
         let last = revisions.end.previous();
-        assert!(last <= root.revision(), "the root knows which ranges have changed");
-        let (mut sources, mut unasked) = (BTreeMap::new(), BTreeSet::new());
+        assert!(last <= root.revision(), "R5: the root knows which ranges have changed");
+        let mut sources = BTreeMap::new();
+        let mut unasked = BTreeSet::new();
         for (place, interest) in interests.iter() {
             let to = last_change(layout, root, place)?.min(last);
             let has_changed = to >= revisions.start;
@@ -89,9 +90,12 @@ impl Merge {
             if has_changed {
                 let known =
                     cursors.0.get(&place).filter(|known| known.0.revision >= revisions.start.0);
-                unasked.extend(known.is_none().then_some(place));
+                if known.is_none() {
+                    unasked.insert(place);
+                }
                 let (next, next_key) = known.cloned().unwrap_or((revisions.start.into(), None));
-                let (events, interest) = (VecDeque::new(), interest.clone());
+                let events = VecDeque::new();
+                let interest = interest.clone();
                 let span_version = layout.ranges()[place].version;
                 sources.insert(
                     place,
@@ -201,7 +205,9 @@ impl Merge {
                 self.bytes += events.iter().map(|event| event.bytes).sum::<usize>();
                 self.change(place, |source| {
                     assert!(source.events.is_empty(), "a range has one page at a time");
-                    (source.events, source.next, source.asked) = (events, next, None);
+                    source.events = events;
+                    source.next = next;
+                    source.asked = None;
                     source.next_key = next_key;
                 });
             }
@@ -210,7 +216,10 @@ impl Merge {
     }
 
     fn lose(&mut self, place: Place, loss: Loss) {
-        self.change(place, |source| (source.next, source.asked) = (source.to.next().into(), None));
+        self.change(place, |source| {
+            source.next = source.to.next().into();
+            source.asked = None;
+        });
         self.lost.push((place, loss));
     }
 

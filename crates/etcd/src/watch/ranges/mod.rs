@@ -48,7 +48,7 @@ use super::hub::{Hub, StreamKey, Topic, TopicKey, WatcherKey};
 use super::message::NO_WATCH;
 use super::stream::StreamId;
 use crate::error::Error;
-use crate::split::{EventPage, EventsQuery, Layout, RangeRow, Totals};
+use crate::split::{EventPage, EventsQuery, Layout, RangeId, RangeRow, Totals};
 use interest::{Interests, Place};
 pub(super) use merge::Cursors;
 pub use queries::QueryId;
@@ -184,12 +184,18 @@ impl Hub {
     /// Drops everything that depends on the previous layout.
     fn follow_layout(&mut self) {
         let Some(ranges) = &mut self.ranges else { return };
-        (ranges.watched, ranges.round, ranges.replay, ranges.is_due) =
-            (Interests::default(), None, None, true);
+        ranges.watched = Interests::default();
+        ranges.round = None;
+        ranges.replay = None;
+        ranges.is_due = true;
         ranges.queries.reset();
-        self.topics.iter().for_each(|(key, topic)| ranges.topic_added(key, topic));
+        for (key, topic) in self.topics.iter() {
+            ranges.topic_added(key, topic);
+        }
         for key in self.streams.iter().map(|(key, _)| key).collect::<Vec<_>>() {
-            self.streams[key].unfinished.iter_mut().for_each(|response| response.read_again());
+            if let Some(response) = &mut self.streams[key].unfinished {
+                response.read_again();
+            }
         }
         if let Some(current) = self.current.take() {
             self.forget_promises();
@@ -229,15 +235,17 @@ impl Hub {
         self.step_replay(now, view)?;
         self.step_round(now, view)?;
         let waiting: Vec<_> = self.ranges().progress_requests.keys().copied().collect();
-        waiting.into_iter().for_each(|stream| self.answer_progress(stream));
+        for stream in waiting {
+            self.answer_progress(stream);
+        }
         Ok(true)
     }
 
     /// The next query, and the id of its data range. Each query must end with [`Hub::answer`].
-    pub fn next_query(&mut self) -> Option<(QueryId, u64, EventsQuery)> {
+    pub fn next_query(&mut self) -> Option<(QueryId, RangeId, EventsQuery)> {
         let ranges = self.ranges.as_mut()?;
         let (id, place, query) = ranges.queries.next_unsent()?;
-        Some((id, ranges.layout.ranges()[place].id, query))
+        Some((id, ranges.layout.ranges()[place].id(), query))
     }
 
     /// Receives the answer to a query, or `None` if the query has failed.
@@ -321,7 +329,7 @@ impl Hub {
 
 /// The last revision that has changed keys of a range.
 fn last_change(layout: &Layout, root: &View, place: Place) -> Result<Revision, ReadError> {
-    Ok(Revision(RangeRow::of(root, layout.ranges()[place].id).map_err(unreadable)?.revision))
+    Ok(Revision(RangeRow::of(root, layout.ranges()[place].id()).map_err(unreadable)?.revision))
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]

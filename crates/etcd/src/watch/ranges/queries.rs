@@ -90,7 +90,10 @@ impl Queries {
         query: EventsQuery,
         is_patient: bool,
     ) -> QueryId {
-        let timeout = self.patience.get(&place).filter(|_| is_patient).unwrap_or(&self.silence);
+        let timeout = match self.patience.get(&place) {
+            Some(patience) if is_patient => patience,
+            _ => &self.silence,
+        };
         self.push(Pending { place, query, sent: now, deadline: Some(now + *timeout) })
     }
 
@@ -151,11 +154,11 @@ impl Queries {
     ) -> Vec<(QueryId, Place)> {
         let due = self.retries.iter().filter(|(_, (at, _))| *at <= now);
         for place in due.map(|(place, _)| *place).collect::<Vec<_>>() {
-            match self.retries.remove(&place).filter(|_| is_watched(place)) {
-                Some((_, query)) => {
-                    _ = self.push(Pending { place, query, sent: now, deadline: None })
+            match self.retries.remove(&place) {
+                Some((_, query)) if is_watched(place) => {
+                    self.push(Pending { place, query, sent: now, deadline: None });
                 }
-                None => self.end_silence(place),
+                _ => self.end_silence(place),
             }
         }
         let mut overdue = Vec::new();
@@ -174,7 +177,8 @@ fn decode(page: EventPage) -> Option<Outcome> {
         return Some(Err(Loss::Compacted(Revision(compacted))));
     }
     let event = |event: PageEvent| {
-        let (bytes, PageEvent { at, key, record, previous }) = (event.bytes(), event);
+        let bytes = event.bytes();
+        let PageEvent { at, key, record, previous } = event;
         let record = record.map(Record::decode).transpose().ok()?;
         Some(Event { at, change: Change { key, record, position: at.position }, previous, bytes })
     };

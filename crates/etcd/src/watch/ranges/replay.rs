@@ -41,7 +41,8 @@ impl Replay {
         visitor: &mut impl Visitor,
     ) -> Result<Stop, ReadError> {
         loop {
-            let (revision, visited) = (self.merge.frontier(), history.next.revision());
+            let revision = self.merge.frontier();
+            let visited = history.next.revision();
             if revision > visited {
                 if std::mem::take(&mut self.is_within_revision)
                     && visitor.revision_ended().is_break()
@@ -60,7 +61,7 @@ impl Replay {
                 let ends = may_end && self.merge.refills > REFILLS_MAX;
                 return Ok(if ends { Stop::Break } else { Stop::Pause });
             };
-            let previous = event.previous.as_ref().filter(|_| revision > self.compacted);
+            let previous = if revision > self.compacted { event.previous.as_ref() } else { None };
             if visitor.change(Previous::Known(previous), &event.change, revision, work)?.is_break()
             {
                 history.next.cursors = self.merge.cursors();
@@ -131,9 +132,11 @@ impl Hub {
         current: &Current,
         root: &View,
     ) -> Result<Replay, ReadError> {
-        let (layout, limits) = (&self.ranges().layout, &self.config.limits);
-        let (mut spans, mut previous, mut compacted) =
-            (SpanSet::default(), false, root.compacted());
+        let layout = &self.ranges().layout;
+        let limits = &self.config.limits;
+        let mut spans = SpanSet::default();
+        let mut previous = false;
+        let mut compacted = root.compacted();
         for watcher in current.reading.watchers().iter().filter_map(|key| self.watchers.get(*key)) {
             let topic = &self.topics[watcher.topic];
             spans.insert(&topic.keys.span());
@@ -141,7 +144,9 @@ impl Hub {
             compacted = compacted.min(watcher.compacted);
         }
         let mut interests = Interests::default();
-        spans.spans().for_each(|span| interests.add(layout, &span, previous));
+        for span in spans.spans() {
+            interests.add(layout, &span, previous);
+        }
         let History { next, end, .. } = &current.history;
         let is_open = matches!(&current.reading, Reading::Window(one) if one.pass == Pass::Keep);
         let holds = is_open && *end > self.revision;

@@ -32,13 +32,15 @@ impl Hub {
     /// Begins a round if the root is ahead, and publishes its events for one step of work.
     pub(super) fn step_round(&mut self, now: Duration, root: &View) -> Result<(), ReadError> {
         let mut work = Work::new(self.config.limits.step_work_max);
-        let (from, bytes_max) = (self.revision.next(), self.config.limits.window_bytes_max);
+        let from = self.revision.next();
+        let bytes_max = self.config.limits.window_bytes_max;
         let ranges = self.ranges_mut();
         let mut round = match ranges.round.take() {
             Some(round) => round,
             None if from > root.revision() => return Ok(()),
             None => {
-                let (state, revisions) = ((&ranges.layout, root), from..root.revision().next());
+                let state = (&ranges.layout, root);
+                let revisions = from..root.revision().next();
                 let merge =
                     Merge::new(state, &ranges.watched, revisions, &Cursors::default(), bytes_max)?;
                 work.add(ranges.watched.iter().len());
@@ -111,7 +113,8 @@ impl Hub {
     ) -> Result<(), ReadError> {
         assert!(commit.revision == self.revision.next(), "the hub has passed earlier revisions");
         // Like in `publish`, each commit may take a whole step.
-        let (mut work, before) = (Work::new(self.config.limits.step_work_max), self.work);
+        let mut work = Work::new(self.config.limits.step_work_max);
+        let before = self.work;
         match self.matching_topics(commit, &mut work) {
             Some(topics) => {
                 self.pass(commit.revision, uncovered, step);
@@ -140,7 +143,9 @@ impl Hub {
                 if let WatcherState::Synced { from, .. } = self.watchers[key].state
                     && from <= revision
                 {
-                    self.reschedule(key, from.max(missed));
+                    let next = from.max(missed);
+                    assert!(next <= self.revision, "R6: a watcher of a silent range falls behind");
+                    self.reschedule(key, next);
                 }
             }
             !self.topics[*topic].synced.is_empty()

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use multiraft::RangeId;
 use mvcc::engine::mem::MemEngine;
 use mvcc::{Batch, Change, Commit, Revision, State};
 use prost::Message as _;
@@ -79,7 +80,7 @@ impl Split {
         for (id, part) in parts {
             self.apply(Some(id), batch(part));
             self.set_row(rows::range_row(
-                id,
+                RangeId(id),
                 &RangeRow { revision: revision.0, ..RangeRow::default() },
             ));
         }
@@ -106,7 +107,9 @@ impl Split {
 
     pub(super) fn step(&mut self, hub: &mut Hub, now: Duration) -> bool {
         let has_worked = hub.step(now, &self.root.view()).expect("memory does not fail");
-        self.queries.extend(std::iter::from_fn(|| hub.next_query()));
+        while let Some((id, RangeId(range), query)) = hub.next_query() {
+            self.queries.push((id, range, query));
+        }
         has_worked
     }
 

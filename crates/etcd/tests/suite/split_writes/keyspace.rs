@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use etcd::split::LayoutChange;
 use etcd::split::{
-    Action, Coordinator, DataSpan, Decision, Layout, LeaderFacts, Report, Reports, Ticket, WriteId,
-    rows,
+    Coordinator, CoordinatorAction, DataSpan, Decision, Layout, LeaderFacts, Report, Reports,
+    SubrequestId, WriteId, rows,
 };
 use etcd::{Command, Error, Evaluated, Limits, Machine, Request, Response};
 use mvcc::engine::mem::MemEngine;
@@ -31,7 +31,7 @@ type Answer = Result<Response, Error>;
 #[derive(Clone, Copy)]
 pub(crate) enum Client {
     Test(usize),
-    Coordinator(Ticket),
+    Coordinator(SubrequestId),
 }
 
 /// The leader of a range. Entry `i` is `log[i]`.
@@ -206,7 +206,7 @@ impl Keyspace {
 
     fn route(&mut self, client: Client, command: Command) {
         let range = self.local_root.layout().and_then(|layout| layout.only_range(&command.request));
-        self.ranges[range.map_or(ROOT, |id| usize::try_from(id).unwrap())]
+        self.ranges[range.map_or(ROOT, |id| usize::try_from(id.0).unwrap())]
             .waiting
             .push_back((client, command));
     }
@@ -243,7 +243,7 @@ impl Keyspace {
     pub(crate) fn split_first(&mut self) {
         self.change = LayoutChange { number: 1, right: self.reserve(), ..LayoutChange::default() };
         let root = &mut self.ranges[ROOT];
-        root.log.push((root.term, root.machine.first_split(1, self.change.right).unwrap()));
+        root.log.push((root.term, root.machine.first_split(1, Some(self.change.right())).unwrap()));
         root.is_busy = true;
     }
 
@@ -281,7 +281,7 @@ impl Keyspace {
     fn answer(&mut self, client: Client, answer: Answer) {
         match client {
             Client::Test(number) => assert!(self.answers[number].replace(answer).is_none()),
-            Client::Coordinator(ticket) => self.coordinator.answered(self.now, ticket, answer),
+            Client::Coordinator(id) => self.coordinator.answered(self.now, id, answer),
         }
     }
 
@@ -444,17 +444,19 @@ impl Keyspace {
         }
         for action in self.coordinator.take_actions(self.now) {
             match action {
-                Action::Answer(number, answer) => self.answer(Client::Test(number), answer),
-                Action::Again(number, command) => {
+                CoordinatorAction::Answer(number, answer) => {
+                    self.answer(Client::Test(number), answer)
+                }
+                CoordinatorAction::Again(number, command) => {
                     self.ranges[ROOT].waiting.push_back((Client::Test(number), command))
                 }
-                Action::Send(ticket, command) => {
+                CoordinatorAction::Send(id, command) => {
                     self.parts_sent += usize::from(
-                        matches!(&command.request, Request::Step(step) if step.is_part()),
+                        matches!(&command.request, Request::Subrequest(step) if step.is_part()),
                     );
-                    self.ranges[usize::try_from(ticket.range).unwrap()]
+                    self.ranges[usize::try_from(id.range.0).unwrap()]
                         .waiting
-                        .push_back((Client::Coordinator(ticket), command));
+                        .push_back((Client::Coordinator(id), command));
                 }
             }
         }

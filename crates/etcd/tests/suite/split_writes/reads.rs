@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use etcd::split::{Layout, Read, ReadStep, Subject};
+use etcd::split::{Layout, Read, ReadKind, ReadStep};
 use etcd::{Error, Limits, RangeStream, Request, Response};
+use multiraft::RangeId;
 use mvcc::View;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::request_op::Request as Op;
@@ -39,19 +40,19 @@ impl Twins {
         self.states.len() - 1
     }
 
-    fn begin(&self, state: usize, subject: Subject<'_>) -> Result<Read, Error> {
+    fn begin(&self, state: usize, kind: ReadKind<'_>) -> Result<Read, Error> {
         let root = &self.states[state].1[ROOT];
-        Read::begin(root, &Arc::new(Layout::of(root)?.unwrap()), subject, &Limits::default())
+        Read::begin(root, &Arc::new(Layout::of(root)?.unwrap()), kind, &Limits::default())
     }
 
     /// Reads in a state of the root. Each query finds a replica in any state. The parts of a stream are joined.
-    fn read(&mut self, state: usize, subject: Subject<'_>) -> Result<ReadStep, Error> {
-        let (mut read, mut sent) = (self.begin(state, subject)?, Vec::new());
+    fn read(&mut self, state: usize, kind: ReadKind<'_>) -> Result<ReadStep, Error> {
+        let (mut read, mut sent) = (self.begin(state, kind)?, Vec::new());
         let limits = Limits {
             stream_chunk_bytes: self.random.pick(&[1, 1, 30, 1 << 20]),
             ..Limits::default()
         };
-        let view = |state: usize, range| {
+        let view = |state: usize, RangeId(range)| {
             self.states[state].1.get(usize::try_from(range).unwrap()).cloned()
         };
         loop {
@@ -77,7 +78,7 @@ impl Twins {
                     return Ok(ReadStep::Done(Response::Range(last)));
                 }
                 Ok(ReadStep::Outdated) if !sent.is_empty() => {
-                    match read.begin_again(&self.split.local_root.view(), subject, &limits) {
+                    match read.begin_again(&self.split.local_root.view(), kind, &limits) {
                         Err(Error::Compacted) => return Ok(ReadStep::Outdated),
                         rest => read = rest?,
                     }
@@ -89,21 +90,21 @@ impl Twins {
     }
 
     /// Returns false if a later compaction, split or merge has overtaken the read.
-    fn compare(&mut self, state: usize, request: &Request, subject: Subject<'_>) -> bool {
-        let (found, whole) = (self.read(state, subject), &self.states[state].0);
+    fn compare(&mut self, state: usize, request: &Request, kind: ReadKind<'_>) -> bool {
+        let (found, whole) = (self.read(state, kind), &self.states[state].0);
         if found == Ok(ReadStep::Outdated) {
             let is_resized = Layout::of(&self.states[state].1[ROOT]).unwrap().as_ref()
                 != Some(&self.split.layout());
             assert!(
                 is_resized || self.whole.machine.view().compacted() > whole.compacted(),
-                "{subject:?}"
+                "{kind:?}"
             );
             return false;
         }
         assert_eq!(
             found,
             etcd::read(whole, request, &Limits::default()).map(ReadStep::Done),
-            "{subject:?}"
+            "{kind:?}"
         );
         true
     }
@@ -144,11 +145,11 @@ fn run(seed: u64) -> usize {
         for _ in 0..20 {
             let state = last.saturating_sub(random.below(6));
             let request = random_read(random, twins.states[state].0.revision().0);
-            compared += usize::from(twins.compare(state, &request, Subject::Response(&request)));
+            compared += usize::from(twins.compare(state, &request, ReadKind::Response(&request)));
             if let Request::Range(range) = &request
                 && RangeStream::check(range).is_ok()
             {
-                twins.compare(state, &request, Subject::Stream(range));
+                twins.compare(state, &request, ReadKind::Stream(range));
             }
         }
     }
@@ -170,18 +171,18 @@ fn old_root_state_gets_no_wrong_answer() {
     let compacted =
         twins.write(Request::Compact(pb::CompactionRequest { revision: 3, physical: false }));
     let request = Request::Range(get("a"));
-    let subject = Subject::Response(&request);
+    let kind = ReadKind::Response(&request);
     let step = |read: &mut Read, replica: usize| {
         read.advance(&|_| Some(twins.states[replica].1[A].clone()), &limits, &mut |_| true).unwrap()
     };
     let expected = |state: usize| {
         ReadStep::Done(etcd::read(&twins.states[state].0, &request, &limits).unwrap())
     };
-    assert_eq!(step(&mut twins.begin(old, subject).unwrap(), ahead), expected(old));
+    assert_eq!(step(&mut twins.begin(old, kind).unwrap(), ahead), expected(old));
 
-    let mut read = twins.begin(old, subject).unwrap();
+    let mut read = twins.begin(old, kind).unwrap();
     assert_eq!(step(&mut read, compacted), ReadStep::Outdated);
-    let again = |read: &Read| read.begin_again(&twins.states[compacted].1[ROOT], subject, &limits);
+    let again = |read: &Read| read.begin_again(&twins.states[compacted].1[ROOT], kind, &limits);
     assert_eq!(step(&mut again(&read).unwrap(), compacted), expected(compacted));
     let endless = (0..100).try_fold(read, |read, _| again(&read));
     assert_eq!(endless.err(), Some(Error::TimeoutWaitAppliedIndex));
@@ -193,7 +194,7 @@ fn old_root_state_gets_no_wrong_answer() {
         let after = twins.write(Request::Put(put("e", "")));
         assert_eq!(twins.split.layout().ranges().len(), ranges);
         let list = Request::Range(span("\0", "b"));
-        let mut read = twins.begin(before, Subject::Response(&list)).unwrap();
+        let mut read = twins.begin(before, ReadKind::Response(&list)).unwrap();
         assert_eq!(
             read.advance(&|_| Some(twins.states[after].1[A].clone()), &limits, &mut |_| true),
             Ok(ReadStep::Outdated)
@@ -208,7 +209,7 @@ fn own_write_is_visible_on_same_node() {
     let (mut twins, limits) = (Twins::new(0), Limits::default());
     let [before, after] = ["old", "new"].map(|value| twins.write(Request::Put(put("e", value))));
     let request = Request::Range(pb::RangeRequest { serializable: true, ..get("e") });
-    let mut read = twins.begin(after, Subject::Response(&request)).unwrap();
+    let mut read = twins.begin(after, ReadKind::Response(&request)).unwrap();
     let lagging = |_| Some(twins.states[before].1[C].clone());
     let Ok(ReadStep::Ask(queries)) = read.advance(&lagging, &limits, &mut |_| true) else {
         panic!("the lagging replica has answered")
@@ -226,7 +227,7 @@ fn a_hash_covers_old_versions_and_leases_on_any_replica() {
         let [.., state, _] =
             [first, "2", "3"].map(|value| twins.write(Request::Put(put("e", value))));
         let mut read =
-            || twins.read(state, Subject::Response(&Request::Hash(pb::HashRequest {}))).unwrap();
+            || twins.read(state, ReadKind::Response(&Request::Hash(pb::HashRequest {}))).unwrap();
         let hash = read();
         (0..20).for_each(|_| assert_eq!(read(), hash));
         hash
@@ -246,11 +247,12 @@ fn previews_and_memory_cover_all_ranges() {
         Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: 1, keys: true }),
     ] {
         let expected = request.preview(&twins.states[state].0).map(ReadStep::Previewed);
-        assert_eq!(twins.read(state, Subject::Preview(&request)), expected);
+        assert_eq!(twins.read(state, ReadKind::Preview(&request)), expected);
     }
     let (mut read, mut measured) =
-        (twins.begin(state, Subject::Response(&Request::Range(span("a", "z")))).unwrap(), 0);
-    let local = |range| Some(twins.states[state].1[usize::try_from(range).unwrap()].clone());
+        (twins.begin(state, ReadKind::Response(&Request::Range(span("a", "z")))).unwrap(), 0);
+    let local =
+        |RangeId(range)| Some(twins.states[state].1[usize::try_from(range).unwrap()].clone());
     let step = read.advance(&local, &Limits::default(), &mut |_| {
         measured += 1;
         false

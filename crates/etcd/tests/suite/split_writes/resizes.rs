@@ -1,6 +1,7 @@
 //! Splits and merges at chosen moments. The random schedules and the tests of reads have them, too.
 
 use etcd::{Request, Response};
+use multiraft::RangeId;
 use proto::etcdserverpb as pb;
 
 use super::keyspace::{A, B, C, Keyspace, PATIENCE, ROOT};
@@ -55,7 +56,10 @@ fn an_heir_starts_with_the_last_revision_of_its_keys() {
     keyspace.request(put("z", "1")).unwrap();
     keyspace.toggle_boundary("n");
     keyspace.settle_only(&[ROOT, A, B, C]);
-    let row = etcd::split::rows::RangeRow::of(&keyspace.ranges[ROOT].machine.view(), C as u64 + 1);
+    let row = etcd::split::rows::RangeRow::of(
+        &keyspace.ranges[ROOT].machine.view(),
+        RangeId(C as u64 + 1),
+    );
     assert_eq!(row.unwrap().revision, 2);
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use etcd::split::{RangeRow, WriteId};
 use etcd::{Caller, Command, Error, Identity, Limits, Machine, Proof, Request, Response};
+use multiraft::RangeId;
 use proto::authpb::{Permission, permission};
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
@@ -129,7 +130,7 @@ fn former_leader_ignores_decision() {
     keyspace.send(put("a", "new"));
     keyspace.run(&[A, A, ROOT]);
     while keyspace.learn() {}
-    assert_eq!(RangeRow::of(&keyspace.local_root.view(), 1).unwrap().decided.index, 4);
+    assert_eq!(RangeRow::of(&keyspace.local_root.view(), RangeId(1)).unwrap().decided.index, 4);
     // Even a replica that took its entry for committed would find no decision.
     let (writes, id) = (former.data_range_mut().unwrap(), WriteId { term, index: 4 });
     writes.commit(id, &lost).unwrap();
@@ -394,7 +395,7 @@ fn note_beyond_apply_window() {
     let (keyspace, value) = (&mut Keyspace::with(&limits), "v".repeat(1 << 20));
     (0..33).for_each(|_| _ = keyspace.send(put("a", &value)));
     keyspace.settle();
-    assert_eq!(RangeRow::of(&keyspace.local_root.view(), 1).unwrap().unnoted.last(), None);
+    assert_eq!(RangeRow::of(&keyspace.local_root.view(), RangeId(1)).unwrap().unnoted.last(), None);
     assert_eq!(keyspace.ranges[A].log.len(), 3 + 33 + 1);
     keyspace.assert_catches_up(A, replica(A, &limits));
 }

@@ -140,8 +140,8 @@ impl<E: Engine> Group<E> {
     pub(in crate::core) fn follow_records(&mut self, placed: &Placed, config: &CoreConfig) {
         let quota_bytes = placed.keyspace.effective_quota(&config.machine.limits);
         self.machine.set_quota(Some(quota_bytes).filter(|&bytes| bytes > 0));
-        self.planned_span = crate::core::resize::PlannedSpan::of(placed);
-        self.demand.follow(placed);
+        self.planned_span = crate::core::split::resize::PlannedSpan::of(placed);
+        self.split_policy.follow(placed);
         self.keyspace.clone_from(&placed.keyspace.name);
         self.keyspace_id = placed.keyspace.id();
         self.refusal = placed.range.refusal();
@@ -453,7 +453,7 @@ impl<E: Engine> Core<E> {
         self.ranges.forget(range);
         self.isolation.forget(range);
         self.shared.checks.forget(range);
-        self.shared.holds.forget(range.0);
+        self.shared.holds.forget(range);
         self.shared.resizing.heirs.release(range);
         self.jobs.compactor.forget(range);
         self.lifecycle.recovered.remove(&range);
@@ -470,7 +470,7 @@ impl<E: Engine> Core<E> {
         match (self.machine().view().was_deleted(range), origin) {
             (Ok(true), _) => Error::KeyspaceNotFound,
             (_, Origin::Peer(..)) => Error::NotLeader,
-            (_, Origin::Local(_) | Origin::None) => Error::NoReplica,
+            (_, Origin::Local(_) | Origin::Router(_) | Origin::None) => Error::NoReplica,
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use catalog::{Catalog as _, KeyspaceId, Load, LoadedState};
 use etcd::split::DataSpan;
-use etcd::split::history::{Builder, HistoryPage, HistoryQuery, Reader, Source, Step};
+use etcd::split::history::{Builder, HistoryPage, HistoryQuery, Reader, ReaderStep, Source};
 use etcd::{Error, Origin};
 use multiraft::RangeId;
 use mvcc::View;
@@ -60,15 +60,15 @@ impl<E: Engine> RangeCopy<E> {
     fn write(mut self, pause: &dyn Fn()) -> Next<E> {
         loop {
             match self.reader.step() {
-                Step::Ask(source, query) => {
+                ReaderStep::Ask(source, query) => {
                     return self.loader.count(0).map(|()| Some((self, source, query)));
                 }
-                Step::Page(page) => {
+                ReaderStep::Page(page) => {
                     self.loader.count(page.encoded_len())?;
                     self.builder.page(page)?;
                     pause();
                 }
-                Step::End => {
+                ReaderStep::End => {
                     return self
                         .loader
                         .finish(self.builder.finish()?, Origin::Cluster, pause)
@@ -132,11 +132,6 @@ impl<E: Engine> Core<E> {
             return Ok(());
         };
         self.copies.insert(range, copy);
-        self.query(
-            now,
-            RangeId(source.span.id),
-            Token(FIRST_LOAD_TOKEN + range.0),
-            source.query(query),
-        )
+        self.query(now, source.span.id(), Token(FIRST_LOAD_TOKEN + range.0), source.query(query))
     }
 }

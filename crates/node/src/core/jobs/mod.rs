@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use catalog::{
     AdministratorsChange, Catalog as _, CopiedAdministrators, JobState, KeyspaceId, LoadedState,
-    Publish, RangeRef, SYSTEM_RANGE, Work,
+    Publish, SYSTEM_RANGE, Work,
 };
 use etcd::split::history::{Cut, Holds, Source};
 use etcd::split::{Layout, Totals};
@@ -93,14 +93,15 @@ impl Jobs {
 }
 
 /// The history that a job still needs, and the ranges that have it.
-fn held_by(catalog: &View, job: Option<&catalog::Job>) -> Result<Option<(Cut, Vec<u64>)>, Error> {
+fn held_by(
+    catalog: &View,
+    job: Option<&catalog::Job>,
+) -> Result<Option<(Cut, Vec<RangeId>)>, Error> {
     let running = job.filter(|job| job.state() == JobState::Running);
     let Some(Work::Load(load)) = running.and_then(|job| job.work.as_ref()) else { return Ok(None) };
     let Some(state) = load.state.as_ref().filter(|_| !load.is_loaded) else { return Ok(None) };
     let source = catalog.keyspace(KeyspaceId(load.source))?;
-    Ok(source.map(|source| {
-        (state.cut, source.ranges().skip(source.is_split().into()).map(|id| id.0).collect())
-    }))
+    Ok(source.map(|source| (state.cut, source.ranges().skip(source.is_split().into()).collect())))
 }
 
 impl<E: Engine> Core<E> {
@@ -178,8 +179,7 @@ impl<E: Engine> Core<E> {
         let (source, mut is_split) =
             (source.map(|(view, _)| view), !matches!(loader.role, NewRange::Whole));
         if let Some(view) = &source {
-            let needs: Vec<_> =
-                Source::all(view, 0).map_err(state_error)?.iter().map(|one| one.needs).collect();
+            let needs = Source::needed_revisions(view).map_err(state_error)?;
             is_split |= Layout::of(view).map_err(state_error)?.is_some();
             if is_split {
                 loader
@@ -270,10 +270,12 @@ impl<E: Engine> Core<E> {
         let Some(group) = group.filter(|group| group.serving && !group.is_damaged) else {
             return Ok(());
         };
-        let (range, view) =
-            (RangeRef { id: group.range, generation: group.generation }, group.machine.view());
+        let view = group.machine.view();
+        let range = group.range;
+        let generation = group.generation;
         let state = CopiedAdministrators::new(
             range,
+            generation,
             Administrators::version_of(&view).map_err(state_error)?,
         );
         let is_copied =
@@ -291,7 +293,7 @@ impl<E: Engine> Core<E> {
                     core.ask(
                         now,
                         SYSTEM_RANGE,
-                        AdministratorsChange::new(range, found.map_err(state_error)?),
+                        AdministratorsChange::new(range, generation, found.map_err(state_error)?),
                     );
                     Ok(())
                 })
@@ -311,7 +313,7 @@ impl<E: Engine> Core<E> {
         for (range, group) in self.groups.iter_after(self.jobs.visited).take(RANGES_AT_ONCE) {
             visited.push(range);
             let state = group.machine.state();
-            if range != SYSTEM_RANGE && group.data.is_none() {
+            if range != SYSTEM_RANGE && !group.is_data_range() {
                 self.jobs.compactor.observe(
                     auto_compaction,
                     range,

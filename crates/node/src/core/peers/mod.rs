@@ -187,7 +187,7 @@ impl<E: Engine> Core<E> {
         }
         for reply in frame.forward_replies {
             let router = &mut self.shared.writes.router;
-            if let Some(key) = router.key_of(from, reply.id) {
+            if let Some(key) = router.forwarded_as(from, reply.id) {
                 router.answered(now, key, crate::core::range::route::answer_of(reply));
             } else if let Some(mut turn) = self.turn_for_request(now, RangeId(reply.range))? {
                 turn.forward_answered(now, from, reply);
@@ -243,7 +243,7 @@ impl<E: Engine> Core<E> {
         match wire::request::decode_request(forward.kind, encoded) {
             Ok(request) => {
                 let caller = wire::request::decode_caller(forward.caller);
-                let range = catalog::RangeRef { id: range, generation: forward.generation };
+                let range = catalog::RangeRef { id: range, generation: Some(forward.generation) };
                 self.request(now, range, origin, Command { caller, request })?;
             }
             Err(error) => {
@@ -334,7 +334,7 @@ impl<E: Engine> Core<E> {
     pub fn has_proposals_in_flight(&self) -> bool {
         self.groups.values().any(|group| {
             group.routes.in_flight() > 0
-                || group.root.as_ref().is_some_and(|root| root.coordinator.under_way() > 0)
+                || group.range_role.root().is_some_and(|root| root.coordinator.under_way() > 0)
         })
     }
 
@@ -382,9 +382,9 @@ impl<E: Engine> Core<E> {
         let mut ranges: BTreeMap<_, Vec<u64>> = BTreeMap::new();
         for forward in forwards {
             let router = &mut self.shared.writes.router;
-            router
-                .key_of(peer, forward.id)
-                .inspect(|&key| router.answered(now, key, Err(Error::NotLeader)));
+            if let Some(call) = router.forwarded_as(peer, forward.id) {
+                router.answered(now, call, Err(Error::NotLeader));
+            }
             ranges.entry(RangeId(forward.range)).or_default().push(forward.id);
         }
         for (range, ids) in ranges {

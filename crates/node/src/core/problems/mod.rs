@@ -77,13 +77,13 @@ impl<E: Engine> Core<E> {
         range: RangeId,
     ) -> Result<Option<RangeChange>, etcd::Error> {
         let group = self.groups.get_mut(range).expect("the range is awake");
-        if !group.serving || group.data.is_some() || range == SYSTEM_RANGE {
+        if !group.serving || group.is_data_range() || range == SYSTEM_RANGE {
             return Ok(None);
         }
         let quota_bytes = group.machine.config().limits.quota_bytes.unwrap_or(0);
         let bytes = match quota_bytes {
             0 => 0,
-            _ if group.root.is_some() => etcd::split::Totals::of(&group.machine.view())?.size_bytes,
+            _ if group.is_root() => etcd::split::Totals::of(&group.machine.view())?.size_bytes,
             _ => group.size_bytes_near(|bytes| is_near_quota(bytes, quota_bytes))?,
         };
         self.problems.sizes.observe_keyspace(range, bytes, quota_bytes);

@@ -131,7 +131,9 @@ impl<E: Engine> Turn<'_, E> {
         self.postpone_long();
         if std::mem::take(&mut self.group.serving) {
             self.group.machine.follow();
-            self.group.root.iter_mut().for_each(|root| root.follow());
+            if let Some(root) = self.group.range_role.root_mut() {
+                root.follow();
+            }
             self.scans_wait();
             self.void_speculative();
         }
@@ -192,7 +194,7 @@ impl<E: Engine> Turn<'_, E> {
             };
             let row = membership.as_ref().map(membership_row);
             let machine = &mut self.group.machine;
-            self.shared.holds.offer(self.group.range.0, || machine.view());
+            self.shared.holds.offer(self.group.range, || machine.view());
             let id = WriteId { term: term.0, index: index.0 };
             if let Some(resize) = machine.resize_in(id, &write_batch).map_err(state_error)? {
                 self.group.applying.resize = Some((position, resize));
@@ -237,7 +239,7 @@ impl<E: Engine> Turn<'_, E> {
         applied: etcd::Applied,
     ) -> Result<(), Fatal> {
         let range = self.group.range;
-        if let Some(root) = &mut self.group.root {
+        if let Some(root) = self.group.range_role.root_mut() {
             root.is_unsettled |= applied.compacted.is_some();
             self.shared.writes.root_applied(range, &applied);
         }
@@ -338,7 +340,11 @@ impl<E: Engine> Turn<'_, E> {
         let applied = (self.group.term, LogIndex(self.group.machine.applied().index));
         if leads
             && own_term_applied
-            && self.group.data.as_ref().is_none_or(|data| data.voiding <= applied)
+            && self
+                .group
+                .range_role
+                .data()
+                .is_none_or(|data| data.voiding.is_none_or(|entry| entry <= applied))
         {
             let lead = self.group.machine.lead(now, self.group.term.0);
             lead.map_err(|error| Fatal::State(error.to_string()))?;

@@ -9,7 +9,7 @@
 //! | the limit, in one keyspace | in this keyspace |
 //! | [`NODE_FACTOR`] times the limit, in all keyspaces | in each keyspace with more than a [small part](SPARED_FRACTION) of the limit |
 //!
-//! The part of a transaction stays in flight until its other parts are committed. So the steps of transactions have room for one
+//! The part of a transaction stays in flight until its other parts are committed. So the subrequests of transactions have room for one
 //! largest transaction in addition. Otherwise its first parts could hold back the others for ever.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -62,8 +62,8 @@ pub(in crate::core) struct InFlightBytes {
 pub(super) struct Class {
     /// The first range of their keyspace.
     pub(super) keyspace: RangeId,
-    /// Whether they are steps of transactions.
-    pub(super) are_steps: bool,
+    /// Whether they are subrequests of transactions.
+    pub(super) are_subrequests: bool,
 }
 
 /// See the [module](self).
@@ -112,9 +112,9 @@ impl Flight {
         true
     }
 
-    fn has_room(&self, Class { keyspace, are_steps }: Class) -> bool {
+    fn has_room(&self, Class { keyspace, are_subrequests }: Class) -> bool {
         let own = self.keyspaces.get(&keyspace).map_or(0, Total::bytes);
-        let extra = if are_steps { self.transaction_bytes_max } else { 0 };
+        let extra = if are_subrequests { self.transaction_bytes_max } else { 0 };
         let node_bytes_max = self.bytes_max.saturating_mul(NODE_FACTOR).saturating_add(extra);
         let is_spared = own <= self.bytes_max / SPARED_FRACTION;
         own < self.bytes_max.saturating_add(extra)
@@ -163,7 +163,7 @@ mod tests {
     }
 
     fn requests(keyspace: u64) -> Class {
-        Class { keyspace: RangeId(keyspace), are_steps: false }
+        Class { keyspace: RangeId(keyspace), are_subrequests: false }
     }
 
     #[test]
@@ -173,7 +173,7 @@ mod tests {
             vec![flight.charge(RangeId(1), LIMIT / 2), flight.charge(RangeId(1), LIMIT / 2)];
         assert!([7, 5, 7].into_iter().all(|range| flight.holds_back(RangeId(range), requests(1))));
         assert!(!flight.holds_back(RangeId(9), requests(2)));
-        assert!(!flight.holds_back(RangeId(5), Class { are_steps: true, ..requests(1) }));
+        assert!(!flight.holds_back(RangeId(5), Class { are_subrequests: true, ..requests(1) }));
         assert!(!flight.can_resume());
         charges.pop();
         let resumed: Vec<_> = std::iter::from_fn(|| flight.next_resumed()).collect();

@@ -45,17 +45,16 @@ use crate::core::jobs::Checks;
 use crate::core::peers::frames::{FramesOut, Sender};
 use crate::core::peers::links::Links;
 use crate::core::peers::pins::Pins;
-use crate::core::resize::{Demand, PlannedSpan, Resizing};
-use crate::core::writes::{DataReplica, RootReplica, Writes};
+use crate::core::split::RangeRole;
+use crate::core::split::resize::{PlannedSpan, Resizing, SplitPolicy};
+use crate::core::split::write::Writes;
 use crate::core::{CoreConfig, Origin, Output, RangeLimits, RangeStatus};
 
 /// The state of one range in the core.
 pub(super) struct Group<E: Engine> {
     pub(super) range: RangeId,
     pub(super) machine: Machine<Partition<E>>,
-    /// In a split keyspace, a replica has one of these two. A blank replica of a root has neither.
-    pub(super) data: Option<Box<DataReplica>>,
-    pub(super) root: Option<Box<RootReplica>>,
+    pub(super) range_role: RangeRole,
     pub(super) role: RoleKind,
     pub(super) term: Term,
     pub(super) leader: Option<NodeId>,
@@ -92,7 +91,7 @@ pub(super) struct Group<E: Engine> {
     /// See [`catalog::RangeDescriptor::generation`].
     pub(super) generation: u64,
     pub(super) planned_span: PlannedSpan,
-    pub(super) demand: Demand,
+    pub(super) split_policy: SplitPolicy,
     /// The latest corruption check, without its hashes.
     pub(super) check: etcd::Check,
     /// Whether a check has found wrong data in this replica. It then evaluates no request, and sends no snapshot.
@@ -122,8 +121,7 @@ impl<E: Engine> Group<E> {
         Group {
             range,
             machine,
-            data: None,
-            root: None,
+            range_role: RangeRole::Whole,
             role: raft.role(),
             term: raft.term(),
             leader: raft.leader().map(|id| self::replicas::node_of(replica, id)),
@@ -148,7 +146,7 @@ impl<E: Engine> Group<E> {
             ends_space_alarm: false,
             generation: 0,
             planned_span: PlannedSpan::default(),
-            demand: Demand::default(),
+            split_policy: SplitPolicy::default(),
             check: etcd::Check::default(),
             is_damaged: false,
             rate_limit: 0,
@@ -202,7 +200,7 @@ impl<E: Engine> Group<E> {
 
     /// The number of pending requests and reads.
     pub(super) fn under_way(&self) -> usize {
-        let transactions = self.root.as_ref().map_or(0, |root| root.coordinator.under_way());
+        let transactions = self.range_role.root().map_or(0, |root| root.coordinator.under_way());
         transactions
             + usize::from(self.busy.is_some())
             + self.routes.under_way()
@@ -218,7 +216,7 @@ impl<E: Engine> Group<E> {
     /// Whether the leader may revoke expired leases now.
     pub(super) fn may_expire(&self) -> bool {
         self.may_propose()
-            && self.root.as_ref().is_none_or(|root| root.coordinator.takes_expiries())
+            && self.range_role.root().is_none_or(|root| root.coordinator.takes_expiries())
     }
 
     /// The next time at which the group must act without an input. Consensus has its own deadlines.
@@ -230,8 +228,8 @@ impl<E: Engine> Group<E> {
             return Some(Duration::ZERO);
         }
         let expires = self.may_expire() && !self.routes.expiry_waits;
-        let report = self.data.as_ref().and_then(|data| data.report_at);
-        let coordinator = self.root.as_ref().and_then(|root| root.coordinator.next_deadline());
+        let report = self.range_role.data().and_then(|data| data.report_at);
+        let coordinator = self.range_role.root().and_then(|root| root.coordinator.next_deadline());
         let busy = self.busy.as_ref().and_then(long::Busy::deadline);
         let machine = if expires { self.machine.next_deadline() } else { None };
         [

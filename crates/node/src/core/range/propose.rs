@@ -55,8 +55,8 @@ impl<E: Engine> Turn<'_, E> {
                 .collect();
         }
         let asked = deadline.saturating_sub(self.shared.config.request_timeout);
-        self.group.demand.count(&command.request);
-        let again = self.group.data.is_some().then(|| (deadline, command.clone()));
+        self.group.split_policy.count(&command.request);
+        let again = self.group.is_data_range().then(|| (deadline, command.clone()));
         let evaluated = self.group.machine.evaluate_received(now, asked, command);
         self.count_work();
         match evaluated {
@@ -141,7 +141,7 @@ impl<E: Engine> Turn<'_, E> {
     ) {
         let evaluated = self.group.machine.in_flight();
         self.propose(now, vec![payload], Some(waiting));
-        let is_write = self.group.data.is_some() && self.group.machine.in_flight() == evaluated;
+        let is_write = self.group.is_data_range() && self.group.machine.in_flight() == evaluated;
         if let Some(proposal) = self.group.routes.in_flight.back_mut().filter(|_| is_write) {
             proposal.again =
                 again.filter(|(_, command)| command.request.concerns_keys()).map(Box::new);
@@ -214,7 +214,9 @@ impl<E: Engine> Turn<'_, E> {
                     }
                     (Some(again), Some((Decision::Void, _))) => {
                         self.request_waits(origin, again.1, again.0);
-                        self.group.data.iter_mut().for_each(|data| data.has_waiting = true);
+                        if let Some(data) = self.group.range_role.data_mut() {
+                            data.has_waiting = true;
+                        }
                         continue;
                     }
                     // A snapshot does not say whether the write was void.

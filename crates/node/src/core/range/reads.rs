@@ -210,7 +210,7 @@ impl<E: Engine> Turn<'_, E> {
         answer: Result<Response, Error>,
     ) {
         assert!(self.group.serving, "only a leader that serves has evaluated requests");
-        if let Ok(Response::Step(_)) = answer {
+        if let Ok(Response::Subrequest(_)) = answer {
             // A verdict needs no confirmation, because the part checks it again.
             return self.answer(origin, answer);
         }
@@ -452,7 +452,9 @@ impl<E: Engine> Turn<'_, E> {
     fn check_membership(&self, origin: Origin) -> Result<(), Error> {
         let is_member = || self.raft().membership().contains(self.raft().id());
         match origin {
-            Origin::Local(_) if self.group.is_damaged || !is_member() => Err(Error::NoReplica),
+            Origin::Local(_) | Origin::Router(_) if self.group.is_damaged || !is_member() => {
+                Err(Error::NoReplica)
+            }
             _ => Ok(()),
         }
     }
@@ -497,7 +499,8 @@ impl<E: Engine> Turn<'_, E> {
                 let bytes = reply.encoded_len();
                 self.shared.frames.first(node, bytes).read_index_replies.push(reply);
             }
-            Origin::None => {}
+            // The router sends only requests, and asks for no read index.
+            Origin::Router(_) | Origin::None => {}
         }
     }
 

@@ -12,7 +12,6 @@ use raft::{LogIndex, LogPosition, Term};
 use crate::core::range::propose::InFlight;
 use crate::core::range::reads::is_scan;
 use crate::core::range::{NodeState, Turn};
-use crate::core::writes::ROUTER_TOKENS;
 use crate::core::{Origin, Waiting};
 use crate::transport::{OUTBOUND_BYTES_MAX, frame};
 use crate::wire::{self, pb};
@@ -298,9 +297,7 @@ impl<E: Engine> Turn<'_, E> {
         }
         match (origin, self.group.leader) {
             // The router chooses the next node itself.
-            (Origin::Local(token), Some(leader))
-                if leader != self.shared.config.node && ROUTER_TOKENS.contains(&token.0) =>
-            {
+            (Origin::Router(_), Some(leader)) if leader != self.shared.config.node => {
                 self.answer(origin, Err(Error::NotLeader));
             }
             (Origin::Local(_) | Origin::None, Some(leader))
@@ -564,9 +561,7 @@ impl<E: Engine> NodeState<E> {
         answer: Result<Response, Error>,
     ) {
         match origin {
-            Origin::Local(token) if ROUTER_TOKENS.contains(&token.0) => {
-                self.writes.answers.push((token.0 - ROUTER_TOKENS.start, answer));
-            }
+            Origin::Router(call) => self.writes.answers.push((call, answer)),
             Origin::Local(token) => {
                 self.proposals_failed += u64::from(answer.as_ref().is_err_and(is_failure));
                 self.output.replies.push((token, answer));
@@ -618,7 +613,7 @@ impl Origin {
     pub(in crate::core) fn response_bytes_max(self) -> usize {
         match self {
             Origin::Peer(..) => ANSWER_BYTES_MAX,
-            Origin::Local(_) | Origin::None => usize::MAX,
+            Origin::Local(_) | Origin::Router(_) | Origin::None => usize::MAX,
         }
     }
 }

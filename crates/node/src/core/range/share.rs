@@ -27,6 +27,7 @@ use raft::multi::Hosted as _;
 use crate::core::Origin;
 use crate::core::range::Turn;
 use crate::core::range::flight::{Charge, Class, InFlightBytes, Total};
+use crate::core::split::write::TurnUsage;
 use crate::wire;
 
 /// A range has clients for this time after a request.
@@ -104,7 +105,7 @@ impl<E: Engine> Turn<'_, E> {
     pub(in crate::core) fn waits_for_memory(&mut self, request: &Request) -> bool {
         let class = Class {
             keyspace: self.group.first_range(),
-            are_steps: matches!(request, Request::Step(_)),
+            are_subrequests: matches!(request, Request::Subrequest(_)),
         };
         request.concerns_keys() && self.shared.flight.holds_back(self.group.range, class)
     }
@@ -165,7 +166,7 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Whether the range may evaluate another request in this turn.
     pub(in crate::core) fn may_evaluate(&mut self) -> bool {
-        let (_, work_bytes) = self.share_of_keyspace().map_or((0, 0), |all| *all);
+        let work_bytes = self.share_of_keyspace().map_or(0, |all| all.work_bytes);
         let share = &mut self.group.share;
         if share.turn != self.shared.turn {
             (share.turn, share.used, share.work_bytes) = (self.shared.turn, 0, 0);
@@ -178,16 +179,18 @@ impl<E: Engine> Turn<'_, E> {
     pub(in crate::core) fn count_work(&mut self) {
         let bytes = self.group.machine.take_work_bytes();
         self.group.share.work_bytes += bytes;
-        self.share_of_keyspace().into_iter().for_each(|all| all.1 += bytes);
+        if let Some(all) = self.share_of_keyspace() {
+            all.work_bytes += bytes;
+        }
     }
 
     /// For a data range: the requests and the work of all data ranges of its keyspace in this turn.
-    fn share_of_keyspace(&mut self) -> Option<&mut (u64, u64)> {
-        Some(self.shared.writes.shares.entry(self.group.data.as_ref()?.root).or_default())
+    fn share_of_keyspace(&mut self) -> Option<&mut TurnUsage> {
+        Some(self.shared.writes.shares.entry(self.group.range_role.data()?.root).or_default())
     }
 
     fn has_share(&mut self, now: Duration) -> bool {
-        let (used, _) = self.share_of_keyspace().map_or((0, 0), |all| *all);
+        let used = self.share_of_keyspace().map_or(0, |all| all.requests);
         self.may_evaluate()
             && (now >= self.shared.contention.others_until
                 || self.group.share.used == 0
@@ -197,7 +200,9 @@ impl<E: Engine> Turn<'_, E> {
     fn admit(&mut self, now: Duration, deadline: Duration, origin: Origin, command: Command) {
         let requests = 1 + self.group.growth_bytes(&command.request) / BYTES_PER_REQUEST;
         self.group.share.used += requests;
-        self.share_of_keyspace().into_iter().for_each(|all| all.0 += requests);
+        if let Some(all) = self.share_of_keyspace() {
+            all.requests += requests;
+        }
         self.request_until(now, origin, command, deadline);
     }
 }

@@ -96,7 +96,7 @@ impl<E: Engine> Group<E> {
     /// The part of the size that does not count for the quota. The memtable of a root consists mostly of decisions that it has
     /// forgotten again.
     pub(in crate::core) fn uncounted_bytes(&self) -> u64 {
-        self.root.as_ref().map_or(0, |_| self.machine.state().memtable_bytes() as u64)
+        self.range_role.root().map_or(0, |_| self.machine.state().memtable_bytes() as u64)
     }
 }
 
@@ -110,7 +110,7 @@ impl<E: Engine> Core<E> {
             (group.machine.state(), group.machine.config().limits.quota_bytes);
         let is_unwritten = state.collected() < state.compacted() && !state.has_garbage();
         let Some(quota_bytes) = quota_bytes.filter(|_| is_unwritten) else { return Ok(()) };
-        let root = self.groups.get(group.first_range()).filter(|root| root.root.is_some());
+        let root = self.groups.get(group.first_range()).filter(|root| root.is_root());
         let in_data_ranges = root.map(|root| Totals::of(&root.machine.view())).transpose()?;
         let has_alarm = root.unwrap_or(group).has_alarm(AlarmType::Nospace)?;
         let is_large = |bytes| bytes >= quota_bytes / 2;

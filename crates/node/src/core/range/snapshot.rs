@@ -126,7 +126,7 @@ impl<E: Engine> Turn<'_, E> {
         // The snapshot contains all committed entries that are not applied yet.
         self.group.applying = Applying::default();
         self.group.row_bytes = RowBytes::Unknown;
-        self.group.demand.forget();
+        self.group.split_policy.forget();
         self.set_nodes(&snapshot.membership);
         self.shared.catalog_changes.is_replaced |= self.group.range == SYSTEM_RANGE;
         self.read_check(false)?;

@@ -72,7 +72,7 @@ impl Contents {
 
     fn of<E: Engine>(group: &mut Group<E>) -> Result<Self, Error> {
         let (own_bytes, state) = (group.size_bytes()?, group.machine.state());
-        let totals = group.root.as_ref().map(|_| etcd::split::Totals::of(&state.view()));
+        let totals = group.range_role.root().map(|_| etcd::split::Totals::of(&state.view()));
         let totals = totals.transpose()?.unwrap_or_default();
         Ok(Self {
             size_bytes: (own_bytes - group.uncounted_bytes()).saturating_add(totals.size_bytes),

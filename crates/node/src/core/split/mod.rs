@@ -1,6 +1,65 @@
-//! What the core does for keyspaces with many ranges. [`etcd::split`] describes the protocol.
+//! What the core does for keyspaces with many ranges. [`etcd::split`] has the protocol, and these modules connect it with the replicas,
+//! the peers and the catalog of a node.
+//!
+//! | module | subject |
+//! |---|---|
+//! | `write` | routes writes to data ranges, passes their reports to the root, and proposes its decisions |
+//! | `query` | sends reads to any replica of a data range, and answers those of other nodes |
+//! | `resize` | splits and merges |
 
-mod answers;
-mod held_watches;
-pub(super) mod inquiries;
-pub(super) mod queries;
+#![warn(clippy::needless_bitwise_bool, clippy::manual_let_else, clippy::match_bool)]
+
+pub(super) mod query;
+pub(super) mod resize;
+pub(super) mod write;
+
+use multiraft::RangeId;
+use mvcc::engine::Engine;
+
+use self::write::{DataReplica, RootReplica};
+use super::range::Group;
+
+/// What a range is in its keyspace, with the state that the core keeps for that.
+pub(super) enum RangeRole {
+    /// The only range. A blank replica of a root also has this role, until it receives its state.
+    Whole,
+    Root(Box<RootReplica>),
+    Data(Box<DataReplica>),
+}
+
+impl RangeRole {
+    pub(super) fn root(&self) -> Option<&RootReplica> {
+        if let Self::Root(root) = self { Some(root) } else { None }
+    }
+
+    pub(super) fn root_mut(&mut self) -> Option<&mut RootReplica> {
+        if let Self::Root(root) = self { Some(root) } else { None }
+    }
+
+    pub(super) fn data(&self) -> Option<&DataReplica> {
+        if let Self::Data(data) = self { Some(data) } else { None }
+    }
+
+    pub(super) fn data_mut(&mut self) -> Option<&mut DataReplica> {
+        if let Self::Data(data) = self { Some(data) } else { None }
+    }
+}
+
+impl<E: Engine> Group<E> {
+    pub(super) fn is_root(&self) -> bool {
+        matches!(self.range_role, RangeRole::Root(_))
+    }
+
+    pub(super) fn is_data_range(&self) -> bool {
+        matches!(self.range_role, RangeRole::Data(_))
+    }
+
+    pub(super) fn is_split(&self) -> bool {
+        !matches!(self.range_role, RangeRole::Whole)
+    }
+
+    /// The root for a data range, and otherwise the range itself. All ranges of a keyspace have the same.
+    pub(super) fn first_range(&self) -> RangeId {
+        self.range_role.data().map_or(self.range, |data| data.root)
+    }
+}

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use multiraft::{NodeId, RangeId};
 
-use super::queries::{Asked, Patience};
+use super::outgoing::{QueryTimeouts, RangeQuery};
 
 /// The maximum size of the queries that wait for one replica, and for all.
 const RANGE_BYTES_MAX: usize = 4 << 20;
@@ -21,12 +21,12 @@ const RUNNING_MAX: usize = 32;
 #[derive(Default)]
 struct Waiting {
     /// With the times of their arrival.
-    queries: Vec<(Duration, NodeId, Asked)>,
+    queries: Vec<(Duration, NodeId, RangeQuery)>,
     bytes: usize,
 }
 
 /// See the [module](self).
-pub(in crate::core) struct Inquiries {
+pub(in crate::core) struct IncomingQueries {
     silence: Duration,
     waiting: BTreeMap<RangeId, Waiting>,
     bytes: usize,
@@ -35,14 +35,19 @@ pub(in crate::core) struct Inquiries {
     reminds_at: Duration,
 }
 
-impl Inquiries {
-    pub(in crate::core) fn new(patience: Patience) -> Self {
-        let (waiting, running) = Default::default();
-        Self { silence: patience.silence, waiting, bytes: 0, running, reminds_at: Duration::ZERO }
+impl IncomingQueries {
+    pub(in crate::core) fn new(timeouts: QueryTimeouts) -> Self {
+        Self {
+            silence: timeouts.silence,
+            waiting: BTreeMap::new(),
+            bytes: 0,
+            running: BTreeMap::new(),
+            reminds_at: Duration::ZERO,
+        }
     }
 
     /// Keeps a query until its replica can answer. Returns false if there is no room.
-    pub(super) fn hold(&mut self, now: Duration, from: NodeId, asked: Asked) -> bool {
+    pub(super) fn hold(&mut self, now: Duration, from: NodeId, asked: RangeQuery) -> bool {
         let of_range = self.waiting.entry(asked.range).or_default();
         let has_room = of_range.bytes < RANGE_BYTES_MAX && self.bytes < ALL_BYTES_MAX;
         if has_room {
@@ -58,18 +63,20 @@ impl Inquiries {
         &mut self,
         now: Duration,
         view: impl Fn(RangeId) -> Option<mvcc::View>,
-    ) -> Vec<(NodeId, Asked)> {
+    ) -> Vec<(NodeId, RangeQuery)> {
         let mut released = Vec::new();
         self.waiting.retain(|&range, of_range| {
             let view = view(range);
             let is_old = |since: Duration| now >= since + 2 * self.silence;
-            let ends = |(since, _, asked): &mut (Duration, NodeId, Asked)| {
+            let ends = |(since, _, asked): &mut (Duration, NodeId, RangeQuery)| {
                 is_old(*since) || view.as_ref().is_none_or(|own| asked.query.is_answerable_in(own))
             };
             for (since, from, asked) in of_range.queries.extract_if(.., ends) {
                 of_range.bytes -= asked.bytes();
                 self.bytes -= asked.bytes();
-                released.extend((!is_old(since)).then_some((from, asked)));
+                if !is_old(since) {
+                    released.push((from, asked));
+                }
             }
             !of_range.queries.is_empty()
         });
@@ -93,7 +100,9 @@ impl Inquiries {
         }
         let has_room =
             self.running.values().filter(|&&other| other == keyspace).count() < RUNNING_MAX;
-        self.running.extend(has_room.then_some(((from, id), keyspace)));
+        if has_room {
+            self.running.insert((from, id), keyspace);
+        }
         has_room
     }
 
@@ -123,11 +132,11 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
-    const PATIENCE: Patience = Patience { silence: SECOND, timeout: Duration::MAX };
+    const TIMEOUTS: QueryTimeouts = QueryTimeouts { silence: SECOND, timeout: Duration::MAX };
     const PEER: NodeId = NodeId(1);
 
-    fn asked(range: u64, needs: i64) -> Asked {
-        Asked {
+    fn asked(range: u64, needs: i64) -> RangeQuery {
+        RangeQuery {
             id: 1,
             range: RangeId(range),
             query: Query { needs, ..Query::default() },
@@ -144,7 +153,7 @@ mod tests {
 
     #[test]
     fn queries_wait_for_their_revision_within_limits() {
-        let mut all = Inquiries::new(PATIENCE);
+        let mut all = IncomingQueries::new(TIMEOUTS);
         assert!((0..100_000).any(|_| !all.hold(SECOND, PEER, asked(1, 50))));
         assert!(all.hold(SECOND, PEER, asked(2, 41)));
         assert_eq!(all.release(SECOND, |_| Some(state_at(40))), []);
@@ -155,7 +164,7 @@ mod tests {
 
     #[test]
     fn the_senders_of_running_queries_are_reminded() {
-        let mut all = Inquiries::new(PATIENCE);
+        let mut all = IncomingQueries::new(TIMEOUTS);
         let begun: Vec<u64> =
             (0..100).filter(|&id| all.begin(SECOND, PEER, id, RangeId(1))).collect();
         assert_eq!(begun.len(), RUNNING_MAX);

@@ -24,9 +24,6 @@ use crate::core::range::table::state_error;
 use crate::core::task::Then;
 use crate::core::{Core, Fatal, Task, TaskKind, membership_row, stored_membership};
 
-/// No range has this id.
-pub(super) const NO_HEIR: RangeId = RangeId(0);
-
 /// Where the first replicas of a range begin that a split has created.
 pub(crate) fn heir_state(range: &RangeDescriptor) -> Heir {
     let (key, value) =
@@ -43,6 +40,7 @@ pub(crate) fn heir_state(range: &RangeDescriptor) -> Heir {
 enum Destination {
     /// The replica of the heir does not exist yet.
     Unknown,
+    /// This node drops them. If it needs them, it gets a snapshot of the heir.
     Nowhere,
     Heir(Box<RangeDescriptor>),
 }
@@ -55,30 +53,33 @@ impl<E: Engine> Core<E> {
 
     fn heir_of(&self, range: RangeId) -> Option<RangeId> {
         let (_, resize) = self.groups.get(range)?.applying.resize.as_ref()?;
-        resize.heir.as_ref().map(|heir| RangeId(heir.id)).filter(|&heir| heir != NO_HEIR)
+        resize.heir_id()
     }
 
     /// Wakes those heirs, because they must not open their states during the write. The core calls this in each turn.
     pub(in crate::core) fn wake_heirs(&mut self, now: Duration) -> Result<(), Fatal> {
-        self.awaited_heirs()
-            .collect::<Vec<_>>()
-            .into_iter()
-            .try_for_each(|heir| self.wake(now, heir))
+        for heir in self.awaited_heirs().collect::<Vec<_>>() {
+            self.wake(now, heir)?;
+        }
+        Ok(())
     }
 
     #[cfg_attr(feature = "broken", broken::variants)]
     fn destination(&self, range: RangeId) -> Result<Destination, etcd::Error> {
-        let heir = self.heir_of(range).filter(|_| !self.groups[range].is_damaged);
-        let (Some(id), catalog) = (heir, self.machine().view()) else {
+        let Some(id) = self.heir_of(range) else { return Ok(Destination::Nowhere) };
+        if self.groups[range].is_damaged {
             return Ok(Destination::Nowhere);
-        };
+        }
+        let catalog = self.machine().view();
         let Some(heir) = catalog.descriptor(id)? else {
+            // The heir was merged again, or the local catalog lags.
             return Ok(if catalog.was_deleted(id)? {
                 Destination::Nowhere
             } else {
                 Destination::Unknown
             });
         };
+        // Only the first replicas of the heir inherit. A late node may have lost its replica since, or may have got another one.
         let own = heir.placement.on(self.shared.config.node.0);
         let inherits = own.is_some_and(|own| {
             heir.heir_ids().contains(&own.id) && own.state() != placement::ReplicaState::Removed
@@ -92,6 +93,7 @@ impl<E: Engine> Core<E> {
         if !self.groups.contains(id) {
             return Ok(Destination::Unknown);
         }
+        // A snapshot of the heir is newer than the keys of this split (P4).
         let is_blank = self.raft_of(id).last().index == LogIndex(0);
         // broken OverwritesNewerHeir: let is_blank = true;
         Ok(if is_blank { Destination::Heir(heir.into()) } else { Destination::Nowhere })
@@ -103,6 +105,7 @@ impl<E: Engine> Core<E> {
             let Some((entry, resize)) =
                 self.groups.get(range).and_then(|group| group.applying.resize.clone())
             else {
+                // The replica has ended, or a snapshot has replaced its state.
                 self.shared.resizing.applying.remove(&range);
                 continue;
             };
@@ -112,12 +115,11 @@ impl<E: Engine> Core<E> {
                 Destination::Heir(heir) => Some(heir),
             };
             let machine = &mut self.groups.get_mut(range).expect("the range is awake").machine;
-            let (id, own) = (
-                WriteId { term: entry.term.0, index: entry.index.0 },
-                machine.state().engine().number(),
-            );
+            let id = WriteId { term: entry.term.0, index: entry.index.0 };
+            let own = machine.state().engine().number();
             let Some(write) = machine.begin_resize(id, *resize, heir.as_deref().map(heir_state))
             else {
+                // The write renumbers files, so a checkpoint must first empty the memtable (P5).
                 self.write_now(range);
                 break;
             };
@@ -128,7 +130,10 @@ impl<E: Engine> Core<E> {
                 Ok(Box::new(move |core: &mut Core<E>, now| {
                     core.jobs_done(now, Vec::new(), &[])?;
                     core.resized(now, range, done)?;
-                    heir.map_or(Ok(()), |heir| core.found_heir(now, range, heir))
+                    if let Some(heir) = heir {
+                        core.found_heir(now, range, heir)?;
+                    }
+                    Ok(())
                 }) as Then<E>)
             });
             self.start_write(
@@ -140,6 +145,7 @@ impl<E: Engine> Core<E> {
         Ok(())
     }
 
+    /// Continues the old range after the write.
     fn resized(&mut self, now: Duration, range: RangeId, done: Done) -> Result<(), Fatal> {
         let Some(group) = self.groups.get_mut(range) else { return Ok(()) };
         let Some((applied, retired)) = group.machine.end_resize(now, done).map_err(state_error)?
@@ -147,12 +153,19 @@ impl<E: Engine> Core<E> {
             return Ok(());
         };
         let (entry, _) = group.applying.resize.take().expect("the range has waited for the write");
-        (group.row_bytes, group.used_at) = (RowBytes::Unknown, now);
-        group.demand.forget();
+        assert_eq!(
+            group.machine.applied().index,
+            entry.index.0,
+            "P5: one write applies the whole entry"
+        );
+        group.row_bytes = RowBytes::Unknown;
+        group.used_at = now;
+        group.split_policy.forget();
         self.shared.resizing.applied += 1;
         self.shared.resizing.applying.remove(&range);
         self.shared.output.tasks.push(Task::free(retired));
-        let is_first = group.data.is_none();
+        // In the first split, the range becomes a root without an election (P1).
+        let is_first = !group.is_data_range();
         if is_first {
             self.connect_range(now, range, None)?;
         }
@@ -164,6 +177,7 @@ impl<E: Engine> Core<E> {
         turn.applied_up_to(now, entry.index)
     }
 
+    /// Starts the blank replica of an heir from the state that the write has given to it.
     fn found_heir(&mut self, now: Duration, parent: RangeId, heir: RangeId) -> Result<(), Fatal> {
         let partition = Partition::new(Arc::clone(&self.engine), partitions_of(heir)[0]);
         let leads = self.ranges.led.contains(&parent);
@@ -175,16 +189,23 @@ impl<E: Engine> Core<E> {
         let state = State::open_with(partition.into(), turn.shared.limits(heir).state)
             .map_err(state_error)?;
         let membership = stored_membership(&state.view()).map_err(Fatal::State)?;
+        assert_eq!(turn.group.machine.applied().index, 0, "P4: only a blank replica inherits keys");
         turn.stage_at(Restored::FOUNDED_AT, state.into());
         turn.raft_mut().found(now, membership);
+
         turn.group.used_at = now;
         let output = self.shared.store.flush();
         self.take(now, output)?;
+        // The keys have no leader now, so the node of their old one does not wait for a timeout. A message shows that another replica
+        // has been faster.
         let early = self.shared.resizing.heirs.release(heir);
         if leads && early.is_empty() {
             self.raft_input(heir, now, raft::Input::Campaign)?;
         }
         self.moves.unsettled.insert(heir);
-        early.into_iter().try_for_each(|(from, envelope)| self.receive(now, from, envelope))
+        for (from, envelope) in early {
+            self.receive(now, from, envelope)?;
+        }
+        Ok(())
     }
 }

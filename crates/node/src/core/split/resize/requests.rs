@@ -9,7 +9,7 @@ use etcd::split::{DataSpan, MERGED_BYTES_MAX, RangeRow};
 use multiraft::RangeId;
 use mvcc::engine::Engine;
 
-use super::demand::SizeStep;
+use super::policy::SizeStep;
 use crate::core::range::table::state_error;
 use crate::core::{Core, Fatal, Origin, TaskKind};
 
@@ -24,20 +24,17 @@ impl<E: Engine> Core<E> {
         free_bytes: u64,
     ) -> Result<(), Fatal> {
         let disk_bytes = free_bytes.saturating_add(self.shared.checkpoints.state_bytes);
-        let due =
-            self.groups.iter().filter(|(_, group)| group.serving && group.demand.asks_at <= now);
+        let due = self
+            .groups
+            .iter()
+            .filter(|(_, group)| group.serving && group.split_policy.asks_at <= now);
         let limits: Vec<_> = due
-            .filter_map(|(range, group)| Some((range, group.demand.bytes_max(disk_bytes)?)))
+            .filter_map(|(range, group)| Some((range, group.split_policy.bytes_max(disk_bytes)?)))
             .collect();
         for (range, bytes_max) in limits {
-            if self.groups[range].root.is_some() {
+            if self.groups[range].is_root() {
                 for span in self.idle_ranges(range, bytes_max).map_err(state_error)? {
-                    self.request_resize(
-                        now,
-                        range,
-                        (span.start, span.version),
-                        ResizeReason::Idle,
-                    )?;
+                    self.request_resize(now, range, span.start, span.version, ResizeReason::Idle)?;
                 }
             } else {
                 self.check_size(now, range, bytes_max)?;
@@ -49,19 +46,24 @@ impl<E: Engine> Core<E> {
     fn check_size(&mut self, now: Duration, range: RangeId, bytes_max: u64) -> Result<(), Fatal> {
         let group = self.groups.get_mut(range).expect("the range is awake");
         let bytes = group.size_bytes_near(|bytes| bytes > bytes_max).map_err(state_error)?;
-        self.problems.sizes.observe_range(range, bytes, bytes_max, group.demand.is_indivisible);
+        self.problems.sizes.observe_range(
+            range,
+            bytes,
+            bytes_max,
+            group.split_policy.is_indivisible,
+        );
         // A compaction may be about to make the range small again.
         if bytes <= bytes_max || (group.machine.state().has_garbage() && bytes / 2 <= bytes_max) {
             return Ok(());
         }
-        let (state, memtable_bytes) =
-            (group.machine.view(), group.machine.state().memtable_bytes() as u64);
+        let state = group.machine.view();
+        let memtable_bytes = group.machine.state().memtable_bytes() as u64;
         let version = state.span_version();
-        match group.demand.size_step(bytes - memtable_bytes) {
+        match group.split_policy.size_step(bytes - memtable_bytes) {
             SizeStep::Write if memtable_bytes > bytes_max / 8 => self.write_soon(range),
             SizeStep::Rest | SizeStep::Write => {}
             SizeStep::Split(key) => {
-                self.request_resize(now, range, (key, version), ResizeReason::Size)?
+                self.request_resize(now, range, key, version, ResizeReason::Size)?
             }
             SizeStep::Search => {
                 group.used_at = now;
@@ -69,7 +71,7 @@ impl<E: Engine> Core<E> {
                 let mut turn = self.turn(range).expect("the range is awake");
                 turn.spawn(TaskKind::Scan, Origin::None, search, move |turn, _, middle| {
                     if turn.group.machine.view().span_version() == version {
-                        turn.group.demand.found(middle.map_err(state_error)?);
+                        turn.group.split_policy.found(middle.map_err(state_error)?);
                     }
                     Ok(())
                 });
@@ -80,23 +82,28 @@ impl<E: Engine> Core<E> {
 
     /// Some data ranges that their left neighbours can take (P6). The result must be too small to split again soon.
     fn idle_ranges(&self, root: RangeId, bytes_max: u64) -> Result<Vec<DataSpan>, Error> {
-        let (machine, catalog) = (&self.groups[root].machine, self.machine().view());
-        let (state, mut found, mut left_bytes) = (machine.view(), Vec::new(), u64::MAX);
+        let machine = &self.groups[root].machine;
+        let catalog = self.machine().view();
+        let state = machine.view();
+        let mut found = Vec::new();
+        // The size of the left neighbour after the merges so far. The first range has no neighbour.
+        let mut left_bytes = None;
         for span in machine.layout().into_iter().flat_map(|layout| layout.ranges()) {
             let RangeRow { revision, compacted, size_bytes, keys, .. } =
-                RangeRow::of(&state, span.id)?;
-            let together =
-                std::mem::replace(&mut left_bytes, size_bytes).saturating_add(size_bytes);
+                RangeRow::of(&state, span.id())?;
+            let Some(left) = left_bytes.replace(size_bytes) else { continue };
+            let together = left.saturating_add(size_bytes);
             let is_small =
                 keys == 0 || (size_bytes <= MERGED_BYTES_MAX as u64 && together <= bytes_max / 2);
+            let has_events = revision >= compacted;
+            // The boundaries of operators and of rules remain.
             if is_small
-                && revision < compacted
-                && !span.start.is_empty()
+                && !has_events
                 && found.len() < MERGES_AT_ONCE
-                && catalog.descriptor(RangeId(span.id))?.is_some_and(|range| range.is_automatic)
+                && catalog.descriptor(span.id())?.is_some_and(|range| range.is_automatic)
             {
                 found.push(span.clone());
-                left_bytes = together;
+                left_bytes = Some(together);
             }
         }
         Ok(found)
@@ -113,32 +120,42 @@ impl<E: Engine> Core<E> {
     ) -> Result<(), Fatal> {
         let all: u64 =
             self.groups.values().filter(|group| group.serving).map(|group| group.requests).sum();
-        let (busy, mut hot) = (placement::BUSY_NODE_PER_S * elapsed.as_secs(), Vec::new());
+        let busy = placement::BUSY_NODE_PER_S * elapsed.as_secs();
+        let mut hot = Vec::new();
         for (range, group) in self.groups.iter_mut() {
             let is_busy =
                 all >= busy || (2 * all >= busy && !self.ranges.led.contains(&group.first_range()));
-            let is_hot =
-                is_busy && group.serving && group.root.is_none() && 4 * group.requests >= all;
-            let key = group.demand.end_interval(group.requests, is_hot);
-            hot.extend(key.map(|key| (range, (key, group.machine.view().span_version()))));
+            let is_hot = is_busy && group.serving && !group.is_root() && 4 * group.requests >= all;
+            if let Some(key) = group.split_policy.end_interval(group.requests, is_hot) {
+                hot.push((range, key, group.machine.view().span_version()));
+            }
         }
-        hot.into_iter()
-            .try_for_each(|(range, at)| self.request_resize(now, range, at, ResizeReason::Load))
+        for (range, key, span_version) in hot {
+            self.request_resize(now, range, key, span_version, ResizeReason::Load)?;
+        }
+        Ok(())
     }
 
     fn request_resize(
         &mut self,
         now: Duration,
         range: RangeId,
-        (key, span_version): (Bytes, u64),
+        key: Bytes,
+        span_version: u64,
         reason: ResizeReason,
     ) -> Result<(), Fatal> {
         let Some((placed, group)) = self.placed(range)?.zip(self.groups.get_mut(range)) else {
             return Ok(());
         };
-        (group.used_at, group.demand.asks_at) =
-            (now, now + self.shared.config.replica.election_timeout);
-        let (keyspace, is_merge) = (placed.keyspace.id().0, reason == ResizeReason::Idle);
+        group.used_at = now;
+        group.split_policy.asks_at = now + self.shared.config.replica.election_timeout;
+        let keyspace = placed.keyspace.id().0;
+        let is_merge = reason == ResizeReason::Idle;
+        assert_eq!(
+            is_merge,
+            group.is_root(),
+            "P2: a root asks for merges, and a range with keys for splits"
+        );
         self.ask(
             now,
             SYSTEM_RANGE,

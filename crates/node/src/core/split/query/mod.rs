@@ -1,5 +1,12 @@
-//! Connects [`Queries`](super::queries::Queries) and [`Inquiries`](super::inquiries::Inquiries) to the replicas, the frames and
-//! the worker threads. A query for a local replica takes the same steps as one for a peer, without the frames.
+//! Reads data ranges with queries, which any replica can answer (R2).
+//!
+//! [`OutgoingQueries`] decides where the queries of this node go, and [`IncomingQueries`] keeps those that its replicas cannot answer
+//! yet. This module connects both with the replicas, the frames and the worker threads. A query for a local replica takes the same steps
+//! as one for a peer, without the frames.
+
+mod held_watches;
+mod incoming;
+mod outgoing;
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -14,7 +21,9 @@ use mvcc::engine::Engine;
 use placement::{Health, ReplicaState};
 use prost::Message as _;
 
-use super::queries::{Asked, Patience, Reply};
+pub(in crate::core) use self::incoming::IncomingQueries;
+pub(in crate::core) use self::outgoing::OutgoingQueries;
+use self::outgoing::{QueryTimeouts, RangeQuery, Reply};
 use crate::core::range::NodeState;
 use crate::core::range::table::state_error;
 use crate::core::{Core, CoreConfig, Fatal, Task, TaskKind, Token};
@@ -23,8 +32,8 @@ use crate::wire::query::{Outcome, QueryMessage, QueryReply};
 use crate::wire::request::{decode_error, encode_error};
 
 impl CoreConfig {
-    pub(in crate::core) fn query_patience(&self) -> Patience {
-        Patience { silence: self.replica.election_timeout / 4, timeout: self.request_timeout }
+    pub(in crate::core) fn query_timeouts(&self) -> QueryTimeouts {
+        QueryTimeouts { silence: self.replica.election_timeout / 4, timeout: self.request_timeout }
     }
 }
 
@@ -37,33 +46,33 @@ impl<E: Engine> Core<E> {
         token: Token,
         query: Query,
     ) -> Result<(), Fatal> {
-        let asked = Asked { id: self.shared.id(), range, is_large: query.is_large(), query };
-        self.queries.add(now, token, self.party_of(range)?, asked);
+        let asked = RangeQuery { id: self.shared.id(), range, is_large: query.is_large(), query };
+        self.outgoing_queries.add(now, token, self.first_range_of(range)?, asked);
         Ok(())
     }
 
     /// Sends and answers the queries that can continue. The core calls this in each turn.
     pub(in crate::core) fn run_queries(&mut self, now: Duration) -> Result<(), Fatal> {
         let view = |range| Some(self.groups.get(range)?.machine.view());
-        for (from, asked) in self.inquiries.release(now, view) {
-            self.inquire(now, from, asked)?;
+        for (from, asked) in self.incoming_queries.release(now, view) {
+            self.serve_query(now, from, asked)?;
         }
-        for (from, id) in self.inquiries.reminders(now) {
+        for (from, id) in self.incoming_queries.reminders(now) {
             self.reply_to_query(now, from, id, Reply::Working);
         }
         let replicas =
             |range| self.shared.replicas_to_ask(&self.groups[SYSTEM_RANGE].machine.view(), range);
-        for (node, asked) in self.queries.poll(now, replicas) {
+        for (node, asked) in self.outgoing_queries.poll(now, replicas) {
             if node == self.shared.config.node {
-                self.inquire(now, node, asked)?;
+                self.serve_query(now, node, asked)?;
                 continue;
             }
-            let Asked { id, range, query, is_large } = asked;
+            let RangeQuery { id, range, query, is_large } = asked;
             let message =
                 QueryMessage { id, range: range.0, query: query.encode_to_vec().into(), is_large };
             self.shared.frames.bulk(node, message.encoded_len()).queries.push(message);
         }
-        self.shared.output.answers.append(&mut self.queries.take_answers());
+        self.shared.output.answers.append(&mut self.outgoing_queries.take_answers());
         Ok(())
     }
 
@@ -77,9 +86,11 @@ impl<E: Engine> Core<E> {
     ) -> Result<(), Fatal> {
         for QueryMessage { id, range, query, is_large } in queries {
             match Query::decode(Bytes::copy_from_slice(&query)) {
-                Ok(query) => {
-                    self.inquire(now, from, Asked { id, range: RangeId(range), query, is_large })?
-                }
+                Ok(query) => self.serve_query(
+                    now,
+                    from,
+                    RangeQuery { id, range: RangeId(range), query, is_large },
+                )?,
                 Err(_) => self.reply_to_query(now, from, id, Reply::Refused),
             }
         }
@@ -92,7 +103,7 @@ impl<E: Engine> Core<E> {
                 Some(Outcome::Working(_)) => Reply::Working,
                 None => Reply::Refused,
             };
-            self.queries.replied(now, from, id, reply);
+            self.outgoing_queries.replied(now, from, id, reply);
         }
         Ok(())
     }
@@ -100,72 +111,90 @@ impl<E: Engine> Core<E> {
     /// The state of the local replica of a range, if it is awake, and neither blank nor damaged.
     #[must_use]
     pub fn sound_view(&self, range: RangeId) -> Option<View> {
-        let group = self.groups.get(range).filter(|_| !self.erasures.is_running(range))?;
+        if self.erasures.is_running(range) {
+            return None;
+        }
+        let group = self.groups.get(range)?;
         (!group.is_damaged && group.machine.applied().index > 0).then(|| group.machine.view())
     }
 
     /// The range that stands for the keyspace of a range, where keyspaces get fair shares.
-    fn party_of(&self, range: RangeId) -> Result<RangeId, Fatal> {
+    fn first_range_of(&self, range: RangeId) -> Result<RangeId, Fatal> {
         let descriptor = self.machine().view().descriptor(range).map_err(state_error)?;
         Ok(descriptor.and_then(|descriptor| descriptor.root()).unwrap_or(range))
     }
 
     /// Lets the local replica answer a query, now or later.
-    fn inquire(&mut self, now: Duration, from: NodeId, asked: Asked) -> Result<(), Fatal> {
-        let (id, range) = (asked.id, asked.range);
+    fn serve_query(&mut self, now: Duration, from: NodeId, asked: RangeQuery) -> Result<(), Fatal> {
+        let id = asked.id;
+        let range = asked.range;
         self.turn_for_new(now, range)?;
+        // A snapshot or a copy may need an older view than the current one.
         let view = self
             .sound_view(range)
-            .map(|view| self.shared.holds.receive(now, range.0, &asked.query, view));
-        let reply = match view {
-            _ if self.inquiries.is_running(from, id) => Some(Reply::Working),
+            .map(|view| self.shared.holds.receive(now, range, &asked.query, view));
+        if self.incoming_queries.is_running(from, id) {
+            self.reply_to_query(now, from, id, Reply::Working);
+            return Ok(());
+        }
+        match view {
             // A blank replica is about to inherit its keys.
             None if self.awaited_heirs().any(|heir| heir == range) => {
-                (!self.inquiries.hold(now, from, asked)).then_some(Reply::Refused)
+                self.postpone_query(now, from, asked)
             }
-            None => Some(Reply::Refused),
+            None => self.reply_to_query(now, from, id, Reply::Refused),
             Some(view) if !asked.query.is_answerable_in(&view) => {
-                (!self.inquiries.hold(now, from, asked)).then_some(Reply::Refused)
+                self.postpone_query(now, from, asked)
             }
-            Some(view) if asked.is_large => self.answer_aside(now, from, asked, view)?,
+            Some(view) if asked.is_large => self.answer_in_worker(now, from, asked, view)?,
+            // If the answer is not small, the sender must first find room in its window for large queries.
             Some(view) => {
                 let answer = asked.query.answer_if_small(&view, &self.shared.config.machine.limits);
-                Some(answer.map_or(Reply::Large, Reply::Done))
+                self.reply_to_query(now, from, id, answer.map_or(Reply::Large, Reply::Done));
             }
-        };
-        reply.into_iter().for_each(|reply| self.reply_to_query(now, from, id, reply));
+        }
         Ok(())
     }
 
-    /// Passes a query to a worker thread, or returns a refusal.
-    fn answer_aside(
+    /// Keeps a query until its replica has caught up, or refuses it.
+    fn postpone_query(&mut self, now: Duration, from: NodeId, asked: RangeQuery) {
+        let id = asked.id;
+        if !self.incoming_queries.hold(now, from, asked) {
+            self.reply_to_query(now, from, id, Reply::Refused);
+        }
+    }
+
+    /// Passes a query to a worker thread, or refuses it.
+    fn answer_in_worker(
         &mut self,
         now: Duration,
         from: NodeId,
-        asked: Asked,
+        asked: RangeQuery,
         view: View,
-    ) -> Result<Option<Reply>, Fatal> {
-        let (id, keyspace) = (asked.id, self.party_of(asked.range)?);
-        if !self.inquiries.begin(now, from, id, keyspace) {
-            return Ok(Some(Reply::Refused));
+    ) -> Result<(), Fatal> {
+        let id = asked.id;
+        let keyspace = self.first_range_of(asked.range)?;
+        if !self.incoming_queries.begin(now, from, id, keyspace) {
+            self.reply_to_query(now, from, id, Reply::Refused);
+            return Ok(());
         }
         let limits = self.shared.config.machine.limits.clone();
         let mut task = Task::once(TaskKind::Scan, move || {
             let answer = asked.query.answer(&view, &limits);
             Box::new(move |core: &mut Core<E>, now| {
-                core.inquiries.end(from, id);
+                core.incoming_queries.end(from, id);
                 core.reply_to_query(now, from, id, Reply::Done(answer));
                 Ok(())
             })
         });
         task.range = Some(keyspace);
         self.shared.output.tasks.push(task);
-        Ok(None)
+        Ok(())
     }
 
     fn reply_to_query(&mut self, now: Duration, to: NodeId, id: u64, reply: Reply) {
         if to == self.shared.config.node {
-            return self.queries.replied(now, to, id, reply);
+            return self.outgoing_queries.replied(now, to, id, reply);
         }
         let outcome = match reply {
             Reply::Done(Ok(answer)) => Some(Outcome::Answer(answer.encode_to_vec().into())),
@@ -183,13 +212,15 @@ impl<E: Engine> NodeState<E> {
     /// The nodes that may have the data of a range. This node is first, and then the nearest ones that can be reached.
     fn replicas_to_ask(&self, catalog: &View, range: RangeId) -> Result<Vec<NodeId>, Error> {
         let Some(descriptor) = catalog.descriptor(range)? else {
+            // The local root can know a new range before the local catalog does. The query then tries again.
             return if catalog.was_deleted(range)? {
                 Err(Error::KeyspaceNotFound)
             } else {
                 Ok(Vec::new())
             };
         };
-        let (placement, own) = (&descriptor.placement, self.config.node);
+        let placement = &descriptor.placement;
+        let own = self.config.node;
         let states = [ReplicaState::Active, ReplicaState::Leaving, ReplicaState::Joining];
         let mut replicas: Vec<_> = states
             .into_iter()
@@ -197,7 +228,8 @@ impl<E: Engine> NodeState<E> {
             .filter(|one| !one.is_damaged && !one.is_isolated)
             .collect();
         replicas.sort_by_key(|replica| {
-            let (id, node) = (NodeId(replica.node), self.nodes.get(NodeId(replica.node)));
+            let id = NodeId(replica.node);
+            let node = self.nodes.get(NodeId(replica.node));
             let is_up = self.nodes.is_up(id) && !self.unreachable.contains(&id);
             let serves = placement.serving().any(|one| one.node == id.0);
             let is_sound =

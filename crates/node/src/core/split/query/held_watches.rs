@@ -8,13 +8,19 @@ use std::time::Duration;
 
 use multiraft::RangeId;
 
-/// For each range, the times of the first and of the last query for events since its last answer.
+/// The times of the queries for events since the last answer of a range.
+struct Unanswered {
+    first: Duration,
+    last: Duration,
+}
+
+/// See the [module](self).
 #[derive(Default)]
-pub(super) struct HeldWatches(BTreeMap<RangeId, (Duration, Duration)>);
+pub(super) struct HeldWatches(BTreeMap<RangeId, Unanswered>);
 
 impl HeldWatches {
     pub(super) fn asked(&mut self, now: Duration, range: RangeId) {
-        self.0.entry(range).or_insert((now, now)).1 = now;
+        self.0.entry(range).or_insert(Unanswered { first: now, last: now }).last = now;
     }
 
     pub(super) fn answered(&mut self, range: RangeId) {
@@ -28,10 +34,10 @@ impl HeldWatches {
         patience: Duration,
         timeout: Duration,
     ) -> Vec<RangeId> {
-        self.0.retain(|_, (_, last)| now < *last + timeout + patience);
+        self.0.retain(|_, times| now < times.last + timeout + patience);
         self.0
             .iter()
-            .filter(|(_, (first, _))| now >= *first + patience)
+            .filter(|(_, times)| now >= times.first + patience)
             .map(|(id, _)| *id)
             .collect()
     }
@@ -43,7 +49,8 @@ mod tests {
 
     #[test]
     fn a_range_is_named_until_it_answers_or_is_no_longer_asked() {
-        let (mut held, s) = (HeldWatches::default(), Duration::from_secs);
+        let mut held = HeldWatches::default();
+        let s = Duration::from_secs;
         (1..=3).for_each(|range| held.asked(s(0), RangeId(range)));
         assert_eq!(held.ranges(s(2), s(3), s(7)), []);
         held.answered(RangeId(1));

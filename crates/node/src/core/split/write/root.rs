@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use etcd::split::{Action, Coordinated, Coordinator, Layout, RangeRow, Reports, Ticket};
+use etcd::split::{
+    Coordinator, CoordinatorAction, DistributedTxn, Layout, RangeRow, Reports, SubrequestId,
+};
 use etcd::{Command, Error};
 use multiraft::RangeId;
 use mvcc::engine::Engine;
@@ -23,16 +25,16 @@ const ROUND_ENTRIES_MAX: usize = 64;
 const ROUND_BYTES: usize = 4 << 20;
 
 /// A client of a transaction.
-pub(in crate::core) struct Client {
+pub(in crate::core) struct TxnClient {
     origin: Origin,
     /// Its request must be evaluated by then.
     deadline: Duration,
-    _steps: InFlightBytes,
+    _memory: InFlightBytes,
 }
 
 /// What the core keeps for a replica of a root.
 pub(in crate::core) struct RootReplica {
-    pub(in crate::core) coordinator: Coordinator<Client>,
+    pub(in crate::core) coordinator: Coordinator<TxnClient>,
     /// Only a leader that serves has any.
     pub(super) reports: Option<Reports>,
     /// The last entries of the latest rounds, the oldest first.
@@ -63,13 +65,12 @@ impl RootReplica {
 impl<E: Engine> Group<E> {
     /// The data ranges that have not followed the compaction of this root.
     pub(super) fn uncompacted(&self) -> Result<Vec<RangeId>, Error> {
-        let (view, mut found) = (self.machine.view(), Vec::new());
+        let view = self.machine.view();
+        let mut found = Vec::new();
         for span in self.machine.layout().into_iter().flat_map(|layout| layout.ranges()) {
-            found.extend(
-                RangeRow::of(&view, span.id)?
-                    .needs_compaction(view.compacted())
-                    .then_some(RangeId(span.id)),
-            );
+            if RangeRow::of(&view, span.id())?.needs_compaction(view.compacted()) {
+                found.push(span.id());
+            }
         }
         Ok(found)
     }
@@ -80,15 +81,15 @@ impl<E: Engine> Turn<'_, E> {
     pub(in crate::core) fn coordinate(
         &mut self,
         now: Duration,
-        mut work: Coordinated,
+        mut work: DistributedTxn,
         origin: Origin,
         deadline: Option<Duration>,
     ) {
-        let root = self.group.root.as_mut().expect("only a root has transactions");
+        let root = self.group.range_role.root_mut().expect("only a root has transactions");
         // The headers of the responses to its operations need space, too.
         work.limit_response(origin.response_bytes_max().saturating_sub(work.memory_bytes()));
-        let steps = self.shared.flight.charge(self.group.range, work.memory_bytes());
-        let client = deadline.map(|deadline| Client { origin, deadline, _steps: steps });
+        let memory = self.shared.flight.charge(self.group.range, work.memory_bytes());
+        let client = deadline.map(|deadline| TxnClient { origin, deadline, _memory: memory });
         root.coordinator.begin(
             now,
             work,
@@ -99,23 +100,29 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Begins to decide and to coordinate, if this is a root.
     pub(in crate::core) fn lead_root(&mut self) {
-        let Some((root, layout)) = self.group.root.as_mut().zip(self.group.machine.layout()) else {
+        let Some((root, layout)) =
+            self.group.range_role.root_mut().zip(self.group.machine.layout())
+        else {
             return;
         };
-        (root.reports, root.rounds) = (Some(Reports::new(layout)), Default::default());
+        root.reports = Some(Reports::new(layout));
+        root.rounds = Default::default();
         // A root may wake several times in a term, and each earlier attempt has caused a call.
         root.coordinator.lead(self.group.term.0, self.shared.writes.router.calls_begun());
         self.shared.writes.mark_data_ranges_of(self.group.range);
     }
 
-    /// Proposes decisions, and answers the clients of transactions. Returns the steps for data ranges.
-    pub(super) fn advance_root(&mut self, now: Duration) -> Result<Vec<(Ticket, Command)>, Fatal> {
-        let mut steps = Vec::new();
+    /// Proposes decisions, and answers the clients of transactions. Returns the subrequests for data ranges.
+    pub(super) fn advance_root(
+        &mut self,
+        now: Duration,
+    ) -> Result<Vec<(SubrequestId, Command)>, Fatal> {
+        let mut subrequests = Vec::new();
         // An attempt that ends lets the root decide more, and a decision may let an attempt begin.
         loop {
-            self.take_actions(now, &mut steps);
+            self.take_actions(now, &mut subrequests);
             if !self.decide(now)? {
-                return Ok(steps);
+                return Ok(subrequests);
             }
         }
     }
@@ -123,11 +130,14 @@ impl<E: Engine> Turn<'_, E> {
     /// Returns whether there was anything to look at.
     fn decide(&mut self, now: Duration) -> Result<bool, Fatal> {
         let may_propose = self.group.may_propose() && !self.group.is_damaged;
-        let Group { root: Some(root), machine, .. } = &mut *self.group else { return Ok(false) };
-        let RootReplica { coordinator, reports: Some(reports), rounds, .. } = &mut **root else {
+        let Group { range_role, machine, .. } = &mut *self.group;
+        let Some(RootReplica { coordinator, reports: Some(reports), rounds, .. }) =
+            range_role.root_mut()
+        else {
             return Ok(false);
         };
-        if !may_propose || rounds[0].0 > machine.applied().index || !reports.has_news(coordinator) {
+        let are_all_in_flight = rounds[0].0 > machine.applied().index;
+        if !may_propose || are_all_in_flight || !reports.has_news(coordinator) {
             return Ok(false);
         }
         let mut payloads = Vec::new();
@@ -144,21 +154,28 @@ impl<E: Engine> Turn<'_, E> {
         if !payloads.is_empty() {
             self.propose(now, payloads, None);
             let last = self.raft().last().index;
-            let rounds = &mut self.group.root.as_mut().expect("this is a root").rounds;
+            let rounds = &mut self.group.range_role.root_mut().expect("this is a root").rounds;
+            // This round replaces the oldest one.
             rounds[0] = last;
             rounds.rotate_left(1);
         }
         Ok(true)
     }
 
-    fn take_actions(&mut self, now: Duration, steps: &mut Vec<(Ticket, Command)>) {
-        let take = |group: &mut Group<E>| Some(group.root.as_mut()?.coordinator.take_actions(now));
-        while let Some(actions) = take(self.group).filter(|actions| !actions.is_empty()) {
+    fn take_actions(&mut self, now: Duration, subrequests: &mut Vec<(SubrequestId, Command)>) {
+        // A request that runs again may begin a new transaction, which has further actions.
+        while let Some(root) = self.group.range_role.root_mut() {
+            let actions = root.coordinator.take_actions(now);
+            if actions.is_empty() {
+                break;
+            }
             for action in actions {
                 match action {
-                    Action::Send(ticket, command) => steps.push((ticket, command)),
-                    Action::Answer(Client { origin, .. }, answer) => self.answer(origin, answer),
-                    Action::Again(Client { origin, deadline, .. }, command) => {
+                    CoordinatorAction::Send(id, command) => subrequests.push((id, command)),
+                    CoordinatorAction::Answer(TxnClient { origin, .. }, answer) => {
+                        self.answer(origin, answer)
+                    }
+                    CoordinatorAction::Again(TxnClient { origin, deadline, .. }, command) => {
                         self.request_until(now, origin, command, deadline)
                     }
                 }
@@ -168,14 +185,16 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Answers the clients of all transactions, because the replica or the process ends.
     pub(in crate::core) fn end_transactions(&mut self) {
-        let Some(root) = &mut self.group.root else { return };
+        let Some(root) = self.group.range_role.root_mut() else { return };
         root.follow();
         root.coordinator.close();
         for action in root.coordinator.take_actions(Duration::ZERO) {
             match action {
-                Action::Send(..) => {}
-                Action::Answer(Client { origin, .. }, answer) => self.answer(origin, answer),
-                Action::Again(Client { origin, deadline, .. }, command) => {
+                CoordinatorAction::Send(..) => {}
+                CoordinatorAction::Answer(TxnClient { origin, .. }, answer) => {
+                    self.answer(origin, answer)
+                }
+                CoordinatorAction::Again(TxnClient { origin, deadline, .. }, command) => {
                     self.request_waits(origin, command, deadline)
                 }
             }

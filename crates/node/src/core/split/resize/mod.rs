@@ -2,15 +2,15 @@
 //!
 //! | part | work |
 //! |---|---|
-//! | `demand` | on the leader of a range: whether and where it should split |
+//! | `policy` | on the leader of a range: whether and where it should split |
 //! | `requests` | sends the automatic splits and merges to the catalog |
 //! | this module | reports to the catalog; on the leader of a root, begins the change |
 //! | `apply` | applies the entry, and founds the replica of the heir |
 //! | `heirs` | keeps the messages for a replica that is about to inherit its keys |
 
 mod apply;
-mod demand;
 mod heirs;
+mod policy;
 mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,36 +24,44 @@ use mvcc::View;
 use mvcc::engine::Engine;
 
 pub(crate) use self::apply::heir_state;
-pub(super) use self::demand::Demand;
-use super::range::table::state_error;
-use super::range::{Group, Turn};
-use super::{Core, Fatal, Origin, Problem, ProblemKind};
+pub(in crate::core) use self::policy::SplitPolicy;
+use crate::core::range::table::state_error;
+use crate::core::range::{Group, Turn};
+use crate::core::{Core, Fatal, Origin, Problem, ProblemKind};
 
 /// A queue of splits and merges is a problem if none has ended for this many election timeouts.
 const STUCK_AFTER_TIMEOUTS: u32 = 30;
 
 /// What a node keeps for all splits and merges.
 #[derive(Default)]
-pub(super) struct Resizing {
+pub(in crate::core) struct Resizing {
     /// The ranges whose next entry changes their span.
-    pub(super) applying: BTreeSet<RangeId>,
+    pub(in crate::core) applying: BTreeSet<RangeId>,
     /// The number of such entries that this process has applied.
-    pub(super) applied: u64,
-    pub(super) heirs: heirs::Heirs,
-    /// For the first range of each keyspace with a queue: the last complete change, and since when the queue waits.
-    queued: BTreeMap<RangeId, (u64, Duration)>,
+    pub(in crate::core) applied: u64,
+    pub(in crate::core) heirs: heirs::Heirs,
+    /// By the first range of each keyspace that has a queue.
+    queued: BTreeMap<RangeId, QueueProgress>,
+}
+
+/// For how long a queue of splits and merges has stood still.
+#[derive(Clone, Copy)]
+struct QueueProgress {
+    /// The number of the last complete change.
+    last_done: u64,
+    since: Duration,
 }
 
 /// What the catalog says about the span of a range.
 #[derive(Clone, Copy, Default)]
-pub(super) struct PlannedSpan {
+pub(in crate::core) struct PlannedSpan {
     version: u64,
     /// The number of the change that the range may commit.
     permitted: Option<u64>,
 }
 
 impl PlannedSpan {
-    pub(super) fn of(placed: &Placed) -> Self {
+    pub(in crate::core) fn of(placed: &Placed) -> Self {
         let permitted = placed.keyspace.resizes.permitted().map(|change| change.number);
         Self { version: placed.range.span_version, permitted }
     }
@@ -62,24 +70,28 @@ impl PlannedSpan {
 impl<E: Engine> Group<E> {
     /// Whether the leader must not evaluate a request, because it disagrees with the catalog. A recovery may have cancelled the split
     /// that the request asks for, or may have left this state with keys that belong to another range.
-    pub(super) fn waits_for_span(&self, request: &Request) -> bool {
+    pub(in crate::core) fn waits_for_span(&self, request: &Request) -> bool {
         let PlannedSpan { version, permitted } = self.planned_span;
         let is_outdated = || version > 0 && self.machine.view().span_version() < version;
-        let Request::Step(step) = request else { return is_outdated() };
-        let heir = step.resize.as_ref().and_then(|resize| resize.heir.as_ref());
-        step.span_version.is_some()
+        let Request::Subrequest(subrequest) = request else { return is_outdated() };
+        let heir = subrequest.resize.as_ref().and_then(|resize| resize.heir.as_ref());
+        // The transaction after a recovery names no version. It must run, because it repairs the span.
+        subrequest.span_version.is_some()
             && (is_outdated() || heir.is_some_and(|heir| Some(heir.version) != permitted))
     }
 }
 
 impl<E: Engine> Core<E> {
     /// The records of a range with a replica on this node have changed.
-    pub(super) fn follow_resizes(&mut self, now: Duration, placed: &Placed) {
-        let (range, resizes) = (placed.range.id(), &placed.keyspace.resizes);
+    pub(in crate::core) fn follow_resizes(&mut self, now: Duration, placed: &Placed) {
+        let range = placed.range.id();
+        let resizes = &placed.keyspace.resizes;
         if placed.range.root().is_none() && !resizes.queue.is_empty() {
-            let fresh = (resizes.last_done, now);
+            let fresh = QueueProgress { last_done: resizes.last_done, since: now };
             let known = self.shared.resizing.queued.entry(range).or_insert(fresh);
-            *known = if known.0 == fresh.0 { *known } else { fresh };
+            if known.last_done != fresh.last_done {
+                *known = fresh;
+            }
         } else {
             self.shared.resizing.queued.remove(&range);
         }
@@ -96,25 +108,29 @@ impl<E: Engine> Core<E> {
 
     /// Does what a split, a merge or a recovery needs from this replica. Returns whether it needs no further check before its records
     /// or its role change.
-    pub(super) fn take_resize_step(
+    pub(in crate::core) fn take_resize_step(
         &mut self,
         now: Duration,
         placed: &Placed,
     ) -> Result<bool, Fatal> {
-        let (range, keyspace, own) =
-            (placed.range.id(), &placed.keyspace, self.shared.config.node.0);
-        let (resizes, leads) = (&keyspace.resizes, self.ranges.led.contains(&range));
+        let range = placed.range.id();
+        let keyspace = &placed.keyspace;
+        let own = self.shared.config.node.0;
+        let resizes = &keyspace.resizes;
+        let leads = self.ranges.led.contains(&range);
         let mut report = ResizeReport {
             number: resizes.last_begun,
             recoveries: keyspace.recoveries,
             ..ResizeReport::default()
         };
         if resizes.unprepared.contains(&own) && resizes.concerns(range) {
+            // Before the change, each node confirms that it knows of it, and has the blank replica of the heir.
             if resizes.reserved().is_some_and(|heir| self.shared.store.replica(heir).is_none()) {
                 return Ok(true);
             }
             report.prepared = own;
         } else if leads && resizes.reserved() == Some(range) {
+            // The leader of the heir reports the end of a split. An entry of its term proves that a quorum has the keys (P4).
             let raft = self.raft_of(range);
             if raft.term_at(raft.committed()) != Some(raft.term()) {
                 return Ok(false);
@@ -123,6 +139,7 @@ impl<E: Engine> Core<E> {
             && placed.range.root().is_none()
             && (resizes.running.is_some() || (keyspace.is_split() && keyspace.recoveries > 0))
         {
+            // In between, the leader of the keyspace runs the change. It also reports the end of a merge.
             self.wake(now, range)?;
             let catalog = self.machine().view();
             let Some(mut turn) = self.turn(range).filter(|turn| turn.group.may_propose()) else {
@@ -131,7 +148,7 @@ impl<E: Engine> Core<E> {
             match turn.follow_layout(now, &catalog, placed).map_err(state_error)? {
                 Progress::Waits => return Ok(false),
                 Progress::Rests => return Ok(true),
-                Progress::Merged(is_done) => report.is_refused = !is_done,
+                Progress::MergeDecided { is_accepted } => report.is_refused = !is_accepted,
             }
         } else {
             return Ok(true);
@@ -142,7 +159,7 @@ impl<E: Engine> Core<E> {
 
     /// Whether a snapshot with this state would erase keys that a quorum of their new range may not have yet.
     #[cfg_attr(feature = "broken", broken::variants)]
-    pub(super) fn has_incomplete_split(&self, range: RangeId, state: &View) -> bool {
+    pub(in crate::core) fn has_incomplete_split(&self, range: RangeId, state: &View) -> bool {
         // broken SendsSnapshotDuringSplit: return false;
         let is_incomplete = |Placed { keyspace: Keyspace { resizes, .. }, range }: Placed| {
             let is_parent = resizes.reserved().is_some() && resizes.concerns(range.id());
@@ -153,49 +170,55 @@ impl<E: Engine> Core<E> {
 
     /// For a recovery: the report on a replica that a split has created, and that has no data. `None` while its left neighbour may
     /// still apply that split.
-    pub(super) fn blank_heir(
+    pub(in crate::core) fn blank_heir(
         &mut self,
         now: Duration,
         placed: &Placed,
     ) -> Result<Option<LogEnd>, Fatal> {
-        let (Placed { keyspace, range }, nodes) = (placed, &self.shared.nodes);
+        let Placed { keyspace, range } = placed;
+        let nodes = &self.shared.nodes;
         let mut log = LogEnd { node: self.shared.config.node.0, ..LogEnd::default() };
         let remaining =
             range.placement.wanted().filter(|one| nodes.get(NodeId(one.node)).is_some());
         log.has_quorum = keyspace.resizes.reserved() == Some(range.id())
             && 2 * remaining.count() as u64 > range.heirs;
+        // The running split can still end by itself.
+        if log.has_quorum {
+            return Ok(Some(log));
+        }
+        // The keys can only be in the left neighbour, which needs the root to continue.
         let catalog = self.machine().view();
         let usable = |id: Option<RangeId>| {
             catalog.descriptor(id?).ok()?.filter(|one| !one.placement.is_lost(&nodes.all))
         };
-        let Some(left) = usable(range.root())
-            .and(usable(keyspace.range_before(range.id())))
-            .filter(|_| !log.has_quorum)
-        else {
+        let Some(left) = usable(range.root()).and(usable(keyspace.range_before(range.id()))) else {
             return Ok(Some(log));
         };
         if left.recovery.is_some() {
             return Ok(None);
         }
         self.wake(now, left.id())?;
-        let state = self.sound_view(left.id()).filter(|_| self.serves(&left.placement));
-        let Some(state) = state.filter(|state| state.span_version() < range.span_version) else {
+        let Some(state) = self.sound_view(left.id()) else { return Ok(Some(log)) };
+        let has_split = state.span_version() >= range.span_version;
+        if has_split || !self.serves(&left.placement) {
             return Ok(Some(log));
-        };
+        }
+        // If the neighbour has applied an entry of its new leader without the split, it keeps the keys. The catalog then undoes the split.
         let group = &self.groups[left.id()];
         let has_leader = group.leader.is_some_and(|leader| self.shared.nodes.get(leader).is_some());
         let span = DataSpan::of(&state).map_err(state_error)?.unwrap_or_default();
-        log.is_covered = group.root.is_none() && span.keys().contains(&range.start);
+        log.is_covered = !group.is_root() && span.keys().contains(&range.start);
         Ok((has_leader && state.applied().term == group.term.0).then_some(log))
     }
 
     /// The keyspaces that this node leads, and whose splits or merges have waited for long.
-    pub(super) fn stuck_resizes(&mut self, now: Duration) -> Result<Vec<Problem>, Fatal> {
-        let (catalog, shared) = (self.machine().view(), &mut self.shared);
+    pub(in crate::core) fn stuck_resizes(&mut self, now: Duration) -> Result<Vec<Problem>, Fatal> {
+        let catalog = self.machine().view();
+        let shared = &mut self.shared;
         let patience = STUCK_AFTER_TIMEOUTS * shared.config.replica.election_timeout;
         shared.resizing.queued.retain(|&range, _| shared.store.replica(range).is_some());
         let mut found = Vec::new();
-        for (&range, &(_, since)) in &self.shared.resizing.queued {
+        for (&range, &QueueProgress { since, .. }) in &self.shared.resizing.queued {
             if since + patience <= now
                 && self.ranges.led.contains(&range)
                 && let Some(Placed { keyspace, .. }) = self.placed(range)?
@@ -224,10 +247,13 @@ impl<E: Engine> Core<E> {
 
 /// How far the leader of a keyspace has followed the catalog.
 enum Progress {
+    /// It needs another check soon.
     Waits,
+    /// It has nothing to do.
     Rests,
-    /// The root has accepted or refused the running merge.
-    Merged(bool),
+    MergeDecided {
+        is_accepted: bool,
+    },
 }
 
 impl<E: Engine> Turn<'_, E> {
@@ -238,51 +264,66 @@ impl<E: Engine> Turn<'_, E> {
         catalog: &View,
         placed: &Placed,
     ) -> Result<Progress, Error> {
-        let (keyspace, resizes) = (&placed.keyspace, &placed.keyspace.resizes);
-        let Some((root, layout)) = self.group.root.as_mut().zip(self.group.machine.layout()) else {
+        let keyspace = &placed.keyspace;
+        let resizes = &keyspace.resizes;
+        let (Some(root), Some(layout)) =
+            (self.group.range_role.root_mut(), self.group.machine.layout())
+        else {
             return self.split_first(now, catalog, placed);
         };
+        // A change is still running, or the catalog has not learned of the first split yet.
         if root.coordinator.changes_layout() || !keyspace.is_split() {
             return Ok(Progress::Waits);
         }
+        // The root stores only the number of a decided change. Its layout shows the result.
         let totals = Totals::of(&self.group.machine.view())?;
         let decided = resizes.running.as_ref().filter(|change| change.number == totals.last_change);
         let accepted =
-            decided.filter(|change| change.is_merge == layout.range(change.right).is_none());
-        let work =
-            if totals.recoveries < keyspace.recoveries || totals.last_change < resizes.last_done {
-                let listed = catalog.layout(keyspace)?;
-                let wanted = accepted.and_then(|change| listed.after(change)).unwrap_or(listed);
-                // An undecided split continues, because its heir may have the keys. An undecided merge is refused.
-                let last = resizes
-                    .last_begun
-                    .saturating_sub((resizes.reserved().is_some() && decided.is_none()).into());
-                if (wanted.ranges(), last) != (layout.ranges(), totals.last_change) {
-                    root.restore_layout(layout, wanted, last);
+            decided.filter(|change| change.is_merge == layout.range(change.right()).is_none());
+
+        // 1. After a recovery, the root takes the layout of the catalog. Then a transaction gives each range its span.
+        if totals.recoveries < keyspace.recoveries || totals.last_change < resizes.last_done {
+            let listed = catalog.layout(keyspace)?;
+            let wanted = accepted.and_then(|change| listed.after(change)).unwrap_or(listed);
+            // An undecided split continues, because its heir may have the keys. An undecided merge is refused.
+            let continues = resizes.reserved().is_some() && decided.is_none();
+            let last_change =
+                if continues { resizes.last_begun.saturating_sub(1) } else { resizes.last_begun };
+            if wanted.ranges() != layout.ranges() || last_change != totals.last_change {
+                root.restore_layout(layout, wanted, last_change);
+            } else if let Some(txn) = self.group.machine.after_recoveries(keyspace.recoveries)? {
+                self.coordinate(now, txn, Origin::None, None);
+            }
+            return Ok(Progress::Waits);
+        }
+
+        // 2. The catalog waits for the result of a merge.
+        if decided.is_some_and(|change| change.is_merge) {
+            return Ok(Progress::MergeDecided { is_accepted: accepted.is_some() });
+        }
+
+        // 3. The next change begins.
+        let Some(change) = resizes.permitted().filter(|change| totals.last_change < change.number)
+        else {
+            return Ok(Progress::Rests);
+        };
+        if change.is_merge {
+            for id in [change.left(), change.right()] {
+                let range = catalog.descriptor(id)?;
+                if range.is_some_and(|range| range.placement.is_lost(&self.shared.nodes.all)) {
+                    // A lost range never answers. The old layout with the new number refuses the merge.
+                    root.restore_layout(layout, (**layout).clone(), change.number);
                     return Ok(Progress::Waits);
                 }
-                self.group.machine.after_recoveries(keyspace.recoveries)?
-            } else if decided.is_some_and(|change| change.is_merge) {
-                return Ok(Progress::Merged(accepted.is_some()));
-            } else if let Some(change) =
-                resizes.permitted().filter(|change| totals.last_change < change.number)
-            {
-                for id in [change.left, change.right].into_iter().filter(|_| change.is_merge) {
-                    let range = catalog.descriptor(RangeId(id))?;
-                    if range.is_some_and(|range| range.placement.is_lost(&self.shared.nodes.all)) {
-                        // This refuses the merge.
-                        root.restore_layout(layout, (**layout).clone(), change.number);
-                        return Ok(Progress::Waits);
-                    }
-                }
-                self.group.machine.change_layout(change)?
-            } else {
-                return Ok(Progress::Rests);
-            };
-        work.into_iter().for_each(|work| self.coordinate(now, work, Origin::None, None));
+            }
+        }
+        if let Some(txn) = self.group.machine.change_layout(change)? {
+            self.coordinate(now, txn, Origin::None, None);
+        }
         Ok(Progress::Waits)
     }
 
+    /// On the leader of a keyspace's only range: proposes the first split, if the catalog permits it (P1).
     fn split_first(
         &mut self,
         now: Duration,
@@ -300,9 +341,9 @@ impl<E: Engine> Turn<'_, E> {
             {
                 return Ok(Progress::Waits);
             }
-            (range.span_version, apply::NO_HEIR.0)
+            (range.span_version, None)
         } else if let Some(change) = keyspace.resizes.permitted() {
-            (change.number, change.right)
+            (change.number, Some(change.right()))
         } else {
             return Ok(Progress::Rests);
         };

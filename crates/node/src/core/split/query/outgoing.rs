@@ -3,7 +3,7 @@
 //! Queries change nothing, so they are simply repeated until any replica answers. For example, node a has no replica of a range:
 //!
 //! 1. It asks b, the nearest replica. That one lags, and stays silent.
-//! 2. After [`Patience::silence`] it asks c. The answer is not small, so c replies [`Reply::Large`].
+//! 2. After [`QueryTimeouts::silence`] it asks c. The answer is not small, so c replies [`Reply::Large`].
 //! 3. The query waits for a free place among the large queries to c, and is sent again.
 //! 4. A worker thread of c reads. Meanwhile c repeats [`Reply::Working`], so that a does not give up.
 //!
@@ -39,7 +39,7 @@ const LARGE_SILENCES: u32 = 4;
 
 /// How long a query waits.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::core) struct Patience {
+pub(in crate::core) struct QueryTimeouts {
     /// For one replica, before it asks the next one.
     pub(super) silence: Duration,
     /// For all of them, before it fails.
@@ -59,14 +59,14 @@ pub(super) enum Reply {
 
 /// A query on its way to a replica.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Asked {
+pub(super) struct RangeQuery {
     pub(super) id: u64,
     pub(super) range: RangeId,
     pub(super) query: Query,
     pub(super) is_large: bool,
 }
 
-impl Asked {
+impl RangeQuery {
     fn is_for_watches(&self) -> bool {
         matches!(self.query.kind, Some(QueryKind::Events(_)))
     }
@@ -77,7 +77,7 @@ impl Asked {
 }
 
 struct Pending {
-    asked: Asked,
+    asked: RangeQuery,
     token: Token,
     keyspace: RangeId,
     /// The node in whose window the query is, and since when.
@@ -88,7 +88,7 @@ struct Pending {
     large_sends: u32,
     began: Duration,
     fails_at: Duration,
-    /// Its entry in [`Queries::due`].
+    /// Its entry in [`OutgoingQueries::due`].
     due: Duration,
 }
 
@@ -118,14 +118,16 @@ impl Window {
 
     fn take(&mut self, is_large: bool) -> Option<u64> {
         let share = self.shares.get_mut(&self.next(is_large)?)?;
-        (self.sent, share.sent) = (self.sent + 1, share.sent + 1);
+        self.sent += 1;
+        share.sent += 1;
         share.waiting.pop_first()
     }
 
     fn remove(&mut self, keyspace: RangeId, id: u64) {
         let share = self.shares.get_mut(&keyspace).expect("the query is in this window");
         if !share.waiting.remove(&id) {
-            (self.sent, share.sent) = (self.sent - 1, share.sent - 1);
+            self.sent -= 1;
+            share.sent -= 1;
         }
         if share.sent == 0 && share.waiting.is_empty() {
             self.shares.remove(&keyspace);
@@ -134,11 +136,12 @@ impl Window {
 }
 
 /// The pending queries of this node. See the [module](self).
-pub(in crate::core) struct Queries {
-    patience: Patience,
+pub(in crate::core) struct OutgoingQueries {
+    timeouts: QueryTimeouts,
     pending: BTreeMap<u64, Pending>,
     /// When each query needs another replica.
     due: BTreeSet<(Duration, u64)>,
+    /// By node, and by whether they are for large queries.
     windows: BTreeMap<(NodeId, bool), Window>,
     keyspace_bytes: BTreeMap<RangeId, usize>,
     all_bytes: usize,
@@ -148,24 +151,29 @@ pub(in crate::core) struct Queries {
     watches: HeldWatches,
 }
 
-impl Queries {
-    pub(in crate::core) fn new(patience: Patience) -> Self {
-        let (pending, due, windows, keyspace_bytes, silent, answers, watches) = Default::default();
+impl OutgoingQueries {
+    pub(in crate::core) fn new(timeouts: QueryTimeouts) -> Self {
         Self {
-            patience,
-            pending,
-            due,
-            windows,
-            keyspace_bytes,
+            timeouts,
+            pending: BTreeMap::new(),
+            due: BTreeSet::new(),
+            windows: BTreeMap::new(),
+            keyspace_bytes: BTreeMap::new(),
             all_bytes: 0,
-            silent,
-            answers,
-            watches,
+            silent: BTreeMap::new(),
+            answers: Vec::new(),
+            watches: HeldWatches::default(),
         }
     }
 
     /// Adds a query with a new id. `keyspace` is the root of its range.
-    pub(super) fn add(&mut self, now: Duration, token: Token, keyspace: RangeId, asked: Asked) {
+    pub(super) fn add(
+        &mut self,
+        now: Duration,
+        token: Token,
+        keyspace: RangeId,
+        asked: RangeQuery,
+    ) {
         let used = self.keyspace_bytes.get(&keyspace).copied().unwrap_or(0);
         if used >= KEYSPACE_BYTES_MAX || self.all_bytes >= ALL_BYTES_MAX {
             return self.answers.push((token, Err(Error::TooManyRequests)));
@@ -175,7 +183,8 @@ impl Queries {
         if asked.is_for_watches() {
             self.watches.asked(now, asked.range);
         }
-        let (id, fails_at) = (asked.id, now + self.patience.timeout);
+        let id = asked.id;
+        let fails_at = now + self.timeouts.timeout;
         let new = Pending {
             asked,
             token,
@@ -194,8 +203,9 @@ impl Queries {
     /// Processes a reply. An answer is also welcome from a replica that was given up.
     pub(super) fn replied(&mut self, now: Duration, from: NodeId, id: u64, reply: Reply) {
         let Some(pending) = self.pending.get_mut(&id) else { return };
-        let Patience { silence, timeout } = self.patience;
-        let since = pending.target.filter(|target| target.0 == from).map(|target| target.1);
+        let QueryTimeouts { silence, timeout } = self.timeouts;
+        // This is `None` if the query has moved on to another node.
+        let since = pending.target.filter(|&(node, _)| node == from).map(|(_, since)| since);
         match reply {
             Reply::Done(result) => self.finish(id, result),
             Reply::Refused if since.is_some() => {
@@ -224,9 +234,12 @@ impl Queries {
         &mut self,
         now: Duration,
         mut replicas: impl FnMut(RangeId) -> Result<Vec<NodeId>, Error>,
-    ) -> Vec<(NodeId, Asked)> {
+    ) -> Vec<(NodeId, RangeQuery)> {
         self.silent.retain(|_, until| now < *until);
-        while let Some(&(_, id)) = self.due.first().filter(|due| due.0 <= now) {
+        // 1. Each query that is new, refused or overdue enters the window of its next replica.
+        while let Some(&(due, id)) = self.due.first()
+            && due <= now
+        {
             let pending = self.get(id);
             match replicas(pending.asked.range) {
                 Ok(_) if now >= pending.fails_at => {
@@ -236,17 +249,19 @@ impl Queries {
                 Err(error) => self.finish(id, Err(error)),
             }
         }
+        // 2. The windows send as many as they have room for.
         let mut sent = Vec::new();
         for (&(node, is_large), window) in &mut self.windows {
             while let Some(id) = window.take(is_large) {
                 sent.push((node, self.pending[&id].asked.clone()));
             }
         }
+        // 3. The replica's time to answer begins now.
         for (_, asked) in &sent {
             let pending = self.get(asked.id);
             pending.large_sends += u32::from(asked.is_large);
             let silences = (LARGE_SILENCES * pending.large_sends).max(1);
-            self.set_due(asked.id, now + silences * self.patience.silence);
+            self.set_due(asked.id, now + silences * self.timeouts.silence);
         }
         sent
     }
@@ -256,9 +271,10 @@ impl Queries {
         std::mem::take(&mut self.answers)
     }
 
-    /// When [`Queries::poll`] or [`Queries::take_answers`] has something to do.
+    /// When [`OutgoingQueries::poll`] or [`OutgoingQueries::take_answers`] has something to do.
     pub(in crate::core) fn next_deadline(&self) -> Option<Duration> {
-        let may_send = self.windows.iter().any(|(key, window)| window.next(key.1).is_some());
+        let may_send =
+            self.windows.iter().any(|(&(_, is_large), window)| window.next(is_large).is_some());
         if may_send || !self.answers.is_empty() {
             return Some(Duration::ZERO);
         }
@@ -271,15 +287,17 @@ impl Queries {
         now: Duration,
         patience: Duration,
     ) -> Vec<RangeId> {
-        self.watches.ranges(now, patience, self.patience.timeout)
+        self.watches.ranges(now, patience, self.timeouts.timeout)
     }
 
     fn get(&mut self, id: u64) -> &mut Pending {
         self.pending.get_mut(&id).expect("the query is pending")
     }
 
+    /// Moves a query to the next replica that it has not tried. After the last one, it pauses and begins again.
     fn choose(&mut self, now: Duration, id: u64, mut nodes: Vec<NodeId>) {
-        let silence = self.patience.silence;
+        let silence = self.timeouts.silence;
+        // A query that is still in a window has had no reply.
         if let Some(node) = self.leave_window(id) {
             self.silent.insert(node, now + 4 * silence);
         }
@@ -299,18 +317,19 @@ impl Queries {
         assert!(pending.target.replace((node, now)).is_none(), "a query is in one window");
         let window = self.windows.entry((node, pending.asked.is_large)).or_default();
         window.shares.entry(pending.keyspace).or_default().waiting.insert(id);
-        self.set_due(id, now + self.patience.silence);
+        self.set_due(id, now + self.timeouts.silence);
     }
 
     fn leave_window(&mut self, id: u64) -> Option<NodeId> {
         let pending = self.pending.get_mut(&id)?;
-        let key = (pending.target.take()?.0, pending.asked.is_large);
+        let (node, _) = pending.target.take()?;
+        let key = (node, pending.asked.is_large);
         let window = self.windows.get_mut(&key).expect("the query is in this window");
         window.remove(pending.keyspace, id);
         if window.shares.is_empty() {
             self.windows.remove(&key);
         }
-        Some(key.0)
+        Some(node)
     }
 
     fn set_due(&mut self, id: u64, at: Duration) {
@@ -332,7 +351,9 @@ impl Queries {
         }
         let left =
             self.keyspace_bytes.remove(&keyspace).expect("the query was counted") - asked.bytes();
-        self.keyspace_bytes.extend((left > 0).then_some((keyspace, left)));
+        if left > 0 {
+            self.keyspace_bytes.insert(keyspace, left);
+        }
         self.answers.push((token, result));
     }
 }
@@ -346,20 +367,21 @@ mod tests {
     }
 
     /// Adds queries of these keyspaces, with the ids 0, 1 and so on.
-    fn queries(keyspaces: impl IntoIterator<Item = u64>, is_large: bool) -> Queries {
-        let mut queries = Queries::new(Patience { silence: ms(100), timeout: ms(1000) });
+    fn queries(keyspaces: impl IntoIterator<Item = u64>, is_large: bool) -> OutgoingQueries {
+        let mut queries =
+            OutgoingQueries::new(QueryTimeouts { silence: ms(100), timeout: ms(1000) });
         (0..).zip(keyspaces).for_each(|(id, keyspace)| {
             queries.add(ms(0), Token(id), RangeId(keyspace), asked(id, is_large))
         });
         queries
     }
 
-    fn asked(id: u64, is_large: bool) -> Asked {
-        Asked { id, range: RangeId(9), query: Query::default(), is_large }
+    fn asked(id: u64, is_large: bool) -> RangeQuery {
+        RangeQuery { id, range: RangeId(9), query: Query::default(), is_large }
     }
 
     /// The nodes and ids of the sent queries. The nodes 1 and 2 have replicas.
-    fn poll(queries: &mut Queries, now_ms: u64) -> Vec<(u64, u64)> {
+    fn poll(queries: &mut OutgoingQueries, now_ms: u64) -> Vec<(u64, u64)> {
         let sent = queries.poll(ms(now_ms), |_| Ok(vec![NodeId(1), NodeId(2)]));
         sent.into_iter().map(|(node, asked)| (node.0, asked.id)).collect()
     }

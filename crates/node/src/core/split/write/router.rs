@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use etcd::{Command, Error, Response};
 use multiraft::{NodeId, RangeId};
+use mvcc::Revision;
 
 /// The first and the longest pause before a call is sent again.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
@@ -42,17 +43,25 @@ impl Unanswered {
 
     fn add(&mut self, ranges: [RangeId; 2], bytes: usize) {
         self.all += bytes;
-        ranges.into_iter().for_each(|range| *self.of.entry(range).or_default() += bytes);
+        for range in ranges {
+            *self.of.entry(range).or_default() += bytes;
+        }
     }
 
     fn remove(&mut self, ranges: [RangeId; 2], bytes: usize) {
         self.all -= bytes;
         for range in ranges {
             let left = self.of.remove(&range).expect("the call was added") - bytes;
-            self.of.extend((left > 0).then_some((range, left)));
+            if left > 0 {
+                self.of.insert(range, left);
+            }
         }
     }
 }
+
+/// Identifies a call in its router. Later calls have greater ids.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::core) struct CallId(u64);
 
 /// A request for a data range. `C` identifies its client.
 pub(super) struct Call<C> {
@@ -83,79 +92,100 @@ struct Pending<C> {
     place: Place,
 }
 
+/// Where a call is.
 enum Place {
+    /// No node has it, and it has had no effect.
     Unsent,
+    /// A peer has it, or the replica on this node.
     Node(NodeId, Option<Sent>),
     /// The response waits until the root has this revision.
-    Answered(i64, Box<Response>),
+    Answered(Revision, Box<Response>),
 }
 
 /// The writes that this node has sent to data ranges.
 pub(in crate::core) struct Router<C> {
     timeout: Duration,
-    last_key: u64,
-    calls: BTreeMap<u64, Pending<C>>,
+    last_id: CallId,
+    calls: BTreeMap<CallId, Pending<C>>,
+    /// The number of calls for each range.
     counts: BTreeMap<RangeId, usize>,
-    timers: BTreeSet<(Duration, u64)>,
-    /// The keys of the forwarded calls by peer and id, and their size for each peer.
-    forwarded: BTreeMap<(NodeId, u64), u64>,
+    timers: BTreeSet<(Duration, CallId)>,
+    /// The forwarded calls, by peer and [`Sent::id`].
+    forwarded: BTreeMap<(NodeId, u64), CallId>,
     bytes: BTreeMap<NodeId, Unanswered>,
-    /// The keys of the answered calls by root and revision.
-    answered: BTreeSet<(RangeId, i64, u64)>,
+    /// The answered calls, by root and revision.
+    answered: BTreeSet<(RangeId, Revision, CallId)>,
     /// The node that has last answered for each range.
     leaders: BTreeMap<RangeId, NodeId>,
     /// The ranges whose last call was late, and when that was last seen.
     stalled: BTreeMap<RangeId, Duration>,
-    /// The calls to send now, the roots for which responses have begun to wait, and the calls that have ended.
-    pub(super) unsent: Vec<u64>,
-    pub(super) awaited_roots: BTreeSet<RangeId>,
-    pub(super) ended: Vec<(Call<C>, Result<Response, Error>)>,
+    unsent: Vec<CallId>,
+    roots_to_check: BTreeSet<RangeId>,
+    ended: Vec<(Call<C>, Result<Response, Error>)>,
 }
 
 impl<C> Router<C> {
     /// Calls fail after `timeout`.
     pub(super) fn new(timeout: Duration) -> Self {
-        let (last_key, calls, counts, timers, forwarded, bytes, answered) = Default::default();
-        let (leaders, stalled, unsent, awaited_roots, ended) = Default::default();
         Self {
             timeout,
-            last_key,
-            calls,
-            counts,
-            timers,
-            forwarded,
-            bytes,
-            answered,
-            leaders,
-            stalled,
-            unsent,
-            awaited_roots,
-            ended,
+            last_id: CallId(0),
+            calls: BTreeMap::new(),
+            counts: BTreeMap::new(),
+            timers: BTreeSet::new(),
+            forwarded: BTreeMap::new(),
+            bytes: BTreeMap::new(),
+            answered: BTreeSet::new(),
+            leaders: BTreeMap::new(),
+            stalled: BTreeMap::new(),
+            unsent: Vec::new(),
+            roots_to_check: BTreeSet::new(),
+            ended: Vec::new(),
         }
+    }
+
+    /// The calls for which the caller must now [choose](Self::choose) a node.
+    pub(super) fn take_unsent(&mut self) -> Vec<CallId> {
+        std::mem::take(&mut self.unsent)
+    }
+
+    /// The roots whose [revision](Self::root_reached) the router needs, even if it has not changed.
+    pub(super) fn take_roots_to_check(&mut self) -> BTreeSet<RangeId> {
+        std::mem::take(&mut self.roots_to_check)
+    }
+
+    pub(super) fn check_root(&mut self, root: RangeId) {
+        self.roots_to_check.insert(root);
+    }
+
+    /// The calls that have ended, with their answers. Each call ends once.
+    pub(super) fn take_ended(&mut self) -> Vec<(Call<C>, Result<Response, Error>)> {
+        std::mem::take(&mut self.ended)
     }
 
     /// Adds a call, unless its range has `calls_max` already. So a range that is down leaves room for the others.
     pub(super) fn begin(&mut self, now: Duration, call: Call<C>, calls_max: usize) {
-        self.last_key += 1;
+        self.last_id.0 += 1;
         let count = self.counts.entry(call.range).or_default();
         if *count >= calls_max {
-            return self.ended.push((call, Err(Error::TooManyRequests)));
+            self.ended.push((call, Err(Error::TooManyRequests)));
+            return;
         }
         *count += 1;
         self.calls.insert(
-            self.last_key,
+            self.last_id,
             Pending { call, began: now, timer: None, refused: Vec::new(), place: Place::Unsent },
         );
-        self.unsent.push(self.last_key);
+        self.unsent.push(self.last_id);
     }
 
     /// The number of calls so far. Each attempt of a coordinator causes at least one.
     pub(in crate::core) fn calls_begun(&self) -> u64 {
-        self.last_key
+        self.last_id.0
     }
 
-    pub(super) fn call(&self, key: u64) -> &Call<C> {
-        &self.calls[&key].call
+    pub(super) fn call(&self, id: CallId) -> &Call<C> {
+        &self.calls[&id].call
     }
 
     /// The node for an unsent call. `candidates` may repeat nodes, and begins with the most likely one. Without a result, the
@@ -163,12 +193,12 @@ impl<C> Router<C> {
     pub(super) fn choose(
         &mut self,
         now: Duration,
-        key: u64,
+        id: CallId,
         candidates: impl Iterator<Item = NodeId>,
         is_usable: impl Fn(NodeId) -> bool,
         bytes_max: usize,
     ) -> Option<NodeId> {
-        let pending = self.calls.get_mut(&key).expect("the call is pending");
+        let pending = self.calls.get_mut(&id).expect("the call is pending");
         let mut nodes =
             self.leaders.get(&pending.call.range).copied().into_iter().chain(candidates);
         let node = nodes.find(|node| !pending.refused.contains(node) && is_usable(*node));
@@ -177,28 +207,35 @@ impl<C> Router<C> {
         if node.is_some_and(|node| self.bytes.get(&node).is_none_or(has_room)) {
             return node;
         }
+        // The pause is as long as the call has waited so far, so it doubles.
         pending.refused.clear();
         let pause = now.saturating_sub(pending.began).clamp(PAUSE_MIN, PAUSE_MAX);
-        self.set_place(key, Place::Unsent, Some(now + pause));
+        self.set_place(id, Place::Unsent, Some(now + pause));
         None
     }
 
     /// A call is at a peer, or without `sent` at the replica of this node.
-    pub(super) fn sent(&mut self, key: u64, node: NodeId, sent: Option<Sent>) {
+    pub(super) fn sent(&mut self, id: CallId, node: NodeId, sent: Option<Sent>) {
         if let Some(sent) = sent {
-            self.forwarded.insert((node, sent.id), key);
-            let Call { root, range, .. } = *self.call(key);
+            self.forwarded.insert((node, sent.id), id);
+            let Call { root, range, .. } = *self.call(id);
             self.bytes.entry(node).or_default().add([root, range], sent.bytes);
         }
-        self.set_place(key, Place::Node(node, sent), sent.map(|sent| sent.at + self.timeout));
+        let before =
+            self.set_place(id, Place::Node(node, sent), sent.map(|sent| sent.at + self.timeout));
+        assert!(matches!(before, Place::Unsent), "W9: at most one node has a write");
     }
 
     /// Returns the previous place, and removes the call from its indexes.
-    fn set_place(&mut self, key: u64, place: Place, timer: Option<Duration>) -> Place {
-        let pending = self.calls.get_mut(&key).expect("the call is pending");
-        std::mem::replace(&mut pending.timer, timer)
-            .map(|before| self.timers.remove(&(before, key)));
-        self.timers.extend(timer.map(|at| (at, key)));
+    fn set_place(&mut self, id: CallId, place: Place, timer: Option<Duration>) -> Place {
+        let pending = self.calls.get_mut(&id).expect("the call is pending");
+        if let Some(at) = pending.timer {
+            self.timers.remove(&(at, id));
+        }
+        if let Some(at) = timer {
+            self.timers.insert((at, id));
+        }
+        pending.timer = timer;
         let before = std::mem::replace(&mut pending.place, place);
         match before {
             Place::Node(node, Some(sent)) => {
@@ -207,26 +244,26 @@ impl<C> Router<C> {
                 self.bytes.entry(node).or_default().remove([root, range], sent.bytes);
             }
             Place::Answered(revision, _) => {
-                self.answered.remove(&(pending.call.root, revision, key));
+                self.answered.remove(&(pending.call.root, revision, id));
             }
             Place::Unsent | Place::Node(_, None) => {}
         }
         before
     }
 
-    pub(super) fn end(&mut self, key: u64, answer: Result<Response, Error>) {
-        self.set_place(key, Place::Unsent, None);
-        let call = self.calls.remove(&key).expect("the call is pending").call;
-        self.counts
-            .get_mut(&call.range)
-            .into_iter()
-            .for_each(|count| *count = count.saturating_sub(1));
+    pub(super) fn end(&mut self, id: CallId, answer: Result<Response, Error>) {
+        self.set_place(id, Place::Unsent, None);
+        let call = self.calls.remove(&id).expect("the call is pending").call;
+        // The count is gone if the range was deleted meanwhile.
+        if let Some(count) = self.counts.get_mut(&call.range) {
+            *count = count.saturating_sub(1);
+        }
         self.ended.push((call, answer));
     }
 
-    /// The key of the call that was forwarded to a peer with this id.
-    pub(in crate::core) fn key_of(&self, peer: NodeId, id: u64) -> Option<u64> {
-        self.forwarded.get(&(peer, id)).copied()
+    /// The call that was forwarded to a peer with this [`Sent::id`].
+    pub(in crate::core) fn forwarded_as(&self, peer: NodeId, sent: u64) -> Option<CallId> {
+        self.forwarded.get(&(peer, sent)).copied()
     }
 
     /// The node that has a call has answered it.
@@ -234,15 +271,14 @@ impl<C> Router<C> {
     pub(in crate::core) fn answered(
         &mut self,
         now: Duration,
-        key: u64,
+        id: CallId,
         answer: Result<Response, Error>,
     ) {
-        let Some(pending @ &mut Pending { place: Place::Node(node, _), .. }) =
-            self.calls.get_mut(&key)
-        else {
-            return;
-        };
+        // The call may have timed out.
+        let Some(pending) = self.calls.get_mut(&id) else { return };
+        let Place::Node(node, _) = pending.place else { return };
         let Call { root, range, .. } = pending.call;
+        // Only these errors permit another node: the call has had no effect, or a second one does no harm (W9).
         let is_refused = match &answer {
             Err(
                 Error::NotLeader
@@ -258,6 +294,7 @@ impl<C> Router<C> {
             }
             _ => false,
         };
+        // Only a leader gives a definite answer.
         if is_refused || answer.as_ref().is_err_and(|error| error.effect() == etcd::Effect::Unknown)
         {
             self.leaders.remove(&range);
@@ -266,25 +303,26 @@ impl<C> Router<C> {
         }
         match answer {
             Err(_) if is_refused && now >= pending.began + self.timeout => {
-                self.end(key, Err(Error::Timeout))
+                self.end(id, Err(Error::Timeout))
             }
             Err(_) if is_refused => {
                 pending.refused.push(node);
-                self.set_place(key, Place::Unsent, None);
-                self.unsent.push(key);
+                self.set_place(id, Place::Unsent, None);
+                self.unsent.push(id);
             }
-            Err(error) => self.end(key, Err(error)),
+            Err(error) => self.end(id, Err(error)),
             Ok(mut response) => {
                 let revision = response.header_mut().map_or(0, |header| header.revision);
                 // broken AnswersAheadOfRoot: let revision = 0;
+                let revision = Revision(revision);
                 self.stalled.remove(&range);
                 self.set_place(
-                    key,
+                    id,
                     Place::Answered(revision, Box::new(response)),
                     Some(now + self.timeout),
                 );
-                self.answered.insert((root, revision, key));
-                self.awaited_roots.insert(root);
+                self.answered.insert((root, revision, id));
+                self.check_root(root);
             }
         }
     }
@@ -297,30 +335,36 @@ impl<C> Router<C> {
         error: &Error,
         is_affected: impl Fn(Sent, &Command) -> bool,
     ) {
-        let keys = self.forwarded.range((peer, 0)..=(peer, u64::MAX)).map(|(_, &key)| key);
-        let affected = keys.filter(|key| {
-            let Pending { place, call, .. } = &self.calls[key];
+        let keys = self.forwarded.range((peer, 0)..=(peer, u64::MAX)).map(|(_, &id)| id);
+        let affected = keys.filter(|id| {
+            let Pending { place, call, .. } = &self.calls[id];
             matches!(place, Place::Node(_, Some(sent)) if is_affected(*sent, &call.command))
         });
-        for key in affected.collect::<Vec<_>>() {
-            self.answered(now, key, Err(error.clone()));
+        for id in affected.collect::<Vec<_>>() {
+            self.answered(now, id, Err(error.clone()));
         }
     }
 
     /// Ends the calls whose responses have waited for this revision of a root.
-    pub(super) fn root_reached(&mut self, root: RangeId, revision: i64) {
-        while let Some(&(.., key)) =
-            self.answered.range((root, i64::MIN, 0)..=(root, revision, u64::MAX)).next()
-        {
-            let Place::Answered(_, response) = self.set_place(key, Place::Unsent, None) else {
+    pub(super) fn root_reached(&mut self, root: RangeId, reached: Revision) {
+        let ready = (root, Revision(i64::MIN), CallId(0))..=(root, reached, self.last_id);
+        while let Some(&(.., id)) = self.answered.range(ready.clone()).next() {
+            let Place::Answered(revision, response) = self.set_place(id, Place::Unsent, None)
+            else {
                 unreachable!("the index has only answered calls")
             };
-            self.end(key, Ok(*response));
+            assert!(revision <= reached, "R3: no response is ahead of the local root");
+            self.end(id, Ok(*response));
         }
     }
 
+    /// Ends the answered calls of a root that receives no more entries. Their clients would wait in vain.
+    pub(super) fn root_stopped(&mut self, root: RangeId) {
+        self.root_reached(root, Revision(i64::MAX));
+    }
+
     pub(super) fn has_work(&self) -> bool {
-        !self.unsent.is_empty() || !self.ended.is_empty() || !self.awaited_roots.is_empty()
+        !self.unsent.is_empty() || !self.ended.is_empty() || !self.roots_to_check.is_empty()
     }
 
     pub(super) fn next_deadline(&self) -> Option<Duration> {
@@ -329,13 +373,15 @@ impl<C> Router<C> {
 
     /// Ends pauses, and fails late calls.
     pub(super) fn tick(&mut self, now: Duration) {
-        while let Some(&(_, key)) = self.timers.first().filter(|(at, _)| *at <= now) {
-            let (range, deadline) = (self.call(key).range, self.calls[&key].began + self.timeout);
-            if matches!(self.set_place(key, Place::Unsent, None), Place::Unsent) && now < deadline {
-                self.unsent.push(key);
+        while let Some(&(_, id)) = self.timers.first().filter(|(at, _)| *at <= now) {
+            let range = self.call(id).range;
+            let deadline = self.calls[&id].began + self.timeout;
+            let was_paused = matches!(self.set_place(id, Place::Unsent, None), Place::Unsent);
+            if was_paused && now < deadline {
+                self.unsent.push(id);
             } else {
                 self.leaders.remove(&range);
-                self.end(key, Err(Error::Timeout));
+                self.end(id, Err(Error::Timeout));
             }
         }
     }
@@ -376,9 +422,9 @@ mod tests {
 
     /// Sends the only unsent call to node 1 or 2.
     fn send(router: &mut Router<()>) -> Option<u64> {
-        let key = router.unsent.pop().unwrap();
-        let node = router.choose(NOW, key, [1, 2].map(NodeId).into_iter(), |_| true, 10)?;
-        router.sent(key, node, Some(Sent { id: key, process: 1, at: NOW, bytes: 10 }));
+        let id = router.unsent.pop().unwrap();
+        let node = router.choose(NOW, id, [1, 2].map(NodeId).into_iter(), |_| true, 10)?;
+        router.sent(id, node, Some(Sent { id: id.0, process: 1, at: NOW, bytes: 10 }));
         Some(node.0)
     }
 
@@ -387,13 +433,13 @@ mod tests {
         let mut router = Router::new(TIMEOUT);
         begin(&mut router);
         assert_eq!(send(&mut router), Some(1));
-        router.answered(NOW, 1, Err(Error::NotLeader));
+        router.answered(NOW, CallId(1), Err(Error::NotLeader));
         assert_eq!(send(&mut router), Some(2));
         let header = Some(ResponseHeader { revision: 41, ..ResponseHeader::default() });
-        router.answered(NOW, 1, Ok(Response::Put(PutResponse { header, prev_kv: None })));
-        router.root_reached(ROOT, 40);
+        router.answered(NOW, CallId(1), Ok(Response::Put(PutResponse { header, prev_kv: None })));
+        router.root_reached(ROOT, Revision(40));
         assert!(router.ended.is_empty());
-        router.root_reached(ROOT, 41);
+        router.root_reached(ROOT, Revision(41));
         assert!(router.ended[0].1.is_ok() && router.next_deadline().is_none());
         begin(&mut router);
         assert_eq!(send(&mut router), Some(2));

@@ -12,11 +12,12 @@ use mvcc::View;
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::{etcdserverpb as pb, wire};
 
+use super::RangeId;
 use super::listing::Listing;
 use super::pages::{CompareQuery, HashPage, HashQuery, PreviewQuery};
 use super::query::{Answer, AnswerKind, Query, QueryKind};
-use super::read::{Keep, RootState, Step, Subject};
-use super::rows::{self};
+use super::read::{Keep, ReadKind, ReadStep, RootState};
+use super::rows;
 use super::{Piece, Plan};
 use crate::admission::{self, Admitted};
 use crate::error::Error;
@@ -25,64 +26,73 @@ use crate::kv::{range, stream::RangeStream, txn};
 use crate::limits::Limits;
 use crate::request::{Request, Response, header};
 
-type Queries = Vec<(u64, Query)>;
+type Queries = Vec<(RangeId, Query)>;
 
 /// The partial result of a read.
-pub(super) enum Goal {
+pub(super) enum PartialResult {
     Range(Listing),
     Stream(Listing),
-    Txn(Transaction),
+    Txn(ReadOnlyTxn),
     Hash(Hashing),
     Preview(usize),
 }
 
-impl Goal {
-    /// Also returns the queries that must be answered before [`Goal::next`].
+impl PartialResult {
+    /// Also returns the queries that must be answered before [`PartialResult::next`].
     pub(super) fn new(
         root: &View,
         state: &mut RootState,
-        subject: Subject<'_>,
+        kind: ReadKind<'_>,
         limits: &Limits,
     ) -> Result<(Self, Queries), Error> {
-        let goal = match subject {
-            Subject::Response(request) => match Admitted::read(request, limits)?.request() {
+        let partial = match kind {
+            ReadKind::Response(request) => match Admitted::read(request, limits)?.request() {
                 Request::Range(request) => Self::Range(listing(root, state, request)?),
-                Request::Txn(request) => return Transaction::begin(root, state, request, limits),
+                Request::Txn(request) => return ReadOnlyTxn::begin(root, state, request, limits),
                 Request::Hash(_) => Self::Hash(Hashing::new(root, state, None)?),
                 Request::HashKv(request) => {
                     Self::Hash(Hashing::new(root, state, Some(request.revision))?)
                 }
                 _ => return Err(Error::NotCapable),
             },
-            Subject::Stream(request) => {
+            ReadKind::Stream(request) => {
                 RangeStream::check(request)?;
-                let listing = listing(root, state, request)?;
-                if listing.is_in_order() { Self::Stream(listing) } else { Self::Range(listing) }
+                Self::of_stream(listing(root, state, request)?)
             }
-            Subject::Rest(stream) => {
+            ReadKind::Rest(stream) => {
                 let mut listing = listing(root, state, &stream.unsent())?;
                 listing.add_sent(stream.sent);
+                // The header has the revision at which the stream has begun.
                 state.revision = stream.newest;
-                if listing.is_in_order() { Self::Stream(listing) } else { Self::Range(listing) }
+                Self::of_stream(listing)
             }
-            Subject::Preview(request) => {
+            ReadKind::Preview(request) => {
                 return Ok((Self::Preview(0), previews(root, state, request, limits)?));
             }
         };
-        Ok((goal, Vec::new()))
+        Ok((partial, Vec::new()))
+    }
+
+    /// A stream in another order needs all records before it can send the first.
+    fn of_stream(listing: Listing) -> Self {
+        if listing.is_in_order() { Self::Stream(listing) } else { Self::Range(listing) }
     }
 
     /// The next step when all queries are answered. It may ask any number of them.
-    pub(super) fn next(&mut self, root: &RootState) -> Result<Step, Error> {
+    pub(super) fn next(&mut self, root: &RootState) -> Result<ReadStep, Error> {
         Ok(match self {
-            Self::Stream(listing) if listing.has_part() => Step::Part(listing.take_part()),
-            Self::Range(listing) | Self::Stream(listing) => match listing.queries(root) {
-                none if none.is_empty() => Step::Done(Response::Range(respond(listing, root)?)),
-                queries => Step::Ask(queries),
-            },
+            Self::Stream(listing) if listing.has_part() => ReadStep::Part(listing.take_part()),
+            Self::Range(listing) | Self::Stream(listing) => {
+                let queries = listing.queries(root);
+                if queries.is_empty() {
+                    ReadStep::Done(Response::Range(respond(listing, root)?))
+                } else {
+                    ReadStep::Ask(queries)
+                }
+            }
             Self::Txn(transaction) => transaction.next(root)?,
             Self::Hash(hashing) => hashing.next(root)?,
-            Self::Preview(bytes) => Step::Previewed(*bytes),
+            Self::Preview(bytes) => ReadStep::Previewed(*bytes),
         })
     }
 
@@ -96,13 +106,16 @@ impl Goal {
                     .ok_or_else(Answer::mismatch)?
                     .receive(page, keep);
             }
-            (Self::Txn(txn), AnswerKind::Compares(findings)) => {
-                for (position, holds) in findings.compares {
+            (Self::Txn(txn), AnswerKind::Compares(checked)) => {
+                for (position, holds) in checked.compares {
                     *txn.holds.entry(position).or_insert(true) &= holds;
                 }
             }
             (Self::Hash(hashing), AnswerKind::Hash(page)) => {
-                hashing.places.start += usize::from(page.next.is_empty());
+                let ends_range = page.next.is_empty();
+                if ends_range {
+                    hashing.places.start += 1;
+                }
                 hashing.query.after = page;
             }
             (Self::Preview(sum), AnswerKind::Preview(bytes)) => {
@@ -129,7 +142,11 @@ impl Goal {
     pub(super) fn drop_records(&mut self) {
         match self {
             Self::Range(listing) => listing.kvs = Vec::new(),
-            Self::Txn(txn) => txn.listings.iter_mut().for_each(|listing| listing.kvs = Vec::new()),
+            Self::Txn(txn) => {
+                for listing in &mut txn.listings {
+                    listing.kvs = Vec::new();
+                }
+            }
             Self::Stream(_) | Self::Hash(_) | Self::Preview(_) => {}
         }
     }
@@ -153,11 +170,11 @@ fn respond(listing: &mut Listing, root: &RootState) -> Result<wire::RangeRespons
 fn ask(
     root: &View,
     state: &mut RootState,
-    mut kinds: BTreeMap<u64, QueryKind>,
+    mut kinds: BTreeMap<RangeId, QueryKind>,
 ) -> Result<Queries, Error> {
     let mut queries = Vec::new();
     for place in 0..state.layout.ranges().len() {
-        if let Some(kind) = kinds.remove(&state.layout.ranges()[place].id) {
+        if let Some(kind) = kinds.remove(&state.layout.ranges()[place].id()) {
             state.include(root, place..place + 1)?;
             queries.extend(state.query(place, state.revision.0, kind));
         }
@@ -166,7 +183,7 @@ fn ask(
 }
 
 /// A transaction whose operations are all Range requests.
-pub(super) struct Transaction {
+pub(super) struct ReadOnlyTxn {
     compares: Vec<pb::Compare>,
     /// The results of the compares that have found keys.
     holds: BTreeMap<u32, bool>,
@@ -178,40 +195,47 @@ pub(super) struct Transaction {
     complete: usize,
 }
 
-impl Transaction {
+impl ReadOnlyTxn {
     fn begin(
         root: &View,
         state: &mut RootState,
         request: &pb::TxnRequest,
         limits: &Limits,
-    ) -> Result<(Goal, Queries), Error> {
+    ) -> Result<(PartialResult, Queries), Error> {
         let mut operation = |op: &pb::RequestOp| {
             let Some(Op::RequestRange(range)) = &op.request else { return Err(Error::NotLeader) };
             txn::check_range(&Draft::new(root, None), range)?;
             listing(root, state, range)
         };
+        // Both branches need this state of the root (R1). An error counts only if its branch is chosen.
         let branches = Some(
             [&request.success, &request.failure]
                 .map(|ops| ops.iter().map(&mut operation).collect()),
         );
-        let (compares, revision) = (request.compare.clone(), state.revision.0);
+        let compares = request.compare.clone();
+        let revision = state.revision.0;
         let plan = Plan::new(
             &state.layout,
             pb::TxnRequest { compare: compares.clone(), ..Default::default() },
             limits,
         )?;
-        let kind = |(id, piece): &(u64, Piece)| {
+        let kind = |(id, piece): &(RangeId, Piece)| {
             (*id, QueryKind::Compares(CompareQuery { revision, compares: piece.compares.clone() }))
         };
         let queries = ask(root, state, plan.pieces().iter().map(kind).collect())?;
-        let (holds, listings) = Default::default();
-        Ok((
-            Goal::Txn(Self { compares, holds, branches, succeeded: false, listings, complete: 0 }),
-            queries,
-        ))
+        let txn = Self {
+            compares,
+            holds: BTreeMap::new(),
+            branches,
+            succeeded: false,
+            listings: Vec::new(),
+            complete: 0,
+        };
+        Ok((PartialResult::Txn(txn), queries))
     }
 
-    fn next(&mut self, root: &RootState) -> Result<Step, Error> {
+    fn next(&mut self, root: &RootState) -> Result<ReadStep, Error> {
+        // The first call has the results of all compares, and chooses the branch.
         if let Some([success, failure]) = self.branches.take() {
             let holds = |(position, compare)| {
                 self.holds
@@ -223,10 +247,11 @@ impl Transaction {
             self.listings = if self.succeeded { success } else { failure }?;
         }
         while let Some(listing) = self.listings.get_mut(self.complete) {
-            match listing.queries(root) {
-                none if none.is_empty() => self.complete += 1,
-                queries => return Ok(Step::Ask(queries)),
+            let queries = listing.queries(root);
+            if !queries.is_empty() {
+                return Ok(ReadStep::Ask(queries));
             }
+            self.complete += 1;
         }
         let response = |listing| {
             Ok(wire::ResponseOp {
@@ -234,7 +259,7 @@ impl Transaction {
             })
         };
         let responses = self.listings.iter_mut().map(response).collect::<Result<_, Error>>()?;
-        Ok(Step::Done(Response::Txn(wire::TxnResponse {
+        Ok(ReadStep::Done(Response::Txn(wire::TxnResponse {
             header: header(root.revision),
             succeeded: self.succeeded,
             responses,
@@ -266,21 +291,23 @@ impl Hashing {
         })
     }
 
-    fn next(&mut self, root: &RootState) -> Result<Step, Error> {
+    fn next(&mut self, root: &RootState) -> Result<ReadStep, Error> {
         if let Some(records) = &self.records {
             // The other rows change in the background, without a request of a client.
             self.query.after.sum = records.hash_meta(&|key| !key.starts_with(rows::PREFIX))?;
             self.records = None;
         }
-        let query = |place| {
-            Some((place, root.query(place, self.query.last, QueryKind::Hash(self.query.clone()))?))
-        };
-        if let Some((place, query)) = self.places.find_map(query) {
-            self.places.start = place;
-            return Ok(Step::Ask(vec![query]));
+        // A range remains the first one until a page reaches its end. Ranges that have never had a key need no query.
+        while !self.places.is_empty() {
+            let kind = QueryKind::Hash(self.query.clone());
+            if let Some(query) = root.query(self.places.start, self.query.last, kind) {
+                return Ok(ReadStep::Ask(vec![query]));
+            }
+            self.places.start += 1;
         }
-        let (header, hash) = (header(root.revision), self.query.after.sum);
-        Ok(Step::Done(match self.compact_mark {
+        let header = header(root.revision);
+        let hash = self.query.after.sum;
+        Ok(ReadStep::Done(match self.compact_mark {
             Some(compact_revision) => Response::HashKv(pb::HashKvResponse {
                 header,
                 hash,
@@ -316,9 +343,11 @@ fn previews(
         Request::Txn(txn) => txn.clone(),
         _ => return Ok(Vec::new()),
     };
-    let kind = |(id, mut piece): (u64, Piece)| {
+    let kind = |(id, mut piece): (RangeId, Piece)| {
         // Values do not change the preview, so they need not be sent.
-        piece.compares.values_mut().for_each(|compare| compare.target_union = None);
+        for compare in piece.compares.values_mut() {
+            compare.target_union = None;
+        }
         for operation in piece.operations.values_mut() {
             if let Some(Op::RequestPut(put)) = &mut operation.request {
                 put.value = Bytes::new();
