@@ -8,9 +8,28 @@
 //! the records. A shared row only makes a bump larger.
 
 use etcd::{Error, REVISION_BUMP, Transaction};
+use multiraft::RangeId;
 
 use crate::read::{record, store};
-use crate::{Keyspace, keys, used_names};
+use crate::{Catalog as _, Keyspace, Placed, keys, keyspaces, used_names};
+
+/// The leader of a keyspace reports its revision when that has grown by this much. So a bump from the floor skips all revisions that
+/// clients have seen, even if the keyspace was bumped outside of the cluster, or has had billions of writes since its backup.
+pub const REVISION_REPORT_STEP: u64 = REVISION_BUMP / 2;
+
+/// Stores the revision that the leader of a keyspace's first range has reported.
+pub(crate) fn report(
+    txn: &mut Transaction<'_>,
+    range: RangeId,
+    revision: u64,
+) -> Result<(), Error> {
+    match txn.placed(range)? {
+        Some(Placed { keyspace, .. }) if keyspace.reported_revision < revision => {
+            keyspaces::put(txn, &Keyspace { reported_revision: revision, ..keyspace })
+        }
+        _ => Ok(()),
+    }
+}
 
 /// The revision from which a bump begins for this name, unless the data has a higher one.
 pub(crate) fn floor(txn: &Transaction<'_>, name: &str) -> Result<u64, Error> {
@@ -19,10 +38,11 @@ pub(crate) fn floor(txn: &Transaction<'_>, name: &str) -> Result<u64, Error> {
 
 /// Remembers the floor of a keyspace that ends.
 pub(crate) fn remember(txn: &mut Transaction<'_>, keyspace: &Keyspace) -> Result<(), Error> {
-    // A recovery bumps a root once when it forces it, and once more for the whole keyspace.
-    let recovered = keyspace.recoveries.saturating_mul(2 * REVISION_BUMP);
-    let reached = keyspace.first_revision.saturating_add(recovered);
-    if reached < REVISION_BUMP || reached <= floor(txn, &keyspace.name)? {
+    // The leader may not have reported its last bumps. A recovery has up to three: it forces the root, the root announces it while a
+    // range is down, and a transaction brings all ranges to one revision.
+    let recovered = keyspace.recoveries.saturating_mul(3 * REVISION_BUMP);
+    let reached = keyspace.first_revision.saturating_add(recovered).max(keyspace.reported_revision);
+    if reached < REVISION_REPORT_STEP || reached <= floor(txn, &keyspace.name)? {
         return Ok(());
     }
     store(txn, &keys::numbered(keys::FLOORS, used_names::row_of(&keyspace.name)), &reached)

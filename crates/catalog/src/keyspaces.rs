@@ -89,6 +89,9 @@ pub struct Keyspace {
     /// The revision at which its loaded data has begun to serve, or 0.
     #[prost(uint64, tag = "16")]
     pub(crate) first_revision: u64,
+    /// The last revision that its leader has [reported](crate::REVISION_REPORT_STEP), or 0.
+    #[prost(uint64, tag = "17")]
+    pub reported_revision: u64,
 }
 
 impl Keyspace {

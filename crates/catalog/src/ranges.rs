@@ -283,7 +283,7 @@ pub struct RangeChange {
     #[prost(uint64, tag = "2")]
     pub generation: u64,
     /// What to do.
-    #[prost(oneof = "RangeStep", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "RangeStep", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     pub step: Option<RangeStep>,
 }
 
@@ -318,6 +318,9 @@ pub enum RangeStep {
     /// descriptor agrees.
     #[prost(enumeration = "Refusal", tag = "11")]
     Refuses(i32),
+    /// The leader of a keyspace [reports its revision](crate::REVISION_REPORT_STEP). The generation does not matter.
+    #[prost(uint64, tag = "12")]
+    Reached(u64),
 }
 
 /// The details of [`RangeStep::Settled`].
@@ -497,7 +500,7 @@ pub(crate) fn change(editor: &mut Editor<'_, '_>, changes: RangeChanges) -> Resu
             }
             Some(RangeStep::Stalled(id)) if placement.mark_stalled(id) => {}
             Some(RangeStep::Stalled(_) | RangeStep::Isolated(_)) | None => continue,
-            Some(RangeStep::Resize(_) | RangeStep::Refuses(_)) => continue,
+            Some(RangeStep::Resize(_) | RangeStep::Refuses(_) | RangeStep::Reached(_)) => continue,
         }
         range.placement.generation = generation + 1;
         put(editor.txn, &range)?;
@@ -516,6 +519,7 @@ fn report_without_generation(
 ) -> Result<bool, Error> {
     match step {
         Some(&RangeStep::Resize(report)) => resizes::report(editor, range, report)?,
+        Some(&RangeStep::Reached(revision)) => crate::bumps::report(editor.txn, range, revision)?,
         Some(&RangeStep::Refuses(refusal)) => {
             let Some(range) = editor.txn.descriptor(range)? else { return Ok(true) };
             let ends_space_alarm = range.ends_space_alarm && refusal != i32::from(Refusal::None);

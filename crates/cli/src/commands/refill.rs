@@ -39,21 +39,39 @@ pub(super) async fn run(client: &Client, name: &str, from: Option<&Path>) -> Res
         Some(path) => Some(read(path, name, scratch.path()).await?),
         None => None,
     };
+    // A refill cannot be undone, and such a snapshot is probably that of another keyspace.
+    if let Some(snapshot) = &snapshot
+        && !has_keys(snapshot, &lost)?
+    {
+        return Err(Exit::failed(
+            "the snapshot has no key of the lost ranges. If that is correct, use --empty",
+        ));
+    }
+    let mut highest = root.revision;
     for range in &lost {
         match &snapshot {
-            Some(snapshot) => fill(client, range, snapshot).await?,
+            Some(snapshot) => highest = highest.max(fill(client, range, snapshot).await?),
             None => {
                 client.range_refill(name, range.range).await?;
                 eprintln!("The keys {} are empty now.", span(range));
             }
         }
     }
-    let serves = tokio::time::timeout(SERVES_WITHIN, until_served(client, name, root.revision));
+    let serves = tokio::time::timeout(SERVES_WITHIN, until_served(client, name, highest));
     let Ok(revision) = waiting("waiting for the keyspace", serves).await else {
         return Err(Exit::failed(format!(
             "the lost ranges are replaced, but keyspace {name} does not serve all keys yet: see `quorate status`"
         )));
     };
+    for range in client.ranges(name, None).await? {
+        let is_new = lost.iter().any(|old| old.span == range.span);
+        if is_new && !(range.problems.is_empty() && range.joining.is_empty()) {
+            eprintln!(
+                "Range {} does not have all its replicas yet. `quorate range list` shows when it has.",
+                range.range
+            );
+        }
+    }
     print_text(&format!(
         "Keyspace {name} continues at revision {revision}. Its watches have ended, so clients list again\n{}\n",
         backup::AFTER_BUMP
@@ -77,8 +95,20 @@ async fn read(path: &Path, name: &str, scratch: &Path) -> Result<mvcc::View> {
     tokio::task::spawn_blocking(convert).await.map_err(Exit::failed)?
 }
 
-/// Replaces one range by the keys that a snapshot has in its span.
-async fn fill(client: &Client, range: &pb::Keyspace, snapshot: &mvcc::View) -> Result<()> {
+/// Whether a snapshot has a key in the span of any of these ranges.
+fn has_keys(snapshot: &mvcc::View, ranges: &[pb::Keyspace]) -> Result<bool> {
+    for range in ranges {
+        let pb::Span { start, end } = range.span.clone().unwrap_or_default();
+        let keys = DataSpan { start, end, ..DataSpan::default() }.keys();
+        if snapshot.count(&keys, snapshot.revision()).map_err(Exit::failed)? > 0 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Replaces one range by the keys that a snapshot has in its span. Returns the revision of the new range.
+async fn fill(client: &Client, range: &pb::Keyspace, snapshot: &mvcc::View) -> Result<i64> {
     let pb::Span { start, end } = range.span.clone().unwrap_or_default();
     let scratch = tempfile::tempdir().map_err(Exit::io)?;
     let dir = scratch.path().to_owned();
@@ -103,7 +133,7 @@ async fn fill(client: &Client, range: &pb::Keyspace, snapshot: &mvcc::View) -> R
     if leased > 0 {
         eprintln!("Left out {leased} keys with a lease, which may have ended since.");
     }
-    Ok(())
+    Ok(view.revision().0)
 }
 
 /// Waits until the root has taken over the new ranges, which bumps its revision. Returns that revision.

@@ -19,6 +19,8 @@ pub struct Reports {
     /// The layout after the proposals in flight.
     layout: Arc<Layout>,
     restored: Option<RestoredLayout>,
+    /// See [`Reports::announce_recoveries`].
+    announcement: Option<u64>,
     /// INVARIANT: This has exactly the ranges of the layout.
     ranges: BTreeMap<RangeId, RangeReports>,
     /// The ranges that may have something to decide.
@@ -50,6 +52,7 @@ impl Reports {
         Self {
             layout: Arc::clone(layout),
             restored: None,
+            announcement: None,
             ranges: ranges.collect(),
             due: BTreeSet::new(),
             last_served: None,
@@ -80,6 +83,18 @@ impl Reports {
 
     pub(super) fn take_restored_layout(&mut self) -> Option<RestoredLayout> {
         self.restored.take()
+    }
+
+    /// Lets the next decision bump the revision and compact, unless the root has done that for this number of recoveries.
+    ///
+    /// The [transaction after a recovery](crate::Machine::after_recoveries) does the same, but it needs all ranges. While one is down,
+    /// the clients of the others would not learn that their keys have gone back in time.
+    pub fn announce_recoveries(&mut self, count: u64) {
+        self.announcement = Some(count);
+    }
+
+    pub(super) fn take_announcement(&mut self) -> Option<u64> {
+        self.announcement.take()
     }
 
     /// Adds a report. Ignores it if a later leader of its range has sent one.
@@ -113,7 +128,10 @@ impl Reports {
     /// Whether [`Machine::decide`](crate::Machine::decide) has anything to look at.
     #[must_use]
     pub fn has_news<C>(&self, coordinator: &Coordinator<C>) -> bool {
-        !self.due.is_empty() || coordinator.has_released_ranges() || self.restored.is_some()
+        !self.due.is_empty()
+            || coordinator.has_released_ranges()
+            || self.restored.is_some()
+            || self.announcement.is_some()
     }
 
     pub(super) fn mark_due(&mut self, range: RangeId) {

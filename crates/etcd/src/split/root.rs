@@ -188,6 +188,12 @@ impl<C> EntryBuilder<'_, C> {
             self.set_layout(restored.layout)?;
             self.totals.last_change = restored.last_change;
         }
+        if let Some(count) = self.reports.take_announcement()
+            && count > self.totals.announced_recoveries.max(self.totals.recoveries)
+        {
+            self.totals.announced_recoveries = count;
+            self.bump_revision();
+        }
         while !self.is_full() {
             // The end of an attempt unblocks the writes behind its parts.
             for range in self.coordinator.take_released_ranges() {
@@ -425,9 +431,7 @@ impl<C> EntryBuilder<'_, C> {
             Purpose::Recovery(count) => {
                 // All ranges have reported their revisions with their parts, so the bump begins above each of them.
                 self.totals.recoveries = *count;
-                self.revision =
-                    Revision(self.revision.0.saturating_add_unsigned(crate::REVISION_BUMP));
-                self.compact = Some(self.revision);
+                self.bump_revision();
             }
             Purpose::Resize(change, after) => {
                 let expected = if change.is_merge { 2 } else { 1 };
@@ -442,6 +446,12 @@ impl<C> EntryBuilder<'_, C> {
         }
         self.coordinator.accept(attempt, accepted);
         Ok(())
+    }
+
+    /// Skips the revisions that a recovery may have lost, and compacts. This ends the entry, and all watches.
+    fn bump_revision(&mut self) {
+        self.revision = Revision(self.revision.0.saturating_add_unsigned(crate::REVISION_BUMP));
+        self.compact = Some(self.revision);
     }
 
     /// The row of a range after the decisions so far.

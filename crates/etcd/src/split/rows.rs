@@ -84,6 +84,9 @@ pub struct Totals {
     /// The size of the rows with the holders of leases, in bytes. Writes to data ranges add them, so they count for their quota.
     #[prost(uint64, tag = "7")]
     pub holders_bytes: u64,
+    /// The number of recoveries after which the root has bumped the revision alone, because a range could not take part.
+    #[prost(uint64, tag = "8")]
+    pub announced_recoveries: u64,
 }
 
 impl RangeRow {
@@ -128,6 +131,11 @@ impl Totals {
     /// If the state cannot be read.
     pub fn of(root: &View) -> Result<Self, Error> {
         read(&Draft::new(root, None), TOTALS)
+    }
+
+    /// A number that changes with each bump after a recovery.
+    pub(crate) fn bumps(&self) -> u64 {
+        self.recoveries.wrapping_add(self.announced_recoveries)
     }
 
     /// The row of a lease has changed.

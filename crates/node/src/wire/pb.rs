@@ -47,9 +47,11 @@ pub(crate) struct Frame {
     /// Probes and frames that have `disk_full` report this.
     #[prost(message, optional, tag = "15")]
     pub(crate) links: Option<LinkReport>,
-    /// Frames that have `disk_full` report this, and the next field.
+    /// Frames that have `disk_full` report this, and the next two fields.
     #[prost(bool, tag = "17")]
     pub(crate) has_slow_disk: bool,
+    #[prost(bool, tag = "24")]
+    pub(crate) has_stuck_disk: bool,
     /// Whether the replicas of the sender still lack entries from before its start.
     #[prost(bool, tag = "18")]
     pub(crate) is_catching_up: bool,

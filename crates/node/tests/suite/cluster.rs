@@ -349,7 +349,7 @@ fn a_removed_member_stops() {
             let began = Instant::now();
             while let Err(error) = nodes[asked].handle().execute(request.clone()).await {
                 assert!(
-                    error == Error::KeyspaceWithoutQuorum && began.elapsed() < PATIENCE,
+                    error == etcd::Error::KeyspaceWithoutQuorum && began.elapsed() < PATIENCE,
                     "{error}"
                 );
             }

@@ -88,6 +88,18 @@ impl Cluster {
         Ok(())
     }
 
+    /// Whether a node has the root of a lost range, and this root has not bumped the revision since the last recovery.
+    fn owes_bump(&self, id: NodeId, lost: &Placed) -> Result<bool, Finding> {
+        let Some(root) = lost.range.root().and_then(|root| self.view(id, root)) else {
+            return Ok(false);
+        };
+        if etcd::split::Layout::of(&root).map_err(unreadable)?.is_none() {
+            return Ok(false);
+        }
+        let totals = etcd::split::Totals::of(&root).map_err(unreadable)?;
+        Ok(totals.recoveries.max(totals.announced_recoveries) < lost.keyspace.recoveries)
+    }
+
     /// Keeps writes in flight, so that ranges and their roots lose different parts of them.
     fn write_until_disaster(
         &mut self,
@@ -186,6 +198,10 @@ impl Cluster {
                 let placed = catalog.placed()?;
                 let is_lost = |one: &&Placed| one.state(&nodes) == KeyspaceState::Lost;
                 let Some(gone) = placed.iter().find(is_lost) else { return Ok(()) };
+                // In half of the runs, the operator is slow. The other ranges serve meanwhile, so the bump must not wait.
+                if self.plan.seed.is_multiple_of(2) && self.owes_bump(best, gone)? {
+                    continue;
+                }
                 self.replace_lost(best, gone)?;
             }
             if crashes < CRASHES && self.net.draw(2) == 0 {

@@ -83,6 +83,7 @@ mod every_variant_is_caught {
         paces_late_checkpoints: "PacesLateCheckpoints", 1..=60;
         ignores_new_members: "IgnoresNewMembers", 5..=64;
         waits_for_dead_loader: "WaitsForDeadLoader", 28..=127;
+        bump_waits_for_all_ranges: "BumpWaitsForAllRanges", 1..=400;
         recovers_from_any_replica: "RecoversFromAnyReplica", 56..=155;
         skips_read_index_outside_default: "SkipsReadIndexOutsideDefault", 9..=28;
         watches_moved_replica: "WatchesMovedReplica", 1..=60;

@@ -62,7 +62,7 @@ pub(crate) struct RestoreAllArgs {
     drop_constraints: bool,
     /// Raise the revision of each restored keyspace by this number and compact its history. Running watches then end, and their
     /// clients list again. With 0, the history remains, but revisions are used again, and such watches can miss writes.
-    /// A new cluster cannot know of restores and recoveries since the backup: add 2000000000 for each
+    /// A new cluster cannot know of restores and recoveries since the backup: add 3000000000 for each
     #[arg(long, value_name = "N", default_value_t = etcd::REVISION_BUMP)]
     bump_revision: u64,
 }

@@ -68,7 +68,8 @@ pub(super) struct Ranges {
     /// These three are from the newest root state.
     pub(super) revision: Revision,
     pub(super) compacted: Revision,
-    recoveries: u64,
+    /// See [`Totals::bumps`].
+    bumps: u64,
     watched: Interests,
     queries: Queries,
     round: Option<Round>,
@@ -151,8 +152,8 @@ impl Hub {
         ranges.revision = ranges.revision.max(view.revision());
         if view.compacted() > ranges.compacted {
             ranges.compacted = view.compacted();
-            let recoveries = Totals::of(view).map_err(unreadable)?.recoveries;
-            if std::mem::replace(&mut ranges.recoveries, recoveries) != recoveries {
+            let bumps = Totals::of(view).map_err(unreadable)?.bumps();
+            if std::mem::replace(&mut ranges.bumps, bumps) != bumps {
                 self.recovered(view);
             }
         }
@@ -167,7 +168,7 @@ impl Hub {
             layout,
             revision: self.revision,
             compacted: root.compacted(),
-            recoveries: Totals::of(root).map_err(unreadable)?.recoveries,
+            bumps: Totals::of(root).map_err(unreadable)?.bumps(),
             watched: Interests::default(),
             queries: Queries::new(self.config.limits.silence),
             round: None,

@@ -146,6 +146,7 @@ impl<E: Engine> Group<E> {
         self.keyspace_id = placed.keyspace.id();
         self.refusal = placed.range.refusal();
         self.ends_space_alarm = placed.range.ends_space_alarm;
+        self.reported_revision = placed.keyspace.reported_revision;
         (self.rate_limit, self.generation) = (placed.keyspace.rate_limit, placed.range.generation);
         self.is_damaged |=
             placed.range.placement.on(config.node.0).is_some_and(|own| own.is_damaged);

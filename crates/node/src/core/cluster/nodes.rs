@@ -17,6 +17,8 @@ const STEADY_AFTER_TIMEOUTS: u32 = 2;
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::core) struct Condition {
     pub(in crate::core) has_slow_disk: bool,
+    /// Whether a write has hung for long. Its peers then count the node as down, although it answers them.
+    pub(in crate::core) has_stuck_disk: bool,
     pub(in crate::core) is_catching_up: bool,
 }
 
@@ -135,6 +137,7 @@ impl<E: Engine> NodeState<E> {
         let timeout = self.config.replica.election_timeout;
         self.nodes.has_hung_disk = self.latency.hangs(now, timeout);
         self.nodes.own.has_slow_disk = self.latency.is_slow(now, timeout);
+        self.nodes.own.has_stuck_disk = self.latency.is_stuck(now, timeout);
         self.nodes.has_suspect_disk =
             !self.nodes.own.has_slow_disk && self.latency.is_suspect(now, timeout);
     }
@@ -176,11 +179,11 @@ impl<E: Engine> NodeState<E> {
         let times = (STEADY_AFTER_TIMEOUTS * timeout, self.patience());
         for node in &mut all {
             let id = NodeId(node.id);
-            let Condition { has_slow_disk, is_catching_up } =
+            let Condition { has_slow_disk, has_stuck_disk, is_catching_up } =
                 self.nodes.conditions.get(&id).copied().unwrap_or_default();
             let is_excused = is_cut_off || node.duty != Duty::Serving;
-            let seen =
-                Seen { is_up: self.reaches(now, id), has_slow_disk, is_catching_up, is_excused };
+            let is_up = self.reaches(now, id) && (id == own || !has_stuck_disk);
+            let seen = Seen { is_up, has_slow_disk, is_catching_up, is_excused };
             let history = self.nodes.histories.entry(id).or_insert_with(|| History::new(now));
             let relay = self.links.relays().get(&id).map_or(0, |relay| relay.node.0);
             let observed = (history.observe(now, seen, times), self.disk_of(id), relay);

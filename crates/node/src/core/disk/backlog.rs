@@ -18,8 +18,8 @@
 //!
 //! INVARIANT: At most one of these uses a partition: the state of a range with its job, an import, or its clearing.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use etcd::Error;
@@ -95,6 +95,8 @@ pub(in crate::core) struct Backlog {
     reloaded_last: Option<RangeId>,
     /// The partitions that the current task uses. Empty if there is no task.
     busy: BTreeSet<u64>,
+    /// A token for each range of the current task. The task sees it vanish when its range is closed.
+    open: BTreeMap<RangeId, Arc<()>>,
     /// The last flush that found no task running. So the current one began then.
     idle_at: Duration,
     persists: Vec<Persist>,
@@ -369,10 +371,15 @@ impl<E: Engine> Core<E> {
         let in_parts = jobs.iter().filter(|(_, job)| !job.is_one_write());
         let needs_in_log =
             in_parts.map(|(range, job)| (*range, LogIndex(job.applied().index))).collect();
-        let (ranges, mut jobs): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
+        let (mut ranges, mut jobs): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
+        self.backlog.open = ranges.iter().map(|&range| (range, Arc::default())).collect();
+        let open = self.backlog.open.iter().map(|(&range, token)| (range, Arc::downgrade(token)));
+        let open = open.collect();
         let (engine, merging) = (Arc::clone(&self.engine), self.backlog.merging);
-        let mut task =
-            Task::new(kind, move || run(kind, merging, &engine, &clears, &ranges, &mut jobs));
+        let mut task = Task::new(kind, move || {
+            let result = run(kind, merging, &engine, &clears, &ranges, &mut jobs);
+            result.inspect_err(|_| drop_closed(&open, &mut ranges, &mut jobs))
+        });
         task.needs_in_log = needs_in_log;
         self.shared.output.tasks.push(task);
     }
@@ -466,6 +473,7 @@ impl<E: Engine> Core<E> {
         for persist in &mut backlog.persists {
             persist.ranges.retain(|goal| goal.0 != range);
         }
+        backlog.open.remove(&range);
         backlog.memtable_bytes -= group.memtable_bytes;
         backlog.stale = backlog.stale.min(self.groups.len());
         if let Some(deadline) = group.deadline {
@@ -534,6 +542,20 @@ impl<E: Engine> Core<E> {
     pub fn memtable_bytes(&self) -> usize {
         self.backlog.memtable_bytes
     }
+}
+
+/// Removes the jobs of closed ranges from a task that will be repeated. So the deletion of a keyspace whose checkpoint never fits
+/// lets the others continue.
+fn drop_closed<J>(
+    open: &BTreeMap<RangeId, Weak<()>>,
+    ranges: &mut Vec<RangeId>,
+    jobs: &mut Vec<J>,
+) {
+    let is_open = |range: &RangeId| open[range].strong_count() > 0;
+    let (kept_ranges, kept_jobs) =
+        ranges.drain(..).zip(jobs.drain(..)).filter(|(range, _)| is_open(range)).unzip();
+    *ranges = kept_ranges;
+    *jobs = kept_jobs;
 }
 
 /// The work of a task. If the disk is full, garbage collection and merges give up for now, so that checkpoints can run.

@@ -20,6 +20,8 @@ const SUSPECT_FOR_TIMEOUTS: u32 = 2;
 /// The number of election timeouts after which a slow sync is forgotten, and after which a write hangs.
 const FORGET_AFTER_TIMEOUTS: u32 = 10;
 const HANGS_AFTER_TIMEOUTS: u32 = 3;
+/// The number of election timeouts after which a write that hangs makes its node count as down.
+const STUCK_AFTER_TIMEOUTS: u32 = 10;
 
 /// The times of the recent writes to the log.
 #[derive(Default)]
@@ -60,8 +62,16 @@ impl Latency {
     }
 
     pub(in crate::core) fn hangs(&self, now: Duration, election_timeout: Duration) -> bool {
+        self.has_write_older_than(now, HANGS_AFTER_TIMEOUTS * election_timeout)
+    }
+
+    pub(in crate::core) fn is_stuck(&self, now: Duration, election_timeout: Duration) -> bool {
+        self.has_write_older_than(now, STUCK_AFTER_TIMEOUTS * election_timeout)
+    }
+
+    fn has_write_older_than(&self, now: Duration, age: Duration) -> bool {
         let oldest = self.pending.front();
-        oldest.is_some_and(|&(_, began)| now >= began + HANGS_AFTER_TIMEOUTS * election_timeout)
+        oldest.is_some_and(|&(_, began)| now >= began + age)
     }
 }
 

@@ -241,6 +241,7 @@ impl<E: Engine> Core<E> {
         let log_room = found.log_bytes.saturating_sub(self.needed_bytes(FullDisk::Log));
         let state_room = found.state_bytes.saturating_sub(self.needed_bytes(FullDisk::State));
         let reserve_bytes = self.shared.config.disk_reserve_bytes;
+        self.jobs.loads.set_room(state_room);
         if !self.shared.growth.set_room(log_room.min(state_room), disk_bytes, reserve_bytes) {
             return Ok(());
         }

@@ -105,11 +105,14 @@ impl<E: Engine> Loader<E> {
         self.finish(import.finish()?, origin, pause)
     }
 
-    /// Adds to the progress of the job. Fails if the job has ended.
+    /// Adds to the progress of the job. Fails if the job has ended, or the disk has too little room.
     pub(super) fn count(&self, bytes: usize) -> Result<(), LoadError> {
-        self.permit.progress.bytes.fetch_add(bytes as u64, Relaxed);
-        if self.permit.progress.is_cancelled.load(Relaxed) {
+        let progress = &self.permit.progress;
+        let total_bytes = progress.bytes.fetch_add(bytes as u64, Relaxed) + bytes as u64;
+        if progress.is_cancelled.load(Relaxed) {
             Err(Error::JobCancelled.into())
+        } else if total_bytes > progress.bytes_max.load(Relaxed) {
+            Err(Error::NoSpace.into())
         } else {
             Ok(())
         }
@@ -218,7 +221,11 @@ fn bump_revision<E: Engine>(machine: &mut Machine<E>, load: &Load) -> Result<(),
     let bumped = revision.max(load.floor).saturating_add(load.bump);
     let bumped_max = etcd::BUMPED_REVISION_MAX.cast_unsigned();
     if bumped > bumped_max {
-        return Err(LoadError::Invalid(format!("its bumped revision would exceed {bumped_max}")));
+        return Err(LoadError::Invalid(format!(
+            "its bumped revision would exceed {bumped_max}: the data is at {revision}, and deleted keyspaces have reached {}. \
+             Pass `--bump-revision 0`, and restart its clients",
+            load.floor
+        )));
     }
     let applied = machine.applied();
     let bump = etcd::revision_bump(bumped - revision);

@@ -24,6 +24,8 @@ const LOADS_AT_ONCE: usize = 4;
 #[derive(Default)]
 pub(super) struct Progress {
     pub(super) bytes: AtomicU64,
+    /// The load fails beyond this. See [`Loads::set_room`].
+    pub(super) bytes_max: AtomicU64,
     pub(super) is_cancelled: AtomicBool,
     /// The revision and the size of the complete range.
     pub(super) result: OnceLock<(u64, u64)>,
@@ -76,6 +78,8 @@ pub(in crate::core) struct Loads {
     attempts: BTreeMap<u64, Attempt>,
     /// The ranges that threads write. Their jobs may have ended.
     written: BTreeSet<RangeId>,
+    /// What the disk could take at its last measurement.
+    room_bytes: Option<u64>,
 }
 
 impl Loads {
@@ -85,6 +89,23 @@ impl Loads {
 
     pub(in crate::core) fn writes(&self, range: RangeId) -> bool {
         self.written.contains(&range)
+    }
+
+    /// The disk can take this much before it is full. Until its next measurement, all loads together may take half of that. So a load
+    /// that does not fit fails before the clients of other keyspaces do.
+    pub(in crate::core) fn set_room(&mut self, room_bytes: u64) {
+        self.room_bytes = Some(room_bytes);
+        self.share_room();
+    }
+
+    fn share_room(&self) {
+        let share_bytes =
+            self.room_bytes.unwrap_or(u64::MAX) / 2 / self.written.len().max(1) as u64;
+        for Attempt { progress, .. } in self.attempts.values() {
+            progress
+                .bytes_max
+                .store(progress.bytes.load(Relaxed).saturating_add(share_bytes), Relaxed);
+        }
     }
 
     /// The record of a job has changed. `own` is this node and its process.
@@ -167,7 +188,10 @@ impl Loads {
         let range = RangeId(attempt.load.range);
         let is_new = self.written.insert(range);
         assert!(is_new, "one thread writes a range");
-        Some(Permit { range, load: attempt.load.clone(), progress: Arc::clone(&attempt.progress) })
+        let permit =
+            Permit { range, load: attempt.load.clone(), progress: Arc::clone(&attempt.progress) };
+        self.share_room();
+        Some(permit)
     }
 
     pub(super) fn ended(&mut self, range: RangeId, result: Result<(), LoadError>) {
@@ -262,6 +286,20 @@ mod tests {
         assert_eq!(loads.begin(5, 0).unwrap().range, RangeId(10));
         loads.ended(RangeId(10), Ok(()));
         assert_eq!(actions(&mut loads), [JobAction::Loaded]);
+    }
+
+    #[test]
+    fn all_loads_together_take_half_of_the_room() {
+        let mut loads = Loads::default();
+        loads.set_room(1000);
+        (0..2).for_each(|id| loads.observe(NOW, id, job(10 + id, Some(77)), OWN));
+        loads.next_copies();
+        let first = loads.begin(0, 0).unwrap().progress;
+        assert_eq!(first.bytes_max.load(Relaxed), 500);
+        first.bytes.store(400, Relaxed);
+        loads.set_room(600);
+        let second = loads.begin(1, 0).unwrap().progress;
+        assert_eq!([first, second].map(|one| one.bytes_max.load(Relaxed)), [550, 150]);
     }
 
     #[test]

@@ -329,12 +329,13 @@ impl<E: Engine> Core<E> {
                 due.push(range);
             }
         }
-        let mut refusals = Vec::new();
+        let mut reports = Vec::new();
         for &range in &visited {
-            refusals.extend(self.observe_refusal(now, range).map_err(state_error)?);
+            reports.extend(self.observe_refusal(now, range).map_err(state_error)?);
+            reports.extend(self.revision_report(now, range));
             self.free_compacted_space(range).map_err(state_error)?;
         }
-        self.change_placements(now, refusals);
+        self.change_placements(now, reports);
         self.jobs.visited = visited.get(RANGES_AT_ONCE - 1).copied();
         for range in due.into_iter().take(self.shared.checks.free_places(now)) {
             self.ask(now, range, Request::BeginCheck(unix_time_s));

@@ -126,6 +126,7 @@ impl FramesOut {
                 frame.disk_mib = sender.disk.size_mib;
                 frame.refused_keyspaces.clone_from(&sender.refused_keyspaces);
                 frame.has_slow_disk = sender.condition.has_slow_disk;
+                frame.has_stuck_disk = sender.condition.has_stuck_disk;
                 frame.is_catching_up = sender.condition.is_catching_up;
                 frame.links = Some(sender.links.clone());
             }

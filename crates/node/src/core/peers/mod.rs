@@ -121,9 +121,12 @@ impl<E: Engine> Core<E> {
         self.shared.nodes.peer_has_deleted(from, frame.deleted_keyspaces);
         let disk = DiskUse { percent: frame.disk_percent, size_mib: frame.disk_mib };
         self.shared.nodes.disks.insert(from, disk);
-        let pb::Frame { has_slow_disk, is_catching_up, .. } = *frame;
-        let before =
-            self.shared.nodes.conditions.insert(from, Condition { has_slow_disk, is_catching_up });
+        let pb::Frame { has_slow_disk, has_stuck_disk, is_catching_up, .. } = *frame;
+        let before = self
+            .shared
+            .nodes
+            .conditions
+            .insert(from, Condition { has_slow_disk, has_stuck_disk, is_catching_up });
         self.shared.nodes.is_changed |=
             before.is_some_and(|before| before.has_slow_disk && !has_slow_disk);
     }

@@ -165,7 +165,7 @@ impl Findings {
 
         let restore = "restore them from a backup, after deleting them unless it is default";
         all.extend(self.lost.problem(LostRange, "", "no replica is left of", restore));
-        let refill = "run `quorate recover --refill KEYSPACE` with `--from BACKUP` or `--empty`. The keys of the other ranges stay";
+        let refill = "run `quorate recover --refill KEYSPACE` with `--from BACKUP` or `--empty`, unless `quorate job list` shows that it runs. The keys of the other ranges stay";
         all.extend(self.lost_in_part.problem(LostRange, "data", "no replica is left of", refill));
 
         let short = Vec::from_iter(self.short_nodes).join(", ");

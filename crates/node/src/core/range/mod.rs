@@ -88,6 +88,8 @@ pub(super) struct Group<E: Engine> {
     pub(super) refusal: Refusal,
     /// See [`catalog::RangeDescriptor::ends_space_alarm`].
     pub(super) ends_space_alarm: bool,
+    /// See [`catalog::Keyspace::reported_revision`].
+    pub(super) reported_revision: u64,
     /// See [`catalog::RangeDescriptor::generation`].
     pub(super) generation: u64,
     pub(super) planned_span: PlannedSpan,
@@ -144,6 +146,7 @@ impl<E: Engine> Group<E> {
             keyspace_id: KeyspaceId::SYSTEM,
             refusal: Refusal::None,
             ends_space_alarm: false,
+            reported_revision: 0,
             generation: 0,
             planned_span: PlannedSpan::default(),
             split_policy: SplitPolicy::default(),

@@ -266,6 +266,7 @@ impl<E: Engine> Turn<'_, E> {
     ) -> Result<Progress, Error> {
         let keyspace = &placed.keyspace;
         let resizes = &keyspace.resizes;
+        self.announce_recoveries(catalog, keyspace)?;
         let (Some(root), Some(layout)) =
             (self.group.range_role.root_mut(), self.group.machine.layout())
         else {
@@ -321,6 +322,27 @@ impl<E: Engine> Turn<'_, E> {
             self.coordinate(now, txn, Origin::None, None);
         }
         Ok(Progress::Waits)
+    }
+
+    /// On the leader of a root: bumps the revision after a recovery, if a range cannot take part in the transaction that does this.
+    #[cfg_attr(feature = "broken", broken::variants)]
+    fn announce_recoveries(&mut self, catalog: &View, keyspace: &Keyspace) -> Result<(), Error> {
+        // broken BumpWaitsForAllRanges: return Ok(());
+        let Some(root) = self.group.range_role.root_mut() else { return Ok(()) };
+        let totals = Totals::of(&self.group.machine.view())?;
+        if keyspace.recoveries <= totals.recoveries.max(totals.announced_recoveries) {
+            return Ok(());
+        }
+        let nodes = &self.shared.nodes.all;
+        let is_down = |range: &catalog::RangeDescriptor| {
+            range.is_refilling
+                || range.placement.is_lost(nodes)
+                || !range.placement.has_quorum(nodes)
+        };
+        if catalog.ranges_of(keyspace)?.iter().any(is_down) {
+            root.announce_recoveries(keyspace.recoveries);
+        }
+        Ok(())
     }
 
     /// On the leader of a keyspace's only range: proposes the first split, if the catalog permits it (P1).

@@ -56,6 +56,13 @@ impl RootReplica {
         }
     }
 
+    /// See [`Reports::announce_recoveries`].
+    pub(in crate::core) fn announce_recoveries(&mut self, count: u64) {
+        if let Some(reports) = &mut self.reports {
+            reports.announce_recoveries(count);
+        }
+    }
+
     pub(in crate::core) fn follow(&mut self) {
         self.reports = None;
         self.coordinator.follow();
