@@ -192,7 +192,10 @@ fn a_restore_can_be_repeated_after_the_loading_node_was_killed() {
         refused(secure.run("keyspace restore-all @partial"), "the backup has left it out")?;
         let restored = secure.run("keyspace restore-all @backup --reuse-names")?;
         ensure!(restored.starts_with("Keyspaces restored: 1,"), "{restored}");
-        assert_eq!(json(secure.run("get 19 --keyspace a -w json"))?["header"]["revision"], 21);
+        assert_eq!(
+            json(secure.run("get 19 --keyspace a -w json"))?["header"]["revision"],
+            1_000_000_021
+        );
         Ok(())
     })());
 }

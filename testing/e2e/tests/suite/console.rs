@@ -484,8 +484,8 @@ fn prefixes_count_every_key_once() {
 fn the_pages_show_clients_nodes_and_the_keys_beside_a_failed_range() {
     check((|| {
         let mut site = Site::start(3)?;
-        let create = "keyspace create parts --replicas=1 --constraint=node=m1 --anonymous --place";
-        output(site.command("default", create)?.arg("/melons/ --constraint node=m3"))?;
+        let create = "keyspace create parts --replicas=1 --constraint=node=m1 --anonymous";
+        output(site.command("default", create)?.arg("--place=/melons/ --constraint node=m3"))?;
         let of_parts = |line: &str| {
             let mut command = command(&site.url(), &format!("{line} --keyspace=parts"))?;
             anyhow::Ok(command.args(site.files.flags("--cacert=@ca.crt")).spawn()?)
@@ -531,11 +531,14 @@ fn start_nginx(site: &Site, directory: &std::path::Path) -> Result<(Running, Str
     let configuration = format!(
         "daemon off; master_process off; pid pid; events {{}}
          http {{ access_log off; client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
-                 server {{ listen 127.0.0.1:{port}; {location} }} }}"
+                 server {{ listen 127.0.0.1:{port} ssl; ssl_certificate server.crt; ssl_certificate_key server.key; {location} }} }}"
     );
     std::fs::write(directory.join("nginx.conf"), configuration)?;
     std::fs::write(directory.join("operators"), "operator:{PLAIN}secret\n")?;
     std::fs::copy("/etc/nginx/proxy_params", directory.join("proxy_params"))?;
+    for name in ["server.crt", "server.key"] {
+        std::fs::copy(site.files.path(name), directory.join(name))?;
+    }
     let mut nginx = Command::new("/usr/sbin/nginx");
     nginx.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(directory);
     let nginx = Running(nginx.spawn().context("run .ci/install")?);
@@ -553,9 +556,9 @@ fn the_console_works_behind_nginx() {
         let login = format!("Basic {}", BASE64_STANDARD.encode("operator:secret"));
         visitor.0.send_header("authorization", &login)?;
         for path in ["", "console"] {
-            visitor.0.open(&format!("http://{address}{path}"))?;
+            visitor.0.open(&format!("https://{address}{path}"))?;
             let url = visitor.0.url()?;
-            ensure!(url == format!("http://{address}console/"), "{url}");
+            ensure!(url == format!("https://{address}console/"), "{url}");
         }
         visitor.waits("document.activeElement.name === 'user'")?;
         visitor.0.keys(&format!("root{TAB}shop{TAB}shop{ENTER}"))?;
@@ -564,10 +567,10 @@ fn the_console_works_behind_nginx() {
         visitor.sees("tr:has(.badge)", "/live")?;
 
         let call = |origin: &str| {
-            let url = format!("http://operator:secret@{address}console/api/auth/status");
+            let url = format!("https://operator:secret@{address}console/api/auth/status");
             post(&url, &[&format!("origin: {origin}")], &json!({}))
         };
-        refused(call("http://127.0.0.1:1"), "another site")?;
+        refused(call("https://127.0.0.1:1"), "another site")?;
         visitor.has_no_errors()
     })());
 }

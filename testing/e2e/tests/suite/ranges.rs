@@ -250,11 +250,12 @@ fn a_range_without_a_quorum_stops_only_its_own_keys_until_it_is_recovered() {
 fn a_lost_range_continues_empty() {
     check((|| {
         let mut world = World::start()?;
+        refused(world.administer("recover --refill big --empty"), "has no lost range")?;
         (3..6).try_for_each(|node| world.cluster.servers[node].kill())?;
         for node in ["m4", "m5", "m6"] {
             world.shows(0, ADMIN, "status", &format!("node {node} is down"))?;
         }
-        refused(world.administer("recover --refill big --empty"), "has no lost range")?;
+
         refused(world.administer("recover --lost m4,m5,m6"), "recover --refill big")?;
         world.place("eu/")?;
         world.administer("recover --refill big --empty")?;
