@@ -60,7 +60,7 @@ impl SmallDisk {
 
     /// Fills the file system until at most `left_bytes` are free. Others may write at the same time.
     pub fn fill(&self, left_bytes: u64) -> Result<()> {
-        let mut file = File::create(self.ballast())?;
+        let mut file = File::options().create(true).append(true).open(self.ballast())?;
         let zeros = vec![0; 256 << 10];
         while self.free_bytes()? > left_bytes {
             file.write_all(&zeros)?;

@@ -234,6 +234,9 @@ fn actions_show_their_consequences_and_are_audited() {
             })?;
         }
         visitor.presses("Quota and rules")?;
+        // The field has the default quota.
+        visitor.sees("[name=quota]", "")?;
+        visitor.0.eval("document.querySelector('[name=quota]').select()")?;
         visitor.types("[name=quota]", "", &format!("2 GB{TAB}5{ENTER}"))?;
         visitor.confirms("this problem remains")?;
         visitor.sees(".figures", "2 GB")?;
@@ -502,8 +505,9 @@ fn the_pages_show_clients_nodes_and_the_keys_beside_a_failed_range() {
         visitor.sees("[data-page=node] td", "root@127.0.0.1")?;
         visitor.takes_picture("node")?;
 
-        let ranges = site.run("default", "range list")?;
-        let melons = ranges.lines().find(|row| row.contains("parts") && row.contains("m3"));
+        let mut list = command(&site.url(), "range list --user=root:default")?;
+        let ranges = output(list.args(site.files.flags("--cacert=@ca.crt")))?;
+        let melons = ranges.lines().find(|row| row.contains(r#""/melons/".."#));
         let melons =
             melons.and_then(|row| row.split(' ').next()).with_context(|| ranges.clone())?;
         site.cluster.servers[2].kill()?;

@@ -95,16 +95,26 @@ fn a_flood_is_refused_before_the_disks_are_full_and_full_disks_are_critical() {
         page_has(quiet_port, "/health", "200 OK")?;
         run(&first, "put k v")?;
 
-        disks.iter().try_for_each(|disk| disk.fill(50 << 20))?;
-        is_reported(&cluster, ("quiet", quiet_port), "no_space")?;
-        refused(run(&first, "--keyspace quiet put k v"), "database space exceeded")?;
+        // A node with a full disk shrinks its log. The other program takes that space, too.
+        std::thread::scope(|scope| {
+            let checks = scope.spawn(|| {
+                is_reported(&cluster, ("quiet", quiet_port), "no_space")?;
+                shows(&first, "--keyspace quiet put k v", "database space exceeded")
+            });
+            while !checks.is_finished() {
+                disks.iter().try_for_each(|disk| disk.fill(50 << 20))?;
+                std::thread::sleep(std::time::Duration::from_millis(20));
+            }
+            checks.join().expect("the checks return their errors")
+        })?;
         ensure!(
             json(run(&first, "keyspace defaults -w json"))?["quota_bytes"] == quota,
             "it does not follow the free space"
         );
         disks.iter().try_for_each(SmallDisk::free)?;
         run(&first, "keyspace delete flood --yes")?;
-        shows(&first, "status", "No problems")?;
+        // A warning remains, because only one of the nodes on this machine can have the port of a keyspace.
+        wait_for("no critical problem", TIMEOUT, || run(&first, "status").ok())?;
         page_has(quiet_port, "/health", "200 OK")
     })());
 }
