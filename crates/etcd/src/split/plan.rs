@@ -59,9 +59,30 @@ pub struct CheckResults {
     /// Whether each compare holds for the keys of this range. A compare is missing if it has none here.
     #[prost(btree_map = "uint32, bool", tag = "1")]
     pub compares: BTreeMap<u32, bool>,
-    /// The texts of the errors with which operations would fail.
-    #[prost(btree_map = "uint32, string", tag = "2")]
-    errors: BTreeMap<u32, String>,
+    /// Why operations would fail, by position.
+    #[prost(btree_map = "uint32, enumeration(Failure)", tag = "2")]
+    failures: BTreeMap<u32, i32>,
+}
+
+/// An error that counts only if its operation runs, which depends on the compares of other ranges.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub enum Failure {
+    Compacted = 0,
+    FutureRevision = 1,
+    LeaseNotFound = 2,
+    KeyNotFound = 3,
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Compacted => Self::Compacted,
+            Failure::FutureRevision => Self::FutureRev,
+            Failure::LeaseNotFound => Self::LeaseNotFound,
+            Failure::KeyNotFound => Self::KeyNotFound,
+        }
+    }
 }
 
 impl Piece {
@@ -84,13 +105,14 @@ impl Piece {
                 _ => Ok(()),
             };
             let Err(error) = checked else { continue };
-            match error {
-                // These errors count only if the operation runs, and that depends on the compares of other ranges.
-                Error::Compacted | Error::FutureRev | Error::LeaseNotFound | Error::KeyNotFound => {
-                    results.errors.insert(position, error.to_string());
-                }
+            let failure = match error {
+                Error::Compacted => Failure::Compacted,
+                Error::FutureRev => Failure::FutureRevision,
+                Error::LeaseNotFound => Failure::LeaseNotFound,
+                Error::KeyNotFound => Failure::KeyNotFound,
                 _ => return Err(error),
-            }
+            };
+            results.insert_failures(position, failure);
         }
         Ok(results)
     }
@@ -244,18 +266,20 @@ impl Plan {
     ) -> Result<Branches, Error> {
         // A compare holds if it does in each range that has some of its keys.
         let mut holds = BTreeMap::new();
-        let mut errors = BTreeMap::<&u32, &String>::new();
+        let mut failures = BTreeMap::<u32, i32>::new();
         for of_range in checked {
             for (&position, &result) in &of_range.compares {
                 *holds.entry(position).or_insert(true) &= result;
             }
-            errors.extend(&of_range.errors);
+            failures.extend(&of_range.failures);
         }
         let mut branches = Branches::default();
         branches.follow(&self.txn, true, &holds, &mut Cursor::default());
         assert!(branches.operations.is_sorted(), "T6: positions are in the order of execution");
-        match branches.operations.iter().find_map(|position| errors.get(position)) {
-            Some(text) => Err(Error::with_text(text)),
+        match branches.operations.iter().find_map(|position| failures.get(position)) {
+            Some(&failure) => {
+                Err(Failure::try_from(failure).map_or_else(|_| mismatch(), Error::from))
+            }
             None => Ok(branches),
         }
     }
