@@ -246,6 +246,24 @@ fn a_range_without_a_quorum_stops_only_its_own_keys_until_it_is_recovered() {
 }
 
 #[test]
+#[ignore = "night, alone: the election must end before the put's timeout"]
+fn a_put_to_a_frozen_leader_succeeds_after_the_election() {
+    check((|| {
+        let mut world = World::start()?;
+        let leader = world.locate("eu/k")?.leader;
+        let leader = (3..6)
+            .find(|&node| world.cluster.servers[node].settings.name == leader)
+            .context("no leader")?;
+        let follower = if leader == 3 { 4 } else { 3 };
+        world.run(follower, OWNER, "get eu/k")?;
+        world.cluster.servers[leader].pause()?;
+        world.run(follower, OWNER, "put eu/k 5")?;
+        ensure!(json(world.run(follower, OWNER, "get eu/k -w json"))?["kvs"][0]["version"] == 2);
+        Ok(())
+    })());
+}
+
+#[test]
 #[ignore = "ci: needs the server's binary"]
 fn a_lost_range_continues_empty() {
     check((|| {

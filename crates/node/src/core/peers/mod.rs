@@ -191,7 +191,7 @@ impl<E: Engine> Core<E> {
         for reply in frame.forward_replies {
             let router = &mut self.shared.writes.router;
             if let Some(key) = router.forwarded_as(from, reply.id) {
-                router.answered(now, key, crate::core::range::route::answer_of(reply));
+                router.answered(now, key, crate::core::range::forward::answer_of(reply));
             } else if let Some(mut turn) = self.turn_for_request(now, RangeId(reply.range))? {
                 turn.forward_answered(now, from, reply);
             }
@@ -286,7 +286,7 @@ impl<E: Engine> Core<E> {
             now,
             node,
             &Error::TimeoutDueToConnectionLost,
-            |sent, command| sent.at <= lost_at || command.request.may_be_repeated(),
+            |sent, command| sent.ends_with_connection(&command.request, lost_at),
         );
         // Only ranges that have sent a request to this peer are affected.
         let asked = self.shared.asked.remove(&node).unwrap_or_default();
@@ -358,9 +358,10 @@ impl<E: Engine> Core<E> {
 
     /// A process of a peer has not received these forwarded requests, and will never execute them.
     fn peer_has_missed(&mut self, now: Duration, peer: NodeId, process: u32, missed: pb::Missed) {
-        self.shared.writes.router.fail_at(now, peer, &Error::NotLeader, |sent, _| {
-            sent.process == process && missed.after < sent.id && sent.id <= missed.up_to
-        });
+        self.shared
+            .writes
+            .router
+            .fail_at(now, peer, &Error::NotLeader, |sent, _| sent.is_missed(process, missed));
         if missed.up_to == u64::MAX {
             self.shared.unreachable.insert(peer);
         }

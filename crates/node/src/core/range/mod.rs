@@ -8,6 +8,7 @@
 pub(super) mod apply;
 pub(super) mod catalog_leader;
 pub(super) mod flight;
+pub(super) mod forward;
 pub(super) mod long;
 pub(super) mod propose;
 pub(super) mod reads;

@@ -9,11 +9,14 @@ use mvcc::engine::Engine;
 use prost::Message as _;
 use raft::{LogIndex, LogPosition, Term};
 
+use crate::core::range::forward::{
+    Destination, FORWARDED_BYTES_MAX, Sent, answer_of, forwarded_bytes_max,
+};
 use crate::core::range::propose::InFlight;
 use crate::core::range::reads::is_scan;
 use crate::core::range::{NodeState, Turn};
 use crate::core::{Origin, Waiting};
-use crate::transport::{OUTBOUND_BYTES_MAX, frame};
+use crate::transport::frame;
 use crate::wire::{self, pb};
 
 /// A request that was forwarded to a leader. If that member answers that it is not the leader, it has not executed the
@@ -21,47 +24,11 @@ use crate::wire::{self, pb};
 pub(in crate::core) struct Forwarded {
     pub(in crate::core) origin: Origin,
     leader: NodeId,
-    /// The leader's process, or 0 if this member has not received its number.
-    process: u32,
-    /// The leader's term, in which alone it evaluates the request, and an index that precedes the entry of the request.
-    after: LogPosition,
-    at: Duration,
+    sent: Sent,
     deadline: Duration,
     /// The deadline for sending the request again, if the leader has not executed it.
     pub(in crate::core) route_by: Duration,
     pub(in crate::core) command: Command,
-    bytes: usize,
-}
-
-/// The maximum size of the requests that are being forwarded to the leader. At least one is always forwarded.
-///
-/// The transport drops frames for which its queue has no space, and then the client would wait until its deadline. With
-/// this much smaller limit, later requests also do not wait long if the link is slow: 1.3 s at 50 Mbit/s.
-const FORWARDED_BYTES_MAX: usize = OUTBOUND_BYTES_MAX / 8;
-/// Short requests may use half of the remaining space, so that they do not wait for long ones. Clients keep leases and
-/// locks alive with short requests.
-const SHORT_BYTES: usize = 4 << 10;
-const SHORT_FORWARDED_BYTES_MAX: usize = FORWARDED_BYTES_MAX + FORWARDED_BYTES_MAX / 2;
-
-/// This request waits while that many bytes are being forwarded to its leader.
-pub(in crate::core) fn forwarded_bytes_max(request: &Request) -> usize {
-    if wire::request::encoded_len(request) <= SHORT_BYTES {
-        SHORT_FORWARDED_BYTES_MAX
-    } else {
-        FORWARDED_BYTES_MAX
-    }
-}
-
-/// The answer in the reply to a forwarded request.
-pub(in crate::core) fn answer_of(reply: pb::ForwardReply) -> Result<Response, Error> {
-    match (reply.response, reply.error) {
-        // A response of a newer version may be unreadable although the request was executed.
-        (Some(bytes), None) => {
-            wire::request::decode_response(reply.kind, bytes).map_err(|_| Error::Timeout)
-        }
-        (_, Some(error)) => Err(wire::request::decode_error(error)),
-        (None, None) => Err(Error::Timeout),
-    }
 }
 
 /// A request that waits for a leader.
@@ -139,50 +106,40 @@ impl Routes {
         leader.is_none() || leader != self.forwarded_to || self.forwarded_bytes < bytes_max
     }
 
-    fn forward(&mut self, id: u64, forwarded: Forwarded) {
+    fn forward(&mut self, forwarded: Forwarded) {
+        let id = forwarded.sent.id;
         assert!(!matches!(forwarded.origin, Origin::Peer(..)), "a request is forwarded only once");
         assert!(self.forwarded.last_key_value().is_none_or(|(&last, _)| last < id), "ids increase");
         if self.forwarded_to.replace(forwarded.leader) != Some(forwarded.leader) {
             self.forwarded_bytes = 0;
             self.late_bytes.clear();
         }
-        self.forwarded_bytes += forwarded.bytes;
+        self.forwarded_bytes += forwarded.sent.bytes;
         self.forwarded.insert(id, forwarded);
     }
 
-    /// Notes an applied entry. Returns the ids of the forwarded requests that can no longer be in the log.
-    ///
-    /// INVARIANT: The terms in a log never decrease. So no entry of an earlier term follows this one.
-    #[cfg_attr(feature = "broken", broken::variants)]
-    fn overtaken_by(&mut self, applied: LogPosition) -> Vec<u64> {
-        if std::mem::replace(&mut self.applied_term, applied.term) == applied.term {
-            return Vec::new();
-        }
-        let is_overtaken = |after: LogPosition| {
-            // broken RepeatsInNextTerm: return after.term < applied.term;
-            after.term < applied.term && applied.index <= after.index.plus(1)
-        };
-        self.forwarded.iter().filter(|(_, f)| is_overtaken(f.after)).map(|(&id, _)| id).collect()
+    /// The ids of the forwarded requests that can no longer be in the log, as this committed entry proves.
+    fn overtaken_by(&self, entry: LogPosition) -> Vec<u64> {
+        let sent = self.forwarded.values().map(|forwarded| forwarded.sent);
+        sent.filter(|sent| sent.is_overtaken_by(entry)).map(|sent| sent.id).collect()
     }
 
     /// The ids of the requests that this process of a leader has neither answered nor received.
     pub(in crate::core) fn not_received_by(
         &self,
-        pb::Missed { after, up_to }: pb::Missed,
+        missed: pb::Missed,
         leader: NodeId,
         process: u32,
     ) -> Vec<u64> {
-        let later =
-            self.forwarded.range(after.saturating_add(1)..).take_while(|(id, _)| **id <= up_to);
-        let to_process = later.filter(|(_, f)| (f.leader, f.process) == (leader, process));
-        to_process.map(|(&id, _)| id).collect()
+        let sent = self.forwarded.values().filter(|one| one.leader == leader).map(|one| one.sent);
+        sent.filter(|sent| sent.is_missed(process, missed)).map(|sent| sent.id).collect()
     }
 
     /// Removes a forwarded request that has ended.
     pub(in crate::core) fn take_forwarded(&mut self, id: u64) -> Option<Forwarded> {
         let forwarded = self.forwarded.remove(&id)?;
         if self.forwarded_to == Some(forwarded.leader) {
-            self.forwarded_bytes = self.forwarded_bytes.saturating_sub(forwarded.bytes);
+            self.forwarded_bytes = self.forwarded_bytes.saturating_sub(forwarded.sent.bytes);
         }
         Some(forwarded)
     }
@@ -191,7 +148,7 @@ impl Routes {
     fn take_late(&mut self, id: u64) -> Option<Forwarded> {
         let late = self.forwarded.remove(&id)?;
         if self.forwarded_to == Some(late.leader) {
-            self.late_bytes.insert(id, late.bytes);
+            self.late_bytes.insert(id, late.sent.bytes);
         }
         Some(late)
     }
@@ -312,39 +269,21 @@ impl<E: Engine> Turn<'_, E> {
                 if !self.group.routes.may_forward(Some(leader), bytes_max) {
                     return wait_in(&mut self.group.routes.unsent, deadline, (origin, command));
                 }
-                let id = self.shared.id();
-                let process = self.shared.processes.get(&leader).copied().unwrap_or_default();
-                let (kind, encoded) = wire::request::encode_request(&command.request);
-                let caller = wire::request::encode_caller(&command.caller);
-                let (term, last) = (self.group.term, self.raft().last());
-                let index = if last.term == term { last.index } else { self.raft().applied() };
-                let forwarded = Forwarded {
+                let destination = Destination {
+                    node: leader,
+                    range: self.group.range,
+                    generation: Some(self.group.generation),
+                    after: self.shared.position_before(self.group.range, leader),
+                };
+                self.group.routes.forward(Forwarded {
                     origin,
                     leader,
-                    process,
-                    after: LogPosition { index, term },
-                    at: now,
+                    sent: self.shared.forward(now, &destination, &command),
                     deadline: now + self.shared.config.request_timeout,
                     route_by: deadline,
                     command,
-                    bytes: encoded.len(),
-                };
-                self.group.routes.forward(id, forwarded);
-                let range = self.group.range.0;
-                let (generation, term) = (self.group.generation, term.0);
-                let forward = pb::Forward {
-                    id,
-                    kind,
-                    request: encoded,
-                    range,
-                    process,
-                    caller,
-                    generation,
-                    term,
-                };
+                });
                 self.waits_for(leader);
-                let bytes = forward.encoded_len();
-                self.shared.frames.bulk(leader, bytes).forwards.push(forward);
             }
             // A request is forwarded only once. The peer that received it from the client chooses the next leader.
             (Origin::Peer(..), Some(leader)) if leader != self.shared.config.node => {
@@ -445,6 +384,13 @@ impl<E: Engine> Turn<'_, E> {
 
     /// Repeats the forwarded requests that an earlier leader cannot have committed, as this applied entry proves.
     pub(in crate::core) fn repeat_overtaken(&mut self, now: Duration, applied: LogPosition) {
+        // A later entry of the same term proves nothing more.
+        if std::mem::replace(&mut self.group.routes.applied_term, applied.term) == applied.term {
+            return;
+        }
+        if self.group.is_data_range() {
+            self.shared.writes.router.term_begins(now, self.group.range, applied);
+        }
         let overtaken = self.group.routes.overtaken_by(applied);
         if !overtaken.is_empty() {
             overtaken.into_iter().for_each(|id| self.not_received(id));
@@ -469,7 +415,7 @@ impl<E: Engine> Turn<'_, E> {
             self.group.routes.timed_out_is_answered(reply.id);
             return self.forward_unsent(now);
         }
-        let Some(Forwarded { origin, route_by, command, process, after, .. }) =
+        let Some(Forwarded { origin, route_by, command, sent, .. }) =
             self.group.routes.take_forwarded(reply.id)
         else {
             return;
@@ -479,8 +425,9 @@ impl<E: Engine> Turn<'_, E> {
         if answer == Err(Error::NotLeader) {
             self.wait_until(route_by, Unrouted::Request(origin, command));
             // If there is a new leader or a new process of the leader already, no further event reports it.
-            let is_new_process = self.shared.processes.get(&from) != Some(&process);
-            let is_new = is_new_process || after.term != self.group.term;
+            let is_new_process = self.shared.processes.get(&from) != Some(&sent.process);
+            let is_new =
+                is_new_process || sent.after.is_some_and(|after| after.term != self.group.term);
             if self.group.leader.is_some_and(|leader| leader != from || is_new) {
                 self.route_waiting(now);
             }
@@ -494,7 +441,7 @@ impl<E: Engine> Turn<'_, E> {
     #[cfg_attr(feature = "broken", broken::variants)]
     pub(in crate::core) fn peer_lost(&mut self, now: Duration, node: NodeId, lost_at: Duration) {
         let forwarded = self.group.routes.forwarded.iter();
-        let is_lost = |f: &Forwarded| f.at <= lost_at || f.command.request.may_be_repeated();
+        let is_lost = |f: &Forwarded| f.sent.ends_with_connection(&f.command.request, lost_at);
         let lost = forwarded.filter(|(_, f)| f.leader == node && is_lost(f));
         for id in lost.map(|(&id, _)| id).collect::<Vec<_>>() {
             if let Some(lost) = self.group.routes.take_forwarded(id) {

@@ -35,13 +35,13 @@ pub(in crate::core) use self::data::DataReplica;
 use self::data::LocalRoot;
 pub(in crate::core) use self::root::RootReplica;
 pub(in crate::core) use self::router::CallId;
-use self::router::{Call, Router, Sent};
+use self::router::{Call, Router};
 use super::RangeRole;
-use crate::core::range::route::forwarded_bytes_max;
+use crate::core::range::forward::{Destination, forwarded_bytes_max};
 use crate::core::range::table::state_error;
 use crate::core::range::{Group, NodeState, Turn};
 use crate::core::{Core, CoreConfig, Fatal, Origin, Problem, ProblemKind, Token};
-use crate::wire::{self, pb};
+use crate::wire::pb;
 
 /// A range is stalled if a write has waited for this many election timeouts. An election takes up to two.
 const STALLED_AFTER_TIMEOUTS: u32 = 3;
@@ -470,25 +470,16 @@ impl<E: Engine> Core<E> {
 
 impl<E: Engine> NodeState<E> {
     fn forward_call(&mut self, now: Duration, call: CallId, node: NodeId) {
-        let id = self.id();
-        let process = self.processes.get(&node).copied().unwrap_or_default();
-        let Call { range, command, .. } = self.writes.router.call(call);
-        let (kind, request) = wire::request::encode_request(&command.request);
-        let forward = pb::Forward {
-            id,
-            kind,
-            request,
-            range: range.0,
-            process,
-            caller: wire::request::encode_caller(&command.caller),
-            // A data range compares the keys with its own span.
-            generation: pb::Forward::ANY,
-            // The router never concludes from a new term that a request is lost, so any term may evaluate it.
-            term: pb::Forward::ANY,
-        };
-        let bytes = forward.encoded_len();
-        self.writes.router.sent(call, node, Some(Sent { id, process, at: now, bytes }));
-        self.frames.bulk(node, bytes).forwards.push(forward);
+        let Call { range, ref command, .. } = *self.writes.router.call(call);
+        let command = command.clone();
+        // The local replica may be cut off in an old term. So a node that has refused this term gets the call without one.
+        let after = self.position_before(range, node);
+        let after =
+            after.filter(|after| !self.writes.router.has_refused_term(call, node, after.term));
+        // A data range needs no generation, because it compares the keys with its own span.
+        let sent =
+            self.forward(now, &Destination { node, range, generation: None, after }, &command);
+        self.writes.router.sent(call, node, Some(sent));
     }
 
     fn begin_call(&mut self, now: Duration, call: Call<Recipient>) {

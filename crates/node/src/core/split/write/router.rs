@@ -4,7 +4,7 @@
 //! longer leads and refuses, so the router tries b, which answers with revision 41. The router keeps the response until the
 //! root on d has reached 41, so that the headers of d never go back (R3). If all nodes refuse, it pauses and begins again.
 //!
-//! INVARIANT: The router sends a write again only if it has certainly had no effect (W9).
+//! INVARIANT: The router sends a write again only with a [proof](crate::core::range::forward) that it has had no effect (W9).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,6 +12,9 @@ use std::time::Duration;
 use etcd::{Command, Error, Response};
 use multiraft::{NodeId, RangeId};
 use mvcc::Revision;
+use raft::{LogPosition, Term};
+
+use crate::core::range::forward::Sent;
 
 /// The first and the longest pause before a call is sent again.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
@@ -71,17 +74,6 @@ pub(super) struct Call<C> {
     pub(super) command: Command,
 }
 
-/// How a call has left this node.
-#[derive(Clone, Copy)]
-pub(in crate::core) struct Sent {
-    /// The id of the forwarded request.
-    pub(in crate::core) id: u64,
-    /// The process of the peer, or 0.
-    pub(in crate::core) process: u32,
-    pub(in crate::core) at: Duration,
-    pub(super) bytes: usize,
-}
-
 struct Pending<C> {
     call: Call<C>,
     began: Duration,
@@ -89,6 +81,8 @@ struct Pending<C> {
     timer: Option<Duration>,
     /// The nodes that have refused since the last pause.
     refused: Vec<NodeId>,
+    /// The last term of [`Sent::after`] with which each peer has refused.
+    refused_terms: BTreeMap<NodeId, Term>,
     place: Place,
 }
 
@@ -174,7 +168,14 @@ impl<C> Router<C> {
         *count += 1;
         self.calls.insert(
             self.last_id,
-            Pending { call, began: now, timer: None, refused: Vec::new(), place: Place::Unsent },
+            Pending {
+                call,
+                began: now,
+                timer: None,
+                refused: Vec::new(),
+                refused_terms: BTreeMap::new(),
+                place: Place::Unsent,
+            },
         );
         self.unsent.push(self.last_id);
     }
@@ -276,7 +277,7 @@ impl<C> Router<C> {
     ) {
         // The call may have timed out.
         let Some(pending) = self.calls.get_mut(&id) else { return };
-        let Place::Node(node, _) = pending.place else { return };
+        let Place::Node(node, sent) = pending.place else { return };
         let Call { root, range, .. } = pending.call;
         // Only these errors permit another node: the call has had no effect, or a second one does no harm (W9).
         let is_refused = match &answer {
@@ -307,6 +308,9 @@ impl<C> Router<C> {
             }
             Err(_) if is_refused => {
                 pending.refused.push(node);
+                if let Some(after) = sent.and_then(|sent| sent.after) {
+                    pending.refused_terms.insert(node, after.term);
+                }
                 self.set_place(id, Place::Unsent, None);
                 self.unsent.push(id);
             }
@@ -324,6 +328,37 @@ impl<C> Router<C> {
                 self.answered.insert((root, revision, id));
                 self.check_root(root);
             }
+        }
+    }
+
+    /// Whether a peer has refused a call that was limited to this term.
+    pub(super) fn has_refused_term(&self, id: CallId, peer: NodeId, term: Term) -> bool {
+        self.calls[&id].refused_terms.get(&peer) == Some(&term)
+    }
+
+    /// The local replica of a range has applied the first entry of a term. The calls that this overtakes go to the new leader.
+    pub(in crate::core) fn term_begins(
+        &mut self,
+        now: Duration,
+        range: RangeId,
+        entry: LogPosition,
+    ) {
+        self.leaders.remove(&range);
+        // Thousands of ranges may have an election at once, and most have no calls.
+        if self.counts.get(&range).is_none_or(|&count| count == 0) {
+            return;
+        }
+        let mut overtaken = Vec::new();
+        for (&id, pending) in &self.calls {
+            if let Place::Node(_, Some(sent)) = pending.place
+                && pending.call.range == range
+                && sent.is_overtaken_by(entry)
+            {
+                overtaken.push(id);
+            }
+        }
+        for id in overtaken {
+            self.answered(now, id, Err(Error::LeaderChanged));
         }
     }
 
@@ -420,11 +455,19 @@ mod tests {
         router.begin(NOW, Call { client: (), root: ROOT, range: RANGE, command }, 2);
     }
 
+    fn position(term: u64, index: u64) -> LogPosition {
+        LogPosition { term: Term(term), index: raft::LogIndex(index) }
+    }
+
     /// Sends the only unsent call to node 1 or 2.
     fn send(router: &mut Router<()>) -> Option<u64> {
         let id = router.unsent.pop().unwrap();
         let node = router.choose(NOW, id, [1, 2].map(NodeId).into_iter(), |_| true, 10)?;
-        router.sent(id, node, Some(Sent { id: id.0, process: 1, at: NOW, bytes: 10 }));
+        router.sent(
+            id,
+            node,
+            Some(Sent { id: id.0, process: 1, at: NOW, bytes: 10, after: Some(position(3, 7)) }),
+        );
         Some(node.0)
     }
 
@@ -453,6 +496,21 @@ mod tests {
             Ok(())
         });
         search.end();
+    }
+
+    #[test]
+    fn a_write_is_sent_again_only_if_the_log_of_its_range_has_no_place_for_it() {
+        let mut router = Router::new(TIMEOUT);
+        begin(&mut router);
+        send(&mut router);
+        for (range, entry) in
+            [(RangeId(5), position(4, 8)), (RANGE, position(3, 6)), (RANGE, position(4, 9))]
+        {
+            router.term_begins(NOW, range, entry);
+            assert!(router.unsent.is_empty(), "{range:?} {entry:?}");
+        }
+        router.term_begins(NOW, RANGE, position(4, 8));
+        assert_eq!(send(&mut router), Some(2));
     }
 
     #[test]
