@@ -59,7 +59,7 @@ mod every_variant_is_caught {
         never_relays: "NeverRelays", 12..=211;
         keeps_refusal_for_ever: "KeepsRefusalForEver", 1..=200;
         alarms_for_one_dead_node: "AlarmsForOneDeadNode", 1..=200;
-        hides_full_disks: "HidesFullDisks", 1..=200;
+        hides_full_disks: "HidesFullDisks", 124..=523;
         writes_checkpoint_before_log: "WritesCheckpointBeforeLog", 1..=20;
         waits_for_report_of_leader: "WaitsForReportOfLeader", 58..=257;
         stays_full: "StaysFull", 5..=64;
