@@ -45,7 +45,7 @@ impl Cluster {
     /// Returns whether this run has partial failures. They remain afterwards.
     pub(super) fn fail_partially(&mut self) -> Result<bool, Finding> {
         let has_heartbeats = self.plan.profile.support != Support::Timers;
-        let nodes: Vec<_> =
+        let mut nodes: Vec<_> =
             self.hosts.keys().copied().filter(|&id| self.core(id).is_some()).collect();
         let keyspaces =
             self.leader().and_then(|id| self.catalog(id)).map(|catalog| catalog.keyspaces());
@@ -54,6 +54,8 @@ impl Cluster {
             return Ok(false);
         }
         self.fit_delays_to_timeouts()?;
+        // A removed member may have ended meanwhile.
+        nodes.retain(|&id| self.core(id).is_some());
         let slow = self.inject_partial_failures(&nodes);
         let all =
             nodes.iter().flat_map(|&node| keyspaces.iter().map(move |&keyspace| (node, keyspace)));
