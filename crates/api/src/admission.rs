@@ -10,7 +10,6 @@ use etcd::{Code, Error};
 use node::{Cost, Handle, Lane};
 
 use crate::attribution::phases::Phase;
-use crate::backend::Backend;
 use crate::budget::{Reservation, StreamSlot, Use};
 use crate::call::Call;
 use crate::context::Context;
@@ -40,7 +39,7 @@ pub(crate) struct Admitted {
     pub(crate) is_charged: bool,
 }
 
-impl<B: Backend> Context<B> {
+impl Context {
     /// Whether the caller is a user of the keyspace, or the keyspace has no authentication. The connection then counts for
     /// this keyspace in the memory budget, unless it already counts for another one.
     pub(crate) async fn is_tenant(&self) -> bool {
@@ -49,7 +48,7 @@ impl<B: Backend> Context<B> {
         }
         let Ok(caller) = self.caller().await else { return false };
         let keyspace = &self.keyspace;
-        let is_known = keyspace.permissions.borrow_mut().knows(&keyspace.backend.view(), &caller);
+        let is_known = keyspace.permissions.borrow_mut().knows(&keyspace.node.view(), &caller);
         let is_tenant = is_known.unwrap_or(false);
         if is_tenant {
             self.client().account.belongs_to(&keyspace.tenant);
@@ -167,8 +166,9 @@ impl<B: Backend> Context<B> {
 
     /// The node, if the keyspace has a rate limit for this client.
     pub(crate) fn rate_limit(&self) -> Option<&Handle> {
-        let node = self.keyspace.backend.node().filter(|node| node.rate_limit().is_some());
-        node.filter(|_| !self.client().is_node && !self.is_remote())
+        let node = &self.keyspace.node;
+        let is_limited = node.rate_limit().is_some() && !self.client().is_node && !self.is_remote();
+        is_limited.then_some(node)
     }
 
     /// The node, if this call is charged for its work.

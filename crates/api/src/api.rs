@@ -9,13 +9,13 @@ use bytes::Bytes;
 use catalog::Catalog as _;
 use etcd::{Identity, Proof};
 use net::Remote;
+use node::Handle;
 use prometheus_client::registry::Registry;
 use proto::etcdserverpb::AuthStatusResponse;
 use tokio::sync::watch;
 
 use crate::attribution::Attribution;
 use crate::auth::Authenticator;
-use crate::backend::Backend;
 use crate::budget::{Account, Budget, Meter};
 use crate::call::Call;
 use crate::client::Client;
@@ -53,14 +53,13 @@ impl ApiResources {
     /// Creates the resources for this number of frontend `threads`. The page of metrics includes those in `registry`.
     pub fn new(
         config: ApiConfig,
-        backend: &impl Backend,
+        node: &Handle,
         threads: NonZeroUsize,
         mut registry: Registry,
         drain: Drain,
     ) -> Self {
-        let (status, raft_status) = (backend.status(), backend.raft_status());
-        Metrics::describe(&mut registry, &status, raft_status, &config.feature_gates);
-        backend.register_metrics(&mut registry);
+        Metrics::describe(&mut registry, node.member_id(), &config.feature_gates);
+        node.register_metrics(&mut registry);
         let budget = Budget::new(config.client_memory_bytes, &mut registry);
         let pools = Arc::new(Pools::new(config.pools, threads, &mut registry));
         let metrics = Arc::new(Metrics::new(registry, config.extensive_metrics));
@@ -81,7 +80,7 @@ impl ApiResources {
     }
 
     /// Records the history of the node for the console. One thread must run this future, which never ends.
-    pub fn record_history(&self, node: node::Handle) -> impl Future<Output = ()> + use<> {
+    pub fn record_history(&self, node: Handle) -> impl Future<Output = ()> + use<> {
         let (monitor, attribution) = (Arc::clone(&self.monitor), Arc::clone(&self.attribution));
         async move {
             tokio::join!(monitor.record(node), attribution.maintain());
@@ -90,9 +89,9 @@ impl ApiResources {
 }
 
 /// The API on one frontend thread. [`Api::begin`] begins a call.
-pub struct Api<B> {
+pub struct Api {
     /// The keyspaces that are open on this thread.
-    pub keyspaces: Keyspaces<B>,
+    pub keyspaces: Keyspaces,
     /// The metrics of all threads.
     pub metrics: Arc<Metrics>,
     pub(crate) config: Arc<ApiConfig>,
@@ -105,13 +104,12 @@ pub struct Api<B> {
     own_client: RefCell<Option<Rc<Client>>>,
 }
 
-impl<B: Backend> Api<B> {
-    /// Starts the API on the local runtime of this thread. `backend` is that of the catalog.
-    pub fn start(backend: B, resources: ApiResources, seed: u64) -> Rc<Self> {
+impl Api {
+    /// Starts the API on the local runtime of this thread. `node` is the handle of the catalog.
+    pub fn start(node: Handle, resources: ApiResources, seed: u64) -> Rc<Self> {
         let ApiResources { config, metrics, monitor, attribution, budget, ports, drain, .. } =
             resources.clone();
-        let (keyspaces, own_client) =
-            (Keyspaces::new(backend, resources, seed), RefCell::default());
+        let (keyspaces, own_client) = (Keyspaces::new(node, resources, seed), RefCell::default());
         let forwarder = Forwarder::default();
         let api = Rc::new(Self {
             keyspaces,
@@ -163,17 +161,12 @@ impl<B: Backend> Api<B> {
 
     /// The id of the next keyspace. Connections only become [outdated](Api::is_outdated) when it changes.
     pub fn next_keyspace_id(&self) -> u64 {
-        self.keyspaces
-            .catalog()
-            .backend
-            .view()
-            .counts()
-            .map_or(0, |counts| counts.last_keyspace + 1)
+        self.keyspaces.catalog().node.view().counts().map_or(0, |counts| counts.last_keyspace + 1)
     }
 
     /// Whether a connection is for a keyspace that was deleted and created again since it began.
     pub fn is_outdated(&self, client: &Client) -> bool {
-        client.age.is_outdated(&client.selector, &self.keyspaces.catalog().backend.view())
+        client.age.is_outdated(&client.selector, &self.keyspaces.catalog().node.view())
     }
 
     /// The name of the keyspace of a request that is not a call, such as a health check.

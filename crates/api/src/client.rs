@@ -12,7 +12,6 @@ use prost::Message as _;
 
 use crate::attribution::connections::Tracker;
 use crate::auth::{self, ConnectionTokens};
-use crate::backend::Backend;
 use crate::budget::Account;
 use crate::config::ApiConfig;
 use crate::failure::Failure;
@@ -136,9 +135,9 @@ impl Client {
     ///
     /// # Errors
     /// If the token is invalid, or the node cannot check it.
-    pub async fn identify<B: Backend>(
+    pub async fn identify(
         &self,
-        keyspace: &Rc<Keyspace<B>>,
+        keyspace: &Rc<Keyspace>,
         token: Option<&[u8]>,
     ) -> Result<Caller, Failure> {
         match token {

@@ -15,13 +15,13 @@ use std::time::Duration;
 use catalog::{Catalog as _, KeyspaceId};
 use etcd::{Error, Permissions};
 use mvcc::Revision;
+use node::Handle;
 use proto::etcdserverpb::ResponseHeader;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::{AbortHandle, spawn_local};
 
 use crate::api::{ApiResources, Drain};
 use crate::auth::Authenticator;
-use crate::backend::{Backend, Feed};
 use crate::budget::Tenant;
 use crate::config::ApiConfig;
 use crate::failure::Failure;
@@ -30,7 +30,8 @@ use crate::monitor::samples::Countdown;
 use crate::pool::{Party, Pools};
 use crate::read_index::ReadIndexBatch;
 use crate::renewals::Renewals;
-use crate::watch::Watches;
+use crate::status::{RaftStatus, ReplicaStatus};
+use crate::watch::{Feed, Watches};
 
 /// The number of election timeouts without a leader after which streams that require a leader are ended.
 const LEADERLESS_TICKS_MAX: u32 = 3;
@@ -39,9 +40,9 @@ const LEADERLESS_TICKS_MAX: u32 = 3;
 const UNUSED_TICKS_MAX: u32 = 5;
 
 /// A keyspace, as one frontend thread uses it.
-pub struct Keyspace<B> {
-    /// The replica of this node.
-    pub backend: B,
+pub struct Keyspace {
+    /// This node, and its replica of the keyspace.
+    pub node: Handle,
     /// Whether a deleted keyspace had its name, so that old connections must not use it.
     pub(crate) reuses_name: bool,
     /// The settings of the API.
@@ -69,27 +70,27 @@ pub struct Keyspace<B> {
 }
 
 /// An open keyspace, and the tasks that work for it.
-struct Open<B> {
-    keyspace: Rc<Keyspace<B>>,
+struct Open {
+    keyspace: Rc<Keyspace>,
     tasks: [AbortHandle; 2],
 }
 
-impl<B> Drop for Open<B> {
+impl Drop for Open {
     fn drop(&mut self) {
         self.tasks.iter().for_each(AbortHandle::abort);
     }
 }
 
 /// The open keyspaces of a frontend thread.
-pub struct Keyspaces<B> {
-    catalog: Open<B>,
-    others: RefCell<HashMap<String, Open<B>>>,
+pub struct Keyspaces {
+    catalog: Open,
+    others: RefCell<HashMap<String, Open>>,
     resources: ApiResources,
     seed: u64,
 }
 
-impl<B: Backend> Keyspaces<B> {
-    pub(crate) fn new(catalog: B, resources: ApiResources, seed: u64) -> Self {
+impl Keyspaces {
+    pub(crate) fn new(catalog: Handle, resources: ApiResources, seed: u64) -> Self {
         Self {
             catalog: Open::new(catalog, false, &resources, seed),
             others: RefCell::default(),
@@ -99,33 +100,33 @@ impl<B: Backend> Keyspaces<B> {
     }
 
     /// The catalog, which every node has, and which is always open.
-    pub fn catalog(&self) -> &Rc<Keyspace<B>> {
+    pub fn catalog(&self) -> &Rc<Keyspace> {
         &self.catalog.keyspace
     }
 
     /// Returns a keyspace if it is open.
-    pub(crate) fn get(&self, name: &str) -> Option<Rc<Keyspace<B>>> {
-        if name == self.catalog().backend.keyspace_name() {
+    pub(crate) fn get(&self, name: &str) -> Option<Rc<Keyspace>> {
+        if name == self.catalog().node.keyspace_name() {
             return Some(Rc::clone(self.catalog()));
         }
         let others = self.others.borrow();
         let keyspace =
-            &others.get(name).filter(|open| open.keyspace.backend.ended().is_none())?.keyspace;
+            &others.get(name).filter(|open| open.keyspace.node.ended().is_none())?.keyspace;
         keyspace.unused_ticks.set(0);
         Some(Rc::clone(keyspace))
     }
 
     /// Returns a keyspace, and opens it if necessary.
-    pub async fn open(&self, name: &str) -> Result<Rc<Keyspace<B>>, Failure> {
+    pub async fn open(&self, name: &str) -> Result<Rc<Keyspace>, Failure> {
         if let Some(keyspace) = self.get(name) {
             return Ok(keyspace);
         }
-        let backend = self.catalog().backend.keyspace(name).await;
-        let backend = backend.map_err(|error| with_name(error, name))?;
-        let reuses_name = self.catalog().backend.view().was_used(name)?;
+        let node = self.catalog().node.keyspace(name).await;
+        let node = node.map_err(|error| with_name(error, name))?;
+        let reuses_name = self.catalog().node.view().was_used(name)?;
         // Another call may have opened it meanwhile.
         Ok(self.get(name).unwrap_or_else(|| {
-            let open = Open::new(backend, reuses_name, &self.resources, self.seed);
+            let open = Open::new(node, reuses_name, &self.resources, self.seed);
             let keyspace = Rc::clone(&open.keyspace);
             if let Some(deleted) = self.others.borrow_mut().insert(name.to_owned(), open) {
                 deleted.keyspace.interruption.notify_waiters();
@@ -169,9 +170,9 @@ pub(crate) fn with_name(error: Error, name: &str) -> Failure {
     failure
 }
 
-impl<B: Backend> Open<B> {
-    fn new(backend: B, reuses_name: bool, resources: &ApiResources, seed: u64) -> Self {
-        let raft_status = backend.raft_status();
+impl Open {
+    fn new(node: Handle, reuses_name: bool, resources: &ApiResources, seed: u64) -> Self {
+        let raft_status = RaftStatus::of(&node);
         let watch_config = etcd::watch::WatchConfig {
             cluster_id: raft_status.cluster_id,
             member_id: raft_status.member_id,
@@ -181,11 +182,11 @@ impl<B: Backend> Open<B> {
             },
             seed,
         };
-        let (revision, slow) = (backend.view().revision(), resources.metrics.slow_watchers.clone());
-        let tenant = resources.budget.tenant(backend.keyspace_name());
+        let (revision, slow) = (node.view().revision(), resources.metrics.slow_watchers.clone());
+        let tenant = resources.budget.tenant(node.keyspace_name());
         let (first_feed, feed) = oneshot::channel();
         let keyspace = Rc::new(Keyspace {
-            backend,
+            node,
             reuses_name,
             config: Arc::clone(&resources.config),
             metrics: Arc::clone(&resources.metrics),
@@ -214,7 +215,7 @@ impl<B: Backend> Open<B> {
 
     /// Counts one tick.
     fn is_needed(&self) -> bool {
-        if self.keyspace.backend.ended().is_some() {
+        if self.keyspace.node.ended().is_some() {
             self.keyspace.interruption.notify_waiters();
             return false;
         }
@@ -225,39 +226,49 @@ impl<B: Backend> Open<B> {
     }
 }
 
-impl<B: Backend> Keyspace<B> {
+impl Keyspace {
+    /// The role of this node in the Raft group of the keyspace.
+    pub fn raft_status(&self) -> RaftStatus {
+        RaftStatus::of(&self.node)
+    }
+
+    /// Whether the replica knows a leader.
+    pub fn has_leader(&self) -> bool {
+        self.node.range_status().leader.is_some()
+    }
+
+    /// The progress of the replica, with the size and the quota of the whole node.
+    pub fn status(&self) -> ReplicaStatus {
+        ReplicaStatus::of(&self.node)
+    }
+
     /// Whether this is the catalog or `default`, which belong to the administrators of the cluster.
     pub fn is_reserved(&self) -> bool {
-        self.backend.keyspace_id() <= KeyspaceId::DEFAULT
+        self.node.keyspace_id() <= KeyspaceId::DEFAULT
     }
 
     /// Whether this is the catalog.
     pub(crate) fn is_catalog(&self) -> bool {
-        self.backend.keyspace_id() == KeyspaceId::SYSTEM
+        self.node.keyspace_id() == KeyspaceId::SYSTEM
     }
 
     /// The record of this keyspace, unless every member has a replica with its role, as in etcd.
     pub(crate) fn placed(&self) -> Result<Option<catalog::Placed>, Error> {
-        let Some(node) = self.backend.node() else { return Ok(None) };
+        let node = &self.node;
         let found = node.catalog().view().placed(node.range())?;
         Ok(found.filter(|found| !found.keyspace.rules.follows_members))
     }
 
     /// The party that the clients of this keyspace belong to in pools.
     pub(crate) fn party(&self) -> Party {
-        if self.is_reserved() {
-            Party::Default
-        } else {
-            Party::Tenant(self.backend.keyspace_id().0)
-        }
+        if self.is_reserved() { Party::Default } else { Party::Tenant(self.node.keyspace_id().0) }
     }
 
     /// Sets the fields of a response header that identify this member and its term.
     pub(crate) fn fill_header(&self, header: &mut ResponseHeader) {
-        let raft_status = self.backend.raft_status();
-        header.cluster_id = raft_status.cluster_id;
-        header.member_id = raft_status.member_id;
-        header.raft_term = raft_status.term;
+        header.cluster_id = self.node.cluster_id();
+        header.member_id = self.node.member_id();
+        header.raft_term = self.node.range_status().term;
     }
 
     /// The header of a response that is based on `revision`.
@@ -269,7 +280,7 @@ impl<B: Backend> Keyspace<B> {
 
     /// Whether authentication is enabled, as far as this member has applied the log.
     pub(crate) fn is_auth_enabled(&self) -> Result<bool, Error> {
-        self.permissions.borrow_mut().is_enabled(&self.backend.view())
+        self.permissions.borrow_mut().is_enabled(&self.node.view())
     }
 
     /// Waits until the keyspace is deleted or moves away, or, if `require_leader` is set, until it has had no leader for too long.
@@ -277,11 +288,11 @@ impl<B: Backend> Keyspace<B> {
         // The end of the feed is the first sign of a deletion or move.
         self.follow();
         loop {
-            if let Some(reason) = self.backend.ended() {
-                return with_name(reason, self.backend.keyspace_name());
+            if let Some(reason) = self.node.ended() {
+                return with_name(reason, self.node.keyspace_name());
             }
             self.interruption.notified().await;
-            if require_leader && self.backend.ended().is_none() {
+            if require_leader && self.node.ended().is_none() {
                 return Error::NoLeader.into();
             }
         }
@@ -294,10 +305,10 @@ impl<B: Backend> Keyspace<B> {
         const CHECKS: u32 = 50;
         for _ in 0..self.placed()?.map_or(0, |_| CHECKS) {
             tokio::time::sleep(self.config.election_timeout / CHECKS).await;
-            if let Some(reason) = self.backend.ended() {
+            if let Some(reason) = self.node.ended() {
                 return Err(reason);
             }
-            if self.backend.raft_status().leader.is_some() {
+            if self.has_leader() {
                 return Ok(());
             }
         }
@@ -305,7 +316,7 @@ impl<B: Backend> Keyspace<B> {
     }
 
     fn check_leader(&self) {
-        let has_leader = self.backend.raft_status().leader.is_some();
+        let has_leader = self.has_leader();
         let ticks = if has_leader { 0 } else { self.leaderless_ticks.get().saturating_add(1) };
         self.leaderless_ticks.set(ticks);
         if node::routing::streams_leave(ticks) {
@@ -326,7 +337,7 @@ impl<B: Backend> Keyspace<B> {
     }
 
     fn subscribe(&self) -> Feed {
-        let feed = self.backend.subscribe();
+        let feed = self.node.subscribe();
         Watches::skip_to_current(self);
         feed
     }
@@ -336,7 +347,7 @@ impl<B: Backend> Keyspace<B> {
         let Ok(mut feed) = first.await else { return };
         loop {
             Watches::publish_all(&self, &mut feed).await;
-            if self.backend.ended().is_some() {
+            if self.node.ended().is_some() {
                 return self.interruption.notify_waiters();
             }
             if *drain.borrow() {

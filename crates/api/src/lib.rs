@@ -8,10 +8,10 @@
 //! for each connection:  Api::new_client
 //! for each call:        Api::begin(client, CallHead).run(Requests, Responder) -> Reply or Failure
 //!                          |
-//!                          reads: from a View, on this thread     writes: Backend::execute     no replica: forward
+//!                          reads: from a View, on this thread     writes: node::Handle         no replica: forward
 //! ```
 //!
-//! - [`Backend`] is the interface to the node, and `protocol` that to the client.
+//! - [`node::Handle`] is the interface to the node, and `protocol` that to the client.
 //! - `context` runs a call. `service` has the handlers, and [`message`] decodes and encodes their messages.
 //! - `select` determines the keyspace of a call, and `keyspace` is what a frontend thread keeps for each.
 //! - `forward` sends a call to another node if this one cannot serve it, and serves the calls of other nodes.
@@ -33,7 +33,6 @@ mod api;
 mod attribution;
 mod audit;
 mod auth;
-mod backend;
 pub mod budget;
 mod call;
 mod client;
@@ -41,7 +40,6 @@ mod config;
 mod context;
 mod failure;
 mod forward;
-mod handle;
 mod keyspace;
 pub mod message;
 pub mod metrics;
@@ -58,20 +56,19 @@ mod scratch;
 mod select;
 mod service;
 mod snapshot;
+mod status;
 mod version;
 mod watch;
 
 pub use api::{Api, ApiResources, Drain};
 pub use audit::{AuditLog, AuditRecord};
 pub use auth::{AuthConfig, Jwt, JwtError};
-pub use backend::{Backend, BackendStatus, Feed, RaftStatus};
 pub use call::{Call, CallHead, CallOptions, Kind, unknown as unknown_method};
 pub use client::Client;
 pub use config::{ApiConfig, OVERHEAD_BYTES};
 pub use context::{PendingCall, Reply};
 pub use failure::Failure;
 pub use forward::{Outgoing, Target};
-pub use handle::{API_VERSION, CLUSTER_VERSION};
 pub use keyspace::{Keyspace, Keyspaces};
 pub use metrics::FeatureGate;
 pub use pool::PoolLimits;
@@ -82,4 +79,5 @@ pub use scratch::clear as clear_snapshot_dir;
 pub use service::maintenance::alarms;
 pub use service::status::why_not_stop;
 pub use snapshot::snapshot_from_pages;
-pub use version::{COMMIT, VERSION, version};
+pub use status::{RaftStatus, ReplicaStatus};
+pub use version::{API_VERSION, CLUSTER_VERSION, COMMIT, VERSION, version};

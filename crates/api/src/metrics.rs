@@ -21,11 +21,12 @@ use proto::etcdserverpb as pb;
 pub(crate) use status::StateNumbers;
 
 use self::status::StatusGauges;
-use crate::backend::{Backend, BackendStatus, RaftStatus};
 use crate::call::Call;
 use crate::failure::{Failure, code_name};
 use crate::keyspace::Keyspace;
 use crate::service::maintenance;
+use crate::status::{RaftStatus, ReplicaStatus};
+use crate::version::{API_VERSION, CLUSTER_VERSION};
 
 /// The number of client versions with separate counters. Further versions are counted as `other`, because clients can
 /// send any text.
@@ -255,8 +256,7 @@ impl Metrics {
     /// Registers the metrics that contain the version, the feature gates and the id of the member.
     pub(crate) fn describe(
         registry: &mut Registry,
-        status: &BackendStatus,
-        raft_status: RaftStatus,
+        member_id: u64,
         feature_gates: &[(FeatureGate, bool)],
     ) {
         let gates: Family<FeatureGate, Gauge> = register(
@@ -282,26 +282,25 @@ impl Metrics {
             "Which version is running: 1 for the version of the label",
             Family::default(),
         );
-        versions.get_or_create(&ServerVersion { server_version: status.version.clone() }).set(1);
+        versions.get_or_create(&ServerVersion { server_version: API_VERSION.to_owned() }).set(1);
         let cluster_versions: Family<ClusterVersion, Gauge> = register(
             registry,
             "etcd_cluster_version",
             "Which version all members support: 1 for the version of the label",
             Family::default(),
         );
-        if let Some(version) = &status.cluster_version {
-            // Without the patch version, which differs between members during an upgrade.
-            let cluster_version = version.rsplit_once('.').map_or(&version[..], |(minor, _)| minor);
-            let labels = ClusterVersion { cluster_version: cluster_version.to_owned() };
-            cluster_versions.get_or_create(&labels).set(1);
-        }
+        // Without the patch version, which differs between members during an upgrade.
+        let minor = CLUSTER_VERSION.rsplit_once('.').map_or(CLUSTER_VERSION, |(minor, _)| minor);
+        cluster_versions
+            .get_or_create(&ClusterVersion { cluster_version: minor.to_owned() })
+            .set(1);
         let ids: Family<ServerId, Gauge> = register(
             registry,
             "etcd_server_id",
             "Server or member id in hexadecimal: 1 for the id of the label",
             Family::default(),
         );
-        ids.get_or_create(&ServerId { server_id: format!("{:x}", raft_status.member_id) }).set(1);
+        ids.get_or_create(&ServerId { server_id: format!("{member_id:x}") }).set(1);
     }
 
     /// Counts the start of a call.
@@ -373,7 +372,7 @@ impl Metrics {
     pub(crate) fn render(
         &self,
         raft_status: RaftStatus,
-        status: &BackendStatus,
+        status: &ReplicaStatus,
         state: StateNumbers,
     ) -> String {
         self.status.set(raft_status, status, state);
@@ -386,24 +385,23 @@ impl Metrics {
 }
 
 /// The page `/metrics`. `keyspace` is `default`.
-pub fn text<B: Backend>(keyspace: &Keyspace<B>) -> String {
-    let view = keyspace.backend.view();
-    let node = keyspace.backend.node().map(node::Handle::status);
-    let jobs = keyspace.backend.node().map(|node| node.catalog().view().running_jobs());
-    let jobs = jobs.and_then(Result::ok).unwrap_or_default();
+pub fn text(keyspace: &Keyspace) -> String {
+    let view = keyspace.node.view();
+    let node = keyspace.node.status();
+    let jobs = keyspace.node.catalog().view().running_jobs().unwrap_or_default();
     let alarms = maintenance::alarms(keyspace).unwrap_or_default();
     let state = StateNumbers {
-        checks: node.as_ref().map_or(0, |node| node.hashes_computed),
+        checks: node.hashes_computed,
         damaged_members: jobs.iter().filter(|job| matches!(job.work, Some(Work::Repair(_)))).count()
             as u64,
-        has_corrupt_alarm: node.is_some_and(|node| node.ranges_unclear > 0)
+        has_corrupt_alarm: node.ranges_unclear > 0
             || alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt),
         revision: view.revision().0,
         compacted: view.compacted().0,
         keys: view.live_keys(),
         auth_revision: keyspace.permissions.borrow_mut().revision(&view).unwrap_or(0),
     };
-    let (raft_status, status) = (keyspace.backend.raft_status(), keyspace.backend.status());
+    let (raft_status, status) = (keyspace.raft_status(), keyspace.status());
     keyspace.metrics.render(raft_status, &status, state)
 }
 
@@ -576,12 +574,8 @@ mod tests {
             leader: Some(2),
             is_learner: false,
             is_disk_full: false,
-            turns_clients_away: false,
         };
-        let status = BackendStatus {
-            version: "3.7.0".into(),
-            cluster_version: None,
-            storage_version: None,
+        let status = ReplicaStatus {
             committed: 9,
             applied: 8,
             db_size_bytes: 100,

@@ -13,7 +13,6 @@ use proto::quoratepb as pb;
 use tokio::sync::{Notify, watch};
 
 use crate::api::Api;
-use crate::backend::Backend;
 use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -59,8 +58,8 @@ impl Ports {
 }
 
 /// Peer.PeerPort
-pub(crate) async fn report<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn report(
+    context: Rc<Context>,
     pb::PeerPortRequest { keyspace, port }: pb::PeerPortRequest,
 ) -> Result<pb::Done, Failure> {
     peer::node_of(&context)?;
@@ -76,8 +75,8 @@ pub(crate) async fn report<B: Backend>(
 ///
 /// # Errors
 /// If none of them listens. Nodes on one host cannot all have the port, so the others only report a problem.
-pub(crate) async fn wait_until_open<B: Backend>(
-    api: &Rc<Api<B>>,
+pub(crate) async fn wait_until_open(
+    api: &Rc<Api>,
     handle: &Handle,
     keyspace: &str,
     port: u32,

@@ -32,7 +32,6 @@ use etcd::Error;
 use mvcc::View;
 use tokio::sync::oneshot;
 
-use crate::backend::Backend;
 use crate::failure::Failure;
 use crate::keyspace::Keyspace;
 
@@ -45,48 +44,85 @@ pub(crate) struct ReadIndexBatch {
     waiting: RefCell<Vec<oneshot::Sender<Result<(), Error>>>>,
     /// Whether the task that sends the requests is running.
     is_running: Cell<bool>,
-    /// When this frontend sent its last successful request, by the clock of the backend.
+    /// When this frontend sent its last successful request, by the clock of the node.
     confirmed_at: Cell<Option<Duration>>,
 }
 
+/// How a stale read proceeds: the rows of the table above. The duration is the staleness of the local state.
+#[derive(Debug, PartialEq, Eq)]
+enum Freshness {
+    Fresh(Duration),
+    NeedsRefresh(Duration),
+    TooStale,
+}
+
+impl ReadIndexBatch {
+    fn freshness(&self, now: Duration, staleness_max: Duration) -> Freshness {
+        let Some(confirmed_at) = self.confirmed_at.get() else { return Freshness::TooStale };
+        let staleness = now.saturating_sub(confirmed_at);
+        if staleness >= staleness_max {
+            Freshness::TooStale
+        } else if staleness > staleness_max / 2 {
+            Freshness::NeedsRefresh(staleness)
+        } else {
+            Freshness::Fresh(staleness)
+        }
+    }
+
+    /// Runs one ReadIndex request. Also returns how long it has taken.
+    async fn confirm<T>(
+        &self,
+        now: impl Fn() -> Duration,
+        request: impl AsyncFnOnce() -> Result<T, Error>,
+    ) -> (Result<(), Error>, Duration) {
+        // The response may be delayed, and lacks the writes of this delay.
+        let sent_at = now();
+        let outcome = request().await.map(drop);
+        if outcome.is_ok() {
+            let before = self.confirmed_at.replace(Some(sent_at));
+            assert!(before <= Some(sent_at), "the clock is monotonic");
+        }
+        (outcome, now().saturating_sub(sent_at))
+    }
+}
+
 /// Returns a view for a linearizable read. It contains all writes that any node acknowledged before this call.
-pub(crate) async fn linearizable_view<B: Backend>(
-    keyspace: &Rc<Keyspace<B>>,
-) -> Result<View, Failure> {
+pub(crate) async fn linearizable_view(keyspace: &Rc<Keyspace>) -> Result<View, Failure> {
     Ok(confirmed_view(keyspace).await?)
 }
 
 /// Returns a view for a linearizable read, or the error of the node.
-pub async fn confirmed_view<B: Backend>(keyspace: &Rc<Keyspace<B>>) -> Result<View, Error> {
+pub async fn confirmed_view(keyspace: &Rc<Keyspace>) -> Result<View, Error> {
     join_batch(keyspace).await.unwrap_or(Err(Error::Stopped))?;
-    Ok(keyspace.backend.view())
+    Ok(keyspace.node.view())
 }
 
 /// Waits until the state of this node lacks the writes of at most `staleness_max`. Returns an upper bound for the
 /// staleness of all views that are taken afterwards, relative to the beginning of this call.
-pub(crate) async fn wait_for_staleness<B: Backend>(
-    keyspace: &Rc<Keyspace<B>>,
+pub(crate) async fn wait_for_staleness(
+    keyspace: &Rc<Keyspace>,
     staleness_max: Duration,
 ) -> Result<Duration, Failure> {
     let batch = &keyspace.read_index;
-    let since = |confirmed_at| keyspace.backend.now().saturating_sub(confirmed_at);
-    match batch.confirmed_at.get().map(since) {
-        Some(staleness) if staleness < staleness_max => {
-            if staleness > staleness_max / 2 && !batch.is_running.get() {
+    let staleness = match batch.freshness(keyspace.node.now(), staleness_max) {
+        Freshness::Fresh(staleness) => staleness,
+        Freshness::NeedsRefresh(staleness) => {
+            if !batch.is_running.get() {
                 drop(join_batch(keyspace));
             }
-            keyspace.metrics.stale_reads_local.inc();
-            Ok(staleness)
+            staleness
         }
-        _ => {
+        Freshness::TooStale => {
             keyspace.metrics.stale_reads_waited.inc();
-            linearizable_view(keyspace).await.map(|_| Duration::ZERO)
+            return linearizable_view(keyspace).await.map(|_| Duration::ZERO);
         }
-    }
+    };
+    keyspace.metrics.stale_reads_local.inc();
+    Ok(staleness)
 }
 
 /// Adds a read to those that wait for the next request. The request is sent even if the receiver is dropped.
-fn join_batch<B: Backend>(keyspace: &Rc<Keyspace<B>>) -> oneshot::Receiver<Result<(), Error>> {
+fn join_batch(keyspace: &Rc<Keyspace>) -> oneshot::Receiver<Result<(), Error>> {
     let batch = &keyspace.read_index;
     let (sender, receiver) = oneshot::channel();
     batch.waiting.borrow_mut().push(sender);
@@ -97,23 +133,19 @@ fn join_batch<B: Backend>(keyspace: &Rc<Keyspace<B>>) -> oneshot::Receiver<Resul
 }
 
 /// Sends one request after the other, until no read is waiting.
-async fn send_requests<B: Backend>(keyspace: Rc<Keyspace<B>>) {
+async fn send_requests(keyspace: Rc<Keyspace>) {
     let batch = &keyspace.read_index;
     loop {
         let waiting = batch.waiting.take();
         if waiting.is_empty() {
             break;
         }
-        // The response may be delayed, and lacks the writes of this delay.
-        let sent_at = keyspace.backend.now();
-        let outcome = keyspace.backend.linearizable_view().await.map(drop);
-        if keyspace.backend.now().saturating_sub(sent_at) > SLOW {
+        let node = &keyspace.node;
+        let (outcome, took) = batch.confirm(|| node.now(), || node.read_index()).await;
+        if took > SLOW {
             keyspace.metrics.slow_read_indexes.inc();
         }
-        if outcome.is_ok() {
-            let before = batch.confirmed_at.replace(Some(sent_at));
-            assert!(before <= Some(sent_at), "the clock is monotonic");
-        } else {
+        if outcome.is_err() {
             keyspace.metrics.failed_read_indexes.inc();
         }
         for sender in waiting {
@@ -122,4 +154,40 @@ async fn send_requests<B: Backend>(keyspace: Rc<Keyspace<B>>) {
         }
     }
     batch.is_running.set(false);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMIT: Duration = Duration::from_secs(1);
+
+    fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    #[tokio::test]
+    async fn staleness_counts_from_the_sending_of_the_last_successful_request() {
+        let batch = ReadIndexBatch::default();
+        assert_eq!(batch.freshness(ms(0), LIMIT), Freshness::TooStale);
+        let clock = Cell::new(ms(0));
+        for outcome in [Ok(()), Err(Error::NoLeader)] {
+            let delayed = async || {
+                clock.set(clock.get() + ms(200));
+                outcome.clone()
+            };
+            assert_eq!(batch.confirm(|| clock.get(), delayed).await, (outcome, ms(200)));
+            assert_eq!(batch.freshness(clock.get(), LIMIT), Freshness::Fresh(clock.get()));
+        }
+    }
+
+    #[test]
+    fn a_refresh_begins_after_half_of_the_limit() {
+        let batch = ReadIndexBatch::default();
+        batch.confirmed_at.set(Some(ms(0)));
+        assert_eq!(batch.freshness(ms(500), LIMIT), Freshness::Fresh(ms(500)));
+        assert_eq!(batch.freshness(ms(501), LIMIT), Freshness::NeedsRefresh(ms(501)));
+        assert_eq!(batch.freshness(ms(999), LIMIT), Freshness::NeedsRefresh(ms(999)));
+        assert_eq!(batch.freshness(ms(1000), LIMIT), Freshness::TooStale);
+    }
 }

@@ -1,4 +1,10 @@
-//! The version of Quorate. Clients of etcd see another one, [`API_VERSION`](crate::API_VERSION).
+//! The version of Quorate. Clients of etcd see another one, [`API_VERSION`].
+
+/// The version of etcd's API that the server implements.
+pub const API_VERSION: &str = "3.7.3";
+
+/// The version of the API and of the storage format that all nodes support.
+pub const CLUSTER_VERSION: &str = "3.7.0";
 
 /// The version of Quorate.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

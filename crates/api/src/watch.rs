@@ -27,10 +27,9 @@ use mvcc::{Commit, ReadError, Revision};
 use node::{Cost, Lane, RangeId};
 use prometheus_client::metrics::gauge::Gauge;
 use proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc};
 
 use crate::attribution::connections::Usage as ClientUsage;
-use crate::backend::{Backend, Feed};
 use crate::budget::{Account, Charge, Reservation, Tenant, Use};
 use crate::keyspace::Keyspace;
 
@@ -52,6 +51,9 @@ const CHANGE_BYTES: usize = 256;
 
 /// The work of the hub that takes as long as reading one row.
 const WORK_PER_ROW: usize = 16;
+
+/// Commits, in the order in which this node applies them: see [`node::Handle::subscribe`].
+pub(crate) type Feed = mpsc::Receiver<Arc<Commit>>;
 
 /// The memory of a stream, and the signals that wake its task. A signal stays set until the task has waited for it.
 struct Signals {
@@ -183,11 +185,11 @@ impl Watches {
     }
 
     /// Opens a stream. It is closed when the returned value is dropped.
-    pub(crate) fn open<B: Backend>(
-        keyspace: &Rc<Keyspace<B>>,
+    pub(crate) fn open(
+        keyspace: &Rc<Keyspace>,
         account: &Arc<Account>,
         client: Option<&Arc<ClientUsage>>,
-    ) -> Stream<B> {
+    ) -> Stream {
         keyspace.follow();
         let watches = &keyspace.watches;
         let signals = Rc::new(Signals {
@@ -215,7 +217,7 @@ impl Watches {
 
     /// Passes the commits of a feed to all watches, until it ends. It empties the feed in each turn, because the feed has
     /// no limit in bytes.
-    pub(crate) async fn publish_all<B: Backend>(keyspace: &Keyspace<B>, feed: &mut Feed) {
+    pub(crate) async fn publish_all(keyspace: &Keyspace, feed: &mut Feed) {
         let (mut received, mut backlog) = (Vec::new(), VecDeque::new());
         while !backlog.is_empty() || feed.recv_many(&mut received, COMMITS_AT_ONCE).await > 0 {
             backlog.extend(received.drain(..));
@@ -232,8 +234,8 @@ impl Watches {
     }
 
     /// Passes the oldest commits to all watches, for one step of work.
-    fn publish<B: Backend>(keyspace: &Keyspace<B>, commits: &mut VecDeque<Arc<Commit>>) {
-        let view = keyspace.backend.view();
+    fn publish(keyspace: &Keyspace, commits: &mut VecDeque<Arc<Commit>>) {
+        let view = keyspace.node.view();
         let newest = commits.back().map(|commit| commit.revision);
         assert!(newest <= Some(view.revision()), "a watcher can read what its event reports");
         let watches = &keyspace.watches;
@@ -253,8 +255,8 @@ impl Watches {
     }
 
     /// Must be called when some commits may be missing in the feed. Watchers read the missed changes from the state.
-    pub(crate) fn skip_to_current<B: Backend>(keyspace: &Keyspace<B>) {
-        let (view, watches) = (keyspace.backend.view(), &keyspace.watches);
+    pub(crate) fn skip_to_current(keyspace: &Keyspace) {
+        let (view, watches) = (keyspace.node.view(), &keyspace.watches);
         let observed = watches.hub.borrow_mut().observe(&view);
         watches.hub.borrow_mut().jump(view.revision());
         watches.notify(keyspace, observed);
@@ -283,11 +285,11 @@ impl Watches {
     }
 
     /// Signals the streams that have messages. If the state could not be read, replaces the hub and ends all streams.
-    fn notify<B: Backend, T>(&self, keyspace: &Keyspace<B>, outcome: Result<T, ReadError>) {
-        let term = keyspace.backend.raft_status().term;
+    fn notify<T>(&self, keyspace: &Keyspace, outcome: Result<T, ReadError>) {
+        let term = keyspace.raft_status().term;
         if let Err(error) = outcome {
             tracing::error!(%error, "watches end because the state cannot be read");
-            let revision = keyspace.backend.view().revision();
+            let revision = keyspace.node.view().revision();
             *self.hub.borrow_mut() = Hub::new(self.config, revision, term);
             self.generation.set(self.generation.get() + 1);
             for signals in std::mem::take(&mut *self.signals.borrow_mut()).into_values() {
@@ -335,14 +337,12 @@ fn memory_of(commit: &Commit) -> usize {
 }
 
 /// Counts work of the hub against the rate limit. Events never wait for it, but the calls that cause them do.
-fn charge_work<B: Backend>(keyspace: &Keyspace<B>, work: usize) {
-    if let Some(node) = keyspace.backend.node() {
-        node.charge(Lane::Calls, Cost::of_rows(work / WORK_PER_ROW));
-    }
+fn charge_work(keyspace: &Keyspace, work: usize) {
+    keyspace.node.charge(Lane::Calls, Cost::of_rows(work / WORK_PER_ROW));
 }
 
 /// Drives the hub of a frontend: reads old events for watchers that lag behind, and handles deadlines.
-pub(crate) async fn drive<B: Backend>(keyspace: Rc<Keyspace<B>>) {
+pub(crate) async fn drive(keyspace: Rc<Keyspace>) {
     let watches = &keyspace.watches;
     loop {
         let (deadline, behind) = {
@@ -355,7 +355,7 @@ pub(crate) async fn drive<B: Backend>(keyspace: Rc<Keyspace<B>>) {
             watches.notify(&keyspace, Ok(()));
         }
         let has_worked = behind && {
-            let view = keyspace.backend.view();
+            let view = keyspace.node.view();
             let read = watches.hub.borrow_mut().step(watches.now(), &view);
             charge_work(&keyspace, watches.hub.borrow_mut().take_work());
             let done = *read.as_ref().unwrap_or(&false);
@@ -386,12 +386,12 @@ pub(crate) async fn drive<B: Backend>(keyspace: Rc<Keyspace<B>>) {
 }
 
 /// Passes a query of the hub to its data range, and the answer to the hub.
-async fn ask<B: Backend>(
-    keyspace: Rc<Keyspace<B>>,
+async fn ask(
+    keyspace: Rc<Keyspace>,
     generation: u64,
     (id, range, query): (QueryId, RangeId, EventsQuery),
 ) {
-    let (Some(node), watches) = (keyspace.backend.node(), &keyspace.watches) else { return };
+    let Keyspace { node, watches, .. } = &*keyspace;
     // The hub repeats a failed query, and the core reports a range that keeps failing.
     let answer = node.query(range, query.into()).await.ok();
     let rows = answer.as_ref().and_then(|answer| usize::try_from(answer.rows).ok());
@@ -403,8 +403,8 @@ async fn ask<B: Backend>(
 }
 
 /// A watch stream of a client.
-pub(crate) struct Stream<B: Backend> {
-    keyspace: Rc<Keyspace<B>>,
+pub(crate) struct Stream {
+    keyspace: Rc<Keyspace>,
     id: StreamId,
     signals: Rc<Signals>,
     generation: u64,
@@ -412,7 +412,7 @@ pub(crate) struct Stream<B: Backend> {
     waiting: Cell<Option<Pin<Box<dyn Future<Output = Reservation>>>>>,
 }
 
-impl<B: Backend> Stream<B> {
+impl Stream {
     /// Fails if the hub was replaced since the stream was opened.
     fn check(&self) -> Result<(), HubReset> {
         if self.generation == self.keyspace.watches.generation.get() {
@@ -424,8 +424,8 @@ impl<B: Backend> Stream<B> {
 
     /// Shows the hub the newest state, which the client may know already.
     fn observe(&self) -> Result<(), HubReset> {
-        let Keyspace { watches, backend, .. } = &*self.keyspace;
-        let observed = watches.hub.borrow_mut().observe(&backend.view());
+        let Keyspace { watches, node, .. } = &*self.keyspace;
+        let observed = watches.hub.borrow_mut().observe(&node.view());
         // This also sets the term, which can change without a commit.
         watches.notify(&self.keyspace, observed);
         self.check()
@@ -563,7 +563,7 @@ impl<B: Backend> Stream<B> {
     }
 }
 
-impl<B: Backend> Drop for Stream<B> {
+impl Drop for Stream {
     fn drop(&mut self) {
         let watches = &self.keyspace.watches;
         if self.check().is_ok() {

@@ -80,7 +80,7 @@ pub(crate) fn run(config: &StartConfig) -> Result<()> {
     let (mut end, mut server) = (pin!(wait_for_end(&node, signals)), None);
     let outcome =
         runtime.block_on(wait_until_ready(config, &node, &mut end)).unwrap_or_else(|| {
-            let started = Server::serve_node(sockets, server_config, node.handle().clone());
+            let started = Server::serve(sockets, server_config, node.handle().clone());
             server = Some(started.map_err(|error| with_advice(&error))?);
             runtime.block_on(serve(config, &node, before, end, &repeats))
         });

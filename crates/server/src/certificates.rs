@@ -48,22 +48,16 @@ impl Certificates {
     }
 
     /// Regularly checks the files for clients and for peers.
-    pub(crate) async fn follow(
-        self: Arc<Self>,
-        clients: Option<Arc<Acceptor>>,
-        node: Option<Handle>,
-    ) {
+    pub(crate) async fn follow(self: Arc<Self>, clients: Option<Arc<Acceptor>>, node: Handle) {
         let mut reported = Vec::new();
         loop {
-            let of_peers = node.iter().flat_map(Handle::peer_certificate_expiries);
+            let of_peers = node.peer_certificate_expiries();
             let expiring =
                 self.report(clients.iter().flat_map(|tls| tls.expiries()).chain(of_peers));
-            if let Some(node) = &node {
-                let problems: Vec<_> =
-                    expiring.iter().map(|(file, &end)| problem(node, file, end)).collect();
-                if std::mem::replace(&mut reported, problems.clone()) != problems {
-                    node.set_problems(ProblemKind::Certificate, problems);
-                }
+            let problems: Vec<_> =
+                expiring.iter().map(|(file, &end)| problem(&node, file, end)).collect();
+            if std::mem::replace(&mut reported, problems.clone()) != problems {
+                node.set_problems(ProblemKind::Certificate, problems);
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }

@@ -8,7 +8,7 @@
 
 use std::rc::Rc;
 
-use api::{Backend, Client};
+use api::Client;
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, HeaderName, HeaderValue, LOCATION};
 use http::request::Parts;
@@ -65,8 +65,8 @@ pub(crate) fn is_static(path: &[u8]) -> bool {
 }
 
 /// Serves `/`, or a request whose path begins with `/console`.
-pub(crate) async fn serve<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+pub(crate) async fn serve(
+    frontend: &Rc<Frontend>,
     client: &Rc<Client>,
     mut head: Parts,
     body: impl Source + 'static,
@@ -91,12 +91,7 @@ pub(crate) async fn serve<B: Backend>(
     response
 }
 
-fn file<B: Backend>(
-    frontend: &Frontend<B>,
-    client: &Client,
-    head: &Parts,
-    path: Option<&str>,
-) -> Response<Bytes> {
+fn file(frontend: &Frontend, client: &Client, head: &Parts, path: Option<&str>) -> Response<Bytes> {
     let name = match path {
         _ if head.method != Method::GET => {
             return error_page(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");

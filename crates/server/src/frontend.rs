@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use api::{Api, ApiResources, Backend, Client, Drain, Failure};
+use api::{Api, ApiResources, Client, Drain, Failure};
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Request};
 use http_body_util::BodyExt as _;
@@ -107,8 +107,8 @@ pub(crate) struct ServerResources {
 pub(crate) type Load = Arc<AtomicUsize>;
 
 /// The state that all tasks of a frontend thread share.
-pub(crate) struct Frontend<B> {
-    pub(crate) api: Rc<Api<B>>,
+pub(crate) struct Frontend {
+    pub(crate) api: Rc<Api>,
     pub(crate) config: Arc<ServerConfig>,
     /// The buffer for all reads from sockets.
     pub(crate) read_buffer: RefCell<Vec<u8>>,
@@ -131,12 +131,17 @@ pub(crate) struct Frontend<B> {
     interruption: Notify,
 }
 
-impl<B: Backend> Frontend<B> {
-    pub(crate) fn new(backend: B, resources: ServerResources, load: Load, seed: u64) -> Rc<Self> {
+impl Frontend {
+    pub(crate) fn new(
+        node: node::Handle,
+        resources: ServerResources,
+        load: Load,
+        seed: u64,
+    ) -> Rc<Self> {
         let ServerResources { api, config, tls, certificates } = resources;
         let (http2, drain) = (Arc::new(config.http2()), api.drain.clone());
         Rc::new(Frontend {
-            api: Api::start(backend, api, seed),
+            api: Api::start(node, api, seed),
             config,
             read_buffer: RefCell::new(vec![0; READ_BYTES]),
             busy_connections: Default::default(),
@@ -214,7 +219,7 @@ impl<B: Backend> Frontend<B> {
 
     /// Whether clients should use other nodes.
     pub(crate) fn turns_clients_away(&self) -> bool {
-        self.api.keyspaces.catalog().backend.raft_status().turns_clients_away
+        self.api.keyspaces.catalog().node.status().turns_clients_away
     }
 
     /// Waits until the JSON calls of a client must end, for the same reasons for which HTTP/2 connections are drained.
@@ -416,9 +421,9 @@ impl Drop for Registered<'_> {
 }
 
 /// Updates the number of connections when the task of a connection ends for any reason.
-struct ConnectionGuard<B>(Rc<Frontend<B>>);
+struct ConnectionGuard(Rc<Frontend>);
 
-impl<B> Drop for ConnectionGuard<B> {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let frontend = &self.0;
         frontend.connections.set(frontend.connections.get() - 1);

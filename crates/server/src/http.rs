@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use api::{Backend, Call, Client, Failure, Keyspace, Outgoing, Target};
+use api::{Call, Client, Failure, Keyspace, Outgoing, Target};
 use bytes::Bytes;
 use catalog::{Catalog as _, KeyspaceId};
 use etcd::{Error, Need};
@@ -84,7 +84,7 @@ impl Check {
     }
 
     /// Returns the problem if the check fails.
-    async fn run<B: Backend>(self, keyspace: &Rc<Keyspace<B>>) -> Result<(), String> {
+    async fn run(self, keyspace: &Rc<Keyspace>) -> Result<(), String> {
         match self {
             Check::DataCorruption => {
                 let alarms = api::alarms(keyspace).map_err(|error| error.to_string())?;
@@ -99,22 +99,19 @@ impl Check {
             Check::LinearizableRead => {
                 read_one(keyspace, false).await.map_err(|error| format!("range error: {error}"))
             }
-            Check::NonLearner => match keyspace.backend.raft_status().is_learner {
+            Check::NonLearner => match keyspace.node.status().is_learner {
                 true => Err("not supported for learner".to_owned()),
                 false => Ok(()),
             },
-            Check::CaughtUp => match keyspace.backend.node().map(Handle::status) {
-                Some(status) if status.is_catching_up => Err("replicas are catching up".to_owned()),
-                Some(status) if status.turns_clients_away => Err("replicas fall behind".to_owned()),
+            Check::CaughtUp => match keyspace.node.status() {
+                status if status.is_catching_up => Err("replicas are catching up".to_owned()),
+                status if status.turns_clients_away => Err("replicas fall behind".to_owned()),
                 _ => Ok(()),
             },
-            Check::Disk => match keyspace.backend.node() {
-                Some(node) => check_disk(node).await,
-                None => Ok(()),
-            },
+            Check::Disk => check_disk(&keyspace.node).await,
             Check::Forwarding => {
-                let nodes = keyspace.backend.node().map(Handle::nodes).unwrap_or_default();
-                let own = keyspace.backend.raft_status().member_id;
+                let nodes = keyspace.node.nodes();
+                let own = keyspace.raft_status().member_id;
                 let mut others = nodes.iter().filter(|node| node.id != own);
                 let reaches =
                     others.clone().all(|node| !node.is_voter) || others.any(|node| node.is_up());
@@ -140,24 +137,16 @@ async fn check_disk(node: &Handle) -> Result<(), String> {
 }
 
 /// Whether the readiness of this node is independent of `default`. As long as that follows the members, the node is like one of etcd.
-fn has_own_readiness<B: Backend>(frontend: &Frontend<B>) -> bool {
-    let default = frontend
-        .api
-        .keyspaces
-        .catalog()
-        .backend
-        .node()
-        .map(|node| node.view().keyspace(KeyspaceId::DEFAULT));
-    default.is_some_and(|found| {
-        found.is_ok_and(|found| found.is_some_and(|one| !one.rules.follows_members))
-    })
+fn has_own_readiness(frontend: &Frontend) -> bool {
+    let default = frontend.api.keyspaces.catalog().node.view().keyspace(KeyspaceId::DEFAULT);
+    default.is_ok_and(|found| found.is_some_and(|one| !one.rules.follows_members))
 }
 
 /// Why `/health` fails according to the [state](catalog::KeyspaceState) of a keyspace. The reason names no other keyspace.
 ///
 /// The state follows an alarm or an election after about a second. `default` behaves exactly like etcd, so its own checks decide on those.
-fn refusal<B: Backend>(frontend: &Frontend<B>, name: &str, query: &Query<'_>) -> Option<String> {
-    let problems = frontend.api.keyspaces.catalog().backend.node()?.problems();
+fn refusal(frontend: &Frontend, name: &str, query: &Query<'_>) -> Option<String> {
+    let problems = frontend.api.keyspaces.catalog().node.problems();
     let counts_space = query.all("exclude").all(|excluded| excluded != "NOSPACE");
     let counts_quorum = query.all("serializable").next() != Some("true");
     let mut own = problems.iter().filter(|problem| problem.keyspaces.contains(name));
@@ -176,14 +165,11 @@ fn refusal<B: Backend>(frontend: &Frontend<B>, name: &str, query: &Query<'_>) ->
 
 /// `/can-stop`: whether all keyspaces would keep their quorum without this node. Tenants can reach the client URLs, and must not
 /// learn each other's names there.
-async fn can_stop<B: Backend>(frontend: &Frontend<B>, purpose: Purpose) -> Response<Bytes> {
+async fn can_stop(frontend: &Frontend, purpose: Purpose) -> Response<Bytes> {
     // The answer needs all descriptors, and anyone may ask.
     let _turn = frontend.can_stop_turn.lock().await;
-    let reason = match frontend.api.keyspaces.catalog().backend.node() {
-        Some(node) => api::why_not_stop(node, node.member_id()).await,
-        None => Err(Error::NotCapable.into()),
-    };
-    let text = match reason {
+    let node = &frontend.api.keyspaces.catalog().node;
+    let text = match api::why_not_stop(node, node.member_id()).await {
         Ok(None) => return page(TEXT, "ok\n"),
         Ok(Some(reason)) if purpose == Purpose::Metrics => reason,
         Ok(Some(_)) => "a keyspace would have no quorum: see `quorate node can-stop`".to_owned(),
@@ -193,9 +179,9 @@ async fn can_stop<B: Backend>(frontend: &Frontend<B>, purpose: Purpose) -> Respo
 }
 
 /// Reads a key. It does not need to exist.
-async fn read_one<B: Backend>(keyspace: &Rc<Keyspace<B>>, serializable: bool) -> Result<(), Error> {
+async fn read_one(keyspace: &Rc<Keyspace>, serializable: bool) -> Result<(), Error> {
     let view =
-        if serializable { keyspace.backend.view() } else { api::confirmed_view(keyspace).await? };
+        if serializable { keyspace.node.view() } else { api::confirmed_view(keyspace).await? };
     Ok(view.get(b"health", view.revision()).map(drop)?)
 }
 
@@ -251,8 +237,8 @@ pub(crate) fn head_of(head: &http2::Head) -> Result<Parts, http::Error> {
 }
 
 /// Checks and serves a request of an HTTP/1 connection.
-pub(crate) async fn serve_http1<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+pub(crate) async fn serve_http1(
+    frontend: &Rc<Frontend>,
     client: &Rc<Client>,
     purpose: Purpose,
     head: Parts,
@@ -268,8 +254,8 @@ pub(crate) async fn serve_http1<B: Backend>(
 }
 
 /// Serves a request that is not a gRPC call, and whose origin was checked.
-pub(crate) async fn serve<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+pub(crate) async fn serve(
+    frontend: &Rc<Frontend>,
     client: &Rc<Client>,
     purpose: Purpose,
     head: Parts,
@@ -322,8 +308,8 @@ fn probe_of(path: &str) -> Option<(&'static str, &'static [Check], Option<&str>)
 }
 
 /// Returns the page with this path and query.
-async fn page_or_error<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+async fn page_or_error(
+    frontend: &Rc<Frontend>,
     client: &Client,
     purpose: Purpose,
     head: &Parts,
@@ -380,9 +366,9 @@ async fn page_or_error<B: Backend>(
             probe_page(keyspace, kind, &checks, name, &query).await
         }
         (None, "/health") => health(keyspace, &query).await,
-        (None, "/version") if frontend.config.public_version => version(keyspace),
+        (None, "/version") if frontend.config.public_version => version(),
         (None, "/version") => match require(keyspace, client, head, Need::User).await {
-            Ok(()) => version(keyspace),
+            Ok(()) => version(),
             Err(failure) => {
                 let hint = "send a token, or start the member with --public-version";
                 error_page(StatusCode::UNAUTHORIZED, &format!("{}; {hint}", failure.message))
@@ -405,12 +391,12 @@ async fn page_or_error<B: Backend>(
 /// The keyspace that a page shows, or the response if this node cannot open it.
 ///
 /// With `default`, a client also asks about the node itself. If that has no replica, the catalog stands in.
-async fn keyspace_of_page<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+async fn keyspace_of_page(
+    frontend: &Rc<Frontend>,
     client: &Client,
     head: &Parts,
     (name, path): (&str, &str),
-) -> Result<Rc<Keyspace<B>>, Response<Bytes>> {
+) -> Result<Rc<Keyspace>, Response<Bytes>> {
     let failure = match frontend.api.keyspaces.open(name).await {
         Ok(keyspace) => return Ok(keyspace),
         Err(failure) => failure,
@@ -430,8 +416,8 @@ async fn keyspace_of_page<B: Backend>(
 }
 
 /// A page of a keyspace that other nodes serve. It is healthy if one of them can read it.
-async fn remote_page<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+async fn remote_page(
+    frontend: &Rc<Frontend>,
     client: &Client,
     head: &Parts,
     (name, path): (&str, &str),
@@ -443,13 +429,11 @@ async fn remote_page<B: Backend>(
         frontend.api.ask::<pb::RangeResponse>(&outgoing, &range).await.map(drop)
     };
     let (checked, page) = match path {
-        "/version" if frontend.config.public_version => {
-            (Ok(()), version(frontend.api.keyspaces.catalog()))
-        }
+        "/version" if frontend.config.public_version => (Ok(()), version()),
         "/version" => {
             let mut outgoing = Outgoing::new(client, target, Call::Status);
             outgoing.options.token = token(head).map(Box::from);
-            (frontend.api.ask(&outgoing, &()).await, version(frontend.api.keyspaces.catalog()))
+            (frontend.api.ask(&outgoing, &()).await, version())
         }
         "/health" => {
             let outgoing = Outgoing::new(&own, target, Call::Status);
@@ -483,24 +467,22 @@ async fn remote_page<B: Backend>(
 }
 
 /// `/metrics`. It names the keyspaces with problems only to those who may read `/metrics/keyspaces`.
-async fn metrics<B: Backend>(
-    cluster: &Rc<Keyspace<B>>,
+async fn metrics(
+    cluster: &Rc<Keyspace>,
     client: &Client,
     purpose: Purpose,
     head: &Parts,
 ) -> Response<Bytes> {
     let mut text = api::metrics::text(cluster);
-    if let Some(node) = cluster.backend.node()
-        && (purpose == Purpose::Metrics || require(cluster, client, head, Need::Root).await.is_ok())
-    {
-        text.insert_str(0, &api::metrics::keyspaces::problems(node));
+    if purpose == Purpose::Metrics || require(cluster, client, head, Need::Root).await.is_ok() {
+        text.insert_str(0, &api::metrics::keyspaces::problems(&cluster.node));
     }
     page(METRICS_TEXT, text)
 }
 
 /// `/metrics/keyspaces`. Tenants can reach the client URLs, and must not learn each other's names there.
-async fn keyspace_metrics<B: Backend>(
-    cluster: &Rc<Keyspace<B>>,
+async fn keyspace_metrics(
+    cluster: &Rc<Keyspace>,
     client: &Client,
     purpose: Purpose,
     head: &Parts,
@@ -511,25 +493,21 @@ async fn keyspace_metrics<B: Backend>(
         let text = format!("{}; send a token, or use --listen-metrics-urls", failure.message);
         return error_page(StatusCode::UNAUTHORIZED, &text);
     }
-    let text = async {
-        let node = cluster.backend.node().ok_or(Error::NotCapable)?;
-        api::metrics::keyspaces::text(node, client.account.budget()).await
-    };
-    match text.await {
+    match api::metrics::keyspaces::text(&cluster.node, client.account.budget()).await {
         Ok(text) => page(OPEN_METRICS, text),
         Err(error) => error_page(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
     }
 }
 
 /// Checks the credentials for a page. They are only needed while authentication is enabled.
-async fn require<B: Backend>(
-    keyspace: &Rc<Keyspace<B>>,
+async fn require(
+    keyspace: &Rc<Keyspace>,
     client: &Client,
     head: &Parts,
     need: Need<'_>,
 ) -> Result<(), Failure> {
     let caller = client.identify(keyspace, token(head)).await?;
-    Ok(keyspace.permissions.borrow_mut().check(&keyspace.backend.view(), &caller, need)?)
+    Ok(keyspace.permissions.borrow_mut().check(&keyspace.node.view(), &caller, need)?)
 }
 
 fn token(head: &Parts) -> Option<&[u8]> {
@@ -537,11 +515,11 @@ fn token(head: &Parts) -> Option<&[u8]> {
 }
 
 /// `/health`: whether the keyspace serves its clients through this node.
-async fn health<B: Backend>(keyspace: &Rc<Keyspace<B>>, query: &Query<'_>) -> Response<Bytes> {
+async fn health(keyspace: &Rc<Keyspace>, query: &Query<'_>) -> Response<Bytes> {
     health_page(keyspace, unhealthy(keyspace, query).await)
 }
 
-fn health_page<B: Backend>(keyspace: &Keyspace<B>, reason: Option<String>) -> Response<Bytes> {
+fn health_page(keyspace: &Keyspace, reason: Option<String>) -> Response<Bytes> {
     let reason = match reason {
         None => {
             keyspace.metrics.health_success.inc();
@@ -556,7 +534,7 @@ fn health_page<B: Backend>(keyspace: &Keyspace<B>, reason: Option<String>) -> Re
 }
 
 /// Returns the reason if the node is not healthy.
-async fn unhealthy<B: Backend>(keyspace: &Rc<Keyspace<B>>, query: &Query<'_>) -> Option<String> {
+async fn unhealthy(keyspace: &Rc<Keyspace>, query: &Query<'_>) -> Option<String> {
     let alarms = match api::alarms(keyspace) {
         Ok(alarms) => alarms,
         Err(error) => return Some(format!("RANGE ERROR:{error}")),
@@ -568,7 +546,7 @@ async fn unhealthy<B: Backend>(keyspace: &Rc<Keyspace<B>>, query: &Query<'_>) ->
         }
     }
     let serializable = query.all("serializable").next() == Some("true");
-    if !serializable && keyspace.backend.raft_status().leader.is_none() {
+    if !serializable && !keyspace.has_leader() {
         return Some("RAFT NO LEADER".to_owned());
     }
     let read = read_one(keyspace, serializable).await;
@@ -576,8 +554,8 @@ async fn unhealthy<B: Backend>(keyspace: &Rc<Keyspace<B>>, query: &Query<'_>) ->
 }
 
 /// `/livez` and `/readyz`. The path can also contain the name of a single check.
-async fn probe_page<B: Backend>(
-    keyspace: &Rc<Keyspace<B>>,
+async fn probe_page(
+    keyspace: &Rc<Keyspace>,
     kind: &'static str,
     checks: &[Check],
     name: Option<&str>,
@@ -620,13 +598,11 @@ async fn probe_page<B: Backend>(
     response
 }
 
-fn version<B: Backend>(keyspace: &Rc<Keyspace<B>>) -> Response<Bytes> {
-    let status = keyspace.backend.status();
-    let text = |version: Option<String>, none: &str| version.unwrap_or_else(|| none.to_owned());
+fn version() -> Response<Bytes> {
     let versions = serde_json::json!({
-        "etcdserver": status.version,
-        "etcdcluster": text(status.cluster_version, "not_decided"),
-        "storage": text(status.storage_version, "unknown"),
+        "etcdserver": api::API_VERSION,
+        "etcdcluster": api::CLUSTER_VERSION,
+        "storage": api::CLUSTER_VERSION,
         // Clients of etcd ignore this field.
         "quorate": api::version(),
     });
@@ -634,8 +610,8 @@ fn version<B: Backend>(keyspace: &Rc<Keyspace<B>>) -> Response<Bytes> {
 }
 
 /// `/debug/vars`: a part of the variables that etcd, like other Go programs, publishes there.
-fn variables<B: Backend>(keyspace: &Rc<Keyspace<B>>) -> Response<Bytes> {
-    let (raft_status, status) = (keyspace.backend.raft_status(), keyspace.backend.status());
+fn variables(keyspace: &Rc<Keyspace>) -> Response<Bytes> {
+    let (raft_status, status) = (keyspace.raft_status(), keyspace.status());
     let leads = raft_status.leader == Some(raft_status.member_id);
     let arguments: Vec<String> = std::env::args().collect();
     let variables = serde_json::json!({

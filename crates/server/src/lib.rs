@@ -40,7 +40,7 @@ mod server;
 
 pub use access::{ANY, Access};
 pub use api::{
-    API_VERSION, ApiConfig, AuditLog, AuditRecord, AuthConfig, Backend, COMMIT, FeatureGate, Jwt,
+    API_VERSION, ApiConfig, AuditLog, AuditRecord, AuthConfig, COMMIT, FeatureGate, Jwt,
     PoolLimits, VERSION, snapshot_from_pages, version,
 };
 pub use config::ServerConfig;

@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 
-use api::{Backend, Call, Failure, Reply, Responder, ResponseStream};
+use api::{Call, Failure, Reply, Responder, ResponseStream};
 use bytes::Bytes;
 use http::StatusCode;
 use http2::{Head, Method, StreamId};
@@ -29,8 +29,8 @@ pub(crate) struct IncomingRequest<'a> {
 }
 
 /// Runs a request, and sends the response on its stream.
-pub(crate) fn serve<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+pub(crate) fn serve(
+    frontend: &Rc<Frontend>,
     connection: &Rc<ConnectionState>,
     request: IncomingRequest<'_>,
 ) -> Pin<Box<dyn Future<Output = ()>>> {
@@ -119,8 +119,8 @@ impl GrpcResponder {
 }
 
 /// Serves a request that is not a gRPC call, and sends the response.
-async fn serve_plain<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+async fn serve_plain(
+    frontend: &Rc<Frontend>,
     connection: &Rc<ConnectionState>,
     (stream, sender): (StreamId, Sender),
     head: http::request::Parts,

@@ -7,7 +7,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use api::budget::Budget;
-use api::{ApiResources, Backend, Drain};
+use api::{ApiResources, Drain};
+use node::Handle;
 use prometheus_client::registry::Registry;
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::{mpsc, watch};
@@ -66,22 +67,22 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a server that uses `backend` to serve requests.
+    /// Starts a server for a node. `node` is the handle of its catalog.
     ///
     /// # Errors
     /// If listening on a URL fails, or a thread cannot be started. Everything that was already started is stopped then.
-    pub fn start<B: Backend>(config: ServerConfig, backend: B) -> Result<Server, StartError> {
-        Self::serve(Sockets::bind(&config)?, config, backend)
+    pub fn start(config: ServerConfig, node: Handle) -> Result<Server, StartError> {
+        Self::serve(Sockets::bind(&config)?, config, node)
     }
 
     /// Starts a server on sockets that were opened with the same settings.
     ///
     /// # Errors
     /// See [`Server::start`].
-    pub fn serve<B: Backend>(
+    pub fn serve(
         sockets: Sockets,
         config: ServerConfig,
-        backend: B,
+        node: Handle,
     ) -> Result<Server, StartError> {
         let path = config.api.snapshot_dir.clone();
         api::clear_snapshot_dir(&path)
@@ -96,7 +97,7 @@ impl Server {
         let mut registry = Registry::default();
         let certificates = Certificates::new(config.cert_expiry_warning, &mut registry);
         let ((drain, draining), threads) = (watch::channel(false), config.frontend_threads);
-        let api = ApiResources::new(config.api.clone(), &backend, threads, registry, draining);
+        let api = ApiResources::new(config.api.clone(), &node, threads, registry, draining);
         let resources = ServerResources { api, config: Arc::new(config), tls, certificates };
         let threads = Vec::new();
         let mut server =
@@ -106,31 +107,15 @@ impl Server {
             let (sender, incoming) = mpsc::channel(ASSIGNED_LEN);
             let load = Load::default();
             frontends.push((sender, Arc::clone(&load)));
-            let (backend, resources) = (backend.clone(), resources.clone());
-            let frontend = FrontendThread { number, backend, resources, load, incoming };
+            let (node, resources) = (node.clone(), resources.clone());
+            let frontend = FrontendThread { number, node, resources, load, incoming };
             server.threads.push(frontend.start()?);
         }
-        let forwarded = backend.node().map(node::Handle::forwarded);
-        let node = backend.node().cloned();
+        let forwarded = node.forwarded();
         server
             .threads
             .push(Acceptor { ports: reserved, forwarded, node, frontends, resources }.start()?);
         Ok(server)
-    }
-
-    /// Starts the server of a node on sockets that were opened with the same settings.
-    ///
-    /// In contrast to [`Server::serve`], this function is not generic. So the server is compiled once, with this crate,
-    /// and not again with each change to its callers.
-    ///
-    /// # Errors
-    /// See [`Server::start`].
-    pub fn serve_node(
-        sockets: Sockets,
-        config: ServerConfig,
-        node: node::Handle,
-    ) -> Result<Server, StartError> {
-        Self::serve(sockets, config, node)
     }
 
     /// The addresses that serve clients, in the order of the URLs. If a URL has port 0, the address contains the actual
@@ -171,15 +156,15 @@ impl Drop for Server {
 }
 
 /// Everything that a frontend thread needs to start.
-struct FrontendThread<B> {
+struct FrontendThread {
     number: usize,
-    backend: B,
+    node: Handle,
     resources: ServerResources,
     load: Load,
     incoming: mpsc::Receiver<Accepted>,
 }
 
-impl<B: Backend> FrontendThread<B> {
+impl FrontendThread {
     fn start(self) -> std::io::Result<JoinHandle<()>> {
         let reads_max = self.resources.config.api.pools.reads_max.get();
         let runtime = move || {
@@ -193,8 +178,8 @@ impl<B: Backend> FrontendThread<B> {
                 .build_local(LocalOptions::default())
         };
         in_thread(format!("frontend-{}", self.number), runtime, move || async move {
-            let FrontendThread { number, backend, resources, load, incoming } = self;
-            Frontend::new(backend, resources, load, seed(number)).run(incoming).await;
+            let FrontendThread { number, node, resources, load, incoming } = self;
+            Frontend::new(node, resources, load, seed(number)).run(incoming).await;
         })
     }
 }
@@ -228,8 +213,8 @@ where
 /// Accepts connections and assigns them to frontends.
 struct Acceptor {
     ports: Vec<Port>,
-    forwarded: Option<mpsc::Receiver<net::Stream>>,
-    node: Option<node::Handle>,
+    forwarded: mpsc::Receiver<net::Stream>,
+    node: Handle,
     frontends: Vec<(mpsc::Sender<Accepted>, Load)>,
     resources: ServerResources,
 }
@@ -248,23 +233,18 @@ impl Acceptor {
             let frontends = Frontends { all: frontends, budget: Arc::clone(&resources.api.budget) };
             tokio::task::spawn_local(guard_memory(resources.clone()));
             tokio::task::spawn_local(close_slow_clients(resources.clone()));
-            if let Some(forwarded) = forwarded {
-                tokio::task::spawn_local(accept_forwarded(forwarded, frontends.clone()));
-            }
-            if let Some(node) = node {
-                tokio::task::spawn_local(resources.api.record_history(node.clone()));
-                let (frontends, drain) = (frontends.clone(), drain.clone());
-                let accept = move |port| accept(port, frontends.clone(), drain.clone());
-                tokio::task::spawn_local(crate::ports::follow(
-                    node,
-                    client_urls,
-                    Arc::clone(&resources.api.ports),
-                    accept,
-                ));
-            }
-            let accept =
-                |port| tokio::task::spawn_local(accept(port, frontends.clone(), drain.clone()));
-            let tasks: Vec<_> = ports.into_iter().map(accept).collect();
+            tokio::task::spawn_local(accept_forwarded(forwarded, frontends.clone()));
+            tokio::task::spawn_local(resources.api.record_history(node.clone()));
+            let accept = move |port| accept(port, frontends.clone(), drain.clone());
+            let keyspace_ports = Arc::clone(&resources.api.ports);
+            tokio::task::spawn_local(crate::ports::follow(
+                node,
+                client_urls,
+                keyspace_ports,
+                accept.clone(),
+            ));
+            let tasks: Vec<_> =
+                ports.into_iter().map(accept).map(tokio::task::spawn_local).collect();
             for task in tasks {
                 let _ = task.await;
             }

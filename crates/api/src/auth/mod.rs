@@ -43,7 +43,6 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 pub use keys::{Jwt, JwtError};
 pub(crate) use passwords::{Passwords, Sender};
 
-use crate::backend::Backend;
 use crate::config::ApiConfig;
 use crate::failure::Failure;
 use crate::keyspace::Keyspace;
@@ -160,13 +159,13 @@ fn unix_time_s() -> u64 {
 /// # Errors
 /// [`Error::InvalidAuthToken`] if authentication is enabled, and the token is forged or has expired. Errors of a
 /// linearizable read if the node must catch up.
-pub(crate) async fn identify<B: Backend>(
-    keyspace: &Rc<Keyspace<B>>,
+pub(crate) async fn identify(
+    keyspace: &Rc<Keyspace>,
     connection: &ConnectionTokens,
     token: &[u8],
 ) -> Result<Caller, Failure> {
     let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
-    let (ttl, id) = (keyspace.config.auth.token_ttl, keyspace.backend.keyspace_id());
+    let (ttl, id) = (keyspace.config.auth.token_ttl, keyspace.node.keyspace_id());
     if let Some(verified) = &*connection.last_valid.borrow()
         && *verified.token == *token
         && verified.keyspace_id == id
@@ -190,8 +189,8 @@ pub(crate) async fn identify<B: Backend>(
 }
 
 /// Checks the signature of a token, and remembers a valid one.
-async fn verify<B: Backend>(
-    keyspace: &Rc<Keyspace<B>>,
+async fn verify(
+    keyspace: &Rc<Keyspace>,
     connection: &ConnectionTokens,
     token: &[u8],
 ) -> Result<Option<Arc<Verified>>, Failure> {
@@ -219,12 +218,12 @@ async fn verify<B: Backend>(
     Ok(Some(verified))
 }
 
-fn audience<B: Backend>(keyspace: &Keyspace<B>) -> Audience<'_> {
-    Audience { name: keyspace.backend.keyspace_name(), id: keyspace.backend.keyspace_id() }
+fn audience(keyspace: &Keyspace) -> Audience<'_> {
+    Audience { name: keyspace.node.keyspace_name(), id: keyspace.node.keyspace_id() }
 }
 
-async fn verify_jwt<B: Backend>(
-    keyspace: &Rc<Keyspace<B>>,
+async fn verify_jwt(
+    keyspace: &Rc<Keyspace>,
     connection: &ConnectionTokens,
     jwt: &Jwt,
     token: &str,
@@ -235,7 +234,7 @@ async fn verify_jwt<B: Backend>(
         return Ok(None);
     };
     drop(turn);
-    let known = keyspace.permissions.borrow_mut().revision(&keyspace.backend.view())?;
+    let known = keyspace.permissions.borrow_mut().revision(&keyspace.node.view())?;
     // The catalog lacks the changes of other users, so its revision is usually lower.
     if claims.revision() > known && !keyspace.is_catalog() {
         linearizable_view(keyspace).await?;
@@ -243,17 +242,14 @@ async fn verify_jwt<B: Backend>(
     Ok(Some(claims))
 }
 
-async fn verify_simple<B: Backend>(
-    keyspace: &Rc<Keyspace<B>>,
-    token: &str,
-) -> Result<Option<Claims>, Failure> {
+async fn verify_simple(keyspace: &Rc<Keyspace>, token: &str) -> Result<Option<Claims>, Failure> {
     let Some((signed, suffix)) = token.rsplit_once('.') else { return Ok(None) };
     let Ok(index) = suffix.parse() else { return Ok(None) };
-    let stored = || keyspace.permissions.borrow_mut().token_key(&keyspace.backend.view());
+    let stored = || keyspace.permissions.borrow_mut().token_key(&keyspace.node.view());
     let is_behind = match keyspace.is_catalog() {
         // The index may belong to the log of `default`.
         true => stored()?.is_none(),
-        false => keyspace.backend.view().applied().index < index,
+        false => keyspace.node.view().applied().index < index,
     };
     if is_behind {
         linearizable_view(keyspace).await?;
@@ -267,8 +263,8 @@ async fn verify_simple<B: Backend>(
 ///
 /// # Errors
 /// [`Error::VerifyOnly`] without a private key. Errors of a write, if the cluster has no key for simple tokens yet.
-pub(crate) async fn issue<B: Backend>(
-    keyspace: &Rc<Keyspace<B>>,
+pub(crate) async fn issue(
+    keyspace: &Rc<Keyspace>,
     user: String,
     revision: u64,
 ) -> Result<String, Failure> {
@@ -278,7 +274,7 @@ pub(crate) async fn issue<B: Backend>(
         return tokens::sign(jwt, audience(keyspace), &user, revision, expires_s, None);
     }
     let key = token_key(keyspace).await?;
-    let index = keyspace.backend.view().applied().index;
+    let index = keyspace.node.view().applied().index;
     // The current second may be nearly over.
     let signed = tokens::sign(
         &Jwt::of_secret(&key),
@@ -293,7 +289,7 @@ pub(crate) async fn issue<B: Backend>(
 
 /// Creates the key for simple tokens after authentication was enabled. An administrator's first login may come when there is
 /// no quorum for that.
-pub(crate) async fn prepare_logins<B: Backend>(keyspace: &Keyspace<B>) {
+pub(crate) async fn prepare_logins(keyspace: &Keyspace) {
     if keyspace.config.auth.jwt.is_none()
         && let Err(failure) = token_key(keyspace).await
     {
@@ -305,8 +301,8 @@ pub(crate) async fn prepare_logins<B: Backend>(keyspace: &Keyspace<B>) {
 }
 
 /// Returns the key for simple tokens, and creates it if there is none.
-async fn token_key<B: Backend>(keyspace: &Keyspace<B>) -> Result<Bytes, Failure> {
-    let stored = || keyspace.permissions.borrow_mut().token_key(&keyspace.backend.view());
+async fn token_key(keyspace: &Keyspace) -> Result<Bytes, Failure> {
+    let stored = || keyspace.permissions.borrow_mut().token_key(&keyspace.node.view());
     if let Some(key) = stored()? {
         return Ok(key);
     }
@@ -314,10 +310,10 @@ async fn token_key<B: Backend>(keyspace: &Keyspace<B>) -> Result<Bytes, Failure>
     SystemRandom::new().fill(&mut key).map_err(|_| Failure::internal("no random numbers"))?;
     let request = Request::SetTokenKey(key.into());
     let owner = match keyspace.is_catalog() {
-        true => keyspace.backend.keyspace(DEFAULT_KEYSPACE).await?,
-        false => keyspace.backend.clone(),
+        true => keyspace.node.keyspace(DEFAULT_KEYSPACE).await?,
+        false => keyspace.node.clone(),
     };
-    owner.execute(Command { caller: Caller::Node, request }).await?;
+    owner.execute_as(Command { caller: Caller::Node, request }).await?;
     // A node with a full disk receives the response without applying the entry.
     Ok(stored()?.ok_or(Error::TimeoutWaitAppliedIndex)?)
 }

@@ -1,4 +1,7 @@
 //! Selects the handler of an admitted call, or forwards the call if this node cannot serve it.
+//!
+//! The compiler builds an `async fn` again in each crate that awaits it. So the functions for streams and rare calls return a
+//! [`LocalFuture`], and only this crate builds their handlers.
 
 use std::rc::Rc;
 
@@ -7,25 +10,23 @@ use etcd::Request as EtcdRequest;
 use prost::Message;
 
 use super::{Context, OpenStream};
-use crate::backend::Backend;
 use crate::call::{Call, unknown};
 use crate::failure::Failure;
 use crate::message::{ReadRequest, decode, state_request_of};
-use crate::protocol::RequestStream;
+use crate::protocol::{LocalFuture, RequestStream};
 use crate::service::{
     activity, auth, bundle, clients, election, health, import, jobs, keyspaces, lease, lock,
     maintenance, members, nodes, overview, peer, prefixes, preview, range_stream, ranges, recovery,
-    requests, status,
+    requests, status, watch_route,
 };
 
 /// Runs a call with one request message and one response message.
-async fn unary<B, Q, A, F>(
-    context: &Rc<Context<B>>,
+async fn unary<Q, A, F>(
+    context: &Rc<Context>,
     message: Bytes,
-    handler: impl FnOnce(Rc<Context<B>>, Q) -> F,
+    handler: impl FnOnce(Rc<Context>, Q) -> F,
 ) -> Result<Bytes, Failure>
 where
-    B: Backend,
     Q: Message + Default,
     A: Message,
     F: Future<Output = Result<A, Failure>>,
@@ -47,8 +48,8 @@ where
 }
 
 /// Runs a call whose message is a request to the state machine.
-async fn state_request<B: Backend>(
-    context: &Rc<Context<B>>,
+async fn state_request(
+    context: &Rc<Context>,
     message: Bytes,
     read: ReadRequest,
 ) -> Result<Bytes, Failure> {
@@ -79,25 +80,26 @@ async fn state_request<B: Backend>(
     }
 }
 
-pub(super) async fn dispatch<B: Backend>(
-    cx: &Rc<Context<B>>,
-    message: Bytes,
-) -> Result<Bytes, Failure> {
+pub(super) async fn dispatch(cx: &Rc<Context>, message: Bytes) -> Result<Bytes, Failure> {
     if cx.remote.is_some() {
-        if cx.call == Call::Range && cx.keyspace.backend.raft_status().is_learner {
+        if cx.call == Call::Range && cx.keyspace.node.status().is_learner {
             requests::route(cx, &EtcdRequest::Range(decode(message.clone())?))?;
         }
         return Box::pin(cx.forward_unary(message)).await;
     }
     match state_request_of(cx.call) {
         Some(read) => state_request(cx, message, read).await,
-        // Rare calls run in a separate, boxed future. This keeps the future small that every call needs.
-        None => Box::pin(rare_request(cx, message)).await,
+        None => boxed_rare_request(cx, message).await,
     }
 }
 
+/// The box keeps the future small that every call needs.
+fn boxed_rare_request(cx: &Rc<Context>, message: Bytes) -> LocalFuture<'_, Result<Bytes, Failure>> {
+    Box::pin(rare_request(cx, message))
+}
+
 /// Runs a call that has a handler of its own. If its replica moves meanwhile, another node may begin it again.
-async fn rare_request<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Result<Bytes, Failure> {
+async fn rare_request(cx: &Rc<Context>, message: Bytes) -> Result<Bytes, Failure> {
     let failure = match dispatch_rare(cx, message.clone()).await {
         Err(failure) => failure,
         response => return response,
@@ -112,7 +114,7 @@ async fn rare_request<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Result
     if cx.may_forward(&failure) { cx.forward_unary(message).await } else { Err(failure) }
 }
 
-async fn dispatch_rare<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Result<Bytes, Failure> {
+async fn dispatch_rare(cx: &Rc<Context>, message: Bytes) -> Result<Bytes, Failure> {
     match cx.call {
         Call::Alarm => unary(cx, message, maintenance::alarm).await,
         Call::Status => unary(cx, message, maintenance::status).await,
@@ -134,8 +136,8 @@ async fn dispatch_rare<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Resul
         Call::KeyspaceRetry => unary(cx, message, keyspaces::retry).await,
         Call::KeyspaceDelete => unary(cx, message, keyspaces::delete).await,
         Call::RangeList => unary(cx, message, ranges::list).await,
-        Call::RangeSplit => unary(cx, message, ranges::resize::<B, false>).await,
-        Call::RangeMerge => unary(cx, message, ranges::resize::<B, true>).await,
+        Call::RangeSplit => unary(cx, message, ranges::resize::<false>).await,
+        Call::RangeMerge => unary(cx, message, ranges::resize::<true>).await,
         Call::RangeMove => unary(cx, message, ranges::begin_move).await,
         Call::RangeRefill => unary(cx, message, ranges::refill).await,
         Call::KeyspaceDefaults => unary(cx, message, keyspaces::defaults).await,
@@ -174,10 +176,7 @@ async fn dispatch_rare<B: Backend>(cx: &Rc<Context<B>>, message: Bytes) -> Resul
     }
 }
 
-async fn dispatch_clients<B: Backend>(
-    cx: &Rc<Context<B>>,
-    message: Bytes,
-) -> Result<Bytes, Failure> {
+async fn dispatch_clients(cx: &Rc<Context>, message: Bytes) -> Result<Bytes, Failure> {
     match cx.call {
         Call::ClientList => unary(cx, message, clients::list).await,
         Call::ClientClose => unary(cx, message, clients::close).await,
@@ -192,24 +191,35 @@ async fn dispatch_clients<B: Backend>(
     }
 }
 
-pub(super) async fn dispatch_server_stream<B: Backend>(
-    cx: &Rc<Context<B>>,
-    message: Bytes,
-    open: OpenStream<'_>,
-) -> Result<(), Failure> {
-    if cx.remote.is_none() {
-        // If the replica moves, another node begins the call again. A list or a snapshot forbids that before its first response.
-        cx.is_resumable.set(cx.call.is_repeatable());
-        match serve_server_stream(cx, message.clone(), open).await {
-            Err(failure) if cx.is_resumable.get() && cx.may_forward(&failure) => {}
-            outcome => return outcome,
-        }
-    }
-    Box::pin(cx.forward_stream(message, open)).await
+pub(super) fn dispatch_watch<'a>(
+    cx: &'a Rc<Context>,
+    messages: Box<dyn RequestStream>,
+    open: OpenStream<'a>,
+    stop: watch_route::Stop<'a>,
+) -> LocalFuture<'a, Failure> {
+    Box::pin(watch_route::run(cx, open, messages, stop))
 }
 
-async fn serve_server_stream<B: Backend>(
-    cx: &Rc<Context<B>>,
+pub(super) fn dispatch_server_stream<'a>(
+    cx: &'a Rc<Context>,
+    message: Bytes,
+    open: OpenStream<'a>,
+) -> LocalFuture<'a, Result<(), Failure>> {
+    Box::pin(async move {
+        if cx.remote.is_none() {
+            // If the replica moves, another node begins the call again. A list or a snapshot forbids that before its first response.
+            cx.is_resumable.set(cx.call.is_repeatable());
+            match serve_server_stream(cx, message.clone(), open).await {
+                Err(failure) if cx.is_resumable.get() && cx.may_forward(&failure) => {}
+                outcome => return outcome,
+            }
+        }
+        Box::pin(cx.forward_stream(message, open)).await
+    })
+}
+
+async fn serve_server_stream(
+    cx: &Rc<Context>,
     message: Bytes,
     open: OpenStream<'_>,
 ) -> Result<(), Failure> {
@@ -239,8 +249,16 @@ async fn serve_server_stream<B: Backend>(
     }
 }
 
-pub(super) async fn dispatch_both_stream<B: Backend>(
-    cx: &Rc<Context<B>>,
+pub(super) fn dispatch_both_stream<'a>(
+    cx: &'a Rc<Context>,
+    messages: Box<dyn RequestStream>,
+    open: OpenStream<'a>,
+) -> LocalFuture<'a, Result<(), Failure>> {
+    Box::pin(serve_both_stream(cx, messages, open))
+}
+
+async fn serve_both_stream(
+    cx: &Rc<Context>,
     messages: Box<dyn RequestStream>,
     open: OpenStream<'_>,
 ) -> Result<(), Failure> {

@@ -20,13 +20,12 @@ use node::Cost;
 use node::routing::{self, Refusal};
 use prost::Message;
 
-use self::dispatch::{dispatch, dispatch_both_stream, dispatch_server_stream};
+use self::dispatch::{dispatch, dispatch_both_stream, dispatch_server_stream, dispatch_watch};
 use crate::admission::Admitted;
 use crate::api::Api;
 use crate::attribution::CallRecord;
 use crate::attribution::phases::Phase;
 use crate::audit::AuditRecord;
-use crate::backend::Backend;
 use crate::budget::{Charge, Meter};
 use crate::call::{Call, CallHead, CallOptions, Kind};
 use crate::client::Client;
@@ -36,12 +35,12 @@ use crate::keyspace::Keyspace;
 use crate::message::{decode, encode, state_request_of};
 use crate::protocol::{RequestStream, Requests, Responder, ResponseStream};
 use crate::read_index::{linearizable_view, wait_for_staleness};
-use crate::service::{maintenance, watch_route};
+use crate::service::maintenance;
 
 /// A running call.
-pub(crate) struct Context<B: Backend> {
-    pub(crate) api: Rc<Api<B>>,
-    pub(crate) keyspace: Rc<Keyspace<B>>,
+pub(crate) struct Context {
+    pub(crate) api: Rc<Api>,
+    pub(crate) keyspace: Rc<Keyspace>,
     /// The name of the keyspace, if this node has no replica of it. Then `keyspace` is the catalog.
     remote: Option<String>,
     /// The host that the client has used, if it selects the keyspace and the call lists the members.
@@ -71,8 +70,8 @@ pub(crate) struct Context<B: Backend> {
 }
 
 /// A call that has begun, and has not read its request yet.
-pub struct PendingCall<B: Backend> {
-    context: Rc<Context<B>>,
+pub struct PendingCall {
+    context: Rc<Context>,
     /// The name of the keyspace, if it is not open yet. Or why the head of the call is invalid.
     to_open: Result<Option<String>, Failure>,
 }
@@ -103,9 +102,9 @@ fn keyspace_for(call: Call, selected: Cow<'_, str>) -> Result<Cow<'_, str>, Fail
 /// Begins the stream of responses: [`Responder::open`].
 pub(crate) type OpenStream<'a> = &'a dyn Fn() -> Rc<dyn ResponseStream>;
 
-impl<B: Backend> Api<B> {
+impl Api {
     /// Begins a call. This step is not asynchronous, so that the head can borrow from the buffers of a connection.
-    pub fn begin(self: &Rc<Self>, client: &Rc<Client>, head: CallHead<'_>) -> PendingCall<B> {
+    pub fn begin(self: &Rc<Self>, client: &Rc<Client>, head: CallHead<'_>) -> PendingCall {
         self.begin_attempt(client, head, Attempt::default())
     }
 
@@ -114,7 +113,7 @@ impl<B: Backend> Api<B> {
         client: &Rc<Client>,
         head: CallHead<'_>,
         attempt: Attempt,
-    ) -> PendingCall<B> {
+    ) -> PendingCall {
         let CallHead { call, host, keyspace, client_version, options } = head;
         self.metrics.started(call);
         self.metrics.count_client(call, client_version);
@@ -158,7 +157,7 @@ impl<B: Backend> Api<B> {
     }
 }
 
-impl<B: Backend> PendingCall<B> {
+impl PendingCall {
     /// Runs the call to its end. Dropping the future cancels it.
     ///
     /// # Errors
@@ -183,10 +182,11 @@ impl<B: Backend> PendingCall<B> {
     async fn check(&mut self) -> Result<(), Failure> {
         if let Some(name) = std::mem::replace(&mut self.to_open, Ok(None))? {
             let api = &self.context.api;
-            let own = api.keyspaces.catalog().backend.node();
-            let opened = match own.is_some_and(|own| api.forwarder.is_elsewhere(own, &name)) {
-                true if !self.context.client.is_forwarded => Err(Error::NoReplica.into()),
-                _ => Box::pin(api.keyspaces.open(&name)).await,
+            let is_elsewhere = api.forwarder.is_elsewhere(&api.keyspaces.catalog().node, &name);
+            let opened = if is_elsewhere && !self.context.client.is_forwarded {
+                Err(Error::NoReplica.into())
+            } else {
+                Box::pin(api.keyspaces.open(&name)).await
             };
             let context = Rc::get_mut(&mut self.context).expect("no handler has started");
             match opened {
@@ -201,18 +201,18 @@ impl<B: Backend> PendingCall<B> {
     }
 }
 
-impl<B: Backend> Context<B> {
+impl Context {
     /// Counts the call for its connection and its keyspace.
     fn count_call(&mut self) {
         if self.client.is_node {
             return;
         }
-        let backend = &self.keyspace.backend;
-        let name = self.remote.as_deref().unwrap_or_else(|| backend.keyspace_name());
+        let node = &self.keyspace.node;
+        let name = self.remote.as_deref().unwrap_or_else(|| node.keyspace_name());
         let usage = self.client.tracker.find(name).or_else(|| {
             let id = match self.remote {
-                Some(_) => backend.view().keyspace_named(name).ok()??.id(),
-                None => backend.keyspace_id(),
+                Some(_) => node.view().keyspace_named(name).ok()??.id(),
+                None => node.keyspace_id(),
             };
             Some(self.client.tracker.begin(id, name))
         });
@@ -228,9 +228,9 @@ impl<B: Backend> Context<B> {
 
     async fn check_restrictions(&self) -> Result<(), Failure> {
         if self.keyspace.reuses_name && !self.client().is_node {
-            self.client().age.check(self.keyspace.backend.keyspace_id())?;
+            self.client().age.check(self.keyspace.node.keyspace_id())?;
         }
-        let raft_status = self.keyspace.backend.raft_status();
+        let raft_status = self.keyspace.raft_status();
         let is_learner = raft_status.is_learner && self.keyspace.is_reserved();
         if is_learner && !self.call.is_for_learners() && !self.client().is_node {
             return Err(Error::NotSupportedForLearner.into());
@@ -251,7 +251,7 @@ impl<B: Backend> Context<B> {
 
     /// Fails if the client requires a leader, and the replica gets none soon.
     pub(crate) async fn require_leader(&self) -> Result<(), Failure> {
-        if self.options.require_leader && self.keyspace.backend.raft_status().leader.is_none() {
+        if self.options.require_leader && !self.keyspace.has_leader() {
             self.enter(Phase::Election);
             self.keyspace.wait_for_leader().await?;
             self.record.phases.mark(Instant::now());
@@ -273,8 +273,7 @@ impl<B: Backend> Context<B> {
             if std::mem::replace(&mut has_waited, true) {
                 self.record.phases.mark(Instant::now());
             }
-            let own = self.keyspace.backend.node().filter(|_| self.remote.is_none());
-            let _blame = own.map(node::Handle::blame);
+            let _blame = self.remote.is_none().then(|| self.keyspace.node.blame());
             call.as_mut().poll(task)
         });
         match self.options.timeout {
@@ -296,7 +295,7 @@ impl<B: Backend> Context<B> {
         let open = || Rc::clone(out.get_or_init(|| responder.open()));
         let mut stop = pin!(responder.interrupted());
         if self.call == Call::Watch {
-            return Err(Box::pin(watch_route::run(self, &open, Box::new(requests), stop)).await);
+            return Err(dispatch_watch(self, Box::new(requests), &open, stop).await);
         }
         // Without the boxes, each idle watch would need as much memory as the other kinds of calls.
         let running = async {
@@ -304,7 +303,7 @@ impl<B: Backend> Context<B> {
                 Kind::Unary => return Box::pin(self.run_unary(&mut requests)).await.map(Some),
                 Kind::ServerStream => {
                     let message = Box::pin(self.admit_request(&mut requests)).await?;
-                    Box::pin(dispatch_server_stream(self, message, &open)).await?;
+                    dispatch_server_stream(self, message, &open).await?;
                 }
                 Kind::BothStream => dispatch_both_stream(self, Box::new(requests), &open).await?,
             }
@@ -333,22 +332,20 @@ impl<B: Backend> Context<B> {
 
     /// Whether the replica with which the call has begun still serves it.
     pub(crate) fn has_replica(&self) -> bool {
-        self.remote.is_none() && self.keyspace.backend.ended().is_none()
+        self.remote.is_none() && self.keyspace.node.ended().is_none()
     }
 
     /// Whether the replica of this node has no leader, and that of another node may have one.
     pub(crate) fn should_try_others(&self) -> bool {
-        let backend = &self.keyspace.backend;
-        let status = backend.raft_status();
-        if status.leader.is_some() || status.is_learner || self.client.is_forwarded {
+        let node = &self.keyspace.node;
+        if self.keyspace.has_leader() || node.status().is_learner || self.client.is_forwarded {
             return false;
         }
-        let own =
-            backend.node().filter(|_| !self.keyspace.is_catalog() && !self.call.concerns_cluster());
-        let all = own.and_then(|own| {
-            self.api.forwarder.candidates(&own.catalog(), backend.keyspace_name(), false).ok()
-        });
-        all.is_some_and(|all| all.iter().any(|&node| node != status.member_id))
+        if self.keyspace.is_catalog() || self.call.concerns_cluster() {
+            return false;
+        }
+        let all = self.api.forwarder.candidates(&node.catalog(), node.keyspace_name(), false);
+        all.is_ok_and(|all| all.iter().any(|&other| other != node.member_id()))
     }
 
     /// Returns true after a pause, if a request that has failed like this should be sent again.
@@ -378,7 +375,7 @@ impl<B: Backend> Context<B> {
 
     /// This call, for another node that serves its keyspace.
     pub(crate) fn outgoing(&self) -> Outgoing<'_> {
-        let name = self.remote.as_deref().unwrap_or_else(|| self.keyspace.backend.keyspace_name());
+        let name = self.remote.as_deref().unwrap_or_else(|| self.keyspace.node.keyspace_name());
         let left = |timeout: Duration| timeout.saturating_sub(self.began.get().elapsed());
         let options =
             CallOptions { timeout: self.options.timeout.map(left), ..self.options.clone() };
@@ -396,7 +393,7 @@ impl<B: Backend> Context<B> {
         outgoing: &Outgoing<'_>,
         message: Bytes,
     ) -> Result<Bytes, Failure> {
-        let mut route = Route::new(&self.api, outgoing)?;
+        let mut route = Route::new(&self.api, outgoing);
         if self.has_replica() && self.should_try_others() {
             route.refused(route.own_id(), Refusal::NoLeader, false);
         }
@@ -418,7 +415,7 @@ impl<B: Backend> Context<B> {
     async fn forward_stream(&self, message: Bytes, open: OpenStream<'_>) -> Result<(), Failure> {
         let outgoing = self.outgoing();
         let count = |bytes| self.count_sent(bytes);
-        self.staleness.set(Route::new(&self.api, &outgoing)?.stream(message, open, &count).await?);
+        self.staleness.set(Route::new(&self.api, &outgoing).stream(message, open, &count).await?);
         Ok(())
     }
 
@@ -434,7 +431,7 @@ impl<B: Backend> Context<B> {
             if let Some(usage) = self.record.usage().filter(|_| !self.is_remote()) {
                 // A certificate can name a user that the keyspace does not have.
                 let is_known = || {
-                    let view = self.keyspace.backend.view();
+                    let view = self.keyspace.node.view();
                     self.keyspace.permissions.borrow_mut().knows(&view, &caller) == Ok(true)
                 };
                 usage.set_user(&identity.name, is_known);
@@ -456,7 +453,7 @@ impl<B: Backend> Context<B> {
             self.staleness.get() <= self.options.staleness_max,
             "the client accepts this staleness"
         );
-        Ok(keyspace.backend.view())
+        Ok(keyspace.node.view())
     }
 
     /// Records the user of an administrative call, whose credentials were valid.
@@ -469,7 +466,7 @@ impl<B: Backend> Context<B> {
     /// Checks the permissions of the caller against the state of this node.
     pub(crate) async fn require(&self, need: Need<'_>) -> Result<(), Failure> {
         let (caller, keyspace) = (self.caller().await?, &self.keyspace);
-        Ok(keyspace.permissions.borrow_mut().check(&keyspace.backend.view(), &caller, need)?)
+        Ok(keyspace.permissions.borrow_mut().check(&keyspace.node.view(), &caller, need)?)
     }
 
     /// Marks the call as administrative if `arguments` returns any. This must precede the check of its credentials.
@@ -478,7 +475,7 @@ impl<B: Backend> Context<B> {
             && let Some(arguments) = arguments()
         {
             let (method, peer) = (self.call.names().1, self.peer());
-            let keyspace = self.keyspace.backend.keyspace_name().to_owned();
+            let keyspace = self.keyspace.node.keyspace_name().to_owned();
             let record =
                 AuditRecord { keyspace, method, arguments, peer, ..AuditRecord::default() };
             *self.audit.borrow_mut() = Some(Box::new(record));
@@ -613,7 +610,7 @@ impl<B: Backend> Context<B> {
     }
 }
 
-impl<B: Backend> Drop for Context<B> {
+impl Drop for Context {
     fn drop(&mut self) {
         if !self.is_finished.get() {
             self.finish(Some(&Failure::new(Code::Canceled, "the client has disconnected")));

@@ -15,7 +15,6 @@ use tokio::task::spawn_local;
 
 use super::pipes::{Kind, Pipes, Violation};
 use crate::api::Api;
-use crate::backend::Backend;
 
 /// The size of a read. The thread does other work between two reads.
 const READ_BYTES: usize = 64 << 10;
@@ -56,7 +55,7 @@ struct Way {
 #[derive(Default)]
 pub(super) struct Connections(RefCell<BTreeMap<u64, Rc<Way>>>);
 
-impl<B: Backend> Api<B> {
+impl Api {
     /// Returns the connection to a node, which may be this one, and opens it if necessary. Unless the call `insists` on this node, it
     /// waits only briefly for that, and not at all after an attempt without an answer.
     pub(super) async fn connection(

@@ -38,7 +38,6 @@ pub(crate) use self::wire::{Attempt, ForwardedClient};
 use self::wire::{Head, Status, micros};
 use crate::api::Api;
 use crate::attribution::connections::Usage;
-use crate::backend::Backend;
 use crate::budget::Account;
 use crate::call::{Call, CallOptions};
 use crate::client::Client;
@@ -214,24 +213,24 @@ impl RemoteCall {
 }
 
 /// The search for a node that serves one call.
-pub(crate) struct Route<'a, B> {
-    api: &'a Rc<Api<B>>,
+pub(crate) struct Route<'a> {
+    api: &'a Rc<Api>,
     own: &'a Handle,
     outgoing: &'a Outgoing<'a>,
     search: Search,
     began: Instant,
 }
 
-impl<'a, B: Backend> Route<'a, B> {
-    pub(crate) fn new(api: &'a Rc<Api<B>>, outgoing: &'a Outgoing<'a>) -> Result<Self, Failure> {
-        let own = api.keyspaces.catalog().backend.node().ok_or(Error::NotCapable)?;
-        Ok(Self {
+impl<'a> Route<'a> {
+    pub(crate) fn new(api: &'a Rc<Api>, outgoing: &'a Outgoing<'a>) -> Self {
+        let own = &api.keyspaces.catalog().node;
+        Self {
             api,
             own,
             outgoing,
             search: Search::new(own.election_timeout()),
             began: Instant::now(),
-        })
+        }
     }
 
     pub(crate) fn own_id(&self) -> u64 {
@@ -377,7 +376,7 @@ impl<'a, B: Backend> Route<'a, B> {
     }
 }
 
-impl<B: Backend> Api<B> {
+impl Api {
     /// Makes a call with one request and one response on another node.
     ///
     /// # Errors
@@ -388,7 +387,7 @@ impl<B: Backend> Api<B> {
         request: &impl Message,
     ) -> Result<A, Failure> {
         let (response, _) =
-            Route::new(self, outgoing)?.exchange(request.encode_to_vec().into()).await?;
+            Route::new(self, outgoing).exchange(request.encode_to_vec().into()).await?;
         decode(response.slice(PREFIX_BYTES..))
     }
 }

@@ -18,7 +18,6 @@ use super::connection::{CHECKS_PER_TIMEOUT, drive};
 use super::pipes::{Arrived, Kind, Pipe, Pipes, Violation};
 use super::wire::{ForwardedClient, Head, Status, micros};
 use crate::api::Api;
-use crate::backend::Backend;
 use crate::call::{Call, CallHead, CallOptions, unknown};
 use crate::client::Client;
 use crate::context::{PendingCall, Reply};
@@ -33,8 +32,8 @@ const CALL_BYTES: usize = 6 << 10;
 const SILENT_TIMEOUTS_MAX: u32 = 30;
 
 /// The serving side of a connection.
-struct Served<B> {
-    api: Rc<Api<B>>,
+struct Served {
+    api: Rc<Api>,
     pipes: Rc<Pipes>,
     /// The recent clients by their descriptions, and whether each has begun a call since the last sweep.
     clients: RefCell<HashMap<Bytes, (Rc<Client>, bool)>>,
@@ -42,7 +41,7 @@ struct Served<B> {
     interruption: Rc<Notify>,
 }
 
-impl<B: Backend> Api<B> {
+impl Api {
     /// Serves a connection on which another node forwards calls, until that node closes it. It does so after this node has begun
     /// to stop.
     pub async fn serve_node(self: Rc<Self>, io: impl AsyncRead + AsyncWrite) {
@@ -70,10 +69,9 @@ impl<B: Backend> Api<B> {
     }
 }
 
-impl<B: Backend> Served<B> {
+impl Served {
     fn turns_clients_away(&self) -> bool {
-        *self.api.drain.borrow()
-            || self.api.keyspaces.catalog().backend.raft_status().turns_clients_away
+        *self.api.drain.borrow() || self.api.keyspaces.catalog().node.status().turns_clients_away
     }
 
     fn check(&self, sweeps: bool) {
@@ -129,7 +127,7 @@ impl<B: Backend> Served<B> {
         Ok(())
     }
 
-    fn begin(&self, client: &Rc<Client>, head: &mut Head) -> Result<PendingCall<B>, Failure> {
+    fn begin(&self, client: &Rc<Client>, head: &mut Head) -> Result<PendingCall, Failure> {
         // The status of a cluster must include a node that has trouble.
         if self.turns_clients_away() && !client.is_node {
             return Err(Error::NoReplica.into());

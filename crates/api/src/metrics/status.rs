@@ -7,7 +7,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use super::register;
-use crate::backend::{BackendStatus, RaftStatus};
+use crate::status::{RaftStatus, ReplicaStatus};
 
 pub(super) struct StatusGauges {
     has_leader: Gauge,
@@ -109,7 +109,7 @@ impl StatusGauges {
         }
     }
 
-    pub(super) fn set(&self, raft_status: RaftStatus, status: &BackendStatus, state: StateNumbers) {
+    pub(super) fn set(&self, raft_status: RaftStatus, status: &ReplicaStatus, state: StateNumbers) {
         self.has_leader.set(i64::from(raft_status.leader.is_some()));
         self.is_leader.set(i64::from(raft_status.leader == Some(raft_status.member_id)));
         self.is_learner.set(i64::from(raft_status.is_learner));

@@ -12,7 +12,6 @@ use proto::quoratepb as pb;
 use super::keyspaces::find;
 use super::overview::{self, PATIENCE};
 use super::peer::{self, RANGES_AT_ONCE};
-use crate::backend::Backend;
 use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -27,17 +26,17 @@ const SAMPLES_MAX: u32 = 12_000;
 const TENANT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Counts a request for the samples.
-pub(super) fn count<B: Backend>(context: &Context<B>, caller: &Caller, request: &Request) {
+pub(super) fn count(context: &Context, caller: &Caller, request: &Request) {
     let is_own = context.client().is_node || context.call == Call::PrefixList;
     let Some(key) = first_key(request).filter(|_| !is_own) else { return };
     context.keyspace.next_sample.count(|weight| {
         // Strangers must not place their text on the page of a tenant.
-        let view = context.keyspace.backend.view();
+        let view = context.keyspace.node.view();
         if context.keyspace.permissions.borrow_mut().check(&view, caller, Need::User).is_err() {
             return 1;
         }
         let sample = samples::sample(unix_time().as_secs(), key, weight);
-        context.api.monitor.samples().add(context.keyspace.backend.keyspace_id().0, sample)
+        context.api.monitor.samples().add(context.keyspace.node.keyspace_id().0, sample)
     });
 }
 
@@ -60,11 +59,11 @@ fn first_key(request: &Request) -> Option<&[u8]> {
 }
 
 /// The keyspace that a request names instead of that of its call, if it does. Only a cluster administrator may do that.
-pub(super) async fn other_keyspace<'a, B: Backend>(
-    context: &Context<B>,
+pub(super) async fn other_keyspace<'a>(
+    context: &Context,
     named: &'a str,
 ) -> Result<Option<&'a str>, Failure> {
-    if named.is_empty() || named == context.keyspace.backend.keyspace_name() {
+    if named.is_empty() || named == context.keyspace.node.keyspace_name() {
         return Ok(None);
     }
     if !context.keyspace.is_catalog() {
@@ -74,7 +73,7 @@ pub(super) async fn other_keyspace<'a, B: Backend>(
 }
 
 /// Limits how often tenants can make this node ask all others.
-pub(super) async fn wait_for_turn<B: Backend>(context: &Context<B>) {
+pub(super) async fn wait_for_turn(context: &Context) {
     if !context.keyspace.is_catalog() {
         // One call of each keyspace waits for the turn, so that a flood delays no other tenant for long.
         let _of_keyspace = context.keyspace.activity_turn.lock().await;
@@ -83,16 +82,16 @@ pub(super) async fn wait_for_turn<B: Backend>(context: &Context<B>) {
     }
 }
 
-pub(crate) async fn activity<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn activity(
+    context: Rc<Context>,
     request: pb::ActivityRequest,
 ) -> Result<pb::ActivityResponse, Failure> {
     context.require(Need::Root).await?;
     let (api, own) = (&context.api, &context.keyspace);
-    let handle = own.backend.node().ok_or(Error::NotCapable)?.catalog();
+    let handle = own.node.catalog();
     let other = other_keyspace(&context, &request.keyspace).await?;
-    let first = find(&handle, other.unwrap_or(own.backend.keyspace_name()))?;
-    if other.is_none() && first.keyspace.id() != own.backend.keyspace_id() {
+    let first = find(&handle, other.unwrap_or(own.node.keyspace_name()))?;
+    if other.is_none() && first.keyspace.id() != own.node.keyspace_id() {
         return Err(Error::KeyspaceNotFound.into());
     }
     wait_for_turn(&context).await;
@@ -106,7 +105,7 @@ pub(crate) async fn activity<B: Backend>(
     let asked = asked.map(|node| (node.id, pb::PeerSamplesRequest { keyspace, start_s, limit }));
     let (census, responses) = tokio::join!(
         overview::census(api, &handle),
-        peer::ask::<_, _, pb::PeerSamplesResponse>(api, (Call::PeerSamples, PATIENCE), asked)
+        peer::ask::<_, pb::PeerSamplesResponse>(api, (Call::PeerSamples, PATIENCE), asked)
     );
     let census = census?;
     let compute = move || {
@@ -144,8 +143,8 @@ fn describe(handle: &Handle, census: &Census, first: &Placed, skip: usize) -> pb
     }
 }
 
-pub(crate) async fn own_samples<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn own_samples(
+    context: Rc<Context>,
     pb::PeerSamplesRequest { keyspace, start_s, limit }: pb::PeerSamplesRequest,
 ) -> Result<pb::PeerSamplesResponse, Failure> {
     peer::node_of(&context)?;

@@ -10,21 +10,20 @@ use proto::etcdserverpb as pb;
 
 use super::requests;
 use crate::auth::{self, Passwords};
-use crate::backend::Backend;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::read_index::linearizable_view;
 
-pub(crate) async fn authenticate<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn authenticate(
+    context: Rc<Context>,
     request: pb::AuthenticateRequest,
 ) -> Result<pb::AuthenticateResponse, Failure> {
     context.audit(|| Some(serde_json::json!({ "user": crate::audit::short(&request.name) })));
     let keyspace = &context.keyspace;
     // An administrator must be able to see the status without a quorum. Calls that need one check the user again.
-    let needs_no_quorum = keyspace.is_catalog() && keyspace.backend.raft_status().leader.is_none();
+    let needs_no_quorum = keyspace.is_catalog() && !keyspace.has_leader();
     let view = match needs_no_quorum {
-        true => keyspace.backend.view(),
+        true => keyspace.node.view(),
         false => linearizable_view(keyspace).await?,
     };
     let login = etcd::login(&view, &request.name)?;
@@ -37,14 +36,11 @@ pub(crate) async fn authenticate<B: Backend>(
     context.rate_limit().inspect(|node| node.charge(Lane::Logins, Cost::CALL));
     // If the password has changed meanwhile, the auth revision in the token shows it.
     let token = auth::issue(keyspace, request.name, login.revision).await?;
-    Ok(pb::AuthenticateResponse {
-        header: keyspace.header(keyspace.backend.view().revision()),
-        token,
-    })
+    Ok(pb::AuthenticateResponse { header: keyspace.header(keyspace.node.view().revision()), token })
 }
 
-pub(crate) async fn user_add<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn user_add(
+    context: Rc<Context>,
     mut request: pb::AuthUserAddRequest,
 ) -> Result<pb::AuthUserAddResponse, Failure> {
     let password = std::mem::take(&mut request.password);
@@ -59,8 +55,8 @@ pub(crate) async fn user_add<B: Backend>(
 }
 
 /// Without a password, the request may contain its hash.
-pub(crate) async fn user_change_password<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn user_change_password(
+    context: Rc<Context>,
     mut request: pb::AuthUserChangePasswordRequest,
 ) -> Result<pb::AuthUserChangePasswordResponse, Failure> {
     let password = std::mem::take(&mut request.password);
@@ -75,10 +71,7 @@ pub(crate) async fn user_change_password<B: Backend>(
 }
 
 /// Hashes a new password, unless the leader would refuse the request anyway.
-pub(super) async fn hash<B: Backend>(
-    context: &Context<B>,
-    password: String,
-) -> Result<String, Failure> {
+pub(super) async fn hash(context: &Context, password: String) -> Result<String, Failure> {
     Passwords::check_length(&password)?;
     if context.require(Need::Root).await.is_err() {
         // This node may not have applied the caller's role yet.
@@ -88,6 +81,6 @@ pub(super) async fn hash<B: Backend>(
     context.keyspace.authenticator.passwords.hash(sender(context), password).await
 }
 
-fn sender<B: Backend>(context: &Context<B>) -> auth::Sender {
+fn sender(context: &Context) -> auth::Sender {
     (context.client().account.address(), context.keyspace.party())
 }

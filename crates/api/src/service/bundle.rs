@@ -7,14 +7,13 @@ use proto::quoratepb as pb;
 use super::keyspaces::administer_locally;
 use super::peer::{REPORT_TIMEOUT, ask, node_of};
 use super::{jobs, nodes, overview, status};
-use crate::backend::Backend;
 use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::pool::run_blocking;
 
-pub(crate) async fn bundle<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn bundle(
+    context: Rc<Context>,
     _: pb::BundleRequest,
 ) -> Result<pb::BundleResponse, Failure> {
     let (handle, own) = (administer_locally(&context, None).await?, || Rc::clone(&context));
@@ -64,8 +63,8 @@ fn hide_keys(text: &mut String) {
     });
 }
 
-pub(crate) async fn dump<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn dump(
+    context: Rc<Context>,
     _: pb::NodeRequest,
 ) -> Result<pb::NodeDumpResponse, Failure> {
     let problems = status::own_problems(node_of(&context)?);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use catalog::{DEFAULT_KEYSPACE, KeyspaceId};
-use etcd::{Code, Error, Need};
+use etcd::{Code, Need};
 use node::Handle;
 use prost::Message;
 use proto::quoratepb as pb;
@@ -17,7 +17,6 @@ use super::keyspaces::{administer_locally, find};
 use super::peer::{self, REPORT_TIMEOUT};
 use crate::api::Api;
 use crate::attribution::{Scope, connections, ledger};
-use crate::backend::Backend;
 use crate::budget::lock;
 use crate::call::Call;
 use crate::context::Context;
@@ -33,27 +32,27 @@ fn limit_of(requested: u32) -> u32 {
 }
 
 /// One question to all nodes.
-struct Survey<'a, B> {
-    api: &'a Rc<Api<B>>,
+struct Survey<'a> {
+    api: &'a Rc<Api>,
     catalog: Handle,
     /// The only node to ask, or 0.
     only: u64,
     missing: BTreeSet<u64>,
 }
 
-impl<'a, B: Backend> Survey<'a, B> {
-    fn new(context: &'a Context<B>) -> Result<Self, Failure> {
-        let catalog = context.keyspace.backend.node().ok_or(Error::NotCapable)?.catalog();
+impl<'a> Survey<'a> {
+    fn new(context: &'a Context) -> Result<Self, Failure> {
+        let catalog = context.keyspace.node.catalog();
         Ok(Self { api: &context.api, catalog, only: 0, missing: BTreeSet::new() })
     }
 
     /// Checks the caller, and returns the keyspaces that it asks about.
-    async fn admit(&self, context: &Context<B>, named: &str) -> Result<Scope, Failure> {
+    async fn admit(&self, context: &Context, named: &str) -> Result<Scope, Failure> {
         context.require(Need::Root).await?;
         let scope = match other_keyspace(context, named).await? {
             Some(name) => Scope::Only(find(&self.catalog, name)?.keyspace.id()),
             None if named.is_empty() && context.keyspace.is_catalog() => Scope::All,
-            None => Scope::Only(context.keyspace.backend.keyspace_id()),
+            None => Scope::Only(context.keyspace.node.keyspace_id()),
         };
         wait_for_turn(context).await;
         Ok(scope)
@@ -99,8 +98,8 @@ impl<'a, B: Backend> Survey<'a, B> {
 }
 
 /// The first round finds the lags of forwarded watches, so that each node can sort its connections by them in the second.
-pub(crate) async fn list<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn list(
+    context: Rc<Context>,
     request: pb::ClientListRequest,
 ) -> Result<pb::ClientListResponse, Failure> {
     let mut survey = Survey::new(&context)?;
@@ -135,8 +134,8 @@ pub(crate) async fn list<B: Backend>(
     Ok(all)
 }
 
-pub(crate) async fn close<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn close(
+    context: Rc<Context>,
     request: pb::ClientCloseRequest,
 ) -> Result<pb::ClientCloseResponse, Failure> {
     let id = format!("{:x}", request.id);
@@ -159,8 +158,8 @@ pub(crate) async fn close<B: Backend>(
     Err(Failure::new(Code::NotFound, text))
 }
 
-pub(crate) async fn slow_calls<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn slow_calls(
+    context: Rc<Context>,
     request: pb::SlowCallListRequest,
 ) -> Result<pb::SlowCallListResponse, Failure> {
     let mut survey = Survey::new(&context)?;
@@ -177,8 +176,8 @@ pub(crate) async fn slow_calls<B: Backend>(
     Ok(pb::SlowCallListResponse { calls, coverage })
 }
 
-pub(crate) async fn renewals<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn renewals(
+    context: Rc<Context>,
     request: pb::RenewalListRequest,
 ) -> Result<pb::RenewalListResponse, Failure> {
     let mut survey = Survey::new(&context)?;
@@ -201,8 +200,8 @@ pub(crate) async fn renewals<B: Backend>(
     Ok(pb::RenewalListResponse { renewals, coverage: Some(survey.coverage(std::iter::empty())) })
 }
 
-pub(crate) async fn own_lags<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn own_lags(
+    context: Rc<Context>,
     request: pb::PeerLagsRequest,
 ) -> Result<pb::PeerLagsResponse, Failure> {
     peer::node_of(&context)?;
@@ -212,8 +211,8 @@ pub(crate) async fn own_lags<B: Backend>(
     Ok(pb::PeerLagsResponse { lags })
 }
 
-pub(crate) async fn own_connections<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn own_connections(
+    context: Rc<Context>,
     request: pb::PeerConnectionsRequest,
 ) -> Result<pb::ClientListResponse, Failure> {
     peer::node_of(&context)?;
@@ -222,8 +221,8 @@ pub(crate) async fn own_connections<B: Backend>(
     run_blocking(move || all.list(scope, &request.list.unwrap_or_default(), &request.lags)).await
 }
 
-pub(crate) async fn close_own<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn close_own(
+    context: Rc<Context>,
     request: pb::ClientCloseRequest,
 ) -> Result<pb::ClientCloseResponse, Failure> {
     peer::node_of(&context)?;
@@ -234,8 +233,8 @@ pub(crate) async fn close_own<B: Backend>(
     Ok(pb::ClientCloseResponse { address: address.unwrap_or_default() })
 }
 
-pub(crate) async fn own_slow_calls<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn own_slow_calls(
+    context: Rc<Context>,
     request: pb::PeerSlowCallsRequest,
 ) -> Result<pb::SlowCallListResponse, Failure> {
     peer::node_of(&context)?;
@@ -243,8 +242,8 @@ pub(crate) async fn own_slow_calls<B: Backend>(
     Ok(pb::SlowCallListResponse { calls, coverage: None })
 }
 
-pub(crate) async fn own_renewals<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn own_renewals(
+    context: Rc<Context>,
     request: pb::PeerRenewalsRequest,
 ) -> Result<pb::RenewalListResponse, Failure> {
     peer::node_of(&context)?;

@@ -14,7 +14,6 @@ use node::{Cost, Handle, Lane};
 
 use super::requests::wrong_response_type;
 use super::split_reads::{Reading, split_of};
-use crate::backend::Backend;
 use crate::budget::Meter;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -47,7 +46,7 @@ impl Drop for Touched {
 }
 
 /// Returns a view whose reads the call is charged for.
-pub(crate) fn metered<B: Backend>(context: &Context<B>, view: View) -> View {
+pub(crate) fn metered(context: &Context, view: View) -> View {
     match context.rate_limited() {
         Some(node) => view.monitored(Arc::new(Touched { node: node.clone(), rows: 0.into() })),
         None => view,
@@ -55,7 +54,7 @@ pub(crate) fn metered<B: Backend>(context: &Context<B>, view: View) -> View {
 }
 
 /// Charges for the operations of a request for the leader. Returns whether it needs a [`preview`].
-pub(crate) fn needs_preview<B: Backend>(context: &Context<B>, request: &Request) -> bool {
+pub(crate) fn needs_preview(context: &Context, request: &Request) -> bool {
     let reach = request.reach();
     context.charge_rate(|| Cost::of_rows(reach.operations.saturating_sub(1)));
     reach.returned_max > RETURNED_KEYS_UNRESERVED
@@ -63,10 +62,7 @@ pub(crate) fn needs_preview<B: Backend>(context: &Context<B>, request: &Request)
 }
 
 /// Charges for the data ranges that take part in a request for the leader.
-pub(crate) fn charge_ranges<B: Backend>(
-    context: &Context<B>,
-    command: &Command,
-) -> Result<(), Error> {
+pub(crate) fn charge_ranges(context: &Context, command: &Command) -> Result<(), Error> {
     let Some(node) = context.rate_limited() else { return Ok(()) };
     let root = node.view();
     if node.is_split(&root) {
@@ -84,16 +80,13 @@ pub(crate) fn charge_ranges<B: Backend>(
 }
 
 /// Charges for the rows of a request for the leader, and waits for the memory of its response.
-pub(crate) async fn preview<B: Backend>(
-    context: &Context<B>,
-    request: &Request,
-) -> Result<Meter, Failure> {
+pub(crate) async fn preview(context: &Context, request: &Request) -> Result<Meter, Failure> {
     let keyspace = &context.keyspace;
     // The leader will refuse a stranger.
     if !context.is_tenant().await {
         return Ok(Meter::default());
     }
-    let split = split_of(context, &keyspace.backend.view());
+    let split = split_of(context, &keyspace.node.view());
     let bytes = match split.filter(|_| !matches!(request, Request::LeaseLeases(_))) {
         Some(split) => match Reading::new(context, split, ReadKind::Preview(request), &|_| Ok(()))
             .next()
@@ -110,12 +103,9 @@ pub(crate) async fn preview<B: Backend>(
 }
 
 /// The preview in the state of the keyspace's first range.
-async fn preview_here<B: Backend>(
-    context: &Context<B>,
-    request: &Request,
-) -> Result<usize, Failure> {
+async fn preview_here(context: &Context, request: &Request) -> Result<usize, Failure> {
     let keyspace = &context.keyspace;
-    let view = || metered(context, keyspace.backend.view());
+    let view = || metered(context, keyspace.node.view());
     let allowance = Allowance::new(keyspace.config.inline_range_keys);
     let mut bytes = request.preview(&view().monitored(Arc::new(allowance)));
     if bytes == Err(Error::Canceled) {
@@ -131,7 +121,7 @@ async fn preview_here<B: Backend>(
 }
 
 /// Returns the token of a call that has released a lease or a lock.
-pub(crate) fn refund_release<B: Backend>(context: &Context<B>, response: &Response) {
+pub(crate) fn refund_release(context: &Context, response: &Response) {
     if let Some(node) = context.rate_limited()
         && context.call.lane() == Some(Lane::Upkeep)
         && match response {

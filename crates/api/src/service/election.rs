@@ -18,7 +18,6 @@ use proto::v3electionpb::{
 use proto::wire;
 
 use super::session::{self, Watch, op};
-use crate::backend::Backend;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::protocol::ResponseStream;
@@ -27,8 +26,8 @@ fn missing_leader_key() -> Failure {
     Failure::new(Code::Unknown, "\"leader\" field must be provided")
 }
 
-pub(crate) async fn campaign<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn campaign(
+    context: Rc<Context>,
     request: CampaignRequest,
 ) -> Result<CampaignResponse, Failure> {
     let lease = session::lease(&context, request.lease).await?;
@@ -57,8 +56,8 @@ pub(crate) async fn campaign<B: Backend>(
     Ok(CampaignResponse { header, leader: Some(leader) })
 }
 
-pub(crate) async fn proclaim<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn proclaim(
+    context: Rc<Context>,
     request: ProclaimRequest,
 ) -> Result<ProclaimResponse, Failure> {
     let leader = request.leader.ok_or_else(missing_leader_key)?;
@@ -67,8 +66,8 @@ pub(crate) async fn proclaim<B: Backend>(
 }
 
 /// Writes the value of a candidate or leader.
-async fn write_value<B: Backend>(
-    context: &Context<B>,
+async fn write_value(
+    context: &Context,
     leader: &LeaderKey,
     value: Bytes,
 ) -> Result<Option<pb::ResponseHeader>, Failure> {
@@ -94,8 +93,8 @@ async fn write_value<B: Backend>(
     }
 }
 
-pub(crate) async fn resign<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn resign(
+    context: Rc<Context>,
     request: ResignRequest,
 ) -> Result<ResignResponse, Failure> {
     let leader = request.leader.ok_or_else(missing_leader_key)?;
@@ -103,8 +102,8 @@ pub(crate) async fn resign<B: Backend>(
     Ok(ResignResponse { header })
 }
 
-pub(crate) async fn leader<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn leader(
+    context: Rc<Context>,
     request: LeaderRequest,
 ) -> Result<wire::LeaderResponse, Failure> {
     let found = session::range(&context, session::oldest(&request.name)).await?;
@@ -116,8 +115,8 @@ pub(crate) async fn leader<B: Backend>(
 
 /// Sends the leader with its value, and sends it again whenever one of them changes. If the client reads slowly, it may
 /// miss a leader, but never the last one.
-pub(crate) async fn observe<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn observe(
+    context: Rc<Context>,
     responses: Rc<dyn ResponseStream>,
     request: LeaderRequest,
 ) -> Result<(), Failure> {
@@ -154,8 +153,8 @@ pub(crate) async fn observe<B: Backend>(
 }
 
 /// Sends a version of the leader's key, unless it was the last one sent. `sent` has the revisions of that one.
-fn announce<B: Backend>(
-    context: &Context<B>,
+fn announce(
+    context: &Context,
     responses: &dyn ResponseStream,
     sent: &mut Option<(Revision, Revision)>,
     header: Option<pb::ResponseHeader>,

@@ -13,7 +13,6 @@ use proto::quoratepb::UnavailableSpan;
 use tokio::task::JoinSet;
 
 use super::requests;
-use crate::backend::Backend;
 use crate::context::Context;
 use crate::failure::Failure;
 
@@ -25,10 +24,7 @@ const PROBES_MAX: usize = 64;
 pub(super) struct Gaps(Vec<(u64, KeySpan)>);
 
 impl Gaps {
-    pub(super) async fn find<B: Backend>(
-        context: &Rc<Context<B>>,
-        span: &KeySpan,
-    ) -> Result<Self, Failure> {
+    pub(super) async fn find(context: &Rc<Context>, span: &KeySpan) -> Result<Self, Failure> {
         let (mut gaps, mut probes) = (Vec::new(), JoinSet::new());
         for (range, part) in suspects(context, span)? {
             if probes.len() == PROBES_MAX {
@@ -76,13 +72,10 @@ fn overlap(one: &KeySpan, other: &KeySpan) -> Option<KeySpan> {
 }
 
 /// The data ranges without a quorum, each with its part of the span.
-fn suspects<B: Backend>(
-    context: &Context<B>,
-    span: &KeySpan,
-) -> Result<Vec<(u64, KeySpan)>, Failure> {
-    let Some(node) = context.keyspace.backend.node() else { return Ok(Vec::new()) };
+fn suspects(context: &Context, span: &KeySpan) -> Result<Vec<(u64, KeySpan)>, Failure> {
+    let node = &context.keyspace.node;
     let (catalog, nodes) = (node.catalog().view(), node.nodes());
-    let keyspace = catalog.keyspace(context.keyspace.backend.keyspace_id())?;
+    let keyspace = catalog.keyspace(context.keyspace.node.keyspace_id())?;
     let Some(keyspace) = keyspace.filter(catalog::Keyspace::is_split) else {
         return Ok(Vec::new());
     };
@@ -98,7 +91,7 @@ fn suspects<B: Backend>(
     Ok(suspects)
 }
 
-async fn is_readable<B: Backend>(context: &Context<B>, span: &KeySpan) -> bool {
+async fn is_readable(context: &Context, span: &KeySpan) -> bool {
     let request = RangeRequest { count_only: true, ..read(span) };
     let counted = requests::execute(context, Request::Range(request));
     let patience = 2 * context.api.config.election_timeout;

@@ -10,7 +10,6 @@ use etcd::Code;
 use proto::health::health_check_response::ServingStatus;
 use proto::health::{HealthCheckRequest, HealthCheckResponse};
 
-use crate::backend::Backend;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::protocol::ResponseStream;
@@ -23,8 +22,8 @@ fn response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
-pub(crate) async fn check<B: Backend>(
-    _: Rc<Context<B>>,
+pub(crate) async fn check(
+    _: Rc<Context>,
     request: HealthCheckRequest,
 ) -> Result<HealthCheckResponse, Failure> {
     if is_known(&request.service) {
@@ -35,8 +34,8 @@ pub(crate) async fn check<B: Backend>(
 }
 
 /// Sends the status once. It does not change until the server stops.
-pub(crate) async fn watch<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn watch(
+    context: Rc<Context>,
     responses: Rc<dyn ResponseStream>,
     request: HealthCheckRequest,
 ) -> Result<(), Failure> {

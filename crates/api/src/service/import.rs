@@ -16,7 +16,6 @@ use tokio::sync::mpsc;
 use super::keyspaces::{
     access, administer, arguments, complete_boundaries, describe_loaded, settings,
 };
-use crate::backend::Backend;
 use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -28,15 +27,15 @@ use crate::protocol::{RequestStream, ResponseStream};
 const CHUNKS_QUEUE_LEN: usize = 4;
 
 /// The requests of one call.
-struct Incoming<'a, B: Backend> {
-    context: &'a Context<B>,
+struct Incoming<'a> {
+    context: &'a Context,
     messages: Box<dyn RequestStream>,
     /// The chunk of the first request, until it is used.
     first: Option<Bytes>,
 }
 
-pub(crate) async fn import<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn import(
+    context: Rc<Context>,
     responses: Rc<dyn ResponseStream>,
     mut messages: Box<dyn RequestStream>,
 ) -> Result<(), Failure> {
@@ -47,7 +46,7 @@ pub(crate) async fn import<B: Backend>(
         first: Some(first.chunk).filter(|_| first.job == 0),
     };
     if first.job != 0 && context.client().is_node {
-        let handle = context.keyspace.backend.node().ok_or(Error::NotCapable)?;
+        let handle = &context.keyspace.node;
         return incoming.store_range(handle, first.job, first.place).await;
     }
     let request = first.create.unwrap_or_default();
@@ -103,7 +102,7 @@ fn queue() -> (mpsc::Sender<Bytes>, node::Chunks) {
     (sender, Box::new(std::iter::from_fn(move || chunks.blocking_recv().map(Ok))))
 }
 
-impl<B: Backend> Incoming<'_, B> {
+impl Incoming<'_> {
     /// The next chunk. It is empty at the end of a state.
     async fn next(&mut self) -> Result<Bytes, Failure> {
         if let Some(first) = self.first.take() {
@@ -151,7 +150,7 @@ impl<B: Backend> Incoming<'_, B> {
             (&self.context.api, pb::KeyspaceImportRequest { job, place, ..Default::default() });
         let client = api.own_client();
         let outgoing = Outgoing::new(&client, Target::Node(node), Call::KeyspaceImport);
-        let (_, call) = Route::new(api, &outgoing)?.send(&first.encode_to_vec().into()).await?;
+        let (_, call) = Route::new(api, &outgoing).send(&first.encode_to_vec().into()).await?;
         let send = async {
             loop {
                 let request =

@@ -9,14 +9,13 @@ use serde_json::json;
 
 use super::keyspaces::{administer, administer_locally};
 use crate::audit;
-use crate::backend::Backend;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::pool::run_blocking;
 
 /// Lists the jobs that this node knows. An operator needs them most when there is no quorum.
-pub(crate) async fn list<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn list(
+    context: Rc<Context>,
     pb::JobListRequest { ended, id }: pb::JobListRequest,
 ) -> Result<pb::JobListResponse, Failure> {
     let catalog = administer_locally(&context, None).await?.view();
@@ -30,8 +29,8 @@ pub(crate) async fn list<B: Backend>(
     Ok(pb::JobListResponse { jobs: jobs.into_iter().map(describe).collect() })
 }
 
-pub(crate) async fn cancel<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn cancel(
+    context: Rc<Context>,
     pb::JobCancelRequest { id }: pb::JobCancelRequest,
 ) -> Result<pb::Done, Failure> {
     let (handle, caller) = administer(&context, Some(json!({ "job": id }))).await?;
@@ -40,8 +39,8 @@ pub(crate) async fn cancel<B: Backend>(
     Ok(pb::Done {})
 }
 
-pub(crate) async fn replace<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn replace(
+    context: Rc<Context>,
     pb::ReplaceRequest { old, peer_urls, stays_learner }: pb::ReplaceRequest,
 ) -> Result<pb::Job, Failure> {
     let urls: Vec<_> = peer_urls.iter().take(10).map(|url| audit::short(url)).collect();

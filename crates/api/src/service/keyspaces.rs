@@ -20,7 +20,6 @@ use super::peer::RANGES_AT_ONCE;
 use super::ranges::{as_planned, describe_catalog, describe_keyspaces as describe};
 use crate::api::Api;
 use crate::audit::short;
-use crate::backend::Backend;
 use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -31,8 +30,8 @@ use crate::protocol::ResponseStream;
 use crate::read_index::linearizable_view;
 
 /// Checks the caller against the newest users and roles. `arguments` are those for the audit log.
-pub(super) async fn administer<B: Backend>(
-    context: &Context<B>,
+pub(super) async fn administer(
+    context: &Context,
     arguments: Option<Value>,
 ) -> Result<(Handle, Caller), Failure> {
     context.audit(|| arguments);
@@ -41,12 +40,12 @@ pub(super) async fn administer<B: Backend>(
 }
 
 /// Checks the caller against the users and roles that this member knows, for calls that must work without a quorum.
-pub(super) async fn administer_locally<B: Backend>(
-    context: &Context<B>,
+pub(super) async fn administer_locally(
+    context: &Context,
     arguments: Option<Value>,
 ) -> Result<Handle, Failure> {
     context.audit(|| arguments);
-    let handle = context.keyspace.backend.node().ok_or(Error::NotCapable)?;
+    let handle = &context.keyspace.node;
     assert!(context.keyspace.is_catalog(), "other keyspaces do not serve these calls");
     context.require(Need::Root).await?;
     Ok(handle.clone())
@@ -152,8 +151,8 @@ pub(super) fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceCh
 }
 
 /// A cluster with authentication must not become open to everyone by accident.
-pub(super) async fn access<B: Backend>(
-    context: &Context<B>,
+pub(super) async fn access(
+    context: &Context,
     request: &pb::KeyspaceCreateRequest,
 ) -> Result<Access, Failure> {
     Ok(match request.root_password.clone() {
@@ -165,8 +164,8 @@ pub(super) async fn access<B: Backend>(
     })
 }
 
-pub(crate) async fn create<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn create(
+    context: Rc<Context>,
     request: pb::KeyspaceCreateRequest,
 ) -> Result<pb::Keyspace, Failure> {
     let (handle, caller) = administer(&context, Some(arguments(&request))).await?;
@@ -203,8 +202,8 @@ pub(crate) async fn create<B: Backend>(
 }
 
 /// The response to a copy or an import.
-pub(super) async fn describe_loaded<B: Backend>(
-    api: &Rc<Api<B>>,
+pub(super) async fn describe_loaded(
+    api: &Rc<Api>,
     handle: &Handle,
     name: &str,
     loaded: Result<Placed, LoadError>,
@@ -216,8 +215,8 @@ pub(super) async fn describe_loaded<B: Backend>(
     }
 }
 
-pub(crate) async fn get<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn get(
+    context: Rc<Context>,
     request: pb::KeyspaceRequest,
 ) -> Result<pb::Keyspace, Failure> {
     let (handle, _) = administer(&context, None).await?;
@@ -227,8 +226,8 @@ pub(crate) async fn get<B: Backend>(
     super::ranges::describe_boundaries(&context.api, &handle, &request.name).await
 }
 
-pub(crate) async fn list<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn list(
+    context: Rc<Context>,
     request: pb::KeyspaceListRequest,
 ) -> Result<pb::KeyspaceListResponse, Failure> {
     let (handle, _) = administer(&context, None).await?;
@@ -241,8 +240,8 @@ pub(crate) async fn list<B: Backend>(
     Ok(pb::KeyspaceListResponse { keyspaces: describe(&context.api, &handle, page).await?, next })
 }
 
-pub(crate) async fn update<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn update(
+    context: Rc<Context>,
     request: pb::KeyspaceUpdateRequest,
 ) -> Result<pb::Keyspace, Failure> {
     let mode = request.split.map(|_| request.split().as_str_name());
@@ -287,8 +286,8 @@ pub(super) fn new_settings(request: &pb::KeyspaceUpdateRequest) -> Result<Keyspa
 }
 
 /// Sends the snapshot of any keyspace, with all writes before the call. The administrator needs no user in that keyspace.
-pub(crate) async fn snapshot<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn snapshot(
+    context: Rc<Context>,
     responses: Rc<dyn ResponseStream>,
     pb::KeyspaceSnapshotRequest { name, as_pages }: pb::KeyspaceSnapshotRequest,
 ) -> Result<(), Failure> {
@@ -299,11 +298,11 @@ pub(crate) async fn snapshot<B: Backend>(
     let open = || Rc::clone(&responses);
     let request = prost::Message::encode_to_vec(&crate::snapshot::SnapshotRequest { as_pages });
     let count = |bytes| context.count_sent(bytes);
-    Route::new(&context.api, &outgoing)?.stream(Bytes::from(request), &open, &count).await.map(drop)
+    Route::new(&context.api, &outgoing).stream(Bytes::from(request), &open, &count).await.map(drop)
 }
 
-pub(crate) async fn delete<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn delete(
+    context: Rc<Context>,
     pb::KeyspaceRequest { name }: pb::KeyspaceRequest,
 ) -> Result<pb::KeyspaceDeleteResponse, Failure> {
     let (handle, caller) = administer(&context, Some(json!({ "keyspace": short(&name) }))).await?;
@@ -313,8 +312,8 @@ pub(crate) async fn delete<B: Backend>(
 }
 
 /// Asks the nodes to start the isolated replicas of a keyspace.
-pub(crate) async fn retry<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn retry(
+    context: Rc<Context>,
     pb::KeyspaceRequest { name }: pb::KeyspaceRequest,
 ) -> Result<pb::Keyspace, Failure> {
     let (handle, caller) = administer(&context, Some(json!({ "keyspace": short(&name) }))).await?;
@@ -323,8 +322,8 @@ pub(crate) async fn retry<B: Backend>(
     Ok(describe(&context.api, &handle, vec![find(&handle, &name)?]).await?.remove(0))
 }
 
-pub(crate) async fn defaults<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn defaults(
+    context: Rc<Context>,
     request: pb::KeyspaceDefaultsRequest,
 ) -> Result<pb::KeyspaceDefaultsResponse, Failure> {
     use pb::keyspace_defaults_request::Quota;

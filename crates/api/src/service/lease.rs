@@ -19,7 +19,6 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::requests;
-use crate::backend::Backend;
 use crate::budget::Charge;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -40,8 +39,8 @@ impl Drop for Renewal {
 /// The memory of the task that executes a request.
 const RENEWAL_BYTES: usize = 2048;
 
-pub(crate) async fn keep_alive<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn keep_alive(
+    context: Rc<Context>,
     responses: Rc<dyn ResponseStream>,
     mut messages: Box<dyn RequestStream>,
 ) -> Result<(), Failure> {
@@ -68,8 +67,8 @@ pub(crate) async fn keep_alive<B: Backend>(
 }
 
 /// Returns the encoded response.
-async fn renew_anywhere<B: Backend>(
-    context: Rc<Context<B>>,
+async fn renew_anywhere(
+    context: Rc<Context>,
     request: pb::LeaseKeepAliveRequest,
 ) -> Result<Bytes, Failure> {
     if context.has_replica() && !context.should_try_others() {
@@ -85,8 +84,8 @@ async fn renew_anywhere<B: Backend>(
 }
 
 /// Renews a lease through the replica of this node.
-pub(crate) async fn renew<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn renew(
+    context: Rc<Context>,
     request: pb::LeaseKeepAliveRequest,
 ) -> Result<pb::LeaseKeepAliveResponse, Failure> {
     if context.rate_limit().is_some() {
@@ -94,7 +93,7 @@ pub(crate) async fn renew<B: Backend>(
     }
     // Take the revision before renewing the lease. If the lease expires at a later revision, the client must not
     // receive a successful response with a revision that includes the expiry.
-    let revision = context.keyspace.backend.view().revision();
+    let revision = context.keyspace.node.view().revision();
     let response = requests::execute(&context, Request::LeaseKeepAlive(request)).await?;
     let Response::LeaseKeepAlive(mut response) = response else {
         return Err(requests::wrong_response_type());
@@ -104,12 +103,12 @@ pub(crate) async fn renew<B: Backend>(
 }
 
 /// Waits until the rate limit allows a renewal, but not beyond the time at which it is [due](crate::renewals).
-async fn wait_for_rate_limit<B: Backend>(context: &Context<B>, lease: i64) -> Result<(), Failure> {
+async fn wait_for_rate_limit(context: &Context, lease: i64) -> Result<(), Failure> {
     if !context.is_tenant().await {
         return Ok(());
     }
     let keyspace = &context.keyspace;
-    let ttl = etcd::lease_ttl(&keyspace.backend.view(), LeaseId(lease))?;
+    let ttl = etcd::lease_ttl(&keyspace.node.view(), LeaseId(lease))?;
     let admitted = context.wait_on_stream(Lane::Upkeep, 0);
     match ttl.map(|ttl| keyspace.renewals.borrow_mut().count(lease, ttl, Instant::now())) {
         Some(None) => {}

@@ -7,12 +7,11 @@ use proto::etcdserverpb as pb;
 use proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
 use super::session;
-use crate::backend::Backend;
 use crate::context::Context;
 use crate::failure::Failure;
 
-pub(crate) async fn lock<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn lock(
+    context: Rc<Context>,
     request: LockRequest,
 ) -> Result<LockResponse, Failure> {
     let lease = session::lease(&context, request.lease).await?;
@@ -38,8 +37,8 @@ pub(crate) async fn lock<B: Backend>(
     Ok(LockResponse { header, key })
 }
 
-pub(crate) async fn unlock<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn unlock(
+    context: Rc<Context>,
     request: UnlockRequest,
 ) -> Result<UnlockResponse, Failure> {
     let header = session::delete(&context, request.key).await?;

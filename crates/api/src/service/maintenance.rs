@@ -12,7 +12,6 @@ use proto::etcdserverpb::downgrade_request::DowngradeAction;
 use serde_json::{Value, json};
 
 use super::requests;
-use crate::backend::{Backend, BackendStatus};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::keyspace::Keyspace;
@@ -20,16 +19,18 @@ use crate::message::{PREFIX_BYTES, decode, encode};
 use crate::pool::CancelOnDrop;
 use crate::protocol::{MessageSender, ResponseStream, Stalled};
 use crate::scratch::Scratch;
+use crate::status::ReplicaStatus;
+use crate::version::{API_VERSION, CLUSTER_VERSION, VERSION};
 use crate::{audit, snapshot};
 
-pub(crate) async fn status<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn status(
+    context: Rc<Context>,
     _: pb::StatusRequest,
 ) -> Result<pb::StatusResponse, Failure> {
     context.require(Need::User).await?;
     let keyspace = &context.keyspace;
-    let (raft_status, status) = (keyspace.backend.raft_status(), status_of(keyspace).await?);
-    let header = keyspace.header(keyspace.backend.view().revision());
+    let (raft_status, status) = (keyspace.raft_status(), status_of(keyspace).await?);
+    let header = keyspace.header(keyspace.node.view().revision());
     let mut errors = Vec::new();
     if raft_status.leader.is_none() {
         errors.push(Error::NoLeader.to_string());
@@ -37,9 +38,10 @@ pub(crate) async fn status<B: Backend>(
     for alarm in alarms(keyspace)? {
         errors.push(format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().as_str_name()));
     }
-    let version = match context.options.wants_version {
-        true => format!("{}+quorate.{}", status.version, crate::VERSION),
-        false => status.version,
+    let version = if context.options.wants_version {
+        format!("{API_VERSION}+quorate.{VERSION}")
+    } else {
+        API_VERSION.to_owned()
     };
     Ok(pb::StatusResponse {
         header,
@@ -52,28 +54,25 @@ pub(crate) async fn status<B: Backend>(
         errors,
         db_size_in_use: signed(status.db_in_use_bytes),
         is_learner: raft_status.is_learner,
-        storage_version: status.storage_version.unwrap_or_default(),
+        storage_version: CLUSTER_VERSION.to_owned(),
         db_size_quota: status.quota_bytes.map_or(0, signed),
         downgrade_info: Some(pb::DowngradeInfo::default()),
     })
 }
 
 /// A response of another node to `Status`, with the id of this one. Operators use this call to identify an endpoint.
-pub(crate) fn with_own_id<B: Backend>(
-    context: &Context<B>,
-    response: &Bytes,
-) -> Result<Bytes, Failure> {
+pub(crate) fn with_own_id(context: &Context, response: &Bytes) -> Result<Bytes, Failure> {
     let mut status: pb::StatusResponse = decode(response.slice(PREFIX_BYTES..))?;
-    let own = context.keyspace.backend.raft_status();
+    let own = context.keyspace.raft_status();
     (status.header.get_or_insert_default().member_id, status.is_learner) =
         (own.member_id, own.is_learner);
     encode(&status)
 }
 
 /// The status with the size and the quota of the keyspace. If it follows the members, the size is that of the whole node.
-async fn status_of<B: Backend>(keyspace: &Keyspace<B>) -> Result<BackendStatus, Failure> {
-    let mut status = keyspace.backend.status();
-    let Some(handle) = keyspace.backend.node() else { return Ok(status) };
+async fn status_of(keyspace: &Keyspace) -> Result<ReplicaStatus, Failure> {
+    let mut status = keyspace.status();
+    let handle = &keyspace.node;
     let Some(record) = handle.catalog().view().keyspace(handle.keyspace_id())? else {
         return Ok(status);
     };
@@ -86,8 +85,8 @@ async fn status_of<B: Backend>(keyspace: &Keyspace<B>) -> Result<BackendStatus, 
 }
 
 /// Lists, activates or deactivates alarms.
-pub(crate) async fn alarm<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn alarm(
+    context: Rc<Context>,
     request: pb::AlarmRequest,
 ) -> Result<pb::AlarmResponse, Failure> {
     let keyspace = &context.keyspace;
@@ -97,12 +96,13 @@ pub(crate) async fn alarm<B: Backend>(
     match requests::execute(&context, Request::Alarm(request)).await? {
         Response::Alarm(mut response) => {
             if lists(AlarmType::Nospace) {
-                for member in keyspace.backend.full_disks() {
+                for member in keyspace.node.full_disks() {
                     add_full_disk(member, &mut response.alarms);
                 }
             }
             // A damaged replica is not an alarm of the state machine, because the others continue to write.
-            if let Some(handle) = keyspace.backend.node().filter(|_| lists(AlarmType::Corrupt)) {
+            if lists(AlarmType::Corrupt) {
+                let handle = &keyspace.node;
                 let range = handle.catalog().view().descriptor(handle.range())?.unwrap_or_default();
                 let damaged = range.placement.replicas.iter().filter(|replica| replica.is_damaged);
                 let alarm = AlarmType::Corrupt as i32;
@@ -118,11 +118,11 @@ pub(crate) async fn alarm<B: Backend>(
 
 /// The active alarms, as far as this member has applied them. Unlike the call `Alarm`, does not include full disks of other
 /// members, because this member still works. Its own disk counts only for `default`: other keyspaces may not depend on it.
-pub fn alarms<B: Backend>(keyspace: &Keyspace<B>) -> Result<Vec<pb::AlarmMember>, Error> {
+pub fn alarms(keyspace: &Keyspace) -> Result<Vec<pb::AlarmMember>, Error> {
     let request = Request::Alarm(pb::AlarmRequest::default());
-    match etcd::read(&keyspace.backend.view(), &request, &keyspace.config.limits)? {
+    match etcd::read(&keyspace.node.view(), &request, &keyspace.config.limits)? {
         Response::Alarm(mut response) => {
-            let raft_status = keyspace.backend.raft_status();
+            let raft_status = keyspace.raft_status();
             if raft_status.is_disk_full && keyspace.is_reserved() {
                 add_full_disk(raft_status.member_id, &mut response.alarms);
             }
@@ -142,7 +142,7 @@ fn add_full_disk(member_id: u64, alarms: &mut Vec<pb::AlarmMember>) {
 }
 
 /// Begins a call that needs the role `root`, and that the audit log records.
-async fn administer<B: Backend>(context: &Context<B>, arguments: Value) -> Result<(), Failure> {
+async fn administer(context: &Context, arguments: Value) -> Result<(), Failure> {
     context.audit(|| Some(arguments));
     context.require(Need::Root).await
 }
@@ -151,33 +151,33 @@ fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-pub(crate) async fn defragment<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn defragment(
+    context: Rc<Context>,
     _: pb::DefragmentRequest,
 ) -> Result<pb::DefragmentResponse, Failure> {
     administer(&context, json!({})).await?;
-    context.keyspace.backend.defragment().await?;
+    context.keyspace.node.defragment().await?;
     Ok(pb::DefragmentResponse::default())
 }
 
-pub(crate) async fn move_leader<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn move_leader(
+    context: Rc<Context>,
     request: pb::MoveLeaderRequest,
 ) -> Result<pb::MoveLeaderResponse, Failure> {
     administer(&context, json!({ "member": audit::member(request.target_id) })).await?;
-    let backend = &context.keyspace.backend;
-    let raft_status = backend.raft_status();
+    let node = &context.keyspace.node;
+    let raft_status = context.keyspace.raft_status();
     if raft_status.leader != Some(raft_status.member_id) {
         return Err(Error::NotLeader.into());
     }
-    backend.move_leader(request.target_id).await?;
+    node.move_leader(request.target_id).await?;
     Ok(pb::MoveLeaderResponse::default())
 }
 
 /// Checks whether the version can be the target of a downgrade, as etcd does: it must be the previous minor version.
 /// The downgrade itself is refused, because only a snapshot can move the data to an older version of etcd.
-pub(crate) async fn downgrade<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn downgrade(
+    context: Rc<Context>,
     request: pb::DowngradeRequest,
 ) -> Result<pb::DowngradeResponse, Failure> {
     let arguments = json!({ "action": request.action, "version": audit::short(&request.version) });
@@ -188,15 +188,12 @@ pub(crate) async fn downgrade<B: Backend>(
     if action != DowngradeAction::Cancel && target.is_none() {
         return Err(Error::WrongDowngradeVersionFormat.into());
     }
-    let version = context.keyspace.backend.status().cluster_version;
-    let Some(current) = version.as_deref().and_then(minor_version) else {
-        return Err(Error::ClusterVersionUnavailable.into());
-    };
+    let current = minor_version(CLUSTER_VERSION).ok_or(Error::ClusterVersionUnavailable)?;
     let is_valid = target == current.1.checked_sub(1).map(|minor| (current.0, minor));
     if action == DowngradeAction::Enable || (action == DowngradeAction::Validate && !is_valid) {
         return Err(Error::InvalidDowngradeTargetVersion.into());
     }
-    let header = context.keyspace.header(context.keyspace.backend.view().revision());
+    let header = context.keyspace.header(context.keyspace.node.view().revision());
     let version = format!("{}.{}", current.0, current.1);
     Ok(pb::DowngradeResponse { header, version })
 }
@@ -212,8 +209,8 @@ fn minor_version(text: &str) -> Option<(u32, u32)> {
 
 /// Sends the state as an etcd database. The database is first written to a temporary file on a separate thread. This
 /// needs about twice as much disk space as the state without compression.
-pub(crate) async fn snapshot<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn snapshot(
+    context: Rc<Context>,
     responses: Rc<dyn ResponseStream>,
     request: snapshot::SnapshotRequest,
 ) -> Result<(), Failure> {
@@ -225,20 +222,20 @@ pub(crate) async fn snapshot<B: Backend>(
     }
     let slot = keyspace.pools.snapshot(keyspace.party(), context.client().is_node).await;
     let status = status_of(keyspace).await?;
-    let (_cancel, view) = CancelOnDrop::new(&keyspace.backend.view());
+    let (_cancel, view) = CancelOnDrop::new(&keyspace.node.view());
     let header = keyspace.header(view.revision());
-    let members = context.api.keyspaces.catalog().backend.view().members()?;
+    let members = context.api.keyspaces.catalog().node.view().members()?;
     let description = snapshot::Description {
         members,
-        cluster_version: status.cluster_version,
+        cluster_version: Some(CLUSTER_VERSION.to_owned()),
         size_bytes: status.db_in_use_bytes,
     };
-    let ranges = snapshot::Ranges::hold(keyspace.backend.node(), &view).await?;
+    let ranges = snapshot::Ranges::hold(&keyspace.node, &view).await?;
     let source = snapshot::HistorySource { view, ranges };
     let as_pages = request.as_pages && context.client().is_node;
     let config = std::sync::Arc::clone(&keyspace.config);
     let metrics = std::sync::Arc::clone(&keyspace.metrics);
-    let (call, pacer) = (context.call, keyspace.backend.pacer());
+    let (call, pacer) = (context.call, keyspace.node.pacer());
     let limited = context.rate_limited().cloned();
     let work = move |sender: MessageSender| {
         let _slot = slot;
@@ -282,8 +279,8 @@ pub(crate) async fn snapshot<B: Backend>(
 }
 
 /// Reports a client that has lost the slot for its snapshot.
-fn stalled<B: Backend>(context: &Context<B>, after: std::time::Duration) -> Failure {
-    let (keyspace, peer) = (context.keyspace.backend.keyspace_name(), context.client().peer);
+fn stalled(context: &Context, after: std::time::Duration) -> Failure {
+    let (keyspace, peer) = (context.keyspace.node.keyspace_name(), context.client().peer);
     context.keyspace.pools.stalled_snapshots.inc();
     tracing::warn!(keyspace, %peer, "ended a snapshot, because its client does not read it");
     let text = format!(

@@ -7,22 +7,21 @@ use etcd::Need;
 use mvcc::Revision;
 use proto::etcdserverpb as pb;
 
-use crate::backend::Backend;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::read_index::linearizable_view;
 
 /// Some clients replace their endpoints by the URLs in this list. If the address selects the keyspace, the URLs of the
 /// members would lead them to `default`. So they receive the URL that they have used instead.
-pub(crate) async fn list<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn list(
+    context: Rc<Context>,
     request: pb::MemberListRequest,
 ) -> Result<pb::MemberListResponse, Failure> {
     context.require(Need::User).await?;
     let catalog = context.api.keyspaces.catalog();
     let view = match request.linearizable {
         true => linearizable_view(catalog).await?,
-        false => catalog.backend.view(),
+        false => catalog.node.view(),
     };
     let mut members = view.members()?;
     if let Some(host) = &context.keyspace_host {

@@ -17,7 +17,6 @@ use super::keyspaces::{administer, administer_locally};
 use super::peer::{self, REPORT_TIMEOUT, keep_top};
 use super::status;
 use crate::audit;
-use crate::backend::Backend;
 use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -90,8 +89,8 @@ pub(super) fn describe_node(node: &Node, own: pb::Node) -> pb::Node {
     pb::Node { id, name, locality, is_voter, duty, health, has_joined, disk: disk.into(), ..own }
 }
 
-pub(crate) async fn list<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn list(
+    context: Rc<Context>,
     request: pb::NodeListRequest,
 ) -> Result<pb::NodeListResponse, Failure> {
     let handle = administer_locally(&context, None).await?;
@@ -152,8 +151,8 @@ fn rank_keys<'a>(keys: impl Iterator<Item = &'a pb::RankedKey>, top: usize) -> V
     ranking(keys, top).into_iter().map(ranked).collect()
 }
 
-async fn rank_keyspaces<B: Backend>(
-    context: &Context<B>,
+async fn rank_keyspaces(
+    context: &Context,
     handle: &Handle,
     ranges: Vec<(u64, u64)>,
 ) -> Vec<pb::Keyspace> {
@@ -171,8 +170,8 @@ pub(super) fn drain_change(
     }
 }
 
-pub(crate) async fn drain<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn drain(
+    context: Rc<Context>,
     request @ pb::NodeDrainRequest { id, resume, force }: pb::NodeDrainRequest,
 ) -> Result<pb::Done, Failure> {
     let arguments = json!({ "member": audit::member(id), "resume": resume, "force": force });
@@ -181,8 +180,8 @@ pub(crate) async fn drain<B: Backend>(
     Ok(pb::Done {})
 }
 
-pub(crate) async fn decommission<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn decommission(
+    context: Rc<Context>,
     pb::NodeDecommissionRequest { id, force }: pb::NodeDecommissionRequest,
 ) -> Result<pb::Done, Failure> {
     let arguments = json!({ "member": audit::member(id), "force": force });
@@ -192,8 +191,8 @@ pub(crate) async fn decommission<B: Backend>(
     Ok(pb::Done {})
 }
 
-pub(crate) async fn placement<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn placement(
+    context: Rc<Context>,
     request: pb::PlacementSettings,
 ) -> Result<pb::PlacementSettings, Failure> {
     let pb::PlacementSettings { is_paused, dead_after_ms, endangered_after_ms, stalled_after_ms } =
@@ -240,8 +239,8 @@ pub(crate) async fn placement<B: Backend>(
     })
 }
 
-pub(crate) async fn token<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn token(
+    context: Rc<Context>,
     pb::NodeTokenRequest { ttl_s, revoke }: pb::NodeTokenRequest,
 ) -> Result<pb::NodeTokenResponse, Failure> {
     let (handle, caller) =
@@ -258,8 +257,8 @@ pub(crate) async fn token<B: Backend>(
 }
 
 /// Changes nothing unless all nodes run this version.
-pub(crate) async fn finalize<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn finalize(
+    context: Rc<Context>,
     request: pb::UpgradeFinalizeRequest,
 ) -> Result<pb::Done, Failure> {
     let (handle, _) = administer(&context, Some(json!({}))).await?;

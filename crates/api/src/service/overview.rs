@@ -15,7 +15,6 @@ use super::keyspaces::administer_locally;
 use super::peer::{self, RANGES_AT_ONCE, REPORT_TIMEOUT};
 use super::{nodes, ranges, status};
 use crate::api::Api;
-use crate::backend::Backend;
 use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -29,10 +28,7 @@ pub(super) const PATIENCE: Duration = Duration::from_millis(600);
 const CHART_DELAY_MAX_S: u64 = 10;
 
 /// The census, after a new round if one is due. `handle` is that of the catalog.
-pub(super) async fn census<B: Backend>(
-    api: &Rc<Api<B>>,
-    handle: &Handle,
-) -> Result<Census, Failure> {
+pub(super) async fn census(api: &Rc<Api>, handle: &Handle) -> Result<Census, Failure> {
     let (api, handle) = (Rc::clone(api), handle.clone());
     // The round continues without its caller. Otherwise cancelled calls could read the catalog again and again.
     let turn = api.monitor.census_turn.clone().lock_owned().await;
@@ -46,7 +42,7 @@ pub(super) async fn census<B: Backend>(
     round.await.map_err(|_| Error::Stopped)?
 }
 
-async fn renew<B: Backend>(api: &Rc<Api<B>>, handle: &Handle) -> Result<(), Failure> {
+async fn renew(api: &Rc<Api>, handle: &Handle) -> Result<(), Failure> {
     let (view, known) = (handle.view(), api.monitor.census().clone());
     let revision = view.revision().0;
     let read = move || {
@@ -80,8 +76,8 @@ async fn renew<B: Backend>(api: &Rc<Api<B>>, handle: &Handle) -> Result<(), Fail
     Ok(())
 }
 
-pub(crate) async fn report<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn report(
+    context: Rc<Context>,
     request: pb::PeerCensusRequest,
 ) -> Result<pb::PeerCensusResponse, Failure> {
     let handle = peer::node_of(&context)?;
@@ -121,8 +117,8 @@ pub(crate) async fn report<B: Backend>(
     })
 }
 
-pub(crate) async fn overview<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn overview(
+    context: Rc<Context>,
     request: pb::OverviewRequest,
 ) -> Result<pb::OverviewResponse, Failure> {
     let handle = administer_locally(&context, None).await?;
@@ -179,8 +175,8 @@ fn summarize(
     }
 }
 
-pub(crate) async fn search<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn search(
+    context: Rc<Context>,
     request: pb::RangeSearchRequest,
 ) -> Result<pb::RangeSearchResponse, Failure> {
     let handle = administer_locally(&context, None).await?;

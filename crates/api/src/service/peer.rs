@@ -14,7 +14,6 @@ use prost::Message;
 use proto::quoratepb as pb;
 
 use crate::api::Api;
-use crate::backend::Backend;
 use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -32,13 +31,12 @@ pub(super) const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 const KEY_BYTES_MAX: usize = 256;
 
 /// Makes one call to each of these nodes at the same time, which may include this one.
-pub(crate) async fn ask<B, Q, A>(
-    api: &Rc<Api<B>>,
+pub(crate) async fn ask<Q, A>(
+    api: &Rc<Api>,
     (call, timeout): (Call, Duration),
     requests: impl IntoIterator<Item = (u64, Q)>,
 ) -> BTreeMap<u64, Result<A, Failure>>
 where
-    B: Backend,
     Q: Message + 'static,
     A: Message + Default + 'static,
 {
@@ -63,8 +61,8 @@ pub(super) fn ranges_on(keyspaces: &[Placed], node: &placement::Node) -> Vec<u64
 
 /// Asks each node about its replicas of some ranges. Returns for each range the nodes that have data of it, with their
 /// reports. Also returns an error if a node has not responded.
-pub(super) async fn ask_for_replicas<B: Backend>(
-    api: &Rc<Api<B>>,
+pub(super) async fn ask_for_replicas(
+    api: &Rc<Api>,
     handle: &Handle,
     ranges_on: &dyn Fn(&placement::Node) -> Vec<u64>,
 ) -> (BTreeMap<u64, Vec<(u64, pb::ReplicaReport)>>, Option<Failure>) {
@@ -89,11 +87,11 @@ fn name_of(handle: &Handle, range: u64) -> Option<String> {
     Some(handle.view().placed(RangeId(range)).ok()??.keyspace.name)
 }
 
-pub(crate) fn node_of<B: Backend>(context: &Context<B>) -> Result<&Handle, Failure> {
+pub(crate) fn node_of(context: &Context) -> Result<&Handle, Failure> {
     if !context.client().is_node {
         return Err(Failure::new(Code::PermissionDenied, "quorate: only nodes can make this call"));
     }
-    Ok(context.keyspace.backend.node().ok_or(Error::NotCapable)?)
+    Ok(&context.keyspace.node)
 }
 
 /// Reports on replicas of this node, without blocking its core for long.
@@ -108,8 +106,8 @@ pub(crate) async fn describe(
     Ok(reports)
 }
 
-pub(crate) async fn replicas<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn replicas(
+    context: Rc<Context>,
     request: pb::PeerReplicasRequest,
 ) -> Result<pb::PeerReplicasResponse, Failure> {
     let ranges: Vec<RangeId> = request.ranges.into_iter().map(RangeId).collect();
@@ -145,8 +143,8 @@ pub(super) fn keep_top<T>(items: &mut Vec<T>, count: usize, amount: impl Fn(&T) 
     items.truncate(count);
 }
 
-pub(crate) async fn report<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn report(
+    context: Rc<Context>,
     request: pb::NodeListRequest,
 ) -> Result<pb::PeerReportResponse, Failure> {
     let (handle, top) = (node_of(&context)?, request.top as usize);
@@ -276,16 +274,16 @@ fn rank_keys(
     Ok(ranking)
 }
 
-pub(crate) async fn recover<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn recover(
+    context: Rc<Context>,
     request: pb::PeerRecoverRequest,
 ) -> Result<pb::Done, Failure> {
     node_of(&context)?.recover_catalog(request.lost.into_iter().map(NodeId).collect()).await?;
     Ok(pb::Done {})
 }
 
-pub(crate) async fn finalize<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn finalize(
+    context: Rc<Context>,
     _: pb::UpgradeFinalizeRequest,
 ) -> Result<pb::Done, Failure> {
     let handle = node_of(&context)?.clone();

@@ -17,7 +17,6 @@ use tokio::sync::oneshot;
 
 use super::gaps::{Gaps, read};
 use super::{activity, range_stream, requests};
-use crate::backend::Backend;
 use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -33,8 +32,8 @@ const PARTS_MAX: usize = 32;
 const SAMPLE_KEYS_MIN: u64 = 100;
 const SAMPLE_BYTES_MIN: u64 = 256 << 10;
 
-pub(crate) async fn list<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn list(
+    context: Rc<Context>,
     request: pb::PrefixListRequest,
 ) -> Result<pb::PrefixListResponse, Failure> {
     let is_administrative = context.keyspace.is_catalog() && !request.keyspace.is_empty();
@@ -132,7 +131,7 @@ fn project(entry: &mut pb::PrefixEntry, keys: u64) {
     entry.is_estimate |= keys > 0;
 }
 
-async fn count<B: Backend>(context: &Context<B>, span: &KeySpan) -> Result<u64, Failure> {
+async fn count(context: &Context, span: &KeySpan) -> Result<u64, Failure> {
     let request = RangeRequest { count_only: true, ..read(span) };
     match requests::execute(context, Request::Range(request)).await? {
         Response::Range(found) => Ok(found.count.unsigned_abs()),
@@ -158,8 +157,8 @@ impl ResponseStream for FirstResponse {
 }
 
 /// A `Range` with a limit would also count all further keys.
-async fn first_part<B: Backend>(
-    context: &Rc<Context<B>>,
+async fn first_part(
+    context: &Rc<Context>,
     request: RangeRequest,
 ) -> Result<wire::RangeResponse, Failure> {
     let (sender, receiver) = oneshot::channel();

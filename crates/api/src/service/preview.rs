@@ -11,15 +11,14 @@ use proto::quoratepb::{self as pb, preview_request::Change};
 
 use super::keyspaces::{self, administer, find};
 use super::{nodes, overview};
-use crate::backend::Backend;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::monitor::census::{Census, RangeFigures};
 use crate::monitor::unix_time;
 use crate::pool::run_blocking;
 
-pub(crate) async fn preview<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn preview(
+    context: Rc<Context>,
     request: pb::PreviewRequest,
 ) -> Result<pb::PreviewResponse, Failure> {
     let (handle, _) = administer(&context, None).await?;

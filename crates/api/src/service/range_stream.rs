@@ -13,14 +13,13 @@ use proto::wire;
 
 use super::requests::wrong_response_type;
 use super::split_reads::{Reading, split_of};
-use crate::backend::Backend;
 use crate::budget::Meter;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::protocol::ResponseStream;
 
-pub(crate) async fn run<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn run(
+    context: Rc<Context>,
     responses: Rc<dyn ResponseStream>,
     request: pb::RangeRequest,
 ) -> Result<(), Failure> {
@@ -34,7 +33,7 @@ pub(crate) async fn run<B: Backend>(
             Need::Read(&request.key, &request.range_end),
         )
     };
-    let view = keyspace.backend.view();
+    let view = keyspace.node.view();
     if let Some(split) = split_of(&context, &view) {
         drop(view);
         let reading = Reading::new(&context, split, ReadKind::Stream(&request), &authorize);
@@ -53,14 +52,15 @@ pub(crate) async fn run<B: Backend>(
             let part = next.next_within(&view, &mut |bytes| meter.keep(&account, bytes));
             (part, next, meter)
         };
-        let view = || Ok(super::cost::metered(&context, keyspace.backend.view()));
+        let view = || Ok(super::cost::metered(&context, keyspace.node.view()));
         let (part, next, used) = keyspace.pools.read(keyspace.party(), view, read).await?;
         if used.is_refused() {
             drop(part);
             meter = context.wait_for_memory(used).await?;
             continue;
         }
-        if let (Err(etcd::Error::RangeChanged), Some(node)) = (&part, keyspace.backend.node()) {
+        if let Err(etcd::Error::RangeChanged) = &part {
+            let node = &keyspace.node;
             drop(used);
             let reading = Reading::new(&context, node, ReadKind::Rest(&stream), &authorize);
             return Box::pin(run_split(&context, responses, reading)).await;
@@ -82,10 +82,10 @@ pub(crate) async fn run<B: Backend>(
 }
 
 /// Sends the pages of the data ranges of a split keyspace.
-async fn run_split<B: Backend>(
-    context: &Context<B>,
+async fn run_split(
+    context: &Context,
     responses: Rc<dyn ResponseStream>,
-    mut reading: Reading<'_, B>,
+    mut reading: Reading<'_>,
 ) -> Result<(), Failure> {
     loop {
         responses.writable().await;

@@ -18,7 +18,6 @@ use super::keyspaces::{administer, find};
 use super::peer::{self, RANGES_AT_ONCE};
 use crate::api::Api;
 use crate::audit;
-use crate::backend::Backend;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::keyspace::with_name;
@@ -29,8 +28,8 @@ const DATA_PROBLEMS_MAX: usize = 5;
 /// It names at most this many data ranges that fail.
 const FAILING_RANGES_MAX: usize = 16;
 
-pub(crate) async fn list<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn list(
+    context: Rc<Context>,
     pb::RangeListRequest { name, key, skip }: pb::RangeListRequest,
 ) -> Result<pb::RangeListResponse, Failure> {
     let (handle, _) = administer(&context, None).await?;
@@ -51,8 +50,8 @@ pub(crate) async fn list<B: Backend>(
     Ok(pb::RangeListResponse { ranges: describe(&context.api, &handle, page).await, next })
 }
 
-pub(crate) async fn begin_move<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn begin_move(
+    context: Rc<Context>,
     pb::RangeMoveRequest { range, from, to }: pb::RangeMoveRequest,
 ) -> Result<pb::Keyspace, Failure> {
     let arguments = json!({ "range": range, "from": audit::member(from), "to": audit::member(to) });
@@ -63,8 +62,8 @@ pub(crate) async fn begin_move<B: Backend>(
 }
 
 /// Replaces a lost data range by an empty one.
-pub(crate) async fn refill<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn refill(
+    context: Rc<Context>,
     pb::RangeRefillRequest { name, range }: pb::RangeRefillRequest,
 ) -> Result<pb::Keyspace, Failure> {
     let arguments = json!({ "keyspace": audit::short(&name), "range": range });
@@ -75,8 +74,8 @@ pub(crate) async fn refill<B: Backend>(
 }
 
 /// Queues a split or a merge.
-pub(crate) async fn resize<B: Backend, const IS_MERGE: bool>(
-    context: Rc<Context<B>>,
+pub(crate) async fn resize<const IS_MERGE: bool>(
+    context: Rc<Context>,
     pb::BoundaryRequest { name, key }: pb::BoundaryRequest,
 ) -> Result<pb::Keyspace, Failure> {
     let arguments = json!({ "keyspace": audit::short(&name), "key": mvcc::shown_key(&key) });
@@ -89,8 +88,8 @@ pub(crate) async fn resize<B: Backend, const IS_MERGE: bool>(
 }
 
 /// Describes a keyspace with its present and its queued boundaries.
-pub(super) async fn describe_boundaries<B: Backend>(
-    api: &Rc<Api<B>>,
+pub(super) async fn describe_boundaries(
+    api: &Rc<Api>,
     handle: &Handle,
     name: &str,
 ) -> Result<pb::Keyspace, Failure> {
@@ -114,8 +113,8 @@ pub(super) async fn describe_boundaries<B: Backend>(
 }
 
 /// Describes the first ranges of keyspaces, together with the problems of their data ranges.
-pub(super) async fn describe_keyspaces<B: Backend>(
-    api: &Rc<Api<B>>,
+pub(super) async fn describe_keyspaces(
+    api: &Rc<Api>,
     handle: &Handle,
     keyspaces: Vec<Placed>,
 ) -> Result<Vec<pb::Keyspace>, Failure> {
@@ -190,8 +189,8 @@ pub(super) fn as_planned(handle: &Handle, keyspace: Placed) -> pb::Keyspace {
 }
 
 /// Combines the records of ranges with what their most recent replicas report.
-pub(super) async fn describe<B: Backend>(
-    api: &Rc<Api<B>>,
+pub(super) async fn describe(
+    api: &Rc<Api>,
     handle: &Handle,
     keyspaces: Vec<Placed>,
 ) -> Vec<pb::Keyspace> {
@@ -206,10 +205,7 @@ pub(super) async fn describe<B: Backend>(
 }
 
 /// The catalog has no record of itself. Every node has a replica of it.
-pub(super) async fn describe_catalog<B: Backend>(
-    api: &Rc<Api<B>>,
-    handle: &Handle,
-) -> pb::Keyspace {
+pub(super) async fn describe_catalog(api: &Rc<Api>, handle: &Handle) -> pb::Keyspace {
     let ranges_on = |node: &Node| Vec::from_iter(node.is_up().then_some(SYSTEM_RANGE.0));
     let (mut reports, _) = peer::ask_for_replicas(api, handle, &ranges_on).await;
     let state = most_recent(reports.remove(&SYSTEM_RANGE.0).unwrap_or_default());

@@ -20,7 +20,6 @@ use serde_json::json;
 use super::keyspaces::administer_locally;
 use super::peer::{self, RANGES_AT_ONCE};
 use crate::audit;
-use crate::backend::Backend;
 use crate::call::Call;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -30,8 +29,8 @@ use crate::pool::run_blocking;
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 
-pub(crate) async fn recover<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn recover(
+    context: Rc<Context>,
     pb::RecoverRequest { lost, dry_run }: pb::RecoverRequest,
 ) -> Result<pb::RecoverResponse, Failure> {
     let ids: Vec<_> = lost.iter().take(100).map(|&id| audit::member(id)).collect();
@@ -82,8 +81,8 @@ fn check_lost(handle: &Handle, lost: &[u64]) -> Result<(), Failure> {
 }
 
 /// Those of these ranges that have no quorum. Each comes with the name of its keyspace, and whether that is split.
-async fn without_quorum<B: Backend>(
-    context: &Context<B>,
+async fn without_quorum(
+    context: &Context,
     handle: &Handle,
     ranges: &[(u64, &str, bool)],
     ranges_on: &dyn Fn(&Node) -> Vec<u64>,

@@ -19,7 +19,6 @@ use proto::etcdserverpb as pb;
 use super::cost;
 use super::split_reads::{Reading, split_of};
 use crate::attribution::phases::Phase;
-use crate::backend::Backend;
 use crate::budget::Meter;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -36,10 +35,7 @@ const ENCODE_HERE_BYTES_MAX: usize = 2 << 20;
 pub(super) const KNOWN_COUNT_ROWS: usize = 2000;
 
 /// Executes a request with the permissions of the caller.
-pub(crate) async fn execute<B: Backend>(
-    context: &Context<B>,
-    request: Request,
-) -> Result<Response, Failure> {
+pub(crate) async fn execute(context: &Context, request: Request) -> Result<Response, Failure> {
     loop {
         match run(context, request.clone(), |response, _| Ok(response), |_| false).await {
             Err(failure) if context.pause_before_repeat(&failure).await => {}
@@ -49,8 +45,8 @@ pub(crate) async fn execute<B: Backend>(
 }
 
 /// Executes a request, and returns the encoded response.
-pub(crate) fn execute_encoded<B: Backend>(
-    context: &Context<B>,
+pub(crate) fn execute_encoded(
+    context: &Context,
     request: Request,
 ) -> impl Future<Output = Result<Bytes, Failure>> {
     let takes_long = |response: &Response| match response {
@@ -64,17 +60,15 @@ pub(crate) fn execute_encoded<B: Backend>(
 type Finish<T> = fn(Response, Meter) -> Result<T, Failure>;
 
 /// Executes a request. After a large read, `finish` runs on the same thread if it `takes_long`.
-async fn run<B: Backend, T: Send + 'static>(
-    context: &Context<B>,
+async fn run<T: Send + 'static>(
+    context: &Context,
     request: Request,
     finish: Finish<T>,
     takes_long: fn(&Response) -> bool,
 ) -> Result<T, Failure> {
     let keyspace = &context.keyspace;
     let route = route(context, &request)?;
-    if let Some(node) = keyspace.backend.node() {
-        node.count_call();
-    }
+    keyspace.node.count_call();
     let command = command(context, request).await?;
     super::activity::count(context, &command.caller, &command.request);
     let view = match route {
@@ -88,7 +82,7 @@ async fn run<B: Backend, T: Send + 'static>(
                 false => Meter::default(),
             };
             context.enter(Phase::Commit);
-            let response = keyspace.backend.execute(command).await?;
+            let response = keyspace.node.execute_as(command).await?;
             context.record.note_lease(&context.api.attribution, &response);
             cost::refund_release(context, &response);
             if matches!(response, Response::AuthEnable(_)) {
@@ -130,15 +124,15 @@ async fn run<B: Backend, T: Send + 'static>(
 }
 
 /// Keeps the requests of strangers away from the leader. A few compressed bytes can be a large request.
-async fn screen<B: Backend>(keyspace: &Rc<Keyspace<B>>, command: &Command) -> Result<(), Failure> {
+async fn screen(keyspace: &Rc<Keyspace>, command: &Command) -> Result<(), Failure> {
     let view = linearizable_view(keyspace).await?;
     Ok(keyspace.permissions.borrow_mut().screen(&view, command, &keyspace.config.limits)?)
 }
 
 /// Reads in the pool. If there is no memory for the response, waits for it and reads again. Each attempt reads the newest
 /// view, so that a waiting read pins none.
-async fn read_large<B: Backend, T: Send + 'static>(
-    context: &Context<B>,
+async fn read_large<T: Send + 'static>(
+    context: &Context,
     command: Arc<Command>,
     finish: Finish<T>,
     takes_long: fn(&Response) -> bool,
@@ -166,7 +160,7 @@ async fn read_large<B: Backend, T: Send + 'static>(
             })
         };
         let view = || {
-            let (view, limits) = (keyspace.backend.view(), &keyspace.config.limits);
+            let (view, limits) = (keyspace.node.view(), &keyspace.config.limits);
             keyspace.permissions.borrow_mut().authorize(&view, &command, limits)?;
             Ok(cost::metered(context, view))
         };
@@ -175,7 +169,7 @@ async fn read_large<B: Backend, T: Send + 'static>(
             Read::Finished(result) => return Ok(result),
             Read::Split => {
                 drop(turn);
-                let node = keyspace.backend.node().ok_or(Error::RangeChanged)?;
+                let node = &keyspace.node;
                 return Box::pin(read_split(context, node, &command, finish, takes_long)).await;
             }
             Read::Complete(response, meter) => return finish(response, meter),
@@ -185,8 +179,8 @@ async fn read_large<B: Backend, T: Send + 'static>(
 }
 
 /// Reads the data ranges of a split keyspace.
-async fn read_split<B: Backend, T: Send + 'static>(
-    context: &Context<B>,
+async fn read_split<T: Send + 'static>(
+    context: &Context,
     split: &node::Handle,
     command: &Command,
     finish: Finish<T>,
@@ -218,7 +212,7 @@ enum Read<T> {
 }
 
 /// Adds the caller to a request. As in etcd, an invalid request is reported before an invalid token.
-async fn command<B: Backend>(context: &Context<B>, request: Request) -> Result<Command, Failure> {
+async fn command(context: &Context, request: Request) -> Result<Command, Failure> {
     context.audit(|| crate::audit::arguments(&request));
     match context.caller().await {
         Ok(caller) => Ok(Command { caller, request }),
@@ -229,18 +223,18 @@ async fn command<B: Backend>(context: &Context<B>, request: Request) -> Result<C
 }
 
 /// Determines where to execute a request. A learner only serves serializable and stale reads.
-pub(crate) fn route<B: Backend>(context: &Context<B>, request: &Request) -> Result<Route, Failure> {
+pub(crate) fn route(context: &Context, request: &Request) -> Result<Route, Failure> {
     let route = request.route();
     let is_local = route == Route::Here
         || (route == Route::ReadIndex && context.options.staleness_max.is_some());
-    if !is_local && context.keyspace.backend.raft_status().is_learner {
+    if !is_local && context.keyspace.node.status().is_learner {
         return Err(Error::NotSupportedForLearner.into());
     }
     Ok(route)
 }
 
 /// Completes the header of a response.
-fn with_header<B: Backend>(keyspace: &Keyspace<B>, mut response: Response) -> Response {
+fn with_header(keyspace: &Keyspace, mut response: Response) -> Response {
     if let Some(header) = response.header_mut() {
         keyspace.fill_header(header);
     }

@@ -25,7 +25,6 @@ use proto::wire;
 use tokio::sync::oneshot;
 
 use super::requests::{self, wrong_response_type};
-use crate::backend::Backend;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::watch::{Stream, Watches};
@@ -44,10 +43,7 @@ pub(crate) struct QueueEntry {
 }
 
 /// Returns the requested lease, or creates one if `requested` is 0.
-pub(crate) async fn lease<B: Backend>(
-    context: &Context<B>,
-    requested: i64,
-) -> Result<i64, Failure> {
+pub(crate) async fn lease(context: &Context, requested: i64) -> Result<i64, Failure> {
     if requested != 0 {
         // The lease identifies the entry, so another node would find it.
         context.is_resumable.set(true);
@@ -81,8 +77,8 @@ pub(crate) fn oldest(name: &[u8]) -> pb::RangeRequest {
 }
 
 /// Adds an entry for `lease` to the queue `name`. If there is one already, returns the existing entry.
-pub(crate) async fn enqueue<B: Backend>(
-    context: &Context<B>,
+pub(crate) async fn enqueue(
+    context: &Context,
     name: &[u8],
     lease: i64,
     value: Bytes,
@@ -122,8 +118,8 @@ pub(crate) async fn enqueue<B: Backend>(
 }
 
 /// Waits until the queue `name` has no entry that is older than `revision`.
-pub(crate) async fn wait_for_turn<B: Backend>(
-    context: &Context<B>,
+pub(crate) async fn wait_for_turn(
+    context: &Context,
     name: &[u8],
     revision: i64,
 ) -> Result<(), Failure> {
@@ -152,15 +148,15 @@ pub(crate) fn key_of(kv: Bytes) -> Result<Bytes, Failure> {
 }
 
 /// A watch that a call uses itself.
-pub(crate) struct Watch<B: Backend> {
-    stream: Stream<B>,
+pub(crate) struct Watch {
+    stream: Stream,
     require_leader: bool,
 }
 
-impl<B: Backend> Watch<B> {
+impl Watch {
     /// Watches the changes after the response with this header.
     pub(crate) fn after(
-        context: &Context<B>,
+        context: &Context,
         header: Option<pb::ResponseHeader>,
         request: pb::WatchCreateRequest,
     ) -> Result<Self, Failure> {
@@ -247,8 +243,8 @@ async fn retry_undo<T, U: Future<Output = Result<(), Failure>>>(
 }
 
 /// Removes an entry from its queue: deletes the key if it is still the one that was created at `revision`.
-pub(crate) async fn leave<B: Backend>(
-    context: &Context<B>,
+pub(crate) async fn leave(
+    context: &Context,
     key: Bytes,
     revision: i64,
 ) -> Result<Option<pb::ResponseHeader>, Failure> {
@@ -257,8 +253,8 @@ pub(crate) async fn leave<B: Backend>(
 
 /// Removes an entry that this call has added. The node does it itself, because the caller's token may have expired while
 /// it waited.
-pub(crate) async fn withdraw<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn withdraw(
+    context: Rc<Context>,
     key: Bytes,
     revision: i64,
 ) -> Result<(), Failure> {
@@ -266,7 +262,7 @@ pub(crate) async fn withdraw<B: Backend>(
         return Ok(());
     }
     let command = Command { caller: Caller::Node, request: Request::Txn(removal(key, revision)) };
-    Ok(context.keyspace.backend.execute(command).await.map(drop)?)
+    Ok(context.keyspace.node.execute_as(command).await.map(drop)?)
 }
 
 fn removal(key: Bytes, revision: i64) -> pb::TxnRequest {
@@ -294,14 +290,14 @@ pub(crate) fn op(request: Op) -> pb::RequestOp {
 }
 
 /// Executes a request. etcd implements locks and elections with its own client, whose errors have no gRPC code.
-async fn execute<B: Backend>(context: &Context<B>, request: Request) -> Result<Response, Failure> {
+async fn execute(context: &Context, request: Request) -> Result<Response, Failure> {
     requests::execute(context, request)
         .await
         .map_err(|failure| Failure { code: Code::Unknown, ..failure })
 }
 
-pub(crate) async fn txn<B: Backend>(
-    context: &Context<B>,
+pub(crate) async fn txn(
+    context: &Context,
     request: pb::TxnRequest,
 ) -> Result<wire::TxnResponse, Failure> {
     match execute(context, Request::Txn(request)).await? {
@@ -310,8 +306,8 @@ pub(crate) async fn txn<B: Backend>(
     }
 }
 
-pub(crate) async fn range<B: Backend>(
-    context: &Context<B>,
+pub(crate) async fn range(
+    context: &Context,
     request: pb::RangeRequest,
 ) -> Result<wire::RangeResponse, Failure> {
     match execute(context, Request::Range(request)).await? {
@@ -320,13 +316,34 @@ pub(crate) async fn range<B: Backend>(
     }
 }
 
-pub(crate) async fn delete<B: Backend>(
-    context: &Context<B>,
+pub(crate) async fn delete(
+    context: &Context,
     key: Bytes,
 ) -> Result<Option<pb::ResponseHeader>, Failure> {
     let request = pb::DeleteRangeRequest { key, ..Default::default() };
     match execute(context, Request::DeleteRange(request)).await? {
         Response::DeleteRange(response) => Ok(response.header),
         _ => Err(wrong_response_type()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_client_gets_its_error_only_after_it_has_left_the_queue() {
+        let attempts = Rc::new(Cell::new(0));
+        let counted = Rc::clone(&attempts);
+        let undo = move || {
+            let is_first = counted.replace(counted.get() + 1) == 0;
+            std::future::ready(if is_first { Err(Error::NoLeader.into()) } else { Ok(()) })
+        };
+        let work = async { Err::<(), _>(Error::Timeout.into()) };
+        let outcome = tokio::task::LocalSet::new().run_until(run_or_undo(work, undo)).await;
+        assert_eq!(outcome, Err(Error::Timeout.into()));
+        assert_eq!(attempts.get(), 2);
     }
 }

@@ -15,7 +15,6 @@ use node::{Cost, Handle, Lane, RangeId, ReadTurn};
 use super::cost;
 use super::requests::KNOWN_COUNT_ROWS;
 use crate::attribution::phases::Phase;
-use crate::backend::Backend;
 use crate::budget::Meter;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -23,13 +22,13 @@ use crate::pool::Allowance;
 use crate::read_index::linearizable_view;
 
 /// The node of a split keyspace. `None` if the keyspace of a call has all its keys in this view.
-pub(crate) fn split_of<'a, B: Backend>(context: &'a Context<B>, view: &View) -> Option<&'a Handle> {
-    context.keyspace.backend.node().filter(|node| node.is_split(view))
+pub(crate) fn split_of<'a>(context: &'a Context, view: &View) -> Option<&'a Handle> {
+    Some(&context.keyspace.node).filter(|node| node.is_split(view))
 }
 
 /// One read of a call.
-pub(crate) struct Reading<'a, B: Backend> {
-    context: &'a Context<B>,
+pub(crate) struct Reading<'a> {
+    context: &'a Context,
     node: &'a Handle,
     kind: ReadKind<'a>,
     /// Checks the permissions in a state of the root.
@@ -39,10 +38,10 @@ pub(crate) struct Reading<'a, B: Backend> {
     turn: Option<ReadTurn>,
 }
 
-impl<'a, B: Backend> Reading<'a, B> {
+impl<'a> Reading<'a> {
     /// The local root must already be as new as the call requires.
     pub(crate) fn new(
-        context: &'a Context<B>,
+        context: &'a Context,
         node: &'a Handle,
         kind: ReadKind<'a>,
         authorize: &'a dyn Fn(&View) -> Result<(), Error>,
@@ -142,7 +141,7 @@ impl<'a, B: Backend> Reading<'a, B> {
             });
             (read, meter, step)
         };
-        let root = || Ok(cost::metered(context, keyspace.backend.view()));
+        let root = || Ok(cost::metered(context, keyspace.node.view()));
         context.enter(Phase::Read);
         let (read, meter, step) = keyspace.pools.read(keyspace.party(), root, work).await?;
         Ok((read, meter, step?))

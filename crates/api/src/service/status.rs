@@ -10,7 +10,6 @@ use placement::{Duty, Health, Node};
 use proto::quoratepb as pb;
 
 use super::keyspaces::administer_locally;
-use crate::backend::Backend;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::pool::run_blocking;
@@ -64,8 +63,8 @@ pub(super) fn observer(handle: &Handle) -> pb::Observer {
     }
 }
 
-pub(crate) async fn events<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn events(
+    context: Rc<Context>,
     request: pb::EventListRequest,
 ) -> Result<pb::EventListResponse, Failure> {
     let handle = administer_locally(&context, None).await?;
@@ -113,8 +112,8 @@ pub async fn why_not_stop(handle: &Handle, id: u64) -> Result<Option<String>, Fa
     Ok((losing.count > 0).then(|| format!("without {name}, {losing} would have no quorum{others}")))
 }
 
-pub(crate) async fn can_stop<B: Backend>(
-    context: Rc<Context<B>>,
+pub(crate) async fn can_stop(
+    context: Rc<Context>,
     pb::NodeRequest { id }: pb::NodeRequest,
 ) -> Result<pb::NodeCanStopResponse, Failure> {
     let reason = why_not_stop(&administer_locally(&context, None).await?, id).await?;

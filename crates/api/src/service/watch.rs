@@ -17,7 +17,6 @@ use proto::etcdserverpb::watch_request::RequestUnion;
 
 use super::watch_route::{Session, Stop};
 use crate::attribution::connections::CountedWatches;
-use crate::backend::Backend;
 use crate::budget::Reservation;
 use crate::context::Context;
 use crate::failure::{Failure, code_name};
@@ -39,7 +38,7 @@ const PROGRESS_EVERY_TIMEOUTS: u32 = 2;
 const ADOPTED_AT_ONCE: usize = 256;
 
 /// Lets the hub of this thread serve a stream, until the failure. Afterwards the bookmarks have the watches again.
-pub(super) async fn serve<B: Backend>(session: &Session<'_, B>, stop: Stop<'_>) -> Failure {
+pub(super) async fn serve(session: &Session<'_>, stop: Stop<'_>) -> Failure {
     let context = session.context;
     let (keyspace, is_forwarded) = (&context.keyspace, context.client().is_forwarded);
     let usage = context.record.usage();
@@ -92,9 +91,9 @@ pub(super) async fn serve<B: Backend>(session: &Session<'_, B>, stop: Stop<'_>) 
 }
 
 /// Continues the watches that another hub has served. That hub has checked their permissions.
-async fn adopt<B: Backend>(
-    session: &Session<'_, B>,
-    stream: &Stream<B>,
+async fn adopt(
+    session: &Session<'_>,
+    stream: &Stream,
     watchers: &Watchers<'_>,
 ) -> Result<(), Failure> {
     let (bookmarks, attempt) = (session.bookmarks.take(), session.context.attempt);
@@ -118,7 +117,7 @@ async fn adopt<B: Backend>(
     Ok(())
 }
 
-async fn receive<B: Backend>(session: &Session<'_, B>, stream: &Stream<B>) -> Result<(), Failure> {
+async fn receive(session: &Session<'_>, stream: &Stream) -> Result<(), Failure> {
     let context = &**session.context;
     loop {
         let request = session.inbox.first().await;
@@ -132,10 +131,7 @@ async fn receive<B: Backend>(session: &Session<'_, B>, stream: &Stream<B>) -> Re
 }
 
 /// Waits for the rate limit, and checks the permissions.
-async fn admit<B: Backend>(
-    context: &Context<B>,
-    request: &WatchRequest,
-) -> Result<Option<String>, Failure> {
+async fn admit(context: &Context, request: &WatchRequest) -> Result<Option<String>, Failure> {
     if !matches!(request.request_union, Some(RequestUnion::CancelRequest(_))) {
         context.wait_on_stream(Lane::Calls, prost::Message::encoded_len(request)).await;
     }
@@ -143,7 +139,7 @@ async fn admit<B: Backend>(
 }
 
 /// Returns the reason if the request creates a watch, and the keyspace has too many.
-fn above_limit<B: Backend>(context: &Context<B>, request: &WatchRequest) -> Option<String> {
+fn above_limit(context: &Context, request: &WatchRequest) -> Option<String> {
     let (tenant, max) = (&context.keyspace.tenant, context.api.config.keyspace_watches_max);
     let creates = matches!(request.request_union, Some(RequestUnion::CreateRequest(_)));
     (creates && tenant.watches.load(Relaxed) >= max).then(|| {
@@ -157,10 +153,7 @@ fn above_limit<B: Backend>(context: &Context<B>, request: &WatchRequest) -> Opti
 
 /// Returns the reason if the request creates a watch, and the caller may not read its keys. As in etcd, a watch continues
 /// when its permission is revoked.
-async fn refusal<B: Backend>(
-    context: &Context<B>,
-    request: &WatchRequest,
-) -> Result<Option<String>, Failure> {
+async fn refusal(context: &Context, request: &WatchRequest) -> Result<Option<String>, Failure> {
     let create = match &request.request_union {
         // etcd reports an invalid revision first.
         Some(RequestUnion::CreateRequest(create)) if create.start_revision >= 0 => create,
@@ -200,9 +193,9 @@ impl Drop for Watchers<'_> {
     }
 }
 
-async fn send<B: Backend>(
-    session: &Session<'_, B>,
-    stream: &Stream<B>,
+async fn send(
+    session: &Session<'_>,
+    stream: &Stream,
     watchers: &Watchers<'_>,
 ) -> Result<(), Failure> {
     loop {
@@ -213,8 +206,8 @@ async fn send<B: Backend>(
     }
 }
 
-fn put<B: Backend>(
-    session: &Session<'_, B>,
+fn put(
+    session: &Session<'_>,
     watchers: &Watchers<'_>,
     message: Message,
     reservation: Option<Reservation>,

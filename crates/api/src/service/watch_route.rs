@@ -19,7 +19,6 @@ use tokio::sync::Notify;
 
 use super::watch;
 use crate::attribution::connections::CountedWatches;
-use crate::backend::Backend;
 use crate::budget::Charge;
 use crate::context::{Context, OpenStream};
 use crate::failure::Failure;
@@ -63,11 +62,7 @@ impl Inbox {
     }
 
     /// Reads one request at a time. After the last one, the client still receives events.
-    async fn fill<B: Backend>(
-        &self,
-        context: &Context<B>,
-        mut messages: Box<dyn RequestStream>,
-    ) -> Failure {
+    async fn fill(&self, context: &Context, mut messages: Box<dyn RequestStream>) -> Failure {
         loop {
             while !self.requests.borrow().is_empty() {
                 self.emptied.notified().await;
@@ -92,8 +87,8 @@ impl Inbox {
 }
 
 /// A stream of a client, whichever hub serves it.
-pub(super) struct Session<'a, B: Backend> {
-    pub(super) context: &'a Rc<Context<B>>,
+pub(super) struct Session<'a> {
+    pub(super) context: &'a Rc<Context>,
     pub(super) inbox: Inbox,
     /// Empty while a hub of this node has the watches.
     pub(super) bookmarks: RefCell<Bookmarks>,
@@ -102,11 +97,11 @@ pub(super) struct Session<'a, B: Backend> {
 }
 
 /// Ready when the client must use another connection.
-pub(super) type Stop<'a> = Pin<&'a mut dyn Future<Output = ()>>;
+pub(crate) type Stop<'a> = Pin<&'a mut dyn Future<Output = ()>>;
 
 /// Serves a stream until it fails, or until `stop`.
-pub(crate) async fn run<B: Backend>(
-    context: &Rc<Context<B>>,
+pub(crate) async fn run(
+    context: &Rc<Context>,
     open: OpenStream<'_>,
     messages: Box<dyn RequestStream>,
     stop: Stop<'_>,
@@ -133,7 +128,7 @@ pub(crate) async fn run<B: Backend>(
     failure
 }
 
-impl<B: Backend> Session<'_, B> {
+impl Session<'_> {
     /// The responses to the client. They begin when a hub has accepted the stream.
     pub(super) fn out(&self) -> &dyn ResponseStream {
         &**self.out.get_or_init(self.open)
@@ -167,7 +162,7 @@ impl<B: Backend> Session<'_, B> {
     async fn serve_elsewhere(&self, why: Refusal) -> Result<(), Failure> {
         let context = self.context;
         let outgoing = context.outgoing();
-        let mut route = Route::new(&context.api, &outgoing)?;
+        let mut route = Route::new(&context.api, &outgoing);
         route.refused(route.own_id(), why, false);
         let mut charge = context.client().account.charge(self.bookmarks.borrow().bytes());
         loop {

@@ -36,8 +36,10 @@ pub(crate) struct Ranges {
 
 impl Ranges {
     /// Returns `None` unless the view shows a root.
-    pub(crate) async fn hold(handle: Option<&Handle>, root: &View) -> Result<Option<Self>, Error> {
-        let Some((handle, _)) = handle.zip(Layout::of(root)?) else { return Ok(None) };
+    pub(crate) async fn hold(handle: &Handle, root: &View) -> Result<Option<Self>, Error> {
+        if Layout::of(root)?.is_none() {
+            return Ok(None);
+        }
         check_no_range_is_lost(handle)?;
         let (sources, recoveries) = (Source::all(root, handle.range())?, recoveries(handle)?);
         let query = HoldQuery { reader: RandomState::new().hash_one(()), cut: Some(Cut::of(root)) };

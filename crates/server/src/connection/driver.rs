@@ -28,7 +28,6 @@ use super::calls::Calls;
 use super::{ConnectionState, RequestBody, StreamingBody};
 use crate::frontend::Frontend;
 use crate::request::{self, IncomingRequest};
-use api::Backend;
 use api::budget::Charge;
 
 /// The maximum number of rounds before other connections get their turn.
@@ -53,8 +52,8 @@ const INPUT_KEPT_BYTES: usize = 4096;
 const WAITING_LEN: usize = 32;
 
 /// Reads from and writes to the socket of a connection, until the connection ends.
-pub(crate) struct Driver<B: Backend, I> {
-    frontend: Rc<Frontend<B>>,
+pub(crate) struct Driver<I> {
+    frontend: Rc<Frontend>,
     io: I,
     connection: Rc<ConnectionState>,
     /// The memory of the buffers and the calls.
@@ -78,10 +77,10 @@ pub(crate) struct Driver<B: Backend, I> {
     is_draining: bool,
 }
 
-impl<B: Backend, I: AsyncRead + AsyncWrite + Unpin> Driver<B, I> {
+impl<I: AsyncRead + AsyncWrite + Unpin> Driver<I> {
     /// Creates the driver of a connection. `input` contains the bytes that were already read.
     pub(crate) fn new(
-        frontend: Rc<Frontend<B>>,
+        frontend: Rc<Frontend>,
         io: I,
         connection: Rc<ConnectionState>,
         input: BytesMut,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use api::budget::{Account, Charge};
-use api::{Backend, Client, Failure, PendingCall, Requests, Responder, ResponseStream};
+use api::{Client, Failure, PendingCall, Requests, Responder, ResponseStream};
 use bytes::Bytes;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -115,13 +115,13 @@ impl ResponseStream for Outbox {
 }
 
 /// The way back to the client of a JSON call.
-pub(super) struct JsonResponder<B> {
-    frontend: Rc<Frontend<B>>,
+pub(super) struct JsonResponder {
+    frontend: Rc<Frontend>,
     client: Rc<Client>,
     outbox: Rc<Outbox>,
 }
 
-impl<B: Backend> Responder for JsonResponder<B> {
+impl Responder for JsonResponder {
     fn open(&self) -> Rc<dyn ResponseStream> {
         Rc::<Outbox>::clone(&self.outbox)
     }
@@ -131,9 +131,9 @@ impl<B: Backend> Responder for JsonResponder<B> {
     }
 }
 
-impl<B: Backend> JsonResponder<B> {
+impl JsonResponder {
     pub(super) fn new(
-        frontend: &Rc<Frontend<B>>,
+        frontend: &Rc<Frontend>,
         client: &Rc<Client>,
     ) -> (Self, mpsc::UnboundedReceiver<Unconverted>) {
         let ((queue, responses), account) =
@@ -146,7 +146,7 @@ impl<B: Backend> JsonResponder<B> {
     /// Runs a streaming call until it ends, and all its responses are in `lines`.
     pub(super) async fn run_stream(
         &self,
-        call: PendingCall<B>,
+        call: PendingCall,
         requests: impl Requests,
         mut responses: mpsc::UnboundedReceiver<Unconverted>,
         types: &Types,

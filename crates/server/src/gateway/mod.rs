@@ -19,7 +19,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use api::{Backend, Call, CallHead, Client, Failure, Kind};
+use api::{Call, CallHead, Client, Failure, Kind};
 use bytes::Bytes;
 use etcd::Code;
 use http::header::{CONTENT_TYPE, HOST};
@@ -171,8 +171,8 @@ fn call_named(name: &str) -> Option<Call> {
 }
 
 /// Serves a request under `/v3/`.
-pub(crate) async fn serve<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+pub(crate) async fn serve(
+    frontend: &Rc<Frontend>,
     client: &Rc<Client>,
     name: &str,
     request: &Parts,
@@ -197,8 +197,8 @@ pub(crate) async fn serve<B: Backend>(
 }
 
 /// Serves a request for which the certificate of the client may name the user.
-pub(crate) async fn call<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+pub(crate) async fn call(
+    frontend: &Rc<Frontend>,
     client: &Rc<Client>,
     name: &str,
     request: &Parts,
@@ -219,8 +219,8 @@ pub(crate) async fn discard(mut body: impl Source) {
     }
 }
 
-async fn answer<B: Backend>(
-    frontend: &Rc<Frontend<B>>,
+async fn answer(
+    frontend: &Rc<Frontend>,
     client: &Rc<Client>,
     name: &str,
     Parts { method, headers, .. }: &Parts,
@@ -293,8 +293,8 @@ async fn answer<B: Backend>(
 }
 
 /// Converts a response with its prefix, and puts it between two texts.
-async fn to_json<B: Backend>(
-    frontend: &Frontend<B>,
+async fn to_json(
+    frontend: &Frontend,
     client: &Client,
     types: &Types,
     response: Bytes,

@@ -1,9 +1,9 @@
-//! The frontend with a state machine behind it, and a client that may violate the gRPC protocol.
+//! The frontend with a node behind it, and a client that may violate the gRPC protocol.
 
 use std::time::Duration;
 
 use crate::client::{Call, Client, Failure, framed};
-use crate::support::{CLUSTER, MEMBER, Memory};
+use crate::support::{TestNode, until};
 use bytes::Bytes;
 use proto::etcdserverpb as pb;
 use proto::etcdserverpb::watch_request::RequestUnion;
@@ -16,13 +16,13 @@ use tokio::net::TcpStream;
 
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(50);
 
-struct TestServer {
-    server: Server,
-    memory: Memory,
-    client: Client,
+pub(crate) struct TestServer {
+    pub(crate) server: Server,
+    pub(crate) client: Client,
+    pub(crate) node: TestNode,
 }
 
-async fn start() -> TestServer {
+pub(crate) async fn start() -> TestServer {
     start_with(ApiConfig::default()).await
 }
 
@@ -30,17 +30,19 @@ async fn start_with(api: ApiConfig) -> TestServer {
     start_server(ServerConfig { api, ..ServerConfig::default() }).await
 }
 
-async fn start_server(mut config: ServerConfig) -> TestServer {
-    let memory = Memory::new();
-    config.listen_client_urls = vec!["http://127.0.0.1:0".parse().unwrap()];
-    config.api.election_timeout = ELECTION_TIMEOUT;
-    config.api.limits.stream_chunk_bytes = 4096;
-    let server = Server::start(config, memory.clone()).unwrap();
-    let client = Client::connect(server.client_addresses()[0]).await;
-    TestServer { server, memory, client }
+pub(crate) async fn start_server(config: ServerConfig) -> TestServer {
+    serve(TestNode::single().await, config).await
 }
 
-async fn put(client: &Client, key: &str, value: &str) -> pb::PutResponse {
+pub(crate) async fn serve(node: TestNode, mut config: ServerConfig) -> TestServer {
+    config.api.election_timeout = ELECTION_TIMEOUT;
+    config.api.limits.stream_chunk_bytes = 4096;
+    let server = node.serve(config);
+    let client = Client::connect(server.client_addresses()[0]).await;
+    TestServer { server, client, node }
+}
+
+pub(crate) async fn put(client: &Client, key: &str, value: &str) -> pb::PutResponse {
     let request = pb::PutRequest {
         key: key.to_owned().into(),
         value: value.to_owned().into(),
@@ -49,12 +51,16 @@ async fn put(client: &Client, key: &str, value: &str) -> pb::PutResponse {
     client.unary(kv::PUT, &request).await.unwrap()
 }
 
-fn all() -> pb::RangeRequest {
+pub(crate) fn all() -> pb::RangeRequest {
     let zero = Bytes::from_static(b"\0");
     pb::RangeRequest { key: zero.clone(), range_end: zero, ..Default::default() }
 }
 
-async fn watch_all(client: &Client, headers: &[(&'static str, &str)], start: i64) -> Call {
+pub(crate) async fn watch_all(
+    client: &Client,
+    headers: &[(&'static str, &str)],
+    start: i64,
+) -> Call {
     let create = pb::WatchCreateRequest {
         key: Bytes::from_static(b"\0"),
         range_end: Bytes::from_static(b"\0"),
@@ -65,7 +71,7 @@ async fn watch_all(client: &Client, headers: &[(&'static str, &str)], start: i64
     client.call(watch::WATCH, headers, framed(&request)).await
 }
 
-async fn revisions(call: &mut Call, count: usize) -> Vec<i64> {
+pub(crate) async fn revisions(call: &mut Call, count: usize) -> Vec<i64> {
     let mut seen = Vec::new();
     while seen.len() < count {
         let response: pb::WatchResponse = call.next().await.unwrap();
@@ -131,7 +137,9 @@ async fn written_value_is_read_and_headers_identify_the_member() {
     let test = start().await;
     let response = put(&test.client, "k", "v").await;
     let header = response.header.unwrap();
-    assert_eq!((header.cluster_id, header.member_id, header.revision), (CLUSTER, MEMBER, 2));
+    let node = test.node.catalog();
+    assert_eq!((header.cluster_id, header.member_id), (node.cluster_id(), node.member_id()));
+    assert_eq!(header.revision, 2);
     let list: pb::RangeResponse = test.client.unary(kv::RANGE, &all()).await.unwrap();
     assert_eq!(list.header, Some(header));
     assert_eq!((list.count, &list.kvs[0].value[..]), (1, &b"v"[..]));
@@ -204,48 +212,9 @@ async fn range_stream_equals_range() {
 }
 
 #[tokio::test]
-async fn watch_receives_every_revision_once_even_if_its_feed_is_cut() {
-    let test = start().await;
-    put(&test.client, "a", "1").await;
-    let mut call = watch_all(&test.client, &[], 1).await;
-    let created: pb::WatchResponse = call.next().await.unwrap();
-    assert!(created.created);
-    for number in 0..200 {
-        if number % 50 == 25 {
-            test.memory.cut_feeds();
-        }
-        put(&test.client, "a", &number.to_string()).await;
-    }
-    assert_eq!(revisions(&mut call, 201).await, (2..=202).collect::<Vec<_>>());
-    // No event is repeated later.
-    put(&test.client, "a", "last").await;
-    assert_eq!(revisions(&mut call, 1).await, [203]);
-}
-
-#[tokio::test]
-async fn client_that_requires_a_leader_gets_an_error_without_one() {
-    let test = start().await;
-    let requiring = [("hasleader", "true")];
-    let mut strict = watch_all(&test.client, &requiring, 0).await;
-    let mut patient = watch_all(&test.client, &[], 0).await;
-    for call in [&mut strict, &mut patient] {
-        assert!(call.next::<pb::WatchResponse>().await.unwrap().created);
-    }
-    test.memory.set_leader(false);
-    assert_eq!(strict.end().await, Err((14, "etcdserver: no leader".into())));
-    let serializable = framed(&pb::RangeRequest { serializable: true, ..all() });
-    let refused = test.client.raw::<pb::RangeResponse>(kv::RANGE, &requiring, serializable.clone());
-    assert_eq!(refused.await, Err((14, "etcdserver: no leader".into())));
-    test.client.raw::<pb::RangeResponse>(kv::RANGE, &[], serializable).await.unwrap();
-    test.memory.set_leader(true);
-    put(&test.client, "a", "1").await;
-    assert_eq!(revisions(&mut patient, 1).await, [2]);
-}
-
-#[tokio::test]
-async fn learner_serves_only_serializable_reads() {
-    let test = start().await;
-    test.memory.set_learner(true);
+async fn learner_serves_only_serializable_and_stale_reads() {
+    let voter = TestNode::single().await;
+    let test = serve(voter.add_learner().await, ServerConfig::default()).await;
     let learner = Err((9, "etcdserver: rpc not supported for learner".into()));
     let read = test.client.unary::<pb::RangeResponse>(kv::RANGE, &all()).await;
     assert_eq!(read.map(|_| ()), learner);
@@ -257,6 +226,7 @@ async fn learner_serves_only_serializable_reads() {
     let status: pb::StatusResponse =
         test.client.unary(maintenance::STATUS, &pb::StatusRequest {}).await.unwrap();
     assert!(status.is_learner);
+    assert!(test.client.staleness(kv::RANGE, &all(), "1h").await.unwrap().is_some());
 }
 
 #[tokio::test]
@@ -343,23 +313,11 @@ async fn an_unread_snapshot_loses_its_slot() {
     assert!(code == 4 && text.contains("--snapshot-stall-timeout"), "{text}");
 }
 
-async fn metrics(address: std::net::SocketAddr) -> String {
+pub(crate) async fn metrics(address: std::net::SocketAddr) -> String {
     let (mut socket, mut page) = (TcpStream::connect(address).await.unwrap(), String::new());
     socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
     socket.read_to_string(&mut page).await.unwrap();
     page
-}
-
-#[tokio::test]
-async fn slow_and_failed_read_indexes_are_counted() {
-    let test = start().await;
-    test.memory.set_read_delay(600);
-    test.client.unary::<pb::RangeResponse>(kv::RANGE, &all()).await.unwrap();
-    test.memory.set_leader(false);
-    test.client.unary::<pb::RangeResponse>(kv::RANGE, &all()).await.unwrap_err();
-    let page = metrics(test.server.client_addresses()[0]).await;
-    assert!(page.contains("etcd_server_slow_read_indexes_total 1\n"));
-    assert!(page.contains("etcd_server_read_indexes_failed_total 1\n"));
 }
 
 #[tokio::test]
@@ -382,61 +340,13 @@ async fn an_idle_http1_connection_stays_open() {
 }
 
 /// Sends a GET request over HTTP/1.1, and returns the first line of the response.
-fn status_line(address: std::net::SocketAddr, path: &str) -> String {
+pub(crate) fn status_line(address: std::net::SocketAddr, path: &str) -> String {
     use std::io::{Read as _, Write as _};
     let mut stream = std::net::TcpStream::connect(address).unwrap();
     write!(stream, "GET {path} HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n").unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
     response.lines().next().unwrap_or_default().to_owned()
-}
-
-/// A full disk looks like the alarm of etcd, but it is not in the replicated state, and ends by itself.
-#[tokio::test]
-async fn a_full_disk_is_an_alarm_until_there_is_space() {
-    let TestServer { server, memory, client } = start().await;
-    let address = server.client_addresses()[0];
-    let no_space = pb::AlarmMember { member_id: MEMBER, alarm: pb::AlarmType::Nospace as i32 };
-    for (full, alarms, expected) in
-        [(true, vec![no_space], ["503", "200", "200"]), (false, vec![], ["200"; 3])]
-    {
-        memory.set_disk_full(full);
-        let list = pb::AlarmRequest::default();
-        let listed: pb::AlarmResponse = client.unary(maintenance::ALARM, &list).await.unwrap();
-        assert_eq!(listed.alarms, alarms);
-        let lines = tokio::task::spawn_blocking(move || {
-            ["/health", "/health?exclude=NOSPACE", "/readyz"].map(|path| status_line(address, path))
-        });
-        for (line, code) in lines.await.unwrap().iter().zip(expected) {
-            assert!(line.contains(code), "{line}");
-        }
-    }
-}
-
-/// gRPC clients use another endpoint if a connection begins with GOAWAY.
-#[tokio::test]
-async fn a_member_that_falls_behind_turns_grpc_clients_away() {
-    let TestServer { server, memory, client } = start().await;
-    put(&client, "k", "v").await;
-    let mut watch = watch_all(&client, &[], 0).await;
-    memory.turn_clients_away(true);
-    while watch.next::<pb::WatchResponse>().await.is_some() {}
-    let address = server.client_addresses()[0];
-    let (line, answer) = tokio::task::spawn_blocking(move || {
-        use std::io::{Read as _, Write as _};
-        let mut stream = std::net::TcpStream::connect(address).unwrap();
-        stream.write_all(http2::PREFACE).unwrap();
-        let mut answer = Vec::new();
-        // The server may close the connection before it has read everything.
-        let _reset = stream.read_to_end(&mut answer);
-        (status_line(address, "/health"), answer)
-    })
-    .await
-    .unwrap();
-    assert!(line.contains("200"), "{line}");
-    assert_eq!((answer.len(), answer[3]), (17, 7), "{answer:?}");
-    memory.turn_clients_away(false);
-    put(&Client::connect(address).await, "k", "v").await;
 }
 
 #[tokio::test]
@@ -468,128 +378,27 @@ async fn shutdown_ends_streams_with_a_status_and_frees_the_port() {
     std::net::TcpListener::bind(address).unwrap();
 }
 
-/// The lock is released while the frontend's feed of commits is interrupted. This happens when the member installs a
-/// snapshot, or when the frontend is too slow. The waiting client must get the lock nevertheless.
 #[tokio::test]
-async fn lock_is_given_if_its_release_is_missing_in_the_feed() {
-    use server::Backend as _;
+async fn frequent_stale_reads_refresh_in_the_background() {
     let test = start().await;
-    let request = || framed(&LockRequest { name: "l".into(), lease: 0 });
-    let first: LockResponse = test.client.raw(lock::LOCK, &[], request()).await.unwrap();
-    let waiting = test.client.raw::<LockResponse>(lock::LOCK, &[], request());
-    let release = async {
-        until_queue_is(&test.client, 2).await;
-        test.memory.cut_feeds();
-        let delete = pb::DeleteRangeRequest { key: first.key.clone(), ..Default::default() };
-        test.memory.execute(etcd::Request::DeleteRange(delete).into()).await.unwrap();
-        // The frontend has subscribed again, and receives new commits.
-        for number in 0..20 {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            put(&test.client, "other", &number.to_string()).await;
-        }
-    };
-    let both = async { tokio::join!(waiting, release) };
-    let (second, ()) = tokio::time::timeout(Duration::from_secs(10), both)
-        .await
-        .expect("the lock is free, but the waiting client does not get it");
-    second.unwrap();
-}
-
-/// If a lock request fails, the client must no longer be in the queue, because it would block other clients. (etcd's
-/// Mutex.Lock: "release lock key if wait failed".)
-#[tokio::test]
-async fn failed_lock_request_leaves_the_queue() {
-    let test = start().await;
-    for (id, ttl) in [(1, 2), (2, 600)] {
-        let grant = pb::LeaseGrantRequest { id, ttl };
-        let method = proto::method::lease::GRANT;
-        test.client.unary::<pb::LeaseGrantResponse>(method, &grant).await.unwrap();
-    }
-    let request = |lease| framed(&LockRequest { name: "l".into(), lease });
-    test.client.raw::<LockResponse>(lock::LOCK, &[], request(1)).await.unwrap();
-    let waiting = test.client.raw::<LockResponse>(lock::LOCK, &[], request(2));
-    let no_leader = async {
-        until_queue_is(&test.client, 2).await;
-        // The first lease expires. The waiting client then has to read the queue, but there is no leader to confirm the
-        // read.
-        test.memory.set_leader(false);
-        while test.memory.reads_refused() == 0 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        test.memory.set_leader(true);
-    };
-    let both = async { tokio::join!(waiting, no_leader) };
-    let (second, ()) = tokio::time::timeout(Duration::from_secs(20), both)
-        .await
-        .expect("the waiting client must read the queue again after the first lease has expired");
-    assert_eq!(second.unwrap_err(), (2, "etcdserver: no leader".into()));
-    // The client got an error, so it must not hold the lock either.
-    until_queue_is(&test.client, 0).await;
-}
-
-/// Waits until the queue for the lock has this number of keys, including the key of the client that holds the lock.
-async fn until_queue_is(client: &Client, keys: i64) {
-    let request = pb::RangeRequest { serializable: true, count_only: true, ..all() };
-    let queue = async {
-        loop {
-            let response: pb::RangeResponse = client.unary(kv::RANGE, &request).await.unwrap();
-            if response.count == keys {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(20), queue)
-        .await
-        .expect("the queue has a different length");
-}
-
-#[tokio::test]
-async fn a_stale_read_needs_a_leader_only_beyond_its_limit() {
-    let TestServer { server: _server, memory, client } = start().await;
-    let read = async |limit| client.staleness(kv::RANGE, &all(), limit).await.map(Option::unwrap);
-    memory.set_leader(false);
-    assert!(read("1h").await.is_err(), "the member knows nothing about its staleness");
-    memory.set_leader(true);
-    memory.set_read_delay(300);
-    assert_eq!(read("1s").await.unwrap(), "0ms");
-    memory.set_leader(false);
-    assert_eq!(read("1s").await.unwrap(), "300ms", "it counts from the request to the leader");
-    memory.advance_clock(699);
-    for _ in 0..2 {
-        assert_eq!(read("1s").await.unwrap(), "999ms", "a failed request confirms nothing");
-    }
-    memory.advance_clock(2);
-    assert_eq!(read("1s").await.unwrap_err().1, "etcdserver: no leader");
-    let serializable = pb::RangeRequest { serializable: true, ..all() };
-    for path in [kv::RANGE, kv::RANGE_STREAM] {
-        assert!(client.staleness(path, &serializable, "1s").await.is_err());
-        assert_eq!(client.staleness(path, &all(), "1m0.5s").await.unwrap().unwrap(), "1001ms");
-    }
-    memory.set_learner(true);
-    assert_eq!(read("2s").await.unwrap(), "1001ms");
-    assert!(read("5").await.unwrap_err().1.starts_with("quorate-max-staleness: invalid duration"));
-}
-
-#[tokio::test]
-async fn frequent_stale_reads_never_wait() {
-    let TestServer { server: _server, memory, client } = start().await;
-    let read = async || client.staleness(kv::RANGE, &all(), "1s").await.unwrap().unwrap();
-    read().await;
-    for _ in 0..3 {
-        memory.advance_clock(400);
-        assert_eq!(read().await, "400ms", "the member has not asked the leader in vain");
-        memory.advance_clock(400);
-        assert_eq!(read().await, "800ms");
-        // The clock stands still, so only the request in the background can change the staleness.
-        let refreshed = async { while read().await != "0ms" {} };
-        tokio::time::timeout(Duration::from_secs(60), refreshed).await.unwrap();
-    }
+    // A read that waits for the leader has no staleness. So only a request in the background leads from one staleness to a
+    // lower one above zero.
+    let mut previous_ms = 0;
+    until("the staleness falls", async || {
+        let text = test.client.staleness(kv::RANGE, &all(), "1s").await.unwrap().unwrap();
+        let staleness_ms: u64 = text.trim_end_matches("ms").parse().unwrap();
+        assert!(staleness_ms <= 1000);
+        let has_fallen = (1..previous_ms).contains(&staleness_ms);
+        previous_ms = staleness_ms;
+        has_fallen
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn only_reads_of_keys_may_be_stale() {
-    let TestServer { server: _server, client, .. } = start().await;
+    let test = start().await;
+    let client = &test.client;
     let txn = |request| {
         let success = vec![pb::RequestOp { request: Some(request) }];
         pb::TxnRequest { success, ..Default::default() }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::client::{Client, framed};
-use crate::support::Memory;
+use crate::support::TestNode;
 use proto::etcdserverpb as pb;
 use proto::method::{kv, watch};
 use server::{Server, ServerConfig};
@@ -15,14 +15,11 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The timeout for a response.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-fn server() -> (Server, SocketAddr) {
-    let config = ServerConfig {
-        listen_client_urls: vec!["http://127.0.0.1:0".parse().unwrap()],
-        ..ServerConfig::default()
-    };
-    let server = Server::start(config, Memory::new()).unwrap();
+async fn server() -> (TestNode, Server, SocketAddr) {
+    let node = TestNode::single().await;
+    let server = node.serve(ServerConfig::default());
     let address = server.client_addresses()[0];
-    (server, address)
+    (node, server, address)
 }
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
@@ -92,7 +89,7 @@ fn range() -> Vec<u8> {
 /// etcdctl 3.4 sends a URL as the authority. The test also sends each byte separately.
 #[tokio::test]
 async fn call_with_a_url_as_authority_in_single_bytes_is_served() {
-    let (_server, address) = server();
+    let (_node, _server, address) = server().await;
     let mut bytes = [PREFACE, &frame(4, 0, 0, &[])].concat();
     bytes.extend(frame(1, 4, 1, &call(kv::RANGE, "http://127.0.0.1:2379")));
     let message = range();
@@ -118,7 +115,7 @@ async fn call_with_a_url_as_authority_in_single_bytes_is_served() {
 
 #[tokio::test]
 async fn client_receives_a_goaway_before_the_socket_is_closed() {
-    let (_server, address) = server();
+    let (_node, _server, address) = server().await;
     let mut socket = TcpStream::connect(address).await.unwrap();
     let mut bytes = [PREFACE, &frame(4, 0, 0, &[])].concat();
     bytes.extend(frame(0, 0, 1, b"DATA on a stream that is not open"));
@@ -146,7 +143,7 @@ async fn http1(address: SocketAddr, request: &str) -> String {
 
 #[tokio::test]
 async fn pages_are_equal_in_http1_and_http2() {
-    let (_server, address) = server();
+    let (_node, _server, address) = server().await;
     for (path, status, text) in [
         ("/health", "200", "{\"health\":\"true\",\"reason\":\"\"}"),
         ("/livez?verbose", "200", "[+]serializable_read ok\nok\n"),
@@ -175,7 +172,7 @@ async fn pages_are_equal_in_http1_and_http2() {
 /// When a client cancels a stream or disconnects, its calls must end, and must be counted as canceled.
 #[tokio::test]
 async fn canceled_calls_end() {
-    let (_server, address) = server();
+    let (_node, _server, address) = server().await;
     let client = Client::connect(address).await;
     let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
     let union = pb::watch_request::RequestUnion::CreateRequest(create);
@@ -204,13 +201,13 @@ async fn canceled_calls_end() {
 #[cfg(target_os = "linux")]
 async fn a_process_with_too_much_memory_closes_connections_within_its_budget() {
     let config = ServerConfig {
-        listen_client_urls: vec!["http://127.0.0.1:0".parse().unwrap()],
         api: server::ApiConfig { client_memory_bytes: 16 << 20, ..Default::default() },
         process_bytes_max: 0,
         header_timeout: 100 * PATIENCE,
         ..ServerConfig::default()
     };
-    let server = Server::start(config, Memory::new()).unwrap();
+    let node = TestNode::single().await;
+    let server = node.serve(config);
     let mut sockets = Vec::new();
     for _ in 0..20 {
         sockets.push(TcpStream::connect(server.client_addresses()[0]).await.unwrap());

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use node::Node;
-use server::{Server, ServerConfig};
+use server::ServerConfig;
+
+use crate::support::TestNode;
 
 /// The maximum time for a response.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -72,18 +73,10 @@ fn parse(page: &str) -> Result<BTreeMap<String, String>, String> {
     Ok(families)
 }
 
-#[test]
-fn every_family_appears_once_and_the_names_are_those_of_etcd() {
-    let dir = tempfile::tempdir().unwrap();
-    let peer = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let url = format!("http://{peer}");
-    let mut config = node::Config::single(dir.path().join("data"));
-    config.initial_cluster = [(config.name.clone(), vec![url.clone()])].into();
-    config.listen_peer_urls = vec![url.clone()];
-    config.advertise_peer_urls = vec![url];
-    let node = Node::start(&config).unwrap();
+#[tokio::test]
+async fn every_family_appears_once_and_the_names_are_those_of_etcd() {
+    let node = TestNode::single().await;
     let config = ServerConfig {
-        listen_client_urls: vec!["http://127.0.0.1:0".parse().unwrap()],
         api: server::ApiConfig {
             extensive_metrics: true,
             feature_gates: vec![(server::FeatureGate { name: "AllBeta", stage: "BETA" }, false)],
@@ -91,13 +84,11 @@ fn every_family_appears_once_and_the_names_are_those_of_etcd() {
         },
         ..ServerConfig::default()
     };
-    let server = Server::start(config, node.handle().clone()).unwrap();
+    let server = node.serve(config);
     let put = proto::etcdserverpb::PutRequest { key: "k".into(), ..Default::default() };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let default = runtime.block_on(node.handle().keyspace(catalog::DEFAULT_KEYSPACE)).unwrap();
-    runtime.block_on(default.execute(etcd::Request::Put(put))).unwrap();
+    node.keyspace("default").await.execute(etcd::Request::Put(put)).await.unwrap();
     let page = get(server.client_addresses()[0], "/metrics");
-    let id = node.handle().member_id();
+    let id = node.catalog().member_id();
     assert!(page.contains(&format!("known_peers{{Local=\"{id:x}\",Remote=\"{id:x}\"}} 1\n")));
     assert!(page.contains("etcd_debugging_mvcc_current_revision 2\n"), "{page}");
     assert!(!page.contains("etcd_server_apply_duration_seconds_count 0\n"));
@@ -134,8 +125,6 @@ fn every_family_appears_once_and_the_names_are_those_of_etcd() {
     ] {
         assert_eq!(families.get(name).map(String::as_str), Some(kind), "{name}\n{page}");
     }
-    drop(server);
-    node.stop();
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! The disk is a tmpfs, and mounting it needs root. A real etcd passes the first test only with a quota, because it
 //! ends when its disk is full. It cannot pass the others.
 
+use std::io::{Read as _, Write as _};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -300,6 +301,24 @@ async fn put_until_behind(others: &Client, full: &Client, from: usize) -> Result
     bail!("the member with the full disk has accepted all keys")
 }
 
+/// Waits until a new connection begins with GOAWAY, after which gRPC clients use another endpoint.
+async fn wait_for_goaway(server: &Server) -> Result<()> {
+    const GOAWAY: u8 = 7;
+    let end = Instant::now() + TIMEOUT;
+    loop {
+        let mut stream = std::net::TcpStream::connect(("127.0.0.1", server.settings.client_port))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")?;
+        let mut length_and_type = [0; 4];
+        stream.read_exact(&mut length_and_type)?;
+        if length_and_type[3] == GOAWAY {
+            return Ok(());
+        }
+        ensure!(Instant::now() < end, "the member still accepts gRPC clients");
+        tokio::time::sleep(POLL).await;
+    }
+}
+
 /// Fills the disk of the leader. Another member must become leader, and writes must continue.
 async fn one_of_three(cluster: &Cluster, disk: &SmallDisk) -> Result<()> {
     let clients: Vec<Client> = cluster
@@ -332,6 +351,7 @@ async fn one_of_three(cluster: &Cluster, disk: &SmallDisk) -> Result<()> {
         check_health(server, is_full)?;
     }
     let total = put_until_behind(&clients[0], &clients[2], 21).await?;
+    wait_for_goaway(&cluster.servers[2]).await?;
     check_keys(&clients[1], total).await.context("at another member")?;
     check_health(&cluster.servers[2], true)?;
     // A client that knows all members does not notice anything, even if it tries the full one first.
