@@ -11,17 +11,16 @@ use etcd::{Identity, Proof};
 use net::Remote;
 use node::Handle;
 use prometheus_client::registry::Registry;
-use proto::etcdserverpb::AuthStatusResponse;
 use tokio::sync::watch;
 
 use crate::attribution::Attribution;
 use crate::auth::Authenticator;
 use crate::budget::{Account, Budget, Meter};
-use crate::call::Call;
 use crate::client::Client;
 use crate::config::ApiConfig;
+use crate::dispatcher::Dispatcher;
 use crate::failure::Failure;
-use crate::forward::{ForwardedClient, Forwarder, Outgoing, Target};
+use crate::forward::{ForwardedClient, Forwarder};
 use crate::keyspace::Keyspaces;
 use crate::metrics::Metrics;
 use crate::monitor::Monitor;
@@ -151,12 +150,18 @@ impl Api {
         client
     }
 
-    /// This node, as a client of others.
-    pub fn own_client(&self) -> Rc<Client> {
+    /// This node, as a client of itself and of others.
+    pub(crate) fn own_client(&self) -> Rc<Client> {
         let mut own = self.own_client.borrow_mut();
         own.take_if(|own| own.account.is_closed());
-        let described = ForwardedClient { is_node: true, ..Default::default() };
-        Rc::clone(own.get_or_insert_with(|| Rc::new(self.forwarded_client(described))))
+        let create = || {
+            let described = ForwardedClient { is_node: true, ..Default::default() };
+            let mut client = self.forwarded_client(described);
+            // Its calls begin here, so this node may still forward them.
+            client.is_forwarded = false;
+            Rc::new(client)
+        };
+        Rc::clone(own.get_or_insert_with(create))
     }
 
     /// The id of the next keyspace. Connections only become [outdated](Api::is_outdated) when it changes.
@@ -190,12 +195,16 @@ impl Api {
     pub async fn is_auth_enabled(self: &Rc<Self>, name: &str) -> Result<bool, Failure> {
         match self.keyspaces.open(name).await {
             Err(failure) if failure.is_no_replica() => {
-                let own = self.own_client();
-                let outgoing = Outgoing::new(&own, Target::Keyspace(name), Call::AuthStatus);
-                Ok(self.ask::<AuthStatusResponse>(&outgoing, &()).await?.enabled)
+                Ok(Dispatcher::of_node(self, name).auth_status().await?.enabled)
             }
             opened => Ok(opened?.is_auth_enabled()?),
         }
+    }
+
+    /// Whose turn it takes to convert a response. The keyspace of the call may have no replica here, so the connection decides.
+    pub(crate) fn party_of(&self, account: &Account) -> Party {
+        let open = account.tenant().and_then(|tenant| self.keyspaces.get(&tenant.name));
+        open.map_or(Party::Tenant(u64::MAX), |keyspace| keyspace.party())
     }
 
     /// Converts a large response to another format, on other threads. `measure` finds the size of the result, and `convert`
@@ -209,9 +218,7 @@ impl Api {
         measure: impl FnOnce() -> Result<usize, Failure> + Send + 'static,
         convert: impl FnOnce(usize) -> Result<Bytes, Failure> + Send + 'static,
     ) -> Result<Bytes, Failure> {
-        // The keyspace of the call may have no replica here, so the connection decides whose turn it is.
-        let open = account.tenant().and_then(|tenant| self.keyspaces.get(&tenant.name));
-        let party = open.map_or(Party::Tenant(u64::MAX), |keyspace| keyspace.party());
+        let party = self.party_of(account);
         let pools = &self.keyspaces.catalog().pools;
         let bytes = pools.run(party, measure).await??;
         let meter = Meter::reserved(account, bytes, self.config.memory_wait_max).await?;

@@ -6,10 +6,13 @@
 //! An encoded response begins with a *prefix*: a zero byte, and the length (four bytes, big-endian). So one buffer can contain
 //! several responses, and gRPC can send it without a copy.
 
+use std::sync::Arc;
+
 use bytes::{BufMut as _, Bytes, BytesMut};
 use etcd::{Code, Request as EtcdRequest};
 use prost::Message;
 
+use crate::budget::Account;
 use crate::call::Call;
 use crate::failure::Failure;
 
@@ -64,6 +67,37 @@ pub fn encode(message: &impl Message) -> Result<Bytes, Failure> {
 pub fn first_len(bytes: &[u8]) -> Option<usize> {
     let &[_, a, b, c, d] = bytes.first_chunk()?;
     Some(PREFIX_BYTES + u32::from_be_bytes([a, b, c, d]) as usize)
+}
+
+/// Compares the size of an encoded request with [its limit](crate::ApiConfig::message_bytes_max).
+///
+/// # Errors
+/// If the request is larger. The text is that of grpc-go.
+#[inline]
+pub fn check_request_size(bytes: usize, bytes_max: usize) -> Result<(), Failure> {
+    if bytes <= bytes_max {
+        return Ok(());
+    }
+    let text = format!("grpc: received message larger than max ({bytes} vs. {bytes_max})");
+    Err(Failure::new(Code::ResourceExhausted, text))
+}
+
+/// Copies the parts of encoded responses, and charges for the copy. This ends their reservation of memory. A frontend that
+/// converts them or makes further calls may have to wait for another reservation, and must hold none meanwhile.
+///
+/// # Errors
+/// If the account is closed, for example because of this charge.
+pub fn copy_out(
+    account: &Arc<Account>,
+    first: Bytes,
+    second: Option<Bytes>,
+) -> Result<Bytes, Failure> {
+    let second = second.unwrap_or_default();
+    drop(account.charge(first.len() + second.len()));
+    if account.is_closed() {
+        return Err(etcd::Error::TooManyRequests.into());
+    }
+    Ok(account.hold([first, second].concat().into()))
 }
 
 /// Decodes the message of a call that is a request to the state machine.

@@ -14,6 +14,9 @@ use tokio::sync::mpsc;
 
 use crate::failure::Failure;
 
+/// The memory of a running call without its messages.
+pub(crate) const CALL_BYTES: usize = 6 << 10;
+
 /// A client that holds a thread must take this much to count as reading.
 const PROGRESS_BYTES: usize = 256 << 10;
 

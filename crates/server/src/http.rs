@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use api::{Call, Client, Failure, Keyspace, Outgoing, Target};
+use api::{Client, Dispatcher, Failure, Keyspace};
 use bytes::Bytes;
 use catalog::{Catalog as _, KeyspaceId};
 use etcd::{Error, Need};
@@ -310,7 +310,7 @@ fn probe_of(path: &str) -> Option<(&'static str, &'static [Check], Option<&str>)
 /// Returns the page with this path and query.
 async fn page_or_error(
     frontend: &Rc<Frontend>,
-    client: &Client,
+    client: &Rc<Client>,
     purpose: Purpose,
     head: &Parts,
     target: &str,
@@ -393,7 +393,7 @@ async fn page_or_error(
 /// With `default`, a client also asks about the node itself. If that has no replica, the catalog stands in.
 async fn keyspace_of_page(
     frontend: &Rc<Frontend>,
-    client: &Client,
+    client: &Rc<Client>,
     head: &Parts,
     (name, path): (&str, &str),
 ) -> Result<Rc<Keyspace>, Response<Bytes>> {
@@ -418,26 +418,23 @@ async fn keyspace_of_page(
 /// A page of a keyspace that other nodes serve. It is healthy if one of them can read it.
 async fn remote_page(
     frontend: &Rc<Frontend>,
-    client: &Client,
+    client: &Rc<Client>,
     head: &Parts,
     (name, path): (&str, &str),
 ) -> Response<Bytes> {
-    let (own, target) = (frontend.api.own_client(), Target::Keyspace(name));
+    let own = Dispatcher::of_node(&frontend.api, name);
     let read = async {
         let range = pb::RangeRequest { key: Bytes::from_static(b"health"), ..Default::default() };
-        let outgoing = Outgoing::new(&own, target, Call::Range);
-        frontend.api.ask::<pb::RangeResponse>(&outgoing, &range).await.map(drop)
+        own.range(&range).await.map(drop)
     };
     let (checked, page) = match path {
         "/version" if frontend.config.public_version => (Ok(()), version()),
         "/version" => {
-            let mut outgoing = Outgoing::new(client, target, Call::Status);
-            outgoing.options.token = token(head).map(Box::from);
-            (frontend.api.ask(&outgoing, &()).await, version())
+            let caller = Dispatcher::new(&frontend.api, client, Some(name)).with_token(token(head));
+            (caller.status().await.map(drop), version())
         }
         "/health" => {
-            let outgoing = Outgoing::new(&own, target, Call::Status);
-            let status = frontend.api.ask::<pb::StatusResponse>(&outgoing, &()).await;
+            let status = own.status().await;
             let query = Query(head.uri.query().unwrap_or_default());
             let mut alarms = status
                 .iter()

@@ -82,7 +82,7 @@ async fn state_request(
 
 pub(super) async fn dispatch(cx: &Rc<Context>, message: Bytes) -> Result<Bytes, Failure> {
     if cx.remote.is_some() {
-        if cx.call == Call::Range && cx.keyspace.node.status().is_learner {
+        if cx.call == Call::Range && cx.keyspace.node.status().is_learner && !cx.client.is_node {
             requests::route(cx, &EtcdRequest::Range(decode(message.clone())?))?;
         }
         return Box::pin(cx.forward_unary(message)).await;

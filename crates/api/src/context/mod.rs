@@ -506,7 +506,8 @@ impl Context {
             self.record.note_slow(&self.api.attribution, &self.client.account, now, failed);
         }
         self.api.metrics.handled(self.call, failed, took);
-        if !(self.client.is_forwarded || self.call.may_wait() || self.call.is_extension()) {
+        let is_of_local_client = !self.client.is_forwarded && !self.client.is_node;
+        if is_of_local_client && !self.call.may_wait() && !self.call.is_extension() {
             // A client with a short timeout disconnects before the call fails.
             let is_late = took > self.api.config.slow_request;
             let is_error =

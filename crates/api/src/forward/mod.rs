@@ -51,7 +51,7 @@ const PLACEMENTS_MAX: usize = 4096;
 
 /// Where to send a call.
 #[derive(Clone, Copy)]
-pub enum Target<'a> {
+pub(crate) enum Target<'a> {
     /// Any node that serves this keyspace.
     Keyspace(&'a str),
     /// This node, in the catalog.
@@ -59,21 +59,21 @@ pub enum Target<'a> {
 }
 
 /// A call to forward.
-pub struct Outgoing<'a> {
+pub(crate) struct Outgoing<'a> {
     /// The client for which the other node serves the call.
-    pub client: &'a Client,
+    pub(crate) client: &'a Client,
     pub(crate) target: Target<'a>,
     /// The method.
-    pub call: Call,
+    pub(crate) call: Call,
     /// The host that the client has used, if it selects the keyspace.
-    pub host: Option<&'a str>,
+    pub(crate) host: Option<&'a str>,
     /// The client's options. The timeout is the time that the call has left.
-    pub options: CallOptions,
+    pub(crate) options: CallOptions,
 }
 
 impl<'a> Outgoing<'a> {
     /// A call without options. It has all permissions if `client` is [this node](crate::Api::own_client).
-    pub fn new(client: &'a Client, target: Target<'a>, call: Call) -> Self {
+    pub(crate) fn new(client: &'a Client, target: Target<'a>, call: Call) -> Self {
         Self { client, target, call, host: None, options: CallOptions::default() }
     }
 
@@ -381,7 +381,7 @@ impl Api {
     ///
     /// # Errors
     /// If the call fails, or no node accepts it.
-    pub async fn ask<A: Message + Default>(
+    pub(crate) async fn ask<A: Message + Default>(
         self: &Rc<Self>,
         outgoing: &Outgoing<'_>,
         request: &impl Message,

@@ -23,10 +23,7 @@ use crate::client::Client;
 use crate::context::{PendingCall, Reply};
 use crate::failure::Failure;
 use crate::message::PREFIX_BYTES;
-use crate::protocol::{Requests, Responder, ResponseStream};
-
-/// The memory of a running call without its messages.
-const CALL_BYTES: usize = 6 << 10;
+use crate::protocol::{CALL_BYTES, Requests, Responder, ResponseStream};
 
 /// The number of election timeouts after which a silent connection is closed. The other node may only have paused.
 const SILENT_TIMEOUTS_MAX: u32 = 30;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use api::budget::{Account, Charge};
+use api::message::{check_request_size, copy_out};
 use api::{Client, Failure, PendingCall, Requests, Responder, ResponseStream};
 use bytes::Bytes;
 use serde_json::json;
@@ -14,7 +15,7 @@ use tokio::sync::mpsc;
 use super::json::{Types, Values};
 use super::to_json;
 use crate::frontend::Frontend;
-use crate::grpc::frame::{Source, too_large};
+use crate::grpc::frame::Source;
 
 /// Converts the objects in a body to encoded requests.
 pub(super) struct JsonRequests<S> {
@@ -44,11 +45,8 @@ impl<S: Source> JsonRequests<S> {
     }
 
     fn check_size(&self, request: Bytes) -> Result<Bytes, Failure> {
-        if request.len() > self.bytes_max {
-            Err(too_large(request.len(), self.bytes_max))
-        } else {
-            Ok(request)
-        }
+        check_request_size(request.len(), self.bytes_max)?;
+        Ok(request)
     }
 }
 
@@ -70,21 +68,6 @@ impl<S: Source + 'static> Requests for JsonRequests<S> {
         let request = std::mem::take(&mut self.only);
         self.check_size(request)
     }
-}
-
-/// Copies the parts of encoded responses, and charges for the copy. This ends their reservation of memory: the conversion to
-/// JSON may have to wait for another one, and must hold none meanwhile.
-pub(super) fn copy_out(
-    account: &Arc<Account>,
-    first: Bytes,
-    second: Option<Bytes>,
-) -> Result<Bytes, Failure> {
-    let second = second.unwrap_or_default();
-    drop(account.charge(first.len() + second.len()));
-    if account.is_closed() {
-        return Err(etcd::Error::TooManyRequests.into());
-    }
-    Ok(account.hold([first, second].concat().into()))
 }
 
 /// Responses that wait for their conversion. `None` follows the last one.

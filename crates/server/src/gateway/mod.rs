@@ -19,6 +19,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use api::message::copy_out;
 use api::{Call, CallHead, Client, Failure, Kind};
 use bytes::Bytes;
 use etcd::Code;
@@ -35,7 +36,7 @@ use crate::frontend::Frontend;
 use crate::grpc::frame::Source;
 use crate::grpc::metadata::{self, JSON_STALENESS, KEYSPACE, KNOWN_HEADERS, parse_timeout};
 use crate::http::{Body, error_page};
-use call::{JsonRequests, JsonResponder, copy_out};
+use call::{JsonRequests, JsonResponder};
 use json::{Types, Values};
 
 const PREFIX: &str = "/v3/";

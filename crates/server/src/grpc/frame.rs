@@ -79,9 +79,7 @@ impl<S: Source> Messages<S> {
         let length =
             u32::from_be_bytes([self.chunk[1], self.chunk[2], self.chunk[3], self.chunk[4]])
                 as usize;
-        if length > self.bytes_max {
-            return Err(too_large(length, self.bytes_max));
-        }
+        api::message::check_request_size(length, self.bytes_max)?;
         self.chunk.advance(PREFIX_BYTES);
         if !self.fill(length).await? {
             return Err(Failure::internal("unexpected EOF"));
@@ -162,12 +160,6 @@ impl<S: Source> Messages<S> {
         }
         Ok(plain.into_boxed_slice().into())
     }
-}
-
-/// The error for a message above the limit.
-pub(crate) fn too_large(length: usize, bytes_max: usize) -> Failure {
-    let text = format!("grpc: received message larger than max ({length} vs. {bytes_max})");
-    Failure::new(Code::ResourceExhausted, text)
 }
 
 impl Requests for Messages {

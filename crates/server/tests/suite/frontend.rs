@@ -341,9 +341,13 @@ async fn an_idle_http1_connection_stays_open() {
 
 /// Sends a GET request over HTTP/1.1, and returns the first line of the response.
 pub(crate) fn status_line(address: std::net::SocketAddr, path: &str) -> String {
+    status_line_of(address, "h", path)
+}
+
+pub(crate) fn status_line_of(address: std::net::SocketAddr, host: &str, path: &str) -> String {
     use std::io::{Read as _, Write as _};
     let mut stream = std::net::TcpStream::connect(address).unwrap();
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n").unwrap();
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
     response.lines().next().unwrap_or_default().to_owned()

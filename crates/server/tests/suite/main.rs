@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod client;
+mod dispatcher;
 mod faults;
 mod frontend;
 mod http2;

@@ -127,6 +127,11 @@ impl TestNode {
         self.catalog().keyspace(name).await.unwrap()
     }
 
+    /// Creates a keyspace with the name and the settings of `change`.
+    pub(crate) async fn create(&self, change: catalog::KeyspaceChange) {
+        self.catalog().create_keyspace(etcd::Caller::Node, change).await.unwrap();
+    }
+
     /// Starts a server on a free port.
     pub(crate) fn serve(&self, mut config: ServerConfig) -> Server {
         config.listen_client_urls = vec!["http://127.0.0.1:0".parse().unwrap()];

@@ -1,0 +1,200 @@
+//! The [protocol](crate::protocol) of a dispatcher: it passes messages in memory, on one thread.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use bytes::{Buf as _, Bytes};
+use prost::Message;
+use tokio::sync::Notify;
+use tokio::task::AbortHandle;
+
+use super::Dispatcher;
+use crate::api::Drain;
+use crate::budget::{Account, Charge};
+use crate::context::{PendingCall, Reply};
+use crate::failure::Failure;
+use crate::message::{PREFIX_BYTES, check_request_size, copy_out, decode, first_len};
+use crate::protocol::{CALL_BYTES, LocalFuture, Requests, Responder, ResponseStream};
+
+/// A larger response is decoded in the pool, because it can have so many keys that other clients would have to wait.
+const DECODE_HERE_BYTES_MAX: usize = 256 << 10;
+
+/// The only request of a call.
+pub(super) struct OneRequest {
+    message: Option<Bytes>,
+    bytes_max: usize,
+    /// The memory of the call, and of the request until the API takes it and charges for it.
+    charge: Charge,
+}
+
+impl OneRequest {
+    pub(super) fn new(dispatcher: &Dispatcher, request: &impl Message) -> Self {
+        let message = Bytes::from(request.encode_to_vec());
+        let charge = dispatcher.client.account.charge(CALL_BYTES + message.len());
+        Self {
+            message: Some(message),
+            bytes_max: dispatcher.api.config.message_bytes_max(),
+            charge,
+        }
+    }
+}
+
+impl Requests for OneRequest {
+    async fn next_size(&mut self) -> Result<Option<usize>, Failure> {
+        Ok(self.message.as_ref().map(Bytes::len).filter(|&bytes| bytes <= self.bytes_max))
+    }
+
+    async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
+        let Some(message) = self.message.take() else { return Ok(None) };
+        self.charge.set(CALL_BYTES);
+        check_request_size(message.len(), self.bytes_max)?;
+        Ok(Some(message))
+    }
+
+    async fn only(&mut self) -> Result<Bytes, Failure> {
+        self.next().await?.ok_or_else(|| Failure::internal("a call has no request"))
+    }
+}
+
+/// The unread responses of a stream, and then the reason for its end. It is only writable while it is empty, which limits its size.
+struct Outbox {
+    account: Arc<Account>,
+    drain: Drain,
+    queue: RefCell<VecDeque<Result<Bytes, Failure>>>,
+    filled: Notify,
+    writer: Cell<Option<Waker>>,
+}
+
+impl Outbox {
+    fn new(dispatcher: &Dispatcher) -> Rc<Self> {
+        Rc::new(Self {
+            account: Arc::clone(&dispatcher.client.account),
+            drain: dispatcher.api.drain.clone(),
+            queue: RefCell::default(),
+            filled: Notify::new(),
+            writer: Cell::new(None),
+        })
+    }
+
+    fn push(&self, item: Result<Bytes, Failure>) {
+        self.queue.borrow_mut().push_back(item);
+        self.filled.notify_one();
+    }
+
+    /// Waits for the oldest response, and leaves it in the queue.
+    async fn first(&self) -> Result<Bytes, Failure> {
+        loop {
+            if let Some(item) = self.queue.borrow().front() {
+                return item.clone();
+            }
+            self.filled.notified().await;
+        }
+    }
+
+    fn pop(&self) {
+        self.queue.borrow_mut().pop_front();
+        if let Some(writer) = self.writer.take() {
+            writer.wake();
+        }
+    }
+}
+
+impl ResponseStream for Outbox {
+    fn poll_writable(&self, context: &mut Context<'_>) -> Poll<()> {
+        if self.queue.borrow().is_empty() {
+            return Poll::Ready(());
+        }
+        self.writer.set(Some(context.waker().clone()));
+        Poll::Pending
+    }
+
+    fn put(&self, first: Bytes, second: Option<Bytes>) {
+        match copy_out(&self.account, first, second) {
+            Ok(mut responses) => {
+                while let Some(len) = first_len(&responses) {
+                    self.push(Ok(responses.split_to(len)));
+                }
+            }
+            Err(failure) => self.push(Err(failure)),
+        }
+    }
+}
+
+impl Responder for Rc<Outbox> {
+    fn open(&self) -> Rc<dyn ResponseStream> {
+        Rc::<Outbox>::clone(self)
+    }
+
+    async fn interrupted(&self) {
+        // An error means that the server was dropped, which ends the call, too.
+        let _ = self.drain.clone().wait_for(|drain| *drain).await;
+    }
+}
+
+/// Runs a call with one response. The box keeps the futures of a frontend small.
+pub(super) fn run_unary(
+    dispatcher: &Dispatcher,
+    call: PendingCall,
+    request: OneRequest,
+) -> LocalFuture<'static, Result<Reply, Failure>> {
+    let outbox = Outbox::new(dispatcher);
+    Box::pin(async move { call.run(request, &outbox).await })
+}
+
+/// Decodes a response that has its prefix.
+pub(super) async fn decode_response<A: Message + Default + 'static>(
+    dispatcher: &Dispatcher,
+    mut message: Bytes,
+) -> Result<A, Failure> {
+    message.advance(PREFIX_BYTES);
+    if message.len() <= DECODE_HERE_BYTES_MAX {
+        return decode(message);
+    }
+    let Dispatcher { api, client, .. } = dispatcher;
+    api.keyspaces
+        .catalog()
+        .pools
+        .run(api.party_of(&client.account), move || decode(message))
+        .await?
+}
+
+/// A running call with a stream of responses. Dropping it cancels the call.
+pub(super) struct Responses {
+    dispatcher: Dispatcher,
+    outbox: Rc<Outbox>,
+    task: AbortHandle,
+}
+
+impl Responses {
+    /// The call gets its own task. Otherwise it would hold up the queues for memory and for the rate limit while its frontend does
+    /// not read.
+    pub(super) fn start(dispatcher: &Dispatcher, call: PendingCall, request: OneRequest) -> Self {
+        let outbox = Outbox::new(dispatcher);
+        let responder = Rc::clone(&outbox);
+        let task = tokio::task::spawn_local(async move {
+            let end = match call.run(request, &responder).await {
+                Ok(_) => Failure::internal("the stream has no further response"),
+                Err(failure) => failure,
+            };
+            responder.push(Err(end));
+        });
+        Self { dispatcher: dispatcher.clone(), outbox, task: task.abort_handle() }
+    }
+
+    /// Waits for the next response. After the end of the call, it always returns the same failure.
+    pub(super) async fn next<A: Message + Default + 'static>(&mut self) -> Result<A, Failure> {
+        let response = decode_response(&self.dispatcher, self.outbox.first().await?).await?;
+        // The response has remained in the queue so far, because the caller may drop this future.
+        self.outbox.pop();
+        Ok(response)
+    }
+}
+
+impl Drop for Responses {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
