@@ -152,6 +152,13 @@ impl Keyspaces {
     }
 }
 
+/// Sets the fields of a response header that identify this member and its term.
+pub(crate) fn fill_header(node: &Handle, header: &mut ResponseHeader) {
+    header.cluster_id = node.cluster_id();
+    header.member_id = node.member_id();
+    header.raft_term = node.range_status().term;
+}
+
 /// Converts an error, and names the keyspace in it if it is about one.
 pub(crate) fn with_name(error: Error, name: &str) -> Failure {
     let is_about_name = matches!(
@@ -264,17 +271,10 @@ impl Keyspace {
         if self.is_reserved() { Party::Default } else { Party::Tenant(self.node.keyspace_id().0) }
     }
 
-    /// Sets the fields of a response header that identify this member and its term.
-    pub(crate) fn fill_header(&self, header: &mut ResponseHeader) {
-        header.cluster_id = self.node.cluster_id();
-        header.member_id = self.node.member_id();
-        header.raft_term = self.node.range_status().term;
-    }
-
     /// The header of a response that is based on `revision`.
     pub(crate) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
         let mut header = ResponseHeader { revision: revision.0, ..Default::default() };
-        self.fill_header(&mut header);
+        fill_header(&self.node, &mut header);
         Some(header)
     }
 

@@ -8,6 +8,8 @@
 //! reservation. If it gets none at once, its task waits for one, and its watchers read the missed events afterwards.
 //!
 //! In a split keyspace, the commits of the root only wake the hub. It asks the data ranges for their events, through the core.
+//! The hub of a keyspace with one range takes the events from the commits instead. A query would add a turn of the core and a read of
+//! the state to each event. Only the hub knows this difference: the feed, the streams and their limits are the same.
 //!
 //! Caveat: old events are read on the frontend thread. If the disk is slow, this delays all clients of the thread.
 

@@ -12,12 +12,11 @@ use etcd::{Command, Error, Need, Request, Response};
 use mvcc::{Monitor, View};
 use node::{Cost, Handle, Lane};
 
+use super::reading::Reading;
 use super::requests::wrong_response_type;
-use super::split_reads::{Reading, split_of};
 use crate::budget::Meter;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::pool::Allowance;
 
 /// A large row counts once more for each of these numbers of bytes.
 const ROW_BYTES: usize = 1 << 10;
@@ -86,38 +85,11 @@ pub(crate) async fn preview(context: &Context, request: &Request) -> Result<Mete
     if !context.is_tenant().await {
         return Ok(Meter::default());
     }
-    let split = split_of(context, &keyspace.node.view());
-    let bytes = match split.filter(|_| !matches!(request, Request::LeaseLeases(_))) {
-        Some(split) => match Reading::new(context, split, ReadKind::Preview(request), &|_| Ok(()))
-            .next()
-            .await?
-        {
-            (ReadStep::Previewed(bytes), _) => bytes,
-            _ => return Err(wrong_response_type()),
-        },
-        None => preview_here(context, request).await?,
-    };
+    let (step, _) = Reading::new(context, ReadKind::Preview(request), &|_| Ok(())).next().await?;
+    let ReadStep::Previewed(bytes) = step else { return Err(wrong_response_type()) };
     // The leader refuses a larger response. It may also take the other branch of a transaction.
     let bytes = bytes.min(keyspace.config.limits.response_bytes_max);
     Meter::expecting(&context.client().account, bytes, keyspace.config.memory_wait_max).await
-}
-
-/// The preview in the state of the keyspace's first range.
-async fn preview_here(context: &Context, request: &Request) -> Result<usize, Failure> {
-    let keyspace = &context.keyspace;
-    let view = || metered(context, keyspace.node.view());
-    let allowance = Allowance::new(keyspace.config.inline_range_keys);
-    let mut bytes = request.preview(&view().monitored(Arc::new(allowance)));
-    if bytes == Err(Error::Canceled) {
-        let _turn = match context.call.lane() {
-            Some(Lane::Calls) => context.turn_to_read().await?,
-            _ => None,
-        };
-        let request = request.clone();
-        let work = move |view| request.preview(&view);
-        bytes = keyspace.pools.read(keyspace.party(), || Ok(view()), work).await?;
-    }
-    Ok(bytes?)
 }
 
 /// Returns the token of a call that has released a lease or a lock.

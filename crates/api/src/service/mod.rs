@@ -1,5 +1,5 @@
-//! The handlers of the methods. `requests` executes requests to the state machine. `session` contains the queues
-//! of locks and elections. The other modules implement one service or method each.
+//! The handlers of the methods. `requests` executes requests to the state machine, and `reading` drives all reads.
+//! `session` contains the queues of locks and elections. The other modules implement one service or method each.
 
 pub(crate) mod activity;
 pub(crate) mod auth;
@@ -23,10 +23,10 @@ pub(crate) mod prefixes;
 pub(crate) mod preview;
 pub(crate) mod range_stream;
 pub(crate) mod ranges;
+mod reading;
 pub(crate) mod recovery;
 pub(crate) mod requests;
 mod session;
-mod split_reads;
 pub(crate) mod status;
 mod watch;
 pub(crate) mod watch_route;

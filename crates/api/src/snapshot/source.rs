@@ -132,7 +132,8 @@ impl HistorySource {
     }
 }
 
-/// Unlike queries, this needs no search for the start of each page. It leaves out the tombstones, which a database takes from the events.
+/// The history of a keyspace with one range. It does not use the queries for data ranges, because each of their pages must search for
+/// its start, and needs a hold in the core. It leaves out the tombstones, which a database takes from the events.
 fn local_pages(view: &View) -> Result<Pages<'_>, Error> {
     let versions = view.versions()?.map(|record| {
         let Record { mod_revision, encoded, .. } = record?;

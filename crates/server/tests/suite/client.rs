@@ -76,10 +76,20 @@ impl Client {
 
     /// Begins a call with a single request message.
     pub(crate) async fn stream(&self, path: &str, request: &impl Message) -> Call {
+        self.stream_with(path, &[], request).await
+    }
+
+    /// Like [`Client::stream`], with further headers.
+    pub(crate) async fn stream_with(
+        &self,
+        path: &str,
+        headers: &[(&'static str, &str)],
+        request: &impl Message,
+    ) -> Call {
         let (outgoing, receiver) = mpsc::unbounded_channel();
         outgoing.send(framed(request)).unwrap();
         drop(outgoing);
-        self.start(path, &[], receiver).await
+        self.start(path, headers, receiver).await
     }
 
     async fn start(

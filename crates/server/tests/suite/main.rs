@@ -8,4 +8,5 @@ mod faults;
 mod frontend;
 mod http2;
 mod metrics;
+mod reads;
 mod support;
