@@ -33,7 +33,7 @@ const DETERMINISTIC: &[&str] = &[
 
 /// Paths whose code has no compressed idioms. Add each module that is new or rewritten.
 const PLAIN: &[&str] = &[
-    "crates/api/src/service/reading/",
+    "crates/api/",
     "crates/etcd/src/split/",
     "crates/etcd/src/watch/ranges/",
     "crates/node/src/core/split/",

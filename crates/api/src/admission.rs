@@ -61,7 +61,8 @@ impl Context {
         if !self.is_tenant().await || self.client().is_node || self.call.concerns_cluster() {
             return Ok(());
         }
-        let (tenant, max) = (&self.keyspace.tenant, self.api.config.keyspace_streams_max);
+        let tenant = &self.keyspace.tenant;
+        let max = self.api.config.keyspace_streams_max;
         let slot = tenant.open_stream(max).ok_or_else(|| {
             self.api.metrics.refused_streams.inc();
             let text = format!(
@@ -129,7 +130,8 @@ impl Context {
     }
 
     async fn reserve_request(&self, bytes: usize) -> Result<(), Failure> {
-        let (account, timeout) = (&self.client().account, self.api.config.memory_wait_max);
+        let account = &self.client().account;
+        let timeout = self.api.config.memory_wait_max;
         self.enter(Phase::Memory);
         let reserved = account.reserve_within(Use::Requests, bytes, timeout).await?;
         self.admitted.borrow_mut().request = Some(Box::new(reserved));
@@ -173,12 +175,14 @@ impl Context {
 
     /// The node, if this call is charged for its work.
     pub(crate) fn rate_limited(&self) -> Option<&Handle> {
-        self.rate_limit().filter(|_| self.admitted.borrow().is_charged)
+        if self.admitted.borrow().is_charged { self.rate_limit() } else { None }
     }
 
     /// Counts work of this call against the rate limit. It delays later calls.
     pub(crate) fn charge_rate(&self, cost: impl FnOnce() -> Cost) {
-        self.rate_limited().inspect(|node| node.charge(Lane::Calls, cost()));
+        if let Some(node) = self.rate_limited() {
+            node.charge(Lane::Calls, cost());
+        }
     }
 
     /// Waits until the rate limit allows this call.

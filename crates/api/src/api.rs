@@ -80,7 +80,8 @@ impl ApiResources {
 
     /// Records the history of the node for the console. One thread must run this future, which never ends.
     pub fn record_history(&self, node: Handle) -> impl Future<Output = ()> + use<> {
-        let (monitor, attribution) = (Arc::clone(&self.monitor), Arc::clone(&self.attribution));
+        let monitor = Arc::clone(&self.monitor);
+        let attribution = Arc::clone(&self.attribution);
         async move {
             tokio::join!(monitor.record(node), attribution.maintain());
         }
@@ -108,7 +109,8 @@ impl Api {
     pub fn start(node: Handle, resources: ApiResources, seed: u64) -> Rc<Self> {
         let ApiResources { config, metrics, monitor, attribution, budget, ports, drain, .. } =
             resources.clone();
-        let (keyspaces, own_client) = (Keyspaces::new(node, resources, seed), RefCell::default());
+        let keyspaces = Keyspaces::new(node, resources, seed);
+        let own_client = RefCell::default();
         let forwarder = Forwarder::default();
         let api = Rc::new(Self {
             keyspaces,
@@ -146,7 +148,8 @@ impl Api {
         let mut client = Client::new(peer, described.tls, account, age, Rc::new(tracker));
         let identity = |name| Arc::new(Identity { name, proof: Proof::Certificate });
         client.certificate = described.user.map(identity);
-        (client.is_forwarded, client.is_node) = (true, described.is_node);
+        client.is_forwarded = true;
+        client.is_node = described.is_node;
         client
     }
 

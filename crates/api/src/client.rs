@@ -76,7 +76,8 @@ impl Client {
                 Rc::clone(&self.age),
                 Rc::clone(&self.tracker),
             );
-            (new.selector, new.is_forwarded) = (self.selector.clone(), self.is_forwarded);
+            new.selector = self.selector.clone();
+            new.is_forwarded = self.is_forwarded;
             Rc::new(new)
         })
     }
@@ -110,7 +111,8 @@ impl Client {
             Remote::Unix => String::new(),
         };
         let user = self.certificate.as_ref().map(|identity| identity.name.clone());
-        let (tls, next_keyspace_id) = (self.tls, self.age.next_keyspace_id);
+        let tls = self.tls;
+        let next_keyspace_id = self.age.next_keyspace_id;
         ForwardedClient {
             address,
             tls,

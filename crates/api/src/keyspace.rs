@@ -77,7 +77,9 @@ struct Open {
 
 impl Drop for Open {
     fn drop(&mut self) {
-        self.tasks.iter().for_each(AbortHandle::abort);
+        for task in &self.tasks {
+            task.abort();
+        }
     }
 }
 
@@ -189,7 +191,8 @@ impl Open {
             },
             seed,
         };
-        let (revision, slow) = (node.view().revision(), resources.metrics.slow_watchers.clone());
+        let revision = node.view().revision();
+        let slow = resources.metrics.slow_watchers.clone();
         let tenant = resources.budget.tenant(node.keyspace_name());
         let (first_feed, feed) = oneshot::channel();
         let keyspace = Rc::new(Keyspace {

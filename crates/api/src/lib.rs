@@ -28,6 +28,8 @@
 //! - All memory that a client makes the node hold counts against one budget.
 //! - Every call checks the permissions of its caller, except health checks, `AuthStatus` and `Authenticate`.
 
+#![warn(clippy::match_bool)]
+
 mod admission;
 mod api;
 mod attribution;

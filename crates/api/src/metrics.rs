@@ -401,7 +401,8 @@ pub fn text(keyspace: &Keyspace) -> String {
         keys: view.live_keys(),
         auth_revision: keyspace.permissions.borrow_mut().revision(&view).unwrap_or(0),
     };
-    let (raft_status, status) = (keyspace.raft_status(), keyspace.status());
+    let raft_status = keyspace.raft_status();
+    let status = keyspace.status();
     keyspace.metrics.render(raft_status, &status, state)
 }
 

@@ -9,7 +9,8 @@ const INNER_TXN: u32 = 4;
 /// The number of operations and comparisons in an encoded `TxnRequest`, including those of inner transactions. `None` if there
 /// are more than `max`.
 pub(crate) fn count(request: &[u8], max: usize) -> Option<usize> {
-    let (mut count, mut transactions) = (0, vec![request]);
+    let mut count = 0;
+    let mut transactions = vec![request];
     while let Some(txn) = transactions.pop() {
         for (field, content) in nested_messages(txn) {
             let inner = nested_messages(content).filter(|(field, _)| *field == INNER_TXN);

@@ -102,14 +102,16 @@ impl dyn ResponseStream + '_ {
         if let Err(error) = thread.spawn(move || drop(done.send(work(MessageSender(sender))))) {
             return Ok(Err(Failure::internal(format!("cannot start a thread: {error}"))));
         }
-        let (mut patience, mut sent_bytes) = (stall_max, 0);
+        let mut patience = stall_max;
+        let mut sent_bytes = 0;
         while let Some(message) = receiver.recv().await {
             let began = Instant::now();
             sent_bytes += message.len();
             tokio::time::timeout(patience, self.send(message)).await.map_err(|_| Stalled)?;
             patience = patience.saturating_sub(began.elapsed());
             if sent_bytes >= PROGRESS_BYTES {
-                (patience, sent_bytes) = (stall_max, 0);
+                patience = stall_max;
+                sent_bytes = 0;
             }
         }
         Ok(outcome.await.unwrap_or_else(|_| Err(Failure::internal("a worker thread failed"))))

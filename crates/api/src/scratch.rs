@@ -150,7 +150,9 @@ impl Write for ScratchFile<'_> {
 impl io::Read for ScratchFile<'_> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let offset = self.file.stream_position()?;
-        self.file.read(bytes).inspect(|&read| self.has_read(offset, read))
+        let read = self.file.read(bytes)?;
+        self.has_read(offset, read);
+        Ok(read)
     }
 }
 

@@ -220,7 +220,8 @@ impl Watches {
     /// Passes the commits of a feed to all watches, until it ends. It empties the feed in each turn, because the feed has
     /// no limit in bytes.
     pub(crate) async fn publish_all(keyspace: &Keyspace, feed: &mut Feed) {
-        let (mut received, mut backlog) = (Vec::new(), VecDeque::new());
+        let mut received = Vec::new();
+        let mut backlog = VecDeque::new();
         while !backlog.is_empty() || feed.recv_many(&mut received, COMMITS_AT_ONCE).await > 0 {
             backlog.extend(received.drain(..));
             backlog.extend((0..feed.len()).map_while(|_| feed.try_recv().ok()));
@@ -241,7 +242,8 @@ impl Watches {
         let newest = commits.back().map(|commit| commit.revision);
         assert!(newest <= Some(view.revision()), "a watcher can read what its event reports");
         let watches = &keyspace.watches;
-        let (mut hub, mut work) = (watches.hub.borrow_mut(), 0);
+        let mut hub = watches.hub.borrow_mut();
+        let mut work = 0;
         let mut published = hub.observe(&view);
         for _ in 0..COMMITS_AT_ONCE {
             let Some(commit) = commits.pop_front() else { break };
@@ -258,7 +260,8 @@ impl Watches {
 
     /// Must be called when some commits may be missing in the feed. Watchers read the missed changes from the state.
     pub(crate) fn skip_to_current(keyspace: &Keyspace) {
-        let (view, watches) = (keyspace.node.view(), &keyspace.watches);
+        let view = keyspace.node.view();
+        let watches = &keyspace.watches;
         let observed = watches.hub.borrow_mut().observe(&view);
         watches.hub.borrow_mut().jump(view.revision());
         watches.notify(keyspace, observed);
@@ -270,7 +273,8 @@ impl Watches {
         for client in lagging.drain(..) {
             client.clear_lag();
         }
-        let (hub, signals) = (self.hub.borrow(), self.signals.borrow());
+        let hub = self.hub.borrow();
+        let signals = self.signals.borrow();
         for (stream, revisions) in hub.lags() {
             if let Some(client) = signals.get(&stream).and_then(|one| one.client.as_ref()) {
                 client.raise_lag(revisions);
@@ -281,9 +285,11 @@ impl Watches {
 
     /// Signals the streams that have waited too long for a data range.
     pub(crate) fn signal_starved(&self) {
-        let (starved, signals) =
-            (self.hub.borrow().starved_streams(self.now()), self.signals.borrow());
-        starved.iter().filter_map(|id| signals.get(id)).for_each(|one| one.starved.set());
+        let starved = self.hub.borrow().starved_streams(self.now());
+        let signals = self.signals.borrow();
+        for one in starved.iter().filter_map(|id| signals.get(id)) {
+            one.starved.set();
+        }
     }
 
     /// Signals the streams that have messages. If the state could not be read, replaces the hub and ends all streams.
@@ -503,7 +509,8 @@ impl Stream {
 
     /// Waits for the next message of the stream. A large one comes with the memory that was reserved for it.
     pub(crate) async fn next(&self) -> Result<(Message, Option<Reservation>), HubReset> {
-        let (watches, signals) = (&self.keyspace.watches, &self.signals);
+        let watches = &self.keyspace.watches;
+        let signals = &self.signals;
         loop {
             self.check()?;
             let (message, usage) = {
@@ -539,7 +546,8 @@ impl Stream {
 
     /// Waits for a reservation, or until the stream has a message without events, such as the answer to a request.
     async fn wait_for_memory(&self, bytes: usize) -> Result<(), HubReset> {
-        let (watches, signals) = (&self.keyspace.watches, &self.signals);
+        let watches = &self.keyspace.watches;
+        let signals = &self.signals;
         let has_message = async {
             while self.check().is_ok() && watches.hub.borrow().usage(self.id).buffered_bytes == 0 {
                 signals.message.wait().await;

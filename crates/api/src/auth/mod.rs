@@ -127,7 +127,8 @@ struct Verified {
 
 impl Authenticator {
     pub(crate) fn new(ApiConfig { auth, limits, .. }: &ApiConfig, waiting_logins: Gauge) -> Self {
-        let (cost, cost_max) = (auth.bcrypt_cost, limits.bcrypt_cost_max);
+        let cost = auth.bcrypt_cost;
+        let cost_max = limits.bcrypt_cost_max;
         let passwords = Passwords::new(cost, cost_max, auth.bcrypt_threads, waiting_logins);
         let count = u32::try_from(auth.token_cache_bytes / USUAL_TOKEN_BYTES).unwrap_or(u32::MAX);
         let verified = Cache::with_weighter(count as usize, auth.token_cache_bytes, TokenBytes);
@@ -138,7 +139,8 @@ impl Authenticator {
 impl Verified {
     /// Returns the user unless the token has expired, and extends the life of a simple token.
     fn use_now(&self, ttl: Duration) -> Option<Caller> {
-        let (now, valid_until_s) = (unix_time_s(), self.valid_until_s.load(Ordering::Relaxed));
+        let now = unix_time_s();
+        let valid_until_s = self.valid_until_s.load(Ordering::Relaxed);
         if now > valid_until_s {
             return None;
         }
@@ -165,7 +167,8 @@ pub(crate) async fn identify(
     token: &[u8],
 ) -> Result<Caller, Failure> {
     let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
-    let (ttl, id) = (keyspace.config.auth.token_ttl, keyspace.node.keyspace_id());
+    let ttl = keyspace.config.auth.token_ttl;
+    let id = keyspace.node.keyspace_id();
     if let Some(verified) = &*connection.last_valid.borrow()
         && *verified.token == *token
         && verified.keyspace_id == id
@@ -212,7 +215,8 @@ async fn verify(
         None => Arc::new(AtomicU64::new(claims.valid_until_s())),
     };
     let identity = Identity { proof: proof(claims.revision()), name: claims.username };
-    let (token, identity) = (token.into(), Arc::new(identity));
+    let token = token.into();
+    let identity = Arc::new(identity);
     let verified = Arc::new(Verified { token, keyspace_id: audience.id, identity, valid_until_s });
     keyspace.authenticator.verified.insert(Arc::clone(&verified.token), Arc::clone(&verified));
     Ok(Some(verified))
@@ -246,10 +250,11 @@ async fn verify_simple(keyspace: &Rc<Keyspace>, token: &str) -> Result<Option<Cl
     let Some((signed, suffix)) = token.rsplit_once('.') else { return Ok(None) };
     let Ok(index) = suffix.parse() else { return Ok(None) };
     let stored = || keyspace.permissions.borrow_mut().token_key(&keyspace.node.view());
-    let is_behind = match keyspace.is_catalog() {
+    let is_behind = if keyspace.is_catalog() {
         // The index may belong to the log of `default`.
-        true => stored()?.is_none(),
-        false => keyspace.node.view().applied().index < index,
+        stored()?.is_none()
+    } else {
+        keyspace.node.view().applied().index < index
     };
     if is_behind {
         linearizable_view(keyspace).await?;
@@ -309,9 +314,10 @@ async fn token_key(keyspace: &Keyspace) -> Result<Bytes, Failure> {
     let mut key = vec![0; TOKEN_KEY_BYTES];
     SystemRandom::new().fill(&mut key).map_err(|_| Failure::internal("no random numbers"))?;
     let request = Request::SetTokenKey(key.into());
-    let owner = match keyspace.is_catalog() {
-        true => keyspace.node.keyspace(DEFAULT_KEYSPACE).await?,
-        false => keyspace.node.clone(),
+    let owner = if keyspace.is_catalog() {
+        keyspace.node.keyspace(DEFAULT_KEYSPACE).await?
+    } else {
+        keyspace.node.clone()
     };
     owner.execute_as(Command { caller: Caller::Node, request }).await?;
     // A node with a full disk receives the response without applying the entry.

@@ -83,7 +83,8 @@ pub(super) fn sign(
         claims["username"] = user.into();
     } else {
         claims["keyspace_username"] = user.into();
-        (claims["keyspace"], claims["keyspace_id"]) = (keyspace.name.into(), keyspace.id.0.into());
+        claims["keyspace"] = keyspace.name.into();
+        claims["keyspace_id"] = keyspace.id.0.into();
     }
     if let Some(index) = index {
         claims["quorate_index"] = index.to_string().into();
@@ -106,6 +107,7 @@ pub(super) fn verify(jwt: &Jwt, token: &str) -> Option<Claims> {
     };
     let mut rules = Validation::new(method);
     rules.required_spec_claims.clear();
-    (rules.validate_exp, rules.validate_aud) = (false, false);
+    rules.validate_exp = false;
+    rules.validate_aud = false;
     jsonwebtoken::decode(token, public, &rules).ok().map(|token| token.claims)
 }

@@ -189,7 +189,8 @@ impl Budget {
         let newest = accounts.last().map_or(0, |account| account.id);
         let open = accounts.iter().enumerate().filter(|(_, account)| !account.is_closed());
         let holders = open.map(|(index, account)| {
-            let (owner, amount) = (account.owner(), account.open_bytes());
+            let owner = account.owner();
+            let amount = account.open_bytes();
             // Every client is a stranger for a moment, so old strangers go first. Of other equal connections, the newest does.
             let age = if owner.tenant == STRANGERS { newest - account.id + 1 } else { 1 };
             (owner, Holder { rank: amount.saturating_mul(age), index, amount })
@@ -331,7 +332,9 @@ impl Account {
     pub(crate) fn close(&self) -> Option<u64> {
         let bytes = Some(self.bytes.fetch_or(CLOSED, Relaxed)).filter(|all| all & CLOSED == 0)?;
         self.budget.used.dec_by(signed(bytes));
-        self.task.get().inspect(|task| task.abort());
+        if let Some(task) = self.task.get() {
+            task.abort();
+        }
         Some(bytes)
     }
 

@@ -111,7 +111,8 @@ impl Budget {
 
     /// Passes as much memory as possible on to the reservations that wait.
     fn grant(&self, purpose: Use, mut queue: MutexGuard<'_, Queue<Granted>>) {
-        let (mut granted, mut uncharged) = (Vec::new(), 0);
+        let mut granted = Vec::new();
+        let mut uncharged = 0;
         while let Some((owner, &Waiting { number, bytes, .. })) = queue.next()
             && self.fits((purpose, &queue), owner, bytes, uncharged)
         {
@@ -192,7 +193,8 @@ impl Account {
 
     /// Waits for a reservation, or for the whole pool if that is less. The caller must not hold another one of this pool.
     pub(crate) async fn reserve(self: &Arc<Self>, purpose: Use, bytes: usize) -> Reservation {
-        let (budget, owner) = (&*self.budget, self.owner());
+        let budget = &*self.budget;
+        let owner = self.owner();
         let (sender, granted) = oneshot::channel();
         let _queued = {
             let pool = budget.pool(purpose);

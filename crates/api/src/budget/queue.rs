@@ -74,11 +74,13 @@ impl<T> Queue<T> {
         let keyspace = self.keyspaces.entry(owner.tenant).or_insert_with(empty);
         let empty = || Client { reserved_bytes: 0, served_at, waiting: VecDeque::new() };
         let client = keyspace.clients.entry(owner.address).or_insert_with(empty);
-        let (bytes, waiting) = (client.reserved_bytes, client.waiting.len());
+        let bytes = client.reserved_bytes;
+        let waiting = client.waiting.len();
         let result = change(client);
         if client.reserved_bytes > bytes {
             self.granted_bytes = served_at.wrapping_add(client.reserved_bytes - bytes);
-            (keyspace.served_at, client.served_at) = (self.granted_bytes, self.granted_bytes);
+            keyspace.served_at = self.granted_bytes;
+            client.served_at = self.granted_bytes;
         }
         keyspace.reserved_bytes = keyspace.reserved_bytes + client.reserved_bytes - bytes;
         keyspace.waiting = keyspace.waiting + client.waiting.len() - waiting;
@@ -128,7 +130,8 @@ impl<T> Queue<T> {
     /// Whether `owner` may take `bytes` more without taking the turn of a reservation that waits.
     pub(super) fn is_first(&self, owner: Owner, bytes: usize) -> bool {
         let Some((next, waiting)) = self.next() else { return true };
-        let (own, keyspace) = (self.held(owner), &self.keyspaces[&next.tenant]);
+        let own = self.held(owner);
+        let keyspace = &self.keyspaces[&next.tenant];
         if owner.tenant != next.tenant {
             return own.0 + bytes
                 < self.rank(keyspace.reserved_bytes, keyspace.served_at, waiting.bytes);
@@ -169,10 +172,12 @@ impl<T> Queue<T> {
         (owner, bytes): (Owner, usize),
         (other, other_bytes): (Owner, usize),
     ) -> bool {
-        let (own, others) = (self.held(owner), self.held(other));
-        match owner.tenant == other.tenant {
-            true => owner != other && own.1 + bytes < others.1 + other_bytes,
-            false => own.0 + bytes < others.0 + other_bytes,
+        let own = self.held(owner);
+        let others = self.held(other);
+        if owner.tenant == other.tenant {
+            owner != other && own.1 + bytes < others.1 + other_bytes
+        } else {
+            own.0 + bytes < others.0 + other_bytes
         }
     }
 }

@@ -117,18 +117,22 @@ impl Api {
         let CallHead { call, host, keyspace, client_version, options } = head;
         self.metrics.started(call);
         self.metrics.count_client(call, client_version);
-        let domain = self.config.keyspace_domain.as_deref().filter(|_| !client.is_forwarded);
+        let domain =
+            if client.is_forwarded { None } else { self.config.keyspace_domain.as_deref() };
         let selected = client.selector.select(domain, host, keyspace);
-        let by_address = match client.is_forwarded {
-            true => host.is_some(),
-            false => selected.as_ref().is_ok_and(|one| one.by_address),
+        let by_address = if client.is_forwarded {
+            host.is_some()
+        } else {
+            selected.as_ref().is_ok_and(|one| one.by_address)
         };
         let host = || String::from_utf8_lossy(host.unwrap_or_default()).into_owned();
         let (mut options, name) = match (selected, options) {
             (Ok(selected), Ok(options)) => (options, keyspace_for(call, selected.name)),
             (Err(failure), _) | (_, Err(failure)) => (CallOptions::default(), Err(failure)),
         };
-        options.staleness_max.take_if(|_| !call.may_be_stale());
+        if !call.may_be_stale() {
+            options.staleness_max = None;
+        }
         let open = name.as_ref().ok().and_then(|name| self.keyspaces.get(name));
         let to_open = name.map(|name| open.is_none().then(|| name.into_owned()));
         let began = Instant::now();
@@ -238,8 +242,9 @@ impl Context {
         if raft_status.leader.is_some() || self.remote.is_some() {
             return Ok(());
         }
-        let refusal = routing::refusal(false, self.attempt.insists);
-        if let Some(refusal) = refusal.filter(|_| self.client.is_forwarded) {
+        if self.client.is_forwarded
+            && let Some(refusal) = routing::refusal(false, self.attempt.insists)
+        {
             return Err(Failure::of_refusal(refusal));
         }
         let can_leave = state_request_of(self.call).is_some() || self.call == Call::Watch;
@@ -350,13 +355,15 @@ impl Context {
 
     /// Returns true after a pause, if a request that has failed like this should be sent again.
     pub(crate) async fn pause_before_repeat(&self, failure: &Failure) -> bool {
-        let Some(error) = Some(Error::LeaderChanged).filter(|error| failure.is(error.clone()))
-        else {
+        let error = Error::LeaderChanged;
+        if !failure.is(error.clone()) {
             return false;
-        };
+        }
         // A stream or a lock may have failed long before this request.
-        let failed_at =
-            self.failed_at.get().filter(|_| !self.may_wait()).unwrap_or_else(Instant::now);
+        let failed_at = match self.failed_at.get() {
+            Some(first) if !self.may_wait() => first,
+            _ => Instant::now(),
+        };
         self.failed_at.set(Some(failed_at));
         let Some(pause) =
             routing::repeat_after(&error, failed_at.elapsed(), self.api.config.election_timeout)
@@ -428,7 +435,9 @@ impl Context {
         let caller = self.client.identify(&self.keyspace, self.options.token.as_deref()).await?;
         if let Caller::User(identity) = &caller {
             self.audit_user(&identity.name);
-            if let Some(usage) = self.record.usage().filter(|_| !self.is_remote()) {
+            if let Some(usage) = self.record.usage()
+                && !self.is_remote()
+            {
                 // A certificate can name a user that the keyspace does not have.
                 let is_known = || {
                     let view = self.keyspace.node.view();
@@ -465,7 +474,8 @@ impl Context {
 
     /// Checks the permissions of the caller against the state of this node.
     pub(crate) async fn require(&self, need: Need<'_>) -> Result<(), Failure> {
-        let (caller, keyspace) = (self.caller().await?, &self.keyspace);
+        let caller = self.caller().await?;
+        let keyspace = &self.keyspace;
         Ok(keyspace.permissions.borrow_mut().check(&keyspace.node.view(), &caller, need)?)
     }
 
@@ -474,7 +484,8 @@ impl Context {
         if self.api.config.audit.is_some()
             && let Some(arguments) = arguments()
         {
-            let (method, peer) = (self.call.names().1, self.peer());
+            let method = self.call.names().1;
+            let peer = self.peer();
             let keyspace = self.keyspace.node.keyspace_name().to_owned();
             let record =
                 AuditRecord { keyspace, method, arguments, peer, ..AuditRecord::default() };
@@ -527,7 +538,8 @@ impl Context {
         {
             // The message may repeat what the client has sent.
             let error: String = failure.message.chars().take(1000).collect();
-            let (path, peer) = (self.call.path(), self.peer());
+            let path = self.call.path();
+            let peer = self.peer();
             tracing::warn!(path, %peer, code = ?failure.code, error, "call failed");
         }
         // Only the node with the replica knows whether a call has waited for a rate limit.

@@ -74,7 +74,9 @@ impl Api {
             + PATIENCE_ROUND_TRIPS * own.round_trip(node).unwrap_or_default();
         let began = way.dialing_since.get().unwrap_or_else(Instant::now);
         if way.dialing_since.replace(Some(began)).is_none() {
-            let (api, own, way) = (Rc::clone(self), own.clone(), Rc::clone(&way));
+            let api = Rc::clone(self);
+            let own = own.clone();
+            let way = Rc::clone(&way);
             spawn_local(async move {
                 let opened = api.connect(&own, node).await;
                 way.is_unanswered.set(opened.is_err() && began.elapsed() > patience);
@@ -96,7 +98,8 @@ impl Api {
     }
 
     async fn connect(self: &Rc<Self>, own: &Handle, node: u64) -> Result<Rc<Pipes>, String> {
-        let (pipes, relay) = (Pipes::new(false), relay_to(own, node).ok_or("it is down")?);
+        let pipes = Pipes::new(false);
+        let relay = relay_to(own, node).ok_or("it is down")?;
         if node == own.member_id() {
             let (near, far) = tokio::io::duplex(READ_BYTES);
             spawn_local(Rc::clone(self).serve_node(far));
@@ -166,7 +169,8 @@ pub(super) async fn drive(
             self.0.lose();
         }
     }
-    let (_guard, silent_checks) = (Guard(pipes), Cell::new(0));
+    let _guard = Guard(pipes);
+    let silent_checks = Cell::new(0);
     let (mut reader, mut writer) = tokio::io::split(io);
     let write = async {
         loop {

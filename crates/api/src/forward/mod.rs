@@ -114,8 +114,8 @@ pub(crate) struct Forwarder {
 
 impl Forwarder {
     fn known_placement(&self, own: &Handle, name: &str) -> Option<Rc<Placement>> {
-        let ((version, placements), current) =
-            (&mut *self.placements.borrow_mut(), own.catalog_version());
+        let (version, placements) = &mut *self.placements.borrow_mut();
+        let current = own.catalog_version();
         if std::mem::replace(version, current) != current || placements.len() >= PLACEMENTS_MAX {
             placements.clear();
         }
@@ -201,7 +201,9 @@ impl RemoteCall {
         if let (Some(usage), Some(user)) = (&self.usage, user) {
             usage.set_user(&user, || true);
         }
-        tenant.inspect(|name| self.account.belongs_to(&self.account.budget().tenant(name)));
+        if let Some(name) = &tenant {
+            self.account.belongs_to(&self.account.budget().tenant(name));
+        }
         if code == 0 {
             let staleness = staleness_us.map(Duration::from_micros);
             return Ok(if is_last { Received::Done(staleness) } else { Received::Accepted });
@@ -240,15 +242,16 @@ impl<'a> Route<'a> {
     /// A node has refused the call. If it `has_served` the call for a while, the search begins again.
     pub(crate) fn refused(&mut self, node: u64, refusal: Refusal, has_served: bool) {
         if has_served {
-            (self.search, self.began) = (Search::new(self.own.election_timeout()), Instant::now());
+            self.search = Search::new(self.own.election_timeout());
+            self.began = Instant::now();
         }
         self.search.refused(node, refusal);
     }
 
     /// The next node to ask, and whether to insist. `None` if no replica can be reached.
     pub(crate) async fn next_node(&mut self) -> Result<Option<(u64, bool)>, Failure> {
-        let (name, nearest) =
-            (self.outgoing.keyspace(), self.outgoing.options.staleness_max.is_some());
+        let name = self.outgoing.keyspace();
+        let nearest = self.outgoing.options.staleness_max.is_some();
         loop {
             let candidates = self.api.forwarder.candidates(self.own, name, nearest)?;
             match self.search.next(self.began.elapsed(), &candidates) {
@@ -273,9 +276,10 @@ impl<'a> Route<'a> {
 
     /// Begins the call at a node. The error says why that cannot be reached.
     pub(crate) async fn open(&self, node: u64, attempt: Attempt) -> Result<RemoteCall, String> {
-        let (pipes, outgoing) =
-            (self.api.connection(self.own, node, attempt.insists).await?, self.outgoing);
-        let (account, head) = (Arc::clone(&outgoing.client.account), outgoing.head(attempt));
+        let pipes = self.api.connection(self.own, node, attempt.insists).await?;
+        let outgoing = self.outgoing;
+        let account = Arc::clone(&outgoing.client.account);
+        let head = outgoing.head(attempt);
         let pipe = pipes.open(outgoing.keyspace(), &account, head.encode_to_vec().into());
         self.api.metrics.forwarded_calls.inc();
         let usage = outgoing.client.tracker.find(outgoing.keyspace());
@@ -326,7 +330,8 @@ impl<'a> Route<'a> {
     ) -> Result<Option<Duration>, Failure> {
         let mut has_sent = false;
         loop {
-            let ((node, mut call), mut out) = (self.send(&request).await?, None);
+            let (node, mut call) = self.send(&request).await?;
+            let mut out = None;
             let refusal = loop {
                 match call.receive().await? {
                     Received::Accepted => out = Some(open()),
@@ -354,7 +359,8 @@ impl<'a> Route<'a> {
         request: Bytes,
     ) -> Result<(Bytes, Option<Duration>), Failure> {
         loop {
-            let ((node, call), mut response) = (self.send(&request).await?, None);
+            let (node, call) = self.send(&request).await?;
+            let mut response = None;
             let refusal = loop {
                 match call.receive().await? {
                     Received::Accepted => {}
@@ -368,9 +374,10 @@ impl<'a> Route<'a> {
             };
             let has_waited =
                 self.outgoing.call.may_wait() && self.began.elapsed() > self.own.election_timeout();
-            match has_waited {
-                true => self.refused(node, refusal, true),
-                false => self.refused_or_fail(node, refusal, "it does not respond")?,
+            if has_waited {
+                self.refused(node, refusal, true)
+            } else {
+                self.refused_or_fail(node, refusal, "it does not respond")?
             }
         }
     }

@@ -109,14 +109,19 @@ impl Slot {
     }
 
     fn wake(&mut self) {
-        self.reader.take().into_iter().chain(self.writer.take()).for_each(Waker::wake);
+        for waker in self.reader.take().into_iter().chain(self.writer.take()) {
+            waker.wake();
+        }
     }
 
     fn abort(&mut self, how: Arrived) {
         self.end.get_or_insert(how);
-        (self.needs_reset, self.queued_bytes) = (false, 0);
+        self.needs_reset = false;
+        self.queued_bytes = 0;
         self.queue.clear();
-        self.task.take().inspect(|task| task.abort());
+        if let Some(task) = self.task.take() {
+            task.abort();
+        }
         self.wake();
     }
 }
@@ -142,8 +147,12 @@ impl State {
         self.out.put_u8(kind as u8);
         self.out.put_u64(id);
         self.out.put_u32(len);
-        parts.into_iter().for_each(|part| self.out.put_slice(part));
-        self.driver.take().into_iter().for_each(Waker::wake);
+        for part in parts {
+            self.out.put_slice(part);
+        }
+        if let Some(driver) = self.driver.take() {
+            driver.wake();
+        }
     }
 
     fn schedule(&mut self, id: u64) {
@@ -157,7 +166,9 @@ impl State {
             self.turns.push_back(Rc::clone(&slot.keyspace));
         }
         pipes.push_back(id);
-        self.driver.take().into_iter().for_each(Waker::wake);
+        if let Some(driver) = self.driver.take() {
+            driver.wake();
+        }
     }
 
     /// Writes one frame of the pipe whose turn it is. Returns false if there is none.
@@ -182,7 +193,11 @@ impl State {
         }
         slot.queued_bytes -= payload.len();
         slot.needs_reset |= kind == Kind::Open;
-        slot.writer.take_if(|_| slot.queued_bytes < PIECE_BYTES).into_iter().for_each(Waker::wake);
+        if slot.queued_bytes < PIECE_BYTES
+            && let Some(writer) = slot.writer.take()
+        {
+            writer.wake();
+        }
         if slot.is_finished && slot.queue.is_empty() {
             self.slots.remove(&id);
         }
@@ -219,7 +234,9 @@ impl State {
             Kind::Open => return Err(Violation),
             Kind::Closing | Kind::Ping => {}
         }
-        slot.reader.take().into_iter().for_each(Waker::wake);
+        if let Some(reader) = slot.reader.take() {
+            reader.wake();
+        }
         Ok(())
     }
 }
@@ -249,9 +266,10 @@ impl Pipes {
     /// Adds the pipe that the other side has opened.
     pub(super) fn add(self: &Rc<Self>, id: u64, keyspace: &str, account: &Arc<Account>) -> Pipe {
         let mut state = self.0.borrow_mut();
-        let (credit, allowed) = match state.is_serving {
-            true => (RESPONSE_WINDOW_BYTES, REQUEST_WINDOW_BYTES),
-            false => (REQUEST_WINDOW_BYTES, RESPONSE_WINDOW_BYTES),
+        let (credit, allowed) = if state.is_serving {
+            (RESPONSE_WINDOW_BYTES, REQUEST_WINDOW_BYTES)
+        } else {
+            (REQUEST_WINDOW_BYTES, RESPONSE_WINDOW_BYTES)
         };
         let slot = Slot {
             keyspace: keyspace.into(),
@@ -300,7 +318,9 @@ impl Pipes {
         mut opened: impl FnMut(u64, &[u8]) -> Result<(), Violation>,
     ) -> Result<(), Violation> {
         while let Some(mut header) = input.get(..HEADER_BYTES) {
-            let (kind, id, len) = (header.get_u8(), header.get_u64(), header.get_u32() as usize);
+            let kind = header.get_u8();
+            let id = header.get_u64();
+            let len = header.get_u32() as usize;
             if len > PAYLOAD_BYTES_MAX {
                 return Err(Violation);
             }
@@ -330,7 +350,9 @@ impl Pipes {
         let mut state = self.0.borrow_mut();
         state.is_closing = true;
         if !std::mem::replace(&mut state.is_doubted, true) {
-            state.slots.values_mut().for_each(Slot::wake);
+            for slot in state.slots.values_mut() {
+                slot.wake();
+            }
         }
     }
 
@@ -347,9 +369,12 @@ impl Pipes {
     /// The connection has ended.
     pub(super) fn lose(&self) {
         let mut state = self.0.borrow_mut();
-        (state.is_lost, state.is_closing) = (true, true);
+        state.is_lost = true;
+        state.is_closing = true;
         state.slots.retain(|_, slot| !slot.is_finished);
-        state.slots.values_mut().for_each(|slot| slot.abort(Arrived::Lost));
+        for slot in state.slots.values_mut() {
+            slot.abort(Arrived::Lost);
+        }
     }
 }
 
@@ -388,7 +413,9 @@ impl Pipe {
             return state.write(kind, self.id, [prefix, &payload]);
         }
         slot.queued_bytes += len;
-        slot.queue.extend((!prefix.is_empty()).then(|| (kind, Bytes::copy_from_slice(prefix))));
+        if !prefix.is_empty() {
+            slot.queue.push_back((kind, Bytes::copy_from_slice(prefix)));
+        }
         if kind != Kind::Data || !payload.is_empty() {
             slot.queue.push_back((kind, slot.account.hold(payload)));
         }

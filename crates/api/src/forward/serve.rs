@@ -42,7 +42,8 @@ impl Api {
     /// Serves a connection on which another node forwards calls, until that node closes it. It does so after this node has begun
     /// to stop.
     pub async fn serve_node(self: Rc<Self>, io: impl AsyncRead + AsyncWrite) {
-        let (pipes, timeout) = (Pipes::new(true), self.config.election_timeout);
+        let pipes = Pipes::new(true);
+        let timeout = self.config.election_timeout;
         let served =
             Served { api: self, pipes, clients: RefCell::default(), interruption: Rc::default() };
         let mut checks = (0..CHECKS_PER_TIMEOUT).cycle();
@@ -103,7 +104,8 @@ impl Served {
         let mut head = Head::decode(head).map_err(|_| Violation)?;
         let client = self.client(&head.client)?;
         let pipe = Rc::new(self.pipes.add(id, &head.keyspace, &client.account));
-        let (interruption, wants_tenant) = (Rc::clone(&self.interruption), head.wants_tenant);
+        let interruption = Rc::clone(&self.interruption);
+        let wants_tenant = head.wants_tenant;
         let begun = self.begin(&client, &mut head);
         let keyspace = head.keyspace;
         let responder =
@@ -138,8 +140,8 @@ impl Served {
             wants_version: head.wants_version,
             staleness_max: head.staleness_max_us.map(Duration::from_micros),
         });
-        let (host, keyspace) =
-            (head.host.as_deref().map(str::as_bytes), Some(head.keyspace.as_bytes()));
+        let host = head.host.as_deref().map(str::as_bytes);
+        let keyspace = Some(head.keyspace.as_bytes());
         let call_head = CallHead { call, host, keyspace, client_version: None, options };
         Ok(self.api.begin_attempt(client, call_head, head.attempt))
     }
@@ -190,7 +192,7 @@ struct PipeResponder {
 
 impl PipeResponder {
     fn send_status(&self, kind: Kind, status: Status) {
-        let tenant = self.client.account.tenant().filter(|_| self.wants_tenant);
+        let tenant = if self.wants_tenant { self.client.account.tenant() } else { None };
         let requester = self.client.tracker.find(&self.keyspace).map(|usage| usage.requester());
         let status = Status {
             tenant: tenant.map(|tenant| tenant.name.clone()),
@@ -203,7 +205,9 @@ impl PipeResponder {
     fn finish(&self, outcome: Result<Reply, Failure>) {
         let status = match outcome {
             Ok(Reply { message, staleness }) => {
-                message.into_iter().for_each(|message| self.pipe.send(Kind::Data, &[], message));
+                if let Some(message) = message {
+                    self.pipe.send(Kind::Data, &[], message);
+                }
                 Status { staleness_us: staleness.map(micros), ..Status::default() }
             }
             Err(Failure { code, message, is_without_effect }) => Status {
@@ -234,6 +238,8 @@ impl ResponseStream for Pipe {
     }
 
     fn put(&self, first: Bytes, second: Option<Bytes>) {
-        std::iter::once(first).chain(second).for_each(|part| self.send(Kind::Data, &[], part));
+        for part in std::iter::once(first).chain(second) {
+            self.send(Kind::Data, &[], part);
+        }
     }
 }

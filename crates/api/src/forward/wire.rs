@@ -82,7 +82,7 @@ pub(super) struct Status {
     pub(super) staleness_us: Option<u64>,
     #[prost(string, optional, tag = "5")]
     pub(super) tenant: Option<String>,
-    /// The user of the client, whom the forwarding node cannot identify.
+    /// The user of the client. The forwarding node has no replica, so it cannot verify a token itself.
     #[prost(string, optional, tag = "6")]
     pub(super) user: Option<String>,
 }

@@ -97,13 +97,17 @@ impl Census {
     pub(super) fn free_if_unused(&mut self, now: Instant) {
         let unused = self.interval() + UNUSED_AFTER;
         if self.asked_at.take_if(|at| now >= *at + unused).is_some() {
-            (self.ranges, self.revision) = Default::default();
+            self.ranges = Default::default();
+            self.revision = Default::default();
         }
     }
 
     /// The report of a node, unless it is stale.
     pub(crate) fn fresh(&self, node: &Node) -> Option<&Report> {
-        let report = self.reports.get(&node.id).filter(|_| node.is_up())?;
+        if !node.is_up() {
+            return None;
+        }
+        let report = self.reports.get(&node.id)?;
         (self.asked_at < Some(report.received_at + self.interval() + STALE_AFTER)).then_some(report)
     }
 
@@ -119,20 +123,22 @@ impl Census {
                 let known = all.entry(new.range).or_default();
                 known.calls_per_s = known.calls_per_s.saturating_add(new.calls_per_s);
                 if (new.led_term, new.revision) > (known.newest.led_term, known.newest.revision) {
-                    (known.newest, known.leader) =
-                        (new, if new.led_term > 0 { node.id } else { 0 });
+                    known.newest = new;
+                    known.leader = if new.led_term > 0 { node.id } else { 0 };
                 }
             }
         }
         let late = nodes.iter().filter(|node| node.is_up() && self.fresh(node).is_none());
         let late: BTreeSet<_> = late.map(|node| node.id).collect();
         let of_range = |Placed { range, .. }: &Placed| {
-            let (found, plan) = (all.remove(&range.id().0).unwrap_or_default(), &range.placement);
+            let found = all.remove(&range.id().0).unwrap_or_default();
+            let plan = &range.placement;
             let is_unknown =
                 found.leader == 0 && late.contains(&plan.leader) && plan.has_quorum(nodes);
             if is_unknown { RangeFigures { leader: plan.leader, ..found } } else { found }
         };
-        let (mut figures, mut root) = (self.ranges.iter().map(of_range).collect::<Vec<_>>(), 0);
+        let mut figures = self.ranges.iter().map(of_range).collect::<Vec<_>>();
+        let mut root = 0;
         for (at, Placed { range, .. }) in self.ranges.iter().enumerate() {
             match range.root() {
                 None => root = at,

@@ -18,10 +18,12 @@ pub(crate) fn recent_s(now: Duration) -> u64 {
 
 /// The `top` keys with the most recent calls.
 pub(crate) fn rank(samples: &[Sample], now: Duration, top: usize) -> Vec<Rate> {
-    let (mut sums, mut first_s) = (BTreeMap::<_, (u64, u64)>::new(), now.as_secs());
+    let mut sums = BTreeMap::<_, (u64, u64)>::new();
+    let mut first_s = now.as_secs();
     for sample in samples.iter().filter(|one| one.time_s >= recent_s(now)) {
         let (count, calls) = sums.entry(&sample.key).or_default();
-        (*count, *calls) = (*count + 1, *calls + u64::from(sample.weight));
+        *count += 1;
+        *calls += u64::from(sample.weight);
         first_s = first_s.min(sample.time_s);
     }
     // Among many rare keys, some are sampled once or twice by chance.
@@ -60,12 +62,13 @@ impl Columns {
 
     pub(crate) fn fill(self, samples: &[Sample]) -> Vec<HeatRow> {
         let keys = Vec::from_iter(samples.iter().map(|one| &one.key).collect::<BTreeSet<_>>());
-        let (last, step) = (self.of(u64::MAX), self.step_s as f64);
+        let last = self.of(u64::MAX);
+        let step = self.step_s as f64;
         let row = |start| HeatRow { start, calls_per_s: vec![0.0; last + 1] };
         let mut rows: Vec<_> = row_starts(&keys).into_iter().map(row).collect();
         for Sample { time_s, key, weight, .. } in samples {
-            let (row, column) =
-                (rows.partition_point(|row| row.start <= key) - 1, self.of(*time_s));
+            let row = rows.partition_point(|row| row.start <= key) - 1;
+            let column = self.of(*time_s);
             let seconds =
                 if column == last { (self.now.as_secs_f64() % step).max(1.0) } else { step };
             rows[row].calls_per_s[column] += f64::from(*weight) / seconds;
@@ -84,7 +87,8 @@ fn row_starts(keys: &[&Bytes]) -> BTreeSet<Bytes> {
     {
         let shared =
             |at: usize| span[at - 1].iter().zip(span[at]).take_while(|(a, b)| a == b).count();
-        let Some(least) = (1..span.len()).map(shared).min() else { continue };
+        let least = (1..span.len()).map(shared).min();
+        let Some(least) = least else { continue };
         let cuts: Vec<_> = (1..span.len()).filter(|&at| shared(at) == least).collect();
         let (before, after) = span.split_at(cuts[cuts.len() / 2]);
         starts.insert(after[0].clone());

@@ -96,14 +96,15 @@ pub(crate) fn chart_step_s(window_s: u64) -> u64 {
 
 /// Combines the histories of several nodes in the `window_s` up to `end_s`.
 pub(crate) fn chart(nodes: &[&History], end_s: u64, window_s: u64) -> Vec<Point> {
-    let (step_s, mut all) = (chart_step_s(window_s), BTreeMap::<u64, Point>::new());
+    let step_s = chart_step_s(window_s);
+    let mut all = BTreeMap::<u64, Point>::new();
     let time_of = |point: &Point| point.time_s.next_multiple_of(step_s).min(end_s);
     for node in nodes {
         let points = node.after(end_s.saturating_sub(window_s));
         let points: Vec<_> = points.take_while(|one| one.time_s <= end_s).collect();
         for together in points.chunk_by(|one, other| time_of(one) == time_of(other)) {
-            let (sum, count) =
-                (all.entry(time_of(&together[0])).or_default(), together.len() as f64);
+            let sum = all.entry(time_of(&together[0])).or_default();
+            let count = together.len() as f64;
             for point in together {
                 sum.calls_per_s += point.calls_per_s / count;
                 sum.failures_per_s += point.failures_per_s / count;

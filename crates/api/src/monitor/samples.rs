@@ -83,7 +83,9 @@ impl Slot {
     fn shrink_to(&mut self, count_max: usize) {
         let mut each = count_max;
         while self.count > count_max && each > 0 {
-            self.keyspaces.values_mut().for_each(|one| one.thin_to(each));
+            for one in self.keyspaces.values_mut() {
+                one.thin_to(each);
+            }
             self.count = self.keyspaces.values().map(|one| one.samples.len()).sum();
             each /= 2;
         }
@@ -91,7 +93,8 @@ impl Slot {
             let mut all = Vec::from_iter(std::mem::take(&mut self.keyspaces));
             all.sort_by_key(|(_, one)| std::cmp::Reverse(one.samples[0].weight));
             self.keyspaces.extend(all.into_iter().take(count_max));
-            (self.count, self.first_stride) = (count_max, CROWDED_STRIDE);
+            self.count = count_max;
+            self.first_stride = CROWDED_STRIDE;
         }
     }
 }
@@ -115,7 +118,9 @@ impl Samples {
         {
             let kept = start_s.saturating_sub(self.retention_s)..start_s;
             self.slots.retain(|slot| kept.contains(&slot.start_s));
-            self.slots.iter_mut().rev().skip(1).for_each(|old| old.shrink_to(OLD_SAMPLES_MAX));
+            for old in self.slots.iter_mut().rev().skip(1) {
+                old.shrink_to(OLD_SAMPLES_MAX);
+            }
             self.slots.push_back(Slot {
                 start_s,
                 count: 0,

@@ -31,7 +31,8 @@ impl Allowance {
 impl Monitor for Allowance {
     fn visit(&self, bytes: usize) -> bool {
         // Only one thread reads, so it needs no atomic additions.
-        let (rows, bytes) = (self.rows.load(Relaxed) + 1, self.bytes.load(Relaxed) + bytes);
+        let rows = self.rows.load(Relaxed) + 1;
+        let bytes = self.bytes.load(Relaxed) + bytes;
         self.rows.store(rows, Relaxed);
         self.bytes.store(bytes, Relaxed);
         let is_late = rows.is_multiple_of(ROWS_PER_CLOCK) && self.began.elapsed() > TIME_MAX;

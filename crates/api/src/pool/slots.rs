@@ -90,9 +90,11 @@ impl Slots {
             let Some((&party, _)) = ready.min_by_key(|(_, share)| (share.held, share.turn)) else {
                 return;
             };
-            (state.held, state.clock) = (state.held + 1, state.clock + 1);
+            state.held += 1;
+            state.clock += 1;
             let share = state.parties.get_mut(&party).expect("it was just found");
-            (share.held, share.turn) = (share.held + 1, state.clock);
+            share.held += 1;
+            share.turn = state.clock;
             let (_, sender) = share.waiting.pop_first().expect("the party waits");
             self.waiting.dec();
             // If the future is being dropped, its `Slot` returns the slot.

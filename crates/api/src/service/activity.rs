@@ -28,7 +28,10 @@ const TENANT_PAUSE: Duration = Duration::from_millis(50);
 /// Counts a request for the samples.
 pub(super) fn count(context: &Context, caller: &Caller, request: &Request) {
     let is_own = context.client().is_node || context.call == Call::PrefixList;
-    let Some(key) = first_key(request).filter(|_| !is_own) else { return };
+    if is_own {
+        return;
+    }
+    let Some(key) = first_key(request) else { return };
     context.keyspace.next_sample.count(|weight| {
         // Strangers must not place their text on the page of a tenant.
         let view = context.keyspace.node.view();
@@ -87,7 +90,8 @@ pub(crate) async fn activity(
     request: pb::ActivityRequest,
 ) -> Result<pb::ActivityResponse, Failure> {
     context.require(Need::Root).await?;
-    let (api, own) = (&context.api, &context.keyspace);
+    let api = &context.api;
+    let own = &context.keyspace;
     let handle = own.node.catalog();
     let other = other_keyspace(&context, &request.keyspace).await?;
     let first = find(&handle, other.unwrap_or(own.node.keyspace_name()))?;
@@ -95,9 +99,11 @@ pub(crate) async fn activity(
         return Err(Error::KeyspaceNotFound.into());
     }
     wait_for_turn(&context).await;
-    let (now, nodes) = (unix_time(), handle.nodes());
+    let now = unix_time();
+    let nodes = handle.nodes();
     let columns = heat::Columns::new(now, request.window_s.into());
-    let (keyspace, start_s) = (first.keyspace.id().0, columns.start_s);
+    let keyspace = first.keyspace.id().0;
+    let start_s = columns.start_s;
     // A node that has lost its replica still has the samples of earlier calls.
     let limit =
         SAMPLES_MAX / u32::try_from(first.range.placement.replicas.len().max(1)).unwrap_or(1);

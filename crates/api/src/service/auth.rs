@@ -22,18 +22,19 @@ pub(crate) async fn authenticate(
     let keyspace = &context.keyspace;
     // An administrator must be able to see the status without a quorum. Calls that need one check the user again.
     let needs_no_quorum = keyspace.is_catalog() && !keyspace.has_leader();
-    let view = match needs_no_quorum {
-        true => keyspace.node.view(),
-        false => linearizable_view(keyspace).await?,
-    };
+    let view =
+        if needs_no_quorum { keyspace.node.view() } else { linearizable_view(keyspace).await? };
     let login = etcd::login(&view, &request.name)?;
-    let (passwords, from) = (&keyspace.authenticator.passwords, sender(&context));
+    let passwords = &keyspace.authenticator.passwords;
+    let from = sender(&context);
     if !(passwords.verify(from, request.password, login.hash).await? && login.is_known) {
         return Err(Error::AuthFailed.into());
     }
     context.audit_user(&request.name);
     context.client().account.belongs_to(&keyspace.tenant);
-    context.rate_limit().inspect(|node| node.charge(Lane::Logins, Cost::CALL));
+    if let Some(node) = context.rate_limit() {
+        node.charge(Lane::Logins, Cost::CALL);
+    }
     // If the password has changed meanwhile, the auth revision in the token shows it.
     let token = auth::issue(keyspace, request.name, login.revision).await?;
     Ok(pb::AuthenticateResponse { header: keyspace.header(keyspace.node.view().revision()), token })

@@ -16,7 +16,8 @@ pub(crate) async fn bundle(
     context: Rc<Context>,
     _: pb::BundleRequest,
 ) -> Result<pb::BundleResponse, Failure> {
-    let (handle, own) = (administer_locally(&context, None).await?, || Rc::clone(&context));
+    let handle = administer_locally(&context, None).await?;
+    let own = || Rc::clone(&context);
     let all = handle.nodes();
     let requests = all
         .iter()
@@ -27,7 +28,8 @@ pub(crate) async fn bundle(
         overview::census(&context.api, &handle),
         ask(&context.api, (Call::PeerDump, REPORT_TIMEOUT), requests),
     );
-    let (mut status, census) = (status?, census?);
+    let mut status = status?;
+    let census = census?;
     let missing =
         |error: &str| pb::NodeDumpResponse { error: error.to_owned(), ..Default::default() };
     let dump = |node: &pb::Node| match dumps.remove(&node.id) {
@@ -45,9 +47,15 @@ pub(crate) async fn bundle(
 
     let problems =
         status.problems.iter_mut().chain(dumps.iter_mut().flat_map(|one| &mut one.problems));
-    problems.for_each(|one| hide_keys(&mut one.text));
-    events.iter_mut().for_each(|one| hide_keys(&mut one.text));
-    ranges.iter_mut().flat_map(|one| &mut one.problems).for_each(hide_keys);
+    for one in problems {
+        hide_keys(&mut one.text);
+    }
+    for one in &mut events {
+        hide_keys(&mut one.text);
+    }
+    for text in ranges.iter_mut().flat_map(|one| &mut one.problems) {
+        hide_keys(text);
+    }
     let placement = Some(nodes::placement(own(), Default::default()).await?);
     let jobs = jobs::list(own(), pb::JobListRequest { ended: true, id: 0 }).await?.jobs;
     Ok(pb::BundleResponse { status: Some(status), events, placement, jobs, ranges, dumps })
@@ -55,10 +63,12 @@ pub(crate) async fn bundle(
 
 /// Removes all text between double quotes, which is how messages show keys. An automatic boundary is a key of a client.
 fn hide_keys(text: &mut String) {
-    let (mut is_quoted, mut is_escaped) = (false, false);
+    let mut is_quoted = false;
+    let mut is_escaped = false;
     text.retain(|one| {
         let is_quote = one == '"' && !is_escaped;
-        (is_quoted, is_escaped) = (is_quoted != is_quote, one == '\\' && !is_escaped);
+        is_quoted = is_quoted != is_quote;
+        is_escaped = one == '\\' && !is_escaped;
         is_quote || !is_quoted
     });
 }

@@ -148,12 +148,13 @@ pub(crate) async fn close(
     }
     let silent = survey.coverage(std::iter::empty()).nodes;
     let names: Vec<_> = silent.into_iter().map(|node| node.name).collect();
-    let text = match names.is_empty() {
-        true => format!("quorate: no node has connection {id}: see `quorate client list`"),
-        false => format!(
+    let text = if names.is_empty() {
+        format!("quorate: no node has connection {id}: see `quorate client list`")
+    } else {
+        format!(
             "quorate: no node that has answered has connection {id}. These have not: {}",
             names.join(", ")
-        ),
+        )
     };
     Err(Failure::new(Code::NotFound, text))
 }
@@ -248,7 +249,8 @@ pub(crate) async fn own_renewals(
 ) -> Result<pb::RenewalListResponse, Failure> {
     peer::node_of(&context)?;
     let renewers = lock(&context.api.attribution.renewers);
-    let (keyspace, now) = (KeyspaceId(request.keyspace), Instant::now());
+    let keyspace = KeyspaceId(request.keyspace);
+    let now = Instant::now();
     let renewals = request.leases.iter().filter_map(|&lease| renewers.of(keyspace, lease, now));
     Ok(pb::RenewalListResponse { renewals: renewals.collect(), coverage: None })
 }

@@ -39,7 +39,8 @@ pub(crate) async fn campaign(
     if new_value.is_none() && entry.is_first {
         return Ok(CampaignResponse { header: entry.header, leader: Some(leader) });
     }
-    let (working, candidate) = (Rc::clone(&context), leader.clone());
+    let working = Rc::clone(&context);
+    let candidate = leader.clone();
     let work = async move {
         if let Some(value) = new_value {
             write_value(&working, &candidate, value).await?;
@@ -50,7 +51,8 @@ pub(crate) async fn campaign(
         // As in etcd, it is older than a new value.
         Ok(entry.header)
     };
-    let (undoing, withdrawn) = (Rc::clone(&context), leader.clone());
+    let undoing = Rc::clone(&context);
+    let withdrawn = leader.clone();
     let undo = move || session::withdraw(Rc::clone(&undoing), withdrawn.key.clone(), withdrawn.rev);
     let header = session::run_or_undo(work, undo).await?;
     Ok(CampaignResponse { header, leader: Some(leader) })
@@ -144,7 +146,10 @@ pub(crate) async fn observe(
             }
             for event in events {
                 let is_put = event.r#type() == EventType::Put;
-                let Some(kv) = event.kv.filter(|_| is_put) else { break 'leader };
+                if !is_put {
+                    break 'leader;
+                }
+                let Some(kv) = event.kv else { break 'leader };
                 let header = context.keyspace.header(Revision(kv.mod_revision));
                 announce(&context, &*responses, &mut sent, header, kv.encode_to_vec().into())?;
             }

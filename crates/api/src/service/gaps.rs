@@ -25,7 +25,8 @@ pub(super) struct Gaps(Vec<(u64, KeySpan)>);
 
 impl Gaps {
     pub(super) async fn find(context: &Rc<Context>, span: &KeySpan) -> Result<Self, Failure> {
-        let (mut gaps, mut probes) = (Vec::new(), JoinSet::new());
+        let mut gaps = Vec::new();
+        let mut probes = JoinSet::new();
         for (range, part) in suspects(context, span)? {
             if probes.len() == PROBES_MAX {
                 gaps.push((range, part));
@@ -74,7 +75,8 @@ fn overlap(one: &KeySpan, other: &KeySpan) -> Option<KeySpan> {
 /// The data ranges without a quorum, each with its part of the span.
 fn suspects(context: &Context, span: &KeySpan) -> Result<Vec<(u64, KeySpan)>, Failure> {
     let node = &context.keyspace.node;
-    let (catalog, nodes) = (node.catalog().view(), node.nodes());
+    let catalog = node.catalog().view();
+    let nodes = node.nodes();
     let keyspace = catalog.keyspace(context.keyspace.node.keyspace_id())?;
     let Some(keyspace) = keyspace.filter(catalog::Keyspace::is_split) else {
         return Ok(Vec::new());

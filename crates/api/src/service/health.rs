@@ -39,9 +39,10 @@ pub(crate) async fn watch(
     responses: Rc<dyn ResponseStream>,
     request: HealthCheckRequest,
 ) -> Result<(), Failure> {
-    let status = match is_known(&request.service) {
-        true => ServingStatus::Serving,
-        false => ServingStatus::ServiceUnknown,
+    let status = if is_known(&request.service) {
+        ServingStatus::Serving
+    } else {
+        ServingStatus::ServiceUnknown
     };
     responses.send(context.encode(&response(status))?).await;
     std::future::pending().await

@@ -43,7 +43,7 @@ pub(crate) async fn import(
     let mut incoming = Incoming {
         context: &context,
         messages,
-        first: Some(first.chunk).filter(|_| first.job == 0),
+        first: if first.job == 0 { Some(first.chunk) } else { None },
     };
     if first.job != 0 && context.client().is_node {
         let handle = &context.keyspace.node;
@@ -78,7 +78,8 @@ pub(crate) async fn import(
         remove_incomplete(&handle, caller.clone(), &request.name).await?;
     }
     // The job needs this node to begin the load, even if the client disconnects meanwhile.
-    let (node, (sender, chunks)) = (handle.clone(), queue());
+    let node = handle.clone();
+    let (sender, chunks) = queue();
     let begun = tokio::task::spawn_local(async move {
         node.begin_restore(caller, change, chunks, access).await
     });
@@ -146,8 +147,8 @@ impl Incoming<'_> {
     }
 
     async fn forward_range(&mut self, node: u64, job: u64, place: u32) -> Result<(), Failure> {
-        let (api, first) =
-            (&self.context.api, pb::KeyspaceImportRequest { job, place, ..Default::default() });
+        let api = &self.context.api;
+        let first = pb::KeyspaceImportRequest { job, place, ..Default::default() };
         let client = api.own_client();
         let outgoing = Outgoing::new(&client, Target::Node(node), Call::KeyspaceImport);
         let (_, call) = Route::new(api, &outgoing).send(&first.encode_to_vec().into()).await?;

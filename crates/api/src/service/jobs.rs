@@ -65,7 +65,8 @@ fn describe(job: Job) -> pb::Job {
         Some(Work::Repair(repair)) => repair.node,
         Some(Work::Recovery(_)) | None => 0,
     };
-    let (kind, state) = (job.kind().to_owned(), state.to_owned());
+    let kind = job.kind().to_owned();
+    let state = state.to_owned();
     let Job { id, keyspace, status, done, total, began_s, ended_s, .. } = job;
     pb::Job { id, kind, state, keyspace, status, done, total, began_s, ended_s, node }
 }

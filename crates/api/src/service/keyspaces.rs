@@ -52,7 +52,8 @@ pub(super) async fn administer_locally(
 }
 
 pub(super) fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
-    let (name, copy_of) = (short(&request.name), short(&request.copy_of));
+    let name = short(&request.name);
+    let copy_of = short(&request.copy_of);
     json!({
         "keyspace": name,
         "quota_bytes": request.quota_bytes,

@@ -79,7 +79,8 @@ async fn renew_anywhere(
     }
     let mut outgoing = context.outgoing();
     // Both apply to the stream. A renewal waits for an election.
-    (outgoing.options.timeout, outgoing.options.require_leader) = (None, false);
+    outgoing.options.timeout = None;
+    outgoing.options.require_leader = false;
     Box::pin(context.forward(&outgoing, request.encode_to_vec().into())).await
 }
 

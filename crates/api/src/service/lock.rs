@@ -20,8 +20,10 @@ pub(crate) async fn lock(
     if entry.is_first {
         return Ok(LockResponse { header: entry.header, key });
     }
-    let (working, undoing) = (Rc::clone(&context), Rc::clone(&context));
-    let (held, withdrawn) = (key.clone(), key.clone());
+    let working = Rc::clone(&context);
+    let undoing = Rc::clone(&context);
+    let held = key.clone();
+    let withdrawn = key.clone();
     let work = async move {
         session::wait_for_turn(&working, &request.name, entry.revision).await?;
         // The lease may have expired while the client was waiting.

@@ -29,7 +29,8 @@ pub(crate) async fn status(
 ) -> Result<pb::StatusResponse, Failure> {
     context.require(Need::User).await?;
     let keyspace = &context.keyspace;
-    let (raft_status, status) = (keyspace.raft_status(), status_of(keyspace).await?);
+    let raft_status = keyspace.raft_status();
+    let status = status_of(keyspace).await?;
     let header = keyspace.header(keyspace.node.view().revision());
     let mut errors = Vec::new();
     if raft_status.leader.is_none() {
@@ -64,8 +65,8 @@ pub(crate) async fn status(
 pub(crate) fn with_own_id(context: &Context, response: &Bytes) -> Result<Bytes, Failure> {
     let mut status: pb::StatusResponse = decode(response.slice(PREFIX_BYTES..))?;
     let own = context.keyspace.raft_status();
-    (status.header.get_or_insert_default().member_id, status.is_learner) =
-        (own.member_id, own.is_learner);
+    status.header.get_or_insert_default().member_id = own.member_id;
+    status.is_learner = own.is_learner;
     encode(&status)
 }
 
@@ -79,7 +80,8 @@ async fn status_of(keyspace: &Keyspace) -> Result<ReplicaStatus, Failure> {
     status.quota_bytes = Some(record.effective_quota(handle.limits())).filter(|&bytes| bytes > 0);
     if !record.rules.follows_members {
         let bytes = handle.describe(vec![handle.range()]).await?.remove(0).size_bytes;
-        (status.db_size_bytes, status.db_in_use_bytes) = (bytes, bytes);
+        status.db_size_bytes = bytes;
+        status.db_in_use_bytes = bytes;
     }
     Ok(status)
 }
@@ -235,7 +237,8 @@ pub(crate) async fn snapshot(
     let as_pages = request.as_pages && context.client().is_node;
     let config = std::sync::Arc::clone(&keyspace.config);
     let metrics = std::sync::Arc::clone(&keyspace.metrics);
-    let (call, pacer) = (context.call, keyspace.node.pacer());
+    let call = context.call;
+    let pacer = keyspace.node.pacer();
     let limited = context.rate_limited().cloned();
     let work = move |sender: MessageSender| {
         let _slot = slot;
@@ -254,9 +257,9 @@ pub(crate) async fn snapshot(
                 version: snapshot::STORAGE_VERSION.to_owned(),
             })?;
             metrics.sent(call, bytes.len());
-            limited.iter().for_each(|handle| {
-                handle.charge(node::Lane::Calls, node::Cost::of_bytes(bytes.len()))
-            });
+            if let Some(handle) = &limited {
+                handle.charge(node::Lane::Calls, node::Cost::of_bytes(bytes.len()));
+            }
             pacer.pause();
             sender.send(bytes).map_err(|_| Error::Canceled)?;
             pacer.resume();
@@ -271,8 +274,8 @@ pub(crate) async fn snapshot(
         drop(source);
         chunks.try_for_each(|chunk| send(chunk.map_err(snapshot::SnapshotError::from)?))
     };
-    let (queue_len, stall_max) =
-        (keyspace.config.stream_queue_len, keyspace.config.pools.snapshot_stall_max);
+    let queue_len = keyspace.config.stream_queue_len;
+    let stall_max = keyspace.config.pools.snapshot_stall_max;
     context.is_resumable.set(false);
     let sent = responses.send_from_thread(queue_len, stall_max, work).await;
     sent.unwrap_or_else(|Stalled| Err(stalled(&context, stall_max)))
@@ -280,7 +283,8 @@ pub(crate) async fn snapshot(
 
 /// Reports a client that has lost the slot for its snapshot.
 fn stalled(context: &Context, after: std::time::Duration) -> Failure {
-    let (keyspace, peer) = (context.keyspace.node.keyspace_name(), context.client().peer);
+    let keyspace = context.keyspace.node.keyspace_name();
+    let peer = context.client().peer;
     context.keyspace.pools.stalled_snapshots.inc();
     tracing::warn!(keyspace, %peer, "ended a snapshot, because its client does not read it");
     let text = format!(

@@ -19,15 +19,15 @@ pub(crate) async fn list(
 ) -> Result<pb::MemberListResponse, Failure> {
     context.require(Need::User).await?;
     let catalog = context.api.keyspaces.catalog();
-    let view = match request.linearizable {
-        true => linearizable_view(catalog).await?,
-        false => catalog.node.view(),
-    };
+    let view =
+        if request.linearizable { linearizable_view(catalog).await? } else { catalog.node.view() };
     let mut members = view.members()?;
     if let Some(host) = &context.keyspace_host {
         let url = format!("{}://{host}", if context.client().tls { "https" } else { "http" });
         let started = members.iter_mut().filter(|member| !member.client_urls.is_empty());
-        started.for_each(|member| member.client_urls = vec![url.clone()]);
+        for member in started {
+            member.client_urls = vec![url.clone()];
+        }
     }
     Ok(pb::MemberListResponse { header: context.keyspace.header(Revision(0)), members })
 }

@@ -85,7 +85,9 @@ pub(super) fn describe_node(node: &Node, own: pb::Node) -> pb::Node {
         Disk::Ample | Disk::Scarce => "ample",
     };
     let Node { id, name, locality, is_voter, .. } = node.clone();
-    let (duty, health, has_joined) = (duty.into(), health.into(), node.has_joined);
+    let duty = duty.into();
+    let health = health.into();
+    let has_joined = node.has_joined;
     pb::Node { id, name, locality, is_voter, duty, health, has_joined, disk: disk.into(), ..own }
 }
 
@@ -95,13 +97,15 @@ pub(crate) async fn list(
 ) -> Result<pb::NodeListResponse, Failure> {
     let handle = administer_locally(&context, None).await?;
     let request = pb::NodeListRequest { top: request.top.min(TOP_MAX), ..request };
-    let (nodes, top) = (handle.nodes(), request.top as usize);
+    let nodes = handle.nodes();
+    let top = request.top as usize;
     let timeout = if request.largest_keys { SEARCH_TIMEOUT } else { REPORT_TIMEOUT };
     let requests = nodes.iter().filter(|node| node.is_up()).map(|node| (node.id, request));
     let responses = peer::ask(&context.api, (Call::PeerReport, timeout), requests).await;
     let reports: BTreeMap<u64, pb::PeerReportResponse> =
         responses.into_iter().filter_map(|(node, report)| Some((node, report.ok()?))).collect();
-    let (view, all) = (handle.view(), handle.nodes());
+    let view = handle.view();
+    let all = handle.nodes();
     let members = view.members()?;
     let Survey { counts, replicas, unsettled } =
         run_blocking(move || survey(&view, &all, top)).await??;
@@ -139,7 +143,9 @@ pub(crate) async fn list(
 /// Adds the amounts of equal items, and returns the highest sums.
 fn ranking<T: Ord>(items: impl Iterator<Item = (T, u64)>, top: usize) -> Vec<(T, u64)> {
     let mut sums = BTreeMap::new();
-    items.for_each(|(item, amount)| *sums.entry(item).or_default() += amount);
+    for (item, amount) in items {
+        *sums.entry(item).or_default() += amount;
+    }
     let mut sums: Vec<(T, u64)> = sums.into_iter().collect();
     keep_top(&mut sums, top, |&(_, amount)| amount);
     sums
@@ -247,9 +253,10 @@ pub(crate) async fn token(
         administer(&context, Some(json!({ "ttl_s": ttl_s, "revoke": revoke }))).await?;
     let mut secret = [0; 16];
     SystemRandom::new().fill(&mut secret).map_err(|_| Failure::internal("no random numbers"))?;
-    let (action, token) = match revoke {
-        true => (NodeAction::RevokeTokens, String::new()),
-        false => (NodeAction::AddToken, format!("{:032x}", u128::from_le_bytes(secret))),
+    let (action, token) = if revoke {
+        (NodeAction::RevokeTokens, String::new())
+    } else {
+        (NodeAction::AddToken, format!("{:032x}", u128::from_le_bytes(secret)))
     };
     let change = NodeChange { token: token.clone(), ttl_s, ..NodeChange::new(action, 0) };
     handle.execute_as(Command { caller, request: change.into() }).await?;

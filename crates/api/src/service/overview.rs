@@ -29,7 +29,8 @@ const CHART_DELAY_MAX_S: u64 = 10;
 
 /// The census, after a new round if one is due. `handle` is that of the catalog.
 pub(super) async fn census(api: &Rc<Api>, handle: &Handle) -> Result<Census, Failure> {
-    let (api, handle) = (Rc::clone(api), handle.clone());
+    let api = Rc::clone(api);
+    let handle = handle.clone();
     // The round continues without its caller. Otherwise cancelled calls could read the catalog again and again.
     let turn = api.monitor.census_turn.clone().lock_owned().await;
     let round = tokio::task::spawn_local(async move {
@@ -43,7 +44,8 @@ pub(super) async fn census(api: &Rc<Api>, handle: &Handle) -> Result<Census, Fai
 }
 
 async fn renew(api: &Rc<Api>, handle: &Handle) -> Result<(), Failure> {
-    let (view, known) = (handle.view(), api.monitor.census().clone());
+    let view = handle.view();
+    let known = api.monitor.census().clone();
     let revision = view.revision().0;
     let read = move || {
         let mut all = view.all_placed()?;
@@ -57,7 +59,8 @@ async fn renew(api: &Rc<Api>, handle: &Handle) -> Result<(), Failure> {
         if known.revision == revision { known.ranges } else { run_blocking(read).await?? };
     let requests = {
         let mut census = api.monitor.census();
-        (census.ranges, census.revision) = (ranges, revision);
+        census.ranges = ranges;
+        census.revision = revision;
         census.begin_round(Instant::now(), &handle.nodes())
     };
     let mut calls = tokio::task::JoinSet::new();
@@ -81,7 +84,8 @@ pub(crate) async fn report(
     request: pb::PeerCensusRequest,
 ) -> Result<pb::PeerCensusResponse, Failure> {
     let handle = peer::node_of(&context)?;
-    let (own, nodes) = (handle.member_id(), handle.nodes());
+    let own = handle.member_id();
+    let nodes = handle.nodes();
     let figures = |(range, report): (RangeId, RangeReport)| {
         let RangeReport { size_bytes, revision, keys, calls_per_s, leader, last, lags, .. } =
             report;
@@ -131,30 +135,34 @@ fn summarize(
     census: &Census,
     request: pb::OverviewRequest,
 ) -> pb::OverviewResponse {
-    let (all, observer) = (handle.nodes(), status::observer(handle));
-    let (mut sums, mut counts) =
-        (pb::OverviewResponse::default(), BTreeMap::<u64, (u64, u64)>::new());
+    let all = handle.nodes();
+    let observer = status::observer(handle);
+    let mut sums = pb::OverviewResponse::default();
+    let mut counts = BTreeMap::<u64, (u64, u64)>::new();
     for (Placed { range, .. }, figures) in census.ranges.iter().zip(census.figures(&all)) {
         let replicas =
             range.placement.replicas.iter().filter(|one| one.state() != ReplicaState::Removed);
-        replicas.for_each(|replica| counts.entry(replica.node).or_default().0 += 1);
+        for replica in replicas {
+            counts.entry(replica.node).or_default().0 += 1;
+        }
         counts.entry(figures.leader).or_default().1 += 1;
         sums.ranges += 1;
         sums.keyspaces += u32::from(range.root().is_none());
         sums.moving += u32::from(range.placement.is_moving());
     }
     let describe = |node: &Node| {
-        let (report, fresh) = (census.reports.get(&node.id), census.fresh(node));
+        let report = census.reports.get(&node.id);
+        let fresh = census.fresh(node);
         let own = report.and_then(|report| report.content.node.clone()).unwrap_or_default();
         let (replicas, leaders) = counts.get(&node.id).copied().unwrap_or_default();
         pb::NodeOverview {
             node: Some(nodes::describe_node(node, pb::Node { replicas, leaders, ..own })),
             age_s: report.and_then(|report| report.received_at.elapsed().as_secs().try_into().ok()),
             is_stale: fresh.is_none(),
-            links: fresh
-                .filter(|_| request.links)
-                .map(|one| one.content.links.clone())
-                .unwrap_or_default(),
+            links: match fresh {
+                Some(report) if request.links => report.content.links.clone(),
+                _ => Default::default(),
+            },
         }
     };
     let mut nodes: Vec<_> = all.iter().collect();
@@ -202,7 +210,9 @@ pub(crate) async fn search(
         let page = all.iter().skip(request.skip as usize).take(limit.unwrap_or(RANGES_AT_ONCE));
         let mut ranges: Vec<_> = page.map(|one| describe(&handle, one)).collect();
         if !request.data_ranges {
-            ranges.iter_mut().for_each(|one| ranges::add_data_problems(&handle, one));
+            for one in &mut ranges {
+                ranges::add_data_problems(&handle, one);
+            }
         }
         pb::RangeSearchResponse { ranges, total: all.len().try_into().unwrap_or(u32::MAX) }
     };

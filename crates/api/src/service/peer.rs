@@ -70,7 +70,8 @@ pub(super) async fn ask_for_replicas(
     let requests =
         nodes.iter().map(|node| (node.id, pb::PeerReplicasRequest { ranges: ranges_on(node) }));
     let requests = requests.filter(|(_, request)| !request.ranges.is_empty());
-    let (mut reports, mut failure) = (BTreeMap::<_, Vec<_>>::new(), None);
+    let mut reports = BTreeMap::<_, Vec<_>>::new();
+    let mut failure = None;
     for (node, response) in ask(api, (Call::PeerReplicas, REPORT_TIMEOUT), requests).await {
         let response: pb::PeerReplicasResponse =
             response.map_err(|status| failure = Some(status)).unwrap_or_default();
@@ -147,7 +148,8 @@ pub(crate) async fn report(
     context: Rc<Context>,
     request: pb::NodeListRequest,
 ) -> Result<pb::PeerReportResponse, Failure> {
-    let (handle, top) = (node_of(&context)?, request.top as usize);
+    let handle = node_of(&context)?;
+    let top = request.top as usize;
     let mut led = describe(handle, &handle.ranges_led().await?).await?;
     let mut lag_entries = HashMap::new();
     for (node, lag) in led.iter().flat_map(|(_, report)| &report.lags) {
@@ -196,7 +198,8 @@ pub(super) fn own_node(handle: &Handle) -> pb::Node {
 
 #[expect(clippy::cast_possible_truncation, reason = "the ranking has whole numbers")]
 fn busiest_keys(handle: &Handle, monitor: &Monitor, top: usize) -> Vec<pb::RankedKey> {
-    let (now, mut all) = (unix_time(), Vec::new());
+    let now = unix_time();
+    let mut all = Vec::new();
     let samples = monitor.samples().since(heat::recent_s(now));
     for (id, samples) in samples {
         let rates = heat::rank(&samples, now, top).into_iter();

@@ -89,7 +89,8 @@ pub(crate) async fn list(
             }
         }
     }
-    let (next, unavailable) = (next.unwrap_or_default(), gaps.describe());
+    let next = next.unwrap_or_default();
+    let unavailable = gaps.describe();
     Ok(pb::PrefixListResponse { entries: page.entries, next, unavailable })
 }
 
@@ -114,7 +115,8 @@ impl Page {
                 return false;
             }
             self.key_bytes += name.len();
-            let (key, is_prefix) = (Bytes::copy_from_slice(name), slash.is_some());
+            let key = Bytes::copy_from_slice(name);
+            let is_prefix = slash.is_some();
             self.entries.push(pb::PrefixEntry { key, is_prefix, ..Default::default() });
         }
         let entry = self.entries.last_mut().expect("the key has an entry");

@@ -65,8 +65,12 @@ fn evaluate(
     request: &Request,
     change: &Change,
 ) -> Result<pb::PreviewResponse, Error> {
-    let (view, nodes, mut dependents) = (handle.view(), handle.nodes(), Dependents::default());
-    census.ranges.iter().for_each(|placed| dependents.add(placed));
+    let view = handle.view();
+    let nodes = handle.nodes();
+    let mut dependents = Dependents::default();
+    for placed in census.ranges.iter() {
+        dependents.add(placed);
+    }
     let facts = Facts {
         unix_time_s: unix_time().as_secs(),
         conditions: nodes.iter().map(|node| (node.id, (node.health, node.disk))).collect(),
@@ -159,9 +163,10 @@ impl Preview<'_> {
             request.name,
             names.join(", ")
         ));
-        match request.root_password.is_empty() {
-            true => self.warn("Any client that reaches a node can read and change its keys."),
-            false => self.say("Clients must log in. Its only user is root."),
+        if request.root_password.is_empty() {
+            self.warn("Any client that reaches a node can read and change its keys.")
+        } else {
+            self.say("Clients must log in. Its only user is root.")
         }
         match (request.quota_bytes, first.keyspace.quota_bytes) {
             (_, 0) => self.say("It has no quota, so it can fill the disks of its nodes."),
@@ -202,7 +207,8 @@ impl Preview<'_> {
             count => self
                 .say(format!("The replicas of {} change, while clients continue.", ranges(count))),
         }
-        let (old, new) = (first.ruled().wanted().count(), first.rules().target());
+        let old = first.ruled().wanted().count();
+        let new = first.rules().target();
         if new < old {
             self.warn(format!(
                 "The number of replicas falls from {old} to {new}, of which {} may fail.",
@@ -228,14 +234,16 @@ impl Preview<'_> {
             ranges(led)
         ));
         self.say("It receives no leaders until you resume it, even after a restart.");
-        match request.force {
-            true => self.warn("Keyspaces may lose their quorum when it stops."),
-            false => self.say("All keyspaces keep their quorum if it stops afterwards."),
+        if request.force {
+            self.warn("Keyspaces may lose their quorum when it stops.")
+        } else {
+            self.say("All keyspaces keep their quorum if it stops afterwards.")
         }
     }
 
     fn move_range(&mut self, &pb::RangeMoveRequest { range, from, to }: &pb::RangeMoveRequest) {
-        let (old, new) = (self.name(from), self.name(to));
+        let old = self.name(from);
+        let new = self.name(to);
         match (from, to) {
             (_, 0) => return self.say(format!("Range {range} moves for balance again.")),
             (0, _) => self
@@ -251,7 +259,8 @@ impl Preview<'_> {
         let all = ranges_of(after, name)?;
         let Placed { keyspace, range } =
             all.iter().rfind(|one| one.range.start <= key).ok_or(Error::KeyspaceNotReady)?;
-        let (id, shown) = (range.id().0, mvcc::shown_key(key));
+        let id = range.id().0;
+        let shown = mvcc::shown_key(key);
         if range.start == key {
             self.say(format!("Range {id} already begins at {shown}."));
         } else {

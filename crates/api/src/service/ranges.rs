@@ -37,7 +37,8 @@ pub(crate) async fn list(
         let ranges = vec![describe_catalog(&context.api, &handle).await];
         return Ok(pb::RangeListResponse { ranges, next: 0 });
     }
-    let (view, keyspace) = (handle.view(), find(&handle, &name)?.keyspace);
+    let view = handle.view();
+    let keyspace = find(&handle, &name)?.keyspace;
     let keyspace = view.keyspace(keyspace.id())?.ok_or(Error::KeyspaceNotFound)?;
     let mut all = view.ranges_of(&keyspace)?;
     if !key.is_empty() {
@@ -93,7 +94,8 @@ pub(super) async fn describe_boundaries(
     handle: &Handle,
     name: &str,
 ) -> Result<pb::Keyspace, Failure> {
-    let (id, view) = (find(handle, name)?.keyspace.id(), handle.view());
+    let id = find(handle, name)?.keyspace.id();
+    let view = handle.view();
     let found = view.placed_keyspace(id)?.ok_or(Error::KeyspaceNotFound)?;
     let keyspace = &found.keyspace;
     let automatic =
@@ -118,9 +120,12 @@ pub(super) async fn describe_keyspaces(
     handle: &Handle,
     keyspaces: Vec<Placed>,
 ) -> Result<Vec<pb::Keyspace>, Failure> {
-    let (mut all, handle) = (describe(api, handle, keyspaces).await, handle.clone());
+    let mut all = describe(api, handle, keyspaces).await;
+    let handle = handle.clone();
     run_blocking(move || {
-        all.iter_mut().for_each(|one| add_data_problems(&handle, one));
+        for one in &mut all {
+            add_data_problems(&handle, one);
+        }
         all
     })
     .await
@@ -231,7 +236,8 @@ pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> p
     // A root shows the moves of its learners only while its voters remain.
     let ruled = Some(placed.ruled().into_owned()).filter(placement::Placement::is_moving);
     let Placed { keyspace, range } = placed;
-    let (id, is_ready) = (keyspace.id().0, keyspace.phase() == KeyspacePhase::Ready);
+    let id = keyspace.id().0;
+    let is_ready = keyspace.phase() == KeyspacePhase::Ready;
     let quota_bytes = keyspace.effective_quota(handle.limits());
     let rules = keyspace.rules_of(&range).clone();
     let data_ranges = keyspace.data_ranges().len().try_into().unwrap_or(u32::MAX);
@@ -262,11 +268,11 @@ pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> p
         is_manual: placement.is_manual,
         split: resizes.mode,
         range_bytes: resizes.range_bytes(),
-        prefix_rules: prefix_rules
-            .into_iter()
-            .filter(|_| range.root().is_none())
-            .map(of_prefix)
-            .collect(),
+        prefix_rules: if range.root().is_none() {
+            prefix_rules.into_iter().map(of_prefix).collect()
+        } else {
+            Vec::new()
+        },
         span: range.root().map(|_| pb::Span { start: range.start.clone(), end: range.end.clone() }),
         problems: problems.iter().map(ToString::to_string).collect(),
         joining: with(ReplicaState::Joining),

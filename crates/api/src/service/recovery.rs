@@ -94,7 +94,8 @@ async fn without_quorum(
         let best = reports.max_by_key(|(_, report)| (report.last_term, report.last_index));
         let (node, report) = best.unwrap_or_default();
         let pb::Keyspace { revision, keys, .. } = report.keyspace.unwrap_or_default();
-        let (keyspace, range) = (name.to_owned(), if is_split { range } else { 0 });
+        let keyspace = name.to_owned();
+        let range = if is_split { range } else { 0 };
         (!report.has_quorum).then_some(pb::Recovery { keyspace, range, node, revision, keys })
     };
     Ok(ranges.iter().filter_map(examine).collect())
@@ -102,8 +103,8 @@ async fn without_quorum(
 
 /// Begins the job as soon as the system range has a leader.
 async fn begin(handle: &Handle, lost: Vec<u64>) -> Result<u64, Failure> {
-    let (began, change) =
-        (Instant::now(), JobChange { lost, ..JobChange::new(JobAction::Recover, 0) });
+    let began = Instant::now();
+    let change = JobChange { lost, ..JobChange::new(JobAction::Recover, 0) };
     loop {
         match handle.begin_job(Caller::Node, change.clone()).await {
             Err(error) if error.code() == Code::Unavailable && began.elapsed() < STEP_TIMEOUT => {

@@ -72,9 +72,10 @@ async fn run<T: Send + 'static>(
                 Box::pin(screen(keyspace, &command)).await?;
             }
             cost::charge_ranges(context, &command)?;
-            let meter = match cost::needs_preview(context, &command.request) {
-                true => Box::pin(cost::preview(context, &command.request)).await?,
-                false => Meter::default(),
+            let meter = if cost::needs_preview(context, &command.request) {
+                Box::pin(cost::preview(context, &command.request)).await?
+            } else {
+                Meter::default()
             };
             context.enter(Phase::Commit);
             let response = keyspace.node.execute_as(command).await?;

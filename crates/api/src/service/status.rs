@@ -68,7 +68,8 @@ pub(crate) async fn events(
     request: pb::EventListRequest,
 ) -> Result<pb::EventListResponse, Failure> {
     let handle = administer_locally(&context, None).await?;
-    let (catalog, limit) = (handle.view(), request.limit.min(EVENTS_MAX));
+    let catalog = handle.view();
+    let limit = request.limit.min(EVENTS_MAX);
     let after = request.after.unwrap_or(catalog.counts()?.last_event.saturating_sub(limit.into()));
     let convert = |catalog::Event { id, time_s, kind, text, observer }| pb::Event {
         id,
@@ -87,7 +88,8 @@ pub(crate) async fn events(
 /// # Errors
 /// If the node does not exist, or the catalog cannot be read.
 pub async fn why_not_stop(handle: &Handle, id: u64) -> Result<Option<String>, Failure> {
-    let (catalog, nodes) = (handle.catalog().view(), handle.nodes());
+    let catalog = handle.catalog().view();
+    let nodes = handle.nodes();
     let name = nodes.iter().find(|node| node.id == id).ok_or(Error::MemberNotFound)?.label();
     let will_run = |node: &Node| node.health <= Health::Doubted && node.duty != Duty::Draining;
     let describe = |node: &Node| match node.health {
@@ -104,7 +106,9 @@ pub async fn why_not_stop(handle: &Handle, id: u64) -> Result<Option<String>, Fa
     let others: String = nodes.iter().filter_map(describe).collect();
     let losing = run_blocking(move || {
         let mut dependents = Dependents::default();
-        catalog.all_placed()?.iter().for_each(|placed| dependents.add(placed));
+        for placed in &catalog.all_placed()? {
+            dependents.add(placed);
+        }
         Ok::<_, Error>(dependents.losing_quorum(&nodes, id, will_run))
     });
     let losing = losing.await??;

@@ -40,7 +40,8 @@ const ADOPTED_AT_ONCE: usize = 256;
 /// Lets the hub of this thread serve a stream, until the failure. Afterwards the bookmarks have the watches again.
 pub(super) async fn serve(session: &Session<'_>, stop: Stop<'_>) -> Failure {
     let context = session.context;
-    let (keyspace, is_forwarded) = (&context.keyspace, context.client().is_forwarded);
+    let keyspace = &context.keyspace;
+    let is_forwarded = context.client().is_forwarded;
     let usage = context.record.usage();
     let stream = Watches::open(keyspace, &context.client().account, usage);
     let of_client = CountedWatches::new(usage);
@@ -79,7 +80,9 @@ pub(super) async fn serve(session: &Session<'_>, stop: Stop<'_>) -> Failure {
         messages.try_for_each(|message| put(session, &watchers, message, None))
     };
     let flushed = flush().and_then(|()| {
-        is_forwarded.then(|| stream.tell_progress(&mut told));
+        if is_forwarded {
+            stream.tell_progress(&mut told);
+        }
         flush()
     });
     match (flushed, stream.bookmarks()) {
@@ -96,7 +99,8 @@ async fn adopt(
     stream: &Stream,
     watchers: &Watchers<'_>,
 ) -> Result<(), Failure> {
-    let (bookmarks, attempt) = (session.bookmarks.take(), session.context.attempt);
+    let bookmarks = session.bookmarks.take();
+    let attempt = session.context.attempt;
     let next_id = bookmarks.next_id().max(attempt.next_watch_id);
     stream.adopt(next_id, None)?;
     let mut own = bookmarks.watches();
@@ -140,7 +144,8 @@ async fn admit(context: &Context, request: &WatchRequest) -> Result<Option<Strin
 
 /// Returns the reason if the request creates a watch, and the keyspace has too many.
 fn above_limit(context: &Context, request: &WatchRequest) -> Option<String> {
-    let (tenant, max) = (&context.keyspace.tenant, context.api.config.keyspace_watches_max);
+    let tenant = &context.keyspace.tenant;
+    let max = context.api.config.keyspace_watches_max;
     let creates = matches!(request.request_union, Some(RequestUnion::CreateRequest(_)));
     (creates && tenant.watches.load(Relaxed) >= max).then(|| {
         context.api.metrics.refused_watches.inc();
@@ -221,7 +226,8 @@ fn put(
         }
         Kind::Refused { .. } | Kind::Events { .. } | Kind::Progress => {}
     }
-    let (length, responses) = (message.encoded_len(), session.out());
+    let length = message.encoded_len();
+    let responses = session.out();
     let prefix = u32::try_from(length).map_err(|_| Failure::internal("a message is too large"))?;
     session.context.count_sent(PREFIX_BYTES + length);
     let write = |out: &mut Vec<u8>| {

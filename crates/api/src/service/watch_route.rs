@@ -123,7 +123,9 @@ pub(crate) async fn run(
     if !context.client().is_forwarded {
         let bookmarks = session.bookmarks.borrow();
         let responses = bookmarks.last_progress().filter_map(|response| encode(&response).ok());
-        responses.for_each(|response| session.out().put(response, None));
+        for response in responses {
+            session.out().put(response, None);
+        }
     }
     failure
 }
@@ -150,8 +152,8 @@ impl Session<'_> {
             }
             self.inbox.put_back(self.bookmarks.borrow_mut().take_unanswered());
             let failure = watch::serve(self, stop.as_mut()).await;
-            left = failure.refusal().filter(|_| !context.client().is_forwarded);
-            if left.is_none() {
+            left = failure.refusal();
+            if left.is_none() || context.client().is_forwarded {
                 return failure;
             }
             context.api.metrics.continued_streams.inc();
@@ -205,7 +207,8 @@ impl Session<'_> {
 
     /// Passes on the messages in both directions, until the other node gives up the stream.
     async fn relay(&self, call: &RemoteCall, charge: &mut Charge) -> Result<Refusal, Failure> {
-        let (out, answered) = (self.out(), Notify::new());
+        let out = self.out();
+        let answered = Notify::new();
         let watches: Vec<WatchCreateRequest> = self.bookmarks.borrow().watches().collect();
         let of_client = CountedWatches::new(self.context.record.usage());
         of_client.set(watches.len());

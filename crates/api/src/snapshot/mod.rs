@@ -140,7 +140,8 @@ pub(crate) fn chunks<'a>(
         })
         .collect();
     writer.members(&members, &[])?;
-    let (applied, compacted) = (view.applied(), view.compacted());
+    let applied = view.applied();
+    let compacted = view.compacted();
     writer.meta(&Meta {
         consistent_index: applied.index,
         term: Some(applied.term),
@@ -159,7 +160,8 @@ fn write_accounts(
     view: &View,
 ) -> Result<(), SnapshotError> {
     let mut permissions = etcd::Permissions::default();
-    let (enabled, revision) = (permissions.is_enabled(view)?, permissions.revision(view)?);
+    let enabled = permissions.is_enabled(view)?;
+    let revision = permissions.revision(view)?;
     writer.auth(&Auth { enabled, revision })?;
     let named = |encoded: Vec<u8>, name: Bytes| Named { name, encoded: encoded.into() };
     let users = etcd::users(view)?.map(|user| user.map(|u| named(u.encode_to_vec(), u.name)));
@@ -202,7 +204,8 @@ fn write_versions(
             .transpose()
     };
     // The original order of these changes within a transaction is not stored. Any order is correct.
-    let (mut main, mut sub) = (0, 0);
+    let mut main = 0;
+    let mut sub = 0;
     while let Some(Record { mod_revision, encoded, .. }) = next_before(view.compacted())? {
         sub = if mod_revision.0 == main { sub + 1 } else { 0 };
         main = mod_revision.0;
@@ -219,14 +222,13 @@ fn write_versions(
                     written.insert(record.key(), record.encoded);
                 }
             }
-            let encoded = match deleted {
-                true => {
-                    proto::mvccpb::KeyValue { key, ..Default::default() }.encode_to_vec().into()
-                }
-                false => written
+            let encoded = if deleted {
+                proto::mvccpb::KeyValue { key, ..Default::default() }.encode_to_vec().into()
+            } else {
+                written
                     .get(&key)
                     .cloned()
-                    .ok_or_else(|| Error::Storage(format!("no version for the event at {main}")))?,
+                    .ok_or_else(|| Error::Storage(format!("no version for the event at {main}")))?
             };
             put(&Version { revision: RevisionKey { main, sub, tombstone: deleted }, encoded })?;
         }

@@ -93,7 +93,8 @@ pub(crate) fn page_chunks(
     chunk_bytes: usize,
     send: &mut dyn FnMut(Chunk) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let (buffer, digest) = (BytesMut::new(), digest::Context::new(&digest::SHA256));
+    let buffer = BytesMut::new();
+    let digest = digest::Context::new(&digest::SHA256);
     let mut writer = Writer { buffer, sent_bytes: 0, digest, chunk_bytes, send };
     let AppliedMark { index, term } = view.applied();
     writer.message(&Head { description, cut: Cut::of(view), index, term })?;
@@ -133,7 +134,8 @@ pub fn snapshot_from_pages(
 ) -> io::Result<()> {
     let mut stream = BufReader::new(pages);
     let Head { description, cut, index, term } = read_message(&mut stream)?.unwrap_or_default();
-    let (engine, limits) = (Arc::new(MemEngine::new()), mvcc::Limits::default());
+    let engine = Arc::new(MemEngine::new());
+    let limits = mvcc::Limits::default();
     let mut rows = Load::begin(engine, limits, Revision(cut.revision), Revision(cut.compacted))
         .map_err(io::Error::other)?;
     let mut last = Bytes::new();

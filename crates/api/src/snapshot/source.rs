@@ -41,10 +41,12 @@ impl Ranges {
             return Ok(None);
         }
         check_no_range_is_lost(handle)?;
-        let (sources, recoveries) = (Source::all(root, handle.range())?, recoveries(handle)?);
+        let sources = Source::all(root, handle.range())?;
+        let recoveries = recoveries(handle)?;
         let query = HoldQuery { reader: RandomState::new().hash_one(()), cut: Some(Cut::of(root)) };
-        let ((holds, mut wanted), node, mut all) =
-            (watch::channel(sources.clone()), handle.clone(), sources.clone());
+        let (holds, mut wanted) = watch::channel(sources.clone());
+        let node = handle.clone();
+        let mut all = sources.clone();
         tokio::spawn(async move {
             // If a hold fails, so may a later query of the snapshot, which reports that.
             while !matches!(tokio::time::timeout(HOLD_TIME / 4, wanted.changed()).await, Ok(Err(_)))
@@ -61,7 +63,8 @@ impl Ranges {
 
     /// The ranges that have the keys now. Blocks.
     fn current(&self) -> Option<Vec<Source>> {
-        let (handle, (sender, root)) = (self.handle.clone(), oneshot::channel());
+        let handle = self.handle.clone();
+        let (sender, root) = oneshot::channel();
         self.runtime.spawn(async move { drop(sender.send(handle.read_index().await)) });
         let sources = Source::all(&root.blocking_recv().ok()?.ok()?, self.handle.range()).ok()?;
         self.holds.send_replace(sources.clone());
@@ -70,8 +73,9 @@ impl Ranges {
 
     /// Blocks.
     fn ask(&self, source: &Source, query: Query) -> Result<HistoryPage, Error> {
-        let (handle, range, (sender, answer)) =
-            (self.handle.clone(), source.span.id(), oneshot::channel());
+        let handle = self.handle.clone();
+        let range = source.span.id();
+        let (sender, answer) = oneshot::channel();
         self.runtime.spawn(async move { drop(sender.send(handle.query(range, query).await)) });
         let page = answer.blocking_recv().unwrap_or(Err(Error::Stopped))?.try_into()?;
         // A recovery may have removed writes of the cut.
@@ -125,7 +129,9 @@ impl HistorySource {
         Ok(Box::new(reader.pages(
             move |source, query| {
                 pacer.pause();
-                ranges.ask(source, source.query(query)).inspect(|_| pacer.resume())
+                let page = ranges.ask(source, source.query(query))?;
+                pacer.resume();
+                Ok(page)
             },
             || ranges.current(),
         )))

@@ -82,7 +82,7 @@ fn write_megabytes(endpoint: &str, count: usize) -> Result<()> {
 fn the_largest_writer_and_the_slowest_watcher_come_first() {
     check((|| {
         let (mut cluster, [near, far]) = start(&[])?;
-        // Nobody reads the output of these commands, so they stop reading their events.
+        // The test does not read the output of these commands, so they stop reading their events.
         let _watchers = [&near, &far]
             .map(|node| spawn(node, "watch / --prefix --keyspace=shop --user=ann:pw"))
             .into_iter()
