@@ -1,18 +1,31 @@
 //! What a call means: its caller, its permissions, its limits, and the node that serves it.
 //!
-//! This crate knows no protocol of clients. gRPC and JSON, in the crate `server`, both call it like this:
+//! This crate knows no protocol of clients. A *frontend* speaks one, and sets the API up like this:
 //!
 //! ```text
 //! once:                 ApiResources::new
 //! for each thread:      Api::start
 //! for each connection:  Api::new_client
-//! for each call:        Api::begin(client, CallHead).run(Requests, Responder) -> Reply or Failure
-//!                          |
-//!                          reads: from a View, on this thread     writes: node::Handle         no replica: forward
 //! ```
 //!
-//! - [`node::Handle`] is the interface to the node, and `protocol` that to the client.
+//! It then makes typed calls with a [`Dispatcher`]. gRPC and JSON, in the crate `server`, already have encoded requests for all
+//! methods, so they enter one step later. Both ways run the same code from there on:
+//!
+//! ```text
+//! Dispatcher::put(request)        gRPC, JSON
+//!            |                        |
+//!            v                        v
+//! Api::begin(client, CallHead)                 selects the keyspace
+//! PendingCall::run(Requests, Responder)        waits for memory and for the rate limit
+//!            |
+//!            +-- no replica here:  another node serves the call, and checks its caller
+//!            +-- a read:           checks the caller, and reads a view
+//!            +-- a write:          passes the request and its caller to the node, whose leader checks them
+//! ```
+//!
+//! - [`node::Handle`] is the interface to the node. `dispatcher` and `protocol` are the interfaces to frontends.
 //! - `context` runs a call. `service` has the handlers, and [`message`] decodes and encodes their messages.
+//! - `service::reading` drives the reads of all keyspaces, with one range or with many.
 //! - `select` determines the keyspace of a call, and `keyspace` is what a frontend thread keeps for each.
 //! - `forward` sends a call to another node if this one cannot serve it, and serves the calls of other nodes.
 //! - `auth` finds out who has sent a call, and `audit` records administrative calls.
@@ -23,6 +36,7 @@
 //! # Architecture invariants
 //!
 //! - This crate depends on no library for HTTP or gRPC. `cargo xtask crates` checks this.
+//! - A typed call and an encoded call pass the same checks, because both run as a [`PendingCall`].
 //! - Frontend threads share only the [`ApiResources`], so most calls need no lock.
 //! - Work that may take long (large reads, snapshots) runs on separate threads, on which keyspaces take turns.
 //! - All memory that a client makes the node hold counts against one budget.
