@@ -53,14 +53,6 @@ impl Code {
     }
 }
 
-impl Error {
-    /// The error in the table that has this text, or else [`Error::Storage`].
-    pub(crate) fn with_text(text: &str) -> Self {
-        let known = Self::TABLE.iter().find(|known| known.to_string() == text);
-        known.cloned().unwrap_or_else(|| Self::Storage(text.to_owned()))
-    }
-}
-
 /// Whether a retry may help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {

@@ -145,9 +145,9 @@ pub(super) struct LeaseWork {
 pub(super) struct Verdict {
     #[prost(message, required, tag = "1")]
     pub(super) checked: CheckResults,
-    /// The text of the error, if the caller lacks a permission.
-    #[prost(string, optional, tag = "2")]
-    denial: Option<String>,
+    /// Present if the caller lacks a permission.
+    #[prost(enumeration = "Denial", optional, tag = "2")]
+    denial: Option<i32>,
     /// The keys of a range that is merged into another one, if it is small and idle.
     #[prost(message, optional, tag = "3")]
     pub(super) contents: Option<Contents>,
@@ -156,17 +156,58 @@ pub(super) struct Verdict {
 impl Verdict {
     pub(super) fn new(
         checked: CheckResults,
-        denial: Option<Error>,
+        denial: Option<Denial>,
         contents: Option<Contents>,
     ) -> Self {
-        Self { checked, denial: denial.map(|error| error.to_string()), contents }
+        Self { checked, denial: denial.map(i32::from), contents }
     }
 
     /// Fails if the caller lacks a permission in this range.
     pub(super) fn check_permission(&self) -> Result<(), Error> {
-        match &self.denial {
-            Some(text) => Err(Error::with_text(text)),
+        match self.denial {
+            Some(_) => Err(self.denial().into()),
             None => Ok(()),
+        }
+    }
+}
+
+/// Why a range refuses the caller of a transaction. Each variant stands for the [`Error`] with its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub(super) enum Denial {
+    /// The user lacks a permission. An unknown number also means this.
+    PermissionDenied = 0,
+    /// The caller has no credentials.
+    UserEmpty = 1,
+    /// The user does not exist.
+    UserNotFound = 2,
+    /// The simple token is no longer valid.
+    InvalidAuthToken = 3,
+    /// The JSON Web Token is older than the users and roles.
+    AuthOldRevision = 4,
+}
+
+impl Denial {
+    /// `None` if the error says nothing about the caller.
+    pub(super) fn of(error: &Error) -> Option<Self> {
+        match error {
+            Error::PermissionDenied => Some(Self::PermissionDenied),
+            Error::UserEmpty => Some(Self::UserEmpty),
+            Error::UserNotFound => Some(Self::UserNotFound),
+            Error::InvalidAuthToken => Some(Self::InvalidAuthToken),
+            Error::AuthOldRevision => Some(Self::AuthOldRevision),
+            _ => None,
+        }
+    }
+}
+
+impl From<Denial> for Error {
+    fn from(denial: Denial) -> Self {
+        match denial {
+            Denial::PermissionDenied => Self::PermissionDenied,
+            Denial::UserEmpty => Self::UserEmpty,
+            Denial::UserNotFound => Self::UserNotFound,
+            Denial::InvalidAuthToken => Self::InvalidAuthToken,
+            Denial::AuthOldRevision => Self::AuthOldRevision,
         }
     }
 }

@@ -13,7 +13,7 @@ use proto::etcdserverpb::request_op::Request as Op;
 use proto::wire::{self, Response as OpResponse};
 
 use super::messages::{
-    AttemptId, LeaseWork, Part, Preamble, Subrequest, Subresponse, Summary, Verdict,
+    AttemptId, Denial, LeaseWork, Part, Preamble, Subrequest, Subresponse, Summary, Verdict,
 };
 use super::resize::{Contents, Resize};
 use super::shares::PartSize;
@@ -256,7 +256,7 @@ fn denial(
     command: &Command,
     work: &LeaseWork,
     checks: &mut Checks,
-) -> Result<Option<Error>, Error> {
+) -> Result<Option<Denial>, Error> {
     // These requests never run. They need exactly the permissions in question.
     let mut requests = Vec::new();
     for &id in &work.writes {
@@ -269,11 +269,13 @@ fn denial(
         requests.push(Request::LeaseLeases(pb::LeaseLeasesRequest {}));
     }
     for request in requests {
-        match checks.authorize(draft, &Command { caller: command.caller.clone(), request }) {
-            Ok(()) => {}
-            // The check has not finished, so it says nothing about the caller.
-            Err(error @ (Error::Storage(_) | Error::Canceled)) => return Err(error),
-            Err(denial) => return Ok(Some(denial)),
+        let command = Command { caller: command.caller.clone(), request };
+        if let Err(error) = checks.authorize(draft, &command) {
+            return match Denial::of(&error) {
+                Some(denial) => Ok(Some(denial)),
+                // The check has not finished, for example because the state cannot be read.
+                None => Err(error),
+            };
         }
     }
     Ok(None)
