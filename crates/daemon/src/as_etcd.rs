@@ -92,28 +92,26 @@ mod tests {
         let forms: [&[&str]; 4] =
             [&["--name", "n1"], &["--name=n1"], &["-name", "n1"], &["-name=n1"]];
         for form in forms {
-            assert_eq!(start(form).name, "n1", "{form:?}");
+            assert_eq!(start(form).node.name, "n1", "{form:?}");
         }
-        assert_eq!(start(&["--name=a", "-name", "b"]).name, "b");
+        assert_eq!(start(&["--name=a", "-name", "b"]).node.name, "b");
         let quota = start(&["--quota-backend-bytes", "-1"]);
-        assert_eq!(quota.limits.quota_bytes, None);
+        assert_eq!(quota.node.limits.quota_bytes, None);
     }
 
     #[test]
     fn zero_and_empty_values_mean_the_same_as_in_etcd() {
-        assert_eq!(
-            start(&["--metrics=", "--log-format=", "--compaction-batch-limit=0"]),
-            start(&[])
-        );
-        assert_eq!(start(&["--max-learners=0"]).limits.learners_max, 0);
+        let empty = start(&["--metrics=", "--log-format=", "--compaction-batch-limit=0"]);
+        assert_eq!(format!("{empty:?}"), format!("{:?}", start(&[])));
+        assert_eq!(start(&["--max-learners=0"]).node.catalog_limits.learners_max, 0);
     }
 
     #[test]
     fn booleans_accept_a_value_only_after_an_equals_sign() {
-        assert!(start(&["--force-new-cluster"]).force_new_cluster);
-        assert!(!start(&["--force-new-cluster=false"]).force_new_cluster);
-        assert!(!start(&["-pre-vote=f", "--name=x"]).pre_vote);
-        assert!(start(&["--strict-reconfig-check=1"]).strict_reconfig_check);
+        assert!(start(&["--force-new-cluster"]).node.force_new_cluster);
+        assert!(!start(&["--force-new-cluster=false"]).node.force_new_cluster);
+        assert!(!start(&["-pre-vote=f", "--name=x"]).node.pre_vote);
+        assert!(start(&["--strict-reconfig-check=1"]).node.catalog_limits.strict_reconfig_check);
     }
 
     #[test]
@@ -131,10 +129,13 @@ mod tests {
             "--name=cp",
             "--snapshot-count=10000",
         ]);
-        assert_eq!(config.listen_client_urls.len(), 2);
-        assert_eq!(config.progress_notify_interval, std::time::Duration::from_secs(5));
-        assert_eq!(config.listen_metrics_urls[0].to_string(), "http://127.0.0.1:2381");
-        assert!(config.corrupt_check.at_start);
+        assert_eq!(config.server.listen_client_urls.len(), 2);
+        assert_eq!(
+            config.server.api.watch_limits.progress_interval,
+            std::time::Duration::from_secs(5)
+        );
+        assert_eq!(config.server.listen_metrics_urls[0].to_string(), "http://127.0.0.1:2381");
+        assert!(config.checks_data_at_start);
         assert_eq!(config.warnings.len(), 1, "{:?}", config.warnings);
         assert!(config.warnings[0].starts_with("--snapshot-count=10000 is ignored"));
         // For etcd 3.6 and newer.
@@ -143,8 +144,11 @@ mod tests {
             "--watch-progress-notify-interval=5s",
             "--name=cp",
         ]);
-        assert!(newer.corrupt_check.at_start);
-        assert_eq!(newer.progress_notify_interval, config.progress_notify_interval);
+        assert!(newer.checks_data_at_start);
+        assert_eq!(
+            newer.server.api.watch_limits.progress_interval,
+            config.server.api.watch_limits.progress_interval
+        );
         assert_eq!(newer.warnings, [""; 0]);
     }
 

@@ -1,6 +1,5 @@
 //! The options for authentication.
 
-use std::num::NonZeroUsize;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,85 +8,60 @@ use std::time::Duration;
 use etcd::parse_duration;
 use server::{AuthConfig, Jwt};
 
+use super::config::set;
 use super::flags::Flags;
 use crate::error::{DaemonError, Result};
 
 /// The costs that bcrypt defines.
 const BCRYPT_COSTS: RangeInclusive<u32> = 4..=31;
 
-/// The checked options.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Auth {
-    jwt: Option<JwtFiles>,
-    token_ttl: Duration,
-    bcrypt_cost: u32,
-    pub(crate) bcrypt_cost_max: u32,
-    token_cache_bytes: u64,
-    trusts_common_names: bool,
-}
-
+/// The options for JSON Web Tokens.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct JwtFiles {
+pub(crate) struct JwtFiles {
     method: String,
     private: Option<PathBuf>,
     public: Option<PathBuf>,
     ttl: Option<Duration>,
 }
 
-impl Auth {
-    /// Like etcd, this only warns about an invalid cost or an unknown setting for tokens.
-    pub(crate) fn read(
-        flags: &Flags,
-        warnings: &mut Vec<String>,
-    ) -> std::result::Result<Self, String> {
-        let default = AuthConfig::default();
-        let jwt = jwt(flags.auth_token.as_deref().unwrap_or_default(), warnings);
-        let jwt = jwt.map_err(|problem| format!("--auth-token: {problem}"))?;
-        let token_ttl = match &jwt {
-            Some(jwt) => jwt.ttl,
-            None => flags.auth_token_ttl.filter(|seconds| *seconds > 0).map(Duration::from_secs),
-        };
-        let mut bcrypt_cost = flags.bcrypt_cost.unwrap_or(default.bcrypt_cost);
-        if !BCRYPT_COSTS.contains(&bcrypt_cost) {
-            warnings
-                .push(format!("--bcrypt-cost={bcrypt_cost} is ignored: it must be from 4 to 31"));
-            bcrypt_cost = default.bcrypt_cost;
+/// Overwrites the settings whose options are given, and returns the files with the keys for tokens.
+/// Like etcd, this only warns about an invalid cost or an unknown setting for tokens.
+pub(crate) fn read(
+    flags: &Flags,
+    auth: &mut AuthConfig,
+    limits: &mut etcd::Limits,
+    warnings: &mut Vec<String>,
+) -> std::result::Result<Option<JwtFiles>, String> {
+    let jwt = jwt(flags.auth_token.as_deref().unwrap_or_default(), warnings);
+    let jwt = jwt.map_err(|problem| format!("--auth-token: {problem}"))?;
+    let token_ttl = match &jwt {
+        Some(jwt) => jwt.ttl,
+        None => flags.auth_token_ttl.filter(|seconds| *seconds > 0).map(Duration::from_secs),
+    };
+    set(&mut auth.token_ttl, token_ttl);
+    set(&mut auth.token_cache_bytes, flags.token_cache_bytes.map(u64::from));
+    set(&mut auth.trusts_common_names, flags.client_cert_auth);
+    match flags.bcrypt_cost {
+        Some(cost) if !BCRYPT_COSTS.contains(&cost) => {
+            warnings.push(format!("--bcrypt-cost={cost} is ignored: it must be from 4 to 31"));
         }
-        let usual_max = etcd::Limits::default().bcrypt_cost_max;
-        let bcrypt_cost_max = flags.bcrypt_cost_max.unwrap_or(usual_max.max(bcrypt_cost));
-        if bcrypt_cost_max < bcrypt_cost {
-            return Err(format!("--bcrypt-cost-max must be at least --bcrypt-cost, {bcrypt_cost}"));
-        }
-        let token_cache_bytes =
-            flags.token_cache_bytes.map_or(default.token_cache_bytes, u64::from);
-        let trusts_common_names = flags.client_cert_auth.unwrap_or(false);
-        let token_ttl = token_ttl.unwrap_or(default.token_ttl);
-        Ok(Self {
-            jwt,
-            token_ttl,
-            bcrypt_cost,
-            bcrypt_cost_max,
-            token_cache_bytes,
-            trusts_common_names,
-        })
+        cost => set(&mut auth.bcrypt_cost, cost),
     }
-
-    /// Reads the keys.
-    pub(crate) fn load(&self, bcrypt_threads: NonZeroUsize) -> Result<AuthConfig> {
-        let jwt = self.jwt.as_ref().map(JwtFiles::load).transpose();
-        Ok(AuthConfig {
-            jwt: jwt.map_err(|problem| DaemonError::failed(format!("--auth-token: {problem}")))?,
-            token_ttl: self.token_ttl,
-            bcrypt_cost: self.bcrypt_cost,
-            bcrypt_threads,
-            trusts_common_names: self.trusts_common_names,
-            token_cache_bytes: self.token_cache_bytes,
-        })
+    let cost = auth.bcrypt_cost;
+    limits.bcrypt_cost_max = flags.bcrypt_cost_max.unwrap_or(limits.bcrypt_cost_max.max(cost));
+    if limits.bcrypt_cost_max < cost {
+        return Err(format!("--bcrypt-cost-max must be at least --bcrypt-cost, {cost}"));
     }
+    Ok(jwt)
 }
 
 impl JwtFiles {
-    fn load(&self) -> std::result::Result<Arc<Jwt>, String> {
+    /// Reads the keys.
+    pub(crate) fn load(&self) -> Result<Arc<Jwt>> {
+        self.keys().map_err(|problem| DaemonError::failed(format!("--auth-token: {problem}")))
+    }
+
+    fn keys(&self) -> std::result::Result<Arc<Jwt>, String> {
         let read = |path: &PathBuf| {
             std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
         };

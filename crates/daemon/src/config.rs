@@ -4,60 +4,43 @@
 //! of etcd, if etcd checks the same. Options of etcd that Quorate does not support are an error if it would be
 //! dangerous to ignore them (proxy mode). All others only cause a warning, so that a Quorate node can replace an
 //! etcd member with the same command line.
+//!
+//! A setting is declared in the configuration of the crate that uses it, together with its default. The modules here begin with
+//! these defaults, and overwrite the settings whose options are given.
 
 mod limits;
+mod node_options;
+mod server_options;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use etcd::parse_duration;
 use net::Url;
-use node::AutoCompaction;
+use server::ServerConfig;
 
-use self::limits::{Limits, limits};
-use super::auth::Auth;
-use super::console::ConsoleSettings;
+use super::auth::{self, JwtFiles};
 use super::discovery::Discovery;
 use super::feature_gates::FeatureGates;
 use super::flags::{Flags, go_bool};
-use super::node_settings::NodeSettings;
 use super::tls::Security;
-use super::{advertise, ignored, log};
+use super::{advertise, console, feature_gates, ignored, log};
 use crate::error::{DaemonError, Result};
 
-/// The default client URL.
-const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
 /// The default peer URL.
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";
-/// The election timeout must be at least this many heartbeat intervals.
-const HEARTBEATS_PER_ELECTION_MIN: u32 = 5;
-/// With a longer timeout, clients would see an outage after each failure of the leader.
-const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(50);
 /// The defaults of `--corrupt-check-time` and `--compact-hash-check-time`.
 const CORRUPT_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 const COMPACT_HASH_CHECK_PAUSE: Duration = Duration::from_secs(60);
-/// More frequent progress notifications would cost more than they help. The same limit as in etcd.
-const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
-
-/// Whether the node creates a new cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ClusterState {
-    /// All nodes in `initial_cluster` start for the first time.
-    New,
-    /// The node was added to a running cluster.
-    Existing,
-}
 
 /// When the nodes compare their data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct CorruptCheck {
     /// Before this node serves clients.
     pub(crate) at_start: bool,
-    /// This long after the last check.
-    pub(crate) interval: Option<Duration>,
-    /// After a compaction, but at least this long after the last check.
-    pub(crate) after_compaction: Option<Duration>,
+    /// While this node runs.
+    pub(crate) schedule: node::CheckSchedule,
 }
 
 /// The minimum level of log messages.
@@ -94,63 +77,32 @@ pub(crate) struct Logging {
 }
 
 /// The checked configuration of a node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct StartConfig {
-    /// The name of the node.
-    pub name: String,
-    /// The directory with its data.
-    pub data_dir: PathBuf,
-    /// The directory of the Raft log, if it is not in the data directory.
-    pub(crate) wal_dir: Option<PathBuf>,
-    /// The directory for snapshots that are sent to clients. The node deletes all files in it.
-    pub(crate) snapshot_dir: PathBuf,
-    pub(crate) listen_client_urls: Vec<Url>,
+    /// The settings of the node. [`node_config`](crate::node_config) adds the peer URLs, which discovery can still change.
+    pub(crate) node: node::Config,
+    /// The settings of the server and the API, without those that need a file: certificates, keys and the audit log.
+    pub(crate) server: ServerConfig,
     pub(crate) advertise_client_urls: Vec<Url>,
-    /// The URLs that serve HTTP without gRPC. If empty, the client URLs serve both.
-    pub(crate) listen_client_http_urls: Vec<Url>,
-    /// The certificates for clients.
-    pub(crate) client_tls: Security,
-    /// The certificates for other nodes.
-    pub(crate) peer_tls: Security,
     pub(crate) listen_peer_urls: Vec<Url>,
     pub(crate) advertise_peer_urls: Vec<Url>,
-    pub(crate) listen_metrics_urls: Vec<Url>,
-    pub(crate) listen_keyspace_urls: Vec<(String, Url)>,
-    pub(crate) keyspace_domain: Option<String>,
-    /// How long before the expiry of a certificate the log begins to warn.
-    pub(crate) cert_expiry_warning: Duration,
     /// All initial members with their peer URLs, including this one.
     pub(crate) initial_cluster: BTreeMap<String, Vec<Url>>,
     /// Why `--initial-cluster` is invalid, if it is. Only matters if the node has no data.
     pub(crate) invalid_cluster: Option<String>,
     /// Where a node of a new cluster finds the others, if they are not in `initial_cluster`.
     pub(crate) discovery: Option<Discovery>,
-    pub(crate) node: NodeSettings,
-    pub(crate) cluster_token: String,
-    pub(crate) cluster_state: ClusterState,
-    pub(crate) force_new_cluster: bool,
-    pub(crate) strict_reconfig_check: bool,
-    pub(crate) pre_vote: bool,
-    pub(crate) corrupt_check: CorruptCheck,
-    pub(crate) auth: Auth,
+    pub(crate) locality: Vec<String>,
+    /// The certificates for clients.
+    pub(crate) client_tls: Security,
+    /// The certificates for other nodes.
+    pub(crate) peer_tls: Security,
+    /// The keys for JSON Web Tokens.
+    pub(crate) jwt: Option<JwtFiles>,
     pub(crate) audit_log: Option<PathBuf>,
-    /// Whether the client URLs serve health checks and metrics.
-    pub(crate) metrics_on_client_urls: bool,
-    /// Whether `/version` never needs credentials.
-    pub(crate) public_version: bool,
-    pub(crate) console: ConsoleSettings,
-    pub(crate) heartbeat_interval: Duration,
-    pub(crate) election_timeout: Duration,
-    pub(crate) auto_compaction: AutoCompaction,
-    pub(crate) progress_notify_interval: Duration,
-    pub(crate) limits: Limits,
+    /// Whether the node compares its data with that of the others before it serves clients.
+    pub(crate) checks_data_at_start: bool,
     pub(crate) logging: Logging,
-    /// Whether the metrics include histograms.
-    pub(crate) extensive_metrics: bool,
-    /// Whether to serve the API as JSON, too.
-    pub(crate) json_gateway: bool,
-    /// The hosts and origins that may use plain HTTP.
-    pub(crate) access: server::Access,
     /// Warnings about ignored options, and about URLs that others cannot reach.
     pub(crate) warnings: Vec<String>,
 }
@@ -170,48 +122,42 @@ impl StartConfig {
         let urls =
             |urls: &[Url]| urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let mut shown = vec![
-            format!("listen_client_urls: {}", urls(&self.listen_client_urls)),
+            format!("listen_client_urls: {}", urls(&self.server.listen_client_urls)),
             format!("advertise_client_urls: {}", urls(&self.advertise_client_urls)),
             format!("listen_peer_urls: {}", urls(&self.listen_peer_urls)),
             format!("advertise_peer_urls: {}", urls(&self.advertise_peer_urls)),
         ];
         macro_rules! show {
-            ($($($field:ident).+),*) => {
-                $(shown.push(format!("{}: {:?}", stringify!($($field).+), self.$($field).+));)*
+            ($config:expr => $($field:ident),*) => {
+                $(shown.push(format!("{}: {:?}", stringify!($field), $config.$field));)*
             };
         }
-        show!(
-            name,
-            data_dir,
-            wal_dir,
-            snapshot_dir,
-            keyspace_domain,
-            client_tls,
-            peer_tls,
-            cert_expiry_warning
-        );
-        show!(
-            node.locality,
-            node.dead_after,
-            node.move_bytes_per_s,
-            node.handshakes_max,
-            strict_reconfig_check
-        );
-        show!(
-            pre_vote,
-            corrupt_check,
-            heartbeat_interval,
-            election_timeout,
-            auto_compaction,
-            progress_notify_interval
-        );
-        show!(limits, logging, audit_log, json_gateway, warnings);
+        show!(self.node => name, data_dir, log_dir, dead_after, move_bytes_per_s, peer_handshakes_max);
+        show!(self.node => pre_vote, heartbeat_interval, election_timeout, reads, checks, auto_compaction);
+        show!(self.node => limits, catalog_limits, memory, requests_in_flight_max);
+        show!(self.node => snapshot_catchup_entries, compaction_batch, background_percent);
+        show!(self.server => cert_expiry_warning, json_gateway, read_bytes_per_s_min);
+        show!(self.server.http2 => streams_max, ping_interval_min, keepalive_interval, keepalive_timeout);
+        show!(self.server.api => snapshot_dir, keyspace_domain, watch_limits, pools, slow_request);
+        show!(self.server.api => keyspace_watches_max, keyspace_streams_max, memory_wait_max);
+        show!(self.server.api.auth => bcrypt_threads);
+        show!(self => locality, client_tls, peer_tls, checks_data_at_start, logging, audit_log, warnings);
         shown
+    }
+
+    /// The name of the node.
+    pub fn name(&self) -> &str {
+        &self.node.name
+    }
+
+    /// The directory with its data.
+    pub fn data_dir(&self) -> &Path {
+        &self.node.data_dir
     }
 
     /// Where the node is, from the widest tier to the narrowest.
     pub fn locality(&self) -> &[String] {
-        &self.node.locality
+        &self.locality
     }
 
     /// Checks the options and creates the configuration.
@@ -227,84 +173,68 @@ impl StartConfig {
             Defaults::Quorate => "quorate.data".into(),
             Defaults::Etcd => format!("{}.etcd", flags.name.as_deref().unwrap_or("default")),
         });
-        let listen_client_urls =
-            urls("listen-client-urls", &flags.listen_client_urls, DEFAULT_CLIENT_URL)?;
         let mut warnings = ignored::warnings(flags)?;
-        let advertise_client_urls =
-            advertised_client_urls(flags, &listen_client_urls, defaults, &mut warnings)?;
         let listen_peer_urls = urls("listen-peer-urls", &flags.listen_peer_urls, DEFAULT_PEER_URL)?;
         let advertise_peer_urls =
             advertised_peer_urls(flags, &listen_peer_urls, defaults, &mut warnings)?;
-        let node = NodeSettings::read(flags, &advertise_peer_urls)?;
-        let name = flags.name.clone().unwrap_or_else(|| node.default_name(&advertise_peer_urls));
-        let initial_cluster = initial_cluster(flags, &name, &advertise_peer_urls);
-        let invalid_cluster = initial_cluster.as_ref().err().cloned();
-        let (heartbeat_interval, election_timeout) = timing(flags)?;
-        let limits = limits(flags, &mut warnings)?;
-        let client_tls = Security::for_clients(flags)?;
-        let peer_tls = Security::for_peers(flags)?;
-        warnings.extend(client_tls.unused("cert-file", &listen_client_urls));
-        warnings.extend(peer_tls.unused("peer-cert-file", &listen_peer_urls));
-        warnings.extend(super::tls::ignored_suites(flags));
+
+        let mut node =
+            node_options::read(flags, data_dir.into(), &advertise_peer_urls, &mut warnings)?;
+        let mut server = server_options::read(flags, &node.data_dir, &mut warnings)?;
+        let advertise_client_urls =
+            advertised_client_urls(flags, &server.listen_client_urls, defaults, &mut warnings)?;
+        console::read(flags, &advertise_client_urls, &mut server)?;
+        let jwt = auth::read(flags, &mut server.api.auth, &mut node.limits, &mut warnings)?;
+
         let gates = FeatureGates::parse(flags.feature_gates.as_deref().unwrap_or_default())?;
         warnings.extend(gates.warning());
+        let checks = corrupt_check(flags, &gates)?;
+        node.checks = checks.schedule;
+        server.api.feature_gates = feature_gates::effective(checks);
+        server_options::follow_node(&mut server, &node);
+
+        let client_tls = Security::for_clients(flags)?;
+        let peer_tls = Security::for_peers(flags)?;
+        warnings.extend(client_tls.unused("cert-file", &server.listen_client_urls));
+        warnings.extend(peer_tls.unused("peer-cert-file", &listen_peer_urls));
+        warnings.extend(super::tls::ignored_suites(flags));
+        let initial_cluster = initial_cluster(flags, &node.name, &advertise_peer_urls);
         Ok(Self {
-            snapshot_dir: snapshot_dir(flags, &data_dir),
-            data_dir: data_dir.into(),
-            wal_dir: flags.wal_dir.clone().filter(|dir| !dir.is_empty()).map(PathBuf::from),
-            listen_client_urls,
+            node,
+            server,
             advertise_client_urls,
-            listen_client_http_urls: optional_urls(
-                "listen-client-http-urls",
-                &flags.listen_client_http_urls,
-            )?,
-            client_tls,
-            peer_tls,
             listen_peer_urls,
             advertise_peer_urls,
-            listen_metrics_urls: optional_urls("listen-metrics-urls", &flags.listen_metrics_urls)?,
-            listen_keyspace_urls: keyspace_urls(flags)?,
-            keyspace_domain: keyspace_domain(flags)?,
-            cert_expiry_warning: super::tls::expiry_warning(flags)?,
+            invalid_cluster: initial_cluster.as_ref().err().cloned(),
             initial_cluster: initial_cluster.unwrap_or_default(),
-            invalid_cluster,
-            node,
             discovery: Discovery::read(flags)?,
-            cluster_token: flags
-                .initial_cluster_token
-                .clone()
-                .unwrap_or_else(|| "etcd-cluster".into()),
-            cluster_state: cluster_state(flags)?,
-            force_new_cluster: flags.force_new_cluster.unwrap_or(false),
-            strict_reconfig_check: flags.strict_reconfig_check.unwrap_or(true),
-            pre_vote: flags.pre_vote.unwrap_or(true),
-            corrupt_check: corrupt_check(flags, &gates)?,
-            auth: Auth::read(flags, &mut warnings)?,
+            locality: node_options::locality(flags)?,
+            client_tls,
+            peer_tls,
+            jwt,
             audit_log: super::tls::file(&flags.audit_log),
-            metrics_on_client_urls: metrics_on_client_urls(flags)?,
-            public_version: flags.public_version.unwrap_or(false),
-            heartbeat_interval,
-            election_timeout,
-            auto_compaction: auto_compaction(flags)?,
-            progress_notify_interval: progress_interval(flags, &mut warnings)?,
-            limits,
+            checks_data_at_start: checks.at_start,
             logging: logging(flags)?,
-            extensive_metrics: extensive_metrics(flags)?,
-            json_gateway: flags.enable_grpc_gateway.unwrap_or(true),
-            access: access(flags),
-            console: ConsoleSettings::read(flags)?,
             warnings,
-            name,
         })
     }
 }
 
-/// Adds a subdirectory to the configured directory, because the node deletes all files in it.
-fn snapshot_dir(flags: &Flags, data_dir: &str) -> PathBuf {
-    match flags.snapshot_dir.as_deref() {
-        None | Some("") => PathBuf::from(data_dir).join("snapshots"),
-        Some(dir) => PathBuf::from(dir).join("quorate-snapshots"),
+/// Overwrites a setting if its option is given.
+pub(crate) fn set<T>(setting: &mut T, given: Option<T>) {
+    if let Some(value) = given {
+        *setting = value;
     }
+}
+
+/// Overwrites a time if its option is given, and is not 0.
+fn set_time(
+    setting: &mut Duration,
+    flag: &str,
+    given: &Option<String>,
+) -> std::result::Result<(), String> {
+    *setting = time_or_default(flag, given.as_deref(), *setting)?;
+    Ok(())
 }
 
 fn urls(
@@ -320,40 +250,6 @@ fn urls(
         }
     }
     Ok(unique)
-}
-
-fn optional_urls(flag: &str, given: &Option<String>) -> std::result::Result<Vec<Url>, String> {
-    match given.as_deref() {
-        None | Some("") => Ok(Vec::new()),
-        Some(_) => urls(flag, given, ""),
-    }
-}
-
-fn keyspace_urls(flags: &Flags) -> std::result::Result<Vec<(String, Url)>, String> {
-    const FLAG: &str = "listen-keyspace-urls";
-    let given = flags.listen_keyspace_urls.as_deref().unwrap_or_default();
-    let mut all = Vec::new();
-    for part in given.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let (name, url) =
-            part.split_once('=').ok_or_else(|| format!("--{FLAG}: {part:?} is not NAME=URL"))?;
-        catalog::check_keyspace_name(name)
-            .map_err(|error| format!("--{FLAG}: {name:?}: {error}"))?;
-        let urls = urls(FLAG, &Some(url.to_owned()), "")?;
-        all.extend(urls.into_iter().map(|url| (name.to_owned(), url)));
-    }
-    Ok(all)
-}
-
-fn keyspace_domain(flags: &Flags) -> std::result::Result<Option<String>, String> {
-    let Some(given) = flags.keyspace_domain.as_deref().filter(|given| !given.is_empty()) else {
-        return Ok(None);
-    };
-    let domain = given.trim_matches('.').to_ascii_lowercase();
-    // Without this check, a mistake would send all clients to the keyspace `default`.
-    match domain.split('.').all(|label| catalog::check_keyspace_name(label).is_ok()) {
-        true => Ok(Some(domain)),
-        false => Err(format!("--keyspace-domain: {given:?} is not a domain like etcd.example")),
-    }
 }
 
 fn advertised_client_urls(
@@ -397,17 +293,6 @@ fn advertised_peer_urls(
     Ok(urls)
 }
 
-fn cluster_state(flags: &Flags) -> std::result::Result<ClusterState, String> {
-    match flags.initial_cluster_state.as_deref() {
-        None | Some("new") => Ok(ClusterState::New),
-        Some("existing") => Ok(ClusterState::Existing),
-        Some(other) => Err(format!(
-            "invalid value {other:?} for --initial-cluster-state: use new, or existing for a member that was \
-             added to a running cluster"
-        )),
-    }
-}
-
 /// Parses the initial members. `node` checks them if the node starts for the first time, and ignores them later.
 fn initial_cluster(
     flags: &Flags,
@@ -436,29 +321,6 @@ pub(crate) fn parse_cluster(
     Ok(members)
 }
 
-fn timing(flags: &Flags) -> std::result::Result<(Duration, Duration), String> {
-    let heartbeat = Duration::from_millis(flags.heartbeat_interval.unwrap_or(100));
-    let election = Duration::from_millis(flags.election_timeout.unwrap_or(1000));
-    if heartbeat.is_zero() {
-        return Err("--heartbeat-interval must be >0 (set to 0ms)".into());
-    }
-    if heartbeat.saturating_mul(HEARTBEATS_PER_ELECTION_MIN) > election {
-        return Err(format!(
-            "--election-timeout[{}ms] should be at least as 5 times as --heartbeat-interval[{}ms]",
-            election.as_millis(),
-            heartbeat.as_millis()
-        ));
-    }
-    if election > ELECTION_TIMEOUT_MAX {
-        return Err(format!(
-            "--election-timeout[{}ms] is too long, and should be set less than {}ms",
-            election.as_millis(),
-            ELECTION_TIMEOUT_MAX.as_millis()
-        ));
-    }
-    Ok((heartbeat, election))
-}
-
 /// etcd has had three options for the check at the start. The feature gate is the newest one.
 fn corrupt_check(flags: &Flags, gates: &FeatureGates) -> std::result::Result<CorruptCheck, String> {
     let old = || go_bool(flags.experimental_initial_corrupt_check.as_deref()?).ok();
@@ -470,18 +332,11 @@ fn corrupt_check(flags: &Flags, gates: &FeatureGates) -> std::result::Result<Cor
     let pause = time_or_default("compact-hash-check-time", pause, COMPACT_HASH_CHECK_PAUSE)?;
     Ok(CorruptCheck {
         at_start: flags.initial_corrupt_check.or_else(old).unwrap_or(gates.initial_corrupt_check),
-        interval: Some(interval).filter(|interval| !interval.is_zero()),
-        after_compaction: gates.compact_hash_check.then_some(pause),
+        schedule: node::CheckSchedule {
+            interval: Some(interval).filter(|interval| !interval.is_zero()),
+            after_compaction: gates.compact_hash_check.then_some(pause),
+        },
     })
-}
-
-fn metrics_on_client_urls(flags: &Flags) -> std::result::Result<bool, String> {
-    match (flags.metrics_on_client_urls, flags.listen_metrics_urls.as_deref()) {
-        (Some(false), None | Some("")) => {
-            Err("--metrics-on-client-urls=false requires --listen-metrics-urls".to_owned())
-        }
-        (given, _) => Ok(given.unwrap_or(true)),
-    }
 }
 
 /// Parses a time. 0 means the default.
@@ -492,43 +347,6 @@ pub(crate) fn time_or_default(
 ) -> std::result::Result<Duration, String> {
     let time = given.map_or(Ok(default), parse_duration).map_err(|e| format!("--{flag}: {e}"))?;
     Ok(if time.is_zero() { default } else { time })
-}
-
-fn auto_compaction(flags: &Flags) -> std::result::Result<AutoCompaction, String> {
-    let retention = flags.auto_compaction_retention.as_deref().unwrap_or("0");
-    let bad = || format!("error parsing CompactionRetention: {retention:?}");
-    match flags.auto_compaction_mode.as_deref().unwrap_or("periodic") {
-        _ if matches!(retention, "" | "0") => Ok(AutoCompaction::Off),
-        "revision" => {
-            let revisions: i64 = retention.parse().map_err(|_| bad())?;
-            if revisions < 0 { Err(bad()) } else { Ok(AutoCompaction::Revision(revisions)) }
-        }
-        "periodic" => {
-            // A number without a unit means hours.
-            let time = match retention.parse::<u32>() {
-                Ok(hours) => Duration::from_secs(3600) * hours,
-                Err(_) => parse_duration(retention).map_err(|_| bad())?,
-            };
-            Ok(if time.is_zero() { AutoCompaction::Off } else { AutoCompaction::Periodic(time) })
-        }
-        other => Err(format!("unknown auto-compaction-mode {other:?}: use periodic or revision")),
-    }
-}
-
-fn progress_interval(
-    flags: &Flags,
-    warnings: &mut Vec<String>,
-) -> std::result::Result<Duration, String> {
-    let flag = "watch-progress-notify-interval";
-    let current = flags.watch_progress_notify_interval.as_deref();
-    let given = current.or(flags.experimental_watch_progress_notify_interval.as_deref());
-    let default = etcd::watch::Limits::default().progress_interval;
-    let interval = time_or_default(flag, given, default)?;
-    if interval < PROGRESS_INTERVAL_MIN {
-        let min_ms = PROGRESS_INTERVAL_MIN.as_millis();
-        warnings.push(format!("--{flag} is raised to the minimum of {min_ms}ms"));
-    }
-    Ok(interval.max(PROGRESS_INTERVAL_MIN))
 }
 
 fn logging(flags: &Flags) -> std::result::Result<Logging, String> {
@@ -576,25 +394,11 @@ fn rotation(
     serde_json::from_str(settings).map(Some).map_err(|e| format!("--log-rotation-config-json: {e}"))
 }
 
-fn access(flags: &Flags) -> server::Access {
-    let list = |text: &str| {
-        text.split(',').map(|part| part.trim().to_owned()).filter(|part| !part.is_empty()).collect()
-    };
-    let hosts = list(flags.host_whitelist.as_deref().unwrap_or(server::ANY));
-    let origins = list(flags.cors.as_deref().unwrap_or_default());
-    server::Access { hosts, origins, own_hosts: Vec::new() }
-}
-
-fn extensive_metrics(flags: &Flags) -> std::result::Result<bool, String> {
-    match flags.metrics.as_deref().unwrap_or("basic") {
-        "basic" | "" => Ok(false),
-        "extensive" => Ok(true),
-        other => Err(format!("--metrics={other}: use basic or extensive")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use node::AutoCompaction;
+
+    use super::server_options::PROGRESS_INTERVAL_MIN;
     use super::*;
 
     fn start(change: impl FnOnce(&mut Flags)) -> std::result::Result<StartConfig, String> {
@@ -610,18 +414,18 @@ mod tests {
     #[test]
     fn without_options_the_member_forms_a_cluster_on_localhost() {
         let config = start(|_| {}).unwrap();
-        assert_eq!(config.name, "default");
-        assert_eq!(config.data_dir, PathBuf::from("quorate.data"));
-        assert_eq!(config.listen_client_urls[0].to_string(), "http://localhost:2379");
-        assert_eq!(config.advertise_client_urls, config.listen_client_urls);
+        assert_eq!(config.node.name, "default");
+        assert_eq!(config.node.data_dir, PathBuf::from("quorate.data"));
+        assert_eq!(config.server.listen_client_urls[0].to_string(), "http://localhost:2379");
+        assert_eq!(config.advertise_client_urls, config.server.listen_client_urls);
         assert_eq!(config.initial_cluster["default"], config.advertise_peer_urls);
-        assert_eq!(config.limits.txn_ops_max, 128);
-        assert_eq!(config.limits.request_bytes_max, 1_572_864);
-        assert_eq!(config.limits.quota_bytes, None);
-        assert_eq!(config.auto_compaction, AutoCompaction::Off);
+        assert_eq!(config.node.limits.max_txn_ops, 128);
+        assert_eq!(config.node.limits.max_request_bytes, 1_572_864);
+        assert_eq!(config.node.limits.quota_bytes, None);
+        assert_eq!(config.node.auto_compaction, AutoCompaction::Off);
         assert_eq!(config.warnings, [""; 0]);
         let etcd = StartConfig::build(&Flags::default(), Defaults::Etcd).unwrap();
-        assert_eq!(etcd.data_dir, PathBuf::from("default.etcd"));
+        assert_eq!(etcd.node.data_dir, PathBuf::from("default.etcd"));
     }
 
     #[test]
@@ -721,7 +525,7 @@ mod tests {
                 flags.auto_compaction_mode = some(mode);
                 flags.auto_compaction_retention = some(retention);
             })
-            .map(|config| config.auto_compaction)
+            .map(|config| config.node.auto_compaction)
         };
         let minutes = |minutes: u64| AutoCompaction::Periodic(Duration::from_secs(60 * minutes));
         assert_eq!(compaction("periodic", "5m"), Ok(minutes(5)));
@@ -742,13 +546,16 @@ mod tests {
             .unwrap()
         };
         let times = |config: &StartConfig| {
-            (config.progress_notify_interval, config.limits.ping_interval_min)
+            (
+                config.server.api.watch_limits.progress_interval,
+                config.server.http2.ping_interval_min,
+            )
         };
         let default = start(|_| {}).unwrap();
         assert_eq!(times(&config("0s")), times(&default));
         assert_eq!(times(&config("7s")), (Duration::from_secs(7), Duration::from_secs(7)));
         let raised = config("1ms");
-        assert_eq!(raised.progress_notify_interval, PROGRESS_INTERVAL_MIN);
+        assert_eq!(raised.server.api.watch_limits.progress_interval, PROGRESS_INTERVAL_MIN);
         assert_eq!(raised.warnings.len(), 1, "{:?}", raised.warnings);
     }
 
@@ -761,7 +568,7 @@ mod tests {
             flags.log_level = some("panic");
         })
         .unwrap();
-        assert_eq!(config.limits.quota_bytes, None);
+        assert_eq!(config.node.limits.quota_bytes, None);
         assert_eq!(config.warnings.len(), 1);
         assert_eq!(
             config.logging.outputs,
@@ -775,9 +582,9 @@ mod tests {
         assert!(start(|flags| flags.max_txn_ops = Some(0)).is_err());
         let warned = start(|flags| flags.snapshot_count = Some(9)).unwrap();
         assert!(warned.warnings[0].contains("--snapshot-count=9 is ignored"));
-        assert_eq!(config.snapshot_dir, PathBuf::from("quorate.data/snapshots"));
+        assert_eq!(config.server.api.snapshot_dir, PathBuf::from("quorate.data/snapshots"));
         let elsewhere = start(|flags| flags.snapshot_dir = some("/big")).unwrap();
-        assert_eq!(elsewhere.snapshot_dir, PathBuf::from("/big/quorate-snapshots"));
+        assert_eq!(elsewhere.server.api.snapshot_dir, PathBuf::from("/big/quorate-snapshots"));
         assert!(start(|flags| flags.log_level = some("loud")).is_err());
         let rotated = |outputs: &str, settings: &str| {
             start(|flags| {

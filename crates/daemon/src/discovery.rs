@@ -94,7 +94,7 @@ impl Discovery {
                 let found = registry.register(config).await?;
                 config.initial_cluster =
                     parse_cluster("--discovery-token", &found).map_err(DaemonError::failed)?;
-                config.cluster_token.clone_from(&registry.token);
+                config.node.initial_cluster_token.clone_from(&registry.token);
                 Ok(())
             }
         }
@@ -117,10 +117,10 @@ impl StartConfig {
         let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
         for url in urls {
             // The other members publish their names when the cluster runs.
-            let name = if is_own(&url) { self.name.clone() } else { url.to_string() };
+            let name = if is_own(&url) { self.node.name.clone() } else { url.to_string() };
             members.entry(name).or_default().push(url);
         }
-        let Some(own) = members.get(&self.name) else {
+        let Some(own) = members.get(&self.node.name) else {
             return Err(format!(
                 "the SRV records of {domain} contain {} members, but not this one: none has a URL of \
                  --initial-advertise-peer-urls",
@@ -201,7 +201,8 @@ impl Registry {
         let id = catalog::member_id(&urls, &self.token, None);
         let prefix = format!("/_etcd/registry/{}", self.token);
         let key = format!("{prefix}/members/{id:x}");
-        let value: Vec<String> = urls.iter().map(|url| format!("{}={url}", config.name)).collect();
+        let value: Vec<String> =
+            urls.iter().map(|url| format!("{}={url}", config.node.name)).collect();
         let mut waiting_with = None;
         loop {
             match self.members(&client, &prefix).await {

@@ -37,7 +37,7 @@ pub(crate) fn effective(checks: CorruptCheck) -> Vec<(server::FeatureGate, bool)
         (
             server::FeatureGate { name, stage },
             (name == INITIAL_CORRUPT_CHECK && checks.at_start)
-                || (name == COMPACT_HASH_CHECK && checks.after_compaction.is_some()),
+                || (name == COMPACT_HASH_CHECK && checks.schedule.after_compaction.is_some()),
         )
     };
     KNOWN.map(gate).into()

@@ -11,23 +11,23 @@ use crate::config::{Defaults, StartConfig};
 /// Checks the guarantees of an accepted configuration.
 fn check(config: &StartConfig) {
     let lists = [
-        &config.listen_client_urls,
+        &config.server.listen_client_urls,
         &config.advertise_client_urls,
-        &config.listen_client_http_urls,
+        &config.server.listen_http_urls,
         &config.listen_peer_urls,
         &config.advertise_peer_urls,
-        &config.listen_metrics_urls,
+        &config.server.listen_metrics_urls,
     ];
     let members = config.initial_cluster.values();
     for url in lists.into_iter().flatten().chain(members.clone().flatten()) {
         assert_eq!(url.to_string().parse(), Ok(url.clone()), "a printed URL can be parsed again");
     }
-    assert!(!config.listen_client_urls.is_empty() && !config.listen_peer_urls.is_empty());
+    assert!(!config.server.listen_client_urls.is_empty() && !config.listen_peer_urls.is_empty());
     assert!(
-        config.invalid_cluster.is_some() || config.initial_cluster.contains_key(&config.name),
+        config.invalid_cluster.is_some() || config.initial_cluster.contains_key(&config.node.name),
         "the initial cluster contains the member"
     );
-    assert!(config.heartbeat_interval * 5 <= config.election_timeout);
+    assert!(config.node.heartbeat_interval * 5 <= config.node.election_timeout);
     assert!(!config.logging.outputs.is_empty());
     let _no_panic = crate::node_config(config).validate();
 }

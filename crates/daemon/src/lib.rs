@@ -20,7 +20,6 @@ mod flags;
 pub mod fuzzing;
 mod ignored;
 mod log;
-mod node_settings;
 mod run;
 mod settings;
 mod signals;

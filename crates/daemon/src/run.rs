@@ -1,22 +1,19 @@
 //! Runs a node: its core, and the server for clients.
 
-use std::num::NonZeroUsize;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::pin::pin;
-use std::thread;
 use std::time::Duration;
 
 use catalog::Publish;
 use net::Url;
-use node::{Handle, InitialState, Node, Outcome};
+use node::{Handle, Node, Outcome};
 use server::{Server, Sockets};
 
-use super::config::ClusterState;
 use super::console::{self, is_local};
 use super::log::audit::AuditFile;
 use super::log::{self, Repeats};
 use super::signals::Signals;
-use super::{StartConfig, corrupt_check, feature_gates, systemd};
+use super::{StartConfig, corrupt_check, systemd};
 use crate::error::{DaemonError, Result};
 
 /// How often the node checks whether its feature level has risen.
@@ -31,8 +28,8 @@ pub(crate) fn run(config: &StartConfig) -> Result<()> {
     tracing::info!(
         version = server::version(),
         etcd_api = server::API_VERSION,
-        name = config.name,
-        data_dir = %config.data_dir.display(),
+        name = config.node.name,
+        data_dir = %config.node.data_dir.display(),
         "starting Quorate"
     );
     for warning in &config.warnings {
@@ -45,11 +42,11 @@ pub(crate) fn run(config: &StartConfig) -> Result<()> {
         .map_err(DaemonError::io)?;
     let signals = runtime.block_on(async { Signals::ignore() }).map_err(DaemonError::io)?;
     let mut config = config.clone();
-    if !node_config(&config).has_data() {
+    if !config.node.has_data() {
         if let Some(reason) = &config.invalid_cluster {
             return Err(DaemonError::failed(reason));
         }
-        if !config.node.join_urls.is_empty() && config.node.token.is_empty() {
+        if !config.node.join_urls.is_empty() && config.node.join_token.is_empty() {
             return Err(DaemonError::failed(
                 "--join needs --token: create one with `quorate node token`",
             ));
@@ -65,13 +62,11 @@ pub(crate) fn run(config: &StartConfig) -> Result<()> {
     server_config.api.audit = audit.clone().map(|audit| audit as _);
     let node_config = full_node_config(config)?;
     // Neither must a directory that cannot be used.
-    if !config.snapshot_dir.starts_with(&config.data_dir) {
+    let snapshot_dir = &server_config.api.snapshot_dir;
+    if !snapshot_dir.starts_with(&config.node.data_dir) {
         let mut directory = std::fs::DirBuilder::new();
-        directory.recursive(true).mode(0o700).create(&config.snapshot_dir).map_err(|error| {
-            DaemonError::failed(format!(
-                "--snapshot-dir {}: {error}",
-                config.snapshot_dir.display()
-            ))
+        directory.recursive(true).mode(0o700).create(snapshot_dir).map_err(|error| {
+            DaemonError::failed(format!("--snapshot-dir {}: {error}", snapshot_dir.display()))
         })?;
     }
     let sockets = Sockets::bind(&server_config).map_err(|error| with_advice(&error))?;
@@ -130,7 +125,7 @@ async fn wait_until_ready(
 ) -> Option<Result<Outcome>> {
     let prepared = async {
         node.caught_up().await;
-        if config.corrupt_check.at_start {
+        if config.checks_data_at_start {
             corrupt_check::before_serving(node.handle()).await?;
         }
         Ok(())
@@ -144,7 +139,7 @@ async fn wait_until_ready(
 
 /// Transfers the leadership before the node stops. Meanwhile, the server forwards requests to the new leader.
 async fn step_down(config: &StartConfig, handle: &Handle) {
-    let transfer = tokio::time::timeout(2 * config.election_timeout, handle.step_down());
+    let transfer = tokio::time::timeout(2 * config.node.election_timeout, handle.step_down());
     if let Ok(Err(error)) = transfer.await {
         tracing::info!(%error, "no other member can take over the leadership");
     }
@@ -152,7 +147,7 @@ async fn step_down(config: &StartConfig, handle: &Handle) {
 
 /// Like etcd, a node does not change the mode of an existing directory, which the operator may have chosen.
 fn warn_about_open_directories(config: &StartConfig) {
-    for dir in std::iter::once(&config.data_dir).chain(&config.wal_dir) {
+    for dir in std::iter::once(&config.node.data_dir).chain(&config.node.log_dir) {
         let mode = dir.metadata().map_or(0, |found| found.permissions().mode() & 0o777);
         if mode & 0o077 != 0 {
             tracing::warn!(
@@ -223,10 +218,10 @@ async fn warn_about_open_peer_urls(config: &StartConfig, handle: &Handle) {
 async fn publish(config: StartConfig, before: Option<node::Config>, handle: Handle) {
     let mut member = Publish {
         node: handle.member_id(),
-        name: config.name,
+        name: config.node.name,
         client_urls: texts(&config.advertise_client_urls),
         feature_level: handle.feature_level(),
-        locality: config.node.locality,
+        locality: config.locality,
     };
     if let Err(error) = handle.publish(member.clone()).await {
         tracing::debug!(%error, "cannot publish the member's name");
@@ -259,13 +254,13 @@ async fn publish(config: StartConfig, before: Option<node::Config>, handle: Hand
 
 /// The settings for TLS with clients. Creates a certificate if the operator has requested that.
 fn client_tls(config: &StartConfig) -> Result<Option<net::tls::Settings>> {
-    let dir = config.data_dir.join("fixtures/client");
-    config.client_tls.settings(&dir, &config.listen_client_urls)
+    let dir = config.node.data_dir.join("fixtures/client");
+    config.client_tls.settings(&dir, &config.server.listen_client_urls)
 }
 
 /// The configuration of the node, with the settings for TLS with other nodes.
 pub fn full_node_config(config: &StartConfig) -> Result<node::Config> {
-    let dir = config.data_dir.join("fixtures/peer");
+    let dir = config.node.data_dir.join("fixtures/peer");
     let peer_tls = config.peer_tls.settings(&dir, &config.listen_peer_urls)?;
     Ok(node::Config { peer_tls, ..node_config(config) })
 }
@@ -274,130 +269,28 @@ fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(ToString::to_string).collect()
 }
 
-fn limits(config: &StartConfig) -> etcd::Limits {
-    let default = etcd::Limits::default();
-    etcd::Limits {
-        name_bytes_max: config.limits.name_bytes_max.unwrap_or(default.name_bytes_max),
-        bcrypt_cost_max: config.auth.bcrypt_cost_max,
-        // The same as for a read.
-        response_bytes_max: config.limits.memory.client_bytes / 8 * 3,
-        max_txn_ops: config.limits.txn_ops_max,
-        rows_at_once: config.limits.short_write_rows,
-        bytes_at_once: config.limits.short_write_bytes,
-        leases_max: config.limits.leases_max,
-        accounts_bytes_max: config.limits.accounts_bytes_max,
-        max_request_bytes: config.limits.request_bytes_max,
-        quota_bytes: config.limits.quota_bytes,
-        lease_extension: config.election_timeout,
-        ..default
-    }
-}
-
 /// The configuration of the node.
 pub fn node_config(config: &StartConfig) -> node::Config {
     let cluster = config.initial_cluster.iter();
-    let defaults = node::Config::single(config.data_dir.clone());
     node::Config {
-        name: config.name.clone(),
-        log_dir: config.wal_dir.clone(),
         listen_peer_urls: texts(&config.listen_peer_urls),
         advertise_peer_urls: texts(&config.advertise_peer_urls),
         initial_cluster: cluster.map(|(name, urls)| (name.clone(), texts(urls))).collect(),
-        initial_cluster_token: config.cluster_token.clone(),
-        initial_state: match config.cluster_state {
-            ClusterState::New => InitialState::New,
-            ClusterState::Existing => InitialState::Existing,
-        },
-        memory: config.limits.memory,
-        reads: config.limits.reads,
-        requests_in_flight_max: (config.limits.pending_requests_max)
-            .unwrap_or(defaults.requests_in_flight_max),
-        join_urls: texts(&config.node.join_urls),
-        join_token: config.node.token.clone(),
-        dead_after: config.node.dead_after.unwrap_or(defaults.dead_after),
-        move_bytes_per_s: config.node.move_bytes_per_s.unwrap_or(defaults.move_bytes_per_s),
-        peer_handshakes_max: config.node.handshakes_max.unwrap_or(defaults.peer_handshakes_max),
-        force_new_cluster: config.force_new_cluster,
-        heartbeat_interval: config.heartbeat_interval,
-        election_timeout: config.election_timeout,
-        pre_vote: config.pre_vote,
-        request_timeout: Duration::from_secs(5) + 2 * config.election_timeout,
-        snapshot_catchup_entries: config.limits.snapshot_catchup_entries,
-        compaction_batch: config.limits.compaction_batch.unwrap_or(defaults.compaction_batch),
-        background_percent: config.limits.background_percent.unwrap_or(defaults.background_percent),
-        limits: limits(config),
-        catalog_limits: catalog::Limits {
-            learners_max: config.limits.learners_max,
-            keyspaces_max: config.limits.keyspaces_max,
-            jobs_max: config.limits.jobs_max,
-            strict_reconfig_check: config.strict_reconfig_check,
-            ..defaults.catalog_limits
-        },
-        auto_compaction: config.auto_compaction,
-        checks: node::CheckSchedule {
-            interval: config.corrupt_check.interval,
-            after_compaction: config.corrupt_check.after_compaction,
-        },
-        ..defaults
+        ..config.node.clone()
     }
 }
 
+/// The configuration of the server, with its certificates and keys.
 fn server_config(config: &StartConfig) -> Result<server::ServerConfig> {
-    // Serving clients needs about half as much CPU time as consensus and storage.
-    let cores = thread::available_parallelism().map_or(1, NonZeroUsize::get);
-    let threads = NonZeroUsize::new(cores / 2).unwrap_or(NonZeroUsize::MIN);
-    let urls =
-        [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
-    let of_keyspaces = config.listen_keyspace_urls.iter().map(|(_, url)| url);
-    let tls = urls
-        .into_iter()
-        .flatten()
-        .chain(of_keyspaces)
-        .any(|url| url.tls)
-        .then(|| client_tls(config));
-    Ok(server::ServerConfig {
-        tls: tls.transpose()?.flatten(),
-        metrics_on_client_urls: config.metrics_on_client_urls,
-        public_version: config.public_version,
-        process_bytes_max: config.limits.memory.critical_bytes() as u64,
-        read_bytes_per_s_min: config.limits.read_bytes_per_s_min,
-        listen_client_urls: config.listen_client_urls.clone(),
-        listen_http_urls: config.listen_client_http_urls.clone(),
-        listen_metrics_urls: config.listen_metrics_urls.clone(),
-        listen_keyspace_urls: config.listen_keyspace_urls.clone(),
-        cert_expiry_warning: config.cert_expiry_warning,
-        frontend_threads: threads,
-        max_concurrent_streams: config.limits.concurrent_streams_max,
-        keepalive_min_time: config.limits.ping_interval_min,
-        keepalive_interval: config.limits.ping_after,
-        keepalive_timeout: config.limits.ping_timeout,
-        json_gateway: config.json_gateway,
-        console: console::is_on(config),
-        access: server::Access { own_hosts: console::own_hosts(config), ..config.access.clone() },
-        api: server::ApiConfig {
-            auth: config.auth.load(config.limits.bcrypt_threads.unwrap_or(threads))?,
-            client_memory_bytes: config.limits.memory.client_bytes,
-            keyspace_watches_max: config.limits.keyspace_watches_max,
-            keyspace_streams_max: config.limits.keyspace_streams_max,
-            memory_wait_max: config.limits.memory_wait_max,
-            keyspace_domain: config.keyspace_domain.clone(),
-            pools: config.limits.pools,
-            limits: limits(config),
-            slow_request: config.limits.slow_request,
-            election_timeout: config.election_timeout,
-            watch_limits: etcd::watch::Limits {
-                progress_interval: config.progress_notify_interval,
-                message_bytes_max: limits(config).response_bytes_max.min(i32::MAX as usize / 2),
-                ..etcd::watch::Limits::default()
-            },
-            extensive_metrics: config.extensive_metrics,
-            history_retention: config.console.history,
-            feature_gates: feature_gates::effective(config.corrupt_check),
-            snapshot_dir: config.snapshot_dir.clone(),
-            snapshot_reserve_bytes: 2 * node_config(config).disk_reserve_bytes,
-            shown_settings: config.shown(),
-            ..server::ApiConfig::default()
-        },
-        ..server::ServerConfig::default()
-    })
+    let mut server = config.server.clone();
+    let urls = [&server.listen_client_urls, &server.listen_http_urls, &server.listen_metrics_urls];
+    let of_keyspaces = server.listen_keyspace_urls.iter().map(|(_, url)| url);
+    if urls.into_iter().flatten().chain(of_keyspaces).any(|url| url.tls) {
+        server.tls = client_tls(config)?;
+    }
+    if let Some(files) = &config.jwt {
+        server.api.auth.jwt = Some(files.load()?);
+    }
+    server.api.shown_settings = config.shown();
+    Ok(server)
 }

@@ -188,15 +188,6 @@ pub(crate) fn ignored_suites(flags: &Flags) -> Option<String> {
     Some(format!("--cipher-suites: {}", cipher_suites(flags).ok()?.warning()?))
 }
 
-pub(crate) fn expiry_warning(flags: &Flags) -> std::result::Result<Duration, String> {
-    let default = server::ServerConfig::default().cert_expiry_warning;
-    super::config::time_or_default(
-        "cert-expiry-warning",
-        flags.cert_expiry_warning.as_deref(),
-        default,
-    )
-}
-
 fn versions(flags: &Flags) -> std::result::Result<Versions, String> {
     let read = |flag: &str, given: &Option<String>, default: Version| match given.as_deref() {
         None | Some("") => Ok(default),

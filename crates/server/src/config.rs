@@ -47,18 +47,9 @@ pub struct ServerConfig {
     pub access: Access,
     /// The number of frontend threads. Each serves a part of the connections.
     pub frontend_threads: NonZeroUsize,
-    /// The number of concurrent calls on a connection.
-    pub max_concurrent_streams: u32,
-    /// How many bytes of responses to queue for a stream before the call must wait for the client.
-    pub send_buffer_bytes: usize,
-    /// The server sends a PING to a client from which it has received nothing for this time.
-    pub keepalive_interval: Duration,
-    /// The connection is closed if the client does not respond to that PING within this time.
-    pub keepalive_timeout: Duration,
-    /// The minimum time between two PINGs of a client. If a client sends them more often, its connection is closed.
-    pub keepalive_min_time: Duration,
-    /// The timeout for the first bytes of a connection, and for the rest of the headers of an HTTP/2 request.
-    pub header_timeout: Duration,
+    /// The limits and the keepalive of HTTP/2 connections. Its `header_timeout` also applies to the first bytes of any connection.
+    /// The server depends on the lists of headers that the default has.
+    pub http2: http2::Config,
     /// How long to wait for running calls when the server stops.
     pub drain_timeout: Duration,
 }
@@ -84,34 +75,16 @@ impl Default for ServerConfig {
             console: false,
             access: Access::default(),
             frontend_threads: NonZeroUsize::MIN,
-            max_concurrent_streams: u32::MAX,
-            send_buffer_bytes: 1 << 20,
-            keepalive_interval: Duration::from_secs(2 * 60 * 60),
-            keepalive_timeout: Duration::from_secs(20),
-            keepalive_min_time: Duration::from_secs(5),
-            header_timeout: Duration::from_secs(30),
+            http2: http2::Config {
+                // A request that waits for memory must neither hold much, nor block the other streams of its connection.
+                stream_window_bytes: FIRST_WINDOW_BYTES,
+                connection_window_bytes: 1 << 30,
+                known_headers: KNOWN_HEADERS,
+                keep_other_headers: false,
+                indexed_fields: INDEXED_FIELDS,
+                ..http2::Config::default()
+            },
             drain_timeout: Duration::from_secs(5),
-        }
-    }
-}
-
-impl ServerConfig {
-    /// The configuration of HTTP/2 connections.
-    pub(crate) fn http2(&self) -> http2::Config {
-        http2::Config {
-            // A request that waits for memory must neither hold much, nor block the other streams of its connection.
-            stream_window_bytes: FIRST_WINDOW_BYTES,
-            connection_window_bytes: 1 << 30,
-            streams_max: self.max_concurrent_streams,
-            header_timeout: self.header_timeout,
-            ping_interval_min: self.keepalive_min_time,
-            keepalive_interval: self.keepalive_interval,
-            keepalive_timeout: self.keepalive_timeout,
-            stream_queue_bytes_max: self.send_buffer_bytes,
-            known_headers: KNOWN_HEADERS,
-            keep_other_headers: false,
-            indexed_fields: INDEXED_FIELDS,
-            ..http2::Config::default()
         }
     }
 }

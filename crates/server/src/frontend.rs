@@ -139,7 +139,7 @@ impl Frontend {
         seed: u64,
     ) -> Rc<Self> {
         let ServerResources { api, config, tls, certificates } = resources;
-        let (http2, drain) = (Arc::new(config.http2()), api.drain.clone());
+        let (http2, drain) = (Arc::new(config.http2.clone()), api.drain.clone());
         Rc::new(Frontend {
             api: Api::start(node, api, seed),
             config,
@@ -290,7 +290,7 @@ impl Frontend {
             tokio::time::sleep(FIRST_BYTES_GRACE).await;
         };
         let (io, input) = tokio::select! {
-            read = tokio::time::timeout(self.config.header_timeout, first) => read??,
+            read = tokio::time::timeout(self.config.http2.header_timeout, first) => read??,
             () = draining => return Ok(()),
         };
         if input.is_empty() {

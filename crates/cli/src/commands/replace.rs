@@ -234,7 +234,7 @@ impl RepairArgs {
     /// If the member is running, does not belong to the cluster, or the cluster has no quorum. Nothing has changed then.
     pub(crate) fn run(self, global: &Global) -> Result<()> {
         let config = self.settings.check(Defaults::Quorate)?;
-        check_owner(&config.data_dir)?;
+        check_owner(config.data_dir())?;
         let mut node_config = full_node_config(&config)?;
         let stopped = Stopped::open(&node_config).map_err(|error| {
             Exit::failed(format!("{error}. If the member is running, stop it before the repair"))
@@ -257,11 +257,12 @@ impl RepairArgs {
         let id = added.member.map_or(0, |member| member.id);
         let kept = stopped.set_aside().map_err(Exit::failed)?;
 
-        let name =
-            |m: &pb::Member| if m.id == id { config.name.clone() } else { format!("{:x}", m.id) };
+        let name = |m: &pb::Member| {
+            if m.id == id { config.name().to_owned() } else { format!("{:x}", m.id) }
+        };
         node_config.initial_cluster =
             added.members.iter().map(|m| (name(m), m.peer_urls.clone())).collect();
-        node_config.initial_cluster.insert(config.name.clone(), urls.clone());
+        node_config.initial_cluster.insert(config.name().to_owned(), urls.clone());
         (node_config.initial_state, node_config.force_new_cluster) =
             (InitialState::Existing, false);
         node_config.join_urls.clear();
@@ -269,8 +270,10 @@ impl RepairArgs {
         let copied = runtime.block_on(copy(&client, &node, &config, job));
         node.stop();
         copied?;
-        let mut done =
-            format!("Repaired {}, which is now member {id:x}. Start it as before.\n", config.name);
+        let mut done = format!(
+            "Repaired {}, which is now member {id:x}. Start it as before.\n",
+            config.name()
+        );
         for dir in kept {
             done += &format!(
                 "Its old data is in {}. Delete it when you no longer need it.\n",
@@ -335,7 +338,7 @@ async fn copy(client: &Client, node: &Node, config: &StartConfig, job: u64) -> R
     let handle = node.handle();
     let description = catalog::Publish {
         node: handle.member_id(),
-        name: config.name.clone(),
+        name: config.name().to_owned(),
         client_urls: Vec::new(),
         feature_level: handle.feature_level(),
         locality: config.locality().to_vec(),

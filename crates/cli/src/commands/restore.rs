@@ -114,7 +114,7 @@ impl RestoreArgs {
             report.versions,
             revisions.revision.0,
             report.leases,
-            config.data_dir.display(),
+            config.data_dir().display(),
             identity.member_id,
             identity.cluster_id,
         ))

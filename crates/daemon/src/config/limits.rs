@@ -1,9 +1,8 @@
 //! The options that limit requests, memory and background work.
 
 use std::num::NonZeroUsize;
-use std::time::Duration;
 
-use super::time_or_default;
+use super::{set, set_time, time_or_default};
 use crate::flags::Flags;
 
 /// Larger requests would delay the requests of other clients.
@@ -13,133 +12,99 @@ const CLIENT_BYTES_MIN: usize = 16 << 20;
 /// The longest key in a snapshot of etcd.
 const NAME_BYTES_MAX: u16 = 1 << 15;
 
-/// The limits of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Limits {
-    /// The number of log entries that are kept for slow followers after a snapshot.
-    pub(crate) snapshot_catchup_entries: u64,
-    pub(crate) keyspaces_max: u64,
-    pub(crate) jobs_max: u64,
-    /// The limits of each keyspace for its leases, and for its users and roles.
-    pub(crate) leases_max: usize,
-    pub(crate) accounts_bytes_max: u64,
-    /// The maximum numbers of watches and of streams that one keyspace has on this node.
-    pub(crate) keyspace_watches_max: usize,
-    pub(crate) keyspace_streams_max: usize,
-    /// The number of passwords of one keyspace that are hashed at the same time; `None` for the default.
-    pub(crate) bcrypt_threads: Option<NonZeroUsize>,
-    /// The number of requests that may wait for the core; `None` for the default.
-    pub(crate) pending_requests_max: Option<usize>,
-    /// The rows and bytes that a write may read on the core thread.
-    pub(crate) short_write_rows: usize,
-    pub(crate) short_write_bytes: usize,
-    /// The sizes of caches and memtables.
-    pub(crate) memory: node::Memory,
-    /// How long a large read may wait for memory.
-    pub(crate) memory_wait_max: Duration,
-    /// How fast a client must read while others wait for memory.
-    pub(crate) read_bytes_per_s_min: u64,
-    /// The maximum length of the name of a user or a role; `None` for the default.
-    pub(crate) name_bytes_max: Option<usize>,
-    /// The limits of large reads and snapshots.
-    pub(crate) pools: server::PoolLimits,
-    /// How a leader confirms its leadership before a linearizable read.
-    pub(crate) reads: node::Reads,
-    /// The database size from which the node rejects writes, in bytes.
-    pub(crate) quota_bytes: Option<u64>,
-    /// The maximum number of operations in a transaction.
-    pub(crate) txn_ops_max: usize,
-    /// The maximum size of a request in bytes.
-    pub(crate) request_bytes_max: usize,
-    /// The maximum number of concurrent calls on one client connection.
-    pub(crate) concurrent_streams_max: u32,
-    /// The minimum time between two keepalive pings of a client.
-    pub(crate) ping_interval_min: Duration,
-    /// How long a client connection can be silent until the node sends a keepalive ping.
-    pub(crate) ping_after: Duration,
-    /// How long the node waits for the response to it.
-    pub(crate) ping_timeout: Duration,
-    /// The duration from which a call is logged as slow.
-    pub(crate) slow_request: Duration,
-    /// The maximum number of learners in the cluster.
-    pub(crate) learners_max: usize,
-    /// The number of changes per step of a compaction; `None` for the default.
-    pub(crate) compaction_batch: Option<usize>,
-    /// The budget for background work; `None` for the default.
-    pub(crate) background_percent: Option<u32>,
-}
-
-pub(super) fn limits(flags: &Flags, warnings: &mut Vec<String>) -> Result<Limits, String> {
-    let request_bytes = request_bytes(flags, warnings)?;
+/// Overwrites the limits of the node and of the catalog whose options are given.
+pub(super) fn read_for_node(
+    flags: &Flags,
+    node: &mut node::Config,
+    warnings: &mut Vec<String>,
+) -> Result<(), String> {
+    read_for_requests(flags, &mut node.limits, warnings)?;
     if let Some(entries) = flags.snapshot_count {
         warnings.push(format!(
             "--snapshot-count={entries} is ignored: Quorate writes a checkpoint after a number of \
              bytes or seconds, not after a number of entries"
         ));
     }
-    let server = server::ServerConfig::default();
-    let (etcd, batch) =
-        (&server.api.limits, flags.compaction_batch_limit.filter(|&changes| changes > 0));
-    Ok(Limits {
-        snapshot_catchup_entries: catchup_entries(flags)?,
-        keyspaces_max: flags.max_keyspaces.unwrap_or(catalog::Limits::default().keyspaces_max),
-        jobs_max: flags.max_jobs.unwrap_or(catalog::Limits::default().jobs_max),
-        leases_max: size("max-leases", flags.max_leases)?.unwrap_or(etcd.leases_max),
-        accounts_bytes_max: accounts_bytes(
-            flags.max_user_bytes.unwrap_or(etcd.accounts_bytes_max),
-        )?,
-        keyspace_watches_max: size("max-keyspace-watches", flags.max_keyspace_watches)?
-            .unwrap_or(server.api.keyspace_watches_max),
-        keyspace_streams_max: size("max-keyspace-streams", flags.max_keyspace_streams)?
-            .unwrap_or(server.api.keyspace_streams_max),
-        bcrypt_threads: size("bcrypt-threads", flags.bcrypt_threads.map(u64::from))?
-            .and_then(NonZeroUsize::new),
-        pending_requests_max: size("max-pending-requests", flags.max_pending_requests)?,
-        short_write_rows: size("short-write-rows", flags.short_write_rows)?
-            .unwrap_or(etcd.rows_at_once),
-        short_write_bytes: size("short-write-bytes", flags.short_write_bytes)?
-            .unwrap_or(etcd.bytes_at_once),
-        memory: memory(flags)?,
-        memory_wait_max: time_or_default(
-            "client-memory-wait",
-            flags.client_memory_wait.as_deref(),
-            server.api.memory_wait_max,
-        )?,
-        read_bytes_per_s_min: flags.client_read_rate_min.unwrap_or(server.read_bytes_per_s_min),
-        name_bytes_max: name_bytes_max(flags)?,
-        background_percent: flags.background_percent,
-        pools: pools(flags)?,
-        reads: reads(flags)?,
-        quota_bytes: flags
-            .quota_backend_bytes
-            .and_then(|bytes| u64::try_from(bytes).ok())
-            .filter(|bytes| *bytes > 0),
-        txn_ops_max: size("max-txn-ops", flags.max_txn_ops)?.unwrap_or(etcd.max_txn_ops),
-        request_bytes_max: size("max-request-bytes", Some(request_bytes))?.unwrap_or_default(),
-        concurrent_streams_max: flags.max_concurrent_streams.unwrap_or(u32::MAX),
-        ping_interval_min: time_or_default(
-            "grpc-keepalive-min-time",
-            flags.grpc_keepalive_min_time.as_deref(),
-            server.keepalive_min_time,
-        )?,
-        ping_after: time_or_default(
-            "grpc-keepalive-interval",
-            flags.grpc_keepalive_interval.as_deref(),
-            server.keepalive_interval,
-        )?,
-        ping_timeout: time_or_default(
-            "grpc-keepalive-timeout",
-            flags.grpc_keepalive_timeout.as_deref(),
-            server.keepalive_timeout,
-        )?,
-        slow_request: time_or_default(
-            "warning-unary-request-duration",
-            flags.warning_unary_request_duration.as_deref(),
-            server.api.slow_request,
-        )?,
-        learners_max: flags.max_learners.unwrap_or(1) as usize,
-        compaction_batch: size("compaction-batch-limit", batch)?,
-    })
+    node.memory = memory(flags)?;
+    // The same as for a read.
+    node.limits.response_bytes_max = node.memory.client_bytes / 8 * 3;
+    node.reads = reads(flags)?;
+    set(&mut node.snapshot_catchup_entries, catchup_entries(flags)?);
+    set(
+        &mut node.requests_in_flight_max,
+        size("max-pending-requests", flags.max_pending_requests)?,
+    );
+    set(&mut node.background_percent, flags.background_percent);
+    set(&mut node.move_bytes_per_s, flags.move_bytes_per_second);
+    set(&mut node.peer_handshakes_max, flags.peer_handshakes_max.map(usize::from));
+    let batch = flags.compaction_batch_limit.filter(|&changes| changes > 0);
+    set(&mut node.compaction_batch, size("compaction-batch-limit", batch)?);
+
+    let catalog = &mut node.catalog_limits;
+    set(&mut catalog.keyspaces_max, flags.max_keyspaces);
+    set(&mut catalog.jobs_max, flags.max_jobs);
+    set(&mut catalog.learners_max, flags.max_learners.map(|count| count as usize));
+    set(&mut catalog.strict_reconfig_check, flags.strict_reconfig_check);
+    Ok(())
+}
+
+fn read_for_requests(
+    flags: &Flags,
+    limits: &mut etcd::Limits,
+    warnings: &mut Vec<String>,
+) -> Result<(), String> {
+    set(&mut limits.max_request_bytes, request_bytes(flags, warnings)?);
+    set(&mut limits.max_txn_ops, size("max-txn-ops", flags.max_txn_ops)?);
+    set(&mut limits.leases_max, size("max-leases", flags.max_leases)?);
+    set(&mut limits.accounts_bytes_max, flags.max_user_bytes.map(accounts_bytes).transpose()?);
+    set(&mut limits.name_bytes_max, name_bytes_max(flags)?);
+    set(&mut limits.rows_at_once, size("short-write-rows", flags.short_write_rows)?);
+    set(&mut limits.bytes_at_once, size("short-write-bytes", flags.short_write_bytes)?);
+    if let Some(bytes) = flags.quota_backend_bytes {
+        limits.quota_bytes = u64::try_from(bytes).ok().filter(|&bytes| bytes > 0);
+    }
+    Ok(())
+}
+
+/// Overwrites the limits of connections and of the API whose options are given.
+pub(super) fn read_for_server(
+    flags: &Flags,
+    server: &mut server::ServerConfig,
+) -> Result<(), String> {
+    set(&mut server.read_bytes_per_s_min, flags.client_read_rate_min);
+
+    let http2 = &mut server.http2;
+    set(&mut http2.streams_max, flags.max_concurrent_streams);
+    set_time(
+        &mut http2.ping_interval_min,
+        "grpc-keepalive-min-time",
+        &flags.grpc_keepalive_min_time,
+    )?;
+    set_time(
+        &mut http2.keepalive_interval,
+        "grpc-keepalive-interval",
+        &flags.grpc_keepalive_interval,
+    )?;
+    set_time(
+        &mut http2.keepalive_timeout,
+        "grpc-keepalive-timeout",
+        &flags.grpc_keepalive_timeout,
+    )?;
+
+    let api = &mut server.api;
+    set(&mut api.keyspace_watches_max, size("max-keyspace-watches", flags.max_keyspace_watches)?);
+    set(&mut api.keyspace_streams_max, size("max-keyspace-streams", flags.max_keyspace_streams)?);
+    set_time(&mut api.memory_wait_max, "client-memory-wait", &flags.client_memory_wait)?;
+    set_time(
+        &mut api.slow_request,
+        "warning-unary-request-duration",
+        &flags.warning_unary_request_duration,
+    )?;
+    api.pools = pools(flags)?;
+    let threads = size("bcrypt-threads", flags.bcrypt_threads.map(u64::from))?;
+    api.auth.bcrypt_threads =
+        threads.and_then(NonZeroUsize::new).unwrap_or(server.frontend_threads);
+    Ok(())
 }
 
 /// Checks a number that must not be 0, if it is given.
@@ -160,8 +125,8 @@ fn accounts_bytes(bytes: u64) -> Result<u64, String> {
     }
 }
 
-fn request_bytes(flags: &Flags, warnings: &mut Vec<String>) -> Result<u64, String> {
-    let request_bytes = flags.max_request_bytes.unwrap_or(3 << 19);
+fn request_bytes(flags: &Flags, warnings: &mut Vec<String>) -> Result<Option<usize>, String> {
+    let Some(request_bytes) = flags.max_request_bytes else { return Ok(None) };
     let request_bytes_max = etcd::Limits::default().request_bytes_max() as u64;
     if request_bytes > request_bytes_max {
         return Err(format!(
@@ -174,7 +139,7 @@ fn request_bytes(flags: &Flags, warnings: &mut Vec<String>) -> Result<u64, Strin
             "--max-request-bytes={request_bytes} exceeds the recommended {REQUEST_BYTES_RECOMMENDED_MAX}"
         ));
     }
-    Ok(request_bytes)
+    size("max-request-bytes", Some(request_bytes))
 }
 
 fn name_bytes_max(flags: &Flags) -> Result<Option<usize>, String> {
@@ -230,12 +195,12 @@ fn memory(flags: &Flags) -> Result<node::Memory, String> {
     Ok(memory)
 }
 
-fn catchup_entries(flags: &Flags) -> Result<u64, String> {
+fn catchup_entries(flags: &Flags) -> Result<Option<u64>, String> {
     match (flags.snapshot_catchup_entries, &flags.experimental_snapshot_catchup_entries) {
-        (Some(entries), _) => Ok(entries),
-        (None, Some(text)) => text.parse().map_err(|_| {
+        (Some(entries), _) => Ok(Some(entries)),
+        (None, Some(text)) => text.parse().map(Some).map_err(|_| {
             format!("--experimental-snapshot-catchup-entries: {text:?} is not a number")
         }),
-        (None, None) => Ok(5_000),
+        (None, None) => Ok(None),
     }
 }

@@ -323,7 +323,9 @@ pub(crate) async fn metrics(address: std::net::SocketAddr) -> String {
 #[tokio::test]
 async fn an_idle_http1_connection_stays_open() {
     let header_timeout = Duration::from_secs(1);
-    let test = start_server(ServerConfig { header_timeout, ..ServerConfig::default() }).await;
+    let mut config = ServerConfig::default();
+    config.http2.header_timeout = header_timeout;
+    let test = start_server(config).await;
     let address = test.server.client_addresses()[0];
     let mut socket = TcpStream::connect(address).await.unwrap();
     let mut response = vec![0; 1];

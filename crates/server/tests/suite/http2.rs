@@ -203,7 +203,7 @@ async fn a_process_with_too_much_memory_closes_connections_within_its_budget() {
     let config = ServerConfig {
         api: server::ApiConfig { client_memory_bytes: 16 << 20, ..Default::default() },
         process_bytes_max: 0,
-        header_timeout: 100 * PATIENCE,
+        http2: ::http2::Config { header_timeout: 100 * PATIENCE, ..ServerConfig::default().http2 },
         ..ServerConfig::default()
     };
     let node = TestNode::single().await;
