@@ -7,7 +7,8 @@ use placement::{Placement, ReplicaState, Rules};
 use crate::read::count;
 use crate::{
     AdministratorsChange, Catalog as _, DEFAULT_KEYSPACE, FIRST_DEFAULT_RANGE, Keyspace,
-    KeyspaceId, NodeRecord, SYSTEM_RANGE, administrators, keyspaces, nodes, ranges,
+    KeyspaceId, KeyspaceSettings, NodeRecord, SYSTEM_RANGE, administrators, keyspaces, nodes,
+    ranges,
 };
 
 /// An initial member of a cluster.
@@ -41,7 +42,11 @@ pub fn found_cluster(
     let mut ids: Vec<u64> = members.iter().map(|member| member.id).collect();
     ids.sort_unstable();
     let rules = Rules { follows_members: true, ..Rules::default() };
-    let default = Keyspace { name: DEFAULT_KEYSPACE.to_owned(), rules, ..Keyspace::default() };
+    // A cluster that replaces an etcd uses only `default`. So that keyspace has the memory and the limits of a whole node.
+    let settings =
+        KeyspaceSettings { has_high_priority: Some(true), ..KeyspaceSettings::default() };
+    let default =
+        Keyspace { name: DEFAULT_KEYSPACE.to_owned(), settings, rules, ..Keyspace::default() };
     let created =
         found_keyspace(txn, default, Placement { leader: 0, ..Placement::founded(&ids) })?;
     assert_eq!(created, (KeyspaceId::DEFAULT, FIRST_DEFAULT_RANGE), "the catalog was empty");

@@ -12,11 +12,11 @@ use placement::Rules;
 use prost::Message;
 
 use crate::change::Editor;
-use crate::read::{count, record, store};
-use crate::resizes::{self, ResizeReason, ResizeRequest, Resizes, SplitMode};
+use crate::read::{count, store};
+use crate::resizes::{self, ResizeReason, ResizeRequest, Resizes};
 use crate::{
-    Catalog as _, Load, PrefixRules, RangeDescriptor, Refusal, bumps, events, jobs, keys, ranges,
-    spans, used_names,
+    Catalog as _, KeyspaceSettings, Load, PrefixRules, RangeDescriptor, bumps, events, jobs, keys,
+    keyspace_settings, ranges, spans, used_names,
 };
 
 /// The name of the keyspace that exists from the start, and that clients use unless they select another one.
@@ -47,9 +47,9 @@ pub struct Keyspace {
     /// See [`check_keyspace_name`].
     #[prost(string, tag = "2")]
     pub name: String,
-    /// The size from which writes that add data are refused, or 0 if there is no quota.
-    #[prost(uint64, tag = "3")]
-    pub quota_bytes: u64,
+    /// The settings that it was given. [`Keyspace::effective_settings`] adds the defaults.
+    #[prost(message, required, tag = "3")]
+    pub settings: KeyspaceSettings,
     /// Ids of 8 bytes, big-endian. Each range is read together with this record, so the list must not need a copy.
     #[prost(bytes = "bytes", tag = "4")]
     pub(crate) ranges: Bytes,
@@ -59,38 +59,32 @@ pub struct Keyspace {
     /// Where its replicas should be.
     #[prost(message, required, tag = "6")]
     pub rules: Rules,
-    /// The calls per second that each replica serves, or 0 if there is no limit.
-    #[prost(uint32, tag = "7")]
-    pub rate_limit: u32,
     /// Identifies its history, also across clusters. It is random, unless the keyspace was restored from a backup.
-    #[prost(fixed64, tag = "8")]
+    #[prost(fixed64, tag = "7")]
     pub origin: u64,
     /// The id of the job that makes it ready, or 0.
-    #[prost(uint64, tag = "9")]
+    #[prost(uint64, tag = "8")]
     pub job: u64,
-    /// The port on which all nodes serve only this keyspace, or 0.
-    #[prost(uint32, tag = "10")]
-    pub port: u32,
     /// Increases when a recovery has forced one of its ranges to continue.
-    #[prost(uint64, tag = "11")]
+    #[prost(uint64, tag = "9")]
     pub recoveries: u64,
     /// The rules for parts of its keys, in the order of the prefixes.
-    #[prost(message, repeated, tag = "12")]
+    #[prost(message, repeated, tag = "10")]
     pub prefix_rules: Vec<PrefixRules>,
     /// Its boundaries while it has no ranges. Otherwise the descriptors have them.
-    #[prost(bytes = "bytes", repeated, tag = "13")]
+    #[prost(bytes = "bytes", repeated, tag = "11")]
     pub(crate) split_at: Vec<Bytes>,
     /// How its boundaries change.
-    #[prost(message, required, tag = "14")]
+    #[prost(message, required, tag = "12")]
     pub resizes: Resizes,
     /// The positions of the [automatic](RangeDescriptor::is_automatic) boundaries in `split_at`.
-    #[prost(uint64, repeated, tag = "15")]
+    #[prost(uint64, repeated, tag = "13")]
     pub(crate) automatic: Vec<u64>,
     /// The revision at which its loaded data has begun to serve, or 0.
-    #[prost(uint64, tag = "16")]
+    #[prost(uint64, tag = "14")]
     pub(crate) first_revision: u64,
     /// The last revision that its leader has [reported](crate::REVISION_REPORT_STEP), or 0.
-    #[prost(uint64, tag = "17")]
+    #[prost(uint64, tag = "15")]
     pub reported_revision: u64,
 }
 
@@ -99,15 +93,6 @@ impl Keyspace {
     #[must_use]
     pub fn id(&self) -> KeyspaceId {
         KeyspaceId(self.id)
-    }
-
-    /// The quota that applies on a node with these limits, or 0. etcd's setting is the default for `default`.
-    #[must_use]
-    pub fn effective_quota(&self, limits: &etcd::Limits) -> u64 {
-        match (self.quota_bytes, self.id()) {
-            (0, KeyspaceId::DEFAULT) => limits.quota_bytes.unwrap_or(0),
-            (bytes, _) => bytes,
-        }
     }
 
     /// Its only range, or its root and then its data ranges in the order of their spans.
@@ -180,51 +165,40 @@ pub struct KeyspaceChange {
     /// If this is not 0, an existing keyspace must also have this id.
     #[prost(uint64, tag = "3")]
     pub id: u64,
-    /// The new quota, if it changes. 0 is none. Without a value, a new keyspace gets the [default](crate::Settings::default_quota).
-    #[prost(uint64, optional, tag = "4")]
-    pub quota_bytes: Option<u64>,
+    /// The settings that change. They must be [valid](crate::check_keyspace_settings). A new keyspace without a quota gets the
+    /// [default](crate::Settings::default_quota).
+    #[prost(message, required, tag = "4")]
+    pub settings: KeyspaceSettings,
     /// The node for [`KeyspaceAction::SetLeader`].
     #[prost(fixed64, tag = "5")]
     pub node: u64,
     /// The new rules, if they change. They must be [valid](Rules::check).
     #[prost(message, optional, tag = "6")]
     pub rules: Option<Rules>,
-    /// The new rate limit, if it changes.
-    #[prost(uint32, optional, tag = "7")]
-    pub rate_limit: Option<u32>,
     /// Whether a new keyspace may have the name of a deleted one.
-    #[prost(bool, tag = "8")]
+    #[prost(bool, tag = "7")]
     pub reuse_name: bool,
     /// See [`Keyspace::origin`].
-    #[prost(fixed64, tag = "9")]
+    #[prost(fixed64, tag = "8")]
     pub origin: u64,
     /// The data or the first user of a new keyspace. A job loads them, and the response has its id.
-    #[prost(message, optional, tag = "10")]
+    #[prost(message, optional, tag = "9")]
     pub load: Option<Load>,
-    /// The new port, if it changes. No other keyspace may have it.
-    #[prost(uint32, optional, tag = "11")]
-    pub port: Option<u32>,
     /// The [boundaries](crate::check_boundaries) of a new keyspace. Without any, it has one range.
-    #[prost(bytes = "bytes", repeated, tag = "12")]
+    #[prost(bytes = "bytes", repeated, tag = "10")]
     pub split_at: Vec<Bytes>,
     /// The prefixes whose rules change. A new keyspace must have their boundaries, and an existing one splits there.
-    #[prost(message, repeated, tag = "13")]
+    #[prost(message, repeated, tag = "11")]
     pub prefix_rules: Vec<PrefixRules>,
-    /// When ranges split by themselves, if that changes.
-    #[prost(enumeration = "SplitMode", optional, tag = "14")]
-    pub split: Option<i32>,
-    /// The size from which they do, if it changes. 0 is the default.
-    #[prost(uint64, optional, tag = "15")]
-    pub range_bytes: Option<u64>,
     /// The boundaries of a new keyspace that an automatic merge may remove.
-    #[prost(bytes = "bytes", repeated, tag = "16")]
+    #[prost(bytes = "bytes", repeated, tag = "12")]
     pub automatic: Vec<Bytes>,
     /// By how much the revision of a new keyspace is bumped. Without a value, that is [`etcd::REVISION_BUMP`] if clients have used
     /// its name before, and otherwise 0. A bump needs a job, even without a `load`.
-    #[prost(uint64, optional, tag = "17")]
+    #[prost(uint64, optional, tag = "13")]
     pub bump_revision: Option<u64>,
     /// The lost data range for [`KeyspaceAction::Refill`].
-    #[prost(uint64, tag = "18")]
+    #[prost(uint64, tag = "14")]
     pub range: u64,
 }
 
@@ -233,7 +207,7 @@ pub struct KeyspaceChange {
 pub enum KeyspaceAction {
     /// Adds a keyspace. Also replaces `default` after all its replicas were lost, or most were isolated.
     Create = 0,
-    /// Changes the quota, the rate limit, the port or the rules.
+    /// Changes the settings or the rules.
     Update = 1,
     /// Removes a keyspace with all its data.
     Delete = 2,
@@ -281,39 +255,6 @@ pub(crate) fn add(txn: &mut Transaction<'_>, keyspace: &mut Keyspace) -> Result<
     store(txn, &keys::named(keys::NAMES, &keyspace.name), &keyspace.id)
 }
 
-/// The caller stores the keyspace.
-fn set_port(txn: &mut Transaction<'_>, keyspace: &mut Keyspace, port: u32) -> Result<(), Error> {
-    let key = |port: u32| keys::numbered(keys::PORTS, port.into());
-    if let Some(other) = record::<String>(txn, &key(port))?.filter(|name| *name != keyspace.name) {
-        return Err(Error::Unsafe(format!("keyspace {other} has the port {port}")));
-    }
-    let has_port = |url: &String| url.trim_end_matches('/').ends_with(&format!(":{port}"));
-    for node in if port == 0 { Vec::new() } else { txn.node_records()? } {
-        if node.client_urls.iter().chain(&node.peer_urls).any(has_port) {
-            return Err(Error::Unsafe(format!("node {} has the port {port}", node.node().label())));
-        }
-    }
-    match std::mem::replace(&mut keyspace.port, port) {
-        0 => {}
-        old => txn.delete(&key(old))?,
-    }
-    if port == 0 { Ok(()) } else { store(txn, &key(port), &keyspace.name) }
-}
-
-/// The caller stores the keyspace.
-fn set_splitting(
-    keyspace: &mut Keyspace,
-    mode: Option<i32>,
-    range_bytes: Option<u64>,
-) -> Result<(), Error> {
-    if keyspace.name == DEFAULT_KEYSPACE && mode == Some(SplitMode::Always.into()) {
-        return Err(Error::Unsafe("the keyspace default cannot be split".to_owned()));
-    }
-    keyspace.resizes.mode = mode.unwrap_or(keyspace.resizes.mode);
-    keyspace.resizes.range_bytes = range_bytes.unwrap_or(keyspace.resizes.range_bytes);
-    Ok(())
-}
-
 /// Deletes a keyspace with its ranges. `default` keeps its record, so that it can be restored.
 pub(crate) fn delete(txn: &mut Transaction<'_>, mut keyspace: Keyspace) -> Result<(), Error> {
     let data_ranges = keyspace
@@ -323,7 +264,7 @@ pub(crate) fn delete(txn: &mut Transaction<'_>, mut keyspace: Keyspace) -> Resul
         as u64;
     resizes::cancel(txn, &mut keyspace)?;
     ranges::delete_all(txn, &mut keyspace)?;
-    set_port(txn, &mut keyspace, 0)?;
+    keyspace_settings::set_port(txn, &mut keyspace, 0)?;
     if keyspace.id() == KeyspaceId::DEFAULT {
         return put(txn, &Keyspace { job: 0, ..keyspace });
     }
@@ -389,31 +330,12 @@ pub(crate) fn change(
     Ok(Response::Stored)
 }
 
-/// A quota that leaves room also ends the alarm `NOSPACE`. An administrator could not disarm it, because that needs a user of the keyspace.
-/// The caller stores the keyspace.
-fn set_quota(txn: &mut Transaction<'_>, keyspace: &mut Keyspace, bytes: u64) -> Result<(), Error> {
-    let before = std::mem::replace(&mut keyspace.quota_bytes, bytes);
-    // The leader may not have reported its alarm yet.
-    let is_raised = before > 0 && (bytes == 0 || bytes > before);
-    if let Some(first) = txn.first_range(keyspace)?
-        && (is_raised || first.refusal() == Refusal::OverQuota)
-    {
-        ranges::put(txn, &RangeDescriptor { ends_space_alarm: true, ..first })?;
-    }
-    Ok(())
-}
-
 pub(crate) fn update(
     txn: &mut Transaction<'_>,
     mut keyspace: Keyspace,
     change: KeyspaceChange,
 ) -> Result<(), Error> {
-    if let Some(quota_bytes) = change.quota_bytes {
-        set_quota(txn, &mut keyspace, quota_bytes)?;
-    }
-    keyspace.rate_limit = change.rate_limit.unwrap_or(keyspace.rate_limit);
-    change.port.map_or(Ok(()), |port| set_port(txn, &mut keyspace, port))?;
-    set_splitting(&mut keyspace, change.split, change.range_bytes)?;
+    keyspace_settings::update(txn, &mut keyspace, change.settings)?;
     if change.rules.is_some() || !change.prefix_rules.is_empty() {
         let added = change.prefix_rules.iter().filter(|one| one.rules.is_some());
         for key in added.flat_map(PrefixRules::boundaries) {
@@ -479,7 +401,6 @@ fn set_boundaries(
         }
         automatic.remove(&key);
     }
-    set_splitting(keyspace, change.split, change.range_bytes)?;
     if !change.split_at.is_empty() {
         reserve_ranges(txn, &keyspace.name, change.split_at.len() as u64 + 1)?;
     }
@@ -489,7 +410,8 @@ fn set_boundaries(
     Ok(())
 }
 
-/// Gives a new keyspace its id, or that of the `default` that it replaces. Returns whether clients have used its name before.
+/// Gives a new keyspace its id, or the id, the port and the priority of the `default` that it replaces.
+/// Returns whether clients have used its name before.
 fn take_name(
     editor: &mut Editor<'_, '_>,
     keyspace: &mut Keyspace,
@@ -516,7 +438,8 @@ fn take_name(
     bumps::remember(editor.txn, &old)?;
     keyspace.id = old.id;
     keyspace.ranges = old.ranges;
-    keyspace.port = old.port;
+    keyspace.settings.port = old.settings.port;
+    keyspace.settings.has_high_priority = old.settings.has_high_priority;
     Ok(true)
 }
 
@@ -526,15 +449,9 @@ fn create(
     found: Option<Keyspace>,
 ) -> Result<Response, Error> {
     let nodes = editor.nodes()?;
-    let default_quota = match change.name.as_str() {
-        DEFAULT_KEYSPACE => 0,
-        _ => editor.txn.settings()?.default_quota(editor.facts.smallest_disk_bytes),
-    };
     let mut keyspace = Keyspace {
         name: change.name.clone(),
-        quota_bytes: change.quota_bytes.unwrap_or(default_quota),
         rules: Rules { follows_members: false, ..change.rules.clone().unwrap_or_default() },
-        rate_limit: change.rate_limit.unwrap_or(0),
         origin: change.origin,
         ..Keyspace::default()
     };
@@ -555,13 +472,14 @@ fn create(
             .try_for_each(|rules| rules.check_nodes(&nodes))
             .map_err(Error::Unsafe)?;
     }
-    change.port.map_or(Ok(()), |port| set_port(editor.txn, &mut keyspace, port))?;
+    keyspace_settings::initialize(editor, &mut keyspace, change.settings)?;
     let bump = change.bump_revision.unwrap_or(if was_used { etcd::REVISION_BUMP } else { 0 });
     if change.load.is_some() || bump > 0 {
         let load = Load {
             bump,
             floor: bumps::floor(editor.txn, &keyspace.name)?,
-            fits_quota_to_data: change.quota_bytes.is_none() && default_quota > 0,
+            fits_quota_to_data: change.settings.quota_bytes.is_none()
+                && keyspace.settings.quota_bytes() > 0,
             ..change.load.unwrap_or_default()
         };
         return jobs::begin_load(editor, keyspace, load).map(Response::Created);

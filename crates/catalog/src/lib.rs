@@ -40,6 +40,7 @@ mod events;
 mod founding;
 mod jobs;
 mod keys;
+mod keyspace_settings;
 mod keyspaces;
 mod manual;
 mod members;
@@ -62,6 +63,7 @@ pub use jobs::{
     Job, JobAction, JobChange, JobState, Load, LoadedState, Recovery, Repair, Replacement, Work,
 };
 pub use keys::Subject;
+pub use keyspace_settings::{DEFAULT_RANGE_BYTES, check_keyspace_settings};
 pub use keyspaces::{
     DEFAULT_KEYSPACE, Keyspace, KeyspaceAction, KeyspaceChange, KeyspaceId, KeyspacePhase,
     SYSTEM_KEYSPACE, check_keyspace_name,
@@ -69,14 +71,13 @@ pub use keyspaces::{
 pub use manual::RangeMove;
 pub use members::{cluster_id, member_id};
 pub use nodes::{FEATURE_LEVEL, NodeAction, NodeChange, NodeRecord, Publish};
+pub use proto::quoratepb::{KeyspaceSettings, SplitMode};
 pub use ranges::{
     FIRST_DEFAULT_RANGE, LogEnd, Placed, RangeChange, RangeChanges, RangeDescriptor, RangeRecovery,
     RangeRef, RangeStep, SYSTEM_RANGE, Settled,
 };
 pub use read::{Catalog, Counts, check_records};
-pub use resizes::{
-    DEFAULT_RANGE_BYTES, ResizeReason, ResizeReport, ResizeRequest, Resizes, SplitMode,
-};
+pub use resizes::{ResizeReason, ResizeReport, ResizeRequest, Resizes};
 pub use safety::{Dependents, Sample};
 pub use settings::{DefaultQuota, Patience, Settings, SettingsChange};
 pub use spans::{

@@ -50,6 +50,7 @@ mod generated {
 pub const DESCRIPTORS: &[u8] = include_bytes!("gen/descriptors.bin");
 
 pub mod method;
+mod settings;
 pub mod wire;
 
 pub use generated::{authpb, etcdserverpb, health, mvccpb, quoratepb, v3electionpb, v3lockpb};

@@ -48,6 +48,14 @@ fn generate() -> BTreeMap<String, Vec<u8>> {
         .collect();
     let mut config = prost_build::Config::new();
     config.bytes(["."]);
+    // Backups and the audit log have the settings of a keyspace as JSON, without the one that no request can set.
+    let settings = ".quoratepb.KeyspaceSettings";
+    config.message_attribute(settings, "#[derive(serde::Serialize, serde::Deserialize)]");
+    config.field_attribute(
+        format!("{settings}.split"),
+        r#"#[serde(default, with = "crate::settings::split_mode")]"#,
+    );
+    config.field_attribute(format!("{settings}.has_high_priority"), "#[serde(skip)]");
     let modules = config.generate(requests).unwrap();
     let code = modules
         .into_iter()

@@ -10,7 +10,8 @@ import { CloseButton, Dialog, Failure, Field, Message, html, refresh, submitted,
 
 const list = (text) => text.split(/[\s,]+/).filter(Boolean);
 
-function settingsOf({ quota_bytes: quota, rules = {} }) {
+function settingsOf({ settings = {}, rules = {} }) {
+  const quota = number(settings.quota_bytes);
   return {
     quota: quota ? size(quota) : '',
     replicas: String(rules.replicas ?? ''),
@@ -42,7 +43,7 @@ export const createKeyspace = () => ({
     <label><input type="checkbox" name="anonymous" /> Allow an empty password in a cluster with users</label>`,
   request: (values) => ({
     name: values.name.trim(), root_password: values.password, anonymous: Boolean(values.anonymous),
-    ...(values.quota.trim() && { quota_bytes: parseSize(values.quota) }), rules: rulesOf(values),
+    ...(values.quota.trim() && { settings: { quota_bytes: parseSize(values.quota) } }), rules: rulesOf(values),
   }),
   change: 'create',
   path: 'keyspace/create',
@@ -55,7 +56,7 @@ export const updateKeyspace = (keyspace, before = settingsOf(keyspace)) => ({
   fields: settingsFields(before, 'none'),
   request: (values) => ({
     name: keyspace.name,
-    ...(values.quota !== before.quota && { quota_bytes: parseSize(values.quota) }),
+    ...(values.quota !== before.quota && { settings: { quota_bytes: parseSize(values.quota) } }),
     ...(JSON.stringify(rulesOf(values)) !== JSON.stringify(rulesOf(before)) && { rules: rulesOf(values) }),
   }),
   change: 'update',

@@ -54,7 +54,7 @@ pub(crate) async fn follow<F: Future<Output = ()> + 'static>(
         if std::mem::replace(&mut followed, version) != version || !failed.is_empty() {
             let keyspaces = node.view().keyspaces_with_ports().unwrap_or_default().into_iter();
             let wanted: BTreeMap<_, _> = keyspaces
-                .filter_map(|one| Some((u16::try_from(one.port).ok()?, one.name)))
+                .filter_map(|one| Some((u16::try_from(one.settings.port()).ok()?, one.name)))
                 .collect();
             let is_over = |(port, name): &(u16, String)| wanted.get(port) != Some(name);
             for (_, listeners) in open.iter_mut().filter(|(key, _)| is_over(key)) {

@@ -65,7 +65,7 @@ pub async fn text(node: &Handle, budget: &Budget) -> Result<String, Error> {
             usage: usage.get(&keyspace.name).copied().unwrap_or_default(),
             quota_bytes: keyspace.effective_quota(node.limits()),
             labels: [("keyspace", keyspace.name)],
-            rate_limit: keyspace.rate_limit,
+            rate_limit: keyspace.settings.rate_limit(),
             is_leader,
             report,
         }

@@ -93,7 +93,8 @@ pub(crate) async fn import(
         describe_loaded(&context.api, &handle, &request.name, handle.loaded(job).await).await
     };
     let ((), created) = tokio::try_join!(receive, loading)?;
-    crate::ports::wait_until_open(&context.api, &handle, &request.name, request.port).await?;
+    crate::ports::wait_until_open(&context.api, &handle, &request.name, request.settings().port())
+        .await?;
     responses.send(context.encode(&created)?).await;
     Ok(())
 }

@@ -54,13 +54,8 @@ pub(super) async fn administer_locally(
 pub(super) fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
     let name = short(&request.name);
     let copy_of = short(&request.copy_of);
-    json!({
+    let arguments = json!({
         "keyspace": name,
-        "quota_bytes": request.quota_bytes,
-        "rate_limit": request.rate_limit,
-        "port": request.port,
-        "split": request.split().as_str_name(),
-        "range_bytes": request.range_bytes,
         "copy_of": copy_of,
         "anonymous": request.anonymous,
         "reuse_name": request.reuse_name,
@@ -68,7 +63,18 @@ pub(super) fn arguments(request: &pb::KeyspaceCreateRequest) -> Value {
         "rules": audited(&request.rules),
         "boundaries": request.split_at.len(),
         "prefix_rules": audited_prefixes(&request.prefix_rules),
-    })
+    });
+    with_settings(arguments, request.settings())
+}
+
+/// Adds each setting to the arguments for the audit log.
+fn with_settings(mut arguments: Value, settings: pb::KeyspaceSettings) -> Value {
+    if let Value::Object(settings) = json!(settings) {
+        for (name, value) in settings {
+            arguments[name] = value;
+        }
+    }
+    arguments
 }
 
 fn audited(rules: &Option<pb::Rules>) -> Value {
@@ -112,36 +118,21 @@ pub(super) fn complete_boundaries(change: &mut KeyspaceChange) -> Result<(), Fai
         .map_err(|problem| Failure::new(Code::InvalidArgument, format!("quorate: {problem}")))
 }
 
-fn checked_range_bytes(bytes: Option<u64>) -> Result<Option<u64>, Failure> {
-    /// An empty range already has a few kilobytes.
-    const RANGE_BYTES_MIN: u64 = 64 << 10;
-    let invalid =
-        || Failure::new(Code::InvalidArgument, "quorate: the size of a range is at least 64 KiB");
-    if bytes.is_some_and(|bytes| (1..RANGE_BYTES_MIN).contains(&bytes)) {
-        Err(invalid())
-    } else {
-        Ok(bytes)
-    }
-}
-
-fn checked_port(port: Option<u32>) -> Result<Option<u32>, Failure> {
-    let invalid = || Failure::new(Code::InvalidArgument, "quorate: a port is at most 65535");
-    if port > Some(u16::MAX.into()) { Err(invalid()) } else { Ok(port) }
+fn checked_settings(settings: pb::KeyspaceSettings) -> Result<pb::KeyspaceSettings, Failure> {
+    catalog::check_keyspace_settings(&settings)
+        .map_err(|problem| Failure::new(Code::InvalidArgument, format!("quorate: {problem}")))?;
+    Ok(settings)
 }
 
 /// The name and the settings of a new keyspace.
 pub(super) fn settings(request: &pb::KeyspaceCreateRequest) -> Result<KeyspaceChange, Failure> {
     Ok(KeyspaceChange {
-        quota_bytes: request.quota_bytes,
+        settings: checked_settings(request.settings())?,
         bump_revision: request.bump_revision,
         rules: checked(request.rules.clone())?,
-        rate_limit: Some(request.rate_limit),
-        port: checked_port(Some(request.port).filter(|&port| port != 0))?,
         reuse_name: request.reuse_name,
         split_at: request.split_at.clone(),
         automatic: request.automatic_boundaries.clone(),
-        split: Some(request.split),
-        range_bytes: checked_range_bytes(Some(request.range_bytes))?,
         prefix_rules: checked_prefixes(&request.prefix_rules)?,
         origin: match request.origin {
             0 => RandomState::new().hash_one(()),
@@ -198,7 +189,7 @@ pub(crate) async fn create(
             describe_loaded(&context.api, &handle, name, loaded).await
         }
     }?;
-    ports::wait_until_open(&context.api, &handle, name, request.port).await?;
+    ports::wait_until_open(&context.api, &handle, name, request.settings().port()).await?;
     Ok(created)
 }
 
@@ -245,43 +236,25 @@ pub(crate) async fn update(
     context: Rc<Context>,
     request: pb::KeyspaceUpdateRequest,
 ) -> Result<pb::Keyspace, Failure> {
-    let mode = request.split.map(|_| request.split().as_str_name());
-    let pb::KeyspaceUpdateRequest {
-        name,
-        quota_bytes,
-        rules,
-        rate_limit,
-        port,
-        prefix_rules,
-        range_bytes,
-        ..
-    } = request.clone();
+    let name = request.name.clone();
     let arguments = json!({
         "keyspace": short(&name),
-        "quota_bytes": quota_bytes,
-        "rate_limit": rate_limit,
-        "port": port,
-        "split": mode,
-        "range_bytes": range_bytes,
-        "rules": audited(&rules),
-        "prefix_rules": audited_prefixes(&prefix_rules),
+        "rules": audited(&request.rules),
+        "prefix_rules": audited_prefixes(&request.prefix_rules),
     });
+    let arguments = with_settings(arguments, request.settings());
     let (handle, caller) = administer(&context, Some(arguments)).await?;
     let change = new_settings(&request)?;
     handle.change_keyspace(caller, change).await.map_err(|error| with_name(error, &name))?;
-    ports::wait_until_open(&context.api, &handle, &name, port.unwrap_or(0)).await?;
+    ports::wait_until_open(&context.api, &handle, &name, request.settings().port()).await?;
     Ok(describe(&context.api, &handle, vec![find(&handle, &name)?]).await?.remove(0))
 }
 
 pub(super) fn new_settings(request: &pb::KeyspaceUpdateRequest) -> Result<KeyspaceChange, Failure> {
     Ok(KeyspaceChange {
-        quota_bytes: request.quota_bytes,
+        settings: checked_settings(request.settings())?,
         rules: checked(request.rules.clone())?,
         prefix_rules: checked_prefixes(&request.prefix_rules)?,
-        rate_limit: request.rate_limit,
-        port: checked_port(request.port)?,
-        split: request.split,
-        range_bytes: checked_range_bytes(request.range_bytes)?,
         ..KeyspaceChange::new(KeyspaceAction::Update, &request.name)
     })
 }

@@ -168,7 +168,7 @@ impl Preview<'_> {
         } else {
             self.say("Clients must log in. Its only user is root.")
         }
-        match (request.quota_bytes, first.keyspace.quota_bytes) {
+        match (request.settings().quota_bytes, first.keyspace.settings.quota_bytes()) {
             (_, 0) => self.say("It has no quota, so it can fill the disks of its nodes."),
             (None, bytes) => self.say(format!("It gets the default quota of {} MiB.", bytes >> 20)),
             (Some(_), _) => {}
@@ -185,7 +185,11 @@ impl Preview<'_> {
         let all = ranges_of(after, &request.name)?;
         let first = all.first().ok_or(Error::KeyspaceNotReady)?;
         let size = self.figures(first.range.id()).newest.size_bytes;
-        match request.quota_bytes.map(|quota| size.saturating_mul(100).checked_div(quota)) {
+        match request
+            .settings()
+            .quota_bytes
+            .map(|quota| size.saturating_mul(100).checked_div(quota))
+        {
             None => {}
             Some(None) => self.say("The keyspace has no quota of its own any more."),
             Some(Some(percent @ ..100)) => {

@@ -238,10 +238,10 @@ pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> p
     let Placed { keyspace, range } = placed;
     let id = keyspace.id().0;
     let is_ready = keyspace.phase() == KeyspacePhase::Ready;
-    let quota_bytes = keyspace.effective_quota(handle.limits());
+    let settings = keyspace.effective_settings(handle.limits());
     let rules = keyspace.rules_of(&range).clone();
     let data_ranges = keyspace.data_ranges().len().try_into().unwrap_or(u32::MAX);
-    let catalog::Keyspace { name, prefix_rules, rate_limit, origin, port, resizes, .. } = keyspace;
+    let catalog::Keyspace { name, prefix_rules, origin, .. } = keyspace;
     let placement = ruled.as_ref().unwrap_or(&range.placement);
     let with = |state| placement.with(state).map(|replica| replica.node).collect();
     let of_prefix =
@@ -250,10 +250,8 @@ pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> p
         id,
         range: range.id().0,
         name,
-        quota_bytes,
-        rate_limit,
+        settings: Some(settings),
         origin,
-        port,
         is_ready,
         state: own_state.into(),
         isolated: range
@@ -266,8 +264,7 @@ pub(super) fn combine(placed: Placed, state: pb::Keyspace, handle: &Handle) -> p
         rules: Some(shown(rules)),
         data_ranges,
         is_manual: placement.is_manual,
-        split: resizes.mode,
-        range_bytes: resizes.range_bytes(),
+
         prefix_rules: if range.root().is_none() {
             prefix_rules.into_iter().map(of_prefix).collect()
         } else {

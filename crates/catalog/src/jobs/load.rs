@@ -414,8 +414,9 @@ fn count_range(
 ) -> Result<(), Error> {
     keyspace.first_revision = keyspace.first_revision.max(revision);
     load.size_bytes = load.size_bytes.saturating_add(size_bytes);
-    if load.fits_quota_to_data && keyspace.quota_bytes > 0 {
-        keyspace.quota_bytes = keyspace.quota_bytes.max(load.size_bytes.saturating_mul(2));
+    if load.fits_quota_to_data && keyspace.settings.quota_bytes() > 0 {
+        let bytes = keyspace.settings.quota_bytes().max(load.size_bytes.saturating_mul(2));
+        keyspace.settings.quota_bytes = Some(bytes);
     }
     // Each change of this record makes all nodes read all its ranges. So only the first and the last range store it.
     if load.written == 0 || load.is_loaded { keyspaces::put(editor.txn, keyspace) } else { Ok(()) }

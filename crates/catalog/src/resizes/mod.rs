@@ -35,55 +35,30 @@ use crate::{
     ranges,
 };
 
-/// The size from which a range splits, unless its keyspace has another one.
-pub const DEFAULT_RANGE_BYTES: u64 = 512 << 20;
-
-/// When the ranges of a keyspace split and merge by themselves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
-pub enum SplitMode {
-    /// The only range splits when it fills a quarter of a disk, and there are twice as many nodes as replicas. Then like `Always`.
-    OnDemand = 0,
-    /// Only an operator or a rule changes the boundaries.
-    Never = 1,
-    /// Ranges split by size and by load, and merge when they are small and idle.
-    Always = 2,
-}
-
-/// The settings and the state of the splits and merges in one keyspace.
+/// The state of the splits and merges in one keyspace.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Resizes {
-    /// Whether they are automatic.
-    #[prost(enumeration = "SplitMode", tag = "1")]
-    pub mode: i32,
-    #[prost(uint64, tag = "2")]
-    pub(crate) range_bytes: u64,
     /// The requests that are not complete. The first one is that of the running change.
-    #[prost(message, repeated, tag = "3")]
+    #[prost(message, repeated, tag = "1")]
     pub queue: Vec<ResizeRequest>,
     /// The running change.
-    #[prost(message, optional, tag = "4")]
+    #[prost(message, optional, tag = "2")]
     pub running: Option<LayoutChange>,
     /// The nodes that it still waits for.
-    #[prost(fixed64, repeated, tag = "5")]
+    #[prost(fixed64, repeated, tag = "3")]
     pub unprepared: Vec<u64>,
     /// Whether a recovery may still cancel it.
-    #[prost(bool, tag = "6")]
+    #[prost(bool, tag = "4")]
     is_examined: bool,
     /// The number of the last change that has begun.
-    #[prost(uint64, tag = "7")]
+    #[prost(uint64, tag = "5")]
     pub last_begun: u64,
     /// The number of the last change that the descriptors show.
-    #[prost(uint64, tag = "8")]
+    #[prost(uint64, tag = "6")]
     pub last_done: u64,
 }
 
 impl Resizes {
-    /// The size from which a range splits.
-    #[must_use]
-    pub fn range_bytes(&self) -> u64 {
-        if self.range_bytes == 0 { DEFAULT_RANGE_BYTES } else { self.range_bytes }
-    }
-
     /// The change that the ranges may commit.
     #[must_use]
     pub fn permitted(&self) -> Option<&LayoutChange> {

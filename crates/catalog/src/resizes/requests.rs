@@ -9,11 +9,10 @@ use mvcc::shown_key;
 use placement::{Disk, Duty, Node};
 use prost::Message;
 
-use super::SplitMode;
 use crate::change::Editor;
 use crate::{
     CLUSTER_RANGES_MAX, Catalog, KEYSPACE_RANGES_MAX, Keyspace, KeyspaceId, KeyspacePhase,
-    PrefixRules, RangeDescriptor, keyspaces, ranges,
+    PrefixRules, RangeDescriptor, SplitMode, keyspaces, ranges,
 };
 
 /// The maximum length of the queue, and the length from which automatic requests are ignored. Their leaders repeat them.
@@ -155,7 +154,7 @@ impl ResizeRequest {
                 && rules.allow(&node.locality)
         };
         let mut usable = nodes.iter().filter(is_usable);
-        let is_permitted = match resizes.mode() {
+        let is_permitted = match keyspace.settings.split() {
             SplitMode::OnDemand if !keyspace.is_split() => {
                 usable.clone().count() >= 2 * rules.target()
             }

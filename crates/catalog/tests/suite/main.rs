@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a failed test panics")]
 
 mod jobs;
+mod keyspace_settings;
 mod keyspaces;
 mod members;
 mod ranges;

@@ -12,7 +12,7 @@ fn with_keyspace(nodes: &[u64], mode: SplitMode) -> Leader {
     let mut leader = cluster(nodes, Limits::default());
     leader
         .request(KeyspaceChange {
-            split: Some(mode.into()),
+            settings: catalog::KeyspaceSettings { split: Some(mode.into()), ..Default::default() },
             ..KeyspaceChange::new(KeyspaceAction::Create, "a")
         })
         .unwrap();

@@ -53,7 +53,7 @@ pub(crate) enum KeyspaceCommand {
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
         #[command(flatten)]
-        settings: Settings,
+        args: CreateArgs,
     },
     /// List all keyspaces
     List,
@@ -66,17 +66,8 @@ pub(crate) enum KeyspaceCommand {
     Update {
         /// The name of the keyspace
         name: String,
-        /// The size from which writes are refused, such as 2GiB; none removes the quota
-        #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
-        quota: Option<u64>,
-        /// The calls per second that each replica serves; 0 removes the limit
-        #[arg(long, value_name = "N")]
-        rate_limit: Option<u32>,
-        /// A port on which every node serves only this keyspace; 0 closes it. Open connections continue
-        #[arg(long, value_name = "N")]
-        port: Option<u16>,
         #[command(flatten)]
-        splitting: Splitting,
+        settings: SettingArgs,
         #[command(flatten)]
         rules: RuleArgs,
     },
@@ -101,7 +92,7 @@ pub(crate) enum KeyspaceCommand {
         /// The new keyspace
         to: String,
         #[command(flatten)]
-        settings: Settings,
+        args: CreateArgs,
     },
     /// Create a keyspace from a snapshot of a keyspace or of any etcd
     Restore {
@@ -113,7 +104,7 @@ pub(crate) enum KeyspaceCommand {
         #[arg(long)]
         skip_hash_check: bool,
         #[command(flatten)]
-        settings: Settings,
+        args: CreateArgs,
     },
     RestoreAll(RestoreAllArgs),
     /// Start the replicas again that nodes have isolated, because the keyspace had crashed them twice
@@ -134,19 +125,11 @@ pub(crate) enum KeyspaceCommand {
     },
 }
 
-/// The settings of a new keyspace.
+/// The options for a new keyspace.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct Settings {
-    /// The size from which writes are refused, such as 2GiB, or none [default: that of `quorate keyspace defaults`, and at least
-    /// twice the size of a copy or a restore]
-    #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
-    quota: Option<u64>,
-    /// The calls per second that each replica serves. Further calls wait. Each 4 KiB count as one more call [default: no limit]
-    #[arg(long, value_name = "N")]
-    rate_limit: Option<u32>,
-    /// A port on which every node serves only this keyspace, on the hosts of its --listen-client-urls [default: none]
-    #[arg(long, value_name = "N")]
-    port: Option<u16>,
+pub(crate) struct CreateArgs {
+    #[command(flatten)]
+    settings: SettingArgs,
     /// Begin with authentication enabled, and with this password for the keyspace's user root
     #[arg(long, value_name = "TEXT", env = "QUORATE_ROOT_PASSWORD", hide_env_values = true)]
     root_password: Option<String>,
@@ -166,14 +149,24 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "KEY,...", value_delimiter = ',', value_parser = parse_boundary)]
     split_at: Vec<bytes::Bytes>,
     #[command(flatten)]
-    splitting: Splitting,
-    #[command(flatten)]
     rules: RuleArgs,
 }
 
-/// When the ranges of a keyspace split by themselves.
+/// The options for the settings of a new or an existing keyspace.
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
-pub(crate) struct Splitting {
+pub(crate) struct SettingArgs {
+    /// The size from which writes are refused, such as 2GiB, or none [default for a new keyspace: that of `quorate keyspace
+    /// defaults`, and at least twice the size of a copy or a restore]
+    #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
+    quota: Option<u64>,
+    /// The calls per second that each replica serves; 0 removes the limit. Further calls wait. Each 4 KiB count as one more call
+    /// [default for a new keyspace: no limit]
+    #[arg(long, value_name = "N")]
+    rate_limit: Option<u32>,
+    /// A port on which every node serves only this keyspace, on the hosts of its --listen-client-urls; 0 closes it, but open
+    /// connections continue [default for a new keyspace: none]
+    #[arg(long, value_name = "N")]
+    port: Option<u16>,
     /// When ranges split and merge by themselves [default for a new keyspace: on-demand]
     #[arg(long, value_name = "WHEN")]
     split: Option<SplitMode>,
@@ -192,7 +185,20 @@ enum SplitMode {
     Always = pb::SplitMode::Always as isize,
 }
 
-impl Settings {
+impl SettingArgs {
+    fn message(&self) -> pb::KeyspaceSettings {
+        pb::KeyspaceSettings {
+            quota_bytes: self.quota,
+            rate_limit: self.rate_limit,
+            port: self.port.map(u32::from),
+            split: self.split.map(|mode| mode as i32),
+            range_bytes: self.range_bytes,
+            has_high_priority: None,
+        }
+    }
+}
+
+impl CreateArgs {
     async fn request(
         &self,
         client: &Client,
@@ -204,21 +210,17 @@ impl Settings {
             (self.rules.apply(client, copy_of.as_deref()).await?, copy_of.unwrap_or_default());
         Ok(pb::KeyspaceCreateRequest {
             origin: 0,
-            split: self.splitting.split.unwrap_or(SplitMode::OnDemand) as i32,
-            range_bytes: self.splitting.range_bytes.unwrap_or(0),
+            settings: Some(self.settings.message()),
             automatic_boundaries: Vec::new(),
             split_at: self.split_at.clone(),
             prefix_rules,
             name,
-            quota_bytes: self.quota,
             bump_revision: self.bump_revision,
             copy_of,
             root_password,
             anonymous: self.anonymous,
             rules,
-            rate_limit: self.rate_limit.unwrap_or(0),
             reuse_name: self.reuse_name,
-            port: self.port.unwrap_or(0).into(),
         })
     }
 }
@@ -244,8 +246,8 @@ impl KeyspaceCommand {
             Self::Retry { name } => ("retried", vec![retry(client, &name).await?]),
             Self::Backup { dir } => return backup::run(client, &dir).await,
             Self::RestoreAll(args) => return args.run(client).await,
-            Self::Create { names, settings } => {
-                let request = settings.request(client, String::new(), None).await?;
+            Self::Create { names, args } => {
+                let request = args.request(client, String::new(), None).await?;
                 let create = |name| {
                     let (client, request) =
                         (client.clone(), pb::KeyspaceCreateRequest { name, ..request.clone() });
@@ -253,40 +255,30 @@ impl KeyspaceCommand {
                 };
                 ("created", for_each(names, CALLS_AT_ONCE, create).await?)
             }
-            Self::Update {
-                quota: None, rate_limit: None, port: None, splitting, rules, ..
-            } if rules == RuleArgs::default() && splitting == Splitting::default() => {
+            Self::Update { settings, rules, .. }
+                if rules == RuleArgs::default() && settings == SettingArgs::default() =>
+            {
                 return Err(Exit::bad_args(
                     "nothing to change: see `quorate keyspace update --help`",
                 ));
             }
-            Self::Update { name, quota, rate_limit, port, splitting, rules } => {
+            Self::Update { name, settings, rules } => {
                 let (rules, prefix_rules) = rules.apply(client, Some(&name)).await?;
-                let request = pb::KeyspaceUpdateRequest {
-                    name,
-                    quota_bytes: quota,
-                    prefix_rules,
-                    rules,
-                    rate_limit,
-                    port: port.map(u32::from),
-                    split: splitting.split.map(|mode| mode as i32),
-                    range_bytes: splitting.range_bytes,
-                };
+                let settings = Some(settings.message());
+                let request = pb::KeyspaceUpdateRequest { name, settings, rules, prefix_rules };
                 ("updated", vec![update(client, &request).await?])
             }
-            Self::Copy { from, to, settings } => {
-                let (original, Splitting { split, range_bytes }) =
-                    (client.keyspace(&from).await?, &settings.splitting);
-                let request = pb::KeyspaceCreateRequest {
-                    split: split.map_or(original.split, |mode| mode as i32),
-                    range_bytes: range_bytes.unwrap_or(original.range_bytes),
-                    ..settings.request(client, to, Some(from)).await?
-                };
+            Self::Copy { from, to, args } => {
+                let original = client.keyspace(&from).await?.settings();
+                let mut request = args.request(client, to, Some(from)).await?;
+                let settings = request.settings.get_or_insert_default();
+                settings.split = settings.split.or(original.split);
+                settings.range_bytes = settings.range_bytes.or(original.range_bytes);
                 let copy = client.keyspace_create(&request);
                 ("created", vec![job::with_progress(client, &request.name, copy).await?])
             }
-            Self::Restore { name, file, skip_hash_check, settings } => {
-                let request = settings.request(client, name, None).await?;
+            Self::Restore { name, file, skip_hash_check, args } => {
+                let request = args.request(client, name, None).await?;
                 let client = &allowed_endpoints(client, &request).await?;
                 ("restored", vec![import(client, request, &file, skip_hash_check).await?])
             }
@@ -317,11 +309,12 @@ const ALARM_POLL: std::time::Duration = std::time::Duration::from_millis(100);
 async fn update(client: &Client, request: &pb::KeyspaceUpdateRequest) -> Result<pb::Keyspace> {
     let mut updated = client.keyspace_update(request).await?;
     let alarm_ends = |keyspace: &pb::Keyspace| {
+        let quota_bytes = keyspace.settings().quota_bytes();
         keyspace.state() == pb::KeyspaceState::OverQuota
-            && (keyspace.quota_bytes == 0 || keyspace.size_bytes < keyspace.quota_bytes)
+            && (quota_bytes == 0 || keyspace.size_bytes < quota_bytes)
     };
     let began = std::time::Instant::now();
-    while request.quota_bytes.is_some()
+    while request.settings().quota_bytes.is_some()
         && alarm_ends(&updated)
         && began.elapsed() < client.config().request_timeout
     {

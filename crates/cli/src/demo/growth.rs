@@ -63,8 +63,11 @@ pub(crate) fn start(config: Config) -> watch::Receiver<Map> {
 async fn create(admin: &Client) {
     let request = pb::KeyspaceCreateRequest {
         name: KEYSPACE.into(),
-        split: pb::SplitMode::Always.into(),
-        range_bytes: RANGE_BYTES,
+        settings: Some(pb::KeyspaceSettings {
+            split: Some(pb::SplitMode::Always.into()),
+            range_bytes: Some(RANGE_BYTES),
+            ..Default::default()
+        }),
         ..Default::default()
     };
     // An attempt without a response may have succeeded.

@@ -56,13 +56,14 @@ fn row(keyspace: &Keyspace) -> Vec<String> {
     let unless_zero = |number: u64, text: String| if number == 0 { "-".to_owned() } else { text };
     // Without a replica that responds, zeros would look like a loss of data.
     let reported = |text: String| if keyspace.revision == 0 { "-".to_owned() } else { text };
+    let quota_bytes = keyspace.settings().quota_bytes();
     vec![
         keyspace.name.clone(),
         state_name(keyspace.state()).replace('_', " "),
         reported(keyspace.keys.to_string()),
         reported(keyspace.revision.to_string()),
         reported(text::size(keyspace.size_bytes)),
-        unless_zero(keyspace.quota_bytes, text::size(keyspace.quota_bytes)),
+        unless_zero(quota_bytes, text::size(quota_bytes)),
         unless_zero(keyspace.leader, format!("{:x}", keyspace.leader)),
         reported(keyspace.voters.len().to_string()),
     ]
@@ -108,9 +109,9 @@ pub(crate) fn object(keyspace: &Keyspace) -> Object {
         .with("keys", keyspace.keys)
         .with("revision", keyspace.revision)
         .with("size_bytes", keyspace.size_bytes)
-        .with("quota_bytes", keyspace.quota_bytes)
-        .with("rate_limit", u64::from(keyspace.rate_limit))
-        .with("port", u64::from(keyspace.port))
+        .with("quota_bytes", keyspace.settings().quota_bytes())
+        .with("rate_limit", u64::from(keyspace.settings().rate_limit()))
+        .with("port", u64::from(keyspace.settings().port()))
         .with("leader", keyspace.leader)
         .with("voters", list(keyspace.voters.iter().copied()))
         .with("learners", list(keyspace.learners.iter().copied()))
@@ -121,7 +122,7 @@ pub(crate) fn object(keyspace: &Keyspace) -> Object {
         .with("range", keyspace.range)
         .with("data_ranges", u64::from(keyspace.data_ranges))
         .with("split", split_mode(keyspace))
-        .with("range_bytes", keyspace.range_bytes)
+        .with("range_bytes", keyspace.settings().range_bytes())
         .with_nonzero("span", keyspace.span.as_ref().map(span))
         .with("is_manual", keyspace.is_manual)
         .with("joining", list(keyspace.joining.iter().copied()))
@@ -164,8 +165,8 @@ impl Show for KeyspaceDetails {
             |number: u32, unit| if number == 0 { String::new() } else { format!("{number}{unit}") };
         let settings = [
             ("clients", effect(keyspace)),
-            ("limit", unless_zero(keyspace.rate_limit, " calls/s at each replica")),
-            ("port", unless_zero(keyspace.port, "")),
+            ("limit", unless_zero(keyspace.settings().rate_limit(), " calls/s at each replica")),
+            ("port", unless_zero(keyspace.settings().port(), "")),
             ("ranges", unless_zero(keyspace.data_ranges, ", and a root on the nodes below")),
             ("split", splitting(keyspace)),
             ("queued", queued(keyspace)),
@@ -230,7 +231,7 @@ fn defaults_object(defaults: &proto::quoratepb::KeyspaceDefaultsResponse) -> Obj
 }
 
 fn split_mode(keyspace: &Keyspace) -> &'static str {
-    match keyspace.split() {
+    match keyspace.settings().split() {
         SplitMode::OnDemand => "on-demand",
         SplitMode::Never => "never",
         SplitMode::Always => "always",
@@ -239,7 +240,7 @@ fn split_mode(keyspace: &Keyspace) -> &'static str {
 
 /// Empty for the default settings.
 fn splitting(keyspace: &Keyspace) -> String {
-    match (keyspace.split(), keyspace.range_bytes) {
+    match (keyspace.settings().split(), keyspace.settings().range_bytes()) {
         (SplitMode::OnDemand, 0 | catalog::DEFAULT_RANGE_BYTES) => String::new(),
         (SplitMode::Never, _) => split_mode(keyspace).to_owned(),
         (_, bytes) => format!("{}, at {}", split_mode(keyspace), super::text::size(bytes)),

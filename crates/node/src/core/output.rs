@@ -80,7 +80,7 @@ pub struct RangeStatus {
     pub committed: u64,
     /// The index of the last applied entry.
     pub applied: u64,
-    /// See [`catalog::Keyspace::rate_limit`].
+    /// See [`catalog::KeyspaceSettings`].
     pub rate_limit: u32,
     /// See [`catalog::RangeDescriptor::generation`].
     pub generation: u64,

@@ -9,9 +9,9 @@ pub struct Keyspace {
     /// No other keyspace of the cluster ever has this id.
     #[prost(uint64, tag = "2")]
     pub id: u64,
-    /// The size from which writes that add data are refused. 0: no quota.
-    #[prost(uint64, tag = "3")]
-    pub quota_bytes: u64,
+    /// The settings that apply to it, including the defaults.
+    #[prost(message, optional, tag = "3")]
+    pub settings: ::core::option::Option<KeyspaceSettings>,
     /// False while a copy or an import runs, and after it was interrupted.
     #[prost(bool, tag = "4")]
     pub is_ready: bool,
@@ -54,60 +54,76 @@ pub struct Keyspace {
     /// The number of committed entries that its slowest replica lacks.
     #[prost(uint64, tag = "17")]
     pub lag_entries: u64,
-    /// The calls per second that each replica serves. Each 4 KiB of a request or response count as one more call. 0: no limit.
-    #[prost(uint32, tag = "18")]
-    pub rate_limit: u32,
     /// Identifies its history, also across clusters. See KeyspaceCreateRequest.
-    #[prost(fixed64, tag = "19")]
+    #[prost(fixed64, tag = "18")]
     pub origin: u64,
     /// The id of its range.
-    #[prost(uint64, tag = "20")]
+    #[prost(uint64, tag = "19")]
     pub range: u64,
-    /// The port on which all nodes serve only this keyspace. 0: none.
-    #[prost(uint32, tag = "21")]
-    pub port: u32,
     /// The number of its data ranges. 0: it is not split.
-    #[prost(uint32, tag = "22")]
+    #[prost(uint32, tag = "20")]
     pub data_ranges: u32,
     /// Its boundaries. Only KeyspaceGet returns them.
-    #[prost(bytes = "bytes", repeated, tag = "23")]
+    #[prost(bytes = "bytes", repeated, tag = "21")]
     pub split_at: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// The rules for parts of its keys.
-    #[prost(message, repeated, tag = "24")]
+    #[prost(message, repeated, tag = "22")]
     pub prefix_rules: ::prost::alloc::vec::Vec<PrefixRules>,
     /// The keys of the range, if it is a data range.
-    #[prost(message, optional, tag = "25")]
+    #[prost(message, optional, tag = "23")]
     pub span: ::core::option::Option<Span>,
     /// Whether an operator has placed the range, so that it does not move for balance.
-    #[prost(bool, tag = "26")]
+    #[prost(bool, tag = "24")]
     pub is_manual: bool,
-    /// When its ranges split and merge by themselves.
-    #[prost(enumeration = "SplitMode", tag = "27")]
-    pub split: i32,
-    /// The size from which a range splits.
-    #[prost(uint64, tag = "28")]
-    pub range_bytes: u64,
     /// The boundaries that are waiting to be added or removed. Only KeyspaceGet returns this field and the following ones.
-    #[prost(bytes = "bytes", repeated, tag = "29")]
+    #[prost(bytes = "bytes", repeated, tag = "25")]
     pub queued_boundaries: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// What the first of them waits for.
-    #[prost(string, tag = "30")]
+    #[prost(string, tag = "26")]
     pub queue_waits_for: ::prost::alloc::string::String,
     /// Those of its boundaries that an automatic merge may remove.
-    #[prost(bytes = "bytes", repeated, tag = "31")]
+    #[prost(bytes = "bytes", repeated, tag = "27")]
     pub automatic_boundaries: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// The number of its data ranges without a leader. Only the service Monitor returns this field.
-    #[prost(uint32, tag = "32")]
+    #[prost(uint32, tag = "28")]
     pub leaderless_ranges: u32,
     /// Whether it serves reads and writes, and if not, why. A keyspace has the worst state of its ranges.
-    #[prost(enumeration = "KeyspaceState", tag = "33")]
+    #[prost(enumeration = "KeyspaceState", tag = "29")]
     pub state: i32,
     /// The data ranges that have this state, unless it is READY or that of the root. At most 16.
-    #[prost(uint64, repeated, tag = "34")]
+    #[prost(uint64, repeated, tag = "30")]
     pub failing_ranges: ::prost::alloc::vec::Vec<u64>,
     /// The nodes that do not run their replica of this range, because it has crashed them.
-    #[prost(uint64, repeated, tag = "35")]
+    #[prost(uint64, repeated, tag = "31")]
     pub isolated: ::prost::alloc::vec::Vec<u64>,
+}
+/// The settings of a keyspace, as requests, responses, the catalog and backups have them. An absent setting keeps its value in an
+/// update, and otherwise has its default.
+#[derive(serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceSettings {
+    /// The size from which writes that add data are refused. 0: no quota. The default is that of KeyspaceDefaults, but at least twice
+    /// the size of a copy or an import.
+    #[prost(uint64, optional, tag = "1")]
+    pub quota_bytes: ::core::option::Option<u64>,
+    /// The calls per second that each replica serves. Each 4 KiB of a request or response count as one more call. 0: no limit.
+    #[prost(uint32, optional, tag = "2")]
+    pub rate_limit: ::core::option::Option<u32>,
+    /// The port on which all nodes serve only this keyspace. No other keyspace may have it. 0: none.
+    #[prost(uint32, optional, tag = "3")]
+    pub port: ::core::option::Option<u32>,
+    /// When its ranges split and merge by themselves.
+    #[prost(enumeration = "SplitMode", optional, tag = "4")]
+    #[serde(default, with = "crate::settings::split_mode")]
+    pub split: ::core::option::Option<i32>,
+    /// The size from which a range splits, at least 64 KiB. 0: 512 MiB.
+    #[prost(uint64, optional, tag = "5")]
+    pub range_bytes: ::core::option::Option<u64>,
+    /// Whether its ranges come first in elections and snapshots, and have the limits of a whole node. A new cluster gives this setting
+    /// to "default". It is ignored in requests, because a node has the memory for only a few such ranges.
+    #[prost(bool, optional, tag = "6")]
+    #[serde(skip)]
+    pub has_high_priority: ::core::option::Option<bool>,
 }
 /// Replaces a data range that has lost all its replicas by an empty one. The keyspace then bumps its revision, and compacts there.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -204,9 +220,9 @@ pub struct KeyspaceCreateRequest {
     /// The name of the new keyspace.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Its quota. 0: none. Absent: the default quota, but at least twice the size of a copy or an import.
-    #[prost(uint64, optional, tag = "2")]
-    pub quota_bytes: ::core::option::Option<u64>,
+    /// The settings that differ from the defaults.
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<KeyspaceSettings>,
     /// The keyspace whose keys, history, leases, users and roles it begins with. Empty: none.
     #[prost(string, tag = "3")]
     pub copy_of: ::prost::alloc::string::String,
@@ -219,36 +235,24 @@ pub struct KeyspaceCreateRequest {
     /// Where its replicas should be. Absent: anywhere, or like those of copy_of.
     #[prost(message, optional, tag = "6")]
     pub rules: ::core::option::Option<Rules>,
-    /// Its rate limit. 0: none.
-    #[prost(uint32, tag = "7")]
-    pub rate_limit: u32,
     /// Allows the name of a deleted keyspace, whose certificates and ports then give access to this one.
-    #[prost(bool, tag = "8")]
+    #[prost(bool, tag = "7")]
     pub reuse_name: bool,
     /// A number by which a program recognizes the keyspace that it has restored. 0: a random one.
-    #[prost(fixed64, tag = "9")]
+    #[prost(fixed64, tag = "8")]
     pub origin: u64,
-    /// A port on which all nodes serve only this keyspace. 0: none.
-    #[prost(uint32, tag = "10")]
-    pub port: u32,
     /// The keys at which data ranges begin, in any order. Empty: the keyspace has one range, unless a prefix has rules.
-    #[prost(bytes = "bytes", repeated, tag = "11")]
+    #[prost(bytes = "bytes", repeated, tag = "9")]
     pub split_at: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// Rules in addition to those of copy_of. Each prefix adds a boundary at its beginning, and one at its end.
-    #[prost(message, repeated, tag = "12")]
+    #[prost(message, repeated, tag = "10")]
     pub prefix_rules: ::prost::alloc::vec::Vec<PrefixRules>,
-    /// When its ranges split and merge by themselves.
-    #[prost(enumeration = "SplitMode", tag = "13")]
-    pub split: i32,
-    /// The size from which a range splits, at least 64 KiB. 0: 512 MiB.
-    #[prost(uint64, tag = "14")]
-    pub range_bytes: u64,
     /// The keys in split_at that an automatic merge may remove.
-    #[prost(bytes = "bytes", repeated, tag = "15")]
+    #[prost(bytes = "bytes", repeated, tag = "11")]
     pub automatic_boundaries: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// Unless 0, the revision is raised by this number and the history is compacted, so that clients of an earlier keyspace with this
     /// name list again. Absent: 1,000,000,000 if the cluster has had such a keyspace, and otherwise 0.
-    #[prost(uint64, optional, tag = "16")]
+    #[prost(uint64, optional, tag = "12")]
     pub bump_revision: ::core::option::Option<u64>,
 }
 /// Creates a keyspace with data from a snapshot. The only response comes when it is ready.
@@ -315,27 +319,15 @@ pub struct KeyspaceUpdateRequest {
     /// The name of the keyspace.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// The new quota, if it changes. 0: none.
-    #[prost(uint64, optional, tag = "2")]
-    pub quota_bytes: ::core::option::Option<u64>,
+    /// The settings that change.
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<KeyspaceSettings>,
     /// The new rules, if they change.
     #[prost(message, optional, tag = "3")]
     pub rules: ::core::option::Option<Rules>,
-    /// The new rate limit, if it changes. 0: none.
-    #[prost(uint32, optional, tag = "4")]
-    pub rate_limit: ::core::option::Option<u32>,
-    /// The new port, if it changes. 0: none.
-    #[prost(uint32, optional, tag = "5")]
-    pub port: ::core::option::Option<u32>,
     /// The prefixes whose rules change. Splits are queued at the beginning and the end of each.
-    #[prost(message, repeated, tag = "6")]
+    #[prost(message, repeated, tag = "4")]
     pub prefix_rules: ::prost::alloc::vec::Vec<PrefixRules>,
-    /// When ranges split and merge by themselves, if that changes.
-    #[prost(enumeration = "SplitMode", optional, tag = "7")]
-    pub split: ::core::option::Option<i32>,
-    /// The size from which a range splits, if it changes. At least 64 KiB. 0: 512 MiB.
-    #[prost(uint64, optional, tag = "8")]
-    pub range_bytes: ::core::option::Option<u64>,
 }
 /// The keyspace is deleted. Members free its disk space afterwards.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -25,6 +25,7 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
   if (!poll.data) return html`<${Heading} title=${keyspace} /><${Pending} poll=${poll} />`;
 
   const { keyspace: first, ranges = [], nodes = [], missing, busiest_keys: keys } = poll.data;
+  const { settings = {} } = first;
   const nameOf = namer(nodes);
   const mover = (range) => cluster && range.voters?.length > 1 && html`<button class="small" onClick=${() => act(moveLeader(range, nameOf))}>Move leader…</button>`;
   return html`
@@ -52,8 +53,8 @@ export function KeyspacePage({ cluster, keyspace, act, windowS, setWindowS }) {
     <${Card} title="Rules"><${Figures} items=${[
       ['Placement', describeRules(first.rules)],
       ...(first.prefix_rules ?? []).map(({ prefix, rules }) => [`Keys under ${showKey(fromWire(prefix))}`, describeRules(rules)]),
-      ['Splits', first.split === 'NEVER' || keyspace === 'default' ? 'never' : `${first.split ? 'always' : 'on demand'}, from ${size(first.range_bytes)}`],
-      ['Rate limit', first.rate_limit ? rate(first.rate_limit) : 'none'],
+      ['Splits', settings.split === 'NEVER' || keyspace === 'default' ? 'never' : `${settings.split === 'ALWAYS' ? 'always' : 'on demand'}, from ${size(settings.range_bytes)}`],
+      ['Rate limit', settings.rate_limit ? rate(settings.rate_limit) : 'none'],
     ]} /><//>
     <${Card} title="Ranges">
       <${Table} rows=${[first, ...ranges.slice(0, RANGES_PER_PAGE)]} rowKey=${(range) => range.range} columns=${[

@@ -38,7 +38,8 @@ export function RangeState({ range, nameOf }) {
 /** A figure that is only known if a replica has reported. */
 export const reported = (format, field) => (range) => (range.revision ? format(range[field]) : '–');
 
-export function quota({ quota_bytes: bytes, size_bytes: used }) {
+export function quota({ settings = {}, size_bytes: used }) {
+  const bytes = number(settings.quota_bytes);
   const share = number(used) / bytes;
   return bytes ? html`${size(bytes)}<${Bar} share=${share} kind=${share >= 1 ? 'bad' : share >= QUOTA_WARNING ? 'warn' : ''} />` : 'none';
 }

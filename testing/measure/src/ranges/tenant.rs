@@ -65,7 +65,7 @@ pub(super) fn next_to_flood(cluster: &Cluster, options: &Options, table: &mut Ta
     let flood = |keyspace, load| Some(Flood { cluster, keyspace, load });
     measure("alone", None)?;
     for limit in RATE_LIMITS {
-        let request = format!(r#"{{"name": "bench-1", "rate_limit": {limit}}}"#);
+        let request = format!(r#"{{"name": "bench-1", "settings": {{"rate_limit": {limit}}}}}"#);
         post(port, "default", "keyspace/update", &request)?;
         for (size, load) in [("small", &*small), ("large", LARGE)] {
             let what = format!("with {size} puts to a keyspace with --rate-limit {limit}");
@@ -73,7 +73,12 @@ pub(super) fn next_to_flood(cluster: &Cluster, options: &Options, table: &mut Ta
         }
     }
     measure("alone again", None)?;
-    post(port, "default", "keyspace/update", r#"{"name": "bench-1", "rate_limit": 0}"#)?;
+    post(
+        port,
+        "default",
+        "keyspace/update",
+        r#"{"name": "bench-1", "settings": {"rate_limit": 0}}"#,
+    )?;
     for (size, load) in [("small", &*small), ("large", LARGE)] {
         // The best isolation without a limit: this flood shares only the processors and the disk.
         let other = Cluster::start(options, 1, &[])?;

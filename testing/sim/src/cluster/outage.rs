@@ -96,11 +96,12 @@ impl Cluster {
     fn set_quota(&mut self, name: &str, bytes: u64) -> Result<(), Finding> {
         let deadline = self.now + CONVERGE_WITHIN;
         let update = KeyspaceChange::new(KeyspaceAction::Update, name);
-        let update = KeyspaceChange { quota_bytes: Some(bytes), ..update };
+        let settings = catalog::KeyspaceSettings { quota_bytes: Some(bytes), ..Default::default() };
+        let update = KeyspaceChange { settings, ..update };
         while self.now < deadline {
             let knows = |id| {
                 let found = self.catalog(id).map(|catalog| catalog.records().keyspace_named(name));
-                matches!(found, Some(Ok(Some(keyspace))) if keyspace.quota_bytes == bytes)
+                matches!(found, Some(Ok(Some(keyspace))) if keyspace.settings.quota_bytes() == bytes)
             };
             if self.running().into_iter().all(knows) {
                 return Ok(());

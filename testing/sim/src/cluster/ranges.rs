@@ -104,7 +104,7 @@ impl Cluster {
             reuse_name: true,
             // The judge expects a fresh store, and no client would end the alarm of a quota.
             bump_revision: Some(0),
-            quota_bytes: Some(0),
+            settings: catalog::KeyspaceSettings { quota_bytes: Some(0), ..Default::default() },
             ..KeyspaceChange::new(action, name)
         };
         let Some(keyspace) = self.catalog(id).expect("the member is running").by_name(name)? else {

@@ -27,8 +27,8 @@ impl Cluster {
             change.split_at.clear();
         }
         if self.net.draw(3) == 0 {
-            (change.split, change.range_bytes) =
-                (Some(SplitMode::Always.into()), Some(500 << self.net.draw(4)));
+            change.settings.set_split(SplitMode::Always);
+            change.settings.range_bytes = Some(500 << self.net.draw(4));
             change.automatic.clone_from(&change.split_at);
         }
     }

@@ -23,25 +23,21 @@ pub(super) struct Manifest {
     pub(super) keyspaces: Vec<Entry>,
 }
 
-/// A keyspace, with the settings of [`pb::KeyspaceCreateRequest`] and [`pb::Rules`].
+/// A keyspace, with what a [`pb::KeyspaceCreateRequest`] needs to create it again.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Entry {
     pub(super) name: String,
     #[serde(flatten)]
     pub(super) content: Content,
     origin: u64,
-    quota_bytes: u64,
-    rate_limit: u32,
-    #[serde(default)]
-    pub(super) port: u32,
+    #[serde(flatten)]
+    pub(super) settings: pb::KeyspaceSettings,
     #[serde(flatten)]
     rules: Rules,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     split_at: Vec<Key>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     automatic_boundaries: Vec<Key>,
-    split: String,
-    range_bytes: u64,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     prefix_rules: Vec<PrefixRules>,
 }
@@ -116,19 +112,9 @@ pub(super) fn snapshot_file(dir: &Path, name: &str) -> PathBuf {
 
 impl Entry {
     pub(super) fn new(keyspace: pb::Keyspace, content: Content) -> Self {
-        let split = keyspace.split().as_str_name().to_owned();
+        let settings = keyspace.settings();
         let pb::Keyspace {
-            name,
-            range_bytes,
-            automatic_boundaries,
-            quota_bytes,
-            rate_limit,
-            port,
-            rules,
-            origin,
-            split_at,
-            prefix_rules,
-            ..
+            name, automatic_boundaries, rules, origin, split_at, prefix_rules, ..
         } = keyspace;
         let of_prefix = |pb::PrefixRules { prefix, rules }| PrefixRules {
             prefix: prefix.into(),
@@ -138,14 +124,10 @@ impl Entry {
             name,
             content,
             origin,
-            quota_bytes,
-            rate_limit,
-            port,
             rules: rules.unwrap_or_default().into(),
             split_at: split_at.into_iter().map(Key::from).collect(),
             automatic_boundaries: automatic_boundaries.into_iter().map(Key::from).collect(),
-            split,
-            range_bytes,
+            settings,
             prefix_rules: prefix_rules.into_iter().map(of_prefix).collect(),
         }
     }
@@ -171,8 +153,8 @@ impl Entry {
         };
         pb::KeyspaceCreateRequest {
             name: self.name.clone(),
-            quota_bytes: Some(self.quota_bytes),
-            rate_limit: self.rate_limit,
+            // A later request sets the port, because another keyspace may have it by now.
+            settings: Some(pb::KeyspaceSettings { port: None, ..self.settings }),
             rules: Some(self.rules.clone().into()),
             split_at: self.split_at.iter().cloned().map(Bytes::from).collect(),
             prefix_rules: self.prefix_rules.iter().cloned().map(of_prefix).collect(),
@@ -182,8 +164,6 @@ impl Entry {
                 .cloned()
                 .map(Bytes::from)
                 .collect(),
-            split: pb::SplitMode::from_str_name(&self.split).unwrap_or_default().into(),
-            range_bytes: self.range_bytes,
             anonymous: true,
             origin: self.restored_origin(),
             ..Default::default()
@@ -237,6 +217,23 @@ impl Manifest {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_restore_requests_all_settings_except_the_port_and_the_priority() {
+        let requested = pb::KeyspaceSettings {
+            quota_bytes: Some(0),
+            split: Some(pb::SplitMode::Always.into()),
+            ..Default::default()
+        };
+        let all =
+            pb::KeyspaceSettings { port: Some(2479), has_high_priority: Some(true), ..requested };
+        let saved = pb::Keyspace { settings: Some(all), ..Default::default() };
+        let json = serde_json::json!(Entry::new(saved, Content::Saved { revision: 1 }));
+        assert_eq!(json["split"], "ALWAYS");
+        let entry: Entry = serde_json::from_value(json).unwrap();
+        assert_eq!(entry.settings.port(), 2479);
+        assert_eq!(entry.request().settings(), requested);
+    }
 
     #[test]
     fn boundaries_and_the_rules_of_prefixes_survive() {

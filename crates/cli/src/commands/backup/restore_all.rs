@@ -164,10 +164,11 @@ impl RestoreAllArgs {
 }
 
 /// Another keyspace may have the port by now. That must not prevent the restore of the data.
-async fn restore_port(client: &Client, Entry { name, port, .. }: &Entry) {
-    let update =
-        pb::KeyspaceUpdateRequest { name: name.clone(), port: Some(*port), ..Default::default() };
-    if *port != 0
+async fn restore_port(client: &Client, Entry { name, settings, .. }: &Entry) {
+    let port = settings.port();
+    let settings = Some(pb::KeyspaceSettings { port: Some(port), ..Default::default() });
+    let update = pb::KeyspaceUpdateRequest { name: name.clone(), settings, ..Default::default() };
+    if port != 0
         && let Err(error) = client.keyspace_update(&update).await
     {
         eprintln!(

@@ -126,15 +126,6 @@ impl CatalogChanges {
     }
 }
 
-/// A cluster that replaces an etcd uses only `default`. So that keyspace has the memory and the settings of a whole node.
-fn priority_of(placed: &Placed) -> RangePriority {
-    if placed.keyspace.id() == KeyspaceId::DEFAULT {
-        RangePriority::High
-    } else {
-        RangePriority::Normal
-    }
-}
-
 impl<E: Engine> Group<E> {
     /// Takes over the settings in the catalog.
     pub(in crate::core) fn follow_records(&mut self, placed: &Placed, config: &CoreConfig) {
@@ -147,7 +138,8 @@ impl<E: Engine> Group<E> {
         self.refusal = placed.range.refusal();
         self.ends_space_alarm = placed.range.ends_space_alarm;
         self.reported_revision = placed.keyspace.reported_revision;
-        (self.rate_limit, self.generation) = (placed.keyspace.rate_limit, placed.range.generation);
+        self.rate_limit = placed.keyspace.settings.rate_limit();
+        self.generation = placed.range.generation;
         self.is_damaged |=
             placed.range.placement.on(config.node.0).is_some_and(|own| own.is_damaged);
     }
@@ -285,7 +277,7 @@ impl<E: Engine> Core<E> {
         let range = placed.range.id();
         let Some(bytes) = self.ranges.size_asleep(range) else { return Ok(()) };
         let quota_bytes = placed.keyspace.effective_quota(&self.shared.config.machine.limits);
-        let matters = bytes > placed.keyspace.resizes.range_bytes()
+        let matters = bytes > placed.keyspace.effective_range_bytes()
             || is_near_quota(bytes, quota_bytes)
             || placed.range.ends_space_alarm
             || placed.range.refusal() != Refusal::None;
@@ -374,9 +366,9 @@ impl<E: Engine> Core<E> {
     #[cfg_attr(feature = "broken", broken::variants)]
     fn add_replica(&mut self, now: Duration, placed: &Placed, id: ReplicaId) -> Result<(), Fatal> {
         let (range, placement, priority) =
-            (placed.range.id(), &placed.range.placement, priority_of(placed));
+            (placed.range.id(), &placed.range.placement, placed.keyspace.priority());
         self.shared.store.set_priority(range, priority);
-        if priority == RangePriority::High {
+        if placed.keyspace.id() == KeyspaceId::DEFAULT {
             self.lifecycle.default_range = Some(range);
         }
         let (nodes, founders) =

@@ -110,8 +110,8 @@ impl Sizes {
         for (&range, large) in led.take(PROBLEMS_OF_KIND_MAX) {
             let Some(Placed { keyspace, .. }) = catalog.placed(range)? else { continue };
             let name = &keyspace.name;
-            let times = large.bytes / keyspace.resizes.range_bytes();
-            if keyspace.resizes.mode() == SplitMode::Never || times < LARGE_RANGE_FACTOR {
+            let times = large.bytes / keyspace.effective_range_bytes();
+            if keyspace.settings.split() == SplitMode::Never || times < LARGE_RANGE_FACTOR {
                 continue;
             }
             let enlarge = format!(

@@ -99,7 +99,7 @@ pub(super) struct Group<E: Engine> {
     pub(super) check: etcd::Check,
     /// Whether a check has found wrong data in this replica. It then evaluates no request, and sends no snapshot.
     pub(super) is_damaged: bool,
-    /// See [`catalog::Keyspace::rate_limit`]. The frontends apply it, because they serve the reads.
+    /// See [`catalog::KeyspaceSettings`]. The frontends apply it, because they serve the reads.
     pub(super) rate_limit: u32,
     /// Whether frontends read the state, so that the range must stay awake.
     pub(super) is_open: bool,

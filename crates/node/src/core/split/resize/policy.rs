@@ -68,9 +68,9 @@ struct WriteSample {
 
 impl SplitPolicy {
     pub(in crate::core) fn follow(&mut self, Placed { keyspace, range }: &Placed) {
-        let mode = keyspace.resizes.mode();
+        let mode = keyspace.settings.split();
         let is_automatic = mode != SplitMode::Never && keyspace.id() != KeyspaceId::DEFAULT;
-        let range_bytes = is_automatic.then(|| keyspace.resizes.range_bytes());
+        let range_bytes = is_automatic.then(|| keyspace.effective_range_bytes());
         if self.range_bytes != range_bytes {
             self.range_bytes = range_bytes;
             self.forget();

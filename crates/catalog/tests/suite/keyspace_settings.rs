@@ -1,0 +1,77 @@
+//! The settings of keyspaces.
+
+use catalog::KeyspaceAction::{Create, Update};
+use catalog::{Keyspace, KeyspaceSettings};
+use multiraft::RangePriority;
+
+use super::*;
+
+fn record(leader: &Leader, name: &str) -> Keyspace {
+    leader.view().keyspace_named(name).unwrap().unwrap()
+}
+
+/// Sends settings, and returns the new record.
+fn send(
+    leader: &mut Leader,
+    action: KeyspaceAction,
+    name: &str,
+    settings: KeyspaceSettings,
+) -> Keyspace {
+    leader.request(KeyspaceChange { settings, ..KeyspaceChange::new(action, name) }).unwrap();
+    record(leader, name)
+}
+
+#[test]
+fn an_update_changes_only_the_given_settings() {
+    let mut leader = cluster(&[LEADER], Limits::default());
+    let first = KeyspaceSettings {
+        quota_bytes: Some(1000),
+        rate_limit: Some(50),
+        port: Some(2479),
+        ..Default::default()
+    };
+    assert_eq!(send(&mut leader, Create, "a", first).settings, first);
+    let no_limit = KeyspaceSettings { rate_limit: Some(0), ..Default::default() };
+    let updated = send(&mut leader, Update, "a", no_limit);
+    assert_eq!(updated.settings, KeyspaceSettings { rate_limit: Some(0), ..first });
+}
+
+#[test]
+fn no_request_changes_a_priority() {
+    let mut leader = cluster(&[LEADER], Limits::default());
+    let of_default = record(&leader, "default").settings;
+    for action in [Create, Update] {
+        assert_eq!(send(&mut leader, action, "a", of_default).priority(), RangePriority::Normal);
+    }
+    let normal = KeyspaceSettings { has_high_priority: Some(false), ..Default::default() };
+    assert_eq!(send(&mut leader, Update, "default", normal).priority(), RangePriority::High);
+}
+
+#[test]
+fn the_quota_of_the_node_applies_only_with_the_high_priority() {
+    let limits = etcd::Limits { quota_bytes: Some(1000), ..etcd::Limits::default() };
+    let mut keyspace = Keyspace::default();
+    assert_eq!(keyspace.effective_quota(&limits), 0);
+    keyspace.settings.has_high_priority = Some(true);
+    assert_eq!(keyspace.effective_quota(&limits), 1000);
+    keyspace.settings.quota_bytes = Some(2000);
+    assert_eq!(keyspace.effective_quota(&limits), 2000);
+}
+
+#[test]
+fn a_replaced_default_keeps_its_priority_and_its_port() {
+    let mut leader = cluster(&[LEADER], Limits::default());
+    leader.facts.smallest_disk_bytes = 1 << 30;
+    let with_port = KeyspaceSettings { port: Some(2479), ..Default::default() };
+    let old = send(&mut leader, Update, "default", with_port);
+    let mut lost = leader.range("default");
+    lost.placement.replicas.clear();
+    let key = format!("ranges/{:016x}", lost.id().0);
+    let command = Request::from(Publish::default()).into();
+    let value = prost::Message::encode_to_vec(&lost);
+    let stored = leader.machine.transact(&command, |txn| txn.put(&key.into(), &value));
+    leader.apply(&stored.unwrap().1.unwrap());
+
+    let new = send(&mut leader, Create, "default", KeyspaceSettings::default());
+    assert_eq!(new.settings, old.settings);
+}
