@@ -21,6 +21,8 @@
 //! With [`Config::liveness`], stores regularly promise to support each other. Followers rely on these promises
 //! instead of heartbeats for each range, so an idle range has neither messages nor deadlines. The modules `support`
 //! and `waves` explain how. [`Store::lease`] returns whether the leader of a range may serve reads.
+//!
+//! A node can divide its replicas among several threads, each with a store of its own: see [`Store::sibling`].
 
 mod config;
 mod elections;
@@ -28,6 +30,7 @@ pub mod liveness;
 mod output;
 mod pages;
 mod replica;
+mod siblings;
 mod support;
 mod types;
 mod waves;
@@ -40,12 +43,14 @@ use liveness::{Liveness, Record};
 use raft::multi::Hosted as _;
 use raft::{Body, Input, Raft, ReplicaId, Stopped, WriteToken};
 use replica::NodeLists;
+use siblings::SupportSource;
 use waves::Waves;
 
 pub use config::Config;
 pub use output::{GroupWrite, LogWrite, Outbox, Output};
 pub use pages::{RangeMap, RangeSet};
 pub use replica::Replica;
+pub use siblings::SupportView;
 pub use types::{Envelope, NodeId, RangeId, RangePriority, WriteId};
 
 /// A write that is not durable yet, and the tokens of the groups that wait for it.
@@ -69,7 +74,7 @@ pub struct Store {
     deadlines: BTreeSet<(Duration, RangeId)>,
     writes: VecDeque<UnderWay>,
     next_write: WriteId,
-    liveness: Option<Liveness>,
+    liveness: Option<SupportSource>,
     /// The liveness record for the next write.
     liveness_write: Option<liveness::Write>,
     /// Messages of store liveness that need no write.
@@ -106,10 +111,10 @@ impl Store {
         config.check()?;
         let liveness = config.liveness.clone();
         let liveness = liveness.map(|config| Liveness::new(now, config, record)).transpose()?;
-        Ok(Store::with(now, node, config, liveness))
+        Ok(Store::with(now, node, config, liveness.map(|own| SupportSource::Own(own.into()))))
     }
 
-    fn with(now: Duration, node: NodeId, config: Config, liveness: Option<Liveness>) -> Store {
+    fn with(now: Duration, node: NodeId, config: Config, liveness: Option<SupportSource>) -> Store {
         Store {
             node,
             config,
@@ -283,7 +288,8 @@ impl Store {
         self.now = self.now.max(now);
         let done = self.writes.pop_front().expect("a write is under way");
         assert_eq!(done.id, write, "writes complete in order");
-        if let Some((liveness, began)) = self.liveness.as_mut().zip(done.began) {
+        if let Some((SupportSource::Own(liveness), began)) = self.liveness.as_mut().zip(done.began)
+        {
             liveness.disk_has_written(began);
         }
         if let Some(token) = done.liveness {
@@ -302,14 +308,15 @@ impl Store {
     /// The number of heartbeats to other stores that were sent late ([`Liveness::late_heartbeats`]).
     #[must_use]
     pub fn late_heartbeats(&self) -> u64 {
-        self.liveness.as_ref().map_or(0, Liveness::late_heartbeats)
+        self.liveness.as_ref().and_then(SupportSource::own).map_or(0, Liveness::late_heartbeats)
     }
 
     /// The time at which the driver must call [`Store::timeout`].
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
         let replicas = self.deadlines.first().map(|&(deadline, _)| deadline);
-        let liveness = self.liveness.as_ref().and_then(Liveness::next_deadline);
+        let liveness =
+            self.liveness.as_ref().and_then(SupportSource::own).and_then(Liveness::next_deadline);
         let deadlines = replicas.into_iter().chain(liveness).chain(self.waves.next_deadline());
         deadlines.min()
     }

@@ -48,8 +48,9 @@ use raft::multi::SupportInput;
 use raft::{Body, Event, Input, Message, Raft, ReplicaId, RoleKind, Stopped};
 
 use crate::Store;
-use crate::liveness::{self, Epoch, Liveness, Support};
+use crate::liveness::{self, Epoch, Support};
 use crate::replica::{Replica, node_in};
+use crate::siblings::SupportSource;
 use crate::types::{Envelope, NodeId, RangeId};
 use crate::waves::{News, Retry, mixed};
 
@@ -59,7 +60,7 @@ const LOOKED_AT_PER_CAMPAIGN: usize = 64;
 /// The state of the stores that a replica needs while its output is collected.
 pub(crate) struct Surroundings<'a> {
     pub(crate) now: Duration,
-    pub(crate) liveness: Option<&'a Liveness>,
+    pub(crate) liveness: Option<&'a SupportSource>,
     pub(crate) gone: &'a [NodeId],
 }
 
@@ -161,7 +162,7 @@ impl Store {
     }
 
     pub(crate) fn step_liveness(&mut self, input: liveness::Input) {
-        let Some(liveness) = &mut self.liveness else { return };
+        let Some(SupportSource::Own(liveness)) = &mut self.liveness else { return };
         let mut returned = false;
         liveness.step(self.now, input);
         while let Some(ready) = liveness.ready() {
@@ -209,7 +210,7 @@ impl Store {
     #[must_use]
     pub fn is_gone(&self, node: NodeId) -> bool {
         let Some(liveness) = &self.liveness else { return false };
-        let patience = 2 * liveness.config().support_duration;
+        let patience = 2 * liveness.support_duration();
         let lately = |heard: Duration| self.now < heard + patience;
         self.gone.get(&node).is_some_and(|heard| !heard.is_some_and(lately))
     }
@@ -302,7 +303,7 @@ impl Store {
     /// Counts the election of `range` as under way.
     fn election_begins(&mut self, range: RangeId, election_timeout: Duration) {
         // Pre-vote, vote and the first entry of the term take three round trips. The fourth is a reserve.
-        let trip = self.liveness.as_ref().map_or(Duration::ZERO, Liveness::round_trip);
+        let trip = self.liveness.as_ref().map_or(Duration::ZERO, SupportSource::round_trip);
         self.elections.begin(self.now, range, trip * 4, election_timeout / 4);
     }
 
@@ -314,7 +315,7 @@ impl Store {
     }
 
     /// Handles the return of a store: the parked ranges may win an election now.
-    fn unpark(&mut self) {
+    pub(crate) fn unpark(&mut self) {
         for range in self.waves.unpark() {
             self.campaign_when_in_turn(self.now, range);
         }
@@ -459,7 +460,7 @@ impl Store {
 
     /// The rank among the stores that this one supports, without the store `lost`.
     fn rank_without(&self, range: RangeId, lost: NodeId) -> Option<u32> {
-        let supports = |liveness: &Liveness, node| liveness.support_for(node).is_some();
+        let supports = |liveness: &SupportSource, node| liveness.support_for(node).is_some();
         self.rank_among(range, |node| {
             node != lost && self.liveness.as_ref().is_some_and(|liveness| supports(liveness, node))
         })

@@ -269,6 +269,10 @@ pub struct Liveness {
     disk_worked_at: Option<Duration>,
     /// The estimated duration of a write of the record, if it does not have to wait.
     write_time: Option<Duration>,
+    /// Whether this store sends heartbeats.
+    asks: bool,
+    /// Increases when support begins or ends, in either direction.
+    version: u64,
     events: Vec<Event>,
 }
 
@@ -309,6 +313,8 @@ impl Liveness {
             durable: record,
             disk_worked_at: None,
             write_time: None,
+            asks: true,
+            version: 0,
             events: Vec::new(),
         })
     }
@@ -386,6 +392,7 @@ impl Liveness {
     /// The output since the last call, or `None` if there is none.
     pub fn ready(&mut self) -> Option<Ready> {
         let events = std::mem::take(&mut self.events);
+        self.version += events.len() as u64;
         let mut ready = Ready { events, ..Ready::default() };
         if self.under_way.is_none() && (self.unwritten || !self.waiting.is_empty()) {
             self.assert_promises();
@@ -422,6 +429,22 @@ impl Liveness {
         supported.promise.map(|_| supported.epoch)
     }
 
+    pub(crate) fn given(&self) -> impl Iterator<Item = (NodeId, Epoch)> {
+        self.durable.supported.keys().filter_map(|&node| Some((node, self.support_for(node)?)))
+    }
+
+    pub(crate) fn received(&self) -> impl Iterator<Item = (NodeId, Support)> {
+        self.asked.keys().filter_map(|&node| Some((node, self.support_from(node)?)))
+    }
+
+    pub(crate) fn version(&self) -> u64 {
+        self.version
+    }
+
+    pub(crate) fn set_asks(&mut self, asks: bool) {
+        self.asks = asks;
+    }
+
     fn on_peers(&mut self, peers: BTreeSet<NodeId>) {
         if self.peers.is_empty() {
             self.next_heartbeat = self.now;
@@ -444,6 +467,9 @@ impl Liveness {
 
     /// Adds a heartbeat to `node` to the waiting messages.
     fn ask(&mut self, node: NodeId) {
+        if !self.asks {
+            return;
+        }
         let Some(asked) = self.asked.get(&node) else { return };
         assert!(asked.epoch <= self.last_epoch, "the record contains every epoch asked in");
         let heartbeat = Message::Heartbeat {
@@ -626,6 +652,7 @@ impl Liveness {
                 self.events.push(Event::Withdrawn(node, before.epoch));
             }
         }
+        self.version += u64::from(self.durable != record);
         self.durable = record;
     }
 }
